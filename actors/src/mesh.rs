@@ -92,6 +92,8 @@ pub trait Mesh: Send + Sync + 'static {
         tx: FrameSender,
         rx: FrameReceiver,
     ) -> BoxFuture<'static, ()>;
+    /// Moves idle connections away from the tasks of a node whose daemon is about to restart.
+    fn peer_restarting(&self, _node: NodeId) {}
     /// Returns statistics for published ports.
     fn stats(&self) -> MeshStats;
     /// Returns statistics for overlay networks.
@@ -202,13 +204,23 @@ struct RealMesh {
 }
 
 impl RealMesh {
-    /// Waits until the route change has propagated and other tasks have closed their direct
-    /// connections to this task, up to the drain timeout.
+    fn drain_delay(&self, task: &Task) -> Duration {
+        let known = self.known.lock();
+        let route = known.0.get(&RouteOwner::Service(task.service_id));
+        route.map_or(Duration::ZERO, |route| route.drain_delay(task))
+    }
+
+    /// Waits until the route change has propagated, the drain delay has passed, and other tasks
+    /// have closed their direct connections to this task, up to the drain timeout.
     async fn drain_direct(&self, task: &Task) {
         // Compare elapsed time instead of computing a deadline: the drain timeout comes from
         // another node, and adding a very large timeout could overflow an `Instant`.
         let (started, most) = (tokio::time::Instant::now(), self.proxy.options(task.id).drain_direct());
         tokio::time::sleep(ROUTE_PROPAGATION).await;
+        // The delay ends early if the service is removed or loses its other tasks.
+        while started.elapsed() < self.drain_delay(task) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
         let Ok(found) = self.controller.inspect(task.id).await else { return };
         let Some(pid) = found.status.pid else { return };
         loop {
@@ -327,6 +339,10 @@ impl Mesh for RealMesh {
         }
     }
 
+    fn peer_restarting(&self, node: NodeId) {
+        self.proxy.peer_restarting(node);
+    }
+
     fn stats(&self) -> MeshStats {
         self.proxy.stats()
     }
@@ -340,7 +356,11 @@ impl Mesh for RealMesh {
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.proxy.close(CLOSE_TIMEOUT))
+        Box::pin(async {
+            self.proxy.close(CLOSE_TIMEOUT).await;
+            // Close DNS last, because the tasks may need it to finish their requests.
+            self.names.close().await;
+        })
     }
 
     fn leave(&self) -> BoxFuture<'_, ()> {
@@ -490,6 +510,10 @@ impl Controller for ClusterController {
 
     fn leave_networks(&self) -> BoxFuture<'_, Result<(), ControllerError>> {
         self.runtime.leave_networks()
+    }
+
+    fn volume_store(&self) -> Option<Arc<dyn shoal_core::storage::VolumeStore>> {
+        self.runtime.volume_store()
     }
 
     fn standalone(&self) -> Option<&dyn StandaloneContainers> {

@@ -1,5 +1,6 @@
 //! The daemon: starts the node, its API listeners and the metrics server, and shuts them down.
 
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use shoal_core::task::Controller;
 use shoal_core::time_scale::TimeScale;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::runtime::timer_slots;
-use shoal_net::{EndpointConfig, EventThread};
+use shoal_net::{EndpointConfig, EventThread, handover};
 use shoal_raft::check_version;
 use shoal_raft::disk::retry_while_disk_full;
 use shoal_runtime_docker::DockerController;
@@ -52,13 +53,19 @@ const PROCESSES: &str = "processes";
 /// Marker file in the data directory. It records that container processes are visible in `/proc`,
 /// so that a restarted daemon can detect exited containers while the engine is down.
 const PROCESS_MARKER: &str = "containers-visible";
+/// File in the data directory that lists the images that this node has added to its engine.
+const FETCHED_IMAGES: &str = "fetched-images.json";
 /// Name of the read-only socket in the data directory, used if the API has no Unix socket.
 const READ_ONLY_SOCKET: &str = "shoal.sock.ro";
 /// Internal subcommand that writes the logs of process-runtime tasks. It takes the log directory as
 /// its argument.
 pub const WRITE_LOGS: &str = "write-logs";
+/// Internal subcommand that holds a stopped daemon's sockets. It takes the data directory as its
+/// argument.
+pub const HOLD_SOCKETS: &str = "hold-sockets";
 
-/// Runs the daemon until SIGTERM or SIGINT, or until the node fails.
+/// Runs the daemon until SIGTERM or SIGINT, or until the node fails. After SIGTERM, its sockets stay
+/// open for a few seconds, so that the next daemon can take them over.
 ///
 /// # Errors
 /// Returns an error if the data directory, a port or a socket is unavailable, or the stored state
@@ -69,7 +76,7 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
     let (dir, node, listeners) = tokio::select! {
         biased;
         // Startup may be waiting for disk space. Cancelling it is as safe as a crash.
-        () = signals.requested() => {
+        _ = signals.requested() => {
             tracing::info!("received stop signal during startup");
             return Ok(ExitCode::SUCCESS);
         }
@@ -81,7 +88,7 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
     }
     let consul = ConsulApi::new(Arc::new(node.clone()));
     let extensions = shoal_dashboard::router().merge(consul.router());
-    let options = ServeOptions { extensions, ..ServeOptions::default() };
+    let options = ServeOptions { extensions, checks_swarm: true, ..ServeOptions::default() };
     let rejections = Box::new(options.rejections.clone());
     node.metrics().with_registry(|registry| registry.register_collector(rejections));
     // Serve the API on its own thread, so that API load cannot delay the work that other nodes
@@ -98,7 +105,10 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
     let metrics = start_metrics(&config, &node, &front, stopped.clone()).await?;
     let join_task = actix_rt::spawn(enter(node.clone(), config.clone()));
     let trim_task = front.runtime().spawn(crate::heap::trim_periodically(node.clone()));
-    let code = wait(&node, &mut signals).await;
+    let reason = wait(&node, &mut signals).await;
+    if reason == StopReason::Restart {
+        handover::begin();
+    }
     join_task.abort();
     trim_task.abort();
     let stopping = async {
@@ -119,9 +129,23 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
     if tokio::time::timeout(STOP_MAX, stopping).await.is_err() {
         tracing::warn!("graceful shutdown timed out; exiting");
     }
+    // Keep the directory locked until the helper is ready, so that the next daemon finds it.
+    if reason == StopReason::Restart {
+        pass_on_sockets(&config.data_dir);
+    }
     drop(dir);
     tracing::info!("stopped");
-    Ok(code)
+    Ok(if reason == StopReason::Failure { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+fn pass_on_sockets(data_dir: &Path) {
+    // `/proc/self/exe` is the running binary, even after an upgrade has replaced the file.
+    let mut helper = std::process::Command::new("/proc/self/exe");
+    helper.arg0("node").arg(HOLD_SOCKETS).arg(data_dir);
+    match handover::pass_on(data_dir, helper) {
+        Ok(count) => tracing::info!(count, "left sockets open for the next daemon"),
+        Err(error) => tracing::warn!(%error, "failed to keep sockets open for the next daemon"),
+    }
 }
 
 /// Performs the startup steps that need disk space, waiting while the disk is full.
@@ -129,16 +153,21 @@ async fn start(config: &NodeConfig) -> anyhow::Result<(DataDir, Node, Vec<ApiLis
     let open = || std::future::ready(DataDir::open(&config.data_dir));
     let dir = retry_while_disk_full(&config.data_dir, |_| {}, open).await?;
     check_version(&config.data_dir.join("raft"))?;
+    // Do not raise the open file limit for the process runtime, whose tasks would inherit it.
+    if config.engine != Engine::Process {
+        shoal_net::limits::open_files::raise_limit();
+    }
+    match handover::take_over(&config.data_dir) {
+        Ok(0) => {}
+        Ok(count) => tracing::info!(count, "took over sockets from the previous daemon"),
+        Err(error) => tracing::warn!(%error, "failed to take over sockets from the previous daemon"),
+    }
     crate::task_cache::set_aside_if_corrupt(&config.data_dir).await?;
     let node = start_node(config).await?;
     Ok((dir, node, listeners(config).await?))
 }
 
 async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
-    // Do not raise the open file limit for the process runtime, whose tasks would inherit it.
-    if config.engine != Engine::Process {
-        shoal_net::limits::open_files::raise_limit();
-    }
     let hostname = config.name.clone().map_or_else(hostname, Ok)?;
     let clock = system_clock();
     let socket = EndpointConfig {
@@ -165,12 +194,19 @@ async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
         force_new_cluster: config.start == Start::ForceNewCluster,
         socket,
         storage: Storage::default(),
+        backups: shoal_actors::backup::BackupConfig {
+            dir: config.backup_dir.clone(),
+            interval: config.backup_interval,
+            keep: config.backup_keep,
+            disk: None,
+        },
         limits: Limits::for_cpus(cpu_count),
         membership: None,
         mesh: Some(mesh::real(cpu_count, config.publish.clone(), names)),
         engine: Some(engine_connector(config)),
         api_sockets: api_sockets(config)?,
         probe: Some(crate::probes::probe_check()),
+        inspect_host: Some(crate::doctor::inspect_host(config)),
         measures: Some(MetricsConfig {
             file: config.data_dir.join(METRICS_FILE),
             source: MetricsSource::Host { dir: config.data_dir.clone() },
@@ -224,8 +260,11 @@ async fn controller(config: &NodeConfig, hostname: &str) -> anyhow::Result<Contr
         Engine::Docker(path) => {
             let path = path.to_str().context("--engine: the path is not UTF-8")?.to_owned();
             let marker = config.data_dir.join(PROCESS_MARKER);
+            let (fetched, threshold) = (config.data_dir.join(FETCHED_IMAGES), config.image_cleanup);
             Ok(Arc::new(move |node| -> Arc<dyn Controller> {
                 let runtime = DockerController::connect(&path, node).with_process_marker(marker.clone());
+                let runtime =
+                    runtime.with_image_cleanup(fetched.clone(), threshold, shoal_config::disk_space);
                 Arc::new(runtime.with_addresses(shoal_net::own_addresses))
             }))
         }
@@ -387,6 +426,16 @@ async fn enter(node: Node, config: NodeConfig) {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum StopReason {
+    /// SIGTERM. Supervisors also send it for a restart, so another daemon may follow.
+    Restart,
+    /// SIGINT.
+    Stop,
+    /// The node has failed. The exit code is non-zero, since a restart may help.
+    Failure,
+}
+
 /// The signals that stop the daemon.
 struct Signals {
     term: Signal,
@@ -398,32 +447,31 @@ impl Signals {
         Ok(Self { term: signal(SignalKind::terminate())?, int: signal(SignalKind::interrupt())? })
     }
 
-    async fn requested(&mut self) {
+    async fn requested(&mut self) -> StopReason {
         tokio::select! {
             biased;
-            _ = self.term.recv() => {}
-            _ = self.int.recv() => {}
+            _ = self.int.recv() => StopReason::Stop,
+            _ = self.term.recv() => StopReason::Restart,
         }
     }
 }
 
-/// Waits for a stop signal or a fatal node failure. A failure returns a non-zero exit code, since a
-/// restart may help.
-async fn wait(node: &Node, signals: &mut Signals) -> ExitCode {
-    loop {
+/// Waits for a stop signal or a fatal node failure.
+async fn wait(node: &Node, signals: &mut Signals) -> StopReason {
+    let reason = loop {
         tokio::select! {
             biased;
-            () = signals.requested() => break,
+            reason = signals.requested() => break reason,
             () = tokio::time::sleep_until(timer_slots::end_of(FAILURE_CHECK_INTERVAL)) => {
                 if let Some(why) = node.failed() {
                     tracing::error!(why, "node failed; exiting");
-                    return ExitCode::FAILURE;
+                    return StopReason::Failure;
                 }
             }
         }
-    }
-    tracing::info!("stopping");
-    ExitCode::SUCCESS
+    };
+    tracing::info!(?reason, "stopping");
+    reason
 }
 
 /// Returns whether systemd is shutting down the host, which also stops the engine's containers.

@@ -6,6 +6,7 @@
 //! - `gossip` tracks cluster members and their addresses.
 //! - `mesh` routes published ports to tasks, `overlay` carries cluster network packets between
 //!   hosts, and `dns` resolves service names.
+//! - [`handover`] keeps their sockets open while the daemon restarts.
 //!
 //! # Example
 //!
@@ -36,6 +37,7 @@ pub mod dns;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 pub mod gossip;
+pub mod handover;
 mod host;
 pub mod limits;
 pub mod mesh;
@@ -46,6 +48,7 @@ pub mod transport;
 
 pub use host::addresses::{address_of_interface, own_addresses};
 pub use host::bind::{bind_tcp, bind_with_retry};
+pub use host::inspect;
 pub use pki::identity::Identity;
 pub use pki::manager_keys::KeyCheck;
 pub use runtime::threads::{EventThread, Threads};

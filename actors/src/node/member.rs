@@ -17,12 +17,14 @@ use tokio::sync::{mpsc, watch};
 
 use super::config::{MetricsConfig, MetricsSource};
 use super::engine_watch::{describe, watch_description, watch_health};
-use super::files::Saved;
+use super::files::{EPOCH, Saved};
+use super::image_cleanup::remove_unused_images;
 use super::relocation::Location;
-use super::state::{Attached, DataDirLock, ImagePermits, Installed, LocalContainers};
+use super::state::{Attached, DataDirLock, ImagePermits, Installed, LocalContainers, LocalRecovery, VolumeTransfers};
 use super::volume_watch::watch_volumes;
 use super::{Member, Node, internal};
 use crate::api::{ApiError, LocalState};
+use crate::cache_file;
 use crate::discovery::agent::Checks;
 use crate::discovery::{AgentInfo, Forwarder};
 use crate::dispatcher::{Agent, ClusterUpdate};
@@ -75,6 +77,7 @@ impl Member {
         let scope = inner.scope.child();
         let identity = *credentials.identity();
         let incarnation = saved.incarnation;
+        inner.endpoint.set_epoch(cache_file::load(&*inner.data.disk(), EPOCH).await.unwrap_or_default());
         inner.endpoint.set_credentials(Some(credentials.clone()));
         let addresses = PeerAddresses::new(&saved.managers, inner.endpoint.clone());
         let seeds = saved
@@ -102,6 +105,7 @@ impl Member {
             addresses: addresses.clone(),
             stats: Arc::clone(&image_transfers),
         }));
+        scope.spawn(remove_unused_images(controller.clone(), Arc::clone(&image_transfers)));
         let mesh = match &inner.mesh {
             Some(make) => {
                 let endpoint = inner.endpoint.clone();
@@ -116,6 +120,12 @@ impl Member {
             }
             None => None,
         };
+        // Inherited sockets already have clients, which must not see routes without the catalog.
+        if let Some(mesh) = mesh.as_ref().filter(|_| shoal_net::handover::is_resuming())
+            && let Some((view, _)) = inner.data.catalog_cache(identity.node_id).load().await
+        {
+            mesh.set_catalog(&view);
+        }
         let routing = match &mesh {
             Some(mesh) => Some(Routing::start(mesh.clone(), inner.data.route_cache(identity.node_id)).await),
             None => None,
@@ -215,8 +225,10 @@ impl Member {
             routing,
             attached: Attached::new(controller.clone()),
             containers: LocalContainers::default(),
+            recovery: LocalRecovery::default(),
             image_permits: ImagePermits::default(),
             image_transfers,
+            volume_transfers: VolumeTransfers::default(),
             node_metrics: inner.measures.as_ref().map(open_metrics),
             controller: controller.clone(),
             agent,
@@ -279,6 +291,7 @@ impl Member {
             member.scope.spawn(recorder.run());
         }
         member.scope.spawn(watch_description(controller, base, labels, publish));
+        member.scope.spawn(member.recovery.write_checkpoints(inner.data.disk()));
         member.scope.spawn(Self::watch_updates(Arc::downgrade(&member), updates));
         member.scope.spawn(Self::run_renewal_loop(Arc::downgrade(&member), inner.clock.clone()));
         member.scope.spawn(Self::retry_writes(Arc::downgrade(&member), Arc::clone(&member.unwritten)));
@@ -294,6 +307,7 @@ impl Member {
                     return;
                 }
                 ClusterUpdate::Duplicate(original) => return member.reject_as_duplicate(original),
+                ClusterUpdate::Checkpoint(checkpoint) => member.recovery.keep(checkpoint),
                 ClusterUpdate::Renew => member.renewal_requested.notify_one(),
                 ClusterUpdate::Member { role, removed } => {
                     member.node.0.endpoint.set_banned(removed.into_iter().collect());

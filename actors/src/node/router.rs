@@ -24,7 +24,7 @@ use shoal_wire::v1::{
 use shoal_wire::{Kind, Protocol, codec};
 use tokio::time::Instant;
 
-use super::manager::Manager;
+use super::manager::{Manager, SUSPENDED};
 use super::{Member, RoutedMember};
 use crate::dispatcher::serve_session;
 use crate::peer_addresses::PeerAddresses;
@@ -82,11 +82,13 @@ fn require_manager_caller(
 async fn authorize(member: &Member, from: &Caller, kind: Kind, body: &[u8]) -> Result<(), Rejection> {
     let leaves = |node| codec::decode::<MembershipRequest>(body).is_ok_and(|request| request.node_id == node);
     let role = match (kind, kind.protocol()) {
+        // The caller is unknown by design, so the handler decides.
+        (Kind::Restore, _) => return Ok(()),
         // A demoted manager may still remove itself from the voters.
         (Kind::RemoveVoter, _) if from.identity.is_some_and(|caller| leaves(caller.node_id)) => Role::Worker,
-        (Kind::Engine | Kind::History | Kind::ContainerCall, _) | (_, Protocol::Raft | Protocol::Control) => {
-            Role::Manager
-        }
+        (Kind::Engine | Kind::History | Kind::Diagnose | Kind::ContainerCall, _)
+        | (_, Protocol::Raft | Protocol::Control) => Role::Manager,
+        (Kind::VolumeCall, _) => Role::Manager,
         (_, Protocol::Dispatch) => Role::Worker,
         // Joins and renewals are not checked here, because the CA checks them. The data plane is
         // not checked, because it must work without an up-to-date cluster state.
@@ -104,6 +106,9 @@ async fn authorize(member: &Member, from: &Caller, kind: Kind, body: &[u8]) -> R
         }
         return Err(reject(PeerError::NotManager(node).to_string()));
     };
+    if kind.protocol() == Protocol::Dispatch && manager.raft.state().is_suspended(node) {
+        return Err(reject(SUSPENDED));
+    }
     let result = match (kind, kind.protocol()) {
         (_, Protocol::Raft) => {
             let is_demoted =
@@ -212,6 +217,28 @@ impl Handler for Router {
                 (Kind::Instance, _) => {
                     let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
                     codec::encode(&member.instance()).map_err(|error| reject(error.to_string()))
+                }
+                (Kind::Clock, _) => {
+                    let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
+                    codec::encode(&(member.node.0.clock)()).map_err(|error| reject(error.to_string()))
+                }
+                (Kind::Diagnose, _) => {
+                    let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
+                    let findings = Box::pin(member.node.findings()).await;
+                    codec::encode(&findings).map_err(|error| reject(error.to_string()))
+                }
+                (Kind::ImagesInUse, _) => {
+                    let (manager, _) = require_manager_caller(manager, &from)?;
+                    let keys = codec::decode(&body).map_err(|error| reject(error.to_string()))?;
+                    manager.raft.read_index().await.map_err(|error| reject(error.to_string()))?;
+                    let in_use = shoal_core::image::cleanup::keys_in_use(&manager.raft.state(), &keys);
+                    codec::encode(&in_use).map_err(|error| reject(error.to_string()))
+                }
+                (Kind::Restarting, _) => {
+                    if let Some((mesh, caller)) = member.and_then(|it| it.mesh.clone()).zip(from.identity) {
+                        mesh.peer_restarting(caller.node_id);
+                    }
+                    Ok(Vec::new())
                 }
                 (Kind::Stopping, _) => {
                     let (manager, identity) = require_manager_caller(manager, &from)?;
@@ -330,6 +357,21 @@ impl Handler for Router {
                     // Box this future. Otherwise it would enlarge the enclosing future, which is
                     // also created for every mesh connection.
                     Box::pin(member.serve_container_call(identity.node_id, tx, rx)).await;
+                }
+                return;
+            }
+            if matches!(kind, Kind::VolumeCall | Kind::VolumeData) {
+                let Some(member) = member else { return };
+                if kind == Kind::VolumeCall {
+                    Box::pin(member.serve_volume_call(identity.node_id, &body, tx, rx)).await;
+                } else {
+                    Box::pin(member.serve_volume_data(identity.node_id, &body, tx, rx)).await;
+                }
+                return;
+            }
+            if kind == Kind::Restore {
+                if let Some(member) = member {
+                    Box::pin(member.serve_restore(identity, &body, tx)).await;
                 }
                 return;
             }

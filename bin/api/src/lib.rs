@@ -50,8 +50,10 @@ mod remote;
 mod route;
 mod scheduler;
 mod server;
+pub mod shutdown;
 mod stale;
 pub mod status;
+mod swarm_conflicts;
 mod tls;
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use listenfd::ListenFd;
 use nix::unistd::Group;
 use parking_lot::Mutex;
+use shoal_net::handover::{self, Inheritable};
 use std::fmt;
 use std::fs;
 use std::io;
@@ -74,8 +75,17 @@ pub enum BindError {
 }
 
 pub(super) enum Socket {
-    Unix { listener: UnixListener, path: PathBuf, inode: u64 },
-    Tls { listener: TcpListener, acceptor: tokio_rustls::TlsAcceptor },
+    Unix {
+        listener: Inheritable<UnixListener>,
+        path: PathBuf,
+        inode: u64,
+    },
+    /// A socket from systemd, which owns the file and keeps the socket open.
+    Activated(UnixListener),
+    Tls {
+        listener: Inheritable<TcpListener>,
+        acceptor: tokio_rustls::TlsAcceptor,
+    },
 }
 
 /// The set of requests that a listener allows.
@@ -90,7 +100,7 @@ pub(super) enum Access {
     ReadOnly,
 }
 
-/// An open listener. A unix socket's file is removed when it is dropped.
+/// An open listener. A unix socket's file is removed when it is dropped, except during a handover.
 pub struct ApiListener {
     pub(super) socket: Socket,
     pub(super) access: Access,
@@ -113,22 +123,28 @@ impl ApiListener {
         match addr {
             ListenAddr::Unix(path) => {
                 if let Some(listener) = inherited(path) {
-                    let listener = listener.map_err(io)?;
-                    // systemd owns the socket file. Inode 0 never matches, so `Drop` leaves the
-                    // file alone.
-                    let socket = Socket::Unix { listener, path: path.clone(), inode: 0 };
+                    let socket = Socket::Activated(listener.map_err(io)?);
                     return Ok(Self { socket, access: Access::Full, addr: addr.clone() });
                 }
-                clear_stale(path, addr).await?;
-                let listener = bind_unix(path).map_err(io)?;
+                // The previous daemon's socket is only reachable if its file is still in place.
+                let name = |inode: u64| format!("unix {inode} {}", path.display());
+                let previous = fs::metadata(path).ok().and_then(|file| handover::claim(&name(file.ino())));
+                let listener = match previous {
+                    Some(listener) => listener,
+                    None => {
+                        clear_stale(path, addr).await?;
+                        bind_unix(path).map_err(io)?
+                    }
+                };
                 let inode = fs::metadata(path).map_err(io)?.ino();
+                let listener = Inheritable::new(&name(inode), listener).map_err(io)?;
                 let socket = Socket::Unix { listener, path: path.clone(), inode };
                 Ok(Self { socket, access: Access::Full, addr: addr.clone() })
             }
             ListenAddr::Tcp(at) => {
                 let files = tls.ok_or_else(|| BindError::TlsMissing(addr.clone()))?;
                 let acceptor = tls::acceptor(files)?;
-                let listener = TcpListener::bind(at).await.map_err(|source| match source.kind() {
+                let listener = handover::listen(*at).map_err(|source| match source.kind() {
                     io::ErrorKind::AddrInUse => BindError::InUse(addr.clone()),
                     _ => io(source),
                 })?;
@@ -166,6 +182,7 @@ impl ApiListener {
 impl Drop for Socket {
     fn drop(&mut self) {
         if let Self::Unix { path, inode, .. } = self
+            && !handover::has_begun()
             && fs::metadata(&*path).is_ok_and(|found| found.ino() == *inode)
         {
             // Nothing can be done about a failure here, and the next start clears the file anyway.

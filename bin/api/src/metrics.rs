@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,12 +18,13 @@ use hyper::service::service_fn;
 use hyper::{Method, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use shoal_net::limits::{EvictablePermit, EvictingLimit};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tower::ServiceExt as _;
 
 use super::server::stopped;
+use super::shutdown::{GRACE, close_if_stopping, serve_until_stopped};
 
 /// Content type of the metrics response.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -49,7 +51,7 @@ pub async fn serve_metrics(
     mut stop: watch::Receiver<bool>,
     bound: impl FnOnce(SocketAddr),
 ) -> io::Result<()> {
-    let listener = TcpListener::bind(addr).await?;
+    let listener = shoal_net::handover::listen(addr)?;
     bound(listener.local_addr()?);
     let routes = routes(render);
     let permits = Arc::new(EvictingLimit::new(CONNECTIONS_MAX));
@@ -62,29 +64,34 @@ pub async fn serve_metrics(
             accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((stream, _)) => drop(connections.spawn(connection(stream, routes.clone(), permits.take()))),
+            Ok((stream, _)) => {
+                drop(connections.spawn(connection(stream, routes.clone(), permits.take(), stop.clone())))
+            }
             Err(error) => {
                 tracing::warn!(%error, "failed to accept metrics connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
-    connections.shutdown().await;
+    drop(listener);
+    while connections.join_next().await.is_some() {}
     Ok(())
 }
 
-async fn connection(stream: TcpStream, routes: Router, permit: EvictablePermit) {
+async fn connection(stream: TcpStream, routes: Router, permit: EvictablePermit, stop: watch::Receiver<bool>) {
     let service = service_fn(|request: Request<Incoming>| {
         permit.renew();
-        routes.clone().oneshot(request)
+        let (response, stop) = (routes.clone().oneshot(request), &stop);
+        async move { response.await.map(|response| close_if_stopping(response, stop)) }
     });
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service);
+    let serving = pin!(serving);
     tokio::select! {
         biased;
-        ended = serving => {
+        ended = serve_until_stopped(serving, |it| it.graceful_shutdown(), stop.clone(), GRACE) => {
             if let Err(error) = ended {
                 tracing::debug!(%error, "metrics connection failed");
             }

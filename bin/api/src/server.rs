@@ -28,7 +28,7 @@ use super::listen::{Access, ApiListener, Socket};
 use super::proxy::{Engine, EngineProxy};
 use super::rejections::Rejections;
 use super::route::{self, ApiService};
-use super::{read_only, tls};
+use super::{read_only, shutdown, tls};
 
 /// Maximum size of the request line and headers. Large enough for the credentials of several
 /// registries.
@@ -55,15 +55,18 @@ pub struct ServeOptions {
     /// The routes under `/ui` and `/shoal/v1/consul`, built with [`extension`](crate::extension). The
     /// router must not have a fallback. By default it is empty, and those paths respond with 404.
     pub extensions: Router,
+    /// Whether to query the engine for a Docker Swarm, and reject changes that conflict with it.
+    pub checks_swarm: bool,
 }
 
 impl Default for ServeOptions {
     fn default() -> Self {
         Self {
             connections_max: 1024,
-            grace: Duration::from_secs(3),
+            grace: shutdown::GRACE,
             rejections: Rejections::default(),
             extensions: Router::new(),
+            checks_swarm: false,
         }
     }
 }
@@ -111,6 +114,7 @@ pub async fn serve(
         engine_facts: Arc::default(),
         plan_seed: None,
         is_validating: false,
+        checks_swarm: options.checks_swarm,
         journal: Arc::default(),
         rng: Arc::new(Mutex::new(StdRng::from_os_rng())),
         caller: None,
@@ -229,18 +233,17 @@ enum Accepted {
 }
 
 async fn accept(listener: &ApiListener) -> io::Result<Accepted> {
-    match &listener.socket {
-        Socket::Unix { listener, .. } => {
-            let (stream, _) = listener.accept().await?;
-            let caller = Caller::User(stream.peer_cred()?.uid());
-            Ok(Accepted::Plain(Box::new(stream), caller))
-        }
+    let (stream, _) = match &listener.socket {
+        Socket::Unix { listener, .. } => listener.accept().await?,
+        Socket::Activated(listener) => listener.accept().await?,
         Socket::Tls { listener, acceptor } => {
             let (stream, peer) = listener.accept().await?;
             stream.set_nodelay(true)?;
-            Ok(Accepted::Tls(stream, acceptor.clone(), peer))
+            return Ok(Accepted::Tls(stream, acceptor.clone(), peer));
         }
-    }
+    };
+    let caller = Caller::User(stream.peer_cred()?.uid());
+    Ok(Accepted::Plain(Box::new(stream), caller))
 }
 
 async fn handshake(
@@ -263,7 +266,7 @@ async fn connection(
     service: ApiService,
     context: Arc<Context>,
     permit: ConnectionPermit,
-    mut stop: watch::Receiver<bool>,
+    stop: watch::Receiver<bool>,
     grace: Duration,
 ) {
     let mut builder = http1::Builder::new();
@@ -273,7 +276,8 @@ async fn connection(
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(Arc::clone(&permit));
         request.extensions_mut().insert(Arc::clone(&context));
-        service.clone().oneshot(request.map(Body::new))
+        let (response, stop) = (service.clone().oneshot(request.map(Body::new)), context.stop.clone());
+        async move { response.await.map(|response| shutdown::close_if_stopping(response, &stop)) }
     });
     let serving = builder
         .timer(TokioTimer::new())
@@ -283,19 +287,8 @@ async fn connection(
         .preserve_header_case(true)
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
-    let mut serving = pin!(serving);
-    let ended = tokio::select! {
-        biased;
-        ended = serving.as_mut() => Some(ended),
-        () = stopped(&mut stop) => None,
-    };
-    let ended = match ended {
-        Some(ended) => ended,
-        None => {
-            serving.as_mut().graceful_shutdown();
-            tokio::time::timeout(grace, serving).await.unwrap_or(Ok(()))
-        }
-    };
+    let serving = pin!(serving);
+    let ended = shutdown::serve_until_stopped(serving, |it| it.graceful_shutdown(), stop, grace).await;
     if let Err(error) = ended {
         tracing::debug!(%error, "API connection failed");
     }

@@ -107,7 +107,15 @@ impl Call<'_> {
         consistency: Consistency,
         blocking: Option<Blocking>,
     ) -> Result<Response, RequestError> {
-        self.send(Operation::Read { query, consistency, blocking }).await
+        if blocking.is_some() {
+            // A blocking query may return early, so a stopping daemon responds with the current state.
+            tokio::select! {
+                biased;
+                () = self.api.stopped() => {}
+                result = self.send(Operation::Read { query: query.clone(), consistency, blocking }) => return result,
+            }
+        }
+        self.send(Operation::Read { query, consistency, blocking: None }).await
     }
 
     /// Reads the state of any manager, so it works without quorum.

@@ -43,6 +43,8 @@ pub struct ConsulApi {
     agent: watch::Receiver<AgentInfo>,
     cache: BodyCache,
     budgets: Budgets,
+    /// Set when the daemon stops, which ends blocking queries and closes connections.
+    stopping: watch::Sender<bool>,
 }
 
 impl ConsulApi {
@@ -53,7 +55,13 @@ impl ConsulApi {
             discovery,
             cache: BodyCache::default(),
             budgets: Budgets::new(),
+            stopping: watch::Sender::default(),
         })
+    }
+
+    /// Resolves when the daemon stops.
+    async fn stopped(&self) {
+        let _ = self.stopping.subscribe().wait_for(|stopping| *stopping).await;
     }
 
     /// Returns the routes for [`shoal_api::ServeOptions::extensions`]. They serve `/v1/kv/KEY` as

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use shoal_actors::discovery::AgentInfo;
+use shoal_api::shutdown::{GRACE, close_if_stopping, serve_until_stopped};
 use shoal_core::discovery::Source;
 use shoal_core::model::NetworkId;
 use shoal_net::limits::LogLimit;
@@ -66,7 +68,8 @@ struct Server {
 }
 
 /// Serves the API on `hosts` and in the networks that have grants, for as long as it is turned on.
-/// An address that is in use is retried. Returns when `stop` becomes true or its sender is dropped.
+/// An address that is in use is retried. When `stop` becomes true or its sender is dropped, finishes
+/// the requests in progress and returns.
 pub async fn serve(api: Arc<ConsulApi>, hosts: Vec<HostListener>, mut stop: watch::Receiver<bool>) {
     let mut agent = api.agent.clone();
     let server = Arc::new(Server {
@@ -91,7 +94,8 @@ pub async fn serve(api: Arc<ConsulApi>, hosts: Vec<HostListener>, mut stop: watc
             Some(_) = tasks.join_next() => {}
         }
     }
-    tasks.shutdown().await;
+    server.api.stopping.send_replace(true);
+    while tasks.join_next().await.is_some() {}
 }
 
 /// Returns the addresses to bind, each with its network if it is a gateway.
@@ -115,13 +119,19 @@ impl Server {
             tracing::warn!(%addr, %error, ?retry_in, "failed to bind the Consul API listener");
             String::new()
         };
-        let bind = || shoal_net::bind_tcp(addr);
-        let listener = shoal_net::bind_with_retry(BIND_RETRY, &Mutex::default(), bind, describe).await;
+        let (bind, error) =
+            (|| shoal_net::handover::tcp_listener(addr, shoal_net::bind_tcp), Mutex::default());
+        let listener = tokio::select! {
+            biased;
+            listener = shoal_net::bind_with_retry(BIND_RETRY, &error, bind, describe) => listener,
+            () = self.api.stopped() => return,
+        };
         tracing::info!(%addr, "Consul API ready");
         let mut connections = JoinSet::new();
         loop {
             let accepted = tokio::select! {
                 biased;
+                () = self.api.stopped() => break,
                 Some(_) = connections.join_next() => continue,
                 accepted = listener.accept() => accepted,
             };
@@ -140,6 +150,8 @@ impl Server {
             };
             connections.spawn(Arc::clone(&self).connection(stream, peer, source, tls.clone()));
         }
+        drop(listener);
+        while connections.join_next().await.is_some() {}
     }
 
     fn log_rejection(&self, address: IpAddr, error: &str) {
@@ -194,9 +206,10 @@ impl Server {
 
     /// Serves requests until the client disconnects, which also cancels its blocking query.
     async fn http(&self, stream: impl AsyncRead + AsyncWrite + Unpin, source: Source) {
-        let api = &*self.api;
+        let (api, stop) = (&*self.api, &self.api.stopping.subscribe());
         let service = service_fn(move |request: hyper::Request<Incoming>| async move {
-            Ok::<_, Infallible>(routes::handle(api, source, request.map(Body::new)).await)
+            let response = routes::handle(api, source, request.map(Body::new)).await;
+            Ok::<_, Infallible>(close_if_stopping(response, stop))
         });
         let serving = http1::Builder::new()
             .timer(TokioTimer::new())
@@ -204,7 +217,10 @@ impl Server {
             .max_buf_size(BUFFER_BYTES_MAX)
             .title_case_headers(true)
             .serve_connection(TokioIo::new(WriteTimeout::new(stream, WRITE_TIMEOUT)), service);
-        if let Err(error) = serving.await {
+        let serving = pin!(serving);
+        if let Err(error) =
+            serve_until_stopped(serving, |it| it.graceful_shutdown(), stop.clone(), GRACE).await
+        {
             tracing::debug!(%error, "Consul API connection failed");
         }
     }

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::process::ExitCode;
 
-use shoal::daemon::{WRITE_LOGS, write_logs};
+use shoal::daemon::{HOLD_SOCKETS, WRITE_LOGS, write_logs};
 use shoal::task_cache;
 use shoal_config::{ConfigError, NodeConfig};
 use shoal_dashboard::{EMULATE_TERMINAL, emulate_terminal};
@@ -17,6 +17,11 @@ fn main() -> ExitCode {
         && mode == WRITE_LOGS
     {
         return write_logs(dir.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
+    if let [_, subcommand, dir] = &args[..]
+        && subcommand == HOLD_SOCKETS
+    {
+        return shoal_net::handover::hold(dir.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     if let [_, subcommand, path] = &args[..]
         && subcommand == task_cache::VERIFY

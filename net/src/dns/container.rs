@@ -8,6 +8,7 @@
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -20,6 +21,7 @@ use tokio::task::AbortHandle;
 
 use super::redirect::{self, SERVER};
 use super::{ListenAddress, Shared, listen};
+use crate::handover::{self, Inheritable};
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -101,7 +103,7 @@ fn enter(namespace: &File) -> io::Result<()> {
 /// the calling thread briefly.
 pub(super) struct Interception {
     pub(super) path: PathBuf,
-    rules: Option<Socket>,
+    rules: Option<Inheritable<Socket>>,
     task: AbortHandle,
 }
 
@@ -114,17 +116,22 @@ impl Interception {
         path: &Path,
     ) -> io::Result<Self> {
         let namespace = Namespace::open(container, path, shared.namespace_thread.clone())?;
+        // The inode identifies the namespace, which changes when the container restarts.
+        let inode = namespace.file.metadata()?.ino();
+        let name = |part: &str| format!("dns {container} {inode} {part}");
         let (udp, tcp, rules) = namespace.run_blocking(|| {
             let _inside = runtime.enter();
             let at = SocketAddr::from((SERVER, 0));
-            let (udp, tcp) = (listen::bind_udp(at)?, crate::bind_tcp(at)?);
-            let rules = redirect::install(udp.local_addr()?.port(), tcp.local_addr()?.port())?;
+            let udp = handover::open(&name("udp"), || listen::bind_udp(at))?;
+            let tcp = handover::open(&name("tcp"), || crate::bind_tcp(at))?;
+            let ports = (udp.local_addr()?.port(), tcp.local_addr()?.port());
+            let rules = handover::open(&name("rules"), || redirect::install(ports.0, ports.1))?;
             Ok((udp, tcp, rules))
         })?;
         let namespace = Some(Arc::new(namespace));
         let listen_address =
             ListenAddress { address: SERVER.into(), network: None, namespace, is_consul_only: false };
-        let task = runtime.spawn(listen::serve_sockets(shared, listen_address, udp, tcp)).abort_handle();
+        let task = runtime.spawn(listen::serve_sockets(shared, listen_address, (udp, tcp))).abort_handle();
         Ok(Self { path: path.to_owned(), rules: Some(rules), task })
     }
 }

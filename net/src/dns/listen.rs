@@ -4,6 +4,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,12 +12,14 @@ use shoal_core::model::NetworkInfo;
 use socket2::Type;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
 use super::forward::{forward, read_message, write_message};
 use super::stats::{AddressStats, count};
 use super::{ListenAddress, Shared, Step, Transport};
+use crate::handover::{self, Inheritable};
 use crate::host::bind::{bind_tcp, socket};
 
 /// Initial and maximum delay between attempts to bind an address.
@@ -25,6 +28,12 @@ const BIND_RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::
 const PAUSE: Duration = Duration::from_millis(50);
 /// Receive buffer size for UDP queries. Longer ones are truncated and treated as malformed.
 const UDP_QUERY_BYTES_MAX: usize = 4096;
+/// How long queries on inherited sockets wait for the first name table. Without the table, cluster
+/// names would be forwarded and reported as missing.
+const TABLE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The UDP and TCP sockets of one address.
+pub(super) type Sockets = (Inheritable<UdpSocket>, Inheritable<TcpListener>);
 
 struct ActiveListener {
     listen_address: ListenAddress,
@@ -125,29 +134,36 @@ impl Listeners {
 /// Serves DNS on one address until the task is aborted.
 async fn serve(shared: Arc<Shared>, listen_address: ListenAddress, port: u16, error: Arc<Mutex<String>>) {
     let at = SocketAddr::new(listen_address.address, port);
-    let (datagrams, connections) = bind_with_retry(at, &error).await;
-    serve_sockets(shared, listen_address, datagrams, connections).await;
+    let sockets = bind_with_retry(at, &error).await;
+    serve_sockets(shared, listen_address, sockets).await;
 }
 
-pub(super) async fn serve_sockets(
-    shared: Arc<Shared>,
-    listen_address: ListenAddress,
-    datagrams: UdpSocket,
-    connections: TcpListener,
-) {
+pub(super) async fn serve_sockets(shared: Arc<Shared>, listen_address: ListenAddress, sockets: Sockets) {
+    if handover::is_resuming() {
+        let _ = timeout(TABLE_TIMEOUT, until_set(&mut shared.has_table.subscribe())).await;
+    }
+    let (datagrams, connections) = sockets;
+    let _unfinished = shared.closing.subscribe();
     tokio::join!(
         serve_datagrams(&shared, &listen_address, datagrams),
         serve_connections(&shared, &listen_address, connections)
     );
 }
 
-/// Binds UDP and TCP sockets to `at`, retrying until it succeeds.
-async fn bind_with_retry(at: SocketAddr, error: &Mutex<String>) -> (UdpSocket, TcpListener) {
+async fn until_set(flag: &mut watch::Receiver<bool>) {
+    let _ = flag.wait_for(|is_set| *is_set).await;
+}
+
+/// Inherits or binds the sockets for `at`, retrying until it succeeds.
+async fn bind_with_retry(at: SocketAddr, error: &Mutex<String>) -> Sockets {
     let describe = |cause: &io::Error, retry_in: Duration| {
         tracing::warn!(%at, error = %cause, ?retry_in, "failed to bind DNS listener");
         format!("{at}: {cause}")
     };
-    let bind = || bind_udp(at).and_then(|udp| Ok((udp, bind_tcp(at)?)));
+    let bind = || {
+        let udp = handover::open(&format!("udp {at}"), || bind_udp(at))?;
+        Ok((udp, handover::tcp_listener(at, bind_tcp)?))
+    };
     crate::host::bind::bind_with_retry(BIND_RETRY, error, bind, describe).await
 }
 
@@ -157,13 +173,24 @@ pub(super) fn bind_udp(at: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket.into())
 }
 
-async fn serve_datagrams(shared: &Arc<Shared>, listen_address: &ListenAddress, socket: UdpSocket) {
+async fn serve_datagrams(
+    shared: &Arc<Shared>,
+    listen_address: &ListenAddress,
+    socket: Inheritable<UdpSocket>,
+) {
     let socket = Arc::new(socket);
     let mut buffer = vec![0; UDP_QUERY_BYTES_MAX];
     let mut scope = JoinSet::new();
+    let mut closing = shared.closing.subscribe();
+    let mut closes = pin!(until_set(&mut closing));
     loop {
         while scope.try_join_next().is_some() {}
-        let (length, from) = match socket.recv_from(&mut buffer).await {
+        let received = tokio::select! {
+            biased;
+            () = &mut closes => break,
+            received = socket.recv_from(&mut buffer) => received,
+        };
+        let (length, from) = match received {
             Ok(received) => received,
             Err(error) => {
                 tracing::debug!(at = %listen_address.address, %error, "failed to receive DNS query");
@@ -188,13 +215,23 @@ async fn serve_datagrams(shared: &Arc<Shared>, listen_address: &ListenAddress, s
             }
         }
     }
+    while scope.join_next().await.is_some() {}
 }
 
-async fn serve_connections(shared: &Arc<Shared>, listen_address: &ListenAddress, listener: TcpListener) {
-    let mut scope = JoinSet::new();
+async fn serve_connections(
+    shared: &Arc<Shared>,
+    listen_address: &ListenAddress,
+    listener: Inheritable<TcpListener>,
+) {
+    let (mut scope, mut closing) = (JoinSet::new(), shared.closing.subscribe());
     loop {
         while scope.try_join_next().is_some() {}
-        let (stream, from) = match listener.accept().await {
+        let accepted = tokio::select! {
+            biased;
+            () = until_set(&mut closing) => break,
+            accepted = listener.accept() => accepted,
+        };
+        let (stream, from) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(at = %listen_address.address, %error, "failed to accept DNS connection");
@@ -214,6 +251,7 @@ async fn serve_connections(shared: &Arc<Shared>, listen_address: &ListenAddress,
             drop(taken);
         });
     }
+    while scope.join_next().await.is_some() {}
 }
 
 /// Serves the queries on a TCP connection sequentially.

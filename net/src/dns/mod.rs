@@ -29,6 +29,7 @@ use std::time::Duration;
 use hickory_server::proto::op::ResponseCode;
 use shoal_core::dns::{ConsulZone, NameTable, Scope};
 use shoal_core::model::{AttachmentId, NetworkInfo};
+use tokio::sync::watch;
 
 use container::{Interception, Namespace, NamespaceThread};
 use listen::Listeners;
@@ -49,6 +50,8 @@ const PORT: u16 = 53;
 /// it, which leaves port 53 on the host free for services to publish.
 pub(crate) const GATEWAY_PORT: u16 = 15_353;
 const RESOLV_CONF: &str = "/etc/resolv.conf";
+/// Time for forwarded queries to finish when the server closes.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
@@ -106,6 +109,10 @@ impl Default for Limits {
 
 struct Shared {
     table: RwLock<Arc<NameTable>>,
+    /// Set when the first name table has arrived.
+    has_table: watch::Sender<bool>,
+    /// Set when the listeners must stop reading. Each holds a receiver until it has finished.
+    closing: watch::Sender<bool>,
     consul: RwLock<Arc<ConsulZone>>,
     /// The server's own listen addresses.
     own: RwLock<Arc<BTreeSet<IpAddr>>>,
@@ -267,6 +274,8 @@ impl DnsServer {
         let thread = EventThread::start("names")?;
         let shared = Arc::new(Shared {
             table: RwLock::default(),
+            has_table: watch::Sender::default(),
+            closing: watch::Sender::default(),
             consul: RwLock::default(),
             own: RwLock::default(),
             upstreams: Upstreams::new(resolv_conf, upstream_port),
@@ -327,6 +336,7 @@ impl DnsServer {
     /// Replaces the name table.
     pub fn set_table(&self, table: Arc<NameTable>) {
         *self.shared.table.write() = table;
+        self.shared.has_table.send_replace(true);
     }
 
     /// Changes the `.consul` zone, and opens or closes its listeners accordingly.
@@ -358,7 +368,13 @@ impl DnsServer {
         self.shared.stats.read(listeners.stats())
     }
 
-    /// Stops the server. All sockets are closed when this returns.
+    /// Stops reading queries, and waits briefly for the responses to those already read.
+    pub async fn close(&self) {
+        self.shared.closing.send_replace(true);
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.shared.closing.closed()).await;
+    }
+
+    /// Stops the server. All sockets are closed when this returns, unless they are being handed over.
     pub fn stop(&self) {
         self.listeners.lock().end();
         let thread = self.thread.lock().take();

@@ -17,13 +17,14 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::copy::{self, ByteCounts, Ended, Watch};
-use super::flows::ConnectionGuard;
+use super::flows::{ConnectionGuard, DrainSignal};
 use super::permits::ConnectionPermit;
 use super::stats::{PortCounters, add};
 use super::table::{BindAddress, Published};
 use super::upstream::Upstream;
 use super::wake::{self, WakeRequests};
 use super::{Shared, proxy_protocol};
+use crate::handover::Inheritable;
 use crate::transport::{Rx, Tx};
 use crate::{CallError, Peer};
 
@@ -40,9 +41,14 @@ const TRIES_MAX: usize = 8;
 /// How long a connection waits for a task that is about to become available: the replacement for
 /// draining tasks, or a new task that is not listening yet.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a connection waits for a node that is restarting or does not respond, if no other task
+/// accepts it. A node that has failed leaves the routes much sooner, which ends the wait.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial and maximum delay of the exponential backoff for a task that is not listening yet.
 const LISTEN_RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 const KEEPALIVE: Duration = Duration::from_secs(60);
+/// The kind of socket in the name of a client connection that is handed over.
+pub(super) const HANDOVER_KIND: &str = "client";
 
 /// A connection to a task: a local socket, or a stream to the task's node with the bytes already
 /// received.
@@ -129,6 +135,8 @@ pub(super) async fn begin(socket: Socket, addr: SocketAddr) -> io::Result<TcpStr
 pub(super) enum ConnectFailure {
     /// The task is about to stop.
     Draining,
+    /// The daemon of the task's node is restarting.
+    Restarting,
     /// Connecting to the task failed.
     Failed(String),
     /// The task's node is unreachable.
@@ -201,18 +209,27 @@ async fn relay(
             watch.set_rebalance_each_response(port.route.options.balance == Balance::PerRequest);
             !port.route.backends.is_empty()
         });
-        if !has_tasks && !wake::should_wake(&stream, previous.is_none()).await {
-            return;
-        }
-        let turn = previous.map_or_else(|| counters.rotation.next_turn(), SelectionCause::MovingFrom);
-        let started_at = Instant::now();
-        let Some((mut upstream, mut counted)) =
-            find::<TcpStream>(&shared, bind_address, &counters, turn, from, server).await
-        else {
-            add(&counters.refused, 1);
-            return reset(&stream);
+        let connect = async {
+            if !has_tasks && !wake::should_wake(&stream, previous.is_none()).await {
+                return None;
+            }
+            let turn = previous.map_or_else(|| counters.rotation.next_turn(), SelectionCause::MovingFrom);
+            let started_at = Instant::now();
+            let found = find::<TcpStream>(&shared, bind_address, &counters, turn, from, server).await;
+            if found.is_some() {
+                counters.connect.record(started_at.elapsed());
+            } else {
+                add(&counters.refused, 1);
+                reset(&stream);
+            }
+            found
         };
-        counters.connect.record(started_at.elapsed());
+        let found = tokio::select! {
+            biased;
+            found = connect => found,
+            () = handover_begins(&shared) => return hand_over(bind_address, &stream),
+        };
+        let Some((mut upstream, mut counted)) = found else { return };
         previous = Some(counted.task());
         // Traffic to a remote task is counted by that task's node.
         let task = matches!(upstream, Destination::Local(_)).then(|| shared.stats.task(counted.task()));
@@ -231,8 +248,26 @@ async fn relay(
         {
             Ended::Done | Ended::Closed => return,
             Ended::Broken => return reset(&stream),
+            Ended::Reusable if counted.signal() == DrainSignal::Handover => {
+                return hand_over(bind_address, &stream);
+            }
             Ended::Reusable => add(&counters.moved, 1),
         }
+    }
+}
+
+/// Resolves when the daemon starts to pass its sockets to the next one.
+async fn handover_begins(shared: &Shared) {
+    let _ = shared.closing.subscribe().wait_for(|closing| *closing).await;
+    if shared.flows.closing() != Some(DrainSignal::Handover) {
+        std::future::pending::<()>().await;
+    }
+}
+
+/// Passes on a client that has no request in progress. The next daemon treats it as a new client.
+fn hand_over(bind_address: BindAddress, stream: &TcpStream) {
+    if let Err(error) = Inheritable::new(&bind_address.handover_name(HANDOVER_KIND), stream) {
+        tracing::debug!(%error, "failed to hand over connection");
     }
 }
 
@@ -262,7 +297,8 @@ struct RetryState {
     /// Whether a task was draining or a container has exited, in which case a backend may appear in
     /// the routes soon.
     draining: bool,
-    /// Tasks that failed but started so recently that they may not be listening yet.
+    /// Tasks to try again: those that may not be listening yet, and those whose node may be
+    /// restarting.
     young: Vec<TaskId>,
     /// Delay before retrying the tasks in `young`.
     pause: Duration,
@@ -279,6 +315,14 @@ impl RetryState {
             young: Vec::new(),
             pause: LISTEN_RETRY.0,
         }
+    }
+
+    /// Schedules another attempt with a task whose node may be restarting. Returns `false` if the
+    /// connection has waited long enough.
+    fn await_restart(&mut self, task: TaskId) -> bool {
+        self.until = self.until.max(self.started + RESTART_TIMEOUT);
+        self.young.push(task);
+        Instant::now() < self.until
     }
 
     /// Waits for a service without backends to get its first one. Returns `true` to retry, or
@@ -373,10 +417,12 @@ pub(super) async fn find<L: Local>(
                     tries += 1;
                 }
             }
-            Err(ConnectFailure::Silent(why)) => {
-                tries += 1;
-                tracing::debug!(node = %backend.node, why, "failed to connect to node");
+            Err(failure @ (ConnectFailure::Silent(_) | ConnectFailure::Restarting)) => {
+                tracing::debug!(node = %backend.node, ?failure, "failed to connect to node");
                 shared.flows.silent(backend.node);
+                if !retry.await_restart(backend.task) {
+                    tries += 1;
+                }
             }
         }
         add(&counters.retries, 1);
@@ -418,6 +464,7 @@ async fn connect<L: Local>(
         match first.split_to(1)[0] {
             connect_status::CONNECTED => Ok(Destination::Remote(tx, rx, first)),
             connect_status::DRAINING => Err(ConnectFailure::Draining),
+            connect_status::RESTARTING => Err(ConnectFailure::Restarting),
             _ => Err(ConnectFailure::Failed("the task's node failed to connect to the task".into())),
         }
     };
@@ -496,6 +543,17 @@ mod tests {
         );
         assert!(!retry.wait(&mut changed, &mut tried).await);
         assert_eq!(started.elapsed(), TAKEOVER_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn task_on_restarting_node_is_retried_until_deadline() {
+        let (_sender, mut changed) = watch::channel(0);
+        let (started, mut retry, mut tried) = (Instant::now(), RetryState::new(), vec![ONE]);
+        while retry.await_restart(ONE) && retry.wait(&mut changed, &mut tried).await {
+            assert!(tried.is_empty(), "the task should be tried again");
+            tried.push(ONE);
+        }
+        assert_eq!(started.elapsed(), RESTART_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]

@@ -6,7 +6,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Poll;
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use shoal_core::task::BoxFuture;
-use tokio::io::{AsyncRead as _, Interest, ReadBuf};
+use tokio::io::{AsyncReadExt as _, Interest};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::sync::Notify;
@@ -46,15 +46,25 @@ struct Buffer(Vec<u8>);
 impl Buffer {
     fn take() -> Self {
         let spare = POOL.with_borrow_mut(Vec::pop);
-        Self(spare.unwrap_or_else(|| vec![0; BUFFER_BYTES]))
+        Self(spare.unwrap_or_else(|| Vec::with_capacity(BUFFER_BYTES)))
+    }
+
+    /// Returns the content. A nearly full buffer is given away, which avoids copying bulk data.
+    fn into_bytes(mut self) -> Bytes {
+        if self.0.len() >= BUFFER_BYTES / 4 * 3 {
+            std::mem::take(&mut self.0).into()
+        } else {
+            Bytes::copy_from_slice(&self.0)
+        }
     }
 }
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        let buffer = std::mem::take(&mut self.0);
+        let mut buffer = std::mem::take(&mut self.0);
+        buffer.clear();
         POOL.with_borrow_mut(|spare| {
-            if spare.len() < POOL_SIZE_MAX {
+            if buffer.capacity() > 0 && spare.len() < POOL_SIZE_MAX {
                 spare.push(buffer);
             }
         });
@@ -95,21 +105,17 @@ pub(super) async fn write_all(to: &TcpStream, mut bytes: &[u8]) -> io::Result<()
 async fn read(from: &mut ReadHalf<'_>) -> io::Result<Option<(Buffer, usize)>> {
     loop {
         from.readable().await?;
-        // `poll_read` also returns `Pending` when the task's budget is exhausted. Yield here, or
+        // `read_buf` also returns `Pending` when the task's budget is exhausted. Yield here, or
         // the loop would spin.
         tokio::task::consume_budget().await;
         let mut buffer = Buffer::take();
-        // Unlike `try_read`, `poll_read` clears the readiness after a short read, which saves a
+        // Unlike `try_read`, `read_buf` clears the readiness after a short read, which saves a
         // system call.
-        let mut into = ReadBuf::new(&mut buffer.0);
-        match poll_fn(|cx| Poll::Ready(Pin::new(&mut *from).poll_read(cx, &mut into))).await {
+        let count = match poll_fn(|cx| Poll::Ready(pin!(from.read_buf(&mut buffer.0)).poll(cx))).await {
             Poll::Ready(result) => result?,
             Poll::Pending => continue,
-        }
-        return Ok(match into.filled().len() {
-            0 => None,
-            count => Some((buffer, count)),
-        });
+        };
+        return Ok((count > 0).then_some((buffer, count)));
     }
 }
 
@@ -130,7 +136,7 @@ pub(super) enum Ended {
     /// One side failed or the task must stop. The client connection is reset.
     Broken,
     /// The connection is idle and should move, because its task is draining or has too much of the
-    /// load.
+    /// load, or because the daemon is restarting.
     Reusable,
     /// This node is shutting down and the connection is idle.
     Closed,
@@ -220,6 +226,11 @@ impl Watch {
             is_fresh: exchanges.is_fresh(),
             is_over: finished && exchanges.is_answered(),
         }
+    }
+
+    /// Returns whether the connection carries something other than plain HTTP/1.
+    fn is_opaque(&self) -> bool {
+        self.lock().exchanges.is_opaque()
     }
 
     /// Propagates a half-close to `stream` and wakes the task that waits for idleness.
@@ -342,9 +353,7 @@ async fn to_stream(
             Side::Client => watch.on_request_bytes(&buffer.0[..count]),
             Side::Task => watch.on_response(&buffer.0[..count]),
         }
-        let bytes = Bytes::copy_from_slice(&buffer.0[..count]);
-        drop(buffer);
-        pass(&from, side, tx.write(bytes)).await?;
+        pass(&from, side, tx.write(buffer.into_bytes())).await?;
         add(counter, count as u64);
     }
     over.store(true, Ordering::Relaxed);
@@ -403,8 +412,17 @@ async fn leave(
             continue;
         }
         let rest = watch.rest(over.load(Ordering::Relaxed));
+        let mut handover_deadline = None;
         match signal {
             DrainSignal::Abort => return Ended::Broken,
+            DrainSignal::Handover if rest.is_over => return Ended::Closed,
+            DrainSignal::Handover if rest.is_idle => return Ended::Reusable,
+            DrainSignal::Handover => {
+                handover_deadline = counted.handover_deadline().filter(|at| Instant::now() < *at);
+                if handover_deadline.is_none() && watch.is_opaque() {
+                    return Ended::Broken;
+                }
+            }
             DrainSignal::Draining if rest.is_idle => return Ended::Reusable,
             DrainSignal::Active | DrainSignal::Draining => {}
             DrainSignal::Closing => {
@@ -420,7 +438,7 @@ async fn leave(
             biased;
             next = counted.next_signal() => signal = next,
             () = watch.idle.notified() => {}
-            () = until(first_request_deadline.filter(|_| rest.is_fresh)) => {}
+            () = until(first_request_deadline.filter(|_| rest.is_fresh).or(handover_deadline)) => {}
         }
     }
 }
@@ -512,10 +530,16 @@ pub(super) async fn far(
             from_stream((first, &mut *rx), Side::Client, write, unread, &watch, &none, &over)
         )
     };
+    let cut = async {
+        counted.overdue().await;
+        if !watch.is_opaque() {
+            counted.cut().await;
+        }
+    };
     let ended = tokio::select! {
         biased;
         result = both => result.is_ok(),
-        () = counted.cut() => false,
+        () = cut => false,
     };
     if !ended {
         reset(&task);

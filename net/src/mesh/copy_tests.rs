@@ -307,3 +307,29 @@ async fn time_to_first_byte_is_recorded_once_per_exchange() {
     watch.on_response(b"hello");
     assert_eq!(counters.first_byte.read().count(), 2);
 }
+
+/// Begins a handover while a connection has sent `request`. Returns how it ends, and after how long.
+async fn handed_over(request: &[u8], response_after: Duration) -> (Ended, Duration) {
+    let (flows, watch, over) = (Flows::default(), Watch::default(), AtomicBool::new(false));
+    let (mut counted, started) = (flows.enter(TaskId::from_u128(1)).unwrap(), Instant::now());
+    watch.on_request_bytes(request);
+    flows.close(DrainSignal::Handover);
+    let task = async {
+        tokio::time::sleep(response_after).await;
+        watch.on_response(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        ended = leave(&mut counted, &watch, &over, |_| false) => (ended, started.elapsed()),
+        never = task => never,
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn handover_waits_for_http_response_but_not_for_other_protocols() {
+    use super::super::flows::HANDOVER_GRACE;
+    let slow = HANDOVER_GRACE * 2;
+    assert_eq!(handed_over(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n", slow).await, (Ended::Reusable, slow));
+    assert_eq!(handed_over(b"\x16\x03\x01 TLS\r\n\r\n", slow).await, (Ended::Broken, HANDOVER_GRACE));
+}

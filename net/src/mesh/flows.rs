@@ -21,6 +21,9 @@ const STARTUP_PERIOD: Duration = Duration::from_secs(10);
 /// How long a task counts as new. Keep-alive connections migrate to the task during this period.
 /// The period is long because a task without a health check may be slow to start listening.
 const REBALANCE_PERIOD: Duration = Duration::from_secs(120);
+/// Time for connections without HTTP request boundaries, and for UDP flows, to finish during a
+/// handover. It is short because new clients wait meanwhile, and many such connections never end.
+pub(super) const HANDOVER_GRACE: Duration = Duration::from_millis(1_500);
 /// Minimum number of tracked tasks before stale entries are pruned.
 const PRUNE_AT: usize = 1024;
 
@@ -33,6 +36,8 @@ pub(super) enum DrainSignal {
     Draining,
     /// This node is shutting down. Idle connections should close.
     Closing,
+    /// This node's daemon is restarting. Idle connections should pass to the next daemon.
+    Handover,
     /// The drain timeout has expired. All connections are reset.
     Abort,
 }
@@ -41,7 +46,9 @@ pub(super) enum DrainSignal {
 #[derive(Debug)]
 struct Flow {
     open: watch::Sender<u32>,
-    signal: watch::Sender<DrainSignal>,
+    /// The signal, and the number of restarts that the task's node has announced. A restart affects
+    /// only the connections that were open at the time.
+    signal: watch::Sender<(DrainSignal, u64)>,
     draining: Option<Instant>,
     failed_at: Option<Instant>,
 }
@@ -50,7 +57,7 @@ impl Default for Flow {
     fn default() -> Self {
         Self {
             open: watch::channel(0).0,
-            signal: watch::channel(DrainSignal::Active).0,
+            signal: watch::channel((DrainSignal::Active, 0)).0,
             draining: None,
             failed_at: None,
         }
@@ -58,9 +65,9 @@ impl Default for Flow {
 }
 
 impl Flow {
-    /// Signals the task's connections. After `Closing`, only `Abort` has an effect.
+    /// Signals the task's connections. After `Closing`, only stronger signals have an effect.
     fn send_signal(&self, signal: DrainSignal) {
-        self.signal.send_if_modified(|now| {
+        self.signal.send_if_modified(|(now, _)| {
             let is_new = *now != signal && (*now < DrainSignal::Closing || *now < signal);
             if is_new {
                 *now = signal;
@@ -86,8 +93,8 @@ struct FlowsState {
     newest: Option<Instant>,
     /// Number of tracked tasks at which stale entries are next pruned.
     prune_at: usize,
-    /// Whether this node is shutting down.
-    closing: bool,
+    /// `Closing` or `Handover` and its time, if this node is shutting down.
+    closing: Option<(DrainSignal, Instant)>,
 }
 
 impl FlowsState {
@@ -117,7 +124,9 @@ pub(super) struct Draining;
 pub(super) struct ConnectionGuard {
     flows: Flows,
     task: TaskId,
-    signal: watch::Receiver<DrainSignal>,
+    signal: watch::Receiver<(DrainSignal, u64)>,
+    /// The number of announced restarts when the connection was opened.
+    restarts: u64,
 }
 
 impl ConnectionGuard {
@@ -141,7 +150,8 @@ impl ConnectionGuard {
     }
 
     pub(super) fn signal(&self) -> DrainSignal {
-        *self.signal.borrow()
+        let (signal, restarts) = *self.signal.borrow();
+        if restarts == self.restarts { signal } else { signal.max(DrainSignal::Draining) }
     }
 
     /// Waits for the signal to change and returns it.
@@ -149,7 +159,7 @@ impl ConnectionGuard {
         if self.signal.changed().await.is_err() {
             return std::future::pending().await;
         }
-        *self.signal.borrow_and_update()
+        self.signal()
     }
 
     /// Resolves when the connection must be aborted.
@@ -160,11 +170,28 @@ impl ConnectionGuard {
     /// Resolves when this node is shutting down or the connection must be aborted.
     pub(super) async fn closed(&mut self) {
         self.reached(DrainSignal::Closing).await;
+        if self.signal() == DrainSignal::Handover {
+            self.overdue().await;
+        }
+    }
+
+    /// Returns the end of [`HANDOVER_GRACE`], if a handover has begun.
+    pub(super) fn handover_deadline(&self) -> Option<Instant> {
+        let (signal, since) = self.flows.lock().closing?;
+        (signal == DrainSignal::Handover).then(|| since + HANDOVER_GRACE)
+    }
+
+    /// Resolves when the connection must be aborted, or [`HANDOVER_GRACE`] has ended.
+    pub(super) async fn overdue(&mut self) {
+        self.reached(DrainSignal::Handover).await;
+        if let Some(deadline) = self.handover_deadline() {
+            let _ = tokio::time::timeout_at(deadline, self.cut()).await;
+        }
     }
 
     /// Resolves once the signal is `least` or stronger.
     async fn reached(&mut self, least: DrainSignal) {
-        if self.signal.wait_for(|signal| *signal >= least).await.is_err() {
+        if self.signal.wait_for(|(signal, _)| *signal >= least).await.is_err() {
             std::future::pending::<()>().await;
         }
     }
@@ -200,11 +227,12 @@ impl Flows {
         if flow.draining.is_some() {
             return Err(Draining);
         }
-        if closing {
-            flow.send_signal(DrainSignal::Closing);
+        if let Some((signal, _)) = closing {
+            flow.send_signal(signal);
         }
         flow.open.send_modify(|open| *open += 1);
-        Ok(ConnectionGuard { flows: self.clone(), task, signal: flow.signal.subscribe() })
+        let restarts = flow.signal.borrow().1;
+        Ok(ConnectionGuard { flows: self.clone(), task, signal: flow.signal.subscribe(), restarts })
     }
 
     /// Returns whether `task` is draining.
@@ -251,6 +279,15 @@ impl Flows {
         self.lock().nodes.insert(node, Instant::now());
     }
 
+    /// Avoids `node`, and signals the open connections to its `tasks` to move once they are idle.
+    pub(super) fn restarting(&self, node: NodeId, tasks: impl Iterator<Item = TaskId>) {
+        let mut inner = self.lock();
+        inner.nodes.insert(node, Instant::now());
+        for flow in tasks.filter_map(|task| inner.tasks.get(&task)) {
+            flow.signal.send_modify(|(_, restarts)| *restarts += 1);
+        }
+    }
+
     /// Clears the recorded failure of `node`.
     pub(super) fn record_response(&self, node: NodeId) {
         self.lock().nodes.remove(&node);
@@ -278,16 +315,16 @@ impl Flows {
         *flow.open.borrow()
     }
 
-    /// Signals shutdown to all current and future connections.
-    pub(super) fn close(&self) {
+    /// Sends `Closing` or `Handover` to all current and future connections.
+    pub(super) fn close(&self, signal: DrainSignal) {
         let mut inner = self.lock();
-        inner.closing = true;
-        inner.tasks.values().for_each(|flow| flow.send_signal(DrainSignal::Closing));
+        inner.closing = Some((signal, Instant::now()));
+        inner.tasks.values().for_each(|flow| flow.send_signal(signal));
     }
 
-    /// Returns whether this node is shutting down.
-    pub(super) fn is_closing(&self) -> bool {
-        self.lock().closing
+    /// Returns `Closing` or `Handover` if this node is shutting down.
+    pub(super) fn closing(&self) -> Option<DrainSignal> {
+        self.lock().closing.map(|(signal, _)| signal)
     }
 
     /// Aborts all connections and returns their number.
@@ -323,8 +360,8 @@ mod tests {
     async fn closing_signal_reaches_all_connections_and_is_final() {
         let flows = Flows::default();
         let mut before = flows.enter(TASK).unwrap();
-        flows.close();
-        assert!(flows.is_closing());
+        flows.close(DrainSignal::Closing);
+        assert_eq!(flows.closing(), Some(DrainSignal::Closing));
         before.closed().await;
         let after = flows.enter(TASK).unwrap();
         assert_eq!((before.signal(), after.signal()), (DrainSignal::Closing, DrainSignal::Closing));
@@ -332,6 +369,28 @@ mod tests {
         assert_eq!(after.signal(), DrainSignal::Closing, "removing a task should not change the signal");
         assert_eq!(flows.abort_all(), 2);
         before.cut().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn peer_restart_moves_only_connections_that_were_open() {
+        let flows = Flows::default();
+        let mut before = flows.enter(TASK).unwrap();
+        flows.restarting(NODE, [TASK].into_iter());
+        let after = flows.enter(TASK).unwrap();
+        assert_eq!(
+            (before.next_signal().await, after.signal()),
+            (DrainSignal::Draining, DrainSignal::Active)
+        );
+        assert_eq!(flows.load(TASK, NODE), (2, true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn handover_closes_flows_after_grace_period() {
+        let (flows, started) = (Flows::default(), Instant::now());
+        let mut flow = flows.enter(TASK).unwrap();
+        flows.close(DrainSignal::Handover);
+        flow.closed().await;
+        assert_eq!(started.elapsed(), HANDOVER_GRACE);
     }
 
     #[tokio::test(start_paused = true)]

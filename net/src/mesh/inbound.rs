@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::client::{ConnectFailure, LAST_CONNECT_TIMEOUT, connect_local};
-use super::flows::ConnectionGuard;
+use super::flows::{ConnectionGuard, DrainSignal};
 use super::permits::{ConnectionPermit, Source};
 use super::upstream::Upstream;
 use super::{Shared, copy, stats, udp};
@@ -36,6 +36,7 @@ pub(super) async fn serve(
     let (status, made) = match connect(&shared, from, &body).await {
         Ok(made) => (connect_status::CONNECTED, Some(made)),
         Err(ConnectFailure::Draining) => (connect_status::DRAINING, None),
+        Err(ConnectFailure::Restarting) => (connect_status::RESTARTING, None),
         Err(ConnectFailure::Failed(why) | ConnectFailure::Silent(why)) => {
             tracing::debug!(node = %from, why, "failed to connect to task for another node");
             (connect_status::FAILED, None)
@@ -83,19 +84,22 @@ async fn connect(
 ) -> Result<(Task, ConnectionGuard, ConnectionPermit), ConnectFailure> {
     let request: ConnectRequest =
         codec::decode(body).map_err(|error| ConnectFailure::Failed(error.to_string()))?;
-    if shared.flows.is_closing() || shared.flows.is_draining(request.task) {
+    if shared.flows.is_draining(request.task) {
         return Err(ConnectFailure::Draining);
+    }
+    let closing = || match shared.flows.closing()? {
+        DrainSignal::Handover => Some(ConnectFailure::Restarting),
+        _ => Some(ConnectFailure::Draining),
+    };
+    if let Some(failure) = closing() {
+        return Err(failure);
     }
     let route = route(shared, from, &request).await?;
     let counted = shared.flows.enter(request.task).map_err(|_| ConnectFailure::Draining)?;
     let permit = shared.permits.connection(Source::Node(from)).ok_or_else(|| {
         // The mesh acquires all permits when it shuts down. A missing permit may therefore mean
         // that the mesh is closing, not that the connection limit was reached.
-        if shared.flows.is_closing() {
-            ConnectFailure::Draining
-        } else {
-            ConnectFailure::Failed("too many open connections on this node".into())
-        }
+        closing().unwrap_or_else(|| ConnectFailure::Failed("too many open connections on this node".into()))
     })?;
     let task = match request.protocol {
         Protocol::Tcp => Task::Tcp(connect_local(shared, &route, &request, LAST_CONNECT_TIMEOUT).await?),

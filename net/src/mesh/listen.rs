@@ -11,15 +11,17 @@ use std::time::Duration;
 use shoal_core::mesh::{Route, RouteChange, RouteOwner, addresses_to_bind};
 use shoal_core::model::Protocol;
 use socket2::SockFilter;
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use super::flows::DrainSignal;
 use super::stats::{Port, PortCounters, PortStats, add};
 use super::table::{BindAddress, Published, Table};
 use super::{Shared, client, udp};
+use crate::handover::{self, Inherit, Inheritable};
 use crate::own_addresses;
 
 const BACKLOG: u32 = 4096;
@@ -177,6 +179,11 @@ impl Listeners {
         ports.into_values().flat_map(|listening| listening.tasks).map(|(task, _)| task).collect()
     }
 
+    /// Returns whether any UDP port is being served.
+    pub(super) fn has_udp(&self) -> bool {
+        self.listening.keys().any(|address| address.protocol == Protocol::Udp)
+    }
+
     pub(super) fn clear(&mut self) {
         self.closed = true;
         self.rows.clear();
@@ -246,14 +253,14 @@ async fn listen(
             tokio::select! {
                 biased;
                 () = closes(&mut closing) => {}
-                listener = bind_with_retry(bind_address, &error, bind) => {
+                listener = bind_with_retry(bind_address, "tcp", &error, bind) => {
                     let _open = open();
-                    accept(&shared, bind_address, &counters, listener, closing).await;
+                    accept(&shared, bind_address, &counters, &listener, closing).await;
                 }
             }
         }
         Protocol::Udp => {
-            let socket = bind_with_retry(bind_address, &error, udp::Socket::bind).await;
+            let socket = bind_with_retry(bind_address, "udp", &error, udp::Socket::bind).await;
             let _open = open();
             udp::serve(Arc::clone(&shared), bind_address, counters, socket).await;
         }
@@ -263,19 +270,21 @@ async fn listen(
     }
 }
 
-/// Binds a port, retrying with backoff until it succeeds.
-async fn bind_with_retry<T>(
+/// Inherits a port from the previous daemon, or binds it, retrying with backoff until it succeeds.
+async fn bind_with_retry<T: Inherit>(
     bind_address: BindAddress,
+    kind: &str,
     error: &Mutex<String>,
     bind: impl Fn(Address, u16) -> io::Result<T>,
-) -> T {
+) -> Inheritable<T> {
     let port = bind_address.number;
     let address = bind_address.address.map_or_else(|| "this host".to_owned(), |at| at.to_string());
     let describe = |cause: &io::Error, retry_in: Duration| {
         tracing::warn!(port, error = %cause, ?retry_in, "failed to listen on published port");
         format!("port {port} of {address}: {cause}")
     };
-    crate::host::bind::bind_with_retry(BIND_RETRY, error, || bind(bind_address.address, port), describe).await
+    let open = || handover::open(&bind_address.handover_name(kind), || bind(bind_address.address, port));
+    crate::host::bind::bind_with_retry(BIND_RETRY, error, open, describe).await
 }
 
 /// Accepts clients until the mesh shuts down.
@@ -283,21 +292,30 @@ async fn accept(
     shared: &Arc<Shared>,
     bind_address: BindAddress,
     counters: &Arc<PortCounters>,
-    listener: TcpListener,
+    listener: &TcpListener,
     mut closing: watch::Receiver<bool>,
 ) {
-    let accept_one = async || match listener.accept().await {
-        Ok((stream, from)) => {
-            add(&counters.accepted, 1);
-            // Take the permit before spawning the client's handler. Shutdown waits for all permits
-            // to be released, so it would miss a client that did not hold a permit yet.
-            let Some(permit) = shared.permits.connection(from.ip().into()) else {
-                add(&counters.refused, 1);
-                return client::reset(&stream);
-            };
-            let client = client::Client { stream, from, permit };
-            tokio::spawn(client::serve(Arc::clone(shared), bind_address, Arc::clone(counters), client));
+    let serve = |stream: TcpStream, from: SocketAddr| {
+        add(&counters.accepted, 1);
+        // Take the permit before spawning the client's handler. Shutdown waits for all permits to be
+        // released, so it would miss a client that did not hold a permit yet.
+        let Some(permit) = shared.permits.connection(from.ip().into()) else {
+            add(&counters.refused, 1);
+            return client::reset(&stream);
+        };
+        let client = client::Client { stream, from, permit };
+        tokio::spawn(client::serve(Arc::clone(shared), bind_address, Arc::clone(counters), client));
+    };
+    let inherited = bind_address.handover_name(client::HANDOVER_KIND);
+    while let Some(stream) = handover::claim::<TcpStream>(&inherited) {
+        if let Ok(from) = stream.peer_addr() {
+            serve(stream, from);
         }
+        // Let the other threads take their share.
+        tokio::task::yield_now().await;
+    }
+    let accept_one = async || match listener.accept().await {
+        Ok((stream, from)) => serve(stream, from),
         Err(error) => {
             tracing::debug!(port = bind_address.number, %error, "failed to accept connection");
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
@@ -312,7 +330,11 @@ async fn accept(
             () = accept_one() => {}
         }
     }
-    if let Err(error) = drop_syns(&listener) {
+    if shared.flows.closing() == Some(DrainSignal::Handover) {
+        // New clients wait in the accept queue for the next daemon.
+        return;
+    }
+    if let Err(error) = drop_syns(listener) {
         tracing::debug!(port = bind_address.number, %error, "failed to block new connections before closing listener");
     }
     let last = async {

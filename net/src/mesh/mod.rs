@@ -40,8 +40,8 @@ use tokio::sync::watch;
 use crate::limits::ConcurrencyLimit;
 use crate::limits::open_files;
 use crate::runtime::threads::Threads;
-use crate::{Endpoint, FrameReceiver, FrameSender};
-use flows::Flows;
+use crate::{Endpoint, FrameReceiver, FrameSender, Kind, handover};
+use flows::{DrainSignal, Flows};
 use listen::Listeners;
 use permits::Permits;
 use table::Table;
@@ -58,6 +58,10 @@ const AWAITED_ROUTES_MAX: (usize, usize) = (8_192, 1_024);
 const ADDRESS_AGE_MIN: Duration = Duration::from_secs(1);
 /// How long to wait for aborted connections to close their sockets.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(200);
+/// Timeout for announcing a restart to another node.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for tasks to respond to the last UDP datagrams before a handover.
+const LAST_DATAGRAM_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Resolves the addresses of local containers.
 pub trait Addresses: Send + Sync + 'static {
@@ -85,6 +89,8 @@ pub(crate) struct Shared {
     changed: watch::Sender<u64>,
     /// Set when the mesh starts shutting down.
     closing: watch::Sender<bool>,
+    /// Set when UDP ports must leave new datagrams to the next daemon.
+    udp_paused: watch::Sender<bool>,
     flows: Flows,
     /// Cached addresses of local tasks, with the time of each lookup.
     known: Mutex<BTreeMap<TaskId, (IpAddr, Instant)>>,
@@ -164,6 +170,7 @@ impl Proxy {
             table: RwLock::default(),
             changed: watch::channel(0).0,
             closing: watch::channel(false).0,
+            udp_paused: watch::channel(false).0,
             flows: Flows::default(),
             known: Mutex::default(),
             options: Mutex::default(),
@@ -261,14 +268,38 @@ impl Proxy {
         }
     }
 
+    /// Moves idle connections away from the tasks of a node whose daemon is about to restart.
+    pub fn peer_restarting(&self, node: NodeId) {
+        self.shared.flows.restarting(node, self.shared.table().tasks_on(node).into_iter());
+    }
+
+    /// Notifies the nodes that have connections to local tasks, without waiting for their responses.
+    fn announce_restart(&self) {
+        for peer in self.shared.endpoint.mesh_callers() {
+            let endpoint = self.shared.endpoint.clone();
+            self.threads.next().spawn(async move {
+                if let Err(error) = endpoint.call(&peer, Kind::Restarting, Vec::new(), ANNOUNCE_TIMEOUT).await
+                {
+                    tracing::debug!(%error, node = ?peer.node_id, "failed to announce restart");
+                }
+            });
+        }
+    }
+
     /// Shuts down gracefully: stops accepting clients, completes requests in progress and closes
     /// idle connections. Aborts any connections that are still open after the timeout `most`.
+    ///
+    /// During a [`handover`], the ports and the idle connections stay open for the next daemon.
     pub async fn close(&self, most: Duration) {
+        let is_handover = handover::has_begun();
+        self.shared.flows.close(if is_handover { DrainSignal::Handover } else { DrainSignal::Closing });
         let ports = {
             let mut listeners = self.listeners.lock();
             listeners.close(&self.shared)
         };
-        self.shared.flows.close();
+        if is_handover {
+            self.announce_restart();
+        }
         let over = async {
             for port in ports {
                 let _ = port.await;
@@ -279,6 +310,10 @@ impl Proxy {
             let broken = self.shared.flows.abort_all();
             tracing::info!(broken, ?most, "drain timed out during shutdown; closed remaining connections");
             let _ = tokio::time::timeout(ABORT_TIMEOUT, self.shared.permits.empty()).await;
+        }
+        if is_handover && self.listeners.lock().has_udp() {
+            self.shared.udp_paused.send_replace(true);
+            tokio::time::sleep(LAST_DATAGRAM_TIMEOUT).await;
         }
         self.stop();
     }

@@ -26,6 +26,14 @@ pub(super) struct BindAddress {
     pub(super) address: Option<IpAddr>,
 }
 
+impl BindAddress {
+    /// Returns the name under which the next daemon inherits this port's sockets of one `kind`.
+    pub(super) fn handover_name(self, kind: &str) -> String {
+        let address = self.address.map_or_else(|| "*".to_owned(), |address| address.to_string());
+        format!("published {kind} {address} {}", self.number)
+    }
+}
+
 /// Immutable snapshot of all routes. Each update creates a new table.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Table {
@@ -132,6 +140,12 @@ impl Table {
 
     pub(super) fn has(&self, owner: RouteOwner) -> bool {
         self.routes.contains_key(&owner)
+    }
+
+    /// Returns the backends on `node`.
+    pub(super) fn tasks_on(&self, node: NodeId) -> Vec<TaskId> {
+        let backends = self.routes.values().flat_map(|route| route.backends.iter());
+        backends.filter(|backend| backend.node == node).map(|backend| backend.task).collect()
     }
 
     /// Returns whether `task` runs on this node and accepts traffic.

@@ -5,6 +5,8 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +25,7 @@ use super::table::BindAddress;
 use super::unread::UnreadLimit;
 use super::upstream::Upstream;
 use super::{Shared, listen};
+use crate::handover::{Inherit, Inheritable};
 use crate::limits::{EvictablePermit, EvictingLimit, evicted};
 use crate::transport::{Rx, Tx};
 
@@ -60,6 +63,10 @@ impl Socket {
             socket.bind(&addr.into())?;
             Ok(socket.into())
         })?;
+        Self::new(socket)
+    }
+
+    fn new(socket: std::net::UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new((&socket).into())?;
         allow_fragments(&socket);
         Ok(Self { socket: UdpSocket::from_std(socket)?, state })
@@ -82,6 +89,18 @@ impl Socket {
             Transmit { destination: client, ecn: None, contents, segment_size: None, src_ip: from };
         let send = || self.state.try_send(UdpSockRef::from(&self.socket), &transmit);
         self.socket.async_io(Interest::WRITABLE, send).await
+    }
+}
+
+impl AsFd for Socket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+impl Inherit for Socket {
+    fn inherit(fd: OwnedFd) -> io::Result<Self> {
+        Self::new(fd.into())
     }
 }
 
@@ -131,14 +150,21 @@ pub(super) async fn serve(
     shared: Arc<Shared>,
     bind_address: BindAddress,
     counters: Arc<PortCounters>,
-    socket: Socket,
+    socket: Inheritable<Socket>,
 ) {
     let (socket, flows) = (Arc::new(socket), Flows::default());
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     let mut scope = tokio::task::JoinSet::new();
+    let mut paused = shared.udp_paused.subscribe();
+    let mut paused = pin!(async { drop(paused.wait_for(|paused| *paused).await) });
     loop {
         while scope.try_join_next().is_some() {}
-        let meta = match socket.receive(&mut buffer).await {
+        let received = tokio::select! {
+            biased;
+            () = &mut paused => break,
+            received = socket.receive(&mut buffer) => received,
+        };
+        let meta = match received {
             Ok(meta) => meta,
             Err(error) => {
                 tracing::debug!(port = bind_address.number, %error, "failed to receive datagram");
@@ -168,6 +194,8 @@ pub(super) async fn serve(
             });
         }
     }
+    // New datagrams wait for the next daemon, while the flows pass on their last responses.
+    while scope.join_next().await.is_some() {}
 }
 
 /// Queues a datagram for its flow. If there is no open flow, returns the datagram to the caller. If
@@ -186,7 +214,7 @@ fn enqueue(
 }
 
 struct Client {
-    socket: Arc<Socket>,
+    socket: Arc<Inheritable<Socket>>,
     addr: SocketAddr,
     dst_ip: Option<IpAddr>,
     rx: mpsc::Receiver<Waiting>,
@@ -550,7 +578,7 @@ mod tests {
             assert!(queue.push(Bytes::from_static(b"never taken")));
             let at = IpAddr::from([127, 0, 0, 1]);
             let mut client = Client {
-                socket: Arc::new(Socket::bind(Some(at), 0).unwrap()),
+                socket: Arc::new(Inheritable::new("test", Socket::bind(Some(at), 0).unwrap()).unwrap()),
                 addr: (at, 9).into(),
                 dst_ip: None,
                 rx,

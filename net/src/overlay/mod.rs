@@ -8,6 +8,7 @@
 //! restarts.
 
 mod conntrack;
+mod device;
 mod drop_counters;
 mod firewall;
 mod generation;
@@ -29,12 +30,12 @@ use shoal_core::task::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tun_rs::DeviceBuilder;
 
 use crate::runtime::task_scope::Scope;
 use crate::runtime::threads::Threads;
 use crate::{Endpoint, FrameReceiver, FrameSender};
 use conntrack::{HANDSHAKE_GRACE, Handshakes};
+use device::Device;
 use drop_counters::RefusedPacketCounts;
 use firewall::Firewall;
 use host::Kernel;
@@ -60,7 +61,7 @@ const SLOW_UPDATE_THRESHOLD: Duration = Duration::from_millis(20);
 const UPDATE_PAUSE_MAX: Duration = Duration::from_millis(250);
 /// Maximum time that a task waits for its networks to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
-/// MTU of the TUN device, equal to the MTU of the bridges. The tunnel carries packets of any size,
+/// MTU of the TUN device, and the largest MTU of a bridge. The tunnel carries packets of any size,
 /// so the MTU does not need to leave room for tunnel headers.
 const MTU: u16 = 1500;
 
@@ -275,13 +276,14 @@ impl Overlay {
     /// # Errors
     /// Returns the reason if setup fails or times out.
     pub async fn attach(&self, task: TaskId, endpoints: &[TaskNetwork]) -> Result<(), String> {
+        let endpoints: Vec<TaskNetwork> = endpoints.iter().filter(|it| it.is_overlay()).cloned().collect();
         if endpoints.is_empty() {
             return Ok(());
         }
         let mut done = self.0.done.subscribe();
         let number = self.0.change(|desired| {
             desired.containers += 1;
-            desired.tasks.insert(task, endpoints.to_vec());
+            desired.tasks.insert(task, endpoints.clone());
         });
         let ready = done.wait_for(|done| done.number >= number);
         match tokio::time::timeout(READY_TIMEOUT, ready).await {
@@ -606,7 +608,11 @@ fn put(
         return Ok(());
     }
     here.device = !inner.one_host;
+    let is_first = !kernel.has_rules();
     kernel.put(nft_rules::rules(&here, table), &nft_rules::routes(&here, table), recheck)?;
+    if is_first || recheck {
+        host::extend_half_closed_timeout();
+    }
     kernel.set_neighbours(&nft_rules::neighbours(&here, table), recheck)
 }
 
@@ -618,7 +624,7 @@ fn device(inner: &Arc<OverlayState>) -> Result<(), String> {
     }
     // The device must be created inside the runtime that reads from it.
     let _inside = inner.thread.enter();
-    let device = DeviceBuilder::new().name(DEVICE).mtu(MTU).offload(true).build_async();
+    let device = Device::open(DEVICE, MTU);
     let device = device.map_err(|error| {
         format!(
             "failed to create the overlay tunnel device ({error}): /dev/net/tun and CAP_NET_ADMIN \
@@ -657,6 +663,7 @@ mod tests {
             internal: false,
             attachable: false,
             pools: vec![pool],
+            kind: Default::default(),
         })
     }
 

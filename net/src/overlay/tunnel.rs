@@ -18,9 +18,10 @@ use shoal_wire::Kind;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tun_rs::AsyncDevice;
 
+use super::device::Device;
 use super::packet::{LENGTH, PACKET_MAX, VIRTIO_HEADER, ends};
+use crate::handover::Inheritable;
 use crate::limits::{ConcurrencyLimit, LogLimit};
 use crate::transport::stats::{add, count};
 use crate::transport::{Rx, Tx};
@@ -80,7 +81,7 @@ pub(super) struct Shared {
     pub(super) table: RwLock<Arc<OverlayTable>>,
     pub(super) counters: Counters,
     /// The TUN device. `None` until a network has a local task.
-    pub(super) device: RwLock<Option<Arc<AsyncDevice>>>,
+    pub(super) device: RwLock<Option<Arc<Inheritable<Device>>>>,
     peers: Mutex<BTreeMap<NodeId, Arc<PeerTunnel>>>,
     /// Limits the incoming streams per node.
     streams: Arc<ConcurrencyLimit<NodeId>>,
@@ -144,7 +145,7 @@ impl Shared {
 }
 
 /// Forwards packets from the device to other nodes until a read fails. Returns the error.
-pub(super) async fn egress(shared: Arc<Shared>, device: Arc<AsyncDevice>) -> std::io::Error {
+pub(super) async fn egress(shared: Arc<Shared>, device: Arc<Inheritable<Device>>) -> std::io::Error {
     let mut buffer = vec![0; PACKET_MAX];
     let mut batches: Vec<Batch> = Vec::new();
     loop {

@@ -46,7 +46,11 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         | Kind::Gossip
         | Kind::Probe
         | Kind::Instance
+        | Kind::Clock
+        | Kind::ImagesInUse
+        | Kind::Restarting
         | Kind::Connect
+        | Kind::VolumeData
         | Kind::Packets => role.is_some(),
         Kind::RaftAppend
         | Kind::RaftVote
@@ -57,7 +61,10 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         | Kind::AddVoter
         | Kind::RemoveVoter
         | Kind::Engine
+        | Kind::Diagnose
         | Kind::ContainerCall
+        | Kind::Restore
+        | Kind::VolumeCall
         | Kind::History => matches!(role, Some(Role::Manager)),
         Kind::PeerRedeem
         | Kind::PeerAuthenticate
@@ -98,11 +105,15 @@ pub(crate) const CALL_RATE_WINDOW: Duration = Duration::from_secs(10);
 #[must_use]
 pub const fn calls_max(kind: Kind) -> Option<usize> {
     match kind {
-        Kind::Renew | Kind::Stopping | Kind::Metrics => Some(20),
+        Kind::Renew | Kind::Stopping | Kind::Restarting | Kind::Metrics => Some(20),
+        // Each call reads all services and tasks, or runs the host's firewall tools.
+        Kind::ImagesInUse | Kind::Diagnose => Some(20),
         // Each stream carries many requests, which managers limit per client.
         Kind::Discovery => Some(50),
         // Each stream starts with the whole catalog.
         Kind::Feed => Some(50),
+        // Each call lists the node's containers.
+        Kind::Restore => Some(40),
         // Sent once per connection, and the number of connections is limited too.
         Kind::Reauthenticate => Some(500),
         Kind::Session | Kind::Attach | Kind::Image | Kind::ImageContent => Some(200),
@@ -218,6 +229,18 @@ mod tests {
             }
             assert!(allowed(Some(Role::Manager), kind.protocol(), *kind));
         }
+    }
+
+    #[test]
+    fn only_managers_may_run_checks_on_another_node() {
+        assert!(allowed(Some(Role::Manager), Protocol::Mesh, Kind::Diagnose));
+        assert!(!allowed(Some(Role::Worker), Protocol::Mesh, Kind::Diagnose));
+    }
+
+    #[test]
+    fn only_managers_may_announce_a_restore() {
+        assert!(allowed(Some(Role::Manager), Protocol::Mesh, Kind::Restore));
+        assert!(!allowed(Some(Role::Worker), Protocol::Mesh, Kind::Restore));
     }
 
     #[test]

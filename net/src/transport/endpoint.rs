@@ -192,6 +192,8 @@ pub(crate) struct EndpointState {
     /// The last known list of managers, plus any that a manager has reported since. Empty if
     /// unknown.
     managers: RwLock<BTreeSet<NodeId>>,
+    /// See [`Endpoint::set_epoch`].
+    epoch: RwLock<u64>,
     /// The Shoal version that each node reported when it last connected.
     peer_versions: Mutex<BTreeMap<NodeId, ShoalVersion>>,
 }
@@ -250,6 +252,9 @@ impl EndpointState {
         let Some(identity) = identity.filter(|identity| identity.role == Role::Manager) else {
             return Err("the peer does not have a manager certificate");
         };
+        if identity.as_of < *self.epoch.read() {
+            return Err("the peer was a manager before the cluster was restored from a backup");
+        }
         let managers = self.managers.read();
         // A manager promoted after this node's last renewal may be missing from the list. Such a
         // manager is recognized by its certificate, which is newer than this node's certificate.
@@ -513,6 +518,7 @@ impl Endpoint {
             credentials: RwLock::default(),
             banned: RwLock::default(),
             managers: RwLock::default(),
+            epoch: RwLock::default(),
             peer_versions: Mutex::default(),
         });
         inner.scope.spawn(server::accept_all(inner.clone()));
@@ -545,6 +551,7 @@ impl Endpoint {
             inner.tracked.close(|_| true, close::DONE, server::LEFT);
             self.set_banned(BTreeSet::new());
             self.set_managers(BTreeSet::new());
+            self.set_epoch(0);
         }
     }
 
@@ -616,6 +623,21 @@ impl Endpoint {
         *self.0.managers.write() = managers;
     }
 
+    /// Sets the first index of a cluster that was restored from a backup. Managers with an older
+    /// certificate belong to the lost cluster, and may no longer serve this node.
+    pub fn set_epoch(&self, epoch: u64) {
+        if std::mem::replace(&mut *self.0.epoch.write(), epoch) < epoch {
+            self.0.pool.clear();
+            self.0.renewed.notify_one();
+        }
+    }
+
+    /// Returns the value set by [`Self::set_epoch`], or 0.
+    #[must_use]
+    pub fn epoch(&self) -> u64 {
+        *self.0.epoch.read()
+    }
+
     /// Registers the hosts of cluster members, so that a flood of connections from unknown hosts
     /// cannot lock the members out.
     pub fn set_member_hosts(&self, hosts: impl IntoIterator<Item = IpAddr>) {
@@ -658,6 +680,12 @@ impl Endpoint {
         let mut nodes = std::mem::take(&mut *self.0.failed_data_dials.lock());
         nodes.extend(self.0.tracked.silent_data_peers(KEEP_ALIVE * 2));
         nodes
+    }
+
+    /// Returns the nodes that may have connections to this node's tasks.
+    pub(crate) fn mesh_callers(&self) -> Vec<Peer> {
+        let callers = self.0.tracked.callers(Protocol::Mesh).into_iter();
+        callers.map(|(node, addr)| Peer { node_id: Some(node), addr }).collect()
     }
 
     /// Closes all connections to `node` without banning it.

@@ -213,6 +213,21 @@ impl Tracked {
         open.map(|known| known.connection.clone()).collect()
     }
 
+    /// Returns the nodes that have streams on a `protocol` connection that they opened.
+    pub(crate) fn callers(&self, protocol: Protocol) -> Vec<(NodeId, SocketAddr)> {
+        let is_active = |known: &&TrackedConnection| {
+            known.opened == Opened::ByPeer
+                && known.protocol() == Some(protocol)
+                && known.closed().is_none()
+                && known.is_used()
+        };
+        let tracked = self.lock();
+        tracked
+            .iter()
+            .filter_map(|(node, list)| Some(((*node)?, list.iter().rfind(is_active)?.remote())))
+            .collect()
+    }
+
     /// Records the certificates that the peer presented during reauthentication.
     pub(crate) fn set_proven(&self, id: usize, certificates: Vec<u8>) {
         // Both ends of a node's connection to itself may have the same ID.

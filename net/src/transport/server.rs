@@ -141,6 +141,9 @@ pub(crate) const fn is_stream(kind: Kind) -> bool {
         | Kind::Image
         | Kind::ImageContent
         | Kind::ContainerCall
+        | Kind::Restore
+        | Kind::VolumeCall
+        | Kind::VolumeData
         | Kind::Discovery
         | Kind::Feed => true,
         Kind::Hello
@@ -160,6 +163,7 @@ pub(crate) const fn is_stream(kind: Kind) -> bool {
         | Kind::Routes
         | Kind::Attach
         | Kind::Stopping
+        | Kind::Restarting
         | Kind::Input
         | Kind::Metrics
         | Kind::Wake
@@ -167,6 +171,9 @@ pub(crate) const fn is_stream(kind: Kind) -> bool {
         | Kind::Gossip
         | Kind::Probe
         | Kind::Instance
+        | Kind::Clock
+        | Kind::Diagnose
+        | Kind::ImagesInUse
         | Kind::History => false,
         // The `peer` module serves these.
         Kind::PeerRedeem

@@ -27,6 +27,9 @@ async fn send(endpoint: &Endpoint, to: &Peer, kind: Kind) -> Result<(), CallErro
             | Kind::Image
             | Kind::ImageContent
             | Kind::ContainerCall
+            | Kind::Restore
+            | Kind::VolumeCall
+            | Kind::VolumeData
             | Kind::Discovery
             | Kind::Feed
     ) {
@@ -65,12 +68,14 @@ fn may(role: Role, kind: Kind) -> bool {
         | Kind::Image
         | Kind::ImageContent
         | Kind::Stopping
+        | Kind::Restarting
         | Kind::Metrics
         | Kind::Wake
         | Kind::Probe
         | Kind::Instance
         | Kind::Gossip
         | Kind::Connect
+        | Kind::VolumeData
         | Kind::Packets => true,
         _ => role == Role::Manager,
     }
@@ -92,7 +97,7 @@ pub async fn each_role_can_send_only_allowed_kinds(test_net: Arc<dyn TestNetwork
             if result.is_ok() { allowed += 1 } else { denied += 1 }
         }
     }
-    assert_eq!((allowed, denied), (18 + 29, 2 * Kind::ALL.len() - 47));
+    assert_eq!((allowed, denied), (20 + 33, 2 * Kind::ALL.len() - 53));
 }
 
 pub async fn call_rate_limit_is_per_node_and_kind(test_net: Arc<dyn TestNetwork>) {
@@ -180,11 +185,15 @@ pub async fn worker_cannot_serve_requests_meant_for_managers(test_net: Arc<dyn T
                     Kind::Gossip
                         | Kind::Probe
                         | Kind::Instance
+                        | Kind::Restarting
                         | Kind::Connect
                         | Kind::Packets
                         | Kind::Engine
                         | Kind::History
                         | Kind::ContainerCall
+                        | Kind::Restore
+                        | Kind::VolumeCall
+                        | Kind::VolumeData
                 );
                 let is_fine = between_nodes && (to.node_id.is_some() || kind.protocol() == Protocol::Gossip);
                 assert_eq!(

@@ -163,6 +163,13 @@ kinds! {
     /// `()` → `v1::Instance`. Identifies the daemon process, to detect two hosts with the same node
     /// ID.
     Instance = 70 in Gossip,
+    /// Any padding → `Timestamp`. Returns the node's time, to test the path and compare clocks.
+    Clock = 71 in Gossip,
+    /// `()` → `Vec<v1::Finding>`. Runs the checks of `shoal doctor`. Only managers may send it.
+    Diagnose = 72 in Mesh,
+    /// `BTreeSet<String>` → `BTreeSet<String>`. Returns the image digests and names in the request
+    /// that the cluster uses. Served by any manager.
+    ImagesInUse = 73 in Dispatch,
     /// A stream that proxies a connection to a task. The caller sends `v1::ConnectRequest` and
     /// receives a `v1::connect_status` byte. The connection's data follows in both directions.
     Connect = 80 in Mesh,
@@ -174,6 +181,18 @@ kinds! {
     /// A stream on which the caller sends one `v1::ContainerCall` after the empty first frame, and
     /// receives `v1::ContainerReply` frames. Only managers may open it.
     ContainerCall = 83 in Mesh,
+    /// `v1::VolumeCall` → a stream of `v1::VolumeReply`. Runs one step of a volume move until it ends
+    /// or the stream is closed. Only managers may open it.
+    VolumeCall = 86 in Mesh,
+    /// A stream on which the target of a move presents a `v1::VolumeTicket` and receives one pass of
+    /// the volume.
+    VolumeData = 87 in Mesh,
+    /// `()` → `()`. Announces that the caller's daemon is about to restart, so that idle connections
+    /// move away from its tasks.
+    Restarting = 95 in Mesh,
+    /// `v1::RestoreNotice` → a stream of `v1::RestoreReply`. Announces a cluster that was restored
+    /// from a backup, and collects the node's tasks. Only managers may open it.
+    Restore = 90 in Mesh,
     /// A one-way stream of overlay packets. Each has a `u32` length prefix, followed by its virtio
     /// header and the IP packet.
     Packets = 96 in Overlay,

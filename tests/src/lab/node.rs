@@ -152,21 +152,35 @@ impl Host {
         self.inside().suspend(freeze, &self.node_pid_file(), self.node.as_ref())
     }
 
-    /// Stops the node with SIGTERM and returns how long the shutdown took.
+    /// Replaces the node with a new process that takes over its sockets, and returns how long that
+    /// took.
+    ///
+    /// # Errors
+    /// See [`Self::stop_node`] and [`Self::start_node`].
+    pub fn restart_node(&mut self) -> Result<Duration> {
+        Ok(self.stop_node_with("TERM")? + self.start_node(&[])?)
+    }
+
+    /// Stops the node with SIGINT, which closes its ports, and returns how long the shutdown took.
     ///
     /// # Errors
     /// Returns an error if the node is not running, does not exit in time or exits with a non-zero
     /// code.
     pub fn stop_node(&mut self) -> Result<Duration> {
+        self.stop_node_with("INT")
+    }
+
+    /// Like [`Self::stop_node`], with a signal such as `TERM`.
+    pub fn stop_node_with(&mut self, signal: &str) -> Result<Duration> {
         let mut child =
             self.node.take().with_context(|| format!("no node is running on h{}", self.number()))?;
         let started = Instant::now();
-        self.inside().signal("TERM", &self.node_pid_file())?;
+        self.inside().signal(signal, &self.node_pid_file())?;
         let Some(status) = sh::wait(&mut child, STOP_MAX) else {
             self.inside().signal("KILL", &self.node_pid_file())?;
-            bail!("the node of h{} did not stop within {STOP_MAX:?} of SIGTERM", self.number());
+            bail!("the node of h{} did not stop within {STOP_MAX:?} of SIG{signal}", self.number());
         };
-        ensure!(status.success(), "the node of h{} exited with {status} after SIGTERM", self.number());
+        ensure!(status.success(), "the node of h{} exited with {status} after SIG{signal}", self.number());
         Ok(started.elapsed())
     }
 

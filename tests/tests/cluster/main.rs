@@ -6,6 +6,7 @@
 //! Docker Swarm instead. This confirms that they expect the same behavior as Swarm has.
 
 mod autolock;
+mod backups;
 mod balancing;
 mod ca_rotation;
 mod catalog;
@@ -17,14 +18,17 @@ mod daemon_downtime;
 mod dashboard;
 mod database;
 mod datacenters;
+mod differential;
 mod disks;
 mod docs;
+mod doctor;
 mod drain;
 mod engines;
 mod exhaustion;
 mod faults;
 mod floods;
 mod form;
+mod handover;
 mod health;
 mod images;
 mod intruders;
@@ -35,6 +39,8 @@ mod loss;
 mod members;
 mod mesh;
 mod metrics;
+mod migration;
+mod network_options;
 mod networks;
 mod one_host;
 mod package;
@@ -55,9 +61,11 @@ mod schedules;
 mod services;
 mod stacks;
 mod streams;
+mod traefik;
 mod up;
 mod upgrades;
 mod user_errors;
+mod volume_moves;
 mod volumes;
 
 use std::process::ExitCode;
@@ -80,6 +88,8 @@ fn main() -> ExitCode {
     let long = [upgrades::scenarios(), postgres_ha::scenarios()].concat();
     let scenarios = [
         &long,
+        &traefik::scenarios(),
+        &migration::scenarios(),
         database::SCENARIOS,
         one_host::SCENARIOS,
         proxies::SCENARIOS,
@@ -88,11 +98,13 @@ fn main() -> ExitCode {
         scaling::SCENARIOS,
         replacement::SCENARIOS,
         volumes::SCENARIOS,
+        volume_moves::SCENARIOS,
         cleanup::SCENARIOS,
         streams::SCENARIOS,
         leaders::SCENARIOS,
         loss::SCENARIOS,
         networks::SCENARIOS,
+        network_options::SCENARIOS,
         engines::SCENARIOS,
         images::SCENARIOS,
         mesh::SCENARIOS,
@@ -103,13 +115,16 @@ fn main() -> ExitCode {
         leaderless::SCENARIOS,
         corruption::SCENARIOS,
         quorum::SCENARIOS,
+        backups::SCENARIOS,
         disks::SCENARIOS,
         restarts::SCENARIOS,
+        handover::SCENARIOS,
         ca_rotation::SCENARIOS,
         datacenters::SCENARIOS,
         catalog::SCENARIOS,
         members::SCENARIOS,
         conditions::SCENARIOS,
+        doctor::SCENARIOS,
         health::SCENARIOS,
         ports::SCENARIOS,
         package::SCENARIOS,
@@ -118,6 +133,7 @@ fn main() -> ExitCode {
         docs::SCENARIOS,
         stacks::SCENARIOS,
         clients::SCENARIOS,
+        differential::SCENARIOS,
         jobs::SCENARIOS,
         schedules::SCENARIOS,
         autolock::SCENARIOS,

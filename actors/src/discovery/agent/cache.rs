@@ -33,7 +33,7 @@ pub(crate) struct CatalogCache {
 }
 
 impl CatalogCache {
-    pub(super) async fn load(&self) -> Option<Received> {
+    pub(crate) async fn load(&self) -> Option<Received> {
         let Stored::V1 { node, updates } = cache_file::load(&*self.disk, CATALOG_FILE).await?;
         let (mut view, index) = (View::default(), updates.last()?.completes?);
         updates.into_iter().for_each(|update| view.apply(update));

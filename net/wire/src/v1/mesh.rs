@@ -55,4 +55,6 @@ pub mod connect_status {
     pub const FAILED: u8 = 1;
     /// The task is draining and accepts no new connections.
     pub const DRAINING: u8 = 2;
+    /// The node's daemon is restarting, so a later attempt may succeed.
+    pub const RESTARTING: u8 = 3;
 }

@@ -102,15 +102,15 @@ fn signal(process: ProcessId, signal: libc::c_int) {
     }
 }
 
-/// Sends SIGTERM to the daemons, then SIGKILL to those still running after `grace`. Returns the
-/// number killed.
+/// Sends SIGINT to the daemons, which closes their ports at once, then SIGKILL to those still running
+/// after `grace`. Returns the number killed.
 pub(crate) async fn stop(processes: &[ProcessId], grace: Duration) -> usize {
     let ours: Vec<ProcessId> = processes.iter().copied().filter(|p| is_running(*p) && is_node(*p)).collect();
-    stop_all(&ours, grace).await
+    stop_all(&ours, libc::SIGINT, grace).await
 }
 
-async fn stop_all(ours: &[ProcessId], grace: Duration) -> usize {
-    ours.iter().for_each(|process| signal(*process, libc::SIGTERM));
+async fn stop_all(ours: &[ProcessId], first: libc::c_int, grace: Duration) -> usize {
+    ours.iter().for_each(|process| signal(*process, first));
     let asked = Instant::now();
     while ours.iter().any(|process| is_running(*process)) && asked.elapsed() < grace {
         sleep(POLL).await;
@@ -133,7 +133,7 @@ pub(crate) async fn stop_marked(mark: &str, grace: Duration) -> usize {
         .filter(|pid| u32::try_from(*pid).is_ok_and(|pid| pid != own) && has_variable(*pid, mark))
         .filter_map(|pid| Some(ProcessId { pid, start_ticks: stat(pid)?.start_ticks }))
         .collect();
-    stop_all(&marked, grace).await;
+    stop_all(&marked, libc::SIGTERM, grace).await;
     marked.len()
 }
 
@@ -210,7 +210,7 @@ mod tests {
         // The executable is not named `node`, so `stop` must leave the process alone.
         assert_eq!(stop(&[process], Duration::from_millis(50)).await, 0);
         assert!(is_running(process));
-        stop_all(&[process], Duration::from_secs(5)).await;
+        stop_all(&[process], libc::SIGTERM, Duration::from_secs(5)).await;
         assert!(!is_running(process));
     }
 }
