@@ -42,7 +42,7 @@ fn port(host: usize) -> u16 {
 
 /// Restarts a worker and then the leader, while clients that never retry use all of their sockets.
 fn restart_under_load(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let mut cluster = networks::form(lab, peer, 3, 1)?;
+    let cluster = networks::form(lab, peer, 3, 1)?;
     let (token, leader) = (consul::enable(&cluster)?, cluster.leader(1)?);
     cluster.docker(1, &["network", "create", "--driver", "overlay", "--attachable", "back"])?;
     for host in [WORKER, leader] {
