@@ -65,7 +65,9 @@ pub fn run(
     cluster.docker(host, &args)
 }
 
-fn mounts(program: &str) -> Vec<String> {
+/// Returns the mounts that make `program` runnable as `/traffic` in a container.
+#[must_use]
+pub fn mounts(program: &str) -> Vec<String> {
     let bind = |source: &str, destination: &str| {
         format!("type=bind,source={source},destination={destination},readonly")
     };

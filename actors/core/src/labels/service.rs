@@ -1,18 +1,23 @@
 //! Service settings parsed from `shoal.*` labels.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::registry::UPDATE_PREFIX;
 use super::validate::validate;
 use super::{
-    AT_MOST_ONE, BALANCE, DRAIN, FAILURE_DELAY, HEAL_WEBHOOK, JobOptions, LabelError, PLACEMENT_AFFINITY,
-    PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY, PRIORITY, PROGRESS_DEADLINE, PROXY_PROTOCOL, REBALANCE,
-    RolloutSettings, ScaleOptions, Scope, heal,
+    AT_MOST_ONE, BALANCE, DRAIN, DRAIN_DELAY, FAILURE_DELAY, HEAL_WEBHOOK, JOB_RERUN, JobOptions, LabelError,
+    PLACEMENT_AFFINITY, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY, PRIORITY, PROGRESS_DEADLINE,
+    PROXY_PROTOCOL, REBALANCE, RolloutSettings, ScaleOptions, Scope, heal,
 };
 use crate::failure_policy::starts_first;
 use crate::model::{Expression, ServiceSpec};
 use crate::scheduler::Strategy;
 use crate::{mesh, storage};
+
+/// Drain delay of a service behind Traefik. By default, Traefik polls the task list every 15 s, and
+/// can take another 2 s to apply a change (`providersThrottleDuration`).
+const TRAEFIK_DELAY: Duration = Duration::from_secs(20);
 
 /// Typed access to the `shoal.*` labels of a service.
 ///
@@ -94,9 +99,12 @@ impl<'a> ServiceSettings<'a> {
     pub fn traffic(self) -> mesh::Options {
         let labels = &self.spec.labels;
         let drain = DRAIN.stored(labels);
+        let timeout = drain.unwrap_or_else(|| DRAIN.default_value());
+        let delay = DRAIN_DELAY.stored(labels).or_else(|| is_behind_traefik(labels).then_some(TRAEFIK_DELAY));
         mesh::Options {
-            drain: drain.unwrap_or_else(|| DRAIN.default_value()),
+            drain: timeout,
             is_drain_set: drain.is_some(),
+            drain_delay: delay.unwrap_or_default().min(timeout),
             proxy_header: PROXY_PROTOCOL.stored_or_default(labels),
             balance: BALANCE.stored_or_default(labels),
         }
@@ -115,6 +123,12 @@ impl<'a> ServiceSettings<'a> {
     /// schedule would run immediately.
     pub fn job(self) -> Result<JobOptions, LabelError> {
         JobOptions::from_labels(&self.spec.labels)
+    }
+
+    /// Returns whether this is a job that runs again after every update, as in Swarm.
+    #[must_use]
+    pub fn reruns_on_update(self) -> bool {
+        self.spec.mode.is_job() && !self.spec.is_scheduled() && JOB_RERUN.stored_or_default(&self.spec.labels)
     }
 
     /// Returns the rollout settings. If they are invalid, updates are rolling.
@@ -145,6 +159,16 @@ impl<'a> ServiceSettings<'a> {
     pub fn webhook(self) -> Option<String> {
         HEAL_WEBHOOK.stored(&self.spec.labels)
     }
+}
+
+/// Returns whether Traefik sends requests to the addresses of the service's tasks. Its Swarm
+/// provider needs at least a label with the port. With `lbswarm`, it uses the virtual IP instead.
+fn is_behind_traefik(labels: &BTreeMap<String, String>) -> bool {
+    let is = |key: &str, value: &str| labels.get(key).is_some_and(|it| it.eq_ignore_ascii_case(value));
+    labels.keys().any(|key| key.starts_with("traefik."))
+        && !is("traefik.enable", "false")
+        && !is("traefik.swarm.lbswarm", "true")
+        && !is("traefik.docker.lbswarm", "true")
 }
 
 fn check_failure_policy(spec: &ServiceSpec) -> Result<(), LabelError> {

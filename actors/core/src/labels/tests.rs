@@ -105,6 +105,24 @@ fn invalid_stored_label_does_not_affect_other_settings() {
 }
 
 #[test]
+fn drain_is_delayed_only_for_services_that_a_proxy_polls() {
+    let port = ("traefik.http.services.web.loadbalancer.server.port", "80");
+    for (labels, seconds) in [
+        (&[][..], 0),
+        (&[port], 20),
+        (&[port, ("traefik.enable", "False")], 0),
+        (&[port, ("traefik.swarm.lbswarm", "true")], 0),
+        (&[port, ("traefik.docker.lbswarm", "true")], 0),
+        (&[port, ("traefik.swarm.lbswarm", "false")], 20),
+        (&[port, ("shoal.drain", "5s")], 5),
+        (&[port, ("shoal.drain.delay", "0s")], 0),
+        (&[("shoal.drain.delay", "35s")], 35),
+    ] {
+        assert_eq!(spec(labels).settings().traffic().drain_delay.as_secs(), seconds, "{labels:?}");
+    }
+}
+
+#[test]
 fn drain_label_overrides_default_timeout_for_direct_connections() {
     let direct = |pairs| spec(pairs).settings().traffic().drain_direct().as_secs();
     assert_eq!(

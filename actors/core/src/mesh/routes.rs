@@ -23,6 +23,9 @@ const DRAIN_DIRECT_DEFAULT: Duration = Duration::from_secs(10);
 /// Bit of [`EncodedOptions::flags`] that is set if a label sets the drain timeout to its default
 /// value.
 const EXPLICIT_DRAIN: u32 = 1 << 8;
+/// Position of the drain delay in [`EncodedOptions::flags`], in seconds.
+const DELAY_SHIFT: u32 = 9;
+const BALANCE_MASK: u32 = EXPLICIT_DRAIN - 1;
 
 /// A route's membership in a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,6 +71,9 @@ pub struct Options {
     pub drain: Duration,
     /// Whether `drain` comes from a label rather than from the default.
     pub is_drain_set: bool,
+    /// How long a stopping task keeps serving its overlay addresses, so that a proxy that polls the
+    /// task list can drop it first. Whole seconds, at most `drain`.
+    pub drain_delay: Duration,
     /// Whether each connection begins with a PROXY protocol v2 header.
     pub proxy_header: bool,
     pub balance: Balance,
@@ -78,15 +84,16 @@ pub struct Options {
 #[derive(Serialize, Deserialize)]
 struct EncodedOptions {
     drain_seconds: u64,
-    /// The [`Balance`], combined with [`EXPLICIT_DRAIN`].
+    /// The [`Balance`], combined with [`EXPLICIT_DRAIN`] and the drain delay.
     flags: u32,
     proxy_header: bool,
 }
 
 impl From<Options> for EncodedOptions {
-    fn from(Options { drain, is_drain_set, proxy_header, balance }: Options) -> Self {
+    fn from(Options { drain, is_drain_set, drain_delay, proxy_header, balance }: Options) -> Self {
         let explicit = if is_drain_set && drain == DRAIN.default_value() { EXPLICIT_DRAIN } else { 0 };
-        Self { drain_seconds: drain.as_secs(), flags: balance as u32 | explicit, proxy_header }
+        let delay = u32::from(u16::try_from(drain_delay.as_secs()).unwrap_or(u16::MAX)) << DELAY_SHIFT;
+        Self { drain_seconds: drain.as_secs(), flags: balance as u32 | explicit | delay, proxy_header }
     }
 }
 
@@ -97,8 +104,9 @@ impl From<EncodedOptions> for Options {
         Self {
             drain,
             is_drain_set: flags & EXPLICIT_DRAIN != 0 || drain != DRAIN.default_value(),
+            drain_delay: Duration::from_secs((flags >> DELAY_SHIFT).into()),
             proxy_header,
-            balance: modes.find(|mode| *mode as u32 == flags & !EXPLICIT_DRAIN).unwrap_or_default(),
+            balance: modes.find(|mode| *mode as u32 == flags & BALANCE_MASK).unwrap_or_default(),
         }
     }
 }
@@ -108,6 +116,7 @@ impl Default for Options {
         Self {
             drain: DRAIN.default_value(),
             is_drain_set: false,
+            drain_delay: Duration::ZERO,
             proxy_header: false,
             balance: Balance::default(),
         }
@@ -239,8 +248,9 @@ impl Route {
         // or a public domain.
         let is_restricted = name.contains('.') && task.spec.container.hostname.contains(".Node");
         let is_published = |membership: &&TaskNetwork| {
-            !is_restricted
-                || state.network(membership.network.id).is_some_and(|it| allows_domain_aliases(&it.spec))
+            let network = state.network(membership.network.id);
+            membership.is_overlay()
+                && (!is_restricted || network.is_some_and(|it| allows_domain_aliases(&it.spec)))
         };
         let memberships: Vec<TaskNetwork> = task.networks.iter().filter(is_published).cloned().collect();
         if memberships.is_empty() {
@@ -301,6 +311,14 @@ impl Route {
         FIXED + self.name.len() + ports.chain(networks).chain(tasks).sum::<usize>()
     }
 
+    /// Returns how long the stopping `task` must keep serving. It is zero if no other task receives
+    /// traffic: a proxy then has nowhere to go, and a delay would only postpone the replacement.
+    #[must_use]
+    pub fn drain_delay(&self, task: &Task) -> Duration {
+        let has_other = self.backends.iter().any(|backend| backend.task != task.id);
+        if has_other && !task.is_unhealthy() { self.options.drain_delay } else { Duration::ZERO }
+    }
+
     /// Looks up one of the [`Route::tasks`] by ID.
     #[must_use]
     pub fn task(&self, id: TaskId) -> Option<&Arc<Backend>> {
@@ -335,6 +353,7 @@ pub(super) fn backend(task: TaskId, node: &Node, slot: Slot, memberships: &[Task
         slot,
         addresses: memberships
             .iter()
+            .filter(|membership| membership.is_overlay())
             .map(|membership| (membership.network.id, membership.addresses.clone()))
             .collect(),
     }
@@ -344,8 +363,9 @@ fn networks(state: &State, service: &Service) -> Vec<RouteNetwork> {
     let membership = |membership: &ServiceNetwork| {
         let wanted =
             service.spec.task.networks.iter().filter(|attachment| attachment.network == membership.network);
+        let network = state.network(membership.network).filter(|network| network.spec.kind.is_overlay())?;
         Some(RouteNetwork {
-            network: Arc::new(state.network(membership.network)?.info()),
+            network: Arc::new(network.info()),
             aliases: wanted.flat_map(|attachment| attachment.aliases.iter().cloned()).collect(),
             addresses: membership.addresses.clone(),
         })
