@@ -117,7 +117,7 @@ pub struct Engine {
     pub(crate) host: usize,
     inner: Arc<Mutex<EngineState>>,
     /// The routing mesh that sends traffic to this host's containers.
-    mesh: Slot,
+    pub(super) mesh: Slot,
     pub standalone: StandaloneEngine,
     pub volumes: Volumes,
     trace: Trace,
@@ -169,6 +169,13 @@ impl Engine {
         all.started.append(&mut activity.started);
         all.self_stopped.append(&mut activity.self_stopped);
         all.running.extend(containers.values().filter(|c| c.runs()).map(|c| Arc::clone(&c.instance)));
+    }
+
+    /// Returns the number of running containers that mount a volume.
+    #[must_use]
+    pub fn users_of(&self, volume: &str) -> usize {
+        let mounts = |container: &Container| container.instance.volumes.iter().any(|it| it.name == volume);
+        self.lock().containers.values().filter(|container| container.runs() && mounts(container)).count()
     }
 
     /// Returns all tasks that have a container, running or not.
@@ -473,6 +480,10 @@ impl Controller for Engine {
 
     fn volumes(&self) -> BoxFuture<'_, Result<BTreeMap<String, VolumeScope>, ControllerError>> {
         Box::pin(async { self.respond().await.map(|()| self.volumes.list()) })
+    }
+
+    fn volume_store(&self) -> Option<Arc<dyn shoal_core::storage::VolumeStore>> {
+        Some(Arc::new(self.clone()))
     }
 
     fn volumes_changed(&self) -> BoxFuture<'_, ()> {

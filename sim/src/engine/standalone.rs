@@ -236,6 +236,9 @@ impl StandaloneContainers for Engine {
     }
 
     fn release_attachment(&self, id: AttachmentId) -> BoxFuture<'_, ()> {
+        if let Some(mesh) = self.mesh.get() {
+            mesh.releases_bridges(id);
+        }
         self.standalone.lock().held.remove(&id);
         Box::pin(std::future::ready(()))
     }

@@ -11,7 +11,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::mesh::{Mesh, MeshFactory};
 use shoal_core::mesh::{Load, Options, Route, RouteOwner, Routes, SelectionCause, choose};
-use shoal_core::model::{NodeId, Task, TaskId};
+use shoal_core::model::{AttachmentId, NodeId, Task, TaskId, TaskNetwork};
 use shoal_core::task::BoxFuture;
 use shoal_core::time_scale::TimeScale;
 use shoal_net::Kind;
@@ -34,6 +34,8 @@ struct MeshState {
     options: BTreeMap<TaskId, Options>,
     open: BTreeMap<TaskId, u32>,
     draining: BTreeMap<TaskId, Instant>,
+    /// The tasks and standalone containers whose host networking is set up.
+    attached: BTreeSet<TaskId>,
     broken: Vec<String>,
     stopped: bool,
 }
@@ -94,6 +96,15 @@ impl SimMesh {
         self.fewer.notify_waiters();
     }
 
+    /// Called when the engine may remove the bridges of a standalone container. Records a violation
+    /// if the overlay still expects them.
+    pub fn releases_bridges(&self, id: AttachmentId) {
+        let mut inner = self.lock();
+        if inner.attached.contains(&id.as_task()) {
+            inner.broken.push(format!("the bridges of attachment {id} were released before it was detached"));
+        }
+    }
+
     /// Called when the engine stops a task. Records a violation if the task was not drained, or if
     /// the task still has open connections and its drain timeout has not yet expired.
     pub fn stops(&self, task: TaskId) {
@@ -121,6 +132,15 @@ impl Mesh for SimMesh {
             let options: Vec<_> = change.options_on(inner.node).collect();
             inner.options.extend(options);
         }
+    }
+
+    fn attach<'a>(&'a self, task: TaskId, _: &'a [TaskNetwork]) -> BoxFuture<'a, Result<(), String>> {
+        self.lock().attached.insert(task);
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn detach(&self, task: TaskId) {
+        self.lock().attached.remove(&task);
     }
 
     fn drain<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, ()> {
@@ -274,6 +294,17 @@ mod tests {
     use super::*;
 
     const TASK: TaskId = TaskId::from_u128(7);
+
+    #[tokio::test]
+    async fn bridges_that_are_released_before_the_detach_are_reported() {
+        let (mesh, id) = (SimMesh::default(), AttachmentId::from_u128(7));
+        mesh.attach(id.as_task(), &[]).await.unwrap();
+        mesh.releases_bridges(id);
+        assert_eq!(mesh.take_violations().len(), 1);
+        mesh.detach(id.as_task());
+        mesh.releases_bridges(id);
+        assert!(mesh.take_violations().is_empty());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn task_that_stops_before_it_is_drained_is_reported() {
