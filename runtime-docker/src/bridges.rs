@@ -203,8 +203,7 @@ impl Bridges {
             Lookup::Is(name) => return Ok(name),
             Lookup::Creatable(name) => name,
         };
-        let engine = within(INSPECT_TIMEOUT, docker.info()).await.map_err(Failure::unavailable)?;
-        let request = request(network, &name, &engine)?;
+        let request = request(docker, network, &name).await?;
         let create = || within(CHANGE_TIMEOUT, docker.create_network(request.clone()));
         let mut created = create().await;
         for pause in OVERLAP_RETRY_DELAYS {
@@ -222,12 +221,15 @@ impl Bridges {
         }
         let Err(failure) = created else { return Ok(name) };
         let message = format!("network {}: {}", network.name, failure.message());
-        if failure.message().contains(OVERLAPS) {
+        if failure.message().contains(OVERLAPS) && network.kind.is_overlay() {
             let owner = owner_of(docker, network).await;
             return Err(ControllerError::Unavailable(format!("{message} ({owner})")));
         }
         match failure.status() {
-            Some(status) if status < 500 && status != 409 => Err(ControllerError::Task(message)),
+            // Local drivers report a wrong setting, such as a missing parent, as a server error.
+            Some(status) if status != 409 && (status < 500 || !network.kind.is_overlay()) => {
+                Err(ControllerError::Task(message))
+            }
             _ => Err(ControllerError::Unavailable(message)),
         }
     }
@@ -326,6 +328,12 @@ async fn find_network(docker: &Docker, network: &NetworkInfo) -> Result<Lookup, 
     let owner = named.as_ref().map(|found| found.labels.as_ref()?.get(labels::NETWORK_ID));
     match owner {
         Some(Some(owner)) if *owner == id => return Ok(Lookup::Is(plain)),
+        Some(None) if named.as_ref().is_some_and(|found| found.scope.as_deref() == Some("swarm")) => {
+            return Err(ControllerError::Unavailable(format!(
+                "the Docker Swarm on this host also has a network named {plain:?}: move it with \
+                 `shoal migrate`, or use a different name for the cluster network"
+            )));
+        }
         Some(None) => {
             return Err(ControllerError::Task(format!(
                 "another network named {plain:?} already exists on this node's engine: remove it, \

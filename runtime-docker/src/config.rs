@@ -59,7 +59,8 @@ pub(crate) fn container(
 
 fn host(task: &Task, ports: PortMap, file: &GrantPathFn<'_>) -> Result<HostConfig, ControllerError> {
     let (spec, options) = (&task.spec.container, &task.spec.container.options);
-    let (limits, reservations) = (&task.spec.resources.limits, &task.spec.resources.reservations);
+    // As in Swarm, reservations only affect scheduling. The engine would reject those below 6 MB.
+    let limits = &task.spec.resources.limits;
     let mounts =
         spec.mounts.iter().map(|spec_mount| mount(spec_mount, options.mounts.get(&spec_mount.target)));
     let files = options.grants.iter().enumerate().map(|(number, grant)| granted(grant, file(number)));
@@ -70,7 +71,6 @@ fn host(task: &Task, ports: PortMap, file: &GrantPathFn<'_>) -> Result<HostConfi
     Ok(HostConfig {
         nano_cpus: amount("cpu limit", limits.nano_cpus)?,
         memory: amount("memory limit", limits.memory_bytes)?,
-        memory_reservation: amount("memory reservation", reservations.memory_bytes)?,
         pids_limit: amount("pids limit", limits.pids)?,
         // The init process is off unless requested, because images with their own init need PID 1,
         // and it slows down each start.
@@ -164,7 +164,8 @@ fn granted(grant: &Grant, source: std::io::Result<std::path::PathBuf>) -> Result
 }
 
 fn dns_options(task: &Task, spec: &ContainerSpec) -> Vec<String> {
-    if task.networks.is_empty() { spec.dns_options.clone() } else { networks::dns_options(&spec.dns_options) }
+    let has_overlay = task.networks.iter().any(model::TaskNetwork::is_overlay);
+    if has_overlay { networks::dns_options(&spec.dns_options) } else { spec.dns_options.clone() }
 }
 
 /// Returns the container's DNS servers. On overlay networks, the node's DNS server comes first,
@@ -198,7 +199,8 @@ fn mount(mount: &model::Mount, options: Option<&MountOptions>) -> Result<Mount, 
             out.typ = Some(MountType::VOLUME);
             out.volume_options = Some(MountVolumeOptions {
                 no_copy: Some(mount.no_copy),
-                labels: Some(mount.volume_labels.clone().into_iter().collect()),
+                labels: (!mount.volume_labels.is_empty())
+                    .then(|| mount.volume_labels.clone().into_iter().collect()),
                 driver_config: mount.volume_driver.as_ref().map(|(name, options)| {
                     MountVolumeOptionsDriverConfig {
                         name: text(name),

@@ -41,10 +41,16 @@ mod processes;
 mod resolver;
 mod standalone;
 mod state;
+mod swarm;
+mod volume_data;
 mod volumes;
 mod wait;
 
 pub use controller::DockerController;
+pub use images::MeasureDisk;
 #[cfg(fuzzing)]
 pub use images::fuzz_archive;
-pub use standalone::{BRIDGE_LABEL, aliases, attach_on_create, enter, hostname, is_named, is_task, wanted};
+pub use standalone::{
+    BRIDGE_LABEL, aliases, attach_on_create, enter, hostname, is_named, is_task, static_addresses, wanted,
+    wanted_addresses,
+};

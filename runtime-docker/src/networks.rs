@@ -1,7 +1,8 @@
 //! The engine's part of overlay networks: one bridge for each network with a local container.
 //!
 //! The engine creates the bridge and applies the addresses allocated by the cluster. Traffic
-//! between hosts is handled by the overlay module of `shoal-net`.
+//! between hosts is handled by the overlay module of `shoal-net`. A network with a local driver,
+//! such as `macvlan`, is left entirely to the engine.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -11,10 +12,13 @@ use bollard::models::{
     ContainerCreateBody, ContainerInspectResponse, EndpointIpamConfig, EndpointSettings, Ipam, IpamConfig,
     NetworkConnectRequest, NetworkCreateRequest, NetworkingConfig, SystemInfo,
 };
-use shoal_core::model::{NetworkId, NetworkInfo, Pool, TUNNEL_DEVICE, Task, TaskNetwork};
+use bollard::query_parameters::InspectNetworkOptions;
+use shoal_core::model::{
+    LocalNetwork, NetworkId, NetworkInfo, NetworkKind, Pool, TUNNEL_DEVICE, Task, TaskNetwork,
+};
 use shoal_core::task::ControllerError;
 
-use crate::call::{CHANGE_TIMEOUT, within};
+use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 use crate::labels;
 
 /// The names to use on the engine for networks whose regular name is still taken by a removed
@@ -36,8 +40,59 @@ pub(crate) fn rename(body: &mut ContainerCreateBody, task: &Task, names: &Names)
     }
 }
 
-/// Builds the engine's create request for a network's bridge.
-pub(crate) fn request(
+/// Builds the engine's create request for a cluster network.
+pub(crate) async fn request(
+    docker: &Docker,
+    network: &NetworkInfo,
+    name: &str,
+) -> Result<NetworkCreateRequest, ControllerError> {
+    match network.kind.local() {
+        Some(local) => local_request(docker, network, local, name).await,
+        None => {
+            let engine = within(INSPECT_TIMEOUT, docker.info()).await.map_err(Failure::unavailable)?;
+            bridge_request(network, name, &engine)
+        }
+    }
+}
+
+fn owner_label(network: &NetworkInfo) -> HashMap<String, String> {
+    HashMap::from([(labels::NETWORK_ID.to_owned(), network.id.to_string())])
+}
+
+/// Builds the request for a network with a local driver. The settings of a config-only network are
+/// copied, because the engine rejects `ConfigFrom` together with labels.
+async fn local_request(
+    docker: &Docker,
+    network: &NetworkInfo,
+    local: &LocalNetwork,
+    name: &str,
+) -> Result<NetworkCreateRequest, ControllerError> {
+    let request = NetworkCreateRequest {
+        name: name.to_owned(),
+        driver: Some(local.driver.clone()),
+        internal: Some(network.internal),
+        options: Some(local.options.clone().into_iter().collect()),
+        labels: Some(owner_label(network)),
+        ..NetworkCreateRequest::default()
+    };
+    let Some(source) = &local.config_from else { return Ok(request) };
+    match within(INSPECT_TIMEOUT, docker.inspect_network(source, None::<InspectNetworkOptions>)).await {
+        Ok(config) if config.config_only == Some(true) => Ok(NetworkCreateRequest {
+            internal: Some(network.internal || config.internal == Some(true)),
+            enable_ipv6: config.enable_ipv6,
+            ipam: config.ipam,
+            options: config.options,
+            ..request
+        }),
+        Err(failure) if failure.status() != Some(404) => Err(failure.unavailable()),
+        _ => Err(ControllerError::Task(format!(
+            "configuration network {source:?} does not exist: create it on this node with \
+             `docker network create --config-only`"
+        ))),
+    }
+}
+
+fn bridge_request(
     network: &NetworkInfo,
     name: &str,
     engine: &SystemInfo,
@@ -57,6 +112,9 @@ pub(crate) fn request(
         // interface. Engines before 28.2 ignore the option.
         ("com.docker.network.bridge.trusted_host_interfaces", TUNNEL_DEVICE.to_owned()),
     ];
+    if let NetworkKind::Overlay { mtu: Some(mtu) } = network.kind {
+        options.push(("com.docker.network.driver.mtu", mtu.to_string()));
+    }
     let firewall = engine.firewall_backend.as_ref().and_then(|backend| backend.driver.as_deref());
     if firewall.is_some_and(|driver| driver.starts_with("nftables")) {
         if network.internal {
@@ -83,7 +141,7 @@ pub(crate) fn request(
             options: None,
         }),
         options: Some(options.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()),
-        labels: Some(HashMap::from([(labels::NETWORK_ID.to_owned(), network.id.to_string())])),
+        labels: Some(owner_label(network)),
         ..NetworkCreateRequest::default()
     })
 }
@@ -94,8 +152,13 @@ pub(crate) fn addresses(membership: &TaskNetwork) -> EndpointIpamConfig {
     EndpointIpamConfig { ipv4_address: of(true), ipv6_address: of(false), ..EndpointIpamConfig::default() }
 }
 
-fn settings(membership: &TaskNetwork) -> EndpointSettings {
-    EndpointSettings { ipam_config: Some(addresses(membership)), ..EndpointSettings::default() }
+fn settings(task: &Task, membership: &TaskNetwork) -> EndpointSettings {
+    let options = task.spec.container.options.endpoint_options.get(&membership.network.id);
+    EndpointSettings {
+        ipam_config: membership.is_overlay().then(|| addresses(membership)),
+        driver_opts: options.map(|options| options.clone().into_iter().collect()),
+        ..EndpointSettings::default()
+    }
 }
 
 /// Returns the network in which the container is created. Others are connected afterwards, because
@@ -103,7 +166,7 @@ fn settings(membership: &TaskNetwork) -> EndpointSettings {
 pub(crate) fn first(task: &Task) -> Option<(String, NetworkingConfig)> {
     let membership = task.networks.first()?;
     let name = membership.network.name.to_string();
-    let endpoints = HashMap::from([(name.clone(), settings(membership))]);
+    let endpoints = HashMap::from([(name.clone(), settings(task, membership))]);
     Some((name, NetworkingConfig { endpoints_config: Some(endpoints) }))
 }
 
@@ -143,12 +206,18 @@ pub(crate) async fn connect(
         }
         let request = NetworkConnectRequest {
             container: container.to_owned(),
-            endpoint_config: Some(settings(membership)),
+            endpoint_config: Some(settings(task, membership)),
         };
         match within(CHANGE_TIMEOUT, docker.connect_network(name, request)).await {
             Err(failure) if !failure.message().contains("already exists in network") => {
                 let message = format!("network {}: {}", membership.network.name, failure.message());
-                return Err(ControllerError::Unavailable(message));
+                // The engine rejects invalid endpoint options, and a retry would not change that.
+                let is_invalid = failure.status() == Some(400);
+                return Err(if is_invalid {
+                    ControllerError::Task(message)
+                } else {
+                    ControllerError::Unavailable(message)
+                });
             }
             _ => {}
         }
@@ -165,16 +234,26 @@ pub(crate) fn connected_to(container: &ContainerInspectResponse) -> BTreeSet<Str
 
 #[cfg(test)]
 mod tests {
+    use shoal_core::model::Network;
+
     use super::*;
+
+    #[test]
+    fn bridge_has_the_mtu_of_its_network() {
+        let option = |mtu| {
+            let network = NetworkInfo { kind: NetworkKind::Overlay { mtu }, ..Network::default().info() };
+            let request = bridge_request(&network, "back", &SystemInfo::default()).unwrap();
+            request.options.unwrap().remove("com.docker.network.driver.mtu")
+        };
+        assert_eq!((option(None), option(Some(1230))), (None, Some("1230".to_owned())));
+    }
 
     #[test]
     fn port_protection_is_relaxed_only_for_the_nftables_backend() {
         let mode = |driver: Option<&str>, internal| {
             let engine = serde_json::from_value(serde_json::json!({"FirewallBackend": {"Driver": driver}}));
-            let id = NetworkId::from_u128(1);
-            let network =
-                NetworkInfo { id, name: "back".into(), internal, attachable: false, pools: Vec::new() };
-            let request = request(&network, "back", &engine.unwrap());
+            let network = NetworkInfo { internal, ..Network::default().info() };
+            let request = bridge_request(&network, "back", &engine.unwrap());
             request.map(|request| request.options?.remove("com.docker.network.bridge.gateway_mode_ipv4"))
         };
         assert_eq!(mode(None, true).unwrap(), None);

@@ -1,6 +1,7 @@
 //! Attaches standalone containers to overlay networks, with the same engine settings as for tasks.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 
 use bollard::models::{
     ContainerSummary, ContainerSummaryStateEnum as SummaryState, EventMessage, EventMessageTypeEnum,
@@ -77,6 +78,9 @@ pub fn wanted(request: &Value) -> Vec<NetworkRequest> {
     names.into_iter().map(|name| NetworkRequest { network: name.to_owned(), aliases: of(name) }).collect()
 }
 
+/// The fields of an endpoint's `IPAMConfig` that hold static addresses.
+const ADDRESS_FIELDS: [&str; 2] = ["IPv4Address", "IPv6Address"];
+
 /// Returns the aliases in a container's endpoint settings.
 #[must_use]
 pub fn aliases(settings: &Value) -> Vec<String> {
@@ -104,30 +108,53 @@ pub fn is_named(membership: &TaskNetwork, name_or_id: &str) -> bool {
     *membership.network.name == *name_or_id || membership.network.id.to_string() == name_or_id
 }
 
+/// Returns the static addresses in a container's endpoint settings. Malformed ones are left for
+/// [`enter`] to reject.
+#[must_use]
+pub fn static_addresses(settings: &Value) -> Vec<IpAddr> {
+    let address = |name: &str| field(field(settings, "IPAMConfig")?, name)?.as_str()?.parse().ok();
+    ADDRESS_FIELDS.into_iter().filter_map(address).collect()
+}
+
+/// Returns the static addresses in all endpoints of a container create request.
+#[must_use]
+pub fn wanted_addresses(request: &Value) -> Vec<IpAddr> {
+    let endpoints = field(request, "NetworkingConfig").and_then(|config| field(config, "EndpointsConfig"));
+    endpoints
+        .and_then(Value::as_object)
+        .into_iter()
+        .flat_map(Map::values)
+        .flat_map(static_addresses)
+        .collect()
+}
+
 /// Adds the container's allocated addresses to its endpoint settings for one network.
 ///
 /// # Errors
-/// Returns an error if the settings request specific addresses.
+/// Returns an error if the settings request an address that was not allocated.
 pub fn enter(settings: Value, membership: &TaskNetwork) -> Result<Value, String> {
     let mut settings = match settings {
         Value::Object(settings) => settings,
         _ => Map::new(),
     };
+    if !membership.is_overlay() {
+        return Ok(Value::Object(settings));
+    }
     let (key, requested) = take(&mut settings, "IPAMConfig");
-    let requested = Value::Object(requested);
-    for name in ["IPv4Address", "IPv6Address", "LinkLocalIPs"] {
-        let is_set = match field(&requested, name) {
-            Some(Value::String(text)) => !text.is_empty(),
-            Some(Value::Array(items)) => !items.is_empty(),
-            _ => false,
-        };
-        if is_set {
+    let (requested, network) = (Value::Object(requested), &membership.network.name);
+    for name in ADDRESS_FIELDS {
+        let text = field(&requested, name).and_then(Value::as_str).unwrap_or_default();
+        if !text.is_empty() && !text.parse().is_ok_and(|it: IpAddr| membership.addresses.contains(&it)) {
             return Err(format!(
-                "IPAMConfig.{name}: addresses in network '{}' are allocated by the cluster: \
-                 omit --ip, --ip6 and --link-local-ip",
-                membership.network.name
+                "IPAMConfig.{name}: invalid address {text:?}: expected an address in a subnet of \
+                 network '{network}'"
             ));
         }
+    }
+    if !texts(field(&requested, "LinkLocalIPs")).is_empty() {
+        return Err(format!(
+            "IPAMConfig.LinkLocalIPs: not supported in overlay network '{network}': omit --link-local-ip"
+        ));
     }
     let addresses =
         serde_json::to_value(networks::addresses(membership)).map_err(|error| error.to_string())?;
@@ -138,7 +165,7 @@ pub fn enter(settings: Value, membership: &TaskNetwork) -> Result<Value, String>
 /// Rewrites a container create request to join the networks of `attachment`.
 ///
 /// # Errors
-/// Returns an error if the request specifies its own addresses.
+/// Returns an error if the request specifies an address that was not allocated.
 pub fn attach_on_create(request: &mut Map<String, Value>, attachment: &Attachment) -> Result<(), String> {
     let (config_key, mut config) = take(request, "NetworkingConfig");
     let (endpoints_key, mut endpoints) = take(&mut config, "EndpointsConfig");

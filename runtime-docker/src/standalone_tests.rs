@@ -13,6 +13,7 @@ fn membership(id: u128, name: &str, addresses: &[&str]) -> TaskNetwork {
         internal: false,
         attachable: true,
         pools: vec![pool(&format!("10.{id}.0.0/16")), pool("fd00::/64")],
+        kind: Default::default(),
     };
     let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
     TaskNetwork { network: Arc::new(network), aliases: Vec::new(), addresses }
@@ -82,7 +83,7 @@ fn create_request_gets_addresses_dns_and_label() {
 }
 
 #[test]
-fn user_specified_address_is_rejected() {
+fn address_that_was_not_allocated_is_rejected() {
     let back = membership(1, "back", &["10.1.0.3"]);
     for (requested, named) in [
         (json!({"IPAMConfig": {"IPv4Address": "10.1.0.9"}}), "IPAMConfig.IPv4Address"),
@@ -93,6 +94,9 @@ fn user_specified_address_is_rejected() {
         let rejected = attach_on_create(&mut request, &attachment(vec![back.clone()])).unwrap_err();
         assert!(rejected.contains(named) && rejected.contains("'back'"), "{rejected}");
     }
+    let fixed = json!({"IPAMConfig": {"IPv4Address": "10.1.0.3"}});
+    assert_eq!(static_addresses(&fixed), back.addresses);
+    assert_eq!(enter(fixed.clone(), &back).unwrap(), fixed);
     let empty_settings = json!({"IPAMConfig": {"IPv4Address": "", "LinkLocalIPs": []}});
     assert_eq!(enter(empty_settings, &back).unwrap(), json!({"IPAMConfig": {"IPv4Address": "10.1.0.3"}}));
 }

@@ -89,7 +89,8 @@ pub(crate) fn unhealthy_exit(container: &ContainerInspectResponse) -> Option<Exi
 
 /// Returns the container's addresses as seen from its host, IPv4 first, or localhost with host
 /// networking. Networks are sorted by name, because the engine uses the first one for the default
-/// route and thus as the source address.
+/// route and thus as the source address. Overlay networks, whose addresses the cluster sets, come
+/// first, because a host cannot reach its own containers through `macvlan`.
 pub(crate) fn addresses(container: &ContainerInspectResponse) -> Vec<IpAddr> {
     let mode = container.host_config.as_ref().and_then(|config| config.network_mode.as_deref());
     if mode == Some("host") {
@@ -97,7 +98,10 @@ pub(crate) fn addresses(container: &ContainerInspectResponse) -> Vec<IpAddr> {
     }
     let networks = container.network_settings.as_ref().and_then(|settings| settings.networks.as_ref());
     let mut networks: Vec<_> = networks.into_iter().flatten().collect();
-    networks.sort_unstable_by_key(|(name, _)| *name);
+    networks.sort_unstable_by_key(|(name, end)| {
+        let assigned = end.ipam_config.as_ref().and_then(|config| config.ipv4_address.as_deref());
+        (assigned.is_none_or(str::is_empty), *name)
+    });
     let texts = networks
         .into_iter()
         .flat_map(|(_, end)| [end.ip_address.as_deref(), end.global_ipv6_address.as_deref()]);
@@ -180,5 +184,14 @@ mod tests {
         };
         let found: Vec<_> = addresses(&container).iter().map(ToString::to_string).collect();
         assert_eq!(found, ["10.128.16.3", "10.128.0.3", "fd00::3"]);
+    }
+
+    #[test]
+    fn overlay_address_precedes_address_from_local_driver() {
+        let container = serde_json::json!({"NetworkSettings": {"Networks": {
+            "lan": {"IPAddress": "192.168.1.9"},
+            "web": {"IPAddress": "10.128.0.3", "IPAMConfig": {"IPv4Address": "10.128.0.3"}},
+        }}});
+        assert_eq!(addresses(&serde_json::from_value(container).unwrap())[0].to_string(), "10.128.0.3");
     }
 }

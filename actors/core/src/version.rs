@@ -110,6 +110,7 @@ pub enum Feature {
     Leases,
     Images,
     Balancing,
+    JobReruns,
     Notation,
     NodeKeys,
     /// A label that version 0.1 supports, with a value in a syntax that it cannot parse, such as
@@ -119,6 +120,12 @@ pub enum Feature {
     Placement,
     /// The service catalog, the key-value store, tokens and peers.
     Catalog,
+    /// An MTU, a driver other than `overlay`, a custom ingress network, or endpoint options.
+    NetworkOptions,
+    /// Addresses that the user chose for a standalone container.
+    StaticAddresses,
+    VolumeMoves,
+    Backups,
 }
 
 /// The nodes that must support a feature before it is used.
@@ -141,7 +148,9 @@ impl Feature {
             Self::Changes => ("change histories", ShoalVersion::new(0, 2), Readers::Managers),
             Self::Healing => ("self-healing rules", ShoalVersion::new(0, 2), Readers::Managers),
             Self::Volumes => ("volume locations", ShoalVersion::new(0, 2), Readers::Managers),
+            Self::VolumeMoves => ("volume moves", ShoalVersion::new(0, 2), Readers::Nodes),
             Self::FailurePolicy => ("failure policies", ShoalVersion::new(0, 2), Readers::Managers),
+            Self::JobReruns => ("reruns of unchanged jobs", ShoalVersion::new(0, 2), Readers::Managers),
             Self::NodeKeys => ("node keys", ShoalVersion::new(0, 2), Readers::Managers),
             Self::Leases => ("at-most-one services", ShoalVersion::new(0, 2), Readers::Nodes),
             Self::Images => ("resolved images", ShoalVersion::new(0, 2), Readers::Managers),
@@ -157,7 +166,10 @@ impl Feature {
                 ("placement strategies and affinities", ShoalVersion::new(0, 2), Readers::Managers)
             }
             Self::Catalog => ("the catalog and the key-value store", ShoalVersion::new(0, 2), Readers::Nodes),
+            Self::NetworkOptions => ("network drivers and options", ShoalVersion::new(0, 2), Readers::Nodes),
+            Self::StaticAddresses => ("static addresses", ShoalVersion::new(0, 2), Readers::Managers),
             Self::NodeConditions => ("node conditions", ShoalVersion::new(0, 2), Readers::Nodes),
+            Self::Backups => ("backups", ShoalVersion::new(0, 2), Readers::Nodes),
             Self::CaRotation => ("CA rotations", ShoalVersion::new(0, 1), Readers::Nodes),
         }
     }
@@ -168,6 +180,8 @@ impl Feature {
         let image = spec.task.container.options.image.map(|_| Self::Images);
         let notation = (!spec.task.notation().is_empty()).then_some(Self::Notation);
         let container = Entry::features(Scope::Container, &spec.task.container.labels);
+        let has_endpoint_options = !spec.task.container.options.endpoint_options.is_empty();
+        let container = container.chain(has_endpoint_options.then_some(Self::NetworkOptions));
         Self::newest(
             [notation, image, Self::from_labels(&spec.labels)].into_iter().flatten().chain(container),
         )
@@ -246,6 +260,12 @@ pub fn check(
 /// Returns whether `write` changes objects that already use a feature requiring all nodes. Such
 /// writes skip the version check. Otherwise a worker could block them by reporting an old version.
 fn is_in_use(state: &State, write: &Write, feature: Feature) -> bool {
+    if let Write::VolumeMove(write) = write {
+        return !matches!(**write, crate::model::MoveWrite::Start(_));
+    }
+    if feature == Feature::Backups {
+        return state.backup_key().is_some();
+    }
     if feature == Feature::Containers {
         return state.containers().len() + state.obsolete_containers().len() + state.cluster_volumes().len()
             > 0;

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 const ESTABLISHED: &str = "01";
+/// The client has closed its sending side, and may still wait for a response.
+const CLOSE_WAIT: &str = "08";
 const LISTEN: &str = "0A";
 /// Maximum bytes read from a socket table. A longer table is truncated, because draining only needs
 /// to know whether any connection is open.
@@ -21,13 +23,15 @@ pub(super) fn inbound(pid: u32) -> usize {
     count(&(read("tcp") + &read("tcp6")))
 }
 
-/// Counts established, non-loopback connections to listening ports.
+/// Counts established or half-closed, non-loopback connections to listening ports.
 fn count(list: &str) -> usize {
     let sockets: Vec<(u16, IpAddr, &str)> = list.lines().filter_map(socket).collect();
     let listening: BTreeSet<u16> =
         sockets.iter().filter(|(_, _, state)| *state == LISTEN).map(|(port, _, _)| *port).collect();
     let inbound = sockets.iter().filter(|(port, from, state)| {
-        *state == ESTABLISHED && listening.contains(port) && !from.to_canonical().is_loopback()
+        matches!(*state, ESTABLISHED | CLOSE_WAIT)
+            && listening.contains(port)
+            && !from.to_canonical().is_loopback()
     });
     inbound.count()
 }
@@ -69,6 +73,7 @@ mod tests {
     #[test]
     fn only_inbound_connections_are_counted() {
         assert_eq!(count(LIST), 2);
+        assert_eq!(count(&LIST.replace("C351 06", "C351 08")), 3, "a half-closed connection is open");
         assert_eq!(count(""), 0);
         assert_eq!(count("x: zz:yy a b\n1: 00:0 0 0\nshort"), 0);
     }

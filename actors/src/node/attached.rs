@@ -51,7 +51,7 @@ impl Member {
     /// Sends an attachment request to the managers and updates host networking to match the
     /// response.
     pub(super) async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
-        if matches!(request, AttachRequest::Attach { .. }) {
+        if matches!(request, AttachRequest::Attach { .. } | AttachRequest::AttachAt { .. }) {
             // Poll more often, so that unused attachments are found and released. The managers may
             // grant the request after the caller has given up, or the container may never be
             // created.
@@ -60,7 +60,7 @@ impl Member {
         let updated = self.request(&request).await?;
         match &request {
             AttachRequest::List => {}
-            AttachRequest::Attach { container, .. } => {
+            AttachRequest::Attach { container, .. } | AttachRequest::AttachAt { container, .. } => {
                 for attachment in &updated {
                     if let Err(why) = self.hold(attachment).await {
                         if container.0.is_empty() {

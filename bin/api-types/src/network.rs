@@ -23,7 +23,7 @@ object! {
         attachable: bool,
         ingress: bool,
         config_only: bool,
-        config_from: Value,
+        config_from: ConfigReference,
         options: Map,
         labels: Map,
     }
@@ -140,7 +140,7 @@ object! {
     NetworkTarget {
         target: String,
         aliases: Vec<String>,
-        driver_opts: Value,
+        driver_opts: Map,
     }
 }
 

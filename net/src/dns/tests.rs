@@ -31,6 +31,7 @@ fn network(number: u8) -> Arc<NetworkInfo> {
     let pool =
         Pool { subnet: format!("127.{number}.0.0/24").parse().unwrap(), gateway: ip(number, 1), range: None };
     Arc::new(NetworkInfo {
+        kind: Default::default(),
         id: NetworkId::from_u128(number.into()),
         name: format!("net{number}").as_str().into(),
         internal: false,

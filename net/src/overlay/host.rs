@@ -15,6 +15,12 @@ use super::nft_rules::{RULES, Rules, TABLE};
 use crate::host::rtnetlink::{FAMILIES, Route, Rtnetlink, Target};
 use crate::host::tools::run;
 
+/// How long conntrack keeps an idle half-closed TCP connection, in seconds. The file exists once a
+/// rule uses conntrack.
+const CLOSE_WAIT_PATH: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
+/// The value that kube-proxy sets for the same reason.
+const CLOSE_WAIT_SECONDS: u64 = 3600;
+
 /// Tracks the kernel state that this process has installed.
 #[derive(Debug, Default)]
 pub(super) struct Kernel {
@@ -36,6 +42,10 @@ impl Kernel {
     /// Creates a tracker with nothing installed. `refused` accumulates the rules' drop counters.
     pub(super) fn new(refused: Arc<RefusedPacketCounts>) -> Self {
         Self { refused, ..Self::default() }
+    }
+
+    pub(super) const fn has_rules(&self) -> bool {
+        self.rules.is_some()
     }
 
     /// Applies `rules` and `routes`. If `recheck` is set, first verifies that the installed state is
@@ -209,6 +219,17 @@ pub(super) fn prepare_bridge(bridge: &str, hairpin: bool, ipv6: bool) -> Result<
         }
     }
     Ok(())
+}
+
+/// Raises the conntrack timeout of half-closed connections. After the kernel's default of 60 s, a
+/// late response would no longer be translated back to the virtual IP that the client connected to.
+pub(super) fn extend_half_closed_timeout() {
+    let current = std::fs::read_to_string(CLOSE_WAIT_PATH).ok().and_then(|it| it.trim().parse::<u64>().ok());
+    if current.is_some_and(|seconds| seconds < CLOSE_WAIT_SECONDS)
+        && let Err(error) = write(CLOSE_WAIT_PATH, &CLOSE_WAIT_SECONDS.to_string())
+    {
+        tracing::debug!(error, "failed to raise the timeout of half-closed connections");
+    }
 }
 
 fn write(path: &str, value: &str) -> Result<(), String> {

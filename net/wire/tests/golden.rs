@@ -298,6 +298,22 @@ fn backend(task: u128) -> Backend {
     }
 }
 
+fn backups() -> Vec<u8> {
+    use shoal_core::backup::{BackupKey, BackupWrite, Checkpoint, Recovery, report_writes};
+    use shoal_wire::v1::{RestoreNotice, RestoreReply};
+
+    let state = catalog_state();
+    let checkpoints: Vec<_> = state.nodes().filter_map(|node| Checkpoint::of(&state, node.id)).collect();
+    let running = std::collections::BTreeSet::from([TaskId::from_u128(5)]);
+    let mut writes = report_writes(&state, node(2), None, running.clone());
+    writes.push(BackupWrite::Key { key: BackupKey([1; 32]), replaces: true });
+    let writes: Vec<_> = writes.into_iter().map(|write| Write::Backup(Box::new(write))).collect();
+    let recovery = Extra::Recovery(Arc::new(Recovery::default()));
+    let notice = RestoreNotice { epoch: 7, managers: Vec::new() };
+    let reply = RestoreReply::Accepted { running, peers: Vec::new() };
+    bytes(&(checkpoints, writes, recovery, notice, reply, ToNode::Checkpoint(vec![1])))
+}
+
 fn network() -> Network {
     let pool = |subnet: &str| Pool::new(subnet.parse().unwrap(), None).unwrap();
     Network {
@@ -314,6 +330,7 @@ fn network() -> Network {
                 pool("10.128.0.0/20").within("10.128.8.0/24".parse().unwrap()).unwrap(),
                 pool("fd00::/64"),
             ],
+            kind: NetworkKind::default(),
         },
         cursors: vec![4, 1],
     }
@@ -327,6 +344,7 @@ fn route() -> Route {
         options: Options {
             drain: Duration::from_secs(45),
             is_drain_set: true,
+            drain_delay: Duration::ZERO,
             proxy_header: true,
             balance: Balance::RoundRobin,
         },
@@ -343,7 +361,7 @@ fn route() -> Route {
 #[test]
 fn version_0_1_can_decode_options_with_any_balancing_mode() {
     for balance in [Balance::RoundRobin, Balance::PerRequest, Balance::LeastConnections, Balance::Local] {
-        let options = Options { balance, ..route().options };
+        let options = Options { balance, drain_delay: Duration::from_secs(45), ..route().options };
         let bytes = codec::encode(&options).unwrap();
         assert_eq!(codec::decode::<Options>(&bytes).unwrap(), options);
         let (drain, proxy_header): (Duration, bool) = codec::decode(&bytes).unwrap();
@@ -359,6 +377,23 @@ fn explicit_default_drain_timeout_survives_encoding() {
         assert_eq!(codec::decode::<Options>(&bytes).unwrap(), options);
         assert_eq!(codec::decode::<(Duration, bool)>(&bytes).unwrap().0.as_millis(), 60_000);
     }
+}
+
+#[test]
+fn network_kinds_survive_encoding_and_need_version_0_2() {
+    let local =
+        LocalNetwork { driver: "macvlan".into(), config_from: Some("range".into()), options: labels() };
+    for kind in
+        [NetworkKind::Overlay { mtu: Some(1230) }, NetworkKind::Ingress, NetworkKind::Local(local.into())]
+    {
+        let mut network = network();
+        network.spec.kind = kind;
+        assert_eq!(codec::decode::<Network>(&codec::encode(&network).unwrap()).unwrap(), network);
+        let info = network.info();
+        assert_eq!(codec::decode::<NetworkInfo>(&codec::encode(&info).unwrap()).unwrap(), info);
+        assert_eq!(Write::NetworkCreate(Box::new(network)).needs().numbers(), "0.2");
+    }
+    assert_eq!(Write::NetworkCreate(Box::new(network())).feature(), None);
 }
 
 fn attachment() -> Attachment {
@@ -692,6 +727,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("node keys in a snapshot", bytes(&Extra::NodeKeys(node(2), node_keys()))),
         ("catalog writes", bytes(&catalog_command())),
         ("catalog in a snapshot", bytes(&catalog_state().extras())),
+        ("backups and restores", backups()),
         ("manager keys", bytes(&ToNode::ManagerKeys(vec![(node(2), node_keys())]))),
         ("propose container writes", bytes(&container_writes())),
         ("container calls", bytes(&container_calls())),
@@ -701,6 +737,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("tokens and forwarded requests", tokens_and_requests()),
         ("feed", feed()),
         ("key-value store", key_value_store()),
+        ("volume moves", volume_moves()),
     ]
 }
 
@@ -835,6 +872,43 @@ fn volumes() -> Command {
     Command { writes, ..Command::default() }
 }
 
+fn volume_moves() -> Vec<u8> {
+    use shoal_core::model::{MoveId, MovePhase, MoveWrite, VolumeMove};
+    use shoal_core::storage::{CopyPass, VolumeError};
+    use shoal_wire::v1::{VolumeCall, VolumeReply, VolumeTicket};
+
+    let (id, ticket, volume) = (MoveId::from_u128(3), VolumeTicket(4), || "data".to_owned());
+    let moving = VolumeMove {
+        id,
+        volumes: [volume()].into(),
+        source: node(1),
+        target: node(2),
+        phase: MovePhase::Failed,
+        message: "full".into(),
+        copied_bytes: 5,
+        index: 6,
+        created_at: Timestamp(7),
+    };
+    let advance =
+        MoveWrite::Advance { id, from: MovePhase::Syncing, to: MovePhase::Aborting, message: "full".into() };
+    let writes = [MoveWrite::Start(moving.clone()), advance, MoveWrite::Copied { id, bytes: 8 }];
+    let pass = || CopyPass { id, volume: volume(), is_final: true };
+    let calls = [
+        VolumeCall::Allow { pass: pass(), target: node(2), ticket },
+        VolumeCall::Receive { pass: pass(), source: node(1), addr: "10.0.0.1:2377".into(), ticket },
+        VolumeCall::Publish { id, volume: volume() },
+        VolumeCall::Discard { id, volume: volume() },
+        VolumeCall::Retire { volume: volume(), new_name: "old".into() },
+    ];
+    let reply = VolumeReply { bytes: 9, result: Some(Err(VolumeError::Unavailable("down".into()))) };
+    bytes(&(
+        writes.map(|it| Write::VolumeMove(Box::new(it))),
+        Extra::VolumeMove(Arc::new(moving)),
+        calls,
+        reply,
+    ))
+}
+
 fn volume_extras() -> Vec<Extra> {
     let copy = VolumeCopy { scope: VolumeScope::Local, created_by: None };
     let pin = VolumePin { node: node(2), hostname: "h2".into(), is_provisional: true, is_deleted: false };
@@ -951,6 +1025,7 @@ fn options() -> ContainerOptions {
         lease: None,
         image: None,
         notation: Notation::default(),
+        endpoint_options: BTreeMap::new(),
         registry_auth: Some(RegistryAuth(Secret(vec![1, 2, 3]))),
         grants: vec![grant],
         oom_score_adj: -5,

@@ -21,7 +21,14 @@ static TABLE: LazyLock<NameTable> = LazyLock::new(|| {
         range: None,
     };
     let (internal, attachable) = (false, false);
-    let network = NetworkInfo { id, name: "net".into(), internal, attachable, pools: vec![pool] };
+    let network = NetworkInfo {
+        id,
+        name: "net".into(),
+        internal,
+        attachable,
+        pools: vec![pool],
+        kind: Default::default(),
+    };
     let backend = Backend {
         task: TaskId::from_u128(1),
         node: NodeId::from_u128(1),

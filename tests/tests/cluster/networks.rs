@@ -770,7 +770,7 @@ fn standalone_containers(lab: &mut Lab, peer: Peer) -> Result<()> {
     };
     for host in [1, 3] {
         rejected(host, &["--network", "shut"], "network 'shut' is not manually attachable")?;
-        rejected(host, &["--network", "back", "--ip", "10.128.0.9"], "IPAMConfig.IPv4Address")?;
+        rejected(host, &["--network", "back", "--ip", "10.7.0.9"], "IPAMConfig.IPv4Address")?;
         rejected(host, &["--network", "nowhere"], "network nowhere not found")?;
     }
     ensure_contains(&cluster.docker_fails(1, &["network", "rm", "back"])?, "in use by service 'web'")?;

@@ -95,7 +95,7 @@ fn names_of<'a>(container: &'a Attachment, membership: &'a TaskNetwork) -> impl 
 /// Builds a name table that contains only this service.
 fn own_names(state: &State, spec: &ServiceSpec) -> NameTable {
     let network = |wanted: &NetworkAttachment| {
-        let network = Arc::new(state.network(wanted.network)?.info());
+        let network = Arc::new(state.network(wanted.network).filter(|it| it.spec.kind.is_overlay())?.info());
         Some(RouteNetwork { network, aliases: wanted.aliases.clone(), addresses: Vec::new() })
     };
     let owner = RouteOwner::Service(ServiceId::from_u128(0));

@@ -1,5 +1,6 @@
 //! Validates and plans a node's requests to attach its containers to networks.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -16,6 +17,8 @@ use crate::store::{ApplyError, ObjectId, State, Write};
 const CONTAINERS_MAX: usize = 4096;
 /// Maximum number of networks per container.
 const NETWORKS_MAX: usize = 64;
+/// Maximum number of static addresses in a request: one per network and address family.
+const ADDRESSES_MAX: usize = NETWORKS_MAX * 2;
 /// Maximum number of networks in a request, including the engine's local networks.
 const NAMED_MAX: usize = 1024;
 /// Maximum number of aliases per container and network.
@@ -64,15 +67,27 @@ pub enum AttachRequest {
         /// The network to leave, or `None` for all networks.
         network: Option<NetworkId>,
     },
+    /// Like [`AttachRequest::Attach`], with static addresses. Each applies to the network that
+    /// contains it, and the others are ignored.
+    AttachAt {
+        id: AttachmentId,
+        container: (String, String),
+        networks: Vec<NetworkRequest>,
+        addresses: Vec<IpAddr>,
+    },
 }
 
 impl AttachRequest {
     /// Checks the limits that bound the size of the request in memory.
     ///
     /// # Errors
-    /// Returns an error if the request has too many networks or aliases.
+    /// Returns an error if the request has too many networks, aliases or addresses.
     pub fn check_size(&self) -> Result<(), AttachError> {
-        let Self::Attach { networks, .. } = self else { return Ok(()) };
+        let (Self::Attach { networks, .. } | Self::AttachAt { networks, .. }) = self else { return Ok(()) };
+        if matches!(self, Self::AttachAt { addresses, .. } if addresses.len() > ADDRESSES_MAX) {
+            let reason = format!("too many static addresses: expected at most {ADDRESSES_MAX}");
+            return Err(AttachError::LimitExceeded(reason));
+        }
         // Checking a network for name conflicts scans all services, and the node is untrusted.
         if networks.len() > NAMED_MAX {
             return Err(too_many());
@@ -136,7 +151,12 @@ pub fn plan(state: &State, node: NodeId, request: &AttachRequest) -> Result<Plan
             let all = state.attachments_of_node(node);
             Ok(Plan { writes: Vec::new(), response_ids: all.map(|attachment| attachment.id).collect() })
         }
-        AttachRequest::Attach { id, container, networks } => attach(state, node, *id, container, networks),
+        AttachRequest::Attach { id, container, networks } => {
+            attach(state, node, *id, container, networks, &[])
+        }
+        AttachRequest::AttachAt { id, container, networks, addresses } => {
+            attach(state, node, *id, container, networks, addresses)
+        }
         AttachRequest::Created { id, container } => {
             let known = own(state, node, *id)?.ok_or(ApplyError::NotFound(ObjectId::Attachment(*id)))?;
             Ok(Plan { writes: set_container(*id, Some(known), container)?, response_ids: vec![*id] })
@@ -179,6 +199,7 @@ fn attach(
     id: AttachmentId,
     container: &(String, String),
     wanted: &[NetworkRequest],
+    addresses: &[IpAddr],
 ) -> Result<Plan, AttachError> {
     let mut networks: Vec<NetworkAttachment> = Vec::new();
     for wanted in wanted {
@@ -255,7 +276,10 @@ fn attach(
                     .into(),
             ));
         }
-        writes.push(Write::Attach { id, node, networks });
+        writes.push(match addresses {
+            [] => Write::Attach { id, node, networks },
+            _ => Write::AttachAt { id, node, networks, addresses: addresses.to_vec() },
+        });
     }
     if !container.0.is_empty() {
         writes.extend(set_container(id, known, container)?);

@@ -417,3 +417,25 @@ fn total_alias_size_per_node_is_limited() {
     assert!(error.unwrap().to_string().contains("exceed 2 MiB"));
     assert!(submit(&mut state, THERE, &request(300, 64)).is_ok());
 }
+
+#[test]
+fn static_address_is_granted_only_while_it_is_free() {
+    let mut state = state();
+    let at = |number, address: &str| AttachRequest::AttachAt {
+        id: id(number),
+        container: names("", ""),
+        networks: ["open", "more"]
+            .map(|name| NetworkRequest { network: name.into(), aliases: vec![] })
+            .into(),
+        addresses: vec![address.parse().unwrap()],
+    };
+    let granted = submit(&mut state, HERE, &at(1, "10.9.1.5")).unwrap();
+    assert_eq!(addresses(&granted[0]), ["10.9.1.5", "10.9.2.2"]);
+    // In use, the gateway, the broadcast address, and in use in the second network.
+    for address in ["10.9.1.5", "10.9.1.1", "10.9.1.7", "10.9.2.2"] {
+        let expected = ApplyError::AddressTaken(address.parse().unwrap());
+        assert_eq!(submit(&mut state, THERE, &at(2, address)), Err(expected.into()));
+    }
+    submit(&mut state, HERE, &AttachRequest::Detach { id: id(1), network: None }).unwrap();
+    assert_eq!(addresses(&submit(&mut state, THERE, &at(2, "10.9.1.5")).unwrap()[0])[0], "10.9.1.5");
+}

@@ -12,24 +12,25 @@ pub(super) fn check_unique_allocation(state: &State, found: &mut Vec<Violation>)
     let mut owners: BTreeMap<IpAddr, Vec<String>> = BTreeMap::new();
     let mut outside = Vec::new();
     // `is_leaving` marks a stopping task, which may outlive its network.
-    let mut own = |network: NetworkId, address: IpAddr, owner: String, is_leaving: bool| {
-        let can_allocate = |pool: &Pool| {
-            let range = pool.range.unwrap_or(pool.subnet);
-            range.contains(&address) && pool.subnet.contains(&address) && pool.gateway != address
+    let mut own =
+        |network: NetworkId, address: IpAddr, owner: String, is_leaving: bool, may_be_static: bool| {
+            let can_allocate = |pool: &Pool| {
+                let range = pool.range.filter(|_| !may_be_static).unwrap_or(pool.subnet);
+                range.contains(&address) && pool.subnet.contains(&address) && pool.gateway != address
+            };
+            let inside = state
+                .network(network)
+                .map_or(is_leaving, |network| network.spec.pools.iter().any(can_allocate));
+            if !inside {
+                outside.push(Violation::DuplicateAddress { address, owners: vec![owner.clone()] });
+            }
+            owners.entry(address).or_default().push(owner);
         };
-        let inside =
-            state.network(network).map_or(is_leaving, |network| network.spec.pools.iter().any(can_allocate));
-        if !inside {
-            outside.push(Violation::DuplicateAddress { address, owners: vec![owner.clone()] });
-        }
-        owners.entry(address).or_default().push(owner);
-    };
     for service in state.services() {
         for membership in &service.networks {
-            membership
-                .addresses
-                .iter()
-                .for_each(|address| own(membership.network, *address, service.spec.name.clone(), false));
+            membership.addresses.iter().for_each(|address| {
+                own(membership.network, *address, service.spec.name.clone(), false, false)
+            });
         }
     }
     for task in state.tasks().filter(|task| task.node_id.is_some() && !task.status.state.is_terminal()) {
@@ -38,7 +39,7 @@ pub(super) fn check_unique_allocation(state: &State, found: &mut Vec<Violation>)
             membership
                 .addresses
                 .iter()
-                .for_each(|address| own(membership.network.id, *address, task.name(), is_leaving));
+                .for_each(|address| own(membership.network.id, *address, task.name(), is_leaving, false));
         }
     }
     for attachment in state.attachments() {
@@ -46,7 +47,7 @@ pub(super) fn check_unique_allocation(state: &State, found: &mut Vec<Violation>)
             membership
                 .addresses
                 .iter()
-                .for_each(|address| own(membership.network.id, *address, attachment.title(), false));
+                .for_each(|address| own(membership.network.id, *address, attachment.title(), false, true));
         }
     }
     found.extend(outside);

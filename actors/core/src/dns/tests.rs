@@ -35,7 +35,14 @@ fn network(number: u8) -> Arc<NetworkInfo> {
         pools.push(pool("fd00:1::/64".into(), v6(1, 1)));
     }
     let (internal, attachable) = (false, false);
-    Arc::new(NetworkInfo { id: network_id(number), name: name.as_str().into(), internal, attachable, pools })
+    Arc::new(NetworkInfo {
+        id: network_id(number),
+        name: name.as_str().into(),
+        internal,
+        attachable,
+        pools,
+        kind: Default::default(),
+    })
 }
 
 fn both(network: u8, host: u8) -> Vec<IpAddr> {

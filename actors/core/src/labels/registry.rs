@@ -113,6 +113,10 @@ registry! {
         /// Time limit for each slot of a job, including retries and waiting for a node.
         JOB_DEADLINE: Duration = "shoal.job.deadline",
             Service, values::DEADLINE, Version(0, 1);
+        /// Whether a job without a schedule runs again after every update and deployment, or only
+        /// if its task settings have changed.
+        JOB_RERUN: bool = "shoal.job.rerun",
+            Service, values::RERUN, Gate(Feature::JobReruns), default "always";
     }
     "Updates" => {
         /// How updates replace tasks. Without it, updates use canaries if steps are set, and are
@@ -149,6 +153,10 @@ registry! {
         /// published ports. For connections within overlay networks, it is 10 seconds.
         DRAIN: Duration = "shoal.drain",
             Service, values::DRAIN_TIMEOUT, Version(0, 1), default "60s";
+        /// How long a stopping task keeps serving its overlay addresses, for proxies that poll the
+        /// task list. The default is 20 seconds for a service with Traefik labels, and otherwise 0.
+        DRAIN_DELAY: Duration = "shoal.drain.delay",
+            Service, values::DRAIN_TIMEOUT, Gate(Feature::Balancing);
         /// Starts each TCP connection with a PROXY protocol header that has the client's address.
         PROXY_PROTOCOL: bool = "shoal.proxy-protocol",
             Service, values::PROXY_VERSION, Version(0, 1), default "off";
@@ -277,6 +285,19 @@ registry! {
         /// Set by `shoal swarm update --min-version`.
         MIN_VERSION: ShoalVersion = "shoal.release",
             Cluster, values::VERSION, Version(0, 1);
+    }
+    "Migration" => {
+        /// Set by `shoal migrate` on a service that runs in the other cluster, or is moving. Records
+        /// what is needed to start it again.
+        MIGRATE_STANDBY: String = "shoal.migrate.standby",
+            Service, text("a JSON object"), Version(0, 2);
+        /// Set by `shoal migrate` on the objects that it is working on.
+        MIGRATE_RUN: String = "shoal.migrate.run",
+            Service | Network, text("a random ID"), Version(0, 2);
+        /// Set by `shoal migrate --back`. Names the constraint that it added to keep a Swarm service
+        /// with its volume, which the next migration removes.
+        MIGRATE_CONSTRAINT: String = "shoal.migrate.constraint",
+            Service, text("a constraint"), Version(0, 2);
     }
     INTERNAL => {
         /// The Shoal version that created the cluster.

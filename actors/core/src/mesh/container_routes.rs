@@ -92,7 +92,7 @@ fn route(
         ports: Vec::new(),
         options: Options::default(),
         backends: backends.into(),
-        networks: memberships.iter().map(network).collect(),
+        networks: memberships.iter().filter(|it| it.is_overlay()).map(network).collect(),
         others: others.into(),
     }
 }

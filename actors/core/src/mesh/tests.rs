@@ -397,6 +397,38 @@ fn task_hostname_resolves_while_task_receives_traffic() {
     assert_eq!(followed.table.routes().count(), 1);
 }
 
+#[test]
+fn drain_is_delayed_only_while_another_task_receives_traffic() {
+    let mut followed = Followed::new();
+    let mut web = service(1, 80);
+    web.spec.labels.insert("traefik.enable".into(), "true".into());
+    let [old, new] = [10, 11].map(|id| task(id, 1, 1, TaskState::Running));
+    let delay = |followed: &Followed| followed.table.routes().next().unwrap().drain_delay(&old).as_secs();
+    followed.write(vec![Write::ServiceCreate(Box::new(web)), Write::TaskCreate(old.clone().into())]);
+    assert_eq!(delay(&followed), 0);
+    followed
+        .write(vec![Write::TaskCreate(new.clone().into()), Write::TaskDesired(old.id, TaskState::Shutdown)]);
+    assert_eq!(delay(&followed), 20);
+    followed.write(vec![Write::TaskDesired(new.id, TaskState::Shutdown)]);
+    assert_eq!(delay(&followed), 0);
+}
+
+#[test]
+fn network_with_local_driver_has_no_addresses_or_route() {
+    let mut followed = Followed::new();
+    let local = LocalNetwork { driver: "macvlan".into(), config_from: None, options: BTreeMap::new() };
+    let kind = NetworkKind::Local(local.into());
+    let spec = NetworkSpec { name: "lan".into(), kind, ..NetworkSpec::default() };
+    let (id, mut web) = (NetworkId::from_u128(6), service(1, 0));
+    std::sync::Arc::make_mut(&mut web.spec.task).networks =
+        vec![NetworkAttachment { network: id, aliases: vec![] }];
+    let network = Network { id, spec, ..Network::default() };
+    followed.write(vec![Write::NetworkCreate(Box::new(network)), Write::ServiceCreate(Box::new(web))]);
+    let web = followed.state.service(ServiceId::from_u128(1)).unwrap();
+    assert_eq!(web.networks, [ServiceNetwork { network: id, addresses: Vec::new() }]);
+    assert_eq!((followed.state.free_addresses(id).0, followed.table.routes().count()), (usize::MAX, 0));
+}
+
 /// Returns a write that attaches a container on `node` to the test network.
 fn enter(id: u128, node: u128) -> Write {
     let attachment = NetworkAttachment { network: NetworkId::from_u128(5), aliases: vec!["alias".into()] };

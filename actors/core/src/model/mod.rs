@@ -30,6 +30,7 @@ mod time;
 mod unlock_key;
 mod update;
 mod volume;
+mod volume_move;
 
 mod condition;
 pub mod constraint;
@@ -50,14 +51,14 @@ pub use content::{Content, ContentKind, ContentSpec};
 pub use expression::{Expression, ExpressionError, ExpressionKind, Pattern};
 pub use host_access::{Device, Gpus, HostAccess, LOCAL_URLS, NotAllowed, PERMISSIONS, Permissions};
 pub use ids::{
-    AttachmentId, ClusterId, ContainerId, ContentId, ID_LEN, NetworkId, NodeId, ParseIdError, ServiceId,
-    TaskId,
+    AttachmentId, ClusterId, ContainerId, ContentId, ID_LEN, MoveId, NetworkId, NodeId, ParseIdError,
+    ServiceId, TaskId,
 };
 pub use image::{Digest, EngineImage, ParseDigestError, ResolvedImage};
 pub use local_address::{is_local, is_local_host};
 pub use network::{
-    BRIDGE_PREFIX, Network, NetworkAttachment, NetworkInfo, NetworkSpec, Pool, ServiceNetwork, TUNNEL_DEVICE,
-    TaskNetwork,
+    BRIDGE_PREFIX, LocalNetwork, Network, NetworkAttachment, NetworkInfo, NetworkKind, NetworkSpec, Pool,
+    ServiceNetwork, TUNNEL_DEVICE, TaskNetwork,
 };
 pub use node::{
     Availability, EngineInfo, ManagerStatus, Node, NodeDescription, NodeSpec, NodeState, NodeStatus,
@@ -84,6 +85,7 @@ pub use time::Timestamp;
 pub use unlock_key::UnlockKey;
 pub use update::{Promotion, RollbackCause, UpdateFailure, UpdateState, UpdateStatus};
 pub use volume::{PinChange, Volume, VolumeCopy, VolumePin, VolumeScope};
+pub use volume_move::{MovePhase, MoveWrite, VolumeMove};
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Overlay networks and the attachments of services and tasks to them.
+//! Cluster networks and the attachments of services and tasks to them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -25,8 +25,80 @@ pub struct Pool {
     pub range: Option<IpNet>,
 }
 
+/// How a network is implemented. New variants must be appended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NetworkKind {
+    /// Spans all nodes, with addresses that the cluster allocates.
+    Overlay {
+        /// MTU of the containers' interfaces in bytes. `None` uses the engine's default.
+        mtu: Option<u16>,
+    },
+    /// Stands for the routing mesh in the API. Nothing attaches to it.
+    Ingress,
+    /// Exists separately on each node, whose engine allocates the addresses. It has no pools,
+    /// virtual IPs or DNS names.
+    Local(Arc<LocalNetwork>),
+}
+
+impl Default for NetworkKind {
+    fn default() -> Self {
+        Self::Overlay { mtu: None }
+    }
+}
+
+impl NetworkKind {
+    #[must_use]
+    pub const fn is_overlay(&self) -> bool {
+        matches!(self, Self::Overlay { .. })
+    }
+
+    #[must_use]
+    pub fn local(&self) -> Option<&LocalNetwork> {
+        if let Self::Local(local) = self { Some(local) } else { None }
+    }
+}
+
+/// The settings with which each engine creates a [`NetworkKind::Local`] network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalNetwork {
+    /// The engine's driver, such as `macvlan`.
+    pub driver: String,
+    /// Name of the config-only network that has the subnets and options on each engine.
+    pub config_from: Option<String>,
+    /// Driver options. Empty if `config_from` is set.
+    pub options: BTreeMap<String, String>,
+}
+
+/// The stored form of a network's `attachable` and `kind`. The first two variants encode like the
+/// `bool` of version 0.1, so a plain overlay network keeps its encoding.
+#[derive(Serialize, Deserialize)]
+enum StoredKind {
+    Overlay,
+    AttachableOverlay,
+    Other { attachable: bool, kind: NetworkKind },
+}
+
+impl StoredKind {
+    fn new(attachable: bool, kind: NetworkKind) -> Self {
+        match kind {
+            NetworkKind::Overlay { mtu: None } if attachable => Self::AttachableOverlay,
+            NetworkKind::Overlay { mtu: None } => Self::Overlay,
+            kind => Self::Other { attachable, kind },
+        }
+    }
+
+    fn into_parts(self) -> (bool, NetworkKind) {
+        match self {
+            Self::Overlay => (false, NetworkKind::default()),
+            Self::AttachableOverlay => (true, NetworkKind::default()),
+            Self::Other { attachable, kind } => (attachable, kind),
+        }
+    }
+}
+
 /// The user-defined configuration of a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredSpec", into = "StoredSpec")]
 pub struct NetworkSpec {
     /// Name, unique among networks.
     pub name: String,
@@ -42,6 +114,32 @@ pub struct NetworkSpec {
     /// At most one pool per address family. Missing pools are allocated at creation and never
     /// change.
     pub pools: Vec<Pool>,
+    pub kind: NetworkKind,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredSpec {
+    name: String,
+    labels: BTreeMap<String, String>,
+    options: BTreeMap<String, String>,
+    internal: bool,
+    kind: StoredKind,
+    ipv6: bool,
+    pools: Vec<Pool>,
+}
+
+impl From<NetworkSpec> for StoredSpec {
+    fn from(spec: NetworkSpec) -> Self {
+        let NetworkSpec { name, labels, options, internal, attachable, ipv6, pools, kind } = spec;
+        Self { name, labels, options, internal, kind: StoredKind::new(attachable, kind), ipv6, pools }
+    }
+}
+
+impl From<StoredSpec> for NetworkSpec {
+    fn from(StoredSpec { name, labels, options, internal, kind, ipv6, pools }: StoredSpec) -> Self {
+        let (attachable, kind) = kind.into_parts();
+        Self { name, labels, options, internal, attachable, ipv6, pools, kind }
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +155,7 @@ pub struct Network {
 
 /// The network data that nodes need.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredInfo", into = "StoredInfo")]
 pub struct NetworkInfo {
     pub id: NetworkId,
     pub name: Arc<str>,
@@ -65,6 +164,29 @@ pub struct NetworkInfo {
     /// Whether standalone containers may be attached.
     pub attachable: bool,
     pub pools: Vec<Pool>,
+    pub kind: NetworkKind,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredInfo {
+    id: NetworkId,
+    name: Arc<str>,
+    internal: bool,
+    kind: StoredKind,
+    pools: Vec<Pool>,
+}
+
+impl From<NetworkInfo> for StoredInfo {
+    fn from(NetworkInfo { id, name, internal, attachable, pools, kind }: NetworkInfo) -> Self {
+        Self { id, name, internal, kind: StoredKind::new(attachable, kind), pools }
+    }
+}
+
+impl From<StoredInfo> for NetworkInfo {
+    fn from(StoredInfo { id, name, internal, kind, pools }: StoredInfo) -> Self {
+        let (attachable, kind) = kind.into_parts();
+        Self { id, name, internal, attachable, pools, kind }
+    }
 }
 
 impl Network {
@@ -77,6 +199,7 @@ impl Network {
             internal: self.spec.internal,
             attachable: self.spec.attachable,
             pools: self.spec.pools.clone(),
+            kind: self.spec.kind.clone(),
         }
     }
 }
@@ -118,6 +241,14 @@ pub struct TaskNetwork {
     pub aliases: Vec<String>,
     /// The task's addresses, one per address family.
     pub addresses: Vec<IpAddr>,
+}
+
+impl TaskNetwork {
+    /// Returns whether the cluster carries this network's traffic and serves its names.
+    #[must_use]
+    pub fn is_overlay(&self) -> bool {
+        self.network.kind.is_overlay()
+    }
 }
 
 /// A service's attachment to a network.

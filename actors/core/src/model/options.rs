@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ContentId, ContentKind, Notation, RegistryAuth, ResolvedImage};
+use super::{ContentId, ContentKind, NetworkId, Notation, RegistryAuth, ResolvedImage};
 
 /// A reference to a secret or config that is mounted as a file in each task of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -142,6 +142,8 @@ pub struct ContainerOptions {
     pub image: Option<ResolvedImage>,
     /// How the client wrote the whole service spec. Stored here so that a rollback restores it.
     pub notation: Notation,
+    /// Driver options of the container's endpoint in each network that has any.
+    pub endpoint_options: BTreeMap<NetworkId, BTreeMap<String, String>>,
 }
 
 impl ContainerOptions {
@@ -168,6 +170,7 @@ enum Setting {
     Lease(Duration),
     Image(ResolvedImage),
     Notation(Notation),
+    EndpointOptions(NetworkId, BTreeMap<String, String>),
 }
 
 /// The stored form of the options. The first two variants encode like the original
@@ -196,6 +199,7 @@ impl From<ContainerOptions> for Stored {
             lease,
             image,
             notation,
+            endpoint_options,
         } = options;
         let mut settings: Vec<Setting> = grants.into_iter().map(Setting::Grant).collect();
         settings.extend((oom_score_adj != 0).then_some(Setting::OomScoreAdj(oom_score_adj)));
@@ -210,6 +214,7 @@ impl From<ContainerOptions> for Stored {
         settings.extend(lease.map(Setting::Lease));
         settings.extend(image.map(Setting::Image));
         settings.extend((!notation.is_empty()).then_some(Setting::Notation(notation)));
+        settings.extend(endpoint_options.into_iter().map(|(id, set)| Setting::EndpointOptions(id, set)));
         match auth {
             auth if !settings.is_empty() => Self::More { auth, settings },
             Some(auth) => Self::Auth(auth),
@@ -241,6 +246,7 @@ impl From<Stored> for ContainerOptions {
                 Setting::Lease(lease) => options.lease = Some(lease),
                 Setting::Image(image) => options.image = Some(image),
                 Setting::Notation(notation) => options.notation = notation,
+                Setting::EndpointOptions(id, set) => drop(options.endpoint_options.insert(id, set)),
             }
         }
         options

@@ -32,7 +32,8 @@ pub const STOP_LIMIT: Duration = Duration::from_secs(60);
 /// Returns how long a task's connections may drain before it is stopped.
 fn drain_timeout(service: &Service) -> Duration {
     let published = service.spec.endpoint.ports_in(PortMode::Ingress).next().is_some();
-    if published { service.spec.settings().traffic().drain } else { Duration::ZERO }
+    let options = service.spec.settings().traffic();
+    if published { options.drain } else { options.drain_delay }
 }
 
 /// Options for replacing a task.

@@ -208,6 +208,7 @@ mod tests {
             internal: false,
             attachable: false,
             pools: vec![pool],
+            kind: Default::default(),
         };
         Arc::new(Route {
             owner: RouteOwner::Service(ServiceId::from_u128(network)),

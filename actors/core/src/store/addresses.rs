@@ -65,7 +65,7 @@ fn places(subnet: IpNet) -> std::ops::RangeInclusive<u128> {
     1..=last.saturating_sub(1)
 }
 
-fn overlap(a: IpNet, b: IpNet) -> bool {
+pub(super) fn overlap(a: IpNet, b: IpNet) -> bool {
     a.contains(&b.network()) || b.contains(&a.network())
 }
 
@@ -234,6 +234,10 @@ impl State {
     #[must_use]
     pub fn free_addresses(&self, id: NetworkId) -> (usize, NoAddress) {
         let Some(network) = self.network(id) else { return (0, NoAddress::NetworkGone(id)) };
+        if network.spec.kind.local().is_some() {
+            // Only the engines know how many addresses are left.
+            return (usize::MAX, NoAddress::NetworkGone(id));
+        }
         let counts = network.spec.pools.iter().map(|pool| {
             let places = pool.places();
             let taken = at(pool.subnet, *places.start())..=at(pool.subnet, *places.end());

@@ -1,11 +1,13 @@
 //! `apply`, the only way to change the state. It gives the same result on every manager.
 
+mod backup;
 mod catalog;
 mod containers;
 mod kv;
 mod networks;
 mod services;
 mod tasks;
+mod volume_moves;
 mod volumes;
 
 use std::sync::Arc;
@@ -264,6 +266,7 @@ impl Applying<'_> {
                 self.event(ObjectId::Cluster, kind);
                 Ok(())
             }
+            Write::Backup(write) => self.backup(*write),
             Write::Token(write) => Ok(self.state.tokens.apply(write)?),
             Write::Peer(write) => Ok(self.state.peers.apply(*write, self.at)?),
             Write::NodeCreate(node) => self.node_create(*node),
@@ -339,12 +342,14 @@ impl Applying<'_> {
                 Ok(())
             }
             Write::Schedule { service, since, status } => self.schedule(service, since, status),
+            Write::JobRerun(id) => self.job_rerun(id),
             Write::Scale(id, status) => self.scale(id, status),
             Write::AuditEntry(object, audit_entry) => {
                 self.audit_entry(object, *audit_entry);
                 Ok(())
             }
             Write::NodeVolumes { node, added, removed } => self.node_volumes(node, added, &removed),
+            Write::VolumeMove(write) => self.volume_move(*write),
             Write::VolumePin(change) => self.volume_pin(*change),
             Write::TaskStopped(id, record) => {
                 if self.state.tasks.contains_key(&id) && !self.state.stop_records.contains_key(&id) {
@@ -384,7 +389,8 @@ impl Applying<'_> {
             }
             Write::NetworkCreate(network) => self.network_create(*network),
             Write::NetworkRemove(id) => self.network_remove(id),
-            Write::Attach { id, node, networks } => self.attach(id, node, &networks),
+            Write::Attach { id, node, networks } => self.attach(id, node, &networks, Vec::new()),
+            Write::AttachAt { id, node, networks, addresses } => self.attach(id, node, &networks, addresses),
             Write::AttachmentContainer { id, container, name } => {
                 let mut attachment = self.attachment(id)?;
                 let object = Arc::make_mut(&mut attachment);

@@ -2,21 +2,23 @@
 //! values.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::ContainerWrite;
 use crate::auth::TokenWrite;
+use crate::backup::BackupWrite;
 use crate::catalog::CatalogWrite;
 use crate::kv::KvWrite;
 use crate::labels::MIN_VERSION;
 use crate::model::{
     AttachmentId, AuditEntry, Cluster, ClusterVolume, ContainerId, Content, ContentId, KeyDigest,
-    ManagerStatus, Network, NetworkAttachment, NetworkId, NextRoot, Node, NodeDescription, NodeId, NodeSpec,
-    NodeStatus, NodeTrust, PinChange, PortConfig, Role, Rollout, RootDigest, ScaleStatus, ScheduleStatus,
-    Service, ServiceId, ServiceSpec, Slot, StopRecord, Task, TaskId, TaskState, TaskStatus, Timestamp,
-    UnlockKey, UpdateFailure, UpdateStatus, VolumeCopy,
+    ManagerStatus, Network, NetworkAttachment, NetworkId, NetworkKind, NextRoot, Node, NodeDescription,
+    NodeId, NodeSpec, NodeStatus, NodeTrust, PinChange, PortConfig, Role, Rollout, RootDigest, ScaleStatus,
+    ScheduleStatus, Service, ServiceId, ServiceSpec, Slot, StopRecord, Task, TaskId, TaskState, TaskStatus,
+    Timestamp, UnlockKey, UpdateFailure, UpdateStatus, VolumeCopy,
 };
 use crate::peering::PeerWrite;
 use crate::version::{Feature, ShoalVersion};
@@ -221,6 +223,20 @@ pub enum Write {
     Token(TokenWrite),
     /// Changes the registered entries of the catalog.
     Catalog(CatalogWrite),
+    /// Like [`Write::Attach`], but uses each of `addresses` in the network that contains it.
+    /// Rejected if one is in use.
+    AttachAt {
+        id: AttachmentId,
+        node: NodeId,
+        networks: Vec<NetworkAttachment>,
+        addresses: Vec<IpAddr>,
+    },
+    /// Starts a new run of a job, even if its task spec is unchanged.
+    JobRerun(ServiceId),
+    /// Starts or advances a volume move.
+    VolumeMove(Box<crate::model::MoveWrite>),
+    /// Sets the backup key, or advances the recovery from a backup.
+    Backup(Box<BackupWrite>),
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -268,7 +284,13 @@ impl Write {
                 Some(Feature::Healing)
             }
             Self::Peer(_) | Self::Token(_) => Some(Feature::Catalog),
+            Self::NetworkCreate(network) if network.spec.kind != NetworkKind::default() => {
+                Some(Feature::NetworkOptions)
+            }
+            Self::AttachAt { .. } => Some(Feature::StaticAddresses),
+            Self::Backup(_) => Some(Feature::Backups),
             Self::Scale(..) => Some(Feature::Autoscaling),
+            Self::JobRerun(_) => Some(Feature::JobReruns),
             Self::TaskReplace(..) => Some(Feature::Healing),
             Self::NodeKey { .. } | Self::NodeKeysReset => Some(Feature::NodeKeys),
             Self::Container(_) | Self::ClusterVolumeCreate(_) | Self::ClusterVolumeRemove(_) => {
@@ -276,6 +298,7 @@ impl Write {
             }
             Self::Kv(_) | Self::Catalog(_) => Some(Feature::Catalog),
             Self::AuditEntry(..) | Self::TaskStopped(..) => Some(Feature::Changes),
+            Self::VolumeMove(_) => Some(Feature::VolumeMoves),
             Self::NodeVolumes { .. } | Self::VolumePin(_) => Some(Feature::Volumes),
             Self::Rollout(..) | Self::TaskLike(..) | Self::TaskOfPrevious(_) => Some(Feature::Canaries),
             Self::Cluster(cluster) => Feature::of_node_or_cluster_labels(&cluster.spec.labels),
@@ -350,6 +373,7 @@ impl Write {
             | Self::RootKeyExposed
             | Self::NodeKey { .. }
             | Self::NodeKeysReset
+            | Self::JobRerun(_)
             | Self::Detach { .. }
             | Self::Rollout(..) => FIXED,
             Self::TaskOfService(task)
@@ -392,9 +416,12 @@ impl Write {
             | Self::TaskCreate(_)
             | Self::NetworkCreate(_)
             | Self::Attach { .. }
+            | Self::AttachAt { .. }
             | Self::ContentCreate(_)
             | Self::ContentLabels(..)
             | Self::NodeVolumes { .. }
+            | Self::VolumeMove(_)
+            | Self::Backup(_)
             | Self::RootRotate(_) => return None,
         })
     }

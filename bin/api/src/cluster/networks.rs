@@ -90,7 +90,7 @@ pub(super) async fn list(context: &Context, target: &Target) -> Result<HttpRespo
             }
         }
     }
-    if node_endpoint::matches_ingress(&filters) {
+    if node_endpoint::matches_ingress(&filters, &fleet.state) {
         networks.push(json!(ingress_json()));
     }
     let others = Filters::parse(Some(&filters.encode_without(&["driver"])))?;
@@ -227,9 +227,11 @@ pub(super) async fn create(
             _ => return node_endpoint::create_cluster_network(context, bytes.as_bytes()).await,
         }
     }
-    if driver == DRIVER || wanted.scope.as_deref() == Some(SCOPE) {
-        let problem = "a cluster network needs the overlay driver and a name without a node";
-        return Err(HttpError::field("Driver", problem));
+    if is_cluster_scoped && node.is_some() {
+        return Err(HttpError::field("Name", "a cluster network needs a name without a node"));
+    }
+    if is_cluster_scoped {
+        return node_endpoint::create_cluster_network(context, &bytes).await;
     }
     node_endpoint::check_name_in_cluster(context, name).await?;
     let node = node.map(|node| node.id).or_else(|| context.api.local().node_id).unwrap_or_default();

@@ -1,5 +1,6 @@
-//! Converts overlay networks.
+//! Converts cluster networks.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -7,8 +8,9 @@ use serde_json::Value;
 use shoal_core::labels::validate_network;
 use shoal_core::model::limits::{ALIASES_BYTES_MAX, LABELS_BYTES_MAX, PLACEMENTS_MAX};
 use shoal_core::model::{
-    EngineNetwork, Network, NetworkAttachment, NetworkId, NetworkSpec, Node, NodeId, NodeState, Pool,
-    PortConfig, PortMode, Service, ServiceNetwork, Task, TaskNetwork, TaskSpec,
+    ContainerOptions, EngineNetwork, LocalNetwork, Network, NetworkAttachment, NetworkId, NetworkKind,
+    NetworkSpec, Node, NodeId, NodeState, Pool, PortConfig, PortMode, Service, ServiceNetwork, ServiceSpec,
+    Task, TaskNetwork, TaskSpec,
 };
 use shoal_core::store::State;
 
@@ -29,13 +31,22 @@ pub(crate) const INGRESS: &str = "ingress";
 /// Scope of overlay networks.
 pub(crate) const SCOPE: &str = "swarm";
 const IPAM_DRIVER: &str = "default";
+/// The engine's drivers that can have swarm scope, although they do not span nodes.
+const LOCAL_DRIVERS: [&str; 3] = ["bridge", "ipvlan", "macvlan"];
+const MTU_OPTION: &str = "com.docker.network.driver.mtu";
+/// The smallest MTUs that IPv4 and IPv6 allow (RFC 791, RFC 8200).
+const MTU_MIN_V4: u16 = 68;
+const MTU_MIN_V6: u16 = 1280;
+/// MTU of the tunnel between nodes.
+const MTU_MAX: u16 = 1500;
 
 /// Returns whether the request is for a cluster-wide network, which Shoal handles instead of the
 /// engine.
 pub(crate) fn is_cluster_scoped(json: &NetworkCreate) -> bool {
-    json.driver.as_deref() == Some(DRIVER)
+    let spans_nodes = json.driver.as_deref() == Some(DRIVER)
         || json.scope.as_deref() == Some(SCOPE)
-        || json.ingress == Some(true)
+        || json.ingress == Some(true);
+    spans_nodes && json.config_only != Some(true)
 }
 
 /// Converts and validates a network create request.
@@ -43,35 +54,24 @@ pub(crate) fn is_cluster_scoped(json: &NetworkCreate) -> bool {
 /// # Errors
 /// Returns 400 with the invalid field and a remedy.
 pub(crate) fn network_spec(json: NetworkCreate) -> Result<NetworkSpec, HttpError> {
+    let kind = kind(&json)?;
     let name = json.name.unwrap_or_default();
-    validate::network_name("Name", &name)?;
-    if let Some(driver) = json.driver.as_deref().filter(|driver| !matches!(*driver, "" | DRIVER)) {
-        let problem = format!(
-            "driver {driver:?} does not span nodes: use {DRIVER}, or omit Scope to create a \
-                 local network"
-        );
-        return Err(HttpError::field("Driver", problem));
+    if kind != NetworkKind::Ingress || name != INGRESS {
+        validate::network_name("Name", &name)?;
     }
     if let Some(scope) = json.scope.as_deref().filter(|scope| !matches!(*scope, "" | SCOPE)) {
         let problem = format!("invalid scope {scope:?} for driver {DRIVER}: omit this field");
         return Err(HttpError::field("Scope", problem));
     }
-    if json.ingress == Some(true) {
-        let problem = "there is no ingress network: published ports reach every service without one";
-        return Err(HttpError::field("Ingress", problem));
-    }
-    if json.config_only == Some(true) {
-        return Err(HttpError::field("ConfigOnly", "not supported: set the options on each network"));
-    }
-    let remedy = "not supported: set the options on this network";
-    reject("ConfigFrom", json.config_from.as_ref(), remedy)?;
     if json.enable_ipv4 == Some(false) {
         return Err(HttpError::field(
             "EnableIPv4",
             "overlay networks always have IPv4 addresses: omit this field",
         ));
     }
-    let ipv6 = json.enable_ipv6.unwrap_or_default();
+    // Like Swarm, ignore the address settings of a local driver. See `warning`.
+    let is_local = kind.local().is_some();
+    let ipv6 = json.enable_ipv6.unwrap_or_default() && !is_local;
     let spec = NetworkSpec {
         name,
         labels: json.labels.unwrap_or_default(),
@@ -79,11 +79,105 @@ pub(crate) fn network_spec(json: NetworkCreate) -> Result<NetworkSpec, HttpError
         internal: json.internal.unwrap_or_default(),
         attachable: json.attachable.unwrap_or_default(),
         ipv6,
-        pools: pools(json.ipam.unwrap_or_default(), ipv6)?,
+        pools: if is_local { Vec::new() } else { pools(json.ipam.unwrap_or_default(), ipv6)? },
+        kind,
     };
     small("Labels, Options", &spec, LABELS_BYTES_MAX)?;
     validate_network(&spec.labels)?;
     Ok(spec)
+}
+
+fn kind(json: &NetworkCreate) -> Result<NetworkKind, HttpError> {
+    let driver = json.driver.as_deref().filter(|driver| !driver.is_empty()).unwrap_or(DRIVER);
+    if json.ingress == Some(true) && (driver != DRIVER || json.attachable == Some(true)) {
+        let problem = format!("an ingress network must have the {DRIVER} driver and cannot be attachable");
+        return Err(HttpError::field("Ingress", problem));
+    }
+    if LOCAL_DRIVERS.contains(&driver) {
+        return local_network(json, driver).map(|local| NetworkKind::Local(Arc::new(local)));
+    }
+    if driver != DRIVER {
+        let problem = format!(
+            "invalid driver {driver:?} for a cluster network: expected {DRIVER}, {}",
+            LOCAL_DRIVERS.join(", ")
+        );
+        return Err(HttpError::field("Driver", problem));
+    }
+    if config_from(json).is_some() {
+        let problem = "not supported for overlay networks: set the options on this network";
+        return Err(HttpError::field("ConfigFrom", problem));
+    }
+    if json.ingress == Some(true) {
+        return Ok(NetworkKind::Ingress);
+    }
+    Ok(NetworkKind::Overlay { mtu: mtu(json)?.filter(|mtu| *mtu < MTU_MAX) })
+}
+
+fn config_from(json: &NetworkCreate) -> Option<&String> {
+    json.config_from.as_ref()?.network.as_ref().filter(|name| !name.is_empty())
+}
+
+fn has_address_settings(json: &NetworkCreate) -> bool {
+    let mut configs = json.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten());
+    json.enable_ipv6 == Some(true) || configs.any(|config| *config != IpamConfig::default())
+}
+
+fn local_network(json: &NetworkCreate, driver: &str) -> Result<LocalNetwork, HttpError> {
+    let (config_from, options) = (config_from(json).cloned(), json.options.clone().unwrap_or_default());
+    if let Some(name) = &config_from {
+        validate::network_name("ConfigFrom.Network", name)?;
+        if !options.is_empty() || has_address_settings(json) {
+            let problem = format!("cannot be combined with options or subnets: set them on network {name}");
+            return Err(HttpError::field("ConfigFrom", problem));
+        }
+    }
+    Ok(LocalNetwork { driver: driver.to_owned(), config_from, options })
+}
+
+/// Parses the MTU option. As in Docker, zero stands for the default.
+fn mtu(json: &NetworkCreate) -> Result<Option<u16>, HttpError> {
+    let text = json.options.as_ref().and_then(|options| options.get(MTU_OPTION));
+    let Some(text) = text.filter(|text| *text != "0") else { return Ok(None) };
+    let min = if json.enable_ipv6 == Some(true) { MTU_MIN_V6 } else { MTU_MIN_V4 };
+    text.parse::<u16>().ok().filter(|mtu| *mtu >= min).map(Some).ok_or_else(|| {
+        let problem = format!("invalid MTU {text:?}: expected a number of bytes from {min} to {}", u16::MAX);
+        HttpError::field(&format!("Options.{MTU_OPTION}"), problem)
+    })
+}
+
+/// Describes the setting of a valid create request that has no effect, if there is one.
+pub(crate) fn warning(json: &NetworkCreate) -> Option<String> {
+    match kind(json).ok()? {
+        NetworkKind::Overlay { .. } => mtu(json)
+            .ok()?
+            .filter(|mtu| *mtu > MTU_MAX)
+            .map(|mtu| format!("MTU {mtu} is reduced to {MTU_MAX}, the maximum of an overlay network")),
+        NetworkKind::Ingress => {
+            Some("the network's settings have no effect: published ports do not use a network".to_owned())
+        }
+        NetworkKind::Local(_) => has_address_settings(json).then(|| {
+            "subnets and IPv6 are ignored, because each node allocates its own addresses: set them \
+             on a config-only network on each node, and use --config-from"
+                .to_owned()
+        }),
+    }
+}
+
+/// Returns the name of the network's driver.
+pub(crate) fn driver_of(network: &Network) -> &str {
+    network.spec.kind.local().map_or(DRIVER, |local| local.driver.as_str())
+}
+
+/// Returns the ingress network that the user created. It replaces the predefined one.
+pub(crate) fn custom_ingress(state: &State) -> Option<&Arc<Network>> {
+    state.networks().find(|network| network.spec.kind == NetworkKind::Ingress)
+}
+
+/// Returns the ID and name of the network that stands for the routing mesh.
+fn ingress_names(state: &State) -> (String, String) {
+    let predefined = || (INGRESS.to_owned(), INGRESS.to_owned());
+    custom_ingress(state)
+        .map_or_else(predefined, |network| (network.id.to_string(), network.spec.name.clone()))
 }
 
 fn pools(json: Ipam, ipv6: bool) -> Result<Vec<Pool>, HttpError> {
@@ -157,12 +251,13 @@ fn config(pool: &Pool) -> IpamConfig {
 /// Converts a network to JSON, without its containers and services.
 pub(crate) fn network_json(network: &Network) -> types::Network {
     let spec = &network.spec;
+    let config_from = spec.kind.local().and_then(|local| local.config_from.clone());
     types::Network {
         name: Some(spec.name.clone()),
         id: Some(network.id.to_string()),
         created: Some(clock::text(network.meta.created_at)),
         scope: Some(SCOPE.to_owned()),
-        driver: Some(DRIVER.to_owned()),
+        driver: Some(driver_of(network).to_owned()),
         enable_ipv4: Some(true),
         enable_ipv6: Some(spec.ipv6),
         ipam: Some(Ipam {
@@ -172,8 +267,8 @@ pub(crate) fn network_json(network: &Network) -> types::Network {
         }),
         internal: Some(spec.internal),
         attachable: Some(spec.attachable),
-        ingress: Some(false),
-        config_from: Some(ConfigReference { network: Some(String::new()) }),
+        ingress: Some(spec.kind == NetworkKind::Ingress),
+        config_from: Some(ConfigReference { network: Some(config_from.unwrap_or_default()) }),
         config_only: Some(false),
         containers: None,
         options: Some(spec.options.clone()),
@@ -197,7 +292,7 @@ pub(crate) fn containers_json(
     state: &State,
     network: &Network,
     node: NodeId,
-) -> std::collections::BTreeMap<String, types::NetworkContainer> {
+) -> BTreeMap<String, types::NetworkContainer> {
     let container = |name: String, endpoint: String, memberships: &[TaskNetwork]| {
         let membership = membership(memberships, network.id)?;
         let address = |v4: bool| {
@@ -226,10 +321,7 @@ pub(crate) fn containers_json(
 
 /// Returns the services in a network, keyed by name, each with its live tasks on nodes that are not
 /// down.
-pub(crate) fn services_json(
-    state: &State,
-    network: &Network,
-) -> std::collections::BTreeMap<String, types::NetworkService> {
+pub(crate) fn services_json(state: &State, network: &Network) -> BTreeMap<String, types::NetworkService> {
     let service = |service: &Arc<Service>| {
         let membership = service.networks.iter().find(|membership| membership.network == network.id)?;
         let tasks =
@@ -262,7 +354,8 @@ fn task_json(state: &State, network: &Network, task: &Task) -> Option<types::Net
 }
 
 /// Converts a service's network attachments. Each network must exist and appear once. A built-in
-/// engine network, such as `host`, cannot be combined with others.
+/// engine network, such as `host`, cannot be combined with others. It is stored in `options`, as
+/// are the driver options.
 ///
 /// # Errors
 /// Returns 400 with the invalid field and a remedy, or 404 if a network does not exist.
@@ -270,14 +363,16 @@ pub(super) fn attachments(
     path: &str,
     json: Option<Vec<NetworkTarget>>,
     state: &State,
-) -> Result<(Vec<NetworkAttachment>, Option<EngineNetwork>), HttpError> {
+    options: &mut ContainerOptions,
+) -> Result<Vec<NetworkAttachment>, HttpError> {
     let (mut found, mut bytes): (Vec<NetworkAttachment>, usize) = (Vec::new(), 0);
     let json = json.unwrap_or_default();
     let count = json.len();
     check_count(path, count, PLACEMENTS_MAX)?;
     for (at, json) in json.into_iter().enumerate() {
         let at = |field: &str| format!("{path}.{at}.{field}");
-        reject(&at("DriverOpts"), json.driver_opts.as_ref(), "not supported: omit this field")?;
+        let driver_opts = json.driver_opts.unwrap_or_default();
+        check_count(&at("DriverOpts"), driver_opts.len(), PLACEMENTS_MAX)?;
         let target = json.target.unwrap_or_default();
         if target.is_empty() {
             return Err(HttpError::field(&at("Target"), "missing value: expected a network name or ID"));
@@ -288,9 +383,14 @@ pub(super) fn attachments(
                     format!("{target} is a node-local network and cannot be combined with other networks");
                 return Err(HttpError::field(&at("Target"), problem));
             }
-            return Ok((Vec::new(), Some(network)));
+            if !driver_opts.is_empty() {
+                let problem = format!("not supported for network {target}: omit this field");
+                return Err(HttpError::field(&at("DriverOpts"), problem));
+            }
+            options.engine_network = Some(network);
+            return Ok(Vec::new());
         }
-        if target == INGRESS {
+        if target == INGRESS || resolve(state, &target)?.spec.kind == NetworkKind::Ingress {
             let problem = "cannot attach to the ingress network: publish a port to reach the service's tasks";
             return Err(HttpError::field(&at("Target"), problem));
         }
@@ -311,18 +411,42 @@ pub(super) fn attachments(
             );
             return Err(HttpError::field(&at("Aliases"), problem));
         }
+        if !driver_opts.is_empty() {
+            options.endpoint_options.insert(network, driver_opts);
+        }
         found.push(NetworkAttachment { network, aliases });
     }
-    Ok((found, None))
+    Ok(found)
+}
+
+/// Checks that the routing mesh can reach the service's tasks. A host cannot reach its own
+/// containers through `macvlan` or `ipvlan`.
+pub(super) fn check_reachable(spec: &ServiceSpec, state: &State) -> Result<(), HttpError> {
+    let is_separate = |attachment: &NetworkAttachment| {
+        state.network(attachment.network).is_some_and(|network| driver_of(network).ends_with("vlan"))
+    };
+    let networks = &spec.task.networks;
+    let is_published = spec.endpoint.ports_in(PortMode::Ingress).next().is_some();
+    if is_published && !networks.is_empty() && networks.iter().all(is_separate) {
+        let problem = "the routing mesh cannot reach tasks through macvlan or ipvlan: add an overlay \
+                       network, or remove the ports and connect to the tasks' own addresses";
+        return Err(HttpError::field("Spec.EndpointSpec.Ports", problem));
+    }
+    Ok(())
 }
 
 /// Converts a task specification's network attachments to JSON.
 pub(super) fn targets_json(task: &TaskSpec) -> Vec<NetworkTarget> {
-    let target = |target: String, aliases| NetworkTarget { target: Some(target), aliases, driver_opts: None };
-    let query_engine = task.container.options.engine_network.iter();
-    let query_engine = query_engine.map(|network| target(network.name().to_owned(), None));
-    let own = task.networks.iter().map(|one| target(one.network.to_string(), non_default(&one.aliases)));
-    own.chain(query_engine).collect()
+    let options = &task.container.options;
+    let own = task.networks.iter().map(|attachment| NetworkTarget {
+        target: Some(attachment.network.to_string()),
+        aliases: non_default(&attachment.aliases),
+        driver_opts: options.endpoint_options.get(&attachment.network).cloned(),
+    });
+    let of_engine = options
+        .engine_network
+        .map(|network| NetworkTarget { target: Some(network.name().to_owned()), ..NetworkTarget::default() });
+    own.chain(of_engine).collect()
 }
 
 /// Describes a built-in engine network as a cluster network, because clients look for it there.
@@ -376,12 +500,10 @@ pub(super) fn ingress_attachment(
 ) -> Option<types::NetworkAttachment> {
     service.filter(|service| is_ingress_only(service))?;
     let address = address_of(state.node(task.node_id?)?)?;
-    let spec = SwarmNetworkSpec {
-        name: Some(INGRESS.to_owned()),
-        scope: Some(SCOPE.to_owned()),
-        ..SwarmNetworkSpec::default()
-    };
-    let network = SwarmNetwork { id: Some(INGRESS.to_owned()), spec: Some(spec), ..SwarmNetwork::default() };
+    let (id, name) = ingress_names(state);
+    let spec =
+        SwarmNetworkSpec { name: Some(name), scope: Some(SCOPE.to_owned()), ..SwarmNetworkSpec::default() };
+    let network = SwarmNetwork { id: Some(id), spec: Some(spec), ..SwarmNetwork::default() };
     Some(types::NetworkAttachment { network: Some(network), addresses: Some(vec![address]) })
 }
 
@@ -390,7 +512,8 @@ pub(super) fn virtual_ips(service: &Service, state: &State) -> Vec<VirtualIp> {
         // Every node serves published ports. Report a ready manager, whose address rarely changes.
         let exists = |node: &&Arc<Node>| node.manager.is_some() && node.status.state == NodeState::Ready;
         let there = state.nodes().find(exists).and_then(|node| address_of(node));
-        let there = there.map(|addr| VirtualIp { network_id: Some(INGRESS.to_owned()), addr: Some(addr) });
+        let there =
+            there.map(|addr| VirtualIp { network_id: Some(ingress_names(state).0), addr: Some(addr) });
         return there.into_iter().collect();
     }
     let addresses = |membership: &ServiceNetwork| {
@@ -415,7 +538,7 @@ pub(super) fn attachment_json(membership: &TaskNetwork, state: &State) -> Option
     let spec = SwarmNetworkSpec {
         name: Some(network.spec.name.clone()),
         labels: Some(network.spec.labels.clone()),
-        driver_configuration: Some(driver(DRIVER)),
+        driver_configuration: Some(driver(driver_of(network))),
         ipv6_enabled: non_default(&network.spec.ipv6),
         internal: non_default(&network.spec.internal),
         attachable: non_default(&network.spec.attachable),
@@ -429,7 +552,7 @@ pub(super) fn attachment_json(membership: &TaskNetwork, state: &State) -> Option
             created_at: Some(clock::text(network.meta.created_at)),
             updated_at: Some(clock::text(network.meta.updated_at)),
             spec: Some(spec),
-            driver_state: Some(driver(DRIVER)),
+            driver_state: Some(driver(driver_of(network))),
             ipam_options: Some(ipam_options),
         }),
         addresses: Some(membership.addresses.iter().filter_map(|a| with_length(pools, *a)).collect()),

@@ -16,26 +16,34 @@ use shoal_core::orchestrator::has_latest_spec;
 use shoal_core::store::State;
 
 use super::container::{container, container_json};
-use super::network::{attachments, targets_json, virtual_ips};
+use super::network::{attachments, check_reachable, targets_json, virtual_ips};
 use super::policy::{placement, placement_json, restart, restart_json, update, update_json};
 use super::ports::{endpoint, endpoint_json, port_json};
 use super::resources::{resources, resources_json};
-use super::{check_count, count, nanos, non_default, notation, signed, small, templates, validate};
+use super::{check_count, count, ignored, nanos, non_default, notation, signed, small, templates, validate};
 use crate::clock;
-use crate::decode::reject;
 use crate::error::HttpError;
 use crate::permissions;
 use shoal_api_types::{
     self as types, Driver, Empty, Endpoint, Replicated, ReplicatedJob, ServiceStatus, version,
 };
 
-/// Converts and validates a service specification. Networks are looked up in `state`. An empty name
-/// is left for the caller to fill in.
+#[cfg(any(test, fuzzing))]
+pub(crate) fn service_spec(json: types::ServiceSpec, state: &State) -> Result<ServiceSpec, HttpError> {
+    service_spec_with_warnings(json, state).map(|(spec, _)| spec)
+}
+
+/// Converts and validates a service specification, and returns a warning for each setting that it
+/// ignores. Networks are looked up in `state`. An empty name is left for the caller to fill in.
 ///
 /// # Errors
 /// Returns 400 with the invalid field and a remedy, or 404 if a network does not exist.
-pub(crate) fn service_spec(mut json: types::ServiceSpec, state: &State) -> Result<ServiceSpec, HttpError> {
+pub(crate) fn service_spec_with_warnings(
+    mut json: types::ServiceSpec,
+    state: &State,
+) -> Result<(ServiceSpec, Vec<String>), HttpError> {
     let written = notation::outline(&mut json)?;
+    let warnings = ignored::remove(&mut json);
     let name = json.name.unwrap_or_default();
     if !name.is_empty() {
         validate::name("Spec.Name", &name)?;
@@ -50,19 +58,12 @@ pub(crate) fn service_spec(mut json: types::ServiceSpec, state: &State) -> Resul
     let mut task = task_spec("Spec.TaskTemplate", task, state)?;
     if task.networks.is_empty() && task.container.options.engine_network.is_none() {
         // Fall back to the deprecated `Spec.Networks` field.
-        (task.networks, task.container.options.engine_network) =
-            attachments("Spec.Networks", json.networks, state)?;
+        task.networks = attachments("Spec.Networks", json.networks, state, &mut task.container.options)?;
     }
     if mode.is_job() && json.update_config.is_some() {
         return Err(HttpError::field(
             "Spec.UpdateConfig",
             "Jobs may not have an update config: updating a job runs it again",
-        ));
-    }
-    if mode.is_global() && task.placement.max_replicas > 0 {
-        return Err(HttpError::field(
-            "Spec.TaskTemplate.Placement.MaxReplicas",
-            "only supported on replicated services: a global service runs one task per node",
         ));
     }
     let labels = json.labels.unwrap_or_default();
@@ -76,8 +77,8 @@ pub(crate) fn service_spec(mut json: types::ServiceSpec, state: &State) -> Resul
         labels,
         mode,
         task: Arc::new(task),
-        update: json.update_config.map(|c| update("Spec.UpdateConfig", c, false)).transpose()?,
-        rollback: json.rollback_config.map(|c| update("Spec.RollbackConfig", c, true)).transpose()?,
+        update: json.update_config.map(|c| update("Spec.UpdateConfig", c)).transpose()?,
+        rollback: json.rollback_config.map(|c| update("Spec.RollbackConfig", c)).transpose()?,
         endpoint,
     };
     ServiceSettings::parse(&spec)?;
@@ -85,6 +86,7 @@ pub(crate) fn service_spec(mut json: types::ServiceSpec, state: &State) -> Resul
     check_urls(&spec)?;
     templates::check(&spec)?;
     host_access(&spec, state)?;
+    check_reachable(&spec, state)?;
     // Recording how the client wrote the spec (its `Notation`) adds to the size. Check the size
     // before, to bound the cost of recording, and again afterwards.
     small("Spec", &spec, SERVICE_BYTES_MAX)?;
@@ -92,7 +94,7 @@ pub(crate) fn service_spec(mut json: types::ServiceSpec, state: &State) -> Resul
     Arc::make_mut(&mut spec.task).container.options.notation = notation;
     small("Spec", &spec, SERVICE_BYTES_MAX)?;
     check_total_limits(&spec)?;
-    Ok(spec)
+    Ok((spec, warnings))
 }
 
 /// Checks that the HTTP client can parse the URLs that managers will request.
@@ -203,12 +205,6 @@ fn mode(path: &str, json: types::ServiceMode) -> Result<ServiceMode, HttpError> 
 
 fn task_spec(path: &str, json: types::TaskSpec, state: &State) -> Result<TaskSpec, HttpError> {
     let at = |field: &str| format!("{path}.{field}");
-    reject(&at("PluginSpec"), json.plugin_spec.as_ref(), "plugin services are not supported")?;
-    reject(
-        &at("NetworkAttachmentSpec"),
-        json.network_attachment_spec.as_ref(),
-        "attachments are not supported yet",
-    )?;
     if let Some(runtime) = json.runtime.as_deref().filter(|r| !matches!(*r, "" | "container")) {
         return Err(HttpError::field(
             &at("Runtime"),
@@ -219,8 +215,7 @@ fn task_spec(path: &str, json: types::TaskSpec, state: &State) -> Result<TaskSpe
         HttpError::field(&at("ContainerSpec"), "missing required field: expected an object with an Image")
     })?;
     let mut container = container(&at("ContainerSpec"), spec, state)?;
-    let (networks, engine_network) = attachments(&at("Networks"), json.networks, state)?;
-    container.options.engine_network = engine_network;
+    let networks = attachments(&at("Networks"), json.networks, state, &mut container.options)?;
     container.options.has_explicit_restart_window =
         json.restart_policy.as_ref().is_some_and(|policy| policy.window == Some(0));
     Ok(TaskSpec {

@@ -3,6 +3,7 @@
 //! For cluster networks, the managers allocate an attachment with the container's addresses.
 //! Requests for other networks are passed to the engine.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -90,13 +91,23 @@ async fn enter(
     host: Host,
     container: (String, String),
     networks: Vec<NetworkRequest>,
+    addresses: Vec<IpAddr>,
 ) -> Result<Option<Arc<Attachment>>, HttpError> {
     if networks.is_empty() || !host.has_engine(context) || context.api.local().state != LocalState::Active {
         return Ok(None);
     }
     let id = host.attachment.unwrap_or_else(|| context.with_rng(|rng| AttachmentId::random(rng)));
     let names: Vec<String> = networks.iter().map(|wanted| wanted.network.clone()).collect();
-    let error = match host.attach(context, AttachRequest::Attach { id, container, networks }).await {
+    // A static address in an engine network must not depend on the managers or on their version.
+    let request = if addresses.is_empty()
+        || host.engine == EngineOf::ThisNode && are_engine_networks(context, &names).await
+    {
+        AttachRequest::Attach { id, container, networks }
+    } else {
+        release_removed_holders(context, host, &addresses).await;
+        AttachRequest::AttachAt { id, container, networks, addresses }
+    };
+    let error = match host.attach(context, request).await {
         Ok(attachments) => return Ok(attachments.into_iter().next()),
         Err(error) => error,
     };
@@ -107,6 +118,18 @@ async fn enter(
         Ok(None)
     } else {
         Err(error.into())
+    }
+}
+
+/// Releases the attachments of the host's removed containers that hold any of `addresses`. The node
+/// does so by itself, but not before a script that replaces a container needs the address again.
+async fn release_removed_holders(context: &Context, host: Host, addresses: &[IpAddr]) {
+    for holder in host.attach(context, AttachRequest::List).await.unwrap_or_default() {
+        let holds = holder.networks.iter().flat_map(|it| &it.addresses).any(|it| addresses.contains(it));
+        let is_created = holds && !holder.container.is_empty();
+        if is_created && matches!(inspect(context, host, &holder.container).await, Ok(None)) {
+            leave(context, host, &holder, None).await;
+        }
     }
 }
 
@@ -139,10 +162,10 @@ pub(crate) async fn create(
     let bytes = body::read(incoming).await?;
     // Leave it to the engine to reject a malformed body.
     let wanted: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-    let networks = runtime::wanted(&wanted);
+    let (networks, addresses) = (runtime::wanted(&wanted), runtime::wanted_addresses(&wanted));
     let name = Query::parse(parts.uri.query())?.get("name").unwrap_or_default().to_owned();
     let (Some(attachment), Value::Object(mut wanted)) =
-        (enter(context, Host::LOCAL, (String::new(), name), networks).await?, wanted)
+        (enter(context, Host::LOCAL, (String::new(), name), networks, addresses).await?, wanted)
     else {
         return proxy::forward_read(context, parts, bytes).await;
     };
@@ -308,7 +331,8 @@ pub(crate) async fn connect(
     }
     let aliases = aliases.into_iter().chain(container.hostname.clone()).collect();
     let requested = NetworkRequest { network: network.to_owned(), aliases };
-    let Some(attachment) = enter(context, host, container.names(), vec![requested]).await? else {
+    let addresses = runtime::static_addresses(&settings);
+    let Some(attachment) = enter(context, host, container.names(), vec![requested], addresses).await? else {
         return pass_on(context, host, parts, bytes, network).await;
     };
     let membership = attachment_in(&attachment, network);
@@ -396,7 +420,7 @@ pub(crate) async fn rename(
     };
     // Check with the managers first. They reject a name that would shadow a service.
     let known = (container.id.clone(), name);
-    enter(context, host, known, attachment.networks.iter().map(wanted).collect()).await?;
+    enter(context, host, known, attachment.networks.iter().map(wanted).collect(), Vec::new()).await?;
     let response = proxy::forward_to(context, host.engine, request).await;
     if !response.as_ref().is_ok_and(|response| response.status().is_success())
         && let Err(error) = host

@@ -7,7 +7,8 @@ use hyper::{Request, Response, StatusCode};
 use serde::Deserialize as _;
 use serde_json::Value;
 use shoal_actors::api::ApiError;
-use shoal_core::model::{EngineNetwork, Network, NetworkId};
+use shoal_core::labels::MIGRATE_RUN;
+use shoal_core::model::{EngineNetwork, Network, NetworkId, NetworkKind, NetworkSpec};
 use shoal_core::store::{Expect, ObjectId, State, Write};
 use shoal_runtime_docker::BRIDGE_LABEL;
 
@@ -16,13 +17,14 @@ use crate::body::{self, HttpResponse};
 use crate::case_insensitive::Folded;
 use crate::context::{Context, Snapshot};
 use crate::convert::network::{
-    DRIVER, INGRESS, SCOPE, containers_json, engine_network_json, ingress_json, is_cluster_scoped,
-    network_json, network_spec, services_json,
+    DRIVER, INGRESS, SCOPE, containers_json, custom_ingress, driver_of, engine_network_json, ingress_json,
+    is_cluster_scoped, network_json, network_spec, services_json, warning,
 };
-use crate::decode::decode;
+use crate::decode::decode_with_warning;
 use crate::error::HttpError;
 use crate::proxy;
 use crate::query::{Filters, Query, escape};
+use crate::swarm_conflicts;
 use shoal_api_types::{self as types, NetworkCreated};
 
 const FILTERS: [&str; 7] = ["driver", "id", "label", "name", "scope", "type", "dangling"];
@@ -106,11 +108,17 @@ pub(crate) async fn check_name_in_cluster(context: &Context, name: &str) -> Resu
 }
 
 /// Rejects a name for a cluster network if the local engine has its own network with that name.
-async fn check_name_on_engine(context: &Context, name: &str) -> Result<(), HttpError> {
+async fn check_name_on_engine(context: &Context, spec: &NetworkSpec) -> Result<(), HttpError> {
+    let name = spec.name.as_str();
     let found = inspect_engine_network(context, name).await.filter(|network| network["Name"] == name);
     let Some(network) = found.filter(|network| network["Labels"].get(BRIDGE_LABEL).is_none()) else {
         return Ok(());
     };
+    if network["Scope"] == SCOPE {
+        // `shoal migrate` validates its networks in a dry run, while the Swarm still has them.
+        let is_migrating = context.plan_seed.is_some() && MIGRATE_RUN.is_set(&spec.labels);
+        return if is_migrating { Ok(()) } else { Err(swarm_conflicts::network_name_error(name)) };
+    }
     let text = |field: &str| network[field].as_str().unwrap_or_default().to_owned();
     Err(HttpError::conflict(format!(
         "network with name {name} already exists: a cluster network cannot have the same name as \
@@ -143,14 +151,24 @@ pub(crate) async fn create_cluster_network(
     context: &Context,
     bytes: &[u8],
 ) -> Result<HttpResponse, HttpError> {
-    let spec = network_spec(decode(bytes, "")?)?;
+    let (json, unknown) = decode_with_warning(bytes, "")?;
+    let warning = unknown.into_iter().chain(warning(&json)).collect::<Vec<_>>().join("; ");
+    let spec = network_spec(json)?;
     // Fail on non-managers before querying the engine.
-    context.api.state()?;
-    check_name_on_engine(context, &spec.name).await?;
+    let state = context.api.state()?;
+    if spec.kind != NetworkKind::Ingress {
+        check_name_on_engine(context, &spec).await?;
+        swarm_conflicts::check_subnets(context, &spec).await?;
+    } else if let Some(other) = custom_ingress(&state) {
+        let name = &other.spec.name;
+        return Err(HttpError::conflict(format!(
+            "ingress network ({name}) is already present: remove it first"
+        )));
+    }
     let id = context.with_rng(|rng| NetworkId::random(rng));
     let create = Write::NetworkCreate(Box::new(Network { id, spec, ..Network::default() }));
     context.propose(vec![Expect::Absent(ObjectId::Network(id))], vec![create]).await?;
-    let created = NetworkCreated { id: id.to_string(), warning: String::new() };
+    let created = NetworkCreated { id: id.to_string(), warning };
     Ok(body::json(StatusCode::CREATED, &created))
 }
 
@@ -182,9 +200,10 @@ pub(crate) async fn list(context: &Context, path: &str, query: &Query) -> Result
         (Err(error), None) => return Err(error),
         (Err(_), Some(_)) => Vec::new(),
     };
-    networks.retain(|network| network["Labels"].get(BRIDGE_LABEL).is_none());
+    // Hide the networks of a Docker Swarm, or clients would take them for those of this cluster.
+    networks.retain(|network| network["Labels"].get(BRIDGE_LABEL).is_none() && network["Scope"] != SCOPE);
     let Some(snapshot) = snapshot else { return Ok(body::json(StatusCode::OK, &networks)) };
-    if matches_ingress(&filters) {
+    if matches_ingress(&filters, &snapshot.state) {
         networks.push(json(ingress_json())?);
     }
     for network in snapshot.state.networks().filter(|network| fits(&filters, &snapshot.state, network)) {
@@ -199,9 +218,10 @@ fn json(network: types::Network) -> Result<Value, HttpError> {
     serde_json::to_value(network).map_err(|error| HttpError::internal(error.to_string()))
 }
 
-/// Returns whether the synthetic `ingress` network matches `filters`.
-pub(crate) fn matches_ingress(filters: &Filters) -> bool {
-    filters.any("driver", |driver| driver == DRIVER)
+/// Returns whether the predefined `ingress` network is listed and matches `filters`.
+pub(crate) fn matches_ingress(filters: &Filters, state: &State) -> bool {
+    custom_ingress(state).is_none()
+        && filters.any("driver", |driver| driver == DRIVER)
         && filters.any("scope", |scope| scope == SCOPE)
         && filters.any("type", |kind| kind == "builtin")
         && filters.any("id", |part| INGRESS.contains(part))
@@ -232,7 +252,7 @@ pub(super) async fn query_engine(
 
 /// Returns whether a cluster network matches `filters`.
 pub(crate) fn fits(filters: &Filters, state: &State, network: &Network) -> bool {
-    filters.any("driver", |driver| driver == DRIVER)
+    filters.any("driver", |driver| driver == driver_of(network))
         && filters.any("scope", |scope| scope == SCOPE)
         && filters.any("type", |kind| kind == "custom")
         && filters.any("id", |part| network.id.to_string().contains(part))
@@ -252,13 +272,18 @@ pub(crate) fn matches(part: &str, name: &str) -> bool {
 }
 
 pub(super) fn is_used(state: &State, id: NetworkId) -> bool {
-    state.services().any(|service| service.networks.iter().any(|membership| membership.network == id))
+    custom_ingress(state).is_some_and(|network| network.id == id)
+        || state.services().any(|service| service.networks.iter().any(|membership| membership.network == id))
         || state.tasks().any(|task| {
             task.networks.iter().any(|membership| membership.network.id == id) && task.occupies_node()
         })
         || state
             .attachments()
             .any(|container| container.networks.iter().any(|membership| membership.network.id == id))
+}
+
+fn has_predefined_ingress(context: &Context) -> bool {
+    context.api.state().is_ok_and(|state| custom_ingress(&state).is_none())
 }
 
 /// `GET /networks/{id}?verbose&scope`
@@ -275,7 +300,7 @@ pub(crate) async fn inspect(
         context.api.state()?;
         return Ok(body::json(StatusCode::OK, &engine_network_json(network)));
     }
-    if wanted == INGRESS && !is_elsewhere && context.api.state().is_ok() {
+    if wanted == INGRESS && !is_elsewhere && has_predefined_ingress(context) {
         return Ok(body::json(StatusCode::OK, &ingress_json()));
     }
     let found = if is_elsewhere { None } else { named(context, wanted).await? };
@@ -305,6 +330,11 @@ pub(crate) async fn remove_cluster_network(
     context: &Context,
     wanted: &str,
 ) -> Result<Option<HttpResponse>, HttpError> {
+    if wanted == INGRESS && has_predefined_ingress(context) {
+        // Setup scripts remove it before they create their own, and there is nothing to release.
+        // The engine must not get the request, because it may have a Swarm's ingress network.
+        return Ok(Some(body::empty(StatusCode::NO_CONTENT)));
+    }
     let Some((_, network)) = named(context, wanted).await? else { return Ok(None) };
     let there = Expect::Exists(ObjectId::Network(network.id));
     context.propose(vec![there], vec![Write::NetworkRemove(network.id)]).await?;

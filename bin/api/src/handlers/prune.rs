@@ -65,7 +65,10 @@ impl PruneFilter {
         let labels: BTreeMap<String, String> =
             labels.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned())).collect();
         let created = network["Created"].as_str().and_then(|text| clock::parse_time(text, clock::now()));
-        let is_selected = !labels.contains_key(BRIDGE_LABEL) && self.takes(&labels, created);
+        // A network with this scope belongs to a Docker Swarm on the same engine.
+        let is_local = !labels.contains_key(BRIDGE_LABEL) && network["Scope"] != "swarm";
+        // Like the engine, keep config-only networks. They never have containers.
+        let is_selected = is_local && network["ConfigOnly"] != true && self.takes(&labels, created);
         network["Id"].as_str().zip(network["Name"].as_str()).filter(|_| is_selected)
     }
 }
@@ -134,6 +137,14 @@ mod tests {
 
     fn filter(filters: &str) -> Result<PruneFilter, HttpError> {
         PruneFilter::read(&Query::parse(Some(&format!("filters={}", escape(filters))))?)
+    }
+
+    #[test]
+    fn config_only_network_is_not_pruned() {
+        let network = |is_config: bool| json!({"Id": "f00", "Name": "range", "ConfigOnly": is_config});
+        let filter = filter("{}").unwrap();
+        assert_eq!(filter.select_network(&network(false)), Some(("f00", "range")));
+        assert_eq!(filter.select_network(&network(true)), None);
     }
 
     #[test]

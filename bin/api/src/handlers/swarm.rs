@@ -35,12 +35,10 @@ pub(crate) async fn inspect(context: &Context) -> Result<HttpResponse, HttpError
 pub(crate) async fn init(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
     let request: InitRequest = decode(bytes, "")?;
     check_data_path(request.data_path_addr.as_deref(), request.advertise_addr.as_deref())?;
-    if request.data_path_port.is_some_and(|port| !matches!(port, 0 | 4789)) {
-        return Err(HttpError::field(
-            "DataPathPort",
-            "not supported: overlay networks use the same port as other cluster traffic; omit this \
-             option",
-        ));
+    // Swarm's range. The port has no effect, because overlay traffic uses the cluster's port.
+    if let Some(port) = request.data_path_port.filter(|port| !matches!(port, 0 | 1024..=49151)) {
+        let problem = format!("invalid port {port}: expected a number from 1024 to 49151");
+        return Err(HttpError::field("DataPathPort", problem));
     }
     let address_pools = address_pools(request.default_addr_pool, request.subnet_size)?;
     let spec = request.spec.unwrap_or_default();

@@ -126,8 +126,8 @@ async fn create_with_unknown_outcome_keeps_attachment() {
 }
 
 #[tokio::test]
-async fn unattachable_network_and_static_ip_are_rejected() {
-    let fixture = Fixture::new().await;
+async fn unattachable_network_and_address_outside_subnet_are_rejected() {
+    let mut fixture = Fixture::new().await;
     let rejected = fixture.call("/containers/create", &json!({"HostConfig": {"NetworkMode": "shut"}})).await;
     assert_eq!(rejected.status, 403);
     assert!(
@@ -135,13 +135,13 @@ async fn unattachable_network_and_static_ip_are_rejected() {
         "{rejected:?}"
     );
     let fixed = json!({"HostConfig": {"NetworkMode": "back"},
-        "NetworkingConfig": {"EndpointsConfig": {"back": {"IPAMConfig": {"IPv4Address": "10.128.0.9"}}}}});
-    let rejected = fixture.call("/containers/create", &fixed).await;
-    assert_eq!(rejected.status, 400);
-    assert!(
-        rejected.message().contains("IPAMConfig.IPv4Address") && rejected.message().contains("--ip"),
-        "{rejected:?}"
+        "NetworkingConfig": {"EndpointsConfig": {"back": {"IPAMConfig": {"IPv4Address": "10.7.0.9"}}}}});
+    let (fixed, none) = (fixed.to_string(), http_response("404 Not Found", "{}"));
+    let (rejected, _) = tokio::join!(
+        fixture.server.call("POST", "/containers/create", &fixed),
+        fixture.engine.respond(&none)
     );
+    assert!(rejected.status == 400 && rejected.message().contains("IPAMConfig.IPv4Address"), "{rejected:?}");
     assert_eq!(fixture.attachments(), []);
 }
 

@@ -214,7 +214,7 @@ proptest! {
         if ipv6 {
             pools.push(Pool::new("fd00::/64".parse().unwrap(), Some("fd00::9".parse().unwrap())).unwrap());
         }
-        let spec = NetworkSpec { name, labels, options, internal, attachable, ipv6, pools };
+        let spec = NetworkSpec { name, labels, options, internal, attachable, ipv6, pools, ..NetworkSpec::default() };
         let network = Network { spec, ..Network::default() };
         let mut json = serde_json::to_value(network_json(&network)).unwrap();
         for field in ["Id", "Created", "Containers", "Services"] {

@@ -1,12 +1,14 @@
 //! Tests for cluster networks and their interaction with engine networks.
 
 use serde_json::{Value, json};
-use shoal_core::model::TaskState;
+use shoal_core::model::{NetworkKind, TaskState};
 use shoal_core::store::Write;
 
 use super::fake::{Fake, OWN};
 use super::harness::{Reply, Server, filters};
 use super::proxying::MockEngine;
+
+const MTU: &str = "com.docker.network.driver.mtu";
 
 async fn create(server: &Server, body: &Value) -> Reply {
     server.call("POST", "/networks/create", &body.to_string()).await
@@ -95,13 +97,17 @@ async fn invalid_network_specs_are_rejected_by_field() {
         (json!({"Name": ""}), "Name: "),
         (json!({"Name": "a b"}), "Name: "),
         (json!({"Name": "host"}), "Name: "),
-        (json!({"Ingress": true}), "Ingress: there is no ingress network"),
-        (json!({"ConfigOnly": true}), "ConfigOnly: "),
+        (json!({"Ingress": true, "Attachable": true}), "Ingress: "),
+        (json!({"Options": {MTU: "67"}}), "Options.com.docker.network.driver.mtu: "),
+        (json!({"Options": {MTU: "1230"}, "EnableIPv6": true}), "Options.com.docker.network.driver.mtu: "),
+        (
+            json!({"Scope": "swarm", "Driver": "macvlan", "ConfigFrom": {"Network": "x"}, "Options": {"a": "b"}}),
+            "ConfigFrom: ",
+        ),
         (json!({"ConfigFrom": {"Network": "x"}}), "ConfigFrom: "),
         (json!({"Scope": "local"}), "Scope: "),
-        (json!({"Scope": "swarm", "Driver": "bridge"}), "Driver: "),
+        (json!({"Scope": "swarm", "Driver": "weave"}), "Driver: "),
         (json!({"EnableIPv4": false}), "EnableIPv4: "),
-        (json!({"Foo": 1}), "unknown field Foo"),
         (json!({"Internal": "yes"}), "Internal: "),
         (json!({"IPAM": {"Driver": "dhcp"}}), "IPAM.Driver: "),
         (json!({"IPAM": {"Options": {"a": "b"}}}), "IPAM.Options: "),
@@ -481,4 +487,57 @@ async fn ports_endpoint_filters_by_service() {
     }
     let found = server.call("GET", "/shoal/v1/ports?service=api", "").await.json();
     assert_eq!(found["Ports"][0]["PublishedPort"], 8081);
+}
+
+#[tokio::test]
+async fn mtu_is_stored_and_limited_to_that_of_the_tunnel() {
+    let fake = Fake::manager();
+    let server = Server::start(&fake, None).await;
+    for (text, mtu, warns) in [("1230", Some(1230), false), ("0", None, false), ("9000", None, true)] {
+        let reply =
+            create(&server, &json!({"Name": text, "Driver": "overlay", "Options": {MTU: text}})).await;
+        assert_eq!((reply.status, reply.json()["Warning"] != ""), (201, warns), "{reply:?}");
+        assert_eq!(fake.now().network_named(text).unwrap().spec.kind, NetworkKind::Overlay { mtu });
+    }
+}
+
+#[tokio::test]
+async fn macvlan_network_takes_driver_options_but_no_ingress_ports() {
+    let server = Server::start(&Fake::manager(), None).await;
+    let body =
+        json!({"Name": "lan", "Driver": "macvlan", "Scope": "swarm", "ConfigFrom": {"Network": "range"}});
+    let id = id_of(&server, &body).await;
+    let network = server.call("GET", "/networks/lan", "").await.json();
+    assert_eq!((&network["Driver"], &network["ConfigFrom"]), (&body["Driver"], &body["ConfigFrom"]));
+    assert_eq!(network["IPAM"]["Config"], json!([]));
+
+    let networks = json!([{"Target": id, "DriverOpts": {"a": "b"}}]);
+    let mut spec: Value = serde_json::from_str(&service("web", &networks)).unwrap();
+    spec["EndpointSpec"] = json!({"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]});
+    let rejected = server.call("POST", "/services/create", &spec.to_string()).await;
+    assert!(rejected.status == 400 && rejected.message().contains("add an overlay network"), "{rejected:?}");
+    assert_eq!(server.call("POST", "/services/create", &service("web", &networks)).await.status, 201);
+    let web = server.call("GET", "/services/web", "").await.json();
+    assert_eq!(web["Spec"]["TaskTemplate"]["Networks"], networks);
+    assert_eq!(server.call("DELETE", "/networks/lan", "").await.status, 403);
+}
+
+#[tokio::test]
+async fn custom_ingress_network_replaces_the_predefined_one() {
+    let server = Server::start(&Fake::manager(), None).await;
+    let names = async || {
+        let list = server.call("GET", "/networks", "").await.json();
+        let ingress = list.as_array().unwrap().iter().filter(|it| it["Ingress"] == true);
+        ingress.map(|it| it["Name"].clone()).collect::<Vec<_>>()
+    };
+    assert_eq!(server.call("DELETE", "/networks/ingress", "").await.status, 204);
+    let reply = create(&server, &json!({"Name": "edge", "Driver": "overlay", "Ingress": true})).await;
+    assert!(reply.json()["Warning"].as_str().unwrap().contains("no effect"), "{reply:?}");
+    assert_eq!(create(&server, &json!({"Name": "ingress", "Ingress": true})).await.status, 409);
+    assert_eq!(server.call("POST", "/networks/prune", "").await.status, 200);
+    assert_eq!(names().await, ["edge"]);
+    let attached = service("web", &json!([{"Target": "edge"}]));
+    assert_eq!(server.call("POST", "/services/create", &attached).await.status, 400);
+    assert_eq!(server.call("DELETE", "/networks/edge", "").await.status, 204);
+    assert_eq!(names().await, ["ingress"]);
 }

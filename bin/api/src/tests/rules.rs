@@ -100,7 +100,7 @@ async fn invalid_init_and_join_options_are_rejected_by_name() {
     let server = Server::start(&Fake::inactive(), None).await;
     for (path, body, field) in [
         ("/swarm/init", r#"{"DataPathAddr":"10.0.0.9"}"#, "DataPathAddr"),
-        ("/swarm/init", r#"{"DataPathPort":7777}"#, "DataPathPort"),
+        ("/swarm/init", r#"{"DataPathPort":80}"#, "DataPathPort"),
         ("/swarm/init", r#"{"DefaultAddrPool":["fd00::/8"]}"#, "DefaultAddrPool"),
         ("/swarm/init", r#"{"DefaultAddrPool":["10.0.0.0/8","10.1.0.0/16"]}"#, "DefaultAddrPool"),
         ("/swarm/init", r#"{"SubnetSize":30}"#, "SubnetSize"),

@@ -13,7 +13,7 @@ use crate::parse;
 /// Subcommands of `network`.
 #[derive(Debug, Subcommand)]
 pub enum NetworkCommand {
-    /// Create an overlay network.
+    /// Create a cluster network.
     Create(Box<NetworkCreate>),
     /// List overlay networks and this node's local networks.
     #[command(visible_alias = "list")]
@@ -65,9 +65,12 @@ pub enum NetworkCommand {
 pub struct NetworkCreate {
     /// Network name.
     pub name: String,
-    /// Network driver (only overlay is supported).
-    #[arg(long, short, default_value = "overlay", value_parser = ["overlay"])]
+    /// Network driver. Only overlay connects containers on different nodes.
+    #[arg(long, short, default_value = "overlay", value_parser = ["overlay", "bridge", "ipvlan", "macvlan"])]
     pub driver: String,
+    /// Take the subnets and options from this config-only network on each node.
+    #[arg(long, value_name = "NETWORK")]
+    pub config_from: Option<String>,
     /// Allow standalone containers to attach.
     #[arg(long)]
     pub attachable: bool,

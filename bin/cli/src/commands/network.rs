@@ -33,7 +33,11 @@ pub(crate) async fn run(client: &Client, subcommand: NetworkCommand) -> Outcome 
 
 async fn create(client: &Client, flags: &NetworkCreate) -> Outcome {
     let created = client.post("/networks/create", &create_body(flags)?).await?;
-    output::print(&decode::<NetworkCreated>(&created)?.id);
+    let created = decode::<NetworkCreated>(&created)?;
+    if !created.warning.is_empty() {
+        print_status!("warning: {}", created.warning);
+    }
+    output::print(&created.id);
     Ok(())
 }
 
@@ -56,6 +60,7 @@ pub(crate) fn create_body(flags: &NetworkCreate) -> Outcome<Value> {
         name: Some(flags.name.clone()),
         driver: Some(flags.driver.clone()),
         scope: Some("swarm".to_owned()),
+        config_from: flags.config_from.clone().map(|name| types::ConfigReference { network: Some(name) }),
         attachable: flags.attachable.then_some(true),
         internal: flags.internal.then_some(true),
         enable_ipv6: flags.ipv6.then_some(true),

@@ -149,6 +149,16 @@ impl Context<'_> {
         self.warn(at, EXTENSION);
     }
 
+    /// Turns an error into a warning. For settings that Docker's client ignores, and which can
+    /// therefore have any value in a file that works with it.
+    pub(super) fn tolerate<T>(&mut self, result: Result<T>) -> Option<T> {
+        let warn = |error: ComposeError| {
+            let problem = format!("ignored, as in the Docker CLI: {}", error.problem);
+            self.warnings.push(ComposeError { problem, ..error }.to_string());
+        };
+        result.map_err(warn).ok()
+    }
+
     pub(super) fn spend(&mut self, at: &At<'_>, bytes: usize) -> Result<()> {
         self.budget.spend(bytes).map_err(|problem| at.error(problem))
     }
@@ -288,7 +298,7 @@ pub(crate) fn blocked_by_cycles(mut waiting: BTreeMap<&String, BTreeSet<&String>
 
 /// Returns an object's name and whether it is external (`external: true`, or the legacy `external:
 /// {name: x}`).
-fn identity(context: &Context<'_>, key: &str, fields: &mut Fields<'_>) -> Result<(String, bool)> {
+fn identity(context: &mut Context<'_>, key: &str, fields: &mut Fields<'_>) -> Result<(String, bool)> {
     let name = explicit_name(fields)?;
     let Some(external) = fields.take("external") else {
         return Ok((name.unwrap_or_else(|| context.own(key)), false));
@@ -296,7 +306,7 @@ fn identity(context: &Context<'_>, key: &str, fields: &mut Fields<'_>) -> Result
     if external.node.as_text().is_none() {
         let mut inner = external.fields()?;
         let older = explicit_name(&mut inner)?;
-        inner.finish()?;
+        context.tolerate(inner.finish());
         return Ok((older.or(name).unwrap_or_else(|| key.to_owned()), true));
     }
     let is_external = external.flag()?;
@@ -323,6 +333,14 @@ fn network(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Network>
     let mut body = json!({"Name": name, "Driver": "overlay", "Scope": "swarm"});
     edit_map(&mut body, "Labels", &labelled(context, &mut fields)?, &[]);
     if let Some(driver) = fields.take("driver") {
+        if !is_external && !matches!(driver.text()?, "" | "overlay") {
+            // Services would start, but could not resolve each other. The Docker CLI fails too.
+            return Err(driver.error(format!(
+                "driver {:?} does not span nodes: use overlay, or create the network with \
+                 `shoal network create` and declare it as external",
+                driver.text()?
+            )));
+        }
         put(&mut body, "Driver", driver.text()?);
     }
     if let Some(options) = fields.take("driver_opts") {
@@ -389,6 +407,9 @@ fn content(context: &mut Context<'_>, kind: Kind, key: &str, at: &At<'_>) -> Res
     }
     if let Some(driver) = fields.take("driver") {
         return Err(driver.error("secret drivers are not supported: use file, environment or content"));
+    }
+    if let Some(options) = fields.take("driver_opts") {
+        context.warn(&options, "this has no effect without a driver");
     }
     let mut sources = Vec::new();
     if let Some(file) = fields.take("file") {

@@ -6,7 +6,7 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use shoal_core::labels::LABEL_PREFIX;
+use shoal_core::labels::{LABEL_PREFIX, SHM_SIZE};
 
 use super::error::{Location, Result};
 use super::fields::{At, Fields};
@@ -489,7 +489,9 @@ fn host_access(
         };
         requested.push(("gpus", count));
     }
-    if let Some(at) = fields.take("shm_size") {
+    if let Some(at) = fields.take("shm_size")
+        && context.tolerate(at.read(|text| SHM_SIZE.parse(text).map_err(|error| error.problem))).is_some()
+    {
         requested.push(("shm-size", at.text()?.to_owned()));
         context.warn_extension(&at);
     }
@@ -536,8 +538,9 @@ fn security(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>
             ("no-new-privileges", "true" | "false") => set("NoNewPrivileges", (value == "true").into()),
             ("seccomp", "unconfined") => set("Seccomp/Mode", "unconfined".into()),
             ("seccomp", path) => {
-                let profile = read_text(Path::new(path), context.budget)
-                    .map_err(|error| unreadable(&at, path, &error))?;
+                let profile =
+                    read_text(Path::new(path), context.budget).map_err(|error| unreadable(&at, path, &error));
+                let Some(profile) = context.tolerate(profile) else { continue };
                 set("Seccomp/Mode", "custom".into());
                 set("Seccomp/Profile", STANDARD.encode(profile).into());
             }
@@ -548,9 +551,10 @@ fn security(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>
                 let part = part.split_once(':').and_then(|(key, value)| {
                     names.iter().find(|(known, _)| *known == key).map(|(_, name)| (*name, value))
                 });
-                let (name, value) = part.ok_or_else(|| {
+                let part = part.ok_or_else(|| {
                     at.error("invalid label option: expected disable, user:, role:, type: or level:")
-                })?;
+                });
+                let Some((name, value)) = context.tolerate(part) else { continue };
                 set(&format!("SELinuxContext/{name}"), value.into());
             }
             _ => {
@@ -569,9 +573,16 @@ fn storage(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>)
     for at in fields.take("volumes").map(|at| at.items()).transpose()?.unwrap_or_default() {
         all.push(mounts::volume(context, &at)?);
     }
+    let mut targets: BTreeSet<String> = all.iter().map(|mount| mount["Target"].to_string()).collect();
     for at in fields.take("tmpfs").map(|at| at.items()).transpose()?.unwrap_or_default() {
-        all.push(mounts::tmpfs(context, &at)?);
-        context.warn_extension(&at);
+        let mount = mounts::tmpfs(context, &at).and_then(|mount| {
+            let is_taken = !targets.insert(mount["Target"].to_string());
+            if is_taken { Err(at.error("another mount has the same target")) } else { Ok(mount) }
+        });
+        if let Some(mount) = context.tolerate(mount) {
+            all.push(mount);
+            context.warn_extension(&at);
+        }
     }
     if let Some(at) = fields.take("use_api_socket")
         && at.flag()?
@@ -610,16 +621,18 @@ fn networks(context: &mut Context<'_>, key: &str, spec: &mut Value, fields: &mut
         let mut fields = at.fields()?;
         let mut aliases = fields.take("aliases").map(|at| at.texts()).transpose()?.unwrap_or_default();
         aliases.push(key.to_owned());
-        for key in
-            ["ipv4_address", "ipv6_address", "link_local_ips", "mac_address", "driver_opts", "interface_name"]
-        {
+        for key in ["ipv4_address", "ipv6_address", "link_local_ips", "mac_address", "interface_name"] {
             if let Some(at) = fields.take(key) {
                 context.warn(&at, "this has no effect in a cluster");
             }
         }
+        let mut attachment = json!({"Target": name, "Aliases": aliases});
+        if let Some(options) = fields.take("driver_opts") {
+            edit_map(&mut attachment, "DriverOpts", &options.pairs(&mut context.warnings)?, &[]);
+        }
         let _ = (fields.take("priority"), fields.take("gw_priority"));
         fields.finish()?;
-        all.push(json!({"Target": name, "Aliases": aliases}));
+        all.push(attachment);
     }
     if all.is_empty() {
         let name = context.networks.get("default").cloned().unwrap_or_else(|| context.own("default"));
@@ -675,7 +688,7 @@ fn granted(context: &mut Context<'_>, kind: Kind, at: Option<At<'_>>) -> Result<
             if let Some(mode) = fields.take("mode") {
                 put(&mut file, "Mode", file_mode(context, &mode)?);
             }
-            fields.finish()?;
+            context.tolerate(fields.finish());
             source.text()?.to_owned()
         };
         if !context.contents.contains_key(&(kind, key.clone())) {

@@ -152,16 +152,21 @@ pub(crate) fn port(text: &str) -> Result<Value, String> {
     Ok(port)
 }
 
-/// Parses a network in short (`back`) or long syntax (`name=back,alias=db,alias=store`).
+/// Parses a network in short (`back`) or long syntax (`name=back,alias=db,driver-opt=K=V`).
 pub(crate) fn network(text: &str) -> Result<Value, String> {
-    let (mut name, mut aliases) = (String::new(), Vec::new());
+    let (mut name, mut aliases, mut options) = (String::new(), Vec::new(), Map::new());
     if text.contains('=') {
         for field in parse::csv(text)? {
             match field.split_once('=').map(|(key, value)| (key.trim().to_ascii_lowercase(), value)) {
                 Some((key, value)) if key == "name" => value.clone_into(&mut name),
                 Some((key, value)) if key == "alias" && !value.is_empty() => aliases.push(value.to_owned()),
+                Some((key, value)) if key == "driver-opt" && value.contains('=') => {
+                    options.extend(value.split_once('=').map(|(key, value)| (key.to_owned(), json!(value))));
+                }
                 _ => {
-                    return Err(format!("invalid network field {field:?}: expected name=NAME or alias=NAME"));
+                    return Err(format!(
+                        "invalid network field {field:?}: expected name=NAME, alias=NAME or driver-opt=K=V"
+                    ));
                 }
             }
         }
@@ -174,6 +179,9 @@ pub(crate) fn network(text: &str) -> Result<Value, String> {
     let mut network = json!({"Target": name});
     if !aliases.is_empty() {
         put(&mut network, "Aliases", aliases);
+    }
+    if !options.is_empty() {
+        put(&mut network, "DriverOpts", options);
     }
     Ok(network)
 }

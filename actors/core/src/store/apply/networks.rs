@@ -1,5 +1,6 @@
 //! Applies writes for networks and standalone container attachments.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::{ApplyError, Applying};
@@ -16,7 +17,9 @@ impl Applying<'_> {
         if self.state.network_named(&network.spec.name).is_some() {
             return Err(ApplyError::NetworkNameTaken(network.spec.name));
         }
-        self.state.allocate_pools(id, &mut network.spec)?;
+        if network.spec.kind.local().is_none() {
+            self.state.allocate_pools(id, &mut network.spec)?;
+        }
         network.meta = self.fresh();
         self.state.networks.insert(id, Arc::new(network));
         self.event(ObjectId::Network(id), EventKind::Created);
@@ -45,6 +48,7 @@ impl Applying<'_> {
         id: AttachmentId,
         node: NodeId,
         networks: &[NetworkAttachment],
+        mut fixed: Vec<IpAddr>,
     ) -> Result<(), ApplyError> {
         if self.state.is_removed(node) {
             return Err(ApplyError::NodeRemoved(node));
@@ -68,7 +72,7 @@ impl Applying<'_> {
             }
         };
         let container = self.state.container(ContainerId::of_attachment(id));
-        let fixed = container.map(|container| container.spec.addresses.clone()).unwrap_or_default();
+        fixed.extend(container.into_iter().flat_map(|container| &container.spec.addresses));
         let memberships = self.state.allocate_addresses(&attachment.networks, networks, &fixed)?;
         if memberships.len() == attachment.networks.len() {
             return Ok(());

@@ -24,7 +24,7 @@ const NODE: NodeId = NodeId::from_u128(5);
 
 /// Fields that are accepted but not echoed at the same path, as (request, path prefix,
 /// explanation).
-const EXPLAINED: [(&str, &str, &str); 14] = [
+const EXPLAINED: [(&str, &str, &str); 17] = [
     (
         "POST /services/create",
         "Networks[]",
@@ -32,6 +32,7 @@ const EXPLAINED: [(&str, &str, &str); 14] = [
     ),
     ("POST /swarm/init", "ListenAddr", "yes: sets the node's listen address"),
     ("POST /swarm/init", "AdvertiseAddr", "yes: sets the address that other nodes connect to"),
+    ("POST /swarm/init", "DataPathPort", "no effect: overlay traffic uses the cluster's port"),
     ("POST /swarm/init", "ForceNewCluster", "yes: creates a single-manager cluster from this node's state"),
     ("POST /swarm/init", "Availability", "yes: sets this node's availability"),
     ("POST /swarm/init", "AutoLockManagers", "yes, as `Spec.EncryptionConfig.AutoLockManagers`"),
@@ -41,6 +42,8 @@ const EXPLAINED: [(&str, &str, &str); 14] = [
     ("POST /swarm/join", "RemoteAddrs[]", "yes: manager addresses, tried in turn"),
     ("POST /swarm/join", "JoinToken", "yes"),
     ("POST /swarm/join", "Availability", "yes: sets this node's availability"),
+    ("POST /secrets/{id}/update", "Templating.Options", "no effect: templates have no options"),
+    ("POST /configs/{id}/update", "Templating.Options", "no effect: templates have no options"),
     ("POST /secrets/create", "Data", "yes; the data is never returned"),
     ("POST /networks/create", "CheckDuplicate", "no effect: network names are always unique"),
 ];
@@ -70,6 +73,7 @@ fn companions(path: &str) -> Vec<Value> {
             json!({"Mode": {"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 2}}}),
         ),
         ("EndpointSpec.Ports[]", json!({"EndpointSpec": {"Ports": [{"TargetPort": 80}]}})),
+        ("ConfigFrom", json!({"Driver": "macvlan", "Scope": "swarm"})),
         ("IPAM.Config[]", json!({"IPAM": {"Config": [{"Subnet": "10.9.0.0/24"}]}})),
     ];
     let mut found: Vec<Value> =
@@ -156,7 +160,9 @@ impl World {
         let id = made["ID"].as_str().or_else(|| made["Id"].as_str()).unwrap();
         let shown = self.server.call("GET", &format!("/{noun}/{id}"), "").await.json();
         assert!(self.server.call("DELETE", &format!("/{noun}/{id}"), "").await.status < 300);
-        Ok(if noun == "networks" { shown } else { shown["Spec"].clone() })
+        let mut spec = if noun == "networks" { shown } else { shown["Spec"].clone() };
+        spec["Warnings"] = made["Warnings"].clone();
+        Ok(spec)
     }
 
     /// Sends a minimal valid request merged with `more`. Returns the resulting object or the error
@@ -223,6 +229,10 @@ async fn verdict(world: &World, request: &str, path: &str, value: &Value) -> Res
         }
         Ok(shown) => shown,
     };
+    let mut warnings = shown["Warnings"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    if let Some(warning) = warnings.find(|warning| warning.starts_with("ignoring ")) {
+        return Ok(format!("warning: {warning}"));
+    }
     let wanted: Value = serde_json::from_str(&world.fill(&value.to_string())).unwrap();
     if found(&shown, path).is_some_and(|shown| *shown == wanted) {
         return Ok("yes".into());
