@@ -5,18 +5,23 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use shoal_core::attach::AttachRequest;
 use shoal_core::auth::Grants;
+use shoal_core::backup::{BackupKey, BackupName};
+use shoal_core::doctor::NodeReport;
 use shoal_core::metrics::{MetricsCache, Plot, Point};
 use shoal_core::model::{
     Attachment, Availability, ClusterContainer, ClusterId, ClusterSpec, ClusterVolume, CreateRequest,
     EngineImage, NodeDescription, NodeId, ServiceId, UnlockKey,
 };
+use shoal_core::storage::VolumeStore;
 use shoal_core::store::{ApplyError, Command, Event, State};
 use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
 use tokio::sync::broadcast;
 
+use crate::backup::{Backup, BackupFile, BackupStatus};
 use crate::engine::EngineConnection;
 use crate::peering::PeerStatus;
 
@@ -228,6 +233,10 @@ pub trait NodeApi: Send + Sync + 'static {
     async fn log_engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
         self.engine_of(node).await
     }
+    /// Returns access to the data of this node's local volumes.
+    fn volume_store(&self) -> Result<Arc<dyn VolumeStore>, ApiError> {
+        Err(ApiError::NotInCluster)
+    }
     /// Looks up an image name in the engine of `node`, or in the managers' engines if `node` is
     /// `None`.
     async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError>;
@@ -240,6 +249,38 @@ pub trait NodeApi: Send + Sync + 'static {
     /// Returns this manager's view of the peer datacenters.
     fn peer_statuses(&self) -> Vec<PeerStatus> {
         Vec::new()
+    }
+
+    /// Runs the checks of `shoal doctor` on this node. Unless `is_local` is set, a manager also runs
+    /// them on all other nodes. Needs no leader.
+    async fn diagnose(&self, _is_local: bool) -> Vec<NodeReport> {
+        Vec::new()
+    }
+
+    /// Returns this manager's backups and the result of its last attempt. Needs no quorum.
+    async fn backups(&self) -> Result<BackupStatus, ApiError> {
+        Err(ApiError::NotManager)
+    }
+    /// Writes and verifies a backup. Without a quorum, it has this manager's last known state.
+    async fn create_backup(&self) -> Result<(BackupFile, Freshness), ApiError> {
+        Err(ApiError::NotManager)
+    }
+    /// Returns the encrypted content of one of this manager's backups, or `None` if it does not exist.
+    async fn read_backup(&self, _name: BackupName) -> Result<Option<Vec<u8>>, ApiError> {
+        Err(ApiError::NotManager)
+    }
+    /// Decrypts and verifies a backup. Available on every node, also outside a cluster.
+    async fn open_backup(&self, _file: Bytes, _key: BackupKey) -> Result<Backup, ApiError> {
+        Err(ApiError::NotManager)
+    }
+    /// Makes this node the only manager of the cluster in `backup`. The node must be one of its
+    /// workers or in no cluster. On return, the cluster accepts writes.
+    async fn restore(&self, _backup: Backup, _advertise: Option<String>) -> Result<NodeId, ApiError> {
+        Err(ApiError::AlreadyMember)
+    }
+    /// Returns why nodes have not reported to a restored cluster. Only the leader knows this.
+    fn recovery_problems(&self) -> BTreeMap<NodeId, String> {
+        BTreeMap::new()
     }
 
     fn leader(&self) -> Option<NodeId>;

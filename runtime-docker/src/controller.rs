@@ -14,22 +14,25 @@ use bollard::query_parameters::{
 };
 use bollard::{API_DEFAULT_VERSION, Docker};
 use shoal_core::image::ImageSource;
+use shoal_core::image::cleanup::CleanupThreshold;
 use shoal_core::model::{
     ContainerStatus, NetworkId, NodeDescription, NodeId, PortMode, Task, TaskId, VolumeScope,
 };
+use shoal_core::storage::VolumeStore;
 use shoal_core::task::{
-    BoxFuture, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
-    StandaloneContainers, TaskFile,
+    BoxFuture, CleanupOutcome, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer,
+    Progress, RunState, StandaloneContainers, TaskFile,
 };
 
 use crate::bridges::Bridges;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 use crate::files::Files;
 use crate::generic::Reservations;
-use crate::images::Images;
+use crate::images::{Cleanup, Images, MeasureDisk};
 use crate::networks;
 use crate::probe::Prober;
 use crate::processes::Processes;
+use crate::volume_data::VolumeData;
 use crate::volumes::{self, VolumeEvents};
 use crate::{config, describe, labels, state, wait};
 
@@ -80,6 +83,7 @@ pub struct DockerController {
     prober: Prober,
     processes: Processes,
     volume_events: VolumeEvents,
+    volume_data: OnceLock<Arc<dyn VolumeStore>>,
 }
 
 impl DockerController {
@@ -102,6 +106,7 @@ impl DockerController {
             prober: Prober::default(),
             processes: Processes::default(),
             volume_events: VolumeEvents::default(),
+            volume_data: OnceLock::new(),
         }
     }
 
@@ -121,6 +126,19 @@ impl DockerController {
         own: impl Fn() -> std::io::Result<Vec<IpAddr>> + Send + Sync + 'static,
     ) -> Self {
         Self { own: Box::new(own), ..self }
+    }
+
+    /// Records the fetched images in `file`, and removes unused ones when the engine's disk reaches
+    /// `threshold`.
+    #[must_use]
+    pub fn with_image_cleanup(
+        mut self,
+        file: PathBuf,
+        threshold: Option<CleanupThreshold>,
+        measure: MeasureDisk,
+    ) -> Self {
+        self.images.cleanup = Some(Cleanup::open(file, threshold, measure));
+        self
     }
 
     pub(crate) fn docker(&self) -> Result<&Docker, ControllerError> {
@@ -310,6 +328,7 @@ impl DockerController {
     async fn start_created(&self, of: &Task) -> Result<ContainerStatus, ControllerError> {
         let task = of.id;
         let id = self.find(task).await?;
+        crate::swarm::check_volumes(self.docker()?, of, self.node).await?;
         let call = self.docker()?.start_container(&id, None::<StartContainerOptions>);
         let result = within(CHANGE_TIMEOUT, call).await;
         let result = result.map_err(|failure| self.start_failure(task, failure));
@@ -458,6 +477,15 @@ impl Controller for DockerController {
         let _ = self.images.source.set(source);
     }
 
+    fn remove_unused_images(&self) -> BoxFuture<'_, Result<CleanupOutcome, ControllerError>> {
+        Box::pin(async {
+            match self.images.cleanup.as_ref().zip(self.images.source.get()) {
+                Some((cleanup, cluster)) => cleanup.run(self.docker()?, &**cluster).await,
+                None => Ok(CleanupOutcome::Unsupported),
+            }
+        })
+    }
+
     fn store_files(&self, task: TaskId, files: Vec<TaskFile>) -> BoxFuture<'_, Result<(), ControllerError>> {
         self.given.lock().insert(task);
         let put = self.files.put(task, &files);
@@ -511,6 +539,13 @@ impl Controller for DockerController {
 
     fn volumes(&self) -> BoxFuture<'_, Result<BTreeMap<String, VolumeScope>, ControllerError>> {
         Box::pin(async { volumes::list(self.docker()?).await })
+    }
+
+    fn volume_store(&self) -> Option<Arc<dyn VolumeStore>> {
+        let docker = self.docker().ok()?;
+        Some(Arc::clone(
+            self.volume_data.get_or_init(|| Arc::new(VolumeData::new(docker.clone(), self.node))),
+        ))
     }
 
     fn volumes_changed(&self) -> BoxFuture<'_, ()> {

@@ -13,6 +13,7 @@ use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 
 use crate::call::{Failure, within};
+use crate::volume_data::STAGING_PREFIX;
 
 /// Timeout for listing volumes. It is long because the engine queries every volume plugin and
 /// retries an unresponsive one for 15 s or more.
@@ -28,7 +29,8 @@ const EVENTS_REQUEST: &str = "GET /events?since=1&filters=%7B%22type%22%3A%5B%22
 pub(crate) async fn list(docker: &Docker) -> Result<BTreeMap<String, VolumeScope>, ControllerError> {
     let listed = within(LIST_TIMEOUT, docker.list_volumes(None::<ListVolumesOptions>)).await;
     let volumes = listed.map_err(Failure::unavailable)?.volumes.unwrap_or_default();
-    let named = volumes.into_iter().filter(|volume| !is_anonymous(&volume.name));
+    let named =
+        volumes.into_iter().filter(|it| !is_anonymous(&it.name) && !it.name.starts_with(STAGING_PREFIX));
     let classified = named.filter_map(|volume| {
         let scope = VolumeScope::of(&volume.driver, |key| volume.options.get(key).map(String::as_str))?;
         Some((volume.name, scope))

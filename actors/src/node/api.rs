@@ -6,23 +6,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use shoal_core::attach::AttachRequest;
 use shoal_core::auth::Grants;
+use shoal_core::backup::{BackupKey, BackupName};
+use shoal_core::doctor::NodeReport;
 use shoal_core::metrics::{MetricsCache, Plot, Point};
 use shoal_core::model::{
     Attachment, ClusterContainer, ClusterVolume, CreateRequest, EngineImage, NodeId, ServiceId, UnlockKey,
 };
+use shoal_core::storage::VolumeStore;
 use shoal_core::store::{Command, State};
 use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
 use shoal_net::transport::Window;
+use shoal_raft::disk::offloaded;
 
 use super::relocation::resolve_all;
-use super::{Node, propose_error};
+use super::{Node, internal, propose_error};
 use crate::api::{
     ApiError, CreateError, CreatedContainer, EventStream, Freshness, InitOptions, JoinOptions, Local, NodeApi,
 };
 use crate::autoscaler::{self, Destinations};
+use crate::backup::{Backup, BackupFile, BackupStatus};
 use crate::engine::EngineConnection;
 use crate::peering::PeerStatus;
 
@@ -151,8 +157,44 @@ impl NodeApi for Node {
         self.on_actor_thread(async move { peering.add(token, exports).await }).await
     }
 
+    fn volume_store(&self) -> Result<Arc<dyn VolumeStore>, ApiError> {
+        let store = self.require_member()?.controller.volume_store();
+        store.ok_or_else(|| ApiError::Conflict("this node's runtime has no volumes".into()))
+    }
+
     fn peer_statuses(&self) -> Vec<PeerStatus> {
         self.manager().map(|manager| manager.peering.statuses()).unwrap_or_default()
+    }
+
+    async fn diagnose(&self, is_local: bool) -> Vec<NodeReport> {
+        self.reports(is_local).await
+    }
+
+    async fn backups(&self) -> Result<BackupStatus, ApiError> {
+        self.require_member()?.backup_status().await
+    }
+
+    async fn create_backup(&self) -> Result<(BackupFile, Freshness), ApiError> {
+        let (member, (_, freshness)) = (self.require_member()?, self.read().await?);
+        Ok((self.on_actor_thread(async move { member.back_up(false).await }).await?, freshness))
+    }
+
+    async fn read_backup(&self, name: BackupName) -> Result<Option<Vec<u8>>, ApiError> {
+        self.0.backups.read(&self.state()?, name).await
+    }
+
+    async fn open_backup(&self, file: Bytes, key: BackupKey) -> Result<Backup, ApiError> {
+        let opened = offloaded(&*self.0.data.disk(), move || Backup::open(&file, &key)).await;
+        opened.map_err(internal)?.map_err(|error| ApiError::Invalid(error.to_string()))
+    }
+
+    async fn restore(&self, backup: Backup, advertise: Option<String>) -> Result<NodeId, ApiError> {
+        let node = self.clone();
+        self.on_actor_thread(async move { Box::pin(node.restore_inner(backup, advertise)).await }).await
+    }
+
+    fn recovery_problems(&self) -> BTreeMap<NodeId, String> {
+        self.member().map(|member| member.recovery.problems.lock().clone()).unwrap_or_default()
     }
 
     fn leader(&self) -> Option<NodeId> {
@@ -203,7 +245,7 @@ impl NodeApi for Node {
 impl Node {
     /// Runs a membership change on the actor thread. It runs to completion even if the caller is
     /// cancelled.
-    async fn on_actor_thread<T: Send + 'static>(
+    pub(super) async fn on_actor_thread<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
     ) -> Result<T, ApiError> {

@@ -20,7 +20,9 @@ use super::engine_watch::{describe, watch_description, watch_health};
 use super::files::{EPOCH, Saved};
 use super::image_cleanup::remove_unused_images;
 use super::relocation::Location;
-use super::state::{Attached, DataDirLock, ImagePermits, Installed, LocalContainers, LocalRecovery, VolumeTransfers};
+use super::state::{
+    Attached, DataDirLock, ImagePermits, Installed, LocalContainers, LocalRecovery, VolumeTransfers,
+};
 use super::volume_watch::watch_volumes;
 use super::{Member, Node, internal};
 use crate::api::{ApiError, LocalState};

@@ -9,15 +9,18 @@ mod address;
 mod api;
 mod attached;
 mod autolock;
+mod backups;
 mod certificate;
 mod config;
 mod containers;
 mod discovery;
+mod doctor;
 mod duplicate;
 mod engine_relay;
 mod engine_watch;
 mod files;
 mod history;
+mod image_cleanup;
 mod images;
 mod init;
 mod join;
@@ -30,16 +33,21 @@ mod peer_check;
 mod persistence;
 mod prometheus;
 mod promotion;
+mod recovery;
 mod relocation;
 mod resolvers;
+mod restore;
 mod resume;
 mod router;
 mod start;
 mod state;
+mod volume_moves;
 mod volume_watch;
 
 pub use address::{PORT_DEFAULT, choose as choose_address, resolve as resolve_address};
-pub use config::{ControllerFactory, MembershipFactory, MetricsConfig, MetricsSource, NodeConfig, Storage};
+pub use config::{
+    ControllerFactory, InspectHost, MembershipFactory, MetricsConfig, MetricsSource, NodeConfig, Storage,
+};
 
 pub use crate::socket_mounts::ApiSockets;
 
@@ -70,9 +78,11 @@ use self::actor_thread::ActorThread;
 use self::files::{Files, Saved};
 use self::manager::Manager;
 use self::state::{
-    Attached, DataDirLock, ImagePermits, Installed, LifecycleInputs, LocalContainers, LockedStart, Resumption,
+    Attached, DataDirLock, ImagePermits, Installed, LifecycleInputs, LocalContainers, LocalRecovery,
+    LockedStart, Resumption, VolumeTransfers,
 };
 use crate::api::{ApiError, LocalState};
+use crate::backup::Backups;
 use crate::clock::Clock;
 use crate::discovery::agent::Checks;
 use crate::discovery::{AgentInfo, Forwarder, ProbeCheck};
@@ -102,12 +112,14 @@ struct NodeParts {
     controller: ControllerFactory,
     clock: Clock,
     storage: Storage,
+    backups: Backups,
     limits: Limits,
     membership: Option<MembershipFactory>,
     mesh: Option<MeshFactory>,
     engine: Option<Arc<dyn EngineConnector>>,
     api_sockets: Option<ApiSockets>,
     probe: Option<ProbeCheck>,
+    inspect_host: Option<InspectHost>,
     measures: Option<MetricsConfig>,
     time_scale: TimeScale,
     actor_thread: ActorThread,
@@ -246,11 +258,13 @@ struct Member {
     routing: Option<Arc<Routing>>,
     attached: Attached,
     containers: LocalContainers,
+    recovery: LocalRecovery,
     /// Sends catalog and key-value requests to a manager while this node is a worker.
     forwarder: Forwarder,
     checks: Arc<Checks>,
     image_permits: ImagePermits,
     image_transfers: Arc<TransferStats>,
+    volume_transfers: VolumeTransfers,
     /// The metrics history and cache, or `None` if metrics are disabled.
     node_metrics: Option<Arc<Metrics>>,
     controller: Arc<dyn Controller>,

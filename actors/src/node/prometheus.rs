@@ -79,11 +79,13 @@ impl Collector for NodeCollector {
         names(&mut out, &node)?;
         tasks(&mut out, &node)?;
         engine(&mut out, &node)?;
+        host(&mut out, &node)?;
         images(&mut out, &node)?;
         gossip(&mut out, &node)?;
         raft(&mut out, &node)?;
         discovery(&mut out, &node)?;
         peering(&mut out, &node)?;
+        backups(&mut out, &node)?;
         let corrupt = shoal_raft::disk::corrupt::list(node.0.data.root()).count();
         out.gauge(
             "shoal_node_corrupt_files",
@@ -92,6 +94,37 @@ impl Collector for NodeCollector {
         )?;
         process(&mut out)
     }
+}
+
+fn backups(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
+    let Some(state) = node.raft().map(|raft| raft.state()) else { return Ok(()) };
+    let last = node.0.backups.last();
+    out.gauge(
+        "shoal_backup_last_success_timestamp_seconds",
+        "Time of this manager's newest backup, or 0 if it has none",
+        last.success.map_or(0, |file| file.name.created_at.0 / 1000),
+    )?;
+    out.gauge("shoal_backup_last_failed", "Whether the last backup failed", last.error.is_some().into())?;
+    out.gauge(
+        "shoal_backup_interval_seconds",
+        "Interval between automatic backups, or 0 if they are disabled",
+        node.0.backups.config().interval.as_secs(),
+    )?;
+    out.gauge(
+        "shoal_backup_size_bytes",
+        "Size of the newest backup",
+        last.success.map_or(0, |file| file.size),
+    )?;
+    out.gauge(
+        "shoal_restore_held_services",
+        "Number of services that are held after a restore",
+        state.held_services().count() as u64,
+    )?;
+    out.gauge(
+        "shoal_restore_awaited_nodes",
+        "Number of nodes that have not recovered from a restore",
+        state.awaited_nodes().count() as u64,
+    )
 }
 
 fn transport(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
@@ -564,6 +597,28 @@ fn engine(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
     out.gauge("shoal_node_engine_up", "Whether this node's container engine is available", is_up.into())
 }
 
+fn host(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
+    let Some(member) = node.member() else { return Ok(()) };
+    let has_leader = member.agent.status.borrow().leader.is_some();
+    out.gauge("shoal_node_has_leader", "Whether this node has a session with a leader", has_leader.into())?;
+    out.gauge(
+        "shoal_node_disk_used_percent",
+        "Usage of the fullest disk that the daemon or its engine writes to, or 0 if it is unknown",
+        member.node_metrics.as_ref().map_or(0, |metrics| metrics.disk_used_percent().into()),
+    )?;
+    let credentials = member.credentials.lock().clone();
+    out.gauge(
+        "shoal_node_certificate_renewal_timestamp_seconds",
+        "Time at which this node's certificate is due for renewal",
+        credentials.renew_at().0 / 1000,
+    )?;
+    out.gauge(
+        "shoal_node_certificate_expiry_timestamp_seconds",
+        "Time at which this node's certificate expires",
+        credentials.not_after().0 / 1000,
+    )
+}
+
 fn images(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
     let Some(member) = node.member() else { return Ok(()) };
     let stats = &member.image_transfers;
@@ -579,6 +634,7 @@ fn images(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
             "Number of image archive bytes received from other nodes",
             &stats.received_bytes,
         ),
+        ("shoal_image_removals", "Number of unused images removed to free disk space", &stats.removed),
     ] {
         out.counter(name, help, count.load(Ordering::Relaxed))?;
     }
@@ -648,6 +704,8 @@ fn store(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
         "Number of tasks that cannot run because their volume's node is unavailable or unknown",
         waiting as u64,
     )?;
+    let moves = state.volume_moves().filter(|it| !it.phase.is_finished()).count();
+    out.gauge("shoal_store_volume_moves", "Number of unfinished volume moves", moves as u64)?;
     let pinned = state.volumes().filter(|(_, volume)| !volume.pins.is_empty()).count();
     out.gauge("shoal_store_volumes", "Number of volume names in the cluster", state.volumes().len() as u64)?;
     out.gauge("shoal_store_volumes_pinned", "Number of volumes pinned to a node", pinned as u64)

@@ -78,7 +78,10 @@ impl Node {
             has_known_leader: Arc::clone(&self.0.has_known_leader),
         });
         manager.spawn(locking);
+        manager.spawn(Member::run_backups(Arc::downgrade(member), manager.raft.clone()));
+        manager.spawn(Member::run_recovery(Arc::downgrade(member), manager.raft.clone()));
         manager.spawn(Member::run_container_jobs(Arc::downgrade(member), manager.raft.clone()));
+        manager.spawn(Member::run_volume_moves(Arc::downgrade(member), manager.raft.clone()));
         if let Some((scaling, healing)) = loops {
             manager.spawn(scaling);
             manager.spawn(healing);

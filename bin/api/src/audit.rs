@@ -64,6 +64,7 @@ pub(super) fn audit_entries(state: &State, writes: &[Write], by: &Author) -> Vec
         })
         .chain(writes.iter().filter_map(|write| match write {
             Write::VolumePin(change) => pin_changed(state, change),
+            Write::VolumeMove(write) => crate::handlers::volume_moves::describe(state, write),
             _ => None,
         }))
         .map(|(object, description)| {

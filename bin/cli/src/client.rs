@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
@@ -62,6 +62,12 @@ pub(crate) struct ApiResponse {
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+pub(crate) trait RequestBody:
+    Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static
+{
+}
+impl<T: Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static> RequestBody for T {}
 
 /// Client for a node's API. Also works with a Docker engine's API.
 #[derive(Clone)]
@@ -201,6 +207,15 @@ impl Client {
             .await
     }
 
+    /// Sends a PUT request with a streamed body. There is no timeout, because the body can be of any
+    /// size.
+    pub(crate) async fn upload(&self, path: &str, body: impl RequestBody) -> Result<(), ClientError> {
+        let request = Request::put(path).header("host", self.authority()).body(body);
+        let request = request.map_err(|e| self.invalid_response(e))?;
+        let stream = timeout(DIAL_TIMEOUT, self.dial()).await.map_err(|e| self.unreachable(e))??;
+        self.accepted(self.exchange(stream, request).await?).await.map(drop)
+    }
+
     /// Forwards a request and returns the node's response, even if it has an error status.
     pub(crate) async fn relay(
         &self,
@@ -247,7 +262,7 @@ impl Client {
     async fn exchange(
         &self,
         stream: Box<dyn Stream>,
-        request: Request<Full<Bytes>>,
+        request: Request<impl RequestBody>,
     ) -> Result<Response<Incoming>, ClientError> {
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await

@@ -92,6 +92,8 @@ fn every_field_from_a_worker_is_listed_in_worker_input_doc() {
         ("ContainerCall", names::<v1::ContainerReply>()),
         ("ContainerCall", names::<shoal_core::task::EngineCreated>()),
         ("ContainerCall", names::<shoal_core::task::CreateFailure>()),
+        ("VolumeCall", names::<v1::VolumeReply>()),
+        ("VolumeCall", names::<shoal_core::storage::VolumeError>()),
         ("Discovery", names::<v1::DiscoveryCall>()),
         ("Discovery", names::<shoal_core::discovery::Request>()),
         ("Feed", names::<v1::FeedRequest>()),
@@ -102,6 +104,8 @@ fn every_field_from_a_worker_is_listed_in_worker_input_doc() {
         ("Wake", names::<v1::WakeRequest>()),
         ("Probe", names::<v1::PeerStatus>()),
         ("Instance", names::<v1::Instance>()),
+        ("Diagnose", names::<v1::Finding>()),
+        ("Restore", names::<v1::RestoreReply>()),
         ("Connect", names::<v1::ConnectRequest>()),
     ];
     let fields = messages.iter().flat_map(|(message, names)| names.iter().map(move |name| (*message, *name)));

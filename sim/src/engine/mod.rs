@@ -6,4 +6,5 @@ pub mod containers;
 pub mod copies;
 mod daemon;
 pub mod standalone;
+mod volume_store;
 pub mod volumes;

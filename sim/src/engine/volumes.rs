@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use shoal_core::model::{MountKind, Task, VolumeScope};
+use shoal_core::model::{MountKind, MoveId, Task, VolumeScope};
 use tokio::sync::Notify;
 
 /// Identifies the content of a volume. A volume that is created again has a different identity.
@@ -25,17 +25,23 @@ pub struct MountedVolume {
 }
 
 #[derive(Default)]
-struct Store {
-    by_name: BTreeMap<String, DataId>,
+pub(super) struct Store {
+    pub(super) by_name: BTreeMap<String, DataId>,
     created: u64,
+    /// The content of each volume: the number of rows that were appended to it.
+    pub(super) rows: BTreeMap<String, u64>,
+    /// The rows that each move has copied here, and whether its last pass was the final one.
+    pub(super) staged: BTreeMap<(MoveId, String), (u64, bool)>,
+    /// Whether incoming copies fail for lack of space.
+    pub(super) is_full: bool,
 }
 
 /// The volumes of one host. Cheap to clone.
 #[derive(Clone)]
 pub struct Volumes {
     host: usize,
-    store: Arc<Mutex<Store>>,
-    changed: Arc<Notify>,
+    pub(super) store: Arc<Mutex<Store>>,
+    pub(super) changed: Arc<Notify>,
 }
 
 impl Volumes {
@@ -45,7 +51,7 @@ impl Volumes {
 
     /// Creates the volume unless it exists.
     pub fn create(&self, name: &str) -> DataId {
-        let Store { by_name, created } = &mut *self.store.lock();
+        let Store { by_name, created, .. } = &mut *self.store.lock();
         *by_name.entry(name.to_owned()).or_insert_with(|| {
             *created += 1;
             self.changed.notify_one();
@@ -56,6 +62,24 @@ impl Volumes {
     #[must_use]
     pub fn contains(&self, name: &str) -> bool {
         self.store.lock().by_name.contains_key(name)
+    }
+
+    /// Appends a row to a volume, and returns its new number of rows.
+    pub fn append(&self, name: &str) -> u64 {
+        let mut store = self.store.lock();
+        let rows = store.rows.entry(name.to_owned()).or_default();
+        *rows += 1;
+        *rows
+    }
+
+    /// Returns the number of incomplete copies.
+    #[must_use]
+    pub fn staged(&self) -> usize {
+        self.store.lock().staged.len()
+    }
+
+    pub fn set_full(&self, is_full: bool) {
+        self.store.lock().is_full = is_full;
     }
 
     /// Resolves the named volumes of a task, and creates the missing ones.
@@ -82,7 +106,8 @@ impl Volumes {
     }
 
     pub(super) fn wipe(&self) {
-        self.store.lock().by_name.clear();
+        let mut store = self.store.lock();
+        *store = Store { created: store.created, ..Store::default() };
     }
 }
 

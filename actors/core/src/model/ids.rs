@@ -105,6 +105,8 @@ id! {
     ContentId,
     /// Identifies a cluster container. The engine gives each of its copies another ID.
     ContainerId,
+    /// Identifies a volume move.
+    MoveId,
 }
 
 /// Converts a small number to a node ID, for storage test suites that number their nodes.

@@ -27,7 +27,7 @@ pub struct Requirement {
     pub pins: Vec<(String, bool)>,
 }
 
-/// The reason why a user has to choose the node of a task.
+/// The reason why a task cannot be placed by its volumes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VolumeConflict {
     #[error(
@@ -45,6 +45,8 @@ pub enum VolumeConflict {
          with the data by running `shoal volume pin {volume} NODE`"
     )]
     Moved { volume: String, pinned: String, nodes: String },
+    #[error("volume {volume} is being moved to another node: see `shoal volume moves`")]
+    Moving { volume: String },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,6 +79,9 @@ pub fn requirement(state: &State, service: &Service, task: &Task) -> Result<Requ
                 return Err(VolumeConflict::Moved { volume, pinned, nodes: node_names(state, &nodes) });
             }
             Location::Shared(nodes) => Some(nodes),
+            Location::Node(node) if state.is_volume_held(&volume, node) => {
+                return Err(VolumeConflict::Moving { volume });
+            }
             Location::Node(node) => {
                 requirement.pins.push((mount.name, false));
                 Some(Nodes::from([node]))

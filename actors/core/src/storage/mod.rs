@@ -4,11 +4,13 @@
 //! single slot owns the volume, or if the task shares it with such an owner. A *pin* records on
 //! which node a service uses a volume, and a *copy* is a volume of that name on one node.
 //! [`requirement`] finds the nodes on which a pinned task may start, and [`pin`] lets a user
-//! override the result.
+//! override the result. [`plan_moves`] moves the data together with its pins.
 
 mod location;
 mod mounts;
+mod moves;
 mod pin;
+mod store;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -17,5 +19,11 @@ pub use location::{Requirement, VolumeConflict, pinned_volumes, requirement};
 pub(crate) use location::{node_names, pin_change, unavailable_message};
 pub use mounts::{Storage, VolumeMount, written_volumes};
 pub(crate) use mounts::{exclusive_volume, has_one_writer, validate};
+pub use moves::{
+    MOVES_MAX, MoveAction, MoveError, MoveJob, MoveRequest, cancel_moves, finish_job, is_queued, next_action,
+    plan_moves,
+};
+pub(crate) use moves::{is_pinned_to_source, is_task_held, overlaps, pinned_services, tasks_on_source};
 pub use pin::{PinError, PinRequest, creators, pin, unpin, users};
+pub use store::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
 pub use summary::{VolumeStatus, VolumeSummary, summaries, waits_for_volume};

@@ -34,6 +34,8 @@ pub enum PinError {
     NotPinned { volume: String, service: String },
     #[error("volume {volume} is in use by service {service}: use `shoal volume pin` to change its node")]
     InUse { volume: String, service: String },
+    #[error("volume {0} is being moved: wait for the move, or run `shoal volume cancel {0}`")]
+    Moving(String),
 }
 
 /// Pins a volume to a node, and stops the pinned tasks on other nodes so that they are replaced on
@@ -48,6 +50,9 @@ pub fn pin(state: &State, request: PinRequest<'_>, now: Timestamp) -> Result<Ste
     let known = state.volume(volume);
     if known.is_none() && tasks.is_empty() {
         return Err(PinError::NotFound(volume.to_owned()));
+    }
+    if state.volume_moves().any(|it| it.phase.is_undecided() && it.volumes.contains(volume)) {
+        return Err(PinError::Moving(volume.to_owned()));
     }
     if !allow_empty && !known.is_some_and(|known| known.copies.contains_key(&node.id)) {
         return Err(PinError::NoCopy { volume: volume.to_owned(), node: node.name().to_owned() });

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use super::{ObjectId, State};
 use crate::labels::SCALE;
 use crate::model::{
-    Attachment, AttachmentId, Change, Cluster, Content, ContentId, ContentKind, Meta, Network, NetworkId,
-    Node, NodeId, NodeState, Permissions, Preemption, Rollout, ScaleStatus, ScheduleStatus, Service,
-    ServiceId, ServiceSpec, StopRecord, Task, TaskId, TaskState, Timestamp, UnlockKey, Volume, VolumePin,
+    Attachment, AttachmentId, Change, Cluster, Content, ContentId, ContentKind, Meta, MoveId, MovePhase,
+    Network, NetworkId, Node, NodeId, NodeState, Permissions, Preemption, Rollout, ScaleStatus,
+    ScheduleStatus, Service, ServiceId, ServiceSpec, StopRecord, Task, TaskId, TaskState, Timestamp,
+    UnlockKey, Volume, VolumeMove, VolumePin,
 };
 use crate::version::Feature;
 
@@ -102,6 +103,25 @@ impl State {
     #[must_use]
     pub fn volume_pin(&self, volume: &str, service: &str) -> Option<&VolumePin> {
         self.volume(volume)?.pins.get(service)
+    }
+
+    #[must_use]
+    pub fn volume_move(&self, id: MoveId) -> Option<&Arc<VolumeMove>> {
+        self.volume_moves.get(&id)
+    }
+
+    /// Returns the unfinished and the most recent finished volume moves, ordered by ID.
+    pub fn volume_moves(&self) -> impl ExactSizeIterator<Item = &Arc<VolumeMove>> {
+        self.volume_moves.values()
+    }
+
+    /// Returns whether a move forbids new tasks on `node` to use the volume.
+    pub(crate) fn is_volume_held(&self, volume: &str, node: NodeId) -> bool {
+        self.has_move_from(node, volume, MovePhase::Syncing)
+    }
+
+    pub(super) fn has_move_from(&self, node: NodeId, volume: &str, phase: MovePhase) -> bool {
+        self.volume_moves().any(|it| it.phase == phase && it.source == node && it.volumes.contains(volume))
     }
 
     /// Returns the names of the volumes that a node has reported.

@@ -10,6 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::addresses::{attachment_addresses, vips_of};
 use super::{ObjectId, State};
 use crate::auth::Token;
+use crate::backup::{BackupKey, Recovery};
 use crate::catalog::CatalogRecord;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::kv;
@@ -17,7 +18,7 @@ use crate::model::{
     Attachment, BundleError, ChangeLog, Cluster, ClusterContainer, ClusterVolume, Content, Network,
     NetworkId, NetworkInfo, Node, NodeId, NodeKeys, NodeTrust, Preemption, Rollout, RootRotation,
     ScaleStatus, ScheduleStatus, Service, ServiceId, Slot, StopRecord, Task, TaskBundle, TaskId, TaskSpec,
-    Timestamp, UnlockKey, Volume,
+    Timestamp, UnlockKey, Volume, VolumeMove,
 };
 use crate::peering::{Invitation, Peer};
 
@@ -145,6 +146,9 @@ pub enum Extra {
     PeerInvitation(Arc<Invitation>),
     Token(Arc<Token>),
     Catalog(CatalogRecord),
+    VolumeMove(Arc<VolumeMove>),
+    BackupKey(BackupKey),
+    Recovery(Arc<Recovery>),
 }
 
 impl State {
@@ -190,11 +194,14 @@ impl State {
         if self.discovery_changes > 0 {
             extras.push(Extra::DiscoveryChanges(self.discovery_changes));
         }
+        extras.extend(self.volume_moves().cloned().map(Extra::VolumeMove));
         extras.extend(self.catalog.records().map(Extra::Catalog));
         extras.extend(self.tokens.iter().cloned().map(Extra::Token));
         extras.extend(self.kv.records().map(Extra::Kv));
         extras.extend(self.peers.iter().cloned().map(Extra::Peer));
         extras.extend(self.peers.invitations().cloned().map(Extra::PeerInvitation));
+        extras.extend(self.backup_key.clone().map(Extra::BackupKey));
+        extras.extend(self.recovery.clone().map(Extra::Recovery));
         extras
     }
 
@@ -225,6 +232,7 @@ impl State {
                     }
                     self.volumes.insert(name, volume);
                 }
+                Extra::VolumeMove(moving) => drop(self.volume_moves.insert(moving.id, moving)),
                 Extra::VolumesReported(node) => {
                     self.node_volumes.entry(node).or_default();
                 }
@@ -244,6 +252,8 @@ impl State {
                 Extra::Token(token) => self.tokens.insert(token),
                 Extra::Peer(peer) => self.peers.restore_peer(peer),
                 Extra::PeerInvitation(invitation) => self.peers.restore_invitation(invitation),
+                Extra::BackupKey(key) => self.backup_key = Some(key),
+                Extra::Recovery(recovery) => self.recovery = Some(recovery),
                 Extra::RootKeyExposed(at) => self.root_key_exposed = Some(at),
             }
         }

@@ -10,12 +10,14 @@ use super::ObjectId;
 use super::addresses::{addresses_of, holds};
 use super::containers::Containers;
 use crate::auth::Tokens;
+use crate::backup::{BackupKey, Recovery};
 use crate::catalog::Catalog;
 use crate::kv::Kv;
 use crate::model::{
-    Attachment, AttachmentId, ChangeLog, Cluster, Content, ContentId, ContentKind, Network, NetworkId,
-    NetworkInfo, Node, NodeId, NodeKeys, NodeTrust, Preemption, Rollout, RootRotation, ScaleStatus,
-    ScheduleStatus, Service, ServiceId, Slot, StopRecord, Task, TaskId, Timestamp, UnlockKey, Volume,
+    Attachment, AttachmentId, ChangeLog, Cluster, Content, ContentId, ContentKind, MoveId, Network,
+    NetworkId, NetworkInfo, Node, NodeId, NodeKeys, NodeTrust, Preemption, Rollout, RootRotation,
+    ScaleStatus, ScheduleStatus, Service, ServiceId, Slot, StopRecord, Task, TaskId, Timestamp, UnlockKey,
+    Volume, VolumeMove,
 };
 use crate::peering::Peers;
 use crate::version::ShoalVersion;
@@ -64,6 +66,7 @@ pub struct State {
     pub(super) volumes: OrdMap<String, Arc<Volume>>,
     /// The volume names of each node that has reported them.
     pub(super) node_volumes: OrdMap<NodeId, OrdSet<String>>,
+    pub(super) volume_moves: OrdMap<MoveId, Arc<VolumeMove>>,
     pub(super) stop_records: OrdMap<TaskId, Arc<StopRecord>>,
     /// When the drain of each drained node began.
     pub(super) drains: OrdMap<NodeId, Timestamp>,
@@ -75,6 +78,9 @@ pub struct State {
     pub(super) catalog: Arc<Catalog>,
     pub(super) peers: Peers,
     pub(super) tokens: Tokens,
+    pub(super) backup_key: Option<BackupKey>,
+    /// The most recent restore from a backup.
+    pub(super) recovery: Option<Arc<Recovery>>,
     // This field and the following ones are derived indexes, which are rebuilt on load.
     pub(super) contents_by_name: OrdMap<(ContentKind, String), ContentId>,
     pub(super) services_by_name: OrdMap<String, ServiceId>,

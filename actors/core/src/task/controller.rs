@@ -11,6 +11,7 @@ use super::standalone::StandaloneContainers;
 use super::{EngineProbe, TaskFile};
 use crate::image::ImageSource;
 use crate::model::{ContainerFault, ContainerStatus, NetworkId, NodeDescription, Task, TaskId, VolumeScope};
+use crate::storage::VolumeStore;
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -71,6 +72,17 @@ pub struct LocalContainer {
     pub status: ContainerStatus,
 }
 
+/// The result of [`Controller::remove_unused_images`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CleanupOutcome {
+    /// The runtime never removes images.
+    Unsupported,
+    /// There is enough disk space, or the runtime has fetched no images.
+    NotNeeded,
+    /// Disk space was low, and this number of images was removed.
+    Removed(u64),
+}
+
 /// A node's container runtime. It only touches containers that carry the node's label.
 pub trait Controller: Send + Sync + 'static {
     /// Returns the node's resources, platform and engine. The caller fills in `hostname` and
@@ -79,6 +91,12 @@ pub trait Controller: Send + Sync + 'static {
 
     /// Sets the source from which the runtime fetches images. Does nothing by default.
     fn use_images(&self, _source: Arc<dyn ImageSource>) {}
+
+    /// If disk space is low, removes images that the runtime has fetched and that neither the
+    /// cluster nor the user needs.
+    fn remove_unused_images(&self) -> BoxFuture<'_, Result<CleanupOutcome, ControllerError>> {
+        Box::pin(std::future::ready(Ok(CleanupOutcome::Unsupported)))
+    }
 
     /// Stores a task's secrets and configs before its container is created. They are kept only in
     /// memory, until `remove_files` is called.
@@ -139,6 +157,11 @@ pub trait Controller: Send + Sync + 'static {
     /// polled.
     fn volumes_changed(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
+    }
+
+    /// Returns access to the data of local volumes, or `None` if the runtime has no volumes.
+    fn volume_store(&self) -> Option<Arc<dyn VolumeStore>> {
+        None
     }
 
     /// Returns whether tasks must drain their connections before they are stopped.

@@ -6,11 +6,15 @@ mod containers;
 mod image_permits;
 mod keys;
 mod lifecycle_inputs;
+mod recovery;
 mod startup;
+mod volume_transfers;
 
 pub(super) use attached::{Attached, Held};
 pub(super) use containers::LocalContainers;
 pub(super) use image_permits::ImagePermits;
 pub(super) use keys::{DataDirLock, Installed};
 pub(super) use lifecycle_inputs::LifecycleInputs;
+pub(super) use recovery::LocalRecovery;
 pub(super) use startup::{LockedStart, Resumption};
+pub(super) use volume_transfers::{VolumeGrant, VolumeTransfers};

@@ -16,8 +16,11 @@
 //! # Ok::<(), serde_json::Error>(())
 //! ```
 
+mod backups;
 mod containers;
 mod discovery;
+mod doctor;
+mod engines;
 mod explain;
 mod history;
 mod managers;
@@ -31,8 +34,14 @@ mod schedules;
 mod tokens;
 mod volume;
 
+pub use backups::{
+    BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, RestoreStatus,
+    ResumeRequest, Unrecovered,
+};
 pub use containers::{Container, ContainerPort};
 pub use discovery::{NetworkAddresses, ServiceAddresses, TaskAddresses};
+pub use doctor::{Diagnosis, Finding, NodeDiagnosis};
+pub use engines::Engine;
 pub use explain::{
     BoundTask, ContainerExplanation, Explanation, NodeEvaluation, PendingTask, Placement, Score, SpreadGroup,
 };
@@ -48,7 +57,10 @@ pub use plan::{
 pub use ports::{PublishedPort, PublishedPorts};
 pub use schedules::{Schedule, ScheduledRun, SkippedRuns};
 pub use tokens::{ApiToken, CreateTokenRequest, CreateTokenResponse};
-pub use volume::{PinRequest, PinResponse, UnpinResponse, Volume, VolumeCopy, VolumePin};
+pub use volume::{
+    CancelMovesResponse, MoveRequest, MoveResponse, PinRequest, PinResponse, UnpinResponse, Volume,
+    VolumeCopy, VolumeMove, VolumePin,
+};
 
 /// Adds the derives and Serde options that all response structs share.
 macro_rules! responses {

@@ -5,10 +5,11 @@ use utoipa::ToSchema;
 use utoipa::openapi::{Components, ComponentsBuilder};
 
 use super::{
-    AddPeerRequest, ApiToken, ApplyResponse, Container, ContainerExplanation, CreateTokenRequest,
-    CreateTokenResponse, ErrorResponse, Explanation, History, ManagersRequest, Overview, PeerDatacenter,
-    PeerExportsRequest, PeerTokenRequest, PeerTokenResponse, PinRequest, PinResponse, Plan, PlanRequest,
-    PlanResponse, PublishedPorts, Schedule, ServiceAddresses, UnpinResponse, Volume,
+    AddPeerRequest, ApiToken, ApplyResponse, CancelMovesResponse, Container, ContainerExplanation,
+    CreateTokenRequest, CreateTokenResponse, Diagnosis, ErrorResponse, Explanation, History, ManagersRequest,
+    MoveRequest, MoveResponse, Overview, PeerDatacenter, PeerExportsRequest, PeerTokenRequest,
+    PeerTokenResponse, PinRequest, PinResponse, Plan, PlanRequest, PlanResponse, PublishedPorts, Schedule,
+    ServiceAddresses, UnpinResponse, Volume, VolumeMove,
 };
 use crate::Peer;
 
@@ -52,7 +53,10 @@ struct Operation {
 
 impl Operation {
     fn to_json(&self, error: &Value) -> Value {
-        let content = |schema: &Value| json!({"application/json": {"schema": schema}});
+        let content = |schema: &Value| match schema["format"].as_str() {
+            Some("binary") => json!({"application/octet-stream": {"schema": schema}}),
+            _ => json!({"application/json": {"schema": schema}}),
+        };
         let response = |text: &str, schema| json!({"description": text, "content": content(schema)});
         let mut operation = json!({
             "operationId": self.id,
@@ -99,6 +103,16 @@ fn operations(schemas: &mut Schemas) -> Vec<Operation> {
             request: None,
             response: schemas.one::<Overview>(),
             errors: &[NOT_A_MANAGER],
+        },
+        Operation {
+            method: "get",
+            path: "/doctor",
+            id: "diagnose",
+            summary: "Check this node and, on a manager, all other nodes",
+            parameters: vec![query("local", "boolean", "Check only this node.")],
+            request: None,
+            response: schemas.one::<Diagnosis>(),
+            errors: &[],
         },
         Operation {
             method: "get",
@@ -182,6 +196,16 @@ fn operations(schemas: &mut Schemas) -> Vec<Operation> {
         },
         Operation {
             method: "get",
+            path: "/engines",
+            id: "listEngines",
+            summary: "List the services and networks on every node's engine, including Docker Swarm's",
+            parameters: Vec::new(),
+            request: None,
+            response: schemas.list::<super::Engine>(),
+            errors: &[NOT_A_MANAGER],
+        },
+        Operation {
+            method: "get",
             path: "/schedules",
             id: "listSchedules",
             summary: "List cron jobs and their runs",
@@ -256,6 +280,41 @@ fn operations(schemas: &mut Schemas) -> Vec<Operation> {
                 (409, "The volume cannot be pinned, for example because the node has no copy."),
                 NOT_A_MANAGER,
             ],
+        },
+        Operation {
+            method: "get",
+            path: "/volume-moves",
+            id: "listVolumeMoves",
+            summary: "List the unfinished and recent volume moves, oldest first",
+            parameters: Vec::new(),
+            request: None,
+            response: schemas.list::<VolumeMove>(),
+            errors: &[NOT_A_MANAGER],
+        },
+        Operation {
+            method: "post",
+            path: "/volume-moves",
+            id: "moveVolumes",
+            summary: "Start moving volumes and their tasks to another node",
+            parameters: Vec::new(),
+            request: Some(schemas.one::<MoveRequest>()),
+            response: schemas.one::<MoveResponse>(),
+            errors: &[
+                (400, "The request is invalid."),
+                (404, "The volume, the service or a node does not exist."),
+                (409, "A volume cannot be moved, for example because the target already has it."),
+                NOT_A_MANAGER,
+            ],
+        },
+        Operation {
+            method: "post",
+            path: "/volumes/{name}/cancel",
+            id: "cancelVolumeMoves",
+            summary: "Cancel the moves of a volume or a service",
+            parameters: vec![volume.clone()],
+            request: None,
+            response: schemas.one::<CancelMovesResponse>(),
+            errors: &[(409, "No move can be cancelled."), NOT_A_MANAGER],
         },
         Operation {
             method: "post",
@@ -392,11 +451,83 @@ fn token_operations(schemas: &mut Schemas) -> Vec<Operation> {
     ]
 }
 
+fn backup_operations(schemas: &mut Schemas) -> Vec<Operation> {
+    use super::{
+        Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, RestoreStatus, ResumeRequest,
+    };
+    const INVALID: (u16, &str) = (400, "The backup is damaged, or the key is wrong.");
+    let file = json!({"type": "string", "format": "binary"});
+    let text = |name: &str, place: &str, description: &str| {
+        required(json!({"name": name, "in": place, "description": description, "schema": {"type": "string"}}))
+    };
+    let key = text(super::BACKUP_KEY_HEADER, "header", "The backup key.");
+    let plain = |method, path, id, summary, response| Operation {
+        method,
+        path,
+        id,
+        summary,
+        parameters: Vec::new(),
+        request: None,
+        response,
+        errors: &[NOT_A_MANAGER],
+    };
+    let (contents, status) = (schemas.one::<BackupContents>(), schemas.one::<RestoreStatus>());
+    vec![
+        plain("get", "/backups", "listBackups", "List this manager's backups", schemas.one::<BackupList>()),
+        Operation {
+            errors: &[(409, "The cluster has no backup key."), NOT_A_MANAGER],
+            ..plain("post", "/backups", "createBackup", "Take a backup", schemas.one::<Backup>())
+        },
+        Operation {
+            parameters: vec![text("name", "path", "The backup's name.")],
+            errors: &[(404, "The backup does not exist."), NOT_A_MANAGER],
+            ..plain("get", "/backups/{name}", "downloadBackup", "Download a backup", file.clone())
+        },
+        Operation {
+            request: Some(schemas.one::<BackupKeyRequest>()),
+            ..plain(
+                "post",
+                "/backup-key",
+                "getBackupKey",
+                "Get, create or rotate the backup key",
+                schemas.one::<BackupKey>(),
+            )
+        },
+        Operation {
+            parameters: vec![key.clone()],
+            request: Some(file.clone()),
+            errors: &[INVALID],
+            ..plain("post", "/restore/verify", "verifyBackup", "Verify a backup", contents.clone())
+        },
+        Operation {
+            parameters: vec![
+                key,
+                query("advertise", "string", "The address of a node that is in no cluster."),
+            ],
+            request: Some(file),
+            errors: &[INVALID, (409, "The cluster has a leader, or this node cannot become its manager.")],
+            ..plain("post", "/restore", "restoreBackup", "Restore a cluster on this node", contents)
+        },
+        plain("get", "/restore", "getRestoreStatus", "Get the progress of the last restore", status.clone()),
+        Operation {
+            request: Some(schemas.one::<ResumeRequest>()),
+            errors: &[(409, "An object is not held, or a volume is missing."), NOT_A_MANAGER],
+            ..plain(
+                "post",
+                "/restore/resume",
+                "resumeAfterRestore",
+                "Release held services and nodes",
+                status,
+            )
+        },
+    ]
+}
+
 fn document() -> Value {
     let mut schemas = Schemas::default();
     let error = schemas.one::<ErrorResponse>();
     let mut paths = json!({});
-    let groups = [operations, peer_operations, token_operations];
+    let groups = [operations, peer_operations, token_operations, backup_operations];
     for operation in groups.into_iter().flat_map(|group| group(&mut schemas)) {
         paths[format!("/shoal/v1{}", operation.path)][operation.method] = operation.to_json(&error);
     }

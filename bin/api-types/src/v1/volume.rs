@@ -17,7 +17,59 @@ object! {
     }
 }
 
+object! {
+    /// A request to move volumes to another node.
+    #[cfg_attr(test, derive(utoipa::ToSchema))]
+    MoveRequest {
+        /// A volume or, if no volume has this name, a service. If unset, all volumes that pin a
+        /// service to `From` are moved.
+        name: String,
+        /// ID or name of a node. If set, only volumes that are pinned to it are moved.
+        from: String,
+        /// ID or name of the target. If unset, a suitable node is chosen for each move.
+        node: String,
+    }
+}
+
 responses! {
+    /// The result of starting volume moves.
+    pub struct MoveResponse {
+        /// One move for each group of volumes that tasks mount together.
+        pub moves: Vec<VolumeMove>,
+        /// Warnings, for example that the source accepts no new tasks.
+        pub warnings: Vec<String>,
+    }
+
+    /// The result of cancelling volume moves.
+    pub struct CancelMovesResponse {
+        /// Number of cancelled moves.
+        pub moves_cancelled: usize,
+    }
+
+    /// A move of volumes from one node to another.
+    pub struct VolumeMove {
+        /// The move's ID.
+        #[serde(rename = "ID")]
+        pub id: String,
+        /// The names of the volumes.
+        pub volumes: Vec<String>,
+        /// The name of the node that had the volumes.
+        pub source: String,
+        /// The name of the node that receives the volumes.
+        pub target: String,
+        /// `queued`, `copying`, `syncing`, `starting`, `retiring`, `completed`, `aborting` or
+        /// `failed`.
+        pub state: String,
+        /// The cause of a failure, or a warning about a completed move. Otherwise empty.
+        pub message: String,
+        /// Bytes that the target has received.
+        pub copied_bytes: u64,
+        /// The names that the source's copies get after the move.
+        pub retired_volumes: Vec<String>,
+        /// When the move was requested.
+        pub created_at: String,
+    }
+
     /// The result of pinning a volume.
     pub struct PinResponse {
         /// ID of the node that the volume is now pinned to.

@@ -1,8 +1,11 @@
 //! Endpoint handlers, grouped by resource.
 
+pub(super) mod backups;
 pub(super) mod container_list;
 pub(super) mod containers;
 pub(super) mod contents;
+pub(super) mod doctor;
+pub(super) mod engines;
 pub(super) mod events;
 pub(super) mod explain;
 pub(super) mod forward;
@@ -22,6 +25,7 @@ pub(super) mod swarm;
 pub(super) mod system;
 pub(super) mod tasks;
 pub(super) mod tokens;
+pub(super) mod volume_moves;
 pub(super) mod volumes;
 
 use super::error::HttpError;

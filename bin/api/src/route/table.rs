@@ -18,8 +18,9 @@ use crate::cluster::containers::{explain_existing, explain_request};
 use crate::error::HttpError;
 use crate::handlers::containers::Host;
 use crate::handlers::{
-    container_list, containers, contents, events, explain, forward, history, logs, names, networks, nodes,
-    overview, peers, plans, ports, prune, schedules, services, swarm, system, tasks, tokens, volumes,
+    backups, container_list, containers, contents, doctor, events, explain, forward, history, logs, names,
+    networks, nodes, overview, peers, plans, ports, prune, schedules, services, swarm, system, tasks, tokens,
+    volume_moves, volumes,
 };
 use crate::proxy;
 use crate::query::Query;
@@ -217,8 +218,33 @@ fn shoal_routes(routes: Routes) -> Routes {
             }),
         )
         .route("/shoal/v1/explain/container", post(explain_request))
+        .route(
+            "/shoal/v1/backups",
+            get(async |c: Call| backups::list(&c.context).await)
+                .post(async |c: Call| backups::create(&c.context).await),
+        )
+        .route(
+            "/shoal/v1/backups/{name}",
+            get(async |c: Call| backups::download(&c.context, c.path.segment(3)).await),
+        )
+        .route("/shoal/v1/backup-key", post(async |c: Call| backups::key(&c.context, &c.body).await))
+        .route(
+            "/shoal/v1/restore",
+            get(async |c: Call| backups::status(&c.context).await).post(
+                async |context: Ctx, query: Query, request: Request| {
+                    backups::restore(&context, &query, request).await
+                },
+            ),
+        )
+        .route(
+            "/shoal/v1/restore/verify",
+            post(async |context: Ctx, request: Request| backups::verify(&context, request).await),
+        )
+        .route("/shoal/v1/restore/resume", post(async |c: Call| backups::resume(&c.context, &c.body).await))
         .route("/shoal/v1/containers", get(async |c: Call| container_list::list(&c.context, &c.query).await))
+        .route("/shoal/v1/engines", get(async |c: Call| crate::handlers::engines::list(&c.context).await))
         .route("/shoal/v1/history", get(async |c: Call| history::list(&c.context, &c.query).await))
+        .route("/shoal/v1/doctor", get(async |c: Call| doctor::run(&c.context, &c.query).await))
         .route("/shoal/v1/overview", get(async |c: Call| overview::show(&c.context)))
         .route("/shoal/v1/names", get(async |c: Call| names::list(&c.context, &c.query).await))
         .route("/shoal/v1/peers", get(async |c: Call| peers::list(&c.context).await))
@@ -247,6 +273,23 @@ fn shoal_routes(routes: Routes) -> Routes {
                 .delete(async |c: Call| tokens::remove(&c.context, c.path.segment(3)).await),
         )
         .route("/shoal/v1/volumes", get(async |c: Call| volumes::list(&c.context).await))
+        .route(
+            "/shoal/v1/volume-moves",
+            get(async |c: Call| volume_moves::list(&c.context).await)
+                .post(async |c: Call| volume_moves::start(&c.context, &c.body).await),
+        )
+        .route(
+            "/shoal/v1/volumes/{name}/cancel",
+            post(async |c: Call| volume_moves::cancel(&c.context, c.path.segment(3)).await),
+        )
+        .route(
+            "/shoal/v1/volumes/{name}/archive",
+            get(async |c: Call| volume_moves::export(&c.context, c.path.segment(3), &c.query).await).put(
+                async |context: Ctx, path: RequestPath, request: Request| {
+                    volume_moves::import(&context, path.segment(3), request.into_body()).await
+                },
+            ),
+        )
         .route(
             "/shoal/v1/volumes/{name}",
             get(async |c: Call| volumes::inspect(&c.context, c.path.segment(3)).await),

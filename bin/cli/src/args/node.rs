@@ -43,6 +43,18 @@ pub enum NodeCommand {
     },
     /// Update a node. Draining waits until all tasks that can move have stopped.
     Update(NodeUpdate),
+    /// Drain a node, and wait until all tasks that can move have stopped.
+    Drain {
+        /// Node ID or name.
+        #[arg(add = ArgValueCandidates::new(completion::nodes))]
+        node: String,
+        /// First move the volumes that pin tasks to the node. If a move fails, the node is not drained.
+        #[arg(long, conflicts_with = "detach")]
+        with_volumes: bool,
+        /// Options for waiting for the moves and the drain.
+        #[command(flatten)]
+        converge: ConvergeArgs,
+    },
     /// Promote one or more nodes to manager.
     Promote {
         /// Node IDs or names.

@@ -1,9 +1,11 @@
 //! Arguments of `shoal volume`.
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 
-use super::ListArgs;
+use super::{ConvergeArgs, ListArgs};
 use crate::completion;
 use crate::output::Format;
 
@@ -33,6 +35,56 @@ pub enum VolumeCommand {
         /// Volume names.
         #[arg(required = true, add = ArgValueCandidates::new(completion::volumes))]
         volumes: Vec<String>,
+    },
+    /// Move a volume, its data and its tasks to another node.
+    ///
+    /// The data is copied while the tasks run. They are stopped only to copy the last changes.
+    /// Volumes that the same tasks mount move along.
+    Move {
+        /// Volume name, or the name of a service to move all of its pinned volumes.
+        #[arg(add = ArgValueCandidates::new(completion::volumes))]
+        name: String,
+        /// ID or name of the target node.
+        #[arg(add = ArgValueCandidates::new(completion::nodes))]
+        node: String,
+        /// Move only what is pinned to this node.
+        #[arg(long, value_name = "NODE", add = ArgValueCandidates::new(completion::nodes))]
+        from: Option<String>,
+        /// Options for waiting for the move.
+        #[command(flatten)]
+        converge: ConvergeArgs,
+    },
+    /// List the unfinished and recent volume moves.
+    Moves {
+        /// Output options.
+        #[command(flatten)]
+        list: ListArgs,
+    },
+    /// Cancel a move. The volume and its tasks stay on their node.
+    Cancel {
+        /// Volume or service name.
+        #[arg(add = ArgValueCandidates::new(completion::volumes))]
+        name: String,
+    },
+    /// Write a volume of the connected node as a tar archive.
+    Export {
+        /// Volume name.
+        #[arg(add = ArgValueCandidates::new(completion::volumes))]
+        volume: String,
+        /// Write to a file instead of stdout.
+        #[arg(long, short, value_name = "FILE")]
+        output: Option<PathBuf>,
+        /// Export even if a container uses the volume. The archive may be inconsistent.
+        #[arg(long)]
+        live: bool,
+    },
+    /// Create a volume on the connected node from a tar archive.
+    Import {
+        /// Name of the new volume.
+        volume: String,
+        /// Read from a file instead of stdin.
+        #[arg(long, short, value_name = "FILE")]
+        input: Option<PathBuf>,
     },
 }
 

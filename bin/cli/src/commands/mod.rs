@@ -1,14 +1,17 @@
 //! One module per subcommand or group of subcommands.
 
+pub(crate) mod backup;
 pub(crate) mod ca;
 pub(crate) mod container;
 pub(crate) mod content;
 pub(crate) mod discovery;
+pub(crate) mod doctor;
 pub(crate) mod exec;
 pub(crate) mod explain;
 pub(crate) mod history;
 pub(crate) mod logs;
 pub(crate) mod man;
+pub(crate) mod migrate;
 pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod peer;
@@ -24,3 +27,5 @@ pub(crate) mod ui;
 pub(crate) mod unlock;
 pub(crate) mod up;
 pub(crate) mod volume;
+mod volume_archive;
+mod volume_move;

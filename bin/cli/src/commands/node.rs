@@ -1,9 +1,10 @@
 //! The `shoal node` commands.
 
 use serde_json::Value;
+use shoal_api_types::v1::MoveRequest;
 use shoal_api_types::{Node, NodeCondition, SystemInfo};
 
-use super::container;
+use super::{container, volume_move};
 use crate::args::{Availability, ListArgs, NodeCommand, NodeUpdate, PsArgs};
 use crate::client::{Client, encode, filters};
 use crate::error::{CliError, Outcome};
@@ -18,6 +19,17 @@ pub(crate) async fn run(client: &Client, subcommand: NodeCommand) -> Outcome {
         NodeCommand::Ps { nodes, ps } => list_tasks(client, nodes, &ps).await,
         NodeCommand::Inspect { nodes, pretty, .. } => inspect(client, &nodes, pretty).await,
         NodeCommand::Update(flags) => update(client, &flags).await,
+        NodeCommand::Drain { node, with_volumes, converge } => {
+            let id = find(client, &node).await?.id().to_owned();
+            // Move first, because a drained node could not restart the tasks of a failed move.
+            if with_volumes {
+                let request = MoveRequest { from: Some(id.clone()), ..MoveRequest::default() };
+                volume_move::run(client, &request, &converge).await?;
+            }
+            change(client, &id, |spec| put(spec, "Availability", Availability::Drain.to_string())).await?;
+            output::print(&node);
+            drain::watch(client, &id, &node, &converge).await
+        }
         NodeCommand::Promote { nodes } => set_role(client, &nodes, "manager").await,
         NodeCommand::Demote { nodes } => set_role(client, &nodes, "worker").await,
         NodeCommand::Rm { nodes, force } => {

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
-use shoal_api_types::v1::{PinRequest, PinResponse, UnpinResponse, Volume};
+use shoal_api_types::v1::{MoveRequest, PinRequest, PinResponse, UnpinResponse, Volume};
 
+use super::{volume_archive, volume_move};
 use crate::args::{ListArgs, VolumeCommand, VolumePin};
 use crate::client::{Client, encode};
 use crate::error::Outcome;
@@ -26,6 +27,18 @@ pub(crate) async fn run(client: &Client, subcommand: VolumeCommand) -> Outcome {
             Ok(())
         }
         VolumeCommand::Pin(flags) => pin(client, &flags).await,
+        VolumeCommand::Move { name, node, from, converge } => {
+            volume_move::run(client, &MoveRequest { name: Some(name), from, node: Some(node) }, &converge)
+                .await
+        }
+        VolumeCommand::Moves { list } => volume_move::ls(client, list).await,
+        VolumeCommand::Cancel { name } => volume_move::cancel(client, &name).await,
+        VolumeCommand::Export { volume, output, live } => {
+            volume_archive::export(client, &volume, output.as_deref(), live).await
+        }
+        VolumeCommand::Import { volume, input } => {
+            volume_archive::import(client, &volume, input.as_deref()).await
+        }
         VolumeCommand::Unpin { volumes } => {
             for name in volumes {
                 let response: UnpinResponse =

@@ -11,6 +11,8 @@ mod join;
 mod mesh;
 mod metrics;
 mod peer;
+mod restore;
+mod volumes;
 
 pub use attach::{AttachRequest, AttachResponse};
 pub use containers::{ContainerCall, ContainerReply, CreateCall, RecordsRequest, RecordsResponse};
@@ -32,3 +34,6 @@ pub use peer::{
     AuthenticateResponse, ExportUpdate, PeerHeartbeat, PeerRequest, PeerResponse, RedeemRequest,
     RedeemResponse,
 };
+pub use restore::{RestoreNotice, RestoreReply};
+pub use shoal_core::doctor::Finding;
+pub use volumes::{VolumeCall, VolumeReply, VolumeTicket};

@@ -15,6 +15,7 @@ mod restart;
 mod rolling_update;
 mod rollout_property;
 mod schedules;
+mod volume_moves;
 mod volumes;
 mod with_scheduler;
 

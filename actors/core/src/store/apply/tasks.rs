@@ -7,6 +7,7 @@ use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{
     NodeId, PortConfig, Preemption, Slot, Task, TaskId, TaskSpec, TaskState, TaskStatus, Timestamp,
 };
+use crate::storage::is_task_held;
 use crate::store::addresses::{addresses_of, holds};
 use crate::store::{EventKind, NewTask, ObjectId};
 
@@ -78,6 +79,9 @@ impl Applying<'_> {
         if self.state.tasks.contains_key(&id) {
             return Err(ApplyError::Exists(ObjectId::Task(id)));
         }
+        if self.state.is_held(task.service_id) {
+            return Err(ApplyError::OutOfSequence(ObjectId::Service(task.service_id)));
+        }
         let object = Arc::make_mut(&mut task);
         object.meta = self.fresh();
         // Older logs store a copy of the spec in each task. Share the service's copy instead.
@@ -114,6 +118,9 @@ impl Applying<'_> {
         let placeable = task.node_id.is_none() || task.node_id == Some(node);
         if !(waits && placeable && self.state.nodes.contains_key(&node)) {
             return Ok(());
+        }
+        if is_task_held(self.state, &task, node) {
+            return Err(ApplyError::OutOfSequence(ObjectId::Task(id)));
         }
         let networks = self.state.allocate_addresses(&[], &task.spec.networks, &[])?;
         self.state.record_bridges(node, &networks);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{ApplyError, Applying};
-use crate::model::{NodeId, PinChange, Volume, VolumeCopy, VolumePin};
+use crate::model::{MovePhase, NodeId, PinChange, Volume, VolumeCopy, VolumePin};
 use crate::store::{EventKind, ObjectId};
 
 /// Number of pins per volume above which redundant pins are pruned. Pins of removed services are
@@ -62,7 +62,8 @@ impl Applying<'_> {
         if current == to && !is_deleted {
             return Ok(());
         }
-        if current != from && current != to {
+        let is_retiring = to.is_some_and(|node| self.state.has_move_from(node, &name, MovePhase::Retiring));
+        if is_retiring || current != from && current != to {
             return Err(ApplyError::OutOfSequence(ObjectId::Cluster));
         }
         let target =
@@ -81,6 +82,7 @@ impl Applying<'_> {
             }
             None => drop(volume.pins.remove(&service)),
         });
+        self.protect_pins(&name);
         // Emit an event so that the scheduler re-evaluates pending tasks.
         self.event(ObjectId::Cluster, EventKind::StatusChanged);
         Ok(())

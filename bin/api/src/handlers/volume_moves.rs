@@ -1,0 +1,193 @@
+//! Moves volumes between nodes, and exports and imports the volumes of this node.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use http_body_util::BodyExt as _;
+use hyper::StatusCode;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use shoal_api_types::v1;
+use shoal_core::model::{MoveId, MoveWrite, NodeId, VolumeMove};
+use shoal_core::storage::{self, DataReader, DataWriter, MoveError, MoveRequest, VolumeError};
+use shoal_core::store::{ObjectId, State, Write};
+use shoal_core::task::BoxFuture;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::nodes;
+use crate::body::{self, HttpResponse};
+use crate::clock;
+use crate::context::Context;
+use crate::decode::decode;
+use crate::error::HttpError;
+use crate::query::Query;
+
+/// Time for which a client may pause while it sends or reads an archive.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time for which a rejected upload is still read, so that the client sees the response instead of
+/// a broken pipe.
+const LINGER: Duration = Duration::from_secs(5);
+
+impl From<MoveError> for HttpError {
+    fn from(error: MoveError) -> Self {
+        match error {
+            MoveError::NotFound(_) => Self::not_found(error.to_string()),
+            _ => Self::conflict(error.to_string()),
+        }
+    }
+}
+
+impl From<VolumeError> for HttpError {
+    fn from(error: VolumeError) -> Self {
+        match error {
+            VolumeError::NotFound(message) => Self::not_found(message),
+            VolumeError::Conflict(message) => Self::conflict(message),
+            VolumeError::Invalid(message) => Self::invalid(message),
+            VolumeError::Disk(message) => Self::internal(message),
+            VolumeError::Unavailable(message) => Self::unavailable(message),
+        }
+    }
+}
+
+/// `GET /shoal/v1/volume-moves`
+pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    let mut moves: Vec<_> = snapshot.state.volume_moves().collect();
+    moves.sort_by_key(|it| it.index);
+    let moves: Vec<_> = moves.into_iter().map(|it| move_json(&snapshot.state, it)).collect();
+    Ok(snapshot.mark(body::json(StatusCode::OK, &moves)))
+}
+
+/// `POST /shoal/v1/volume-moves`
+pub(crate) async fn start(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
+    let request: v1::MoveRequest = decode(bytes, "")?;
+    let [name, from, to] =
+        [request.name, request.from, request.node].map(|it| it.filter(|it| !it.is_empty()));
+    if name.is_none() && from.is_none() {
+        return Err(HttpError::field("Name", "missing value: expected a volume or a service, or set From"));
+    }
+    let state = context.read().await?.state;
+    let resolve = |node: Option<String>| node.map(|it| nodes::resolve(context, &state, &it)).transpose();
+    let (source, target) = (resolve(from)?.map(|node| node.id), resolve(to)?.map(|node| node.id));
+    if source.is_some() && source == target {
+        return Err(HttpError::field("Node", "invalid value: expected another node than From"));
+    }
+    let request = MoveRequest { name: name.as_deref(), source, target };
+    let moves = context.with_rng(|rng| storage::plan_moves(&state, request, clock::now(), rng))?;
+    let blocked = moves.iter().filter_map(|it| state.node(it.source)).find(|node| !node.is_schedulable());
+    let warning = blocked.map(|node| {
+        format!(
+            "node {} accepts no new tasks: if a move fails, activate it to restart the tasks",
+            node.name()
+        )
+    });
+    let response = v1::MoveResponse {
+        moves: moves.iter().map(|it| move_json(&state, it)).collect(),
+        warnings: warning.into_iter().collect(),
+    };
+    if !moves.is_empty() {
+        let writes = moves.into_iter().map(|it| Write::VolumeMove(Box::new(MoveWrite::Start(it))));
+        context.propose(Vec::new(), writes.collect()).await?;
+    }
+    Ok(body::json(StatusCode::OK, &response))
+}
+
+/// `POST /shoal/v1/volumes/{name}/cancel`
+pub(crate) async fn cancel(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+    let writes = storage::cancel_moves(&context.read().await?.state, name)?;
+    let response = v1::CancelMovesResponse { moves_cancelled: writes.len() };
+    context.propose(Vec::new(), writes).await?;
+    Ok(body::json(StatusCode::OK, &response))
+}
+
+/// Returns the description of a user's change to the moves, for the audit log.
+pub(crate) fn describe(state: &State, write: &MoveWrite) -> Option<(ObjectId, String)> {
+    let (action, moving) = match write {
+        MoveWrite::Start(moving) => ("started", moving),
+        MoveWrite::Advance { id, .. } => ("cancelled", state.volume_move(*id)?.as_ref()),
+        MoveWrite::Copied { .. } => return None,
+    };
+    let v1::VolumeMove { volumes, source, target, .. } = move_json(state, moving);
+    Some((
+        ObjectId::Cluster,
+        format!("{action} moving volume {} from {source} to {target}", volumes.join(", ")),
+    ))
+}
+
+fn move_json(state: &State, moving: &VolumeMove) -> v1::VolumeMove {
+    let name = |id: NodeId| state.node(id).map_or_else(|| id.to_string(), |node| node.name().to_owned());
+    let is_queued = storage::is_queued(state, moving);
+    v1::VolumeMove {
+        id: moving.id.to_string(),
+        volumes: moving.volumes.iter().cloned().collect(),
+        source: name(moving.source),
+        target: name(moving.target),
+        state: if is_queued { "queued" } else { moving.phase.as_str() }.to_owned(),
+        message: moving.message.clone(),
+        copied_bytes: moving.copied_bytes,
+        retired_volumes: moving.volumes.iter().map(|volume| moving.retired_name(volume)).collect(),
+        created_at: clock::text(moving.created_at),
+    }
+}
+
+struct Download(mpsc::Sender<Result<Bytes, VolumeError>>);
+
+impl DataWriter for Download {
+    fn write(&mut self, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async {
+            let sent = self.0.send_timeout(Ok(bytes.into()), IDLE_TIMEOUT).await;
+            sent.map_err(|_| "the client stopped reading".to_owned())
+        })
+    }
+}
+
+/// `GET /shoal/v1/volumes/{name}/archive`. A failure after the first bytes aborts the response.
+pub(crate) async fn export(context: &Context, name: &str, query: &Query) -> Result<HttpResponse, HttpError> {
+    let (store, volume, is_live) = (context.api.volume_store()?, name.to_owned(), query.flag("live"));
+    let (parts, mut queue) = mpsc::channel(4);
+    tokio::spawn(async move {
+        let mut download = Download(parts);
+        if let Err(error) = store.export(&volume, is_live, &mut download).await {
+            tracing::warn!(volume, %error, "failed to export volume");
+            let _ = download.0.send(Err(error)).await;
+        }
+    });
+    let first = queue.recv().await.ok_or_else(|| HttpError::internal("the export was cancelled"))??;
+    let rest = futures_util::stream::poll_fn(move |context| queue.poll_recv(context));
+    let mut response =
+        HttpResponse::new(Body::from_stream(futures_util::stream::iter([Ok(first)]).chain(rest)));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-tar"));
+    Ok(response)
+}
+
+struct Upload(Body);
+
+impl DataReader for Upload {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+        Box::pin(async {
+            let frame = timeout(IDLE_TIMEOUT, self.0.frame()).await.map_err(|error| error.to_string())?;
+            let frame = frame.transpose().map_err(|error| error.to_string())?;
+            Ok(frame.map(|frame| frame.into_data().map(Vec::from).unwrap_or_default()))
+        })
+    }
+}
+
+/// `PUT /shoal/v1/volumes/{name}/archive`
+pub(crate) async fn import(context: &Context, name: &str, archive: Body) -> Result<HttpResponse, HttpError> {
+    let (store, volume) = (context.api.volume_store(), name.to_owned());
+    let id = context.with_rng(MoveId::random);
+    // Run in a separate task, so that the partial data is removed even if the client disconnects.
+    let importing = tokio::spawn(async move {
+        let mut upload = Upload(archive);
+        let result = match store {
+            Ok(store) => store.import(id, &volume, &mut upload).await.map_err(HttpError::from),
+            Err(error) => Err(error.into()),
+        };
+        tokio::spawn(timeout(LINGER, async move { while let Ok(Some(_)) = upload.read().await {} }));
+        result
+    });
+    importing.await.map_err(|error| HttpError::internal(error.to_string()))??;
+    Ok(body::empty(StatusCode::CREATED))
+}

@@ -1,0 +1,87 @@
+//! `shoal volume export` and `shoal volume import`.
+
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Read, Write};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::Method;
+use hyper::body::{Frame, Incoming};
+use tokio::sync::mpsc;
+
+use crate::client::{Client, encode};
+use crate::error::{CliError, Outcome};
+use crate::output;
+
+const CHUNK_BYTES: u64 = 256 << 10;
+
+fn path_of(volume: &str) -> String {
+    format!("/shoal/v1/volumes/{}/archive", encode(volume))
+}
+
+fn write_failed(error: io::Error) -> CliError {
+    CliError::failed(format!("failed to write the archive: {error}"))
+}
+
+pub(super) async fn export(client: &Client, volume: &str, file: Option<&Path>, is_live: bool) -> Outcome {
+    if file.is_none() && io::stdout().is_terminal() {
+        return Err(CliError::Usage("the archive cannot be written to a terminal: use --output".into()));
+    }
+    let path = format!("{}?live={is_live}", path_of(volume));
+    let archive = client.open(Method::GET, &path, &[], Bytes::new()).await?.into_body();
+    let Some(file) = file else { return download(archive, &mut io::stdout()).await };
+    if file.metadata().is_ok_and(|existing| !existing.is_file()) {
+        return download(archive, &mut File::create(file).map_err(write_failed)?).await;
+    }
+    // A failure must neither leave a partial archive nor destroy an earlier one.
+    let partial = file.with_added_extension(format!("partial-{}", std::process::id()));
+    let mut out =
+        File::options().write(true).create_new(true).mode(0o600).open(&partial).map_err(write_failed)?;
+    let result = download(archive, &mut out).await;
+    let result = result
+        .and_then(|()| out.sync_all().and_then(|()| std::fs::rename(&partial, file)).map_err(write_failed));
+    result.inspect_err(|_| drop(std::fs::remove_file(&partial)))
+}
+
+async fn download(mut archive: Incoming, out: &mut impl Write) -> Outcome {
+    while let Some(frame) = archive.frame().await {
+        let frame = frame.map_err(|error| {
+            CliError::failed(format!("the archive is incomplete: {error}; see the node's log for the cause"))
+        })?;
+        out.write_all(&frame.into_data().unwrap_or_default()).map_err(write_failed)?;
+    }
+    out.flush().map_err(write_failed)
+}
+
+pub(super) async fn import(client: &Client, volume: &str, file: Option<&Path>) -> Outcome {
+    let mut input: Box<dyn Read + Send> = match file {
+        Some(file) => Box::new(
+            File::open(file)
+                .map_err(|error| CliError::failed(format!("failed to open {}: {error}", file.display())))?,
+        ),
+        None if io::stdin().is_terminal() => {
+            return Err(CliError::Usage("no archive: use --input, or pipe one to the command".into()));
+        }
+        None => Box::new(io::stdin()),
+    };
+    let (chunks, mut queue) = mpsc::channel(4);
+    // The runtime would wait for a blocking task, which never ends if the input stalls.
+    std::thread::spawn(move || {
+        loop {
+            let mut chunk = Vec::new();
+            let frame = match (&mut input).take(CHUNK_BYTES).read_to_end(&mut chunk) {
+                Ok(0) => return,
+                read => read.map(|_| Frame::data(Bytes::from(chunk))),
+            };
+            if chunks.blocking_send(frame).is_err() {
+                return;
+            }
+        }
+    });
+    let body = StreamBody::new(futures_util::stream::poll_fn(move |context| queue.poll_recv(context)));
+    client.upload(&path_of(volume), body).await?;
+    output::print(volume);
+    Ok(())
+}

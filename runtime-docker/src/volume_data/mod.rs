@@ -1,0 +1,377 @@
+//! Moves, exports and imports the data of the engine's local volumes.
+//!
+//! The daemon accesses the volumes' directories on the host. Incoming data is written to a staging
+//! volume, whose directory is renamed into the real volume once it is complete.
+
+mod archive;
+mod entry;
+mod pipe;
+mod record;
+mod sync;
+#[cfg(test)]
+mod tests;
+mod tree;
+mod walk;
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bollard::Docker;
+use bollard::models::{ContainerSummary, Volume, VolumeCreateRequest};
+use bollard::query_parameters::{
+    ListContainersOptionsBuilder, RemoveContainerOptionsBuilder, RemoveVolumeOptions,
+};
+use shoal_core::model::{MoveId, NodeId};
+use shoal_core::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
+use tokio::sync::Mutex;
+
+use self::record::Record;
+use self::sync::{Index, Received};
+use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
+use crate::labels;
+
+/// Prefix of the volumes that hold incomplete data. They are not reported to the cluster.
+pub(crate) const STAGING_PREFIX: &str = "shoal-staging-";
+/// Time after its last pass at which the source frees the indexes of a move that did not complete.
+const INDEX_LIFETIME: Duration = Duration::from_secs(3600);
+
+type Labels = BTreeMap<String, String>;
+
+/// The source's indexes for its current move.
+#[derive(Default)]
+struct Sending {
+    /// Number of passes that this node has started.
+    passes: u64,
+    indexes: BTreeMap<(MoveId, String), Index>,
+}
+
+/// The target's last complete pass of each volume of its current move, and whether it was final.
+type Staged = BTreeMap<(MoveId, String), (Received, bool)>;
+
+/// The local volumes of an engine.
+#[derive(Clone)]
+pub(crate) struct VolumeData {
+    docker: Docker,
+    node: NodeId,
+    sending: Arc<Mutex<Sending>>,
+    /// Locked by the thread that writes to a staging volume, even after it has been cancelled.
+    staged: Arc<Mutex<Staged>>,
+}
+
+fn engine_error(failure: &Failure) -> VolumeError {
+    let message = format!("the container engine failed: {}", failure.message());
+    if failure.status().is_some() {
+        VolumeError::Conflict(message)
+    } else {
+        VolumeError::Unavailable(message)
+    }
+}
+
+fn io_error(action: &str, volume: &str, error: io::Error) -> VolumeError {
+    let error = match error.downcast::<VolumeError>() {
+        Ok(of_source) => return of_source,
+        Err(error) => error,
+    };
+    let message = format!("failed to {action} volume {volume}: {error}");
+    match error.kind() {
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => VolumeError::Disk(format!(
+            "failed to {action} volume {volume}: the disk is full; free some space and try again"
+        )),
+        ErrorKind::InvalidData => VolumeError::Invalid(message),
+        ErrorKind::BrokenPipe | ErrorKind::UnexpectedEof => VolumeError::Unavailable(message),
+        _ => VolumeError::Disk(message),
+    }
+}
+
+fn staging_name(id: MoveId, volume: &str) -> String {
+    format!("{STAGING_PREFIX}{id}-{:016x}", sync::fingerprint(&[volume.as_bytes()]) as u64)
+}
+
+/// Returns the directory of a volume whose data the engine stores itself.
+fn directory(volume: &Volume) -> Result<PathBuf, VolumeError> {
+    if volume.driver == "local" && volume.options.is_empty() {
+        return Ok(PathBuf::from(&volume.mountpoint));
+    }
+    let name = &volume.name;
+    Err(VolumeError::Conflict(format!(
+        "volume {name} is not supported: expected the local driver without options"
+    )))
+}
+
+fn labels_of(volume: &Volume) -> Labels {
+    volume.labels.clone().into_iter().collect()
+}
+
+impl VolumeData {
+    pub(crate) fn new(docker: Docker, node: NodeId) -> Self {
+        Self { docker, node, sending: Arc::default(), staged: Arc::default() }
+    }
+
+    async fn find(&self, name: &str) -> Result<Option<Volume>, VolumeError> {
+        // The name becomes part of a URL.
+        let is_valid = (2..=255).contains(&name.len())
+            && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
+        if !is_valid {
+            return Err(VolumeError::Invalid(format!(
+                "invalid volume name {name:?}: expected 2 to 255 letters, digits, '_', '.' or '-'"
+            )));
+        }
+        match within(CHANGE_TIMEOUT, self.docker.inspect_volume(name)).await {
+            Ok(volume) => Ok(Some(volume)),
+            Err(failure) if failure.status() == Some(404) => Ok(None),
+            Err(failure) => Err(engine_error(&failure)),
+        }
+    }
+
+    async fn require(&self, name: &str) -> Result<Volume, VolumeError> {
+        self.find(name).await?.ok_or_else(|| VolumeError::NotFound(format!("volume {name} not found")))
+    }
+
+    async fn require_absent(&self, name: &str) -> Result<(), VolumeError> {
+        let exists = || VolumeError::Conflict(format!("volume {name} already exists"));
+        self.find(name).await?.map_or(Ok(()), |_| Err(exists()))
+    }
+
+    /// Creates a volume unless it exists, and returns its directory.
+    async fn create(&self, name: &str, labels: Labels) -> Result<PathBuf, VolumeError> {
+        let request = VolumeCreateRequest {
+            name: Some(name.to_owned()),
+            driver: Some("local".to_owned()),
+            labels: Some(labels.into_iter().collect()),
+            ..VolumeCreateRequest::default()
+        };
+        let created = within(CHANGE_TIMEOUT, self.docker.create_volume(request)).await;
+        directory(&created.map_err(|failure| engine_error(&failure))?)
+    }
+
+    async fn remove(&self, name: &str) -> Result<(), VolumeError> {
+        match within(CHANGE_TIMEOUT, self.docker.remove_volume(name, None::<RemoveVolumeOptions>)).await {
+            Err(failure) if failure.status() != Some(404) => Err(engine_error(&failure)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Lists the containers that mount a volume: the running ones, or `all`.
+    async fn users(&self, volume: &str, all: bool) -> Result<Vec<ContainerSummary>, VolumeError> {
+        let filters = [("volume".to_owned(), vec![volume.to_owned()])].into();
+        let options = ListContainersOptionsBuilder::default().all(all).filters(&filters).build();
+        let listed = within(INSPECT_TIMEOUT, self.docker.list_containers(Some(options))).await;
+        listed.map_err(|failure| engine_error(&failure))
+    }
+
+    fn is_task(&self, container: &ContainerSummary) -> bool {
+        container.labels.as_ref().is_some_and(|all| {
+            all.contains_key(labels::TASK_ID) && all.get(labels::NODE_ID) == Some(&self.node.to_string())
+        })
+    }
+
+    /// Fails if a running container mounts the volume, except for tasks if `allows_tasks` is set.
+    async fn require_unused(&self, volume: &str, allows_tasks: bool) -> Result<(), VolumeError> {
+        let users = self.users(volume, false).await?;
+        users
+            .iter()
+            .find(|it| !(allows_tasks && self.is_task(it)))
+            .map_or(Ok(()), |it| Err(in_use(volume, it)))
+    }
+
+    /// Gives the data in the directory `data` of the volume `from` to the volume `to`, and removes
+    /// `from`. It runs to completion even if the caller is cancelled.
+    async fn rename(&self, from: &str, data: PathBuf, to: &str, labels: Labels) -> Result<(), VolumeError> {
+        let (this, from, to) = (self.clone(), from.to_owned(), to.to_owned());
+        let renaming = tokio::spawn(async move {
+            let target = this.create(&to, labels).await?;
+            let renamed = tokio::task::spawn_blocking(move || rename_directory(&data, &target)).await;
+            renamed.map_err(io::Error::other).flatten().map_err(|error| io_error("create", &to, error))?;
+            this.remove(&from).await
+        });
+        renaming.await.map_err(|error| VolumeError::Unavailable(error.to_string()))?
+    }
+
+    async fn send_pass(
+        &self,
+        pass: &CopyPass,
+        reader: &mut dyn DataReader,
+        writer: &mut dyn DataWriter,
+    ) -> Result<(), VolumeError> {
+        let CopyPass { id, ref volume, is_final } = *pass;
+        let found = self.require(volume).await?;
+        let (root, labels) = (directory(&found)?, labels_of(&found));
+        self.require_unused(volume, !is_final).await?;
+        let (mut sending, key) = (Arc::clone(&self.sending).lock_owned().await, (id, volume.clone()));
+        sending.passes += 1;
+        let (passes, shared) = (sending.passes, Arc::clone(&self.sending));
+        let sent = pipe::run(Some(reader), Some(writer), move |pipe| {
+            sending.indexes.retain(|(other, _), _| *other == id);
+            let previous = sending.indexes.remove(&key).unwrap_or_default();
+            let index = sync::send(&root, labels, previous, is_final, pipe)?;
+            sending.indexes.insert(key, index);
+            Ok(())
+        });
+        let sent = sent.await;
+        tokio::spawn(async move {
+            tokio::time::sleep(INDEX_LIFETIME).await;
+            let mut sending = shared.lock().await;
+            if sending.passes == passes {
+                sending.indexes.clear();
+            }
+        });
+        sent.map_err(|error| io_error("read", volume, error))?;
+        self.require_unused(volume, !is_final).await
+    }
+
+    async fn unpack(
+        &self,
+        staging: &str,
+        volume: &str,
+        reader: &mut dyn DataReader,
+    ) -> Result<(), VolumeError> {
+        let root = self.create(staging, Labels::new()).await?;
+        let data = root.clone();
+        let unpacked = pipe::run(Some(reader), None, move |pipe| archive::import(&root, pipe)).await;
+        unpacked.map_err(|error| io_error("import", volume, error))?;
+        self.require_absent(volume).await?;
+        self.rename(staging, data, volume, Labels::new()).await
+    }
+}
+
+fn in_use(volume: &str, container: &ContainerSummary) -> VolumeError {
+    let name = container.names.iter().flatten().next().map_or("", |name| name.trim_start_matches('/'));
+    VolumeError::Conflict(format!("volume {volume} is in use by container {name}"))
+}
+
+/// Atomically replaces the directory `to`. Fails unless it is empty, so no data is ever lost.
+fn rename_directory(from: &Path, to: &Path) -> io::Result<()> {
+    std::fs::rename(from, to)?;
+    [to.parent(), to.parent().and_then(Path::parent), from.parent()]
+        .into_iter()
+        .flatten()
+        .try_for_each(|parent| std::fs::File::open(parent)?.sync_all())
+}
+
+impl VolumeStore for VolumeData {
+    fn send<'a>(
+        &'a self,
+        pass: &'a CopyPass,
+        reader: &'a mut dyn DataReader,
+        writer: &'a mut dyn DataWriter,
+    ) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            let result = self.send_pass(pass, reader, writer).await;
+            let record = Record::Result(result.clone()).encode();
+            let record = record.map_err(|error| io_error("send", &pass.volume, error))?;
+            result.and(writer.write(record).await.map_err(VolumeError::Unavailable))
+        })
+    }
+
+    fn receive<'a>(
+        &'a self,
+        pass: &'a CopyPass,
+        reader: &'a mut dyn DataReader,
+        writer: &'a mut dyn DataWriter,
+    ) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            let CopyPass { id, ref volume, is_final } = *pass;
+            let (mut staged, key) = (Arc::clone(&self.staged).lock_owned().await, (id, volume.clone()));
+            self.require_absent(volume).await?;
+            let root = self.create(&staging_name(id, volume), Labels::new()).await?;
+            let received = pipe::run(Some(reader), Some(writer), move |pipe| {
+                staged.retain(|(other, _), _| *other == id);
+                let base = staged.remove(&key).map_or(0, |(received, _)| received.pass);
+                let received = sync::receive(&root, base, is_final, pipe)?;
+                staged.insert(key, (received, is_final));
+                Ok(())
+            });
+            received.await.map_err(|error| io_error("receive", volume, error))
+        })
+    }
+
+    fn publish<'a>(&'a self, id: MoveId, volume: &'a str) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            let mut staged = self.staged.lock().await;
+            let Some((Received { mut labels, .. }, true)) = staged.remove(&(id, volume.to_owned())) else {
+                return Err(VolumeError::Conflict(format!("the copy of volume {volume} is not verified")));
+            };
+            // The source must not choose labels that have a meaning for Shoal.
+            labels.retain(|key, _| !key.starts_with("shoal."));
+            let staging = staging_name(id, volume);
+            let data = directory(&self.require(&staging).await?)?;
+            self.require_absent(volume).await?;
+            self.rename(&staging, data, volume, labels).await
+        })
+    }
+
+    fn discard<'a>(&'a self, id: MoveId, volume: &'a str) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            let mut staged = self.staged.lock().await;
+            staged.remove(&(id, volume.to_owned()));
+            self.remove(&staging_name(id, volume)).await
+        })
+    }
+
+    fn retire<'a>(&'a self, volume: &'a str, new_name: &'a str) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            if let Ok(mut sending) = self.sending.try_lock() {
+                sending.indexes.retain(|(_, name), _| name != volume);
+            }
+            let Some(found) = self.find(volume).await? else { return Ok(()) };
+            self.require_unused(volume, false).await?;
+            let users = self.users(volume, true).await?;
+            if let Some(other) = users.iter().find(|container| !self.is_task(container)) {
+                return Err(in_use(volume, other));
+            }
+            for id in users.iter().filter_map(|container| container.id.as_deref()) {
+                let options = RemoveContainerOptionsBuilder::default().v(true).build();
+                match within(CHANGE_TIMEOUT, self.docker.remove_container(id, Some(options))).await {
+                    // A conflict means that the task runner is already removing the container.
+                    Err(failure) if failure.status() != Some(404) => {
+                        return Err(VolumeError::Unavailable(failure.message()));
+                    }
+                    _ => {}
+                }
+            }
+            let data = directory(&found)?;
+            // An earlier attempt may have been interrupted after it had renamed the directory.
+            if matches!(data.try_exists(), Ok(false)) && self.find(new_name).await?.is_some() {
+                return self.remove(volume).await;
+            }
+            self.rename(volume, data, new_name, Labels::new()).await
+        })
+    }
+
+    fn export<'a>(
+        &'a self,
+        volume: &'a str,
+        is_live: bool,
+        writer: &'a mut dyn DataWriter,
+    ) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            let root = directory(&self.require(volume).await?)?;
+            if !is_live && let Some(user) = self.users(volume, false).await?.first() {
+                let problem = in_use(volume, user);
+                return Err(VolumeError::Conflict(format!(
+                    "{problem}: stop it, or pass --live to accept an inconsistent archive"
+                )));
+            }
+            let exported = pipe::run(None, Some(writer), move |pipe| archive::export(&root, pipe)).await;
+            exported.map_err(|error| io_error("export", volume, error))
+        })
+    }
+
+    fn import<'a>(&'a self, id: MoveId, volume: &'a str, reader: &'a mut dyn DataReader) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            self.require_absent(volume).await?;
+            let staging = staging_name(id, volume);
+            let result = self.unpack(&staging, volume, reader).await;
+            if result.is_err()
+                && let Err(error) = self.remove(&staging).await
+            {
+                tracing::warn!(volume = staging, %error, "failed to remove the data of a failed import");
+            }
+            result
+        })
+    }
+}

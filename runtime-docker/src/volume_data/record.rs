@@ -1,0 +1,177 @@
+//! The format in which the source of a move sends a pass. Numbers are little-endian, and byte
+//! strings have a length prefix.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+
+use shoal_core::storage::VolumeError;
+
+use super::entry::{Attributes, Entry, Kind, PATH_BYTES_MAX, XATTR_BYTES_MAX, invalid};
+
+/// Maximum size of the data in one record, and the unit in which changes are detected.
+pub(super) const SEGMENT_BYTES: usize = 256 << 10;
+const TEXT_BYTES_MAX: usize = 64 << 10;
+
+/// How an entry relates to the target's copy from the previous pass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Change {
+    Unchanged = 0,
+    Replaced = 1,
+    /// A regular file of which only the changed segments follow.
+    Patched = 2,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Record {
+    /// The volume's labels.
+    Begin(BTreeMap<String, String>),
+    Entry(Change, Entry),
+    /// A segment of the preceding file, with the fingerprint of its offset and data.
+    Data {
+        offset: u64,
+        fingerprint: u128,
+        data: Vec<u8>,
+    },
+    Hole {
+        offset: u64,
+        length: u64,
+    },
+    /// Follows the last entry, with the pass's number and the fingerprint of all entries.
+    End {
+        pass: u64,
+        listing: u128,
+    },
+    /// The source's result. An error can follow any record.
+    Result(Result<(), VolumeError>),
+}
+
+fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    out.extend((bytes.len() as u64).to_le_bytes());
+    out.extend_from_slice(bytes);
+}
+
+/// Encodes everything but the access time, which reading can change.
+pub(super) fn put_entry(out: &mut Vec<u8>, Entry { path, kind, attributes }: &Entry) {
+    let (tag, size, link): (u8, u64, &[u8]) = match kind {
+        Kind::Directory => (0, 0, &[]),
+        Kind::File { size } => (1, *size, &[]),
+        Kind::Symlink(target) => (2, 0, target),
+        Kind::HardLink(first) => (3, 0, first),
+        Kind::Fifo => (4, 0, &[]),
+        Kind::Socket => (5, 0, &[]),
+        Kind::Whiteout => (6, 0, &[]),
+    };
+    put_bytes(out, path);
+    out.push(tag);
+    out.extend(size.to_le_bytes());
+    put_bytes(out, link);
+    out.extend([attributes.mode, attributes.uid, attributes.gid].into_iter().flat_map(u32::to_le_bytes));
+    out.extend(attributes.modified.to_le_bytes());
+    for (name, value) in &attributes.xattrs {
+        put_bytes(out, name);
+        put_bytes(out, value);
+    }
+    put_bytes(out, &[]);
+}
+
+pub(super) fn take<const N: usize>(input: &mut impl Read) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    input.read_exact(&mut bytes).map(|()| bytes)
+}
+
+fn take_number(input: &mut impl Read) -> io::Result<u64> {
+    take(input).map(u64::from_le_bytes)
+}
+
+fn take_bytes(input: &mut impl Read, most: usize) -> io::Result<Vec<u8>> {
+    let length = usize::try_from(take_number(input)?).ok().filter(|length| *length <= most);
+    let mut bytes = vec![0; length.ok_or_else(|| invalid("a field from the source is too long"))?];
+    input.read_exact(&mut bytes).map(|()| bytes)
+}
+
+fn take_entry(input: &mut impl Read) -> io::Result<Entry> {
+    let path = take_bytes(input, PATH_BYTES_MAX)?;
+    let ([tag], size, link) = (take(input)?, take_number(input)?, take_bytes(input, PATH_BYTES_MAX)?);
+    let kind = match tag {
+        0 => Kind::Directory,
+        1 => Kind::File { size },
+        2 => Kind::Symlink(link),
+        3 => Kind::HardLink(link),
+        4 => Kind::Fifo,
+        5 => Kind::Socket,
+        6 => Kind::Whiteout,
+        _ => return Err(invalid("unknown entry type from the source")),
+    };
+    let mut number = || take(input).map(u32::from_le_bytes);
+    let (mode, uid, gid) = (number()?, number()?, number()?);
+    let modified = i128::from_le_bytes(take(input)?);
+    let (mut xattrs, mut left) = (BTreeMap::new(), XATTR_BYTES_MAX);
+    loop {
+        let name = take_bytes(input, left)?;
+        if name.is_empty() {
+            break;
+        }
+        let value = take_bytes(input, left - name.len())?;
+        left -= name.len() + value.len();
+        xattrs.insert(name, value);
+    }
+    let accessed = i128::from_le_bytes(take(input)?);
+    Ok(Entry { path, kind, attributes: Attributes { mode, uid, gid, modified, accessed, xattrs } })
+}
+
+impl Record {
+    pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
+        let mut out = Vec::new();
+        match self {
+            Self::Entry(change, entry) => {
+                out.push(*change as u8);
+                put_entry(&mut out, entry);
+                out.extend(entry.attributes.accessed.to_le_bytes());
+            }
+            Self::Data { offset, fingerprint, data } => {
+                out.push(3);
+                out.extend(offset.to_le_bytes());
+                out.extend(fingerprint.to_le_bytes());
+                put_bytes(&mut out, data);
+            }
+            Self::Hole { offset, length } => {
+                out.push(4);
+                out.extend(offset.to_le_bytes());
+                out.extend(length.to_le_bytes());
+            }
+            Self::End { pass, listing } => {
+                out.push(5);
+                out.extend(pass.to_le_bytes());
+                out.extend(listing.to_le_bytes());
+            }
+            Self::Begin(labels) => {
+                out.push(6);
+                put_bytes(&mut out, &serde_json::to_vec(labels)?);
+            }
+            Self::Result(result) => {
+                out.push(7);
+                put_bytes(&mut out, &serde_json::to_vec(result)?);
+            }
+        }
+        Ok(out)
+    }
+
+    pub(super) fn decode(input: &mut impl Read) -> io::Result<Self> {
+        let [tag] = take(input)?;
+        Ok(match tag {
+            0 => Self::Entry(Change::Unchanged, take_entry(input)?),
+            1 => Self::Entry(Change::Replaced, take_entry(input)?),
+            2 => Self::Entry(Change::Patched, take_entry(input)?),
+            3 => Self::Data {
+                offset: take_number(input)?,
+                fingerprint: u128::from_le_bytes(take(input)?),
+                data: take_bytes(input, SEGMENT_BYTES)?,
+            },
+            4 => Self::Hole { offset: take_number(input)?, length: take_number(input)? },
+            5 => Self::End { pass: take_number(input)?, listing: u128::from_le_bytes(take(input)?) },
+            6 => Self::Begin(serde_json::from_slice(&take_bytes(input, TEXT_BYTES_MAX)?)?),
+            7 => Self::Result(serde_json::from_slice(&take_bytes(input, TEXT_BYTES_MAX)?)?),
+            _ => return Err(invalid("unknown record type from the source")),
+        })
+    }
+}

@@ -1,0 +1,228 @@
+//! Writes untrusted entries into a directory that no container uses.
+//!
+//! Paths are resolved one name at a time, and only through real directories. No entry can therefore
+//! reach anything outside, whatever links the earlier entries have created.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::Path;
+
+use rustix::fs::{AtFlags, FileType, Mode, OFlags};
+use rustix::io::Errno;
+
+use super::entry::{Attributes, DEPTH_MAX, Entry, Handle, Kind, NAMES_MAX, PATH_BYTES_MAX, invalid};
+
+/// Space and inodes that are left free for the host's other users, or 5% if that is less.
+const RESERVED_BYTES: u64 = 256 << 20;
+const RESERVED_INODES: u64 = 10_000;
+/// The free space is checked whenever this many bytes have been written.
+const CHECK_BYTES: u64 = 4 << 20;
+const ENTRY_BYTES: u64 = 4096;
+
+/// A directory that is being written.
+struct Directory {
+    name: Vec<u8>,
+    handle: Handle,
+    /// Applied last, because creating entries changes the modification time.
+    attributes: Attributes,
+    /// Names from an earlier pass that have not appeared again.
+    obsolete: BTreeSet<Vec<u8>>,
+}
+
+impl Directory {
+    fn open(name: &[u8], handle: Handle) -> io::Result<Self> {
+        let attributes = handle.attributes(&handle.0.metadata()?)?;
+        Ok(Self { name: name.to_vec(), handle, attributes, obsolete: BTreeSet::new() })
+    }
+
+    fn close(&self) -> io::Result<()> {
+        self.obsolete.iter().try_for_each(|name| remove(&self.handle, name))?;
+        self.handle.set_attributes(&self.attributes)
+    }
+}
+
+pub(super) struct Tree {
+    root: Directory,
+    /// The directories from below the root to the latest entry.
+    open: Vec<Directory>,
+    /// Whether an entry for a directory deletes its contents that do not follow.
+    prunes: bool,
+    unchecked_bytes: u64,
+}
+
+impl Tree {
+    pub(super) fn new(root: &Path, prunes: bool) -> io::Result<Self> {
+        let root = Directory::open(&[], Handle::root(root)?)?;
+        Ok(Self { root, open: Vec::new(), prunes, unchecked_bytes: CHECK_BYTES })
+    }
+
+    /// Leaves an existing entry as it is.
+    pub(super) fn keep(&mut self, path: &[u8]) -> io::Result<()> {
+        self.enter_parent(path).map(drop)
+    }
+
+    /// Opens an existing file to change parts of it.
+    pub(super) fn reopen(&mut self, path: &[u8], size: u64) -> io::Result<Handle> {
+        let name = self.enter_parent(path)?;
+        let handle =
+            self.current().handle.child(name)?.filter(|it| it.0.metadata().is_ok_and(|it| it.is_file()));
+        let handle = handle.ok_or_else(|| invalid("the file from the previous pass is missing"))?;
+        let file = File::options().read(true).write(true).open(handle.path())?;
+        file.set_len(size)?;
+        Ok(Handle(file))
+    }
+
+    /// Creates or replaces an entry. A regular file is returned, and the caller has to write its data
+    /// and then set its attributes.
+    pub(super) fn create(&mut self, entry: &Entry) -> io::Result<Option<Handle>> {
+        self.charge(ENTRY_BYTES)?;
+        if entry.kind == Kind::Directory {
+            return self.create_directory(entry).map(|()| None);
+        }
+        let name = self.enter_parent(&entry.path)?;
+        if let Kind::HardLink(first) = &entry.kind {
+            return self.link(first, name).map(|()| None);
+        }
+        let parent = &self.current().handle;
+        remove(parent, name)?;
+        let private = Mode::RUSR | Mode::WUSR;
+        match &entry.kind {
+            Kind::File { size } => {
+                let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+                let file = File::from(rustix::fs::openat(&parent.0, name, flags, private)?);
+                file.set_len(*size)?;
+                return Ok(Some(Handle(file)));
+            }
+            Kind::Symlink(target) => rustix::fs::symlinkat(&target[..], &parent.0, name)?,
+            Kind::Fifo => rustix::fs::mknodat(&parent.0, name, FileType::Fifo, private, 0)?,
+            Kind::Socket => rustix::fs::mknodat(&parent.0, name, FileType::Socket, private, 0)?,
+            Kind::Whiteout => rustix::fs::mknodat(&parent.0, name, FileType::CharacterDevice, private, 0)?,
+            Kind::Directory | Kind::HardLink(_) => {}
+        }
+        parent.child(name)?.ok_or(ErrorKind::NotFound)?.set_attributes(&entry.attributes)?;
+        Ok(None)
+    }
+
+    pub(super) fn write(&mut self, file: &Handle, data: &[u8], offset: u64) -> io::Result<()> {
+        self.charge((data.len() as u64).max(ENTRY_BYTES))?;
+        file.0.write_all_at(data, offset)
+    }
+
+    /// Completes all directories and makes the tree durable.
+    pub(super) fn finish(mut self) -> io::Result<()> {
+        self.enter(&[])?;
+        self.root.close()?;
+        self.root.handle.sync_file_system()
+    }
+
+    fn current(&mut self) -> &mut Directory {
+        self.open.last_mut().unwrap_or(&mut self.root)
+    }
+
+    fn create_directory(&mut self, entry: &Entry) -> io::Result<()> {
+        if !entry.path.is_empty() {
+            let name = self.enter_parent(&entry.path)?;
+            let parent = &self.current().handle;
+            if parent.child(name)?.is_some_and(|it| it.0.metadata().is_ok_and(|it| !it.is_dir())) {
+                remove(parent, name)?;
+            }
+        }
+        self.enter(&split(&entry.path)?)?;
+        if self.prunes {
+            let held: usize = self.open.iter().chain([&self.root]).map(|it| it.obsolete.len()).sum();
+            let current = self.current();
+            current.obsolete = current.handle.names(NAMES_MAX.saturating_sub(held))?.into_iter().collect();
+        }
+        self.current().attributes = entry.attributes.clone();
+        Ok(())
+    }
+
+    fn link(&mut self, first: &[u8], name: &[u8]) -> io::Result<()> {
+        let missing = || invalid("the target of the hard link does not exist");
+        let names = split(first)?;
+        let (first_name, directories) = names.split_last().ok_or_else(missing)?;
+        let mut directory = Handle(self.root.handle.0.try_clone()?);
+        for name in directories {
+            // Opening a child of anything but a directory fails.
+            directory = directory.child(name)?.ok_or_else(missing)?;
+        }
+        let inode = directory.child(first_name)?.ok_or_else(missing)?.0.metadata()?.ino();
+        let parent = &self.current().handle;
+        if parent.child(name)?.is_some_and(|it| it.0.metadata().is_ok_and(|it| it.ino() == inode)) {
+            return Ok(());
+        }
+        remove(parent, name)?;
+        Ok(rustix::fs::linkat(&directory.0, *first_name, &parent.0, name, AtFlags::empty())?)
+    }
+
+    /// Makes the parent of `path` the current directory, and returns the last name.
+    fn enter_parent<'a>(&mut self, path: &'a [u8]) -> io::Result<&'a [u8]> {
+        let mut names = split(path)?;
+        let name = names.pop().ok_or_else(|| invalid("the root must be a directory"))?;
+        self.enter(&names)?;
+        self.current().obsolete.remove(name);
+        Ok(name)
+    }
+
+    /// Closes and opens directories until `names` is the current one. Missing ones are created.
+    fn enter(&mut self, names: &[&[u8]]) -> io::Result<()> {
+        let common = self.open.iter().zip(names).take_while(|(open, name)| open.name == **name).count();
+        self.open.drain(common..).rev().try_for_each(|directory| directory.close())?;
+        for name in &names[common..] {
+            self.charge(ENTRY_BYTES)?;
+            let parent = &self.current().handle;
+            let is_new = match rustix::fs::mkdirat(&parent.0, *name, Mode::RWXU) {
+                Err(Errno::EXIST) => false,
+                created => created.map(|()| true)?,
+            };
+            let handle = parent.child(name)?.filter(|it| it.0.metadata().is_ok_and(|it| it.is_dir()));
+            let handle = handle.ok_or_else(|| invalid("a parent of the path is not a directory"))?;
+            let mut directory = Directory::open(name, handle)?;
+            if is_new {
+                directory.attributes.mode = 0o755;
+            }
+            self.open.push(directory);
+        }
+        Ok(())
+    }
+
+    fn charge(&mut self, bytes: u64) -> io::Result<()> {
+        self.unchecked_bytes += bytes;
+        if self.unchecked_bytes < CHECK_BYTES {
+            return Ok(());
+        }
+        self.unchecked_bytes = 0;
+        let disk = rustix::fs::fstatvfs(&self.root.handle.0)?;
+        let reserved = RESERVED_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 20);
+        let is_full = disk.f_bavail.saturating_mul(disk.f_frsize) < reserved
+            || disk.f_favail < RESERVED_INODES.min(disk.f_files / 20);
+        if is_full { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
+    }
+}
+
+fn split(path: &[u8]) -> io::Result<Vec<&[u8]>> {
+    if path.is_empty() {
+        return Ok(Vec::new());
+    }
+    let names: Vec<&[u8]> = path.split(|byte| *byte == b'/').collect();
+    if path.len() > PATH_BYTES_MAX || names.len() > DEPTH_MAX {
+        return Err(invalid(format!("the path exceeds {DEPTH_MAX} levels or {PATH_BYTES_MAX} bytes")));
+    }
+    if path.contains(&0) || names.iter().any(|name| matches!(*name, b"" | b"." | b"..")) {
+        return Err(invalid("invalid path: expected a relative path without \"..\""));
+    }
+    Ok(names)
+}
+
+/// Removes an entry with everything in it, if it exists.
+fn remove(parent: &Handle, name: &[u8]) -> io::Result<()> {
+    match rustix::fs::unlinkat(&parent.0, name, AtFlags::empty()) {
+        Ok(()) | Err(Errno::NOENT) => Ok(()),
+        Err(Errno::ISDIR) => std::fs::remove_dir_all(parent.path().join(OsStr::from_bytes(name))),
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,124 @@
+//! Moves the simulated engine's volumes.
+//!
+//! Unlike the real store, it does not check for running containers. The checkers therefore detect a
+//! move that relies on that check.
+
+use std::time::Duration;
+
+use shoal_core::model::MoveId;
+use shoal_core::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
+use tokio::time::sleep;
+
+use super::containers::Engine;
+
+/// The duration of a pass, and of each other operation.
+const PASS_TIME: Duration = Duration::from_millis(300);
+const CHANGE_TIME: Duration = Duration::from_millis(100);
+
+fn unavailable(error: impl ToString) -> VolumeError {
+    VolumeError::Unavailable(error.to_string())
+}
+
+fn unsupported<'a>() -> VolumeFuture<'a> {
+    Box::pin(std::future::ready(Err(VolumeError::Conflict("simulated volumes have no files".into()))))
+}
+
+impl Engine {
+    async fn begin_change(&self) -> Result<(), VolumeError> {
+        sleep(CHANGE_TIME).await;
+        self.respond().await.map_err(unavailable)
+    }
+
+    fn require_absent(&self, volume: &str) -> Result<(), VolumeError> {
+        let exists = || VolumeError::Conflict(format!("volume {volume} already exists"));
+        if self.volumes.contains(volume) { Err(exists()) } else { Ok(()) }
+    }
+}
+
+impl VolumeStore for Engine {
+    fn send<'a>(
+        &'a self,
+        pass: &'a CopyPass,
+        _: &'a mut dyn DataReader,
+        writer: &'a mut dyn DataWriter,
+    ) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            self.respond().await.map_err(unavailable)?;
+            if !self.volumes.contains(&pass.volume) {
+                return Err(VolumeError::NotFound(format!("volume {} not found", pass.volume)));
+            }
+            let rows = self.volumes.store.lock().rows.get(&pass.volume).copied().unwrap_or_default();
+            sleep(PASS_TIME).await;
+            writer.write(rows.to_le_bytes().to_vec()).await.map_err(unavailable)
+        })
+    }
+
+    fn receive<'a>(
+        &'a self,
+        pass: &'a CopyPass,
+        reader: &'a mut dyn DataReader,
+        _: &'a mut dyn DataWriter,
+    ) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            self.respond().await.map_err(unavailable)?;
+            self.require_absent(&pass.volume)?;
+            let (key, mut bytes) = ((pass.id, pass.volume.clone()), Vec::new());
+            self.volumes.store.lock().staged.insert(key.clone(), (0, false));
+            while bytes.len() < size_of::<u64>() {
+                let next = reader.read().await.map_err(unavailable)?;
+                bytes.extend(next.ok_or_else(|| unavailable("the source closed the stream"))?);
+            }
+            let rows = u64::from_le_bytes(bytes[..].try_into().map_err(unavailable)?);
+            let mut store = self.volumes.store.lock();
+            if store.is_full {
+                return Err(VolumeError::Disk("the disk is full".into()));
+            }
+            store.staged.insert(key, (rows, pass.is_final));
+            Ok(())
+        })
+    }
+
+    fn publish<'a>(&'a self, id: MoveId, volume: &'a str) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            self.begin_change().await?;
+            self.require_absent(volume)?;
+            let staged = self.volumes.store.lock().staged.remove(&(id, volume.to_owned()));
+            let Some((rows, true)) = staged else {
+                return Err(VolumeError::Conflict("the copy is not verified".into()));
+            };
+            self.volumes.create(volume);
+            self.volumes.store.lock().rows.insert(volume.to_owned(), rows);
+            Ok(())
+        })
+    }
+
+    fn discard<'a>(&'a self, id: MoveId, volume: &'a str) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            self.begin_change().await?;
+            self.volumes.store.lock().staged.remove(&(id, volume.to_owned()));
+            Ok(())
+        })
+    }
+
+    fn retire<'a>(&'a self, volume: &'a str, new_name: &'a str) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            self.begin_change().await?;
+            let mut store = self.volumes.store.lock();
+            if let Some(data) = store.by_name.remove(volume) {
+                let rows = store.rows.remove(volume).unwrap_or_default();
+                store.by_name.insert(new_name.to_owned(), data);
+                store.rows.insert(new_name.to_owned(), rows);
+                self.volumes.changed.notify_one();
+            }
+            Ok(())
+        })
+    }
+
+    fn export<'a>(&'a self, _: &'a str, _: bool, _: &'a mut dyn DataWriter) -> VolumeFuture<'a> {
+        unsupported()
+    }
+
+    fn import<'a>(&'a self, _: MoveId, _: &'a str, _: &'a mut dyn DataReader) -> VolumeFuture<'a> {
+        unsupported()
+    }
+}
