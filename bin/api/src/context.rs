@@ -45,6 +45,8 @@ pub struct Context {
     pub(super) plan_seed: Option<u64>,
     /// Whether a dry run only validates its requests, so that registry lookups can be skipped.
     pub(super) is_validating: bool,
+    /// Whether changes are checked against a Docker Swarm on the engine.
+    pub(super) checks_swarm: bool,
     /// Random number generator for IDs and generated names.
     pub(super) rng: Arc<Mutex<StdRng>>,
     /// The client that sent the request, or `None` in a dry run.

@@ -1,0 +1,24 @@
+//! Types for `GET /shoal/v1/engines`.
+
+use super::responses;
+
+responses! {
+    /// What a node's engine is running, whether for Shoal or for a Docker Swarm on the same host.
+    pub struct Engine {
+        /// The node's hostname.
+        pub node: String,
+        /// The node's ID.
+        #[serde(rename = "NodeID")]
+        pub node_id: String,
+        /// Why the engine could not be queried. Otherwise empty.
+        pub error: String,
+        /// IDs of the services that have a running container.
+        pub services: Vec<String>,
+        /// IDs of the services that have a container that was created, but has not started.
+        pub starting_services: Vec<String>,
+        /// Names of the engine's networks.
+        pub networks: Vec<String>,
+        /// Names of the networks that have a container that is not a task, even a stopped one.
+        pub standalone_networks: Vec<String>,
+    }
+}

@@ -1,0 +1,124 @@
+//! `/shoal/v1/engines`: the services and networks on every node's engine.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use hyper::{Method, StatusCode};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use shoal_api_types::v1;
+
+use crate::body::{self, HttpResponse};
+use crate::cluster::engines::{Reply, gather};
+use crate::context::Context;
+use crate::error::HttpError;
+use crate::remote;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of JSON values in an engine's list.
+const VALUES_MAX: usize = 400_000;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Container {
+    state: String,
+    labels: Option<Labels>,
+    network_settings: Option<NetworkSettings>,
+}
+
+#[derive(Deserialize)]
+struct Labels {
+    #[serde(rename = "com.docker.swarm.service.id")]
+    service: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct NetworkSettings {
+    networks: Option<BTreeMap<String, IgnoredAny>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Network {
+    name: String,
+}
+
+/// `GET /shoal/v1/engines`
+pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    let get = |path| gather(context, &snapshot.state, Method::GET, path, TIMEOUT);
+    let (containers, networks) = tokio::join!(get("/containers/json?all=1"), get("/networks"));
+    let engines = containers.into_iter().zip(networks).map(|((node, containers), (_, networks))| {
+        let engine = summarize(containers, networks)
+            .unwrap_or_else(|error| v1::Engine { error: error.message, ..v1::Engine::default() });
+        v1::Engine { node: node.hostname().to_owned(), node_id: node.id.to_string(), ..engine }
+    });
+    Ok(snapshot.mark(body::json(StatusCode::OK, &engines.collect::<Vec<_>>())))
+}
+
+fn summarize(containers: Reply, networks: Reply) -> Result<v1::Engine, HttpError> {
+    let (mut services, mut starting, mut standalone) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    for container in parse::<Container>(containers)? {
+        match container.labels.and_then(|labels| labels.service) {
+            Some(_) if matches!(container.state.as_str(), "exited" | "dead") => {}
+            Some(service) if container.state == "created" => drop(starting.insert(service)),
+            Some(service) => drop(services.insert(service)),
+            None => {
+                let networks = container.network_settings.and_then(|settings| settings.networks);
+                standalone.extend(networks.unwrap_or_default().into_keys());
+            }
+        }
+    }
+    Ok(v1::Engine {
+        services: services.into_iter().collect(),
+        starting_services: starting.into_iter().collect(),
+        networks: parse::<Network>(networks)?.into_iter().map(|network| network.name).collect(),
+        standalone_networks: standalone.into_iter().collect(),
+        ..v1::Engine::default()
+    })
+}
+
+fn parse<T: DeserializeOwned>(reply: Reply) -> Result<Vec<T>, HttpError> {
+    match reply? {
+        (StatusCode::OK, bytes) => {
+            Ok(remote::parse::<Option<Vec<T>>>(&bytes, VALUES_MAX)?.unwrap_or_default())
+        }
+        (status, _) => Err(remote::invalid(format!("unexpected status {}", status.as_u16()))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn reply(body: &Value) -> Reply {
+        Ok((StatusCode::OK, body.to_string().into()))
+    }
+
+    #[test]
+    fn engine_summary_separates_running_tasks_from_standalone_containers() {
+        let task = |state: &str| {
+            json!({"State": state, "Labels": {"com.docker.swarm.service.id": state},
+                "NetworkSettings": {"Networks": {"back": {}}}})
+        };
+        let tool = json!({"State": "exited", "Labels": null, "NetworkSettings": {"Networks": {"tools": {}}}});
+        let containers = json!([task("running"), task("paused"), task("exited"), task("created"), tool]);
+        let engine = summarize(reply(&containers), reply(&json!([{"Name": "back"}]))).unwrap();
+        assert_eq!(engine.services, ["paused", "running"]);
+        assert_eq!(engine.starting_services, ["created"]);
+        assert_eq!(
+            (engine.networks, engine.standalone_networks),
+            (vec!["back".into()], vec!["tools".into()])
+        );
+    }
+
+    #[test]
+    fn failed_engine_is_not_reported_as_empty() {
+        let failed = Ok((StatusCode::INTERNAL_SERVER_ERROR, "[]".into()));
+        assert!(summarize(failed, reply(&json!([]))).is_err());
+        assert!(summarize(reply(&json!([{}])), reply(&json!([]))).is_err());
+    }
+}
