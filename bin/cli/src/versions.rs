@@ -82,7 +82,7 @@ pub(crate) fn created(request: &Request, response: &Value) -> Outcome<Version> {
 pub(crate) struct Names {
     /// Path of the list of references.
     pub(crate) list: &'static str,
-    id: &'static str,
+    pub(crate) id: &'static str,
     pub(crate) name: &'static str,
 }
 

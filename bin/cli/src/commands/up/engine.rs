@@ -82,7 +82,18 @@ pub(crate) async fn has_image(engine: &Client, image: &Image) -> bool {
 
 pub(crate) async fn import(engine: &Client, image: Image) -> Outcome {
     let old = engine.get(&format!("/images/{IMAGE}/json")).await.unwrap_or_default();
-    let (repo, tag) = IMAGE.split_once(':').unwrap_or((IMAGE, "latest"));
+    import_as(engine, IMAGE, image).await?;
+    if let Some(old) = old["Id"].as_str() {
+        // Remove the old image, which is now untagged. This fails harmlessly if containers still
+        // use it.
+        let _ = engine.delete(&format!("/images/{old}")).await;
+    }
+    Ok(())
+}
+
+/// Imports the image of this program under `name`.
+pub(crate) async fn import_as(engine: &Client, name: &str, image: Image) -> Outcome {
+    let (repo, tag) = name.split_once(':').unwrap_or((name, "latest"));
     let mut path = format!("/images/create?fromSrc=-&repo={repo}&tag={tag}");
     let library_path = format!("ENV LD_LIBRARY_PATH={}", image.library_path);
     for change in [
@@ -104,13 +115,8 @@ pub(crate) async fn import(engine: &Client, image: Image) -> Outcome {
     for line in response.body.split(|byte| *byte == b'\n') {
         let progress: Value = serde_json::from_slice(line).unwrap_or_default();
         if let Some(error) = progress["error"].as_str() {
-            return Err(CliError::Failed(format!("failed to import the demo image: {error}")));
+            return Err(CliError::Failed(format!("failed to import image {name}: {error}")));
         }
-    }
-    if let Some(old) = old["Id"].as_str() {
-        // Remove the old image, which is now untagged. This fails harmlessly if containers still
-        // use it.
-        let _ = engine.delete(&format!("/images/{old}")).await;
     }
     Ok(())
 }

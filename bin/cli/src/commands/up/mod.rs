@@ -7,11 +7,11 @@ mod daemon;
 mod demo;
 mod discovery;
 mod down;
-mod engine;
-mod image;
+pub(super) mod engine;
+pub(super) mod image;
 mod layout;
 mod start;
 
-pub(crate) use discovery::default_host;
+pub(crate) use discovery::{SYSTEM_SOCKET, default_host};
 pub(crate) use down::{down, volumes};
 pub(crate) use start::up;

@@ -1,0 +1,174 @@
+//! `shoal migrate`: moves stacks between a Docker Swarm and a Shoal cluster on the same hosts.
+//!
+//! [`state`] reads both clusters, [`plan`] decides what has yet to move, [`steps`] orders the
+//! changes, and [`apply`] makes them. Both directions use the same code.
+
+mod apply;
+mod plan;
+mod secrets;
+mod service;
+mod standby;
+mod state;
+mod steps;
+#[cfg(test)]
+mod tests;
+
+use std::io::{IsTerminal as _, Write as _};
+use std::time::Duration;
+
+use serde_json::Value;
+use shoal_core::labels::MIGRATE_RUN;
+
+use self::apply::{Run, service_path};
+use self::plan::{Group, Plan, join};
+pub(crate) use self::secrets::reader;
+use self::state::{Clusters, Side, id};
+use crate::args::MigrateArgs;
+use crate::client::{Client, ClientError};
+use crate::commands::service::warnings;
+use crate::commands::system::is_shoal;
+use crate::error::{CliError, Outcome};
+use crate::host::Host;
+use crate::output::{self, counted, number};
+use crate::planning::{Request, dry_run};
+use crate::spec::json::object;
+
+pub(crate) async fn run(shoal: &Client, args: &MigrateArgs) -> Outcome {
+    let to = if args.back { Side::Swarm } else { Side::Shoal };
+    let run = Run {
+        clusters: Clusters { swarm: connect_swarm(&args.swarm_host).await?, shoal: shoal.clone(), to },
+        id: format!("{:016x}", rand::random::<u64>()),
+        timeout: Duration::from_nanos(args.timeout.unsigned_abs()),
+        with_registry_auth: args.with_registry_auth,
+    };
+    if !is_shoal(&shoal.get_as("/version").await?) {
+        return Err(CliError::Usage(format!(
+            "{} is not a Shoal node: specify a manager with --host or SHOAL_HOST",
+            shoal.host()
+        )));
+    }
+    let snapshot = Box::pin(run.clusters.observe()).await?;
+    let mut plan = Plan::new(&snapshot, &args.stacks);
+    for group in &mut plan.groups {
+        validate(&run, group).await?;
+    }
+    output::print(&plan.to_string());
+    let problems = plan.problems().count();
+    if problems > 0 {
+        return Err(CliError::Failed(format!(
+            "the plan has {}: nothing was changed. You can name the stacks that have none to move them first",
+            counted(problems, "problem")
+        )));
+    }
+    if plan.is_empty() {
+        output::print(&format!("Nothing is left to move to {to}."));
+    }
+    if args.dry_run {
+        return Ok(());
+    }
+    if !args.yes && !plan.is_empty() {
+        confirm(&plan)?;
+    }
+
+    secrets::remove_leftovers(run.clusters.client(to.other()), &snapshot.source).await;
+    Box::pin(secrets::copy(&run, &plan, &snapshot.source)).await?;
+    for node in &plan.labels {
+        run.add_labels(node).await?;
+    }
+    for group in &plan.groups {
+        // Plan again, because tasks and services may have changed while the earlier stacks moved.
+        let stacks: Vec<String> = group.stacks.iter().cloned().collect();
+        let current = Plan::new(&Box::pin(run.clusters.observe()).await?, &stacks);
+        let new_content = current.contents.iter().find(|content| content.existing.is_none());
+        let new_content = new_content.map(|it| format!("it now uses {}", state::name(&it.original)));
+        if let Some(problem) = current.problems().next().or(new_content.as_ref()) {
+            return Err(CliError::Failed(format!(
+                "{} has changed since the plan was made, and was not moved: {problem}",
+                join(&stacks, ", ")
+            )));
+        }
+        for group in &current.groups {
+            Box::pin(run.migrate(group)).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn connect_swarm(host: &Host) -> Outcome<Client> {
+    let invalid = |problem: &str| {
+        CliError::Usage(format!(
+            "invalid --swarm-host {host}: {problem}; expected the Docker engine of a Swarm manager"
+        ))
+    };
+    let client = Client::new(host.clone(), None);
+    let info = match client.get("/info").await {
+        Err(ClientError::Unreachable { why, .. }) => return Err(invalid(&why)),
+        info => info?,
+    };
+    if is_shoal(&client.get_as("/version").await?) {
+        return Err(invalid("this is a Shoal node"));
+    }
+    if info["Swarm"]["ControlAvailable"] != true {
+        return Err(invalid("this engine is not an unlocked manager"));
+    }
+    Ok(client)
+}
+
+/// Adds Shoal's objections to a group's changes to its findings, using a dry run. Swarm has no dry
+/// runs, but it receives each service in standby form before anything stops.
+async fn validate(run: &Run, group: &mut Group) -> Outcome {
+    let write = |existing: Option<&Value>, spec: Value| match existing {
+        None => Request::post("/services/create", spec),
+        Some(service) => {
+            let version = number(service, "/Version/Index").unwrap_or_default();
+            Request::post(format!("{}/update?version={version}", service_path(id(service))), spec)
+        }
+    };
+    let mut requests = Vec::new();
+    if run.clusters.to == Side::Shoal {
+        for (name, network) in &group.networks {
+            let Some(mut body) = network.create.clone() else { continue };
+            // The label exempts the network from the check against the Swarm, which still has it.
+            object(&mut body, "Labels").insert(MIGRATE_RUN.key.to_owned(), run.id.as_str().into());
+            requests.push((format!("network {name}"), Request::post("/networks/create", body)));
+        }
+        for (member, definition) in group.starting() {
+            requests
+                .push((member.name().to_owned(), write(member.target.as_ref(), definition.active(&run.id))));
+        }
+    } else {
+        for member in &group.members {
+            let spec = member.definition.standby(&run.id);
+            requests.push((member.name().to_owned(), write(Some(&member.source), spec)));
+        }
+    }
+    let responses = dry_run(&run.clusters.shoal, rand::random(), requests.iter().map(|(_, it)| it)).await?;
+    for ((subject, _), response) in requests.iter().zip(responses) {
+        match response {
+            Ok(_) if run.clusters.to == Side::Swarm => {}
+            Ok(body) => warnings(&body).for_each(|text| group.findings.warning(format!("{subject}: {text}"))),
+            Err(error) => group.findings.problem(format!("{subject}: {error}")),
+        }
+    }
+    Ok(())
+}
+
+fn confirm(plan: &Plan) -> Outcome {
+    let mut question = "\nThe stacks of each step are down while they move.".to_owned();
+    if plan.secrets().next().is_some() {
+        question += " A temporary task on this manager reads the values of the listed secrets.";
+    }
+    if !std::io::stdin().is_terminal() {
+        return Err(CliError::Usage(
+            "confirmation is required: run the command in a terminal, or pass --yes".into(),
+        ));
+    }
+    let mut reply = String::new();
+    write!(std::io::stderr(), "{question}\nContinue? [y/N] ")
+        .and_then(|()| std::io::stdin().read_line(&mut reply))
+        .map_err(CliError::failed)?;
+    match reply.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(CliError::failed("cancelled: nothing was changed")),
+    }
+}
