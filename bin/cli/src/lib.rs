@@ -57,8 +57,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser as _};
 
 use self::commands::{
-    container, content, discovery, exec, history, man, network, node, peer, plan, port, service, stack,
-    swarm, system, token, top, ui, up, volume,
+    backup, container, content, discovery, doctor, exec, history, man, migrate, network, node, peer, plan,
+    port, service, stack, swarm, system, token, top, ui, up, volume,
 };
 use args::{Cli, CliCommand, Connection, StackCommand};
 pub use client::{Client, ClientError};
@@ -147,6 +147,7 @@ async fn run_subcommand(cli: Cli) -> Outcome {
         CliCommand::Network(subcommand) => network::run(&connect(&connection)?, subcommand).await,
         CliCommand::Catalog(subcommand) => discovery::catalog(&connect(&connection)?, subcommand).await,
         CliCommand::Kv(subcommand) => discovery::kv(&connect(&connection)?, subcommand).await,
+        CliCommand::Backup(subcommand) => backup::run(&connect(&connection)?, subcommand).await,
         CliCommand::Token(subcommand) => token::run(&connect(&connection)?, subcommand).await,
         CliCommand::Peer(subcommand) => peer::run(&connect(&connection)?, subcommand).await,
         CliCommand::Volume(subcommand) => volume::run(&connect(&connection)?, subcommand).await,
@@ -156,11 +157,14 @@ async fn run_subcommand(cli: Cli) -> Outcome {
         CliCommand::Stack(StackCommand::Config { files }) => stack::config(&files),
         CliCommand::Stack(subcommand) => stack::run(&connect(&connection)?, subcommand).await,
         CliCommand::Container(subcommand) => container::run(&connect(&connection)?, subcommand).await,
+        CliCommand::Migrate(args) => Box::pin(migrate::run(&connect(&connection)?, &args)).await,
+        CliCommand::MigrateReader { print } => migrate::reader(print).await,
         CliCommand::Plan(args) => plan::run(&connect(&connection)?, *args).await,
         CliCommand::Apply(args) => plan::apply(&connect(&connection)?, &args).await,
         CliCommand::Exec(flags) => exec::run(&connect(&connection)?, &flags).await,
         CliCommand::Port(subcommand) => port::run(&connect(&connection)?, subcommand).await,
         CliCommand::History(args) => history::run(&connect(&connection)?, &args).await,
+        CliCommand::Doctor(args) => doctor::run(&connect(&connection)?, &args).await,
         CliCommand::Top(args) => top::run(&connect(&connection)?, args).await,
         CliCommand::Ui(args) => ui::run(&connect(&connection)?, &args).await,
         CliCommand::Info { format } => system::info(&connect(&connection)?, format).await,

@@ -22,12 +22,13 @@ use super::{pick, schedules};
 use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
-use crate::convert::{insert_defaults, service_json, service_spec};
-use crate::decode::decode;
+use crate::convert::{insert_defaults, service_json, service_spec_with_warnings};
+use crate::decode::decode_with_warning;
 use crate::error::HttpError;
 use crate::images::{self, REGISTRY_AUTH};
 use crate::names;
 use crate::query::Query;
+use crate::swarm_conflicts;
 use shoal_api_types::{self as types, ServiceCreated, ServiceStatus, ServiceUpdated};
 
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
@@ -126,10 +127,11 @@ pub(crate) async fn create(
     headers: &HeaderMap,
     bytes: &[u8],
 ) -> Result<HttpResponse, HttpError> {
-    let json: types::ServiceSpec = decode(bytes, "Spec")?;
+    let (json, unknown) = decode_with_warning::<types::ServiceSpec>(bytes, "Spec")?;
+    swarm_conflicts::check_service(context, &json, None).await?;
     // A referenced network or secret may have just been created through another manager.
     let state = if references_objects(&json) { context.read().await?.state } else { State::default() };
-    let mut spec = service_spec(json, &state)?;
+    let (mut spec, ignored) = service_spec_with_warnings(json, &state)?;
     if let Some(auth) = registry_auth(headers)? {
         Arc::make_mut(&mut spec.task).container.options.registry_auth = Some(auth);
     }
@@ -149,21 +151,26 @@ pub(crate) async fn create(
              --detach"
         )
     });
-    let warnings = warnings([
-        schedule_warning,
-        image_warning,
-        start_first_warning(&service.spec),
-        container_label_warning(&service.spec),
-        rollout_label_warning(&service.spec),
-    ]);
+    let warnings = warnings(
+        ignored,
+        [
+            unknown,
+            schedule_warning,
+            image_warning,
+            start_first_warning(&service.spec),
+            container_label_warning(&service.spec),
+            rollout_label_warning(&service.spec),
+        ],
+    );
     let mut expects = granted(&service.spec);
     expects.push(Expect::Absent(ObjectId::Service(id)));
     context.propose(expects, vec![Write::ServiceCreate(Box::new(service))]).await?;
     Ok(body::json(StatusCode::CREATED, &ServiceCreated { id: id.to_string(), warnings }))
 }
 
-fn warnings<const N: usize>(candidates: [Option<String>; N]) -> Option<Vec<String>> {
-    Some(candidates.into_iter().flatten().collect::<Vec<_>>()).filter(|found| !found.is_empty())
+fn warnings<const N: usize>(mut found: Vec<String>, candidates: [Option<String>; N]) -> Option<Vec<String>> {
+    found.extend(candidates.into_iter().flatten());
+    Some(found).filter(|found| !found.is_empty())
 }
 
 /// Rejects a spec whose DNS names conflict with a standalone container in the same network.
@@ -255,11 +262,16 @@ pub(crate) async fn update(
         }
     };
     // A rollback ignores the body. Clients still send one, but it may be incomplete.
-    let mut wanted: Option<types::ServiceSpec> = if rollback { None } else { Some(decode(bytes, "Spec")?) };
+    let decoded = (!rollback).then(|| decode_with_warning::<types::ServiceSpec>(bytes, "Spec"));
+    let (mut wanted, unknown) = decoded.transpose()?.unzip();
     let promotion = wanted.as_mut().map(take_promotion).transpose()?.flatten();
     let specifies_replicas = wanted.as_ref().is_none_or(specifies_replicas);
     let snapshot = context.read().await?;
-    let wanted = wanted.map(|json| service_spec(json, &snapshot.state)).transpose()?;
+    if let (Some(json), Ok(service)) = (&wanted, resolve(&snapshot.state, id)) {
+        swarm_conflicts::check_service(context, json, Some(&service.spec)).await?;
+    }
+    let (wanted, ignored) =
+        wanted.map(|json| service_spec_with_warnings(json, &snapshot.state)).transpose()?.unzip();
     let service = resolve(&snapshot.state, id)?;
     if service.meta.spec_version != version {
         return Err(HttpError::out_of_sequence());
@@ -305,14 +317,19 @@ pub(crate) async fn update(
         && spec.task.notation().overrides != service.spec.task.notation().overrides;
     let mut expects = granted(&spec);
     expects.push(Expect::SpecVersion(ObjectId::Service(service.id), version));
-    let warnings = warnings([
-        autoscale_range_warning(&spec),
-        image_warning,
-        start_first_warning(&spec),
-        container_label_warning(&spec),
-        rollout_label_warning(&spec),
-    ]);
-    if !rollback && spec == service.spec && !is_rewritten {
+    let warnings = warnings(
+        ignored.unwrap_or_default(),
+        [
+            unknown.flatten(),
+            autoscale_range_warning(&spec),
+            image_warning,
+            start_first_warning(&spec),
+            container_label_warning(&spec),
+            rollout_label_warning(&spec),
+        ],
+    );
+    let reruns = spec.settings().reruns_on_update() && is_enabled(&snapshot.state, Feature::JobReruns);
+    if !rollback && spec == service.spec && !is_rewritten && !reruns {
         // Rewriting an identical spec would make it the rollback target. Instead, only resume a
         // paused update and clear any rollback status, which clients would report as their own
         // failure.
@@ -325,6 +342,7 @@ pub(crate) async fn update(
         return Ok(body::json(StatusCode::OK, &ServiceUpdated { warnings }));
     }
     let mut writes = vec![Write::ServiceSpec(service.id, spec)];
+    writes.extend(reruns.then_some(Write::JobRerun(service.id)));
     if rollback {
         // This status selects the service's rollback config and marks the update as a rollback.
         writes.push(Write::ServiceUpdate(

@@ -3,10 +3,12 @@
 // Doc comments here are help texts, in which brackets mark optional parts.
 #![allow(rustdoc::broken_intra_doc_links)]
 
+mod backup;
 mod container;
 mod content;
 mod discovery;
 mod local;
+mod migrate;
 mod network;
 mod node;
 mod peer;
@@ -22,10 +24,12 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
+pub use backup::{BackupCommand, BackupFile};
 pub use container::{ContainerCommand, PlanContainerCommand, RunArgs};
 pub use content::{ContentCommand, ContentCreate};
 pub use discovery::{CatalogCommand, KvCommand, ReadArgs, TokenCommand, WriteArgs};
 pub use local::{DemoServerArgs, DownArgs, TopArgs, UiArgs, UpArgs};
+pub use migrate::MigrateArgs;
 pub use network::{NetworkCommand, NetworkCreate};
 pub use node::{Availability, NodeCommand, NodeUpdate, Role};
 pub use peer::{PeerCommand, PeerExports};
@@ -127,6 +131,8 @@ pub enum CliCommand {
     /// Manage stacks of services, networks, secrets and configs defined in Compose files.
     #[command(subcommand)]
     Stack(StackCommand),
+    /// Move stacks from a Docker Swarm on the same hosts to Shoal, or back.
+    Migrate(MigrateArgs),
     /// Show the containers that Docker clients created through the cluster endpoint.
     #[command(subcommand)]
     Container(ContainerCommand),
@@ -152,6 +158,9 @@ pub enum CliCommand {
     /// Read and write the key-value store.
     #[command(subcommand)]
     Kv(KvCommand),
+    /// Back up and restore the cluster state.
+    #[command(subcommand)]
+    Backup(BackupCommand),
     /// Manage the tokens for the Consul API.
     #[command(subcommand)]
     Token(TokenCommand),
@@ -168,6 +177,9 @@ pub enum CliCommand {
     History(HistoryArgs),
     /// Show a live view of problems, nodes, tasks and services (arrow keys scroll, q quits).
     Top(TopArgs),
+    /// Check the hosts and the connections between them, and print a remedy for each problem.
+    #[command(after_help = "Exit codes: 0 no errors, 1 at least one error (or warning, with --strict).")]
+    Doctor(DoctorArgs),
     /// Open the dashboard in a browser. It is served on this machine only, until the command exits.
     Ui(UiArgs),
     /// Display information about a node and its cluster.
@@ -198,6 +210,13 @@ pub enum CliCommand {
     /// Run the HTTP server of the demo service.
     #[command(hide = true)]
     DemoServer(DemoServerArgs),
+    /// Run the temporary task through which `migrate` reads secrets.
+    #[command(hide = true)]
+    MigrateReader {
+        /// Print the mounted secrets instead of waiting.
+        #[arg(long)]
+        print: bool,
+    },
 }
 
 /// Subcommands of `port`.
@@ -220,6 +239,24 @@ pub struct ListArgs {
     /// Only display IDs.
     #[arg(long, short)]
     pub quiet: bool,
+    /// Output format.
+    #[arg(long, value_enum, default_value_t)]
+    pub format: Format,
+}
+
+/// Flags of `doctor`.
+#[derive(Debug, Clone, Args)]
+pub struct DoctorArgs {
+    /// Check only this node. By default, a manager checks all nodes.
+    #[arg(long)]
+    pub local: bool,
+    /// Exit with code 1 for warnings too.
+    #[arg(long)]
+    pub strict: bool,
+    /// The daemon's configuration file, which is read if the daemon does not respond [default:
+    /// /etc/shoal/node.toml for the default socket].
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
     /// Output format.
     #[arg(long, value_enum, default_value_t)]
     pub format: Format,
