@@ -106,6 +106,8 @@ accessors! {
         running_tasks: u64 = service_status.running_tasks;
         desired_tasks: u64 = service_status.desired_tasks;
         completed_tasks: u64 = service_status.completed_tasks;
+        /// Increases with each run of a job.
+        job_iteration: u64 = job_status.job_iteration.index;
     }
     ServiceSpec {
         labels: &Map = labels;

@@ -9,6 +9,7 @@ use super::{START_MAX, both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     both("job_runs_each_slot_once", run_to_completion),
+    ours("redeployed_job_runs_once_more", redeploy),
     ours("completed_job_is_not_rerun_after_failover", failover_after_completion),
 ];
 
@@ -50,15 +51,37 @@ fn run_to_completion(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
+/// Each deployment must wait for its own run, although the previous run has the same spec.
+fn redeploy(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = Cluster::form(lab, peer, 1, 0)?;
+    let (file, runs) = (cluster.lab.dir().join("job.yml"), cluster.lab.dir().join("job-runs"));
+    std::fs::write(&runs, "")?;
+    for (rerun, expected) in [("always", 1), ("always", 2), ("on-change", 2), ("on-change", 2)] {
+        let job = serde_json::json!({
+            "image": "busybox:latest",
+            "command": ["sh", "-c", "sleep 1; echo >>/runs"],
+            "volumes": [format!("{}:/runs", runs.display())],
+            "deploy": {"mode": "replicated-job", "labels": {"shoal.job.rerun": rerun}},
+        });
+        std::fs::write(&file, serde_json::json!({"services": {"job": job}}).to_string())?;
+        let output = cluster.shoal(1, &["stack", "deploy", "-c", &file.to_string_lossy(), "app"])?;
+        let count = std::fs::read_to_string(&runs)?.lines().count();
+        ensure!(count == expected, "expected {expected} runs with {rerun}, got {count}: {output}");
+    }
+    Ok(())
+}
+
 fn failover_after_completion(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 0)?;
-    let output =
-        cluster.shoal(1, &[&JOB[..], &["--name", "job", "busybox:latest", "sleep", "1"]].concat())?;
+    let output = cluster.shoal(
+        1,
+        &[&JOB[..], &["--job-rerun", "on-change", "--name", "job", "busybox:latest", "sleep", "1"]].concat(),
+    )?;
     ensure!(
         task_counts(&cluster, 1, "job")? == (5, 5),
         "the CLI returned without exactly five completed tasks: {output}"
     );
-    // A label change must not rerun the job.
+    // With `on-change`, a label change must not rerun the job.
     cluster.docker(1, &["service", "update", "--detach", "--label-add", "a=b", "job"])?;
     let leader = cluster.leader(2)?;
     cluster.kill(leader)?;

@@ -53,7 +53,10 @@ pub(super) fn objects(
 }
 
 fn service_change(before: &State, planned: &State, id: ServiceId) -> ObjectChange {
-    object_change(before.service(id), planned.service(id), |a, b| a.spec == b.spec)
+    // An unchanged job that runs again has the same spec.
+    object_change(before.service(id), planned.service(id), |a, b| {
+        a.spec == b.spec && a.task_spec_version == b.task_spec_version
+    })
 }
 
 /// Returns the predictions for all affected services, sorted by name.

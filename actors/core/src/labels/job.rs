@@ -7,7 +7,9 @@ use croner::parser::{CronParser, Seconds, Year};
 use jiff::ZonedDateTime;
 use jiff::tz::TimeZone;
 
-use super::{JOB_DEADLINE, LabelError, Labels, SCHEDULE, SCHEDULE_LATE, SCHEDULE_OVERLAP, SCHEDULE_ZONE};
+use super::{
+    JOB_DEADLINE, JOB_RERUN, LabelError, Labels, SCHEDULE, SCHEDULE_LATE, SCHEDULE_OVERLAP, SCHEDULE_ZONE,
+};
 use crate::model::{ServiceSpec, Timestamp};
 
 pub(super) const CRON_SYNTAX: &str =
@@ -108,7 +110,9 @@ impl JobOptions {
 
     /// Rejects job labels on a service that is not a job.
     pub(super) fn check_mode(spec: &ServiceSpec) -> Result<(), LabelError> {
-        let present = [SCHEDULE.key, JOB_DEADLINE.key].into_iter().find(|key| spec.labels.contains_key(*key));
+        let present = [SCHEDULE.key, JOB_DEADLINE.key, JOB_RERUN.key]
+            .into_iter()
+            .find(|key| spec.labels.contains_key(*key));
         let problem = "only supported on jobs: use mode replicated-job or global-job, or remove the label";
         present.filter(|_| !spec.mode.is_job()).map_or(Ok(()), |key| Err(LabelError::new(key, problem)))
     }

@@ -142,6 +142,8 @@ pub(super) const BOOLEAN: ValueType<bool> = simple("value", "true or false", |te
 pub(super) const SWITCH: ValueType<bool> = simple("value", "on or off", |text| either(text, "on", "off"));
 pub(super) const AUTOMATIC: ValueType<bool> =
     simple("value", "auto or manual", |text| either(text, "auto", "manual"));
+pub(super) const RERUN: ValueType<bool> =
+    simple("value", "always or on-change", |text| either(text, "always", "on-change"));
 pub(super) const ROTATION: ValueType<bool> =
     simple("value", "auto or manual", |text| either(text, "auto", "manual").or_else(|| off_if_empty(text)));
 pub(super) const PROXY_VERSION: ValueType<bool> =

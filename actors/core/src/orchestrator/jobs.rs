@@ -1,7 +1,7 @@
 //! Reconciles jobs, in which each slot runs to completion once.
 //!
 //! Progress is derived from the job's tasks, which are kept as long as the service exists, so it
-//! survives leader changes. Only a changed task spec or a forced update starts a new run.
+//! survives leader changes. A changed task spec or [`Write::JobRerun`] starts a new run.
 
 use std::collections::BTreeMap;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use shoal_core::model::{ServiceId, Task, TaskState};
-use shoal_core::orchestrator::outdated;
+use shoal_core::model::{Service, ServiceId, Task, TaskState};
+use shoal_core::orchestrator::{has_latest_spec, outdated};
 use shoal_core::store::State;
 
 use super::{nodes, pick, services};
@@ -100,6 +100,13 @@ impl<'a> TaskFilter<'a> {
             && (self.desired.is_empty() || self.desired.contains(&desired_state(task, service)))
             && service.map_or_else(|| !filters.has("label"), |s| filters.labels("label", &s.spec.labels))
             && filters.any("runtime", |runtime| runtime == "container")
-            && (!self.up_to_date || service.is_some_and(|service| !outdated(state, service, task)))
+            && (!self.up_to_date || service.is_some_and(|service| is_up_to_date(state, service, task)))
     }
+}
+
+/// Returns whether a task needs no replacement and, in a job, belongs to the current run. An earlier
+/// run can have the same spec.
+fn is_up_to_date(state: &State, service: &Service, task: &Task) -> bool {
+    let is_job = service.spec.mode.is_job() && !service.spec.is_scheduled();
+    !outdated(state, service, task) && (!is_job || has_latest_spec(service, task))
 }

@@ -130,12 +130,13 @@ async fn redeploy_with_other_client_changes_nothing() {
                     before["Spec"].to_string(),
                     "{names:?}: {second:?} after {first:?}"
                 );
-                assert_eq!(after["Version"], before["Version"], "{}", before["Spec"]);
+                // Every deployment runs a job again.
+                if before["JobStatus"].is_null() {
+                    assert_eq!(after, *before);
+                }
             }
-            assert_eq!(
-                (cluster.get("/services").await, cluster.get("/networks").await),
-                (services, networks)
-            );
+            assert_eq!(cluster.fake.now().services().count(), services.as_array().unwrap().len());
+            assert_eq!(cluster.get("/networks").await, networks);
         }
     }
 }

@@ -36,6 +36,7 @@ const FLAGS: [(&str, &[Flag]); 6] = [
             ("schedule-overlap", "POLICY", labels::SCHEDULE_OVERLAP.key),
             ("schedule-late", "DURATION", labels::SCHEDULE_LATE.key),
             ("job-deadline", "DURATION", labels::JOB_DEADLINE.key),
+            ("job-rerun", "WHEN", labels::JOB_RERUN.key),
         ],
     ),
     (

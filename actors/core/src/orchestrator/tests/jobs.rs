@@ -63,6 +63,18 @@ fn job_slot_is_not_retried_after_max_attempts() {
 }
 
 #[test]
+fn rerun_of_unchanged_job_completes_each_slot_once_more() {
+    let mut world = job(2, 2, 0);
+    end(&mut world, TaskState::Complete);
+    world.write(Write::JobRerun(S));
+    world.settle();
+    assert_eq!((running(&world).len(), done(&world)), (2, 0));
+    end(&mut world, TaskState::Complete);
+    assert_eq!((world.live().len(), done(&world)), (0, 2));
+    world.assert_converged();
+}
+
+#[test]
 fn job_reruns_on_forced_update_but_not_label_change() {
     let mut world = job(2, 2, 0);
     end(&mut world, TaskState::Complete);

@@ -165,6 +165,16 @@ impl Applying<'_> {
         Ok(())
     }
 
+    pub(super) fn job_rerun(&mut self, id: ServiceId) -> Result<(), ApplyError> {
+        let mut service = self.service(id)?;
+        let object = Arc::make_mut(&mut service);
+        object.task_spec_version = self.index;
+        self.touch(&mut object.meta, true);
+        self.state.services.insert(id, service);
+        self.event(ObjectId::Service(id), EventKind::SpecChanged);
+        Ok(())
+    }
+
     pub(super) fn scale(&mut self, id: ServiceId, status: ScaleStatus) -> Result<(), ApplyError> {
         let mut service = self.service(id)?;
         let object = Arc::make_mut(&mut service);

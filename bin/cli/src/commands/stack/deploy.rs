@@ -200,9 +200,13 @@ impl Run<'_> {
         let after: Deployed = self.client.get_as(&path).await?;
         let is_changed =
             after.spec_json() != before.spec_json() || after.resolved_image != before.resolved_image;
-        self.progress_display
-            .print(&format!("{} service {name}", if is_changed { "changed" } else { "unchanged" }));
-        Ok((id.to_owned(), is_changed))
+        let is_rerun = after.job_iteration() != before.job_iteration() && !is_scheduled(after.spec());
+        self.progress_display.print(&match (is_changed, is_rerun) {
+            (true, _) => format!("changed service {name}"),
+            (false, true) => format!("restarted job {name}"),
+            (false, false) => format!("unchanged service {name}"),
+        });
+        Ok((id.to_owned(), is_changed || is_rerun))
     }
 
     fn warn(&self, response: &Value) {
