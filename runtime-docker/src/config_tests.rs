@@ -198,7 +198,7 @@ fn resources_log_driver_and_host_ports_are_mapped() {
     assert_eq!(body.exposed_ports, Some(strings(&["80/tcp", "81/tcp", "83/tcp", "84/tcp", "85/tcp"])));
     let host = body.host_config.unwrap();
     assert_eq!((host.nano_cpus, host.memory, host.pids_limit), (Some(5), Some(6), Some(7)));
-    assert_eq!(host.memory_reservation, Some(4));
+    assert_eq!(host.memory_reservation, None, "a reservation must not reach the engine");
     assert_eq!(host.log_config.unwrap().typ.as_deref(), Some("json-file"));
     let bindings = host.port_bindings.unwrap();
     let published = |key: &str| bindings[key].as_ref().unwrap()[0].host_port.clone().unwrap();

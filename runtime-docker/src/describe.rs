@@ -5,6 +5,10 @@ use shoal_core::model::{EngineInfo, NodeDescription, Platform, Resources};
 
 use crate::generic;
 
+/// Maximum number of reported resource names, because managers limit the size of a description.
+/// Further resources are only counted.
+const RESOURCE_NAMES_MAX: usize = 128;
+
 pub(crate) fn from_info(info: SystemInfo) -> NodeDescription {
     let plugins = info.plugins.unwrap_or_default();
     let kinds = [
@@ -32,6 +36,10 @@ pub(crate) fn from_info(info: SystemInfo) -> NodeDescription {
     ] {
         value.into_iter().for_each(|value| engine.add_property(key, value));
     }
+    let resources = info.generic_resources.unwrap_or_default();
+    for (kind, name) in generic::names(&resources).into_iter().take(RESOURCE_NAMES_MAX) {
+        engine.add_named_resource(&kind, name);
+    }
     NodeDescription {
         platform: Platform {
             os: info.os_type.unwrap_or_default(),
@@ -40,7 +48,7 @@ pub(crate) fn from_info(info: SystemInfo) -> NodeDescription {
         resources: Resources {
             nano_cpus: positive(info.ncpu) * 1_000_000_000,
             memory_bytes: positive(info.mem_total),
-            generic: generic::amounts(info.generic_resources.unwrap_or_default()),
+            generic: generic::amounts(resources),
             ..Resources::default()
         },
         engine,

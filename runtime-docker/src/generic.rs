@@ -33,7 +33,7 @@ pub(crate) fn amounts(resources: GenericResources) -> BTreeMap<String, u64> {
     amounts
 }
 
-fn names(resources: &GenericResources) -> Names {
+pub(crate) fn names(resources: &GenericResources) -> Names {
     let named = resources.iter().filter_map(|resource| resource.named_resource_spec.clone());
     named.filter_map(|named| Some((named.kind?, named.value?))).collect()
 }

@@ -33,4 +33,7 @@ object! {
 pub struct ContentCreated {
     #[serde(rename = "ID")]
     pub id: String,
+    /// Fields that were ignored. A Shoal extension.
+    #[serde(rename = "Warnings", default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }

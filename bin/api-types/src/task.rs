@@ -1,5 +1,3 @@
-use serde_json::Value;
-
 use super::{Map, NetworkAttachment, Port, TaskSpec, Version, object};
 
 object! {
@@ -20,7 +18,7 @@ object! {
         status: TaskStatus,
         desired_state: String,
         networks_attachments: Vec<NetworkAttachment>,
-        generic_resources: Vec<Value>,
+        generic_resources: Vec<super::GenericResource>,
         job_iteration: Version,
     }
 }

@@ -1,4 +1,4 @@
-//! Strict JSON decoding. Unknown fields and wrong types are rejected with their path.
+//! JSON decoding that reports unknown fields and wrong types with their path.
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -15,6 +15,23 @@ const UNKNOWN_NAMED_MAX: usize = 8;
 /// # Errors
 /// Returns 400 with the name of the invalid field.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8], root: &str) -> Result<T, HttpError> {
+    match decode_known(bytes, root)? {
+        (value, None) => Ok(value),
+        (_, Some(unknown)) => Err(HttpError::invalid(unknown)),
+    }
+}
+
+/// Like [`decode`], but ignores unknown fields as Swarm does, and returns a warning that names them.
+pub(crate) fn decode_with_warning<T: DeserializeOwned>(
+    bytes: &[u8],
+    root: &str,
+) -> Result<(T, Option<String>), HttpError> {
+    let (value, unknown) = decode_known(bytes, root)?;
+    Ok((value, unknown.map(|unknown| format!("ignoring {unknown}"))))
+}
+
+/// Returns the value and a description of the unknown fields, if there are any.
+fn decode_known<T: DeserializeOwned>(bytes: &[u8], root: &str) -> Result<(T, Option<String>), HttpError> {
     if bytes.iter().all(u8::is_ascii_whitespace) {
         return Err(HttpError::invalid("missing request body: expected a JSON object"));
     }
@@ -35,11 +52,12 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], root: &str) -> Result<T, HttpEr
             location => HttpError::field(&location, error.to_string()),
         }
     })?;
-    match unknown.as_slice() {
-        [] => Ok(value),
-        [one] => Err(HttpError::invalid(format!("unknown field {one}"))),
-        several => Err(HttpError::invalid(format!("unknown fields {}", several.join(", ")))),
-    }
+    let unknown = match unknown.as_slice() {
+        [] => None,
+        [one] => Some(format!("unknown field {one}")),
+        several => Some(format!("unknown fields {}", several.join(", "))),
+    };
+    Ok((value, unknown))
 }
 
 /// Removes the `?` segments that `serde_ignored` inserts for each `Option`.

@@ -126,7 +126,10 @@ impl FromStr for Constraint {
             Attribute::Ip if parse_network(&value).is_none() => {
                 Err(bad("expected an IP address or a subnet such as 10.0.0.0/8"))
             }
-            Attribute::Role if !matches!(value.to_ascii_lowercase().as_str(), "manager" | "worker") => {
+            // Swarm files contain `node.role != master`, which matches every node.
+            Attribute::Role
+                if equal && !matches!(value.to_ascii_lowercase().as_str(), "manager" | "worker") =>
+            {
                 Err(bad("expected manager or worker"))
             }
             _ => Ok(Self { attribute, equal, value }),
@@ -245,6 +248,7 @@ mod tests {
             ("node.hostname!=h1", false),
             ("node.role==manager", true),
             ("node.role!=worker", true),
+            ("node.role!=master", true),
             ("node.ip==10.77.0.1", true),
             ("node.ip==10.77.0.0/16", true),
             ("node.ip==10.78.0.0/16", false),
@@ -258,6 +262,17 @@ mod tests {
             ("engine.labels.disk==ssd", true),
         ] {
             assert_eq!(text.parse::<Constraint>().map(|c| c.matches(&node())), Ok(fits), "{text}");
+        }
+    }
+
+    #[test]
+    fn spread_descriptor_names_any_label_or_is_ignored() {
+        let attribute = |text: &str| crate::model::Preference { spread: text.to_owned() }.attribute();
+        assert_eq!(attribute("Node.Labels.Rack 1"), Some(Attribute::NodeLabel("Rack 1".into())));
+        assert_eq!(attribute("engine.labels.é"), Some(Attribute::EngineLabel("é".into())));
+        assert_eq!(attribute("node.hostname"), Some(Attribute::Hostname));
+        for text in ["", "rack", "node.role", "node.ip", "node.labels.", "node.labelsé"] {
+            assert_eq!(attribute(text), None, "{text}");
         }
     }
 

@@ -84,6 +84,8 @@ pub struct EngineInfo {
 
 /// Entries of [`EngineInfo::plugins`] whose type has this prefix are properties, not plugins.
 const PROPERTY_PREFIX: &str = "property:";
+/// Prefix of the properties that hold the names of generic resources. The kind follows it.
+const RESOURCE_PREFIX: &str = "resource:";
 
 impl EngineInfo {
     /// Returns a property that constraint expressions can match, such as `storagedriver`.
@@ -95,6 +97,20 @@ impl EngineInfo {
 
     pub fn add_property(&mut self, key: &str, value: String) {
         self.plugins.push((format!("{PROPERTY_PREFIX}{key}"), value));
+    }
+
+    /// Records the name of one generic resource, such as a GPU's ID. Only its count in
+    /// [`Resources::generic`] affects scheduling.
+    pub fn add_named_resource(&mut self, kind: &str, name: String) {
+        self.add_property(&format!("{RESOURCE_PREFIX}{kind}"), name);
+    }
+
+    /// Returns the names of the generic resources of one kind.
+    pub fn named_resources<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = &'a str> {
+        self.plugins.iter().filter_map(move |(key, name)| {
+            let found = key.strip_prefix(PROPERTY_PREFIX)?.strip_prefix(RESOURCE_PREFIX)?;
+            (found == kind).then_some(name.as_str())
+        })
     }
 
     /// Returns the plugins without the properties.

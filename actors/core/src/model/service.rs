@@ -8,7 +8,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::constraint::Constraint;
+use super::constraint::{Attribute, Constraint};
 use super::{
     ContainerOptions, Grant, Meta, MountOptions, NetworkAttachment, Notation, Platform, ResourceRequirements,
     Secret, ServiceId, ServiceNetwork, UpdateStatus,
@@ -256,6 +256,22 @@ impl Default for RestartPolicy {
 pub struct Preference {
     /// `node.labels.zone`, `engine.labels.rack`, or a node attribute such as `node.hostname`.
     pub spread: String,
+}
+
+impl Preference {
+    /// Returns the attribute to spread over. As in Swarm, any descriptor is valid, and one that
+    /// names no attribute has no effect.
+    #[must_use]
+    pub fn attribute(&self) -> Option<Attribute> {
+        let label = |prefix: &str| {
+            let (start, key) = self.spread.split_at_checked(prefix.len())?;
+            (start.eq_ignore_ascii_case(prefix) && !key.is_empty()).then(|| key.to_owned())
+        };
+        // Swarm ignores the role and the address. Spreading over roles would crowd the managers.
+        let other = || self.spread.parse().ok().filter(|it| !matches!(it, Attribute::Role | Attribute::Ip));
+        let node_label = label("node.labels.").map(Attribute::NodeLabel);
+        node_label.or_else(|| label("engine.labels.").map(Attribute::EngineLabel)).or_else(other)
+    }
 }
 
 /// Placement constraints and preferences of a task.

@@ -1,7 +1,6 @@
 //! Node requirements of a task group or a cluster container, extracted from its spec once.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::str::FromStr;
 
 use ipnet::IpNet;
 
@@ -133,12 +132,7 @@ impl Demand {
             platforms: placement.platforms.clone(),
             ports: taken_ports(ports),
             max_replicas: placement.max_replicas,
-            // As in Swarm, a preference with an invalid attribute is ignored.
-            spread: placement
-                .preferences
-                .iter()
-                .filter_map(|p| Attribute::from_str(&p.spread).ok())
-                .collect(),
+            spread: placement.preferences.iter().filter_map(crate::model::Preference::attribute).collect(),
             volume: None,
             replaced: BTreeMap::new(),
             rules: Vec::new(),

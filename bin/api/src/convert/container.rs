@@ -20,7 +20,8 @@ const HEALTH_INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// Maximum length of a hostname or DNS setting, before template expansion.
 const NAME_BYTES_MAX: usize = 255;
 /// Valid ulimit names.
-const ULIMITS: [&str; 15] = [
+const ULIMITS: [&str; 16] = [
+    "as",
     "core",
     "cpu",
     "data",

@@ -45,14 +45,14 @@ pub(crate) fn content_spec(kind: ContentKind, json: types::ContentSpec) -> Resul
     Ok(ContentSpec { kind, name, labels, is_template, data: Secret(data) })
 }
 
+/// Returns a warning if the specification has a field that has no effect, as in Swarm.
+pub(crate) fn content_warning(json: &types::ContentSpec) -> Option<String> {
+    let options = json.templating.as_ref()?.options.as_ref()?;
+    (!options.is_empty()).then(|| "ignoring Spec.Templating.Options: templates have no options".to_owned())
+}
+
 /// Validates the templating settings and returns whether the data is a template.
 fn templating(json: Driver) -> Result<bool, HttpError> {
-    if json.options.is_some_and(|options| !options.is_empty()) {
-        return Err(HttpError::field(
-            "Spec.Templating.Options",
-            "templating options are not supported: omit this field",
-        ));
-    }
     match json.name.unwrap_or_default().as_str() {
         "" => Ok(false),
         TEMPLATING => Ok(true),

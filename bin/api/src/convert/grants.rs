@@ -11,8 +11,6 @@ use shoal_api_types::{GrantedConfig, GrantedFile, GrantedSecret};
 
 /// Default file mode: world-readable.
 const MODE_DEFAULT: u32 = 0o444;
-/// Largest valid file mode, including the setuid, setgid and sticky bits.
-const MODE_MAX: u32 = 0o7777;
 /// Maximum path length that the kernel accepts.
 const PATH_BYTES_MAX: usize = 4095;
 
@@ -76,16 +74,10 @@ fn grant(
     let at = |field: &str| format!("{path}.File.{field}");
     let target = file.name.unwrap_or_default();
     short(&at("Name"), &target, PATH_BYTES_MAX)?;
-    let mut parts = target.strip_prefix('/').unwrap_or(&target).split('/');
-    if parts.any(|part| matches!(part, "" | "." | "..") || part.contains('\0')) {
+    let Some(target) = clean_target(kind, &target) else {
         let why = format!("invalid file name {target:?}: expected a path such as key, tls/key or /etc/key");
         return Err(HttpError::field(&at("Name"), why));
-    }
-    let mode = file.mode.unwrap_or(MODE_DEFAULT);
-    if mode > MODE_MAX {
-        let why = format!("invalid file mode {mode}: expected 0 to {MODE_MAX} (07777)");
-        return Err(HttpError::field(&at("Mode"), why));
-    }
+    };
     Ok(Grant {
         kind,
         content: content.id,
@@ -93,8 +85,29 @@ fn grant(
         target,
         uid: owner(&at("UID"), file.uid)?,
         gid: owner(&at("GID"), file.gid)?,
-        mode,
+        mode: file.mode.unwrap_or(MODE_DEFAULT),
     })
+}
+
+/// Removes empty components, `.` and `..` from a file's path in the container. A path that leaves
+/// the default directory becomes absolute. Returns `None` if the path names no file.
+fn clean_target(kind: ContentKind, target: &str) -> Option<String> {
+    let is_absolute = target.starts_with('/');
+    let directory: &[&str] =
+        if kind == ContentKind::Secret && !is_absolute { &["run", "secrets"] } else { &[] };
+    let mut parts = directory.to_vec();
+    for part in target.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => parts.truncate(parts.len().saturating_sub(1)),
+            _ => parts.push(part),
+        }
+    }
+    if directory.starts_with(&parts) || target.contains('\0') {
+        return None;
+    }
+    let relative = parts.strip_prefix(directory).filter(|_| !is_absolute);
+    Some(relative.map_or_else(|| format!("/{}", parts.join("/")), |parts| parts.join("/")))
 }
 
 /// Parses a UID or GID, which clients send as a string.
@@ -138,4 +151,28 @@ pub(super) fn configs_json(grants: &[Grant]) -> Vec<GrantedConfig> {
         config_name: Some(grant.name.clone()),
     };
     configs.map(json).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn targets_are_cleaned_and_must_name_a_file() {
+        for (target, secret, config) in [
+            ("tls/key", Some("tls/key"), Some("tls/key")),
+            ("./tls//key/", Some("tls/key"), Some("tls/key")),
+            ("/etc/../key", Some("/key"), Some("/key")),
+            ("../key", Some("/run/key"), Some("key")),
+            ("../../../../key", Some("/key"), Some("key")),
+            ("", None, None),
+            ("/", None, None),
+            ("a/..", None, None),
+            ("..", None, None),
+            ("a\0", None, None),
+        ] {
+            assert_eq!(clean_target(ContentKind::Secret, target).as_deref(), secret, "{target}");
+            assert_eq!(clean_target(ContentKind::Config, target).as_deref(), config, "{target}");
+        }
+    }
 }

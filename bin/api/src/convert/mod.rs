@@ -13,6 +13,7 @@ mod container;
 pub(super) mod content;
 pub(super) mod dry_run;
 mod grants;
+mod ignored;
 mod mount;
 pub(super) mod network;
 mod node;
@@ -31,10 +32,12 @@ mod validate;
 pub(super) use ca::{RootView, reject_custom_ca, root_change, root_warnings};
 pub(super) use node::{NodeView, node_json, node_spec};
 pub(super) use ports::port_json;
-pub(super) use service::{insert_defaults, service_json, service_spec};
+#[cfg(any(test, fuzzing))]
+pub(super) use service::service_spec;
+pub(super) use service::{insert_defaults, service_json, service_spec_with_warnings};
 pub(super) use swarm::{address_pools, cluster_info, swarm_json, swarm_spec};
 pub(super) use task::{SpecCache, desired_state, join_reasons, task_json};
-pub(super) use unlock_key::{unlock_key, unlock_key_text};
+pub(super) use unlock_key::{backup_key, backup_key_text, unlock_key, unlock_key_text};
 pub(super) use validate::availability;
 
 /// Docker's names for states, used in events.

@@ -2,23 +2,15 @@ use shoal_core::model::limits::MEMORY_BYTES_MAX;
 use shoal_core::model::{Mount, MountKind, MountOptions};
 
 use super::{count, name_of, non_default, parse_name, signed};
-use crate::decode::reject;
 use crate::error::HttpError;
 use shoal_api_types::{self as types, BindOptions, Driver, TmpfsOptions, VolumeOptions};
 
-/// Largest valid file mode, including the setuid, setgid and sticky bits.
-const MODE_MAX: u32 = 0o7777;
 const KINDS: [(&str, MountKind); 3] =
     [("volume", MountKind::Volume), ("bind", MountKind::Bind), ("tmpfs", MountKind::Tmpfs)];
-/// Valid consistency modes. They are all equivalent on Linux.
-const CONSISTENCIES: [&str; 4] = ["default", "consistent", "cached", "delegated"];
 const PROPAGATIONS: [&str; 6] = ["rprivate", "private", "rshared", "shared", "rslave", "slave"];
 
 pub(super) fn mount(path: &str, json: types::Mount) -> Result<(Mount, MountOptions), HttpError> {
     let at = |field: &str| format!("{path}.{field}");
-    reject(&at("ImageOptions"), json.image_options.as_ref(), "image mounts are not supported")?;
-    reject(&at("ClusterOptions"), json.cluster_options.as_ref(), "cluster volumes are not supported")?;
-    parse_name(&at("Consistency"), json.consistency.as_deref(), &CONSISTENCIES.map(|name| (name, ())))?;
     let mut options =
         MountOptions { consistency: json.consistency.unwrap_or_default(), ..MountOptions::default() };
     let kind = match json.kind.unwrap_or_default().to_ascii_lowercase().as_str() {
@@ -55,11 +47,6 @@ pub(super) fn mount(path: &str, json: types::Mount) -> Result<(Mount, MountOptio
         "VolumeOptions",
         json.volume_options.as_ref().is_some_and(|o| *o != Default::default()),
         MountKind::Volume,
-    )?;
-    stray(
-        "TmpfsOptions",
-        json.tmpfs_options.as_ref().is_some_and(|o| *o != Default::default()),
-        MountKind::Tmpfs,
     )?;
     bind(&at("BindOptions"), json.bind_options.unwrap_or_default(), &mut mount, &mut options)?;
     volume(&at("VolumeOptions"), json.volume_options.unwrap_or_default(), &mut mount, &mut options)?;
@@ -147,12 +134,6 @@ fn tmpfs(
     }
     mount.tmpfs_size_bytes = count(&format!("{path}.SizeBytes"), json.size_bytes, MEMORY_BYTES_MAX)?;
     mount.tmpfs_mode = json.mode.unwrap_or_default();
-    if mount.tmpfs_mode > MODE_MAX {
-        return Err(HttpError::field(
-            &format!("{path}.Mode"),
-            "invalid file mode: expected 0 to 4095 (07777)",
-        ));
-    }
     Ok(())
 }
 

@@ -120,7 +120,7 @@ fn description_json(description: &NodeDescription, tls: &TlsInfo) -> types::Node
             nano_cpus: Some(signed(resources.nano_cpus)),
             memory_bytes: Some(signed(resources.memory_bytes)),
             pids: None,
-            generic_resources: generic_json(&resources.generic),
+            generic_resources: generic_json(&resources.generic, engine),
         }),
         engine: Some(EngineDescription {
             engine_version: Some(engine.version.clone()),

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use shoal_core::model::{FieldOverride, Notation};
 
+use crate::decode::is_neutral;
 use crate::error::HttpError;
 use shoal_api_types::{Map, SeLinuxContext, ServiceSpec};
 
@@ -40,6 +41,10 @@ const KEPT_IF_EMPTY: [&str; 9] = [
 /// Fields whose spelling, order or precision the model does not keep.
 const VERBATIM: [&str; 7] =
     ["ConfigName", "Constraints", "GID", "GenericResources", "MaxFailureRatio", "SecretName", "UID"];
+
+/// Ends of the paths of fields that the model holds only in part, or in a normalized form.
+const PARTIAL: [&str; 7] =
+    ["/Aliases", "/File/Mode", "/File/Name", "/Hosts", "/MaxReplicas", "/Pids", "/TmpfsOptions/Mode"];
 
 /// Serializes a spec for [`record`], omitting its labels and driver options. Those read back
 /// unchanged, and parsing them again would use many times their size in memory.
@@ -111,6 +116,9 @@ impl Recorder {
             (Value::Object(_), Value::Null) if KEPT_IF_EMPTY.contains(&name) => {
                 self.add(pointer, Some(rendered), &json!({}));
                 self.compare(pointer, name, written, &json!({}));
+            }
+            _ if PARTIAL.iter().any(|end| pointer.ends_with(end)) && !is_neutral(written) => {
+                self.add(pointer, Some(rendered), written);
             }
             (_, Value::Null) => {}
             _ if VERBATIM.contains(&name) => self.add(pointer, Some(rendered), written),

@@ -8,7 +8,7 @@ use shoal_core::model::{
     UpdateOrder,
 };
 
-use super::{check_count, count, duration, name_of, nanos, non_default, parse_name, signed};
+use super::{check_count, count, duration, name_of, nanos, non_default, parse_name, short, signed};
 use crate::error::HttpError;
 use shoal_api_types::{self as types, SpreadOver};
 
@@ -26,8 +26,8 @@ const UPDATE_ACTIONS: [(&str, FailureAction); 3] = [
 ];
 /// Upper bound for counts that need no tighter limit, because large values use no resources.
 const NUMBER_MAX: u64 = u32::MAX as u64;
-/// Node attributes, other than labels, that a placement preference can spread over.
-const SPREAD_ATTRIBUTES: [&str; 4] = ["node.id", "node.hostname", "node.platform.os", "node.platform.arch"];
+/// Maximum length of a spread descriptor.
+const SPREAD_BYTES_MAX: usize = 1_024;
 
 /// Converts and validates a restart policy. Missing fields get Docker's defaults.
 pub(super) fn restart(path: &str, json: Option<types::RestartPolicy>) -> Result<RestartPolicy, HttpError> {
@@ -51,13 +51,8 @@ pub(super) fn restart_json(restart: &RestartPolicy, has_window: bool) -> types::
     }
 }
 
-/// Converts and validates update or rollback settings. A rollback cannot itself be rolled back.
-pub(super) fn update(
-    path: &str,
-    json: types::UpdateConfig,
-    is_rollback: bool,
-) -> Result<UpdateConfig, HttpError> {
-    let actions = if is_rollback { &UPDATE_ACTIONS[..2] } else { &UPDATE_ACTIONS[..] };
+/// Converts and validates update or rollback settings.
+pub(super) fn update(path: &str, json: types::UpdateConfig) -> Result<UpdateConfig, HttpError> {
     let ratio = json.max_failure_ratio.unwrap_or_default();
     if !(0.0..=1.0).contains(&ratio) {
         return Err(HttpError::field(
@@ -73,7 +68,7 @@ pub(super) fn update(
         failure_action: parse_name(
             &format!("{path}.FailureAction"),
             json.failure_action.as_deref(),
-            actions,
+            &UPDATE_ACTIONS,
         )?,
         monitor: monitor.unwrap_or_else(|| UpdateConfig::default().monitor),
         // The ratio was checked above, so this is at most one million.
@@ -114,18 +109,7 @@ pub(super) fn placement(path: &str, json: types::Placement) -> Result<Placement,
     for (at, preference) in json.preferences.unwrap_or_default().into_iter().enumerate() {
         let path = format!("{path}.Preferences.{at}.Spread.SpreadDescriptor");
         let spread = preference.spread.and_then(|s| s.spread_descriptor).unwrap_or_default();
-        let is_label = ["node.labels.", "engine.labels."]
-            .iter()
-            .any(|prefix| spread.strip_prefix(prefix).is_some_and(|key| !key.is_empty()));
-        if !is_label && !SPREAD_ATTRIBUTES.contains(&spread.as_str()) {
-            return Err(HttpError::field(
-                &path,
-                format!(
-                    "unknown spread descriptor {spread:?}: expected node.labels.KEY or \
-                     engine.labels.KEY"
-                ),
-            ));
-        }
+        short(&path, &spread, SPREAD_BYTES_MAX)?;
         placement.preferences.push(Preference { spread });
     }
     for platform in json.platforms.unwrap_or_default() {

@@ -59,12 +59,6 @@ fn seccomp(path: &str, json: types::Seccomp) -> Result<Option<Seccomp>, HttpErro
     let profile = json.profile.unwrap_or_default();
     let mode = parse_name(&format!("{path}.Mode"), json.mode.as_deref(), &SECCOMP)?;
     let path = format!("{path}.Profile");
-    if mode != SeccompMode::Custom && !profile.is_empty() {
-        return Err(HttpError::field(
-            &path,
-            "a profile requires Mode custom: set that mode, or omit this field",
-        ));
-    }
     match mode {
         SeccompMode::Default => Ok(None),
         SeccompMode::Unconfined => Ok(Some(Seccomp::Unconfined)),

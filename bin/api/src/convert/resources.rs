@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use serde_json::json;
 use shoal_core::model::limits::{GENERIC_MAX, MEMORY_BYTES_MAX, NANO_CPUS_MAX, PIDS_MAX, PLACEMENTS_MAX};
-use shoal_core::model::{self, ResourceRequirements};
+use shoal_core::model::{self, EngineInfo, ResourceRequirements};
 
 use super::{check_count, count, non_default, signed};
 use crate::decode::reject;
@@ -25,17 +26,6 @@ pub(super) fn resources(path: &str, json: Option<Resources>) -> Result<ResourceR
     reject(&format!("{path}.SwapBytes"), json.swap_bytes.as_ref(), "not supported: omit this field")?;
     let limits = limits(&format!("{path}.Limits"), json.limits.unwrap_or_default())?;
     let reservations = reservations(&format!("{path}.Reservations"), json.reservations.unwrap_or_default())?;
-    for (what, limit, reserved) in [
-        ("NanoCPUs", limits.nano_cpus, reservations.nano_cpus),
-        ("MemoryBytes", limits.memory_bytes, reservations.memory_bytes),
-    ] {
-        if limit > 0 && reserved > limit {
-            return Err(HttpError::field(
-                &format!("{path}.Reservations.{what}"),
-                format!("the reservation {reserved} is above the limit {limit}: lower it or raise the limit"),
-            ));
-        }
-    }
     Ok(ResourceRequirements { limits, reservations })
 }
 
@@ -58,14 +48,9 @@ fn amounts(path: &str, cpus: Option<i64>, memory: Option<i64>) -> Result<model::
 }
 
 fn limits(path: &str, json: Limits) -> Result<model::Resources, HttpError> {
-    if json.generic_resources.is_some_and(|list| !list.is_empty()) {
-        return Err(HttpError::field(
-            &format!("{path}.GenericResources"),
-            "generic resources can be reserved, not limited: use Reservations",
-        ));
-    }
     let mut limits = amounts(path, json.nano_cpus, json.memory_bytes)?;
-    limits.pids = count(&format!("{path}.Pids"), json.pids, PIDS_MAX)?;
+    // As in Docker, -1 means unlimited.
+    limits.pids = count(&format!("{path}.Pids"), json.pids.filter(|pids| *pids != -1), PIDS_MAX)?;
     Ok(limits)
 }
 
@@ -110,21 +95,28 @@ pub(super) fn resources_json(resources: &ResourceRequirements) -> Option<Resourc
     let reservations = Reservations {
         nano_cpus: non_default(&signed(reserved.nano_cpus)),
         memory_bytes: non_default(&signed(reserved.memory_bytes)),
-        generic_resources: generic_json(&reserved.generic),
+        generic_resources: generic_json(&reserved.generic, &EngineInfo::default()),
     };
     Some(Resources { limits: Some(limits), reservations: Some(reservations), ..Resources::default() })
 }
 
-pub(super) fn generic_json(generic: &BTreeMap<String, u64>) -> Option<Vec<GenericResource>> {
-    let list: Vec<_> = generic
-        .iter()
-        .map(|(kind, number)| GenericResource {
-            discrete_resource_spec: Some(GenericResourceSpec {
-                kind: Some(kind.clone()),
-                value: Some(signed(*number)),
-            }),
-            named_resource_spec: None,
-        })
-        .collect();
+/// Lists generic resources by the names that `engine` reports for them, and the others by count.
+pub(super) fn generic_json(
+    generic: &BTreeMap<String, u64>,
+    engine: &EngineInfo,
+) -> Option<Vec<GenericResource>> {
+    let mut list = Vec::new();
+    for (kind, number) in generic {
+        let names: Vec<_> = engine.named_resources(kind).collect();
+        let unnamed = number.saturating_sub(names.len() as u64);
+        list.extend(names.iter().map(|name| GenericResource {
+            named_resource_spec: Some(json!({"Kind": kind, "Value": name})),
+            discrete_resource_spec: None,
+        }));
+        if unnamed > 0 || names.is_empty() {
+            let spec = GenericResourceSpec { kind: Some(kind.clone()), value: Some(signed(unnamed)) };
+            list.push(GenericResource { discrete_resource_spec: Some(spec), named_resource_spec: None });
+        }
+    }
     non_default(&list)
 }

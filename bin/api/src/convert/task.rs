@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
 use shoal_core::labels::{TASK_ROLE, TASK_TRAFFIC};
-use shoal_core::model::{PortConfig, Service, Slot, Task, TaskSpec, TaskState, TaskStatus};
+use shoal_core::model::{EngineInfo, PortConfig, Service, Slot, Task, TaskSpec, TaskState, TaskStatus};
 use shoal_core::orchestrator::hold_reason;
 use shoal_core::storage::pinned_volumes;
 use shoal_core::store::State;
@@ -12,6 +12,7 @@ use shoal_core::store::State;
 use super::network::{attachment_json, ingress_attachment};
 use super::non_default;
 use super::ports::port_json;
+use super::resources::generic_json;
 use super::service::task_spec_json;
 use crate::clock;
 use shoal_api_types::{self as types, ContainerStatus, PortStatus, version};
@@ -96,7 +97,9 @@ fn without_spec(task: &Task, state: &State) -> types::Task {
         status: Some(status_json(task, state)),
         desired_state: Some(desired_state(task, service).as_str().to_owned()),
         networks_attachments: non_default(&attachments.collect()),
-        generic_resources: None,
+        generic_resources: task
+            .node_id
+            .and_then(|_| generic_json(&task.spec.resources.reservations.generic, &EngineInfo::default())),
         job_iteration: job.and_then(|job| version(task.spec_version.min(job.task_spec_version))),
     }
 }

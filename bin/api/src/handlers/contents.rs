@@ -10,8 +10,8 @@ use shoal_core::store::{Expect, ObjectId, State, Write};
 use super::pick;
 use crate::body::{self, HttpResponse};
 use crate::context::Context;
-use crate::convert::content::{changed_labels, content_json, content_spec};
-use crate::decode::decode;
+use crate::convert::content::{changed_labels, content_json, content_spec, content_warning};
+use crate::decode::{decode, decode_with_warning};
 use crate::error::HttpError;
 use crate::query::{Filters, Query};
 use shoal_api_types::ContentCreated;
@@ -100,7 +100,9 @@ pub(crate) async fn create(
     kind: ContentKind,
     bytes: &[u8],
 ) -> Result<HttpResponse, HttpError> {
-    let spec = content_spec(kind, decode(bytes, "Spec")?)?;
+    let (json, unknown) = decode_with_warning(bytes, "Spec")?;
+    let warnings = unknown.into_iter().chain(content_warning(&json)).collect();
+    let spec = content_spec(kind, json)?;
     // The store only rejects an exact name match, which misses later versions once the first
     // version has been pruned.
     let has_versions =
@@ -111,7 +113,7 @@ pub(crate) async fn create(
     let id = context.with_rng(|rng| ContentId::random(rng));
     let create = Write::ContentCreate(Box::new(Content { meta: Meta::default(), id, spec }));
     context.propose(vec![Expect::Absent(ObjectId::Content(id))], vec![create]).await?;
-    Ok(body::json(StatusCode::CREATED, &ContentCreated { id: id.to_string() }))
+    Ok(body::json(StatusCode::CREATED, &ContentCreated { id: id.to_string(), warnings }))
 }
 
 /// `POST /secrets/{id}/update?version`. Only labels can change, but `docker stack deploy` sends the

@@ -366,8 +366,8 @@ fn invalid_container_values_are_rejected_by_field() {
         ("Healthcheck", json!({"Test": vec!["CMD"; 4_097]}), "Healthcheck.Test"),
         (
             "Mounts",
-            json!([{"Type": "tmpfs", "Target": "/t", "TmpfsOptions": {"Mode": 4_096}}]),
-            "Mounts.0.TmpfsOptions.Mode",
+            json!([{"Type": "tmpfs", "Target": "/t", "TmpfsOptions": {"SizeBytes": -1}}]),
+            "Mounts.0.TmpfsOptions.SizeBytes",
         ),
     ];
     for (field, value, named) in cases {

@@ -61,9 +61,12 @@ async fn inspected_specs_match_recorded_swarm_responses() {
         for task in tasks.as_array().unwrap().iter().filter(|task| task["ServiceID"] == *id) {
             assert_eq!(task["Spec"], case["spec"]["TaskTemplate"]);
         }
-        // Resubmitting the original request or the returned spec must be a no-op.
+        // Resubmitting the original request or the returned spec must be a no-op, except that a job
+        // runs again.
         for spec in [&case["request"], &case["spec"]] {
-            assert_eq!(update(&server, &id, "", spec).await.unwrap(), service);
+            let updated = update(&server, &id, "", spec).await.unwrap();
+            assert_eq!(updated["Spec"], service["Spec"]);
+            assert!(updated == service || !service["JobStatus"].is_null(), "{updated}");
         }
     }
 }
@@ -146,4 +149,59 @@ async fn assigned_port_is_kept_when_port_is_prepended() {
     spec["EndpointSpec"] = json!({"Ports": [{"TargetPort": 70}, {"TargetPort": 80}]});
     let ports = &update(&server, "db", "", &spec).await.unwrap()["Endpoint"]["Ports"];
     assert_eq!([&ports[0]["PublishedPort"], &ports[1]["PublishedPort"]], [30_001, 30_000]);
+}
+
+#[tokio::test]
+async fn settings_that_swarm_ignores_cause_warnings_and_read_back() {
+    let fake = Fake::native_manager();
+    let server = Server::start(&fake, None).await;
+    let mut spec = json!({
+        "Name": "agent",
+        "Mode": {"Global": {}},
+        "RollbackConfig": {"FailureAction": "rollback"},
+        "TaskTemplate": {
+            "ContainerSpec": {"Image": "app:1", "Privileged": true, "Hosts": ["nonsense", "10.0.0.1 a"]},
+            "Placement": {"MaxReplicas": 1, "Preferences": [{"Spread": {"SpreadDescriptor": "rack"}}]},
+        },
+    });
+    let created = server.call("POST", "/services/create", &spec.to_string()).await.json();
+    spec["Labels"] = json!({"a": "b"});
+    let path =
+        format!("/services/agent/update?version={}", inspect(&server, "agent").await["Version"]["Index"]);
+    let updated = server.call("POST", &path, &spec.to_string()).await.json();
+    for field in ["FailureAction", "Privileged", "Hosts", "MaxReplicas", "SpreadDescriptor"] {
+        for response in [&created, &updated] {
+            assert!(response["Warnings"].to_string().contains(field), "{field}: {response}");
+        }
+    }
+    let shown = inspect(&server, "agent").await["Spec"].clone();
+    for pointer in
+        ["/TaskTemplate/Placement", "/TaskTemplate/ContainerSpec/Hosts", "/RollbackConfig/FailureAction"]
+    {
+        assert_eq!(shown.pointer(pointer), spec.pointer(pointer), "{pointer}");
+    }
+    let task = fake.now().service_named("agent").unwrap().spec.task.clone();
+    assert_eq!((task.placement.max_replicas, &task.container.hosts[..]), (0, &["10.0.0.1 a".to_owned()][..]));
+}
+
+#[tokio::test]
+async fn unchanged_job_runs_again_unless_it_is_scheduled_or_opts_out() {
+    let server = Server::start(&Fake::native_manager(), None).await;
+    for (name, labels, reruns) in [
+        ("plain", json!({}), true),
+        ("once", json!({"shoal.job.rerun": "on-change"}), false),
+        ("yearly", json!({"shoal.schedule": "@yearly"}), false),
+    ] {
+        let task = json!({"ContainerSpec": {"Image": "app:1"}});
+        let spec = json!({"Name": name, "Labels": labels, "Mode": {"GlobalJob": {}}, "TaskTemplate": task});
+        create(&server, "services", &spec).await;
+        let before = inspect(&server, name).await;
+        let after = update(&server, name, "", &spec).await.unwrap();
+        assert_eq!(after["Spec"], before["Spec"]);
+        assert_eq!(
+            after["JobStatus"]["JobIteration"] != before["JobStatus"]["JobIteration"],
+            reruns,
+            "{name}"
+        );
+    }
 }
