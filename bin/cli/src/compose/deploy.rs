@@ -122,8 +122,8 @@ fn set_placement(spec: &mut Value, at: &At<'_>) -> Result<()> {
         let mut found = Vec::new();
         for preference in preferences.items()? {
             let mut fields = preference.fields()?;
-            let spread = fields.take("spread").ok_or_else(|| preference.error("spread is missing"))?;
-            found.push(json!({"Spread": {"SpreadDescriptor": spread.text()?}}));
+            let spread = fields.take("spread").map(|at| at.text()).transpose()?.unwrap_or_default();
+            found.push(json!({"Spread": {"SpreadDescriptor": spread}}));
             fields.finish()?;
         }
         put(spec, "TaskTemplate/Placement/Preferences", found);

@@ -156,7 +156,7 @@ impl Loader {
         let text = read_text(path, &mut self.budget).map_err(|error| file_error(path, error))?;
         let name: Arc<str> =
             if path == Path::new("-") { "stdin".into() } else { path.to_string_lossy().into() };
-        let mut root = parse(&name, &text, &mut self.budget)?;
+        let mut root = parse(&name, &text, &mut self.budget, &mut self.variables.warnings)?;
         if !matches!(root.data, Data::Map(_)) {
             let problem = "expected a map with top-level keys such as services".to_owned();
             return Err(ComposeError { location: root.location, path: String::new(), problem });

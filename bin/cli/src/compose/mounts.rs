@@ -86,7 +86,7 @@ fn long_volume(context: &mut Context<'_>, at: &At<'_>) -> Result<Value> {
     let mut mount = json!({"Target": target.text()?, "Type": kind.text()?});
     let source = fields.take("source");
     match (kind.text()?, &source) {
-        ("volume", source) => {
+        ("volume" | "", source) => {
             let source = source.as_ref().map(At::text).transpose()?.unwrap_or_default();
             named_volume(context, at, source, &mut mount)?;
         }
@@ -120,7 +120,7 @@ fn long_volume(context: &mut Context<'_>, at: &At<'_>) -> Result<Value> {
             put(&mut mount, "BindOptions/CreateMountpoint", true);
         }
         let _ = (bind.take("selinux"), bind.take("recursive"));
-        bind.finish()?;
+        context.tolerate(bind.finish());
     }
     if let Some(volume) = fields.take("volume") {
         let mut volume = volume.fields()?;
@@ -130,7 +130,7 @@ fn long_volume(context: &mut Context<'_>, at: &At<'_>) -> Result<Value> {
         if let Some(subpath) = volume.take("subpath") {
             put(&mut mount, "VolumeOptions/Subpath", subpath.text()?);
         }
-        volume.finish()?;
+        context.tolerate(volume.finish());
     }
     if let Some(tmpfs) = fields.take("tmpfs") {
         let mut tmpfs = tmpfs.fields()?;
@@ -138,11 +138,13 @@ fn long_volume(context: &mut Context<'_>, at: &At<'_>) -> Result<Value> {
         if let Some(size) = tmpfs.take("size") {
             put(&mut mount, "TmpfsOptions/SizeBytes", size.bytes()?);
         }
-        if let Some(mode) = tmpfs.take("mode") {
+        if let Some(mode) = tmpfs.take("mode")
+            && let Some(bits) = context.tolerate(mode.mode())
+        {
             context.warn_extension(&mode);
-            put(&mut mount, "TmpfsOptions/Mode", mode.mode()?);
+            put(&mut mount, "TmpfsOptions/Mode", bits);
         }
-        tmpfs.finish()?;
+        context.tolerate(tmpfs.finish());
     }
     fields.finish()?;
     Ok(mount)
@@ -152,6 +154,11 @@ fn long_volume(context: &mut Context<'_>, at: &At<'_>) -> Result<Value> {
 pub(super) fn tmpfs(context: &mut Context<'_>, at: &At<'_>) -> Result<Value> {
     let mut unknown = None;
     let (target, options) = at.text()?.split_once(':').unwrap_or((at.text()?, ""));
+    if !target.starts_with('/') {
+        return Err(
+            at.error(format!("invalid target {target:?}: expected an absolute path in the container"))
+        );
+    }
     let mut mount = json!({"Type": "tmpfs", "Target": target});
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option.split_once('=') {
@@ -179,6 +186,14 @@ pub(super) fn tmpfs(context: &mut Context<'_>, at: &At<'_>) -> Result<Value> {
     Ok(mount)
 }
 
+fn publish_mode<'a>(at: &At<'a>) -> Result<&'a str> {
+    let mode = at.text()?;
+    let is_known = ["", "host", "ingress"].iter().any(|known| known.eq_ignore_ascii_case(mode));
+    is_known
+        .then_some(mode)
+        .ok_or_else(|| at.error(format!("invalid mode {mode:?}: expected host or ingress")))
+}
+
 pub(super) fn port(context: &mut Context<'_>, at: &At<'_>) -> Result<Vec<Value>> {
     let (address, published, target, options) = match at.node.as_text() {
         Some(text) => {
@@ -191,9 +206,14 @@ pub(super) fn port(context: &mut Context<'_>, at: &At<'_>) -> Result<Vec<Value>>
         None => {
             let mut fields = at.fields()?;
             let _ = (fields.take("name"), fields.take("app_protocol"));
+            let mode = fields.take("mode").and_then(|at| context.tolerate(publish_mode(&at)));
             let mut take = |key| fields.take(key).map_or(Ok(""), |at| at.text());
-            let parts =
-                (take("host_ip")?, take("published")?, take("target")?, [take("protocol")?, take("mode")?]);
+            let parts = (
+                take("host_ip")?,
+                take("published")?,
+                take("target")?,
+                [take("protocol")?, mode.unwrap_or_default()],
+            );
             fields.finish()?;
             parts
         }

@@ -214,6 +214,48 @@ fn lossy_values_and_shoal_extensions_cause_warnings() {
 }
 
 #[test]
+fn invalid_yaml_that_docker_accepts_has_the_same_value() {
+    for (lines, expected) in [
+        ("command: [\n      a,\n    ]", json!(["a"])),
+        ("command: [a,#c\n      b]", json!(["a", "b"])),
+        ("command: [\"é\"]# c", json!(["é"])),
+        ("command: \"a\n    b\nc\"", json!(["a", "b", "c"])),
+        ("command: ['a''\n\nb']", json!(["a'\nb"])),
+        ("command: [\"é\", \"a\\'b\\\\'\\\"\"]", json!(["é", "a'b\\'\""])),
+        ("command: !other a", json!(["a"])),
+        ("command: a\n---\nother: [", json!(["a"])),
+    ] {
+        let project = read(&[("stack.yml", &format!("services:\n  a:\n    image: a\n    {lines}\n"))]);
+        assert_eq!(at(&project, "a", &format!("{CONTAINER}/Args")), &expected, "{lines}");
+    }
+    assert!(rejected("a: \"\\q\"").contains("stack.yml:1: while parsing a quoted scalar"));
+    assert!(rejected("a:\n  b: \"c\nd: e\n").contains("stack.yml:2: "));
+}
+
+#[test]
+fn invalid_values_that_docker_ignores_cause_warnings_and_have_no_effect() {
+    let convert = |key: &str| {
+        let service = format!("image: a, volumes: ['/a:/a'], {key}");
+        read(&[("stack.yml", &format!("services: {{a: {{{service}}}}}\nsecrets: {{s: {{external: true}}}}"))])
+    };
+    for (key, without) in [
+        ("shm_size: lots", ""),
+        ("security_opt: ['seccomp:missing.json']", ""),
+        ("security_opt: ['label:nested']", ""),
+        ("tmpfs: '/run:size=50%'", ""),
+        ("tmpfs: run", ""),
+        ("tmpfs: /a", ""),
+        ("secrets: [{source: s, other: 1}]", "secrets: [s]"),
+        ("ports: [{target: 80, mode: other}]", "ports: [{target: 80}]"),
+    ] {
+        let project = convert(key);
+        let warnings = &project.warnings;
+        assert!(matches!(&warnings[..], [one] if one.contains("ignored, as in")), "{key}: {warnings:?}");
+        assert_eq!(project.services[0].spec, convert(without).services[0].spec, "{key}");
+    }
+}
+
+#[test]
 fn excessive_expansion_or_nesting_is_rejected() {
     let lines = |count: usize, line: &dyn Fn(usize) -> String| {
         (1..=count).map(|n| line(n) + "\n").collect::<String>()

@@ -1,10 +1,10 @@
 //! YAML tree with a source location for every node. Scalars are kept as text, because the meaning
 //! of a value such as `010` depends on its key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use saphyr_parser::{Event, Parser, ScalarStyle, Tag};
+use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Tag};
 
 use super::budget::Budget;
 use super::error::{ComposeError, Result, SourcePosition};
@@ -13,9 +13,11 @@ use super::error::{ComposeError, Result, SourcePosition};
 const DEPTH_MAX: usize = 64;
 /// Approximate memory use of one YAML node in bytes, excluding its text.
 pub(super) const NODE_BYTES: usize = 128;
-/// Number of spaces added to an under-indented line of a flow collection.
+/// Number of spaces added to an under-indented line of a flow collection or a quoted string.
 const EXTRA_INDENT: usize = 32;
-/// Maximum number of times that a file is parsed again after indenting an under-indented line.
+/// Maximum number of bytes that the correction of one quoted string adds.
+const CORRECTION_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of times that a file is parsed again after a correction.
 const RETRIES_MAX: usize = 200;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,44 +101,92 @@ impl Node {
     }
 }
 
-/// Parses a file that contains a single YAML document.
+/// Parses the first YAML document of a file.
 ///
-/// Unlike the YAML specification, the Docker CLI accepts any indentation inside `[…]` and `{…}`.
-/// Leading spaces are insignificant there, so such lines are indented and the file is parsed again.
-pub(crate) fn parse(file: &Arc<str>, text: &str, budget: &mut Budget) -> Result<Node> {
-    let mut text = text.to_owned();
+/// The Docker CLI accepts some text that the YAML specification forbids. Such text is corrected,
+/// and the file is parsed again.
+pub(crate) fn parse(
+    file: &Arc<str>,
+    text: &str,
+    budget: &mut Budget,
+    warnings: &mut BTreeSet<String>,
+) -> Result<Node> {
+    let mut text = text.trim_start_matches('\u{feff}').to_owned();
     let (mut first_error, mut retries) = (None, 0);
     loop {
         let before = budget.clone();
-        let error = match parse_strictly(file, &text, budget) {
-            Ok(root) => return Ok(root),
-            Err(error) => error,
+        let mut builder = Builder {
+            file,
+            open: Vec::new(),
+            root: None,
+            anchors: BTreeMap::new(),
+            budget,
+            warnings: BTreeSet::new(),
         };
+        let Some(syntax) = builder.read(&text)? else {
+            warnings.append(&mut builder.warnings);
+            let start = SourcePosition { file: Arc::clone(file), line: 1 };
+            return Ok(builder.root.unwrap_or_else(|| Node::new(&start, Data::Map(Vec::new()))));
+        };
+        // If corrections do not help, a bracket or quote is probably unclosed. Report the first
+        // error, which is closest to it.
+        let first = first_error.get_or_insert_with(|| builder.error(syntax.marker().line(), syntax.info()));
         *budget = before;
         retries += 1;
-        let line = error.location.line;
-        let is_indentation =
-            matches!(&*error.problem, "invalid indentation" | "invalid indentation in flow construct");
-        // If indenting does not help, a bracket is probably unclosed. Report the first error, which
-        // is closest to that bracket.
-        let first = first_error.get_or_insert(error);
-        if !is_indentation || retries > RETRIES_MAX || budget.spend(text.len()).is_err() {
+        if retries > RETRIES_MAX || budget.spend(text.len()).is_err() || correct(&mut text, &syntax).is_none()
+        {
             return Err(first.clone());
         }
-        let start = text.split_inclusive('\n').take(line.saturating_sub(1)).map(str::len).sum();
-        text.insert_str(start, &" ".repeat(EXTRA_INDENT));
     }
 }
 
-fn parse_strictly(file: &Arc<str>, text: &str, budget: &mut Budget) -> Result<Node> {
-    let mut builder = Builder { file, open: Vec::new(), root: None, anchors: BTreeMap::new(), budget };
-    let mut parser = Parser::new_from_str(text.trim_start_matches('\u{feff}'));
-    while let Some(next) = parser.next_event() {
-        let (event, span) = next.map_err(|error| builder.error(error.marker().line(), error.info()))?;
-        builder.take(event, span.start.line())?;
+/// Rewrites the text at `error` to valid YAML that means what the Docker CLI reads. Returns `None`
+/// if the Docker CLI rejects it too. No line is added or removed.
+fn correct(text: &mut String, error: &ScanError) -> Option<()> {
+    let line: usize =
+        text.split_inclusive('\n').take(error.marker().line().saturating_sub(1)).map(str::len).sum();
+    let column = || Some(line + text[line..].char_indices().nth(error.marker().col())?.0);
+    match error.info() {
+        // Leading spaces are insignificant inside `[…]` and `{…}`.
+        "invalid indentation" | "invalid indentation in flow construct" => {
+            text.insert_str(line, &" ".repeat(EXTRA_INDENT));
+        }
+        "comments must be separated from other tokens by whitespace" => {
+            let at = column().filter(|at| text[*at..].starts_with('#'))?;
+            text.insert(at, ' ');
+        }
+        "invalid indentation in quoted scalar"
+        | "while parsing a quoted scalar, found unknown escape character" => {
+            let start = column()?;
+            let (length, corrected) = correct_quoted(&text[start..])?;
+            text.replace_range(start..start + length, &corrected);
+        }
+        _ => return None,
     }
-    let start = SourcePosition { file: Arc::clone(file), line: 1 };
-    Ok(builder.root.unwrap_or_else(|| Node::new(&start, Data::Map(Vec::new()))))
+    Some(())
+}
+
+/// Indents the continuation lines of the quoted string at the start of `text`, and replaces the
+/// escape `\'`. Returns the string's length and its replacement, or `None` if nothing changes.
+fn correct_quoted(text: &str) -> Option<(usize, String)> {
+    let mut chars = text.char_indices().peekable();
+    let (_, quote) = chars.next().filter(|(_, first)| matches!(first, '"' | '\''))?;
+    let mut corrected = String::from(quote);
+    while let Some((at, next)) = chars.next() {
+        corrected.push(next);
+        match (quote, next) {
+            (_, '\n') => corrected.push_str(&" ".repeat(EXTRA_INDENT)),
+            ('"', '\\') if chars.peek().is_some_and(|(_, it)| *it == '\'') => drop(corrected.pop()),
+            ('"', '\\') => corrected.extend(chars.next_if(|(_, it)| *it != '\n').map(|(_, it)| it)),
+            ('\'', '\'') if chars.next_if(|(_, it)| *it == '\'').is_some() => corrected.push('\''),
+            _ if next == quote => return (corrected != text[..=at]).then_some((at + 1, corrected)),
+            _ => {}
+        }
+        if corrected.len() > at + CORRECTION_BYTES_MAX {
+            return None;
+        }
+    }
+    None
 }
 
 /// A list or map that is still being parsed.
@@ -157,9 +207,30 @@ struct Builder<'a> {
     root: Option<Node>,
     anchors: BTreeMap<usize, Node>,
     budget: &'a mut Budget,
+    warnings: BTreeSet<String>,
 }
 
 impl Builder<'_> {
+    /// Builds the tree of the first document. Returns the syntax error that stopped it, if any.
+    fn read(&mut self, text: &str) -> Result<Option<ScanError>> {
+        let mut parser = Parser::new_from_str(text);
+        while let Some(next) = parser.next_event() {
+            match next {
+                Err(error) => return Ok(Some(error)),
+                Ok((Event::DocumentStart(_), span)) if self.root.is_some() => {
+                    self.warn(span.start.line(), "ignoring everything after the first YAML document");
+                    break;
+                }
+                Ok((event, span)) => self.take(event, span.start.line())?,
+            }
+        }
+        Ok(None)
+    }
+
+    fn warn(&mut self, line: usize, problem: &str) {
+        self.warnings.insert(self.error(line, problem).to_string());
+    }
+
     fn error(&self, line: usize, problem: &str) -> ComposeError {
         let location = SourcePosition { file: Arc::clone(self.file), line };
         ComposeError { location, path: String::new(), problem: problem.to_owned() }
@@ -173,7 +244,7 @@ impl Builder<'_> {
         let location = SourcePosition { file: Arc::clone(self.file), line };
         match event {
             Event::Scalar(text, style, anchor, tag) => {
-                let mark = self.mark(tag.as_deref(), line)?;
+                let mark = self.mark(tag.as_deref(), line);
                 let is_plain =
                     style == ScalarStyle::Plain && !tag.is_some_and(|tag| tag.is_yaml_core_schema());
                 let is_null = is_plain && matches!(&*text, "" | "~" | "null" | "Null" | "NULL");
@@ -214,14 +285,14 @@ impl Builder<'_> {
         }
     }
 
-    fn mark(&self, tag: Option<&Tag>, line: usize) -> Result<MergeTag> {
-        match tag {
-            None => Ok(MergeTag::Merge),
-            Some(tag) if tag.is_yaml_core_schema() => Ok(MergeTag::Merge),
-            Some(tag) if tag.suffix == "reset" => Ok(MergeTag::Reset),
-            Some(tag) if tag.suffix == "override" => Ok(MergeTag::Override),
-            Some(tag) => {
-                Err(self.error(line, &format!("unknown tag {:?}: expected !reset or !override", tag.suffix)))
+    fn mark(&mut self, tag: Option<&Tag>, line: usize) -> MergeTag {
+        match tag.filter(|tag| !tag.is_yaml_core_schema()).map(|tag| tag.suffix.as_str()) {
+            None => MergeTag::Merge,
+            Some("reset") => MergeTag::Reset,
+            Some("override") => MergeTag::Override,
+            Some(other) => {
+                self.warn(line, &format!("ignoring unknown tag {other:?}: expected !reset or !override"));
+                MergeTag::Merge
             }
         }
     }
@@ -238,7 +309,7 @@ impl Builder<'_> {
                 self.error(location.line, &format!("YAML is nested more than {DEPTH_MAX} levels deep"))
             );
         }
-        let mark = self.mark(tag, location.line)?;
+        let mark = self.mark(tag, location.line);
         self.spend(NODE_BYTES, location.line)?;
         let node = Node { location, mark, data };
         self.open.push(Open { node, anchor, key: None, keys: BTreeMap::new(), merged: Vec::new() });
@@ -277,10 +348,8 @@ impl Builder<'_> {
         }
         let line = node.location.line;
         let Some(open) = self.open.last_mut() else {
-            return match self.root.replace(node) {
-                None => Ok(()),
-                Some(_) => Err(self.error(line, "found a second document: expected a single YAML document")),
-            };
+            self.root = Some(node);
+            return Ok(());
         };
         match &mut open.node.data {
             Data::List(items) => items.push(node),
