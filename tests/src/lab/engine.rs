@@ -19,6 +19,8 @@ pub struct Engine {
     /// A directory with `dockerd` and its helper programs, searched before `PATH`.
     pub bin_dir: Option<PathBuf>,
     pub image_store: ImageStore,
+    /// The engine's `node-generic-resources`, such as `gpu=A` or `ssd=3`.
+    pub generic_resources: Vec<String>,
 }
 
 impl Engine {
@@ -36,7 +38,7 @@ impl Engine {
             Ok("containerd") => ImageStore::Containerd,
             Ok(other) => bail!("invalid SHOAL_LAB_IMAGE_STORE {other:?}: expected classic or containerd"),
         };
-        Ok(Self { bin_dir, image_store })
+        Ok(Self { bin_dir, image_store, ..Self::default() })
     }
 
     /// Returns the `PATH` for the engine, with `bin_dir` first.
@@ -47,10 +49,14 @@ impl Engine {
 
     /// Returns the content of the engine's `daemon.json`.
     pub(super) fn config(&self) -> Value {
-        match self.image_store {
+        let mut config = match self.image_store {
             ImageStore::Classic => json!({"storage-driver": "overlay2"}),
             ImageStore::Containerd => json!({"features": {"containerd-snapshotter": true}}),
+        };
+        if !self.generic_resources.is_empty() {
+            config["node-generic-resources"] = json!(self.generic_resources);
         }
+        config
     }
 
     /// Checks that the engine's `/info` reports the selected image store, because old engines

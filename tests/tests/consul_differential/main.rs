@@ -7,13 +7,11 @@ mod compare;
 mod grammar;
 mod server;
 
-use std::ops::RangeInclusive;
-
 use anyhow::{Context as _, Result, ensure};
 use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
-use shoal_tests::consul;
 use shoal_tests::markdown::repository;
+use shoal_tests::{consul, seeds};
 
 use self::compare::Comparison;
 use self::grammar::Grammar;
@@ -31,14 +29,8 @@ fn responses_match_consul() -> Result<()> {
     }
     let text = std::fs::read_to_string(repository().join("tests/tests/consul_differential/requests.txt"))?;
     let grammar = Grammar::parse(&text)?;
-    seeds()?.try_for_each(|seed| run(&grammar, seed).with_context(|| format!("SHOAL_CONSUL_SEEDS={seed}")))
-}
-
-fn seeds() -> Result<RangeInclusive<u64>> {
-    let text = std::env::var("SHOAL_CONSUL_SEEDS").unwrap_or_else(|_| "1".to_owned());
-    let (first, last) = text.split_once('-').unwrap_or((&text, &text));
-    let invalid = || format!("invalid SHOAL_CONSUL_SEEDS {text:?}: expected N or FIRST-LAST");
-    Ok(first.parse().with_context(invalid)?..=last.parse().with_context(invalid)?)
+    seeds::from_env("SHOAL_CONSUL_SEEDS")?
+        .try_for_each(|seed| run(&grammar, seed).with_context(|| format!("SHOAL_CONSUL_SEEDS={seed}")))
 }
 
 fn run(grammar: &Grammar<'_>, seed: u64) -> Result<()> {
