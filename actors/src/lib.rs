@@ -41,6 +41,7 @@
 
 pub mod api;
 pub mod autoscaler;
+pub mod backup;
 mod cache_file;
 pub mod clock;
 pub mod discovery;

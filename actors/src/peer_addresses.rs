@@ -23,6 +23,8 @@ struct PeerAddressesState {
     /// The endpoint is given each new list of managers. It accepts only the listed nodes as
     /// managers.
     endpoint: Option<Endpoint>,
+    /// Whether managers that are known only through gossip are skipped.
+    ignores_gossip: bool,
     /// Lookup counter, used to alternate between a node's two candidate addresses.
     turn: usize,
 }
@@ -66,8 +68,18 @@ impl PeerAddresses {
         }
         let changed = inner.managers != managers;
         inner.managers = managers;
+        inner.ignores_gossip = false;
         self.managers_changed.notify_waiters();
         changed
+    }
+
+    /// Switches to the managers of a restored cluster. Until the next list arrives, no time is spent
+    /// on the lost managers, which gossip still knows.
+    pub fn replace_managers(&self, managers: &[ManagerAddr]) {
+        self.set_managers(managers);
+        let mut inner = self.lock();
+        inner.manager_keys.clear();
+        (inner.leader, inner.ignores_gossip) = (None, true);
     }
 
     #[must_use]
@@ -150,7 +162,8 @@ impl PeerAddresses {
         let (membership, listed, leader) = {
             let inner = self.lock();
             let listed = inner.managers.keys().copied().filter(|_| !is_injected(Bug::ManagerRoleNotVerified));
-            (inner.membership.clone(), listed.collect::<Vec<_>>(), inner.leader)
+            let membership = inner.membership.clone().filter(|_| !inner.ignores_gossip);
+            (membership, listed.collect::<Vec<_>>(), inner.leader)
         };
         let view = membership.map(|membership| membership.view());
         let is_manager =

@@ -76,6 +76,7 @@ pub use consensus::Leadership;
 pub use election::retained_vote::{forget, retain_vote};
 pub use error::{KeyError, MembershipError, OpenError, ProposeError, StartError};
 pub use handle::RaftHandle;
+pub use log::backup;
 pub use log::frame::encryption_key_id;
 pub use log::inspect;
 pub use log::key::{DataKey, KeyId};

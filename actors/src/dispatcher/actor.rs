@@ -33,6 +33,7 @@ use crate::metrics::definitions::DispatcherMetrics;
 use crate::peer_addresses::PeerAddresses;
 use shoal_raft::RaftHandle;
 
+use super::checkpoints::Checkpoints;
 use super::convert::{self, Outgoing};
 use super::probe::Challenges;
 
@@ -74,6 +75,7 @@ struct Leading {
     streams: BTreeMap<NodeId, Stream>,
     next_tick: Instant,
     packets: PacketWatch,
+    checkpoints: Checkpoints,
 }
 
 impl Leading {
@@ -163,6 +165,7 @@ impl DispatcherActor {
         }
         self.stopping.remove(&node);
         leading.streams.insert(node, Stream { session, outbox });
+        leading.checkpoints.forget(node);
         let (generation, heartbeat) = (leading.generation, leading.dispatcher.heartbeat());
         // Defer the initial messages so that the reply is sent first.
         ctx.run_later(Duration::ZERO, move |actor, ctx| {
@@ -336,6 +339,11 @@ impl DispatcherActor {
             tracing::warn!(node = %declared.node, name, state = ?declared.state, reason = %declared.reason, "node is unreachable");
             self.parts.metrics.declared_down.inc();
         }
+        for (node, checkpoint) in leading.checkpoints.due(&state, leading.streams.keys().copied()) {
+            if supports(&self.parts.endpoint, node, Feature::Backups) {
+                leading.send(node, Outgoing::Other(ToNode::Checkpoint(checkpoint)));
+            }
+        }
         leading.next_tick = timer_slots::end_of(leading.dispatcher.next_tick(now));
         let tick = leading.next_tick.saturating_duration_since(Instant::now());
         let generation = leading.generation;
@@ -405,6 +413,7 @@ impl Handler<SetLeading> for DispatcherActor {
             streams: BTreeMap::new(),
             next_tick: Instant::now(),
             packets: PacketWatch::default(),
+            checkpoints: Checkpoints::default(),
         });
         self.tick(ctx);
     }

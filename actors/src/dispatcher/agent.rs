@@ -56,6 +56,8 @@ pub enum ClusterUpdate {
     },
     /// This node must renew its certificate now.
     Renew,
+    /// The encrypted checkpoint that this node must keep for a restore from a backup.
+    Checkpoint(Vec<u8>),
     /// Another host with the same node ID is running at this address.
     Duplicate(SocketAddr),
     Removed,
@@ -94,6 +96,8 @@ pub struct AgentStatus {
     pub leader: Option<NodeId>,
     /// Number of sessions opened so far.
     pub sessions: u64,
+    /// When the last session ended.
+    pub closed_at: Option<Instant>,
     /// The error of the last failed attempt. Cleared when a session opens.
     pub error: String,
     /// Whether a manager has presented a certificate from an unknown CA since the last session.
@@ -137,7 +141,9 @@ impl Agent {
             if publish.borrow().leader.is_some() {
                 search.found();
             }
-            publish.send_modify(|status| status.leader = None);
+            publish.send_modify(|status| {
+                status.closed_at = status.leader.take().map(|_| Instant::now()).or(status.closed_at);
+            });
             let mut hinted = false;
             match ended {
                 Ended::Stop => return,
@@ -432,6 +438,10 @@ impl Agent {
             ToNode::Cluster { managers, role, removed } => {
                 self.addresses.set_managers(&managers);
                 let _ = self.updates.send(ClusterUpdate::Member { role, removed }).await;
+                Ok(())
+            }
+            ToNode::Checkpoint(checkpoint) => {
+                let _ = self.updates.send(ClusterUpdate::Checkpoint(checkpoint)).await;
                 Ok(())
             }
             ToNode::ManagerKeys(keys) => {

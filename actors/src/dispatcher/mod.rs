@@ -3,6 +3,7 @@
 
 mod actor;
 mod agent;
+mod checkpoints;
 mod convert;
 #[cfg(fuzzing)]
 pub mod fuzzing;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::model::{
-    Cluster, KeyDigest, Node, NodeDescription, NodeId, NodeSpec, NodeState, NodeStatus, Role,
+    Cluster, KeyDigest, Node, NodeDescription, NodeId, NodeSpec, NodeState, NodeStatus, Role, Timestamp,
 };
 use shoal_core::store::{ApplyError, Command, Expect, ObjectId, State, Write};
 use shoal_core::version::{self, Feature, ShoalVersion};
@@ -164,7 +164,7 @@ impl CaServer {
             if role_of(cluster, &request.token) != Some(role) {
                 return Err(JoinRejection::BadToken);
             }
-            let joined = self.sign(&state, cluster, request.node_id, role, &request.csr_der)?;
+            let joined = sign(&state, cluster, (request.node_id, role), &request.csr_der, (self.clock)())?;
             let key = Some(issued_key(&joined)?).filter(|_| records_key);
             match self.admit(request, role, key, cluster.meta.spec_version).await {
                 Ok(true) => return Ok(joined),
@@ -265,7 +265,7 @@ impl CaServer {
                 JoinRejection::Unavailable(format!("failed to remove the node from the raft voters: {error}"))
             })?;
         }
-        let joined = self.sign(&state, cluster, id, role, &request.csr_der)?;
+        let joined = sign(&state, cluster, (id, role), &request.csr_der, (self.clock)())?;
         let mut command = Command { at: (self.clock)(), ..Command::default() };
         if node.role != role {
             command.expects.push(Expect::SpecVersion(ObjectId::Node(id), node.meta.spec_version));
@@ -286,35 +286,34 @@ impl CaServer {
         tracing::info!(node = %id, %role, "certificate renewed");
         Ok(joined)
     }
+}
 
-    fn sign(
-        &self,
-        state: &State,
-        cluster: &Cluster,
-        node_id: NodeId,
-        role: Role,
-        csr_der: &[u8],
-    ) -> Result<Joined, JoinRejection> {
-        let bad = |error: ca::CaError| JoinRejection::BadCsr(error.to_string());
-        // During a CA rotation, certificates are issued by the next root.
-        let next = state.root_rotation().and_then(|rotation| rotation.next.as_ref());
-        let root = next.map_or(&cluster.root_ca, |next| &next.ca);
-        let ca = CertificateAuthority::load(root).map_err(bad)?;
-        let now = (self.clock)();
-        let until = now.plus(cluster.spec.ca.node_cert_expiry);
-        let identity = shoal_net::Identity { node_id, role, cluster_id: cluster.id, as_of: state.applied() };
-        let mut cert_der = ca.sign(csr_der, &identity, now, until).map_err(bad)?;
-        let managers = state
-            .nodes()
-            .filter_map(|n| Some(ManagerAddr { node_id: n.id, addr: n.manager.as_ref()?.addr.clone() }))
-            .collect();
-        let mut ca_der = cluster.root_ca.cert_der.clone();
-        if let Some(next) = next {
-            cert_der.extend(&next.cross_signed);
-            ca_der.extend(&next.ca.cert_der);
-        }
-        Ok(Joined { cluster_id: cluster.id, node_id, role, cert_der, ca_der, managers })
+/// Issues a certificate as of `state`.
+pub(crate) fn sign(
+    state: &State,
+    cluster: &Cluster,
+    (node_id, role): (NodeId, Role),
+    csr_der: &[u8],
+    now: Timestamp,
+) -> Result<Joined, JoinRejection> {
+    let bad = |error: ca::CaError| JoinRejection::BadCsr(error.to_string());
+    // During a CA rotation, certificates are issued by the next root.
+    let next = state.root_rotation().and_then(|rotation| rotation.next.as_ref());
+    let root = next.map_or(&cluster.root_ca, |next| &next.ca);
+    let ca = CertificateAuthority::load(root).map_err(bad)?;
+    let until = now.plus(cluster.spec.ca.node_cert_expiry);
+    let identity = shoal_net::Identity { node_id, role, cluster_id: cluster.id, as_of: state.applied() };
+    let mut cert_der = ca.sign(csr_der, &identity, now, until).map_err(bad)?;
+    let managers = state
+        .nodes()
+        .filter_map(|n| Some(ManagerAddr { node_id: n.id, addr: n.manager.as_ref()?.addr.clone() }))
+        .collect();
+    let mut ca_der = cluster.root_ca.cert_der.clone();
+    if let Some(next) = next {
+        cert_der.extend(&next.cross_signed);
+        ca_der.extend(&next.ca.cert_der);
     }
+    Ok(Joined { cluster_id: cluster.id, node_id, role, cert_der, ca_der, managers })
 }
 
 fn issued_key(joined: &Joined) -> Result<KeyDigest, JoinRejection> {

@@ -4,4 +4,5 @@ mod ca_server;
 mod join;
 
 pub use ca_server::CaServer;
+pub(crate) use ca_server::sign;
 pub use join::{JoinError, JoinParams, join, renew};

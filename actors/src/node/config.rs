@@ -5,13 +5,15 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use shoal_core::doctor::HostFacts;
 use shoal_core::model::NodeId;
-use shoal_core::task::Controller;
+use shoal_core::task::{BoxFuture, Controller};
 use shoal_core::time_scale::TimeScale;
 use shoal_net::gossip::{GossipConfig, Membership};
 use shoal_raft::disk::Disk;
 
 use crate::autoscaler::FetchMetric;
+use crate::backup::BackupConfig;
 use crate::clock::Clock;
 use crate::discovery::ProbeCheck;
 use crate::engine::EngineConnector;
@@ -26,6 +28,9 @@ pub type ControllerFactory = Arc<dyn Fn(NodeId) -> Arc<dyn Controller> + Send + 
 
 /// Creates a node's gossip membership once it is in a cluster.
 pub type MembershipFactory = Arc<dyn Fn(GossipConfig) -> Arc<dyn Membership> + Send + Sync>;
+
+/// Gathers facts about the host for `shoal doctor`. The argument is whether the node uses IPv6.
+pub type InspectHost = Arc<dyn Fn(bool) -> BoxFuture<'static, Result<HostFacts, String>> + Send + Sync>;
 
 /// Configuration of a node.
 pub struct NodeConfig {
@@ -48,6 +53,7 @@ pub struct NodeConfig {
     pub socket: shoal_net::EndpointConfig,
     /// Replacements for the storage in the data directory.
     pub storage: Storage,
+    pub backups: BackupConfig,
     /// Concurrency limits of the task runner.
     pub limits: Limits,
     /// Replacement for gossip, used in large simulations.
@@ -61,6 +67,8 @@ pub struct NodeConfig {
     pub api_sockets: Option<ApiSockets>,
     /// Runs the catalog's HTTP and TCP checks. If `None`, they are critical.
     pub probe: Option<ProbeCheck>,
+    /// `None` if the node does not run on a real host.
+    pub inspect_host: Option<InspectHost>,
     /// Metrics configuration. If `None`, no metrics are collected.
     pub measures: Option<MetricsConfig>,
     /// Multiplier for heartbeats and timeouts. Must be the same on all nodes of the cluster.

@@ -31,7 +31,7 @@ const RETRY_MAX: Duration = Duration::from_secs(4);
 /// Maximum number of peers contacted per round.
 const PEERS_MAX: usize = 16;
 
-async fn instance_at(endpoint: &Endpoint, node: NodeId, addr: SocketAddr) -> Option<Instance> {
+pub(super) async fn instance_at(endpoint: &Endpoint, node: NodeId, addr: SocketAddr) -> Option<Instance> {
     let peer = Peer { node_id: Some(node), addr };
     codec::decode(&endpoint.call(&peer, Kind::Instance, Vec::new(), CALL_TIMEOUT).await.ok()?).ok()
 }

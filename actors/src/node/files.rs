@@ -30,6 +30,14 @@ const NODE: &str = "node.bin";
 const RESET_KEY: &str = "reset.key";
 const ADDRESS: &str = "address.bin";
 const LISTEN: &str = "listen.bin";
+/// The node's encrypted checkpoint.
+pub(super) const CHECKPOINT: &str = "checkpoint.bin";
+/// The first index of the restored cluster that the node follows.
+pub(super) const EPOCH: &str = "epoch.bin";
+/// Marker: the `force-new-cluster` setting has been used. It survives leaving the cluster.
+pub(super) const FORCED: &str = "forced";
+/// Marker: the Raft files belong to a restore that may not have taken effect.
+pub(super) const RESTORING: &str = "restoring";
 const LISTEN_REMEDY: &str = "to recover, delete the file and set the address with --listen";
 const CA_REMEDY: &str = "to recover, copy identity/ca.crt from another node of the cluster";
 
@@ -115,6 +123,24 @@ impl Files {
 
     pub(super) fn tasks(&self) -> PathBuf {
         self.root.join(RedbTaskStore::FILE)
+    }
+
+    pub(super) fn disk(&self) -> Arc<dyn Disk> {
+        Arc::clone(&self.disk)
+    }
+
+    pub(super) async fn has_marker(&self, name: &str) -> io::Result<bool> {
+        Ok(self.read(name).await?.is_some())
+    }
+
+    /// Creates or removes an empty file.
+    pub(super) async fn set_marker(&self, name: &str, is_set: bool) -> io::Result<()> {
+        if is_set { self.write(name, Vec::new()).await } else { self.disk.remove(name).await }
+    }
+
+    /// Removes the private key, without which the node is not a member.
+    pub(super) async fn remove_key(&self) -> io::Result<()> {
+        self.disk.remove(&in_identity(KEY_FILE)).await
     }
 
     pub(super) fn route_cache(&self, node: NodeId) -> RouteCache {
@@ -241,9 +267,12 @@ impl Files {
         corrupt::list(&self.root).try_for_each(|path| ignore_not_found(std::fs::remove_file(path)))?;
         self.disk.remove(ROUTES_FILE).await?;
         self.disk.remove(CATALOG_FILE).await?;
+        self.disk.remove(CHECKPOINT).await?;
         for name in [KEY_FILE, CERT_FILE, CA_FILE] {
             self.disk.remove(&in_identity(name)).await?;
         }
+        self.disk.remove(EPOCH).await?;
+        self.disk.remove(RESTORING).await?;
         self.disk.remove(ADDRESS).await?;
         self.disk.remove(LISTEN).await?;
         self.disk.remove(NODE).await

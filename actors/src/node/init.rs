@@ -16,7 +16,7 @@ use shoal_net::pki::identity::{Credentials, NodeKey};
 use shoal_raft::RaftHandle;
 use shoal_wire::v1::ManagerAddr;
 
-use super::files::Saved;
+use super::files::{FORCED, Saved};
 use super::join::FIRST_SESSION_TIMEOUT;
 use super::lifecycle_loop::SETTLE;
 use super::{Member, Node, internal, propose_error};
@@ -89,6 +89,23 @@ impl Node {
         Ok(node_id)
     }
 
+    /// Returns whether this start must apply the `force-new-cluster` setting. The setting applies
+    /// once, so that a forgotten line in the configuration does not demote managers on every restart.
+    /// A start without it allows it again.
+    pub(super) async fn must_force_new_cluster(
+        &self,
+        is_set: bool,
+        is_member: bool,
+    ) -> Result<bool, ApiError> {
+        let is_used = self.0.data.has_marker(FORCED).await.map_err(internal)?;
+        if is_set && is_used {
+            tracing::warn!("ignoring force-new-cluster, which was already set at the last start: remove it");
+        } else if is_set != is_used && !(is_set && is_member) {
+            self.0.data.set_marker(FORCED, is_set).await.map_err(internal)?;
+        }
+        Ok(is_set && !is_used)
+    }
+
     /// Handles `--force-new-cluster` when requested through the API.
     async fn force_new_cluster_now(&self) -> Result<NodeId, ApiError> {
         let member = self.member().ok_or_else(|| {
@@ -111,18 +128,14 @@ impl Node {
         let state = manager.raft.state();
         let mut writes =
             vec![Write::NodeManager(id, Some(ManagerStatus { addr: member.addr().to_string() }))];
-        for other in state.nodes().filter(|n| n.id != id && n.spec.role == Role::Manager) {
-            let spec = NodeSpec { role: Role::Worker, ..other.spec.clone() };
-            writes.push(Write::NodeSpec(other.id, spec));
-            writes.push(Write::NodeManager(other.id, None));
-        }
+        writes.extend(state.demotions(id));
         writes.extend(state.records_node_keys().then_some(Write::NodeKeysReset));
         let command = Command { at: now, writes, ..Command::default() };
         manager.raft.propose(command).await.map(|_| ()).map_err(propose_error)
     }
 }
 
-async fn wait_for_leadership(raft: &RaftHandle) -> Result<(), ApiError> {
+pub(super) async fn wait_for_leadership(raft: &RaftHandle) -> Result<(), ApiError> {
     let mut leadership = raft.leadership();
     let led = async { while !leadership.borrow_and_update().is_me && leadership.changed().await.is_ok() {} };
     tokio::time::timeout(Duration::from_secs(10), led)

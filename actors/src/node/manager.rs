@@ -60,6 +60,10 @@ const COMMIT_COST: usize = 4;
 /// the stream of a restarted daemon stays open until it times out.
 const DISCOVERY_STREAMS_MAX: (usize, usize) = (usize::MAX, 4);
 
+/// The response to a node for which [`shoal_core::store::State::is_suspended`] is true.
+pub(super) const SUSPENDED: &str =
+    "this node has not recovered from a restore yet: run `shoal backup status`";
+
 /// Dependencies for starting a manager.
 pub(super) struct ManagerParts {
     pub(super) node_id: NodeId,
@@ -230,6 +234,9 @@ impl Manager {
         if let Err(error) = self.raft.read_index().await {
             return Outcome::Unavailable(error.to_string());
         }
+        if self.raft.state().is_suspended(node) {
+            return Outcome::Unavailable(SUSPENDED.into());
+        }
         let mut plan = match attach::plan(&self.raft.state(), node, request) {
             Ok(plan) => plan,
             Err(AttachError::Rejected(rejected)) => return Outcome::Rejected(rejected),
@@ -256,6 +263,9 @@ impl Manager {
     pub(super) async fn container_records(&self, node: NodeId, request: &RecordsRequest) -> RecordsResponse {
         if let Err(error) = self.raft.read_index().await {
             return Outcome::Unavailable(error.to_string());
+        }
+        if self.raft.state().is_suspended(node) {
+            return Outcome::Unavailable(SUSPENDED.into());
         }
         let RecordsRequest::Report(reports) = request else {
             return Outcome::Done(
@@ -313,13 +323,15 @@ async fn watch_leadership(
     reconcilers: [Recipient<SetLeading>; 3],
     dispatcher: Addr<DispatcherActor>,
 ) {
-    let mut leadership = raft.leadership();
+    let (mut leadership, mut applied) = (raft.leadership(), raft.applied());
     let mut announced: Option<u64> = None;
     loop {
         let now = leadership.borrow_and_update().clone();
         addresses.set_leader(now.leader);
         has_known_leader.fetch_or(raft.has_followed_leader(), Ordering::Relaxed);
-        let term = now.is_me.then_some(now.term);
+        // After a restore, the leader's actors wait until the state includes the running tasks.
+        let is_waiting = now.is_me && raft.state().is_collecting_reports();
+        let term = (now.is_me && !is_waiting).then_some(now.term);
         if term != announced {
             announced = term;
             tracing::info!(?term, leader = ?now.leader, "this manager's leadership changed");
@@ -335,7 +347,12 @@ async fn watch_leadership(
                 reconciler.do_send(SetLeading(term));
             }
         }
-        if leadership.changed().await.is_err() {
+        let changed = tokio::select! {
+            biased;
+            changed = leadership.changed() => changed,
+            changed = applied.changed(), if is_waiting => changed,
+        };
+        if changed.is_err() {
             return;
         }
     }

@@ -7,7 +7,7 @@ use shoal_core::model::Role;
 use shoal_raft::disk::{is_full, retry_while_disk_full};
 use tokio::sync::OwnedMutexGuard;
 
-use super::files::Saved;
+use super::files::{FORCED, Saved};
 use super::lifecycle_loop::SETTLE;
 use super::locked_start::Opened;
 use super::relocation::Location;
@@ -86,11 +86,14 @@ impl Node {
         self.retry_while_disk_full(|| self.0.data.save(&saved)).await?;
         let member = self.start_member(location, credentials, saved, tasks).await?;
         member.lock.found(keys, own_key);
-        if member.identity().role == Role::Manager {
+        if member.is_fenced() {
+            self.retry_while_disk_full(|| self.step_down(&member)).await?;
+        } else if member.identity().role == Role::Manager {
             let raft = self.retry_while_disk_full(|| self.open_raft(&member, force_new_cluster)).await?;
             self.start_manager(&member, raft);
             if force_new_cluster {
                 self.forget_other_managers(&member).await?;
+                self.retry_while_disk_full(|| self.0.data.set_marker(FORCED, true)).await?;
             }
             self.start_lifecycle(&member, SETTLE);
             return Ok(());
@@ -176,6 +179,10 @@ mod tests {
         }
 
         async fn start(&self) -> Node {
+            self.start_with(false).await
+        }
+
+        async fn start_with(&self, force_new_cluster: bool) -> Node {
             let (clock, any) = (system_clock(), SocketAddr::from(([127, 0, 0, 1], 0)));
             // Use a new port each time, because an earlier instance may still hold its port.
             let listen = UdpSocket::bind(any).unwrap().local_addr().unwrap();
@@ -188,7 +195,7 @@ mod tests {
                 controller: Arc::new(|_| Arc::new(Fake::default())),
                 clock: clock.clone(),
                 seed: 1,
-                force_new_cluster: false,
+                force_new_cluster,
                 socket: EndpointConfig {
                     reset_key: None,
                     wire: shoal_net::bind_udp(listen).unwrap(),
@@ -196,12 +203,14 @@ mod tests {
                     clock,
                 },
                 storage: self.storage.clone(),
+                backups: Default::default(),
                 limits: Limits::default(),
                 membership: None,
                 mesh: None,
                 engine: None,
                 api_sockets: None,
                 probe: None,
+                inspect_host: None,
                 measures: None,
                 time_scale: TimeScale::DEFAULT,
             };
@@ -268,6 +277,31 @@ mod tests {
             assert_eq!(node.local().state, LocalState::Pending);
             tokio::time::timeout(Duration::from_secs(10), node.stop()).await.unwrap();
             assert_eq!(node.failed(), None);
+        });
+    }
+
+    #[test]
+    fn force_new_cluster_setting_applies_once_until_it_is_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let machine = Machine::new(dir.path());
+        actix_rt::System::new().block_on(async {
+            let mut node = machine.start().await;
+            node.init(init()).await.unwrap();
+            let starts =
+                [(true, Role::Worker), (true, Role::Manager), (false, Role::Manager), (true, Role::Worker)];
+            for (number, (is_set, expected)) in (1..).zip(starts) {
+                let id = shoal_core::model::NodeId::from_u128(number);
+                let mut other = shoal_core::model::Node { id, ..Default::default() };
+                other.spec.role = Role::Manager;
+                let writes = vec![Write::NodeCreate(Box::new(other))];
+                node.propose(Command { writes, ..Command::default() }).await.unwrap();
+                node.stop().await;
+                drop(node);
+                node = machine.start_with(is_set).await;
+                node.propose(Command::default()).await.unwrap();
+                assert_eq!(node.state().unwrap().node(id).unwrap().spec.role, expected, "start {number}");
+            }
+            node.stop().await;
         });
     }
 

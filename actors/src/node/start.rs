@@ -21,6 +21,7 @@ use super::router::Router;
 use super::state::{LockedStart, Resumption};
 use super::{Node, NodeParts, RoutedMember, internal};
 use crate::api::{ApiError, LocalState};
+use crate::backup::Backups;
 use crate::metrics::definitions::ActorMetrics;
 
 impl Node {
@@ -56,12 +57,14 @@ impl Node {
             controller: config.controller,
             clock: config.clock,
             storage: config.storage,
+            backups: Backups::new(config.backups, &dir),
             limits: config.limits,
             membership: config.membership,
             mesh: config.mesh,
             engine: config.engine,
             api_sockets: config.api_sockets,
             probe: config.probe,
+            inspect_host: config.inspect_host,
             measures: config.measures,
             time_scale: config.time_scale,
             actor_thread: ActorThread::here(),
@@ -84,14 +87,16 @@ impl Node {
         let collector = NodeCollector(Arc::downgrade(&node.0));
         node.0.metrics.with_registry(|registry| registry.register_collector(Box::new(collector)));
         let found = node.find_identity(None).await?;
-        if matches!(found, Found::Nothing) {
+        node.end_interrupted_restore(&found).await.map_err(internal)?;
+        let is_member = !matches!(found, Found::Nothing);
+        let force_new_cluster = node.must_force_new_cluster(config.force_new_cluster, is_member).await?;
+        if !is_member {
             return Ok(node);
         }
         if let Some(error) = saved.error.clone() {
             node.set_status(LocalState::Error, &error);
             return Ok(node);
         }
-        let force_new_cluster = config.force_new_cluster;
         let Found::Opened(opened) = found else {
             if let Some(id) = node.certified_id().await {
                 tokio::spawn(crate::task_runner::stop_leased((node.0.controller)(id), Default::default()));

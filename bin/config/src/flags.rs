@@ -52,6 +52,10 @@ pub(super) struct Flags {
     /// [default: unix:///var/run/docker.sock].
     #[arg(long, value_name = "URL|process")]
     pub(super) engine: Option<String>,
+    /// Usage of the engine's disk at which unused images that Shoal fetched are removed, or off
+    /// [default: 85%].
+    #[arg(long, value_name = "PERCENT|off")]
+    pub(super) image_cleanup: Option<String>,
     /// TCP listen address for /metrics [default: disabled].
     #[arg(long, value_name = "ADDR:PORT")]
     pub(super) metrics: Option<String>,
@@ -80,6 +84,15 @@ pub(super) struct Flags {
     /// Create a single-manager cluster from this node's state after quorum is permanently lost.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     pub(super) force_new_cluster: Option<String>,
+    /// Directory for a manager's backups [default: backups in the data directory].
+    #[arg(long, value_name = "DIR")]
+    pub(super) backup_dir: Option<String>,
+    /// Interval between automatic backups, or off [default: 1h].
+    #[arg(long, value_name = "DURATION|off")]
+    pub(super) backup_interval: Option<String>,
+    /// Number of automatic backups to keep [default: 24].
+    #[arg(long, value_name = "N")]
+    pub(super) backup_keep: Option<String>,
     /// Address pool for network subnets, used with --init (repeatable) [default: 10.128.0.0/9].
     #[arg(long, value_name = "CIDR")]
     pub(super) default_addr_pool: Vec<String>,
@@ -120,6 +133,7 @@ impl Flags {
             "api-key" => one(&self.api_key),
             "ui" => one(&self.ui),
             "engine" => one(&self.engine),
+            "image-cleanup" => one(&self.image_cleanup),
             "metrics" => one(&self.metrics),
             "publish-address" => self.publish_address.clone(),
             "names-address" => one(&self.names_address),
@@ -128,6 +142,9 @@ impl Flags {
             "init" => one(&self.init),
             "join" => one(&self.join),
             "force-new-cluster" => one(&self.force_new_cluster),
+            "backup-dir" => one(&self.backup_dir),
+            "backup-interval" => one(&self.backup_interval),
+            "backup-keep" => one(&self.backup_keep),
             "default-addr-pool" => self.default_addr_pool.clone(),
             "default-addr-pool-mask-length" => one(&self.default_addr_pool_mask_length),
             "availability" => one(&self.availability),

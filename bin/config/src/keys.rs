@@ -25,7 +25,7 @@ const fn key(name: &'static str, shape: Shape) -> Key {
 }
 
 /// All settings. Each can be set by a flag, a variable or the file.
-pub(super) const KEYS: [Key; 25] = [
+pub(super) const KEYS: [Key; 29] = [
     key("data-dir", Shape::Text),
     key("listen", Shape::Text),
     key("advertise", Shape::Text),
@@ -36,6 +36,7 @@ pub(super) const KEYS: [Key; 25] = [
     key("api-key", Shape::Text),
     key("ui", Shape::Text),
     key("engine", Shape::Text),
+    key("image-cleanup", Shape::Text),
     key("metrics", Shape::Text),
     key("publish-address", Shape::List),
     key("names-address", Shape::Text),
@@ -44,6 +45,9 @@ pub(super) const KEYS: [Key; 25] = [
     key("init", Shape::Switch),
     key("join", Shape::Text),
     key("force-new-cluster", Shape::Switch),
+    key("backup-dir", Shape::Text),
+    key("backup-interval", Shape::Text),
+    key("backup-keep", Shape::Text),
     key("default-addr-pool", Shape::List),
     key("default-addr-pool-mask-length", Shape::Text),
     key("availability", Shape::Text),

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use shoal_core::image::cleanup::CleanupThreshold;
 use shoal_core::model::{AddressPools, Availability, PoolsError};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
@@ -84,6 +86,8 @@ pub struct NodeConfig {
     pub ui: Option<SocketAddr>,
     /// The container runtime.
     pub engine: Engine,
+    /// Usage of the engine's disk at which unused images are removed. `None` keeps all images.
+    pub image_cleanup: Option<CleanupThreshold>,
     /// Separate TCP listen address for `/metrics`.
     pub metrics: Option<SocketAddr>,
     /// Host addresses that published ports bind to. Empty means all.
@@ -98,6 +102,12 @@ pub struct NodeConfig {
     pub consul_dns: Vec<SocketAddr>,
     /// Cluster action to take at startup.
     pub start: Start,
+    /// Directory for backups, if not in the data directory.
+    pub backup_dir: Option<PathBuf>,
+    /// Interval between automatic backups. Zero disables them.
+    pub backup_interval: Duration,
+    /// Number of automatic backups to keep.
+    pub backup_keep: usize,
     /// Address pools for network subnets, used if this node initializes a cluster.
     pub address_pools: AddressPools,
     /// Initial availability when this node initializes or joins a cluster.
@@ -122,6 +132,7 @@ impl Default for NodeConfig {
             api_tls: None,
             ui: None,
             engine: Engine::Docker(PathBuf::from("/var/run/docker.sock")),
+            image_cleanup: Some(CleanupThreshold::DEFAULT),
             metrics: None,
             publish: Vec::new(),
             names: None,
@@ -129,6 +140,9 @@ impl Default for NodeConfig {
             consul_tls: None,
             consul_dns: vec![SocketAddr::from(([127, 0, 0, 1], 8600))],
             start: Start::Idle,
+            backup_dir: None,
+            backup_interval: Duration::from_secs(3600),
+            backup_keep: 24,
             address_pools: AddressPools::default(),
             availability: Availability::Active,
             name: None,
@@ -194,6 +208,7 @@ impl NodeConfig {
             api_tls,
             ui: one(layer, "ui", values::addr)?,
             engine: one(layer, "engine", values::engine)?.unwrap_or(base.engine),
+            image_cleanup: one(layer, "image-cleanup", image_cleanup)?.unwrap_or(base.image_cleanup),
             metrics: one(layer, "metrics", values::addr)?,
             publish: many(layer, "publish-address", ip)?,
             names: one(layer, "names-address", ip)?,
@@ -201,6 +216,9 @@ impl NodeConfig {
             consul_tls,
             consul_dns: addresses_or(layer, "consul-dns", base.consul_dns)?,
             start: start(layer)?,
+            backup_dir: one(layer, "backup-dir", path)?,
+            backup_interval: one(layer, "backup-interval", backup_interval)?.unwrap_or(base.backup_interval),
+            backup_keep: one(layer, "backup-keep", backup_keep)?.unwrap_or(base.backup_keep),
             address_pools: address_pools(layer)?,
             availability: one(layer, "availability", availability)?.unwrap_or_default(),
             name: one(layer, "name", values::name)?,
@@ -231,6 +249,14 @@ fn many<T>(
     layer.list(name).iter().map(|entry| parse(&entry.value).map_err(|f| reject(entry, f))).collect()
 }
 
+fn image_cleanup(text: &str) -> Result<Option<CleanupThreshold>, InvalidValue> {
+    match shoal_core::units::parse_percent(text) {
+        Some(percent @ 1..=99) => Ok(Some(CleanupThreshold(percent as u8))),
+        None if text == "off" => Ok(None),
+        _ => invalid(format!("invalid disk usage {text:?}"), "expected a percentage from 1% to 99%, or off"),
+    }
+}
+
 fn ip(text: &str) -> Result<IpAddr, InvalidValue> {
     text.parse().or_else(|_| {
         invalid(
@@ -250,6 +276,21 @@ fn availability(text: &str) -> Result<Availability, InvalidValue> {
         "pause" => Ok(Availability::Pause),
         "drain" => Ok(Availability::Drain),
         _ => invalid(format!("invalid availability {text:?}"), "expected active, pause or drain"),
+    }
+}
+
+fn backup_interval(text: &str) -> Result<Duration, InvalidValue> {
+    match shoal_core::units::parse_duration(text) {
+        Some(interval) if (1..=30 * 24 * 3600).contains(&interval.as_secs()) => Ok(interval),
+        None if text == "off" => Ok(Duration::ZERO),
+        _ => invalid(format!("invalid interval {text:?}"), "expected a duration from 1s to 720h, or off"),
+    }
+}
+
+fn backup_keep(text: &str) -> Result<usize, InvalidValue> {
+    match text.parse() {
+        Ok(count @ 1..=10_000) => Ok(count),
+        _ => invalid(format!("invalid number {text:?}"), "expected a number from 1 to 10000"),
     }
 }
 

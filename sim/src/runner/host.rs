@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
 use shoal_actors::api::{ApiError, LocalState, NodeApi as _};
+use shoal_actors::backup::BackupConfig;
 use shoal_actors::clock::Clock;
 use shoal_actors::node::{MetricsConfig, Node, NodeConfig, Storage};
 use shoal_actors::task_runner::Limits;
@@ -68,6 +69,8 @@ pub struct Host {
     pub clock: WallClock,
     /// Disk that stores the node's certificate and known peers.
     pub files: SimDisk,
+    /// Disk that stores a manager's backups.
+    pub backups: SimDisk,
     /// The node's persisted task records.
     pub records: Records,
     /// Source of the node's metrics, or `None` if it collects none.
@@ -172,6 +175,7 @@ impl Host {
             disk,
             clock,
             files: SimDisk::instant(),
+            backups: SimDisk::instant(),
             records,
             measures: None,
             fabric,
@@ -247,12 +251,14 @@ impl Host {
                 raft: Some(Arc::new(self.disk.clone())),
                 tasks: Some(Arc::new(self.records.clone())),
             },
+            backups: BackupConfig { disk: Some(Arc::new(self.backups.clone())), ..BackupConfig::default() },
             limits: Limits::default(),
             membership: self.fabric.membership(),
             mesh: Some(self.mesh.factory()),
             engine: None,
             api_sockets: None,
             probe: None,
+            inspect_host: None,
             measures: self.measures.clone(),
             time_scale: self.fabric.time_scale(),
         };
@@ -312,6 +318,7 @@ impl Host {
         self.trace.note(Some(self.number), "loses all of its data");
         self.disk.wipe();
         self.files.wipe();
+        self.backups.wipe();
         self.engine.wipe();
         self.records.wipe();
     }
@@ -354,6 +361,7 @@ impl Host {
         self.fabric.unbind(address(self.number));
         self.disk.crash();
         self.files.crash();
+        self.backups.crash();
         self.records.crash();
         life.end().await;
     }

@@ -13,6 +13,7 @@ mod loads;
 mod peering;
 mod repeat;
 mod replays;
+mod restores;
 
 use std::process::{Command, Output};
 

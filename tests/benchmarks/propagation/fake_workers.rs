@@ -86,11 +86,13 @@ async fn node(engine: &Engine, dir: &Path, address: IpAddr, number: u16) -> Resu
         },
         storage: Storage::default(),
         limits: Limits { prepares: 64, starts: 64, ..Limits::default() },
+        backups: Default::default(),
         membership: None,
         mesh: None,
         engine: None,
         api_sockets: None,
         probe: None,
+        inspect_host: None,
         measures: None,
         time_scale: TimeScale::DEFAULT,
     };

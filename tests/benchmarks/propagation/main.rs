@@ -4,6 +4,8 @@
 //! Run `bench_propagation [--services N] [--changes N]` as root. Build with the release settings:
 //! `cargo build --profile dist -p shoal -p shoal-tests`.
 //!
+//! With `--only backup`, it measures a backup and a restore of the large cluster instead.
+//!
 //! A manager runs on h1 and a worker on h2, both the real `node` binary with its full data plane.
 //! Ten thousand containers do not fit on one machine, so tasks run on *fake workers* on h3.
 //! These are full nodes inside this program, except that they carry no traffic and their fake
@@ -15,6 +17,7 @@
 //! polled every few milliseconds for the proxy's backend count. The result is the time from the
 //! exit until the last host reflects it. All processes share this machine's CPUs and clock.
 
+mod backup;
 mod fake_workers;
 mod watch;
 
@@ -31,7 +34,7 @@ use shoal_tests::stats::percentile;
 use shoal_tests::{requirements, wait};
 use watch::{Change, KINDS, Watch};
 
-const USAGE: &str = "bench_propagation [--services N] [--changes N]";
+const USAGE: &str = "bench_propagation [--services N] [--changes N] [--only backup]";
 /// Number of services in the small cluster.
 const FEW: usize = 10;
 const TASKS: usize = 10;
@@ -64,11 +67,12 @@ fn main() -> ExitCode {
 }
 
 fn bench(mut args: impl Iterator<Item = String>) -> Result<()> {
-    let (mut many, mut changes) = (1000, 200);
+    let (mut many, mut changes, mut is_backup) = (1000, 200, false);
     while let Some(arg) = args.next() {
         match (arg.as_str(), args.next()) {
             ("--services", Some(count)) => many = count.parse::<usize>()?.clamp(FEW + 1, 5000),
             ("--changes", Some(count)) => changes = count.parse::<usize>()?.clamp(1, 1000),
+            ("--only", Some(name)) if name == "backup" => is_backup = true,
             _ => bail!(USAGE),
         }
     }
@@ -81,12 +85,17 @@ fn bench(mut args: impl Iterator<Item = String>) -> Result<()> {
         // Expose the DNS server to programs outside the cluster.
         lab.host_mut(host).start_node(&["--names-address", &address(host)])?;
     }
-    let cluster = Cluster::new(&mut lab, Peer::Shoal);
+    let mut cluster = Cluster::new(&mut lab, Peer::Shoal);
     cluster.init(1)?;
     cluster.join(2, Role::Worker, 1)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "--subnet", SUBNET, NETWORK])?;
     let mut fake_workers = FakeWorkers::start(&cluster)?;
     cluster.await_ready(1, 2 + WORKERS)?;
+    if is_backup {
+        create(&cluster, 0..many)?;
+        await_all(&cluster, many)?;
+        return backup::measure(&mut cluster);
+    }
     for host in WATCHED {
         // Virtual IP rules exist only on hosts that have a container on the network.
         let (name, constraint) = (format!("on-h{host}"), format!("node.hostname==h{host}"));

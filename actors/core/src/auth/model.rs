@@ -58,6 +58,14 @@ pub struct Token {
     pub expires_at: Option<Timestamp>,
 }
 
+impl Token {
+    /// Returns the start of the digest, which identifies the token in lists.
+    #[must_use]
+    pub fn short_digest(&self) -> u64 {
+        self.digest.first_chunk().map_or(0, |start| u64::from_le_bytes(*start))
+    }
+}
+
 /// The proof of identity that accompanies a request. A manager verifies it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Credential {

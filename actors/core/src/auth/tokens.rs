@@ -63,6 +63,16 @@ impl Tokens {
             && old.by_digest.iter().any(|(digest, token)| self.with_digest(digest) != Some(token))
     }
 
+    /// Returns the [`Token::short_digest`] of each token.
+    pub(crate) fn short_digests(&self) -> impl Iterator<Item = u64> {
+        self.by_digest.values().map(|token| token.short_digest())
+    }
+
+    pub(crate) fn retain(&mut self, keeps: impl Fn(&Token) -> bool) {
+        let kept = self.by_digest.values().filter(|token| keeps(token));
+        self.by_digest = kept.map(|token| (token.digest, Arc::clone(token))).collect();
+    }
+
     pub(crate) fn insert(&mut self, token: Arc<Token>) {
         self.by_digest.insert(token.digest, token);
     }

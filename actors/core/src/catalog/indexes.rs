@@ -112,6 +112,12 @@ impl Catalog {
         nodes.chain(checks.filter_map(|check| Some((self.node(&check.node)?, Some(check.spec.id.as_str())))))
     }
 
+    /// Raises the index of every topic to `index`, after a restore from a backup.
+    pub(crate) fn restart_at(&mut self, index: u64) {
+        let live = self.topics.live.keys().map(|topic| (topic.clone(), index)).collect();
+        self.topics = TopicIndexes { live, tombstones: OrdMap::new(), floor: index };
+    }
+
     /// Returns the discovery index at which the topic last changed. It is at least 1.
     #[must_use]
     pub fn index(&self, topic: &CatalogTopic) -> u64 {

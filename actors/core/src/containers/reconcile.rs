@@ -133,6 +133,8 @@ impl ContainerReconciler {
         for container in state.containers_of_node(node.id) {
             let message = if !node.is_down() || !is_reschedulable(container) {
                 String::new()
+            } else if state.is_suspended(node.id) {
+                format!("node {name} has not recovered from a restore: the container may run elsewhere")
             } else if let Some(obstacle) = obstacle(state, container, node.id) {
                 wake_times.extend(self.rechecks.then(|| now.plus(RECHECK_INTERVAL)));
                 format!("node {name} is down: {obstacle}")

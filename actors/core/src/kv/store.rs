@@ -147,6 +147,19 @@ impl Kv {
         self.floor = floor;
     }
 
+    /// Raises the index of every query to `index`, after a restore from a backup. Ends all sessions,
+    /// because their locks may have changed hands since.
+    pub(crate) fn restart_at(&mut self, index: u64) {
+        for id in self.sessions.clone().keys() {
+            self.end_session(*id, index);
+        }
+        for Stored { entry, owner } in self.entries.clone().values() {
+            self.put(Arc::new(Entry { modify_index: index, ..Entry::clone(entry) }), owner);
+        }
+        self.tombstones.clear();
+        (self.floor, self.sessions_index) = (index, index);
+    }
+
     /// Returns the store's snapshot records. A store that was never used has none.
     pub(crate) fn records(&self) -> impl Iterator<Item = Record> {
         let (floor, sessions) = (self.floor, self.sessions_index);

@@ -13,6 +13,9 @@ use super::{global, jobs, rebalance, replicated, rolling_update, rollout, task_r
 
 /// Reconciles one service, which may have been removed while its tasks remain.
 pub(super) fn reconcile(pass: &mut ReconcilePass<'_>, id: ServiceId) {
+    if pass.state.is_held(id) && pass.state.service(id).is_some() {
+        return;
+    }
     let slots = slots_of(pass.state, id);
     match pass.state.service(id) {
         None => slots.values().for_each(|slot| remove_all(pass, slot, &StopReason::ServiceRemoved)),

@@ -134,6 +134,15 @@ impl Peers {
         self.invitations().find(|it| it.digest == *digest && at < it.expires_at)
     }
 
+    pub(crate) fn retain(&mut self, keeps: impl Fn(&Peer) -> bool) {
+        let kept = self.peers.iter().filter(|(_, peer)| keeps(peer));
+        self.peers = kept.map(|(name, peer)| (name.clone(), Arc::clone(peer))).collect();
+    }
+
+    pub(crate) fn drop_invitations(&mut self) {
+        self.invitations.clear();
+    }
+
     pub(crate) fn restore_peer(&mut self, peer: Arc<Peer>) {
         self.peers.insert(peer.name.clone(), peer);
     }

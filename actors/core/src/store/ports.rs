@@ -27,7 +27,7 @@ fn exclude(a: &PortConfig, b: &PortConfig) -> bool {
 }
 
 /// Returns whether two ports conflict.
-fn clash(a: &PortConfig, b: &PortConfig) -> bool {
+pub(super) fn clash(a: &PortConfig, b: &PortConfig) -> bool {
     a.published_port == b.published_port && exclude(a, b)
 }
 

@@ -17,8 +17,8 @@ pub const IDENTITY_REMEDY: &str = "to recover, restore the file from a backup of
 /// Remedy for a corrupt Raft file. Restoring just that file is unsafe, because the manager would
 /// forget votes and entries that it has acknowledged.
 pub const RAFT_REMEDY: &str = "to recover, move the data directory aside and join the cluster again; \
-    if no other manager is left, restore the data directory from a backup and start with \
-    --force-new-cluster (see docs/operations/troubleshooting.md)";
+    if no other manager is left, move raft and identity out of the data directory and run \
+    `shoal backup restore` (see docs/operations/troubleshooting.md)";
 
 /// Renames a corrupt cache so that a new one can be created.
 ///

@@ -99,6 +99,11 @@ impl Disk for FileDisk {
         })
     }
 
+    fn size(&self, name: &str) -> DiskFuture<u64> {
+        let name = name.to_owned();
+        self.run(move |worker| Ok(fs::metadata(worker.dir.join(name))?.len()))
+    }
+
     fn write(&self, name: &str, offset: u64, bytes: Vec<u8>) -> DiskFuture<()> {
         let name = name.to_owned();
         self.run(move |worker| worker.write(&name, offset, &bytes))

@@ -23,6 +23,12 @@ pub trait Disk: Send + Sync + 'static {
     /// Reads `len` bytes starting at `offset`.
     fn read_at(&self, name: &str, offset: u64, len: usize) -> DiskFuture<Vec<u8>>;
 
+    /// Returns the size of a file in bytes.
+    fn size(&self, name: &str) -> DiskFuture<u64> {
+        let read = self.read(name);
+        Box::pin(async move { Ok(read.await?.len() as u64) })
+    }
+
     /// Writes `bytes` at `offset` in an existing file. They are durable on completion; until then
     /// any part of them may be on disk. The file may be padded with zeros after them.
     fn write(&self, name: &str, offset: u64, bytes: Vec<u8>) -> DiskFuture<()>;
@@ -43,4 +49,17 @@ pub trait Disk: Send + Sync + 'static {
     fn offload(&self, job: Box<dyn FnOnce() + Send>) {
         job();
     }
+}
+
+/// Runs `work` with [`Disk::offload`] and returns its result.
+///
+/// # Errors
+/// Returns an error if `work` panics.
+pub async fn offloaded<T: Send + 'static>(
+    disk: &dyn Disk,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    let (tx, rx) = tokio::sync::oneshot::channel();
+    disk.offload(Box::new(move || drop(tx.send(work()))));
+    rx.await.map_err(|_| io::Error::other("background work was interrupted"))
 }

@@ -79,6 +79,10 @@ pub(crate) enum Kind {
     Keys = 8,
     /// The node's private key and certificate.
     Identity = 9,
+    /// A backup of the state, encrypted with the backup key.
+    Backup = 10,
+    /// A node's checkpoint, encrypted with the backup key.
+    Checkpoint = 11,
 }
 
 impl Kind {
@@ -93,6 +97,8 @@ impl Kind {
             Self::Snapshot,
             Self::Keys,
             Self::Identity,
+            Self::Backup,
+            Self::Checkpoint,
         ]
         .into_iter()
         .find(|kind| *kind as u8 == tag)

@@ -154,7 +154,13 @@ impl Segment {
                 Marks::Purge(upto) => Record::Purged(upto.into()),
                 Marks::Vote(_) | Marks::CommitHint(_) => return None,
             },
-            Kind::Vote | Kind::Committed | Kind::Snapshot | Kind::Keys | Kind::Identity => Record::Other,
+            Kind::Vote
+            | Kind::Committed
+            | Kind::Snapshot
+            | Kind::Keys
+            | Kind::Identity
+            | Kind::Backup
+            | Kind::Checkpoint => Record::Other,
         };
         self.offset += frame.len;
         self.counter = frame.counter;

@@ -1,5 +1,6 @@
 //! Raft storage: the log, the vote, snapshots, their encryption keys, and the state machine.
 
+pub mod backup;
 pub(crate) mod compaction;
 pub(crate) mod dedup;
 pub(crate) mod frame;

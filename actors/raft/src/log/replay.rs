@@ -260,7 +260,13 @@ impl Replayed {
                 Marks::Purge(upto) => self.index.purge(upto),
                 Marks::CommitHint(_) => return Err("the record's content does not match its kind".into()),
             },
-            Kind::Head | Kind::Committed | Kind::Snapshot | Kind::Keys | Kind::Identity => {
+            Kind::Head
+            | Kind::Committed
+            | Kind::Snapshot
+            | Kind::Keys
+            | Kind::Identity
+            | Kind::Backup
+            | Kind::Checkpoint => {
                 return Err(format!("unexpected record kind {:?}", frame.kind));
             }
         }

@@ -13,14 +13,14 @@ use shoal_core::model::Content;
 use shoal_core::store::{Extra, State, StateV1};
 use shoal_core::version::ShoalVersion;
 use shoal_wire::codec;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
-use crate::disk::{Disk, is_full};
+use crate::disk::{Disk, is_full, offloaded};
 use crate::error::{KeyError, OpenError};
 use crate::health::Health;
 use crate::log::dedup::{self, DedupTable};
 use crate::log::frame::{Kind, Scan, Sealer};
-use crate::log::key::KeyId;
+use crate::log::key::{DataKey, KeyId};
 use crate::log::key_ring::KeyRing;
 use crate::stats::Counters;
 use crate::types::{LogId, SnapshotMeta};
@@ -96,11 +96,25 @@ pub(crate) enum SnapshotError {
 
 /// Serializes the state into a snapshot image, on a separate thread if the disk supports it.
 pub(crate) async fn encode(disk: &dyn Disk, replicated: Replicated) -> Result<Vec<u8>, SnapshotError> {
-    let (tx, rx) = oneshot::channel();
-    disk.offload(Box::new(move || {
-        let _ = tx.send(codec::encode(&image(replicated)));
-    }));
-    Ok(rx.await.map_err(|_| io::Error::other("snapshot encoding was interrupted"))??)
+    Ok(offloaded(disk, move || codec::encode(&image(replicated))).await??)
+}
+
+/// Returns the content of a snapshot file that is encrypted with `key`.
+fn file(key: &DataKey, record: &Record) -> Result<Vec<u8>, SnapshotError> {
+    let Record::V1 { meta, image } = record;
+    let (mut bytes, mut sealer) = Sealer::new(key, meta.last_log_id.map_or(0, |id| id.index), needs(image))?;
+    bytes.extend(sealer.seal(Kind::Snapshot, 0, &codec::encode(record)?)?);
+    Ok(bytes)
+}
+
+/// Returns the image of a state without a deduplication table.
+pub(crate) fn image_of(state: State) -> Result<Vec<u8>, codec::CodecError> {
+    codec::encode(&image(Replicated { state, dedup: DedupTable::default() }))
+}
+
+/// Returns the content of a snapshot file for a state without a deduplication table.
+pub(crate) fn file_of(key: &DataKey, meta: SnapshotMeta, state: State) -> Result<Vec<u8>, SnapshotError> {
+    file(key, &Record::V1 { meta, image: image_of(state)?.into() })
 }
 
 fn image(replicated: Replicated) -> Image {
@@ -241,11 +255,9 @@ impl SnapshotStore {
         if self.newest() > meta.last_log_id {
             return Ok(image);
         }
-        let last = meta.last_log_id.map_or(0, |id| id.index);
-        let (mut bytes, mut sealer) = Sealer::new(&self.keys.newest(), last, needs(&image))?;
-        let size = image.len() as u64;
+        let (key, size) = (self.keys.newest(), image.len() as u64);
         let record = Record::V1 { meta, image: image.into() };
-        bytes.extend(sealer.seal(Kind::Snapshot, 0, &codec::encode(&record)?)?);
+        let bytes = file(&key, &record)?;
         let mut pause = Duration::from_millis(200);
         loop {
             let write = self.disk.replace(FILE, bytes.clone());
@@ -269,7 +281,7 @@ impl SnapshotStore {
             }
         }
         let Record::V1 { meta, image } = record;
-        *self.under.lock() = Some(sealer.under);
+        *self.under.lock() = Some(key.id());
         self.counters.snapshot_bytes.store(size, Relaxed);
         self.set_newest(meta);
         Ok(image.into())

@@ -1,13 +1,15 @@
-//! Text format of the unlock key: `SWMKEY-1-` followed by 43 characters of unpadded base64.
+//! Text format of the unlock key and the backup key: a prefix and 43 characters of unpadded base64.
 
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use shoal_core::backup::BackupKey;
 use shoal_core::model::UnlockKey;
 
 use crate::error::HttpError;
 
 const PREFIX: &str = "SWMKEY-1-";
+const BACKUP_PREFIX: &str = "SHOALBK-1-";
 /// 43 characters encode two more bits than 32 bytes need. They are ignored, as in Docker.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
@@ -26,9 +28,25 @@ pub(crate) fn unlock_key_text(key: &UnlockKey) -> String {
 /// # Errors
 /// Returns 400 if the key is malformed. The message does not include the input.
 pub(crate) fn unlock_key(text: &str) -> Result<UnlockKey, HttpError> {
-    let bytes = text.trim().strip_prefix(PREFIX).and_then(|key| BASE64.decode(key).ok());
-    let key = bytes.and_then(|bytes| bytes.try_into().ok()).map(UnlockKey::new);
+    let key = parse(PREFIX, text).map(UnlockKey::new);
     key.ok_or_else(|| HttpError::invalid("invalid key string: expected SWMKEY-1- followed by 43 characters"))
+}
+
+pub(crate) fn backup_key_text(key: &BackupKey) -> String {
+    format!("{BACKUP_PREFIX}{}", BASE64.encode(key.0))
+}
+
+/// Parses a backup key.
+///
+/// # Errors
+/// Returns 400 if the key is malformed. The message does not include the input.
+pub(crate) fn backup_key(text: &str) -> Result<BackupKey, HttpError> {
+    let key = parse(BACKUP_PREFIX, text).map(BackupKey);
+    key.ok_or_else(|| HttpError::invalid("invalid backup key: expected SHOALBK-1- followed by 43 characters"))
+}
+
+fn parse(prefix: &str, text: &str) -> Option<[u8; 32]> {
+    BASE64.decode(text.trim().strip_prefix(prefix)?).ok()?.try_into().ok()
 }
 
 #[cfg(test)]

@@ -153,6 +153,8 @@ pub enum ToNode {
     /// The recorded public keys of the managers. Sent before each `Cluster` message. Since version
     /// 0.2.
     ManagerKeys(Vec<(NodeId, NodeKeys)>),
+    /// The node's encrypted checkpoint, which it keeps for a restore from a backup. Since version 0.2.
+    Checkpoint(Vec<u8>),
 }
 
 /// The status of a task.

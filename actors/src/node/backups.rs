@@ -1,0 +1,81 @@
+//! Takes a manager's backups, on demand and automatically.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use shoal_core::backup::Credentials;
+use shoal_raft::RaftHandle;
+use tokio::time::{sleep, timeout};
+
+use super::{Member, propose_error};
+use crate::api::ApiError;
+use crate::backup::{Backup, BackupFile, BackupStatus};
+
+/// Minimum time between two checks, and the first delay after a failure, which then doubles.
+const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(300);
+
+impl Member {
+    pub(super) async fn backup_status(&self) -> Result<BackupStatus, ApiError> {
+        let state = self.manager().ok_or(ApiError::NotManager)?.raft.state();
+        self.node.0.backups.status(&state).await
+    }
+
+    /// Backs up this manager's current copy of the state.
+    pub(super) async fn back_up(&self, is_automatic: bool) -> Result<BackupFile, ApiError> {
+        let raft = self.manager().ok_or(ApiError::NotManager)?.raft.clone();
+        let (state, term) = (raft.state(), raft.metrics().term);
+        let backup = Backup { created_at: (self.node.0.clock)(), term, state };
+        let file = self.node.0.backups.write(backup, self.node_id(), is_automatic).await?;
+        tracing::info!(name = %file.name, bytes = file.size, "backup written");
+        Ok(file)
+    }
+
+    /// Takes a backup after each interval and after each change of the cluster's [`Credentials`],
+    /// for as long as this node is a manager.
+    pub(super) async fn run_backups(member: Weak<Self>, raft: RaftHandle) {
+        let Some((node, id)) = member.upgrade().map(|member| (member.node.clone(), member.node_id())) else {
+            return;
+        };
+        let (backups, mut applied) = (&node.0.backups, raft.applied());
+        backups.reset();
+        while raft.state().backup_key().is_none() || raft.state().is_collecting_reports() {
+            if applied.changed().await.is_err() {
+                return;
+            }
+            sleep(PAUSE).await;
+        }
+        let newest = backups.resume(&raft.state(), id).await;
+        let mut last = newest.map(|backup| (backup.created_at, Credentials::of(&backup.state)));
+        let (interval, mut delay) = (backups.config().interval, PAUSE);
+        if interval.is_zero() {
+            return;
+        }
+        loop {
+            applied.borrow_and_update();
+            let (now, credentials) = ((node.0.clock)(), Credentials::of(&raft.state()));
+            let current = last.as_ref().filter(|(_, known)| *known == credentials);
+            if let Some(due) = current.and_then(|(at, _)| at.pending_until(interval, now)) {
+                if let Ok(Err(_)) = timeout(due.since(now), applied.changed()).await {
+                    return;
+                }
+            } else {
+                // An outdated state must not displace older backups or look like a recent one.
+                let result = match (raft.read_index().await, member.upgrade()) {
+                    (_, None) => return,
+                    (Err(error), _) => Err(propose_error(error)),
+                    (Ok(_), Some(member)) => member.back_up(true).await,
+                };
+                match &result {
+                    Ok(_) => (last, delay) = (Some((now, credentials)), PAUSE),
+                    Err(error) => {
+                        backups.record(now, &result);
+                        delay = (delay * 2).min(RETRY_MAX);
+                        tracing::warn!(%error, ?delay, "failed to take a backup; retrying");
+                    }
+                }
+            }
+            sleep(delay).await;
+        }
+    }
+}

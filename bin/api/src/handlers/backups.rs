@@ -1,0 +1,209 @@
+//! `/shoal/v1/backups`, `/shoal/v1/backup-key` and `/shoal/v1/restore`.
+
+use axum::extract::Request;
+use hyper::StatusCode;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use shoal_actors::api::Freshness;
+use shoal_actors::backup::{Backup, BackupFile};
+use shoal_api_types::v1::{self, BACKUP_KEY_HEADER};
+use shoal_core::backup::{self, Awaited, BackupKey, BackupWrite};
+use shoal_core::model::NodeId;
+use shoal_core::store::{ObjectId, State, Write};
+
+use crate::body::{self, HttpResponse};
+use crate::context::Context;
+use crate::convert::{backup_key, backup_key_text};
+use crate::decode::decode;
+use crate::error::HttpError;
+use crate::query::Query;
+use crate::{clock, stale};
+
+/// Maximum size of an uploaded backup, which is that of a snapshot.
+const UPLOAD_BYTES_MAX: usize = 1 << 30;
+
+/// `GET /shoal/v1/backups`
+pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
+    let status = context.api.backups().await?;
+    let list = v1::BackupList {
+        has_key: status.has_key,
+        directory: status.directory.display().to_string(),
+        interval_seconds: status.interval.as_secs(),
+        keep: status.keep as u64,
+        last_success: status.last.success.map(|file| clock::text(file.name.created_at)),
+        last_attempt: status.last.attempt.map(clock::text),
+        last_error: status.last.error,
+        backups: status.files.iter().map(file_json).collect(),
+    };
+    Ok(body::json(StatusCode::OK, &list))
+}
+
+/// `POST /shoal/v1/backups`
+pub(crate) async fn create(context: &Context) -> Result<HttpResponse, HttpError> {
+    let (file, freshness) = context.api.create_backup().await?;
+    let mut response = body::json(StatusCode::OK, &file_json(&file));
+    if let Freshness::Stale(reason) = freshness {
+        stale::mark(response.headers_mut(), &reason);
+    }
+    Ok(response)
+}
+
+/// `GET /shoal/v1/backups/{name}`
+pub(crate) async fn download(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+    let file = context.api.read_backup(name.parse().map_err(HttpError::not_found)?).await?;
+    let file =
+        file.ok_or_else(|| HttpError::not_found(format!("backup {name} not found on this manager")))?;
+    let mut response = hyper::Response::new(body::full(file));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+    Ok(response)
+}
+
+/// `POST /shoal/v1/backup-key`
+pub(crate) async fn key(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
+    let request: v1::BackupKeyRequest = decode(bytes, "")?;
+    let (snapshot, replaces) = (context.read().await?, request.rotate.unwrap_or_default());
+    let respond =
+        |key, created| body::json(StatusCode::OK, &v1::BackupKey { key: backup_key_text(key), created });
+    if let Some(key) = snapshot.state.backup_key().filter(|_| !replaces) {
+        return Ok(snapshot.mark(respond(key, false)));
+    }
+    let new = context.with_rng(|rng| BackupKey::random(rng));
+    let write = Write::Backup(Box::new(BackupWrite::Key { key: new.clone(), replaces }));
+    let description = if replaces { "rotated the backup key" } else { "created the backup key" };
+    context.propose_described(write, ObjectId::Cluster, description.into()).await?;
+    // A concurrent request may have created the key first.
+    let state = context.api.state()?;
+    let key = state.backup_key().ok_or_else(|| HttpError::internal("failed to store the backup key"))?;
+    Ok(respond(key, *key == new))
+}
+
+/// `POST /shoal/v1/restore/verify`
+pub(crate) async fn verify(context: &Context, request: Request) -> Result<HttpResponse, HttpError> {
+    Ok(body::json(StatusCode::OK, &contents_json(&upload(context, request).await?)))
+}
+
+/// `POST /shoal/v1/restore`
+pub(crate) async fn restore(
+    context: &Context,
+    query: &Query,
+    request: Request,
+) -> Result<HttpResponse, HttpError> {
+    let backup = upload(context, request).await?;
+    let contents = contents_json(&backup);
+    context.api.restore(backup, query.get("advertise").map(str::to_owned)).await?;
+    Ok(body::json(StatusCode::OK, &contents))
+}
+
+/// `GET /shoal/v1/restore`
+pub(crate) async fn status(context: &Context) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    Ok(snapshot.mark(body::json(StatusCode::OK, &status_json(context, &snapshot.state))))
+}
+
+/// `POST /shoal/v1/restore/resume`
+pub(crate) async fn resume(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
+    let request: v1::ResumeRequest = decode(bytes, "")?;
+    let state = context.read().await?.state;
+    if state.is_collecting_reports() {
+        return Err(HttpError::conflict(
+            "the nodes are still reporting their tasks: try again in a few seconds",
+        ));
+    }
+    let mut writes = Vec::new();
+    for name in request.nodes.unwrap_or_default() {
+        let unknown =
+            state.awaited_nodes().filter(|(_, awaited)| matches!(awaited, Awaited::Confirmation(_)));
+        let nodes: Vec<_> =
+            unknown.filter(|(id, _)| id.to_string() == name || node_name(&state, *id) == name).collect();
+        let [(id, _)] = nodes[..] else {
+            return Err(HttpError::conflict(format!(
+                "invalid node {name:?}: expected the ID or unique name of a node with unknown containers"
+            )));
+        };
+        writes.push((BackupWrite::Confirm(id), ObjectId::Node(id)));
+    }
+    for name in request.services.unwrap_or_default() {
+        let service = state.held_services().find(|it| it.spec.name == name || it.id.to_string() == name);
+        let service = service.ok_or_else(|| {
+            HttpError::conflict(format!(
+                "invalid service {name:?}: expected the name or ID of a held service"
+            ))
+        })?;
+        if let Some(volume) = backup::missing_volume(&state, service) {
+            return Err(HttpError::conflict(format!(
+                "service {name} would start with an empty volume, because {volume} is no longer on its \
+                 node: choose the node with the data by running `shoal volume pin {volume} NODE`"
+            )));
+        }
+        writes.push((BackupWrite::Release(service.id), ObjectId::Service(service.id)));
+    }
+    for (write, object) in writes {
+        let description = "was resumed after a restore".to_owned();
+        context.propose_described(Write::Backup(Box::new(write)), object, description).await?;
+    }
+    Ok(body::json(StatusCode::OK, &status_json(context, &context.api.state()?)))
+}
+
+/// Reads, decrypts and verifies the backup in a request.
+async fn upload(context: &Context, request: Request) -> Result<Backup, HttpError> {
+    let (parts, body) = request.into_parts();
+    let file = body::read_within(body, UPLOAD_BYTES_MAX).await?;
+    let key = parts.headers.get(BACKUP_KEY_HEADER).and_then(|key| key.to_str().ok());
+    Ok(context.api.open_backup(file, backup_key(key.unwrap_or_default())?).await?)
+}
+
+fn file_json(BackupFile { name, size }: &BackupFile) -> v1::Backup {
+    v1::Backup {
+        name: name.to_string(),
+        created_at: clock::text(name.created_at),
+        index: name.index,
+        size: *size,
+        automatic: name.is_automatic,
+    }
+}
+
+fn contents_json(Backup { created_at, state, .. }: &Backup) -> v1::BackupContents {
+    v1::BackupContents {
+        cluster_id: state.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
+        created_at: clock::text(*created_at),
+        index: state.applied(),
+        nodes: state.nodes().len() as u64,
+        services: state.services().len() as u64,
+        tasks: state.tasks().len() as u64,
+        autolock: state.unlock_key().is_some(),
+    }
+}
+
+/// Returns an empty name for a node that is not a member.
+fn node_name(state: &State, id: NodeId) -> &str {
+    state.node(id).map_or("", |node| node.name())
+}
+
+fn status_json(context: &Context, state: &State) -> v1::RestoreStatus {
+    let Some(recovery) = state.recovery() else { return v1::RestoreStatus::default() };
+    let mut problems = context.api.recovery_problems();
+    let mut reasons = Vec::new();
+    for (id, awaited) in state.awaited_nodes() {
+        reasons.push(match (awaited, problems.remove(&id)) {
+            (Awaited::Report, problem) => (id, problem.unwrap_or_else(|| "has not reported yet".into())),
+            (Awaited::Confirmation(count), _) => (id, format!("runs unknown containers ({count})")),
+        });
+    }
+    reasons.extend(problems.into_iter().filter(|(id, _)| state.node(*id).is_none()));
+    let node = |(id, reason): (NodeId, _)| v1::Unrecovered {
+        id: id.to_string(),
+        name: node_name(state, id).into(),
+        reason,
+    };
+    let services = state.held_services().map(|service| v1::Unrecovered {
+        id: service.id.to_string(),
+        name: service.spec.name.clone(),
+        reason: backup::obstacle(state, service).unwrap_or_else(|| "is about to be released".into()),
+    });
+    v1::RestoreStatus {
+        restored_at: Some(clock::text(recovery.restored_at)),
+        backup_created_at: Some(clock::text(recovery.backup_at)),
+        in_progress: recovery.is_collecting || !backup::releases(state).is_empty(),
+        awaited_nodes: reasons.into_iter().map(node).collect(),
+        held_services: services.collect(),
+    }
+}

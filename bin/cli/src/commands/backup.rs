@@ -1,0 +1,219 @@
+//! The `shoal backup` commands.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Read, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use hyper::Method;
+use shoal_api_types::Empty;
+use shoal_api_types::v1::{
+    BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, RestoreStatus,
+    ResumeRequest, Unrecovered,
+};
+use shoal_core::units::format_size;
+use tokio::time::{Instant, sleep};
+
+use crate::args::{BackupCommand, BackupFile, ListArgs};
+use crate::client::{Client, encode};
+use crate::error::{CliError, Outcome};
+use crate::output::{self, Format};
+
+const BACKUPS: &str = "/shoal/v1/backups";
+const RESTORE: &str = "/shoal/v1/restore";
+const KEY_BYTES_MAX: u64 = 1024;
+/// How long `restore` waits for the nodes' reports, and how often it checks.
+const REPORTS_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(crate) async fn run(client: &Client, subcommand: BackupCommand) -> Outcome {
+    match subcommand {
+        BackupCommand::Key { rotate } => {
+            let request = BackupKeyRequest { rotate: Some(rotate) };
+            let response: BackupKey = client.post_as("/shoal/v1/backup-key", &request).await?;
+            output::print(&response.key);
+            if response.created {
+                print_status!("Store this key outside the cluster. No backup can be restored without it.");
+            }
+        }
+        BackupCommand::Create { output } => {
+            let backup: Backup = client.post_as(BACKUPS, &Empty {}).await?;
+            if let Some(path) = output {
+                download(client, &backup.name, &path).await?;
+            }
+            output::print(&backup.name);
+        }
+        BackupCommand::Ls { list } => ls(&client.get_as(BACKUPS).await?, &list),
+        BackupCommand::Download { name, output } => {
+            let name = match name {
+                Some(name) => Some(name),
+                None => {
+                    client.get_as::<BackupList>(BACKUPS).await?.backups.into_iter().next().map(|it| it.name)
+                }
+            };
+            let name = name
+                .ok_or_else(|| CliError::failed("this manager has no backups: run `shoal backup create`"))?;
+            download(client, &name, &output).await?;
+            output::print(&name);
+        }
+        BackupCommand::Verify { backup } => {
+            let contents = upload(client, &format!("{RESTORE}/verify"), &backup).await?;
+            output::print(&format!("The backup is intact: {}.", describe(&contents)));
+        }
+        BackupCommand::Restore { backup, advertise_addr, detach } => {
+            let query =
+                advertise_addr.map(|addr| format!("?advertise={}", encode(&addr))).unwrap_or_default();
+            let contents = upload(client, &format!("{RESTORE}{query}"), &backup).await?;
+            output::print(&format!("Restored {}. This node is its only manager.", describe(&contents)));
+            print_status!("The join tokens have changed.");
+            if contents.autolock {
+                print_status!("The unlock key is the one in the backup: run `shoal swarm unlock-key` now.");
+            }
+            if !detach {
+                output::print(&status_text(&wait_for_reports(client).await?));
+            }
+        }
+        BackupCommand::Status { format } => {
+            let status: RestoreStatus = client.get_as(RESTORE).await?;
+            output::print(&if format == Format::Json { output::json(&status) } else { status_text(&status) });
+        }
+        BackupCommand::Resume { services, node } => {
+            let request = ResumeRequest { services: Some(services), nodes: Some(node) };
+            output::print(&status_text(&client.post_as(&format!("{RESTORE}/resume"), &request).await?));
+        }
+    }
+    Ok(())
+}
+
+fn ls(status: &BackupList, list: &ListArgs) {
+    if !status.has_key {
+        print_status!("warning: no backups are taken until you run `shoal backup key`");
+    }
+    if let Some(error) = &status.last_error {
+        print_status!("warning: the last backup failed: {error}");
+    }
+    if list.quiet {
+        return status.backups.iter().for_each(|backup| output::print(&backup.name));
+    }
+    if list.format == Format::Json {
+        return output::print(&output::json(status));
+    }
+    let row = |backup: &Backup| {
+        let age = output::age(&backup.created_at, crate::clock::now());
+        vec![backup.name.clone(), age, format_size(backup.size as f64)]
+    };
+    let rows: Vec<_> = status.backups.iter().map(row).collect();
+    output::print(&output::untruncated_table(&["NAME", "CREATED", "SIZE"], &rows));
+}
+
+async fn download(client: &Client, name: &str, path: &Path) -> Outcome {
+    let response =
+        client.send(Method::GET, &format!("{BACKUPS}/{}", encode(name)), &[], Default::default()).await?;
+    write_new(path, &response.body)
+        .map_err(|error| CliError::failed(format!("failed to write {}: {error}", path.display())))
+}
+
+/// Creates a private file. It never replaces an earlier backup, and is removed if it is incomplete.
+fn write_new(path: &Path, content: &[u8]) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    file.write_all(content).and_then(|()| file.sync_all()).inspect_err(|_| drop(std::fs::remove_file(path)))
+}
+
+async fn upload(client: &Client, path: &str, backup: &BackupFile) -> Outcome<BackupContents> {
+    let unreadable =
+        |path: &Path, error| CliError::failed(format!("failed to read {}: {error}", path.display()));
+    let key = read_key(&backup.key_file).map_err(|error| unreadable(&backup.key_file, error))?;
+    let file = std::fs::read(&backup.file).map_err(|error| unreadable(&backup.file, error))?;
+    let headers = [("content-type", "application/octet-stream".to_owned()), (BACKUP_KEY_HEADER, key)];
+    Ok(client.json(&client.send(Method::POST, path, &headers, file.into()).await?)?)
+}
+
+fn read_key(path: &Path) -> io::Result<String> {
+    let source: Box<dyn Read> =
+        if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
+    let text = io::read_to_string(source.take(KEY_BYTES_MAX))?;
+    if text.trim().bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Ok(text.trim().to_owned());
+    }
+    Err(io::Error::other("expected one line with the output of `shoal backup key`"))
+}
+
+async fn wait_for_reports(client: &Client) -> Outcome<RestoreStatus> {
+    print_status!("Waiting for the nodes to report their tasks...");
+    let deadline = Instant::now() + REPORTS_TIMEOUT;
+    while Instant::now() < deadline {
+        let status: RestoreStatus = client.get_as(RESTORE).await?;
+        if !status.in_progress {
+            return Ok(status);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Err(CliError::NotConverged("timed out waiting for the nodes: run `shoal backup status`".into()))
+}
+
+fn describe(contents: &BackupContents) -> String {
+    format!(
+        "cluster {} as of {}, with {} and {}",
+        contents.cluster_id,
+        contents.created_at,
+        output::counted(contents.nodes, "node"),
+        output::counted(contents.services, "service")
+    )
+}
+
+fn status_text(status: &RestoreStatus) -> String {
+    if status.restored_at.is_none() {
+        return "This cluster has not been restored from a backup.".into();
+    }
+    let section = |kind: &str, objects: &[Unrecovered], advice: &str| {
+        let row = |it: &Unrecovered| vec![it.id.clone(), it.name.clone(), it.reason.clone()];
+        let rows: Vec<_> = objects.iter().map(row).collect();
+        let table = output::untruncated_table(&["ID", kind, "REASON"], &rows);
+        (!rows.is_empty()).then(|| format!("{}\n{advice}", table.trim_end()))
+    };
+    let nodes = section(
+        "AWAITED NODE",
+        &status.awaited_nodes,
+        "Their containers are left alone. Remove lost nodes with `shoal node rm`, and unknown containers \
+         with `shoal backup resume --node NODE`.",
+    );
+    let services = section(
+        "HELD SERVICE",
+        &status.held_services,
+        "Their tasks are neither started nor stopped. Check `shoal volume ls`, then run `shoal backup \
+         resume SERVICE`.",
+    );
+    let sections: Vec<_> = nodes.into_iter().chain(services).collect();
+    if sections.is_empty() { "All nodes and services have recovered.".into() } else { sections.join("\n\n") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn download_never_replaces_a_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("backup");
+        write_new(&path, b"first").unwrap();
+        assert_eq!(write_new(&path, b"second").unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!(std::fs::read(&path).unwrap(), b"first");
+    }
+
+    #[test]
+    fn restore_status_lists_held_services_with_the_remedy() {
+        let mut status = RestoreStatus { restored_at: Some(String::new()), ..RestoreStatus::default() };
+        assert_eq!(status_text(&status), "All nodes and services have recovered.");
+        status.held_services.push(Unrecovered {
+            id: "1".into(),
+            name: "db".into(),
+            reason: "not found".into(),
+        });
+        let text = status_text(&status);
+        assert!(
+            text.contains("not found") && text.contains("resume SERVICE") && !text.contains("NODE"),
+            "{text}"
+        );
+    }
+}

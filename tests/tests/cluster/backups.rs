@@ -1,0 +1,149 @@
+//! Backups, and restores after the loss of all managers.
+
+use std::fs;
+
+use anyhow::{Context as _, Result, ensure};
+use shoal_tests::clients::services;
+use shoal_tests::cluster::{Cluster, Peer, Role};
+use shoal_tests::lab::{Lab, address};
+use shoal_tests::prometheus::Page;
+use shoal_tests::runner::Scenario;
+
+use super::faults::containers;
+use super::{START_MAX, ensure_contains, eventually, ours};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    ours("restore_on_new_host_keeps_newer_containers_and_fences_old_manager", restore_on_new_host),
+    ours("damaged_backup_changes_nothing_and_wiped_manager_keeps_its_containers", restore_in_place).light(),
+];
+
+const DATA: [&str; 2] = ["--mount", "source=data,target=/data"];
+
+/// The paths of a backup and its key.
+struct Backup {
+    file: String,
+    key: String,
+}
+
+impl Backup {
+    /// Creates the key and downloads a new backup of h1.
+    fn take(cluster: &Cluster<'_>) -> Result<Self> {
+        // An earlier scenario in this lab may have left the directory.
+        let dir = cluster.lab.dir().join("backups");
+        let _ = fs::remove_dir_all(&dir);
+        fs::create_dir(&dir)?;
+        let [file, key] = ["cluster.backup", "key"].map(|name| dir.join(name).display().to_string());
+        fs::write(&key, cluster.shoal(1, &["backup", "key"])?)?;
+        cluster.shoal(1, &["backup", "create", "--output", &file])?;
+        Ok(Self { file, key })
+    }
+
+    fn args<'a>(&'a self, subcommand: &'a str) -> [&'a str; 5] {
+        ["backup", subcommand, &self.file, "--key-file", &self.key]
+    }
+}
+
+fn await_recovery(cluster: &Cluster<'_>, at: usize) -> Result<()> {
+    eventually("the recovery", || {
+        ensure_contains(&cluster.shoal(at, &["backup", "status"])?, "have recovered")
+    })
+}
+
+fn restore_on_new_host(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let mut cluster = Cluster::form(lab, peer, 1, 1)?;
+    cluster.set_availability(1, "drain")?;
+    cluster.create(1, "db", 1, &DATA)?;
+    cluster.await_running("db", 1, &[], START_MAX)?;
+    let backup = Backup::take(&cluster)?;
+
+    // A node, a network, a service and a revision that the backup does not have.
+    cluster.start(3)?;
+    cluster.join(3, Role::Worker, 1)?;
+    cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
+    let create = "service create --init --detach --no-resolve-image --name web --network back --publish 8080:80 \
+                  --constraint node.hostname==h3 busybox:latest httpd -f -h /etc";
+    cluster.docker(1, &create.split_whitespace().collect::<Vec<_>>())?;
+    cluster.update(1, "db", &["--env-add", "REVISION=2"])?;
+    let serves = |cluster: &Cluster<'_>, host: usize| {
+        let response = cluster.lab.host(host).http(&format!("{}:8080", address(host)), "/hosts")?;
+        ensure!(response.status == 200, "port 8080 of h{host} returned {}", response.status);
+        Ok(())
+    };
+    eventually("web to respond", || serves(&cluster, 2))?;
+    cluster.start(4)?;
+    let refused = cluster.try_shoal(4, &backup.args("restore"))?;
+    ensure_contains(&refused.text(), "still has a leader")?;
+    let before = containers(&cluster)?;
+
+    cluster.kill(1)?;
+    let output = cluster.shoal(4, &backup.args("restore"))?;
+    ensure!(
+        !output.contains("HELD SERVICE") && output.contains("h1"),
+        "expected to await only h1:\n{output}"
+    );
+    serves(&cluster, 2).context("the published port failed after the restore")?;
+    eventually("the new manager to serve web", || serves(&cluster, 4))?;
+    ensure_contains(&cluster.docker(4, &["service", "inspect", "db"])?, "REVISION=2")?;
+
+    cluster.restart(1)?;
+    await_recovery(&cluster, 4)?;
+    cluster.await_ready(4, 4)?;
+    ensure_contains(&cluster.docker_fails(1, &["node", "ls"])?, "not a swarm manager")?;
+    let after = containers(&cluster)?;
+    ensure!(after == before, "tasks were replaced: now {after:?}, previously {before:?}");
+    Ok(())
+}
+
+fn restore_in_place(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let mut cluster = Cluster::new(lab, peer);
+    cluster.lab.host_mut(1).start_node(&["--backup-interval", "1s", "--backup-keep", "2"])?;
+    cluster.init(1)?;
+    ensure_contains(&cluster.try_shoal(1, &["backup", "create"])?.text(), "shoal backup key")?;
+    cluster.create(1, "db", 1, &DATA)?;
+    cluster.await_tasks("db", 1)?;
+    let (backup, before) = (Backup::take(&cluster)?, containers(&cluster)?);
+    let automatic = || -> Result<Vec<String>> {
+        let names = cluster.shoal(1, &["backup", "ls", "--quiet"])?;
+        ensure_contains(&names, "-manual.backup")?;
+        Ok(names.lines().filter(|name| name.ends_with("-auto.backup")).map(str::to_owned).collect())
+    };
+    let first = eventually("an automatic backup", || automatic()?.pop().context("there is none"))?;
+    eventually("the first backup to expire", || {
+        let names = automatic()?;
+        ensure!(names.len() == 2 && !names.contains(&first), "found {names:?}");
+        Ok(())
+    })?;
+    let metrics = Page::parse(&cluster.lab.host(1).metrics()?.text());
+    ensure!(
+        metrics.sum("shoal_backup_last_success_timestamp_seconds") > Some(0.0),
+        "no backup in the metrics"
+    );
+
+    cluster.kill(1)?;
+    let data = cluster.lab.host(1).node_data();
+    fs::remove_dir_all(&data)?;
+    cluster.start(1)?;
+    let mut bytes = fs::read(&backup.file)?;
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    let damaged = Backup { file: format!("{}.damaged", backup.file), key: backup.key.clone() };
+    fs::write(&damaged.file, bytes)?;
+    let wrong = Backup { file: backup.file.clone(), key: format!("{}.wrong", backup.key) };
+    fs::write(&wrong.key, format!("SHOALBK-1-{}", "A".repeat(43)))?;
+    for (unusable, error) in [(damaged, "is damaged or incomplete"), (wrong, "wrong backup key")] {
+        for subcommand in ["verify", "restore"] {
+            let output = cluster.try_shoal(1, &unusable.args(subcommand))?;
+            ensure!(output.code == Some(1), "`{subcommand}` exited with {:?}", output.code);
+            ensure_contains(&output.text(), error)?;
+        }
+    }
+    ensure!(!data.join("raft").exists(), "a rejected restore created the Raft directory");
+
+    ensure_contains(&cluster.shoal(1, &backup.args("verify"))?, "1 service")?;
+    ensure_contains(&cluster.shoal(1, &backup.args("restore"))?, "have recovered")?;
+    cluster.await_ready(1, 1)?;
+    ensure!(services(&cluster.api(1))?.contains("db"), "service db was lost");
+    let after = containers(&cluster)?;
+    ensure!(after == before, "tasks were replaced: now {after:?}, previously {before:?}");
+    cluster.update(1, "db", &["--force"])
+}
