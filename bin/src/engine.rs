@@ -169,7 +169,7 @@ impl AsyncWrite for Connection {
 }
 
 /// Sends a GET request to the engine and parses the JSON response.
-async fn get<T: serde::de::DeserializeOwned>(socket: &Path, path: &str) -> io::Result<T> {
+pub(crate) async fn get<T: serde::de::DeserializeOwned>(socket: &Path, path: &str) -> io::Result<T> {
     let response = send_get(Box::new(UnixStream::connect(socket).await?), path).await?;
     read_json(response).await
 }

@@ -3,6 +3,7 @@
 //! [`daemon::run`] is the entry point. The `shoal` CLI is in the `shoal-cli` package.
 
 pub mod daemon;
+mod doctor;
 mod engine;
 mod heap;
 mod http_client;

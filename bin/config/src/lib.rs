@@ -14,6 +14,7 @@
 //! ```
 
 mod data_dir;
+mod disk;
 mod env;
 mod error;
 mod file;
@@ -25,6 +26,7 @@ mod redact;
 mod values;
 
 pub use data_dir::{DataDir, DataDirError};
+pub use disk::{disk_space, disks};
 pub use error::ConfigError;
 pub use flags::command;
 pub use node_config::{ApiTls, ConsulTls, LogFormat, NodeConfig, Start};

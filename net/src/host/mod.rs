@@ -2,6 +2,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod bind;
+pub mod inspect;
 pub(crate) mod netlink;
 pub(crate) mod rtnetlink;
 pub(crate) mod tools;

@@ -185,6 +185,14 @@ pub const CA_FILE: &str = "ca.crt";
 /// Maximum number of concatenated certificates.
 const CERTIFICATES_MAX: usize = 4;
 
+/// Returns the end of a DER certificate's validity, or `None` if it cannot be parsed.
+#[must_use]
+pub fn expiry(der: &[u8]) -> Option<Timestamp> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+    let seconds = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
+    Some(Timestamp(seconds.saturating_mul(1000)))
+}
+
 /// Splits concatenated DER certificates.
 pub(crate) fn split(mut der: &[u8]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let mut all = Vec::new();
@@ -252,6 +260,12 @@ impl Credentials {
     #[must_use]
     pub const fn not_after(&self) -> Timestamp {
         self.not_after
+    }
+
+    /// Returns the latest expiry among the trusted roots.
+    #[must_use]
+    pub fn root_expiry(&self) -> Option<Timestamp> {
+        self.roots.iter().filter_map(|root| expiry(root)).max()
     }
 
     /// Returns the time of issue, according to the signing manager's clock.

@@ -10,7 +10,7 @@ use super::layout::{Layout, NODES};
 use crate::host::Host;
 
 /// The default API socket of the daemon.
-const SYSTEM_SOCKET: &str = "/run/shoal/shoal.sock";
+pub(crate) const SYSTEM_SOCKET: &str = "/run/shoal/shoal.sock";
 const STICKY: u32 = 0o1000;
 
 /// Returns the daemon's default socket or, if that does not exist, a running node of this user's

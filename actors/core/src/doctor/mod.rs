@@ -1,0 +1,190 @@
+//! The checks of `shoal doctor`. The daemon and the CLI gather the facts, and the functions here
+//! turn them into findings with remedies.
+
+mod cluster;
+mod daemon;
+mod facts;
+mod firewall;
+mod host;
+#[cfg(test)]
+mod tests;
+
+use serde::{Deserialize, Serialize};
+
+pub use facts::{
+    BackupFacts, Certificate, DaemonFacts, Disk, DiskSpace, EngineDetails, EngineSwarm, FirewallRules,
+    HostFacts, KernelFacts, Link, MemberFacts, Membership, NodeFacts, PeerFacts, Port, Reachability, Unit,
+};
+
+/// Maximum number of findings in another node's report.
+const FINDINGS_MAX: usize = 64;
+/// Maximum length of a text in a finding. With [`FINDINGS_MAX`], a report fits in one response.
+const TEXT_BYTES_MAX: usize = 480;
+/// Maximum number of problems that one check reports.
+const PROBLEMS_PER_CHECK_MAX: usize = 5;
+
+/// The result of a check, from the least to the most severe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Status {
+    Ok,
+    /// The check does not apply, or its facts are unavailable.
+    Skipped,
+    /// Something is likely to fail later, or fails for some workloads.
+    Warning,
+    /// The node or the cluster does not work correctly.
+    Error,
+}
+
+impl Status {
+    /// Returns the name in the API and the CLI.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Skipped => "skipped",
+            Self::Warning => "warning",
+            Self::Error => "error",
+        }
+    }
+}
+
+/// One result of a check. A check has either its problems, or one finding without a problem.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    /// The check's name, such as `disk`. It is a string, so that other versions can add checks.
+    pub check: String,
+    pub status: Status,
+    pub message: String,
+    /// What the operator should do. Empty unless `status` is a warning or an error.
+    pub remedy: String,
+}
+
+/// The findings of one node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeReport {
+    pub name: String,
+    pub findings: Vec<Finding>,
+}
+
+/// Collects the problems of one check.
+struct Check {
+    name: &'static str,
+    problems: Vec<Finding>,
+}
+
+impl Check {
+    fn new(name: &'static str) -> Self {
+        Self { name, problems: Vec::new() }
+    }
+
+    fn finding(&self, status: Status, message: String, remedy: String) -> Finding {
+        Finding { check: self.name.to_owned(), status, message, remedy }
+    }
+
+    fn report(&mut self, status: Status, message: impl Into<String>, remedy: impl Into<String>) {
+        self.problems.push(self.finding(status, message.into(), remedy.into()));
+    }
+
+    fn warn(&mut self, message: impl Into<String>, remedy: impl Into<String>) {
+        self.report(Status::Warning, message, remedy);
+    }
+
+    fn fail(&mut self, message: impl Into<String>, remedy: impl Into<String>) {
+        self.report(Status::Error, message, remedy);
+    }
+
+    /// Returns the most severe problems, or `summary` if there are none.
+    fn or_ok(self, summary: impl Into<String>) -> Vec<Finding> {
+        self.or(Status::Ok, summary.into())
+    }
+
+    fn or_skipped(self, reason: impl Into<String>) -> Vec<Finding> {
+        self.or(Status::Skipped, reason.into())
+    }
+
+    fn or(mut self, status: Status, message: String) -> Vec<Finding> {
+        if self.problems.is_empty() {
+            return vec![self.finding(status, message, String::new())];
+        }
+        self.problems.sort_by_key(|problem| std::cmp::Reverse(problem.status));
+        let omitted = self.problems.len().saturating_sub(PROBLEMS_PER_CHECK_MAX);
+        self.problems.truncate(PROBLEMS_PER_CHECK_MAX);
+        if let Some(last) = self.problems.last_mut().filter(|_| omitted > 0) {
+            last.message = format!("{} ({omitted} more not shown)", last.message);
+        }
+        self.problems
+    }
+}
+
+/// Runs every check on the facts of a node whose daemon is running.
+#[must_use]
+pub fn evaluate(facts: &NodeFacts) -> Vec<Finding> {
+    let mut findings = cluster::membership(facts);
+    match &facts.host {
+        Ok(found) => findings.extend(
+            [
+                host::engine(found.engine.as_ref()),
+                host::kernel(found),
+                firewall::check(&found.firewall, facts),
+                host::mtu(found, facts.peers()),
+                host::disks(&found.disks),
+            ]
+            .concat(),
+        ),
+        Err(error) => {
+            let mut check = Check::new("host");
+            check.fail(
+                format!("failed to inspect the host: {error}"),
+                "Look for a hung file system or an overloaded host (dmesg, top)",
+            );
+            findings.extend(check.problems);
+        }
+    }
+    findings.extend(
+        [
+            cluster::networking(facts),
+            cluster::connectivity(facts.peers()),
+            cluster::clock(facts.peers()),
+            cluster::certificates(facts),
+            cluster::backups(facts),
+        ]
+        .concat(),
+    );
+    limit(findings)
+}
+
+/// Runs the checks that are possible while the daemon does not respond.
+#[must_use]
+pub fn evaluate_without_daemon(facts: &DaemonFacts) -> Vec<Finding> {
+    let mut findings = daemon::check(facts);
+    if !facts.disks.is_empty() {
+        findings.extend(host::engine(facts.engine.as_ref()));
+        findings.extend(host::disks(&facts.disks));
+    }
+    findings
+}
+
+/// Returns the report for a node that a manager could not check.
+#[must_use]
+pub fn unchecked(status: Status, reason: &str) -> Vec<Finding> {
+    let mut check = Check::new("daemon");
+    check.report(
+        status,
+        format!("the node was not checked: {reason}"),
+        "Run `shoal doctor --local` on that node",
+    );
+    limit(check.problems)
+}
+
+/// Limits the number and the size of findings, which may come from a worker.
+#[must_use]
+pub fn limit(mut findings: Vec<Finding>) -> Vec<Finding> {
+    findings.truncate(FINDINGS_MAX);
+    for Finding { check, message, remedy, .. } in &mut findings {
+        for (text, bytes_max) in [(check, 24), (message, TEXT_BYTES_MAX), (remedy, TEXT_BYTES_MAX)] {
+            text.retain(|c| !c.is_control());
+            text.truncate(text.floor_char_boundary(bytes_max));
+        }
+    }
+    findings
+}

@@ -1,0 +1,106 @@
+//! Inspects this host for `shoal doctor`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use shoal_actors::node::InspectHost;
+use shoal_config::{Engine, NodeConfig};
+use shoal_core::doctor::{Certificate, EngineDetails, HostFacts, KernelFacts};
+use shoal_core::model::Timestamp;
+use shoal_net::inspect;
+use tokio::sync::{Mutex, oneshot};
+
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(8);
+
+pub(crate) fn inspect_host(config: &NodeConfig) -> InspectHost {
+    let (config, running) = (Arc::new(config.clone()), Arc::new(Mutex::new(())));
+    Arc::new(move |is_ipv6| {
+        let (config, running) = (Arc::clone(&config), Arc::clone(&running));
+        Box::pin(async move {
+            let engine = match &config.engine {
+                Engine::Docker(socket) => Some(engine_details(socket).await),
+                Engine::Process => None,
+            };
+            // A call to an unavailable file system may hang forever. The lock limits the number of
+            // such threads to one, and unlike the runtime's own threads, it does not delay the exit.
+            let guard = running.lock_owned().await;
+            let (sender, receiver) = oneshot::channel();
+            let work = move || drop((sender.send(host_facts(&config, engine, is_ipv6)), guard));
+            std::thread::Builder::new()
+                .name("doctor".to_owned())
+                .spawn(work)
+                .map_err(|error| error.to_string())?;
+            receiver.await.map_err(|error| error.to_string())
+        })
+    })
+}
+
+async fn engine_details(socket: &Path) -> Result<EngineDetails, String> {
+    match tokio::time::timeout(ENGINE_TIMEOUT, crate::engine::get(socket, "/info")).await {
+        Ok(details) => details.map_err(|error| format!("{}: {error}", socket.display())),
+        Err(_) => Err(format!("{}: no response within {} s", socket.display(), ENGINE_TIMEOUT.as_secs())),
+    }
+}
+
+fn host_facts(
+    config: &NodeConfig,
+    engine: Option<Result<EngineDetails, String>>,
+    is_ipv6: bool,
+) -> HostFacts {
+    let api = config.api_tls.iter().flat_map(|tls| [&tls.ca, &tls.cert]);
+    let mut files: Vec<&PathBuf> = api.chain(config.consul_tls.iter().map(|tls| &tls.cert)).collect();
+    files.dedup();
+    let certificate = |path: &PathBuf| Certificate { path: path.display().to_string(), expiry: expiry(path) };
+    HostFacts {
+        kernel: kernel(),
+        firewall: inspect::firewall_rules(is_ipv6),
+        uplink_mtu: inspect::uplink_mtu(),
+        bridges: inspect::bridges(),
+        disks: shoal_config::disks(&config.data_dir, engine.as_ref()),
+        certificates: files.into_iter().map(certificate).collect(),
+        engine,
+    }
+}
+
+fn kernel() -> KernelFacts {
+    let setting =
+        |name: &str| Some(fs::read_to_string(Path::new("/proc/sys").join(name)).ok()?.trim().to_owned());
+    let number = |name: &str| setting(name)?.parse::<u64>().ok();
+    let tun = fs::OpenOptions::new().read(true).write(true).open("/dev/net/tun");
+    KernelFacts {
+        release: setting("kernel/osrelease").unwrap_or_default(),
+        tun: tun.map(drop).map_err(|error| error.to_string()),
+        forwards_ipv4: number("net/ipv4/ip_forward").map(|value| value != 0),
+        tracked_connections: number("net/netfilter/nf_conntrack_count")
+            .zip(number("net/netfilter/nf_conntrack_max")),
+    }
+}
+
+/// Returns the expiry of the first certificate in a PEM file.
+fn expiry(path: &Path) -> Result<Timestamp, String> {
+    let der = CertificateDer::from_pem_file(path)
+        .map_err(|error| format!("failed to read {}: {error}", path.display()))?;
+    shoal_net::pki::identity::expiry(&der)
+        .ok_or_else(|| format!("{} is not an X.509 certificate", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificate_expiry_is_read_from_a_pem_file() {
+        let mut params = rcgen::CertificateParams::default();
+        params.not_after = rcgen::date_time_ymd(2030, 1, 1);
+        let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("server.pem");
+        assert!(expiry(&file).is_err_and(|error| error.contains("server.pem")));
+        fs::write(&file, certificate.pem()).unwrap();
+        assert_eq!(expiry(&file), Ok(Timestamp(1_893_456_000_000)));
+    }
+}
