@@ -1,5 +1,6 @@
 //! The receiving side of image transfers. The runtime verifies the received archives.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -24,6 +25,8 @@ pub(crate) struct TransferStats {
     /// Transfers that failed, after which the runtime requested the image from another node.
     pub(crate) failed: AtomicU64,
     pub(crate) received_bytes: AtomicU64,
+    /// Unused images that were removed to free disk space.
+    pub(crate) removed: AtomicU64,
 }
 
 pub(crate) struct ClusterImages {
@@ -45,6 +48,21 @@ impl ImageSource for ClusterImages {
                 }
             }
             Err(last_error)
+        })
+    }
+
+    fn keys_in_use(&self, keys: BTreeSet<String>) -> BoxFuture<'_, Result<BTreeSet<String>, String>> {
+        Box::pin(async move {
+            let body = codec::encode(&keys).map_err(|error| error.to_string())?;
+            let mut last_error = "no known manager".to_owned();
+            for (manager, addr) in self.addresses.candidates() {
+                let peer = Peer { node_id: Some(manager), addr };
+                match self.endpoint.call(&peer, Kind::ImagesInUse, body.clone(), OPEN_TIMEOUT).await {
+                    Ok(response) => return codec::decode(&response).map_err(|error| error.to_string()),
+                    Err(error) => last_error = error.to_string(),
+                }
+            }
+            Err(format!("failed to ask a manager which images are in use: {last_error}"))
         })
     }
 }

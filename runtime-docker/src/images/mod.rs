@@ -2,6 +2,7 @@
 //! registry or transferring it from another node.
 
 mod archive;
+mod cleanup;
 mod pull;
 #[cfg(test)]
 mod tests;
@@ -20,6 +21,8 @@ use tokio::sync::Semaphore;
 use self::archive::ArchiveError;
 #[cfg(fuzzing)]
 pub use self::archive::fuzz_archive;
+pub(crate) use self::cleanup::Cleanup;
+pub use self::cleanup::MeasureDisk;
 use self::pull::PullError;
 use self::transfer::TransferError;
 use crate::call::{Failure, INSPECT_TIMEOUT, within};
@@ -41,6 +44,8 @@ pub(crate) struct LocalImage {
 
 pub(crate) struct Images {
     pub(crate) source: OnceLock<Arc<dyn ImageSource>>,
+    /// `None` if fetched images are neither recorded nor removed.
+    pub(crate) cleanup: Option<Cleanup>,
     /// Local IDs of received images, keyed by the requested immutable reference. IDs differ between
     /// image stores, and a received image has no registry digest.
     aliases: Mutex<BTreeMap<String, String>>,
@@ -53,6 +58,7 @@ impl Default for Images {
     fn default() -> Self {
         Self {
             source: OnceLock::new(),
+            cleanup: None,
             aliases: Mutex::default(),
             receiving: Mutex::default(),
             transfers: Semaphore::new(TRANSFERS_MAX),
@@ -93,6 +99,9 @@ impl Images {
         container: &ContainerSpec,
         progress: &Progress,
     ) -> Result<LocalImage, ControllerError> {
+        if let Some(cleanup) = &self.cleanup {
+            cleanup.touch(container).await;
+        }
         let reference = self.fetch(docker, task, container, progress).await?;
         // `docker ps` shows the reference, so prefer the name while it still points to this image.
         let name = Reference::parse(&container.image).exact();
@@ -118,9 +127,12 @@ impl Images {
                     }
                 }
                 Step::Pull(name) => {
-                    match pull::pull(docker, &name, container.options.registry_auth.as_ref(), progress).await
-                    {
-                        Ok(()) => return Ok(name),
+                    let pull = async {
+                        let auth = container.options.registry_auth.as_ref();
+                        pull::pull(docker, &name, auth, progress).await.map(|()| name.clone())
+                    };
+                    match self.recorded(docker, container, Some(&name), Box::pin(pull)).await {
+                        Ok(name) => return Ok(name),
                         Err(PullError::Rejected(reason)) => reasons.push(reason),
                         Err(PullError::Unavailable(error)) => transient = Some(error),
                     }
@@ -135,6 +147,24 @@ impl Images {
         }
         let message = format!("No such image: {}: {}", container.image, reasons.join("; "));
         Err(transient.unwrap_or(ControllerError::Task(message)))
+    }
+
+    /// Runs `fetch`, which returns a reference to the image, and records the image for a later
+    /// cleanup. `name` is the name that is pulled, or `None` for a transfer.
+    async fn recorded<E>(
+        &self,
+        docker: &Docker,
+        container: &ContainerSpec,
+        name: Option<&str>,
+        fetch: impl Future<Output = Result<String, E>>,
+    ) -> Result<String, E> {
+        let Some(cleanup) = &self.cleanup else { return fetch.await };
+        let before = cleanup.before_fetch(docker, name).await;
+        let reference = fetch.await?;
+        if let Some(before) = before {
+            cleanup.after_fetch(docker, container, &reference, &before).await;
+        }
+        Ok(reference)
     }
 
     /// Returns the reference under which the engine has this image, if any.
@@ -187,7 +217,15 @@ impl Images {
             }
             let received = match self.cached(docker, offer.id.to_string()).await? {
                 Some(id) => Ok(id),
-                None => transfer::receive(docker, offer, archive).await,
+                None => {
+                    self.recorded(
+                        docker,
+                        container,
+                        None,
+                        Box::pin(transfer::receive(docker, offer, archive)),
+                    )
+                    .await
+                }
             };
             match received {
                 Ok(id) => {

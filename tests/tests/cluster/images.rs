@@ -16,6 +16,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("image_identity_is_the_same_on_all_nodes_with_or_without_registry", registry),
     ours("image_identity_follows_manager_builds_not_worker_builds", local_builds),
     ours("images_are_copied_between_image_stores", image_stores),
+    ours("image_cleanup_keeps_rollback_and_user_images", cleanup),
 ];
 
 const REGISTRY: &str = "127.0.0.1:18950";
@@ -210,4 +211,75 @@ fn image_stores(lab: &mut Lab, peer: Peer) -> Result<()> {
         await_version(&cluster, &name, 3, &name)?;
     }
     Ok(())
+}
+
+/// Deploys six revisions, and then makes the worker consider its disk full.
+fn cleanup(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let registry = Registry::start(lab, 2)?;
+    let cluster = Cluster::form(lab, peer, 1, 1)?;
+    // Stopped containers keep their images.
+    cluster.docker(1, &["swarm", "update", "--task-history-limit", "0"])?;
+    eventually("a login to the registry", || {
+        registry.docker(&cluster, &["login", "-u", "ci", "-p", "example", REGISTRY])
+    })?;
+    let config = registry.dir.path().display().to_string();
+    let mut ids = Vec::new();
+    let revisions = ["pulled", "copied", "user-pulled", "user-tagged", "previous", "current"];
+    for revision in revisions {
+        let image = format!("{REGISTRY}/{revision}:1");
+        if revision == "copied" {
+            build(&cluster, 1, &image, revision)?;
+        } else {
+            registry.push(&cluster, &image, revision)?;
+        }
+        if revision == "user-pulled" {
+            cluster.docker(2, &["--config", &config, "pull", &image])?;
+        }
+        let flags = ["--with-registry-auth", "--stop-grace-period=1s"];
+        let command = if ids.is_empty() {
+            let placement = ["--name", "app", "--constraint", "node.role==worker"];
+            [&GLOBAL[..], &flags, &placement, &[&image, "sleep", "1d"]].concat()
+        } else {
+            [
+                &["service", "update", "--detach", "--no-resolve-image"][..],
+                &flags,
+                &["--image", &image, "app"],
+            ]
+            .concat()
+        };
+        registry.docker(&cluster, &command)?;
+        let id = eventually(&format!("the revision {revision}"), || {
+            let container = cluster.docker(2, &["ps", "--quiet"])?;
+            let found = cluster.docker(2, &["exec", &container, "cat", "/version"])?;
+            ensure!(found == revision, "found {found}: {}", cluster.why("app"));
+            cluster.docker(2, &["inspect", "--format", "{{.Image}}", &container])
+        })?;
+        if revision == "user-tagged" {
+            cluster.docker(2, &["tag", &id, "mine:1"])?;
+        }
+        ids.push(id);
+    }
+    eventually("the removal of the old containers", || {
+        let containers = cluster.docker(2, &["ps", "--all", "--format", "{{.Names}} {{.Status}}"])?;
+        ensure!(containers.lines().count() == 1, "{containers}");
+        Ok(())
+    })?;
+    let ensure_stored = |cluster: &Cluster<'_>, expected: &[&str]| {
+        let listed = cluster.docker(2, &["images", "--all", "--no-trunc", "--digests"])?;
+        let stored = revisions.iter().zip(&ids).filter(|(_, id)| listed.contains(*id));
+        let stored: Vec<_> = stored.map(|(revision, _)| *revision).collect();
+        ensure!(stored == expected, "expected the images {expected:?}, found {stored:?}: {listed}");
+        Ok(())
+    };
+
+    // The restart also checks that the list of fetched images is stored.
+    cluster.lab.host_mut(2).stop_node()?;
+    cluster.lab.host_mut(2).start_node(&["--image-cleanup", "1%"])?;
+    eventually("the end of a cleanup", || {
+        let metrics = shoal_tests::prometheus::Page::parse(&cluster.lab.host(2).metrics()?.text());
+        ensure!(metrics.sum("shoal_image_removals_total") > Some(0.0), "no removal was counted");
+        Ok(())
+    })?;
+    ensure_stored(&cluster, &revisions[2..])?;
+    ensure_contains(&tags(&cluster, 2)?.join(" "), "busybox:latest")
 }

@@ -5,6 +5,7 @@
 //! verify its content. A worker never resolves a name for other nodes unless the user selects it as
 //! the source.
 
+pub mod cleanup;
 mod reference;
 mod resolve;
 #[cfg(test)]

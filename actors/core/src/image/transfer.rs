@@ -1,5 +1,6 @@
 //! Decides how a node gets the image of a task, and which peer supplies it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -195,4 +196,8 @@ pub trait ImageSource: Send + Sync + 'static {
     /// Asks a manager for the next node that has the image. Returns `None` if there are no more.
     /// The transfer begins when the archive is first read.
     fn offer<'a>(&'a self, request: &'a ImageRequest) -> BoxFuture<'a, Result<Option<Transfer>, String>>;
+
+    /// Asks a manager which of these [keys](super::cleanup::keys) the cluster uses. Fails without a
+    /// leader, because an outdated state may lack a service.
+    fn keys_in_use(&self, keys: BTreeSet<String>) -> BoxFuture<'_, Result<BTreeSet<String>, String>>;
 }

@@ -13,7 +13,7 @@ mod template;
 mod volume_guard;
 
 pub use controller::{
-    BoxFuture, Controller, ControllerError, ExitStatus, LocalContainer, Progress, RunState,
+    BoxFuture, CleanupOutcome, Controller, ControllerError, ExitStatus, LocalContainer, Progress, RunState,
 };
 pub use engine_health::{EngineHealth, EngineMonitor, EngineProbe, Outage};
 pub use fsm::{Action, Next, awaits_start, interrupts, step, with_updated_message};

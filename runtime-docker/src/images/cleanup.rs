@@ -1,0 +1,221 @@
+//! Records the images that this node adds to its engine, and removes unused ones when the engine's
+//! disk is nearly full. [`shoal_core::image::cleanup`] has the rules.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::time::SystemTime;
+
+use bollard::Docker;
+use bollard::query_parameters::{
+    ListContainersOptionsBuilder, ListImagesOptionsBuilder, RemoveImageOptionsBuilder,
+};
+use parking_lot::Mutex;
+use shoal_core::doctor::DiskSpace;
+use shoal_core::image::ImageSource;
+use shoal_core::image::cleanup::{
+    Candidate, CleanupThreshold, FetchedImages, KEYS_PER_REQUEST, StoredImage, StoredImages,
+};
+use shoal_core::model::{ContainerSpec, Timestamp};
+use shoal_core::task::{CleanupOutcome, ControllerError};
+use tokio::sync::RwLock;
+
+use super::id_of;
+use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
+
+/// Measures the file system that contains a path. It may block.
+pub type MeasureDisk = fn(&Path) -> io::Result<DiskSpace>;
+
+pub(crate) struct Cleanup {
+    /// The file that stores `fetched`.
+    file: PathBuf,
+    /// If `None`, images are recorded but not removed.
+    threshold: Option<CleanupThreshold>,
+    measure: MeasureDisk,
+    engine_directory: OnceLock<PathBuf>,
+    fetched: Mutex<FetchedImages>,
+    /// Held exclusively during a removal, so that no task selects an image that is being removed.
+    removing: RwLock<()>,
+    /// Keeps the writes of `file` in order.
+    saving: tokio::sync::Mutex<()>,
+}
+
+fn now() -> Timestamp {
+    Timestamp::default().plus(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
+}
+
+impl Cleanup {
+    /// Loads `file`. If it is unusable, the images that it listed count as the user's own.
+    pub(crate) fn open(file: PathBuf, threshold: Option<CleanupThreshold>, measure: MeasureDisk) -> Self {
+        let fetched = match std::fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+            Ok(fetched) => fetched,
+            Err(error) => {
+                if error.kind() != io::ErrorKind::NotFound {
+                    tracing::warn!(%error, file = %file.display(), "failed to read the list of fetched images");
+                }
+                FetchedImages::default()
+            }
+        };
+        Self {
+            file,
+            threshold,
+            measure,
+            engine_directory: OnceLock::new(),
+            fetched: Mutex::new(fetched),
+            removing: RwLock::default(),
+            saving: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Protects the image of `container` from a cleanup that is in progress.
+    pub(super) async fn touch(&self, container: &ContainerSpec) {
+        let _removing = self.removing.read().await;
+        self.fetched.lock().touch(container, now());
+    }
+
+    /// Lists the engine's images before `name` is pulled or, without a name, before a transfer.
+    /// Returns `None` if the result of the fetch must not be recorded.
+    pub(super) async fn before_fetch(&self, docker: &Docker, name: Option<&str>) -> Option<StoredImages> {
+        // If the user has pulled or built this tag, it stays theirs even if the pull updates it.
+        if let Some(name) = name
+            && let Some(id) = id_of(docker, name).await.ok()?
+            && !self.fetched.lock().contains(&id)
+        {
+            return None;
+        }
+        list_images(docker).await.ok()
+    }
+
+    /// Records the image that was fetched as `reference`. A failure only means that the image is
+    /// never removed.
+    pub(super) async fn after_fetch(
+        &self,
+        docker: &Docker,
+        container: &ContainerSpec,
+        reference: &str,
+        before: &StoredImages,
+    ) {
+        let (Ok(Some(id)), Ok(after)) = (id_of(docker, reference).await, list_images(docker).await) else {
+            return;
+        };
+        let Some(image) = after.get(&id) else { return };
+        self.fetched.lock().record(container, &id, &image.references, before.get(&id), now());
+        self.save().await;
+    }
+
+    async fn save(&self) {
+        let _saving = self.saving.lock().await;
+        let (file, content) = (self.file.clone(), serde_json::to_vec(&*self.fetched.lock()));
+        let write = move || {
+            let draft = file.with_added_extension("new");
+            std::fs::write(&draft, content?)?;
+            std::fs::rename(draft, file)
+        };
+        if let Err(error) = tokio::task::spawn_blocking(write).await.map_err(io::Error::other).flatten() {
+            tracing::warn!(%error, file = %self.file.display(), "failed to write the list of fetched images");
+        }
+    }
+
+    /// Returns `None` if this process cannot access the engine's directory.
+    async fn used_percent(&self, docker: &Docker) -> Result<Option<u8>, ControllerError> {
+        if self.engine_directory.get().is_none() {
+            let info = within(INSPECT_TIMEOUT, docker.info()).await.map_err(Failure::unavailable)?;
+            self.engine_directory.get_or_init(|| info.docker_root_dir.unwrap_or_default().into());
+        }
+        let (measure, directory) = (self.measure, self.engine_directory.get().cloned().unwrap_or_default());
+        let space = tokio::task::spawn_blocking(move || measure(&directory)).await;
+        Ok(space.ok().and_then(Result::ok).map(|space| space.used_percent().max(space.used_inodes_percent())))
+    }
+
+    pub(crate) async fn run(
+        &self,
+        docker: &Docker,
+        cluster: &dyn ImageSource,
+    ) -> Result<CleanupOutcome, ControllerError> {
+        let Some(threshold) = self.threshold.filter(|_| !self.fetched.lock().is_empty()) else {
+            return Ok(CleanupOutcome::NotNeeded);
+        };
+        if !self.used_percent(docker).await?.is_some_and(|used| threshold.starts_at(used)) {
+            return Ok(CleanupOutcome::NotNeeded);
+        }
+        let candidates = self.candidates(docker).await?;
+        let keys: Vec<_> = candidates.iter().flat_map(|candidate| candidate.keys.iter().cloned()).collect();
+        let mut in_use = BTreeSet::new();
+        for keys in keys.chunks(KEYS_PER_REQUEST) {
+            let response = cluster.keys_in_use(keys.iter().cloned().collect()).await;
+            in_use.extend(response.map_err(ControllerError::Unavailable)?);
+        }
+        let mut removed = 0;
+        for candidate in candidates.iter().filter(|candidate| candidate.keys.is_disjoint(&in_use)) {
+            match self.remove(docker, candidate).await {
+                Ok(is_removed) => removed += u64::from(is_removed),
+                Err(failure) => tracing::info!(
+                    image = candidate.id,
+                    error = failure.message(),
+                    "failed to remove an image"
+                ),
+            }
+            if !matches!(self.used_percent(docker).await, Ok(Some(used)) if threshold.continues_at(used)) {
+                break;
+            }
+        }
+        if removed > 0 {
+            self.save().await;
+        }
+        Ok(CleanupOutcome::Removed(removed))
+    }
+
+    async fn candidates(&self, docker: &Docker) -> Result<Vec<Candidate>, ControllerError> {
+        let listed_at = now();
+        let mut stored = list_images(docker).await.map_err(Failure::unavailable)?;
+        let all = ListContainersOptionsBuilder::default().all(true).build();
+        let containers = within(INSPECT_TIMEOUT, docker.list_containers(Some(all))).await;
+        for id in
+            containers.map_err(Failure::unavailable)?.into_iter().filter_map(|container| container.image_id)
+        {
+            stored.entry(id).and_modify(|image| image.has_dependents = true);
+        }
+        let mut fetched = self.fetched.lock();
+        fetched.forget_missing(&stored, listed_at);
+        Ok(fetched.candidates(&stored))
+    }
+
+    /// Returns `false` if a task has selected the image in the meantime.
+    async fn remove(&self, docker: &Docker, candidate: &Candidate) -> Result<bool, Failure> {
+        let _removing = self.removing.write().await;
+        if !self.fetched.lock().is_still_unused(candidate) {
+            return Ok(false);
+        }
+        // The engine deletes an image with its last reference. A removal by ID would also delete a
+        // tag that the user has just added. Without `force`, the engine keeps an image in use.
+        let by_id = candidate.references.is_empty().then_some(&candidate.id);
+        for name in candidate.references.iter().chain(by_id) {
+            let options = RemoveImageOptionsBuilder::default().noprune(true).build();
+            match within(CHANGE_TIMEOUT, docker.remove_image(name, Some(options), None)).await {
+                // The removal of a tag also removes the digests of its repository.
+                Err(failure) if failure.status() != Some(404) => return Err(failure),
+                _ => {}
+            }
+        }
+        tracing::info!(image = candidate.id, references = ?candidate.references, "removed an unused image to free disk space");
+        self.fetched.lock().forget(&candidate.id);
+        Ok(true)
+    }
+}
+
+/// Lists all images, including intermediate ones. Only child images count as dependents.
+async fn list_images(docker: &Docker) -> Result<StoredImages, Failure> {
+    let options = ListImagesOptionsBuilder::default().all(true).build();
+    let images = within(INSPECT_TIMEOUT, docker.list_images(Some(options))).await?;
+    let parents: BTreeSet<_> = images.iter().map(|image| image.parent_id.clone()).collect();
+    let entries = images.into_iter().map(|image| {
+        // Engines before version 24 list a placeholder if there is no reference.
+        let references =
+            image.repo_tags.into_iter().chain(image.repo_digests).filter(|it| !it.starts_with("<none>"));
+        let stored =
+            StoredImage { references: references.collect(), has_dependents: parents.contains(&image.id) };
+        (image.id, stored)
+    });
+    Ok(entries.collect())
+}
