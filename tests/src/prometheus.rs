@@ -59,6 +59,17 @@ impl Page {
     }
 }
 
+/// Returns the names of the samples that the packaged alert rules and dashboard use.
+pub fn packaged_metrics() -> BTreeSet<&'static str> {
+    let files = [
+        include_str!("../../packaging/monitoring/alerts.yml"),
+        include_str!("../../packaging/monitoring/grafana.json"),
+    ];
+    let words =
+        files.into_iter().flat_map(|text| text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_'));
+    words.filter(|word| word.starts_with("shoal_")).collect()
+}
+
 fn sample(line: &str) -> Option<(String, String, f64)> {
     let (head, tail) = match line.find('{') {
         Some(open) => {

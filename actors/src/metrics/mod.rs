@@ -14,6 +14,7 @@ mod traffic;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
 
 use parking_lot::Mutex;
 use shoal_core::metrics::{MetricsCache, NodeMetrics, Plot, Point};
@@ -41,6 +42,8 @@ pub struct Metrics {
     is_simulated: bool,
     /// The latest metrics from each node. Only filled on managers.
     cache: Mutex<MetricsCache>,
+    /// The latest disk usage of this node, or 0 if it is unknown.
+    disk_used_percent: AtomicU8,
 }
 
 impl Metrics {
@@ -50,7 +53,16 @@ impl Metrics {
         let history = History::open(file, SERIES_MAX).inspect_err(|error| {
             tracing::warn!(%error, file = %file.display(), "failed to open metrics history; history is disabled until the next restart");
         });
-        Arc::new(Self { history: history.ok().map(Mutex::new), is_simulated, cache: Mutex::default() })
+        Arc::new(Self {
+            history: history.ok().map(Mutex::new),
+            is_simulated,
+            cache: Mutex::default(),
+            disk_used_percent: AtomicU8::new(0),
+        })
+    }
+
+    pub(crate) fn disk_used_percent(&self) -> u8 {
+        self.disk_used_percent.load(Ordering::Relaxed)
     }
 
     /// Runs blocking `work` on the history file. Returns the default value if there is no history.

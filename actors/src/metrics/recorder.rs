@@ -66,6 +66,8 @@ impl Recorder {
             tokio::time::sleep(until_next((self.clock)())).await;
             let Ok(running) = self.runner.running().await else { return };
             let Some(measured) = self.meter.measure(&running).await else { continue };
+            let disk = measured.node.get(Metric::Disk).map_or(0, |used| (used * 100.0).ceil() as u8);
+            self.node_metrics.disk_used_percent.store(disk, std::sync::atomic::Ordering::Relaxed);
             let node_metrics = NodeMetrics { alerts: alerts.clone(), ..measured };
             let now = (self.clock)();
             let task = |(id, sample): &(TaskId, Sample)| (Subject::Task(*id), *sample);

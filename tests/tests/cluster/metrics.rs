@@ -8,7 +8,7 @@ use anyhow::{Result, bail, ensure};
 use serde_json::Value;
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Lab, Process};
-use shoal_tests::prometheus::Page;
+use shoal_tests::prometheus::{Page, packaged_metrics};
 use shoal_tests::runner::Scenario;
 use shoal_tests::{http, requirements, wait};
 
@@ -99,7 +99,7 @@ fn with_traffic(lab: &mut Lab, peer: Peer) -> Result<Cluster<'_>> {
 fn metrics_match_reference(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = with_traffic(lab, peer)?;
     let manual = documented_metrics();
-    let mut seen = BTreeMap::new();
+    let (mut seen, mut samples) = (BTreeMap::new(), BTreeSet::new());
     for host in 1..=3 {
         let page = page(&cluster, host)?;
         for group in GROUPS {
@@ -110,6 +110,7 @@ fn metrics_match_reference(lab: &mut Lab, peer: Peer) -> Result<()> {
             ensure!(has, "no {group} metrics among {:?}", page.kind.keys());
         }
         seen.extend(page.kind);
+        samples.extend(page.samples.into_iter().map(|(name, ..)| name));
     }
     let unknown: Vec<_> =
         seen.iter().filter(|(name, kind)| manual.get(name.as_str()) != Some(&kind.as_str())).collect();
@@ -120,6 +121,9 @@ fn metrics_match_reference(lab: &mut Lab, peer: Peer) -> Result<()> {
     let is_missing = |name: &&&str| !seen.contains_key(**name) && !name.starts_with(PEER_PREFIX);
     let missing: Vec<_> = manual.keys().filter(is_missing).collect();
     ensure!(missing.is_empty(), "docs/reference/metrics.md lists metrics that no node exports: {missing:?}");
+    let used = packaged_metrics().into_iter().filter(|name| !name.starts_with(PEER_PREFIX));
+    let missing: Vec<_> = used.filter(|name| !samples.contains(*name)).collect();
+    ensure!(missing.is_empty(), "packaging/monitoring uses metrics that no node exports: {missing:?}");
     Ok(())
 }
 

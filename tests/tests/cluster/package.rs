@@ -17,7 +17,7 @@ pub(crate) const SCENARIOS: &[Scenario] =
 
 const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/build");
 const BUILD_TIMEOUT: Duration = Duration::from_secs(300);
-const FILES: [&str; 8] = [
+const FILES: [&str; 10] = [
     "/usr/bin/shoal",
     "/usr/lib/shoal/node",
     "/etc/shoal/node.toml",
@@ -26,6 +26,8 @@ const FILES: [&str; 8] = [
     "/usr/share/bash-completion/completions/shoal",
     "/usr/share/man/man8/shoal-node.8.gz",
     "/usr/share/doc/shoal/copyright",
+    "/usr/share/shoal/monitoring/alerts.yml",
+    "/usr/share/shoal/monitoring/grafana.json",
 ];
 
 /// Packages the test binaries, which are not a release build, and tests installation and removal.
