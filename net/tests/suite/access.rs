@@ -73,6 +73,8 @@ fn may(role: Role, kind: Kind) -> bool {
         | Kind::Wake
         | Kind::Probe
         | Kind::Instance
+        | Kind::Clock
+        | Kind::ImagesInUse
         | Kind::Gossip
         | Kind::Connect
         | Kind::VolumeData
@@ -97,7 +99,7 @@ pub async fn each_role_can_send_only_allowed_kinds(test_net: Arc<dyn TestNetwork
             if result.is_ok() { allowed += 1 } else { denied += 1 }
         }
     }
-    assert_eq!((allowed, denied), (20 + 33, 2 * Kind::ALL.len() - 53));
+    assert_eq!((allowed, denied), (22 + 36, 2 * Kind::ALL.len() - 58));
 }
 
 pub async fn call_rate_limit_is_per_node_and_kind(test_net: Arc<dyn TestNetwork>) {
@@ -185,6 +187,8 @@ pub async fn worker_cannot_serve_requests_meant_for_managers(test_net: Arc<dyn T
                     Kind::Gossip
                         | Kind::Probe
                         | Kind::Instance
+                        | Kind::Clock
+                        | Kind::Diagnose
                         | Kind::Restarting
                         | Kind::Connect
                         | Kind::Packets

@@ -73,6 +73,11 @@ fn network_faults(lab: &mut Lab, peer: Peer) -> Result<()> {
     })?;
     ensure_contains(&cluster.try_shoal(1, &["doctor"])?.stdout, "Checked 3 nodes")?;
 
+    for worker in [2, 3] {
+        eventually("the workers to discover each other", || {
+            ensure_contains(&cluster.try_shoal(worker, &["doctor"])?.stdout, "2 of 2 other nodes respond")
+        })?;
+    }
     // The managers cannot observe this fault, because it only separates two workers.
     cluster.lab.block(2, 3)?;
     await_problem(&cluster, 1, &[], "h2 error connectivity", cluster.lab.host(3).address())?;

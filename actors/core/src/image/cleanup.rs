@@ -157,9 +157,11 @@ impl FetchedImages {
     pub fn candidates(&self, stored: &StoredImages) -> Vec<Candidate> {
         let candidate = |(id, image): (&String, &FetchedImage)| {
             let StoredImage { references, has_dependents } = stored.get(id)?;
+            // A spec can identify the image differently from the one for which it was fetched.
+            let other_keys = references.iter().map(|name| name.rsplit('@').next().unwrap_or(name).to_owned());
             (!has_dependents && references.is_subset(&image.references)).then(|| Candidate {
                 id: id.clone(),
-                keys: image.keys.clone(),
+                keys: image.keys.iter().cloned().chain(other_keys).collect(),
                 references: references.clone(),
                 last_used: image.last_used,
             })
@@ -251,6 +253,15 @@ mod tests {
         let images = [("a".to_owned(), stored(&[])), ("b".to_owned(), stored(&["app:1"]))].into();
         let keys: Vec<_> = fetched.candidates(&images).into_iter().map(|candidate| candidate.keys).collect();
         assert_eq!(keys, [set(&["a"]), set(&["app:1", "b"])]);
+    }
+
+    #[test]
+    fn image_fetched_by_name_is_protected_by_a_spec_with_its_digest() {
+        let pinned = format!("app@sha256:{}", "1".repeat(64));
+        let (mut fetched, image) = (FetchedImages::default(), stored(&["app:1", &pinned]));
+        fetched.record(&spec("app:1"), "a", &image.references, None, Timestamp(1));
+        let candidate = fetched.candidates(&[("a".to_owned(), image)].into()).remove(0);
+        assert!(candidate.keys.is_superset(&keys(&spec(&pinned))), "{candidate:?}");
     }
 
     #[test]
