@@ -173,7 +173,7 @@ fn timespec(nanos: i128) -> io::Result<Timespec> {
 
 fn xattr_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
     // Most entries have none, so query the size before allocating a buffer.
-    match rustix::fs::listxattr(path, &mut [0u8; 0][..]) {
+    match rustix::fs::listxattr_query(path) {
         Ok(0) | Err(Errno::NOTSUP) => return Ok(Vec::new()),
         size => size?,
     };

@@ -116,6 +116,9 @@ fn assert_preserved(original: &Path, copy: &Path) {
     let status = |name: &str| fs::symlink_metadata(copy.join(name)).unwrap();
     assert_eq!((status("hard").nlink(), status("hard").mode() & 0o7777), (2, 0o4750));
     assert!(status("sparse").blocks() * 512 < MIB && status("absolute").is_symlink());
+    // `contents` reads attributes with the code under test, so it cannot notice that they are missed.
+    let xattr = |root: &Path| rustix::fs::getxattr(root.join("hard"), "user.a=%", &mut [0u8; 8][..]);
+    assert_eq!(xattr(copy), xattr(original));
 }
 
 fn export(root: &Path) -> Vec<u8> {
