@@ -26,7 +26,7 @@ use bollard::query_parameters::{
 };
 use shoal_core::model::{MoveId, NodeId};
 use shoal_core::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use self::record::Record;
 use self::sync::{Index, Received};
@@ -178,11 +178,29 @@ impl VolumeData {
             .map_or(Ok(()), |it| Err(in_use(volume, it)))
     }
 
+    async fn require_exportable(&self, volume: &str, is_live: bool) -> Result<(), VolumeError> {
+        if !is_live && let Some(user) = self.users(volume, false).await?.first() {
+            let problem = in_use(volume, user);
+            return Err(VolumeError::Conflict(format!(
+                "{problem}: stop it, or pass --live to accept an inconsistent archive"
+            )));
+        }
+        Ok(())
+    }
+
     /// Gives the data in the directory `data` of the volume `from` to the volume `to`, and removes
-    /// `from`. It runs to completion even if the caller is cancelled.
-    async fn rename(&self, from: &str, data: PathBuf, to: &str, labels: Labels) -> Result<(), VolumeError> {
+    /// `from`. It runs to completion even if the caller is cancelled, and holds `lock` until then.
+    async fn rename(
+        &self,
+        from: &str,
+        data: PathBuf,
+        to: &str,
+        labels: Labels,
+        lock: Option<OwnedMutexGuard<Staged>>,
+    ) -> Result<(), VolumeError> {
         let (this, from, to) = (self.clone(), from.to_owned(), to.to_owned());
         let renaming = tokio::spawn(async move {
+            let _lock = lock;
             let target = this.create(&to, labels).await?;
             let renamed = tokio::task::spawn_blocking(move || rename_directory(&data, &target)).await;
             renamed.map_err(io::Error::other).flatten().map_err(|error| io_error("create", &to, error))?;
@@ -234,7 +252,7 @@ impl VolumeData {
         let unpacked = pipe::run(Some(reader), None, move |pipe| archive::import(&root, pipe)).await;
         unpacked.map_err(|error| io_error("import", volume, error))?;
         self.require_absent(volume).await?;
-        self.rename(staging, data, volume, Labels::new()).await
+        self.rename(staging, data, volume, Labels::new(), None).await
     }
 }
 
@@ -291,7 +309,7 @@ impl VolumeStore for VolumeData {
 
     fn publish<'a>(&'a self, id: MoveId, volume: &'a str) -> VolumeFuture<'a> {
         Box::pin(async move {
-            let mut staged = self.staged.lock().await;
+            let mut staged = Arc::clone(&self.staged).lock_owned().await;
             let Some((Received { mut labels, .. }, true)) = staged.remove(&(id, volume.to_owned())) else {
                 return Err(VolumeError::Conflict(format!("the copy of volume {volume} is not verified")));
             };
@@ -300,7 +318,8 @@ impl VolumeStore for VolumeData {
             let staging = staging_name(id, volume);
             let data = directory(&self.require(&staging).await?)?;
             self.require_absent(volume).await?;
-            self.rename(&staging, data, volume, labels).await
+            // The lock keeps `discard` from deleting files while they become the volume.
+            self.rename(&staging, data, volume, labels, Some(staged)).await
         })
     }
 
@@ -338,7 +357,7 @@ impl VolumeStore for VolumeData {
             if matches!(data.try_exists(), Ok(false)) && self.find(new_name).await?.is_some() {
                 return self.remove(volume).await;
             }
-            self.rename(volume, data, new_name, Labels::new()).await
+            self.rename(volume, data, new_name, Labels::new(), None).await
         })
     }
 
@@ -350,14 +369,11 @@ impl VolumeStore for VolumeData {
     ) -> VolumeFuture<'a> {
         Box::pin(async move {
             let root = directory(&self.require(volume).await?)?;
-            if !is_live && let Some(user) = self.users(volume, false).await?.first() {
-                let problem = in_use(volume, user);
-                return Err(VolumeError::Conflict(format!(
-                    "{problem}: stop it, or pass --live to accept an inconsistent archive"
-                )));
-            }
+            self.require_exportable(volume, is_live).await?;
             let exported = pipe::run(None, Some(writer), move |pipe| archive::export(&root, pipe)).await;
-            exported.map_err(|error| io_error("export", volume, error))
+            exported.map_err(|error| io_error("export", volume, error))?;
+            // A container may have started in the meantime.
+            self.require_exportable(volume, is_live).await
         })
     }
 

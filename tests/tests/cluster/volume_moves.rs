@@ -115,6 +115,11 @@ fn failed_moves(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure_fails(&cluster, 1, &["volume", "move", "db", "h1"], "already exists")?;
     ensure!(lab.host(1).volume_dir("data").read_dir()?.next().is_none(), "the volume on h1 was changed");
 
+    let run = ["run", "--detach", "--name", "other", "-v", "data:/data", "busybox:latest", "sleep", "1d"];
+    ensure!(lab.docker(2, &run)?.ok(), "failed to start a container on h2");
+    ensure_fails(&cluster, 1, &["volume", "move", "data", "h3"], "is in use by container other")?;
+    ensure!(lab.docker(2, &["rm", "--force", "other"])?.ok(), "failed to remove the container");
+
     let dir = lab.host(3).dir().join("engine/volumes");
     lab.host(3).inside().script(&format!("mount -t tmpfs -o size=16m none {}", dir.display()))?;
     ensure_fails(&cluster, 1, &["volume", "move", "data", "h3"], "the disk is full")?;

@@ -10,7 +10,9 @@ use super::{MoveId, NodeId, Timestamp};
 ///
 /// ```text
 /// Copying -> Syncing -> Starting -> Retiring -> Completed
-///    |          |
+///    |          |          |
+///    |          |          +----------+ pinned back
+///    |          |                     v
 ///    +----------+-----> Aborting -> Failed
 /// ```
 ///
@@ -49,7 +51,7 @@ impl MovePhase {
             (self, next),
             (Self::Copying, Self::Syncing | Self::Aborting)
                 | (Self::Syncing, Self::Starting | Self::Aborting)
-                | (Self::Starting, Self::Retiring | Self::Completed)
+                | (Self::Starting, Self::Retiring | Self::Failed)
                 | (Self::Retiring, Self::Completed)
                 | (Self::Aborting, Self::Failed)
         )

@@ -179,9 +179,10 @@ pub fn next_action(state: &State, moving: &VolumeMove, now: Timestamp) -> MoveAc
         MovePhase::Copying if is_queued(state, moving) => MoveAction::Wait,
         MovePhase::Copying => MoveAction::Run(MoveJob::Copy),
         MovePhase::Syncing => stop_tasks(state, moving, now),
-        MovePhase::Starting if is_pinned_to_source(state, moving) => {
-            commit(MovePhase::Completed, "the volumes were pinned to the source again")
-        }
+        MovePhase::Starting if is_pinned_to_source(state, moving) => commit(
+            MovePhase::Failed,
+            "the volumes were pinned to the source again; the target keeps its copy",
+        ),
         // Keep the source's copy under its name until then, so that `volume pin` can go back to it.
         MovePhase::Starting if have_started(state, moving) => commit(MovePhase::Retiring, ""),
         MovePhase::Retiring => on_node(moving.source, MoveJob::Retire, MovePhase::Completed),
@@ -298,7 +299,9 @@ fn select(state: &State, request: MoveRequest<'_>) -> Result<BTreeSet<(String, N
     };
     let mut selected = BTreeSet::new();
     for (volume, known) in state.volumes() {
-        let pins = known.pins.iter().filter(|(service, _)| is_selected(volume, service));
+        // A service keeps its pin after the volume has been deleted, even if it no longer mounts it.
+        let pins = known.pins.iter().filter(|(_, pin)| is_volume || !pin.is_deleted);
+        let pins = pins.filter(|(service, _)| is_selected(volume, service));
         let nodes = pins.map(|(_, pin)| pin.node).filter(|node| request.source.is_none_or(|it| it == *node));
         selected.extend(nodes.map(|node| (volume.to_owned(), node)));
     }
@@ -422,6 +425,9 @@ fn check_target(
         let rejection = verdict.rejections.iter().find(|it| it.filter != Filter::Volume)?;
         Some(format!("it cannot run service {service} ({})", rejection.why))
     });
+    let rejection = rejection.or_else(|| {
+        missing_shared_volume(state, moving, target).map(|name| format!("it has no volume {name}"))
+    });
     let is_schedulable = state.node(target).map(Arc::as_ref).is_some_and(Node::is_schedulable);
     match rejection.or_else(|| (!is_schedulable).then(|| "it is not ready and active".to_owned())) {
         Some(why) => {
@@ -430,6 +436,20 @@ fn check_target(
         }
         None => Ok(()),
     }
+}
+
+/// Returns a volume on shared storage that a moving task mounts, and that `target` does not have.
+fn missing_shared_volume(state: &State, moving: &VolumeMove, target: NodeId) -> Option<String> {
+    let services = services_of(state, &moving.volumes, moving.source).into_values();
+    let mut mounted = services.flat_map(|it| Storage::of_slot(it.id, &it.spec, Slot::Replica(1)).volumes);
+    let missing = mounted.find(|mount| {
+        let is_shared_on = |node: NodeId| {
+            let copy = state.volume(&mount.name).and_then(|volume| volume.copies.get(&node));
+            copy.is_some_and(|copy| copy.scope == VolumeScope::Shared)
+        };
+        is_shared_on(moving.source) && !is_shared_on(target)
+    });
+    missing.map(|mount| mount.name)
 }
 
 /// Stops the tasks on the source. The orchestrator replaces them, and the replacements stay pending
@@ -459,10 +479,15 @@ fn stop_tasks(state: &State, moving: &VolumeMove, now: Timestamp) -> MoveAction 
 /// Returns whether the container of every task that moved has started.
 fn have_started(state: &State, moving: &VolumeMove) -> bool {
     let services = services_of(state, &moving.volumes, moving.target).into_values();
-    let tasks = services.flat_map(|service| state.tasks_of_service(service.id));
-    let mut waiting = tasks.filter(|task| {
-        task.desired <= TaskState::Running
-            && !(task.may_have_run() && task.status.state >= TaskState::Running)
+    let mut waiting = services.flat_map(|service| {
+        let tasks = state.tasks_of_service(service.id).filter(|task| task.desired <= TaskState::Running);
+        tasks.filter(move |task| match task.status.state {
+            // A job's failed task is a result. It may never be replaced.
+            TaskState::Failed | TaskState::Rejected => {
+                task.node_id == Some(moving.target) && !service.spec.mode.is_job()
+            }
+            other => other < TaskState::Running,
+        })
     });
     !waiting.any(|task| moving.volumes.iter().any(|volume| mounts(state, task, volume)))
 }

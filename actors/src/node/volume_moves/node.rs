@@ -164,6 +164,8 @@ impl Member {
         if let Err(error) = store.send(&grant.pass, &mut reader, &mut writer).await {
             tracing::warn!(volume = grant.pass.volume, target = %from, %error, "failed to send volume");
         }
-        writer.0.finish().ok()
+        writer.0.finish().ok()?;
+        // Otherwise the target could fail to write its request, and never read the error.
+        timeout(DATA_TIMEOUT, async { while let Ok(Some(_)) = reader.read().await {} }).await.ok()
     }
 }

@@ -4,8 +4,8 @@ use super::with_scheduler::*;
 use super::*;
 use crate::model::{Mount, MountKind, MoveId, MovePhase, MoveWrite, VolumeMove, VolumeScope};
 use crate::storage::{
-    MoveAction, MoveError, MoveJob, MoveRequest, VolumeError, cancel_moves, finish_job, next_action,
-    plan_moves,
+    MoveAction, MoveError, MoveJob, MoveRequest, PinRequest, VolumeError, cancel_moves, finish_job,
+    next_action, pin, plan_moves,
 };
 
 /// Runs the service on node 3.
@@ -163,6 +163,47 @@ fn task_keeps_running_if_target_becomes_unsuitable_during_copy() {
     world.end_job(id, MoveJob::Copy, Ok(()));
     world.end_job(id, MoveJob::Discard, Ok(()));
     assert_eq!((world.live_ids(), world.moving(id).phase), (tasks, MovePhase::Failed));
+}
+
+#[test]
+fn move_whose_task_fails_on_target_waits_and_fails_if_pinned_back() {
+    let (mut world, id) = copied();
+    world.cut_off.insert(n(1));
+    world.end_job(id, MoveJob::Sync, Ok(()));
+    assert_eq!(world.next_job(id), None);
+    world.report(world.live_in(1).id, TaskState::Failed);
+    assert_eq!(next_action(&world.state, &world.moving(id), world.now), MoveAction::Wait);
+
+    let node = world.state.node(n(3)).unwrap();
+    let request = PinRequest { volume: "data", node, service: None, allow_empty: false };
+    let step = pin(&world.state, request, world.now).unwrap();
+    world.try_commit(step.expects, step.writes).unwrap();
+    world.next_job(id);
+    assert_eq!((world.placement(S), world.moving(id).phase), (vec![3], MovePhase::Failed));
+}
+
+#[test]
+fn target_needs_the_shared_volumes_of_the_task() {
+    let mut world = World::scheduled(3);
+    world.report_volume(n(3), "nfs", VolumeScope::Shared);
+    let mut task = with_volume("data");
+    task.container.mounts.push(Mount { target: "/nfs".into(), ..Mount::at_data(MountKind::Volume, "nfs") });
+    world.replicated(1, task);
+    world.settle();
+    assert!(matches!(world.start_moves(Some("data"), Some(1)), Err(MoveError::Unsuitable { .. })));
+    world.report_volume(n(1), "nfs", VolumeScope::Shared);
+    world.start_moves(Some("data"), Some(1)).unwrap();
+}
+
+#[test]
+fn drain_skips_deleted_volume_that_is_no_longer_mounted() {
+    let mut world = cluster(1, with_volume("old"));
+    world.change_task(S, |task| task.container.mounts = with_volume("data").container.mounts);
+    world.settle();
+    world.write(Write::NodeVolumes { node: n(3), added: Vec::new(), removed: vec!["old".into()] });
+    let ids = world.start_moves(None, None).unwrap();
+    assert_eq!(ids.len(), 1);
+    assert_eq!(Vec::from_iter(&world.moving(ids[0]).volumes), ["data"]);
 }
 
 #[test]
