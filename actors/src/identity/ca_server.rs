@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use shoal_core::backup::Awaited;
 use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::model::{
     Cluster, KeyDigest, Node, NodeDescription, NodeId, NodeSpec, NodeState, NodeStatus, Role, Timestamp,
@@ -255,6 +256,10 @@ impl CaServer {
         if let Err(error) = state.verify_peer(id, &proven, Role::Worker) {
             tracing::warn!(%error, addr = %caller.addr, "certificate renewal rejected");
             return Err(JoinRejection::Unavailable(error.to_string()));
+        }
+        // With a certificate that is newer than the restore, the node would refuse to report.
+        if state.recovery().and_then(|recovery| recovery.awaited(id)) == Some(Awaited::Report) {
+            return Err(JoinRejection::Unavailable("the node has not reported since the restore".into()));
         }
         let role = if is_injected(Bug::RoleNeverChanges) { identity.role } else { node.spec.role };
         if role == Role::Worker && (identity.role == Role::Manager || node.role == Role::Manager) {

@@ -67,6 +67,10 @@ impl Member {
     /// Responds to a [`RestoreNotice`].
     pub(super) async fn serve_restore(self: Arc<Self>, caller: Identity, body: &[u8], mut tx: FrameSender) {
         let Ok(notice) = codec::decode(body) else { return };
+        // A node trusts its own notice, but never sends it over the network.
+        if caller.node_id == self.node_id() {
+            return;
+        }
         let replies = match self.report_to(caller, notice).await {
             Err(error) => vec![RestoreReply::Refused(error.to_string())],
             Ok(Response { checkpoint, running, peers }) => {
@@ -95,9 +99,10 @@ impl Member {
             containers.map_err(|error| internal(format!("failed to list containers: {error}")))?;
         let running = containers.iter().filter(|it| matches!(it.state, RunState::Running { .. }));
         let running = running.map(|container| container.task_id).collect();
-        let view = self.membership.view();
-        let peers = view.iter().filter(|peer| peer.alive).take(RestoreReply::PEERS_MAX);
-        let peers = peers.map(|peer| (peer.node_id, peer.addr)).collect();
+        // Gossip is slow to learn of a new node and to consider it alive, but routes are not.
+        let mut peers = self.routing.as_ref().map(|routing| routing.backend_nodes()).unwrap_or_default();
+        peers.extend(self.membership.view().iter().map(|peer| (peer.node_id, peer.addr)));
+        let peers = peers.into_iter().take(RestoreReply::PEERS_MAX).collect();
         Ok(Response {
             running,
             peers,
@@ -111,7 +116,8 @@ impl Member {
         let _guard = self.node.0.lifecycle.lock().await;
         let (own, endpoint) = (self.identity(), &self.node.0.endpoint);
         let refuse = |why: &str| Err(ApiError::Conflict(why.into()));
-        let is_known = epoch == endpoint.epoch() || caller == own;
+        // The epoch of a node that has never followed a restore is 0.
+        let is_known = epoch != 0 && epoch == endpoint.epoch() || caller == own;
         if self.is_stopped() {
             return refuse("the node is stopping");
         }

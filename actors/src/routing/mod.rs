@@ -4,14 +4,16 @@
 mod cache;
 mod prober;
 
+use std::collections::BTreeMap;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_core::mesh::{Exclusions, LocalRoutes, Routes};
-use shoal_core::model::{Task, TaskState};
+use shoal_core::model::{NodeId, Task, TaskState};
 use shoal_core::time_scale::TimeScale;
 use tokio::sync::Notify;
 
@@ -89,6 +91,12 @@ impl Routing {
         if let Some(update) = routes.exclude(exclusions) {
             self.mesh.set_routes(update);
         }
+    }
+
+    /// Returns the nodes that have backends, with their addresses.
+    pub(crate) fn backend_nodes(&self) -> BTreeMap<NodeId, SocketAddr> {
+        let routes = self.routes.lock();
+        routes.nodes().into_iter().filter_map(|(node, addr)| Some((node, addr.parse().ok()?))).collect()
     }
 
     pub(crate) fn unreachable_peers(&self) -> usize {

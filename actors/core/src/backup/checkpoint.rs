@@ -169,7 +169,7 @@ pub fn report_writes(
         let index = checkpoint.index;
         if state.recovery().is_some_and(|recovery| index > recovery.backup_index) {
             writes.extend(checkpoint.records.into_iter().map(|record| BackupWrite::Merge { index, record }));
-        } else {
+        } else if state.recovery().is_some_and(|recovery| !recovery.never_recovered.contains(&node)) {
             // The backup is newer, so the tasks that it lacks were removed.
             report.obsolete.extend(report.assigned.iter().filter(|id| state.task(**id).is_none()));
         }

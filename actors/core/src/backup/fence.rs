@@ -19,10 +19,13 @@ pub const LEADERLESS_MIN: Duration = Duration::from_secs(5);
 /// manager also follows until that leader would replace tasks, or if it has lost all its workers.
 #[must_use]
 pub fn follows_restored_cluster(leaderless: Duration, uptime: Duration, state: Option<&State>) -> bool {
-    let is_deserted = |state: &State| {
-        let mut workers = state.nodes().filter(|node| node.spec.role == Role::Worker).peekable();
-        // A former manager has the CA key, and could disconnect to meet this condition.
-        state.root_key_exposed().is_none() && workers.peek().is_some() && workers.all(|node| node.is_down())
-    };
-    leaderless >= LEADERLESS_MIN || state.is_some_and(|state| uptime < COLD_START_GRACE || is_deserted(state))
+    let is_leaderless = leaderless >= LEADERLESS_MIN;
+    let Some(state) = state else { return is_leaderless };
+    let mut workers = state.nodes().filter(|node| node.spec.role == Role::Worker).peekable();
+    let is_deserted = workers.peek().is_some() && workers.all(|node| node.is_down());
+    // A former manager with the CA key could wait for a restart, or disconnect to look like a lost
+    // worker.
+    let looks_replaced = state.root_key_exposed().is_none() && (uptime < COLD_START_GRACE || is_deserted);
+    // Without a key, the cluster has no backups, and this manager could not take a last one.
+    state.backup_key().is_some() && (is_leaderless || looks_replaced)
 }

@@ -44,6 +44,9 @@ pub struct Recovery {
     /// The other managers of the backup, which are presumably lost.
     pub former_managers: BTreeSet<NodeId>,
     pub(crate) awaited: BTreeMap<NodeId, Awaited>,
+    /// The nodes that an earlier restore still awaited when the backup was taken. The backup may
+    /// lack their tasks, although its index is higher than that of their checkpoints.
+    pub(crate) never_recovered: BTreeSet<NodeId>,
     /// The services whose tasks are neither created nor stopped.
     pub(crate) held: BTreeSet<ServiceId>,
     /// Tasks that are running according to the state, but not according to their node.

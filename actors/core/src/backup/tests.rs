@@ -334,7 +334,27 @@ fn only_node_without_a_working_cluster_follows_a_restore() {
         assert_eq!(follows_restored_cluster(Duration::ZERO, day, Some(&world.0)), follows);
     }
     world.write(Write::RootKeyExposed);
-    assert!(!follows_restored_cluster(Duration::ZERO, day, Some(&world.0)));
+    for uptime in [Duration::ZERO, day] {
+        assert!(!follows_restored_cluster(Duration::ZERO, uptime, Some(&world.0)));
+    }
+    assert!(follows_restored_cluster(LEADERLESS_MIN, day, Some(&world.0)));
+}
+
+#[test]
+fn manager_of_a_cluster_without_backups_never_follows_a_restore() {
+    assert!(!follows_restored_cluster(LEADERLESS_MIN, Duration::ZERO, Some(&State::default())));
+}
+
+#[test]
+fn second_restore_keeps_the_containers_of_a_node_that_missed_the_first() {
+    let mut lost = World::new();
+    let mut first = lost.restored();
+    lost.deploy(5, B);
+    first.report(&lost, A);
+    first.finish();
+    let mut second = first.restored();
+    second.report(&lost, B);
+    assert_eq!(second.0.recovery().unwrap().awaited(B), Some(Awaited::Confirmation(1)));
 }
 
 #[test]

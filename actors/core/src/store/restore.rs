@@ -103,6 +103,7 @@ impl State {
             is_collecting: true,
             former_managers: managers.map(|it| it.id).collect(),
             awaited: state.nodes().map(|it| (it.id, Awaited::Report)).collect(),
+            never_recovered: self.awaited_nodes().map(|(id, _)| id).collect(),
             held: state.services().map(|it| it.id).collect(),
             versions,
             ..Recovery::default()

@@ -25,7 +25,7 @@ pub enum RestoreReply {
     Accepted {
         /// The tasks whose containers are running.
         running: BTreeSet<TaskId>,
-        /// The members that the node knows to be alive. They may be newer than the backup.
+        /// The members that the node knows of. They may be newer than the backup.
         peers: Vec<(NodeId, SocketAddr)>,
     },
     /// The only frame of a node that does not, with the reason.
