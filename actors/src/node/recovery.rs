@@ -248,7 +248,8 @@ impl Member {
         }
         targets.extend(hints.iter().filter(|(id, _)| state.node(**id).is_none()));
         let view = self.membership.view();
-        targets.extend(view.iter().filter(|peer| peer.alive).map(|peer| (peer.node_id, peer.addr)));
+        let gossiped = view.iter().filter(|it| it.alive || !it.forgotten && state.node(it.node_id).is_none());
+        targets.extend(gossiped.map(|peer| (peer.node_id, peer.addr)));
         targets.insert(self.node_id(), self.addr());
         let mut targets: Vec<_> = targets.into_iter().filter(|(id, _)| needs_call(state, *id)).collect();
         targets.sort_by_key(|(id, _)| state.node(*id).is_none());
