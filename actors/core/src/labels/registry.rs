@@ -303,6 +303,9 @@ registry! {
         /// The Shoal version that created the cluster.
         FOUNDED: ShoalVersion = "shoal.founded",
             Cluster, values::VERSION, Version(0, 2);
+        /// Records that the predefined `ingress` network was removed.
+        INGRESS_REMOVED: String = "shoal.ingress-removed",
+            Cluster, text("any value"), Version(0, 2);
         /// Marks a node that was paused for its disk usage. If a user reactivates the node, it is
         /// not paused again.
         PAUSED: String = "shoal.paused",

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use serde_json::Value;
-use shoal_core::labels::validate_network;
+use shoal_core::labels::{INGRESS_REMOVED, validate_network};
 use shoal_core::model::limits::{ALIASES_BYTES_MAX, LABELS_BYTES_MAX, PLACEMENTS_MAX};
 use shoal_core::model::{
     ContainerOptions, EngineNetwork, LocalNetwork, Network, NetworkAttachment, NetworkId, NetworkKind,
@@ -173,11 +173,16 @@ pub(crate) fn custom_ingress(state: &State) -> Option<&Arc<Network>> {
     state.networks().find(|network| network.spec.kind == NetworkKind::Ingress)
 }
 
-/// Returns the ID and name of the network that stands for the routing mesh.
-fn ingress_names(state: &State) -> (String, String) {
-    let predefined = || (INGRESS.to_owned(), INGRESS.to_owned());
-    custom_ingress(state)
-        .map_or_else(predefined, |network| (network.id.to_string(), network.spec.name.clone()))
+/// Returns whether the predefined `ingress` network has been neither removed nor replaced.
+pub(crate) fn has_predefined_ingress(state: &State) -> bool {
+    let is_removed = state.cluster().is_some_and(|cluster| INGRESS_REMOVED.is_set(&cluster.spec.labels));
+    !is_removed && custom_ingress(state).is_none()
+}
+
+/// Returns the ID and name of the network that stands for the routing mesh, if there is one.
+fn ingress_names(state: &State) -> Option<(String, String)> {
+    let custom = custom_ingress(state).map(|network| (network.id.to_string(), network.spec.name.clone()));
+    custom.or_else(|| has_predefined_ingress(state).then(|| (INGRESS.to_owned(), INGRESS.to_owned())))
 }
 
 fn pools(json: Ipam, ipv6: bool) -> Result<Vec<Pool>, HttpError> {
@@ -500,7 +505,7 @@ pub(super) fn ingress_attachment(
 ) -> Option<types::NetworkAttachment> {
     service.filter(|service| is_ingress_only(service))?;
     let address = address_of(state.node(task.node_id?)?)?;
-    let (id, name) = ingress_names(state);
+    let (id, name) = ingress_names(state)?;
     let spec =
         SwarmNetworkSpec { name: Some(name), scope: Some(SCOPE.to_owned()), ..SwarmNetworkSpec::default() };
     let network = SwarmNetwork { id: Some(id), spec: Some(spec), ..SwarmNetwork::default() };
@@ -512,9 +517,8 @@ pub(super) fn virtual_ips(service: &Service, state: &State) -> Vec<VirtualIp> {
         // Every node serves published ports. Report a ready manager, whose address rarely changes.
         let exists = |node: &&Arc<Node>| node.manager.is_some() && node.status.state == NodeState::Ready;
         let there = state.nodes().find(exists).and_then(|node| address_of(node));
-        let there =
-            there.map(|addr| VirtualIp { network_id: Some(ingress_names(state).0), addr: Some(addr) });
-        return there.into_iter().collect();
+        let vip = |(addr, (id, _))| VirtualIp { network_id: Some(id), addr: Some(addr) };
+        return there.zip(ingress_names(state)).map(vip).into_iter().collect();
     }
     let addresses = |membership: &ServiceNetwork| {
         let network = state.network(membership.network)?;

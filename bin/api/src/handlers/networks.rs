@@ -7,8 +7,8 @@ use hyper::{Request, Response, StatusCode};
 use serde::Deserialize as _;
 use serde_json::Value;
 use shoal_actors::api::ApiError;
-use shoal_core::labels::MIGRATE_RUN;
-use shoal_core::model::{EngineNetwork, Network, NetworkId, NetworkKind, NetworkSpec};
+use shoal_core::labels::{INGRESS_REMOVED, MIGRATE_RUN};
+use shoal_core::model::{Cluster, EngineNetwork, Network, NetworkId, NetworkKind, NetworkSpec};
 use shoal_core::store::{Expect, ObjectId, State, Write};
 use shoal_runtime_docker::BRIDGE_LABEL;
 
@@ -17,8 +17,9 @@ use crate::body::{self, HttpResponse};
 use crate::case_insensitive::Folded;
 use crate::context::{Context, Snapshot};
 use crate::convert::network::{
-    DRIVER, INGRESS, SCOPE, containers_json, custom_ingress, driver_of, engine_network_json, ingress_json,
-    is_cluster_scoped, network_json, network_spec, services_json, warning,
+    DRIVER, INGRESS, SCOPE, containers_json, custom_ingress, driver_of, engine_network_json,
+    has_predefined_ingress, ingress_json, is_cluster_scoped, network_json, network_spec, services_json,
+    warning,
 };
 use crate::decode::decode_with_warning;
 use crate::error::HttpError;
@@ -220,7 +221,7 @@ fn json(network: types::Network) -> Result<Value, HttpError> {
 
 /// Returns whether the predefined `ingress` network is listed and matches `filters`.
 pub(crate) fn matches_ingress(filters: &Filters, state: &State) -> bool {
-    custom_ingress(state).is_none()
+    has_predefined_ingress(state)
         && filters.any("driver", |driver| driver == DRIVER)
         && filters.any("scope", |scope| scope == SCOPE)
         && filters.any("type", |kind| kind == "builtin")
@@ -282,10 +283,6 @@ pub(super) fn is_used(state: &State, id: NetworkId) -> bool {
             .any(|container| container.networks.iter().any(|membership| membership.network.id == id))
 }
 
-fn has_predefined_ingress(context: &Context) -> bool {
-    context.api.state().is_ok_and(|state| custom_ingress(&state).is_none())
-}
-
 /// `GET /networks/{id}?verbose&scope`
 pub(crate) async fn inspect(
     context: &Arc<Context>,
@@ -300,8 +297,13 @@ pub(crate) async fn inspect(
         context.api.state()?;
         return Ok(body::json(StatusCode::OK, &engine_network_json(network)));
     }
-    if wanted == INGRESS && !is_elsewhere && has_predefined_ingress(context) {
-        return Ok(body::json(StatusCode::OK, &ingress_json()));
+    if wanted == INGRESS
+        && !is_elsewhere
+        && let Some(snapshot) = read(context).await?
+        && snapshot.state.network_named(INGRESS).is_none()
+    {
+        check_predefined_ingress(&snapshot.state)?;
+        return Ok(snapshot.mark(body::json(StatusCode::OK, &ingress_json())));
     }
     let found = if is_elsewhere { None } else { named(context, wanted).await? };
     let Some((snapshot, network)) = found else { return proxy::forward(context, request).await };
@@ -330,13 +332,41 @@ pub(crate) async fn remove_cluster_network(
     context: &Context,
     wanted: &str,
 ) -> Result<Option<HttpResponse>, HttpError> {
-    if wanted == INGRESS && has_predefined_ingress(context) {
-        // Setup scripts remove it before they create their own, and there is nothing to release.
-        // The engine must not get the request, because it may have a Swarm's ingress network.
-        return Ok(Some(body::empty(StatusCode::NO_CONTENT)));
-    }
-    let Some((_, network)) = named(context, wanted).await? else { return Ok(None) };
-    let there = Expect::Exists(ObjectId::Network(network.id));
-    context.propose(vec![there], vec![Write::NetworkRemove(network.id)]).await?;
+    let (expects, writes) = if wanted == INGRESS
+        && let Some(snapshot) = read(context).await?
+        && snapshot.state.network_named(INGRESS).is_none()
+    {
+        check_predefined_ingress(&snapshot.state)?;
+        predefined_ingress_removal(&snapshot.state)?
+    } else {
+        let Some((snapshot, network)) = named(context, wanted).await? else { return Ok(None) };
+        let (mut expects, mut writes) = match network.spec.kind {
+            // The predefined network must not reappear in its place.
+            NetworkKind::Ingress => predefined_ingress_removal(&snapshot.state)?,
+            _ => Default::default(),
+        };
+        expects.push(Expect::Exists(ObjectId::Network(network.id)));
+        writes.push(Write::NetworkRemove(network.id));
+        (expects, writes)
+    };
+    context.propose(expects, writes).await?;
     Ok(Some(body::empty(StatusCode::NO_CONTENT)))
+}
+
+/// Fails with 404 if the predefined `ingress` network is gone. The engine must not resolve that
+/// name, because it may have the ingress network of a Docker Swarm.
+fn check_predefined_ingress(state: &State) -> Result<(), HttpError> {
+    if has_predefined_ingress(state) {
+        Ok(())
+    } else {
+        Err(HttpError::not_found(format!("network {INGRESS} not found")))
+    }
+}
+
+/// Returns the change that removes the predefined `ingress` network, which is not a stored object.
+fn predefined_ingress_removal(state: &State) -> Result<(Vec<Expect>, Vec<Write>), HttpError> {
+    let mut cluster = Cluster::clone(state.cluster().ok_or(ApiError::NotInCluster)?);
+    let unchanged = Expect::SpecVersion(ObjectId::Cluster, cluster.meta.spec_version);
+    cluster.spec.labels.insert(INGRESS_REMOVED.key.to_owned(), "true".to_owned());
+    Ok((vec![unchanged], vec![Write::Cluster(Box::new(cluster))]))
 }

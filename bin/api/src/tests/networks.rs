@@ -530,7 +530,6 @@ async fn custom_ingress_network_replaces_the_predefined_one() {
         let ingress = list.as_array().unwrap().iter().filter(|it| it["Ingress"] == true);
         ingress.map(|it| it["Name"].clone()).collect::<Vec<_>>()
     };
-    assert_eq!(server.call("DELETE", "/networks/ingress", "").await.status, 204);
     let reply = create(&server, &json!({"Name": "edge", "Driver": "overlay", "Ingress": true})).await;
     assert!(reply.json()["Warning"].as_str().unwrap().contains("no effect"), "{reply:?}");
     assert_eq!(create(&server, &json!({"Name": "ingress", "Ingress": true})).await.status, 409);
@@ -539,5 +538,18 @@ async fn custom_ingress_network_replaces_the_predefined_one() {
     let attached = service("web", &json!([{"Target": "edge"}]));
     assert_eq!(server.call("POST", "/services/create", &attached).await.status, 400);
     assert_eq!(server.call("DELETE", "/networks/edge", "").await.status, 204);
-    assert_eq!(names().await, ["ingress"]);
+    assert!(names().await.is_empty(), "the predefined network must not reappear");
+}
+
+#[tokio::test]
+async fn removed_ingress_network_is_gone_until_it_is_created_again() {
+    let server = Server::start(&Fake::manager(), None).await;
+    let status = async |method| server.call(method, "/networks/ingress", "").await.status;
+    // The first round removes the predefined network, and the second one its replacement.
+    for _ in 0..2 {
+        assert_eq!((status("GET").await, status("DELETE").await), (200, 204));
+        assert_eq!((status("GET").await, status("DELETE").await), (404, 404));
+        assert_eq!(server.call("GET", "/networks", "").await.json(), json!([]));
+        assert_eq!(create(&server, &json!({"Name": "ingress", "Ingress": true})).await.status, 201);
+    }
 }
