@@ -1,4 +1,5 @@
-//! Unknown or unsupported input is rejected with an error that names it, never silently ignored.
+//! Unknown or unsupported input causes an error or a warning that names it, and is never silently
+//! ignored.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -16,18 +17,19 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 fn unsupported_fields(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 0)?;
-    let cases: [(&str, Value, &str); 5] = [
-        ("/Replica", json!(3), "Replica"),
-        ("/TaskTemplate/ContainerSpec/Imagee", json!("x"), "Imagee"),
-        ("/Mode/Replicated/Replicsa", json!(1), "Replicsa"),
-        ("/TaskTemplate/Placement", json!({"Constraint": []}), "Constraint"),
+    let cases: [(&str, Value, &str, u16); 5] = [
+        ("/Replica", json!(3), "Replica", 201),
+        ("/TaskTemplate/ContainerSpec/Imagee", json!("x"), "Imagee", 201),
+        ("/Mode/Replicated/Replicsa", json!(1), "Replicsa", 201),
+        ("/TaskTemplate/Placement", json!({"Constraint": []}), "Constraint", 201),
         (
             "/EndpointSpec",
             json!({"Ports": [{"TargetPort": 80, "Protocol": "sctp", "PublishMode": "ingress"}]}),
             "EndpointSpec.Ports.0.Protocol",
+            400,
         ),
     ];
-    for (pointer, value, word) in cases {
+    for (pointer, value, word, status) in cases {
         let mut spec = empty_service("odd");
         let (parent, field) = pointer.rsplit_once('/').unwrap_or(("", pointer));
         if let Some(object) = spec.pointer_mut(parent).and_then(Value::as_object_mut) {
@@ -35,19 +37,21 @@ fn unsupported_fields(lab: &mut Lab, peer: Peer) -> Result<()> {
         }
         let response = cluster.api(1).call("POST", "/services/create", Some(&spec))?;
         ensure!(
-            response.status == 400,
-            "expected status 400 for {pointer}, got {}: {}",
+            response.status == status,
+            "expected status {status} for {pointer}, got {}: {}",
             response.status,
             response.text()
         );
         ensure_contains(&response.text(), word)?;
+        if status == 201 {
+            cluster.api(1).delete("/services/odd")?;
+        }
     }
     let create = ["service", "create", "--init", "--detach", "--name", "odd"];
     let label = ["--label", "shoal.drain=soon", "busybox:latest"];
     ensure_contains(&cluster.docker_fails(1, &[&create[..], &label].concat())?, "Spec.Labels.shoal.drain")?;
-    let network =
-        cluster.docker_fails(1, &["network", "create", "--driver", "overlay", "--ingress", "net"])?;
-    ensure_contains(&network, "Ingress")?;
+    let network = ["network", "create", "--driver", "overlay", "--ingress", "--attachable", "net"];
+    ensure_contains(&cluster.docker_fails(1, &network)?, "Ingress")?;
     let privileged = ["--container-label", "shoal.privileged=true", "busybox:latest"];
     let privileged = cluster.docker_fails(1, &[&create[..], &privileged].concat())?;
     ensure_contains(&privileged, "shoal swarm update --allow privileged")?;
