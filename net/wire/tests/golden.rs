@@ -379,15 +379,33 @@ fn explicit_default_drain_timeout_survives_encoding() {
     }
 }
 
-#[test]
-fn network_kinds_survive_encoding_and_need_version_0_2() {
+fn networks_of_new_kinds() -> [Network; 3] {
     let local =
         LocalNetwork { driver: "macvlan".into(), config_from: Some("range".into()), options: labels() };
-    for kind in
-        [NetworkKind::Overlay { mtu: Some(1230) }, NetworkKind::Ingress, NetworkKind::Local(local.into())]
-    {
-        let mut network = network();
-        network.spec.kind = kind;
+    [NetworkKind::Overlay { mtu: Some(1230) }, NetworkKind::Ingress, NetworkKind::Local(local.into())]
+        .map(|kind| Network { spec: NetworkSpec { kind, ..network().spec }, ..network() })
+}
+
+fn static_addresses() -> Vec<u8> {
+    let (id, addresses) = (AttachmentId::from_u128(10), vec![std::net::IpAddr::from([10, 128, 0, 9])]);
+    let request = AttachRequest::AttachAt {
+        id,
+        container: ("c0ffee".into(), "box".into()),
+        networks: vec![NetworkRequest { network: "back".into(), aliases: Vec::new() }],
+        addresses: addresses.clone(),
+    };
+    let networks = vec![NetworkAttachment { network: NetworkId::from_u128(9), aliases: Vec::new() }];
+    bytes(&(request, Write::AttachAt { id, node: node(2), networks, addresses }))
+}
+
+fn with_endpoint_options() -> ContainerOptions {
+    let endpoint_options = [(NetworkId::from_u128(9), labels())].into();
+    ContainerOptions { endpoint_options, ..ContainerOptions::default() }
+}
+
+#[test]
+fn network_kinds_survive_encoding_and_need_version_0_2() {
+    for network in networks_of_new_kinds() {
         assert_eq!(codec::decode::<Network>(&codec::encode(&network).unwrap()).unwrap(), network);
         let info = network.info();
         assert_eq!(codec::decode::<NetworkInfo>(&codec::encode(&info).unwrap()).unwrap(), info);
@@ -738,6 +756,18 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("feed", feed()),
         ("key-value store", key_value_store()),
         ("volume moves", volume_moves()),
+        ("job rerun", bytes(&Write::JobRerun(ServiceId::from_u128(6)))),
+        ("network kinds", bytes(&networks_of_new_kinds().map(|network| (network.info(), network)))),
+        ("static addresses", static_addresses()),
+        ("container options with endpoint options", bytes(&with_endpoint_options())),
+        (
+            "route options with a drain delay",
+            bytes(&Options { drain_delay: Duration::from_secs(20), ..route().options }),
+        ),
+        (
+            "raise catalog indexes",
+            bytes(&Write::Catalog(shoal_core::catalog::CatalogWrite::RaiseIndexes(vec!["web".into()]))),
+        ),
     ]
 }
 
