@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use shoal_api_types::v1::Engine;
+use shoal_core::labels::MIGRATE_RUN;
 
 use super::plan::{Group, NodeLabels, join};
+use super::secrets::READER;
 use super::service::{image, replicas};
-use super::standby::{owner, released};
+use super::standby::{is_standby, owner, released, replacement};
 use super::state::{Clusters, Side, hostname, id, is_ready, is_running, may_run, name};
 use super::steps::{Guard, Step, steps};
 use crate::client::{Client, ClientError, encode, filters};
@@ -25,6 +27,8 @@ const SETTLE: Duration = Duration::from_millis(300);
 /// How long a created container is assumed to be starting. One that never starts may be kept in
 /// the task history.
 const START_GRACE: Duration = Duration::from_secs(10);
+/// How long to wait for the tasks that clean up Swarm's networks.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between reports of what a wait is blocked by.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of attempts to update an object whose version keeps changing.
@@ -120,7 +124,7 @@ impl Run {
             Step::Begin => Ok(()),
             Step::AwaitStop => self.await_stop(group).await,
             Step::MoveNetworks => self.move_networks(group).await,
-            Step::AwaitStart => self.wait(async || self.unstarted(group).await).await,
+            Step::AwaitStart => self.await_start(group).await,
         }
     }
 
@@ -133,7 +137,8 @@ impl Run {
         let written = if matches!(guard, Guard::Absent) {
             client.post_with("/services/create", &headers, spec).await.map(|_| true)
         } else {
-            let edit = |current: &Value| guard.admits(Some(current), &self.id).then(|| spec.clone());
+            let edit =
+                |current: &Value| guard.admits(Some(current), &self.id).then(|| replacement(current, spec));
             update(client, &service_path(name), query, &headers, edit).await
         };
         match written {
@@ -198,9 +203,50 @@ impl Run {
         }))
     }
 
+    /// Makes every engine drop its copy of the group's Swarm networks.
+    ///
+    /// When tasks stop together, an engine can keep one of their networks. Once the Swarm has removed
+    /// that network, only a restart of the engine frees its name and subnet. Until then, the end of
+    /// another task does, so each node gets a task that is rejected because it has no image.
+    async fn clean_up_swarm_networks(&self, group: &Group) -> Outcome {
+        let ids = group.networks.values().filter_map(|network| network.source.as_ref());
+        let networks: Vec<Value> = ids.map(|id| json!({"Target": id})).collect();
+        if networks.is_empty() {
+            return Ok(());
+        }
+        let (client, name) = (&self.clusters.swarm, format!("{READER}networks"));
+        let spec = json!({
+            "Name": name,
+            "Labels": {(MIGRATE_RUN.key): self.id},
+            "Mode": {"Global": {}},
+            "EndpointSpec": {"Mode": "dnsrr"},
+            "TaskTemplate": {
+                "ContainerSpec": {"Image": format!("sha256:{}", "0".repeat(64))},
+                "RestartPolicy": {"Condition": "none"},
+                "Networks": networks,
+            },
+        });
+        // An interrupted run may have left the service behind.
+        let _ = client.delete(&service_path(&name)).await;
+        client.post("/services/create", &spec).await?;
+        let (path, started) =
+            (format!("/tasks?{}", filters(&[("service", &[name.as_str()])])), Instant::now());
+        while started.elapsed() < CLEANUP_TIMEOUT {
+            let tasks: Vec<Value> = get_list(client, &path).await?;
+            if !tasks.is_empty() && !tasks.iter().any(may_run) {
+                break;
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        Ok(client.delete(&service_path(&name)).await?)
+    }
+
     /// An engine cannot have two networks with one name, so each is removed before it is created.
     async fn move_networks(&self, group: &Group) -> Outcome {
         let to = self.clusters.to;
+        if to == Side::Shoal {
+            self.clean_up_swarm_networks(group).await?;
+        }
         for (name, network) in &group.networks {
             let Some(id) = &network.source else { continue };
             self.wait(async || {
@@ -223,7 +269,10 @@ impl Run {
             self.owned_services(group).await?;
             Ok(self.clusters.engines().await?.iter().find_map(|engine| {
                 let (name, _) = new().find(|(name, _)| engine.networks.contains(name))?;
-                Some(format!("network {name} to be removed from the engine of host {}", engine.node))
+                Some(format!(
+                    "network {name} to be removed from the engine of host {} (restart Docker there if it stays)",
+                    engine.node
+                ))
             }))
         })
         .await?;
@@ -236,31 +285,44 @@ impl Run {
         Ok(())
     }
 
-    /// Describes a service that runs fewer tasks in the target than it did in the source.
-    async fn unstarted(&self, group: &Group) -> Outcome<Option<String>> {
-        let client = self.clusters.client(self.clusters.to);
-        for (member, definition) in group.starting().filter(|(_, it)| it.facts.running > 0) {
-            let name = member.name();
-            let path = format!("/tasks?{}", filters(&[("service", &[name])]));
-            let tasks: Vec<Value> = get_list(client, &path).await?;
-            let desired: Vec<&Value> =
-                tasks.iter().filter(|task| task["DesiredState"] == "running").collect();
-            // The number of a global service's tasks depends on the nodes of the cluster.
-            let wanted = replicas(&definition.spec)
-                .map_or_else(
-                    || desired.len().max(1),
-                    |replicas| usize::try_from(replicas).unwrap_or(usize::MAX),
-                )
-                .min(definition.facts.running);
-            let running = desired.iter().filter(|task| is_running(task)).count();
-            if running < wanted {
-                let failed = tasks.iter().filter(|task| !text(task, "/Status/Err").is_empty());
-                let latest = failed.max_by_key(|task| text(task, "/CreatedAt"));
-                let cause = latest.map(|task| format!(": {}", text(task, "/Status/Err"))).unwrap_or_default();
-                return Ok(Some(format!("{name} to start ({running} of {wanted} tasks){cause}")));
+    async fn await_start(&self, group: &Group) -> Outcome {
+        self.wait(async || {
+            for (member, definition) in group.starting() {
+                let obstacle =
+                    self.unstarted(member.name(), &definition.spec, definition.facts.running).await?;
+                if obstacle.is_some() {
+                    return Ok(obstacle);
+                }
             }
-        }
-        Ok(None)
+            Ok(None)
+        })
+        .await
+    }
+
+    /// Waits for a service that an earlier run has started, and removes that run's mark.
+    pub(super) async fn confirm_start(&self, name: &str, running: usize) -> Outcome {
+        let (client, path) = (self.clusters.client(self.clusters.to), service_path(name));
+        let service = client.get(&path).await?;
+        self.wait(async || self.unstarted(name, &service["Spec"], running).await).await?;
+        let edit = |spec: &Value| (!is_standby(spec) && owner(spec).is_some()).then(|| released(spec));
+        update(client, &path, "&resolveImage=changed", &[], edit).await?;
+        Ok(())
+    }
+
+    /// Describes a service if it runs fewer tasks in the target than `before`, the number in the source.
+    async fn unstarted(&self, name: &str, spec: &Value, before: usize) -> Outcome<Option<String>> {
+        let path = format!("/tasks?{}", filters(&[("service", &[name])]));
+        let tasks: Vec<Value> = get_list(self.clusters.client(self.clusters.to), &path).await?;
+        let desired: Vec<&Value> = tasks.iter().filter(|task| task["DesiredState"] == "running").collect();
+        // The number of a global service's tasks depends on the nodes of the cluster.
+        let wanted = replicas(spec)
+            .map_or_else(|| desired.len().max(1), |replicas| usize::try_from(replicas).unwrap_or(usize::MAX))
+            .min(before);
+        let running = desired.iter().filter(|task| is_running(task)).count();
+        let failed = tasks.iter().filter(|task| !text(task, "/Status/Err").is_empty());
+        let latest = failed.max_by_key(|task| text(task, "/CreatedAt"));
+        let cause = latest.map(|task| format!(": {}", text(task, "/Status/Err"))).unwrap_or_default();
+        Ok((running < wanted).then(|| format!("{name} to start ({running} of {wanted} tasks){cause}")))
     }
 }
 

@@ -91,6 +91,10 @@ pub(crate) async fn run(shoal: &Client, args: &MigrateArgs) -> Outcome {
             Box::pin(run.migrate(group)).await?;
         }
     }
+    // These come last, because they may depend on services that have only just started.
+    for (name, running) in &plan.unconfirmed {
+        Box::pin(run.confirm_start(name, *running)).await?;
+    }
     Ok(())
 }
 

@@ -9,7 +9,7 @@ use shoal_core::labels::{LABEL_PREFIX, SCHEDULE};
 
 use super::secrets::is_reader;
 use super::service::{self, NOUNS, constraints, content_ids, ingress_port, is_job, only, volume_names};
-use super::standby::{Definition, is_standby};
+use super::standby::{Definition, is_standby, owner};
 use super::state::{PREDEFINED_NETWORKS, Side, Snapshot, hostname, id, is_active, may_run, name};
 use crate::client::encode;
 use crate::compose::STACK_LABEL;
@@ -39,6 +39,9 @@ pub(super) struct Plan {
     pub(super) labels: Vec<NodeLabels>,
     pub(super) contents: Vec<Content>,
     pub(super) groups: Vec<Group>,
+    /// The services that an earlier run has started without seeing their tasks run. Maps the name to
+    /// the number of tasks that ran in the source.
+    pub(super) unconfirmed: BTreeMap<String, usize>,
     /// Findings that belong to no group.
     pub(super) findings: Findings,
 }
@@ -106,6 +109,11 @@ impl Member {
         self.is_active() || self.must_start()
     }
 
+    fn is_unconfirmed(&self) -> bool {
+        let spec = self.target.as_ref().map(|target| &target["Spec"]);
+        !self.is_pending() && spec.is_some_and(|spec| !is_standby(spec) && owner(spec).is_some())
+    }
+
     /// Returns what ties this service to others.
     fn links(&self) -> BTreeSet<(&'static str, String)> {
         let networks = self.definition.facts.networks.keys().map(|name| ("network", name.clone()));
@@ -129,6 +137,13 @@ impl Plan {
         for stack in stacks.iter().filter(|stack| !members.iter().any(|it| it.stack() == *stack)) {
             findings.problem(format!("stack {stack} not found in {}", snapshot.source.side));
         }
+        let unconfirmed = members
+            .iter()
+            .filter(|it| {
+                it.is_unconfirmed() && (stacks.is_empty() || stacks.iter().any(|name| name == it.stack()))
+            })
+            .map(|it| (it.name().to_owned(), it.definition.facts.running))
+            .collect();
         let mut groups = Vec::new();
         for members in connected(members) {
             let pending = members.iter().filter(|member| member.is_pending());
@@ -156,7 +171,7 @@ impl Plan {
                     .warning(format!("network {name} has no services and stays in {}", snapshot.source.side));
             }
         }
-        Self { to: snapshot.target.side, labels, contents, groups, findings }
+        Self { to: snapshot.target.side, labels, contents, groups, unconfirmed, findings }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -260,6 +275,10 @@ impl Group {
 
     fn plan_volumes(&mut self, snapshot: &Snapshot) {
         let mounted: BTreeSet<String> = self.starting().flat_map(|(_, it)| volume_names(&it.spec)).collect();
+        let moves = snapshot.moves.iter().filter(|it| !matches!(it.state.as_str(), "completed" | "failed"));
+        for volume in moves.flat_map(|it| &it.volumes).filter(|volume| mounted.contains(*volume)) {
+            self.findings.problem(format!("volume {volume} is being moved: see `shoal volume moves`"));
+        }
         let mut in_use = BTreeSet::new();
         for other in snapshot.target.services.iter().filter(|service| !is_standby(&service["Spec"])) {
             let is_member = self.members.iter().any(|member| member.name() == name(other));

@@ -26,8 +26,8 @@ use crate::objects::get_list;
 use crate::output::{self, text};
 use crate::spec::json::put;
 
-/// Prefix of the names of the temporary service and its image.
-const READER: &str = "shoal-migrate-";
+/// Prefix of the names of the temporary services and images.
+pub(super) const READER: &str = "shoal-migrate-";
 /// The hidden subcommand that runs in the temporary task.
 const SUBCOMMAND: &str = "migrate-reader";
 const DIRECTORY: &str = "/run/secrets";

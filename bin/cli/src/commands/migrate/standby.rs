@@ -113,10 +113,27 @@ pub(super) fn owner(spec: &Value) -> Option<&str> {
     spec["Labels"][MIGRATE_RUN.key].as_str()
 }
 
-/// Returns a spec without its run label.
+/// Returns what to write in order to replace the spec `current` with `spec`. Swarm rejects the removal
+/// of the deprecated field `Networks` unless the task's networks change too. They therefore move to
+/// the task template until the service is [`released`].
+pub(super) fn replacement(current: &Value, spec: &Value) -> Value {
+    let mut spec = spec.clone();
+    if is_standby(&spec)
+        && items(&current["TaskTemplate"]["Networks"]).is_empty()
+        && !items(&current["Networks"]).is_empty()
+    {
+        put(&mut spec, NETWORKS, current["Networks"].clone());
+    }
+    spec
+}
+
+/// Returns a spec without its run label, and without networks if it is in standby form.
 pub(super) fn released(spec: &Value) -> Value {
     let mut spec = spec.clone();
     object(&mut spec, "Labels").remove(MIGRATE_RUN.key);
+    if is_standby(&spec) {
+        take(&mut spec, NETWORKS);
+    }
     spec
 }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use serde_json::Value;
-use shoal_api_types::v1::{Engine, Volume};
+use shoal_api_types::v1::{Engine, Volume, VolumeMove};
 
 use crate::client::{Client, ClientError};
 use crate::error::Outcome;
@@ -60,8 +60,10 @@ impl Clusters {
         // there, the source's list then includes every service that this run is about to start.
         let target = Cluster::read(self.client(self.to), self.to).await?;
         let source = Cluster::read(self.client(self.to.other()), self.to.other()).await?;
+        // A move that ends between these requests has already changed its pins.
+        let moves = get_list(&self.shoal, "/shoal/v1/volume-moves").await?;
         let volumes = get_list(&self.shoal, "/shoal/v1/volumes").await?;
-        Ok(Snapshot { source, target, volumes, engines: self.engines().await? })
+        Ok(Snapshot { source, target, volumes, moves, engines: self.engines().await? })
     }
 }
 
@@ -71,6 +73,7 @@ pub(super) struct Snapshot {
     pub(super) target: Cluster,
     /// The volumes of all hosts. Swarm does not track them, so Shoal's list serves both directions.
     pub(super) volumes: Vec<Volume>,
+    pub(super) moves: Vec<VolumeMove>,
     pub(super) engines: Vec<Engine>,
 }
 

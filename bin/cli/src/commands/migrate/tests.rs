@@ -2,10 +2,10 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use shoal_api_types::v1::Engine;
+use shoal_api_types::v1::{Engine, VolumeMove};
 
 use super::plan::Plan;
-use super::standby::{Definition, is_standby, owner, released};
+use super::standby::{Definition, is_standby, owner, released, replacement};
 use super::state::{Cluster, Side, Snapshot, name};
 use super::steps::{Guard, Step, steps};
 use crate::objects::fixture;
@@ -27,6 +27,7 @@ fn snapshot(to: Side) -> Snapshot {
         source: cluster(to.other()),
         target: cluster(to),
         volumes: vec![fixture(json!({"Name": "data", "Copies": [{"Node": "h1"}, {"Node": "h2"}]}))],
+        moves: Vec::new(),
         engines: HOSTS.map(|host| Engine { node: host.into(), ..Engine::default() }).to_vec(),
     }
 }
@@ -200,6 +201,9 @@ fn risks_to_data_are_incompatibilities() {
     with(&data, &|it| it.volumes[0].copies.truncate(1), "does not report it");
     with(&data, &|it| it.source.tasks.clear(), "which copy is current");
     with(&data, &|it| deploy(&mut it.target, spec("other_db", &data)), "already used by service other_db");
+    let moving =
+        VolumeMove { volumes: vec!["data".into()], state: "copying".into(), ..VolumeMove::default() };
+    with(&data, &|it| it.moves.push(moving.clone()), "is being moved");
     with(&[], &|it| deploy(&mut it.target, spec("shop_db", &[])), "runs in both clusters");
     with(&[volume("data-{{.Task.Slot}}")], &|it| it.source.tasks[0]["Slot"] = 2.into(), "gaps");
     with(&[volume("data-{{.Node.ID}}")], &|_| {}, "contains an ID");
@@ -230,6 +234,26 @@ fn service_removed_after_its_migration_is_not_recreated() {
     let standby = Definition { spec: spec("shop_web", &[]), ..Definition::default() }.standby("run");
     snapshot.source.services.push(json!({"ID": "s", "Spec": standby}));
     assert!(plan(&snapshot).is_empty());
+}
+
+#[test]
+fn deprecated_networks_are_removed_in_two_updates() {
+    let current = spec("shop_web", &[("Networks", json!([{"Target": "back"}]))]);
+    let standby = Definition { spec: spec("shop_web", &[]), ..Definition::default() }.standby("run");
+    let first = replacement(&current, &standby);
+    assert_eq!(first["TaskTemplate"]["Networks"], current["Networks"]);
+    assert_eq!(released(&first).pointer("/TaskTemplate/Networks"), None);
+}
+
+#[test]
+fn service_started_by_an_interrupted_run_is_awaited() {
+    let definition = Definition { spec: spec("shop_web", &[]), ..Definition::default() };
+    let mut snapshot = snapshot(Side::Shoal);
+    snapshot.source.services.push(json!({"ID": "s", "Spec": released(&definition.standby("run"))}));
+    deploy(&mut snapshot.target, definition.active("run"));
+    assert!(plan(&snapshot).unconfirmed.contains_key("shop_web"));
+    snapshot.target.services[0]["Spec"] = released(&definition.active("run"));
+    assert!(plan(&snapshot).unconfirmed.is_empty());
 }
 
 /// Two clusters whose containers stop only when the schedule says so.
