@@ -13,7 +13,7 @@ use shoal_tests::postgres::{self, Writers};
 use shoal_tests::{engine, requirements, traffic, wait};
 
 use super::PASSWORD;
-use crate::eventually;
+use crate::{ensure_contains, eventually};
 
 const NODES: [usize; 3] = [1, 2, 3];
 /// The client's host, which is outside the clusters.
@@ -108,11 +108,7 @@ fn move_stacks(cluster: &Cluster<'_>, flags: &str) -> Result<()> {
 /// Takes the backup before the move, so that it records the volume on the wrong host.
 fn back_up_and_move_volume(cluster: &mut Cluster<'_>) -> Result<()> {
     let key = cluster.shoal(1, &["backup", "key"])?;
-    let key = key
-        .split_whitespace()
-        .find(|word| word.starts_with("SHOALBK"))
-        .context("no backup key was printed")?;
-    migration::file(cluster.lab, "backup-key", key)?;
+    migration::file(cluster.lab, "backup-key", &key)?;
     cluster.shoal(1, &["backup", "create", "-o", &cluster.lab.dir().join("backup").to_string_lossy()])?;
     cluster.shoal(1, &["volume", "move", "app_data", "h3"]).map(drop)
 }
@@ -127,10 +123,9 @@ fn restore(cluster: &mut Cluster<'_>) -> Result<()> {
     std::fs::remove_dir_all(cluster.lab.host(1).node_data())?;
     cluster.start(1)?;
     let path = |name: &str| cluster.lab.dir().join(name).display().to_string();
-    println!(
-        "{}",
-        cluster.shoal(1, &["backup", "restore", &path("backup"), "--key-file", &path("backup-key")])?
-    );
+    let output =
+        cluster.shoal(1, &["backup", "restore", &path("backup"), "--key-file", &path("backup-key")])?;
+    ensure_contains(&output, "All nodes and services have recovered")?;
     cluster.await_ready(1, NODES.len())?;
     cluster.await_running("traefik", 1, &[], RECOVERY_TIMEOUT)?;
     let after = engine::running(&cluster.lab.host(3).engine())?;
