@@ -35,6 +35,8 @@ pub struct Scenario {
     /// Whether the scenario can also run on Docker Swarm.
     pub both: bool,
     pub load: Load,
+    /// Whether the scenario is too slow for CI, and runs only if [`runs_long`] is true.
+    pub long: bool,
     pub run: Run,
 }
 
@@ -58,6 +60,16 @@ impl Scenario {
     pub const fn light(self) -> Self {
         Self { load: Load::Light, ..self }
     }
+
+    #[must_use]
+    pub const fn long(self) -> Self {
+        Self { long: true, ..self }
+    }
+}
+
+/// Returns whether `SHOAL_LAB_LONG` is set, which enables the tests that are too slow for CI.
+pub fn runs_long() -> bool {
+    std::env::var_os("SHOAL_LAB_LONG").is_some()
 }
 
 /// Runs the scenarios selected on the command line, on labs with `hosts` hosts. Without `--ignored`
@@ -144,6 +156,8 @@ impl Results {
         let name = scenario.name;
         let why = if !options.ignored {
             "ignored, end-to-end scenario: run with --ignored"
+        } else if scenario.long && !runs_long() {
+            "ignored, long scenario: set SHOAL_LAB_LONG=1"
         } else if options.swarm && !scenario.both {
             "ignored, uses features that Docker Swarm lacks"
         } else if let Some(missing) = requirements::missing() {

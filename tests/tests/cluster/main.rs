@@ -85,11 +85,11 @@ const STOP_MAX: Duration = Duration::from_secs(20);
 
 fn main() -> ExitCode {
     // Start the longest scenarios first, so that the labs finish at about the same time.
-    let long = [upgrades::scenarios(), postgres_ha::scenarios()].concat();
     let scenarios = [
-        &long,
-        &traefik::scenarios(),
-        &migration::scenarios(),
+        &upgrades::scenarios(),
+        postgres_ha::SCENARIOS,
+        traefik::SCENARIOS,
+        migration::SCENARIOS,
         database::SCENARIOS,
         one_host::SCENARIOS,
         proxies::SCENARIOS,
@@ -155,12 +155,12 @@ fn main() -> ExitCode {
 
 /// Defines a scenario that runs only on Shoal.
 const fn ours(name: &'static str, run: runner::Run) -> Scenario {
-    Scenario { name, both: false, load: Load::Normal, run }
+    Scenario { name, both: false, load: Load::Normal, long: false, run }
 }
 
 /// Defines a scenario that can also run on Docker Swarm.
 const fn both(name: &'static str, run: runner::Run) -> Scenario {
-    Scenario { name, both: true, load: Load::Normal, run }
+    Scenario { name, both: true, load: Load::Normal, long: false, run }
 }
 
 /// Retries until `attempt` succeeds, for at most [`START_MAX`].

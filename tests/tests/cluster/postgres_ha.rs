@@ -18,11 +18,8 @@ const NODES: [usize; 3] = [1, 2, 3];
 const CLIENT: usize = 4;
 const PASSWORD: &str = "example-password";
 
-/// The scenario takes over a minute, so it is omitted unless `SHOAL_LAB_LONG` is set.
-pub(crate) fn scenarios() -> Vec<Scenario> {
-    let scenario = ours("patroni_example_loses_no_row_when_primary_is_cut_off", run);
-    std::env::var_os("SHOAL_LAB_LONG").map(|_| scenario).into_iter().collect()
-}
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[ours("patroni_example_loses_no_row_when_primary_is_cut_off", run).long()];
 
 fn run(lab: &mut Lab, peer: Peer) -> Result<()> {
     postgres::import_patroni_base_image(lab, 1)?;

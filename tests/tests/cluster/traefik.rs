@@ -19,17 +19,14 @@ const UPDATE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The test server exits on its stop signal, so a request in progress at that moment would fail.
 const PATH: &str = "/slow/200";
 
-/// The stop-first scenario takes about a minute, so it is omitted unless `SHOAL_LAB_LONG` is set.
-pub(crate) fn scenarios() -> Vec<Scenario> {
-    let start_first = ours("start_first_update_behind_traefik_loses_no_request", |lab, peer| {
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    ours("start_first_update_behind_traefik_loses_no_request", |lab, peer| {
         update(lab, peer, "start-first", 1)
-    });
-    let stop_first = ours("stop_first_update_behind_traefik_loses_no_request", |lab, peer| {
-        update(lab, peer, "stop-first", 2)
-    });
-    let long = std::env::var_os("SHOAL_LAB_LONG").map(|_| stop_first);
-    std::iter::once(start_first.light()).chain(long).collect()
-}
+    })
+    .light(),
+    ours("stop_first_update_behind_traefik_loses_no_request", |lab, peer| update(lab, peer, "stop-first", 2))
+        .long(),
+];
 
 fn update(lab: &mut Lab, peer: Peer, order: &str, replicas: usize) -> Result<()> {
     let program = requirements::client("traefik/bin/traefik")?;

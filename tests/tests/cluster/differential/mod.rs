@@ -51,7 +51,7 @@ fn each_case(lab: &mut Lab, _: Peer) -> Result<()> {
     let unmatched: Vec<_> = documented.symmetric_difference(&used).collect();
     ensure!(unmatched.is_empty(), "expected these IDs both in cases.txt and in {PAGE}: {unmatched:?}");
     // Starting a container for each case takes minutes.
-    let replicas = u64::from(std::env::var_os("SHOAL_LAB_LONG").is_some());
+    let replicas = u64::from(shoal_tests::runner::runs_long());
     let pair = start(lab)?;
     pair.check_cases(replicas)?;
     pair.check_job_reruns()

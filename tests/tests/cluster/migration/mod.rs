@@ -28,12 +28,10 @@ services:
 networks: {public: {external: true}}
 "#;
 
-/// The lifecycle scenario takes minutes, so it is omitted unless `SHOAL_LAB_LONG` is set.
-pub(crate) fn scenarios() -> Vec<Scenario> {
-    let short = ours("interrupted_migration_resumes_and_reverses_with_one_writer", there_and_back);
-    let long = ours("migrated_postgres_loses_no_row_through_move_restore_and_upgrade", lifecycle::run);
-    std::env::var_os("SHOAL_LAB_LONG").map(|_| long).into_iter().chain([short]).collect()
-}
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    ours("migrated_postgres_loses_no_row_through_move_restore_and_upgrade", lifecycle::run).long(),
+    ours("interrupted_migration_resumes_and_reverses_with_one_writer", there_and_back),
+];
 
 fn there_and_back(lab: &mut Lab, _: Peer) -> Result<()> {
     let cluster = migration::form(lab, 1)?;
