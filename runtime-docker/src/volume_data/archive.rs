@@ -251,6 +251,18 @@ fn normalize(path: &[u8]) -> Vec<u8> {
     names.collect::<Vec<_>>().join(&b'/')
 }
 
+/// Returns whether an entry has an ACL only in text form. Dropping it would give the permissions of
+/// its mask to the file's group.
+fn has_text_acl(extended: &Extended) -> bool {
+    ["access", "default"].into_iter().any(|kind| {
+        let Some(text) = extended.get(format!("SCHILY.acl.{kind}").as_bytes()) else { return false };
+        // An access ACL without a mask only repeats the permission bits.
+        let is_needed =
+            if kind == "access" { text.windows(5).any(|it| it == b"mask:") } else { !text.is_empty() };
+        is_needed && !extended.contains_key(&[XATTR, b"system.posix_acl_", kind.as_bytes()].concat())
+    })
+}
+
 fn import_entry(
     tree: &mut Tree,
     name: &[u8],
@@ -267,6 +279,11 @@ fn import_entry(
     let has_old_map = !is_sparse && extended.keys().any(|key| key.starts_with(b"GNU.sparse."));
     if has_old_map || header.entry_type() == EntryType::GNUSparse {
         return Err(invalid("unsupported sparse file format: create the archive with `tar --format=pax`"));
+    }
+    if has_text_acl(extended) {
+        return Err(invalid(
+            "unsupported ACL format: create the archive with `tar --xattrs` instead of `--acls`",
+        ));
     }
     let size = number("GNU.sparse.realsize", Ok(stored_size))?;
     let link =

@@ -43,6 +43,8 @@ pub(super) enum Record {
     },
     /// The source's result. An error can follow any record.
     Result(Result<(), VolumeError>),
+    /// Shows that the source is still reading data that the target already has.
+    KeepAlive,
 }
 
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
@@ -152,6 +154,7 @@ impl Record {
                 out.push(7);
                 put_bytes(&mut out, &serde_json::to_vec(result)?);
             }
+            Self::KeepAlive => out.push(8),
         }
         Ok(out)
     }
@@ -171,6 +174,7 @@ impl Record {
             5 => Self::End { pass: take_number(input)?, listing: u128::from_le_bytes(take(input)?) },
             6 => Self::Begin(serde_json::from_slice(&take_bytes(input, TEXT_BYTES_MAX)?)?),
             7 => Self::Result(serde_json::from_slice(&take_bytes(input, TEXT_BYTES_MAX)?)?),
+            8 => Self::KeepAlive,
             _ => return Err(invalid("unknown record type from the source")),
         })
     }

@@ -24,6 +24,8 @@ use super::walk::{Found, next_extent, read_at, walk};
 /// Maximum size of an [`Index`]. Whatever does not fit is sent again in the next pass.
 const INDEX_BYTES_MAX: usize = 256 << 20;
 const INDEX_ENTRY_BYTES: usize = 128;
+/// Number of unchanged segments that are read for each [`Record::KeepAlive`].
+pub(super) const KEEP_ALIVE_SEGMENTS: usize = 32;
 /// File systems round change times, some to whole seconds. A file that was changed this shortly
 /// before a pass can change again and keep its time.
 const TIME_GRANULARITY: Duration = Duration::from_millis(1100);
@@ -81,6 +83,7 @@ struct Sender<'a> {
     previous: Index,
     next: Index,
     index_bytes: usize,
+    skipped_segments: usize,
     /// Entries that were changed before this time have reliable stamps.
     settled_at: i128,
 }
@@ -109,7 +112,7 @@ pub(super) fn send(
     let pass = (now.as_nanos() as u64).max(base.saturating_add(1));
     let settled_at = now.saturating_sub(TIME_GRANULARITY).as_nanos() as i128;
     let next = Index { pass, entries: BTreeMap::new() };
-    let mut sender = Sender { pipe, previous, next, index_bytes: 0, settled_at };
+    let mut sender = Sender { pipe, previous, next, index_bytes: 0, skipped_segments: 0, settled_at };
     sender.send(&Record::Begin(labels))?;
     let add_stamp = |stamps: &mut Fingerprint, found: &Found<'_>| {
         let (inode, size, changed) = stamp(&found.status);
@@ -141,6 +144,17 @@ pub(super) fn send(
 impl Sender<'_> {
     fn send(&mut self, record: &Record) -> io::Result<()> {
         self.pipe.send(&record.encode()?)
+    }
+
+    /// Counts an unchanged segment. Without any output, the target would time out, and the source
+    /// would not notice that the pass has been cancelled.
+    fn skip_segment(&mut self) -> io::Result<()> {
+        self.skipped_segments += 1;
+        if !self.skipped_segments.is_multiple_of(KEEP_ALIVE_SEGMENTS) {
+            return self.pipe.check();
+        }
+        self.send(&Record::KeepAlive)?;
+        self.pipe.flush()
     }
 
     /// Reserves memory in the index. Returns `false` if it is full.
@@ -194,8 +208,9 @@ impl Sender<'_> {
                     (fingerprint(&[&offset.to_le_bytes(), &data]), offset + data.len() as u64);
                 if known.binary_search(&fingerprint).is_err() {
                     self.send(&Record::Data { offset, fingerprint, data })?;
+                } else {
+                    self.skip_segment()?;
                 }
-                self.pipe.check()?;
                 if self.reserve(size_of::<u128>()) {
                     segments.push(fingerprint);
                 }
@@ -215,7 +230,11 @@ pub(super) struct Received {
 
 /// Reads the next record, and turns the source's error into an I/O error that contains it.
 fn next(pipe: &mut Pipe) -> io::Result<Record> {
-    match Record::decode(pipe) {
+    let mut record = Record::decode(pipe);
+    while matches!(record, Ok(Record::KeepAlive)) {
+        record = Record::decode(pipe);
+    }
+    match record {
         Ok(Record::Result(Err(mut error))) => {
             error.add_context("the source failed");
             Err(io::Error::other(error))

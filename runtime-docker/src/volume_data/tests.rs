@@ -15,6 +15,11 @@ use super::record::{Change, SEGMENT_BYTES};
 use super::*;
 
 const MIB: u64 = 1 << 20;
+/// `u::rwx,u:999:r,g::rx,m::rx,o::-` in the kernel's format.
+const ACL: &[u8] = b"\x02\0\0\0\x01\0\x07\0\xff\xff\xff\xff\x02\0\x04\0\xe7\x03\0\0\
+    \x04\0\x05\0\xff\xff\xff\xff\x10\0\x05\0\xff\xff\xff\xff\x20\0\0\0\xff\xff\xff\xff";
+const ACCESS_ACL: &str = "system.posix_acl_access";
+const DEFAULT_ACL: &str = "system.posix_acl_default";
 
 struct Reader(mpsc::UnboundedReceiver<Vec<u8>>);
 /// Counts the bytes that it has written.
@@ -92,6 +97,10 @@ fn contents(root: &Path) -> Vec<(Entry, u128)> {
     all
 }
 
+fn set_acl(path: &Path, name: &str) {
+    rustix::fs::setxattr(path, name, ACL, rustix::fs::XattrFlags::empty()).unwrap();
+}
+
 fn populate(root: &Path) {
     let long = root.join("d".repeat(200));
     fs::create_dir_all(long.join("empty")).unwrap();
@@ -103,6 +112,10 @@ fn populate(root: &Path) {
     sparse.write_all_at(b"middle", 4 * MIB).unwrap();
     sparse.set_len(8 * MIB).unwrap();
     rustix::fs::mkfifoat(rustix::fs::CWD, root.join("fifo"), rustix::fs::Mode::RUSR).unwrap();
+    // The copy of this file must not inherit the directory's ACL.
+    fs::write(long.join("blank"), "").unwrap();
+    set_acl(&long, DEFAULT_ACL);
+    set_acl(&root.join("sparse"), ACCESS_ACL);
     // These need root, or a file system with extended attributes.
     let _ = std::os::unix::fs::lchown(root.join("absolute"), Some(12), Some(34));
     let _ = std::os::unix::fs::chown(root.join("hard"), Some(999), Some(70_000));
@@ -119,6 +132,10 @@ fn assert_preserved(original: &Path, copy: &Path) {
     // `contents` reads attributes with the code under test, so it cannot notice that they are missed.
     let xattr = |root: &Path| rustix::fs::getxattr(root.join("hard"), "user.a=%", &mut [0u8; 8][..]);
     assert_eq!(xattr(copy), xattr(original));
+    let acl = |path: &Path, name| rustix::fs::getxattr(copy.join(path), name, &mut [0u8; 64][..]).ok();
+    let long = PathBuf::from("d".repeat(200));
+    assert_eq!([acl(Path::new("sparse"), ACCESS_ACL), acl(&long, DEFAULT_ACL)], [Some(ACL.len()); 2]);
+    assert_eq!(acl(&long.join("blank"), ACCESS_ACL), None);
 }
 
 fn export(root: &Path) -> Vec<u8> {
@@ -152,6 +169,19 @@ fn later_pass_sends_only_changed_segments_even_if_time_is_restored() {
     file.set_modified(modified).unwrap();
     assert!(pair.pass(true).unwrap() < 2 * SEGMENT_BYTES);
     assert_eq!(contents(pair.target.path()), contents(pair.source.path()));
+}
+
+#[test]
+fn source_sends_keep_alives_while_it_reads_unchanged_data() {
+    let mut pair = Pair::new();
+    let path = pair.source.path().join("table");
+    fs::write(&path, vec![7; sync::KEEP_ALIVE_SEGMENTS * SEGMENT_BYTES]).unwrap();
+    let touch = || File::open(&path).unwrap().set_modified(std::time::SystemTime::now()).unwrap();
+    pair.pass(false).unwrap();
+    touch();
+    let with_keep_alive = pair.pass(false).unwrap();
+    File::options().write(true).open(&path).unwrap().set_len(SEGMENT_BYTES as u64).unwrap();
+    assert_eq!(with_keep_alive - pair.pass(true).unwrap(), Record::KeepAlive.encode().unwrap().len());
 }
 
 #[test]
@@ -244,7 +274,11 @@ fn archive_round_trips_and_is_compatible_with_gnu_tar() {
     fs::write(&file, &archive).unwrap();
     let tar = |directory: &Path, arguments: &[&str]| {
         let mut command = Command::new("tar");
-        command.args(["--xattrs", "--numeric-owner", "-f"]).arg(&file).arg("-C").arg(directory);
+        command
+            .args(["--xattrs", "--xattrs-include=*", "--numeric-owner", "-f"])
+            .arg(&file)
+            .arg("-C")
+            .arg(directory);
         assert!(command.args(arguments).output().unwrap().status.success());
     };
     tar(extracted.path(), &["-xp"]);
@@ -266,6 +300,35 @@ fn truncated_or_escaping_archive_is_rejected() {
     escaping[at..at + 8].copy_from_slice(b"path=../");
     assert!(import(&escaping).unwrap_err().to_string().contains("invalid path"));
     import(&archive).unwrap();
+}
+
+#[test]
+fn archive_with_acl_only_in_text_form_is_rejected() {
+    let source = tempdir().unwrap();
+    let import = |flags: &[&str]| {
+        let tar = Command::new("tar").args(flags).arg("-C").arg(source.path()).args(["-c", "."]).output();
+        archive::import(tempdir().unwrap().path(), &mut &tar.unwrap().stdout[..])
+    };
+    import(&["--acls"]).unwrap();
+    for name in [ACCESS_ACL, DEFAULT_ACL] {
+        set_acl(source.path(), name);
+        assert!(import(&["--acls"]).unwrap_err().to_string().contains("unsupported ACL format"));
+        import(&["--xattrs"]).unwrap();
+        rustix::fs::removexattr(source.path(), name).unwrap();
+    }
+}
+
+#[test]
+fn nested_directories_with_large_attributes_are_rejected() {
+    let target = tempdir().unwrap();
+    let mut tree = tree::Tree::new(target.path(), false).unwrap();
+    let xattrs = [(b"user.a".to_vec(), vec![0; MIB as usize])].into();
+    let attributes = Attributes { xattrs, ..Attributes::default() };
+    let mut create = |depth| {
+        let path = vec!["a"; depth].join("/").into_bytes();
+        tree.create(&Entry { path, kind: Kind::Directory, attributes: attributes.clone() }).err()
+    };
+    assert!((1..16).find_map(&mut create).unwrap().to_string().contains("of extended attributes"));
 }
 
 /// Applies a change that an application could make. Changes that are not possible are ignored.

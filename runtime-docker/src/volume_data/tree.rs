@@ -22,6 +22,9 @@ const RESERVED_INODES: u64 = 10_000;
 /// The free space is checked whenever this many bytes have been written.
 const CHECK_BYTES: u64 = 4 << 20;
 const ENTRY_BYTES: u64 = 4096;
+/// Maximum memory for the extended attributes of a directory and its ancestors.
+const HELD_XATTR_BYTES_MAX: usize = 8 << 20;
+const XATTR_OVERHEAD_BYTES: usize = 128;
 
 /// A directory that is being written.
 struct Directory {
@@ -138,6 +141,15 @@ impl Tree {
             current.obsolete = current.handle.names(NAMES_MAX.saturating_sub(held))?.into_iter().collect();
         }
         self.current().attributes = entry.attributes.clone();
+        self.check_held_xattrs()
+    }
+
+    fn check_held_xattrs(&self) -> io::Result<()> {
+        let held = self.open.iter().chain([&self.root]).flat_map(|it| &it.attributes.xattrs);
+        let bytes: usize = held.map(|(name, value)| name.len() + value.len() + XATTR_OVERHEAD_BYTES).sum();
+        if bytes > HELD_XATTR_BYTES_MAX {
+            return Err(invalid("the directory and its parents have over 8 MiB of extended attributes"));
+        }
         Ok(())
     }
 
@@ -186,6 +198,7 @@ impl Tree {
                 directory.attributes.mode = 0o755;
             }
             self.open.push(directory);
+            self.check_held_xattrs()?;
         }
         Ok(())
     }
