@@ -14,8 +14,8 @@ use shoal_core::feed::View;
 use shoal_core::image::ImageSource;
 use shoal_core::mesh::{Exclusions, Route, RouteChange, RouteOwner, Routes};
 use shoal_core::model::{
-    AttachmentId, ContainerStatus, NetworkId, NodeDescription, NodeId, ServiceId, Task, TaskId, TaskNetwork,
-    VolumeScope,
+    AttachmentId, ContainerSpec, ContainerStatus, NetworkId, NodeDescription, NodeId, ServiceId, Task,
+    TaskId, TaskNetwork, VolumeScope,
 };
 use shoal_core::task::{
     BoxFuture, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
@@ -396,6 +396,14 @@ impl Controller for ClusterController {
 
     fn use_images(&self, source: Arc<dyn ImageSource>) {
         self.runtime.use_images(source);
+    }
+
+    fn prefetch_image<'a>(
+        &'a self,
+        task: TaskId,
+        container: &'a ContainerSpec,
+    ) -> BoxFuture<'a, Result<(), ControllerError>> {
+        self.runtime.prefetch_image(task, container)
     }
 
     fn remove_files(&self, task: TaskId) {

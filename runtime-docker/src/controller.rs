@@ -16,7 +16,7 @@ use bollard::{API_DEFAULT_VERSION, Docker};
 use shoal_core::image::ImageSource;
 use shoal_core::image::cleanup::CleanupThreshold;
 use shoal_core::model::{
-    ContainerStatus, NetworkId, NodeDescription, NodeId, PortMode, Task, TaskId, VolumeScope,
+    ContainerSpec, ContainerStatus, NetworkId, NodeDescription, NodeId, PortMode, Task, TaskId, VolumeScope,
 };
 use shoal_core::storage::VolumeStore;
 use shoal_core::task::{
@@ -539,6 +539,17 @@ impl Controller for DockerController {
 
     fn volumes(&self) -> BoxFuture<'_, Result<BTreeMap<String, VolumeScope>, ControllerError>> {
         Box::pin(async { volumes::list(self.docker()?).await })
+    }
+
+    fn prefetch_image<'a>(
+        &'a self,
+        task: TaskId,
+        container: &'a ContainerSpec,
+    ) -> BoxFuture<'a, Result<(), ControllerError>> {
+        Box::pin(async move {
+            let progress: Progress = Arc::new(drop);
+            Box::pin(self.images.get_for(self.docker()?, task, container, &progress)).await.map(drop)
+        })
     }
 
     fn volume_store(&self) -> Option<Arc<dyn VolumeStore>> {

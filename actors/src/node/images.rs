@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use shoal_core::image::{self, HOLDERS_MAX, ImageOffer, ImageRequest, Reference, TransferLimits};
 use shoal_core::model::{ContainerId, ContainerSpec, EngineImage, NodeId, NodeState, ResolvedImage, TaskId};
+use shoal_core::storage::is_moving_to;
 use shoal_core::store::State;
 use shoal_net::transport::Tx;
 use shoal_net::{FrameReceiver, FrameSender};
@@ -96,8 +97,8 @@ impl Member {
         Some(())
     }
 
-    /// Returns the container spec of an active task on `node`, or of a cluster container that
-    /// `node` is creating.
+    /// Returns the container spec of an active task on `node`, of a task whose volumes are moving to
+    /// `node`, or of a cluster container that `node` is creating.
     async fn container_on(&self, node: NodeId, id: TaskId) -> Option<ContainerSpec> {
         let manager = self.manager()?;
         let find = |state: State| {
@@ -106,8 +107,9 @@ impl Member {
                 return (is_creating && container.spec.resolved_image.is_some())
                     .then(|| container.spec.image_spec());
             }
-            let task = state.task(id).filter(|task| task.node_id == Some(node) && task.occupies_node())?;
-            Some(task.spec.container.clone())
+            let task = state.task(id)?;
+            let is_own = task.node_id == Some(node) && task.occupies_node();
+            (is_own || is_moving_to(&state, task, node)).then(|| task.spec.container.clone())
         };
         if let Some(found) = find(manager.raft.state()) {
             return Some(found);

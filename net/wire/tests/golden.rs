@@ -929,6 +929,7 @@ fn volume_moves() -> Vec<u8> {
         VolumeCall::Publish { id, volume: volume() },
         VolumeCall::Discard { id, volume: volume() },
         VolumeCall::Retire { volume: volume(), new_name: "old".into() },
+        VolumeCall::FetchImage { task: TaskId::from_u128(5), container: Box::default() },
     ];
     let reply = VolumeReply { bytes: 9, result: Some(Err(VolumeError::Unavailable("down".into()))) };
     bytes(&(

@@ -24,6 +24,7 @@ use bollard::models::{ContainerSummary, Volume, VolumeCreateRequest};
 use bollard::query_parameters::{
     ListContainersOptionsBuilder, RemoveContainerOptionsBuilder, RemoveVolumeOptions,
 };
+use shoal_core::labels::VOLUME_MOVE;
 use shoal_core::model::{MoveId, NodeId};
 use shoal_core::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -315,6 +316,7 @@ impl VolumeStore for VolumeData {
             };
             // The source must not choose labels that have a meaning for Shoal.
             labels.retain(|key, _| !key.starts_with("shoal."));
+            labels.insert(VOLUME_MOVE.key.to_owned(), id.to_string());
             let staging = staging_name(id, volume);
             let data = directory(&self.require(&staging).await?)?;
             self.require_absent(volume).await?;
@@ -327,7 +329,17 @@ impl VolumeStore for VolumeData {
         Box::pin(async move {
             let mut staged = self.staged.lock().await;
             staged.remove(&(id, volume.to_owned()));
-            self.remove(&staging_name(id, volume)).await
+            self.remove(&staging_name(id, volume)).await?;
+            let is_published = |it: &Volume| it.labels.get(VOLUME_MOVE.key) == Some(&id.to_string());
+            if !self.find(volume).await?.as_ref().is_some_and(is_published) {
+                return Ok(());
+            }
+            // Keep the data, because the source may be lost, or a task may have written to this copy.
+            let new_name = format!("{volume}.failed-{:.8}", id.to_string());
+            self.retire(volume, &new_name).await?;
+            Err(VolumeError::Conflict(format!(
+                "volume {volume} was renamed to {new_name}: remove it with `docker volume rm`"
+            )))
         })
     }
 

@@ -87,7 +87,9 @@ impl VolumeStore for Engine {
                 return Err(VolumeError::Conflict("the copy is not verified".into()));
             };
             self.volumes.create(volume);
-            self.volumes.store.lock().rows.insert(volume.to_owned(), rows);
+            let mut store = self.volumes.store.lock();
+            store.rows.insert(volume.to_owned(), rows);
+            store.published.insert(volume.to_owned(), id);
             Ok(())
         })
     }
@@ -96,7 +98,11 @@ impl VolumeStore for Engine {
         Box::pin(async move {
             self.begin_change().await?;
             self.volumes.store.lock().staged.remove(&(id, volume.to_owned()));
-            Ok(())
+            if self.volumes.store.lock().published.get(volume) != Some(&id) {
+                return Ok(());
+            }
+            self.retire(volume, &format!("{volume}.failed-{id}")).await?;
+            Err(VolumeError::Conflict(format!("volume {volume} was renamed")))
         })
     }
 
@@ -104,6 +110,7 @@ impl VolumeStore for Engine {
         Box::pin(async move {
             self.begin_change().await?;
             let mut store = self.volumes.store.lock();
+            store.published.remove(volume);
             if let Some(data) = store.by_name.remove(volume) {
                 let rows = store.rows.remove(volume).unwrap_or_default();
                 store.by_name.insert(new_name.to_owned(), data);

@@ -32,6 +32,8 @@ pub(super) struct Store {
     pub(super) rows: BTreeMap<String, u64>,
     /// The rows that each move has copied here, and whether its last pass was the final one.
     pub(super) staged: BTreeMap<(MoveId, String), (u64, bool)>,
+    /// The move that has created each volume, if any.
+    pub(super) published: BTreeMap<String, MoveId>,
     /// Whether incoming copies fail for lack of space.
     pub(super) is_full: bool,
 }

@@ -24,10 +24,13 @@ const POPULATE: &str = "mkdir -p tree/dir && cd tree
     echo data >dir/file && ln dir/file hard && ln -s /etc/passwd link && mkfifo fifo
     truncate -s 1G sparse && echo end >>sparse
     chown 999:70000 hard && chown -h 12:34 link && chmod 4750 hard && chmod 1770 dir
-    setfattr -n user.origin -v test hard && touch -d 2001-02-03 dir";
+    setfattr -n user.origin -v test hard && touch -d 2001-02-03 dir
+    # u::rwx,u:999:r,g::rx,m::rx,o::-
+    acl=0x0200000001000700ffffffff02000400e703000004000500ffffffff10000500ffffffff20000000ffffffff
+    setfattr -n system.posix_acl_access -v $acl random && setfattr -n system.posix_acl_default -v $acl dir";
 const DESCRIBE: &str = "cd tree
     find . -printf '%p %y %m %U:%G %T@ %n %l\\n' | sort
-    getfattr -d hard && sha256sum random hard && stat -c %s sparse
+    getfattr -d -e hex -m '^user|^system' hard random dir && sha256sum random hard && stat -c %s sparse
     test $(stat -c %b sparse) -lt 1000";
 /// Appends consecutive numbers, and a last line when it is stopped.
 const WRITER: &str = "trap 'echo stopped >>/data/rows; exit' TERM
@@ -125,6 +128,15 @@ fn failed_moves(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure_fails(&cluster, 1, &["volume", "move", "data", "h3"], "the disk is full")?;
     ensure!(volumes(lab, 3)?.is_empty(), "h3 still has volumes: {}", volumes(lab, 3)?);
     ensure_contains(&cluster.shoal(1, &["volume", "moves"])?, "failed")?;
+
+    ensure!(lab.docker(2, &["tag", "busybox:latest", "only-on-h2"])?.ok(), "failed to tag the image");
+    ensure!(lab.docker(2, &["volume", "create", "local"])?.ok(), "failed to create the volume on h2");
+    eventually("the volume report", || cluster.shoal(1, &["volume", "inspect", "local"]))?;
+    let create = ["service", "create", "--detach", "--no-resolve-image", "--name", "local"];
+    let rest = ["--mount", "source=local,target=/data", "only-on-h2", "sleep", "1d"];
+    cluster.docker(1, &[&create[..], &rest].concat())?;
+    cluster.await_running("local", 1, &[], START_MAX)?;
+    ensure_fails(&cluster, 1, &["volume", "move", "local", "h3"], "failed to fetch image only-on-h2")?;
 
     let tasks = cluster.tasks(1, "db")?;
     ensure!(tasks.len() == 1, "expected the task not to be replaced: {tasks:?}");

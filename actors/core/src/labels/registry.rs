@@ -306,6 +306,9 @@ registry! {
         /// Records that the predefined `ingress` network was removed.
         INGRESS_REMOVED: String = "shoal.ingress-removed",
             Cluster, text("any value"), Version(0, 2);
+        /// Records the `--data-path-port` of `swarm init`, which has no effect on traffic.
+        DATA_PATH_PORT: String = "shoal.data-path-port",
+            Cluster, text("a port"), Version(0, 2);
         /// Marks a node that was paused for its disk usage. If a user reactivates the node, it is
         /// not paused again.
         PAUSED: String = "shoal.paused",
@@ -345,6 +348,9 @@ registry! {
         /// The overlay network that a bridge network belongs to.
         BRIDGE_NETWORK: String = "shoal.network.id",
             Engine, text("a network ID"), Version(0, 1);
+        /// The move that has created a volume.
+        VOLUME_MOVE: String = "shoal.volume.move",
+            Engine, text("a move ID"), Version(0, 2);
         /// Identifies the build of the demo image that `shoal up` creates.
         DEMO_DIGEST: String = "shoal.demo.digest",
             Engine, text("a digest"), Version(0, 1);

@@ -11,8 +11,8 @@ use super::{MoveId, NodeId, Timestamp};
 /// ```text
 /// Copying -> Syncing -> Starting -> Retiring -> Completed
 ///    |          |          |
-///    |          |          +----------+ pinned back
-///    |          |                     v
+///    |          |          +----------+ pinned back, in full or in part
+///    |          |          v          v
 ///    +----------+-----> Aborting -> Failed
 /// ```
 ///
@@ -29,7 +29,7 @@ pub enum MovePhase {
     /// The source renames its outdated copies.
     Retiring,
     Completed,
-    /// The tasks may run on the source again, and the target deletes its partial copies.
+    /// The tasks may run on the source again, and the target discards its copies.
     Aborting,
     Failed,
 }
@@ -51,7 +51,7 @@ impl MovePhase {
             (self, next),
             (Self::Copying, Self::Syncing | Self::Aborting)
                 | (Self::Syncing, Self::Starting | Self::Aborting)
-                | (Self::Starting, Self::Retiring | Self::Failed)
+                | (Self::Starting, Self::Retiring | Self::Aborting | Self::Failed)
                 | (Self::Retiring, Self::Completed)
                 | (Self::Aborting, Self::Failed)
         )

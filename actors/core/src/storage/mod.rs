@@ -20,10 +20,10 @@ pub(crate) use location::{node_names, pin_change, unavailable_message};
 pub use mounts::{Storage, VolumeMount, written_volumes};
 pub(crate) use mounts::{exclusive_volume, has_one_writer, validate};
 pub use moves::{
-    MOVES_MAX, MoveAction, MoveError, MoveJob, MoveRequest, cancel_moves, finish_job, is_queued, next_action,
-    plan_moves,
+    MOVES_MAX, MoveAction, MoveError, MoveJob, MoveRequest, cancel_moves, finish_job, images_of_move,
+    is_moving_to, is_queued, next_action, plan_moves,
 };
-pub(crate) use moves::{is_pinned_to_source, is_task_held, overlaps, pinned_services, tasks_on_source};
+pub(crate) use moves::{is_being_renamed, is_pinned_to, is_task_held, overlaps, pinned_services, tasks_on};
 pub use pin::{PinError, PinRequest, creators, pin, unpin, users};
 pub use store::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
 pub use summary::{VolumeStatus, VolumeSummary, summaries, waits_for_volume};

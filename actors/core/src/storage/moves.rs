@@ -14,8 +14,8 @@ use super::pin::users;
 use super::store::VolumeError;
 use crate::containers::sanitize_text;
 use crate::model::{
-    MoveId, MovePhase, MoveWrite, Node, NodeId, NodeState, Service, Slot, StopRecord, Task, TaskState,
-    Timestamp, VolumeMove, VolumeScope,
+    ContainerSpec, MoveId, MovePhase, MoveWrite, Node, NodeId, NodeState, Service, Slot, StopRecord, Task,
+    TaskId, TaskState, Timestamp, VolumeMove, VolumePin, VolumeScope,
 };
 use crate::scheduler::{Filter, NodeVerdict, Scheduler};
 use crate::store::{State, Write};
@@ -75,13 +75,13 @@ pub enum MoveError {
 /// Work that a node does for a move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MoveJob {
-    /// The target copies the volumes while the tasks run.
+    /// The target fetches the images and copies the volumes while the tasks run.
     Copy,
     /// The target copies the remaining changes, verifies the copies and publishes them.
     Sync,
     /// The source renames its copies.
     Retire,
-    /// The target deletes its staged copies.
+    /// The target deletes its staged copies, and renames those that it has published.
     Discard,
 }
 
@@ -179,13 +179,17 @@ pub fn next_action(state: &State, moving: &VolumeMove, now: Timestamp) -> MoveAc
         MovePhase::Copying if is_queued(state, moving) => MoveAction::Wait,
         MovePhase::Copying => MoveAction::Run(MoveJob::Copy),
         MovePhase::Syncing => stop_tasks(state, moving, now),
-        MovePhase::Starting if is_pinned_to_source(state, moving) => commit(
-            MovePhase::Failed,
-            "the volumes were pinned to the source again; the target keeps its copy",
-        ),
+        MovePhase::Starting if is_pinned_to(state, moving, moving.source) => {
+            if is_pinned_to(state, moving, moving.target) {
+                commit(MovePhase::Failed, "some pins name the source again, so both nodes keep their copies")
+            } else {
+                commit(MovePhase::Aborting, "the volumes were pinned to the source again")
+            }
+        }
         // Keep the source's copy under its name until then, so that `volume pin` can go back to it.
         MovePhase::Starting if have_started(state, moving) => commit(MovePhase::Retiring, ""),
         MovePhase::Retiring => on_node(moving.source, MoveJob::Retire, MovePhase::Completed),
+        MovePhase::Aborting if is_stopping_on_target(state, moving) => MoveAction::Wait,
         MovePhase::Aborting => on_node(moving.target, MoveJob::Discard, MovePhase::Failed),
         MovePhase::Starting | MovePhase::Completed | MovePhase::Failed => MoveAction::Wait,
     }
@@ -219,7 +223,7 @@ pub fn finish_job(
             let (next, context) = match job {
                 MoveJob::Copy | MoveJob::Sync => (MovePhase::Aborting, ""),
                 MoveJob::Retire => (MovePhase::Completed, "the source still has its outdated copy: "),
-                MoveJob::Discard => (MovePhase::Failed, "the target still has a partial copy: "),
+                MoveJob::Discard => (MovePhase::Failed, "the target still has a copy: "),
             };
             return Some(advance(moving, next, &format!("{context}{error}")));
         }
@@ -241,6 +245,28 @@ pub fn is_queued(state: &State, moving: &VolumeMove) -> bool {
     moving.phase == MovePhase::Copying && earlier.any(|it| it.phase.is_undecided() && shares_node(it))
 }
 
+/// Returns the images that the target needs, each with a task that runs it. The specs contain only
+/// what is needed to fetch the image.
+#[must_use]
+pub fn images_of_move(state: &State, moving: &VolumeMove) -> Vec<(TaskId, ContainerSpec)> {
+    let image_of = |task: &Arc<Task>| {
+        let ContainerSpec { image, options, .. } = &task.spec.container;
+        let mut spec = ContainerSpec { image: image.clone(), ..ContainerSpec::default() };
+        spec.options.image = options.image;
+        spec.options.registry_auth.clone_from(&options.registry_auth);
+        (task.id, spec)
+    };
+    let is_moving = |task: &&Arc<Task>| moves_with(state, moving, task);
+    tasks_on(state, moving, moving.source).filter(is_moving).map(image_of).collect()
+}
+
+/// Returns whether `node` is the target of a move that is about to replace `task`.
+#[must_use]
+pub fn is_moving_to(state: &State, task: &Task, node: NodeId) -> bool {
+    let mut moves = state.volume_moves().filter(|it| it.phase == MovePhase::Copying && it.target == node);
+    moves.any(|it| task.node_id == Some(it.source) && moves_with(state, it, task))
+}
+
 /// Returns whether `new` must not start because of `other`.
 pub(crate) fn overlaps(other: &VolumeMove, new: &VolumeMove) -> bool {
     let is_in_the_way = match other.phase {
@@ -251,13 +277,14 @@ pub(crate) fn overlaps(other: &VolumeMove, new: &VolumeMove) -> bool {
     is_in_the_way && !other.volumes.is_disjoint(&new.volumes)
 }
 
-/// Returns the tasks on the source that mount one of the volumes and are not known to have stopped.
-pub(crate) fn tasks_on_source<'a>(
+/// Returns the tasks on `node` that mount one of the volumes and are not known to have stopped.
+pub(crate) fn tasks_on<'a>(
     state: &'a State,
     moving: &'a VolumeMove,
+    node: NodeId,
 ) -> impl Iterator<Item = &'a Arc<Task>> {
     let uses = move |task: &Task| moving.volumes.iter().any(|volume| mounts(state, task, volume));
-    state.tasks_of_node(moving.source).filter(move |task| task.occupies_node() && uses(task))
+    state.tasks_of_node(node).filter(move |task| task.occupies_node() && uses(task))
 }
 
 /// Returns whether a move forbids assigning `task` to `node`.
@@ -267,8 +294,16 @@ pub(crate) fn is_task_held(state: &State, task: &Task, node: NodeId) -> bool {
         && pinned_volumes(state, service, task).iter().any(|volume| state.is_volume_held(volume, node))
 }
 
-pub(crate) fn is_pinned_to_source(state: &State, moving: &VolumeMove) -> bool {
-    moving.volumes.iter().any(|volume| pinned_services(state, volume, moving.source).next().is_some())
+pub(crate) fn is_pinned_to(state: &State, moving: &VolumeMove, node: NodeId) -> bool {
+    moving.volumes.iter().any(|volume| pinned_services(state, volume, node).next().is_some())
+}
+
+/// Returns whether a move is about to rename the copy of `volume` on `node`, if there is one.
+pub(crate) fn is_being_renamed(state: &State, volume: &str, node: NodeId) -> bool {
+    state.volume_moves().filter(|it| it.volumes.contains(volume)).any(|it| {
+        it.phase == MovePhase::Retiring && it.source == node
+            || it.phase == MovePhase::Aborting && it.target == node
+    })
 }
 
 /// Returns the names of the services, existing or not, whose pin on `volume` names `node`.
@@ -293,17 +328,16 @@ fn name_of(state: &State, node: NodeId) -> String {
 /// Returns the selected volumes, each with the node that it is pinned to.
 fn select(state: &State, request: MoveRequest<'_>) -> Result<BTreeSet<(String, NodeId)>, MoveError> {
     let is_volume = request.name.is_some_and(|name| state.volume(name).is_some());
-    let is_selected = |volume: &str, service: &str| match request.name {
-        Some(name) => name == if is_volume { volume } else { service },
-        None => state.service_named(service).is_some(),
+    let is_selected = |volume: &str, service: &str, pin: &VolumePin| match request.name {
+        Some(name) if is_volume => name == volume,
+        Some(name) => name == service && !is_stale(state, volume, service, pin),
+        None => state.service_named(service).is_some() && !is_stale(state, volume, service, pin),
     };
     let mut selected = BTreeSet::new();
     for (volume, known) in state.volumes() {
-        // A service keeps its pin after the volume has been deleted, even if it no longer mounts it.
-        let pins = known.pins.iter().filter(|(_, pin)| is_volume || !pin.is_deleted);
-        let pins = pins.filter(|(service, _)| is_selected(volume, service));
-        let nodes = pins.map(|(_, pin)| pin.node).filter(|node| request.source.is_none_or(|it| it == *node));
-        selected.extend(nodes.map(|node| (volume.to_owned(), node)));
+        let pins = known.pins.iter().filter(|(_, pin)| request.source.is_none_or(|it| it == pin.node));
+        let pins = pins.filter(|(service, pin)| is_selected(volume, service, pin));
+        selected.extend(pins.map(|(_, pin)| (volume.to_owned(), pin.node)));
     }
     let Some(name) = request.name.map(str::to_owned) else { return Ok(selected) };
     if selected.is_empty() {
@@ -321,14 +355,49 @@ fn select(state: &State, request: MoveRequest<'_>) -> Result<BTreeSet<(String, N
     }
 }
 
-/// Returns the existing services that are pinned to `node` by any of `volumes`, by name.
+/// Returns whether a pin has outlived the volume's local data, or the service's use of the volume.
+fn is_stale(state: &State, volume: &str, service: &str, pin: &VolumePin) -> bool {
+    let is_being_created =
+        || state.tasks_of_node(pin.node).any(|task| task.is_live() && mounts(state, task, volume));
+    let has_data = match scope_on(state, volume, pin.node) {
+        Some(scope) => scope == VolumeScope::Local,
+        None => !pin.is_deleted && is_being_created(),
+    };
+    !has_data || state.service_named(service).is_some_and(|service| !follows(state, service, volume))
+}
+
+fn scope_on(state: &State, volume: &str, node: NodeId) -> Option<VolumeScope> {
+    Some(state.volume(volume)?.copies.get(&node)?.scope)
+}
+
+/// Returns whether a service's pin on `volume` affects any of its current or future tasks.
+fn follows(state: &State, service: &Service, volume: &str) -> bool {
+    !service.spec.mode.is_global()
+        && storages(state, service).flat_map(|it| it.volumes).any(|mount| mount.name == volume)
+}
+
+/// Returns the mounts of each slot and each live task of a service.
+fn storages<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = Storage> {
+    // A slot that was scaled away has no task, but keeps its pins.
+    let pins = state.volumes().filter(|(_, it)| it.pins.contains_key(&service.spec.name)).count() as u64;
+    let slots = (1..=pins).map(|slot| Storage::of_slot(service.id, &service.spec, Slot::Replica(slot)));
+    let tasks = state.tasks_of_service(service.id).filter(|task| task.is_live());
+    slots.chain(tasks.map(|task| Storage::of(task, &service.spec.labels)))
+}
+
+/// Returns the existing services that mount any of `volumes` and are pinned to `node` by it, by name.
 fn services_of<'a>(
     state: &'a State,
     volumes: &BTreeSet<String>,
     node: NodeId,
 ) -> BTreeMap<&'a str, &'a Service> {
-    let names = volumes.iter().flat_map(|volume| pinned_services(state, volume, node));
-    names.filter_map(|name| Some((name, state.service_named(name)?.as_ref()))).collect()
+    let mut services = BTreeMap::new();
+    for volume in volumes {
+        let named = pinned_services(state, volume, node)
+            .filter_map(|name| Some((name, state.service_named(name)?.as_ref())));
+        services.extend(named.filter(|(_, service)| follows(state, service, volume)));
+    }
+    services
 }
 
 /// Returns `volume` and the volumes on `node` that a task mounts together with it, transitively.
@@ -337,13 +406,11 @@ fn group(state: &State, node: NodeId, volume: &str) -> BTreeSet<String> {
     loop {
         let before = volumes.len();
         for (name, service) in services_of(state, &volumes, node) {
-            // A slot that was scaled away has no task, but keeps its pins.
-            let pins = state.volumes().filter(|(_, it)| it.pins.contains_key(name)).count() as u64;
-            let slots =
-                (1..=pins).map(|slot| Storage::of_slot(service.id, &service.spec, Slot::Replica(slot)));
-            let tasks = state.tasks_of_service(service.id).filter(|task| task.is_live());
-            for storage in slots.chain(tasks.map(|task| Storage::of(task, &service.spec.labels))) {
-                let is_here = |it: &String| state.volume_pin(it, name).is_some_and(|pin| pin.node == node);
+            for storage in storages(state, service) {
+                let is_here = |it: &String| {
+                    state.volume_pin(it, name).is_some_and(|pin| pin.node == node)
+                        && scope_on(state, it, node) != Some(VolumeScope::Shared)
+                };
                 let together: BTreeSet<String> =
                     storage.volumes.into_iter().map(|mount| mount.name).filter(is_here).collect();
                 if !together.is_disjoint(&volumes) {
@@ -360,6 +427,14 @@ fn group(state: &State, node: NodeId, volume: &str) -> BTreeSet<String> {
 fn is_pinned_by(state: &State, task: &Task, volume: &str) -> bool {
     let service = state.service(task.service_id);
     service.is_some_and(|service| pinned_volumes(state, service, task).iter().any(|it| it == volume))
+}
+
+fn moves_with(state: &State, moving: &VolumeMove, task: &Task) -> bool {
+    task.is_live() && moving.volumes.iter().any(|volume| is_pinned_by(state, task, volume))
+}
+
+fn is_stopping_on_target(state: &State, moving: &VolumeMove) -> bool {
+    state.node(moving.target).is_some() && tasks_on(state, moving, moving.target).any(|task| !task.is_live())
 }
 
 fn check_nodes(state: &State, moving: &VolumeMove) -> Result<(), MoveError> {
@@ -383,8 +458,7 @@ fn check_source(state: &State, moving: &VolumeMove) -> Result<(), MoveError> {
         if !is_pinned || !group(state, moving.source, volume).is_subset(&moving.volumes) {
             return Err(MoveError::Changed);
         }
-        let copy = state.volume(volume).and_then(|it| it.copies.get(&moving.source));
-        if copy.is_none_or(|copy| copy.scope != VolumeScope::Local) {
+        if scope_on(state, volume, moving.source) != Some(VolumeScope::Local) {
             return Err(MoveError::NoCopy { volume: volume.clone(), node: name_of(state, moving.source) });
         }
         let task = users(state, volume).find(|task| task.is_live() && !is_pinned_by(state, task, volume));
@@ -443,10 +517,7 @@ fn missing_shared_volume(state: &State, moving: &VolumeMove, target: NodeId) -> 
     let services = services_of(state, &moving.volumes, moving.source).into_values();
     let mut mounted = services.flat_map(|it| Storage::of_slot(it.id, &it.spec, Slot::Replica(1)).volumes);
     let missing = mounted.find(|mount| {
-        let is_shared_on = |node: NodeId| {
-            let copy = state.volume(&mount.name).and_then(|volume| volume.copies.get(&node));
-            copy.is_some_and(|copy| copy.scope == VolumeScope::Shared)
-        };
+        let is_shared_on = |node| scope_on(state, &mount.name, node) == Some(VolumeScope::Shared);
         is_shared_on(moving.source) && !is_shared_on(target)
     });
     missing.map(|mount| mount.name)
@@ -456,7 +527,7 @@ fn missing_shared_volume(state: &State, moving: &VolumeMove, target: NodeId) -> 
 /// until the phase ends.
 fn stop_tasks(state: &State, moving: &VolumeMove, now: Timestamp) -> MoveAction {
     let (mut writes, mut is_in_use) = (Vec::new(), false);
-    for task in tasks_on_source(state, moving) {
+    for task in tasks_on(state, moving, moving.source) {
         is_in_use = true;
         let volume = moving.volumes.iter().find(|volume| mounts(state, task, volume));
         let Some(volume) = volume.filter(|_| task.is_live()) else { continue };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::location::{mounts, node_names, pin_change, pinned_volumes, pinning_mounts};
 use super::mounts::Storage;
+use super::moves::is_being_renamed;
 use crate::model::{Node, NodeId, PinChange, Service, Slot, StopRecord, Task, TaskState, Timestamp};
 use crate::plan::Step;
 use crate::store::{Expect, ObjectId, State, Write};
@@ -36,6 +37,8 @@ pub enum PinError {
     InUse { volume: String, service: String },
     #[error("volume {0} is being moved: wait for the move, or run `shoal volume cancel {0}`")]
     Moving(String),
+    #[error("node {node} has only an outdated copy of volume {volume}: see `shoal volume moves`")]
+    Outdated { volume: String, node: String },
 }
 
 /// Pins a volume to a node, and stops the pinned tasks on other nodes so that they are replaced on
@@ -53,6 +56,9 @@ pub fn pin(state: &State, request: PinRequest<'_>, now: Timestamp) -> Result<Ste
     }
     if state.volume_moves().any(|it| it.phase.is_undecided() && it.volumes.contains(volume)) {
         return Err(PinError::Moving(volume.to_owned()));
+    }
+    if is_being_renamed(state, volume, node.id) {
+        return Err(PinError::Outdated { volume: volume.to_owned(), node: node.name().to_owned() });
     }
     if !allow_empty && !known.is_some_and(|known| known.copies.contains_key(&node.id)) {
         return Err(PinError::NoCopy { volume: volume.to_owned(), node: node.name().to_owned() });

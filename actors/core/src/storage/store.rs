@@ -84,7 +84,8 @@ pub trait VolumeStore: Send + Sync + 'static {
     /// a successful final one.
     fn publish<'a>(&'a self, id: MoveId, volume: &'a str) -> VolumeFuture<'a>;
 
-    /// Deletes a staged copy, if there is one.
+    /// Deletes a staged copy, if there is one. A copy that this move has already published is renamed
+    /// instead, and a [`VolumeError::Conflict`] reports its new name.
     fn discard<'a>(&'a self, id: MoveId, volume: &'a str) -> VolumeFuture<'a>;
 
     /// Renames a volume that has been moved, and removes the exited task containers that mount it.

@@ -117,11 +117,8 @@ impl State {
 
     /// Returns whether a move forbids new tasks on `node` to use the volume.
     pub(crate) fn is_volume_held(&self, volume: &str, node: NodeId) -> bool {
-        self.has_move_from(node, volume, MovePhase::Syncing)
-    }
-
-    pub(super) fn has_move_from(&self, node: NodeId, volume: &str, phase: MovePhase) -> bool {
-        self.volume_moves().any(|it| it.phase == phase && it.source == node && it.volumes.contains(volume))
+        let mut syncing = self.volume_moves().filter(|it| it.phase == MovePhase::Syncing);
+        syncing.any(|it| it.source == node && it.volumes.contains(volume))
     }
 
     /// Returns the names of the volumes that a node has reported.

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use super::standalone::StandaloneContainers;
 use super::{EngineProbe, TaskFile};
 use crate::image::ImageSource;
-use crate::model::{ContainerFault, ContainerStatus, NetworkId, NodeDescription, Task, TaskId, VolumeScope};
+use crate::model::{
+    ContainerFault, ContainerSpec, ContainerStatus, NetworkId, NodeDescription, Task, TaskId, VolumeScope,
+};
 use crate::storage::VolumeStore;
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -96,6 +98,15 @@ pub trait Controller: Send + Sync + 'static {
     /// cluster nor the user needs.
     fn remove_unused_images(&self) -> BoxFuture<'_, Result<CleanupOutcome, ControllerError>> {
         Box::pin(std::future::ready(Ok(CleanupOutcome::Unsupported)))
+    }
+
+    /// Fetches the image of a task that is about to move to this node. Does nothing by default.
+    fn prefetch_image<'a>(
+        &'a self,
+        _task: TaskId,
+        _container: &'a ContainerSpec,
+    ) -> BoxFuture<'a, Result<(), ControllerError>> {
+        Box::pin(std::future::ready(Ok(())))
     }
 
     /// Stores a task's secrets and configs before its container is created. They are kept only in

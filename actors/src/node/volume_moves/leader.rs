@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use shoal_core::model::{MoveId, MoveWrite, NodeId, VolumeMove};
-use shoal_core::storage::{CopyPass, MoveAction, MoveJob, VolumeError, finish_job, next_action};
+use shoal_core::model::{ContainerSpec, MoveId, MoveWrite, NodeId, VolumeMove};
+use shoal_core::storage::{
+    CopyPass, MoveAction, MoveJob, VolumeError, finish_job, images_of_move, next_action,
+};
 use shoal_core::store::{Command, Write};
 use shoal_net::Peer;
 use shoal_raft::RaftHandle;
@@ -185,19 +187,25 @@ impl Driver<'_> {
                 MoveJob::Discard => (moving.target, VolumeCall::Discard { id: self.id, volume }),
                 MoveJob::Copy | MoveJob::Sync => (moving.target, VolumeCall::Publish { id: self.id, volume }),
             };
-            result = result.and(self.call(node, call).await);
-            if result.is_err() && job == MoveJob::Sync {
-                break;
+            match self.call(node, call).await {
+                // An earlier error must not hide this one, which makes the leader repeat the job.
+                Err(error @ VolumeError::Unavailable(_)) => return Err(error),
+                Err(error) if job == MoveJob::Sync => return Err(error),
+                other => result = result.and(other),
             }
         }
         result
     }
 
     async fn copy_live(&self, moving: &VolumeMove) -> Result<(), VolumeError> {
-        let (mut passes, mut retries) = (0, 0);
+        let (mut passes, mut retries, mut fetched) = (0, 0, Vec::new());
         while passes < LIVE_PASSES_MAX {
             let started_at = Instant::now();
-            match self.copy(moving, false).await {
+            let pass = async {
+                self.fetch_images(moving, &mut fetched).await?;
+                self.copy(moving, false).await
+            };
+            match pass.await {
                 Ok(()) if started_at.elapsed() < SHORT_PASS => break,
                 Ok(()) => passes += 1,
                 Err(VolumeError::Unavailable(_)) if retries < RETRIES_MAX => {
@@ -205,6 +213,24 @@ impl Driver<'_> {
                     sleep(JOB_RETRY_DELAY).await;
                 }
                 Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Has the target fetch the images that are not in `fetched`, so that the tasks are stopped only
+    /// once it can start them. A service can be updated between two passes.
+    async fn fetch_images(
+        &self,
+        moving: &VolumeMove,
+        fetched: &mut Vec<ContainerSpec>,
+    ) -> Result<(), VolumeError> {
+        let images = images_of_move(&self.raft.state(), moving);
+        for (task, image) in images {
+            if !fetched.contains(&image) {
+                let container = Box::new(image.clone());
+                self.call(moving.target, VolumeCall::FetchImage { task, container }).await?;
+                fetched.push(image);
             }
         }
         Ok(())

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use shoal_core::model::{MoveId, NodeId};
 use shoal_core::storage::{DataReader, DataWriter, VolumeError, VolumeStore};
-use shoal_core::task::BoxFuture;
+use shoal_core::task::{BoxFuture, ControllerError};
 use shoal_net::transport::{Rx, Tx};
 use shoal_net::{FrameReceiver, FrameSender, Peer};
 use shoal_wire::v1::{VolumeCall, VolumeReply, VolumeTicket};
@@ -20,8 +20,8 @@ use crate::node::state::VolumeGrant;
 
 /// Time within which the target has to use a grant.
 const GRANT_LIFETIME: Duration = Duration::from_secs(60);
-/// Time for which the other node may be silent or not read. It can spend minutes on a large file
-/// with few changes, or on flushing its disk.
+/// Time for which the other node may be silent or not read. It can spend minutes on flushing
+/// its disk.
 const DATA_TIMEOUT: Duration = Duration::from_secs(600);
 
 struct Incoming<'a> {
@@ -135,11 +135,19 @@ impl Member {
                 published.push((id, volume));
                 Ok(())
             }
-            VolumeCall::Discard { id, volume } if is_published(id, &volume) => Err(VolumeError::Conflict(
-                format!("volume {volume} was already created: remove it with `docker volume rm`"),
-            )),
             VolumeCall::Discard { id, volume } => store.discard(id, &volume).await,
             VolumeCall::Retire { volume, new_name } => store.retire(&volume, &new_name).await,
+            VolumeCall::FetchImage { task, container } => {
+                self.controller.prefetch_image(task, &container).await.map_err(|error| {
+                    let message = format!("failed to fetch image {}: {error}", container.image);
+                    match error {
+                        ControllerError::Unavailable(_) => VolumeError::Unavailable(message),
+                        ControllerError::Task(_) | ControllerError::NotFound(_) => {
+                            VolumeError::NotFound(message)
+                        }
+                    }
+                })
+            }
         }
     }
 

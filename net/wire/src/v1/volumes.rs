@@ -1,7 +1,7 @@
 //! Messages for volume moves.
 
 use serde::{Deserialize, Serialize};
-use shoal_core::model::{MoveId, NodeId};
+use shoal_core::model::{ContainerSpec, MoveId, NodeId, TaskId};
 use shoal_core::storage::{CopyPass, VolumeError};
 
 /// A random value that the leader gives to the source and the target for one pass. The target
@@ -42,6 +42,11 @@ pub enum VolumeCall {
     Retire {
         volume: String,
         new_name: String,
+    },
+    /// Fetches the image of a task that runs on the source.
+    FetchImage {
+        task: TaskId,
+        container: Box<ContainerSpec>,
     },
 }
 

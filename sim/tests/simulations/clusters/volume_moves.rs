@@ -149,6 +149,7 @@ async fn interrupted_move(
     until("the task should run on the volume's node", &nodes, |_| engine.users_of(VOLUME) == 1).await;
     sleep(Duration::from_secs(1)).await;
     assert_eq!(volumes(world, SOURCE).contains(VOLUME), home == SOURCE);
+    assert_eq!(volumes(world, TARGET).contains(VOLUME), home == TARGET);
     assert_eq!(volumes(world, TARGET).staged(), 0);
     end
 }

@@ -4,8 +4,8 @@ use super::with_scheduler::*;
 use super::*;
 use crate::model::{Mount, MountKind, MoveId, MovePhase, MoveWrite, VolumeMove, VolumeScope};
 use crate::storage::{
-    MoveAction, MoveError, MoveJob, MoveRequest, PinRequest, VolumeError, cancel_moves, finish_job,
-    next_action, pin, plan_moves,
+    MoveAction, MoveError, MoveJob, MoveRequest, PinError, PinRequest, VolumeError, cancel_moves, finish_job,
+    images_of_move, is_moving_to, next_action, pin, plan_moves,
 };
 
 /// Runs the service on node 3.
@@ -25,6 +25,11 @@ impl World {
         let ids = moves.iter().map(|it| it.id).collect();
         moves.into_iter().for_each(|it| self.write(Write::VolumeMove(Box::new(MoveWrite::Start(it)))));
         Ok(ids)
+    }
+
+    fn pin_step(&self, volume: &str, node: u128) -> Result<crate::plan::Step, PinError> {
+        let node = self.state.node(n(node)).unwrap();
+        pin(&self.state, PinRequest { volume, node, service: None, allow_empty: false }, self.now)
     }
 
     fn moving(&self, id: MoveId) -> Arc<VolumeMove> {
@@ -174,12 +179,46 @@ fn move_whose_task_fails_on_target_waits_and_fails_if_pinned_back() {
     world.report(world.live_in(1).id, TaskState::Failed);
     assert_eq!(next_action(&world.state, &world.moving(id), world.now), MoveAction::Wait);
 
-    let node = world.state.node(n(3)).unwrap();
-    let request = PinRequest { volume: "data", node, service: None, allow_empty: false };
-    let step = pin(&world.state, request, world.now).unwrap();
+    let step = world.pin_step("data", 3).unwrap();
     world.try_commit(step.expects, step.writes).unwrap();
-    world.next_job(id);
+    world.end_job(id, MoveJob::Discard, Ok(()));
     assert_eq!((world.placement(S), world.moving(id).phase), (vec![3], MovePhase::Failed));
+}
+
+#[test]
+fn copy_of_aborted_move_cannot_be_pinned() {
+    let (mut world, id) = copied();
+    world.cut_off.insert(n(1));
+    world.end_job(id, MoveJob::Sync, Ok(()));
+    world.report_volume(n(1), "data", VolumeScope::Local);
+    world.settle();
+    let (task, step) = (world.live_in(1).id, world.pin_step("data", 3).unwrap());
+    world.try_commit(step.expects, step.writes).unwrap();
+    let late = world.pin_step("data", 1).unwrap();
+    // The target renames its copy only after the task has stopped there.
+    assert_eq!((world.next_job(id), world.moving(id).phase), (None, MovePhase::Aborting));
+    assert!(matches!(world.pin_step("data", 1), Err(PinError::Outdated { .. })));
+    assert!(world.try_commit(Vec::new(), late.writes).is_err());
+    world.report(task, TaskState::Shutdown);
+    assert_eq!(world.next_job(id), Some(MoveJob::Discard));
+}
+
+#[test]
+fn only_target_may_fetch_image_and_gets_no_other_settings() {
+    let mut task = with_volume("data");
+    task.container.env.push("PASSWORD=1".into());
+    let mut world = cluster(1, task);
+    let (task, id) = (world.live_in(1).id, world.start_moves(Some("data"), Some(1)).unwrap()[0]);
+    let images = images_of_move(&world.state, &world.moving(id));
+    assert_eq!(
+        Vec::from_iter(images.iter().map(|(id, it)| (*id, &*it.image, it.env.len()))),
+        [(task, "a", 0)]
+    );
+    let may_fetch =
+        |world: &World, node| is_moving_to(&world.state, world.state.task(task).unwrap(), n(node));
+    assert!(may_fetch(&world, 1) && !may_fetch(&world, 2));
+    world.try_commit(Vec::new(), cancel_moves(&world.state, "data").unwrap()).unwrap();
+    assert!(!may_fetch(&world, 1));
 }
 
 #[test]
@@ -204,6 +243,33 @@ fn drain_skips_deleted_volume_that_is_no_longer_mounted() {
     let ids = world.start_moves(None, None).unwrap();
     assert_eq!(ids.len(), 1);
     assert_eq!(Vec::from_iter(&world.moving(ids[0]).volumes), ["data"]);
+}
+
+#[test]
+fn pin_of_service_that_no_longer_mounts_volume_does_not_block_move() {
+    let mut world = cluster(1, with_volume("data"));
+    world.create(OTHER, ServiceMode::Replicated { replicas: 1 }, with_volume("data"));
+    world.settle();
+    world.change_task(OTHER, |task| {
+        task.container.mounts.clear();
+        task.placement.constraints.push("node.hostname==h3".parse().unwrap());
+    });
+    world.settle();
+    let id = world.start_moves(None, None).unwrap()[0];
+    world.try_commit(Vec::new(), cancel_moves(&world.state, "data").unwrap()).unwrap();
+    world.end_job(id, MoveJob::Discard, Ok(()));
+
+    world.change_task(S, |task| task.container.mounts.clear());
+    world.settle();
+    assert_eq!(world.start_moves(None, None), Ok(Vec::new()));
+    assert_eq!(world.start_moves(Some("data"), Some(1)).unwrap().len(), 1);
+}
+
+#[test]
+fn drain_skips_pinned_volume_that_has_become_shared() {
+    let mut world = cluster(1, with_volume("data"));
+    world.report_volume(n(3), "data", VolumeScope::Shared);
+    assert_eq!(world.start_moves(None, None), Ok(Vec::new()));
 }
 
 #[test]

@@ -4,9 +4,7 @@ use std::sync::Arc;
 
 use super::{ApplyError, Applying};
 use crate::model::{MoveId, MovePhase, MoveWrite, VolumeMove};
-use crate::storage::{
-    MOVES_MAX, is_pinned_to_source, overlaps, pin_change, pinned_services, tasks_on_source,
-};
+use crate::storage::{MOVES_MAX, is_pinned_to, overlaps, pin_change, pinned_services, tasks_on};
 use crate::store::{EventKind, ObjectId};
 
 const CONFLICT: ApplyError = ApplyError::OutOfSequence(ObjectId::Cluster);
@@ -53,7 +51,12 @@ impl Applying<'_> {
         let mut moving = VolumeMove::clone(current.ok_or(CONFLICT)?);
         match to {
             MovePhase::Starting => self.move_pins(&moving)?,
-            MovePhase::Retiring if is_pinned_to_source(self.state, &moving) => return Err(CONFLICT),
+            MovePhase::Retiring if is_pinned_to(self.state, &moving, moving.source) => return Err(CONFLICT),
+            MovePhase::Aborting
+                if from == MovePhase::Starting && is_pinned_to(self.state, &moving, moving.target) =>
+            {
+                return Err(CONFLICT);
+            }
             _ => {}
         }
         moving.phase = to;
@@ -68,7 +71,7 @@ impl Applying<'_> {
     }
 
     fn move_pins(&mut self, moving: &VolumeMove) -> Result<(), ApplyError> {
-        if tasks_on_source(self.state, moving).next().is_some() {
+        if tasks_on(self.state, moving, moving.source).next().is_some() {
             return Err(CONFLICT);
         }
         for volume in &moving.volumes {

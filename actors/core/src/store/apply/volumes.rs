@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use super::{ApplyError, Applying};
-use crate::model::{MovePhase, NodeId, PinChange, Volume, VolumeCopy, VolumePin};
+use crate::model::{NodeId, PinChange, Volume, VolumeCopy, VolumePin};
+use crate::storage::is_being_renamed;
 use crate::store::{EventKind, ObjectId};
 
 /// Number of pins per volume above which redundant pins are pruned. Pins of removed services are
@@ -62,8 +63,8 @@ impl Applying<'_> {
         if current == to && !is_deleted {
             return Ok(());
         }
-        let is_retiring = to.is_some_and(|node| self.state.has_move_from(node, &name, MovePhase::Retiring));
-        if is_retiring || current != from && current != to {
+        let is_outdated = to.is_some_and(|node| is_being_renamed(self.state, &name, node));
+        if is_outdated || current != from && current != to {
             return Err(ApplyError::OutOfSequence(ObjectId::Cluster));
         }
         let target =
