@@ -195,11 +195,14 @@ impl AcceptLoop {
                     let (admission, permits) = (Arc::clone(&self.admission), Arc::clone(&self.permits));
                     let (rejected, access) = (Arc::clone(&self.rejected), listener.access);
                     connections.spawn(async move {
+                        let handshake =
+                            shutdown::handshake_until_stopped(handshake(stream, acceptor), stop.clone());
                         let handshake = tokio::select! {
                             biased;
-                            handshake = handshake(stream, acceptor) => handshake,
-                            () = ticket.evicted() => return,
+                            handshake = handshake => handshake,
+                            () = ticket.evicted() => None,
                         };
+                        let Some(handshake) = handshake else { return };
                         let (stream, caller) = match handshake {
                             Ok(accepted) => accepted,
                             Err(error) => {

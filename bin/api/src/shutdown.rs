@@ -13,8 +13,27 @@ use crate::server::stopped;
 /// How long a connection still accepts a request after the server has begun to stop. Closing it at
 /// once would lose a request that is already on its way.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a TLS handshake may continue after the server has begun to stop.
+const LAST_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Default time for requests in progress to finish.
 pub const GRACE: Duration = Duration::from_secs(3);
+
+/// Runs a TLS handshake, or returns `None` if it is unfinished shortly after `stop` has become true.
+/// Otherwise, any client could delay a restart by staying silent.
+pub async fn handshake_until_stopped<T>(
+    handshake: impl Future<Output = T>,
+    mut stop: watch::Receiver<bool>,
+) -> Option<T> {
+    let overdue = async {
+        stopped(&mut stop).await;
+        tokio::time::sleep(LAST_HANDSHAKE_TIMEOUT).await;
+    };
+    tokio::select! {
+        biased;
+        done = handshake => Some(done),
+        () = overdue => None,
+    }
+}
 
 /// Makes `response` the last one of its connection if the server is stopping, so that the client
 /// sends its next request on a new connection.
@@ -85,6 +104,18 @@ mod tests {
     async fn request_that_races_with_stop_gets_final_response() {
         let response = after_stop("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
         assert!(response.starts_with("HTTP/1.1 200") && response.contains("connection: close"), "{response}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_slow_handshake_is_abandoned_after_stop() {
+        let (fast, slow) = (LAST_HANDSHAKE_TIMEOUT / 2, LAST_HANDSHAKE_TIMEOUT * 2);
+        for (is_stopped, duration, completes) in
+            [(false, slow, true), (true, fast, true), (true, slow, false)]
+        {
+            let (_sender, stop) = watch::channel(is_stopped);
+            let result = handshake_until_stopped(tokio::time::sleep(duration), stop).await;
+            assert_eq!(result.is_some(), completes, "{is_stopped} {duration:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

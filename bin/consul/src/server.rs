@@ -17,7 +17,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use shoal_actors::discovery::AgentInfo;
 use shoal_api::extension::WriteTimeout;
-use shoal_api::shutdown::{GRACE, close_if_stopping, serve_until_stopped};
+use shoal_api::shutdown::{GRACE, close_if_stopping, handshake_until_stopped, serve_until_stopped};
 use shoal_core::discovery::Source;
 use shoal_core::model::NetworkId;
 use shoal_net::limits::LogLimit;
@@ -175,9 +175,11 @@ impl Server {
         let _ = stream.set_nodelay(true);
         let serving = async {
             let Some(tls) = tls else { return self.http(stream, source).await };
-            match Box::pin(self.handshake(stream, peer, tls)).await {
-                Ok(stream) => self.http(stream, source).await,
-                Err(error) => self.log_rejection(peer, &error),
+            let stop = self.api.stopping.subscribe();
+            match Box::pin(handshake_until_stopped(self.handshake(stream, peer, tls), stop)).await {
+                Some(Ok(stream)) => self.http(stream, source).await,
+                Some(Err(error)) => self.log_rejection(peer, &error),
+                None => {}
             }
         };
         tokio::select! {
