@@ -84,10 +84,14 @@ impl Registry {
         self.inherited.get_mut(name)?.pop()
     }
 
-    /// Closes the unclaimed sockets that are bound to `port`.
-    fn free_port(&mut self, port: u16) {
-        let port_of = |fd: &OwnedFd| Some(SockRef::from(fd).local_addr().ok()?.as_socket()?.port());
-        self.inherited.values_mut().for_each(|fds| fds.retain(|fd| port_of(fd) != Some(port)));
+    /// Closes the unclaimed sockets whose address conflicts with `addr`.
+    fn free_address(&mut self, addr: SocketAddr) {
+        let address_of = |fd: &OwnedFd| SockRef::from(fd).local_addr().ok()?.as_socket();
+        let conflicts = |other: SocketAddr| {
+            other.port() == addr.port()
+                && (other.ip() == addr.ip() || other.ip().is_unspecified() || addr.ip().is_unspecified())
+        };
+        self.inherited.values_mut().for_each(|fds| fds.retain(|fd| !address_of(fd).is_some_and(conflicts)));
     }
 
     /// Removes and returns the unclaimed descriptors.
@@ -171,6 +175,17 @@ pub fn claim<T: Inherit>(name: &str) -> Option<T> {
     T::inherit(fd).inspect_err(|error| tracing::warn!(name, %error, "failed to use inherited socket")).ok()
 }
 
+/// Returns how many inherited descriptors named `name` have not been claimed.
+pub(crate) fn unclaimed(name: &str) -> usize {
+    REGISTRY.lock().inherited.get(name).map_or(0, Vec::len)
+}
+
+/// Adds a descriptor as if the previous daemon had registered it.
+#[cfg(test)]
+pub(crate) fn inherit_for_test(name: String, fd: OwnedFd) {
+    REGISTRY.lock().inherited.entry(name).or_default().push(fd);
+}
+
 /// Returns the inherited socket named `name`, or else the result of `create`.
 ///
 /// # Errors
@@ -190,7 +205,7 @@ pub fn tcp_listener(
     open(&format!("tcp {addr}"), || match bind(addr) {
         // The previous daemon may have been configured with the same port on another address.
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            REGISTRY.lock().free_port(addr.port());
+            REGISTRY.lock().free_address(addr);
             bind(addr)
         }
         bound => bound,
@@ -297,7 +312,9 @@ mod tests {
     fn conflicting_port_is_freed_without_closing_others() {
         let (mut registry, (conflicting, addr)) = (Registry::new(), listener());
         registry.inherit(vec![("conflicting".into(), conflicting), ("other".into(), listener().0)]);
-        registry.free_port(addr.port());
+        registry.free_address((std::net::Ipv4Addr::new(127, 0, 0, 2), addr.port()).into());
+        assert_eq!(registry.inherited["conflicting"].len(), 1, "another address should not conflict");
+        registry.free_address((std::net::Ipv4Addr::UNSPECIFIED, addr.port()).into());
         assert_eq!(names(&registry.take_all()), ["other"]);
     }
 }

@@ -1,5 +1,6 @@
 //! Handles a client connection to a published port: selects a task and retries until one accepts.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -47,8 +48,6 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial and maximum delay of the exponential backoff for a task that is not listening yet.
 const LISTEN_RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 const KEEPALIVE: Duration = Duration::from_secs(60);
-/// The kind of socket in the name of a client connection that is handed over.
-pub(super) const HANDOVER_KIND: &str = "client";
 
 /// A connection to a task: a local socket, or a stream to the task's node with the bytes already
 /// received.
@@ -155,10 +154,30 @@ pub(super) fn reset(stream: &TcpStream) {
     let _ = socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }
 
+/// The state in which a client starts to look for a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Arrival {
+    /// No task has accepted the client yet, so it may be waiting for a server's greeting.
+    New,
+    /// The client is idle and has left a task. It wakes a service only with its next request.
+    KeptAlive,
+}
+
+impl Arrival {
+    /// Returns the name under which the next daemon inherits a port's clients in this state.
+    pub(super) fn handover_name(self, bind_address: BindAddress) -> String {
+        bind_address.handover_name(match self {
+            Self::New => "client",
+            Self::KeptAlive => "keep-alive",
+        })
+    }
+}
+
 /// An accepted client.
 pub(super) struct Client {
     pub(super) stream: TcpStream,
     pub(super) from: SocketAddr,
+    pub(super) arrival: Arrival,
     /// The connection's permit from the connection limit.
     pub(super) permit: ConnectionPermit,
 }
@@ -170,10 +189,10 @@ pub(super) async fn serve(
     counters: Arc<PortCounters>,
     client: Client,
 ) {
-    let Client { stream, from, mut permit } = client;
+    let Client { stream, from, arrival, mut permit } = client;
     tokio::select! {
         biased;
-        () = relay(shared, bind_address, counters, stream, from) => {}
+        () = relay(shared, bind_address, counters, stream, from, arrival) => {}
         () = permit.evicted() => {}
     }
 }
@@ -184,6 +203,7 @@ async fn relay(
     counters: Arc<PortCounters>,
     mut stream: TcpStream,
     from: SocketAddr,
+    mut arrival: Arrival,
 ) {
     let server =
         stream.local_addr().unwrap_or_else(|_| SocketAddr::from(([0, 0, 0, 0], bind_address.number)));
@@ -210,7 +230,7 @@ async fn relay(
             !port.route.backends.is_empty()
         });
         let connect = async {
-            if !has_tasks && !wake::should_wake(&stream, previous.is_none()).await {
+            if !has_tasks && !wake::should_wake(&stream, arrival == Arrival::New).await {
                 return None;
             }
             let turn = previous.map_or_else(|| counters.rotation.next_turn(), SelectionCause::MovingFrom);
@@ -227,10 +247,10 @@ async fn relay(
         let found = tokio::select! {
             biased;
             found = connect => found,
-            () = handover_begins(&shared) => return hand_over(bind_address, &stream),
+            () = handover_begins(&shared) => return hand_over(bind_address, &stream, arrival),
         };
         let Some((mut upstream, mut counted)) = found else { return };
-        previous = Some(counted.task());
+        (previous, arrival) = (Some(counted.task()), Arrival::KeptAlive);
         // Traffic to a remote task is counted by that task's node.
         let task = matches!(upstream, Destination::Local(_)).then(|| shared.stats.task(counted.task()));
         let _open = task.as_deref().map(Open::new);
@@ -249,7 +269,7 @@ async fn relay(
             Ended::Done | Ended::Closed => return,
             Ended::Broken => return reset(&stream),
             Ended::Reusable if counted.signal() == DrainSignal::Handover => {
-                return hand_over(bind_address, &stream);
+                return hand_over(bind_address, &stream, arrival);
             }
             Ended::Reusable => add(&counters.moved, 1),
         }
@@ -264,9 +284,9 @@ async fn handover_begins(shared: &Shared) {
     }
 }
 
-/// Passes on a client that has no request in progress. The next daemon treats it as a new client.
-fn hand_over(bind_address: BindAddress, stream: &TcpStream) {
-    if let Err(error) = Inheritable::new(&bind_address.handover_name(HANDOVER_KIND), stream) {
+/// Passes on a client that has no request in progress.
+fn hand_over(bind_address: BindAddress, stream: &TcpStream, arrival: Arrival) {
+    if let Err(error) = Inheritable::new(&arrival.handover_name(bind_address), stream) {
         tracing::debug!(%error, "failed to hand over connection");
     }
 }
@@ -300,6 +320,8 @@ struct RetryState {
     /// Tasks to try again: those that may not be listening yet, and those whose node may be
     /// restarting.
     young: Vec<TaskId>,
+    /// Tasks whose node has been restarting or unreachable.
+    awaited: BTreeSet<TaskId>,
     /// Delay before retrying the tasks in `young`.
     pause: Duration,
 }
@@ -313,6 +335,7 @@ impl RetryState {
             held: false,
             draining: false,
             young: Vec::new(),
+            awaited: BTreeSet::new(),
             pause: LISTEN_RETRY.0,
         }
     }
@@ -322,7 +345,15 @@ impl RetryState {
     fn await_restart(&mut self, task: TaskId) -> bool {
         self.until = self.until.max(self.started + RESTART_TIMEOUT);
         self.young.push(task);
+        self.awaited.insert(task);
         Instant::now() < self.until
+    }
+
+    /// Shortens the timeout of a repeated attempt with a restarting node, so that it ends at the
+    /// deadline.
+    fn limit(&self, task: TaskId, timeout: Duration) -> Duration {
+        let remaining = self.until.saturating_duration_since(Instant::now());
+        if self.awaited.contains(&task) { timeout.min(remaining) } else { timeout }
     }
 
     /// Waits for a service without backends to get its first one. Returns `true` to retry, or
@@ -403,7 +434,7 @@ pub(super) async fn find<L: Local>(
         // UDP has no accept queue, so it does not need the longer timeout.
         let is_last = tried.len() + 1 >= route.backends.len() && bind_address.protocol == Protocol::Tcp;
         let within = if is_last { LAST_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
-        match connect(shared, route, backend, &request, within).await {
+        match connect(shared, route, backend, &request, retry.limit(backend.task, within)).await {
             Ok(found) => return Some(found),
             Err(ConnectFailure::Draining) => retry.draining = true,
             Err(ConnectFailure::Failed(why)) => {
@@ -554,6 +585,20 @@ mod tests {
             tried.push(ONE);
         }
         assert_eq!(started.elapsed(), RESTART_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn attempts_with_silent_node_end_at_deadline() {
+        let (_sender, mut changed) = watch::channel(0);
+        let (started, mut retry) = (Instant::now(), RetryState::new());
+        loop {
+            tokio::time::sleep(retry.limit(ONE, LAST_CONNECT_TIMEOUT)).await;
+            if !(retry.await_restart(ONE) && retry.wait(&mut changed, &mut vec![ONE]).await) {
+                break;
+            }
+        }
+        assert_eq!(started.elapsed(), RESTART_TIMEOUT);
+        assert_eq!(retry.limit(TWO, CONNECT_TIMEOUT), CONNECT_TIMEOUT, "an untried task should get its time");
     }
 
     #[tokio::test(start_paused = true)]

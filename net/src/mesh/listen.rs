@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use super::client::Arrival;
 use super::flows::DrainSignal;
 use super::stats::{Port, PortCounters, PortStats, add};
 use super::table::{BindAddress, Published, Table};
@@ -69,7 +70,7 @@ impl Drop for OpenPort<'_> {
     }
 }
 
-/// The listeners for one bind address: one Tokio task per thread, each with its last bind error.
+/// The listeners for one bind address: one Tokio task per socket, each with its last bind error.
 struct ActiveListener {
     service: RouteOwner,
     tasks: Vec<(JoinHandle<()>, Arc<Mutex<String>>)>,
@@ -144,14 +145,14 @@ impl Listeners {
         shared.stats.keep(&rows.iter().map(|row| row.port).collect());
         for (bind_address, port) in wanted {
             self.listening.entry(bind_address).or_insert_with(|| {
-                // Each thread has its own `SO_REUSEPORT` socket, and the kernel balances clients
-                // across them.
                 let listen = |thread: &Handle| {
                     let (error, counters) = (Arc::default(), shared.stats.port(port));
                     let task = listen(Arc::clone(shared), bind_address, counters, Arc::clone(&error));
                     (thread.spawn(task), error)
                 };
-                ActiveListener { service: port.2, tasks: self.threads.iter().map(listen).collect() }
+                let threads =
+                    self.threads.iter().cycle().take(socket_count(bind_address, self.threads.len()));
+                ActiveListener { service: port.2, tasks: threads.map(listen).collect() }
             });
         }
         self.rows = rows;
@@ -204,6 +205,12 @@ impl Listeners {
     }
 }
 
+/// Returns the number of `SO_REUSEPORT` sockets for a port, across which the kernel balances clients.
+/// That is one per thread, unless the previous daemon had more: those sockets also receive clients.
+fn socket_count(bind_address: BindAddress, threads: usize) -> usize {
+    threads.max(handover::unclaimed(&bind_address.listener_name()))
+}
+
 /// Returns whether a change leaves the route's listeners unaffected. That is the case if the name,
 /// the ports and, for a container, the node are unchanged.
 pub(super) fn affects_only_tasks(change: &RouteChange) -> bool {
@@ -253,14 +260,14 @@ async fn listen(
             tokio::select! {
                 biased;
                 () = closes(&mut closing) => {}
-                listener = bind_with_retry(bind_address, "tcp", &error, bind) => {
+                listener = bind_with_retry(bind_address, &error, bind) => {
                     let _open = open();
                     accept(&shared, bind_address, &counters, &listener, closing).await;
                 }
             }
         }
         Protocol::Udp => {
-            let socket = bind_with_retry(bind_address, "udp", &error, udp::Socket::bind).await;
+            let socket = bind_with_retry(bind_address, &error, udp::Socket::bind).await;
             let _open = open();
             udp::serve(Arc::clone(&shared), bind_address, counters, socket).await;
         }
@@ -273,7 +280,6 @@ async fn listen(
 /// Inherits a port from the previous daemon, or binds it, retrying with backoff until it succeeds.
 async fn bind_with_retry<T: Inherit>(
     bind_address: BindAddress,
-    kind: &str,
     error: &Mutex<String>,
     bind: impl Fn(Address, u16) -> io::Result<T>,
 ) -> Inheritable<T> {
@@ -283,7 +289,7 @@ async fn bind_with_retry<T: Inherit>(
         tracing::warn!(port, error = %cause, ?retry_in, "failed to listen on published port");
         format!("port {port} of {address}: {cause}")
     };
-    let open = || handover::open(&bind_address.handover_name(kind), || bind(bind_address.address, port));
+    let open = || handover::open(&bind_address.listener_name(), || bind(bind_address.address, port));
     crate::host::bind::bind_with_retry(BIND_RETRY, error, open, describe).await
 }
 
@@ -295,7 +301,7 @@ async fn accept(
     listener: &TcpListener,
     mut closing: watch::Receiver<bool>,
 ) {
-    let serve = |stream: TcpStream, from: SocketAddr| {
+    let serve = |stream: TcpStream, from: SocketAddr, arrival: Arrival| {
         add(&counters.accepted, 1);
         // Take the permit before spawning the client's handler. Shutdown waits for all permits to be
         // released, so it would miss a client that did not hold a permit yet.
@@ -303,19 +309,21 @@ async fn accept(
             add(&counters.refused, 1);
             return client::reset(&stream);
         };
-        let client = client::Client { stream, from, permit };
+        let client = client::Client { stream, from, arrival, permit };
         tokio::spawn(client::serve(Arc::clone(shared), bind_address, Arc::clone(counters), client));
     };
-    let inherited = bind_address.handover_name(client::HANDOVER_KIND);
-    while let Some(stream) = handover::claim::<TcpStream>(&inherited) {
-        if let Ok(from) = stream.peer_addr() {
-            serve(stream, from);
+    for arrival in [Arrival::New, Arrival::KeptAlive] {
+        let name = arrival.handover_name(bind_address);
+        while let Some(stream) = handover::claim::<TcpStream>(&name) {
+            if let Ok(from) = stream.peer_addr() {
+                serve(stream, from, arrival);
+            }
+            // Let the other threads take their share.
+            tokio::task::yield_now().await;
         }
-        // Let the other threads take their share.
-        tokio::task::yield_now().await;
     }
     let accept_one = async || match listener.accept().await {
-        Ok((stream, from)) => serve(stream, from),
+        Ok((stream, from)) => serve(stream, from, Arrival::New),
         Err(error) => {
             tracing::debug!(port = bind_address.number, %error, "failed to accept connection");
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
@@ -400,5 +408,22 @@ pub(super) fn on_all<T>(at: Address, on: impl Fn(IpAddr, bool) -> io::Result<T>)
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => on(Ipv4Addr::UNSPECIFIED.into(), false),
             result => result,
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn every_inherited_socket_gets_a_listener() {
+        let address = Some(Ipv4Addr::LOCALHOST.into());
+        let port = BindAddress { protocol: Protocol::Tcp, number: 0, address };
+        assert_eq!(socket_count(port, 2), 2);
+        for _ in 0..3 {
+            let socket = bind(address, 0).unwrap().into_std().unwrap();
+            handover::inherit_for_test(port.listener_name(), socket.into());
+        }
+        assert_eq!([2, 4].map(|threads| socket_count(port, threads)), [3, 4]);
     }
 }

@@ -32,6 +32,15 @@ impl BindAddress {
         let address = self.address.map_or_else(|| "*".to_owned(), |address| address.to_string());
         format!("published {kind} {address} {}", self.number)
     }
+
+    /// Returns the handover name of this port's listening sockets.
+    pub(super) fn listener_name(self) -> String {
+        self.handover_name(match self.protocol {
+            Protocol::Tcp => "tcp",
+            Protocol::Udp => "udp",
+            Protocol::Sctp => "sctp",
+        })
+    }
 }
 
 /// Immutable snapshot of all routes. Each update creates a new table.
