@@ -73,14 +73,20 @@ pub const HOLD_SOCKETS: &str = "hold-sockets";
 pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
     let mut signals = Signals::new()?;
     let consul_listeners = consul_listeners(&config)?;
+    // The future holds the directory's lock, so it must outlive the handover below.
+    let mut starting = Box::pin(start(&config));
     let (dir, node, listeners) = tokio::select! {
         biased;
         // Startup may be waiting for disk space. Cancelling it is as safe as a crash.
-        _ = signals.requested() => {
+        reason = signals.requested() => {
             tracing::info!("received stop signal during startup");
+            if reason == StopReason::Restart && handover::is_resuming() {
+                handover::begin();
+                pass_on_sockets(&config.data_dir);
+            }
             return Ok(ExitCode::SUCCESS);
         }
-        started = start(&config) => started?,
+        started = &mut starting => started?,
     };
     let (stop, stopped) = watch::channel(false);
     for listener in &listeners {
@@ -106,7 +112,8 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
     let join_task = actix_rt::spawn(enter(node.clone(), config.clone()));
     let trim_task = front.runtime().spawn(crate::heap::trim_periodically(node.clone()));
     let reason = wait(&node, &mut signals).await;
-    if reason == StopReason::Restart {
+    let is_host_stopping = is_host_shutting_down().await;
+    if reason == StopReason::Restart && !is_host_stopping {
         handover::begin();
     }
     join_task.abort();
@@ -119,7 +126,7 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
         if let Some(metrics) = metrics {
             let _ = metrics.await;
         }
-        if is_host_shutting_down().await {
+        if is_host_stopping {
             tracing::info!("host is shutting down; its tasks will stop");
             node.stop_with_host().await;
         } else {
@@ -130,7 +137,7 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
         tracing::warn!("graceful shutdown timed out; exiting");
     }
     // Keep the directory locked until the helper is ready, so that the next daemon finds it.
-    if reason == StopReason::Restart {
+    if handover::has_begun() {
         pass_on_sockets(&config.data_dir);
     }
     drop(dir);
