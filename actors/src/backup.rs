@@ -14,6 +14,8 @@ use shoal_raft::disk::{Disk, FileDisk, offloaded};
 
 use crate::api::ApiError;
 
+const NO_KEY: &str = "the cluster has no backup key: run `shoal backup key` and store the key";
+
 /// The settings of a manager's backups.
 #[derive(Clone)]
 pub struct BackupConfig {
@@ -159,7 +161,7 @@ impl Backups {
         *self.last.lock() = LastBackup::default();
     }
 
-    /// Writes a backup, reads it back and decodes it. Only then removes the expired ones.
+    /// Writes and verifies a backup. Only then removes the expired ones.
     pub(crate) async fn write(
         &self,
         backup: Backup,
@@ -167,28 +169,17 @@ impl Backups {
         is_automatic: bool,
     ) -> Result<BackupFile, ApiError> {
         let (state, created_at) = (backup.state.clone(), backup.created_at);
-        let key = state.backup_key().cloned().ok_or_else(|| {
-            ApiError::Conflict(
-                "the cluster has no backup key: run `shoal backup key` and store the key".into(),
-            )
-        })?;
+        if state.backup_key().is_none() {
+            return Err(ApiError::Conflict(NO_KEY.into()));
+        }
         let _writing = self.writing.lock().await;
-        let name = BackupName { index: state.applied(), created_at, node, is_automatic };
         let written = async {
-            let (disk, file) = (self.open(&state).await?, name.to_string());
-            let sealing_key = key.clone();
-            let bytes = offloaded(&*disk, move || backup.seal(&sealing_key)).await??;
-            let size = bytes.len() as u64;
-            disk.replace(&file, bytes).await?;
-            let stored = disk.read(&file).await?;
-            if let Err(error) = offloaded(&*disk, move || Backup::open(&stored, &key).map(drop)).await? {
-                disk.remove(&file).await?;
-                return Err(io::Error::other(format!("verification failed: {error}")));
-            }
+            let disk = self.open(&state).await?;
+            let file = write_verified(&*disk, backup, node, is_automatic).await?;
             if let Err(error) = self.prune(&*disk, node).await {
                 tracing::warn!(%error, "failed to remove expired backups");
             }
-            Ok(BackupFile { name, size })
+            io::Result::Ok(file)
         };
         let result = written.await.map_err(|error| self.failed(&state, "write the backup", &error));
         self.record(created_at, &result);
@@ -207,6 +198,28 @@ impl Backups {
         }
         Ok(())
     }
+}
+
+/// Writes a backup to `disk`, reads it back and decodes it.
+pub(crate) async fn write_verified(
+    disk: &dyn Disk,
+    backup: Backup,
+    node: NodeId,
+    is_automatic: bool,
+) -> io::Result<BackupFile> {
+    let key = backup.state.backup_key().cloned().ok_or_else(|| io::Error::other(NO_KEY))?;
+    let name =
+        BackupName { index: backup.state.applied(), created_at: backup.created_at, node, is_automatic };
+    let (file, sealing_key) = (name.to_string(), key.clone());
+    let bytes = offloaded(disk, move || backup.seal(&sealing_key)).await??;
+    let size = bytes.len() as u64;
+    disk.replace(&file, bytes).await?;
+    let stored = disk.read(&file).await?;
+    if let Err(error) = offloaded(disk, move || Backup::open(&stored, &key).map(drop)).await? {
+        disk.remove(&file).await?;
+        return Err(io::Error::other(format!("verification failed: {error}")));
+    }
+    Ok(BackupFile { name, size })
 }
 
 /// Returns the names of the backups, the newest first.

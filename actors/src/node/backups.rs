@@ -9,11 +9,13 @@ use tokio::time::{sleep, timeout};
 
 use super::{Member, propose_error};
 use crate::api::ApiError;
-use crate::backup::{Backup, BackupFile, BackupStatus};
+use crate::backup::{Backup, BackupFile, BackupStatus, write_verified};
 
 /// Minimum time between two checks, and the first delay after a failure, which then doubles.
 const PAUSE: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(300);
+/// How long a manager that steps down waits for the backup directory.
+const LAST_BACKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Member {
     pub(super) async fn backup_status(&self) -> Result<BackupStatus, ApiError> {
@@ -21,14 +23,39 @@ impl Member {
         self.node.0.backups.status(&state).await
     }
 
-    /// Backs up this manager's current copy of the state.
-    pub(super) async fn back_up(&self, is_automatic: bool) -> Result<BackupFile, ApiError> {
+    fn current_backup(&self) -> Result<Backup, ApiError> {
         let raft = self.manager().ok_or(ApiError::NotManager)?.raft.clone();
         let (state, term) = (raft.state(), raft.metrics().term);
-        let backup = Backup { created_at: (self.node.0.clock)(), term, state };
-        let file = self.node.0.backups.write(backup, self.node_id(), is_automatic).await?;
+        Ok(Backup { created_at: (self.node.0.clock)(), term, state })
+    }
+
+    /// Backs up this manager's current copy of the state.
+    pub(super) async fn back_up(&self, is_automatic: bool) -> Result<BackupFile, ApiError> {
+        let file = self.node.0.backups.write(self.current_backup()?, self.node_id(), is_automatic).await?;
         tracing::info!(name = %file.name, bytes = file.size, "backup written");
         Ok(file)
+    }
+
+    /// Saves the state before a restore fences this manager, which may have the only copy. Falls
+    /// back to the data directory, because the backup directory may be lost with the other managers.
+    pub(super) async fn take_last_backup(&self) -> Result<(), ApiError> {
+        let (backup, data) = (self.current_backup()?, &self.node.0.data);
+        let index = Some(backup.state.applied());
+        // A later step may keep failing, and these files never expire.
+        if *self.recovery.last_backup.lock() == index {
+            return Ok(());
+        }
+        if !matches!(timeout(LAST_BACKUP_TIMEOUT, self.back_up(false)).await, Ok(Ok(_))) {
+            let (disk, dir) = (data.disk(), data.root().display());
+            let file = write_verified(&*disk, backup, self.node_id(), false).await.map_err(|error| {
+                ApiError::Internal(format!(
+                    "failed to back up the old cluster's state: free space in {dir} on the node ({error})"
+                ))
+            })?;
+            tracing::warn!(name = %file.name, %dir, "backup directory failed; wrote the backup elsewhere");
+        }
+        *self.recovery.last_backup.lock() = index;
+        Ok(())
     }
 
     /// Takes a backup after each interval and after each change of the cluster's [`Credentials`],

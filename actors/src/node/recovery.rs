@@ -15,7 +15,7 @@ use shoal_core::model::{NodeId, Role, TaskId};
 use shoal_core::node_lifecycle::DesiredMembership;
 use shoal_core::store::{Command, State, Write};
 use shoal_core::task::RunState;
-use shoal_net::{FrameReceiver, FrameSender, Identity, Peer};
+use shoal_net::{CallError, FrameReceiver, FrameSender, Identity, Peer};
 use shoal_raft::backup::open_checkpoint;
 use shoal_raft::{ProposeError, RaftHandle};
 use shoal_wire::v1::{ManagerAddr, RestoreNotice, RestoreReply};
@@ -35,13 +35,13 @@ const COLLECTION_PAUSE: Duration = Duration::from_millis(500);
 const PAUSE: Duration = Duration::from_secs(2);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for the last backup of a manager that steps down.
-const LAST_BACKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent calls, each of which may buffer a checkpoint.
 const CALLS_MAX: usize = 32;
 /// Size of a checkpoint's parts, and the size from which a command gets no more records.
 const PART_BYTES: usize = 128 << 10;
 const REASON_CHARS_MAX: usize = 200;
+const UNKNOWN_CA: &str = "has a certificate from an unknown CA: if the CA was rotated after the backup, run \
+                          `shoal swarm leave --force` here and restore a newer backup";
 
 type Addresses = BTreeMap<NodeId, SocketAddr>;
 
@@ -65,13 +65,19 @@ impl Member {
     }
 
     /// Responds to a [`RestoreNotice`].
-    pub(super) async fn serve_restore(self: Arc<Self>, caller: Identity, body: &[u8], mut tx: FrameSender) {
+    pub(super) async fn serve_restore(
+        self: Arc<Self>,
+        caller: Identity,
+        has_old_root: bool,
+        body: &[u8],
+        mut tx: FrameSender,
+    ) {
         let Ok(notice) = codec::decode(body) else { return };
         // A node trusts its own notice, but never sends it over the network.
         if caller.node_id == self.node_id() {
             return;
         }
-        let replies = match self.report_to(caller, notice).await {
+        let replies = match self.report_to(caller, has_old_root, notice).await {
             Err(error) => vec![RestoreReply::Refused(error.to_string())],
             Ok(Response { checkpoint, running, peers }) => {
                 let parts = checkpoint.chunks(PART_BYTES).map(|part| RestoreReply::Checkpoint(part.to_vec()));
@@ -90,10 +96,12 @@ impl Member {
     async fn report_to(
         self: &Arc<Self>,
         caller: Identity,
+        has_old_root: bool,
         notice: RestoreNotice,
     ) -> Result<Response, ApiError> {
         let member = Arc::clone(self);
-        self.node.on_actor_thread(async move { member.follow_restore(caller, notice).await }).await?;
+        let follow = async move { Box::pin(member.follow_restore(caller, has_old_root, notice)).await };
+        self.node.on_actor_thread(follow).await?;
         let containers = self.controller.list().await;
         let containers =
             containers.map_err(|error| internal(format!("failed to list containers: {error}")))?;
@@ -111,7 +119,12 @@ impl Member {
     }
 
     /// Switches to the managers of a restored cluster for good.
-    async fn follow_restore(&self, caller: Identity, notice: RestoreNotice) -> Result<(), ApiError> {
+    async fn follow_restore(
+        &self,
+        caller: Identity,
+        has_old_root: bool,
+        notice: RestoreNotice,
+    ) -> Result<(), ApiError> {
         let RestoreNotice { epoch, managers } = notice;
         let _guard = self.node.0.lifecycle.lock().await;
         let (own, endpoint) = (self.identity(), &self.node.0.endpoint);
@@ -131,11 +144,20 @@ impl Member {
             None => status.closed_at.map_or(uptime, |at| at.elapsed()),
         };
         let state = self.manager().map(|manager| manager.raft.state());
-        if !is_known && !backup::follows_restored_cluster(leaderless, uptime, state.as_ref()) {
-            return refuse("the node has a leader in the old cluster: stop the old managers");
+        if (!is_known || has_old_root)
+            && !backup::follows_restored_cluster(leaderless, uptime, state.as_ref(), has_old_root)
+        {
+            return refuse(match has_old_root {
+                true => "a CA rotation began after the backup: the node follows after 60 s without a leader",
+                false => "the node has a leader in the old cluster: stop the old managers",
+            });
         }
         if epoch == endpoint.epoch() && status.leader.is_some() && !self.is_fenced() {
             return Ok(());
+        }
+        // Once the epoch is stored, the Raft log is deleted, also after a crash.
+        if state.is_some() && own.as_of < epoch {
+            self.take_last_backup().await?;
         }
         // The addresses come first, so that a crash cannot leave the node with only fenced managers.
         self.remember(|saved| saved.managers.clone_from(&managers)).await;
@@ -213,7 +235,7 @@ impl Member {
                         // Each member reports once, so it cannot keep inventing peers.
                         let room = RestoreReply::PEERS_MAX.saturating_sub(peers.len());
                         peers.extend(
-                            named.into_iter().filter(|(id, _)| merged.node(*id).is_none()).take(room),
+                            named.into_iter().filter(|(id, _)| lacks_address(&merged, *id)).take(room),
                         );
                     } else if !merged.is_removed(node) {
                         let reason = "joined after the backup and has no usable checkpoint: join it again";
@@ -222,7 +244,9 @@ impl Member {
                 }
                 Err(Failure { reason, has_responded }) => {
                     is_waiting |= has_responded || is_expected(&state, recovery, node);
-                    peers.extend(has_responded.then_some((node, addr)));
+                    if has_responded || state.node(node).is_some() && lacks_address(&state, node) {
+                        peers.entry(node).or_insert(addr);
+                    }
                     if has_responded || state.node(node).is_some() {
                         problems.insert(node, reason);
                     }
@@ -231,6 +255,10 @@ impl Member {
         }
         peers.retain(|node, _| needs_call(&raft.state(), *node));
         is_waiting |= peers.keys().any(|node| !hints.contains_key(node) && !problems.contains_key(node));
+        // Gossip may yet find the members that only a checkpoint has named.
+        let merged = raft.state();
+        is_waiting |=
+            merged.awaited_nodes().any(|(id, it)| it == Awaited::Report && lacks_address(&merged, id));
         *hints = peers;
         *self.recovery.problems.lock() = problems;
         if recovery.is_collecting && (!is_waiting || Instant::now() >= deadline) {
@@ -246,9 +274,9 @@ impl Member {
             let described = state.node(id).and_then(|node| node.description.as_ref()?.addr.parse().ok());
             targets.extend(described.map(|addr| (id, addr)));
         }
-        targets.extend(hints.iter().filter(|(id, _)| state.node(**id).is_none()));
+        targets.extend(hints.iter().filter(|(id, _)| lacks_address(state, **id)));
         let view = self.membership.view();
-        let gossiped = view.iter().filter(|it| it.alive || !it.forgotten && state.node(it.node_id).is_none());
+        let gossiped = view.iter().filter(|it| it.alive || !it.forgotten && lacks_address(state, it.node_id));
         targets.extend(gossiped.map(|peer| (peer.node_id, peer.addr)));
         targets.insert(self.node_id(), self.addr());
         let mut targets: Vec<_> = targets.into_iter().filter(|(id, _)| needs_call(state, *id)).collect();
@@ -265,15 +293,20 @@ impl Member {
         let failed = |has_responded, reason: String| Failure { has_responded, reason };
         let within = if node == self.node_id() {
             timeout(RESPONSE_TIMEOUT, async {
-                self.report_to(self.identity(), notice).await.map_err(|it| it.to_string())
+                self.report_to(self.identity(), false, notice).await.map_err(|it| it.to_string())
             })
             .await
         } else {
             let (peer, body) =
                 (Peer { node_id: Some(node), addr }, codec::encode(&notice).unwrap_or_default());
             let opened = self.node.0.endpoint.open(&peer, Kind::Restore, body, DIAL_TIMEOUT).await;
-            let (_tx, rx) =
-                opened.map_err(|error| failed(false, format!("failed to connect to {addr}: {error}")))?;
+            let (_tx, rx) = opened.map_err(|error| {
+                // During a backoff, only the text of the last error is kept.
+                match error.to_string().contains(&CallError::UnknownCa(addr).to_string()) {
+                    true => failed(false, UNKNOWN_CA.into()),
+                    false => failed(false, format!("failed to connect to {addr}: {error}")),
+                }
+            })?;
             timeout(RESPONSE_TIMEOUT, receive(rx)).await
         };
         within
@@ -331,12 +364,6 @@ impl Node {
     /// Ends the manager role of a [fenced](Member::is_fenced) node. The lifecycle loop then requests
     /// a worker certificate. The caller must hold the lifecycle lock.
     pub(super) async fn step_down(&self, member: &Member) -> io::Result<()> {
-        // This manager's state is probably newer than the backup.
-        if member.manager().is_some()
-            && !matches!(timeout(LAST_BACKUP_TIMEOUT, member.back_up(false)).await, Ok(Ok(_)))
-        {
-            tracing::warn!("failed to back up the state of the old cluster before deleting it");
-        }
         member.lifecycle_inputs.set_keeps_log(true);
         member.lifecycle_inputs.set(DesiredMembership::Member(Role::Worker));
         if let Some(manager) = member.take_manager() {
@@ -351,6 +378,11 @@ impl Node {
 fn needs_call(state: &State, node: NodeId) -> bool {
     let awaited = state.recovery().and_then(|recovery| recovery.awaited(node));
     !state.is_removed(node) && (state.node(node).is_none() || awaited == Some(Awaited::Report))
+}
+
+/// Returns whether a node is unknown, or known only by its ID from another node's checkpoint.
+fn lacks_address(state: &State, node: NodeId) -> bool {
+    state.node(node).is_none_or(|node| node.description.is_none())
 }
 
 /// Returns whether a node was a live worker at the time of the backup.

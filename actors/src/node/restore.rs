@@ -47,7 +47,7 @@ impl Node {
             Some(worker) => check_worker(worker, &backup.state, advertise.as_deref())?,
             None => self.check_can_join()?,
         }
-        let prepared = self.prepare(&backup, worker.as_deref(), advertise)?;
+        let prepared = self.prepare(&backup, worker.as_deref(), advertise).await?;
         self.check_managers_are_lost(&backup.state, &prepared, worker.is_some()).await?;
         let raft = self.raft_disk().map_err(internal)?;
         if has_state(&*raft).await.map_err(internal)? {
@@ -97,7 +97,7 @@ impl Node {
     }
 
     /// Computes the restored state and this node's new certificate. Changes nothing.
-    fn prepare(
+    async fn prepare(
         &self,
         backup: &Backup,
         worker: Option<&Member>,
@@ -110,9 +110,9 @@ impl Node {
         let (node, addr, mut saved) = match worker {
             Some(worker) => (worker.node_id(), worker.addr(), worker.saved.lock().clone()),
             None => {
-                let node = self.manager_with_same_name(old);
-                let node = node.unwrap_or_else(|| self.random(|rng| NodeId::random(rng)));
                 let addr = self.advertise(advertise.as_deref(), managers(old).next().map(|it| it.1))?;
+                let node = self.former_id(old, addr).await?;
+                let node = node.unwrap_or_else(|| self.random(|rng| NodeId::random(rng)));
                 (node, addr, Saved { advertise, ..Saved::default() })
             }
         };
@@ -128,7 +128,7 @@ impl Node {
             credentials =
                 credentials.trusting(worker.credentials.lock().root().to_vec()).map_err(internal)?;
             if !credentials.is_signed_by_root() {
-                let why = "the CA was rotated after this backup: use a newer backup";
+                let why = "the CA was rotated after this backup: use one that was taken after the rotation";
                 return Err(ApiError::Conflict(why.into()));
             }
         }
@@ -149,12 +149,24 @@ impl Node {
         Ok(Prepared { state, term, addr, credentials: Arc::new(credentials), saved })
     }
 
-    /// Returns the only manager in a backup with this host's name. Taking over its ID keeps the
-    /// containers and pins of a host that has lost only its data directory.
-    fn manager_with_same_name(&self, state: &State) -> Option<NodeId> {
-        let mut same = state.nodes().filter(|node| node.hostname() == self.0.hostname);
-        let (first, second) = (same.next()?, same.next());
-        (first.spec.role == Role::Manager && second.is_none()).then_some(first.id)
+    /// Returns the manager in a backup that this host was. Taking over its ID keeps the containers
+    /// and pins of a host that has lost only its data directory.
+    ///
+    /// The name alone could be that of another host, which would never be fenced when it returns.
+    /// One that has lost its address to this host detects the duplicate ID by itself.
+    async fn former_id(&self, state: &State, addr: SocketAddr) -> Result<Option<NodeId>, ApiError> {
+        let same: Vec<_> = state.nodes().filter(|node| node.hostname() == self.0.hostname).collect();
+        let id = match same[..] {
+            [node] if node.spec.role == Role::Manager => node.id,
+            _ => return Ok(None),
+        };
+        if managers(state).any(|manager| manager == (id, addr)) {
+            return Ok(Some(id));
+        }
+        let containers = (self.0.controller)(id).list().await;
+        let containers =
+            containers.map_err(|error| internal(format!("failed to list containers: {error}")))?;
+        Ok((!containers.is_empty()).then_some(id))
     }
 
     /// Fails if a manager of the backup still has a leader.

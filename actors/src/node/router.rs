@@ -371,7 +371,7 @@ impl Handler for Router {
             }
             if kind == Kind::Restore {
                 if let Some(member) = member {
-                    Box::pin(member.serve_restore(identity, &body, tx)).await;
+                    Box::pin(member.serve_restore(identity, from.has_old_root, &body, tx)).await;
                 }
                 return;
             }

@@ -76,7 +76,7 @@ impl EndpointState {
     /// Returns whether the peer's certificate was issued by the newest known root, which is the
     /// root that issued this node's certificate. A cross-signed certificate does not count, because
     /// anyone with the old CA key can create such a certificate.
-    fn has_newest_root(&self, connection: &dyn Connection) -> bool {
+    pub(crate) fn has_newest_root(&self, connection: &dyn Connection) -> bool {
         let Some(own) = self.credentials().filter(|own| own.roots().len() > 1) else { return true };
         let newest = own.issuer();
         let chain = connection.certificates().and_then(|der| split(&der).ok()).unwrap_or_default();

@@ -61,6 +61,9 @@ pub struct Caller {
     pub addr: SocketAddr,
     /// The caller's Shoal version.
     pub version: ShoalVersion,
+    /// Whether the certificate is from a root that a CA rotation is replacing. Set only for
+    /// [`Kind::Restore`], whose caller has no recorded key.
+    pub has_old_root: bool,
 }
 
 impl Caller {
@@ -309,7 +312,8 @@ async fn authenticate(inner: &EndpointState, incoming: IncomingConnection) -> Op
         return Some(Accepted::PeerCluster(PeerConnection::new(connection)));
     }
     let (identity, addr) = (identity_of(&*connection), connection.remote());
-    let mut caller = Caller { identity, key: key_of(&*connection), addr, version: ShoalVersion::EARLIEST };
+    let (key, version) = (key_of(&*connection), ShoalVersion::EARLIEST);
+    let mut caller = Caller { identity, key, addr, version, has_old_root: false };
     if let Err((code, why)) = admit(inner, &*connection, protocol, &mut caller).await {
         count(&inner.counters.rejected_callers_total);
         if let Some(times) = inner.rejected.callers.should_log() {
@@ -423,7 +427,7 @@ async fn serve_streams(
 async fn serve_stream(
     inner: &EndpointState,
     protocol: Protocol,
-    caller: Caller,
+    mut caller: Caller,
     connection: usize,
     (mut tx, rx): Stream,
 ) {
@@ -452,6 +456,10 @@ async fn serve_stream(
     }
     if frame.kind == Kind::Session {
         rx.allow(access::SESSION_FRAME_BYTES);
+    }
+    if frame.kind == Kind::Restore {
+        // The connection may be older than the rotation.
+        caller.has_old_root = !inner.tracked.find(connection).is_some_and(|it| inner.has_newest_root(&*it));
     }
     if is_stream(frame.kind) {
         let tx = if frame.kind == Kind::Connect {

@@ -249,6 +249,7 @@ fn restore_keeps_newer_tasks_and_fences_the_old_managers() {
                 assert!(new.spec == old.spec && new.meta.spec_version > old.meta.spec_version, "{new:?}");
             }
 
+            site.hosts[&2].backups.set_full(true);
             for number in 1..=3 {
                 site.start(number).await;
             }
@@ -257,6 +258,12 @@ fn restore_keeps_newer_tasks_and_fences_the_old_managers() {
             for number in 1..=3 {
                 assert!(!site.node(number).local().is_manager, "h{number} is still a manager");
                 assert!(site.hosts[&number].disk.copy().keys().eq(["former"]), "h{number} has a Raft log");
+                let host = &site.hosts[&number];
+                let files = if number == 2 { host.files.copy() } else { host.backups.copy() };
+                let mut last = files.iter().filter(|(name, _)| name.ends_with("-manual.backup"));
+                let has_late =
+                    |file: &[u8]| Backup::open(file, &KEY).unwrap().state.service_named("late").is_some();
+                assert!(last.any(|(_, file)| has_late(file)), "h{number} has no last backup");
             }
             assert_eq!(site.running(), before);
 
@@ -313,18 +320,44 @@ fn database_on_a_missing_node_is_not_started_elsewhere() {
 #[test]
 #[ignore = "long simulation"]
 fn ca_rotation_starts_a_backup_and_makes_earlier_ones_unusable() {
-    run(5, Depth::Fast, 1, async |site| {
+    run(5, Depth::Full, 1, async |site| {
         let early = site.back_up().await;
         site.rotate_root().await;
         let newest = site.node(1).backups().await.unwrap().files[0].name;
         let file = site.node(1).read_backup(newest).await.unwrap().unwrap();
         let (automatic, before) = (Backup::open(&file, &KEY).unwrap(), site.running());
+        assert_eq!(automatic.state.root_rotation().unwrap().stage(), RotationStage::Finished);
         site.lose_managers().await;
+        site.restore(SPARE, &early).await.unwrap();
+        sleep(20 * SECOND).await;
+        let problems = site.node(SPARE).recovery_problems();
+        assert!(problems[&site.id(WORKERS[0])].contains("CA was rotated"), "{problems:?}");
+        site.host(SPARE).kill().await;
         let refused = site.restore(WORKERS[0], &early).await.unwrap_err().to_string();
         assert!(refused.contains("CA was rotated"), "{refused}");
         site.restore(WORKERS[0], &automatic).await.unwrap();
         site.await_recovery(&WORKERS).await;
         assert_eq!(site.running(), before);
+    });
+}
+
+#[test]
+#[ignore = "long simulation"]
+fn old_manager_keeps_its_log_until_it_has_a_backup() {
+    run(7, Depth::Fast, 1, async |site| {
+        let (backup, old) = (site.back_up().await, site.id(1));
+        site.lose_managers().await;
+        site.restore(SPARE, &backup).await.unwrap();
+        site.await_recovery(&WORKERS).await;
+        site.start(1).await;
+        let disks = [site.hosts[&1].backups.clone(), site.hosts[&1].files.clone()];
+        disks.iter().for_each(|disk| disk.set_full(true));
+        sleep(20 * SECOND).await;
+        let problems = site.node(SPARE).recovery_problems();
+        assert!(problems[&old].contains("failed to back up"), "{problems:?}");
+        assert!(site.node(1).local().is_manager);
+        disks.iter().for_each(|disk| disk.set_full(false));
+        site.await_recovery(&[1]).await;
     });
 }
 

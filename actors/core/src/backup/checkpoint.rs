@@ -34,6 +34,8 @@ pub struct Checkpoint {
 pub enum Record {
     /// Who has access to the cluster. A restore must not undo a revocation.
     Access {
+        /// All members, so that a restore also awaits those that joined after the backup.
+        nodes: Vec<NodeId>,
         removed_nodes: Vec<NodeId>,
         /// The IDs of all API tokens. See [`crate::auth::Token::short_digest`].
         tokens: Vec<u64>,
@@ -84,6 +86,7 @@ impl Checkpoint {
     #[must_use]
     pub fn of(state: &State, node: NodeId) -> Option<Self> {
         let access = Record::Access {
+            nodes: state.nodes().map(|node| node.id).collect(),
             removed_nodes: state.removed_nodes().map(|(id, _)| id).collect(),
             tokens: state.tokens().short_digests().collect(),
             peers: state.peers().names().map(str::to_owned).collect(),

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::BackupKey;
-use crate::model::{NodeId, RootDigest, Timestamp, UnlockKey};
+use crate::model::{NodeId, RootDigest, RotationStage, Timestamp, UnlockKey};
 use crate::store::State;
 
 /// The basic format of ISO 8601.
@@ -71,6 +71,8 @@ pub struct Credentials {
     unlock_key: Option<UnlockKey>,
     /// The root that issues certificates, if it was ever rotated.
     issuer: Option<RootDigest>,
+    /// A backup from the middle of a rotation would make the nodes trust the old root again.
+    is_rotating: bool,
     epoch: Option<u64>,
 }
 
@@ -81,6 +83,7 @@ impl Credentials {
             backup_key: state.backup_key().cloned(),
             unlock_key: state.unlock_key().cloned(),
             issuer: state.root_rotation().map(|rotation| rotation.wanted().issuer),
+            is_rotating: state.root_rotation().is_some_and(|it| it.stage() != RotationStage::Finished),
             epoch: state.recovery().map(|recovery| recovery.epoch),
         }
     }

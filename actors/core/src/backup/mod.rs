@@ -19,7 +19,7 @@ use rand::RngCore;
 use serde::{Deserialize, Serialize};
 
 pub use checkpoint::{Checkpoint, Record, ServiceRecord, report_writes};
-pub use fence::{LEADERLESS_MIN, follows_restored_cluster};
+pub use fence::{LEADERLESS_MIN, LEADERLESS_MIN_OLD_ROOT, follows_restored_cluster};
 pub use files::{BackupName, Credentials, expired};
 pub use recovery::{Awaited, BackupWrite, Recovery, Report, epoch, missing_volume, obstacle, releases};
 

@@ -8,6 +8,8 @@ use super::*;
 use crate::auth::{Token, TokenWrite};
 use crate::model::*;
 use crate::orchestrator::Orchestrator;
+use crate::root_rotation::next_step;
+use crate::root_rotation::tests::change;
 use crate::storage::pin_change;
 use crate::store::tests::service;
 use crate::store::{Command, NewTask, Restoration, State, Write};
@@ -326,23 +328,76 @@ fn node_with_unknown_containers_gets_no_session_until_it_is_confirmed() {
 #[test]
 fn only_node_without_a_working_cluster_follows_a_restore() {
     let (day, mut world) = (Duration::from_secs(86_400), World::new());
-    assert!(follows_restored_cluster(LEADERLESS_MIN, day, None));
-    assert!(!follows_restored_cluster(LEADERLESS_MIN / 2, Duration::ZERO, None));
-    assert!(follows_restored_cluster(Duration::ZERO, Duration::ZERO, Some(&world.0)));
+    assert!(follows_restored_cluster(LEADERLESS_MIN, day, None, false));
+    assert!(!follows_restored_cluster(LEADERLESS_MIN / 2, Duration::ZERO, None, false));
+    assert!(follows_restored_cluster(Duration::ZERO, Duration::ZERO, Some(&world.0), false));
     for (node, follows) in [(A, false), (B, true)] {
         world.write(Write::NodeStatus(node, NodeStatus { state: NodeState::Down, ..NodeStatus::default() }));
-        assert_eq!(follows_restored_cluster(Duration::ZERO, day, Some(&world.0)), follows);
+        assert_eq!(follows_restored_cluster(Duration::ZERO, day, Some(&world.0), false), follows);
     }
     world.write(Write::RootKeyExposed);
     for uptime in [Duration::ZERO, day] {
-        assert!(!follows_restored_cluster(Duration::ZERO, uptime, Some(&world.0)));
+        assert!(!follows_restored_cluster(Duration::ZERO, uptime, Some(&world.0), false));
     }
-    assert!(follows_restored_cluster(LEADERLESS_MIN, day, Some(&world.0)));
+    assert!(follows_restored_cluster(LEADERLESS_MIN, day, Some(&world.0), false));
+}
+
+#[test]
+fn old_ca_key_does_not_fence_a_working_cluster_during_a_rotation() {
+    let mut world = World::new();
+    world.write(Write::RootKeyExposed);
+    world.write(change(1, Some(2)));
+    assert!(!follows_restored_cluster(Duration::ZERO, Duration::ZERO, Some(&world.0), false));
+    for state in [None, Some(&world.0)] {
+        let follows = |leaderless| follows_restored_cluster(leaderless, leaderless, state, true);
+        assert!(!follows(LEADERLESS_MIN) && follows(LEADERLESS_MIN_OLD_ROOT));
+    }
+}
+
+#[test]
+fn start_and_end_of_a_ca_rotation_each_start_a_backup() {
+    let mut world = World::new();
+    let before = Credentials::of(&world.0);
+    world.write(change(1, Some(2)));
+    let during = Credentials::of(&world.0);
+    for _ in 0..2 {
+        let wanted = world.0.root_rotation().unwrap().wanted();
+        NODES[..3].iter().for_each(|node| world.write(Write::NodeTrust(*node, wanted.clone())));
+        world.write(next_step(&world.0).unwrap());
+    }
+    assert!(before != during && during != Credentials::of(&world.0));
+}
+
+#[test]
+fn backup_key_is_exposed_from_a_demotion_until_it_is_replaced() {
+    let mut world = World::new();
+    world.write(Write::RootKeyExposed);
+    world.write(change(1, Some(2)));
+    world.backup(BackupWrite::Key { key: BackupKey([2; 32]), replaces: false });
+    assert!(State::default().with_extras(world.0.extras()).backup_key_exposed().is_some());
+    world.backup(BackupWrite::Key { key: BackupKey([2; 32]), replaces: true });
+    assert_eq!(world.0.backup_key_exposed(), None);
+}
+
+#[test]
+fn node_that_joined_after_the_backup_is_awaited_once_another_node_reports() {
+    let (mut lost, new) = (World::new(), NodeId::from_u128(4));
+    let mut world = lost.restored();
+    lost.join(new, Role::Worker);
+    lost.write(Write::NodeSpec(new, NodeSpec { name: Some("late".into()), ..NodeSpec::default() }));
+    lost.deploy(5, new);
+    world.report(&lost, A);
+    world.finish();
+    assert!(world.0.awaited_nodes().any(|awaited| awaited == (new, Awaited::Report)));
+    world.report(&lost, new);
+    world.report(&lost, B);
+    assert!(!world.0.is_suspended(new) && world.0.node(new).unwrap().name() == "late");
+    assert_eq!(world.running_on(new), lost.running_on(new));
 }
 
 #[test]
 fn manager_of_a_cluster_without_backups_never_follows_a_restore() {
-    assert!(!follows_restored_cluster(LEADERLESS_MIN, Duration::ZERO, Some(&State::default())));
+    assert!(!follows_restored_cluster(LEADERLESS_MIN, Duration::ZERO, Some(&State::default()), false));
 }
 
 #[test]

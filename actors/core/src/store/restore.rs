@@ -37,6 +37,12 @@ impl State {
         (self.backup_key.as_ref(), self.recovery.as_deref())
     }
 
+    /// Returns when a manager that has the current backup key was first demoted or removed.
+    #[must_use]
+    pub fn backup_key_exposed(&self) -> Option<Timestamp> {
+        self.backup_key_exposed
+    }
+
     /// Returns the state with which a cluster continues from this backup. It has one manager, holds
     /// all services and awaits all nodes. Its indexes are above all that the lost cluster has used.
     ///

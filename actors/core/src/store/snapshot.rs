@@ -149,6 +149,8 @@ pub enum Extra {
     VolumeMove(Arc<VolumeMove>),
     BackupKey(BackupKey),
     Recovery(Arc<Recovery>),
+    /// When a node that holds the backup key first stopped being a manager.
+    BackupKeyExposed(Timestamp),
 }
 
 impl State {
@@ -202,6 +204,7 @@ impl State {
         extras.extend(self.peers.invitations().cloned().map(Extra::PeerInvitation));
         extras.extend(self.backup_key.clone().map(Extra::BackupKey));
         extras.extend(self.recovery.clone().map(Extra::Recovery));
+        extras.extend(self.backup_key_exposed.map(Extra::BackupKeyExposed));
         extras
     }
 
@@ -253,6 +256,7 @@ impl State {
                 Extra::Peer(peer) => self.peers.restore_peer(peer),
                 Extra::PeerInvitation(invitation) => self.peers.restore_invitation(invitation),
                 Extra::BackupKey(key) => self.backup_key = Some(key),
+                Extra::BackupKeyExposed(at) => self.backup_key_exposed = Some(at),
                 Extra::Recovery(recovery) => self.recovery = Some(recovery),
                 Extra::RootKeyExposed(at) => self.root_key_exposed = Some(at),
             }

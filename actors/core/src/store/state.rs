@@ -79,6 +79,8 @@ pub struct State {
     pub(super) peers: Peers,
     pub(super) tokens: Tokens,
     pub(super) backup_key: Option<BackupKey>,
+    /// When a node that holds the backup key first stopped being a manager.
+    pub(super) backup_key_exposed: Option<Timestamp>,
     /// The most recent restore from a backup.
     pub(super) recovery: Option<Arc<Recovery>>,
     // This field and the following ones are derived indexes, which are rebuilt on load.

@@ -24,11 +24,18 @@ pub(crate) struct LocalRecovery {
     checkpoint: watch::Sender<Option<Bytes>>,
     /// On the leader of a restored cluster: why nodes have not reported.
     pub(crate) problems: Mutex<BTreeMap<NodeId, String>>,
+    /// On an old manager: the index of the backup that it took in order to step down.
+    pub(crate) last_backup: Mutex<Option<u64>>,
 }
 
 impl Default for LocalRecovery {
     fn default() -> Self {
-        Self { started_at: Instant::now(), checkpoint: watch::Sender::default(), problems: Mutex::default() }
+        Self {
+            started_at: Instant::now(),
+            checkpoint: watch::Sender::default(),
+            problems: Mutex::default(),
+            last_backup: Mutex::default(),
+        }
     }
 }
 

@@ -35,8 +35,8 @@ mod tokens;
 mod volume;
 
 pub use backups::{
-    BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, RestoreStatus,
-    ResumeRequest, Unrecovered,
+    BACKUP_BYTES_MAX, BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList,
+    RestoreStatus, ResumeRequest, Unrecovered,
 };
 pub use containers::{Container, ContainerPort};
 pub use discovery::{NetworkAddresses, ServiceAddresses, TaskAddresses};

@@ -161,7 +161,7 @@ pub(crate) fn root_change(
     })
 }
 
-/// Returns warnings about the root CA, each with a remedy.
+/// Returns warnings about the root CA and the backup key that protects it, each with a remedy.
 pub(crate) fn root_warnings(state: &State) -> Vec<String> {
     let mut warnings = Vec::new();
     let away: Vec<&str> =
@@ -189,6 +189,13 @@ pub(crate) fn root_warnings(state: &State) -> Vec<String> {
         warnings.push(format!(
             "a node that was a manager until {since} knows the root CA key: run `swarm ca \
              --rotate` to replace the key"
+        ));
+    }
+    if let Some(since) = state.backup_key_exposed() {
+        let since = clock::text(since);
+        warnings.push(format!(
+            "a node that was a manager until {since} knows the backup key, which opens all later \
+             backups: run `shoal backup key --rotate`, and store the new key"
         ));
     }
     warnings

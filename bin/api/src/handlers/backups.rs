@@ -5,7 +5,7 @@ use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use shoal_actors::api::Freshness;
 use shoal_actors::backup::{Backup, BackupFile};
-use shoal_api_types::v1::{self, BACKUP_KEY_HEADER};
+use shoal_api_types::v1::{self, BACKUP_BYTES_MAX, BACKUP_KEY_HEADER};
 use shoal_core::backup::{self, Awaited, BackupKey, BackupWrite};
 use shoal_core::model::NodeId;
 use shoal_core::store::{ObjectId, State, Write};
@@ -17,9 +17,6 @@ use crate::decode::decode;
 use crate::error::HttpError;
 use crate::query::Query;
 use crate::{clock, stale};
-
-/// Maximum size of an uploaded backup, which is that of a snapshot.
-const UPLOAD_BYTES_MAX: usize = 1 << 30;
 
 /// `GET /shoal/v1/backups`
 pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
@@ -146,7 +143,7 @@ pub(crate) async fn resume(context: &Context, bytes: &[u8]) -> Result<HttpRespon
 /// Reads, decrypts and verifies the backup in a request.
 async fn upload(context: &Context, request: Request) -> Result<Backup, HttpError> {
     let (parts, body) = request.into_parts();
-    let file = body::read_within(body, UPLOAD_BYTES_MAX).await?;
+    let file = body::read_within(body, BACKUP_BYTES_MAX).await?;
     let key = parts.headers.get(BACKUP_KEY_HEADER).and_then(|key| key.to_str().ok());
     Ok(context.api.open_backup(file, backup_key(key.unwrap_or_default())?).await?)
 }
@@ -184,6 +181,9 @@ fn status_json(context: &Context, state: &State) -> v1::RestoreStatus {
     let mut reasons = Vec::new();
     for (id, awaited) in state.awaited_nodes() {
         reasons.push(match (awaited, problems.remove(&id)) {
+            (Awaited::Report, None) if state.node(id).is_some_and(|node| node.description.is_none()) => {
+                (id, "joined after the backup, and its address is not known yet".into())
+            }
             (Awaited::Report, problem) => (id, problem.unwrap_or_else(|| "has not reported yet".into())),
             (Awaited::Confirmation(count), _) => (id, format!("runs unknown containers ({count})")),
         });

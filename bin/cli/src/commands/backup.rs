@@ -9,8 +9,8 @@ use std::time::Duration;
 use hyper::Method;
 use shoal_api_types::Empty;
 use shoal_api_types::v1::{
-    BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, RestoreStatus,
-    ResumeRequest, Unrecovered,
+    BACKUP_BYTES_MAX, BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList,
+    RestoreStatus, ResumeRequest, Unrecovered,
 };
 use shoal_core::units::format_size;
 use tokio::time::{Instant, sleep};
@@ -124,9 +124,19 @@ async fn upload(client: &Client, path: &str, backup: &BackupFile) -> Outcome<Bac
     let unreadable =
         |path: &Path, error| CliError::failed(format!("failed to read {}: {error}", path.display()));
     let key = read_key(&backup.key_file).map_err(|error| unreadable(&backup.key_file, error))?;
-    let file = std::fs::read(&backup.file).map_err(|error| unreadable(&backup.file, error))?;
+    let file = read_backup(&backup.file, BACKUP_BYTES_MAX as u64)
+        .map_err(|error| unreadable(&backup.file, error))?;
     let headers = [("content-type", "application/octet-stream".to_owned()), (BACKUP_KEY_HEADER, key)];
     Ok(client.json(&client.send(Method::POST, path, &headers, file.into()).await?)?)
+}
+
+/// Reads a file, pipe or device of at most `limit` bytes.
+fn read_backup(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
+    let (file, mut bytes) = (File::open(path)?, Vec::new());
+    if file.metadata()?.len() > limit || file.take(limit + 1).read_to_end(&mut bytes)? as u64 > limit {
+        return Err(io::Error::other(format!("expected a backup of at most {}", format_size(limit as f64))));
+    }
+    Ok(bytes)
 }
 
 fn read_key(path: &Path) -> io::Result<String> {
@@ -185,7 +195,11 @@ fn status_text(status: &RestoreStatus) -> String {
          resume SERVICE`.",
     );
     let sections: Vec<_> = nodes.into_iter().chain(services).collect();
-    if sections.is_empty() { "All nodes and services have recovered.".into() } else { sections.join("\n\n") }
+    match (sections.is_empty(), status.in_progress) {
+        (false, _) => sections.join("\n\n"),
+        (true, true) => "The nodes are still reporting their tasks.".into(),
+        (true, false) => "All nodes and services have recovered.".into(),
+    }
 }
 
 #[cfg(test)]
@@ -199,6 +213,14 @@ mod tests {
         write_new(&path, b"first").unwrap();
         assert_eq!(write_new(&path, b"second").unwrap_err().kind(), io::ErrorKind::AlreadyExists);
         assert_eq!(std::fs::read(&path).unwrap(), b"first");
+    }
+
+    #[test]
+    fn oversized_or_endless_backup_is_rejected() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, b"12345").unwrap();
+        assert_eq!(read_backup(file.path(), 5).unwrap(), b"12345");
+        assert!(read_backup(file.path(), 4).is_err() && read_backup(Path::new("/dev/zero"), 4).is_err());
     }
 
     #[test]

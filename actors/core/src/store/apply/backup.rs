@@ -24,7 +24,7 @@ impl Applying<'_> {
         match write {
             BackupWrite::Key { key, replaces } => {
                 if replaces || self.state.backup_key.is_none() {
-                    self.state.backup_key = Some(key);
+                    (self.state.backup_key, self.state.backup_key_exposed) = (Some(key), None);
                 }
             }
             _ if self.state.recovery.is_none() => {}
@@ -100,7 +100,14 @@ impl Applying<'_> {
 
     fn merge(&mut self, index: u64, record: Record) -> Result<(), ApplyError> {
         match record {
-            Record::Access { removed_nodes, tokens, peers } => {
+            Record::Access { nodes, removed_nodes, tokens, peers } => {
+                // A placeholder is older than any other version of its node.
+                let meta = Meta { created_at: self.at, updated_at: self.at, ..Meta::default() };
+                for id in nodes {
+                    if self.state.node(id).is_none() {
+                        self.merge_node(Node { id, meta, ..Node::default() });
+                    }
+                }
                 return self.revoke(&removed_nodes, &tokens, &peers);
             }
             Record::Node(node) => self.merge_node(Arc::unwrap_or_clone(node)),
@@ -142,6 +149,8 @@ impl Applying<'_> {
         }
         let role = known.as_ref().map_or(Role::Worker, |known| known.spec.role);
         let spec = NodeSpec { role, ..node.spec.clone() };
+        // A placeholder has no description.
+        let known = known.filter(|known| known.description.is_some());
         let mut node = Node { spec, ..known.unwrap_or(Node { manager: None, ..node }) };
         self.renew(ObjectId::Node(id), &mut node.meta, changed_at);
         self.state.nodes.insert(id, Arc::new(node));
