@@ -18,6 +18,8 @@ responses! {
         pub starting_services: Vec<String>,
         /// Names of the engine's networks.
         pub networks: Vec<String>,
+        /// Names of the networks that belong to neither Shoal nor a Docker Swarm.
+        pub local_networks: Vec<String>,
         /// Names of the networks that have a container that is not a task, even a stopped one.
         pub standalone_networks: Vec<String>,
     }

@@ -7,10 +7,12 @@ use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use shoal_api_types::v1;
+use shoal_runtime_docker::BRIDGE_LABEL;
 
 use crate::body::{self, HttpResponse};
 use crate::cluster::engines::{Reply, gather};
 use crate::context::Context;
+use crate::convert::network::SCOPE;
 use crate::error::HttpError;
 use crate::remote;
 
@@ -42,6 +44,14 @@ struct NetworkSettings {
 #[serde(rename_all = "PascalCase")]
 struct Network {
     name: String,
+    scope: Option<String>,
+    labels: Option<BTreeMap<String, IgnoredAny>>,
+}
+
+impl Network {
+    fn is_local(&self) -> bool {
+        self.scope.as_deref() != Some(SCOPE) && !self.labels.iter().any(|it| it.contains_key(BRIDGE_LABEL))
+    }
 }
 
 /// `GET /shoal/v1/engines`
@@ -70,10 +80,12 @@ fn summarize(containers: Reply, networks: Reply) -> Result<v1::Engine, HttpError
             }
         }
     }
+    let networks = parse::<Network>(networks)?;
     Ok(v1::Engine {
         services: services.into_iter().collect(),
         starting_services: starting.into_iter().collect(),
-        networks: parse::<Network>(networks)?.into_iter().map(|network| network.name).collect(),
+        local_networks: networks.iter().filter(|it| it.is_local()).map(|it| it.name.clone()).collect(),
+        networks: networks.into_iter().map(|network| network.name).collect(),
         standalone_networks: standalone.into_iter().collect(),
         ..v1::Engine::default()
     })
@@ -113,6 +125,13 @@ mod tests {
             (engine.networks, engine.standalone_networks),
             (vec!["back".into()], vec!["tools".into()])
         );
+    }
+
+    #[test]
+    fn networks_of_either_cluster_are_not_local() {
+        let networks = json!([{"Name": "own", "Scope": "local", "Labels": null}, {"Name": "a", "Scope": "swarm"},
+            {"Name": "b", "Scope": "local", "Labels": {(BRIDGE_LABEL): "1"}}]);
+        assert_eq!(summarize(reply(&json!([])), reply(&networks)).unwrap().local_networks, ["own"]);
     }
 
     #[test]

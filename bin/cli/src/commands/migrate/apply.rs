@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use shoal_api_types::v1::Engine;
-use shoal_core::labels::MIGRATE_RUN;
 
+use super::network_cleanup;
 use super::plan::{Group, NodeLabels, join};
-use super::secrets::READER;
 use super::service::{image, replicas};
 use super::standby::{is_standby, owner, released, replacement};
 use super::state::{Clusters, Side, hostname, id, is_ready, is_running, may_run, name};
@@ -20,15 +19,13 @@ use crate::objects::get_list;
 use crate::output::{self, number, text};
 use crate::spec::json::edit_map;
 
-const POLL: Duration = Duration::from_millis(100);
+pub(super) const POLL: Duration = Duration::from_millis(100);
 /// How long services must appear stopped. An orchestrator may still act on the previous spec for a
 /// moment after it has accepted a new one.
 const SETTLE: Duration = Duration::from_millis(300);
 /// How long a created container is assumed to be starting. One that never starts may be kept in
 /// the task history.
 const START_GRACE: Duration = Duration::from_secs(10);
-/// How long to wait for the tasks that clean up Swarm's networks.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between reports of what a wait is blocked by.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of attempts to update an object whose version keeps changing.
@@ -203,54 +200,16 @@ impl Run {
         }))
     }
 
-    /// Makes every engine drop its copy of the group's Swarm networks.
-    ///
-    /// When tasks stop together, an engine can keep one of their networks. Once the Swarm has removed
-    /// that network, only a restart of the engine frees its name and subnet. Until then, the end of
-    /// another task does, so each node gets a task that is rejected because it has no image.
-    async fn clean_up_swarm_networks(&self, group: &Group) -> Outcome {
-        let ids = group.networks.values().filter_map(|network| network.source.as_ref());
-        let networks: Vec<Value> = ids.map(|id| json!({"Target": id})).collect();
-        if networks.is_empty() {
-            return Ok(());
-        }
-        let (client, name) = (&self.clusters.swarm, format!("{READER}networks"));
-        let spec = json!({
-            "Name": name,
-            "Labels": {(MIGRATE_RUN.key): self.id},
-            "Mode": {"Global": {}},
-            "EndpointSpec": {"Mode": "dnsrr"},
-            "TaskTemplate": {
-                "ContainerSpec": {"Image": format!("sha256:{}", "0".repeat(64))},
-                "RestartPolicy": {"Condition": "none"},
-                "Networks": networks,
-            },
-        });
-        // An interrupted run may have left the service behind.
-        let _ = client.delete(&service_path(&name)).await;
-        client.post("/services/create", &spec).await?;
-        let (path, started) =
-            (format!("/tasks?{}", filters(&[("service", &[name.as_str()])])), Instant::now());
-        while started.elapsed() < CLEANUP_TIMEOUT {
-            let tasks: Vec<Value> = get_list(client, &path).await?;
-            if !tasks.is_empty() && !tasks.iter().any(may_run) {
-                break;
-            }
-            tokio::time::sleep(POLL).await;
-        }
-        Ok(client.delete(&service_path(&name)).await?)
-    }
-
     /// An engine cannot have two networks with one name, so each is removed before it is created.
     async fn move_networks(&self, group: &Group) -> Outcome {
         let to = self.clusters.to;
-        if to == Side::Shoal {
-            self.clean_up_swarm_networks(group).await?;
-        }
         for (name, network) in &group.networks {
             let Some(id) = &network.source else { continue };
             self.wait(async || {
                 self.owned_services(group).await?;
+                if to == Side::Shoal {
+                    network_cleanup::trigger(&self.clusters.swarm, id).await?;
+                }
                 match self.clusters.client(to.other()).delete(&format!("/networks/{}", encode(id))).await {
                     Err(error) if !error.is_not_found() => {
                         Ok(Some(format!("{} to remove network {name}: {error}", to.other())))

@@ -4,6 +4,7 @@
 //! changes, and [`apply`] makes them. Both directions use the same code.
 
 mod apply;
+mod network_cleanup;
 mod plan;
 mod secrets;
 mod service;
@@ -70,15 +71,23 @@ pub(crate) async fn run(shoal: &Client, args: &MigrateArgs) -> Outcome {
         confirm(&plan)?;
     }
 
-    secrets::remove_leftovers(run.clusters.client(to.other()), &snapshot.source).await;
+    for cluster in [&snapshot.source, &snapshot.target] {
+        secrets::remove_leftovers(&run, cluster).await;
+    }
     Box::pin(secrets::copy(&run, &plan, &snapshot.source)).await?;
     for node in &plan.labels {
         run.add_labels(node).await?;
     }
     for group in &plan.groups {
+        if to == Side::Shoal {
+            network_cleanup::prepare(&run, group).await?;
+        }
         // Plan again, because tasks and services may have changed while the earlier stacks moved.
         let stacks: Vec<String> = group.stacks.iter().cloned().collect();
-        let current = Plan::new(&Box::pin(run.clusters.observe()).await?, &stacks);
+        let mut current = Plan::new(&Box::pin(run.clusters.observe()).await?, &stacks);
+        for group in &mut current.groups {
+            validate(&run, group).await?;
+        }
         let new_content = current.contents.iter().find(|content| content.existing.is_none());
         let new_content = new_content.map(|it| format!("it now uses {}", state::name(&it.original)));
         if let Some(problem) = current.problems().next().or(new_content.as_ref()) {

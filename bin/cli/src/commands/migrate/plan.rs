@@ -9,7 +9,7 @@ use shoal_core::labels::{LABEL_PREFIX, SCHEDULE};
 
 use super::secrets::is_reader;
 use super::service::{self, NOUNS, constraints, content_ids, ingress_port, is_job, only, volume_names};
-use super::standby::{Definition, is_standby, owner};
+use super::standby::{Definition, NO_NODE, is_standby, owner};
 use super::state::{PREDEFINED_NETWORKS, Side, Snapshot, hostname, id, is_active, may_run, name};
 use crate::client::encode;
 use crate::compose::STACK_LABEL;
@@ -99,14 +99,8 @@ impl Member {
 
     /// Returns whether the service has yet to start in the target. A service is created there before
     /// it stops in the source, so a standby service without a counterpart was removed on purpose.
-    /// Jobs never start, because they would run again.
-    fn must_start(&self) -> bool {
-        let is_waiting = self.target.as_ref().is_some_and(|target| is_standby(&target["Spec"]));
-        (self.is_active() || is_waiting) && !is_job(&self.definition.spec)
-    }
-
     fn is_pending(&self) -> bool {
-        self.is_active() || self.must_start()
+        self.is_active() || self.target.as_ref().is_some_and(|target| is_standby(&target["Spec"]))
     }
 
     fn is_unconfirmed(&self) -> bool {
@@ -189,8 +183,10 @@ impl Plan {
 
 fn members(snapshot: &Snapshot, findings: &mut Findings) -> Vec<Member> {
     let mut members = Vec::new();
+    let standby = snapshot.target.services.iter().filter_map(|it| Definition::from_standby(&it["Spec"]));
+    let recorded = standby.flat_map(|definition| definition.facts.networks).collect();
     for source in snapshot.source.services.iter().filter(|service| !is_reader(service)) {
-        let Some(definition) = service::define(snapshot, source) else {
+        let Some(definition) = service::define(snapshot, source, &recorded) else {
             let (name, side) = (name(source), snapshot.source.side);
             findings
                 .problem(format!("service {name} in {side} has a damaged standby label: remove the service"));
@@ -233,13 +229,8 @@ impl Group {
         self.hosts = hosts.map(str::to_owned).collect();
         for member in self.members.iter_mut().filter(|member| member.is_pending()) {
             self.hosts.extend(member.definition.facts.writers.iter().cloned());
-            if member.must_start() {
-                check_service(snapshot, member, &mut self.findings);
-                member.translated =
-                    Some(service::translate(snapshot, &member.definition, &mut self.findings));
-            } else {
-                check_job(snapshot, member, &mut self.findings);
-            }
+            check_service(snapshot, member, &mut self.findings);
+            member.translated = Some(service::translate(snapshot, &member.definition, &mut self.findings));
         }
         self.plan_networks(snapshot);
         self.plan_volumes(snapshot);
@@ -265,6 +256,22 @@ impl Group {
                     "network {name} has standalone containers on host {}: remove or disconnect them, and \
                      create them again after the migration",
                     engine.node
+                ));
+            }
+            for engine in engines.iter().filter(|engine| !exists && engine.local_networks.contains(name)) {
+                self.findings.problem(format!(
+                    "host {} has a local network named {name}: remove it with `docker network rm`",
+                    engine.node
+                ));
+            }
+            // Swarm accepts such a network, but never starts its tasks. Shoal has a dry run.
+            if !exists
+                && target.side == Side::Swarm
+                && let Some(other) = target.networks.iter().find(|other| service::overlap(request, other))
+            {
+                self.findings.problem(format!(
+                    "the subnet of network {name} overlaps network {} in Swarm: remove that network",
+                    text(other, "/Name")
                 ));
             }
             let source = source.network(name).map(|network| text(network, "/Id").to_owned());
@@ -353,7 +360,9 @@ fn check_service(snapshot: &Snapshot, member: &Member, findings: &mut Findings) 
             ));
         }
     }
-    if facts.running == 0 && service::replicas(spec) != Some(0) {
+    if is_job(spec) {
+        check_job(snapshot, member, findings);
+    } else if facts.running == 0 && service::replicas(spec) != Some(0) {
         findings
             .warning(format!("{name} has no running task, so the migration does not wait for it to start"));
     }
@@ -371,8 +380,8 @@ fn check_job(snapshot: &Snapshot, member: &Member, findings: &mut Findings) {
         findings.problem(format!("job {name} has not finished: wait for it, or remove it"));
     } else {
         findings.warning(format!(
-            "job {name} has finished and is not created in {}, where it would run again: deploy it when \
-             you need it",
+            "job {name} has finished, and gets the constraint {NO_NODE} in {} so that it does not run \
+             again: to run it, deploy its stack or use `service update --constraint-rm {NO_NODE} {name}`",
             snapshot.target.side
         ));
     }

@@ -16,8 +16,9 @@ use serde_json::{Value, json};
 use shoal_core::labels::MIGRATE_RUN;
 
 use super::apply::{Run, service_path, update};
+use super::network_cleanup;
 use super::plan::{Plan, differs};
-use super::state::{Cluster, id, is_running, may_run, name};
+use super::state::{Cluster, Side, id, is_running, may_run, name};
 use crate::client::{Client, ClientError, encode, filters};
 use crate::commands::up::{engine, image};
 use crate::error::{CliError, Outcome};
@@ -64,9 +65,13 @@ pub(super) fn is_reader(service: &Value) -> bool {
 }
 
 /// Removes the temporary services that killed runs have left behind, once their tasks have ended.
-pub(super) async fn remove_leftovers(client: &Client, cluster: &Cluster) {
+pub(super) async fn remove_leftovers(run: &Run, cluster: &Cluster) {
+    let client = run.clusters.client(cluster.side);
     for service in cluster.services.iter().filter(|service| is_reader(service)) {
-        if cluster.tasks_of(service).next().is_some() && !cluster.tasks_of(service).any(may_run) {
+        // A concurrent run may still need this one. It is deleted when its networks move.
+        let is_needed = run.clusters.to == Side::Shoal && network_cleanup::networks(service).next().is_some();
+        if !is_needed && cluster.tasks_of(service).next().is_some() && !cluster.tasks_of(service).any(may_run)
+        {
             let _ = client.delete(&service_path(id(service))).await;
             remove_image(client, text(service, "/Spec/TaskTemplate/ContainerSpec/Labels/image")).await;
         }

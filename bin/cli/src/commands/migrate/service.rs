@@ -11,7 +11,7 @@ use shoal_core::model::{
 use shoal_core::storage::Storage;
 
 use super::plan::Findings;
-use super::standby::{CONSTRAINTS, Definition, Facts, NETWORKS, is_standby, take};
+use super::standby::{CONSTRAINTS, Definition, Facts, NETWORKS, NO_NODE, is_standby, is_unschedulable, take};
 use super::state::{
     Cluster, PREDEFINED_NETWORKS, Side, Snapshot, hostname, id, is_active, is_running, may_run, name,
 };
@@ -27,13 +27,16 @@ const SWARM_POOL: &str = "10.0.0.0/8";
 /// The network option in which Swarm stores the VXLAN IDs that it has allocated.
 const VXLAN_IDS: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
+/// The network create requests that the target's standby services have recorded, by name.
+type Recorded = BTreeMap<String, Value>;
+
 /// Returns the definition of a service of the source cluster, or `None` if its standby label is
 /// damaged.
-pub(super) fn define(snapshot: &Snapshot, service: &Value) -> Option<Definition> {
+pub(super) fn define(snapshot: &Snapshot, service: &Value, recorded: &Recorded) -> Option<Definition> {
     let mut definition = if is_standby(&service["Spec"]) {
         Definition::from_standby(&service["Spec"])?
     } else {
-        define_active(&snapshot.source, service)
+        define_active(&snapshot.source, service, recorded)
     };
     let labels = object(&mut definition.spec, "Labels");
     labels.remove(MIGRATE_RUN.key);
@@ -63,7 +66,7 @@ pub(super) fn only<T: PartialEq>(mut items: impl Iterator<Item = T>) -> Option<T
     items.next().filter(|first| items.all(|item| item == *first))
 }
 
-fn define_active(cluster: &Cluster, service: &Value) -> Definition {
+fn define_active(cluster: &Cluster, service: &Value, recorded: &Recorded) -> Definition {
     let (mut spec, mut facts) = (service["Spec"].clone(), Facts::default());
     let deprecated = take(&mut spec, "Networks").unwrap_or_default();
     edit_list(&mut spec, NETWORKS, |attachments| {
@@ -75,7 +78,7 @@ fn define_active(cluster: &Cluster, service: &Value) -> Definition {
             let name = text(network, "/Name");
             put(attachment, "Target", name);
             if !PREDEFINED_NETWORKS.contains(&name) {
-                facts.networks.insert(name.to_owned(), network_request(cluster, network));
+                facts.networks.insert(name.to_owned(), network_request(cluster, network, recorded.get(name)));
             }
         }
     });
@@ -129,7 +132,7 @@ pub(super) fn ingress_port(port: &Value) -> Option<String> {
 }
 
 /// Builds the request that creates an equivalent network.
-fn network_request(cluster: &Cluster, network: &Value) -> Value {
+fn network_request(cluster: &Cluster, network: &Value, recorded: Option<&Value>) -> Value {
     let mut request = json!({});
     for field in ["Name", "Driver", "Scope", "Internal", "Attachable", "EnableIPv6", "Labels", "Options"] {
         if !network[field].is_null() {
@@ -144,31 +147,48 @@ fn network_request(cluster: &Cluster, network: &Value) -> Value {
         return request;
     }
     let mut ipam = network["IPAM"].clone();
-    edit_list(&mut ipam, "Config", |pools| pools.retain(|pool| !is_allocated(cluster, network, pool)));
+    edit_list(&mut ipam, "Config", |pools| {
+        pools.retain(|pool| !is_allocated(cluster, network, pool, recorded))
+    });
     put(&mut request, "IPAM", ipam);
     request
 }
 
 /// Returns whether the cluster chose a subnet, rather than the user. Such a subnet is not kept:
 /// Swarm's may overlap a network that the hosts use, and Shoal would route it on every host.
-fn is_allocated(cluster: &Cluster, network: &Value, pool: &Value) -> bool {
-    let parse = |text: &str| Some(Pool::new(text.parse().ok()?, None).ok()?.subnet);
-    let Some(subnet) = parse(text(pool, "/Subnet")) else { return false };
+fn is_allocated(cluster: &Cluster, network: &Value, pool: &Value, recorded: Option<&Value>) -> bool {
+    let Some(Pool { subnet, .. }) = parse_pool(text(pool, "/Subnet")) else { return false };
     let mut ranges: Vec<&str> =
         items(&cluster.settings["DefaultAddrPool"]).iter().filter_map(Value::as_str).collect();
     if ranges.is_empty() {
         ranges.push(SWARM_POOL);
     }
-    // Swarm shows the subnets that the user asked for only in the attachments of tasks.
-    let mut attachments = cluster.tasks.iter().flat_map(|task| items(&task["NetworksAttachments"]));
-    let is_requested = cluster.side == Side::Swarm
-        && attachments.any(|it| {
-            let requested = items(&it["Network"]["Spec"]["IPAMOptions"]["Configs"]);
-            it["Network"]["ID"] == network["Id"] && requested.iter().any(|it| it["Subnet"] == pool["Subnet"])
-        });
+    let lists = |pools: &Value| items(pools).iter().any(|it| it["Subnet"] == pool["Subnet"]);
+    let is_requested = match cluster.side {
+        // Swarm shows the subnets that the user asked for only in the attachments of tasks.
+        Side::Swarm => cluster.tasks.iter().flat_map(|task| items(&task["NetworksAttachments"])).any(|it| {
+            it["Network"]["ID"] == network["Id"] && lists(&it["Network"]["Spec"]["IPAMOptions"]["Configs"])
+        }),
+        // Shoal does not store who chose a subnet. Only an earlier migration shows that the user did not.
+        Side::Shoal => recorded.is_none_or(|request| lists(&request["IPAM"]["Config"])),
+    };
     !is_requested
         && number(&cluster.settings, "/SubnetSize").is_none_or(|size| size == u64::from(subnet.prefix_len()))
-        && ranges.into_iter().filter_map(parse).any(|range| range.contains(&subnet))
+        && ranges.into_iter().filter_map(parse_pool).any(|range| range.subnet.contains(&subnet))
+}
+
+fn parse_pool(subnet: &str) -> Option<Pool> {
+    Pool::new(subnet.parse().ok()?, None).ok()
+}
+
+/// Returns whether two networks or create requests have addresses in common.
+pub(super) fn overlap(one: &Value, other: &Value) -> bool {
+    let subnets = |network: &Value| -> Vec<_> {
+        let pools = items(&network["IPAM"]["Config"]).iter();
+        pools.filter_map(|pool| Some(parse_pool(text(pool, "/Subnet"))?.subnet)).collect()
+    };
+    let others = subnets(other);
+    subnets(one).iter().any(|one| others.iter().any(|other| one.contains(other) || other.contains(one)))
 }
 
 pub(super) fn image(spec: &Value) -> &str {
@@ -286,6 +306,10 @@ pub(super) fn translate(snapshot: &Snapshot, definition: &Definition, findings: 
             }
         }
     });
+    // Every write to a job starts a new run.
+    if is_job(spec) && !is_unschedulable(&spec["TaskTemplate"]) {
+        edit_list(spec, CONSTRAINTS, |list| list.push(NO_NODE.into()));
+    }
     let homes: BTreeSet<&String> = definition.facts.volumes.values().collect();
     match (target.side, homes.first(), homes.len()) {
         (Side::Swarm, Some(host), 1) => {

@@ -20,7 +20,7 @@ const REPLICAS: &str = "Mode/Replicated/Replicas";
 const FIELDS: [&str; 4] = [CONSTRAINTS, NETWORKS, REPLICAS, "EndpointSpec"];
 /// No node has this ID. Unlike zero replicas, a constraint also stops global services and jobs, and
 /// it survives `service scale`.
-const NO_NODE: &str = "node.id==migrated";
+pub(super) const NO_NODE: &str = "node.id==migrated";
 
 /// Everything that is needed to start a service, including facts that are lost when it stops.
 #[derive(Debug, Clone, Default, PartialEq)]

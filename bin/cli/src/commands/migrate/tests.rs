@@ -157,6 +157,52 @@ fn only_subnets_that_the_user_chose_are_kept() {
 }
 
 #[test]
+fn subnet_returns_to_swarm_unless_shoal_is_known_to_have_chosen_it() {
+    let back = |recorded: Option<Value>| {
+        let mut snapshot = snapshot(Side::Swarm);
+        snapshot.source.settings = json!({"DefaultAddrPool": ["10.128.0.0/9"], "SubnetSize": 20});
+        add_network(&mut snapshot.source, "back", "10.200.0.0/20");
+        deploy(&mut snapshot.source, spec("shop_web", &[network("id-back")]));
+        if let Some(pools) = recorded {
+            let mut definition = Definition { spec: spec("shop_web", &[]), ..Definition::default() };
+            definition.facts.networks.insert("back".into(), json!({"IPAM": {"Config": pools}}));
+            snapshot.target.services.push(json!({"ID": "s", "Spec": definition.standby("run")}));
+        }
+        snapshot
+    };
+    let is_kept =
+        |recorded| translated(&back(recorded)).facts.networks["back"]["IPAM"]["Config"][0].is_object();
+    assert!(is_kept(None) && is_kept(Some(json!([{"Subnet": "10.200.0.0/20"}]))));
+    assert!(!is_kept(Some(Value::Null)));
+
+    let mut overlapping = back(None);
+    add_network(&mut overlapping.target, "other", "10.200.1.0/24");
+    assert_problem(&overlapping, "overlaps network other");
+}
+
+#[test]
+fn local_network_of_the_same_name_is_an_incompatibility() {
+    let mut snapshot = snapshot(Side::Shoal);
+    add_network(&mut snapshot.source, "back", "10.0.1.0/24");
+    deploy(&mut snapshot.source, spec("shop_web", &[network("id-back")]));
+    snapshot.engines[0].local_networks.push("back".into());
+    assert_problem(&snapshot, "host h1 has a local network named back");
+}
+
+#[test]
+fn finished_job_moves_there_and_back_without_running() {
+    let original = spec("shop_init", &[("Mode", json!({"ReplicatedJob": {}}))]);
+    let mut job = original.clone();
+    for to in [Side::Shoal, Side::Swarm] {
+        let mut snapshot = snapshot(to);
+        snapshot.source.services.push(json!({"ID": "job", "Spec": job}));
+        job = released(&translated(&snapshot).active("run"));
+        assert_eq!(job["TaskTemplate"]["Placement"]["Constraints"], json!(["node.id==migrated"]));
+        assert_eq!(job["Labels"], original["Labels"]);
+    }
+}
+
+#[test]
 fn volume_is_pinned_to_the_host_of_its_task_despite_stale_pins() {
     let mut snapshot = snapshot(Side::Shoal);
     deploy(&mut snapshot.source, spec("shop_db", &[volume("data")]));
