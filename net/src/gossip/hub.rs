@@ -2,6 +2,10 @@
 //!
 //! A message is sent as a datagram if it fits, and on its own stream otherwise. Sending never
 //! blocks on a dial.
+//!
+//! Calls such as probes use the same protocol, but the caller does not read gossip from their
+//! connections. An accepted connection is therefore used for sending only after the peer has sent
+//! gossip on it.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -14,6 +18,7 @@ use bytes::Bytes;
 use shoal_core::model::NodeId;
 use shoal_wire::Protocol;
 use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::time::Instant;
 
 use super::message::MESSAGE_BYTES_MAX;
@@ -21,7 +26,7 @@ use crate::host::addresses::canonical;
 use crate::limits::RateLimiter;
 use crate::transport::Connection;
 use crate::transport::endpoint::{Endpoint, EndpointState, Peer};
-use crate::transport::server::identity_of;
+use crate::transport::server::{close, identity_of};
 use crate::transport::stats::count;
 
 /// Maximum number of messages queued during a dial. The oldest are dropped, as newer gossip
@@ -74,9 +79,10 @@ impl EndpointState {
             return;
         };
         let inbox = self.inbox.lock().clone();
-        if let Some(inbox) = inbox {
-            // If the queue is full, the peer's messages are lost, which gossip tolerates.
-            let _ = inbox.try_send(Inbound { connection: quic, from: identity.node_id, addr });
+        let inbound = Inbound { connection: quic, from: identity.node_id, addr };
+        if let Some(Err(TrySendError::Full(_))) = inbox.map(|inbox| inbox.try_send(inbound)) {
+            // The peer would otherwise keep sending on a connection that is never read.
+            connection.close(close::STALE, "reconnect required");
         }
     }
 }
@@ -92,7 +98,7 @@ impl Hub {
         endpoint.0.scope.spawn(async move {
             while let Some(Inbound { connection, from, addr }) = accepted.recv().await {
                 let Some(hub) = weak.upgrade() else { return };
-                hub.adopt(connection, from, addr);
+                hub.spawn_reader(connection, from, addr);
             }
         });
         (hub, queue)
@@ -102,8 +108,8 @@ impl Hub {
         self.links.lock()
     }
 
-    /// Registers a connection for sending and reads from it until it closes.
-    fn adopt(self: &Arc<Self>, connection: quinn::Connection, from: NodeId, addr: SocketAddr) {
+    /// Sends the waiting and future messages for `addr` on `connection`.
+    fn link(&self, connection: &quinn::Connection, addr: SocketAddr) {
         let waiting = {
             let mut links = self.links();
             let link = links.entry(addr).or_default();
@@ -112,8 +118,12 @@ impl Hub {
             std::mem::take(&mut link.waiting)
         };
         for message in waiting {
-            self.push(&connection, message);
+            self.push(connection, message);
         }
+    }
+
+    /// Reads from a connection until it closes.
+    fn spawn_reader(self: &Arc<Self>, connection: quinn::Connection, from: NodeId, addr: SocketAddr) {
         let hub = self.clone();
         self.inner.scope.spawn(async move {
             hub.read(&connection, from, addr).await;
@@ -133,12 +143,14 @@ impl Hub {
         loop {
             tokio::select! {
                 biased;
-                datagram = connection.read_datagram() => match datagram {
-                    Ok(bytes) => self.deliver(ReceivedMessage { from, addr, bytes }),
-                    Err(_) => return,
-                },
+                datagram = connection.read_datagram() => {
+                    let Ok(bytes) = datagram else { return };
+                    self.link(connection, addr);
+                    self.deliver(ReceivedMessage { from, addr, bytes });
+                }
                 stream = connection.accept_uni() => {
                     let Ok(mut stream) = stream else { return };
+                    self.link(connection, addr);
                     let Ok(permit) = streams.clone().try_acquire_owned() else { continue };
                     let hub = self.clone();
                     self.inner.scope.spawn(async move {
@@ -208,7 +220,10 @@ impl Hub {
     async fn dial(self: &Arc<Self>, to: SocketAddr) {
         match self.inner.connection(&Peer { node_id: None, addr: to }, Protocol::Gossip).await {
             Ok(connection) => match (connection.quic(), identity_of(&*connection)) {
-                (Some(quic), Some(identity)) => self.adopt(quic.clone(), identity.node_id, to),
+                (Some(quic), Some(identity)) => {
+                    self.link(quic, to);
+                    self.spawn_reader(quic.clone(), identity.node_id, to);
+                }
                 _ => drop(self.links().remove(&to)),
             },
             Err(error) => {

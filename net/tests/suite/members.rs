@@ -4,12 +4,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{ClusterId, Role};
+use shoal_core::model::{ClusterId, NodeId, Role};
 use shoal_core::time_scale::TimeScale;
-use shoal_net::Endpoint;
 use shoal_net::gossip::{GossipConfig, Membership};
+use shoal_net::{Endpoint, Peer};
+use shoal_wire::Kind;
 
-use crate::support::{CLUSTER, DAY, NOW, TestNetwork, World};
+use crate::support::{CLUSTER, DAY, NOW, TestNetwork, WAIT, World};
 
 pub(super) struct Member {
     pub(super) endpoint: Endpoint,
@@ -100,6 +101,18 @@ pub async fn gossip_spreads_joins_role_changes_and_failures(test_net: Arc<dyn Te
     );
     let (one, other) = (nodes[0].membership.view(), nodes[0].membership.view());
     assert!(Arc::ptr_eq(&one, &other), "an unchanged view should return the same slice");
+}
+
+/// A probe opens a second connection with the gossip protocol, from which the caller reads no gossip.
+pub async fn gossip_continues_after_a_probe(test_net: Arc<dyn TestNetwork>) {
+    let world = World::new(&test_net);
+    let one = member(&world, 1, 1, &[], CLUSTER).await;
+    let two = member(&world, 2, 1, &[one.addr], CLUSTER).await;
+    until("both are alive", || one.alive() == [1, 2] && two.alive() == [1, 2]).await;
+    let to = Peer { node_id: Some(NodeId::from_u128(2)), addr: two.addr };
+    one.endpoint.call(&to, Kind::Probe, Vec::new(), WAIT).await.unwrap();
+    two.membership.renewed(world.credentials(2, Role::Manager));
+    until("the caller learns the new role", || one.role_of(2) == Some(Role::Manager)).await;
 }
 
 pub async fn restarted_member_rejoins_with_new_incarnation(test_net: Arc<dyn TestNetwork>) {

@@ -52,6 +52,7 @@ macro_rules! cases {
                 dead_peer_is_detected;
             members:
                 gossip_spreads_joins_role_changes_and_failures,
+                gossip_continues_after_a_probe,
                 restarted_member_rejoins_with_new_incarnation,
                 member_of_another_cluster_is_ignored
         }
