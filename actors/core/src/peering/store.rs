@@ -161,9 +161,7 @@ impl Peers {
     /// # Errors
     /// Returns the reason that the write must not be proposed.
     pub fn check(&self, write: &PeerWrite, datacenter: &str, at: Timestamp) -> Result<(), PeeringError> {
-        let mut after = self.clone();
-        after.apply(write.clone(), at)?;
-        after.check_own_name(datacenter)
+        self.clone().apply(write.clone(), datacenter, at)
     }
 
     /// Checks that this cluster can be named `datacenter`. Requests for a peer with the same name
@@ -176,9 +174,20 @@ impl Peers {
         if is_taken { Err(PeeringError::SameName(datacenter.to_owned())) } else { Ok(()) }
     }
 
-    /// Applies a write. After an error, the caller must discard `self`.
-    pub(crate) fn apply(&mut self, write: PeerWrite, at: Timestamp) -> Result<(), PeeringError> {
+    /// Applies a write in the cluster named `datacenter`. After an error, the caller must discard
+    /// `self`.
+    pub(crate) fn apply(
+        &mut self,
+        write: PeerWrite,
+        datacenter: &str,
+        at: Timestamp,
+    ) -> Result<(), PeeringError> {
         match write {
+            PeerWrite::Invite(Invitation { name, .. }) | PeerWrite::Add { name, .. }
+                if name == datacenter =>
+            {
+                Err(PeeringError::SameName(name))
+            }
             PeerWrite::Invite(invitation) => self.invite(invitation, at),
             PeerWrite::Redeem { name, digest, profile } => {
                 let invitation = self.invitation(&digest, at).ok_or(PeeringError::InvalidToken)?;

@@ -10,8 +10,10 @@ use crate::auth::{Denied, Grants};
 use crate::catalog::*;
 use crate::discovery::{Body, Consistency, Mutation, Operation, Query, RequestError, Response};
 use crate::kv::{Entry, KvError, Op, SessionId, Value, Verb};
+use crate::labels::DATACENTER;
 use crate::model::{
-    ClusterId, ManagerStatus, Network, NetworkId, NetworkSpec, NodeId, Pool, Secret, TaskId, Timestamp,
+    Cluster, ClusterId, ManagerStatus, Network, NetworkId, NetworkSpec, NodeId, Pool, Secret, TaskId,
+    Timestamp,
 };
 use crate::root_rotation::tests::{change, state_of};
 use crate::store::{ApplyError, Command, State, Write};
@@ -141,6 +143,23 @@ fn peer_cannot_have_the_name_of_this_cluster() {
         assert_eq!(state.peers().check(&change, "east", Timestamp(0)), Ok(()));
         write(&mut state, change).unwrap();
         assert_eq!(state.peers().check_own_name("west"), clash);
+    }
+}
+
+#[test]
+fn second_of_a_concurrent_rename_and_peering_is_rejected() {
+    let mut cluster = Cluster::clone(state_of(1).cluster().unwrap());
+    cluster.spec.labels.insert(DATACENTER.key.into(), "west".into());
+    let rename = Write::Cluster(Box::new(cluster));
+    let add = PeerWrite::Add { name: "west".into(), profile: profile(7, 1, 1), exports: None };
+    for peering in [invite("west", 1, None), add].map(|it| Write::Peer(Box::new(it))) {
+        for (first, second) in [(&rename, &peering), (&peering, &rename)] {
+            let mut state = state_of(1);
+            apply(&mut state, first.clone());
+            let result = apply_at(&mut state, vec![second.clone()], Timestamp(0));
+            assert_eq!(result, Err(PeeringError::SameName("west".into()).into()));
+            assert_eq!(state.peers().check_own_name(datacenter(&state)), Ok(()));
+        }
     }
 }
 

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::addresses::vips_of;
 use super::{Command, Event, EventKind, Expect, ObjectId, State, Write};
 use crate::auth::TokenError;
-use crate::catalog::CatalogError;
+use crate::catalog::{CatalogError, datacenter};
 use crate::injected_bugs::{Bug, is_injected};
 use crate::kv::{KvError, Results};
 use crate::model::{
@@ -265,13 +265,21 @@ impl Applying<'_> {
                         EventKind::Created
                     }
                 };
+                let old_name = datacenter(self.state).to_owned();
                 self.state.cluster = Some(Arc::new(*cluster));
+                let name = datacenter(self.state);
+                if name != old_name {
+                    self.state.peers.check_own_name(name)?;
+                }
                 self.event(ObjectId::Cluster, kind);
                 Ok(())
             }
             Write::Backup(write) => self.backup(*write),
             Write::Token(write) => Ok(self.state.tokens.apply(write)?),
-            Write::Peer(write) => Ok(self.state.peers.apply(*write, self.at)?),
+            Write::Peer(write) => {
+                let name = datacenter(self.state).to_owned();
+                Ok(self.state.peers.apply(*write, &name, self.at)?)
+            }
             Write::NodeCreate(node) => self.node_create(*node),
             Write::NodeSpec(id, spec) => {
                 if spec.availability != Availability::Drain {
@@ -478,6 +486,9 @@ impl Applying<'_> {
             }
             Write::RootKeyExposed => {
                 self.state.root_key_exposed.get_or_insert(self.at);
+                if self.state.backup_key.is_some() {
+                    self.state.backup_key_exposed.get_or_insert(self.at);
+                }
                 Ok(())
             }
         }
