@@ -19,6 +19,7 @@ mod workload;
 mod write;
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 pub(crate) use derive::{after_command, derive_all};
 pub use indexes::{CatalogTopic, changes};
@@ -33,7 +34,7 @@ pub use store::{Catalog, CatalogRecord};
 pub use validate::{OUTPUT_BYTES_MAX, is_datacenter_name};
 pub use write::{CatalogError, CatalogWrite};
 
-use crate::labels::{CONSUL_API, DATACENTER};
+use crate::labels::{CONSUL_API, DATACENTER, FAILOVER};
 use crate::store::State;
 
 /// ID of the check that every member has. It is critical while the node is down.
@@ -64,6 +65,15 @@ pub(crate) fn stores_managed(state: &State) -> bool {
 pub fn datacenter(state: &State) -> &str {
     let name = state.cluster().and_then(|cluster| cluster.spec.labels.get(DATACENTER.key));
     name.map(String::as_str).filter(|name| is_datacenter_name(name)).unwrap_or(DATACENTER.default_text())
+}
+
+/// Returns the failover datacenters in the labels of services, by lowercase service name.
+pub(crate) fn failover_labels(state: &State) -> BTreeMap<String, Vec<String>> {
+    let lists = state.services().filter_map(|service| {
+        let list = FAILOVER.stored(&service.spec.labels)?;
+        Some((service.spec.name.to_ascii_lowercase(), list))
+    });
+    lists.collect()
 }
 
 /// Returns the catalog with its managed instances. While the Consul API is off and the cluster has

@@ -1,6 +1,7 @@
 //! Evaluates queries against the state, and plans the creation and removal of sessions.
 
-use std::collections::BTreeSet;
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -10,7 +11,6 @@ use super::{Body, Query, RequestError, filter_remote};
 use crate::auth::{Access, Caller, Denied};
 use crate::catalog::{self, CatalogNode, Check, Health, Instance, ServiceEntry};
 use crate::kv::{self, Entry, KvWrite, Op, Session, SessionId, SessionSpec, Verb};
-use crate::labels::FAILOVER;
 use crate::model::{Node, NodeId};
 use crate::peering::{self, Import, Imports};
 use crate::store::State;
@@ -120,10 +120,13 @@ fn service_with_failover(
 ) -> Result<QueryResult, RequestError> {
     let local = evaluate(sources, caller, &Query::Service(name.to_owned()))?;
     // A peer has no node, and must not receive the instances of a third datacenter.
-    if caller.node.is_none() || matches!(&*local.body, Body::Service(entries) if passes(entries)) {
+    if caller.node.is_none()
+        || sources.imports.is_empty()
+        || matches!(&*local.body, Body::Service(entries) if passes(entries))
+    {
         return Ok(local);
     }
-    let datacenters = failover_of(sources.state, name);
+    let datacenters = Failovers::new(sources.state).of(name);
     let Some((datacenter, entries)) = peering::failover(sources.imports, &datacenters, name) else {
         return Ok(local);
     };
@@ -145,25 +148,31 @@ pub fn affected_failovers(state: &State, peer: &str, old: &Import, new: &Import)
     let changed = old.diff(&new).map(|item| match item {
         DiffItem::Add(name, _) | DiffItem::Remove(name, _) | DiffItem::Update { new: (name, _), .. } => name,
     });
-    let has_peer = |datacenters: &[String]| datacenters.iter().any(|it| it == peer);
-    // The names of imports are in lowercase, and those of services may not be.
-    let specs = state.services().map(|service| &service.spec);
-    let labeled = specs.filter(|spec| FAILOVER.stored(&spec.labels).is_some_and(|list| has_peer(&list)));
-    let labeled: BTreeSet<_> = labeled.map(|spec| spec.name.to_ascii_lowercase()).collect();
+    let failovers = Failovers::new(state);
     let is_affected = |name: &&String| {
-        let entries = state.catalog().entries(name);
-        !passes(&entries)
-            && (labeled.contains(*name) || entries.iter().any(|it| has_peer(&it.instance.failover)))
+        !passes(&state.catalog().entries(name)) && failovers.of(name).iter().any(|it| it == peer)
     };
     changed.filter(is_affected).cloned().collect()
 }
 
-/// Returns the failover datacenters of a service. A service without tasks has only its label.
-fn failover_of(state: &State, name: &str) -> Vec<String> {
-    let entries = state.catalog().entries(name);
-    let of_instance = entries.iter().map(|entry| &entry.instance.failover).find(|list| !list.is_empty());
-    let of_service = || FAILOVER.stored(&state.service_named(name)?.spec.labels);
-    of_instance.cloned().or_else(of_service).unwrap_or_default()
+/// Looks up the failover datacenters of services. The labels of all services are read at most once.
+struct Failovers<'a> {
+    state: &'a State,
+    labels: OnceCell<BTreeMap<String, Vec<String>>>,
+}
+
+impl<'a> Failovers<'a> {
+    fn new(state: &'a State) -> Self {
+        Self { state, labels: OnceCell::new() }
+    }
+
+    /// Ignores the case of `name`. A service without tasks has only its label.
+    fn of(&self, name: &str) -> Vec<String> {
+        let entries = self.state.catalog().entries(name);
+        let of_instance = entries.iter().map(|entry| &entry.instance.failover).find(|list| !list.is_empty());
+        let labels = || self.labels.get_or_init(|| catalog::failover_labels(self.state));
+        of_instance.or_else(|| labels().get(&name.to_ascii_lowercase())).cloned().unwrap_or_default()
+    }
 }
 
 /// Estimates the size of the values that a transaction reads from this state, in bytes.

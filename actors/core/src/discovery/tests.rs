@@ -113,7 +113,8 @@ fn other_datacenter_needs_the_local_grant_too() {
 
 #[test]
 fn service_without_instances_fails_over_to_the_first_live_peer() {
-    let mut service = crate::store::tests::service(1, "web");
+    // The catalog ignores the case of names.
+    let mut service = crate::store::tests::service(1, "Web");
     service.spec.labels.insert(FAILOVER.key.into(), "dc2,dc3".into());
     let mut state = State::default();
     apply(&mut state, Write::ServiceCreate(Box::new(service)));

@@ -8,7 +8,7 @@ use imbl::ordmap::DiffItem;
 use super::{GrantedNetwork, InstanceKey, InstanceRecord, Key, Record, View};
 use crate::auth::network_grants;
 use crate::catalog::{self, Catalog, CatalogNode, CatalogTopic, Check, Health, Instance, ServiceEntry};
-use crate::labels::{CONSUL_HOST, FAILOVER};
+use crate::labels::CONSUL_HOST;
 use crate::peering::{Import, Imports};
 use crate::store::State;
 
@@ -120,11 +120,8 @@ fn network_records(state: &State) -> Records {
 }
 
 fn failover_records(state: &State) -> Records {
-    let records = state.services().filter_map(|service| {
-        let list = FAILOVER.stored(&service.spec.labels)?;
-        Some((Key::Failover(service.spec.name.to_ascii_lowercase()), Record::Failover(list)))
-    });
-    records.collect()
+    let lists = catalog::failover_labels(state).into_iter();
+    lists.map(|(name, list)| (Key::Failover(name), Record::Failover(list))).collect()
 }
 
 /// Returns the records of a node, its instances and its checks. `name` is in lowercase.
