@@ -23,5 +23,6 @@ pub use peer_monitor::{PROBE_ROUND, PeerMonitor};
 pub use route_changes::{RouteChange, RoutePatch, Routes};
 pub use route_table::{DirtyRoutes, RouteTable};
 pub use routes::{
-    Balance, Options, Route, RouteNetwork, RouteOwner, is_eligible_for_traffic, receives_traffic,
+    Balance, Options, Route, RouteNetwork, RouteOwner, hostname_warning, is_eligible_for_traffic,
+    receives_traffic,
 };

@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use super::backends::{Backend, Backends};
 use crate::attach::allows_domain_aliases;
 use crate::injected_bugs::{Bug, is_injected};
-use crate::labels::DRAIN;
+use crate::labels::{DOMAIN_ALIASES, DRAIN};
 use crate::model::{
     AttachmentId, NetworkInfo, Node, NodeState, PortConfig, PortMode, RolloutStage, Service, ServiceId,
-    ServiceNetwork, Slot, Task, TaskId, TaskNetwork, TaskState,
+    ServiceNetwork, ServiceSpec, Slot, Task, TaskId, TaskNetwork, TaskState,
 };
 use crate::store::State;
 use crate::task::{Expansion, NodeAttributes};
@@ -177,6 +177,33 @@ pub fn receives_traffic(state: &State, task: &Task, node: &Node) -> bool {
     is_eligible_for_traffic(task, node) && !is_withheld
 }
 
+/// Returns whether a hostname template uses a value that the node reports, which is any of its
+/// attributes except the ID. A worker could choose it to spoof `tasks.db` or a public domain.
+fn is_chosen_by_node(template: &str) -> bool {
+    template.split(".Node").skip(1).any(|field| !field.starts_with(".ID"))
+}
+
+/// Returns a warning if [`Route::for_hostname`] withholds the hostnames of a service's tasks.
+#[must_use]
+pub fn hostname_warning(state: &State, spec: &ServiceSpec) -> Option<String> {
+    let template = &spec.task.container.hostname;
+    let mut literals = template.split("}}").filter_map(|part| part.split("{{").next());
+    let mut hosts = state.nodes().filter_map(|node| node.description.as_ref());
+    let has_dot = literals.any(|text| text.contains('.'))
+        || template.contains(".Hostname") && hosts.any(|host| host.hostname.contains('.'));
+    if !has_dot || !is_chosen_by_node(template) {
+        return None;
+    }
+    let mut networks = spec.task.networks.iter().filter_map(|attachment| state.network(attachment.network));
+    let network = networks.find(|it| it.spec.kind.is_overlay() && !allows_domain_aliases(&it.spec))?;
+    Some(format!(
+        "hostname {template:?} does not resolve in network {} if it contains a dot, because a node \
+         could choose it to override a public domain: use {{{{.Node.ID}}}}, or create the network \
+         with the label {DOMAIN_ALIASES}=allow",
+        network.spec.name
+    ))
+}
+
 impl Route {
     /// Builds a service's route. Returns `None` if it has no ingress ports and no networks.
     #[must_use]
@@ -244,9 +271,7 @@ impl Route {
             "" => default_hostname(task)?.to_owned(),
             _ => expansion.hostname().ok()?,
         };
-        // A worker chooses its own hostname, so a template that includes it could spoof `tasks.db`
-        // or a public domain.
-        let is_restricted = name.contains('.') && task.spec.container.hostname.contains(".Node");
+        let is_restricted = name.contains('.') && is_chosen_by_node(&task.spec.container.hostname);
         let is_published = |membership: &&TaskNetwork| {
             let network = state.network(membership.network.id);
             membership.is_overlay()

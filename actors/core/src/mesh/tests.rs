@@ -398,6 +398,51 @@ fn task_hostname_resolves_while_task_receives_traffic() {
 }
 
 #[test]
+fn dotted_hostname_is_withheld_with_a_warning_only_if_the_node_can_choose_it() {
+    for (template, host, resolves) in [
+        ("{{.Node.ID}}.mongo.internal", "h1.example.com", true),
+        ("{{.Node.Hostname}}", "h1", true),
+        ("{{.Node.Hostname}}", "h1.example.com", false),
+        ("{{.Node.Hostname}}.mongo.internal", "h1", false),
+        ("{{.Node.ID}}.{{.Node.Platform.OS}}", "h1", false),
+    ] {
+        let mut followed = Followed::new();
+        let mut service = service(1, 0);
+        let spec = std::sync::Arc::make_mut(&mut service.spec.task);
+        spec.networks = vec![NetworkAttachment { network: NetworkId::from_u128(5), aliases: Vec::new() }];
+        spec.container.hostname = template.into();
+        let (id, node) = (TaskId::from_u128(7), NodeId::from_u128(1));
+        let new = crate::store::NewTask {
+            id,
+            service: service.id,
+            slot: Slot::Replica(1),
+            desired: TaskState::Running,
+            start_after: None,
+            restarts: 0,
+            attempts: 0,
+            message: String::new(),
+        };
+        let described = NodeDescription { hostname: host.into(), ..NodeDescription::default() };
+        let create = Write::ServiceCreate(Box::new(service.clone()));
+        followed.write(vec![Write::NodeDescription(node, described), create]);
+        let assign = Write::TaskAssign {
+            id,
+            node,
+            ports: Vec::new(),
+            message: String::new(),
+            at: Timestamp::default(),
+        };
+        followed.write(vec![Write::TaskOfService(new), assign]);
+        assert_eq!(Route::for_hostname(&followed.state, id).is_some(), resolves, "{template} on {host}");
+        assert_eq!(
+            hostname_warning(&followed.state, &service.spec).is_none(),
+            resolves,
+            "{template} on {host}"
+        );
+    }
+}
+
+#[test]
 fn drain_is_delayed_only_while_another_task_receives_traffic() {
     let mut followed = Followed::new();
     let mut web = service(1, 80);

@@ -9,6 +9,7 @@ use shoal_core::labels::{
     LABEL_PREFIX, SCALE, ScaleOptions, UPDATE_PROMOTE, URL_LABELS, container_label_warning,
     rollout_label_warning,
 };
+use shoal_core::mesh::hostname_warning;
 use shoal_core::model::{
     RegistryAuth, RollbackCause, Secret, Service, ServiceId, ServiceMode, ServiceSpec, Task, TaskState,
     UpdateState, UpdateStatus,
@@ -158,6 +159,7 @@ pub(crate) async fn create(
             schedule_warning,
             image_warning,
             start_first_warning(&service.spec),
+            hostname_warning(&state, &service.spec),
             container_label_warning(&service.spec),
             rollout_label_warning(&service.spec),
         ],
@@ -324,6 +326,7 @@ pub(crate) async fn update(
             autoscale_range_warning(&spec),
             image_warning,
             start_first_warning(&spec),
+            hostname_warning(&snapshot.state, &spec),
             container_label_warning(&spec),
             rollout_label_warning(&spec),
         ],
