@@ -182,6 +182,14 @@ impl Entry {
         REGISTRY.iter().filter(move |entry| entry.scopes.contains(&scope) && entry.section != INTERNAL)
     }
 
+    /// Returns whether only Shoal sets the label `key`.
+    #[must_use]
+    pub fn is_internal(scope: Scope, key: &str) -> bool {
+        REGISTRY
+            .iter()
+            .any(|entry| entry.section == INTERNAL && entry.scopes.contains(&scope) && entry.matches(key))
+    }
+
     /// Returns the version-gated features that `labels` require in `scope`, in registry order.
     pub(crate) fn features(scope: Scope, labels: &Labels) -> impl Iterator<Item = Feature> {
         let present = Self::settable(scope).filter_map(|entry| Some((entry, labels.get(entry.key)?)));

@@ -35,7 +35,9 @@ pub(super) use ports::port_json;
 #[cfg(any(test, fuzzing))]
 pub(super) use service::service_spec;
 pub(super) use service::{insert_defaults, service_json, service_spec_with_warnings};
-pub(super) use swarm::{address_pools, cluster_info, swarm_json, swarm_spec};
+pub(super) use swarm::{
+    address_pools, cluster_info, ignored_settings, set_data_path_port, swarm_json, swarm_spec,
+};
 pub(super) use task::{SpecCache, desired_state, join_reasons, task_json};
 pub(super) use unlock_key::{backup_key, backup_key_text, unlock_key, unlock_key_text};
 pub(super) use validate::availability;

@@ -1,10 +1,12 @@
 use std::time::Duration;
 
-use shoal_core::labels::validate_cluster;
+use shoal_core::labels::{DATA_PATH_PORT, Entry, LABEL_PREFIX, Labels, Scope, validate_cluster};
 use shoal_core::model::limits::{LABELS_BYTES_MAX, TASK_HISTORY_MAX};
 use shoal_core::model::{AddressPools, Cluster, ClusterSpec, PoolsError};
+use shoal_core::store::State;
 
 use super::ca::RootView;
+use super::network::custom_ingress;
 use super::{count, duration, nanos, non_default, signed, small};
 use crate::clock;
 use crate::decode::reject;
@@ -31,7 +33,7 @@ const SNAPSHOT_INTERVAL_MIN: u64 = 100;
 /// Maximum number of old snapshots to keep.
 const OLD_SNAPSHOTS_MAX: u64 = 100;
 /// Docker's default overlay port, reported for compatibility. Shoal's overlay uses the node port.
-const DATA_PATH_PORT: u32 = 4789;
+const DATA_PATH_PORT_DEFAULT: u32 = 4789;
 /// `SubnetSize` that clients send if the user did not set one.
 const SUBNET_SIZE_DEFAULT: i64 = 24;
 
@@ -45,7 +47,7 @@ pub(crate) fn swarm_spec(json: SwarmSpec, base: &ClusterSpec) -> Result<ClusterS
     if json.name.as_deref().is_some_and(|name| !matches!(name, "" | "default")) {
         return Err(HttpError::field("Spec.Name", "a swarm is always named default: omit this field"));
     }
-    spec.labels = json.labels.unwrap_or_default();
+    spec.labels = labels(json.labels, &base.labels);
     validate_cluster(&spec.labels, &base.labels)?;
     if let Some(limit) = json.orchestration.and_then(|o| o.task_history_retention_limit) {
         spec.task_history_limit =
@@ -71,6 +73,51 @@ pub(crate) fn swarm_spec(json: SwarmSpec, base: &ClusterSpec) -> Result<ClusterS
     }
     small("Spec", &spec, LABELS_BYTES_MAX)?;
     Ok(spec)
+}
+
+/// Returns the cluster's new labels. As in Swarm, they replace the old ones. Those that Shoal sets
+/// always stay, and its settings stay if the client sends no labels at all.
+fn labels(given: Option<Labels>, before: &Labels) -> Labels {
+    let keeps_settings = given.is_none();
+    let stays = |key: &str| {
+        Entry::is_internal(Scope::Cluster, key) || keeps_settings && key.starts_with(LABEL_PREFIX)
+    };
+    let kept = before.iter().filter(|(key, _)| stays(key)).map(|(key, value)| (key.clone(), value.clone()));
+    kept.chain(given.unwrap_or_default()).collect()
+}
+
+/// Validates a data path port like Swarm, and records it in `spec` so that it can be reported.
+///
+/// # Errors
+/// Returns 400 if the port is out of range.
+pub(crate) fn set_data_path_port(spec: &mut ClusterSpec, port: Option<i64>) -> Result<(), HttpError> {
+    let Some(port) = port.filter(|port| *port != 0) else { return Ok(()) };
+    if !(1024..=49151).contains(&port) {
+        let problem = format!("invalid port {port}: expected a number from 1024 to 49151");
+        return Err(HttpError::field("DataPathPort", problem));
+    }
+    spec.labels.insert(DATA_PATH_PORT.key.to_owned(), port.to_string());
+    Ok(())
+}
+
+fn data_path_port(spec: &ClusterSpec) -> u32 {
+    DATA_PATH_PORT.stored(&spec.labels).and_then(|port| port.parse().ok()).unwrap_or(DATA_PATH_PORT_DEFAULT)
+}
+
+/// Returns a warning for each cluster setting without effect. They are for `docker info`, because
+/// the Docker CLI prints no warnings when it creates a swarm or a network.
+pub(crate) fn ignored_settings(state: &State) -> Vec<String> {
+    let port = state.cluster().and_then(|cluster| DATA_PATH_PORT.stored(&cluster.spec.labels)).map(|port| {
+        format!(
+            "data path port {port} has no effect: overlay traffic uses the UDP port of each node's \
+             advertise address, so allow that port in the firewall"
+        )
+    });
+    let ingress = custom_ingress(state).map(|network| {
+        let name = &network.spec.name;
+        format!("the settings of ingress network {name} have no effect: published ports do not use a network")
+    });
+    port.into_iter().chain(ingress).collect()
 }
 
 /// Converts and validates the default address pools for network subnets.
@@ -185,7 +232,7 @@ pub(crate) fn cluster_info(cluster: &Cluster, root: &RootView, autolock: bool) -
         root_rotation_in_progress: Some(root.is_rotating),
         default_addr_pool: Some(pools_json(&cluster.spec.address_pools)),
         subnet_size: Some(cluster.spec.address_pools.size.into()),
-        data_path_port: Some(DATA_PATH_PORT),
+        data_path_port: Some(data_path_port(&cluster.spec)),
     }
 }
 
@@ -201,7 +248,7 @@ pub(crate) fn swarm_json(cluster: &Cluster, root: &RootView, autolock: bool) -> 
         root_rotation_in_progress: root.is_rotating,
         default_addr_pool: pools_json(&cluster.spec.address_pools),
         subnet_size: cluster.spec.address_pools.size.into(),
-        data_path_port: DATA_PATH_PORT,
+        data_path_port: data_path_port(&cluster.spec),
         join_tokens: JoinTokens {
             worker: cluster.tokens.worker.clone(),
             manager: cluster.tokens.manager.clone(),
@@ -219,6 +266,17 @@ mod tests {
         spec.labels.insert("a".into(), "b".into());
         spec.raft.keep_old_snapshots = 3;
         assert_eq!(swarm_spec(spec_json(&spec, 3, true), &ClusterSpec::default()), Ok(spec));
+    }
+
+    #[test]
+    fn update_keeps_internal_labels_and_keeps_settings_unless_labels_are_sent() {
+        let keys = ["a", "shoal.consul-api", "shoal.founded", "shoal.ingress-removed"];
+        let labels = keys.map(|key| (key.to_owned(), "true".to_owned())).into();
+        let base = ClusterSpec { labels, ..ClusterSpec::default() };
+        for (json, kept) in [("{}", 1), (r#"{"Labels":null}"#, 1), (r#"{"Labels":{}}"#, 2)] {
+            let spec = swarm_spec(serde_json::from_str(json).unwrap(), &base).unwrap();
+            assert_eq!(spec.labels.into_keys().collect::<Vec<_>>(), keys[kept..], "{json}");
+        }
     }
 
     #[test]

@@ -11,8 +11,8 @@ use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
 use crate::convert::{
-    RootView, address_pools, availability, reject_custom_ca, root_change, swarm_json, swarm_spec,
-    unlock_key as read_key, unlock_key_text,
+    RootView, address_pools, availability, reject_custom_ca, root_change, set_data_path_port, swarm_json,
+    swarm_spec, unlock_key as read_key, unlock_key_text,
 };
 use crate::decode::decode;
 use crate::error::HttpError;
@@ -35,16 +35,12 @@ pub(crate) async fn inspect(context: &Context) -> Result<HttpResponse, HttpError
 pub(crate) async fn init(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
     let request: InitRequest = decode(bytes, "")?;
     check_data_path(request.data_path_addr.as_deref(), request.advertise_addr.as_deref())?;
-    // Swarm's range. The port has no effect, because overlay traffic uses the cluster's port.
-    if let Some(port) = request.data_path_port.filter(|port| !matches!(port, 0 | 1024..=49151)) {
-        let problem = format!("invalid port {port}: expected a number from 1024 to 49151");
-        return Err(HttpError::field("DataPathPort", problem));
-    }
     let address_pools = address_pools(request.default_addr_pool, request.subnet_size)?;
     let spec = request.spec.unwrap_or_default();
     reject_custom_ca(spec.ca_config.as_ref())?;
     let autolock = request.auto_lock_managers == Some(true) || autolock(&spec) == Some(true);
-    let spec = swarm_spec(spec, &ClusterSpec::default())?;
+    let mut spec = swarm_spec(spec, &ClusterSpec::default())?;
+    set_data_path_port(&mut spec, request.data_path_port)?;
     let options = InitOptions {
         listen: listen(request.listen_addr),
         advertise: advertise(request.advertise_addr),

@@ -10,7 +10,7 @@ use shoal_core::model::{Role, constraint::normalize_arch};
 
 use crate::body::{self, HttpResponse, empty, full};
 use crate::context::Context;
-use crate::convert::{RootView, cluster_info, root_warnings};
+use crate::convert::{RootView, cluster_info, ignored_settings, root_warnings};
 use crate::error::HttpError;
 use crate::route::{API_MAX, API_MIN, ApiVersion};
 use shoal_api_types::{Peer, SwarmInfo};
@@ -145,7 +145,9 @@ pub(crate) async fn info(context: &Context, path: &str) -> Result<HttpResponse, 
         None => fallback_info(context, &local),
     };
     let swarm = swarm_info(context, &local);
-    if let Some(warnings) = &swarm.warnings {
+    let mut warnings = swarm.warnings.clone().unwrap_or_default();
+    warnings.extend(context.api.state().map(|state| ignored_settings(&state)).unwrap_or_default());
+    if !warnings.is_empty() {
         let known = object.entry("Warnings").or_insert(Value::Null);
         let mut all = known.as_array().cloned().unwrap_or_default();
         all.extend(warnings.iter().map(|warning| Value::from(format!("WARNING: {warning}"))));

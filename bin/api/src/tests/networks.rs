@@ -535,10 +535,21 @@ async fn custom_ingress_network_replaces_the_predefined_one() {
     assert_eq!(create(&server, &json!({"Name": "ingress", "Ingress": true})).await.status, 409);
     assert_eq!(server.call("POST", "/networks/prune", "").await.status, 200);
     assert_eq!(names().await, ["edge"]);
+    let info = server.call("GET", "/info", "").await.json();
+    assert!(info["Warnings"].to_string().contains("ingress network edge have no effect"), "{info}");
     let attached = service("web", &json!([{"Target": "edge"}]));
     assert_eq!(server.call("POST", "/services/create", &attached).await.status, 400);
     assert_eq!(server.call("DELETE", "/networks/edge", "").await.status, 204);
     assert!(names().await.is_empty(), "the predefined network must not reappear");
+}
+
+#[tokio::test]
+async fn data_path_port_is_reported_with_a_warning() {
+    let server = Server::start(&Fake::inactive(), None).await;
+    assert_eq!(server.call("POST", "/swarm/init", r#"{"DataPathPort":7777}"#).await.status, 200);
+    let info = server.call("GET", "/info", "").await.json();
+    assert_eq!(info["Swarm"]["Cluster"]["DataPathPort"], 7777);
+    assert!(info["Warnings"].to_string().contains("data path port 7777 has no effect"), "{info}");
 }
 
 #[tokio::test]

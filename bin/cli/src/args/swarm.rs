@@ -182,6 +182,9 @@ pub struct InitArgs {
     /// Prefix length of subnets from the pool [default: 24 with --default-addr-pool, otherwise 20].
     #[arg(long, value_name = "N")]
     pub default_addr_pool_mask_length: Option<u8>,
+    /// Has no effect, because overlay traffic uses the port of --advertise-addr.
+    #[arg(long, value_name = "PORT", hide_short_help = true)]
+    pub data_path_port: Option<u16>,
     /// Cluster settings.
     #[command(flatten)]
     pub settings: SwarmUpdate,

@@ -127,6 +127,12 @@ fn set_label(spec: &mut Value, name: &str, value: &str) {
 
 async fn init(client: &Client, flags: &InitArgs) -> Outcome {
     let id = client.post("/swarm/init", &init_body(flags)).await?;
+    if flags.data_path_port.is_some() {
+        print_status!(
+            "warning: --data-path-port has no effect: overlay traffic uses the UDP port of \
+             --advertise-addr, so allow that port in the firewall"
+        );
+    }
     let id = id.as_str().unwrap_or_default();
     output::print(&format!("Cluster initialized: this node ({id}) is now a manager.\n"));
     show_join(client, TokenRole::Worker).await?;

@@ -234,7 +234,8 @@ async fn verdict(world: &World, request: &str, path: &str, value: &Value) -> Res
         return Ok(format!("warning: {warning}"));
     }
     let wanted: Value = serde_json::from_str(&world.fill(&value.to_string())).unwrap();
-    if found(&shown, path).is_some_and(|shown| *shown == wanted) {
+    // The port is reported back, although it has no effect.
+    if path != "DataPathPort" && found(&shown, path).is_some_and(|shown| *shown == wanted) {
         return Ok("yes".into());
     }
     let explained = EXPLAINED.iter().find(|(to, of, _)| *to == request && path.starts_with(of));
