@@ -9,6 +9,7 @@ use shoal_api_types::{Content, ContentCreated, ContentSpec, Service};
 use shoal_core::labels::ROTATED_BY;
 
 use crate::client::{Client, ClientError, encode, filters};
+use crate::commands::service::warn;
 use crate::compose::STACK_LABEL;
 use crate::error::{CliError, Outcome};
 use crate::objects::{decode, get_list};
@@ -67,7 +68,11 @@ impl Step {
                 }
                 Ok(version.clone())
             }
-            Self::Create(request) => created(request, &request.send(client).await?),
+            Self::Create(request) => {
+                let response = request.send(client).await?;
+                warn(&response);
+                created(request, &response)
+            }
         }
     }
 }

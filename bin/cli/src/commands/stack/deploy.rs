@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 use serde_json::Value;
-use shoal_api_types::{ServiceCreated, ServiceSpec};
+use shoal_api_types::{NetworkCreated, ServiceCreated, ServiceSpec};
 use tokio::sync::{Mutex, watch};
 
 use super::changes::{Changes, Deployed, Versions};
@@ -65,8 +65,11 @@ async fn perform(client: &Client, stack: &str, project: Project, flags: &StackDe
     }
 
     for (network, request) in &changes.networks {
-        request.send(client).await?;
+        let created = decode::<NetworkCreated>(&request.send(client).await?)?;
         output::print(&format!("created network {}", network.name));
+        if !created.warning.is_empty() {
+            print_status!("warning: network {}: {}", network.name, created.warning);
+        }
     }
     let mut versions = Versions::new();
     for (content, step) in &changes.contents {
