@@ -138,7 +138,7 @@ fn convert_resources(spec: &mut Value, name: &str, at: &At<'_>) -> Result<()> {
     let mut fields = at.fields()?;
     let path = format!("TaskTemplate/Resources/{name}");
     object(spec, &path);
-    if let Some(cpus) = fields.take("cpus").filter(|at| at.node.as_text() != Some("")) {
+    if let Some(cpus) = fields.take("cpus").filter(|at| !at.is_empty()) {
         put(spec, &format!("{path}/NanoCPUs"), cpus.read(parse::cpus)?);
     }
     if let Some(memory) = fields.take("memory") {

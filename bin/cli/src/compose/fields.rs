@@ -43,6 +43,17 @@ impl<'a> At<'a> {
         self.node.as_text().ok_or_else(|| self.error("expected a string"))
     }
 
+    /// Returns the text, with an unquoted integer such as `0x50` in decimal notation.
+    pub(crate) fn decimal_text(&self) -> Result<String> {
+        let number = self.plain().and_then(scalar::integer);
+        number.map_or_else(|| self.text().map(str::to_owned), |number| Ok(number.to_string()))
+    }
+
+    /// Returns whether the value is an empty string or map, which the Docker CLI treats as unset.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.node.as_text() == Some("") || matches!(&self.node.data, Data::Map(entries) if entries.is_empty())
+    }
+
     /// Parses the text with `read`, whose error should describe the expected format.
     pub(crate) fn read<T>(&self, read: impl FnOnce(&str) -> Result<T, String>) -> Result<T> {
         read(self.text()?).map_err(|problem| self.error(problem))
@@ -57,7 +68,7 @@ impl<'a> At<'a> {
     }
 
     pub(crate) fn number(&self) -> Result<i64> {
-        if let Some(number) = self.plain().and_then(scalar::integer).and_then(|it| it.try_into().ok()) {
+        if let Some(number) = self.plain().and_then(scalar::whole_number) {
             return Ok(number);
         }
         self.read(|text| text.parse().map_err(|_| format!("invalid value {text:?}: expected an integer")))
@@ -74,7 +85,8 @@ impl<'a> At<'a> {
     }
 
     pub(crate) fn bytes(&self) -> Result<i64> {
-        self.read(parse::bytes)
+        let number = self.plain().and_then(scalar::whole_number).filter(|bytes| *bytes >= 0);
+        number.map_or_else(|| self.read(parse::bytes), Ok)
     }
 
     /// Parses a file mode, which is octal with or without a leading 0.

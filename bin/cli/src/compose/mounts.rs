@@ -84,7 +84,7 @@ fn long_volume(context: &mut Context<'_>, at: &At<'_>) -> Result<Value> {
         fields.take("type").ok_or_else(|| at.error("type is missing: expected bind, volume or tmpfs"))?;
     let target = fields.take("target").ok_or_else(|| at.error("target is missing"))?;
     let mut mount = json!({"Target": target.text()?, "Type": kind.text()?});
-    let source = fields.take("source");
+    let source = fields.take("source").filter(|at| !at.is_empty());
     match (kind.text()?, &source) {
         ("volume" | "", source) => {
             let source = source.as_ref().map(At::text).transpose()?.unwrap_or_default();
@@ -186,37 +186,35 @@ pub(super) fn tmpfs(context: &mut Context<'_>, at: &At<'_>) -> Result<Value> {
     Ok(mount)
 }
 
-fn publish_mode<'a>(at: &At<'a>) -> Result<&'a str> {
-    let mode = at.text()?;
-    let is_known = ["", "host", "ingress"].iter().any(|known| known.eq_ignore_ascii_case(mode));
-    is_known
-        .then_some(mode)
-        .ok_or_else(|| at.error(format!("invalid mode {mode:?}: expected host or ingress")))
+/// Reads a value that Swarm replaces with its default unless it is one of the `known` ones.
+fn one_of<'a>(context: &mut Context<'_>, at: Option<At<'a>>, known: &[&str]) -> &'a str {
+    let read = |at: At<'a>| {
+        let text = at.text()?;
+        let is_known = text.is_empty() || known.iter().any(|known| known.eq_ignore_ascii_case(text));
+        let invalid = || at.error(format!("invalid value {text:?}: expected one of {}", known.join(", ")));
+        is_known.then_some(text).ok_or_else(invalid)
+    };
+    at.and_then(|at| context.tolerate(read(at))).unwrap_or_default()
 }
 
 pub(super) fn port(context: &mut Context<'_>, at: &At<'_>) -> Result<Vec<Value>> {
-    let (address, published, target, options) = match at.node.as_text() {
-        Some(text) => {
-            let (ports, protocol) =
-                text.rsplit_once('/').filter(|(_, it)| !it.contains(':')).unwrap_or((text, ""));
-            let mut parts = ports.rsplitn(3, ':');
-            let [target, published, address] = [(); 3].map(|()| parts.next().unwrap_or_default());
-            (address, published, target, [protocol, ""])
-        }
-        None => {
-            let mut fields = at.fields()?;
-            let _ = (fields.take("name"), fields.take("app_protocol"));
-            let mode = fields.take("mode").and_then(|at| context.tolerate(publish_mode(&at)));
-            let mut take = |key| fields.take(key).map_or(Ok(""), |at| at.text());
-            let parts = (
-                take("host_ip")?,
-                take("published")?,
-                take("target")?,
-                [take("protocol")?, mode.unwrap_or_default()],
-            );
-            fields.finish()?;
-            parts
-        }
+    let (short, long);
+    let (address, published, target, options) = if at.node.as_text().is_some() {
+        short = at.decimal_text()?;
+        let (ports, protocol) =
+            short.rsplit_once('/').filter(|(_, it)| !it.contains(':')).unwrap_or((&short, ""));
+        let mut parts = ports.rsplitn(3, ':');
+        let [target, published, address] = [(); 3].map(|()| parts.next().unwrap_or_default());
+        (address, published, target, [protocol, ""])
+    } else {
+        let mut fields = at.fields()?;
+        let _ = (fields.take("name"), fields.take("app_protocol"));
+        let protocol = one_of(context, fields.take("protocol"), &["tcp", "udp", "sctp"]);
+        let mode = one_of(context, fields.take("mode"), &["host", "ingress"]);
+        let mut take = |key| fields.take(key).map_or(Ok(String::new()), |at| at.decimal_text());
+        long = [take("host_ip")?, take("published")?, take("target")?];
+        fields.finish()?;
+        (long[0].as_str(), long[1].as_str(), long[2].as_str(), [protocol, mode])
     };
     let range = |text: &str| {
         let (first, last) = text.split_once('-').unwrap_or((text, text));
@@ -234,9 +232,14 @@ pub(super) fn port(context: &mut Context<'_>, at: &At<'_>) -> Result<Vec<Value>>
     context.spend(at, count * (PORT_BYTES + address.len()))?;
     let address = address.trim_start_matches('[').trim_end_matches(']');
     // `0.0.0.0` and `::` mean all addresses, which is also the Docker CLI's behavior.
-    let is_bound = !(address.is_empty() || address.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()));
+    let has_address = !(address.is_empty() || address.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()));
+    let is_bound = has_address && published != (0..=0);
     if is_bound {
         context.warn_extension(at);
+    } else if has_address {
+        let problem = "ignoring the host address, as the Docker CLI does: the port is published on all \
+                       addresses unless you specify a published port";
+        context.warn(at, problem);
     }
     let mut common = Vec::new();
     for (name, value) in ["protocol", "mode"].into_iter().zip(options).filter(|(_, value)| !value.is_empty())

@@ -250,7 +250,8 @@ pub(crate) fn project(
     }
     // Several keys can name the same network, which is created once.
     let mut unlisted = used;
-    let networks = networks.into_values().filter(|network| unlisted.remove(&network.name)).collect();
+    let networks: Vec<_> = networks.into_values().filter(|network| unlisted.remove(&network.name)).collect();
+    networks.iter().try_for_each(check_driver)?;
     let granted: BTreeSet<_> =
         services.iter().flat_map(|it| &it.grants).map(|it| (it.kind, &it.key)).collect();
     contents.retain(|it| it.source != ContentSource::External || granted.contains(&(it.kind, &it.key)));
@@ -332,15 +333,7 @@ fn network(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Network>
     let (name, is_external) = identity(context, key, &mut fields)?;
     let mut body = json!({"Name": name, "Driver": "overlay", "Scope": "swarm"});
     edit_map(&mut body, "Labels", &labelled(context, &mut fields)?, &[]);
-    if let Some(driver) = fields.take("driver") {
-        if !is_external && !matches!(driver.text()?, "" | "overlay") {
-            // Services would start, but could not resolve each other. The Docker CLI fails too.
-            return Err(driver.error(format!(
-                "driver {:?} does not span nodes: use overlay, or create the network with \
-                 `shoal network create` and declare it as external",
-                driver.text()?
-            )));
-        }
+    if let Some(driver) = fields.take("driver").filter(|at| !at.is_empty()) {
         put(&mut body, "Driver", driver.text()?);
     }
     if let Some(options) = fields.take("driver_opts") {
@@ -357,7 +350,10 @@ fn network(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Network>
     let _ = fields.take("enable_ipv4");
     if let Some(ipam) = fields.take("ipam") {
         let mut ipam = ipam.fields()?;
-        let _ = (ipam.take("driver"), ipam.take("options"));
+        if let Some(driver) = ipam.take("driver") {
+            put(&mut body, "IPAM/Driver", driver.text()?);
+        }
+        let mut ignored = vec![ipam.take("options")];
         let mut ranges = Vec::new();
         for range in ipam.take("config").map(|at| at.items()).transpose()?.unwrap_or_default() {
             let mut fields = range.fields()?;
@@ -367,15 +363,29 @@ fn network(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Network>
                     put(&mut range, name, at.text()?);
                 }
             }
-            let _ = fields.take("aux_addresses");
+            ignored.push(fields.take("aux_addresses"));
             fields.finish()?;
             ranges.push(range);
         }
         ipam.finish()?;
+        for at in ignored.iter().flatten() {
+            context.warn(at, "this has no effect in a cluster");
+        }
         put(&mut body, "IPAM/Config", ranges);
     }
     fields.finish()?;
     Ok(Network { name, body: (!is_external).then_some(body), location: at.location() })
+}
+
+/// Rejects a used network whose services could not resolve each other. The Docker CLI fails too.
+fn check_driver(network: &Network) -> Result<()> {
+    match network.body.as_ref().and_then(|body| body["Driver"].as_str()) {
+        None | Some("overlay") => Ok(()),
+        Some(driver) => Err(network.location.error(format!(
+            "driver {driver:?} does not span nodes: use overlay, or create the network with \
+             `shoal network create` and declare it as external"
+        ))),
+    }
 }
 
 fn volume(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Volume> {
@@ -386,7 +396,7 @@ fn volume(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Volume> {
     if !is_external {
         edit_map(&mut options, "Labels", &labels, &[]);
     }
-    if let Some(driver) = fields.take("driver").filter(|at| at.node.as_text() != Some("")) {
+    if let Some(driver) = fields.take("driver").filter(|at| !at.is_empty()) {
         put(&mut options, "DriverConfig/Name", driver.text()?);
     }
     if let Some(more) = fields.take("driver_opts") {
@@ -405,7 +415,7 @@ fn content(context: &mut Context<'_>, kind: Kind, key: &str, at: &At<'_>) -> Res
     if let Some(language) = fields.take("template_driver") {
         put(&mut body, "Templating/Name", language.text()?);
     }
-    if let Some(driver) = fields.take("driver") {
+    if let Some(driver) = fields.take("driver").filter(|at| !at.is_empty()) {
         return Err(driver.error("secret drivers are not supported: use file, environment or content"));
     }
     if let Some(options) = fields.take("driver_opts") {

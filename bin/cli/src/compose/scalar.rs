@@ -12,6 +12,16 @@ pub(super) fn integer(text: &str) -> Option<i128> {
     Some(if text.starts_with('-') { -value } else { value })
 }
 
+/// Parses a whole number, which may be written as a float such as `3.0` or `1e3`.
+pub(super) fn whole_number(text: &str) -> Option<i64> {
+    if let Some(value) = integer(text) {
+        return value.try_into().ok();
+    }
+    let value: f64 = without_separators(text)?.parse().ok()?;
+    // A float is printed without an exponent, and without a fraction if it has none.
+    value.to_string().parse().ok()
+}
+
 fn without_separators(text: &str) -> Option<String> {
     text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)).then(|| text.replace('_', ""))
 }

@@ -129,7 +129,7 @@ pub(super) fn service(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Resu
         }
     }
     for key in UNSUPPORTED_KEYS {
-        if let Some(at) = fields.take(key) {
+        if let Some(at) = fields.take(key).filter(|at| !at.is_empty()) {
             return Err(at.error("this is not supported in a cluster"));
         }
     }
@@ -620,13 +620,17 @@ fn networks(context: &mut Context<'_>, key: &str, spec: &mut Value, fields: &mut
         };
         let mut fields = at.fields()?;
         let mut aliases = fields.take("aliases").map(|at| at.texts()).transpose()?.unwrap_or_default();
-        aliases.push(key.to_owned());
+        // The engine's predefined networks have no DNS names.
+        if !matches!(name.as_str(), "host" | "bridge" | "none") {
+            aliases.push(key.to_owned());
+        }
         for key in ["ipv4_address", "ipv6_address", "link_local_ips", "mac_address", "interface_name"] {
             if let Some(at) = fields.take(key) {
                 context.warn(&at, "this has no effect in a cluster");
             }
         }
-        let mut attachment = json!({"Target": name, "Aliases": aliases});
+        let mut attachment = json!({"Target": name});
+        edit_list(&mut attachment, "Aliases", |list| list.extend(aliases.into_iter().map(Value::from)));
         if let Some(options) = fields.take("driver_opts") {
             edit_map(&mut attachment, "DriverOpts", &options.pairs(&mut context.warnings)?, &[]);
         }
@@ -681,7 +685,7 @@ fn granted(context: &mut Context<'_>, kind: Kind, at: Option<At<'_>>) -> Result<
             let mut fields = at.fields()?;
             let source = fields.take("source").ok_or_else(|| at.error("source is missing"))?;
             for (key, name) in [("target", "Name"), ("uid", "UID"), ("gid", "GID")] {
-                if let Some(at) = fields.take(key).filter(|at| at.node.as_text() != Some("")) {
+                if let Some(at) = fields.take(key).filter(|at| !at.is_empty()) {
                     put(&mut file, name, at.text()?);
                 }
             }

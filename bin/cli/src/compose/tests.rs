@@ -222,6 +222,9 @@ fn invalid_yaml_that_docker_accepts_has_the_same_value() {
         ("command: \"a\n    b\nc\"", json!(["a", "b", "c"])),
         ("command: ['a''\n\nb']", json!(["a'\nb"])),
         ("command: [\"é\", \"a\\'b\\\\'\\\"\"]", json!(["é", "a'b\\'\""])),
+        ("command: [\n\ta,\n\t\"b\"\n\t]", json!(["a", "b"])),
+        ("command: [-, a, -]", json!(["-", "a", "-"])),
+        ("user: &k A\n    labels:\n      *k: b\n    command: a", json!(["a"])),
         ("command: !other a", json!(["a"])),
         ("command: a\n---\nother: [", json!(["a"])),
     ] {
@@ -230,6 +233,30 @@ fn invalid_yaml_that_docker_accepts_has_the_same_value() {
     }
     assert!(rejected("a: \"\\q\"").contains("stack.yml:1: while parsing a quoted scalar"));
     assert!(rejected("a:\n  b: \"c\nd: e\n").contains("stack.yml:2: "));
+}
+
+#[test]
+fn other_notations_that_docker_accepts_give_the_same_spec() {
+    let spec = |key: &str| {
+        let text =
+            format!("networks: {{unused: {{driver: bridge}}}}\nservices:\n  a:\n    image: a\n    {key}");
+        read(&[("stack.yml", &text)]).services.remove(0).spec
+    };
+    for (key, usual) in [
+        ("healthcheck: {retries: 3.0}", "healthcheck: {retries: 3}"),
+        ("ports: [0120, {target: 0x51}]", "ports: [80, 81]"),
+        ("ports: ['127.0.0.1::80']", "ports: [80]"),
+        ("ports: [{target: 80, protocol: http}]", "ports: [80]"),
+        ("volumes: [{type: tmpfs, source: '', target: /a}]", "volumes: [{type: tmpfs, target: /a}]"),
+        ("credential_spec: {}", ""),
+        ("user: |\n      é", "user: é"),
+        ("user: |\n      a\n    tty: true", "user: \"a\\n\"\n    tty: true"),
+    ] {
+        assert_eq!(spec(key), spec(usual), "{key}");
+    }
+    let used = "networks: {default: {driver: bridge}}\nservices: {a: {image: a}}";
+    assert!(rejected(used).contains("does not span nodes"));
+    assert!(rejected("x-a:\n  b: [c]\n\td: e\n").contains("stack.yml:3: tabs"));
 }
 
 #[test]

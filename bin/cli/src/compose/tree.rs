@@ -131,9 +131,12 @@ pub(crate) fn parse(
         // If corrections do not help, a bracket or quote is probably unclosed. Report the first
         // error, which is closest to it.
         let first = first_error.get_or_insert_with(|| builder.error(syntax.marker().line(), syntax.info()));
+        let is_in_flow = builder.open.iter().any(|open| open.is_flow);
         *budget = before;
         retries += 1;
-        if retries > RETRIES_MAX || budget.spend(text.len()).is_err() || correct(&mut text, &syntax).is_none()
+        if retries > RETRIES_MAX
+            || budget.spend(text.len()).is_err()
+            || correct(&mut text, &syntax, is_in_flow).is_none()
         {
             return Err(first.clone());
         }
@@ -142,7 +145,7 @@ pub(crate) fn parse(
 
 /// Rewrites the text at `error` to valid YAML that means what the Docker CLI reads. Returns `None`
 /// if the Docker CLI rejects it too. No line is added or removed.
-fn correct(text: &mut String, error: &ScanError) -> Option<()> {
+fn correct(text: &mut String, error: &ScanError, is_in_flow: bool) -> Option<()> {
     let line: usize =
         text.split_inclusive('\n').take(error.marker().line().saturating_sub(1)).map(str::len).sum();
     let column = || Some(line + text[line..].char_indices().nth(error.marker().col())?.0);
@@ -150,6 +153,19 @@ fn correct(text: &mut String, error: &ScanError) -> Option<()> {
         // Leading spaces are insignificant inside `[…]` and `{…}`.
         "invalid indentation" | "invalid indentation in flow construct" => {
             text.insert_str(line, &" ".repeat(EXTRA_INDENT));
+        }
+        "tabs disallowed within this context (block indentation)" if is_in_flow => {
+            text.insert_str(line, &" ".repeat(EXTRA_INDENT));
+        }
+        "plain scalar cannot start with '-' followed by ,[]{}" => {
+            let at = column().filter(|at| text[*at..].starts_with('-'))?;
+            text.replace_range(at..=at, "'-'");
+        }
+        // For the Docker CLI, a colon is not part of the alias in `*name: value`.
+        "while parsing node, found unknown anchor" => {
+            let start = column()?;
+            let name = text[start..].split_whitespace().next()?.strip_suffix(':')?;
+            text.insert(start + name.len(), ' ');
         }
         "comments must be separated from other tokens by whitespace" => {
             let at = column().filter(|at| text[*at..].starts_with('#'))?;
@@ -193,6 +209,8 @@ fn correct_quoted(text: &str) -> Option<(usize, String)> {
 struct Open {
     node: Node,
     anchor: usize,
+    /// Whether it is written in brackets or braces.
+    is_flow: bool,
     /// The key awaiting its value, and whether it is the merge key `<<`.
     key: Option<(String, SourcePosition, bool)>,
     /// Line number of each key seen so far, for reporting duplicates.
@@ -214,6 +232,9 @@ impl Builder<'_> {
     /// Builds the tree of the first document. Returns the syntax error that stopped it, if any.
     fn read(&mut self, text: &str) -> Result<Option<ScanError>> {
         let mut parser = Parser::new_from_str(text);
+        // The end of the text, if its last line has no line break.
+        let last_line = text.rsplit('\n').next().filter(|line| !line.trim().is_empty());
+        let open_end = last_line.map(|line| (text.lines().count(), line.chars().count()));
         while let Some(next) = parser.next_event() {
             match next {
                 Err(error) => return Ok(Some(error)),
@@ -221,7 +242,21 @@ impl Builder<'_> {
                     self.warn(span.start.line(), "ignoring everything after the first YAML document");
                     break;
                 }
-                Ok((event, span)) => self.take(event, span.start.line())?,
+                Ok((mut event, span)) => {
+                    // Unlike the parser, the Docker CLI adds no line break that the file lacks.
+                    if let Event::Scalar(value, ScalarStyle::Literal | ScalarStyle::Folded, ..) = &mut event
+                        && open_end.is_some_and(|end| (span.end.line(), span.end.col()) >= end)
+                        && value.ends_with('\n')
+                    {
+                        value.to_mut().pop();
+                    }
+                    let is_start = matches!(event, Event::SequenceStart(..) | Event::MappingStart(..));
+                    self.take(event, span.start.line())?;
+                    if let Some(open) = self.open.last_mut().filter(|_| is_start) {
+                        // The start of a block collection has no text of its own.
+                        open.is_flow = !span.is_empty();
+                    }
+                }
             }
         }
         Ok(None)
@@ -312,7 +347,14 @@ impl Builder<'_> {
         let mark = self.mark(tag, location.line);
         self.spend(NODE_BYTES, location.line)?;
         let node = Node { location, mark, data };
-        self.open.push(Open { node, anchor, key: None, keys: BTreeMap::new(), merged: Vec::new() });
+        self.open.push(Open {
+            node,
+            anchor,
+            is_flow: false,
+            key: None,
+            keys: BTreeMap::new(),
+            merged: Vec::new(),
+        });
         Ok(())
     }
 
