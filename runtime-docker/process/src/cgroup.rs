@@ -9,6 +9,8 @@ use shoal_core::model::Resources;
 
 const ROOT: &str = "/sys/fs/cgroup";
 const PARENT: &str = "shoal";
+/// The `DelegateSubgroup` of the packaged unit, in which systemd starts the daemon.
+const DAEMON_GROUP: &str = "shoal-daemon";
 /// CFS period for CPU quotas, in microseconds.
 const CPU_PERIOD_US: u64 = 100_000;
 
@@ -22,14 +24,16 @@ pub(crate) fn is_required(limits: &Resources) -> bool {
 pub(crate) fn make(name: &str, limits: &Resources) -> (Vec<PathBuf>, Vec<String>) {
     let root = Path::new(ROOT);
     let unified = root.join("cgroup.controllers").exists();
+    let own_cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let base = delegated(root, &own_cgroups).unwrap_or_else(|| root.to_owned());
     let (mut groups, mut limit_errors) = (Vec::new(), Vec::new());
     for (controller, settings) in settings(limits, unified) {
-        let parent = if unified { root.join(PARENT) } else { root.join(controller).join(PARENT) };
+        let parent = if unified { base.join(PARENT) } else { root.join(controller).join(PARENT) };
         let group = parent.join(name);
         let made = (|| {
             if unified {
                 fs::create_dir_all(&parent)?;
-                fs::write(root.join("cgroup.subtree_control"), format!("+{controller}"))?;
+                fs::write(base.join("cgroup.subtree_control"), format!("+{controller}"))?;
                 fs::write(parent.join("cgroup.subtree_control"), format!("+{controller}"))?;
             }
             fs::create_dir_all(&group)?;
@@ -45,6 +49,19 @@ pub(crate) fn make(name: &str, limits: &Resources) -> (Vec<PathBuf>, Vec<String>
         }
     }
     (groups, limit_errors)
+}
+
+/// Returns the v2 cgroup that systemd has delegated to the daemon's unit, if tasks can have limits
+/// below it.
+///
+/// The kernel enables controllers only for a cgroup without processes, so the daemon must run in a
+/// subgroup. It does not move itself, because systemd before version 254 would then fail to start
+/// the next daemon while tasks are running.
+fn delegated(root: &Path, own_cgroups: &str) -> Option<PathBuf> {
+    let own = Path::new(own_cgroups.lines().find_map(|line| line.strip_prefix("0::/"))?);
+    let unit = root.join(own.parent().filter(|_| own.ends_with(DAEMON_GROUP))?);
+    // Processes that were started before the unit had a subgroup may still be there.
+    fs::read(unit.join("cgroup.procs")).ok()?.is_empty().then_some(unit)
 }
 
 type Settings = (&'static str, Vec<(&'static str, String)>);
@@ -115,5 +132,19 @@ mod tests {
         assert!(text(false).contains("(\"memory.limit_in_bytes\", \"9\")"));
         assert!(text(true).contains("(\"pids.max\", \"4\")"));
         assert!(!is_required(&Resources::default()) && is_required(&limits));
+    }
+
+    #[test]
+    fn delegated_cgroup_is_used_only_if_it_has_no_processes() {
+        let root = tempfile::tempdir().unwrap();
+        let (root, unit) = (root.path(), root.path().join("node.service"));
+        fs::create_dir(&unit).unwrap();
+        fs::write(unit.join("cgroup.procs"), "").unwrap();
+        assert_eq!(delegated(root, "0::/node.service/shoal-daemon\n"), Some(unit.clone()));
+        for own in ["0::/node.service\n", "0::/node.service/other\n", "0::/\n", ""] {
+            assert_eq!(delegated(root, own), None, "{own}");
+        }
+        fs::write(unit.join("cgroup.procs"), "7\n").unwrap();
+        assert_eq!(delegated(root, "0::/node.service/shoal-daemon\n"), None);
     }
 }

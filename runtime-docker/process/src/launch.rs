@@ -24,8 +24,10 @@ const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 /// The exit file is passed as stdin and moved to descriptor 3, so the task's user needs no access
 /// to its path. The shell catches group signals with `trap :` instead of ignoring them, because the
 /// program would inherit an ignored signal. At the end it kills the remaining processes in the
-/// group, as happens when a container exits.
+/// group, as happens when a container exits. It first resets the daemon's protection from the OOM
+/// killer, which the program would inherit too.
 const SHELL: &str = r#"exec 3<&0 </dev/null
+echo 0 2>/dev/null >/proc/self/oom_score_adj
 trap : 1 2 3 10 12 14 15 28 "$1"
 shift
 echo "pid $$" >&3
