@@ -171,7 +171,7 @@ pub fn unchecked(status: Status, reason: &str) -> Vec<Finding> {
     check.report(
         status,
         format!("the node was not checked: {reason}"),
-        "Run `shoal doctor --local` on that node",
+        "Try again in 10 s, or run `shoal doctor --local` on that node",
     );
     limit(check.problems)
 }
