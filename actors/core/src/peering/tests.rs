@@ -168,7 +168,7 @@ fn peers_are_limited() {
     let mut state = state_of(1);
     let mut add = |number: usize| {
         let profile = profile(10 + number as u128, 1, 1);
-        write(&mut state, PeerWrite::Add { name: format!("dc{number}"), profile, exports: None })
+        write(&mut state, PeerWrite::Add { name: format!("peer{number}"), profile, exports: None })
     };
     assert!((0..PEERS_MAX).all(|number| add(number).is_ok()));
     assert_eq!(add(PEERS_MAX), Err(PeeringError::TooMany.into()));
