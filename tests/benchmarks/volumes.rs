@@ -5,7 +5,7 @@
 //!
 //! The container rewrites 1% of the files when it is stopped, so all changes fall into the final
 //! copy. The downtime lasts from the exit of the old container to the start of the new one, by the
-//! engines' timestamps. The peer is what an operator would do: rsync, stop, rsync, flush, start. It
+//! engines' timestamps. The peer is the manual procedure: rsync, stop, rsync, flush, start. It
 //! uses the rsync daemon without encryption, and does not verify the result.
 
 use std::path::Path;

@@ -42,7 +42,7 @@ pub(crate) fn network_name_error(name: &str) -> HttpError {
     ))
 }
 
-/// Checks the name, ports and networks of a new service, or what an update adds to `before`.
+/// Checks the name, ports and networks of a new service, or an update's additions to `before`.
 pub(crate) async fn check_service(
     context: &Context,
     spec: &types::ServiceSpec,

@@ -27,7 +27,7 @@ pub fn firewall_rules(is_ipv6: bool) -> FirewallRules {
     }
 }
 
-/// Returns the MTU of the route to `addr`, including what ICMP has reported. Sends no packet.
+/// Returns the MTU of the route to `addr`, including limits learned from ICMP. Sends no packet.
 #[must_use]
 pub fn route_mtu(addr: SocketAddr) -> Option<u32> {
     let socket = match addr {

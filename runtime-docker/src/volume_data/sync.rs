@@ -21,7 +21,7 @@ use super::record::{Change, Record, SEGMENT_BYTES, put_entry, take};
 use super::tree::Tree;
 use super::walk::{Found, next_extent, read_at, walk};
 
-/// Maximum size of an [`Index`]. Whatever does not fit is sent again in the next pass.
+/// Maximum size of an [`Index`]. Files that do not fit are sent again in the next pass.
 const INDEX_BYTES_MAX: usize = 256 << 20;
 const INDEX_ENTRY_BYTES: usize = 128;
 /// Number of unchanged segments that are read for each [`Record::KeepAlive`].
@@ -70,7 +70,7 @@ struct Sent {
     segments: Box<[u128]>,
 }
 
-/// What the target has after a pass, by the fingerprint of each path.
+/// The target's files after a pass, by the fingerprint of each path.
 #[derive(Default)]
 pub(super) struct Index {
     /// The number of the pass, or 0 if there was none.

@@ -47,7 +47,7 @@ pub enum VolumeCommand {
         /// ID or name of the target node.
         #[arg(add = ArgValueCandidates::new(completion::nodes))]
         node: String,
-        /// Move only what is pinned to this node.
+        /// Move only the copies that are pinned to this node.
         #[arg(long, value_name = "NODE", add = ArgValueCandidates::new(completion::nodes))]
         from: Option<String>,
         /// Options for waiting for the move.

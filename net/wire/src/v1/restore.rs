@@ -8,7 +8,7 @@ use shoal_core::model::{NodeId, TaskId};
 
 use super::ManagerAddr;
 
-/// Asks a node to follow the restored cluster, and to report what it runs.
+/// Asks a node to follow the restored cluster, and to report its tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreNotice {
     /// The first index of the restored cluster.

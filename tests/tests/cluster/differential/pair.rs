@@ -39,7 +39,7 @@ impl Pair {
         Ok((action(&self.swarm).context("in Swarm")?, action(&self.shoal).context("in Shoal")?))
     }
 
-    /// Compares what `read` returns on each side, for a spec that includes `cases`.
+    /// Compares the result of `read` on each side, for a spec that includes `cases`.
     pub(super) fn compare(&self, cases: &[&Case], read: impl Fn(&Side) -> Result<Value>) -> Result<()> {
         let (swarm, shoal) = self.both(read)?;
         let mut allowed = self.cases.allowed_with(cases);

@@ -26,7 +26,7 @@ const SETTLE: Duration = Duration::from_millis(300);
 /// How long a created container is assumed to be starting. One that never starts may be kept in
 /// the task history.
 const START_GRACE: Duration = Duration::from_secs(10);
-/// Interval between reports of what a wait is blocked by.
+/// Interval between progress messages during a wait.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of attempts to update an object whose version keeps changing.
 const UPDATE_ATTEMPTS: u32 = 20;
@@ -41,7 +41,7 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// Polls until `obstacle` returns `None`. Otherwise it describes what is being waited for.
+    /// Polls until `obstacle` returns `None`. Other values are the reason for the wait.
     pub(super) async fn wait(&self, mut obstacle: impl AsyncFnMut() -> Outcome<Option<String>>) -> Outcome {
         let (started, mut report_at) = (Instant::now(), REPORT_INTERVAL);
         while let Some(obstacle) = obstacle().await? {

@@ -1,6 +1,6 @@
 //! `shoal migrate`: moves stacks between a Docker Swarm and a Shoal cluster on the same hosts.
 //!
-//! [`state`] reads both clusters, [`plan`] decides what has yet to move, [`steps`] orders the
+//! [`state`] reads both clusters, [`plan`] selects the objects to move, [`steps`] orders the
 //! changes, and [`apply`] makes them. Both directions use the same code.
 
 mod apply;

@@ -108,7 +108,7 @@ impl Member {
         !self.is_pending() && spec.is_some_and(|spec| !is_standby(spec) && owner(spec).is_some())
     }
 
-    /// Returns what ties this service to others.
+    /// Returns the resources that this service may share with others.
     fn links(&self) -> BTreeSet<(&'static str, String)> {
         let networks = self.definition.facts.networks.keys().map(|name| ("network", name.clone()));
         let volumes = volume_names(&self.definition.spec).into_iter().map(|name| ("volume", name));

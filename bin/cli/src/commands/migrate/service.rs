@@ -335,7 +335,7 @@ pub(super) fn translate(snapshot: &Snapshot, definition: &Definition, findings: 
     translated
 }
 
-/// Reports what would keep the tasks of a service from finding their data in the target cluster.
+/// Reports the mounts whose data a service's tasks would not find in the target cluster.
 pub(super) fn check_storage(
     snapshot: &Snapshot,
     service: &Value,

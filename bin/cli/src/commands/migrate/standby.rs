@@ -1,7 +1,7 @@
 //! A service's definition, and the standby form in which a cluster keeps it without running it.
 //!
 //! A standby service has no tasks, ports or networks, so it conflicts with nothing in the other
-//! cluster. A label records what was removed. An interrupted migration therefore needs no state
+//! cluster. A label records the removed settings. An interrupted migration therefore needs no state
 //! outside the two clusters.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -113,8 +113,8 @@ pub(super) fn owner(spec: &Value) -> Option<&str> {
     spec["Labels"][MIGRATE_RUN.key].as_str()
 }
 
-/// Returns what to write in order to replace the spec `current` with `spec`. Swarm rejects the removal
-/// of the deprecated field `Networks` unless the task's networks change too. They therefore move to
+/// Returns the update that replaces the spec `current` with `spec`. Swarm rejects the removal of
+/// the deprecated field `Networks` unless the task's networks change too. They therefore move to
 /// the task template until the service is [`released`].
 pub(super) fn replacement(current: &Value, spec: &Value) -> Value {
     let mut spec = spec.clone();
