@@ -264,7 +264,7 @@ fn bind_address_labels_track_their_ports() {
 #[test]
 fn malformed_network_error_shows_expected_format() {
     for text in
-        ["", "alias=db", "name=,alias=db", "name=back,alias=", "name=back,driver-opt=a=b", "name=back,db"]
+        ["", "alias=db", "name=,alias=db", "name=back,alias=", "name=back,driver-opt=a", "name=back,db"]
     {
         let error = super::values::network(text).expect_err(text);
         assert!(error.contains("name=NAME"), "{text}: {error}");
@@ -297,8 +297,8 @@ fn network_create_matches_golden_request() {
     assert_eq!(network_create(line).expect("the flags should be accepted"), golden);
     let alone = network_create("shoal network create --gateway 10.7.0.9 back");
     assert_eq!(alone.expect_err("the flags should be rejected").code(), 2);
-    let bridge = Cli::try_parse_from(["shoal", "network", "create", "-d", "bridge", "back"]);
-    assert!(bridge.expect_err("the flags should be rejected").to_string().contains("overlay"));
+    let bridge = network_create("shoal network create -d bridge back").expect("the flags should be accepted");
+    assert_eq!(bridge, json!({"Name": "back", "Driver": "bridge", "Scope": "swarm"}));
 }
 
 #[test]
