@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::cluster::{Cluster, Peer, Role};
 use shoal_tests::instances::InstanceWatcher;
 use shoal_tests::lab::{self, Lab};
 use shoal_tests::migration::{self, migrate, swarm};
@@ -16,6 +16,8 @@ use super::PASSWORD;
 use crate::{ensure_contains, eventually};
 
 const NODES: [usize; 3] = [1, 2, 3];
+/// The managers of Shoal from the volume move on.
+const MANAGERS: [usize; 2] = [1, 2];
 /// The client's host, which is outside the clusters.
 const CLIENT: usize = 4;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -54,7 +56,7 @@ pub(super) fn run(lab: &mut Lab, _: Peer) -> Result<()> {
     let server = SocketAddr::new(lab::address(1).parse()?, 5432);
     let writers = Writers::start(cluster.lab.host(CLIENT).inside(), &[server])?;
 
-    let steps: [Step; 7] = [
+    let steps: [Step; 8] = [
         ("deployment to Swarm", 2, |cluster| swarm(cluster.lab, "service ls").map(drop)),
         ("migration", 2, |cluster| {
             // From now on, only the volume keeps the database on h2.
@@ -66,6 +68,7 @@ pub(super) fn run(lab: &mut Lab, _: Peer) -> Result<()> {
         ("volume move", 3, back_up_and_move_volume),
         ("restore", 3, restore),
         ("upgrade", 3, upgrade),
+        ("database restart", 3, restart_database),
     ];
     for (step, home, perform) in steps {
         let started = Instant::now();
@@ -90,7 +93,7 @@ fn deploy(lab: &Lab, traefik: &str) -> Result<()> {
     // The port is in host mode because Swarm's routing mesh needs IPVS, which lab hosts may lack.
     let command = format!(
         "service create --detach --no-resolve-image --name traefik --network public --stop-grace-period 2s \
-         --constraint node.role==manager --publish mode=host,target=5432,published=5432 --mount {} \
+         --constraint node.hostname==h1 --publish mode=host,target=5432,published=5432 --mount {} \
          --mount type=bind,source={},destination=/var/run/docker.sock,readonly \
          busybox:latest /traffic --global.checknewversion=false --entrypoints.db.address=:5432 \
          --providers.swarm.refreshseconds=2s",
@@ -107,25 +110,45 @@ fn move_stacks(cluster: &Cluster<'_>, flags: &str) -> Result<()> {
 
 /// Takes the backup before the move, so that it records the volume on the wrong host.
 fn back_up_and_move_volume(cluster: &mut Cluster<'_>) -> Result<()> {
+    cluster.shoal(1, &["node", "promote", "h2"])?;
+    await_second_manager(cluster)?;
     let key = cluster.shoal(1, &["backup", "key"])?;
     migration::file(cluster.lab, "backup-key", &key)?;
     cluster.shoal(1, &["backup", "create", "-o", &cluster.lab.dir().join("backup").to_string_lossy()])?;
     cluster.shoal(1, &["volume", "move", "app_data", "h3"]).map(drop)
 }
 
-/// Destroys the only manager with its containers, and restores the cluster on its empty host.
+fn await_second_manager(cluster: &Cluster<'_>) -> Result<()> {
+    eventually("h2 to be a manager", || {
+        let node = cluster.node(2, 2)?;
+        wait::seen(node.reachability.as_deref() == Some("reachable"), || format!("{node:?}"))
+    })
+}
+
+/// Destroys all managers with their containers, restores the cluster on `h1`, and joins `h2` again.
 fn restore(cluster: &mut Cluster<'_>) -> Result<()> {
     let before = engine::running(&cluster.lab.host(3).engine())?;
-    cluster.kill(1)?;
-    for container in engine::all(&cluster.lab.host(1).engine())? {
-        swarm(cluster.lab, &format!("rm --force {}", container.id))?;
+    MANAGERS.into_iter().try_for_each(|host| cluster.kill(host))?;
+    for host in MANAGERS {
+        for container in engine::all(&cluster.lab.host(host).engine())? {
+            let output = cluster.lab.docker(host, &["rm", "--force", &container.id])?;
+            ensure!(output.ok(), "failed to remove a container: {}", output.text());
+        }
+        std::fs::remove_dir_all(cluster.lab.host(host).node_data())?;
+        cluster.start(host)?;
     }
-    std::fs::remove_dir_all(cluster.lab.host(1).node_data())?;
-    cluster.start(1)?;
     let path = |name: &str| cluster.lab.dir().join(name).display().to_string();
     let output =
         cluster.shoal(1, &["backup", "restore", &path("backup"), "--key-file", &path("backup-key")])?;
-    ensure_contains(&output, "All nodes and services have recovered")?;
+    ensure!(!output.contains("HELD SERVICE") && output.contains("h2"), "expected to await h2:\n{output}");
+    cluster.shoal(1, &["node", "rm", "--force", "h2"])?;
+    eventually("the recovery to end", || {
+        ensure_contains(&cluster.shoal(1, &["backup", "status"])?, "All nodes and services have recovered")
+    })?;
+    cluster.join(2, Role::Manager, 1)?;
+    await_second_manager(cluster)?;
+    // Only the pin must keep the database off its previous host.
+    cluster.shoal(1, &["node", "update", "--label-add", "db=true", "h2"])?;
     cluster.await_ready(1, NODES.len())?;
     cluster.await_running("traefik", 1, &[], RECOVERY_TIMEOUT)?;
     let after = engine::running(&cluster.lab.host(3).engine())?;
@@ -140,6 +163,19 @@ fn upgrade(cluster: &mut Cluster<'_>) -> Result<()> {
         cluster.await_ready(1, NODES.len())?;
     }
     Ok(())
+}
+
+/// Replaces the database's task, which needs the secret and the pin from the restored state.
+fn restart_database(cluster: &mut Cluster<'_>) -> Result<()> {
+    let volumes = cluster.shoal(1, &["volume", "ls"])?.split_whitespace().collect::<Vec<_>>().join(" ");
+    ensure_contains(&volumes, "app_data local pinned h3")?;
+    let before = engine::running(&cluster.lab.host(3).engine())?;
+    cluster.update(1, "app_db", &["--force"])?;
+    eventually("a new container of the database", || {
+        let running = engine::running(&cluster.lab.host(3).engine())?;
+        let is_new = running.iter().any(|it| it.service == "app_db" && !before.contains(it));
+        wait::seen(is_new, || format!("{running:?}"))
+    })
 }
 
 /// Waits for writes to resume, and checks that the database on `home` has every acknowledged row.

@@ -15,7 +15,12 @@ use shoal_tests::runner::Scenario;
 use super::{ensure_contains, eventually, ours};
 
 const PASSWORD: &str = "correct-horse-battery";
+const PASSWORD_BASE64: &str = "Y29ycmVjdC1ob3JzZS1iYXR0ZXJ5";
 const SETTINGS: &str = "verbose";
+/// Creates a job in the stack `shop` that leaves a file for each of its runs.
+const JOB: &str = "service create --detach --no-resolve-image --name shop_init --mode replicated-job \
+                   --label com.docker.stack.namespace=shop --network public --constraint node.hostname==h2 \
+                   --mount source=runs,target=/runs busybox:latest mktemp -p /runs";
 const EDGE: &str = r#"
 version: "3.8"
 services:
@@ -43,10 +48,8 @@ fn there_and_back(lab: &mut Lab, _: Peer) -> Result<()> {
     swarm(lab, "service create --detach --no-resolve-image --name solo --replicas 0 busybox:latest")?;
     migration::deploy(lab, "shop", include_str!("shop.yml"))?;
     migration::deploy(lab, "edge", EDGE)?;
-    eventually("the stacks to run in Swarm", || {
-        let services = swarm(lab, "service ls")?;
-        ensure_contains(&services, "1/1").and_then(|()| ensure_contains(&services, "2/2"))
-    })?;
+    swarm(lab, JOB)?;
+    await_swarm(lab, "shop_init=0/1 (1/1 completed)")?;
     conflicts_are_rejected(&cluster)?;
 
     kill_while_stopping(lab)?;
@@ -61,7 +64,7 @@ fn there_and_back(lab: &mut Lab, _: Peer) -> Result<()> {
         let proxies = engine::running(&lab.host(1).engine())?;
         let proxy = proxies.iter().find(|it| it.service == "edge_proxy").context("h1 has no proxy")?;
         ensure_contains(
-            &swarm(lab, &format!("exec {} wget -qO- -T2 http://shop_db/inputs", proxy.id))?,
+            &swarm(lab, &format!("exec {} timeout 2 wget -qO- http://shop_db/inputs", proxy.id))?,
             &inputs,
         )
     })?;
@@ -76,10 +79,12 @@ fn there_and_back(lab: &mut Lab, _: Peer) -> Result<()> {
         println!("concurrent run: {}", output?.text());
     }
     migrate(lab, "--back")?;
-    eventually("the stacks to run in Swarm again", || {
-        let services = swarm(lab, "service ls")?;
-        ensure_contains(&services, "1/1").and_then(|()| ensure_contains(&services, "2/2"))
-    })?;
+    await_swarm(lab, "shop_init=")?;
+    let inspected: serde_json::Value = serde_json::from_str(&swarm(lab, "service inspect shop_init")?)?;
+    let job = inspected[0]["Spec"].to_string();
+    ensure!(!job.contains("shoal.migrate") && job.contains("Networks"), "the job is in standby: {job}");
+    let runs = std::fs::read_dir(lab.host(2).volume_dir("runs"))?.count();
+    ensure!(runs == 1, "the job has run {runs} times");
     ensure_contains(&swarm(lab, "service inspect shop_db")?, "node.hostname==h2")?;
     let tasks = cluster.running_tasks("shop_db")?;
     ensure!(tasks.is_empty(), "Shoal still runs the database: {tasks:?}");
@@ -87,6 +92,14 @@ fn there_and_back(lab: &mut Lab, _: Peer) -> Result<()> {
     ensure!(!lab.host(2).volume_dir("shop_data").join("overlap").exists(), "two writers used the volume");
     ensure!(!lab.host(1).volume_dir("shop_data").exists(), "the database started on another host");
     ensure_no_traces(&cluster)
+}
+
+/// Waits until the Swarm runs both stacks, and its service list contains `job`.
+fn await_swarm(lab: &Lab, job: &str) -> Result<()> {
+    eventually("the stacks to run in Swarm", || {
+        let services = swarm(lab, "service ls --format {{.Name}}={{.Replicas}}")?;
+        ["shop_db=1/1", "edge_proxy=2/2", job].iter().try_for_each(|it| ensure_contains(&services, it))
+    })
 }
 
 /// Checks that Shoal rejects or holds whatever would conflict with the running Swarm.
@@ -145,7 +158,9 @@ fn ensure_no_traces(cluster: &Cluster<'_>) -> Result<()> {
     let host = lab.host(1);
     let (dir, node) = (host.dir().display(), host.node_data());
     let places = format!("{} {dir}/engine/containers {dir}/engine/swarm {dir}/*.log", node.display());
-    let found = host.inside().script(&format!("grep -rlsF {PASSWORD} {places} || true"))?;
+    let found = host.inside().script(&format!(
+        "ls -d {places} >/dev/null && (grep -rlsF -e {PASSWORD} -e {PASSWORD_BASE64} {places} || true)"
+    ))?;
     ensure!(found.trim().is_empty(), "the secret is on disk: {found}");
     Ok(())
 }
