@@ -7,6 +7,7 @@
 //! host port every 10 ms, because Swarm's routing mesh needs IPVS, which lab hosts may lack. The
 //! downtime is the longest interval between two responses.
 
+use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -34,6 +35,8 @@ volumes: {data: {}}
 secrets: {key: {file: ./key}}
 "#;
 const INTERVAL: Duration = Duration::from_millis(10);
+/// A dropped SYN would otherwise add the retransmission delay of up to several seconds.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Parser)]
 struct Options {
@@ -70,8 +73,12 @@ fn main() -> Result<()> {
 
 fn downtime(lab: &Lab, operation: &dyn Fn() -> Result<String>) -> Result<Duration> {
     let (client, server) = (lab.host(3), format!("{}:8080", address(2)));
-    let await_response =
-        || wait::until("a response", Duration::from_secs(60), INTERVAL, || client.http(&server, "/"));
+    let socket: SocketAddr = server.parse()?;
+    let request = || {
+        client.inside().in_network(|| Ok(TcpStream::connect_timeout(&socket, CONNECT_TIMEOUT)?))?;
+        client.http(&server, "/")
+    };
+    let await_response = || wait::until("a response", Duration::from_secs(60), INTERVAL, request);
     await_response()?;
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
