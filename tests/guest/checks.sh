@@ -13,10 +13,11 @@ expect() {
 }
 
 eventually() {
-  local deadline=$((SECONDS + 600)) output
-  until output=$("$@" 2>&1); do
+  local deadline=$((SECONDS + 1200)) output started
+  until started=$SECONDS && output=$("$@" 2>&1); do
     [ "$SECONDS" -lt "$deadline" ] || die "timed out: $output"
-    sleep 3
+    # Under emulation, frequent attempts would starve the work that they wait for.
+    sleep $((3 + 2 * (SECONDS - started)))
   done
 }
 
@@ -130,8 +131,11 @@ process_runtime() {
   # systemd must not remove the task's controllers when it reapplies its own settings.
   systemctl daemon-reload
   systemctl restart shoal-node
-  local group
-  group=/sys/fs/cgroup$(cut -d: -f3 "/proc/$(pgrep -fx 'sleep 86399')/cgroup")
+  local pid group
+  pid=$(pgrep -fx 'sleep 86399')
+  group=/sys/fs/cgroup$(cut -d: -f3 "/proc/$pid/cgroup")
+  expect '/shoal-node.service/' echo "$group"
+  expect '^0$' cat "/proc/$pid/oom_score_adj"
   expect '^33554432$' cat "$group/memory.max"
   expect '^50000 100000$' cat "$group/cpu.max"
 }
