@@ -133,7 +133,9 @@ fn bridge_request(
         name: name.to_owned(),
         driver: Some("bridge".to_owned()),
         internal: Some(network.internal),
-        attachable: Some(true),
+        // An engine that leaves a Swarm disconnects every container from its attachable networks.
+        // Local networks accept standalone containers without this flag.
+        attachable: Some(false),
         enable_ipv6: Some(network.has_ipv6()),
         ipam: Some(Ipam {
             driver: Some("default".to_owned()),

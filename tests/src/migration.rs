@@ -26,6 +26,15 @@ pub fn swarm(lab: &Lab, args: &str) -> Result<String> {
     Ok(sh::run_checked(docker.args(args.split_whitespace()), DOCKER_TIMEOUT)?.trim().to_owned())
 }
 
+/// Makes the engines of `hosts` leave the Swarm.
+pub fn leave_swarm(lab: &Lab, hosts: &[usize]) -> Result<()> {
+    for &host in hosts {
+        let output = lab.docker(host, &["swarm", "leave", "--force"])?;
+        ensure!(output.ok(), "h{host} failed to leave the Swarm: {}", output.text());
+    }
+    Ok(())
+}
+
 /// Writes a file to the lab's directory, and returns its path.
 pub fn file(lab: &Lab, name: &str, content: &str) -> Result<String> {
     let path = lab.dir().join(name);

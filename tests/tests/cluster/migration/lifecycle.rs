@@ -56,7 +56,7 @@ pub(super) fn run(lab: &mut Lab, _: Peer) -> Result<()> {
     let server = SocketAddr::new(lab::address(1).parse()?, 5432);
     let writers = Writers::start(cluster.lab.host(CLIENT).inside(), &[server])?;
 
-    let steps: [Step; 8] = [
+    let steps: [Step; 9] = [
         ("deployment to Swarm", 2, |cluster| swarm(cluster.lab, "service ls").map(drop)),
         ("migration", 2, |cluster| {
             // From now on, only the volume keeps the database on h2.
@@ -65,6 +65,7 @@ pub(super) fn run(lab: &mut Lab, _: Peer) -> Result<()> {
         }),
         ("migration back", 2, |cluster| move_stacks(cluster, "--back")),
         ("second migration", 2, |cluster| move_stacks(cluster, "")),
+        ("removal of the Swarm", 2, |cluster| migration::leave_swarm(cluster.lab, &NODES)),
         ("volume move", 3, back_up_and_move_volume),
         ("restore", 3, restore),
         ("upgrade", 3, upgrade),

@@ -91,7 +91,17 @@ fn there_and_back(lab: &mut Lab, _: Peer) -> Result<()> {
 
     ensure!(!lab.host(2).volume_dir("shop_data").join("overlap").exists(), "two writers used the volume");
     ensure!(!lab.host(1).volume_dir("shop_data").exists(), "the database started on another host");
-    ensure_no_traces(&cluster)
+    ensure_no_traces(&cluster)?;
+    leaving_keeps_networks(&cluster)
+}
+
+/// Checks that Shoal's containers keep their networks when the engine leaves the Swarm.
+fn leaving_keeps_networks(cluster: &Cluster<'_>) -> Result<()> {
+    cluster.docker(1, &["network", "create", "--driver", "overlay", "fresh"])?;
+    cluster.create(1, "stays", 1, &["--network", "fresh", "--constraint", "node.hostname==h1"])?;
+    cluster.await_tasks("stays", 1)?;
+    migration::leave_swarm(cluster.lab, &[1])?;
+    ensure_contains(&swarm(cluster.lab, "ps --filter name=stays --format {{.Networks}}")?, "fresh")
 }
 
 /// Waits until the Swarm runs both stacks, and its service list contains `job`.
