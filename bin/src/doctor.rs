@@ -1,5 +1,6 @@
 //! Inspects this host for `shoal doctor`.
 
+use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,9 +8,10 @@ use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
+use serde::Deserialize;
 use shoal_actors::node::InspectHost;
 use shoal_config::{Engine, NodeConfig};
-use shoal_core::doctor::{Certificate, EngineDetails, HostFacts, KernelFacts};
+use shoal_core::doctor::{Certificate, EngineDetails, HostFacts, KernelFacts, TaskContainer};
 use shoal_core::model::Timestamp;
 use shoal_net::inspect;
 use tokio::sync::{Mutex, oneshot};
@@ -21,15 +23,18 @@ pub(crate) fn inspect_host(config: &NodeConfig) -> InspectHost {
     Arc::new(move |is_ipv6| {
         let (config, running) = (Arc::clone(&config), Arc::clone(&running));
         Box::pin(async move {
-            let engine = match &config.engine {
-                Engine::Docker(socket) => Some(engine_details(socket).await),
-                Engine::Process => None,
+            let (engine, tasks) = match &config.engine {
+                Engine::Docker(socket) => {
+                    let (details, tasks) = tokio::join!(engine_details(socket), task_containers(socket));
+                    (Some(details), tasks.unwrap_or_default())
+                }
+                Engine::Process => (None, Vec::new()),
             };
             // A call to an unavailable file system may hang forever. The lock limits the number of
             // such threads to one, and unlike the runtime's own threads, it does not delay the exit.
             let guard = running.lock_owned().await;
             let (sender, receiver) = oneshot::channel();
-            let work = move || drop((sender.send(host_facts(&config, engine, is_ipv6)), guard));
+            let work = move || drop((sender.send(host_facts(&config, engine, tasks, is_ipv6)), guard));
             std::thread::Builder::new()
                 .name("doctor".to_owned())
                 .spawn(work)
@@ -46,9 +51,29 @@ async fn engine_details(socket: &Path) -> Result<EngineDetails, String> {
     }
 }
 
+/// Returns `None` if the engine does not respond, which [`engine_details`] reports.
+async fn task_containers(socket: &Path) -> Option<Vec<TaskContainer>> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Container {
+        labels: Option<HashMap<String, String>>,
+    }
+    let listed = crate::engine::get::<Vec<Container>>(socket, "/containers/json");
+    let containers = tokio::time::timeout(ENGINE_TIMEOUT, listed).await.ok()?.ok()?;
+    let tasks = containers.into_iter().filter_map(|container| {
+        let mut labels = container.labels?;
+        Some(TaskContainer {
+            name: labels.remove("com.docker.swarm.task.name")?,
+            node: labels.remove("com.docker.swarm.node.id")?,
+        })
+    });
+    Some(tasks.collect())
+}
+
 fn host_facts(
     config: &NodeConfig,
     engine: Option<Result<EngineDetails, String>>,
+    tasks: Vec<TaskContainer>,
     is_ipv6: bool,
 ) -> HostFacts {
     let api = config.api_tls.iter().flat_map(|tls| [&tls.ca, &tls.cert]);
@@ -63,6 +88,7 @@ fn host_facts(
         disks: shoal_config::disks(&config.data_dir, engine.as_ref()),
         certificates: files.into_iter().map(certificate).collect(),
         engine,
+        tasks,
     }
 }
 

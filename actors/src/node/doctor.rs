@@ -120,6 +120,7 @@ impl Member {
                 None if error.is_empty() => Err(session.error),
                 None => Err(error.to_owned()),
             },
+            nodes: targets.iter().map(|target| target.id).chain([self.node_id()]).collect(),
             managers: manager
                 .as_ref()
                 .map_or_else(|| self.addresses.managers().len(), |it| it.raft.voters().len()),

@@ -1,11 +1,12 @@
 //! The observations that the checks evaluate. An `Err` holds the reason why one is unavailable.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::model::{Protocol, Timestamp};
+use crate::model::{NodeId, Protocol, Timestamp};
 
 /// Everything that a running daemon observes.
 #[derive(Debug, Clone)]
@@ -47,6 +48,8 @@ pub struct MemberFacts {
     pub is_manager: bool,
     /// The leader's name while the node has a session, or else the last error, which may be empty.
     pub leader: Result<String, String>,
+    /// The IDs of the nodes that this node knows of, including its own.
+    pub nodes: BTreeSet<NodeId>,
     /// The number of managers that the node knows of.
     pub managers: usize,
     /// Whether Raft writes are waiting for disk space.
@@ -115,6 +118,8 @@ pub struct BackupFacts {
 pub struct HostFacts {
     /// `None` if tasks run as plain processes.
     pub engine: Option<Result<EngineDetails, String>>,
+    /// The engine's running task containers, of any node.
+    pub tasks: Vec<TaskContainer>,
     pub kernel: KernelFacts,
     pub firewall: FirewallRules,
     /// The MTU of the default route.
@@ -142,6 +147,15 @@ pub struct EngineDetails {
 #[serde(rename_all = "PascalCase", default)]
 pub struct EngineSwarm {
     pub local_node_state: String,
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+}
+
+#[derive(Debug, Clone)]
+pub struct TaskContainer {
+    pub name: String,
+    /// The ID of the Shoal or Swarm node that created the container.
+    pub node: String,
 }
 
 #[derive(Debug, Clone)]

@@ -1,6 +1,6 @@
 //! Checks of the engine, the kernel, MTUs and disks.
 
-use super::{Check, Disk, EngineDetails, Finding, HostFacts, PeerFacts, Reachability, Status};
+use super::{Check, Disk, EngineDetails, Finding, HostFacts, MemberFacts, PeerFacts, Reachability, Status};
 use crate::model::BRIDGE_PREFIX;
 use crate::units::format_size;
 
@@ -11,7 +11,18 @@ const QUIC_PAYLOAD_MIN: u32 = 1_200;
 const DISK_WARNING_PERCENT: u8 = 90;
 const DISK_ERROR_PERCENT: u8 = 98;
 
-pub(super) fn engine(engine: Option<&Result<EngineDetails, String>>) -> Vec<Finding> {
+/// Returns the names of the task containers that neither a known node nor the engine's Swarm manages.
+pub(super) fn abandoned_tasks<'a>(host: &'a HostFacts, member: Option<&MemberFacts>) -> Vec<&'a str> {
+    let (Some(member), Some(Ok(engine))) = (member, &host.engine) else { return Vec::new() };
+    let is_managed =
+        |node: &str| node == engine.swarm.node_id || node.parse().is_ok_and(|id| member.nodes.contains(&id));
+    host.tasks.iter().filter(|task| !is_managed(&task.node)).map(|task| task.name.as_str()).collect()
+}
+
+pub(super) fn engine(
+    engine: Option<&Result<EngineDetails, String>>,
+    abandoned_tasks: &[&str],
+) -> Vec<Finding> {
     let mut check = Check::new("engine");
     let details = match engine {
         None => return check.or_skipped("tasks run as plain processes"),
@@ -36,7 +47,13 @@ pub(super) fn engine(engine: Option<&Result<EngineDetails, String>>) -> Vec<Find
     if !matches!(details.swarm.local_node_state.as_str(), "" | "inactive") {
         check.warn(
             "the engine is also a member of a Docker Swarm, whose ports and names can clash with Shoal's",
-            "When the migration is complete, run `docker swarm leave` against the engine",
+            "When the migration is complete, run `docker swarm leave --force` against the engine",
+        );
+    }
+    if !abandoned_tasks.is_empty() {
+        check.warn(
+            format!("no node of this cluster manages these task containers: {}", abandoned_tasks.join(", ")),
+            "If an earlier node on this host left them, remove them from the engine with `docker rm --force`",
         );
     }
     let is_untested = numbers.is_some_and(|(major, _)| major > ENGINE_MAJOR_TESTED);

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 pub use facts::{
     BackupFacts, Certificate, DaemonFacts, Disk, DiskSpace, EngineDetails, EngineSwarm, FirewallRules,
-    HostFacts, KernelFacts, Link, MemberFacts, Membership, NodeFacts, PeerFacts, Port, Reachability, Unit,
+    HostFacts, KernelFacts, Link, MemberFacts, Membership, NodeFacts, PeerFacts, Port, Reachability,
+    TaskContainer, Unit,
 };
 
 /// Maximum number of findings in another node's report.
@@ -123,7 +124,7 @@ pub fn evaluate(facts: &NodeFacts) -> Vec<Finding> {
     match &facts.host {
         Ok(found) => findings.extend(
             [
-                host::engine(found.engine.as_ref()),
+                host::engine(found.engine.as_ref(), &host::abandoned_tasks(found, facts.member())),
                 host::kernel(found),
                 firewall::check(&found.firewall, facts),
                 host::mtu(found, facts.peers()),
@@ -158,7 +159,7 @@ pub fn evaluate(facts: &NodeFacts) -> Vec<Finding> {
 pub fn evaluate_without_daemon(facts: &DaemonFacts) -> Vec<Finding> {
     let mut findings = daemon::check(facts);
     if !facts.disks.is_empty() {
-        findings.extend(host::engine(facts.engine.as_ref()));
+        findings.extend(host::engine(facts.engine.as_ref(), &[]));
         findings.extend(host::disks(&facts.disks));
     }
     findings

@@ -3,7 +3,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::{Protocol, Timestamp};
+use crate::model::{NodeId, Protocol, Timestamp};
 
 const NOW: Timestamp = Timestamp(1_800_000_000_000);
 const DAY: Duration = Duration::from_secs(86_400);
@@ -40,6 +40,7 @@ fn engine(version: &str) -> EngineDetails {
 fn findings(change: impl FnOnce(&mut HostFacts, &mut MemberFacts)) -> Vec<Finding> {
     let mut host = HostFacts {
         engine: Some(Ok(engine("28.5.2"))),
+        tasks: vec![TaskContainer { name: "db.1.x".into(), node: NodeId::from_u128(1).to_string() }],
         kernel: KernelFacts {
             release: "6.12".into(),
             tun: Ok(()),
@@ -66,6 +67,7 @@ fn findings(change: impl FnOnce(&mut HostFacts, &mut MemberFacts)) -> Vec<Findin
     let mut member = MemberFacts {
         is_manager: true,
         leader: Ok("h1".into()),
+        nodes: [NodeId::from_u128(1)].into(),
         managers: 3,
         is_raft_blocked: false,
         certificate_expiry: NOW.plus(DAY * 20),
@@ -107,7 +109,8 @@ fn each_fault_causes_one_problem_with_a_remedy() {
     fn backups(member: &mut MemberFacts) -> &mut BackupFacts {
         member.backups.as_mut().unwrap()
     }
-    let faults: [(Fault, &str, &str); 25] = [
+    let faults: [(Fault, &str, &str); 26] = [
+        (|_, member| member.nodes = [NodeId::from_u128(2)].into(), "warning engine", "db.1.x"),
         (|_, member| member.leader = Err(String::new()), "error cluster", "needs 2 of 3"),
         (|_, member| member.managers = 2, "warning cluster", "shoal node promote"),
         (|_, member| member.is_raft_blocked = true, "error cluster", "disk space"),
