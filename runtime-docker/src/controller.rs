@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bollard::models::{ContainerCreateBody, ContainerCreateResponse, ContainerInspectResponse};
 use bollard::query_parameters::{
@@ -68,6 +68,7 @@ struct Known {
 pub struct DockerController {
     pub(crate) socket: String,
     pub(crate) node: NodeId,
+    started_at: SystemTime,
     docker: OnceLock<Docker>,
     known: Mutex<BTreeMap<TaskId, Known>>,
     pub(crate) bridges: Arc<Bridges>,
@@ -94,6 +95,7 @@ impl DockerController {
         Self {
             socket: socket_path.strip_prefix("unix://").unwrap_or(socket_path).to_string(),
             node,
+            started_at: SystemTime::now(),
             docker: OnceLock::new(),
             known: Mutex::default(),
             bridges: Arc::default(),
@@ -328,7 +330,7 @@ impl DockerController {
     async fn start_created(&self, of: &Task) -> Result<ContainerStatus, ControllerError> {
         let task = of.id;
         let id = self.find(task).await?;
-        crate::swarm::check_volumes(self.docker()?, of, self.node).await?;
+        crate::other_writers::check_volumes(self.docker()?, of, self.node, self.started_at).await?;
         let call = self.docker()?.start_container(&id, None::<StartContainerOptions>);
         let result = within(CHANGE_TIMEOUT, call).await;
         let result = result.map_err(|failure| self.start_failure(task, failure));

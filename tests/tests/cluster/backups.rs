@@ -5,6 +5,7 @@ use std::fs;
 use anyhow::{Context as _, Result, ensure};
 use shoal_tests::clients::services;
 use shoal_tests::cluster::{Cluster, Peer, Role};
+use shoal_tests::engine;
 use shoal_tests::lab::{Lab, address};
 use shoal_tests::prometheus::Page;
 use shoal_tests::runner::Scenario;
@@ -15,6 +16,7 @@ use super::{START_MAX, ensure_contains, eventually, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("restore_on_new_host_keeps_newer_containers_and_fences_old_manager", restore_on_new_host),
     ours("damaged_backup_changes_nothing_and_wiped_manager_keeps_its_containers", restore_in_place).light(),
+    ours("container_of_wiped_node_blocks_its_volume_until_removed", wiped_node_rejoins).light(),
 ];
 
 const DATA: [&str; 2] = ["--mount", "source=data,target=/data"];
@@ -146,4 +148,26 @@ fn restore_in_place(lab: &mut Lab, peer: Peer) -> Result<()> {
     let after = containers(&cluster)?;
     ensure!(after == before, "tasks were replaced: now {after:?}, previously {before:?}");
     cluster.update(1, "db", &["--force"])
+}
+
+fn wiped_node_rejoins(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let mut cluster = Cluster::form(lab, peer, 1, 1)?;
+    cluster.set_availability(1, "drain")?;
+    cluster.create(1, "db", 1, &DATA)?;
+    cluster.await_running("db", 1, &[], START_MAX)?;
+    let old = engine::running(&cluster.lab.host(2).engine())?.pop().context("h2 has no container")?;
+    cluster.kill(2)?;
+    fs::remove_dir_all(cluster.lab.host(2).node_data())?;
+    cluster.shoal(1, &["node", "rm", "--force", "h2"])?;
+    // The engine reports creation times in seconds.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    cluster.start(2)?;
+    cluster.join(2, Role::Worker, 1)?;
+    eventually("the volume to be pinned", || cluster.shoal(1, &["volume", "pin", "data", "h2"]))?;
+    eventually("the new task to wait", || {
+        ensure_contains(&serde_json::to_string(&cluster.tasks(1, "db")?)?, "of an earlier node on this host")
+    })?;
+    ensure_contains(&cluster.try_shoal(1, &["doctor"])?.text(), "manages these task containers: db.1.")?;
+    ensure!(cluster.lab.docker(2, &["rm", "--force", &old.id])?.ok(), "failed to remove the old container");
+    cluster.await_running("db", 1, &[], START_MAX).map(drop)
 }
