@@ -23,7 +23,7 @@ use shoal_core::labels::MIGRATE_RUN;
 use self::apply::{Run, service_path};
 use self::plan::{Group, Plan, join};
 pub(crate) use self::secrets::reader;
-use self::state::{Clusters, Side, id};
+use self::state::{Clusters, Side, Snapshot, id};
 use crate::args::MigrateArgs;
 use crate::client::{Client, ClientError};
 use crate::commands::service::warnings;
@@ -45,6 +45,13 @@ pub(crate) async fn run(shoal: &Client, args: &MigrateArgs) -> Outcome {
     if !is_shoal(&shoal.get_as("/version").await?) {
         return Err(CliError::Usage(format!(
             "{} is not a Shoal node: specify a manager with --host or SHOAL_HOST",
+            shoal.host()
+        )));
+    }
+    if shoal.get("/info").await?["Swarm"]["ControlAvailable"] != true {
+        return Err(CliError::Usage(format!(
+            "{} is not an unlocked manager of a Shoal cluster: run `shoal swarm init` or `shoal swarm \
+             join` first, or specify a manager with --host",
             shoal.host()
         )));
     }
@@ -70,23 +77,33 @@ pub(crate) async fn run(shoal: &Client, args: &MigrateArgs) -> Outcome {
     if !args.yes && !plan.is_empty() {
         confirm(&plan)?;
     }
-
-    for cluster in [&snapshot.source, &snapshot.target] {
-        secrets::remove_leftovers(&run, cluster).await;
+    tokio::select! {
+        result = Box::pin(perform(&run, &plan, &snapshot)) => result,
+        _ = tokio::signal::ctrl_c() => Err(CliError::NotConverged(
+            "interrupted: the stacks of the current step may be down. Run the command again to continue, \
+             or in the other direction to return them"
+                .into(),
+        )),
     }
-    Box::pin(secrets::copy(&run, &plan, &snapshot.source)).await?;
+}
+
+async fn perform(run: &Run, plan: &Plan, snapshot: &Snapshot) -> Outcome {
+    for cluster in [&snapshot.source, &snapshot.target] {
+        secrets::remove_leftovers(run, cluster).await;
+    }
+    Box::pin(secrets::copy(run, plan, &snapshot.source)).await?;
     for node in &plan.labels {
         run.add_labels(node).await?;
     }
     for group in &plan.groups {
-        if to == Side::Shoal {
-            network_cleanup::prepare(&run, group).await?;
+        if run.clusters.to == Side::Shoal {
+            network_cleanup::prepare(run, group).await?;
         }
         // Plan again, because tasks and services may have changed while the earlier stacks moved.
         let stacks: Vec<String> = group.stacks.iter().cloned().collect();
         let mut current = Plan::new(&Box::pin(run.clusters.observe()).await?, &stacks);
         for group in &mut current.groups {
-            validate(&run, group).await?;
+            validate(run, group).await?;
         }
         let new_content = current.contents.iter().find(|content| content.existing.is_none());
         let new_content = new_content.map(|it| format!("it now uses {}", state::name(&it.original)));
