@@ -155,8 +155,10 @@ pub fn obstacle(state: &State, service: &Service) -> Option<String> {
     let mut grants = spec.task.container.options.grants.iter();
     if let Some(grant) = grants.find(|grant| state.content(grant.content).is_none()) {
         return Some(format!(
-            "{} {} is newer than the backup: create it again and update the service",
-            grant.kind, grant.name
+            "{kind} {name} is newer than the backup: create it again, and update the service with \
+             --{kind}-rm {name} --{kind}-add {name}",
+            kind = grant.kind,
+            name = grant.name
         ));
     }
     let writes = Storage::of_slot(service.id, spec, Slot::Replica(1)).is_writable;

@@ -44,6 +44,8 @@ pub enum MoveError {
          export` and `shoal volume import`"
     )]
     NotPinned(String),
+    #[error("{name} is not pinned to node {node}: check --from against `shoal volume ls`")]
+    NotOnSource { name: String, node: String },
     #[error("volume {volume} is pinned to several nodes ({nodes}): select one with --from")]
     SeveralNodes { volume: String, nodes: String },
     #[error("{name} is already on node {node}")]
@@ -342,7 +344,11 @@ fn select(state: &State, request: MoveRequest<'_>) -> Result<BTreeSet<(String, N
     let Some(name) = request.name.map(str::to_owned) else { return Ok(selected) };
     if selected.is_empty() {
         let exists = is_volume || state.service_named(&name).is_some();
-        return Err(if exists { MoveError::NotPinned(name) } else { MoveError::NotFound(name) });
+        return Err(match request.source {
+            _ if !exists => MoveError::NotFound(name),
+            Some(source) => MoveError::NotOnSource { name, node: name_of(state, source) },
+            None => MoveError::NotPinned(name),
+        });
     }
     if is_volume && selected.len() > 1 {
         let nodes = node_names(state, &selected.iter().map(|(_, node)| *node).collect());
@@ -497,7 +503,7 @@ fn check_target(
     }
     let rejection = verdicts.iter().filter(|(_, it)| it.node == target).find_map(|(service, verdict)| {
         let rejection = verdict.rejections.iter().find(|it| it.filter != Filter::Volume)?;
-        Some(format!("it cannot run service {service} ({})", rejection.why))
+        Some(format!("the scheduler rejects it for service {service} ({})", rejection.why))
     });
     let rejection = rejection.or_else(|| {
         missing_shared_volume(state, moving, target).map(|name| format!("it has no volume {name}"))

@@ -187,7 +187,7 @@ pub(crate) fn root_warnings(state: &State) -> Vec<String> {
     if let Some(since) = state.root_key_exposed().filter(|_| !runs && !is_automatic) {
         let since = clock::text(since);
         warnings.push(format!(
-            "a node that was a manager until {since} knows the root CA key: run `swarm ca \
+            "a node that was a manager until {since} knows the root CA key: run `shoal swarm ca \
              --rotate` to replace the key"
         ));
     }

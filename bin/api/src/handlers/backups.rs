@@ -113,7 +113,8 @@ pub(crate) async fn resume(context: &Context, bytes: &[u8]) -> Result<HttpRespon
             unknown.filter(|(id, _)| id.to_string() == name || node_name(&state, *id) == name).collect();
         let [(id, _)] = nodes[..] else {
             return Err(HttpError::conflict(format!(
-                "invalid node {name:?}: expected the ID or unique name of a node with unknown containers"
+                "invalid node {name:?}: expected the ID or unique name of a node with unknown containers; \
+                 remove a lost node with `shoal node rm`"
             )));
         };
         writes.push((BackupWrite::Confirm(id), ObjectId::Node(id)));

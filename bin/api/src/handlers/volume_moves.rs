@@ -154,7 +154,13 @@ pub(crate) async fn export(context: &Context, name: &str, query: &Query) -> Resu
             let _ = download.0.send(Err(error)).await;
         }
     });
-    let first = queue.recv().await.ok_or_else(|| HttpError::internal("the export was cancelled"))??;
+    let first = queue.recv().await.ok_or_else(|| HttpError::internal("the export was cancelled"))?;
+    let first = first.map_err(|error| match error {
+        VolumeError::NotFound(_) => HttpError::not_found(format!(
+            "volume {name} not found on this node: export it on the node that `shoal volume ls` shows"
+        )),
+        error => error.into(),
+    })?;
     let rest = futures_util::stream::poll_fn(move |context| queue.poll_recv(context));
     let mut response =
         HttpResponse::new(Body::from_stream(futures_util::stream::iter([Ok(first)]).chain(rest)));

@@ -142,9 +142,10 @@ fn read_backup(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
 fn read_key(path: &Path) -> io::Result<String> {
     let source: Box<dyn Read> =
         if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
-    let text = io::read_to_string(source.take(KEY_BYTES_MAX))?;
-    if text.trim().bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Ok(text.trim().to_owned());
+    let mut bytes = Vec::new();
+    source.take(KEY_BYTES_MAX).read_to_end(&mut bytes)?;
+    if bytes.trim_ascii().iter().all(u8::is_ascii_graphic) {
+        return Ok(String::from_utf8_lossy(bytes.trim_ascii()).into_owned());
     }
     Err(io::Error::other("expected one line with the output of `shoal backup key`"))
 }
