@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
+use shoal_core::metrics::SAMPLE_INTERVAL;
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Lab, address};
 use shoal_tests::runner::Scenario;
@@ -175,10 +176,12 @@ fn roll_back_errors(lab: &mut Lab, peer: Peer) -> Result<()> {
     await_response(&cluster, 2, 1, 8080)?;
     let asking = request(&cluster, 2, &at(1, 8080), &["clients=2", "each", "pause=5"])?;
     let history = || cluster.shoal(1, &["history", "web", "--points", "1000", "--format", "json"]);
-    wait::until("responses in the metrics history", METRICS_TIMEOUT, POLL, || {
+    wait::until("responses in the metrics history", METRICS_TIMEOUT * 2, POLL, || {
         let known: Value = serde_json::from_str(&history()?)?;
-        let points = known["Metrics"]["responses"].as_array().map_or(0, Vec::len);
-        wait::seen(points >= 2, || known.to_string())
+        // The rule needs 200 responses before the update, and ignores the last sample.
+        let earlier = known["Metrics"]["responses"].as_array().into_iter().flatten().rev().skip(1);
+        let rates: f64 = earlier.filter_map(|point| point["Mean"].as_f64()).sum();
+        wait::seen(rates * SAMPLE_INTERVAL.as_secs_f64() > 200.0, || known.to_string())
     })?;
     cluster.docker(1, &["service", "update", "--detach", "--env-add", "STATUS=500 Oops", "web"])?;
     let started = Instant::now();
