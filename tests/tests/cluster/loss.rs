@@ -14,7 +14,7 @@ use super::faults::containers;
 use super::{START_MAX, STOP_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("moderate_packet_loss_marks_no_node_down", moderate_loss),
+    ours("moderate_packet_loss_marks_no_node_down", moderate_loss).long(),
     ours("heavy_packet_loss_loses_no_writes", heavy_loss),
 ];
 

@@ -16,7 +16,7 @@ use super::networks::servers;
 use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("unreachable_proxy_does_not_block_rollout", changes_with_unreachable_proxy),
+    ours("unreachable_proxy_does_not_block_rollout", changes_with_unreachable_proxy).long(),
     ours("isolated_node_is_removed_from_routes_but_serves_local_tasks", disconnected_node),
 ];
 
