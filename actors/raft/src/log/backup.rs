@@ -1,6 +1,6 @@
 //! Backup files, encrypted checkpoints, and the Raft directory of a restored manager.
 //!
-//! Both use the [format of the other files](super::frame) with one frame, and the backup key as the
+//! Both use the format of the other files (see `frame`) with one frame, and the backup key as the
 //! data key. The frame repeats the file header, so that every byte is authenticated.
 
 use std::collections::{BTreeMap, BTreeSet};
