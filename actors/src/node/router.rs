@@ -235,8 +235,9 @@ impl Handler for Router {
                     codec::encode(&in_use).map_err(|error| reject(error.to_string()))
                 }
                 (Kind::Restarting, _) => {
-                    if let Some((mesh, caller)) = member.and_then(|it| it.mesh.clone()).zip(from.identity) {
-                        mesh.peer_restarting(caller.node_id);
+                    if let Some((member, caller)) = member.zip(from.identity) {
+                        member.mesh.iter().for_each(|mesh| mesh.peer_restarting(caller.node_id));
+                        member.routing.iter().for_each(|routing| routing.peer_restarting(caller.node_id));
                     }
                     Ok(Vec::new())
                 }

@@ -4,7 +4,7 @@
 mod cache;
 mod prober;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use shoal_core::mesh::{Exclusions, LocalRoutes, Routes};
 use shoal_core::model::{NodeId, Task, TaskState};
 use shoal_core::time_scale::TimeScale;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::cache_file::SAVE_BYTES_PER_SECOND;
 use crate::mesh::Mesh;
@@ -28,6 +29,8 @@ const SAVE_DELAY: Duration = Duration::from_millis(250);
 const SAVE_RETRY_MAX: Duration = Duration::from_secs(30);
 /// Timeout for the final write when the node stops.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a peer that has announced a restart is expected to return.
+const RESTART_GRACE: Duration = Duration::from_secs(10);
 
 /// The only source of routes for a node's [`Mesh`].
 pub struct Routing {
@@ -40,6 +43,23 @@ pub struct Routing {
     version: AtomicU64,
     saved_version: AtomicU64,
     updated: Notify,
+    restarts: Mutex<Restarts>,
+}
+
+/// The peers that have announced a restart of their daemon, each with the end of its grace period.
+#[derive(Default)]
+struct Restarts(BTreeMap<NodeId, Instant>);
+
+impl Restarts {
+    fn announce(&mut self, node: NodeId, now: Instant) {
+        self.0.retain(|_, end| now < *end);
+        self.0.insert(node, now + RESTART_GRACE);
+    }
+
+    /// Returns whether there are `silent` peers, and all of them are restarting.
+    fn explain(&self, silent: &BTreeSet<NodeId>, now: Instant) -> bool {
+        !silent.is_empty() && silent.iter().all(|node| self.0.get(node).is_some_and(|end| now < *end))
+    }
 }
 
 impl Routing {
@@ -57,6 +77,7 @@ impl Routing {
             version: AtomicU64::new(0),
             saved_version: AtomicU64::new(0),
             updated: Notify::new(),
+            restarts: Mutex::default(),
         })
     }
 
@@ -76,7 +97,14 @@ impl Routing {
         }
     }
 
-    fn exclude(&self, exclusions: Exclusions) {
+    /// Records that the daemon of `node` is about to restart.
+    pub(crate) fn peer_restarting(&self, node: NodeId) {
+        self.restarts.lock().announce(node, Instant::now());
+    }
+
+    fn exclude(&self, mut exclusions: Exclusions) {
+        // A restarting leader is silent just when there is no leader, but its tasks keep running.
+        exclusions.keep_last |= self.restarts.lock().explain(&exclusions.nodes, Instant::now());
         let mut routes = self.routes.lock();
         let before = &routes.exclusions().nodes;
         for node in exclusions.nodes.difference(before) {
@@ -138,5 +166,21 @@ impl Routing {
         let bytes = self.cache.save(routes).await?;
         self.saved_version.fetch_max(version, Relaxed);
         Ok(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restart_explains_only_its_own_node_and_expires() {
+        let ([restarting, dead], now) = ([1, 2].map(NodeId::from_u128), Instant::now());
+        let mut restarts = Restarts::default();
+        restarts.announce(restarting, now);
+        assert!(restarts.explain(&[restarting].into(), now));
+        assert!(!restarts.explain(&[restarting, dead].into(), now));
+        assert!(!restarts.explain(&BTreeSet::new(), now));
+        assert!(!restarts.explain(&[restarting].into(), now + RESTART_GRACE));
     }
 }

@@ -273,9 +273,9 @@ impl Proxy {
         self.shared.flows.restarting(node, self.shared.table().tasks_on(node).into_iter());
     }
 
-    /// Notifies the nodes that have connections to local tasks, without waiting for their responses.
+    /// Notifies the nodes that depend on this daemon, without waiting for their responses.
     fn announce_restart(&self) {
-        for peer in self.shared.endpoint.mesh_callers() {
+        for peer in self.shared.endpoint.dependent_peers() {
             let endpoint = self.shared.endpoint.clone();
             self.threads.next().spawn(async move {
                 if let Err(error) = endpoint.call(&peer, Kind::Restarting, Vec::new(), ANNOUNCE_TIMEOUT).await

@@ -682,9 +682,10 @@ impl Endpoint {
         nodes
     }
 
-    /// Returns the nodes that may have connections to this node's tasks.
-    pub(crate) fn mesh_callers(&self) -> Vec<Peer> {
-        let callers = self.0.tracked.callers(Protocol::Mesh).into_iter();
+    /// Returns the nodes that may have connections to this node's tasks, or use it as their leader.
+    pub(crate) fn dependent_peers(&self) -> Vec<Peer> {
+        let callers =
+            self.0.tracked.callers(&[Protocol::Mesh, Protocol::Overlay, Protocol::Dispatch]).into_iter();
         callers.map(|(node, addr)| Peer { node_id: Some(node), addr }).collect()
     }
 

@@ -213,11 +213,11 @@ impl Tracked {
         open.map(|known| known.connection.clone()).collect()
     }
 
-    /// Returns the nodes that have streams on a `protocol` connection that they opened.
-    pub(crate) fn callers(&self, protocol: Protocol) -> Vec<(NodeId, SocketAddr)> {
+    /// Returns the nodes that have streams on a connection that they opened, with one of `protocols`.
+    pub(crate) fn callers(&self, protocols: &[Protocol]) -> Vec<(NodeId, SocketAddr)> {
         let is_active = |known: &&TrackedConnection| {
             known.opened == Opened::ByPeer
-                && known.protocol() == Some(protocol)
+                && known.protocol().is_some_and(|protocol| protocols.contains(&protocol))
                 && known.closed().is_none()
                 && known.is_used()
         };
