@@ -16,6 +16,7 @@
 //! # Ok::<(), serde_json::Error>(())
 //! ```
 
+mod access;
 mod backups;
 mod containers;
 mod discovery;
@@ -34,6 +35,7 @@ mod schedules;
 mod tokens;
 mod volume;
 
+pub use access::{AuditRecord, CreateUserRequest, CreateUserResponse, EnableRemoteRequest, RemoteAccess, User};
 pub use backups::{
     BACKUP_BYTES_MAX, BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList,
     RestoreStatus, ResumeRequest, Unrecovered,

@@ -1,0 +1,108 @@
+//! Types for `/shoal/v1/remote`, `/shoal/v1/users`, `/shoal/v1/whoami` and `/shoal/v1/audit`.
+
+use super::responses;
+use crate::object;
+
+responses! {
+    /// The settings of the TLS API that managers serve.
+    pub struct RemoteAccess {
+        /// Whether managers serve the API.
+        pub enabled: bool,
+        /// The TCP port of the node endpoint and the dashboard. 0 if it was never enabled.
+        pub port: u16,
+        /// The TCP port of the cluster endpoint, if it is served.
+        pub cluster_port: Option<u16>,
+        /// Additional host names and addresses in the managers' certificates.
+        pub names: Vec<String>,
+        /// The certificate with which clients verify managers, in PEM format.
+        #[serde(rename = "CACertificate")]
+        pub ca_certificate: String,
+        /// The advertised address of each manager with the port, as `HOST:PORT`.
+        pub endpoints: Vec<String>,
+    }
+
+    /// A user or CI job, without its credentials.
+    pub struct User {
+        /// The user's name.
+        pub name: String,
+        /// `viewer`, `deployer` or `administrator`.
+        pub role: String,
+        /// The stacks that a deployer may change.
+        pub stacks: Vec<String>,
+        /// Other networks to which a deployer may connect services.
+        pub networks: Vec<String>,
+        /// The user's grants in the Consul API, including those of the role.
+        pub grants: Vec<String>,
+        /// When the user was created. Null for a local user or an external certificate.
+        pub created_at: Option<String>,
+        /// When the credentials expire. Null for a local user or an external certificate.
+        pub expires_at: Option<String>,
+        /// Whether the credentials have expired.
+        pub expired: bool,
+    }
+
+    /// A new user with its credentials, which cannot be shown again.
+    pub struct CreateUserResponse {
+        /// The new user.
+        pub user: User,
+        /// The token for the dashboard, the Consul API and `Authorization: Bearer`.
+        pub token: String,
+        /// The client certificate, in PEM format.
+        pub certificate: String,
+        /// The certificate's private key, in PEM format.
+        pub key: String,
+        /// The addresses and the CA certificate of the API.
+        pub remote: RemoteAccess,
+    }
+
+    /// A record in the audit log.
+    pub struct AuditRecord {
+        /// When the action took place.
+        pub time: String,
+        /// A user, a local account or the name in an external certificate.
+        pub user: String,
+        /// The manager that received the request.
+        pub node: String,
+        /// `change`, `exec`, `access`, `login` or `denial`.
+        pub kind: String,
+        /// The affected object, such as `service web`. Empty if there is none.
+        pub object: String,
+        /// What the user did, or why it was denied.
+        pub description: String,
+    }
+}
+
+object! {
+    /// Enables the TLS API or changes its settings. Omitted fields keep their values.
+    #[cfg_attr(test, derive(utoipa::ToSchema))]
+    EnableRemoteRequest {
+        /// The TCP port of the node endpoint and the dashboard. Initially 2376.
+        port: u16,
+        /// The TCP port of the cluster endpoint. 0 turns it off, which is the initial setting.
+        cluster_port: u16,
+        /// Additional host names and addresses for the managers' certificates. At most 32.
+        names: Vec<String>,
+        /// Replaces the CA. Clients then need the new CA certificate, but keep their credentials.
+        #[serde(rename = "RotateCA")]
+        rotate_ca: bool,
+    }
+}
+
+object! {
+    /// The settings of a new user.
+    #[cfg_attr(test, derive(utoipa::ToSchema))]
+    CreateUserRequest {
+        /// A name that no other user or token has.
+        name: String,
+        /// `viewer`, `deployer` or `administrator`.
+        role: String,
+        /// The stacks that a deployer may change. A deployer needs from 1 to 64.
+        stacks: Vec<String>,
+        /// Other networks to which a deployer may connect services. At most 64.
+        networks: Vec<String>,
+        /// Additional grants in the Consul API, of the form `KIND:PATTERN:ACCESS`.
+        grants: Vec<String>,
+        /// The lifetime of the credentials, such as `12h`. By default, `90d`.
+        expires_in: String,
+    }
+}
