@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use shoal_core::mesh::{Exclusions, LocalRoutes, Routes};
 use shoal_core::model::{NodeId, Task, TaskState};
 use shoal_core::time_scale::TimeScale;
+use shoal_net::mesh::RESTART_TIMEOUT;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -29,8 +30,6 @@ const SAVE_DELAY: Duration = Duration::from_millis(250);
 const SAVE_RETRY_MAX: Duration = Duration::from_secs(30);
 /// Timeout for the final write when the node stops.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which a peer that has announced a restart is expected to return.
-const RESTART_GRACE: Duration = Duration::from_secs(10);
 
 /// The only source of routes for a node's [`Mesh`].
 pub struct Routing {
@@ -53,7 +52,7 @@ struct Restarts(BTreeMap<NodeId, Instant>);
 impl Restarts {
     fn announce(&mut self, node: NodeId, now: Instant) {
         self.0.retain(|_, end| now < *end);
-        self.0.insert(node, now + RESTART_GRACE);
+        self.0.insert(node, now + RESTART_TIMEOUT);
     }
 
     /// Returns whether there are `silent` peers, and all of them are restarting.
@@ -181,6 +180,6 @@ mod tests {
         assert!(restarts.explain(&[restarting].into(), now));
         assert!(!restarts.explain(&[restarting, dead].into(), now));
         assert!(!restarts.explain(&BTreeSet::new(), now));
-        assert!(!restarts.explain(&[restarting].into(), now + RESTART_GRACE));
+        assert!(!restarts.explain(&[restarting].into(), now + RESTART_TIMEOUT));
     }
 }

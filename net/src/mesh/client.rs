@@ -44,7 +44,7 @@ const TRIES_MAX: usize = 8;
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a connection waits for a node that is restarting or does not respond, if no other task
 /// accepts it. A node that has failed leaves the routes much sooner, which ends the wait.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
+pub const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial and maximum delay of the exponential backoff for a task that is not listening yet.
 const LISTEN_RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 const KEEPALIVE: Duration = Duration::from_secs(60);

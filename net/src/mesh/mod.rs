@@ -47,6 +47,7 @@ use permits::Permits;
 use table::Table;
 use unread::UnreadLimit;
 
+pub use client::RESTART_TIMEOUT;
 pub use stats::{LATENCY_BUCKETS_US, LatencyHistogram, MeshStats, PortStats};
 pub use wake::Leader;
 
