@@ -14,6 +14,7 @@ use shoal_config::{Engine, NodeConfig};
 use shoal_core::doctor::{Certificate, EngineDetails, HostFacts, KernelFacts, TaskContainer};
 use shoal_core::model::Timestamp;
 use shoal_net::inspect;
+use shoal_runtime_docker::{NODE_ID_LABEL, TASK_NAME_LABEL};
 use tokio::sync::{Mutex, oneshot};
 
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -62,10 +63,7 @@ async fn task_containers(socket: &Path) -> Option<Vec<TaskContainer>> {
     let containers = tokio::time::timeout(ENGINE_TIMEOUT, listed).await.ok()?.ok()?;
     let tasks = containers.into_iter().filter_map(|container| {
         let mut labels = container.labels?;
-        Some(TaskContainer {
-            name: labels.remove("com.docker.swarm.task.name")?,
-            node: labels.remove("com.docker.swarm.node.id")?,
-        })
+        Some(TaskContainer { name: labels.remove(TASK_NAME_LABEL)?, node: labels.remove(NODE_ID_LABEL)? })
     });
     Some(tasks.collect())
 }

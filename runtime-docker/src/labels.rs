@@ -11,10 +11,12 @@ use shoal_core::model::{ContainerId, NodeId, Task};
 /// Marks every task container. The value is empty, as in Docker.
 pub(crate) const TASK: &str = "com.docker.swarm.task";
 pub(crate) const TASK_ID: &str = "com.docker.swarm.task.id";
-pub(crate) const TASK_NAME: &str = "com.docker.swarm.task.name";
+/// Container label with the task's name.
+pub const TASK_NAME: &str = "com.docker.swarm.task.name";
 pub(crate) const SERVICE_ID: &str = "com.docker.swarm.service.id";
 pub(crate) const SERVICE_NAME: &str = "com.docker.swarm.service.name";
-pub(crate) const NODE_ID: &str = "com.docker.swarm.node.id";
+/// Container label with the ID of the node that created the container.
+pub const NODE_ID: &str = "com.docker.swarm.node.id";
 
 /// Container label with the comma-separated IDs of its networks.
 pub(crate) const NETWORKS: &str = CONTAINER_NETWORKS.key;

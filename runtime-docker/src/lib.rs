@@ -50,6 +50,7 @@ pub use controller::DockerController;
 pub use images::MeasureDisk;
 #[cfg(fuzzing)]
 pub use images::fuzz_archive;
+pub use labels::{NODE_ID as NODE_ID_LABEL, TASK_NAME as TASK_NAME_LABEL};
 pub use standalone::{
     BRIDGE_LABEL, aliases, attach_on_create, enter, hostname, is_named, is_task, static_addresses, wanted,
     wanted_addresses,
