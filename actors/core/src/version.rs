@@ -126,6 +126,8 @@ pub enum Feature {
     StaticAddresses,
     VolumeMoves,
     Backups,
+    /// Users, the TLS API and the revocation of tokens, which a worker must not be able to block.
+    Users,
 }
 
 /// The nodes that must support a feature before it is used.
@@ -170,6 +172,7 @@ impl Feature {
             Self::StaticAddresses => ("static addresses", ShoalVersion::new(0, 2), Readers::Managers),
             Self::NodeConditions => ("node conditions", ShoalVersion::new(0, 2), Readers::Nodes),
             Self::Backups => ("backups", ShoalVersion::new(0, 2), Readers::Nodes),
+            Self::Users => ("users and remote access", ShoalVersion::new(0, 2), Readers::Managers),
             Self::CaRotation => ("CA rotations", ShoalVersion::new(0, 1), Readers::Nodes),
         }
     }

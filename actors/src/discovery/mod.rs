@@ -59,6 +59,7 @@ impl ClientKey {
             (Credential::Administrator, _) => Self::Administrator,
             (Credential::Node, _) => Self::Node,
             (Credential::Token(secret), _) => Self::Token(sha256(&secret.0)),
+            (Credential::User(digest), _) => Self::Token(*digest),
             (Credential::Anonymous, Source::Overlay(network, _)) => Self::Anonymous(Some(network)),
             (Credential::Anonymous, _) => Self::Anonymous(None),
         }

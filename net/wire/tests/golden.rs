@@ -753,6 +753,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("container records", bytes(&(RecordsRequest::List, container_report()))),
         ("peering", peering()),
         ("tokens and forwarded requests", tokens_and_requests()),
+        ("users and audit records", users_and_audit_records()),
         ("feed", feed()),
         ("key-value store", key_value_store()),
         ("volume moves", volume_moves()),
@@ -1157,6 +1158,28 @@ fn tokens_and_requests() -> Vec<u8> {
     let calls = [DiscoveryCall::Request(9, Box::new(request)), DiscoveryCall::Cancel(9), DiscoveryCall::Ping];
     let replies = [DiscoveryReply::Response(9, Err(Denied::InvalidToken.into())), DiscoveryReply::Pong];
     bytes(&(writes.map(Write::Token), Extra::Token(Arc::new(token)), calls, replies))
+}
+
+fn users_and_audit_records() -> Vec<u8> {
+    use shoal_core::auth::{self, AuditKind, AuditRecord, Credential, RemoteApi, Token, TokenWrite, User};
+    let deployer = auth::Role::Deployer { stacks: ["shop".into()].into(), networks: ["proxy".into()].into() };
+    let (name, grants) = ("ci".to_owned(), Arc::new(deployer.grants()));
+    let token =
+        Token { name: name.clone(), digest: [1; 32], grants, created_at: Timestamp(2), expires_at: None };
+    let user = User { name, role: deployer, token: [1; 32], certificate: [3; 32] };
+    let ca = RootCa { cert_der: vec![4], key_der: Secret(vec![5]) };
+    let remote = RemoteApi { is_enabled: true, port: 6, cluster_port: Some(7), names: vec!["a".into()], ca };
+    let [user_name, node, object, description] = ["ci", "h1", "service web", "created"].map(str::to_owned);
+    let record =
+        AuditRecord { at: Timestamp(8), user: user_name, node, kind: AuditKind::Change, object, description };
+    let writes = [
+        Write::Token(TokenWrite::CreateUser(Box::new(token), Box::new(user.clone()))),
+        Write::RemoteApi(Box::new(remote.clone())),
+        Write::Audit(Box::new(record.clone())),
+    ];
+    let extras = [Extra::User(user.into()), Extra::RemoteApi(remote.into()), Extra::Audit(record.into())];
+    let roles = [auth::Role::Viewer, auth::Role::Administrator];
+    bytes(&(writes, extras, roles, AuditKind::ALL, Credential::User([9; 32])))
 }
 
 /// Encodes the writes, snapshot records and messages of the key-value store. Also checks that the

@@ -35,6 +35,7 @@ enum Proof {
     TokenDigest([u8; 32]),
     Node,
     Administrator,
+    User([u8; 32]),
 }
 
 impl Claim {
@@ -50,6 +51,7 @@ impl Claim {
             Credential::Token(secret) => Proof::TokenDigest(digest(&secret.0)),
             Credential::Node => Proof::Node,
             Credential::Administrator => Proof::Administrator,
+            Credential::User(digest) => Proof::User(*digest),
         };
         Self { sender, proof, source }
     }
@@ -71,19 +73,15 @@ impl Claim {
             Proof::Administrator if self.sender == Sender::Manager(node) => {
                 (Principal::Administrator, Arc::new(Grants::all()))
             }
-            Proof::Administrator => {
-                return Err(Denied::Forbidden("administrators must connect to a manager".into()));
+            Proof::User(digest) if self.sender == Sender::Manager(node) => token(state, &digest, now)?,
+            Proof::Administrator | Proof::User(_) => {
+                return Err(Denied::Forbidden("users and administrators must connect to a manager".into()));
             }
             _ if !crate::catalog::is_enabled(state) => {
                 return Err(Denied::Forbidden("the Consul API is turned off in this cluster".into()));
             }
             Proof::Node => (Principal::Node(node), Arc::default()),
-            Proof::TokenDigest(digest) => {
-                let token = state.tokens().with_digest(&digest);
-                let token = token.filter(|token| token.expires_at.is_none_or(|at| now < at));
-                let token = token.ok_or(Denied::InvalidToken)?;
-                (Principal::Token(token.name.clone()), Arc::clone(&token.grants))
-            }
+            Proof::TokenDigest(digest) => token(state, &digest, now)?,
             Proof::Anonymous => {
                 let network =
                     location.network.and_then(|id| state.network(id)).ok_or(Denied::NoCredential)?;
@@ -98,7 +96,7 @@ impl Claim {
     /// Returns the time at which the credential expires, if it does.
     #[must_use]
     pub fn expires_at(&self, state: &State) -> Option<Timestamp> {
-        let Proof::TokenDigest(digest) = &self.proof else { return None };
+        let (Proof::TokenDigest(digest) | Proof::User(digest)) = &self.proof else { return None };
         state.tokens().with_digest(digest)?.expires_at
     }
 }
@@ -117,6 +115,12 @@ pub fn may_revoke(old: &State, new: &State) -> bool {
     new.tokens().revokes_any_of(old.tokens())
         || old.peers().names().any(|name| exports(old, name) != exports(new, name))
         || crate::catalog::is_enabled(old) != crate::catalog::is_enabled(new)
+}
+
+fn token(state: &State, digest: &[u8; 32], now: Timestamp) -> Result<(Principal, Arc<Grants>), Denied> {
+    let token = state.tokens().with_digest(digest).filter(|token| !token.is_expired(now));
+    let token = token.ok_or(Denied::InvalidToken)?;
+    Ok((Principal::Token(token.name.clone()), Arc::clone(&token.grants)))
 }
 
 fn peer(state: &State, name: &str) -> Result<Caller, Denied> {

@@ -59,6 +59,11 @@ pub struct Token {
 }
 
 impl Token {
+    #[must_use]
+    pub fn is_expired(&self, now: Timestamp) -> bool {
+        self.expires_at.is_some_and(|at| at <= now)
+    }
+
     /// Returns the start of the digest, which identifies the token in lists.
     #[must_use]
     pub fn short_digest(&self) -> u64 {
@@ -77,6 +82,9 @@ pub enum Credential {
     Node,
     /// A client of the Docker API. Accepted only on the manager that serves the request.
     Administrator,
+    /// A [`User`](super::User) that the Docker API has authenticated, by the digest of its token.
+    /// Accepted only on the manager that serves the request.
+    User([u8; 32]),
 }
 
 /// The identity behind a request. Quotas are counted per principal.

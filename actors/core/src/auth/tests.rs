@@ -7,7 +7,9 @@ use super::*;
 use crate::catalog::tests::setting;
 use crate::discovery::Source;
 use crate::labels::{CONSUL_HOST, GRANTS, validate_network};
-use crate::model::*;
+use crate::model::{
+    AttachmentId, Network, NetworkAttachment, NetworkId, NetworkSpec, Node, NodeId, Secret, TaskId, Timestamp,
+};
 use crate::store::{ApplyError, Command, State, Write};
 
 const NODE: NodeId = NodeId::from_u128(1);
@@ -195,6 +197,78 @@ fn tokens_are_unique_and_survive_a_snapshot() {
     assert_eq!(apply(&mut state, create_token("app", "t")), Err(TokenError::NameTaken("app".into()).into()));
     assert_eq!(apply(&mut state, create_token("other", "s")), Err(TokenError::SecretTaken.into()));
     assert_eq!(State::default().with_extras(state.extras()).tokens(), state.tokens());
+}
+
+fn deployer(stack: &str) -> Role {
+    Role::Deployer { stacks: [stack.to_owned()].into(), networks: [].into() }
+}
+
+fn create_user(name: &str, secret: &str) -> Write {
+    let Write::Token(TokenWrite::Create(token)) = create_token(name, secret) else { unreachable!() };
+    let user = User { name: name.into(), role: deployer("shop"), token: token.digest, certificate: [9; 32] };
+    Write::Token(TokenWrite::CreateUser(token, Box::new(user)))
+}
+
+#[test]
+fn roles_have_exactly_their_permissions() {
+    use Permission::{Administer, Deploy, DeployAny, Logs, View};
+    let (own, other) = (Some("shop"), Some("shop_admin"));
+    let all = [
+        View,
+        Logs(own),
+        Logs(other),
+        Logs(None),
+        DeployAny,
+        Deploy(own),
+        Deploy(other),
+        Deploy(None),
+        Administer,
+    ];
+    let allowed = |role: Role| all.into_iter().filter(|it| role.allows(*it)).collect::<Vec<_>>();
+    assert_eq!(allowed(Role::Viewer), all[..4]);
+    assert_eq!(allowed(deployer("shop")), [View, Logs(own), DeployAny, Deploy(own)]);
+    assert_eq!(allowed(Role::Administrator), all);
+    assert!(Role::Viewer.grants().keys(Access::Read).next().is_none());
+}
+
+#[test]
+fn user_survives_a_snapshot_and_ends_with_its_token() {
+    let mut state = cluster();
+    assert!(apply(&mut state, create_user("app", "u")).is_err(), "the name belongs to a token");
+    apply(&mut state, create_user("ci", "u")).unwrap();
+    let loaded = State::default().with_extras(state.extras());
+    assert_eq!(loaded.tokens().user_with_certificate(&[9; 32]).unwrap().name, "ci");
+    apply(&mut state, Write::Token(TokenWrite::Remove("ci".into()))).unwrap();
+    assert_eq!(state.tokens(), cluster().tokens());
+}
+
+#[test]
+fn worker_cannot_use_a_token_digest_as_a_credential() {
+    let mut state = cluster();
+    apply(&mut state, create_user("ci", "u")).unwrap();
+    let credential = Credential::User(digest(b"u"));
+    assert!(from_worker(&state, NODE, &credential, Source::Host).is_err());
+    let local = Claim::new(Sender::Manager(NODE), &credential, Source::Host, digest);
+    assert_eq!(local.authenticate(&state, Timestamp(0)).unwrap().principal, Principal::Token("ci".into()));
+    assert_eq!(local.authenticate(&state, EXPIRY), Err(Denied::InvalidToken));
+}
+
+#[test]
+fn audit_flood_displaces_only_its_own_records() {
+    let record = |user: &str, kind, at| {
+        let (node, object, description) = Default::default();
+        let record = AuditRecord { at: Timestamp(at), user: user.into(), node, kind, object, description };
+        Write::Audit(Box::new(record))
+    };
+    let mut state = State::default();
+    apply(&mut state, record("alice", AuditKind::Denial, 0)).unwrap();
+    apply(&mut state, record("mallory", AuditKind::Change, 0)).unwrap();
+    for at in 1..=AUDIT_RECORDS_MAX as u64 {
+        apply(&mut state, record("mallory", AuditKind::Denial, at)).unwrap();
+    }
+    let times: Vec<_> = state.audit_log().iter().map(|record| record.at.0).collect();
+    assert_eq!((times.len(), &times[..3]), (AUDIT_RECORDS_MAX, &[0, 0, 3][..]));
+    assert_eq!(State::default().with_extras(state.extras()).audit_log(), state.audit_log());
 }
 
 proptest! {

@@ -1,11 +1,11 @@
-//! The API tokens in the cluster state.
+//! The API tokens and users in the cluster state.
 
 use std::sync::Arc;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use super::Token;
+use super::{Token, User};
 
 /// Maximum number of tokens in a cluster.
 const TOKENS_MAX: usize = 1024;
@@ -15,18 +15,20 @@ const NAME_BYTES_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TokenWrite {
     Create(Box<Token>),
-    /// Revokes the token with this name.
+    /// Revokes the token with this name, and removes its user.
     Remove(String),
+    /// Creates a token together with its user.
+    CreateUser(Box<Token>, Box<User>),
 }
 
 /// The reason that a [`TokenWrite`] was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TokenError {
-    #[error("token {0} already exists")]
+    #[error("a token or user named {0} already exists")]
     NameTaken(String),
     #[error("token {0} not found")]
     NotFound(String),
-    #[error("failed to create the token: the cluster has {TOKENS_MAX} tokens; remove unused ones")]
+    #[error("failed to create the token: the cluster has {TOKENS_MAX} tokens and users; remove unused ones")]
     TooMany,
     #[error("failed to create the token: another token has the same secret")]
     SecretTaken,
@@ -36,6 +38,10 @@ pub enum TokenError {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tokens {
     by_digest: OrdMap<[u8; 32], Arc<Token>>,
+    /// Users by the digest of their token.
+    users: OrdMap<[u8; 32], Arc<User>>,
+    /// Token digests by the digest of their user's certificate.
+    by_certificate: OrdMap<[u8; 32], [u8; 32]>,
 }
 
 impl Tokens {
@@ -53,8 +59,26 @@ impl Tokens {
 
     /// Returns the token whose secret has this digest. The lookup's duration can reveal only parts
     /// of a digest, which do not help to guess the secret.
-    pub(super) fn with_digest(&self, digest: &[u8; 32]) -> Option<&Arc<Token>> {
+    #[must_use]
+    pub fn with_digest(&self, digest: &[u8; 32]) -> Option<&Arc<Token>> {
         self.by_digest.get(digest)
+    }
+
+    /// Returns the users, in no particular order.
+    pub fn users(&self) -> impl ExactSizeIterator<Item = &Arc<User>> {
+        self.users.values()
+    }
+
+    /// Returns the user whose token has this digest.
+    #[must_use]
+    pub fn user(&self, token: &[u8; 32]) -> Option<&Arc<User>> {
+        self.users.get(token)
+    }
+
+    /// Returns the user whose client certificate has this digest.
+    #[must_use]
+    pub fn user_with_certificate(&self, certificate: &[u8; 32]) -> Option<&Arc<User>> {
+        self.user(self.by_certificate.get(certificate)?)
     }
 
     /// Returns whether a token of `old` was removed or replaced.
@@ -69,8 +93,21 @@ impl Tokens {
     }
 
     pub(crate) fn retain(&mut self, keeps: impl Fn(&Token) -> bool) {
-        let kept = self.by_digest.values().filter(|token| keeps(token));
-        self.by_digest = kept.map(|token| (token.digest, Arc::clone(token))).collect();
+        for token in self.by_digest.clone().values().filter(|token| !keeps(token)) {
+            self.remove(&token.digest);
+        }
+    }
+
+    fn remove(&mut self, digest: &[u8; 32]) {
+        self.by_digest.remove(digest);
+        if let Some(user) = self.users.remove(digest) {
+            self.by_certificate.remove(&user.certificate);
+        }
+    }
+
+    pub(crate) fn insert_user(&mut self, user: Arc<User>) {
+        self.by_certificate.insert(user.certificate, user.token);
+        self.users.insert(user.token, user);
     }
 
     pub(crate) fn insert(&mut self, token: Arc<Token>) {
@@ -89,14 +126,19 @@ impl Tokens {
             TokenWrite::Create(token) => self.insert(token.into()),
             TokenWrite::Remove(name) => {
                 let digest = self.named(&name).map(|token| token.digest);
-                self.by_digest.remove(&digest.ok_or(TokenError::NotFound(name))?);
+                self.remove(&digest.ok_or(TokenError::NotFound(name))?);
+            }
+            TokenWrite::CreateUser(token, user) => {
+                let user = User { name: token.name.clone(), token: token.digest, ..*user };
+                self.apply(TokenWrite::Create(token))?;
+                self.insert_user(user.into());
             }
         }
         Ok(())
     }
 }
 
-/// Validates the name of a new token.
+/// Validates the name of a new token or user.
 ///
 /// # Errors
 /// Returns a message that describes the valid names.
@@ -108,7 +150,7 @@ pub fn check_token_name(name: &str) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "invalid token name {name:?}: expected at most {NAME_BYTES_MAX} letters, digits, dots, hyphens \
+        "invalid name {name:?}: expected at most {NAME_BYTES_MAX} letters, digits, dots, hyphens \
          and underscores, starting with a letter or digit"
     ))
 }

@@ -44,6 +44,16 @@ pub fn service_environment<'a>(env: impl IntoIterator<Item = &'a str>) -> Vec<St
     env.into_iter().filter(is_setting).map(str::to_owned).collect()
 }
 
+/// Returns the catalog names that `SERVICE_NAME` and `SERVICE_<port>_NAME` ask for.
+#[must_use]
+pub fn configured_names<'a>(env: &'a [String], labels: &[&'a Labels]) -> Vec<&'a str> {
+    let is_name_key = |key: &str| split_key(key).is_some_and(|(_, key)| key == "name");
+    pairs(env, labels)
+        .filter(|(key, value)| is_name_key(key) && is_name(value))
+        .map(|(_, name)| name)
+        .collect()
+}
+
 /// Rejects the settings that would run a script as a check.
 ///
 /// # Errors

@@ -288,7 +288,7 @@ registry! {
     }
     "Migration" => {
         /// Set by `shoal migrate` on a service that runs in the other cluster, or is moving. Records
-        /// what is needed to start it again.
+        /// the settings needed to start it again.
         MIGRATE_STANDBY: String = "shoal.migrate.standby",
             Service, text("a JSON object"), Version(0, 2);
         /// Set by `shoal migrate` on the objects that it is working on.

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::mounts::{STACK_LABEL, Storage, VolumeMount, has_one_writer};
+use super::mounts::{Storage, VolumeMount, has_one_writer};
+use crate::auth::STACK_LABEL;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{Node, NodeId, PinChange, Service, Slot, Task, TaskState, Volume, VolumePin, VolumeScope};
 use crate::store::State;

@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::auth::STACK_LABEL;
 use crate::labels::{LabelError, Labels, VOLUME_DISPOSABLE};
 use crate::model::{
     Mount, MountKind, NodeId, ServiceId, ServiceMode, ServiceSpec, Slot, Task, TaskId, VolumeScope,
 };
 use crate::task::{Expansion, NodeAttributes};
-
-pub(super) const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 /// A mounted named volume whose data may be local to one node.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -276,6 +276,15 @@ impl Applying<'_> {
             }
             Write::Backup(write) => self.backup(*write),
             Write::Token(write) => Ok(self.state.tokens.apply(write)?),
+            Write::RemoteApi(settings) => {
+                self.state.remote_api = Some(settings.into());
+                self.touch_cluster();
+                Ok(())
+            }
+            Write::Audit(record) => {
+                self.state.audit_log.add(Arc::new(record.truncated()));
+                Ok(())
+            }
             Write::Peer(write) => {
                 let name = datacenter(self.state).to_owned();
                 Ok(self.state.peers.apply(*write, &name, self.at)?)
@@ -449,7 +458,7 @@ impl Applying<'_> {
             }
             Write::RootRotate(change) => {
                 self.state.rotate_root(*change, self.at)?;
-                self.root_changed();
+                self.touch_cluster();
                 Ok(())
             }
             Write::NodeTrust(id, trust) => {
@@ -476,7 +485,7 @@ impl Applying<'_> {
             }
             Write::RootReplace(digest) => {
                 if self.state.replace_root(digest) {
-                    self.root_changed();
+                    self.touch_cluster();
                 }
                 Ok(())
             }
@@ -545,9 +554,9 @@ impl Applying<'_> {
         log.add(self.at, self.index, audit_entry, starts_revision, most);
     }
 
-    /// Bumps the cluster's spec version, so that commands based on the old root or tokens are
-    /// rejected.
-    fn root_changed(&mut self) {
+    /// Bumps the cluster's spec version, so that commands based on its old root, tokens or TLS API
+    /// are rejected.
+    fn touch_cluster(&mut self) {
         if let Some(mut cluster) = self.state.cluster.clone() {
             self.touch(&mut Arc::make_mut(&mut cluster).meta, true);
             self.state.cluster = Some(cluster);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::ContainerWrite;
-use crate::auth::TokenWrite;
+use crate::auth::{AuditRecord, RemoteApi, TokenWrite};
 use crate::backup::BackupWrite;
 use crate::catalog::CatalogWrite;
 use crate::kv::KvWrite;
@@ -237,6 +237,10 @@ pub enum Write {
     VolumeMove(Box<crate::model::MoveWrite>),
     /// Sets the backup key, or advances the recovery from a backup.
     Backup(Box<BackupWrite>),
+    /// Replaces the settings of the TLS API. Counts as a change of the cluster's spec.
+    RemoteApi(Box<RemoteApi>),
+    /// Adds a record to the log of users' actions.
+    Audit(Box<AuditRecord>),
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -283,7 +287,8 @@ impl Write {
             {
                 Some(Feature::Healing)
             }
-            Self::Peer(_) | Self::Token(_) => Some(Feature::Catalog),
+            Self::Peer(_) | Self::Token(TokenWrite::Create(_)) => Some(Feature::Catalog),
+            Self::Token(_) | Self::RemoteApi(_) => Some(Feature::Users),
             Self::NetworkCreate(network) if network.spec.kind != NetworkKind::default() => {
                 Some(Feature::NetworkOptions)
             }
@@ -297,7 +302,7 @@ impl Write {
                 Some(Feature::Containers)
             }
             Self::Kv(_) | Self::Catalog(_) => Some(Feature::Catalog),
-            Self::AuditEntry(..) | Self::TaskStopped(..) => Some(Feature::Changes),
+            Self::AuditEntry(..) | Self::Audit(_) | Self::TaskStopped(..) => Some(Feature::Changes),
             Self::VolumeMove(_) => Some(Feature::VolumeMoves),
             Self::NodeVolumes { .. } | Self::VolumePin(_) => Some(Feature::Volumes),
             Self::Rollout(..) | Self::TaskLike(..) | Self::TaskOfPrevious(_) => Some(Feature::Canaries),
@@ -383,6 +388,7 @@ impl Write {
             | Self::TaskOfPrevious(task) => FIXED + task.message.len(),
             Self::Scale(_, status) => FIXED + status.why.len(),
             Self::AuditEntry(_, audit_entry) => FIXED + audit_entry.bytes(),
+            Self::Audit(record) => FIXED + record.bytes(),
             Self::TaskStopped(_, record) => FIXED + record.reason.len(),
             Self::VolumePin(change) => FIXED + change.volume.len() + change.service.len(),
             Self::Preempt { victims, .. } => FIXED + victims.len() * 20,
@@ -422,6 +428,7 @@ impl Write {
             | Self::NodeVolumes { .. }
             | Self::VolumeMove(_)
             | Self::Backup(_)
+            | Self::RemoteApi(_)
             | Self::RootRotate(_) => return None,
         })
     }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::addresses::{attachment_addresses, vips_of};
 use super::{ObjectId, State};
-use crate::auth::Token;
+use crate::auth::{AuditRecord, RemoteApi, Token, User};
 use crate::backup::{BackupKey, Recovery};
 use crate::catalog::CatalogRecord;
 use crate::injected_bugs::{Bug, is_injected};
@@ -151,6 +151,9 @@ pub enum Extra {
     Recovery(Arc<Recovery>),
     /// When a node that holds the backup key first stopped being a manager.
     BackupKeyExposed(Timestamp),
+    User(Arc<User>),
+    RemoteApi(Arc<RemoteApi>),
+    Audit(Arc<AuditRecord>),
 }
 
 impl State {
@@ -205,6 +208,9 @@ impl State {
         extras.extend(self.backup_key.clone().map(Extra::BackupKey));
         extras.extend(self.recovery.clone().map(Extra::Recovery));
         extras.extend(self.backup_key_exposed.map(Extra::BackupKeyExposed));
+        extras.extend(self.tokens.users().cloned().map(Extra::User));
+        extras.extend(self.remote_api.clone().map(Extra::RemoteApi));
+        extras.extend(self.audit_log.iter().cloned().map(Extra::Audit));
         extras
     }
 
@@ -253,6 +259,9 @@ impl State {
                 Extra::Catalog(record) => Arc::make_mut(&mut self.catalog).restore(record),
                 Extra::Kv(record) => self.kv.restore(record),
                 Extra::Token(token) => self.tokens.insert(token),
+                Extra::User(user) => self.tokens.insert_user(user),
+                Extra::RemoteApi(settings) => self.remote_api = Some(settings),
+                Extra::Audit(record) => self.audit_log.add(record),
                 Extra::Peer(peer) => self.peers.restore_peer(peer),
                 Extra::PeerInvitation(invitation) => self.peers.restore_invitation(invitation),
                 Extra::BackupKey(key) => self.backup_key = Some(key),

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::ObjectId;
 use super::addresses::{addresses_of, holds};
 use super::containers::Containers;
-use crate::auth::Tokens;
+use crate::auth::{AuditLog, RemoteApi, Tokens};
 use crate::backup::{BackupKey, Recovery};
 use crate::catalog::Catalog;
 use crate::kv::Kv;
@@ -78,6 +78,8 @@ pub struct State {
     pub(super) catalog: Arc<Catalog>,
     pub(super) peers: Peers,
     pub(super) tokens: Tokens,
+    pub(super) remote_api: Option<Arc<RemoteApi>>,
+    pub(super) audit_log: AuditLog,
     pub(super) backup_key: Option<BackupKey>,
     /// When a node that holds the backup key first stopped being a manager.
     pub(super) backup_key_exposed: Option<Timestamp>,
@@ -122,6 +124,17 @@ impl State {
     #[must_use]
     pub fn tokens(&self) -> &Tokens {
         &self.tokens
+    }
+
+    /// Returns the settings of the TLS API, if it was ever enabled.
+    #[must_use]
+    pub fn remote_api(&self) -> Option<&Arc<RemoteApi>> {
+        self.remote_api.as_ref()
+    }
+
+    #[must_use]
+    pub fn audit_log(&self) -> &AuditLog {
+        &self.audit_log
     }
 
     #[must_use]
