@@ -94,7 +94,12 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
     }
     let consul = ConsulApi::new(Arc::new(node.clone()));
     let extensions = shoal_dashboard::router().merge(consul.router());
-    let options = ServeOptions { extensions, checks_swarm: true, ..ServeOptions::default() };
+    let options = ServeOptions {
+        extensions,
+        checks_swarm: true,
+        remote_ip: Some(config.listen.ip()),
+        ..ServeOptions::default()
+    };
     let rejections = Box::new(options.rejections.clone());
     node.metrics().with_registry(|registry| registry.register_collector(rejections));
     // Serve the API on its own thread, so that API load cannot delay the work that other nodes
@@ -336,8 +341,7 @@ async fn listeners(config: &NodeConfig) -> anyhow::Result<Vec<ApiListener>> {
         );
     }
     if let Some(addr) = config.ui {
-        let listener = ApiListener::bind(&ListenAddr::Tcp(addr), tls.as_ref()).await?;
-        listeners.push(listener.dashboard_only());
+        listeners.push(ApiListener::bind_dashboard(addr, tls.as_ref())?);
     }
     Ok(listeners)
 }

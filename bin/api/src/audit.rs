@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use nix::unistd::{Uid, User};
 use shoal_api_types::v1::FieldChange;
+use shoal_core::auth::{AuditKind, AuditRecord};
 use shoal_core::model::{AuditEntry, Author, PinChange, ServiceId, UpdateState};
 use shoal_core::store::{Command, EventKind, ObjectId, State, Write};
 use shoal_core::units;
@@ -16,31 +16,40 @@ const DIFFERENCES_MAX: usize = 6;
 /// Number of hex digits shown of a digest.
 const DIGEST_CHARS: usize = 12;
 
-/// The identity of a connection's client.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Caller {
-    /// A local user, identified by the UID of the Unix socket peer.
-    User(u32),
-    /// The name in a TLS client certificate.
-    Certificate(String),
+/// The author of audit records.
+pub(super) struct Client {
+    pub(super) name: String,
+    /// Hostname of the node that received the request.
+    pub(super) node: String,
 }
 
-impl Caller {
-    /// Returns the caller's display name. May block, because user lookups can use the network.
-    pub(super) fn name(&self) -> String {
-        match self {
-            Self::Certificate(name) => name.clone(),
-            Self::User(id) => {
-                let known = User::from_uid(Uid::from_raw(*id)).ok().flatten();
-                known.map_or_else(|| format!("user {id}"), |user| user.name)
-            }
-        }
+impl Client {
+    pub(super) fn record(&self, kind: AuditKind, object: String, description: String) -> AuditRecord {
+        let (user, node) = (self.name.clone(), self.node.clone());
+        AuditRecord { at: crate::clock::now(), user, node, kind, object, description }.truncated()
     }
+}
+
+/// Writes a record to the daemon's log, from which it can be shipped and kept for longer.
+pub(super) fn log(record: &AuditRecord) {
+    let AuditRecord { user, kind, object, description, .. } = record;
+    tracing::info!(user, kind = kind.as_str(), object, description, "audit");
+}
+
+/// Returns the writes that add `record` to the audit log and to the history of `object`.
+pub(super) fn writes(object: Option<ObjectId>, record: AuditRecord) -> Vec<Write> {
+    let by = Author::Client { name: record.user.clone(), node: record.node.clone() };
+    let entry = Box::new(AuditEntry { by, description: record.description.clone() }.cut());
+    object
+        .map(|object| Write::AuditEntry(object, entry))
+        .into_iter()
+        .chain([Write::Audit(Box::new(record))])
+        .collect()
 }
 
 /// Returns audit entries that describe `writes`, to be committed in the same command. Tasks are not
 /// audited. The result is empty if the state would reject the writes.
-pub(super) fn audit_entries(state: &State, writes: &[Write], by: &Author) -> Vec<Write> {
+pub(super) fn audit_entries(state: &State, writes: &[Write], by: &Client) -> Vec<Write> {
     let mut after = state.clone();
     let command = Command { writes: writes.to_vec(), ..Command::default() };
     let Ok(applied) = after.apply(state.applied() + 1, 0, command) else { return Vec::new() };
@@ -67,8 +76,11 @@ pub(super) fn audit_entries(state: &State, writes: &[Write], by: &Author) -> Vec
             Write::VolumeMove(write) => crate::handlers::volume_moves::describe(state, write),
             _ => None,
         }))
-        .map(|(object, description)| {
-            Write::AuditEntry(object, Box::new(AuditEntry { by: by.clone(), description }.cut()))
+        .flat_map(|(object, description)| {
+            self::writes(
+                Some(object),
+                by.record(AuditKind::Change, name_of(object, state, &after), description),
+            )
         })
         .collect()
 }
@@ -217,13 +229,13 @@ mod tests {
     }
 
     fn audit_log(state: &mut State, mut writes: Vec<Write>) -> Vec<String> {
-        let by = Author::Client { name: "eva".into(), node: "h1".into() };
+        let by = Client { name: "eva".into(), node: "h1".into() };
         let audit_entries = audit_entries(state, &writes, &by);
         let text = |write: &Write| match write {
-            Write::AuditEntry(_, audit_entry) => audit_entry.description.clone(),
-            _ => String::new(),
+            Write::Audit(record) => Some(record.description.clone()),
+            _ => None,
         };
-        let audit_log = audit_entries.iter().map(text).collect();
+        let audit_log = audit_entries.iter().filter_map(text).collect();
         writes.extend(audit_entries);
         state.apply(state.applied() + 1, 1, Command { writes, ..Command::default() }).unwrap();
         audit_log
@@ -251,7 +263,12 @@ mod tests {
             (0, 3)
         );
         assert!(
-            audit_entries(&state, &[Write::ServiceRemove(WEB)], &Author::Cluster).is_empty(),
+            audit_entries(
+                &state,
+                &[Write::ServiceRemove(WEB)],
+                &Client { name: String::new(), node: String::new() }
+            )
+            .is_empty(),
             "it is refused"
         );
     }

@@ -1,21 +1,28 @@
 //! State shared by all request handlers.
 
 use parking_lot::Mutex;
+use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hyper::header::HeaderValue;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng as _};
 use shoal_actors::api::{ApiError, Freshness, NodeApi};
-use shoal_core::model::{AuditEntry, Author, TaskSpec};
+use shoal_core::auth::AuditKind;
+use shoal_core::model::TaskSpec;
 use shoal_core::store::{ApplyError, Command, Expect, ObjectId, State, Write};
 use shoal_core::version::{Feature, is_enabled};
+use tokio::task::JoinHandle;
 
-use super::audit::{self, Caller};
+use super::access::connection::Connection;
+use super::access::{self, Authenticator, Caller};
+use super::audit;
 use super::body::HttpResponse;
 use super::clock;
 use super::cluster::fleet::FactsCache;
+use super::convert::dry_run::name_of;
 use super::error::HttpError;
 use super::execs::Execs;
 use super::images::LookupCache;
@@ -24,16 +31,19 @@ use super::listen::Access;
 use super::permissions;
 use super::proxy::Engine;
 use super::rejections::Rejections;
+use super::route::ApiService;
 
 /// Timeout for committing a write. After it, the client gets a 503.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(5_000);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The server's state, and the client and access level of one connection.
+/// The server's state, and the client and access level of one request.
 #[derive(Clone)]
 pub struct Context {
     /// The node that serves the request.
     pub api: Arc<dyn NodeApi>,
+    /// In a dry run, the node that `api` stands in for.
+    pub(super) real_api: Option<Arc<dyn NodeApi>>,
     pub(super) engine: Arc<Engine>,
     pub(super) rejections: Rejections,
     pub(super) journal: Arc<Journal>,
@@ -49,8 +59,17 @@ pub struct Context {
     pub(super) checks_swarm: bool,
     /// Random number generator for IDs and generated names.
     pub(super) rng: Arc<Mutex<StdRng>>,
-    /// The client that sent the request, or `None` in a dry run.
-    pub(super) caller: Option<Caller>,
+    /// The routes, for requests from the dashboard.
+    pub(super) service: ApiService,
+    /// The address on which managers serve the TLS API.
+    pub(super) remote_ip: Option<IpAddr>,
+    pub(super) authenticator: Arc<Authenticator>,
+    pub(super) connection: Arc<Connection>,
+    pub(super) caller: Caller,
+    /// The method and path of the request, for errors and audit records.
+    pub(super) request_line: Arc<str>,
+    /// Whether the request has added a record to the audit log.
+    pub(super) is_recorded: Arc<AtomicBool>,
     pub(super) access: Access,
     /// Becomes `true` when the server stops.
     pub(super) stop: tokio::sync::watch::Receiver<bool>,
@@ -82,19 +101,24 @@ impl Context {
     pub(super) fn planning(&self, cluster: Arc<dyn NodeApi>, seed: u64) -> Self {
         Self {
             api: cluster,
+            real_api: Some(Arc::clone(&self.api)),
             rejections: Rejections::default(),
             execs: Arc::default(),
             rng: Arc::new(Mutex::new(StdRng::seed_from_u64(seed))),
             plan_seed: Some(seed),
-            caller: None,
             access: Access::Full,
             ..self.clone()
         }
     }
 
     /// Returns a context for a client's connection.
-    pub(super) fn for_client(&self, caller: Caller, access: Access) -> Self {
-        Self { caller: Some(caller), access, ..self.clone() }
+    pub(super) fn for_client(&self, caller: Caller, peer: Option<IpAddr>, access: Access) -> Self {
+        Self { caller, connection: Connection::new(peer), access, ..self.clone() }
+    }
+
+    /// Returns a context for one request of `caller`.
+    pub(super) fn for_request(&self, caller: Caller, request_line: String) -> Self {
+        Self { caller, request_line: request_line.into(), is_recorded: Arc::default(), ..self.clone() }
     }
 
     /// Calls `f` with the random number generator.
@@ -165,21 +189,45 @@ impl Context {
         object: ObjectId,
         description: String,
     ) -> Result<(), HttpError> {
-        let entry = self.author().await.map(|(_, by)| Box::new(AuditEntry { by, description }.cut()));
-        let writes = [write].into_iter().chain(entry.map(|entry| Write::AuditEntry(object, entry)));
-        self.commit(Vec::new(), writes.collect()).await??;
+        self.propose_described_if(Vec::new(), write, object, description).await
+    }
+
+    /// Like [`Self::propose_described`], with preconditions.
+    pub(super) async fn propose_described_if(
+        &self,
+        expects: Vec<Expect>,
+        write: Write,
+        object: ObjectId,
+        description: String,
+    ) -> Result<(), HttpError> {
+        let mut writes = vec![write];
+        if let Some((state, author)) = self.author().await {
+            let record = author.record(AuditKind::Change, name_of(object, &state, &state), description);
+            writes.extend(audit::writes(Some(object), record));
+        }
+        self.commit(expects, writes).await??;
         Ok(())
     }
 
-    /// Commits `writes` without checks or audit entries. The outer error is a timeout.
+    /// Authorizes and commits `writes` as they are. The outer error is a denial or a timeout.
     pub(super) async fn commit(
         &self,
         expects: Vec<Expect>,
         writes: Vec<Write>,
     ) -> Result<Result<u64, ApiError>, HttpError> {
+        Box::pin(access::writes::authorize(self, &writes)).await?;
+        let record =
+            |write: &Write| if let Write::Audit(record) = write { Some(record.clone()) } else { None };
+        let records: Vec<_> = writes.iter().filter_map(record).collect();
         let command = Command { term: None, at: clock::now(), expects, writes };
         match tokio::time::timeout(WRITE_TIMEOUT, self.api.propose(command)).await {
-            Ok(done) => Ok(done),
+            Ok(done) => {
+                for record in records.iter().filter(|_| done.is_ok()) {
+                    self.is_recorded.store(true, Ordering::Relaxed);
+                    audit::log(record);
+                }
+                Ok(done)
+            }
             Err(_) => Err(HttpError::unavailable(format!(
                 "the cluster did not commit the change within {} s: it may have no leader; the \
                  change may or may not be applied later",
@@ -190,32 +238,60 @@ impl Context {
 }
 
 impl Context {
-    /// Returns audit entries that record what the writes do and who requested them.
+    /// Returns the audit entries and records that describe what `writes` do.
     async fn audit_entries(&self, writes: &[Write]) -> Vec<Write> {
         let Some((state, author)) = self.author().await else { return Vec::new() };
         audit::audit_entries(&state, writes, &author)
     }
 
-    /// Writes an audit entry for an action that does not change the state. The entry is lost if
-    /// there is no leader.
+    /// Records that the client has opened a shell in a container of `object`.
     pub async fn record_audit_entry(&self, object: ObjectId, description: String) {
-        if let Some((_, by)) = self.author().await {
-            let _ = self
-                .commit(Vec::new(), vec![Write::AuditEntry(object, Box::new(AuditEntry { by, description }))])
-                .await;
+        let _ = self.spawn_record(AuditKind::Exec, Some(object), description).await;
+    }
+
+    /// Records an action that does not change the state, in the daemon's log, the audit log and the
+    /// history of `object`. It is committed in the background, so that the action also works without
+    /// a leader. In that case, only the daemon's log has it.
+    pub(super) fn spawn_record(
+        &self,
+        kind: AuditKind,
+        object: Option<ObjectId>,
+        description: String,
+    ) -> JoinHandle<()> {
+        self.is_recorded.store(true, Ordering::Relaxed);
+        let api = Arc::clone(self.real_api.as_ref().unwrap_or(&self.api));
+        let author = self.client();
+        tokio::spawn(async move {
+            let state = api.state().unwrap_or_default();
+            let name = object.map(|object| name_of(object, &state, &state)).unwrap_or_default();
+            let record = author.await.record(kind, name, description);
+            audit::log(&record);
+            if is_enabled(&state, Feature::Changes) {
+                let command =
+                    Command { at: record.at, writes: audit::writes(object, record), ..Command::default() };
+                let _ = tokio::time::timeout(WRITE_TIMEOUT, api.propose(command)).await;
+            }
+        })
+    }
+
+    pub(super) fn is_recorded(&self) -> bool {
+        self.is_recorded.load(Ordering::Relaxed)
+    }
+
+    /// Returns the names of the client and of this node.
+    pub(super) fn client(&self) -> impl Future<Output = audit::Client> + use<> {
+        let caller = self.caller.clone();
+        let node = self.api.local().description.map(|host| host.hostname).unwrap_or_default();
+        async move {
+            let name = tokio::task::spawn_blocking(move || caller.name()).await.unwrap_or_default();
+            audit::Client { name, node }
         }
     }
 
-    /// Returns the state and the author for audit entries, or `None` if this request is not
-    /// audited.
-    async fn author(&self) -> Option<(State, Author)> {
-        let (caller, state) = (self.caller.clone()?, self.api.state().ok()?);
-        if !is_enabled(&state, Feature::Changes) {
-            return None;
-        }
-        let node = self.api.local().description.map(|host| host.hostname).unwrap_or_default();
-        let name = tokio::task::spawn_blocking(move || caller.name()).await.unwrap_or_default();
-        Some((state, Author::Client { name, node }))
+    /// Returns the state and the author of changes, or `None` if this request's are not audited.
+    async fn author(&self) -> Option<(State, audit::Client)> {
+        let state = self.api.state().ok().filter(|_| self.plan_seed.is_none())?;
+        if is_enabled(&state, Feature::Changes) { Some((state, self.client().await)) } else { None }
     }
 }
 

@@ -31,19 +31,24 @@ impl HttpError {
         Self::invalid(format!("{path}: {}", problem.as_ref()))
     }
 
-    /// 401: the supplied key is incorrect.
-    fn unauthorized(message: impl Into<String>) -> Self {
+    /// 401: the credentials or the supplied key are not valid.
+    pub(crate) fn unauthorized(message: impl Into<String>) -> Self {
         Self::new(StatusCode::UNAUTHORIZED, message)
     }
 
     /// 429: too many attempts.
-    fn too_many(message: impl Into<String>) -> Self {
+    pub(crate) fn too_many(message: impl Into<String>) -> Self {
         Self::new(StatusCode::TOO_MANY_REQUESTS, message)
     }
 
     /// 403: the operation is not allowed on this object.
     pub fn forbidden(message: impl Into<String>) -> Self {
         Self::new(StatusCode::FORBIDDEN, message)
+    }
+
+    /// 403: a page on another site has sent the request.
+    pub(crate) fn cross_site() -> Self {
+        Self::forbidden("cross-site browser requests to the API are not allowed")
     }
 
     /// 404: the object does not exist.

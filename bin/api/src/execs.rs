@@ -18,6 +18,8 @@ pub(super) struct RemoteExec {
     pub(super) id: String,
     /// The ID of its container.
     pub(super) container: String,
+    /// The token digest of the user who created it, if a user did.
+    pub(super) owner: Option<[u8; 32]>,
 }
 
 /// Remote exec instances by the ID that clients use.
@@ -51,7 +53,7 @@ mod tests {
     fn oldest_exec_is_evicted_at_capacity() {
         let (execs, exec) = (
             Execs::default(),
-            RemoteExec { node: NodeId::from_u128(1), id: "e".into(), container: "c".into() },
+            RemoteExec { node: NodeId::from_u128(1), id: "e".into(), container: "c".into(), owner: None },
         );
         for number in 0..=ENTRIES_MAX {
             execs.remember(&number.to_string(), exec.clone());

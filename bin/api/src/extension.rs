@@ -2,7 +2,8 @@
 //! the Consul API's.
 //!
 //! Routes in [`ServeOptions::extensions`](crate::ServeOptions::extensions) run behind the same
-//! path decoding and access checks as the API. They must reject cross-site requests themselves, with
+//! path decoding and authorization as the API. Every role may use the routes under `/ui`, so these
+//! must make their changes and read confidential values through [`Context::call`]. They must reject cross-site requests themselves, with
 //! [`is_same_origin_form`]. Handlers can extract `Extension<Arc<Context>>`, [`RequestPath`] and [`Query`].
 //!
 //! ```
@@ -20,18 +21,31 @@
 //! let options = ServeOptions { extensions, ..ServeOptions::default() };
 //! ```
 
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::response::Response;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use hyper::HeaderMap;
+use hyper::header::CONTENT_TYPE;
+use hyper::{HeaderMap, Method, Request};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_api_types::ServiceUpdated;
-use shoal_core::model::{Node, Service, Timestamp};
+use shoal_api_types::v1::ErrorResponse;
+pub use shoal_core::auth::{Permission, Role, STACK_LABEL, User, stack_of};
+use shoal_core::model::{Node, Service, ServiceSpec, Timestamp};
 use shoal_core::store::State;
+use tower::ServiceExt as _;
 
+use crate::access::layer::InProcess;
+use crate::access::redact;
+pub use crate::access::redact::HIDDEN;
+pub use crate::access::stack_of_task;
 pub use crate::body::{discard as discard_body, queued as streaming_body, read_within as read_body};
 pub use crate::clock::now;
 pub use crate::context::Context;
-use crate::convert::{NodeView, node_json, service_json};
+use crate::convert::{NodeView, node_json, service_json, written_spec_json};
 pub use crate::cross_site::{is_cross_site_call, is_same_origin_form};
 pub use crate::decode::{decode, is_neutral};
 pub use crate::error::HttpError;
@@ -41,13 +55,65 @@ pub use crate::handlers::nodes::resolve as resolve_node;
 pub use crate::handlers::services::resolve as resolve_service;
 pub use crate::handlers::tasks::resolve as resolve_task;
 use crate::handlers::{nodes, services};
+use crate::listen::Access;
 pub use crate::proxy::{EngineOf, send_to};
 pub use crate::query::{Query, escape, unescape};
 pub use crate::remote::read_field;
 pub use crate::route::RequestPath;
 pub use crate::write_timeout::{WriteLimit, WriteTimeout};
 
+/// Maximum size of a response that [`Context::call`] decodes.
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
+
 impl Context {
+    /// Sends a request to the node endpoint's API as this client. It is authorized, redacted and
+    /// audited like a request from the network.
+    pub async fn send(&self, mut request: Request<Body>) -> Response {
+        request.extensions_mut().insert(Arc::new(Self { access: Access::Full, ..self.clone() }));
+        request.extensions_mut().insert(InProcess);
+        let Ok(response) = self.service.clone().oneshot(request).await;
+        response
+    }
+
+    /// Like [`Self::send`], with JSON in both directions. An empty response decodes as `null`.
+    ///
+    /// # Errors
+    /// The status and message of the response, or 500 if it cannot be decoded.
+    pub async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<T, HttpError> {
+        let body = body.map_or_else(Body::empty, |body| body.to_string().into());
+        let request =
+            Request::builder().method(method).uri(path).header(CONTENT_TYPE, "application/json").body(body);
+        let request = request.map_err(|error| HttpError::invalid(format!("invalid request: {error}")))?;
+        let response = self.send(request).await;
+        let status = response.status();
+        let bytes = crate::body::collect(response.into_body(), RESPONSE_BYTES_MAX).await?;
+        if !status.is_success() {
+            let message = serde_json::from_slice(&bytes).map_or_else(
+                |_| String::from_utf8_lossy(&bytes).trim().to_owned(),
+                |it: ErrorResponse| it.message,
+            );
+            return Err(HttpError { status, message });
+        }
+        let json = if bytes.trim_ascii().is_empty() { b"null" } else { &bytes[..] };
+        serde_json::from_slice(json)
+            .map_err(|error| HttpError::internal(format!("failed to decode a response: {error}")))
+    }
+
+    /// Returns a spec in Docker's JSON format, without the values that the client may not see.
+    #[must_use]
+    pub fn visible_spec(&self, spec: &ServiceSpec) -> Value {
+        let mut json = written_spec_json(spec);
+        if redact::is_needed(self, Some(&spec.labels)) {
+            redact::service_spec(&mut json);
+        }
+        serde_json::to_value(json).unwrap_or_default()
+    }
+
     /// Resolves when the server stops.
     pub async fn stopped(&self) {
         crate::server::stopped(&mut self.stop.clone()).await;

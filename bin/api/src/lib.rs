@@ -1,4 +1,4 @@
-//! Docker's HTTP API, served on Unix sockets and on TCP with client certificates.
+//! Docker's HTTP API, served on Unix sockets and over TLS.
 //!
 //! The swarm endpoints (`/swarm`, `/nodes`, `/services`, `/tasks`, and the swarm fields of `/info`,
 //! `/_ping`, `/version` and `/events`) are implemented on top of
@@ -16,6 +16,7 @@
 #[cfg(test)]
 extern crate self as shoal_api;
 
+mod access;
 mod audit;
 mod body;
 mod case_insensitive;
@@ -44,9 +45,9 @@ mod permissions;
 mod plan_file;
 mod proxy;
 mod query;
-mod read_only;
 mod rejections;
 mod remote;
+mod remote_api;
 mod route;
 mod scheduler;
 mod server;

@@ -85,6 +85,8 @@ pub(super) enum Socket {
     Tls {
         listener: Inheritable<TcpListener>,
         acceptor: tokio_rustls::TlsAcceptor,
+        /// Whether `acceptor` verifies that client certificates are from the administrators' CA.
+        verifies_clients: bool,
     },
 }
 
@@ -96,7 +98,7 @@ pub(super) enum Access {
     Cluster,
     /// Only the dashboard.
     Page,
-    /// Only the requests listed in [`super::read_only`].
+    /// Only the requests listed in [`super::access::read_only`].
     ReadOnly,
 }
 
@@ -141,16 +143,42 @@ impl ApiListener {
                 let socket = Socket::Unix { listener, path: path.clone(), inode };
                 Ok(Self { socket, access: Access::Full, addr: addr.clone() })
             }
-            ListenAddr::Tcp(at) => {
-                let files = tls.ok_or_else(|| BindError::TlsMissing(addr.clone()))?;
-                let acceptor = tls::acceptor(files)?;
-                let listener = handover::listen(*at).map_err(|source| match source.kind() {
-                    io::ErrorKind::AddrInUse => BindError::InUse(addr.clone()),
-                    _ => io(source),
-                })?;
-                let bound = ListenAddr::Tcp(listener.local_addr().map_err(io)?);
-                Ok(Self { socket: Socket::Tls { listener, acceptor }, access: Access::Full, addr: bound })
-            }
+            ListenAddr::Tcp(at) => Self::bind_tls(*at, tls, Access::Full),
+        }
+    }
+
+    /// Binds a listener that serves only the dashboard. Clients without a certificate can log in.
+    ///
+    /// # Errors
+    /// Same as [`Self::bind`].
+    pub fn bind_dashboard(at: SocketAddr, tls: Option<&TlsFiles>) -> Result<Self, BindError> {
+        Self::bind_tls(at, tls, Access::Page)
+    }
+
+    fn bind_tls(at: SocketAddr, tls: Option<&TlsFiles>, access: Access) -> Result<Self, BindError> {
+        let addr = ListenAddr::Tcp(at);
+        let io = |source| BindError::Io { addr: addr.clone(), source };
+        let files = tls.ok_or_else(|| BindError::TlsMissing(addr.clone()))?;
+        let acceptor = tls::acceptor(files, access == Access::Page)?;
+        let listener = handover::listen(at).map_err(|source| match source.kind() {
+            io::ErrorKind::AddrInUse => BindError::InUse(addr.clone()),
+            _ => io(source),
+        })?;
+        let addr = ListenAddr::Tcp(listener.local_addr().map_err(io)?);
+        Ok(Self { socket: Socket::Tls { listener, acceptor, verifies_clients: true }, access, addr })
+    }
+
+    /// Creates a listener whose clients must be users of the cluster.
+    pub(super) fn for_users(
+        listener: Inheritable<TcpListener>,
+        acceptor: tokio_rustls::TlsAcceptor,
+        at: SocketAddr,
+        access: Access,
+    ) -> Self {
+        Self {
+            socket: Socket::Tls { listener, acceptor, verifies_clients: false },
+            access,
+            addr: ListenAddr::Tcp(at),
         }
     }
 

@@ -11,11 +11,13 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 
 /// Status codes and their `kind` labels. The last entry covers all other codes.
-const KINDS: [(u16, &str); 8] = [
+const KINDS: [(u16, &str); 10] = [
     (400, "invalid"),
+    (401, "unauthorized"),
     (403, "forbidden"),
     (404, "not_found"),
     (409, "conflict"),
+    (429, "rate_limited"),
     (500, "internal"),
     (501, "unsupported"),
     (503, "unavailable"),

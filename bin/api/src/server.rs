@@ -2,7 +2,7 @@
 
 use parking_lot::Mutex;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,20 +16,21 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use shoal_actors::api::NodeApi;
 use shoal_net::limits::LogLimit;
-use shoal_net::limits::admission::Admission;
+use shoal_net::limits::admission::{Admission, AdmissionPermit};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tower::ServiceExt as _;
 
-use super::audit::Caller;
+use super::access::connection::Revocable;
+use super::access::{Caller, read_only};
 use super::context::Context;
 use super::listen::{Access, ApiListener, Socket};
 use super::proxy::{Engine, EngineProxy};
 use super::rejections::Rejections;
-use super::route::{self, ApiService};
+use super::route;
 use super::write_timeout::{WriteLimit, WriteTimeout};
-use super::{read_only, shutdown, tls};
+use super::{remote_api, shutdown, tls};
 
 /// Maximum size of the request line and headers. Large enough for the credentials of several
 /// registries.
@@ -58,6 +59,8 @@ pub struct ServeOptions {
     pub extensions: Router,
     /// Whether to query the engine for a Docker Swarm, and reject changes that conflict with it.
     pub checks_swarm: bool,
+    /// The address on which a manager serves the TLS API once it is enabled. `None` never serves it.
+    pub remote_ip: Option<IpAddr>,
 }
 
 impl Default for ServeOptions {
@@ -68,6 +71,7 @@ impl Default for ServeOptions {
             rejections: Rejections::default(),
             extensions: Router::new(),
             checks_swarm: false,
+            remote_ip: None,
         }
     }
 }
@@ -108,6 +112,7 @@ pub async fn serve(
 ) {
     let context = Arc::new(Context {
         api,
+        real_api: None,
         engine: Arc::new(Engine::new(engine)),
         rejections: options.rejections,
         execs: Arc::default(),
@@ -118,32 +123,57 @@ pub async fn serve(
         checks_swarm: options.checks_swarm,
         journal: Arc::default(),
         rng: Arc::new(Mutex::new(StdRng::from_os_rng())),
-        caller: None,
+        service: route::service(options.extensions),
+        remote_ip: options.remote_ip,
+        authenticator: Arc::default(),
+        connection: Arc::default(),
+        caller: Caller::Unverified(None),
+        request_line: Arc::default(),
+        is_recorded: Arc::default(),
         access: Access::Full,
-        stop: stop.clone(),
+        stop,
     });
     let keeping = tokio::spawn(Arc::clone(&context.journal).keep(Arc::clone(&context.api)));
-    let service = route::service(options.extensions);
-    let mut loops = JoinSet::new();
-    for listener in listeners {
-        let connections_max = match listener.access {
-            Access::ReadOnly => options.connections_max.min(read_only::CONNECTIONS_MAX),
-            _ => options.connections_max,
-        };
-        let accept = AcceptLoop {
-            context: Arc::clone(&context),
-            service: service.clone(),
-            // The limit is per listener, so a flood on the TCP port cannot lock out local users.
-            permits: Arc::new(Semaphore::new(connections_max)),
-            admission: Arc::default(),
-            rejected: Arc::default(),
-            grace: options.grace,
-            stop: stop.clone(),
-        };
-        loops.spawn(accept.run(listener));
+    let server = Server { context, connections_max: options.connections_max, grace: options.grace };
+    let mut loops: JoinSet<()> =
+        listeners.into_iter().map(|listener| server.clone().listen(listener)).collect();
+    if let Some(ip) = options.remote_ip {
+        loops.spawn(remote_api::run(server, ip));
     }
     while loops.join_next().await.is_some() {}
     keeping.abort();
+}
+
+/// The settings and state that all listeners share.
+#[derive(Clone)]
+pub(super) struct Server {
+    pub(super) context: Arc<Context>,
+    connections_max: usize,
+    grace: Duration,
+}
+
+impl Server {
+    /// Returns a server whose listeners, requests and streams end on another signal.
+    pub(super) fn stopping_on(&self, stop: watch::Receiver<bool>) -> Self {
+        Self { context: Arc::new(Context { stop, ..Context::clone(&self.context) }), ..self.clone() }
+    }
+
+    /// Serves `listener` until the server stops.
+    pub(super) async fn listen(self, listener: ApiListener) {
+        let connections_max = match listener.access {
+            Access::ReadOnly => self.connections_max.min(read_only::CONNECTIONS_MAX),
+            _ => self.connections_max,
+        };
+        let accept = AcceptLoop {
+            server: self,
+            access: listener.access,
+            // The limit is per listener, so a flood on the TCP port cannot lock out local users.
+            permits: Arc::new(Semaphore::new(connections_max)),
+            admission: Admission::default(),
+            rejected: LogLimit::default(),
+        };
+        Arc::new(accept).run(listener).await;
+    }
 }
 
 /// Resolves when the server should stop.
@@ -153,71 +183,41 @@ pub(super) async fn stopped(stop: &mut watch::Receiver<bool>) {
 }
 
 struct AcceptLoop {
-    context: Arc<Context>,
-    service: ApiService,
+    server: Server,
+    access: Access,
     permits: Arc<Semaphore>,
-    /// Limits the number of TCP connections that have not completed the handshake.
-    admission: Arc<Admission>,
+    /// Limits the number of TCP connections that have not authenticated.
+    admission: Admission,
     /// Rate-limits the logging of failed handshakes, which anyone on the network can trigger.
-    rejected: Arc<LogLimit>,
-    grace: Duration,
-    stop: watch::Receiver<bool>,
+    rejected: LogLimit,
 }
 
 impl AcceptLoop {
-    async fn run(mut self, listener: ApiListener) {
-        let mut connections = JoinSet::new();
+    async fn run(self: Arc<Self>, listener: ApiListener) {
+        let (mut connections, mut stop) = (JoinSet::new(), self.server.context.stop.clone());
         loop {
             let permit = tokio::select! {
                 biased;
-                () = stopped(&mut self.stop) => break,
+                () = stopped(&mut stop) => break,
                 permit = Arc::clone(&self.permits).acquire_owned() => permit,
             };
             let Ok(permit) = permit else { break };
             let accepted = tokio::select! {
                 biased;
-                () = stopped(&mut self.stop) => break,
+                () = stopped(&mut stop) => break,
                 Some(_) = connections.join_next() => continue,
                 accepted = accept(&listener) => accepted,
             };
-            let (context, stop, grace) = (Arc::clone(&self.context), self.stop.clone(), self.grace);
-            let service = self.service.clone();
             match accepted {
                 Ok(Accepted::Plain(stream, caller)) => {
-                    let context = Arc::new(context.for_client(caller, listener.access));
-                    connections.spawn(connection(stream, service, context, Arc::new(permit), stop, grace));
+                    let context = Arc::new(self.server.context.for_client(caller, None, self.access));
+                    connections.spawn(connection(stream, context, Arc::new(permit), self.server.grace));
                 }
-                Ok(Accepted::Tls(stream, acceptor, peer)) => {
-                    // Release the connection permit during the handshake. It is reacquired once the
-                    // client has authenticated.
-                    drop(permit);
-                    let Some(mut ticket) = self.admission.enter(peer.ip()) else { continue };
-                    let (admission, permits) = (Arc::clone(&self.admission), Arc::clone(&self.permits));
-                    let (rejected, access) = (Arc::clone(&self.rejected), listener.access);
-                    connections.spawn(async move {
-                        let handshake =
-                            shutdown::handshake_until_stopped(handshake(stream, acceptor), stop.clone());
-                        let handshake = tokio::select! {
-                            biased;
-                            handshake = handshake => handshake,
-                            () = ticket.evicted() => None,
-                        };
-                        let Some(handshake) = handshake else { return };
-                        let (stream, caller) = match handshake {
-                            Ok(accepted) => accepted,
-                            Err(error) => {
-                                if let Some(times) = rejected.should_log() {
-                                    tracing::info!(%peer, error, times, "TLS handshake failed");
-                                }
-                                return;
-                            }
-                        };
-                        admission.expect(peer.ip());
-                        let Ok(permit) = permits.acquire_owned().await else { return };
-                        drop(ticket);
-                        let context = Arc::new(context.for_client(caller, access));
-                        connection(stream, service, context, Arc::new(permit), stop, grace).await;
-                    });
+                // The permit is released during the handshake, and acquired again afterwards.
+                Ok(Accepted::Tls(client)) => {
+                    if let Some(ticket) = self.admission.enter(client.peer.ip()) {
+                        connections.spawn(Arc::clone(&self).serve_tls(client, ticket));
+                    }
                 }
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept API connection");
@@ -228,62 +228,102 @@ impl AcceptLoop {
         drop(listener);
         while connections.join_next().await.is_some() {}
     }
+
+    /// Serves a TLS connection. Until the client has authenticated, with a certificate from the
+    /// administrators' CA or in a request, it holds `ticket` and can be evicted.
+    async fn serve_tls(self: Arc<Self>, client: TlsClient, mut ticket: AdmissionPermit) {
+        let peer = client.peer;
+        let handshake =
+            shutdown::handshake_until_stopped(handshake(client), self.server.context.stop.clone());
+        let handshake = tokio::select! {
+            biased;
+            handshake = handshake => handshake,
+            () = ticket.evicted() => None,
+        };
+        let (stream, caller) = match handshake {
+            Some(Ok(accepted)) => accepted,
+            Some(Err(error)) => {
+                if let Some(times) = self.rejected.should_log() {
+                    tracing::info!(%peer, error, times, "TLS handshake failed");
+                }
+                return;
+            }
+            None => return,
+        };
+        let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await else { return };
+        let context = Arc::new(self.server.context.for_client(caller, Some(peer.ip()), self.access));
+        let mut serving = pin!(connection(stream, Arc::clone(&context), Arc::new(permit), self.server.grace));
+        if !context.is_authenticated() {
+            tokio::select! {
+                biased;
+                () = context.connection.authenticated() => {}
+                () = ticket.evicted() => return,
+                () = &mut serving => return,
+            }
+        }
+        self.admission.expect(peer.ip());
+        drop(ticket);
+        serving.await;
+    }
 }
 
 /// An accepted connection, before any TLS handshake.
 enum Accepted {
     Plain(Box<dyn Io>, Caller),
-    Tls(tokio::net::TcpStream, tokio_rustls::TlsAcceptor, SocketAddr),
+    Tls(TlsClient),
+}
+
+struct TlsClient {
+    stream: tokio::net::TcpStream,
+    peer: SocketAddr,
+    acceptor: tokio_rustls::TlsAcceptor,
+    verifies_clients: bool,
 }
 
 async fn accept(listener: &ApiListener) -> io::Result<Accepted> {
     let (stream, _) = match &listener.socket {
         Socket::Unix { listener, .. } => listener.accept().await?,
         Socket::Activated(listener) => listener.accept().await?,
-        Socket::Tls { listener, acceptor } => {
+        &Socket::Tls { ref listener, ref acceptor, verifies_clients } => {
             let (stream, peer) = listener.accept().await?;
             stream.set_nodelay(true)?;
-            return Ok(Accepted::Tls(stream, acceptor.clone(), peer));
+            return Ok(Accepted::Tls(TlsClient {
+                stream,
+                peer,
+                acceptor: acceptor.clone(),
+                verifies_clients,
+            }));
         }
     };
-    let caller = Caller::User(stream.peer_cred()?.uid());
+    let caller = Caller::Local(stream.peer_cred()?.uid());
     Ok(Accepted::Plain(Box::new(stream), caller))
 }
 
-async fn handshake(
-    stream: tokio::net::TcpStream,
-    acceptor: tokio_rustls::TlsAcceptor,
-) -> Result<(Box<dyn Io>, Caller), String> {
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
+async fn handshake(client: TlsClient) -> Result<(Box<dyn Io>, Caller), String> {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, client.acceptor.accept(client.stream)).await {
         Ok(Ok(stream)) => {
-            let shown = stream.get_ref().1.peer_certificates();
-            let name = shown.and_then(|chain| tls::common_name(chain.first()?)).unwrap_or_default();
-            Ok((Box::new(stream), Caller::Certificate(name)))
+            let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+            let caller = tls::caller(certificate, client.verifies_clients);
+            Ok((Box::new(stream), caller))
         }
         Ok(Err(error)) => Err(tls::handshake_error(&error)),
         Err(_) => Err("timed out".to_owned()),
     }
 }
 
-async fn connection(
-    stream: Box<dyn Io>,
-    service: ApiService,
-    context: Arc<Context>,
-    permit: ConnectionPermit,
-    stop: watch::Receiver<bool>,
-    grace: Duration,
-) {
+async fn connection(stream: Box<dyn Io>, context: Arc<Context>, permit: ConnectionPermit, grace: Duration) {
+    let (connection, stop) = (Arc::clone(&context.connection), context.stop.clone());
     let mut builder = http1::Builder::new();
     if context.access == Access::ReadOnly {
         builder.max_buf_size(read_only::BUFFER_BYTES_MAX);
     }
-    let stream = WriteTimeout::new(stream, None);
+    let stream = WriteTimeout::new(Revocable { stream, connection: Arc::clone(&connection) }, None);
     let write_timeout = Arc::clone(&stream.timeout);
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(Arc::clone(&permit));
         request.extensions_mut().insert(Arc::clone(&context));
         let write_timeout = Arc::clone(&write_timeout);
-        let service = service.clone().map_response(move |response: hyper::Response<Body>| {
+        let service = context.service.clone().map_response(move |response: hyper::Response<Body>| {
             *write_timeout.lock() = response.extensions().get::<WriteLimit>().map(|limit| limit.0);
             response
         });
@@ -299,7 +339,11 @@ async fn connection(
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
     let serving = pin!(serving);
-    let ended = shutdown::serve_until_stopped(serving, |it| it.graceful_shutdown(), stop, grace).await;
+    let ended = tokio::select! {
+        biased;
+        () = connection.revoked() => Ok(()),
+        ended = shutdown::serve_until_stopped(serving, |it| it.graceful_shutdown(), stop, grace) => ended,
+    };
     if let Err(error) = ended {
         tracing::debug!(%error, "API connection failed");
     }

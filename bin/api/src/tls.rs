@@ -1,15 +1,21 @@
-//! TLS for the TCP listeners. Clients of the Docker API must present a certificate from the
-//! configured CA.
+//! TLS for the TCP listeners.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::RootCertStore;
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::danger::ClientCertVerifier;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::{DigitallySignedStruct, DistinguishedName, RootCertStore, SignatureScheme};
+use shoal_net::pki::sha256;
+use x509_parser::x509::X509Name;
+
+use crate::access::Caller;
+use crate::remote_api::certificates::CA_NAME;
 
 /// Paths of the PEM files for a TLS listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,23 +49,91 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     if found.is_empty() { Err(file_error(path, "no certificate found")) } else { Ok(found) }
 }
 
-/// Returns the common name of the certificate's subject.
-pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
-    parsed.subject().iter_common_name().next()?.as_str().ok().map(str::to_owned)
+/// Identifies a client by its certificate. `is_verified` is true if the certificate is from the CA
+/// in [`TlsFiles`].
+pub(super) fn caller(certificate: Option<&CertificateDer<'_>>, is_verified: bool) -> Caller {
+    let Some(certificate) = certificate else { return Caller::Unverified(None) };
+    let name = |name: &X509Name<'_>| Some(name.iter_common_name().next()?.as_str().ok()?.to_owned());
+    match x509_parser::parse_x509_certificate(certificate) {
+        // Users must not become administrators if the API's own CA is passed as `--api-ca`.
+        Ok((_, parsed)) if is_verified && name(parsed.issuer()).as_deref() != Some(CA_NAME) => {
+            Caller::Certificate(name(parsed.subject()).unwrap_or_default())
+        }
+        _ => Caller::Unverified(Some(sha256(certificate))),
+    }
 }
 
-/// Builds a TLS acceptor that requires client certificates.
+/// Checks only that a client has the key of its certificate, if it presents one. Each request then
+/// looks up the certificate among the users.
+#[derive(Debug)]
+pub(super) struct KeyVerifier {
+    /// The CA's name. Browsers use it to decide whether to offer a certificate.
+    hints: Vec<DistinguishedName>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl KeyVerifier {
+    pub(super) fn new(ca_der: &[u8]) -> Self {
+        let name = x509_parser::parse_x509_certificate(ca_der).map(|(_, ca)| ca.subject().as_raw().to_vec());
+        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+        Self { hints: name.into_iter().map(DistinguishedName::from).collect(), algorithms }
+    }
+}
+
+impl ClientCertVerifier for KeyVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &self.hints
+    }
+
+    fn verify_client_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+/// Builds a TLS acceptor that verifies client certificates. With `allows_login`, a client may
+/// connect without one.
 ///
 /// # Errors
 /// Fails if a file is missing or malformed, or the key does not match the certificate.
-pub(super) fn acceptor(files: &TlsFiles) -> Result<tokio_rustls::TlsAcceptor, TlsError> {
+pub(super) fn acceptor(files: &TlsFiles, allows_login: bool) -> Result<tokio_rustls::TlsAcceptor, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(&files.ca)? {
         roots.add(certificate).map_err(|error| file_error(&files.ca, error))?;
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
+    let verifier = if allows_login { verifier.allow_unauthenticated() } else { verifier }
         .build()
         .map_err(|error| TlsError::Config(error.to_string()))?;
     acceptor_with(verifier, &files.cert, &files.key)
@@ -79,13 +153,21 @@ fn acceptor_with(
     cert: &Path,
     key: &Path,
 ) -> Result<tokio_rustls::TlsAcceptor, TlsError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
     let key = PrivateKeyDer::from_pem_file(key).map_err(|error| file_error(key, error))?;
+    acceptor_of(verifier, certificates(cert)?, key)
+}
+
+pub(super) fn acceptor_of(
+    verifier: Arc<dyn ClientCertVerifier>,
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<tokio_rustls::TlsAcceptor, TlsError> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| TlsError::Config(error.to_string()))?
         .with_client_cert_verifier(verifier)
-        .with_single_cert(certificates(cert)?, key)
+        .with_single_cert(chain, key)
         .map_err(|error| TlsError::Config(error.to_string()))?;
     // Disable session resumption, which would skip certificate verification.
     config.session_storage = Arc::new(NoServerSessionStorage {});

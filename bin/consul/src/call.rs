@@ -34,6 +34,8 @@ const LARGE_RESPONSE_BYTES: usize = 64 << 10;
 pub(crate) enum Client {
     /// The Docker API, which has authenticated the client.
     Administrator,
+    /// Likewise, for a user who is limited to the grants of the token with this digest.
+    User([u8; 32]),
     /// One of the Consul API's own listeners.
     At(Source),
 }
@@ -45,7 +47,11 @@ impl Client {
         params: &Params,
         headers: &HeaderMap,
     ) -> Result<(Credential, Source), Error> {
-        let Self::At(source) = self else { return Ok((Credential::Administrator, Source::Host)) };
+        let source = match self {
+            Self::Administrator => return Ok((Credential::Administrator, Source::Host)),
+            Self::User(token) => return Ok((Credential::User(token), Source::Host)),
+            Self::At(source) => source,
+        };
         let header =
             || headers.get("x-consul-token").map(HeaderValue::as_bytes).filter(|token| !token.is_empty());
         let bearer = || {

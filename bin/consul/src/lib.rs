@@ -24,10 +24,12 @@ mod tests;
 use std::sync::Arc;
 
 use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::response::IntoResponse as _;
 use axum::routing::any;
 use axum::{Extension, Router};
 use shoal_actors::discovery::{AgentInfo, Discovery};
-use shoal_api::extension::{Context, RequestPath, WriteLimit};
+use shoal_api::extension::{Context, Permission, RequestPath, WriteLimit};
 use tokio::sync::watch;
 
 use self::budget::Budgets;
@@ -64,7 +66,7 @@ impl ConsulApi {
     }
 
     /// Returns the routes for [`shoal_api::ServeOptions::extensions`]. They serve `/v1/kv/KEY` as
-    /// `/shoal/v1/consul/v1/kv/KEY`, and so on, with the rights of an administrator. They work only
+    /// `/shoal/v1/consul/v1/kv/KEY`, and so on, with the rights of the API's client. They work only
     /// on managers, and also while the Consul API is turned off.
     pub fn router(self: &Arc<Self>) -> Router {
         let api = Arc::clone(self);
@@ -75,7 +77,12 @@ impl ConsulApi {
                     return Error::from(shoal_api::extension::HttpError::from(error)).into_reply();
                 }
                 let path = format!("/{}", path.segments().get(3..).unwrap_or_default().join("/"));
-                let mut reply = routes::dispatch(&api, Client::Administrator, &path, request).await;
+                let client = match context.user() {
+                    _ if context.allows(Permission::Administer) => Client::Administrator,
+                    Some(user) => Client::User(user.token),
+                    None => return StatusCode::UNAUTHORIZED.into_response(),
+                };
+                let mut reply = routes::dispatch(&api, client, &path, request).await;
                 reply.extensions_mut().insert(WriteLimit(server::WRITE_TIMEOUT));
                 reply
             }

@@ -35,7 +35,9 @@ mod schedules;
 mod tokens;
 mod volume;
 
-pub use access::{AuditRecord, CreateUserRequest, CreateUserResponse, EnableRemoteRequest, RemoteAccess, User};
+pub use access::{
+    AuditRecord, CreateUserRequest, CreateUserResponse, EnableRemoteRequest, RemoteAccess, User,
+};
 pub use backups::{
     BACKUP_BYTES_MAX, BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList,
     RestoreStatus, ResumeRequest, Unrecovered,

@@ -7,14 +7,14 @@ use hyper::body::Body;
 use hyper::header::UPGRADE;
 use hyper::{Method, Request};
 
-use super::error::HttpError;
+use crate::error::HttpError;
 
 /// Maximum number of connections. Together with [`BUFFER_BYTES_MAX`], it bounds the memory that
 /// containers can occupy through this socket.
-pub(super) const CONNECTIONS_MAX: usize = 256;
+pub(crate) const CONNECTIONS_MAX: usize = 256;
 /// Maximum size of a connection's read and write buffers, which also limits the size of request
 /// headers.
-pub(super) const BUFFER_BYTES_MAX: usize = 16 << 10;
+pub(crate) const BUFFER_BYTES_MAX: usize = 16 << 10;
 
 /// Checks that a request is allowed on the read-only socket. `segments` is its decoded path without
 /// the API version.
@@ -35,7 +35,7 @@ pub(super) fn check<B: Body>(request: &Request<B>, segments: &[&str]) -> Result<
 
 /// Returns whether a path segment is free of special characters. The engine decodes and normalizes
 /// paths itself, so it could route other segments differently.
-fn is_plain(segment: &str) -> bool {
+pub(super) fn is_plain(segment: &str) -> bool {
     !matches!(segment, "" | "." | "..")
         && segment.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-:@".contains(&byte))
 }

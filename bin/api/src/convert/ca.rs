@@ -95,7 +95,7 @@ fn tls_info<'a>(roots: impl IntoIterator<Item = &'a [u8]>, issuer: &[u8]) -> Tls
     }
 }
 
-fn pem(der: &[u8]) -> String {
+pub(crate) fn pem(der: &[u8]) -> String {
     let mut text = String::from("-----BEGIN CERTIFICATE-----\n");
     for line in STANDARD.encode(der).as_bytes().chunks(64) {
         text.push_str(&String::from_utf8_lossy(line));

@@ -29,12 +29,12 @@ mod templates;
 mod unlock_key;
 mod validate;
 
-pub(super) use ca::{RootView, reject_custom_ca, root_change, root_warnings};
+pub(super) use ca::{RootView, pem, reject_custom_ca, root_change, root_warnings};
 pub(super) use node::{NodeView, node_json, node_spec};
 pub(super) use ports::port_json;
 #[cfg(any(test, fuzzing))]
 pub(super) use service::service_spec;
-pub(super) use service::{insert_defaults, service_json, service_spec_with_warnings};
+pub(super) use service::{insert_defaults, service_json, service_spec_with_warnings, written_spec_json};
 pub(super) use swarm::{
     address_pools, cluster_info, ignored_settings, set_data_path_port, swarm_json, swarm_spec,
 };

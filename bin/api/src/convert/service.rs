@@ -238,7 +238,7 @@ pub(super) fn log_driver(path: &str, json: Driver) -> Result<Option<LogDriver>, 
 }
 
 /// Converts a service specification to JSON as the client wrote it.
-fn written_spec_json(spec: &ServiceSpec) -> types::ServiceSpec {
+pub(crate) fn written_spec_json(spec: &ServiceSpec) -> types::ServiceSpec {
     notation::restore(spec_json(spec), spec.task.notation())
 }
 

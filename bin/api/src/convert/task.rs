@@ -14,6 +14,7 @@ use super::non_default;
 use super::ports::port_json;
 use super::resources::generic_json;
 use super::service::task_spec_json;
+use crate::access::redact;
 use crate::clock;
 use shoal_api_types::{self as types, ContainerStatus, PortStatus, version};
 
@@ -38,20 +39,37 @@ fn shared<S: Serializer>(value: &Arc<RawValue>, serializer: S) -> Result<S::Ok, 
 /// Caches the last serialized task specification. Consecutive tasks often share it, and it makes up
 /// most of the response.
 #[derive(Debug, Default)]
-pub(crate) struct SpecCache(Mutex<Option<(Arc<TaskSpec>, Arc<RawValue>)>>);
+pub(crate) struct SpecCache(Mutex<Option<CachedSpec>>);
+
+/// A specification, whether it was redacted, and its JSON.
+type CachedSpec = (Arc<TaskSpec>, bool, Arc<RawValue>);
 
 impl SpecCache {
-    pub(crate) fn task_json(&self, task: &Task, state: &State) -> Result<ListedTask, serde_json::Error> {
+    /// Converts a task, without its confidential values if `is_hidden` is set.
+    pub(crate) fn task_json(
+        &self,
+        task: &Task,
+        state: &State,
+        is_hidden: bool,
+    ) -> Result<ListedTask, serde_json::Error> {
         let mut last = self.0.lock();
         let spec = match &*last {
-            Some((spec, written)) if Arc::ptr_eq(spec, &task.spec) => Arc::clone(written),
+            Some((spec, hidden, written)) if Arc::ptr_eq(spec, &task.spec) && *hidden == is_hidden => {
+                Arc::clone(written)
+            }
             _ => {
-                let written = Arc::from(serde_json::value::to_raw_value(&task_spec_json(&task.spec))?);
-                *last = Some((Arc::clone(&task.spec), Arc::clone(&written)));
+                let mut json = task_spec_json(&task.spec);
+                if is_hidden {
+                    redact::task_spec(&mut json);
+                }
+                let written = Arc::from(serde_json::value::to_raw_value(&json)?);
+                *last = Some((Arc::clone(&task.spec), is_hidden, Arc::clone(&written)));
                 written
             }
         };
-        Ok(ListedTask { spec, rest: without_spec(task, state) })
+        let mut rest = without_spec(task, state);
+        rest.labels.iter_mut().filter(|_| is_hidden).for_each(redact::labels);
+        Ok(ListedTask { spec, rest })
     }
 }
 

@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use hyper::StatusCode;
+use shoal_core::auth::{Permission, stack_of};
 use shoal_core::model::{Content, ContentId, ContentKind, Meta};
 use shoal_core::store::{Expect, ObjectId, State, Write};
 
 use super::pick;
+use crate::access::redact;
 use crate::body::{self, HttpResponse};
 use crate::context::Context;
 use crate::convert::content::{changed_labels, content_json, content_spec, content_warning};
@@ -50,13 +52,17 @@ pub(crate) async fn list(
         rotated.contains_key(base) && (name == base || !names.contains(name))
     };
     let listed = snapshot.state.contents(kind).filter(|it| fits(&filters, it) && !is_replaced(it));
-    let mut all: Vec<_> = listed.map(|content| content_json(content)).collect();
+    let mut all: Vec<_> = listed.map(|content| visible_json(context, content)).collect();
     for (name, newest) in rotated.iter().filter(|(_, it)| filters.labels("label", &it.spec.labels)) {
-        let mut json = content_json(newest);
+        let mut json = visible_json(context, newest);
         json.spec.get_or_insert_default().name = Some((*name).to_owned());
         all.push(json);
     }
     Ok(snapshot.mark(body::json(StatusCode::OK, &all)))
+}
+
+fn visible_json(context: &Context, content: &Content) -> shoal_api_types::Content {
+    redact::content(context, content_json(content))
 }
 
 /// Returns the newest version of each secret or config in `names` that has been rotated.
@@ -91,7 +97,7 @@ pub(crate) async fn inspect(
 ) -> Result<HttpResponse, HttpError> {
     let snapshot = context.read().await?;
     let content = resolve(&snapshot.state, kind, wanted)?;
-    Ok(snapshot.mark(body::json(StatusCode::OK, &content_json(&content))))
+    Ok(snapshot.mark(body::json(StatusCode::OK, &visible_json(context, &content))))
 }
 
 /// `POST /secrets/create`
@@ -129,6 +135,8 @@ pub(crate) async fn update(
     let json = decode(bytes, "Spec")?;
     let snapshot = context.read().await?;
     let content = resolve(&snapshot.state, kind, wanted)?;
+    // Check this first, because the response reveals whether the request has the right data.
+    context.require(Permission::Deploy(stack_of(&content.spec.labels)))?;
     let versions = snapshot.state.content_versions(kind, content.spec.version().0);
     let deployed = versions.iter().find(|version| !version.spec.is_manual_rotation());
     let labels = changed_labels(&content, deployed.map(|version| &version.spec), json)?;

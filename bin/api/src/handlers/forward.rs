@@ -7,9 +7,9 @@ use axum::body::Body;
 use hyper::http::uri::PathAndQuery;
 use hyper::{Request, Response, StatusCode, Uri};
 use serde_json::{Value, json};
-use shoal_core::model::{AUDIT_ENTRY_BYTES_MAX, NodeId, Task, TaskId};
+use shoal_core::auth::AuditKind;
+use shoal_core::model::{NodeId, Task, TaskId};
 use shoal_core::store::{ObjectId, State};
-use tokio::task::JoinHandle;
 
 use crate::body::{self, HttpResponse};
 use crate::context::Context;
@@ -139,7 +139,9 @@ pub(crate) async fn relay(
         };
     }
     if let Some(access) = access.filter(|_| response.status().as_u16() < 300) {
-        let commit = audit(context, target.audit_log, access);
+        let kind =
+            if matches!(action, ["exec" | "attach", ..]) { AuditKind::Exec } else { AuditKind::Access };
+        let commit = context.spawn_record(kind, Some(target.audit_log), access);
         // Do not wait when attaching to a cluster container, because that would slow down every
         // `docker run`.
         if !matches!((target.audit_log, action), (ObjectId::Container(_), ["attach"])) {
@@ -185,8 +187,8 @@ async fn register_exec(
     if remote_id.len() > ID_CHARS || !is_hex(&remote_id) {
         return Err(remote::invalid("malformed exec ID"));
     }
-    let id = context.random_engine_id();
-    context.execs.remember(&id, RemoteExec { node, id: remote_id, container: container.to_owned() });
+    let (id, owner) = (context.random_engine_id(), context.user().map(|user| user.token));
+    context.execs.remember(&id, RemoteExec { node, id: remote_id, container: container.to_owned(), owner });
     Ok(body::json(StatusCode::CREATED, &json!({ "Id": id })))
 }
 
@@ -216,15 +218,6 @@ fn describe_access(request: &Request<Body>, action: &[&str], name: &str) -> Opti
     })
 }
 
-/// Logs a container access and adds it to the audit log of `object`. The entry is committed in the
-/// background, so that containers stay accessible without a leader.
-pub(crate) fn audit(context: &Arc<Context>, object: ObjectId, mut access: String) -> JoinHandle<()> {
-    access.truncate(access.floor_char_boundary(AUDIT_ENTRY_BYTES_MAX));
-    tracing::info!(caller = ?context.caller, ?object, access, "container accessed");
-    let context = Arc::clone(context);
-    tokio::spawn(async move { context.record_audit_entry(object, access).await })
-}
-
 /// `/exec/{id}/…`
 pub(crate) async fn exec(
     context: &Arc<Context>,
@@ -237,7 +230,7 @@ pub(crate) async fn exec(
 }
 
 /// Returns `uri` with its container or exec ID replaced by `id`.
-fn renamed(uri: &Uri, id: &str) -> Result<Uri, HttpError> {
+pub(crate) fn renamed(uri: &Uri, id: &str) -> Result<Uri, HttpError> {
     let mut segments: Vec<&str> = uri.path().split('/').collect();
     let id = escape(id);
     if let Some(segment) = segments.get_mut(2 + usize::from(version_of(uri.path()).is_some())) {

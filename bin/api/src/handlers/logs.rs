@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{Request, Response, StatusCode, Uri};
+use shoal_core::auth::{Permission, stack_of};
 use shoal_core::model::{ServiceId, Task, TaskId, TaskState};
 use shoal_core::store::State;
 use tokio::sync::mpsc;
@@ -19,6 +20,7 @@ use tokio::time::timeout;
 
 use super::forward::container_id;
 use super::{services, tasks};
+use crate::access::{redact, stack_of_task};
 use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
@@ -59,6 +61,13 @@ enum Of {
 }
 
 impl Of {
+    fn stack(self, state: &State) -> Option<&str> {
+        match self {
+            Self::Service(id) => stack_of(&state.service(id)?.spec.labels),
+            Self::Task(id) => stack_of_task(state, state.task(id)?),
+        }
+    }
+
     /// Returns the selected tasks, oldest first.
     fn tasks(self, state: &State) -> Vec<Arc<Task>> {
         let mut tasks: Vec<Arc<Task>> = match self {
@@ -173,10 +182,11 @@ pub(crate) async fn of_task(context: &Arc<Context>, id: &str, uri: &Uri) -> Resu
 /// lines carry task details, until the receiver is dropped.
 ///
 /// # Errors
-/// 404 if the service does not exist, 503 if this node is not a manager.
+/// 403 without the permission, 404 if the service does not exist, 503 if this node is not a manager.
 pub fn follow(context: &Arc<Context>, name: &str, tail: &str) -> Result<mpsc::Receiver<Bytes>, HttpError> {
     let state = context.api.state()?;
     let of = Of::Service(services::resolve(&state, name)?.id);
+    context.require(Permission::Logs(of.stack(&state)))?;
     let wanted =
         LogOptions::read(&Query::parse(Some(&format!("follow=1&stdout=1&stderr=1&details=1&tail={tail}")))?)?;
     let (parts, queue) = mpsc::channel(QUEUE);
@@ -198,6 +208,7 @@ fn response(
     wanted: LogOptions,
     (state, is_terminal): (State, bool),
 ) -> Result<HttpResponse, HttpError> {
+    context.require(Permission::Logs(of.stack(&state)))?;
     let is_typed = version_of(uri.path()).is_some_and(|version| version >= MULTIPLEXED_TYPE_SINCE);
     let (parts, queue) = mpsc::channel(QUEUE);
     let collector =
@@ -326,8 +337,12 @@ impl LogCollector {
         async move {
             let node = task.node_id.ok_or(Missing::Nothing)?;
             let options = task.spec.log_driver.iter().flat_map(|driver| driver.options.keys());
-            let has_details =
-                wanted.details && options.into_iter().any(|key| DRIVER_DETAILS.contains(&key.as_str()));
+            // The driver's details can contain environment values.
+            let is_visible =
+                context.api.state().is_ok_and(|it| !redact::is_task_hidden(&context, &it, &task));
+            let has_details = wanted.details
+                && is_visible
+                && options.into_iter().any(|key| DRIVER_DETAILS.contains(&key.as_str()));
             let name = context.api.state().ok().and_then(|state| Some(state.node(node)?.name().to_owned()));
             let name = name.unwrap_or_else(|| node.to_string());
             let away = |why: &str| Missing::Unavailable(format!("node {name} is not available: {why:.300}"));

@@ -19,12 +19,14 @@ pub(super) mod peers;
 pub(super) mod plans;
 pub(super) mod ports;
 pub(super) mod prune;
+pub(super) mod remote;
 pub(super) mod schedules;
 pub(super) mod services;
 pub(super) mod swarm;
 pub(super) mod system;
 pub(super) mod tasks;
 pub(super) mod tokens;
+pub(super) mod users;
 pub(super) mod volume_moves;
 pub(super) mod volumes;
 

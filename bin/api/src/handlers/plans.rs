@@ -65,6 +65,7 @@ pub(crate) async fn make(context: &Context, request: Request<Body>) -> Result<Ht
     if let Some(plan) = &wanted.plan {
         let Content { command, names } = plan_file::open(state, plan)?;
         check_unchanged(state, &command.expects, &names)?;
+        crate::access::writes::authorize(&planning, &command.writes).await?;
         cluster.write(command)?;
     }
     let mut responses = Vec::with_capacity(calls.len());

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use hyper::{HeaderMap, StatusCode};
+use shoal_core::auth::{Permission, stack_of};
 use shoal_core::failure_policy::start_first_warning;
 use shoal_core::image::{self, Refresh};
 use shoal_core::labels::{
@@ -20,6 +21,8 @@ use shoal_core::version::{Feature, is_enabled};
 use shoal_core::{attach, catalog};
 
 use super::{pick, schedules};
+use crate::access::redact;
+use crate::access::writes::authorize_service;
 use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
@@ -70,7 +73,7 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
         })
         .map(|service| {
             let status = query.flag("status").then(|| status(&snapshot.state, service));
-            service_json(service, &snapshot.state, status)
+            redact::service(context, service_json(service, &snapshot.state, status))
         })
         .collect();
     Ok(snapshot.mark(body::json(StatusCode::OK, &services)))
@@ -116,6 +119,7 @@ pub(crate) fn status(state: &State, service: &Service) -> ServiceStatus {
 pub(crate) async fn inspect(context: &Context, id: &str, query: &Query) -> Result<HttpResponse, HttpError> {
     let snapshot = context.read().await?;
     let mut json = service_json(&*resolve(&snapshot.state, id)?, &snapshot.state, None);
+    json = redact::service(context, json);
     if query.flag("insertDefaults") {
         insert_defaults(&mut json);
     }
@@ -139,6 +143,7 @@ pub(crate) async fn create(
     if spec.name.is_empty() {
         spec.name = generate_name(context, &context.api.state()?)?;
     }
+    authorize_service(context, &context.api.state()?, None, &spec)?;
     check_dns_conflicts(&state, None, &spec)?;
     check_script_checks(context, None, &spec).await?;
     let image_warning = images::resolve(context, None, &mut spec, Refresh::Always).await?;
@@ -269,8 +274,12 @@ pub(crate) async fn update(
     let promotion = wanted.as_mut().map(take_promotion).transpose()?.flatten();
     let specifies_replicas = wanted.as_ref().is_none_or(specifies_replicas);
     let snapshot = context.read().await?;
-    if let (Some(json), Ok(service)) = (&wanted, resolve(&snapshot.state, id)) {
-        swarm_conflicts::check_service(context, json, Some(&service.spec)).await?;
+    if let Ok(service) = resolve(&snapshot.state, id) {
+        // Check this first, because the responses below reveal whether a guessed spec is right.
+        context.require(Permission::Deploy(stack_of(&service.spec.labels)))?;
+        if let Some(json) = &wanted {
+            swarm_conflicts::check_service(context, json, Some(&service.spec)).await?;
+        }
     }
     let (wanted, ignored) =
         wanted.map(|json| service_spec_with_warnings(json, &snapshot.state)).transpose()?.unzip();
@@ -290,6 +299,7 @@ pub(crate) async fn update(
         spec.mode = service.spec.mode.clone();
     }
     spec.endpoint.keep_assigned_ports(&service.spec.endpoint);
+    authorize_service(context, &snapshot.state, Some(&service), &spec)?;
     if let Some(how) = promotion {
         return promote_rollout(context, &snapshot.state, &service, &spec, how).await;
     }

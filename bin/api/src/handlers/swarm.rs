@@ -2,11 +2,14 @@
 
 use hyper::StatusCode;
 use shoal_actors::api::{ApiError, InitOptions, JoinOptions, LocalState};
+use shoal_api_types::JoinTokens;
+use shoal_core::auth::Permission;
 use shoal_core::catalog;
 use shoal_core::labels::DATACENTER;
 use shoal_core::model::{Cluster, ClusterSpec, ContentId, UnlockKey};
 use shoal_core::store::{Expect, ObjectId, Write};
 
+use crate::access::redact::HIDDEN;
 use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
@@ -27,7 +30,10 @@ pub(crate) async fn inspect(context: &Context) -> Result<HttpResponse, HttpError
     let snapshot = context.read().await?;
     let cluster = snapshot.state.cluster().ok_or_else(|| HttpError::from(ApiError::NotInCluster))?;
     let state = &snapshot.state;
-    let shown = swarm_json(cluster, &RootView::of(state), state.unlock_key().is_some());
+    let mut shown = swarm_json(cluster, &RootView::of(state), state.unlock_key().is_some());
+    if !context.allows(Permission::Administer) {
+        shown.join_tokens = JoinTokens { worker: HIDDEN.to_owned(), manager: HIDDEN.to_owned() };
+    }
     Ok(snapshot.mark(body::json(StatusCode::OK, &shown)))
 }
 

@@ -9,6 +9,7 @@ use shoal_core::orchestrator::{has_latest_spec, outdated};
 use shoal_core::store::State;
 
 use super::{nodes, pick, services};
+use crate::access::redact;
 use crate::body::{self, HttpResponse};
 use crate::context::Context;
 use crate::convert::{SpecCache, desired_state, task_json};
@@ -37,15 +38,22 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
     let mut tasks = wanted.candidates(&snapshot.state);
     tasks.retain(|task| wanted.fits(&snapshot.state, task));
     tasks.sort_by_key(|task| task.service_id);
-    let (state, specs) = (snapshot.state.clone(), SpecCache::default());
-    Ok(snapshot.mark(body::list(tasks, move |task| specs.task_json(task, &state))))
+    let (state, specs, context) = (snapshot.state.clone(), SpecCache::default(), context.clone());
+    Ok(snapshot.mark(body::list(tasks, move |task| {
+        specs.task_json(task, &state, redact::is_task_hidden(&context, &state, task))
+    })))
 }
 
 /// `GET /tasks/{id}`
 pub(crate) async fn inspect(context: &Context, id: &str) -> Result<HttpResponse, HttpError> {
     let snapshot = context.read().await?;
     let task = resolve(&snapshot.state, id)?;
-    Ok(snapshot.mark(body::json(StatusCode::OK, &task_json(&task, &snapshot.state))))
+    let mut json = task_json(&task, &snapshot.state);
+    if redact::is_task_hidden(context, &snapshot.state, &task) {
+        json.labels.iter_mut().for_each(redact::labels);
+        json.spec.iter_mut().for_each(redact::task_spec);
+    }
+    Ok(snapshot.mark(body::json(StatusCode::OK, &json)))
 }
 
 /// Task list filters, with service and node names resolved to IDs.

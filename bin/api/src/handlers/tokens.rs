@@ -6,7 +6,7 @@ use std::time::Duration;
 use hyper::StatusCode;
 use shoal_api_types::v1;
 use shoal_core::auth::{self, Grants, Token, TokenError, TokenWrite};
-use shoal_core::store::{ObjectId, Write};
+use shoal_core::store::{ObjectId, State, Write};
 use shoal_core::units;
 use shoal_net::pki::sha256;
 
@@ -17,7 +17,7 @@ use crate::decode::decode;
 use crate::error::HttpError;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-const LIFETIME_DAYS_MAX: u32 = 3650;
+pub(super) const LIFETIME_DAYS_MAX: u32 = 3650;
 
 impl From<TokenError> for HttpError {
     fn from(error: TokenError) -> Self {
@@ -31,15 +31,16 @@ impl From<TokenError> for HttpError {
 /// `GET /shoal/v1/tokens`
 pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
     let snapshot = context.read().await?;
-    let tokens: Vec<_> = snapshot.state.tokens().iter().map(|token| token_json(token)).collect();
+    let tokens = snapshot.state.tokens();
+    let tokens: Vec<_> =
+        tokens.iter().filter(|it| tokens.user(&it.digest).is_none()).map(|it| token_json(it)).collect();
     Ok(snapshot.mark(body::json(StatusCode::OK, &tokens)))
 }
 
 /// `GET /shoal/v1/tokens/{name}`
 pub(crate) async fn inspect(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
     let snapshot = context.read().await?;
-    let token = snapshot.state.tokens().named(name).ok_or_else(|| TokenError::NotFound(name.to_owned()))?;
-    let token = token_json(token);
+    let token = token_json(find(&snapshot.state, name)?);
     Ok(snapshot.mark(body::json(StatusCode::OK, &token)))
 }
 
@@ -65,12 +66,16 @@ pub(crate) async fn create(context: &Context, bytes: &[u8]) -> Result<HttpRespon
 /// `DELETE /shoal/v1/tokens/{name}`
 pub(crate) async fn remove(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
     // Even a rejected write would prevent a downgrade of the cluster.
-    if context.read().await?.state.tokens().named(name).is_none() {
-        return Err(TokenError::NotFound(name.to_owned()).into());
-    }
+    find(&context.read().await?.state, name)?;
     let write = Write::Token(TokenWrite::Remove(name.to_owned()));
     context.propose_described(write, ObjectId::Cluster, format!("removed token {name}")).await?;
     Ok(body::json(StatusCode::OK, &serde_json::Map::new()))
+}
+
+/// Finds a token that does not belong to a user.
+fn find<'a>(state: &'a State, name: &str) -> Result<&'a Token, TokenError> {
+    let token = state.tokens().named(name).filter(|token| state.tokens().user(&token.digest).is_none());
+    token.map(Arc::as_ref).ok_or_else(|| TokenError::NotFound(name.to_owned()))
 }
 
 fn parse_grants(texts: &[String]) -> Result<Grants, HttpError> {
@@ -98,6 +103,6 @@ fn token_json(token: &Token) -> v1::ApiToken {
         grants: token.grants.0.iter().map(ToString::to_string).collect(),
         created_at: clock::text(token.created_at),
         expires_at: token.expires_at.map(clock::text),
-        expired: token.expires_at.is_some_and(|at| at <= clock::now()),
+        expired: token.is_expired(clock::now()),
     }
 }

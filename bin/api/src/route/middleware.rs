@@ -6,18 +6,15 @@ use axum::Extension;
 use axum::body::Body;
 use axum::extract::{OriginalUri, Request};
 use axum::middleware::Next;
-use axum::response::{IntoResponse as _, Redirect};
 use bytes::Bytes;
 use hyper::Method;
 use hyper::body::Body as _;
 
 use super::RequestPath;
 use super::extract::Ctx;
-use crate::body::{self, HttpResponse};
+use crate::body::HttpResponse;
 use crate::cross_site::is_cross_site_call;
 use crate::error::HttpError;
-use crate::listen::Access;
-use crate::read_only;
 
 /// Logs each request, and counts the responses that result from an [`HttpError`]. Errors from the
 /// engine are not counted.
@@ -41,38 +38,6 @@ pub(super) async fn decode_path(mut request: Request, next: Next) -> Result<Http
     Ok(next.run(request).await)
 }
 
-/// Enforces the listener's [`Access`] level. It runs before routing, so it covers all routes and
-/// the engine proxy.
-pub(super) async fn check_access(
-    context: Ctx,
-    path: RequestPath,
-    request: Request,
-    next: Next,
-) -> Result<HttpResponse, HttpError> {
-    let segments = path.segments();
-    match context.access {
-        Access::Full | Access::Cluster => {}
-        Access::ReadOnly => {
-            if let Err(error) = read_only::check(&request, &segments) {
-                // Read the body first, or a client that is still sending would see a broken pipe
-                // instead of the error.
-                body::discard(request.into_body()).await;
-                return Err(error);
-            }
-        }
-        Access::Page => match segments[..] {
-            ["ui", ..] => {}
-            [] | [""] if request.method() == Method::GET => return Ok(Redirect::to("/ui/").into_response()),
-            _ => {
-                return Err(HttpError::forbidden(
-                    "this address serves only the dashboard (at /ui/), not the API",
-                ));
-            }
-        },
-    }
-    Ok(next.run(request).await)
-}
-
 /// Hides the effects of routing: handlers and the engine get the URI that the client sent, and a
 /// `HEAD` response gets no `Content-Length` that its handler did not set.
 pub(super) async fn restore_request(
@@ -93,7 +58,7 @@ pub(super) async fn restore_request(
 /// Rejects API requests that a page on another site makes through the user's browser.
 pub(super) async fn reject_cross_site(request: Request, next: Next) -> Result<HttpResponse, HttpError> {
     if is_cross_site_call(request.headers()) {
-        return Err(HttpError::forbidden("cross-site browser requests to the API are not allowed"));
+        return Err(HttpError::cross_site());
     }
     Ok(next.run(request).await)
 }

@@ -4,13 +4,14 @@
 //!
 //! 1. [`middleware::count_rejections`] records the outcome.
 //! 2. [`middleware::decode_path`] decodes the path, and checks and removes the API version.
-//! 3. [`middleware::check_access`] decides whether the listener allows the request.
+//! 3. [`access::layer::authorize`] identifies the client and decides whether it may send the request.
 //! 4. The router selects a route in [`table`] or in an extension. On a cluster endpoint, the routes
 //!    in [`cluster::routes`] take precedence.
 //! 5. [`middleware::restore_request`] restores the URI that the client sent.
 //! 6. [`middleware::reject_cross_site`] protects the API. Extensions have their own checks.
 
 mod extract;
+mod methods;
 mod middleware;
 mod path;
 mod table;
@@ -28,26 +29,29 @@ use tower::util::BoxCloneSyncService;
 use tower::{ServiceBuilder, ServiceExt as _};
 
 pub(crate) use self::extract::{Call, Ctx};
+pub(crate) use self::methods::Routes;
 pub use self::path::RequestPath;
 pub(crate) use self::path::{API_MAX, API_MIN, ApiVersion, version_of};
-pub(crate) use self::table::{Routes, target};
+#[cfg(test)]
+pub(crate) use self::table::api as all_routes;
+pub(crate) use self::table::target;
 use crate::body::HttpResponse;
-use crate::cluster;
 use crate::context::Context;
 use crate::error::HttpError;
 use crate::listen::Access;
+use crate::{access, cluster};
 
 /// The routes with their middleware. Each request must have an `Arc<Context>` extension.
 pub(crate) type ApiService = BoxCloneSyncService<Request, HttpResponse, Infallible>;
 
 /// Builds the service for all listeners.
 pub(crate) fn service(extensions: Router) -> ApiService {
-    let routes = table::api().layer(from_fn(middleware::reject_cross_site)).merge(extensions);
+    let routes = table::api().router.layer(from_fn(middleware::reject_cross_site)).merge(extensions);
     // These layers wrap the router, because `Router::layer` would run them after routing.
     let service = ServiceBuilder::new()
         .layer(from_fn(middleware::count_rejections))
         .layer(from_fn(middleware::decode_path))
-        .layer(from_fn(middleware::check_access))
+        .layer(from_fn(access::layer::authorize))
         .layer(from_fn(select_endpoint))
         .service(finish(routes));
     BoxCloneSyncService::new(service)
@@ -78,7 +82,7 @@ async fn select_endpoint(
 
 /// Handles a request of the cluster endpoint as the node endpoint does.
 pub(crate) async fn as_node(path: RequestPath, mut request: Request) -> Result<HttpResponse, HttpError> {
-    static ROUTES: LazyLock<Router> = LazyLock::new(|| finish(table::api()));
+    static ROUTES: LazyLock<Router> = LazyLock::new(|| finish(table::api().router));
     let original = std::mem::replace(request.uri_mut(), path.routing_uri()?);
     request.extensions_mut().insert(axum::extract::OriginalUri(original));
     let Ok(response) = ROUTES.clone().oneshot(request).await;

@@ -6,21 +6,20 @@
 
 use axum::Router;
 use axum::extract::{FromRequest as _, Request};
-use axum::handler::Handler;
-use axum::routing::{MethodRouter, any, delete, get, post};
 use hyper::{Method, Uri};
 use shoal_core::model::ContentKind;
 
 use super::RequestPath;
 use super::extract::{Call, Ctx};
+use super::methods::{Routes, delete, get, post};
 use crate::body::HttpResponse;
 use crate::cluster::containers::{explain_existing, explain_request};
 use crate::error::HttpError;
 use crate::handlers::containers::Host;
 use crate::handlers::{
     backups, container_list, containers, contents, doctor, events, explain, forward, history, logs, names,
-    networks, nodes, overview, peers, plans, ports, prune, schedules, services, swarm, system, tasks, tokens,
-    volume_moves, volumes,
+    networks, nodes, overview, peers, plans, ports, prune, remote, schedules, services, swarm, system, tasks,
+    tokens, users, volume_moves, volumes,
 };
 use crate::proxy;
 use crate::query::Query;
@@ -28,33 +27,13 @@ use crate::query::Query;
 /// First path segments of the endpoints in [`object_routes`].
 pub(super) const OBJECTS: [&str; 5] = ["nodes", "services", "tasks", "secrets", "configs"];
 
-/// Builds a [`Router`] that matches methods like Docker. A request with an unlisted method is
-/// treated like one with an unknown path. By default, axum would respond with 405, and would pass
-/// `HEAD` to the `GET` handler.
-pub(crate) struct Routes {
-    pub(super) router: Router,
-    other_methods: MethodRouter,
-}
-
-impl Routes {
-    pub(crate) fn new<T: 'static>(fallback: impl Handler<T, ()>) -> Self {
-        let other_methods = any(fallback.clone()).head(fallback.clone());
-        Self { router: Router::new().fallback(fallback), other_methods }
-    }
-
-    pub(crate) fn route(mut self, path: &str, methods: MethodRouter) -> Self {
-        self.router = self.router.route(path, methods.merge(self.other_methods.clone()));
-        self
-    }
-}
-
 /// Returns all routes of the API.
-pub(super) fn api() -> Router {
-    let tables = [engine_routes, swarm_routes, object_routes, log_routes, shoal_routes];
+pub(crate) fn api() -> Routes {
+    let tables = [engine_routes, swarm_routes, object_routes, log_routes, shoal_routes, access_routes];
     let routes = tables.into_iter().fold(Routes::new(unmatched), |routes, add| add(routes));
     // The only route that also handles `HEAD`.
-    let ping = any(unmatched).get(async |context: Ctx, method: Method| system::ping(&context, &method).await);
-    routes.router.route("/_ping", ping)
+    let ping = async |context: Ctx, method: Method| system::ping(&context, &method).await;
+    routes.route("/_ping", get(ping).head(ping))
 }
 
 /// Returns the routes that a dry run can use. None of them forwards the request to the engine.
@@ -302,6 +281,29 @@ fn shoal_routes(routes: Routes) -> Routes {
             "/shoal/v1/volumes/{name}/unpin",
             post(async |c: Call| volumes::unpin(&c.context, c.path.segment(3)).await),
         )
+}
+
+/// Adds the endpoints for remote access, users and the audit log.
+fn access_routes(routes: Routes) -> Routes {
+    routes
+        .route(
+            "/shoal/v1/remote",
+            get(async |c: Call| remote::inspect(&c.context).await)
+                .post(async |c: Call| remote::enable(&c.context, &c.body).await)
+                .delete(async |c: Call| remote::disable(&c.context).await),
+        )
+        .route(
+            "/shoal/v1/users",
+            get(async |c: Call| users::list(&c.context).await)
+                .post(async |c: Call| users::create(&c.context, &c.body).await),
+        )
+        .route(
+            "/shoal/v1/users/{name}",
+            get(async |c: Call| users::inspect(&c.context, c.path.segment(3)).await)
+                .delete(async |c: Call| users::remove(&c.context, c.path.segment(3)).await),
+        )
+        .route("/shoal/v1/whoami", get(async |c: Call| users::whoami(&c.context).await))
+        .route("/shoal/v1/audit", get(async |c: Call| users::audit(&c.context, &c.query).await))
 }
 
 /// Forwards a request that has no route to an engine, unless its path belongs to Shoal.

@@ -10,6 +10,7 @@ use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::{Method, Request, Response, StatusCode};
 use serde_json::Value;
+use shoal_core::auth::AuditKind;
 use shoal_core::model::{ClusterContainer, ClusterContainerSpec};
 use shoal_core::store::{ApplyError, ContainerChange, ObjectId, State};
 
@@ -21,7 +22,7 @@ use crate::cluster::engines;
 use crate::cluster::fleet::Failures;
 use crate::context::Context;
 use crate::error::HttpError;
-use crate::handlers::{containers, forward};
+use crate::handlers::containers;
 use crate::query::Query;
 use crate::route::Call;
 use crate::{clock, proxy};
@@ -131,7 +132,8 @@ pub(super) async fn update(
         on_engine.await
     };
     let changes = (ContainerChange::Spec(Arc::new(spec)), ContainerChange::Spec(Arc::clone(&record.spec)));
-    reserve_then(&context, record, changes, format!("updated container {}", record.name), on_engine).await
+    Box::pin(reserve_then(&context, record, changes, format!("updated container {}", record.name), on_engine))
+        .await
 }
 
 /// `DELETE /containers/{id}?force&v`. `target` is the path and query for the engine.
@@ -172,9 +174,11 @@ pub(super) async fn remove(
             let _ = tokio::time::timeout(RECORD_WAIT, removal).await;
         }
         Some(record) if status == StatusCode::NOT_FOUND => forget(&context, record).await,
-        None if status.is_success() => {
-            drop(forward::audit(&context, found.target(&context)?.audit_log, description))
-        }
+        None if status.is_success() => drop(context.spawn_record(
+            AuditKind::Change,
+            Some(found.target(&context)?.audit_log),
+            description,
+        )),
         _ => {}
     }
     if status.is_success() {

@@ -9,6 +9,7 @@ use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use shoal_actors::api::{ApiError, CreateError, CreatedContainer};
 use shoal_api_types::v1;
+use shoal_core::auth::AuditKind;
 use shoal_core::model::{ClusterContainer, NodeId, is_engine_id};
 use shoal_core::scheduler::{Explanation, Scheduler};
 use shoal_core::store::{ApplyError, Command, ContainerChange, ObjectId, State};
@@ -20,7 +21,7 @@ use crate::body::{self, HttpResponse};
 use crate::cluster::engines;
 use crate::context::Context;
 use crate::error::HttpError;
-use crate::handlers::{explain, forward};
+use crate::handlers::explain;
 use crate::route::Call;
 use crate::{names, remote, scheduler};
 
@@ -48,7 +49,7 @@ pub(super) async fn create(call: Call) -> Result<HttpResponse, HttpError> {
         let access = container.spec.permissions.iter().map(|name| format!(", {name}")).collect::<String>();
         let name = &container.name;
         let description = format!("created container {name} on {node} (image {image}{access})");
-        forward::audit(&context, ObjectId::Container(container.id), description);
+        context.spawn_record(AuditKind::Change, Some(ObjectId::Container(container.id)), description);
         Ok(body::json(StatusCode::CREATED, &json!({"Id": container.engine_id, "Warnings": warnings})))
     })
     .await

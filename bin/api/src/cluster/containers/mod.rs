@@ -18,6 +18,7 @@ use std::time::Duration;
 use axum::extract::{FromRequest as _, Request};
 use hyper::{StatusCode, Uri};
 use serde_json::json;
+use shoal_core::auth::AuditKind;
 use shoal_core::model::{ClusterContainerSpec, ContainerState, NodeId, TaskId};
 use shoal_core::store::{ContainerChange, State};
 
@@ -176,7 +177,11 @@ pub(super) async fn commit(
     if !response.status().is_success() {
         return Ok(response);
     }
-    forward::audit(context, target.audit_log, format!("committed {} to an image", target.name));
+    context.spawn_record(
+        AuditKind::Access,
+        Some(target.audit_log),
+        format!("committed {} to an image", target.name),
+    );
     let id = remote::read_field(response.into_body(), "Id").await?;
     let tag = query.get("repo").map(|repo| match query.get("tag") {
         Some(tag) => format!("{}:{tag}", shoal_core::image::Reference::parse(repo).repository),

@@ -1,0 +1,187 @@
+//! The middleware that authenticates and authorizes each request before it is routed.
+
+use std::sync::Arc;
+
+use axum::Extension;
+use axum::extract::{OriginalUri, Request};
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Redirect};
+use hyper::header::{
+    CACHE_CONTROL, CONNECTION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE,
+};
+use hyper::{Method, StatusCode, Uri};
+use shoal_core::auth::{AuditKind, Permission};
+
+use super::rules::{self, Rule};
+use super::{Caller, containers, read_only, redact};
+use crate::body::{self, HttpResponse};
+use crate::context::Context;
+use crate::cross_site::is_cross_site_call;
+use crate::error::HttpError;
+use crate::handlers::networks;
+use crate::listen::Access;
+use crate::query::escape;
+use crate::route::{Ctx, RequestPath, target};
+
+/// A request extension that marks a request from the dashboard, whose context is authenticated.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct InProcess;
+
+/// Checks a request, and replaces its context with one that has the authenticated caller.
+pub(crate) async fn authorize(
+    connected: Ctx,
+    path: RequestPath,
+    Extension(OriginalUri(uri)): Extension<OriginalUri>,
+    mut request: Request,
+    next: Next,
+) -> HttpResponse {
+    let (method, segments) = (request.method().clone(), path.segments());
+    if let Err(error) = check_listener(&connected, &request, &segments) {
+        return reject(request, error).await;
+    }
+    let rule = rules::rule(method.as_str(), &segments);
+    let is_dashboard = path.segment(0) == "ui";
+    let caller = match request.extensions().get::<InProcess>() {
+        Some(_) if !connected.is_authenticated() => Err(HttpError::unauthorized("authentication required")),
+        None if connected.access != Access::ReadOnly => {
+            connected.authenticator.authenticate(&connected, request.headers_mut(), is_dashboard).await
+        }
+        _ => Ok(connected.caller.clone()),
+    };
+    let is_root = method == Method::GET && matches!(segments[..], [] | [""]);
+    if is_root && (connected.access == Access::Page || matches!(connected.caller, Caller::Unverified(_))) {
+        return Redirect::to("/ui/").into_response();
+    }
+    let is_identified = caller.is_ok();
+    let line = format!("{method} {:.200}", request.uri().path());
+    let context = Arc::new(connected.for_request(caller.clone().unwrap_or(Caller::Unverified(None)), line));
+    request.extensions_mut().insert(Arc::clone(&context));
+    let mut response = match caller {
+        Ok(_) if context.allows(Permission::Administer) => next.run(request).await,
+        _ if rule == Some(Rule::Public) => next.run(request).await,
+        Ok(_) => restricted(&context, rule, (&path, uri), request, next).await,
+        Err(error) if is_dashboard && error.status == StatusCode::UNAUTHORIZED => {
+            login_prompt(reject(request, error).await, &method, &uri)
+        }
+        Err(error) => reject(request, error).await,
+    };
+    if response.status() == StatusCode::UNAUTHORIZED && !is_identified {
+        response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"Shoal\""));
+    }
+    // The connection no longer counts as unauthenticated, so it must not stay open without a user.
+    if !is_identified && connected.connection.was_authenticated() {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    audit(&context, rule, &method, &segments, response.status());
+    response
+}
+
+/// Enforces the listener's [`Access`] level, which limits every caller.
+fn check_listener(context: &Context, request: &Request, segments: &[&str]) -> Result<(), HttpError> {
+    match (context.access, segments) {
+        (Access::Full | Access::Cluster, _) | (Access::Page, ["ui", ..]) => Ok(()),
+        (Access::Page, [] | [""]) if request.method() == Method::GET => Ok(()),
+        (Access::Page, _) => {
+            Err(HttpError::forbidden("this address serves only the dashboard (at /ui/), not the API"))
+        }
+        (Access::ReadOnly, _) => read_only::check(request, segments),
+    }
+}
+
+/// Applies `rule` to the request of a viewer or deployer.
+async fn restricted(
+    context: &Arc<Context>,
+    rule: Option<Rule>,
+    (path, uri): (&RequestPath, Uri),
+    mut request: Request,
+    next: Next,
+) -> HttpResponse {
+    let segments = path.segments();
+    // Names and keys in these paths may have any characters, and never reach an engine.
+    let is_unambiguous = matches!(segments[..], ["ui" | "shoal", ..])
+        || segments.iter().all(|segment| read_only::is_plain(segment));
+    let rule = rule.filter(|_| is_unambiguous).unwrap_or(Rule::Confidential);
+    let permission = match rule {
+        Rule::Public | Rule::Redacted | Rule::Events | Rule::ContainerLogs => Permission::View,
+        Rule::Needs(permission) => permission,
+        Rule::ClusterNetwork | Rule::Exec => Permission::DeployAny,
+        Rule::OwnExec if containers::owns_exec(context, path.id()) => Permission::DeployAny,
+        Rule::OwnExec | Rule::Confidential => Permission::Administer,
+    };
+    if let Err(error) = context.require(permission) {
+        return reject(request, error).await;
+    }
+    match rule {
+        Rule::Public | Rule::Needs(_) | Rule::OwnExec | Rule::Confidential => next.run(request).await,
+        Rule::Redacted => redact::engine_response(next.run(request).await).await.into_response(),
+        Rule::Events => redact::events(next.run(request).await),
+        Rule::ContainerLogs if containers::may_read_any_log(context, &uri) => next.run(request).await,
+        // The remaining requests bypass the router, and with it these two steps.
+        _ if is_cross_site_call(request.headers()) => reject(request, HttpError::cross_site()).await,
+        _ => {
+            *request.uri_mut() = uri;
+            match rule {
+                Rule::ContainerLogs => containers::logs(context, path.id(), request).await,
+                Rule::Exec => containers::exec(context, path.id(), request).await,
+                _ => change_cluster_network(context, path.id(), request).await,
+            }
+            .into_response()
+        }
+    }
+}
+
+async fn change_cluster_network(
+    context: &Context,
+    id: &str,
+    request: Request,
+) -> Result<HttpResponse, HttpError> {
+    if request.method() == Method::POST {
+        return networks::create_cluster_network(context, &body::read(request.into_body()).await?).await;
+    }
+    let removed = networks::remove_cluster_network(context, id).await?;
+    removed.ok_or_else(|| {
+        context.deny(Permission::Administer, format_args!("network {id} is not a cluster network"))
+    })
+}
+
+/// Reads the body first, or a client that is still sending would see a broken pipe instead of the
+/// error.
+async fn reject(request: Request, error: HttpError) -> HttpResponse {
+    body::discard(request.into_body()).await;
+    error.into_response()
+}
+
+/// Replaces the body of a 401 response with a page that leads a browser to the login form.
+fn login_prompt(rejection: HttpResponse, method: &Method, uri: &Uri) -> HttpResponse {
+    let next = if method == Method::GET { target(uri) } else { "/ui/" };
+    let login = format!("/ui/login?next={}", escape(next));
+    let page = format!(
+        "<!doctype html><meta http-equiv=\"refresh\" content=\"0; url={login}\"><title>Shoal</title>\
+         <a href=\"{login}\">Log in</a>"
+    );
+    let mut response = rejection.map(|_| body::full(page));
+    for (name, value) in [
+        (CONTENT_TYPE, "text/html; charset=utf-8"),
+        (CONTENT_SECURITY_POLICY, "default-src 'none'; frame-ancestors 'none'"),
+        (CACHE_CONTROL, "no-store"),
+    ] {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+/// Records the requests of remote clients that their handlers have not described, such as those
+/// that go to an engine.
+fn audit(context: &Context, rule: Option<Rule>, method: &Method, segments: &[&str], status: StatusCode) {
+    if !matches!(context.caller, Caller::User(_) | Caller::Certificate(_)) || context.is_recorded() {
+        return;
+    }
+    let line = || context.request_line.to_string();
+    if status == StatusCode::FORBIDDEN && matches!(segments, ["shoal", "v1", "consul", ..]) {
+        context.record_denial(format!("{}: missing grant", line()));
+    } else if status.is_success() && rule == Some(Rule::Confidential) {
+        context.spawn_record(AuditKind::Access, None, line());
+    } else if status.is_success() && rules::is_change(method.as_str(), segments) {
+        context.spawn_record(AuditKind::Change, None, line());
+    }
+}

@@ -1,0 +1,142 @@
+//! Hides confidential values from users who may not deploy an object's stack.
+
+use axum::body::Body;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::BytesMut;
+use futures_util::StreamExt as _;
+use hyper::header::CONTENT_LENGTH;
+use serde_json::{Value, json};
+use shoal_api_types::{self as types, Driver, Map};
+use shoal_core::auth::{Permission, stack_of};
+use shoal_core::labels::{MIGRATE_STANDBY, URL_LABELS};
+use shoal_core::model::Task;
+use shoal_core::store::State;
+
+use super::stack_of_task;
+use crate::body::{self, ENGINE_BYTES_MAX, HttpResponse};
+use crate::context::Context;
+use crate::error::HttpError;
+use crate::remote;
+
+/// The text that replaces a confidential value.
+pub const HIDDEN: &str = "<hidden>";
+/// Maximum number of JSON values in an engine's response.
+const VALUES_MAX: usize = 200_000;
+/// Maximum length of an event, in bytes.
+const EVENT_BYTES_MAX: usize = 1 << 20;
+
+/// Returns whether the client may not see the confidential values of an object with these labels.
+pub(crate) fn is_needed(context: &Context, labels: Option<&Map>) -> bool {
+    !context.allows(Permission::Deploy(labels.and_then(stack_of)))
+}
+
+pub(crate) fn is_task_hidden(context: &Context, state: &State, task: &Task) -> bool {
+    !context.allows(Permission::Administer) && !context.allows(Permission::Deploy(stack_of_task(state, task)))
+}
+
+/// Redacts each spec of a service according to its own stack, which may have changed.
+pub(crate) fn service(context: &Context, mut service: types::Service) -> types::Service {
+    let is_foreign = is_needed(context, service.spec.as_ref().and_then(|spec| spec.labels.as_ref()));
+    for spec in [&mut service.spec, &mut service.previous_spec].into_iter().flatten() {
+        if is_foreign || is_needed(context, spec.labels.as_ref()) {
+            service_spec(spec);
+        }
+    }
+    service
+}
+
+pub(crate) fn service_spec(spec: &mut types::ServiceSpec) {
+    spec.labels.iter_mut().for_each(labels);
+    spec.task_template.iter_mut().for_each(task_spec);
+}
+
+/// Hides the labels that hold URLs, which often contain a token, or the settings of a service.
+pub(crate) fn labels(labels: &mut Map) {
+    for key in URL_LABELS.into_iter().chain([MIGRATE_STANDBY.key]) {
+        labels.get_mut(key).into_iter().for_each(|value| HIDDEN.clone_into(value));
+    }
+}
+
+pub(crate) fn task_spec(spec: &mut types::TaskSpec) {
+    spec.log_driver.iter_mut().for_each(driver);
+    let Some(container) = &mut spec.container_spec else { return };
+    container.env.iter_mut().flatten().for_each(variable);
+    let volumes = container.mounts.iter_mut().flatten().filter_map(|mount| mount.volume_options.as_mut());
+    volumes.filter_map(|options| options.driver_config.as_mut()).for_each(driver);
+}
+
+pub(crate) fn content(context: &Context, mut content: types::Content) -> types::Content {
+    if let Some(spec) = content.spec.as_mut().filter(|spec| is_needed(context, spec.labels.as_ref())) {
+        spec.data = spec.data.as_ref().map(|_| STANDARD.encode(HIDDEN));
+    }
+    content
+}
+
+fn driver(driver: &mut Driver) {
+    driver.options.iter_mut().flat_map(Map::values_mut).for_each(|value| HIDDEN.clone_into(value));
+}
+
+fn variable(text: &mut String) {
+    if let Some((name, _)) = text.split_once('=') {
+        *text = format!("{name}={HIDDEN}");
+    }
+}
+
+/// Redacts an engine's description of a container, or of one or more volumes.
+pub(super) async fn engine_response(response: HttpResponse) -> Result<HttpResponse, HttpError> {
+    let status = response.status();
+    if !status.is_success() {
+        return Ok(response);
+    }
+    let mut value = remote::parse(&body::collect(response.into_body(), ENGINE_BYTES_MAX).await?, VALUES_MAX)?;
+    engine_value(&mut value);
+    Ok(body::json(status, &value))
+}
+
+fn engine_value(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(engine_value),
+        Value::Object(fields) => {
+            for (name, value) in fields {
+                match (name.as_str(), value) {
+                    ("Env", Value::Array(variables)) => {
+                        for item in variables {
+                            if let Value::String(text) = item {
+                                variable(text);
+                            }
+                        }
+                    }
+                    ("Options", Value::Object(options)) => {
+                        options.values_mut().for_each(|it| *it = json!(HIDDEN))
+                    }
+                    // These have driver options, and the output of health checks.
+                    ("HostConfig", Value::Object(settings)) => settings.clear(),
+                    ("Log", Value::Array(checks)) => checks.clear(),
+                    (_, value) => engine_value(value),
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Removes the events of exec instances, which have the command and its arguments.
+pub(super) fn events(mut response: HttpResponse) -> HttpResponse {
+    response.headers_mut().remove(CONTENT_LENGTH);
+    let is_kept = |line: &&[u8]| {
+        let event: Value = serde_json::from_slice(line).unwrap_or_default();
+        event.is_object() && !event["Action"].as_str().is_some_and(|action| action.starts_with("exec_"))
+    };
+    response.map(|body| {
+        let mut rest = BytesMut::new();
+        Body::from_stream(body.into_data_stream().map(move |chunk| {
+            rest.extend_from_slice(&chunk?);
+            let lines = rest.split_to(rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1));
+            if rest.len() > EVENT_BYTES_MAX {
+                return Err(axum::Error::new("an event is too long"));
+            }
+            Ok(lines.split_inclusive(|byte| *byte == b'\n').filter(is_kept).collect::<Vec<_>>().concat())
+        }))
+    })
+}

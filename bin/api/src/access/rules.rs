@@ -1,0 +1,110 @@
+//! The rule for each route. Administrators may send every request, and other roles only those that
+//! a rule allows.
+
+use shoal_core::auth::Permission::{self, Administer, DeployAny, View};
+
+/// What a request needs. Handlers check the permissions that depend on an object's stack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Rule {
+    /// Needs no credentials.
+    Public,
+    Needs(Permission<'static>),
+    /// Needs [`Administer`], and is audited because the response has confidential data.
+    Confidential,
+    /// Needs [`View`]. The response comes from an engine, so it must be redacted.
+    Redacted,
+    /// Needs [`View`]. The stream comes from an engine, so it must be filtered.
+    Events,
+    /// Needs [`DeployAny`], and applies only to cluster networks, never to those of an engine.
+    ClusterNetwork,
+    /// A container's logs, which need [`Permission::Logs`] for its stack.
+    ContainerLogs,
+    /// A new exec instance, which needs [`Permission::Deploy`] for the task's stack.
+    Exec,
+    /// An existing exec instance, which only the user who created it may use.
+    OwnExec,
+}
+
+/// Returns the rule for a request. `segments` is the decoded path without the API version.
+pub(crate) fn rule(method: &str, segments: &[&str]) -> Option<Rule> {
+    match segments {
+        ["shoal", "v1", rest @ ..] => shoal_rule(method, rest),
+        ["ui", rest @ ..] => Some(dashboard_rule(method, rest)),
+        _ => docker_rule(method, segments),
+    }
+}
+
+/// The dashboard sends its changes through the API, where they are checked like any others.
+fn dashboard_rule(method: &str, segments: &[&str]) -> Rule {
+    let is_asset = |name: &str| matches!(name.rsplit_once('.'), Some((_, "css" | "js" | "svg")));
+    match (method, segments) {
+        ("GET" | "POST", ["login"]) => Rule::Public,
+        ("GET", [name]) if is_asset(name) => Rule::Public,
+        _ => Rule::Needs(View),
+    }
+}
+
+fn docker_rule(method: &str, segments: &[&str]) -> Option<Rule> {
+    Some(match (method, segments) {
+        ("GET" | "HEAD", ["_ping"])
+        | ("GET", ["version" | "info" | "swarm"])
+        | ("GET", ["nodes" | "services" | "tasks" | "networks" | "secrets" | "configs"])
+        | ("GET", ["nodes" | "services" | "tasks" | "networks" | "secrets" | "configs", _])
+        | ("GET", ["services" | "tasks", _, "logs"])
+        | ("GET", ["containers", "json"] | ["containers", _, "stats"]) => Rule::Needs(View),
+        ("GET", ["events"]) => Rule::Events,
+        ("GET", ["containers", _, "json"] | ["volumes"] | ["volumes", _]) => Rule::Redacted,
+        ("GET", ["containers", _, "logs"]) => Rule::ContainerLogs,
+
+        ("POST", ["services" | "secrets" | "configs", "create"])
+        | ("POST", ["services" | "secrets" | "configs", _, "update"])
+        | ("DELETE", ["services" | "secrets" | "configs", _]) => Rule::Needs(DeployAny),
+        ("POST", ["networks", "create"]) | ("DELETE", ["networks", _]) => Rule::ClusterNetwork,
+        ("POST", ["containers", _, "exec"]) => Rule::Exec,
+        ("POST", ["exec", _, "start" | "resize"]) | ("GET", ["exec", _, "json"]) => Rule::OwnExec,
+
+        ("GET", ["swarm", "unlockkey"]) => Rule::Confidential,
+        ("POST", ["swarm", "init" | "join" | "leave" | "update" | "unlock"])
+        | ("POST", ["nodes", _, "update"])
+        | ("DELETE", ["nodes", _])
+        | ("POST", ["networks", "prune"] | ["networks", _, "connect" | "disconnect"])
+        | ("POST", ["containers", "create"] | ["containers", _, "rename"]) => Rule::Needs(Administer),
+        _ => return None,
+    })
+}
+
+fn shoal_rule(method: &str, segments: &[&str]) -> Option<Rule> {
+    Some(match (method, segments) {
+        ("GET", ["whoami" | "remote" | "audit" | "overview" | "history" | "explain" | "schedules"])
+        | ("GET", ["ports" | "names" | "containers" | "engines" | "volumes" | "volume-moves"])
+        | ("GET", ["volumes", _])
+        // The manager checks each Consul request against the user's grants.
+        | (_, ["consul", ..]) => Rule::Needs(View),
+
+        ("POST", ["plan" | "apply"]) => Rule::Needs(DeployAny),
+
+        ("GET", ["backups", _] | ["volumes", _, "archive"]) => Rule::Confidential,
+        ("GET", ["doctor" | "peers"])
+        | ("GET" | "POST", ["backups" | "restore" | "tokens" | "users"])
+        | ("GET" | "DELETE", ["tokens" | "users" | "peers", _])
+        | ("POST" | "DELETE", ["remote"])
+        | ("POST", ["managers" | "backup-key" | "volume-moves"])
+        | ("POST", ["explain", "container"] | ["restore", "verify" | "resume"])
+        | ("POST", ["peers", _] | ["peers", _, "token" | "exports"])
+        | ("POST", ["volumes", _, "pin" | "unpin" | "cancel"])
+        | ("PUT", ["volumes", _, "archive"]) => Rule::Needs(Administer),
+        _ => return None,
+    })
+}
+
+/// Returns whether a successful request may have changed something, and therefore belongs in the
+/// audit log.
+pub(super) fn is_change(method: &str, segments: &[&str]) -> bool {
+    let has_no_lasting_effect = matches!(
+        segments,
+        ["shoal", "v1", "plan" | "explain", ..]
+            | ["ui" | "exec" | "auth" | "session" | "grpc", ..]
+            | ["containers", .., "wait" | "resize"]
+    );
+    !matches!(method, "GET" | "HEAD") && !has_no_lasting_effect
+}

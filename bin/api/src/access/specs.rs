@@ -1,0 +1,317 @@
+//! The settings that a deployer may use. They are pure checks, which return the field and the
+//! problem.
+//!
+//! Specs are destructured without `..`, so that a new field does not compile until it has a rule.
+
+use std::collections::BTreeMap;
+
+use shoal_core::auth::{Role, STACK_LABEL, stack_of};
+use shoal_core::catalog;
+use shoal_core::labels::{self, LABEL_PREFIX, Labels};
+use shoal_core::model::{
+    ContainerOptions, ContainerSpec, EngineNetwork, LogDriver, Mount, MountKind, NetworkAttachment,
+    NetworkSpec, ServiceSpec, TaskSpec,
+};
+use shoal_core::store::State;
+
+/// The service labels that affect only the service itself. The others send requests from managers,
+/// preempt other tasks, or select host addresses and other nodes' images.
+const SERVICE_LABELS: [&str; 33] = [
+    labels::AT_MOST_ONE.key,
+    labels::BALANCE.key,
+    labels::DRAIN.key,
+    labels::DRAIN_DELAY.key,
+    labels::FAILOVER.key,
+    labels::FAILURE_DELAY.key,
+    labels::HEAL_ERRORS.key,
+    labels::HEAL_MEMORY.key,
+    labels::JOB_DEADLINE.key,
+    labels::JOB_RERUN.key,
+    labels::PLACEMENT_AFFINITY.key,
+    labels::PLACEMENT_STRATEGY.key,
+    labels::PROGRESS_DEADLINE.key,
+    labels::PROXY_PROTOCOL.key,
+    labels::REBALANCE.key,
+    labels::SCALE.key,
+    labels::SCALE_CONNECTIONS.key,
+    labels::SCALE_CPU.key,
+    labels::SCALE_HOLD.key,
+    labels::SCALE_LATENCY.key,
+    labels::SCALE_MEMORY.key,
+    labels::SCALE_REQUESTS.key,
+    labels::SCHEDULE.key,
+    labels::SCHEDULE_LATE.key,
+    labels::SCHEDULE_OVERLAP.key,
+    labels::SCHEDULE_ZONE.key,
+    labels::SILENCE.key,
+    labels::UPDATE_CANARY.key,
+    labels::UPDATE_KEEP.key,
+    labels::UPDATE_PROMOTION.key,
+    labels::UPDATE_STRATEGY.key,
+    labels::UPDATE_WATCH.key,
+    labels::VOLUME_DISPOSABLE.key,
+];
+/// The capabilities that every container has by default. They can be added after dropping `ALL`.
+const DEFAULT_CAPABILITIES: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL MKNOD NET_BIND_SERVICE \
+    NET_RAW SETFCAP SETGID SETPCAP SETUID SYS_CHROOT";
+/// The limits that do not raise a process's priority.
+const ULIMITS: &str = "core cpu data fsize locks memlock nofile nproc rss stack";
+const LOG_OPTIONS: &str = "compress max-buffer-size max-file max-size mode tag";
+const NETWORK_OPTIONS: &str = "encrypted com.docker.network.driver.mtu";
+const TMPFS_OPTIONS: &str = "exec noexec gid uid mode size";
+/// Ports on which clients send credentials to a host: SSH, Docker, Swarm and Consul.
+const RESERVED_PORTS: [u16; 6] = [22, 2375, 2376, 2377, 8500, 8600];
+/// The only template that a volume's name may contain.
+const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
+
+pub(super) type Checked = Result<(), String>;
+
+fn ensure(is_allowed: bool, problem: impl FnOnce() -> String) -> Checked {
+    if is_allowed { Ok(()) } else { Err(problem()) }
+}
+
+/// Requires each of `items` to be in the space-separated list `allowed`.
+fn ensure_listed<T: AsRef<str>>(field: &str, items: impl IntoIterator<Item = T>, allowed: &str) -> Checked {
+    items.into_iter().try_for_each(|item| {
+        let item = item.as_ref();
+        ensure(allowed.split(' ').any(|it| it == item), || format!("{field}: {item:.100} is not allowed"))
+    })
+}
+
+fn is_in(name: &str, stack: &str) -> bool {
+    name.strip_prefix(stack).is_some_and(|rest| rest.starts_with('_'))
+}
+
+/// Returns whether the mount source `source` can expand to the volume `name`.
+pub(super) fn may_name(source: &str, name: &str) -> bool {
+    match (source.split_once("{{"), source.rsplit_once("}}")) {
+        (Some((start, _)), Some((_, end))) => {
+            name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end))
+        }
+        _ => source == name,
+    }
+}
+
+/// Returns the sources of the named volumes that a task mounts.
+pub(super) fn volume_sources(task: &TaskSpec) -> impl Iterator<Item = &str> {
+    let volumes = task.container.mounts.iter().filter(|mount| mount.kind == MountKind::Volume);
+    volumes.map(|mount| mount.source.as_str()).filter(|source| !source.is_empty())
+}
+
+/// A stack that `role` may deploy.
+pub(super) struct Scope<'a> {
+    pub(super) state: &'a State,
+    pub(super) role: &'a Role,
+    pub(super) stack: &'a str,
+}
+
+impl Scope<'_> {
+    /// Checks the name of a new object. Stack names may contain `_`, so `shop_admin_db` belongs to
+    /// the stack `shop` only if there is no stack `shop_admin`.
+    pub(super) fn check_name(&self, field: &str, name: &str) -> Checked {
+        let stack = self.stack;
+        ensure(is_in(name, stack), || format!("{field}: the name {name:.100} does not start with {stack}_"))?;
+        let deployed = self.state.services().filter_map(|service| stack_of(&service.spec.labels));
+        let assigned = self.state.tokens().users().flat_map(|user| match &user.role {
+            Role::Deployer { stacks, .. } => stacks.iter().map(String::as_str).collect(),
+            Role::Viewer | Role::Administrator => Vec::new(),
+        });
+        match deployed.chain(assigned).find(|other| other.len() > stack.len() && is_in(name, other)) {
+            Some(other) => Err(format!("{field}: the name {name} belongs to the stack {other}")),
+            None => Ok(()),
+        }
+    }
+
+    fn owns(&self, labels: &Labels) -> bool {
+        stack_of(labels) == Some(self.stack)
+    }
+
+    /// Checks a new or changed service. Labels and ports that `old` has are kept, because an
+    /// administrator may have set them.
+    pub(super) fn check_service(&self, old: Option<&ServiceSpec>, spec: &ServiceSpec) -> Checked {
+        let ServiceSpec { name, labels, task, endpoint, mode: _, update: _, rollback: _ } = spec;
+        if old.is_none() {
+            self.check_name("Spec.Name", name)?;
+        }
+        for (key, value) in labels.iter().filter(|(key, _)| key.starts_with(LABEL_PREFIX)) {
+            let is_kept = old.is_some_and(|old| old.labels.get(key) == Some(value));
+            ensure(is_kept || SERVICE_LABELS.contains(&key.as_str()), || {
+                format!("Spec.Labels.{key}: the label is not allowed")
+            })?;
+        }
+        let remote = self.state.remote_api();
+        for port in
+            endpoint.ports.iter().filter(|port| old.is_none_or(|old| !old.endpoint.ports.contains(port)))
+        {
+            let number = port.published_port;
+            let is_api = remote.is_some_and(|it| it.port == number || it.cluster_port == Some(number));
+            ensure(!is_api && !RESERVED_PORTS.contains(&number), || {
+                format!("Spec.EndpointSpec.Ports: port {number} is reserved")
+            })?;
+        }
+        if old.is_some_and(|old| is_same_workload(old, spec)) {
+            return Ok(());
+        }
+        if !endpoint.ports.is_empty() && catalog::is_enabled(self.state) {
+            let names = catalog::configured_names(&task.container.env, &[&task.container.labels, labels]);
+            names.into_iter().try_for_each(|name| self.check_name("SERVICE_NAME", name))?;
+        }
+        self.check_task(task)
+    }
+
+    pub(super) fn check_task(&self, task: &TaskSpec) -> Checked {
+        let TaskSpec {
+            container,
+            log_driver,
+            networks,
+            resources: _,
+            restart: _,
+            placement: _,
+            force_update: _,
+        } = task;
+        if let Some(LogDriver { name, options }) = log_driver {
+            // Other drivers make the engine connect to sockets and addresses of the user's choice.
+            ensure_listed(
+                "Spec.TaskTemplate.LogDriver",
+                (!name.is_empty()).then_some(name),
+                "json-file local none",
+            )?;
+            ensure_listed("Spec.TaskTemplate.LogDriver.Options", options.keys(), LOG_OPTIONS)?;
+        }
+        networks.iter().try_for_each(|attachment| self.check_attachment(attachment, &container.hostname))?;
+        let is_local = container.options.engine_network != Some(EngineNetwork::Host);
+        ensure(is_local, || "Spec.TaskTemplate.Networks: the host's network is not allowed".into())?;
+        self.check_container(container)
+            .map_err(|problem| format!("Spec.TaskTemplate.ContainerSpec.{problem}"))
+    }
+
+    fn check_attachment(&self, attachment: &NetworkAttachment, hostname: &str) -> Checked {
+        const FIELD: &str = "Spec.TaskTemplate.Networks";
+        let NetworkAttachment { network, aliases } = attachment;
+        let spec = &self.state.network(*network).ok_or_else(|| format!("{FIELD}: unknown network"))?.spec;
+        let is_shared = matches!(self.role, Role::Deployer { networks, .. } if networks.contains(&spec.name));
+        ensure(is_shared || self.owns(&spec.labels) && spec.kind.is_overlay(), || {
+            format!(
+                "{FIELD}: network {} is not an overlay of the stack, and is not shared with the user",
+                spec.name
+            )
+        })?;
+        let foreign = self.state.services().filter(|service| !self.owns(&service.spec.labels));
+        let mut neighbors = foreign.filter(|it| it.networks.iter().any(|it| it.network == *network));
+        neighbors.try_for_each(|service| {
+            let name = &service.spec.name;
+            let mut own = aliases.iter().map(String::as_str).chain([hostname]);
+            ensure(!own.any(|alias| alias.eq_ignore_ascii_case(name)), || {
+                format!("{FIELD}: {name} is the name of another stack's service in network {}", spec.name)
+            })
+        })
+    }
+
+    fn check_container(&self, container: &ContainerSpec) -> Checked {
+        // The engine accepts only those sysctls that apply to the container's own namespaces.
+        #[rustfmt::skip]
+        let ContainerSpec {
+            labels, mounts, cap_add, ulimits, options,
+            image: _, command: _, args: _, hostname: _, env: _, dir: _, user: _, groups: _, init: _, tty: _,
+            open_stdin: _, read_only: _, stop_signal: _, stop_grace_period: _, hosts: _, dns_nameservers: _,
+            dns_search: _, dns_options: _, healthcheck: _, sysctls: _, cap_drop: _,
+        } = container;
+        self.check_engine_labels("Labels", labels, &[labels::SHM_SIZE.key])?;
+        mounts.iter().try_for_each(|mount| self.check_mount(mount))?;
+        let capabilities = cap_add.iter().map(|name| name.to_ascii_uppercase().replacen("CAP_", "", 1));
+        ensure_listed("CapabilityAdd", capabilities, DEFAULT_CAPABILITIES)?;
+        ensure_listed("Ulimits", ulimits.iter().map(|limit| &limit.name), ULIMITS)?;
+        self.check_options(options)
+    }
+
+    fn check_options(&self, options: &ContainerOptions) -> Checked {
+        #[rustfmt::skip]
+        let ContainerOptions {
+            grants, oom_score_adj, seccomp, is_apparmor_off, selinux, mounts, endpoint_options,
+            registry_auth: _, start_interval: _, engine_network: _, no_new_privileges: _,
+            has_explicit_restart_window: _, lease: _, image: _, notation: _,
+        } = options;
+        for grant in grants {
+            ensure(self.state.content(grant.content).is_some_and(|it| self.owns(&it.spec.labels)), || {
+                let field =
+                    if grant.kind == shoal_core::model::ContentKind::Secret { "Secrets" } else { "Configs" };
+                format!(
+                    "{field}: {} {} does not have the label {STACK_LABEL}={}",
+                    grant.kind, grant.name, self.stack
+                )
+            })?;
+        }
+        ensure(*oom_score_adj >= 0, || "OomScoreAdj: a negative value is not allowed".into())?;
+        ensure(seccomp.is_none() && !is_apparmor_off && selinux.is_none(), || {
+            "Privileges: changing the seccomp, AppArmor or SELinux profile is not allowed".into()
+        })?;
+        let tmpfs = mounts.values().flat_map(|options| &options.tmpfs).filter_map(|option| option.first());
+        ensure_listed("Mounts.TmpfsOptions", tmpfs, TMPFS_OPTIONS)?;
+        ensure(endpoint_options.is_empty(), || "Networks: driver options are not allowed".into())
+    }
+
+    fn check_mount(&self, mount: &Mount) -> Checked {
+        #[rustfmt::skip]
+        let Mount {
+            kind, source, volume_labels, volume_driver,
+            target: _, read_only: _, propagation: _, no_copy: _, tmpfs_size_bytes: _, tmpfs_mode: _,
+        } = mount;
+        ensure(*kind != MountKind::Bind, || {
+            format!("Mounts: the bind mount of {source:.100} is not allowed")
+        })?;
+        // The options of the `local` driver can mount any path or device of the host.
+        let is_plain = |(driver, options): &(String, BTreeMap<_, _>)| {
+            matches!(driver.as_str(), "" | "local") && options.is_empty()
+        };
+        ensure(volume_driver.as_ref().is_none_or(is_plain), || {
+            format!("Mounts: a driver or driver options for volume {source:.100} are not allowed")
+        })?;
+        self.check_engine_labels("Mounts.VolumeOptions.Labels", volume_labels, &[])?;
+        if source.is_empty() { Ok(()) } else { self.check_volume_name(source) }
+    }
+
+    fn check_volume_name(&self, source: &str) -> Checked {
+        let literal = source.replacen(SLOT_TEMPLATE, "0", 1);
+        ensure(literal.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte)), || {
+            format!("Mounts: the name of volume {source:.100} may contain only the template {SLOT_TEMPLATE}")
+        })?;
+        self.check_name("Mounts", source)?;
+        let foreign = self.state.services().filter(|service| !self.owns(&service.spec.labels));
+        let specs = foreign.flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
+        let mut others = specs
+            .flat_map(|spec| volume_sources(&spec.task))
+            .chain(self.state.cluster_volumes().map(|volume| volume.name.as_str()));
+        // A template at the start, as in `{{.Service.Name}}`, would match every name.
+        let is_same =
+            |other: &str| !other.starts_with("{{") && may_name(other, source) || may_name(source, other);
+        ensure(!others.any(is_same), || format!("Mounts: volume {source} is used outside the stack"))
+    }
+
+    /// Rejects the labels with which Shoal and Docker identify an object or grant it access.
+    fn check_engine_labels(&self, field: &str, labels: &Labels, allowed: &[&str]) -> Checked {
+        labels.iter().try_for_each(|(key, value)| {
+            let is_reserved = key.starts_with(LABEL_PREFIX) || key.starts_with("com.docker.");
+            let is_own_stack = key == STACK_LABEL && value == self.stack;
+            ensure(!is_reserved || is_own_stack || allowed.contains(&key.as_str()), || {
+                format!("{field}.{key:.100}: the label is not allowed")
+            })
+        })
+    }
+
+    pub(super) fn check_network(&self, spec: &NetworkSpec) -> Checked {
+        let NetworkSpec { name, labels, options, pools, kind, internal: _, attachable: _, ipv6: _ } = spec;
+        self.check_name("Name", name)?;
+        self.check_engine_labels("Labels", labels, &[])?;
+        ensure(kind.is_overlay(), || "Driver: only overlay networks are allowed".into())?;
+        // Every node routes the subnet to the overlay, even if it is in use on the host's network.
+        ensure(pools.is_empty(), || "IPAM: choosing a subnet is not allowed".into())?;
+        ensure_listed("Options", options.keys(), NETWORK_OPTIONS)
+    }
+}
+
+/// Returns whether an update only scales or restarts a service. Labels count, because templates can
+/// insert them into mounts.
+pub(super) fn is_same_workload(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    let restarted = TaskSpec { force_update: new.task.force_update, ..TaskSpec::clone(&old.task) };
+    old.labels == new.labels && old.endpoint == new.endpoint && restarted == *new.task
+}

@@ -1,0 +1,177 @@
+//! Authorizes the changes of users other than administrators.
+
+use std::borrow::Cow;
+
+use shoal_core::auth::{Permission, Role, STACK_LABEL, stack_of};
+use shoal_core::image::Reference;
+use shoal_core::labels::Labels;
+use shoal_core::model::{ContentSpec, Service, ServiceSpec};
+use shoal_core::store::{ApplyError, Command, ObjectId, State, Write};
+
+use super::specs::{self, Checked, Scope};
+use super::volumes;
+use crate::context::Context;
+use crate::convert::dry_run::name_of;
+use crate::error::HttpError;
+
+/// Requires that the client may make all of `writes`.
+///
+/// # Errors
+/// 403 with the missing permission, and the field if one is the cause.
+pub(crate) async fn authorize(context: &Context, writes: &[Write]) -> Result<(), HttpError> {
+    let changes: Vec<&Write> =
+        writes.iter().filter(|it| !matches!(it, Write::AuditEntry(..) | Write::Audit(_))).collect();
+    if context.allows(Permission::Administer) || changes.is_empty() {
+        return Ok(());
+    }
+    let mut state = context.read().await?.state;
+    for (at, &write) in changes.iter().enumerate() {
+        check(context, &state, write).await?;
+        if at + 1 < changes.len() {
+            // A later write may refer to an object that this one creates.
+            let command = Command { writes: vec![write.clone()], ..Command::default() };
+            state.apply(state.applied() + 1, 0, command)?;
+        }
+    }
+    Ok(())
+}
+
+/// Requires that the client may create `spec`, or update `old` to it.
+///
+/// Handlers call this before they resolve the image, which sends the registry credentials.
+///
+/// # Errors
+/// Same as [`authorize`].
+pub(crate) fn authorize_service(
+    context: &Context,
+    state: &State,
+    old: Option<&Service>,
+    spec: &ServiceSpec,
+) -> Result<(), HttpError> {
+    let name = format!("service {}", spec.name);
+    in_stack(context, state, &name, old.map(|old| &old.spec.labels), &spec.labels, |scope| {
+        old.map_or(Ok(()), |old| check_registry(old, spec))?;
+        scope.check_service(old.map(|old| &old.spec), spec)
+    })
+}
+
+async fn check(context: &Context, state: &State, write: &Write) -> Result<(), HttpError> {
+    let owned = |object: ObjectId| {
+        let labels = labels_of(state, object)?;
+        in_stack(context, state, &name_of(object, state, state), None, labels, |_| Ok(()))
+    };
+    let (old, spec) = match write {
+        Write::ServiceCreate(service) => (None, &service.spec),
+        Write::ServiceSpec(id, spec) => {
+            (Some(&**state.service(*id).ok_or(ApplyError::NotFound(ObjectId::Service(*id)))?), spec)
+        }
+        Write::ServiceUpdate(id, _)
+        | Write::ServiceRemove(id)
+        | Write::JobRerun(id)
+        | Write::Rollout(id, _) => {
+            return owned(ObjectId::Service(*id));
+        }
+        Write::NetworkCreate(network) => {
+            let (spec, name) = (&network.spec, format!("network {}", network.spec.name));
+            return in_stack(context, state, &name, None, &spec.labels, |scope| scope.check_network(spec));
+        }
+        Write::NetworkRemove(id) => return owned(ObjectId::Network(*id)),
+        Write::ContentCreate(content) => {
+            let (spec, name) = (&content.spec, format!("{} {}", content.spec.kind, content.spec.name));
+            return in_stack(context, state, &name, None, &spec.labels, |scope| check_content(scope, spec));
+        }
+        Write::ContentLabels(id, labels) => {
+            let object = ObjectId::Content(*id);
+            let (name, old) = (name_of(object, state, state), labels_of(state, object)?);
+            return in_stack(context, state, &name, Some(old), labels, |scope| {
+                let Some(content) = state.content(*id) else { return Ok(()) };
+                // A label can turn an object into a version of another one.
+                check_versions(scope, &ContentSpec { labels: labels.clone(), ..content.spec.clone() })
+            });
+        }
+        Write::ContentRemove(id) => return owned(ObjectId::Content(*id)),
+        _ => return Err(context.deny(Permission::Administer, "changing the cluster")),
+    };
+    authorize_service(context, state, old, spec)?;
+    match stack_of(&spec.labels).filter(|_| old.is_none_or(|old| !specs::is_same_workload(&old.spec, spec))) {
+        Some(stack) => volumes::check(context, state, stack, &spec.task).await,
+        None => Ok(()),
+    }
+}
+
+fn labels_of(state: &State, object: ObjectId) -> Result<&Labels, ApplyError> {
+    let labels = match object {
+        ObjectId::Service(id) => state.service(id).map(|it| &it.spec.labels),
+        ObjectId::Network(id) => state.network(id).map(|it| &it.spec.labels),
+        ObjectId::Content(id) => state.content(id).map(|it| &it.spec.labels),
+        _ => None,
+    };
+    labels.ok_or(ApplyError::NotFound(object))
+}
+
+/// Requires that the object `name` is in one of the client's stacks and stays there, and that
+/// `check` accepts it.
+fn in_stack(
+    context: &Context,
+    state: &State,
+    name: &str,
+    old: Option<&Labels>,
+    new: &Labels,
+    check: impl FnOnce(&Scope<'_>) -> Checked,
+) -> Result<(), HttpError> {
+    let stack = stack_of(old.unwrap_or(new));
+    let scope = match (context.caller.role(), stack) {
+        (Some(Role::Administrator), _) => return Ok(()),
+        (Some(role), Some(stack)) if role.allows(Permission::Deploy(Some(stack))) => {
+            Scope { state, role, stack }
+        }
+        (_, found) => {
+            let reason = match found {
+                Some(_) => Cow::from(name),
+                None => format!("{name} has no label {STACK_LABEL}").into(),
+            };
+            return Err(context.deny(Permission::Deploy(stack), reason));
+        }
+    };
+    let checked = match stack_of(new) == stack {
+        true => check(&scope),
+        false => Err(format!("Spec.Labels.{STACK_LABEL}: moving an object out of its stack is not allowed")),
+    };
+    checked.map_err(|problem| {
+        context.record_denial(format!("{name}: {problem}: missing permission {}", Permission::Administer));
+        // The message starts with the field, from which the CLI finds the line in a stack file.
+        context.forbidden(Permission::Administer, &problem)
+    })
+}
+
+fn check_content(scope: &Scope<'_>, spec: &ContentSpec) -> Checked {
+    scope.check_name("Spec.Name", &spec.name)?;
+    check_versions(scope, spec)
+}
+
+/// A name refers to its newest version, so a new version would replace the data for all users of
+/// that name.
+fn check_versions(scope: &Scope<'_>, spec: &ContentSpec) -> Checked {
+    let name = spec.version().0;
+    let versions = scope.state.content_versions(spec.kind, name);
+    match versions.iter().all(|it| stack_of(&it.spec.labels) == Some(scope.stack)) {
+        true => Ok(()),
+        false => Err(format!("Spec.Name: {} {name} is not part of the stack", spec.kind)),
+    }
+}
+
+/// An update inherits the stored registry credentials, which the engine would send to the new
+/// image's registry.
+fn check_registry(old: &Service, new: &ServiceSpec) -> Checked {
+    let new = &new.task.container;
+    let Some(auth) = &new.options.registry_auth else { return Ok(()) };
+    let revisions = old.previous_spec.iter().chain([&old.spec]).map(|spec| &spec.task.container);
+    let sources: Vec<_> = revisions.filter(|it| it.options.registry_auth.as_ref() == Some(auth)).collect();
+    let registry = Reference::parse(&new.image).registry();
+    if sources.is_empty() || sources.iter().any(|it| Reference::parse(&it.image).registry() == registry) {
+        return Ok(());
+    }
+    Err("Spec.TaskTemplate.ContainerSpec.Image: the stored credentials are for another registry; send new \
+         ones with --with-registry-auth, or remove the service first"
+        .to_owned())
+}

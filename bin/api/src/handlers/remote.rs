@@ -1,0 +1,129 @@
+//! `/shoal/v1/remote`: the settings of the TLS API.
+
+use std::net::SocketAddr;
+
+use hyper::StatusCode;
+use shoal_actors::api::ApiError;
+use shoal_api_types::v1;
+use shoal_core::auth::RemoteApi;
+use shoal_core::model::PortConfig;
+use shoal_core::store::{Expect, ObjectId, State, Write};
+
+use crate::body::{self, HttpResponse};
+use crate::context::Context;
+use crate::convert::pem;
+use crate::decode::decode;
+use crate::error::HttpError;
+use crate::remote_api::{certificates, is_host};
+
+/// The port that Docker uses for TLS.
+const DEFAULT_PORT: u16 = 2376;
+const NAMES_MAX: usize = 32;
+
+/// `GET /shoal/v1/remote`
+pub(crate) async fn inspect(context: &Context) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    Ok(snapshot.mark(body::json(StatusCode::OK, &remote_json(&snapshot.state))))
+}
+
+/// `POST /shoal/v1/remote`
+pub(crate) async fn enable(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
+    let request: v1::EnableRemoteRequest = decode(bytes, "")?;
+    let state = context.read().await?.state;
+    let (old, rotates) = (state.remote_api(), request.rotate_ca == Some(true));
+    let settings = RemoteApi {
+        is_enabled: true,
+        port: request.port.or_else(|| old.map(|it| it.port)).unwrap_or(DEFAULT_PORT),
+        cluster_port: request.cluster_port.or_else(|| old?.cluster_port).filter(|port| *port != 0),
+        names: request.names.or_else(|| old.map(|it| it.names.clone())).unwrap_or_default(),
+        ca: match old.filter(|_| !rotates) {
+            Some(old) => old.ca.clone(),
+            None => certificates::create_ca(state.cluster().ok_or(ApiError::NotInCluster)?.id)?,
+        },
+    };
+    validate(&settings)?;
+    for (field, port) in [("Port", Some(settings.port)), ("ClusterPort", settings.cluster_port)] {
+        port.map_or(Ok(()), |port| check_free(context, &state, field, port))?;
+    }
+    let ca = if rotates && old.is_some() { " with a new CA" } else { "" };
+    let description = format!("enabled remote access on port {}{ca}", settings.port);
+    store(context, &state, settings, description).await
+}
+
+/// `DELETE /shoal/v1/remote`
+pub(crate) async fn disable(context: &Context) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    let Some(old) = snapshot.state.remote_api() else {
+        return Ok(snapshot.mark(body::json(StatusCode::OK, &remote_json(&snapshot.state))));
+    };
+    let settings = RemoteApi { is_enabled: false, ..RemoteApi::clone(old) };
+    store(context, &snapshot.state, settings, "disabled remote access".to_owned()).await
+}
+
+async fn store(
+    context: &Context,
+    state: &State,
+    settings: RemoteApi,
+    description: String,
+) -> Result<HttpResponse, HttpError> {
+    let version = state.cluster().ok_or(ApiError::NotInCluster)?.meta.spec_version;
+    let (unchanged, write) =
+        (Expect::SpecVersion(ObjectId::Cluster, version), Write::RemoteApi(Box::new(settings)));
+    context.propose_described_if(vec![unchanged], write, ObjectId::Cluster, description).await?;
+    Ok(body::json(StatusCode::OK, &remote_json(&context.api.state()?)))
+}
+
+fn validate(settings: &RemoteApi) -> Result<(), HttpError> {
+    if settings.port == 0 {
+        return Err(HttpError::field("Port", "invalid port 0: expected 1 to 65535"));
+    }
+    if settings.cluster_port == Some(settings.port) {
+        let problem = format!("invalid port {}: expected another port than that of the API", settings.port);
+        return Err(HttpError::field("ClusterPort", problem));
+    }
+    if settings.names.len() > NAMES_MAX {
+        return Err(HttpError::field("Names", format!("too many names: the maximum is {NAMES_MAX}")));
+    }
+    match settings.names.iter().find(|name| !is_host(name)) {
+        Some(name) => Err(HttpError::field(
+            "Names",
+            format!("invalid name {name:?}: expected a host name or an IP address"),
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Rejects a new port that a service publishes, or that is in use on this manager.
+fn check_free(context: &Context, state: &State, field: &str, port: u16) -> Result<(), HttpError> {
+    let current = state.remote_api();
+    if current.is_some_and(|it| it.port == port || it.cluster_port == Some(port)) {
+        return Ok(());
+    }
+    let is_same = |it: &PortConfig| it.published_port == port && it.protocol == Default::default();
+    let cause = match state.services().find(|service| service.spec.endpoint.ports.iter().any(is_same)) {
+        Some(service) => Some(format!("service {} publishes it", service.spec.name)),
+        None => {
+            context.remote_ip.and_then(|ip| Some(std::net::TcpListener::bind((ip, port)).err()?.to_string()))
+        }
+    };
+    let error = |cause| {
+        HttpError::conflict(format!("{field}: failed to use port {port}: {cause}; choose another port"))
+    };
+    cause.map(error).map_or(Ok(()), Err)
+}
+
+pub(super) fn remote_json(state: &State) -> v1::RemoteAccess {
+    let Some(settings) = state.remote_api() else { return v1::RemoteAccess::default() };
+    let managers = state.nodes().filter_map(|node| node.manager.as_ref()?.addr.parse::<SocketAddr>().ok());
+    let mut endpoints: Vec<_> = managers.map(|addr| SocketAddr::new(addr.ip(), settings.port)).collect();
+    endpoints.sort();
+    endpoints.dedup();
+    v1::RemoteAccess {
+        enabled: settings.is_enabled,
+        port: settings.port,
+        cluster_port: settings.cluster_port,
+        names: settings.names.clone(),
+        ca_certificate: pem(&settings.ca.cert_der),
+        endpoints: endpoints.iter().map(ToString::to_string).collect(),
+    }
+}
