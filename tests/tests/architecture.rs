@@ -19,7 +19,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("shoal-sim", &["shoal-actors", "shoal-raft", "shoal-net", "shoal-wire", "shoal-core"]),
     ("shoal-api-types", &[]),
     ("shoal-config", &["shoal-core"]),
-    ("shoal-cli", &["shoal-api-types", "shoal-config", "shoal-core"]),
+    ("shoal-stack", &["shoal-api-types", "shoal-core"]),
+    ("shoal-cli", &["shoal-api-types", "shoal-config", "shoal-stack", "shoal-core"]),
     // The API package depends on the CLI only in its tests.
     (
         "shoal-api",
@@ -34,7 +35,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("shoal-consul", &["shoal-api", "shoal-actors", "shoal-net", "shoal-core"]),
-    ("shoal-dashboard", &["shoal-api", "shoal-api-types", "shoal-actors", "shoal-net", "shoal-core"]),
+    (
+        "shoal-dashboard",
+        &["shoal-api", "shoal-api-types", "shoal-stack", "shoal-actors", "shoal-net", "shoal-core"],
+    ),
     (
         "shoal",
         &[
@@ -211,6 +215,7 @@ fn forbidden_dependency_is_reported_by_name() {
         ("shoal-runtime-docker", "shoal-net"),
         ("shoal-actors", "shoal-runtime-docker"),
         ("shoal-api", "shoal-dashboard"),
+        ("shoal-dashboard", "shoal-cli"),
         ("shoal", "shoal-sim"),
         ("shoal-sim", "shoal"),
     ] {

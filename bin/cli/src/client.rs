@@ -13,6 +13,8 @@ use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use shoal_stack::api::plain;
+pub(crate) use shoal_stack::api::{encode, filters};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
@@ -363,31 +365,4 @@ pub(crate) fn rejected(status: StatusCode, body: &[u8]) -> ClientError {
         if text.is_empty() { format!("the node returned {status}") } else { text }
     });
     ClientError::Rejected { status: status.as_u16(), message: plain(&message).to_owned() }
-}
-
-/// Strips the gRPC prefix that the API adds to error messages for Docker clients.
-fn plain(message: &str) -> &str {
-    message
-        .strip_prefix("rpc error: code = ")
-        .and_then(|rest| Some(rest.split_once(" desc = ")?.1))
-        .unwrap_or(message)
-}
-
-/// Percent-encodes a path segment or query value.
-pub(crate) fn encode(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => out.push(byte as char),
-            _ => out.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    out
-}
-
-/// Builds Docker's `filters=` query parameter from filter names and their values.
-pub(crate) fn filters(pairs: &[(&str, &[&str])]) -> String {
-    let map: serde_json::Map<String, Value> =
-        pairs.iter().map(|(k, v)| ((*k).to_owned(), Value::from(v.to_vec()))).collect();
-    format!("filters={}", encode(&Value::Object(map).to_string()))
 }

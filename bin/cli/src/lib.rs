@@ -2,7 +2,7 @@
 //!
 //! [`run`] parses a command line with the definitions in [`args`] and dispatches it to a module in
 //! `commands`. Commands send their requests through [`client`], and decode the responses with the
-//! types in `shoal-api-types`. `compose` loads stack files, `spec` converts flags to service specs,
+//! types in `shoal-api-types`. `shoal-stack` loads stack files, `spec` converts flags to service specs,
 //! and `progress` displays a rollout.
 //!
 //! # Example
@@ -27,7 +27,6 @@ pub mod client;
 mod clock;
 mod commands;
 mod completion;
-mod compose;
 mod demo;
 mod drain;
 mod error;
@@ -35,14 +34,13 @@ mod frames;
 mod host;
 mod objects;
 mod output;
-mod parse;
 mod planning;
 mod progress;
 mod registry;
 mod spec;
 mod tasks;
 mod tls;
-mod versions;
+mod transport;
 
 #[cfg(test)]
 mod client_tests;
@@ -55,6 +53,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser as _};
+use shoal_stack::{compose, parse, versions};
 
 use self::commands::{
     backup, container, content, discovery, doctor, exec, history, man, migrate, network, node, peer, plan,
@@ -62,7 +61,6 @@ use self::commands::{
 };
 use args::{Cli, CliCommand, Connection, StackCommand};
 pub use client::{Client, ClientError};
-pub use compose::fuzz as fuzz_stack;
 pub use error::{CliError, Outcome};
 pub use host::Host;
 pub use output::print;

@@ -1,61 +1,16 @@
 //! Typed access to the objects of the Docker API.
 
-use std::ops::Deref;
-
-use serde::de::{DeserializeOwned, Error as _};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_api_types::{Map, Task};
+pub(crate) use shoal_stack::api::{WithJson, without_json};
 
 use crate::client::{Client, filters};
-use crate::error::{CliError, Outcome};
-
-/// An API object together with the JSON that it was decoded from.
-///
-/// The JSON includes fields that this version of the CLI does not know. JSON output and updates use
-/// it, so that those fields are preserved.
-#[derive(Debug, Clone)]
-pub(crate) struct WithJson<T> {
-    object: T,
-    json: Value,
-}
-
-impl<T> WithJson<T> {
-    /// Returns the JSON of the object's specification.
-    pub(crate) fn spec_json(&self) -> &Value {
-        &self.json["Spec"]
-    }
-}
-
-impl<T> Deref for WithJson<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.object
-    }
-}
-
-impl<'de, T: DeserializeOwned> Deserialize<'de> for WithJson<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let json = Value::deserialize(deserializer)?;
-        Ok(Self { object: T::deserialize(&json).map_err(D::Error::custom)?, json })
-    }
-}
-
-impl<T> Serialize for WithJson<T> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.json.serialize(serializer)
-    }
-}
-
-/// Discards the JSON of the objects.
-pub(crate) fn without_json<T>(objects: Vec<WithJson<T>>) -> Vec<T> {
-    objects.into_iter().map(|it| it.object).collect()
-}
+use crate::error::Outcome;
 
 /// Decodes a response body or a specification.
 pub(crate) fn decode<T: DeserializeOwned>(json: &Value) -> Outcome<T> {
-    T::deserialize(json).map_err(|error| CliError::Failed(format!("failed to decode an API object: {error}")))
+    Ok(shoal_stack::api::decode(json)?)
 }
 
 /// Fetches a list. Docker may encode an empty list as `null`.
@@ -75,7 +30,7 @@ pub(crate) fn optional_map(pairs: &[(String, String)]) -> Option<Map> {
 
 /// Decodes a test fixture.
 #[cfg(test)]
-pub(crate) fn fixture<T: DeserializeOwned>(json: impl Serialize) -> T {
+pub(crate) fn fixture<T: DeserializeOwned>(json: impl serde::Serialize) -> T {
     decode(&serde_json::json!(json)).expect("the fixture should be valid")
 }
 

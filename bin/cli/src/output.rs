@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use serde_json::Value;
+pub(crate) use shoal_stack::json::{items, number, text};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -137,21 +137,6 @@ pub(crate) fn print_verbatim(text: &str) {
     let _ = out
         .write_all(text.as_bytes())
         .and_then(|()| if text.ends_with('\n') { Ok(()) } else { out.write_all(b"\n") });
-}
-
-/// Returns the string at a JSON pointer such as `/Spec/Name`, or an empty string.
-pub(crate) fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
-    value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
-/// Returns the unsigned integer at a JSON pointer, if there is one.
-pub(crate) fn number(value: &Value, pointer: &str) -> Option<u64> {
-    value.pointer(pointer).and_then(Value::as_u64)
-}
-
-/// Returns the items of an array, or an empty slice for any other value.
-pub(crate) fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Formats an RFC 3339 timestamp as an age such as `5 minutes ago`.

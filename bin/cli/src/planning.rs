@@ -5,6 +5,7 @@ use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use shoal_api_types::v1::{CallResponse, Plan, PlanRequest, PlanResponse, PlannedCall};
+use shoal_stack::api::PLAN_PATH;
 use tokio::sync::Mutex;
 
 use crate::client::{ApiResponse, Client, ClientError, rejected};
@@ -12,44 +13,6 @@ use crate::client::{ApiResponse, Client, ClientError, rejected};
 /// Path prefixes whose reads can be affected by planned changes. Other reads bypass the dry run.
 const PLANNED_PATH_PREFIXES: [&str; 6] =
     ["/services", "/nodes", "/tasks", "/secrets", "/configs", "/shoal/v1/schedules"];
-
-/// A write request that can be checked with [`dry_run`] before it is sent.
-#[derive(Clone)]
-pub(crate) struct Request {
-    pub(crate) method: Method,
-    pub(crate) path: String,
-    pub(crate) headers: Vec<(&'static str, String)>,
-    pub(crate) body: Value,
-}
-
-impl Request {
-    pub(crate) fn post(path: impl Into<String>, body: Value) -> Self {
-        Self { method: Method::POST, path: path.into(), headers: Vec::new(), body }
-    }
-
-    pub(crate) fn delete(path: String) -> Self {
-        Self { method: Method::DELETE, ..Self::post(path, Value::Null) }
-    }
-
-    pub(crate) async fn send(&self, client: &Client) -> Result<Value, ClientError> {
-        if self.method == Method::DELETE {
-            return client.delete(&self.path).await.map(|()| Value::Null);
-        }
-        client.post_with(&self.path, &self.headers, &self.body).await
-    }
-}
-
-/// Returns the response that each request would get if they were sent in order, without changing
-/// anything. With the same `seed`, the same requests create objects with the same IDs.
-pub(crate) async fn dry_run(
-    client: &Client,
-    seed: u64,
-    requests: impl IntoIterator<Item = &Request>,
-) -> Result<Vec<Result<Value, ClientError>>, ClientError> {
-    let calls = requests.into_iter().map(|it| call(&it.method, &it.path, &it.headers, it.body.clone()));
-    let plan = Planning::new(seed).post_plan(client, "?validate=true", request(calls.collect())).await?;
-    Ok(plan.responses.into_iter().map(|response| parse_response(&response).map(|_| response.body)).collect())
-}
 
 fn request(calls: Vec<PlannedCall>) -> PlanRequest {
     PlanRequest { calls: Some(calls), ..PlanRequest::default() }
@@ -88,7 +51,9 @@ impl Planning {
     ) -> Result<ApiResponse, ClientError> {
         let mut calls = self.calls.lock().await;
         let is_read = method == Method::GET;
-        if is_read && (calls.is_empty() || !PLANNED_PATH_PREFIXES.iter().any(|noun| path.starts_with(noun))) {
+        let is_affected = !calls.is_empty() && PLANNED_PATH_PREFIXES.iter().any(|it| path.starts_with(it));
+        // A command's own dry run changes nothing, so it is not a part of the plan.
+        if is_read && !is_affected || path.starts_with(PLAN_PATH) {
             drop(calls);
             return client.send_direct(method, path, headers, body).await;
         }
@@ -126,7 +91,7 @@ impl Planning {
         request: PlanRequest,
     ) -> Result<PlanResponse, ClientError> {
         let body = json!(PlanRequest { seed: Some(self.seed), ..request });
-        let path = format!("/shoal/v1/plan{query}");
+        let path = format!("{PLAN_PATH}{query}");
         let headers = [("content-type", "application/json".to_owned())];
         let response =
             client.send_direct(Method::POST, &path, &headers, Bytes::from(body.to_string())).await?;

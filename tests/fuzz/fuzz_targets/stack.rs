@@ -15,4 +15,4 @@ static DIRECTORY: LazyLock<PathBuf> = LazyLock::new(|| {
     directory
 });
 
-fuzz_target!(|text: &str| shoal_cli::fuzz_stack(&DIRECTORY, text));
+fuzz_target!(|text: &str| shoal_stack::compose::fuzz(&DIRECTORY, text));

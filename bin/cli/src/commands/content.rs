@@ -1,12 +1,12 @@
 //! The `shoal secret` and `shoal config` commands.
 
-use std::io::Read as _;
 use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use shoal_api_types::{Content, ContentCreated, ContentSpec, Driver, Service};
+use shoal_api_types::{Content, ContentCreated, ContentSpec, Driver};
+use shoal_stack::compose::Host;
 use time::OffsetDateTime;
 
 use crate::args::{ContentCommand, ContentCreate, ConvergeArgs};
@@ -15,11 +15,7 @@ use crate::error::{CliError, Outcome};
 use crate::objects::{WithJson, decode, get_list, optional_map, without_json};
 use crate::output::{self, Format};
 use crate::progress::{Goal, watch_all};
-use crate::versions::{self, Origin};
-
-/// Maximum number of bytes to read. It exceeds the cluster's limit, so that the cluster rejects
-/// oversized content.
-const BYTES_MAX: u64 = 1 << 20;
+use crate::versions::{self, Rotation};
 
 /// Runs a subcommand. `noun` is `secrets` or `configs`.
 pub(crate) async fn run(client: &Client, noun: &str, subcommand: ContentCommand) -> Outcome {
@@ -63,40 +59,22 @@ pub(crate) async fn run(client: &Client, noun: &str, subcommand: ContentCommand)
 }
 
 pub(crate) fn read(file: &Path) -> Outcome<Vec<u8>> {
-    let mut content = Vec::new();
-    let read = if file == Path::new("-") {
-        std::io::stdin().lock().take(BYTES_MAX).read_to_end(&mut content)
-    } else {
-        std::fs::File::open(file).and_then(|file| file.take(BYTES_MAX).read_to_end(&mut content))
-    };
-    read.map_err(|error| CliError::failed(format!("{}: {error}", file.display())))?;
-    Ok(content)
+    Host::Local.read_data(file).map_err(|error| CliError::failed(format!("{}: {error}", file.display())))
 }
 
 /// Creates a new version of a secret or config and updates every service that uses an earlier
 /// version.
 async fn update(client: &Client, noun: &str, name: &str, content: &[u8], flags: &ConvergeArgs) -> Outcome {
-    let before = versions::existing(client, noun, name).await?;
-    let ContentSpec { labels, templating, .. } = before[0].spec.clone().unwrap_or_default();
-    let body = ContentSpec { labels, templating, ..ContentSpec::default() };
-    let step = versions::prepare(client, noun, name, content, body, Origin::Update).await?;
-    let version = step.perform(client).await?;
+    let Rotation { version, updates } = versions::rotate(client, noun, name, content).await?;
     output::print(&format!("{name} is now {}", version.name));
     let mut changed = Vec::new();
-    for service in get_list::<WithJson<Service>>(client, "/services").await? {
-        let mut spec = service.spec_json().clone();
-        if !versions::replace(&mut spec, noun, name, &before, &version) {
-            continue;
-        }
-        let (id, index) = (service.id(), service.version_index());
-        client
-            .post(&format!("/services/{}/update?version={index}&resolveImage=changed", encode(id)), &spec)
-            .await?;
+    for (service, request) in updates {
+        request.send(client).await?;
         output::print(&format!("changed service {}", service.name()));
-        changed.push((id.to_owned(), service.name().to_owned()));
+        changed.push((service.id().to_owned(), service.name().to_owned()));
     }
     watch_all(client, &changed, flags, Goal::Stable).await?;
-    versions::prune(client, noun, name, &get_list(client, "/services").await?).await
+    Ok(versions::prune(client, noun, name, &get_list(client, "/services").await?).await?)
 }
 
 fn body(flags: &ContentCreate, content: &[u8]) -> Value {

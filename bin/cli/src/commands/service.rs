@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use shoal_api_types::v1::Schedule;
-use shoal_api_types::{
-    Mount, Network, NetworkTarget, Port, Service, ServiceCreated, ServiceSpec, ServiceUpdated, Task,
-};
+use shoal_api_types::{Mount, Network, NetworkTarget, Port, Service, ServiceCreated, ServiceSpec, Task};
 use shoal_core::labels::{
     FAILURE_DELAY, HEAL_WEBHOOK, JOB_DEADLINE, PLACEMENT_STRATEGY, PRIORITY, SCALE, SCHEDULE, UPDATE_PROMOTE,
     UPDATE_STRATEGY,
@@ -133,15 +131,8 @@ fn with_flag_name(error: ClientError) -> CliError {
     named.map_or(CliError::Client(error), CliError::Usage)
 }
 
-/// Returns a response's warnings, except the one about a schedule's first run, which is meant for
-/// the Docker CLI.
-pub(crate) fn warnings(response: &Value) -> impl Iterator<Item = String> {
-    let all = decode::<ServiceUpdated>(response).unwrap_or_default().warnings;
-    all.into_iter().flatten().filter(|warning| !warning.starts_with("the first run is due"))
-}
-
 pub(crate) fn warn(response: &Value) {
-    for warning in warnings(response) {
+    for warning in shoal_stack::api::warnings(response) {
         print_status!("warning: {warning}");
     }
 }

@@ -1,8 +1,6 @@
 //! Builds and updates service specifications, in Docker's JSON format, from CLI flags.
 
 mod create;
-pub(crate) mod json;
-pub(crate) mod placement;
 mod settings;
 mod shared;
 mod update;
@@ -10,6 +8,7 @@ pub(crate) mod values;
 
 pub(crate) use create::create;
 pub(crate) use shared::environment;
+pub(crate) use shoal_stack::{json, placement};
 pub(crate) use update::{replace, update};
 
 #[cfg(test)]

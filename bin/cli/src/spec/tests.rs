@@ -201,7 +201,7 @@ fn replicas_with_global_mode_is_usage_error() {
 
 #[test]
 fn short_port_syntax_parses_like_docker() {
-    let port = super::values::port;
+    let port = shoal_stack::ports::port;
     let golden =
         json!({"Protocol": "udp", "TargetPort": 80, "PublishedPort": 8080, "PublishMode": "ingress"});
     assert_eq!(port("8080:80/udp"), Ok(golden));

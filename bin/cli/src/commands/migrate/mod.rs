@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use shoal_core::labels::MIGRATE_RUN;
+use shoal_stack::api::{Request, dry_run, warnings};
 
 use self::apply::{Run, service_path};
 use self::plan::{Group, Plan, join};
@@ -26,12 +27,10 @@ pub(crate) use self::secrets::reader;
 use self::state::{Clusters, Side, Snapshot, id};
 use crate::args::MigrateArgs;
 use crate::client::{Client, ClientError};
-use crate::commands::service::warnings;
 use crate::commands::system::is_shoal;
 use crate::error::{CliError, Outcome};
 use crate::host::Host;
 use crate::output::{self, counted, number};
-use crate::planning::{Request, dry_run};
 use crate::spec::json::object;
 
 pub(crate) async fn run(shoal: &Client, args: &MigrateArgs) -> Outcome {
@@ -172,7 +171,8 @@ async fn validate(run: &Run, group: &mut Group) -> Outcome {
             requests.push((member.name().to_owned(), write(Some(&member.source), spec)));
         }
     }
-    let responses = dry_run(&run.clusters.shoal, rand::random(), requests.iter().map(|(_, it)| it)).await?;
+    let calls: Vec<Request> = requests.iter().map(|(_, it)| it.clone()).collect();
+    let responses = dry_run(&run.clusters.shoal, rand::random(), &calls).await?;
     for ((subject, _), response) in requests.iter().zip(responses) {
         match response {
             Ok(_) if run.clusters.to == Side::Swarm => {}

@@ -6,6 +6,7 @@ use std::fmt;
 
 use serde_json::{Value, json};
 use shoal_core::labels::{LABEL_PREFIX, SCHEDULE};
+use shoal_stack::api::Request;
 
 use super::secrets::is_reader;
 use super::service::{self, NOUNS, constraints, content_ids, ingress_port, is_job, only, volume_names};
@@ -14,7 +15,6 @@ use super::state::{PREDEFINED_NETWORKS, Side, Snapshot, hostname, id, is_active,
 use crate::client::encode;
 use crate::compose::STACK_LABEL;
 use crate::output::{items, text};
-use crate::planning::Request;
 use crate::versions;
 
 #[derive(Debug, Default)]

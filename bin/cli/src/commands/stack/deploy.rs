@@ -5,39 +5,36 @@ use std::collections::BTreeMap;
 use futures_util::future::join_all;
 use serde_json::Value;
 use shoal_api_types::{NetworkCreated, ServiceCreated, ServiceSpec};
+use shoal_stack::api::warnings;
+use shoal_stack::changes::{Changes, Deployed, Versions};
+use shoal_stack::objects::check_name;
 use tokio::sync::{Mutex, watch};
 
-use super::changes::{Changes, Deployed, Versions};
-use super::{invalid, load, profiles, project_name, warn};
+use super::{invalid, load, profiles, warn};
 use crate::args::StackDeploy;
 use crate::client::{Client, encode};
-use crate::commands::service::warnings;
-use crate::compose::{self, Condition, ContentSource, Project, Service};
+use crate::compose::{self, Condition, Project, Service};
 use crate::error::{CliError, Outcome};
-use crate::objects::{decode, get_list};
-use crate::output;
+use crate::objects::decode;
 use crate::progress::{Goal, ProgressDisplay, Stage, Watch, is_scheduled};
-use crate::versions::{self, Step};
+use crate::versions::Step;
+use crate::{output, registry};
 
 pub(super) async fn deploy(client: &Client, flags: &StackDeploy) -> Outcome {
     let mut loaded = load(&flags.files)?;
-    let stack = flags.stack.clone().or_else(|| project_name(&loaded)).ok_or_else(|| {
+    let stack = flags.stack.clone().or_else(|| loaded.name()).ok_or_else(|| {
         CliError::Usage(
             "stack name is required: run `shoal stack deploy NAME`, or set name: NAME in the file".into(),
         )
     })?;
-    let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-    if stack.is_empty()
-        || !stack.chars().all(is_name)
-        || !stack.starts_with(|c: char| c.is_ascii_alphanumeric())
-    {
-        return Err(CliError::Usage(format!(
-            "invalid stack name {stack:?}: expected letters, digits, - and _, starting with a \
-             letter or digit"
-        )));
-    }
-    let project = compose::project(&mut loaded, &stack, &profiles(&flags.files)).map_err(invalid)?;
+    check_name(&stack).map_err(CliError::Usage)?;
+    let mut project = compose::project(&mut loaded, &stack, &profiles(&flags.files)).map_err(invalid)?;
     warn(&loaded, &project.warnings);
+    if flags.with_registry_auth {
+        for service in &mut project.services {
+            service.registry_auth = registry::auth_for(service.image())?;
+        }
+    }
     tokio::select! {
         biased;
         _ = tokio::signal::ctrl_c() => Err(CliError::NotConverged(format!(
@@ -58,7 +55,7 @@ async fn perform(client: &Client, stack: &str, project: Project, flags: &StackDe
     } else if has_dependencies && flags.converge.detach {
         print_status!("warning: --detach deploys all services at once and does not wait for depends_on");
     }
-    let changes = Changes::prepare(client, stack, project, flags).await?;
+    let changes = Changes::prepare(client, stack, project, flags.prune).await?;
     changes.validate(client).await?;
     if !flags.converge.detach && !client.is_planning() {
         changes.check_order()?;
@@ -85,11 +82,7 @@ async fn perform(client: &Client, stack: &str, project: Project, flags: &StackDe
     }
     let progress_display = ProgressDisplay::new(flags.converge.quiet);
     Run { client, flags, changes: &changes, versions, progress_display, turn: Mutex::new(()) }.all().await?;
-    let services = get_list(client, "/services").await?;
-    for (content, _) in changes.contents.iter().filter(|(it, _)| it.source != ContentSource::External) {
-        versions::prune(client, content.kind.noun(), &content.name, &services).await?;
-    }
-    Ok(())
+    Ok(changes.prune_versions(client).await?)
 }
 
 /// Deployment stage of each service, by key.

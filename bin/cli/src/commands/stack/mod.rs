@@ -1,16 +1,15 @@
 //! The `shoal stack` commands.
 
-mod changes;
 mod deploy;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use shoal_api_types::{Content, Network, Service};
+use shoal_api_types::Service;
+use shoal_stack::objects::{Object, list_in_stack};
 
 use crate::args::{ConvergeArgs, ListArgs, ProjectArgs, StackCommand};
-use crate::client::{Client, encode, filters};
+use crate::client::{Client, filters};
 use crate::commands::up::volumes;
 use crate::commands::{logs, service};
 use crate::compose::{self, LoadedProject, STACK_LABEL, Sources};
@@ -23,10 +22,10 @@ use crate::tasks;
 /// Runs `shoal stack config`, which does not contact a node.
 pub(crate) fn config(files: &ProjectArgs) -> Outcome {
     let mut loaded = load(files)?;
-    let name = project_name(&loaded).unwrap_or_else(|| "stack".to_owned());
+    let name = loaded.name().unwrap_or_else(|| "stack".to_owned());
     let project = compose::project(&mut loaded, &name, &profiles(files)).map_err(invalid)?;
     warn(&loaded, &project.warnings);
-    output::print_verbatim(&compose::write(&loaded.root));
+    output::print_verbatim(&loaded.to_yaml());
     Ok(())
 }
 
@@ -69,21 +68,8 @@ fn profiles(files: &ProjectArgs) -> BTreeSet<String> {
     files.profile.iter().filter(|name| !name.is_empty()).cloned().collect()
 }
 
-fn project_name(loaded: &LoadedProject) -> Option<String> {
-    loaded.root.get("name")?.as_text().map(str::to_owned)
-}
-
 fn warn(loaded: &LoadedProject, warnings: &[String]) {
-    for name in &loaded.variables.unset {
-        print_status!("warning: the variable {name} is not set: defaulting to an empty string");
-    }
-    loaded.variables.warnings.iter().chain(warnings).for_each(|warning| print_status!("warning: {warning}"));
-}
-
-/// Lists the objects at `path` that carry the stack's label.
-async fn list_in_stack<T: DeserializeOwned>(client: &Client, path: &str, stack: &str) -> Outcome<Vec<T>> {
-    let label = format!("{STACK_LABEL}={stack}");
-    get_list(client, &format!("{path}{}", filters(&[("label", &[&label])]))).await
+    loaded.warnings().iter().chain(warnings).for_each(|warning| print_status!("warning: {warning}"));
 }
 
 fn known<T>(stack: &str, found: Vec<T>) -> Outcome<Vec<T>> {
@@ -117,56 +103,17 @@ async fn ls(client: &Client, list: ListArgs) -> Outcome {
     Ok(())
 }
 
-/// Lists the IDs and names of a stack's services, secrets, configs or networks.
-async fn ids_and_names(client: &Client, noun: &str, stack: &str) -> Outcome<Vec<(String, String)>> {
-    let path = format!("/{noun}?");
-    let pair = |id: &str, name: &str| (id.to_owned(), name.to_owned());
-    Ok(match noun {
-        "services" => list_in_stack(client, &path, stack)
-            .await?
-            .iter()
-            .map(|it: &Service| pair(it.id(), it.name()))
-            .collect(),
-        "networks" => list_in_stack(client, &path, stack)
-            .await?
-            .iter()
-            .map(|it: &Network| pair(it.id(), it.name()))
-            .collect(),
-        _ => list_in_stack(client, &path, stack)
-            .await?
-            .iter()
-            .map(|it: &Content| pair(it.id(), it.name()))
-            .collect(),
-    })
-}
-
-/// Removes all objects of the stacks. Services go first, because secrets and networks in use cannot
-/// be removed.
+/// Removes all objects of the stacks.
 async fn rm(client: &Client, stacks: &[String], flags: &ConvergeArgs) -> Outcome {
     let (mut started, mut kept) = (Vec::new(), BTreeSet::new());
     for stack in stacks {
-        let mut is_known = false;
         kept.extend(volumes(&list_in_stack::<Value>(client, "/services?", stack).await?));
-        for noun in ["services", "secrets", "configs", "networks"] {
-            for (id, name) in ids_and_names(client, noun, stack).await? {
-                is_known = true;
-                match client.delete(&format!("/{noun}/{}", encode(&id))).await {
-                    // Ignore objects that were removed concurrently.
-                    Err(error) if !error.is_not_found() => {
-                        return Err(CliError::Failed(format!(
-                            "{} {name}: {error}",
-                            noun.trim_end_matches('s')
-                        )));
-                    }
-                    _ => output::print(&format!("removed {} {name}", noun.trim_end_matches('s'))),
-                }
-                if noun == "services" {
-                    started.push((id, name));
-                }
+        for object in known(stack, Object::all(client, stack).await?)? {
+            object.remove(client).await?;
+            output::print(&format!("removed {} {}", object.kind, object.name));
+            if object.kind == "service" {
+                started.push((object.id, object.name));
             }
-        }
-        if !is_known {
-            known::<Service>(stack, Vec::new())?;
         }
     }
     watch_all(client, &started, flags, Goal::Gone).await?;

@@ -1,53 +1,69 @@
 //! Loads a project's Compose files, along with `.env` and the files that they include or extend.
 
 use std::collections::BTreeMap;
-use std::io::Read as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::budget::Budget;
-use super::canonical::{absolute, canonical, interpolate};
+use super::canonical::{canonical, interpolate};
 use super::error::{ComposeError, Result, SourcePosition};
 use super::fields::At;
+use super::host::{Host, working_directory};
 use super::merge::{merge, sweep};
 use super::tree::{Data, Node, parse};
+use super::untrusted;
 use super::variables::{Variables, read_file};
 
-const BYTES_MAX: u64 = 4 << 20;
 /// Maximum nesting depth of `include` and `extends`.
 const DEPTH_MAX: usize = 16;
 /// Maximum number of services in a stack. It matches the node's limit on the requests in one dry
 /// run, which validates the stack.
 const SERVICES_MAX: usize = 1_000;
-/// Minimum number of bytes charged to the memory budget per file, which limits the number of reads.
-const FILE_BYTES_MIN: usize = 4 << 10;
 /// Default Compose file names. The first one that exists is used.
 const DEFAULT_FILES: [&str; 5] =
     ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml", "docker-stack.yml"];
 
 /// Input files and variables of a project.
 #[derive(Debug, Default)]
-pub(crate) struct Sources {
+pub struct Sources {
     /// Compose files, where later ones override earlier ones and `-` is stdin. If empty, the
     /// default names are tried in the current directory.
-    pub(crate) files: Vec<PathBuf>,
+    pub files: Vec<PathBuf>,
     /// Variable files. If empty, `.env` is used if it exists.
-    pub(crate) env_files: Vec<PathBuf>,
+    pub env_files: Vec<PathBuf>,
     /// Process environment, which takes precedence over variable files.
-    pub(crate) environment: BTreeMap<String, String>,
+    pub environment: BTreeMap<String, String>,
 }
 
 /// A merged project tree with its variables and memory budget.
 #[derive(Debug)]
-pub(crate) struct LoadedProject {
+pub struct LoadedProject {
     pub(crate) root: Node,
     pub(crate) variables: Variables,
     pub(crate) budget: Budget,
+    pub(crate) host: Host,
+}
+
+impl LoadedProject {
+    /// Returns the top-level `name`.
+    pub fn name(&self) -> Option<String> {
+        self.root.get("name")?.as_text().map(str::to_owned)
+    }
+
+    /// Returns the warnings about the files' syntax and variables.
+    pub fn warnings(&self) -> Vec<String> {
+        let unset = |name| format!("the variable {name} is not set: defaulting to an empty string");
+        self.variables.unset.iter().map(unset).chain(self.variables.warnings.iter().cloned()).collect()
+    }
+
+    /// Returns the merged project as one file.
+    pub fn to_yaml(&self) -> String {
+        super::write::write(&self.root)
+    }
 }
 
 /// Reads and merges a project's files into one tree.
-pub(crate) fn load(sources: &Sources) -> Result<LoadedProject> {
+pub fn load(sources: &Sources) -> Result<LoadedProject> {
     let here = working_directory(&sources.environment);
     let files = match &sources.files[..] {
         [] => match DEFAULT_FILES.iter().map(|name| here.join(name)).find(|path| path.exists()) {
@@ -68,8 +84,11 @@ pub(crate) fn load(sources: &Sources) -> Result<LoadedProject> {
     } else {
         first.parent().map(Path::to_path_buf).unwrap_or(here)
     };
-    let mut loader =
-        Loader { variables: Variables::new(sources.environment.clone()), budget: Budget::default() };
+    let mut loader = Loader {
+        variables: Variables::new(sources.environment.clone()),
+        budget: Budget::default(),
+        host: Host::Local,
+    };
     let usual = dir.join(".env");
     if sources.env_files.is_empty() && usual.exists() {
         loader.read_variables(&usual)?;
@@ -77,19 +96,18 @@ pub(crate) fn load(sources: &Sources) -> Result<LoadedProject> {
     for file in &sources.env_files {
         loader.read_variables(file)?;
     }
-    let mut root = loader.read_all(&files, &dir, 0)?;
-    sweep(&mut root);
-    check_service_count(&root)?;
-    Ok(LoadedProject { root, variables: loader.variables, budget: loader.budget })
+    let root = loader.read_all(&files, &dir, 0)?;
+    loader.finish(root)
 }
 
-/// Returns the current directory. Prefers `$PWD`, like the Docker CLI, so that relative bind
-/// sources keep their symbolic links.
-fn working_directory(environment: &BTreeMap<String, String>) -> PathBuf {
-    let inode = |path: &Path| path.metadata().ok().map(|it| (it.dev(), it.ino()));
-    let logical = environment.get("PWD").map(PathBuf::from);
-    let logical = logical.filter(|path| path.is_absolute() && inode(path) == inode(Path::new(".")));
-    logical.or_else(|| std::env::current_dir().ok()).unwrap_or_else(|| PathBuf::from("/"))
+/// Loads a stack file that someone else wrote. It can use no file and no variable of this machine,
+/// and has lower limits on size and time.
+pub fn load_untrusted(text: &str) -> Result<LoadedProject> {
+    let path = Path::new(untrusted::FILE_NAME);
+    untrusted::check_size(text).map_err(|problem| file_error(path, problem))?;
+    let mut loader = Loader { variables: Variables::none(), budget: untrusted::budget(), host: Host::Denied };
+    let root = loader.parse(text, path, Path::new(""), 0)?;
+    loader.finish(root)
 }
 
 fn check_service_count(root: &Node) -> Result<()> {
@@ -107,29 +125,21 @@ fn file_error(path: &Path, problem: impl ToString) -> ComposeError {
     ComposeError { location, path: String::new(), problem: problem.to_string() }
 }
 
-/// Reads a file, or stdin for `-`. Fails if it exceeds `BYTES_MAX` or the budget.
-pub(crate) fn read_text(path: &Path, budget: &mut Budget) -> std::io::Result<String> {
-    let mut text = String::new();
-    if path == Path::new("-") {
-        std::io::stdin().lock().take(BYTES_MAX + 1).read_to_string(&mut text)?;
-    } else {
-        std::fs::File::open(path)?.take(BYTES_MAX + 1).read_to_string(&mut text)?;
-    }
-    if text.len() as u64 > BYTES_MAX {
-        return Err(std::io::Error::other(format!("file is larger than {} MiB", BYTES_MAX >> 20)));
-    }
-    budget.spend(text.len().max(FILE_BYTES_MIN)).map_err(std::io::Error::other)?;
-    Ok(text)
-}
-
 struct Loader {
     variables: Variables,
     budget: Budget,
+    host: Host,
 }
 
 impl Loader {
+    fn finish(self, mut root: Node) -> Result<LoadedProject> {
+        sweep(&mut root);
+        check_service_count(&root)?;
+        Ok(LoadedProject { root, variables: self.variables, budget: self.budget, host: self.host })
+    }
+
     fn read_variables(&mut self, path: &Path) -> Result<()> {
-        let text = read_text(path, &mut self.budget).map_err(|error| file_error(path, error))?;
+        let text = self.host.read_text(path, &mut self.budget).map_err(|error| file_error(path, error))?;
         read_file(&text, &mut self.variables, &mut self.budget).map(drop).map_err(|(line, problem)| {
             let location = SourcePosition { line, ..file_error(path, "").location };
             ComposeError { location, path: String::new(), problem }
@@ -148,22 +158,29 @@ impl Loader {
         Ok(all.unwrap_or_else(|| Node::new(&file_error(dir, "").location, Data::Map(Vec::new()))))
     }
 
-    /// Reads a Compose file and resolves its `include` and `extends` keys.
     fn read(&mut self, path: &Path, dir: &Path, depth: usize) -> Result<Node> {
         if depth > DEPTH_MAX {
             return Err(file_error(path, "include or extends is circular or nested too deeply"));
         }
-        let text = read_text(path, &mut self.budget).map_err(|error| file_error(path, error))?;
+        let text = self.host.read_text(path, &mut self.budget).map_err(|error| file_error(path, error))?;
+        self.parse(&text, path, dir, depth)
+    }
+
+    /// Parses a Compose file and resolves its `include` and `extends` keys.
+    fn parse(&mut self, text: &str, path: &Path, dir: &Path, depth: usize) -> Result<Node> {
         let name: Arc<str> =
             if path == Path::new("-") { "stdin".into() } else { path.to_string_lossy().into() };
-        let mut root = parse(&name, &text, &mut self.budget, &mut self.variables.warnings)?;
+        let mut root = parse(&name, text, &mut self.budget, &mut self.variables.warnings)?;
         if !matches!(root.data, Data::Map(_)) {
             let problem = "expected a map with top-level keys such as services".to_owned();
             return Err(ComposeError { location: root.location, path: String::new(), problem });
         }
         check_service_count(&root)?;
         interpolate(&mut root, &mut self.variables, &mut self.budget)?;
-        canonical(&mut root, dir);
+        canonical(&mut root, &|path| self.host.absolute(path, dir));
+        if self.host == Host::Denied {
+            untrusted::check(&root)?;
+        }
         self.extend_all(&mut root, path, dir, depth)?;
         match remove(&mut root, "include") {
             Some(include) => Ok(merge(self.include(&include, dir, depth)?, root, &[])),
@@ -186,14 +203,14 @@ impl Loader {
                 fields.finish()?;
                 (files, below, env_files)
             };
-            let files: Vec<PathBuf> = files.iter().map(|file| absolute(file, dir).into()).collect();
+            let files: Vec<PathBuf> = files.iter().map(|file| self.host.absolute(file, dir).into()).collect();
             let first = files.first().ok_or_else(|| one.error("no file specified: path is required"))?;
             let below = match below {
-                Some(below) => absolute(&below, dir).into(),
+                Some(below) => self.host.absolute(&below, dir).into(),
                 None => first.parent().map(Path::to_path_buf).unwrap_or_default(),
             };
             for file in env_files {
-                self.read_variables(Path::new(&absolute(&file, dir)))?;
+                self.read_variables(Path::new(&self.host.absolute(&file, dir)))?;
             }
             all = merge(all, self.read_all(&files, &below, depth + 1)?, &[]);
         }

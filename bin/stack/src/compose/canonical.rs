@@ -2,7 +2,6 @@
 //! paths absolute.
 
 use std::collections::BTreeSet;
-use std::path::{Component, Path, PathBuf};
 
 use super::budget::Budget;
 use super::error::{ComposeError, Result};
@@ -38,18 +37,21 @@ pub(crate) fn interpolate(node: &mut Node, variables: &mut Variables, budget: &m
     Ok(())
 }
 
-/// Normalizes a file's tree, resolving relative paths against `dir`.
-pub(crate) fn canonical(root: &mut Node, dir: &Path) {
+/// Makes a path absolute.
+type Resolve<'a> = &'a dyn Fn(&str) -> String;
+
+/// Normalizes a file's tree.
+pub(crate) fn canonical(root: &mut Node, resolve: Resolve<'_>) {
     for (kind, key) in [("secrets", "file"), ("configs", "file")] {
-        each(root, kind, |one| change(one, key, |file| whole_path(file, dir)));
+        each(root, kind, |one| change(one, key, |file| whole_path(file, resolve)));
     }
     for kind in ["networks", "volumes", "secrets", "configs"] {
         each(root, kind, |one| change(one, "labels", |labels| to_map(labels, "=")));
     }
-    each(root, "services", |service| normalize_service(service, dir));
+    each(root, "services", |service| normalize_service(service, resolve));
 }
 
-fn normalize_service(service: &mut Node, dir: &Path) {
+fn normalize_service(service: &mut Node, resolve: Resolve<'_>) {
     for key in ["environment", "labels", "annotations", "sysctls"] {
         change(service, key, |node| to_map(node, "="));
     }
@@ -65,26 +67,26 @@ fn normalize_service(service: &mut Node, dir: &Path) {
             let Data::List(files) = &mut files.data else { return };
             for file in files {
                 if file.as_text().is_some() {
-                    whole_path(file, dir);
+                    whole_path(file, resolve);
                 } else {
-                    change(file, "path", |file| whole_path(file, dir));
+                    change(file, "path", |file| whole_path(file, resolve));
                 }
             }
         });
     }
-    change(service, "extends", |base| change(base, "file", |file| whole_path(file, dir)));
+    change(service, "extends", |base| change(base, "file", |file| whole_path(file, resolve)));
     change(service, "deploy", |deploy| change(deploy, "labels", |labels| to_map(labels, "=")));
     change(service, "volumes", |volumes| {
         let Data::List(volumes) = &mut volumes.data else { return };
         for volume in volumes {
             if volume.get("type").and_then(Node::as_text) == Some("bind") {
-                change(volume, "source", |source| whole_path(source, dir));
+                change(volume, "source", |source| whole_path(source, resolve));
             }
             if let Data::Text { text, .. } = &mut volume.data
                 && let Some((source, rest)) = text.split_once(':')
                 && is_path(source)
             {
-                *text = format!("{}:{rest}", absolute(source, dir));
+                *text = format!("{}:{rest}", resolve(source));
             }
         }
     });
@@ -138,28 +140,8 @@ fn to_map(node: &mut Node, separator: &str) {
     node.data = Data::Map(entries);
 }
 
-fn whole_path(node: &mut Node, dir: &Path) {
+fn whole_path(node: &mut Node, resolve: Resolve<'_>) {
     if let Data::Text { text, .. } = &mut node.data {
-        *text = absolute(text, dir);
+        *text = resolve(text);
     }
-}
-
-/// Resolves a relative path against `dir`, and `~` against the home directory. As in the Docker
-/// CLI, only relative paths are cleaned of `.`, `..` and trailing slashes.
-pub(crate) fn absolute(path: &str, dir: &Path) -> String {
-    let home = path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/'));
-    let whole = match (home, std::env::var("HOME")) {
-        (Some(rest), Ok(home)) => return format!("{home}{rest}"),
-        _ if path.starts_with('/') => return path.to_owned(),
-        _ => dir.join(path),
-    };
-    let mut plain = PathBuf::new();
-    for part in whole.components() {
-        match part {
-            Component::CurDir => {}
-            Component::ParentDir => drop(plain.pop()),
-            other => plain.push(other),
-        }
-    }
-    plain.to_string_lossy().into_owned()
 }

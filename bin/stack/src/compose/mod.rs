@@ -1,14 +1,15 @@
 //! Converts Compose files into API specifications, without contacting a node.
 //!
-//! Each file is parsed into a tree with line numbers ([`tree`]), its variables are substituted
-//! ([`variables`]) and its short syntax is expanded ([`canonical`]). The files are then merged
-//! ([`merge`], [`load`]), and only then are the keys interpreted ([`project`], [`service`]).
+//! Each file is parsed into a tree with line numbers (`tree`), its variables are substituted
+//! (`variables`) and its short syntax is expanded (`canonical`). The files are then merged
+//! (`merge`, `load`), and only then are the keys interpreted (`project`, `service`).
 
 mod budget;
 mod canonical;
 mod deploy;
 mod error;
 mod fields;
+mod host;
 mod load;
 mod merge;
 mod mounts;
@@ -17,6 +18,7 @@ mod rejection;
 mod scalar;
 mod service;
 mod tree;
+mod untrusted;
 mod variables;
 mod write;
 
@@ -34,6 +36,7 @@ const FUZZ_SEPARATOR: &str = "\n#---\n";
 /// # Panics
 /// Panics if the files cannot be written or the printed form does not round-trip.
 pub fn fuzz(directory: &std::path::Path, text: &str) {
+    let _ = load_untrusted(text).and_then(|mut it| project(&mut it, "app", &Default::default()));
     let mut parts = text.splitn(4, FUZZ_SEPARATOR);
     let store =
         |name: &str, text: &str| std::fs::write(directory.join(name), text).expect("a writable directory");
@@ -47,7 +50,7 @@ pub fn fuzz(directory: &std::path::Path, text: &str) {
         let mut loaded = load(&Sources { files, environment, ..Sources::default() }).ok()?;
         let project = project(&mut loaded, "app", &std::collections::BTreeSet::new()).ok()?;
         let specs: Vec<_> = project.services.into_iter().map(|service| service.spec).collect();
-        Some((write(&loaded.root), specs))
+        Some((loaded.to_yaml(), specs))
     };
     let Some((printed, specs)) = read(&["stack.yml", "override.yml"]) else { return };
     // The printed form has no aliases and more escapes, so it can exceed size limits even if the
@@ -58,11 +61,12 @@ pub fn fuzz(directory: &std::path::Path, text: &str) {
     }
 }
 
-pub(crate) use error::ComposeError;
-pub(crate) use load::{LoadedProject, Sources, load};
-pub(crate) use project::{
-    Condition, Content, ContentSource, Kind, Network, Project, STACK_LABEL, Service, blocked_by_cycles,
-    project,
+pub use error::{ComposeError, Location, SourcePosition};
+pub use host::Host;
+pub use load::{LoadedProject, Sources, load, load_untrusted};
+pub(crate) use project::blocked_by_cycles;
+pub use project::{
+    Condition, Content, ContentSource, Grant, Kind, Network, Project, STACK_LABEL, Service, project,
 };
 pub(crate) use service::familiar_image;
-pub(crate) use write::write;
+pub use untrusted::{BYTES_MAX as UNTRUSTED_BYTES_MAX, FILE_NAME as UNTRUSTED_FILE_NAME};

@@ -1,22 +1,22 @@
-//! Parsers for flag values: durations, sizes, CPU counts, key-value pairs and shell words.
+//! Parsers for values in flags and stack files: durations, sizes, CPU counts, key-value pairs and shell words.
 
 use shoal_core::units;
 
 /// Parses a duration such as `1h30m`, `10s`, `500ms` or `0` into nanoseconds.
-pub(crate) fn duration(text: &str) -> Result<i64, String> {
+pub fn duration(text: &str) -> Result<i64, String> {
     let nanos = units::parse_duration(text).and_then(|time| time.as_nanos().try_into().ok());
     nanos
         .ok_or_else(|| format!("invalid duration {text:?}: expected a value such as 500ms, 10s, 1m30s or 2h"))
 }
 
 /// Parses a size such as `512`, `64k` or `1.5g` into bytes. Units are powers of 1024, as in Docker.
-pub(crate) fn bytes(text: &str) -> Result<i64, String> {
+pub fn bytes(text: &str) -> Result<i64, String> {
     let bytes = units::parse_size(text).and_then(|bytes| bytes.try_into().ok());
     bytes.ok_or_else(|| format!("invalid size {text:?}: expected a value such as 512m or 2g"))
 }
 
 /// Parses a CPU count such as `0.5` into nano-CPUs.
-pub(crate) fn cpus(text: &str) -> Result<i64, String> {
+pub fn cpus(text: &str) -> Result<i64, String> {
     match text.parse::<f64>() {
         Ok(number) if (0.0..1e9).contains(&number) => Ok((number * 1e9).round() as i64),
         _ => Err(format!("invalid CPU count {text:?}: expected a number such as 0.5 or 2")),
@@ -24,7 +24,7 @@ pub(crate) fn cpus(text: &str) -> Result<i64, String> {
 }
 
 /// Parses `KEY[=VALUE]`. A missing value is empty.
-pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
+pub fn pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
     if key.trim().is_empty() {
         Err(format!("invalid label {text:?}: expected KEY=VALUE"))
@@ -35,7 +35,7 @@ pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
 
 /// Splits a command line like the Docker CLI. Unlike in a POSIX shell, a backslash escapes any
 /// character outside single quotes, including a newline.
-pub(crate) fn shell_words(text: &str) -> Result<Vec<String>, String> {
+pub fn shell_words(text: &str) -> Result<Vec<String>, String> {
     let invalid = || "invalid command line: it has an unclosed quote or ends with a backslash".to_owned();
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     let mut chars = text.chars();
@@ -57,7 +57,7 @@ pub(crate) fn shell_words(text: &str) -> Result<Vec<String>, String> {
 }
 
 /// Splits one CSV line into fields. A field in double quotes may contain commas.
-pub(crate) fn csv(text: &str) -> Result<Vec<String>, String> {
+pub fn csv(text: &str) -> Result<Vec<String>, String> {
     let (mut fields, mut field, mut quoted) = (Vec::new(), String::new(), false);
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {

@@ -8,15 +8,16 @@ use serde_json::{Value, json};
 use super::budget::Budget;
 use super::error::{ComposeError, Location, Result};
 use super::fields::{At, Fields};
+use super::host::Host;
 use super::load::LoadedProject;
 use super::service::service;
 use super::tree::Node;
 use super::variables::Variables;
-use crate::spec::json::{edit_map, put};
+use crate::json::{edit_map, put};
 
 /// Label that holds the stack name on each object of a stack. It is Docker's label, so Docker's
 /// tools recognize the stack.
-pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
+pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 pub(super) const EXTENSION: &str =
     "Shoal applies this, but `docker stack deploy` ignores it and would undo it";
 /// Maximum length of object keys and names. The limit bounds memory use, because each use of a key
@@ -24,92 +25,95 @@ pub(super) const EXTENSION: &str =
 const NAME_BYTES_MAX: usize = 255;
 
 #[derive(Debug)]
-pub(crate) struct Project {
-    pub(crate) services: Vec<Service>,
-    pub(crate) networks: Vec<Network>,
-    pub(crate) contents: Vec<Content>,
+pub struct Project {
+    pub services: Vec<Service>,
+    pub networks: Vec<Network>,
+    pub contents: Vec<Content>,
     /// Warnings about valid settings that are ignored or behave differently than in Docker.
-    pub(crate) warnings: Vec<String>,
+    pub warnings: Vec<String>,
+    pub(crate) host: Host,
 }
 
 #[derive(Debug)]
-pub(crate) struct Service {
+pub struct Service {
     /// Key in the Compose file.
-    pub(crate) key: String,
+    pub key: String,
     /// Service name in the cluster.
-    pub(crate) name: String,
+    pub name: String,
     /// API specification, without secrets and configs because their IDs are not known yet.
-    pub(crate) spec: Value,
-    pub(crate) grants: Vec<Grant>,
+    pub spec: Value,
+    pub grants: Vec<Grant>,
     /// Dependencies from `depends_on`, by service key.
-    pub(crate) needs: BTreeMap<String, Condition>,
+    pub needs: BTreeMap<String, Condition>,
     /// Whether the file sets the number of replicas.
-    pub(crate) specifies_replicas: bool,
+    pub specifies_replicas: bool,
     /// Keys such as `privileged` that take effect only if the cluster allows them.
-    pub(crate) host_access: Vec<(&'static str, Location)>,
+    pub host_access: Vec<(&'static str, Location)>,
+    /// Registry credentials to send with the service. Loading a file never sets them.
+    pub registry_auth: Option<String>,
     /// The service's definition in the Compose file.
     pub(super) source: Node,
 }
 
 /// State that a dependency must reach before its dependents are deployed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Condition {
+pub enum Condition {
     Started,
     Healthy,
     Completed,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
+pub enum Kind {
     Secret,
     Config,
 }
 
 impl Kind {
     /// Returns the plural name used in API paths.
-    pub(crate) fn noun(self) -> &'static str {
+    pub fn noun(self) -> &'static str {
         match self {
             Self::Secret => "secrets",
             Self::Config => "configs",
         }
     }
 
-    pub(crate) fn singular(self) -> &'static str {
+    pub fn singular(self) -> &'static str {
         self.noun().trim_end_matches('s')
     }
 }
 
 /// A service's reference to a secret or config.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Grant {
-    pub(crate) kind: Kind,
+pub struct Grant {
+    pub kind: Kind,
     /// Key of the secret or config in the Compose file.
-    pub(crate) key: String,
+    pub key: String,
     /// Target file in the container, in the API's format.
-    pub(crate) file: Value,
+    pub file: Value,
 }
 
 #[derive(Debug)]
-pub(crate) struct Network {
-    pub(crate) name: String,
+pub struct Network {
+    pub name: String,
     /// Body of the create request, or `None` for an external network.
-    pub(crate) body: Option<Value>,
-    pub(crate) location: Location,
+    pub body: Option<Value>,
+    pub location: Location,
 }
 
 #[derive(Debug)]
-pub(crate) struct Content {
-    pub(crate) kind: Kind,
-    pub(crate) key: String,
-    pub(crate) name: String,
-    pub(crate) source: ContentSource,
+pub struct Content {
+    pub kind: Kind,
+    pub key: String,
+    pub name: String,
+    pub source: ContentSource,
     /// Body of the create request, without the data.
-    pub(crate) body: Value,
-    pub(crate) location: Location,
+    pub body: Value,
+    pub location: Location,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum ContentSource {
+pub enum ContentSource {
     /// Already exists in the cluster.
     External,
     File(PathBuf),
@@ -129,6 +133,7 @@ pub(super) struct Volume {
 /// State for converting services, including the top-level objects that they refer to.
 pub(super) struct Context<'a> {
     pub(super) stack: &'a str,
+    pub(super) host: Host,
     pub(super) volumes: BTreeMap<String, Volume>,
     /// Network names by key.
     pub(super) networks: BTreeMap<String, String>,
@@ -170,14 +175,11 @@ impl Context<'_> {
 }
 
 /// Converts a loaded tree into a project. Skips services whose profiles are not in `profiles`.
-pub(crate) fn project(
-    loaded: &mut LoadedProject,
-    stack: &str,
-    profiles: &BTreeSet<String>,
-) -> Result<Project> {
-    let LoadedProject { root, variables, budget } = loaded;
+pub fn project(loaded: &mut LoadedProject, stack: &str, profiles: &BTreeSet<String>) -> Result<Project> {
+    let LoadedProject { root, variables, budget, host } = loaded;
     let mut context = Context {
         stack,
+        host: *host,
         volumes: BTreeMap::new(),
         networks: BTreeMap::new(),
         contents: BTreeMap::new(),
@@ -255,7 +257,7 @@ pub(crate) fn project(
     let granted: BTreeSet<_> =
         services.iter().flat_map(|it| &it.grants).map(|it| (it.kind, &it.key)).collect();
     contents.retain(|it| it.source != ContentSource::External || granted.contains(&(it.kind, &it.key)));
-    Ok(Project { services, networks, contents, warnings: context.warnings })
+    Ok(Project { services, networks, contents, warnings: context.warnings, host: context.host })
 }
 
 fn all<'a>(top: &mut Fields<'a>, key: &'static str) -> Result<Vec<(&'a str, At<'a>)>> {

@@ -3,85 +3,69 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
+use shoal_api_types::v1::PlanResponse;
 use shoal_api_types::{self as types, ServiceSpec, Swarm};
 use shoal_core::labels::ALLOW;
 
-use super::list_in_stack;
-use crate::args::StackDeploy;
-use crate::client::{Client, ClientError, encode};
-use crate::commands::content;
-use crate::commands::service::registry_headers;
+use crate::api::{Request, Transport, WithJson, decode, dry_run, encode, forecast, get, get_list};
 use crate::compose::{
-    ComposeError, Content, ContentSource, Kind, Network, Project, Service, blocked_by_cycles, familiar_image,
+    ComposeError, Content, ContentSource, Host, Kind, Location, Network, Project, Service, blocked_by_cycles,
+    familiar_image,
 };
-use crate::error::{CliError, Outcome};
-use crate::objects::{WithJson, decode};
-use crate::output::{number, text};
-use crate::planning::{Request, dry_run};
-use crate::spec::json::{edit_list, put};
-use crate::spec::placement;
+use crate::json::{edit_list, number, put, text};
+use crate::objects::list_in_stack;
 use crate::versions::{self, Origin, Step, Version};
+use crate::{Error, Result, placement};
 
 const IMAGE: &str = "/TaskTemplate/ContainerSpec/Image";
 /// One base64-encoded byte, sent instead of secret or config data in dry runs.
 const PLACEHOLDER_DATA: &str = "eA==";
 
 /// The versions of secrets and configs, by their keys in the stack file.
-pub(super) type Versions = BTreeMap<(Kind, String), Version>;
+pub type Versions = BTreeMap<(Kind, String), Version>;
 
 /// A service as it exists in the cluster.
-pub(super) type Deployed = WithJson<types::Service>;
+pub type Deployed = WithJson<types::Service>;
 
 /// All changes of a deployment. They are applied in the order of the fields.
-pub(super) struct Changes {
+pub struct Changes {
     /// Networks that do not exist yet.
-    pub(super) networks: Vec<(Network, Request)>,
-    pub(super) contents: Vec<(Content, Step)>,
-    /// Services that `--prune` removes, with their names.
-    pub(super) removals: Vec<(String, Request)>,
-    pub(super) services: Vec<Service>,
+    pub networks: Vec<(Network, Request)>,
+    pub contents: Vec<(Content, Step)>,
+    /// Services that are removed because the file omits them, with their names.
+    pub removals: Vec<(String, Request)>,
+    pub services: Vec<Service>,
     /// The stack's services before the deployment, by name.
-    pub(super) existing: BTreeMap<String, Deployed>,
-    /// Registry credentials by service name.
-    headers: BTreeMap<String, Vec<(&'static str, String)>>,
+    pub existing: BTreeMap<String, Deployed>,
 }
 
 impl Changes {
-    /// Compares the project with the cluster. Writes nothing.
-    pub(super) async fn prepare(
-        client: &Client,
-        stack: &str,
-        project: Project,
-        flags: &StackDeploy,
-    ) -> Outcome<Self> {
-        let Project { mut services, networks, contents, .. } = project;
-        let existing: Vec<Deployed> = list_in_stack(client, "/services?", stack).await?;
+    /// Compares the project with the cluster. Writes nothing. With `prune`, the deployment removes
+    /// the stack's services that are not in the project.
+    pub async fn prepare(api: &dyn Transport, stack: &str, project: Project, prune: bool) -> Result<Self> {
+        let Project { mut services, networks, contents, host, .. } = project;
+        let existing: Vec<Deployed> = list_in_stack(api, "/services?", stack).await?;
         let existing: BTreeMap<String, Deployed> =
             existing.into_iter().map(|it| (it.name().to_owned(), it)).collect();
-        drop_forbidden_host_access(client, &mut services).await?;
+        drop_forbidden_host_access(api, &mut services).await?;
         // Deploy services that publish new ports last, because a port can move to another service
         // only after its owner has released it.
         services.sort_by_cached_key(|service| {
             let before = existing.get(&service.name).map(|it| published_ports(it.spec_json()));
             !published_ports(&service.spec).is_subset(&before.unwrap_or_default())
         });
-        let mut headers = BTreeMap::new();
-        for service in &services {
-            let image = text(&service.spec, IMAGE);
-            headers.insert(service.name.clone(), registry_headers(flags.with_registry_auth, image)?);
-        }
         let removals = existing
             .iter()
-            .filter(|(name, _)| flags.prune && !services.iter().any(|service| service.name == **name))
+            .filter(|(name, _)| prune && !services.iter().any(|service| service.name == **name))
             .map(|(name, it)| (name.clone(), Request::delete(format!("/services/{}", encode(it.id())))))
             .collect();
-        let networks = new_networks(client, stack, networks).await?;
-        let contents = content_steps(client, contents).await?;
-        Ok(Self { networks, contents, removals, services, existing, headers })
+        let networks = new_networks(api, stack, networks).await?;
+        let contents = content_steps(api, host, contents).await?;
+        Ok(Self { networks, contents, removals, services, existing })
     }
 
     /// Returns the keys of the services that must release a port before `service` can publish it.
-    pub(super) fn port_owners<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a String> {
+    pub fn port_owners<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a String> {
         let wanted = published_ports(&service.spec);
         let frees_port = move |other: &&Service| {
             let Some(before) = self.existing.get(&other.name) else { return false };
@@ -91,7 +75,7 @@ impl Changes {
     }
 
     /// Rejects a deployment in which a service takes over a port from one that depends on it.
-    pub(super) fn check_order(&self) -> Outcome {
+    pub fn check_order(&self) -> Result {
         let waits =
             self.services.iter().map(|it| (&it.key, it.needs.keys().chain(self.port_owners(it)).collect()));
         let blocked = blocked_by_cycles(waits.collect());
@@ -103,11 +87,11 @@ impl Changes {
             "Spec.EndpointSpec.Ports: a port is still published by {owner}, which waits for this service \
              through depends_on. Remove the dependency, or deploy once with --detach"
         );
-        Err(CliError::Failed(format!("{}\nNothing was changed.", service.rejection(&problem))))
+        Err(Error::conflict(service.rejection(&problem)))
     }
 
     /// Builds the request that creates a service, or updates it if it exists as `before`.
-    pub(super) fn service_request(
+    pub fn service_request(
         &self,
         service: &Service,
         before: Option<&Deployed>,
@@ -131,19 +115,51 @@ impl Changes {
                 format!("/services/{}/update?version={version}&resolveImage=always", encode(before.id()))
             }
         };
-        let headers = self.headers.get(&service.name).cloned().unwrap_or_default();
-        Request { headers, ..Request::post(path, spec) }
+        Request { registry_auth: service.registry_auth.clone(), ..Request::post(path, spec) }
     }
 
     /// Validates all requests in a dry run and reports every rejection with its file and line.
-    pub(super) async fn validate(&self, client: &Client) -> Outcome {
-        let (seed, mut rejections) = (rand::random(), Rejections::default());
+    pub async fn validate(&self, api: &dyn Transport) -> Result {
+        self.validate_with(api, rand::random()).await.map(drop)
+    }
+
+    /// Validates the deployment and predicts its effects. The returned plan applies it, and the
+    /// `extra` requests, as one atomic change. A plan cannot follow the order of `depends_on`.
+    pub async fn plan(&self, api: &dyn Transport, extra: Vec<Request>) -> Result<PlanResponse> {
+        let seed = rand::random();
+        let services = self.validate_with(api, seed).await?;
+        // With the same order and seed as in the validation, new secrets and configs get the IDs that
+        // the services refer to.
+        let mut requests: Vec<Request> = self.networks.iter().map(|(_, request)| request.clone()).collect();
+        requests.extend(self.contents.iter().filter_map(|(_, step)| match step {
+            Step::Create(request) => Some(request.clone()),
+            Step::Keep { relabel, .. } => relabel.clone(),
+        }));
+        requests.extend(self.removals.iter().map(|(_, request)| request.clone()));
+        requests.extend(services.into_iter().chain(extra));
+        forecast(api, seed, &requests).await
+    }
+
+    /// Removes the versions of the stack's secrets and configs that the deployment made unnecessary.
+    pub async fn prune_versions(&self, api: &dyn Transport) -> Result {
+        let services = get_list(api, "/services").await?;
+        for (content, _) in &self.contents {
+            if content.source != ContentSource::External {
+                versions::prune(api, content.kind.noun(), &content.name, &services).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the validated requests for the services.
+    async fn validate_with(&self, api: &dyn Transport, seed: u64) -> Result<Vec<Request>> {
+        let mut rejections = Rejections::default();
         let mut setup: Vec<Request> = self.networks.iter().map(|(_, request)| request.clone()).collect();
         for (content, step) in &self.contents {
             let Step::Create(request) = step else { continue };
             // Validate each item's data separately, because the total may exceed the request size
             // limit.
-            for response in dry_run(client, seed, [request]).await? {
+            for response in dry_run(api, seed, std::slice::from_ref(request)).await? {
                 rejections.record(response, |problem| content.location.error(problem));
             }
             let mut request = request.clone();
@@ -154,7 +170,7 @@ impl Changes {
 
         // Services refer to secrets and configs by ID, so an initial dry run has to produce the
         // IDs.
-        let mut responses = dry_run(client, seed, &setup).await?.into_iter();
+        let mut responses = dry_run(api, seed, &setup).await?.into_iter();
         for ((network, _), response) in self.networks.iter().zip(&mut responses) {
             rejections.record(response, |problem| network.location.error(problem));
         }
@@ -177,20 +193,20 @@ impl Changes {
         setup.extend(self.removals.iter().map(|(_, request)| request.clone()));
         let request = |it: &Service| self.service_request(it, self.existing.get(&it.name), &versions);
         let requests: Vec<Request> = self.services.iter().map(request).collect();
-        let mut responses = dry_run(client, seed, setup.iter().chain(&requests)).await?.into_iter();
+        let mut responses = dry_run(api, seed, &[&setup[..], &requests].concat()).await?.into_iter();
         for response in responses.by_ref().take(setup.len()) {
             response?;
         }
         for (service, response) in self.services.iter().zip(responses) {
             rejections.record(response, |problem| service.rejection(problem));
         }
-        rejections.finish()
+        rejections.finish().map(|()| requests)
     }
 }
 
 #[derive(Default)]
 struct Rejections {
-    messages: Vec<String>,
+    errors: Vec<ComposeError>,
     /// Whether a request was invalid in itself, rather than in conflict with the cluster's state.
     is_invalid: bool,
 }
@@ -198,24 +214,23 @@ struct Rejections {
 impl Rejections {
     fn record(
         &mut self,
-        response: Result<Value, ClientError>,
+        response: Result<Value>,
         locate: impl FnOnce(&str) -> ComposeError,
     ) -> Option<Value> {
         let error = match response {
             Ok(body) => return Some(body),
             Err(error) => error,
         };
-        self.is_invalid |= matches!(error, ClientError::Rejected { status: 400, .. });
-        self.messages.push(locate(&error.to_string()).to_string());
+        self.is_invalid |= matches!(error, Error::Rejected { status: 400, .. });
+        self.errors.push(locate(&error.to_string()));
         None
     }
 
-    fn finish(&self) -> Outcome {
-        if self.messages.is_empty() {
+    fn finish(&self) -> Result {
+        if self.errors.is_empty() {
             return Ok(());
         }
-        let message = format!("{}\nNothing was changed.", self.messages.join("\n"));
-        Err(if self.is_invalid { CliError::Usage(message) } else { CliError::Failed(message) })
+        Err(Error::File { errors: self.errors.clone(), is_invalid: self.is_invalid })
     }
 }
 
@@ -244,25 +259,25 @@ fn published_ports(spec: &Value) -> BTreeSet<u64> {
 
 /// Removes host access such as `privileged` from the services, with a warning, unless the cluster
 /// allows it.
-async fn drop_forbidden_host_access(client: &Client, services: &mut [Service]) -> Outcome {
+async fn drop_forbidden_host_access(api: &dyn Transport, services: &mut [Service]) -> Result {
     if services.iter().all(|service| service.host_access.is_empty()) {
         return Ok(());
     }
-    let cluster: Swarm = client.get_as("/swarm").await?;
+    let cluster: Swarm = get(api, "/swarm").await?;
     let allowed = cluster.spec.labels().get(ALLOW.key).map_or("", String::as_str);
     let allowed: Vec<&str> = allowed.split(',').map(str::trim).collect();
     for warning in services.iter_mut().flat_map(|service| service.restrict_host_access(&allowed)) {
-        print_status!("warning: {warning}");
+        api.warn(warning);
     }
     Ok(())
 }
 
 async fn new_networks(
-    client: &Client,
+    api: &dyn Transport,
     stack: &str,
     wanted: Vec<Network>,
-) -> Outcome<Vec<(Network, Request)>> {
-    let existing: Vec<types::Network> = list_in_stack(client, "/networks?", stack).await?;
+) -> Result<Vec<(Network, Request)>> {
+    let existing: Vec<types::Network> = list_in_stack(api, "/networks?", stack).await?;
     let mut new = Vec::new();
     for network in wanted {
         let name = &network.name;
@@ -274,23 +289,33 @@ async fn new_networks(
             (Some(body), Some(existing)) if network_differs(&decode(body)?, existing) => {
                 let problem = "the existing network has other settings and is kept: remove the stack \
                                and deploy it again to apply them";
-                print_status!("warning: {}", network.location.error(problem));
+                api.warn(network.location.error(problem).to_string());
             }
             (Some(_), Some(_)) => {}
             // These networks are predefined on every Docker engine.
             (None, _) if matches!(name.as_str(), "host" | "bridge" | "none") => {}
-            (None, _) => match client.get(&format!("/networks/{}", encode(name))).await {
-                Err(error) if error.is_not_found() => {
+            (None, _) => match get::<Value>(api, &format!("/networks/{}", encode(name))).await {
+                Err(Error::Rejected { status: 404, .. }) => {
                     let problem = format!(
                         "external network {name} not found: create it with `shoal network create {name}`"
                     );
-                    return Err(CliError::failed(network.location.error(problem)));
+                    return Err(Error::conflict(network.location.error(problem)));
                 }
-                found => drop(found?),
+                found => drop(found.map_err(|error| locate(error, &network.location))?),
             },
         }
     }
     Ok(new)
+}
+
+/// Attributes a missing object or a missing permission to a key of the stack file.
+fn locate(error: Error, location: &Location) -> Error {
+    match error {
+        Error::Failed(message) | Error::Rejected { status: 403, message } => {
+            Error::conflict(location.error(message))
+        }
+        other => other,
+    }
 }
 
 fn network_differs(wanted: &types::Network, existing: &types::Network) -> bool {
@@ -299,25 +324,29 @@ fn network_differs(wanted: &types::Network, existing: &types::Network) -> bool {
     flags(wanted) != flags(existing) || !wanted.subnets().iter().all(|it| has_subnet(it.subnet()))
 }
 
-async fn content_steps(client: &Client, wanted: Vec<Content>) -> Outcome<Vec<(Content, Step)>> {
+async fn content_steps(
+    api: &dyn Transport,
+    host: Host,
+    wanted: Vec<Content>,
+) -> Result<Vec<(Content, Step)>> {
     let mut steps = Vec::new();
     for content in wanted {
         let (noun, name) = (content.kind.noun(), &content.name);
+        let located = |error| locate(error, &content.location);
         let data = match &content.source {
             ContentSource::External => {
-                let version = versions::current(client, noun, name).await.map_err(|error| match error {
-                    CliError::Failed(problem) => CliError::failed(content.location.error(problem)),
-                    other => other,
-                })?;
+                let version = versions::current(api, noun, name).await.map_err(located)?;
                 steps.push((content, Step::Keep { version, relabel: None, is_rotated: false }));
                 continue;
             }
-            ContentSource::File(path) => content::read(path)
-                .map_err(|error| CliError::Usage(content.location.error(error).to_string()))?,
+            ContentSource::File(path) => host
+                .read_data(path)
+                .map_err(|error| content.location.error(format!("{}: {error}", path.display())))?,
             ContentSource::Text(text) => text.clone().into_bytes(),
         };
-        let step =
-            versions::prepare(client, noun, name, &data, decode(&content.body)?, Origin::Stack).await?;
+        let step = versions::prepare(api, noun, name, &data, decode(&content.body)?, Origin::Stack)
+            .await
+            .map_err(located)?;
         if let Step::Keep { version, is_rotated: true, .. } = &step {
             let problem = format!(
                 "keeping {}, which superseded the data in this stack: run `shoal {} update {name} FILE` to \
@@ -325,7 +354,7 @@ async fn content_steps(client: &Client, wanted: Vec<Content>) -> Outcome<Vec<(Co
                 version.name,
                 content.kind.singular()
             );
-            print_status!("warning: {}", content.location.error(problem));
+            api.warn(content.location.error(problem).to_string());
         }
         steps.push((content, step));
     }

@@ -366,7 +366,7 @@ fn printed_config_round_trips() {
     let text = "services: {web: {image: 'a:1', command: ['$$x', 'yes', '010', \"a\\nb\", ''], deploy: {replicas: 2}, \
                 ports: [{target: 80}], networks: {n: }}}\nnetworks: {n: {}}\n";
     let (first, loaded) = try_read(&[("stack.yml", text)], &[]).unwrap();
-    let printed = write(&loaded.root);
+    let printed = loaded.to_yaml();
     let (second, _) = try_read(&[("stack.yml", &printed)], &[]).unwrap();
     assert_eq!(first.services[0].spec, second.services[0].spec, "{printed}");
 }

@@ -5,11 +5,10 @@ use serde_json::Value;
 use shoal_api_types::{Port, ServiceSpec};
 use shoal_core::labels::PUBLISH;
 
-use super::json::{edit_map, put};
-use crate::output::items;
+use crate::json::{edit_map, items, put};
 
 /// Temporary field that holds a parsed port's addresses until they are moved into a label.
-pub(crate) const HOST_IPS: &str = "HostIPs";
+pub const HOST_IPS: &str = "HostIPs";
 
 fn published(port: &Value) -> Option<u64> {
     port["PublishedPort"].as_u64().filter(|published| *published != 0)
@@ -27,14 +26,14 @@ fn labels(port: &Value) -> Option<[String; 2]> {
 }
 
 /// Returns the addresses that a port is bound to, or an empty string for all addresses.
-pub(crate) fn of<'a>(spec: &'a ServiceSpec, port: &Port) -> &'a str {
+pub fn of<'a>(spec: &'a ServiceSpec, port: &Port) -> &'a str {
     let keys = port.published_port().map(|published| label_keys(published, port.protocol.as_deref()));
     keys.iter().flatten().find_map(|key| spec.labels().get(key)).map_or("", String::as_str)
 }
 
 /// Moves the ports' addresses into labels. Removes the old labels of `changed`, the ports that were
 /// replaced or unpublished.
-pub(crate) fn into_labels(spec: &mut Value, changed: &[Value]) {
+pub fn into_labels(spec: &mut Value, changed: &[Value]) {
     let mut ports = ports(spec);
     let mut add = Vec::new();
     for port in &mut ports {
@@ -63,6 +62,6 @@ pub(crate) fn into_labels(spec: &mut Value, changed: &[Value]) {
 }
 
 /// Returns the published ports of a specification.
-pub(crate) fn ports(spec: &Value) -> Vec<Value> {
+pub fn ports(spec: &Value) -> Vec<Value> {
     spec.pointer("/EndpointSpec/Ports").map(items).unwrap_or_default().to_vec()
 }

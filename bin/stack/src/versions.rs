@@ -8,13 +8,10 @@ use serde_json::{Value, json};
 use shoal_api_types::{Content, ContentCreated, ContentSpec, Service};
 use shoal_core::labels::ROTATED_BY;
 
-use crate::client::{Client, ClientError, encode, filters};
-use crate::commands::service::warn;
+use crate::api::{Request, Transport, WithJson, decode, dry_run, encode, filters, get_list, warnings};
 use crate::compose::STACK_LABEL;
-use crate::error::{CliError, Outcome};
-use crate::objects::{decode, get_list};
-use crate::planning::{Request, dry_run};
-use crate::spec::json::put;
+use crate::json::put;
+use crate::{Error, Result};
 
 /// The command that creates a version of a secret or config.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,9 +32,9 @@ impl Origin {
 
 /// One version of a secret or config.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Version {
-    pub(crate) id: String,
-    pub(crate) name: String,
+pub struct Version {
+    pub id: String,
+    pub name: String,
 }
 
 impl Version {
@@ -47,7 +44,7 @@ impl Version {
 }
 
 /// The action needed to get a version with the desired data.
-pub(crate) enum Step {
+pub enum Step {
     Keep {
         version: Version,
         /// Request that updates the version's labels, if they differ.
@@ -60,17 +57,17 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    pub(crate) async fn perform(&self, client: &Client) -> Outcome<Version> {
+    pub async fn perform(&self, api: &dyn Transport) -> Result<Version> {
         match self {
             Self::Keep { version, relabel, .. } => {
                 if let Some(request) = relabel {
-                    request.send(client).await?;
+                    request.send(api).await?;
                 }
                 Ok(version.clone())
             }
             Self::Create(request) => {
-                let response = request.send(client).await?;
-                warn(&response);
+                let response = request.send(api).await?;
+                warnings(&response).for_each(|warning| api.warn(warning));
                 created(request, &response)
             }
         }
@@ -78,21 +75,21 @@ impl Step {
 }
 
 /// Returns the version created by `request`, given its response.
-pub(crate) fn created(request: &Request, response: &Value) -> Outcome<Version> {
+pub(crate) fn created(request: &Request, response: &Value) -> Result<Version> {
     let name = decode::<ContentSpec>(&request.body)?.name.unwrap_or_default();
     Ok(Version { id: decode::<ContentCreated>(response)?.id, name })
 }
 
 /// Field names for secret or config references in a service specification.
-pub(crate) struct Names {
+pub struct Names {
     /// Path of the list of references.
-    pub(crate) list: &'static str,
-    pub(crate) id: &'static str,
-    pub(crate) name: &'static str,
+    pub list: &'static str,
+    pub id: &'static str,
+    pub name: &'static str,
 }
 
 /// Returns the field names for `noun`, which is `secrets` or `configs`.
-pub(crate) fn names(noun: &str) -> Names {
+pub fn names(noun: &str) -> Names {
     match noun {
         "secrets" => Names { list: "TaskTemplate/ContainerSpec/Secrets", id: "SecretID", name: "SecretName" },
         _ => Names { list: "TaskTemplate/ContainerSpec/Configs", id: "ConfigID", name: "ConfigName" },
@@ -100,7 +97,7 @@ pub(crate) fn names(noun: &str) -> Names {
 }
 
 /// Returns the version number in `name`: 1 for `base` itself, and N for `base.N`.
-pub(crate) fn number_of(name: &str, base: &str) -> Option<u64> {
+pub fn number_of(name: &str, base: &str) -> Option<u64> {
     let rest = name.strip_prefix(base)?;
     if rest.is_empty() {
         return Some(1);
@@ -109,20 +106,20 @@ pub(crate) fn number_of(name: &str, base: &str) -> Option<u64> {
 }
 
 /// Returns all versions of `base`, newest first. `noun` is `secrets` or `configs`.
-pub(crate) async fn all(client: &Client, noun: &str, base: &str) -> Outcome<Vec<Content>> {
+pub async fn all(api: &dyn Transport, noun: &str, base: &str) -> Result<Vec<Content>> {
     let path = format!("/{noun}?versions=true&{}", filters(&[("name", &[base])]));
-    let mut all: Vec<Content> = get_list(client, &path).await?;
+    let mut all: Vec<Content> = get_list(api, &path).await?;
     all.retain(|version| number_of(version.name(), base).is_some());
     all.sort_by_key(|version| std::cmp::Reverse(number_of(version.name(), base)));
     Ok(all)
 }
 
 /// Like `all`, but fails if there is no version.
-pub(crate) async fn existing(client: &Client, noun: &str, base: &str) -> Outcome<Vec<Content>> {
-    let all = all(client, noun, base).await?;
+async fn existing(api: &dyn Transport, noun: &str, base: &str) -> Result<Vec<Content>> {
+    let all = all(api, noun, base).await?;
     if all.is_empty() {
         let one = noun.trim_end_matches('s');
-        return Err(CliError::Failed(format!(
+        return Err(Error::Failed(format!(
             "{one} {base} not found: check the name with `shoal {one} ls` (stacks add the prefix STACK_), or \
              run `shoal {one} create {base} FILE`"
         )));
@@ -141,17 +138,17 @@ fn is_version(object: &Content, base: &str) -> bool {
 }
 
 /// Returns the version that the name `base` refers to.
-pub(crate) async fn current(client: &Client, noun: &str, base: &str) -> Outcome<Version> {
-    let all = existing(client, noun, base).await?;
+pub async fn current(api: &dyn Transport, noun: &str, base: &str) -> Result<Version> {
+    let all = existing(api, noun, base).await?;
     let newest = Version::of(&all[0]);
     let current = all.iter().find(|it| is_version(it, base)).map_or_else(|| newest.clone(), Version::of);
     if current != newest {
         let (one, name) = (noun.trim_end_matches('s'), &newest.name);
-        print_status!(
-            "warning: using {one} {}, because {name} is not marked as a version of it. If Shoal 0.1 created \
+        api.warn(format!(
+            "using {one} {}, because {name} is not marked as a version of it. If Shoal 0.1 created \
              {name}, repeat `shoal {one} update {base} FILE` with its data",
             current.name
-        );
+        ));
     }
     Ok(current)
 }
@@ -159,14 +156,14 @@ pub(crate) async fn current(client: &Client, noun: &str, base: &str) -> Outcome<
 /// Decides whether an existing version of `base` has `data` or a new one is needed, without
 /// changing anything. `body` has the labels and the template driver.
 pub(crate) async fn prepare(
-    client: &Client,
+    api: &dyn Transport,
     noun: &str,
     base: &str,
     data: &[u8],
     mut body: ContentSpec,
     by: Origin,
-) -> Outcome<Step> {
-    let versions = all(client, noun, base).await?;
+) -> Result<Step> {
+    let versions = all(api, noun, base).await?;
     body.data = Some(STANDARD.encode(data));
     let spec = |name: &str, marker: Option<&str>| {
         let mut labels = body.labels.clone().unwrap_or_default();
@@ -196,7 +193,7 @@ pub(crate) async fn prepare(
         // The node never returns secret data, so compare it with a dry-run update, which is
         // rejected if the data differs.
         let is_same_driver = object.template_driver() == wanted.template_driver();
-        if is_same_driver && !data.is_empty() && is_valid(client, &update).await? {
+        if is_same_driver && !data.is_empty() && is_valid(api, &update).await? {
             let relabel = (wanted.labels.as_ref() != Some(object.labels())).then_some(update);
             return Ok(Step::Keep { is_rotated: name != version.name, version, relabel });
         }
@@ -208,19 +205,45 @@ pub(crate) async fn prepare(
     Ok(Step::Create(Request::post(format!("/{noun}/create"), json!(new))))
 }
 
-async fn is_valid(client: &Client, request: &Request) -> Outcome<bool> {
-    match dry_run(client, 0, [request]).await?.pop().transpose() {
+/// A new version of a secret or config.
+pub struct Rotation {
+    pub version: Version,
+    /// The services that use an earlier version, each with the request that switches it to this one.
+    pub updates: Vec<(Service, Request)>,
+}
+
+/// Creates a version of `base` with `data`, unless the current version has that data. The caller
+/// sends the updates.
+pub async fn rotate(api: &dyn Transport, noun: &str, base: &str, data: &[u8]) -> Result<Rotation> {
+    let before = existing(api, noun, base).await?;
+    let ContentSpec { labels, templating, .. } = before[0].spec.clone().unwrap_or_default();
+    let body = ContentSpec { labels, templating, ..ContentSpec::default() };
+    let version = prepare(api, noun, base, data, body, Origin::Update).await?.perform(api).await?;
+    let mut updates = Vec::new();
+    for service in get_list::<WithJson<Service>>(api, "/services").await? {
+        let mut spec = service.spec_json().clone();
+        if replace(&mut spec, noun, base, &before, &version) {
+            let (id, index) = (encode(service.id()), service.version_index());
+            let path = format!("/services/{id}/update?version={index}&resolveImage=changed");
+            updates.push((Service::clone(&service), Request::post(path, spec)));
+        }
+    }
+    Ok(Rotation { version, updates })
+}
+
+async fn is_valid(api: &dyn Transport, request: &Request) -> Result<bool> {
+    match dry_run(api, 0, std::slice::from_ref(request)).await?.pop().transpose() {
         Ok(response) => Ok(response.is_some()),
-        Err(ClientError::Rejected { status: 400, .. }) => Ok(false),
-        Err(error) => Err(error.into()),
+        Err(Error::Rejected { status: 400, .. }) => Ok(false),
+        Err(error) => Err(error),
     }
 }
 
 /// Removes the versions of `base` that no service uses or would roll back to. Keeps the newest
 /// version. Also keeps the one from a stack file, so that the node can detect that the file is
 /// unchanged.
-pub(crate) async fn prune(client: &Client, noun: &str, base: &str, services: &[Service]) -> Outcome {
-    let mut versions = all(client, noun, base).await?;
+pub async fn prune(api: &dyn Transport, noun: &str, base: &str, services: &[Service]) -> Result {
+    let mut versions = all(api, noun, base).await?;
     versions.retain(|it| is_version(it, base));
     let deployed = versions.iter().find(|it| origin(it) != Some(Origin::Update.label()));
     let deployed = deployed.filter(|it| it.labels().contains_key(STACK_LABEL));
@@ -228,11 +251,13 @@ pub(crate) async fn prune(client: &Client, noun: &str, base: &str, services: &[S
         let specs = services.iter().flat_map(|service| [&service.spec, &service.previous_spec]);
         specs.flatten().any(|spec| spec.uses_content(id))
     };
-    for version in versions.iter().skip(1).filter(|it| !used(it.id()) && Some(*it) != deployed) {
-        match client.delete(&format!("/{noun}/{}", encode(version.id()))).await {
+    let unused: Vec<_> =
+        versions.iter().skip(1).filter(|it| !used(it.id()) && Some(*it) != deployed).collect();
+    for version in unused {
+        match Request::delete(format!("/{noun}/{}", encode(version.id()))).send(api).await {
             // Ignore rejections: the version may have just been removed or come into use.
-            Err(ClientError::Rejected { .. }) | Ok(()) => {}
-            Err(error) => return Err(error.into()),
+            Err(Error::Rejected { .. }) | Ok(_) => {}
+            Err(error) => return Err(error),
         }
     }
     Ok(())
@@ -240,19 +265,13 @@ pub(crate) async fn prune(client: &Client, noun: &str, base: &str, services: &[S
 
 /// Builds a service's reference to a version. The reference keeps the name `base`, because the
 /// Docker CLI removes references by name.
-pub(crate) fn grant(noun: &str, base: &str, version: &Version, file: &Value) -> Value {
+pub fn grant(noun: &str, base: &str, version: &Version, file: &Value) -> Value {
     let names = names(noun);
     json!({(names.id): version.id, (names.name): base, "File": file})
 }
 
 /// Points all references to the versions in `before` at `version`. Returns whether `spec` changed.
-pub(crate) fn replace(
-    spec: &mut Value,
-    noun: &str,
-    base: &str,
-    before: &[Content],
-    version: &Version,
-) -> bool {
+fn replace(spec: &mut Value, noun: &str, base: &str, before: &[Content], version: &Version) -> bool {
     let Names { list, id, name } = names(noun);
     let grants = spec.pointer_mut(&format!("/{list}")).and_then(Value::as_array_mut);
     let mut has_changed = false;

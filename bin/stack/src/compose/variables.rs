@@ -17,6 +17,8 @@ pub(crate) struct Variables {
     environment: BTreeMap<String, String>,
     /// Variables from `.env` and `--env-file`.
     values: BTreeMap<String, String>,
+    /// Whether a variable without a default is an error, because nothing can set it.
+    is_closed: bool,
     pub(crate) unset: BTreeSet<String>,
     /// Warnings about expressions that the Docker CLI and a shell would read differently.
     pub(crate) warnings: BTreeSet<String>,
@@ -25,6 +27,11 @@ pub(crate) struct Variables {
 impl Variables {
     pub(crate) fn new(environment: BTreeMap<String, String>) -> Self {
         Self { environment, ..Self::default() }
+    }
+
+    /// Returns the variables of a file that has no environment.
+    pub(crate) fn none() -> Self {
+        Self { is_closed: true, ..Self::default() }
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
@@ -96,7 +103,7 @@ impl Variables {
                     ));
                 }
                 has_unset |= self.get(name).is_none();
-                out.push_str(&self.or_empty(name));
+                out.push_str(&self.or_empty(name)?);
                 rest = after;
             }
             if out.len() > BYTES_MAX {
@@ -114,12 +121,18 @@ impl Variables {
         Ok(out)
     }
 
-    fn or_empty(&mut self, name: &str) -> String {
+    fn or_empty(&mut self, name: &str) -> Result<String, String> {
         if let Some(value) = self.get(name) {
-            return value.to_owned();
+            return Ok(value.to_owned());
+        }
+        if self.is_closed {
+            return Err(format!(
+                "the variable {name} has no value here: write the value itself, ${{{name}:-DEFAULT}}, or $$ \
+                 for a dollar sign"
+            ));
         }
         self.unset.insert(name.to_owned());
-        String::new()
+        Ok(String::new())
     }
 
     fn braced(&mut self, inner: &str, depth: usize) -> Result<String, String> {
@@ -135,7 +148,7 @@ impl Variables {
         let operator = rest.chars().next();
         let word = rest.get(1..).unwrap_or_default();
         match (operator, value) {
-            (None, _) if empty_is_unset => Ok(self.or_empty(name)),
+            (None, _) if empty_is_unset => self.or_empty(name),
             (Some('-'), Some(value)) | (Some('?'), Some(value)) => Ok(value.to_owned()),
             (Some('-'), None) => self.expand_nested(word, depth + 1, true),
             (Some('+'), Some(_)) => self.expand_nested(word, depth + 1, false),

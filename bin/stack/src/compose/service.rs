@@ -10,14 +10,13 @@ use shoal_core::labels::{LABEL_PREFIX, SHM_SIZE};
 
 use super::error::{Location, Result};
 use super::fields::{At, Fields};
-use super::load::read_text;
 use super::project::{Condition, Context, EXTENSION, Grant, Kind, STACK_LABEL, Service, unreadable};
 use super::tree::Data;
 use super::variables::{EnvEntries, read_raw_file};
 use super::{deploy, mounts};
+use crate::json::{edit_list, edit_map, object, put};
 use crate::parse;
-use crate::spec::json::{edit_list, edit_map, object, put};
-use crate::spec::placement;
+use crate::placement;
 
 const CONTAINER: &str = "TaskTemplate/ContainerSpec";
 pub(super) const CONTAINER_LABELS: &str = "TaskTemplate/ContainerSpec/Labels";
@@ -151,6 +150,7 @@ pub(super) fn service(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Resu
         needs,
         specifies_replicas: scale.is_some() || deployed == Some(true),
         host_access,
+        registry_auth: None,
         source: at.node.clone(),
     })
 }
@@ -351,7 +351,7 @@ fn env_file(context: &mut Context<'_>, at: &At<'_>) -> Result<EnvEntries> {
         fields.finish()?;
         (path, is_required, is_raw)
     };
-    let text = match read_text(Path::new(path), context.budget) {
+    let text = match context.host.read_text(Path::new(path), context.budget) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && !is_required => {
             return Ok(EnvEntries::new());
         }
@@ -377,8 +377,10 @@ fn env_file(context: &mut Context<'_>, at: &At<'_>) -> Result<EnvEntries> {
 fn labels(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>) -> Result<()> {
     for file in fields.take("label_file").map(|at| at.items()).transpose()?.unwrap_or_default() {
         let path = file.text()?;
-        let text =
-            read_text(Path::new(path), context.budget).map_err(|error| unreadable(&file, path, &error))?;
+        let text = context
+            .host
+            .read_text(Path::new(path), context.budget)
+            .map_err(|error| unreadable(&file, path, &error))?;
         let lines = read_raw_file(&text, context.budget);
         let lines = lines.map_err(|(line, problem)| file.error(format!("{path}:{line}: {problem}")))?;
         let pairs =
@@ -511,6 +513,10 @@ fn host_access(
 }
 
 impl Service {
+    pub fn image(&self) -> &str {
+        crate::json::text(&self.spec, "/TaskTemplate/ContainerSpec/Image")
+    }
+
     /// Removes host access, such as `privileged`, that is not in `allowed`. Returns a warning for
     /// each host access key of the service.
     pub(crate) fn restrict_host_access(&mut self, allowed: &[&str]) -> Vec<String> {
@@ -538,8 +544,10 @@ fn security(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>
             ("no-new-privileges", "true" | "false") => set("NoNewPrivileges", (value == "true").into()),
             ("seccomp", "unconfined") => set("Seccomp/Mode", "unconfined".into()),
             ("seccomp", path) => {
-                let profile =
-                    read_text(Path::new(path), context.budget).map_err(|error| unreadable(&at, path, &error));
+                let profile = context
+                    .host
+                    .read_text(Path::new(path), context.budget)
+                    .map_err(|error| unreadable(&at, path, &error));
                 let Some(profile) = context.tolerate(profile) else { continue };
                 set("Seccomp/Mode", "custom".into());
                 set("Seccomp/Profile", STANDARD.encode(profile).into());

@@ -8,8 +8,7 @@ use super::canonical::is_path;
 use super::error::Result;
 use super::fields::At;
 use super::project::Context;
-use crate::spec::json::put;
-use crate::spec::values;
+use crate::json::put;
 
 /// Approximate memory use of one port in a spec, in bytes.
 const PORT_BYTES: usize = 1 << 10;
@@ -251,7 +250,7 @@ pub(super) fn port(context: &mut Context<'_>, at: &At<'_>) -> Result<Vec<Value>>
         let mut fields = common.clone();
         fields.push(format!("target={target}"));
         fields.extend((published != 0).then(|| format!("published={published}")));
-        values::port(&fields.join(",")).map_err(|problem| at.error(problem))
+        crate::ports::port(&fields.join(",")).map_err(|problem| at.error(problem))
     };
     targets.cycle().zip(published.cycle()).take(count).map(port).collect()
 }

@@ -5,8 +5,8 @@ use shoal_core::labels::GPUS;
 
 use super::error::Result;
 use super::fields::{At, Fields};
+use crate::json::{edit_list, edit_map, object, put};
 use crate::parse;
-use crate::spec::json::{edit_list, edit_map, object, put};
 
 /// Applies `deploy` to a service specification. Returns whether it sets `replicas`.
 pub(super) fn deploy(spec: &mut Value, at: &At<'_>, warnings: &mut Vec<String>) -> Result<bool> {

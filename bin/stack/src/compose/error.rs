@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 /// A file and line number.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct SourcePosition {
-    pub(crate) file: Arc<str>,
+pub struct SourcePosition {
+    pub file: Arc<str>,
     /// Line number starting at 1, or 0 for the whole file.
-    pub(crate) line: usize,
+    pub line: usize,
 }
 
 impl fmt::Display for SourcePosition {
@@ -22,13 +22,13 @@ impl fmt::Display for SourcePosition {
 
 /// A key in a file, for errors that are found after the file was read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Location {
-    pub(crate) location: SourcePosition,
-    pub(crate) path: String,
+pub struct Location {
+    pub location: SourcePosition,
+    pub path: String,
 }
 
 impl Location {
-    pub(crate) fn error(&self, problem: impl ToString) -> ComposeError {
+    pub fn error(&self, problem: impl ToString) -> ComposeError {
         ComposeError {
             location: self.location.clone(),
             path: self.path.clone(),
@@ -39,12 +39,12 @@ impl Location {
 
 /// An error in a Compose file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ComposeError {
-    pub(crate) location: SourcePosition,
+pub struct ComposeError {
+    pub location: SourcePosition,
     /// Path of the key, such as `services.web.image`. Empty if the error is not about a key.
-    pub(crate) path: String,
+    pub path: String,
     /// Description of the problem and the expected value.
-    pub(crate) problem: String,
+    pub problem: String,
 }
 
 impl fmt::Display for ComposeError {

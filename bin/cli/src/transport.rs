@@ -1,0 +1,42 @@
+//! Connects `shoal-stack` to the client and the terminal.
+
+use async_trait::async_trait;
+use hyper::Method;
+use serde_json::Value;
+use shoal_stack::Error;
+use shoal_stack::api::{Request, Transport};
+
+use crate::client::{Client, ClientError};
+use crate::error::CliError;
+
+#[async_trait]
+impl Transport for Client {
+    async fn request(&self, request: &Request) -> Result<Value, Error> {
+        let Request { method, path, registry_auth, body } = request;
+        let headers: Vec<_> = registry_auth.iter().map(|auth| ("x-registry-auth", auth.clone())).collect();
+        let response = match *method {
+            Method::GET => self.get(path).await,
+            Method::DELETE => self.delete(path).await.map(|()| Value::Null),
+            _ => self.post_with(path, &headers, body).await,
+        };
+        response.map_err(|error| match error {
+            ClientError::Rejected { status, message } => Error::Rejected { status, message },
+            other => Error::Transport(other.into()),
+        })
+    }
+
+    fn warn(&self, warning: String) {
+        print_status!("warning: {warning}");
+    }
+}
+
+impl From<Error> for CliError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Rejected { status, message } => ClientError::Rejected { status, message }.into(),
+            Error::Transport(cause) => cause.downcast().map_or_else(Self::failed, |it| Self::Client(*it)),
+            Error::File { is_invalid: true, .. } => Self::Usage(error.to_string()),
+            Error::File { .. } | Error::Failed(_) => Self::failed(error),
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Requests to a node's API, and their dry runs.
+
+use std::ops::Deref;
+
+use async_trait::async_trait;
+use hyper::{Method, StatusCode};
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::{Value, json};
+use shoal_api_types::v1::{CallResponse, PlanRequest, PlanResponse, PlannedCall};
+
+use crate::{Error, Result};
+
+/// Path of the endpoint for dry runs.
+pub const PLAN_PATH: &str = "/shoal/v1/plan";
+
+/// Connects this package to a cluster and to the user.
+#[async_trait]
+pub trait Transport: Sync {
+    /// Sends a request and returns the JSON of the response, which is null for an empty body. An
+    /// error status is an [`Error::Rejected`].
+    async fn request(&self, request: &Request) -> Result<Value>;
+
+    /// Reports a problem that does not stop the operation.
+    fn warn(&self, warning: String);
+}
+
+/// An API request. A write request can be checked with [`dry_run`] before it is sent.
+#[derive(Clone)]
+pub struct Request {
+    pub method: Method,
+    pub path: String,
+    /// The value of the `X-Registry-Auth` header.
+    pub registry_auth: Option<String>,
+    /// Null for a request without a body.
+    pub body: Value,
+}
+
+impl Request {
+    pub fn post(path: impl Into<String>, body: Value) -> Self {
+        Self { method: Method::POST, path: path.into(), registry_auth: None, body }
+    }
+
+    pub fn get(path: impl Into<String>) -> Self {
+        Self { method: Method::GET, ..Self::post(path, Value::Null) }
+    }
+
+    pub fn delete(path: impl Into<String>) -> Self {
+        Self { method: Method::DELETE, ..Self::post(path, Value::Null) }
+    }
+
+    pub async fn send(&self, api: &dyn Transport) -> Result<Value> {
+        api.request(self).await
+    }
+
+    /// Converts the request into a call of a dry run.
+    pub fn planned(&self) -> PlannedCall {
+        PlannedCall {
+            method: Some(self.method.to_string()),
+            path: Some(self.path.clone()),
+            registry_auth: self.registry_auth.clone(),
+            body: Some(self.body.clone()),
+        }
+    }
+}
+
+/// Fetches an object.
+pub async fn get<T: DeserializeOwned>(api: &dyn Transport, path: &str) -> Result<T> {
+    decode(&Request::get(path).send(api).await?)
+}
+
+/// Fetches a list. Docker may encode an empty list as `null`.
+pub async fn get_list<T: DeserializeOwned>(api: &dyn Transport, path: &str) -> Result<Vec<T>> {
+    Ok(get::<Option<Vec<T>>>(api, path).await?.unwrap_or_default())
+}
+
+/// Decodes a response body or a specification.
+pub fn decode<T: DeserializeOwned>(json: &Value) -> Result<T> {
+    T::deserialize(json).map_err(|error| Error::Failed(format!("failed to decode an API object: {error}")))
+}
+
+/// Returns the response that each request would get if they were sent in order, without changing
+/// anything. With the same `seed`, the same requests create objects with the same IDs.
+pub async fn dry_run(api: &dyn Transport, seed: u64, requests: &[Request]) -> Result<Vec<Result<Value>>> {
+    let plan = post_plan(api, "validate=true", seed, requests).await?;
+    Ok(plan.responses.into_iter().map(outcome).collect())
+}
+
+/// Predicts the effects of the requests, and returns a plan that applies them atomically. Fails if
+/// one of them would be rejected.
+pub(crate) async fn forecast(api: &dyn Transport, seed: u64, requests: &[Request]) -> Result<PlanResponse> {
+    let plan = post_plan(api, "forecast=true", seed, requests).await?;
+    for response in &plan.responses {
+        outcome(response.clone())?;
+    }
+    Ok(plan)
+}
+
+async fn post_plan(
+    api: &dyn Transport,
+    query: &str,
+    seed: u64,
+    requests: &[Request],
+) -> Result<PlanResponse> {
+    let calls = requests.iter().map(Request::planned).collect();
+    let body = json!(PlanRequest { seed: Some(seed), calls: Some(calls), ..PlanRequest::default() });
+    decode(&Request::post(format!("{PLAN_PATH}?{query}"), body).send(api).await?)
+}
+
+fn outcome(CallResponse { status, body }: CallResponse) -> Result<Value> {
+    if StatusCode::from_u16(status).is_ok_and(|status| status.is_success()) {
+        return Ok(body);
+    }
+    let message = body["message"].as_str().map(|message| plain(message).to_owned());
+    Err(Error::Rejected { status, message: message.unwrap_or_else(|| format!("the node returned {status}")) })
+}
+
+/// Returns the warnings in the response to a write request. Omits the time of a scheduled job's first
+/// run, which is only there for the Docker CLI.
+pub fn warnings(response: &Value) -> impl Iterator<Item = String> + use<> {
+    let all = decode::<shoal_api_types::ServiceUpdated>(response).unwrap_or_default().warnings;
+    all.into_iter().flatten().filter(|warning| !warning.starts_with("the first run is due"))
+}
+
+/// Strips the gRPC prefix that the API adds to error messages for Docker clients.
+pub fn plain(message: &str) -> &str {
+    message
+        .strip_prefix("rpc error: code = ")
+        .and_then(|rest| Some(rest.split_once(" desc = ")?.1))
+        .unwrap_or(message)
+}
+
+/// Percent-encodes a path segment or query value.
+pub fn encode(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        match byte {
+            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => out.push(byte as char),
+            _ => out.push_str(&format!("%{byte:02X}")),
+        }
+    }
+    out
+}
+
+/// Builds Docker's `filters=` query parameter from filter names and their values.
+pub fn filters(pairs: &[(&str, &[&str])]) -> String {
+    let map: serde_json::Map<String, Value> =
+        pairs.iter().map(|(k, v)| ((*k).to_owned(), Value::from(v.to_vec()))).collect();
+    format!("filters={}", encode(&Value::Object(map).to_string()))
+}
+
+/// An API object together with the JSON that it was decoded from.
+///
+/// The JSON includes fields that this version does not know. JSON output and updates use
+/// it, so that those fields are preserved.
+#[derive(Debug, Clone)]
+pub struct WithJson<T> {
+    object: T,
+    json: Value,
+}
+
+impl<T> WithJson<T> {
+    /// Returns the JSON of the object's specification.
+    pub fn spec_json(&self) -> &Value {
+        &self.json["Spec"]
+    }
+}
+
+impl<T> Deref for WithJson<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.object
+    }
+}
+
+impl<'de, T: DeserializeOwned> Deserialize<'de> for WithJson<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let json = Value::deserialize(deserializer)?;
+        Ok(Self { object: T::deserialize(&json).map_err(D::Error::custom)?, json })
+    }
+}
+
+impl<T> Serialize for WithJson<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.json.serialize(serializer)
+    }
+}
+
+/// Discards the JSON of the objects.
+pub fn without_json<T>(objects: Vec<WithJson<T>>) -> Vec<T> {
+    objects.into_iter().map(|it| it.object).collect()
+}

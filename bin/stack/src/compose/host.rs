@@ -1,0 +1,87 @@
+//! The loader's only access to the machine that it runs on. A test keeps it that way, because the
+//! dashboard loads untrusted files in the daemon.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Component, Path, PathBuf};
+
+use super::budget::Budget;
+
+const TEXT_BYTES_MAX: u64 = 4 << 20;
+/// Maximum number of bytes to read for a secret or config. It exceeds the cluster's limit, so that
+/// the cluster rejects oversized content.
+const DATA_BYTES_MAX: u64 = 1 << 20;
+/// Minimum number of bytes charged to the memory budget per file, which limits the number of reads.
+const FILE_BYTES_MIN: usize = 4 << 10;
+
+/// What a stack file may use of the machine that loads it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Host {
+    /// Its files and home directory. For users who load a file on their own machine.
+    Local,
+    /// Nothing.
+    Denied,
+}
+
+impl Host {
+    /// Reads at most `limit` bytes of a file, or of stdin for `-`.
+    fn read(self, path: &Path, limit: u64) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        match self {
+            Self::Denied => return Err(io::Error::other("this stack file may not read other files")),
+            Self::Local if path == Path::new("-") => {
+                io::stdin().lock().take(limit).read_to_end(&mut bytes)?
+            }
+            Self::Local => std::fs::File::open(path)?.take(limit).read_to_end(&mut bytes)?,
+        };
+        Ok(bytes)
+    }
+
+    /// Reads the data of a secret or config.
+    pub fn read_data(self, path: &Path) -> io::Result<Vec<u8>> {
+        self.read(path, DATA_BYTES_MAX)
+    }
+
+    /// Reads a text file. Fails if it exceeds `TEXT_BYTES_MAX` or the budget.
+    pub(super) fn read_text(self, path: &Path, budget: &mut Budget) -> io::Result<String> {
+        let bytes = self.read(path, TEXT_BYTES_MAX + 1)?;
+        if bytes.len() as u64 > TEXT_BYTES_MAX {
+            return Err(io::Error::other(format!("file is larger than {} MiB", TEXT_BYTES_MAX >> 20)));
+        }
+        budget.spend(bytes.len().max(FILE_BYTES_MIN)).map_err(io::Error::other)?;
+        io::read_to_string(&bytes[..])
+    }
+
+    /// Resolves a relative path against `dir`, and `~` against the home directory. As in the Docker
+    /// CLI, only relative paths are cleaned of `.`, `..` and trailing slashes.
+    pub(super) fn absolute(self, path: &str, dir: &Path) -> String {
+        if self == Self::Denied {
+            return path.to_owned();
+        }
+        let home = path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/'));
+        let whole = match (home, std::env::var("HOME")) {
+            (Some(rest), Ok(home)) => return format!("{home}{rest}"),
+            _ if path.starts_with('/') => return path.to_owned(),
+            _ => dir.join(path),
+        };
+        let mut plain = PathBuf::new();
+        for part in whole.components() {
+            match part {
+                Component::CurDir => {}
+                Component::ParentDir => drop(plain.pop()),
+                other => plain.push(other),
+            }
+        }
+        plain.to_string_lossy().into_owned()
+    }
+}
+
+/// Returns the current directory. Prefers `$PWD`, like the Docker CLI, so that relative bind
+/// sources keep their symbolic links.
+pub(super) fn working_directory(environment: &BTreeMap<String, String>) -> PathBuf {
+    let inode = |path: &Path| path.metadata().ok().map(|it| (it.dev(), it.ino()));
+    let logical = environment.get("PWD").map(PathBuf::from);
+    let logical = logical.filter(|path| path.is_absolute() && inode(path) == inode(Path::new(".")));
+    logical.or_else(|| std::env::current_dir().ok()).unwrap_or_else(|| PathBuf::from("/"))
+}

@@ -1,0 +1,28 @@
+//! Loads stack files and turns them into API requests. The CLI and the dashboard share this package.
+//!
+//! [`compose`] converts a file into a project, and [`changes`] compares the project with the cluster.
+//! Requests go through an [`api::Transport`], which the caller implements. Nothing here prints.
+//!
+//! # Example
+//!
+//! ```
+//! use shoal_stack::compose::{load_untrusted, project};
+//!
+//! let mut loaded = load_untrusted("services: {web: {image: nginx}}")?;
+//! let project = project(&mut loaded, "shop", &Default::default())?;
+//! assert_eq!(project.services[0].name, "shop_web");
+//! # Ok::<(), shoal_stack::compose::ComposeError>(())
+//! ```
+
+pub mod api;
+pub mod changes;
+pub mod compose;
+mod error;
+pub mod json;
+pub mod objects;
+pub mod parse;
+pub mod placement;
+pub mod ports;
+pub mod versions;
+
+pub use error::{Error, Result};
