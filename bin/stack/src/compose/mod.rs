@@ -8,6 +8,7 @@ mod budget;
 mod canonical;
 mod deploy;
 mod error;
+mod export;
 mod fields;
 mod host;
 mod load;
@@ -62,6 +63,7 @@ pub fn fuzz(directory: &std::path::Path, text: &str) {
 }
 
 pub use error::{ComposeError, Location, SourcePosition};
+pub use export::{Export, export};
 pub use host::Host;
 pub use load::{LoadedProject, Sources, load, load_untrusted};
 pub(crate) use project::blocked_by_cycles;

@@ -21,7 +21,7 @@ use crate::placement;
 const CONTAINER: &str = "TaskTemplate/ContainerSpec";
 pub(super) const CONTAINER_LABELS: &str = "TaskTemplate/ContainerSpec/Labels";
 /// Label that holds the image reference as written in the file. Docker's tools read it.
-const IMAGE_LABEL: &str = "com.docker.stack.image";
+pub(super) const IMAGE_LABEL: &str = "com.docker.stack.image";
 const ENGINE_SOCKET: &str = "/var/run/docker.sock";
 /// Compose keys that have no effect in a cluster. They are ignored with a warning.
 const IGNORED_KEYS: [&str; 25] = [
