@@ -138,7 +138,9 @@ fn comparable(spec: &Value, networks: &[Network]) -> Value {
         }
         attachments.sort_by_cached_key(|it| text(it, "/Target").to_owned());
     });
-    edit_list(&mut spec, "TaskTemplate/ContainerSpec/Env", |all| all.sort_by(|a, b| a.as_str().cmp(&b.as_str())));
+    edit_list(&mut spec, "TaskTemplate/ContainerSpec/Env", |all| {
+        all.sort_by(|a, b| a.as_str().cmp(&b.as_str()))
+    });
     spec
 }
 
@@ -229,8 +231,18 @@ impl File<'_> {
     fn network(&mut self, name: &str) -> String {
         let is_own = |it: &&Network| it.labels().get(STACK_LABEL).is_some_and(|stack| stack == self.stack);
         let definition = self.networks.iter().filter(is_own).find(|it| it.name() == name).map(|it| {
-            let flags = [("attachable", it.is_attachable()), ("internal", it.is_internal()), ("enable_ipv6", it.has_ipv6())];
-            Value::Object(flags.into_iter().filter(|(_, is_set)| *is_set).map(|(key, _)| (key.into(), true.into())).collect())
+            let flags = [
+                ("attachable", it.is_attachable()),
+                ("internal", it.is_internal()),
+                ("enable_ipv6", it.has_ipv6()),
+            ];
+            Value::Object(
+                flags
+                    .into_iter()
+                    .filter(|(_, is_set)| *is_set)
+                    .map(|(key, _)| (key.into(), true.into()))
+                    .collect(),
+            )
         });
         self.declare("networks", name, definition)
     }
@@ -313,7 +325,11 @@ fn node(value: &Value) -> Node {
         Value::Bool(_) | Value::Number(_) => Data::Text { text: value.to_string(), is_plain: true },
         Value::Array(list) => Data::List(list.iter().map(node).collect()),
         Value::Object(fields) => {
-            let entry = |(key, value): (&String, _)| Entry { key: key.clone(), location: location.clone(), value: node(value) };
+            let entry = |(key, value): (&String, _)| Entry {
+                key: key.clone(),
+                location: location.clone(),
+                value: node(value),
+            };
             let mut entries: Vec<Entry> = fields.iter().map(entry).collect();
             entries.sort_by_key(|entry| !["services", "image", "source"].contains(&entry.key.as_str()));
             Data::Map(entries)
