@@ -35,13 +35,16 @@ pub struct Control {
     pub name: String,
 }
 
-/// A browser with one page. Dropping it ends all its processes.
+/// A browser window with one page.
+pub struct Window(Option<String>);
+
+/// A browser. Dropping it ends all its processes.
 pub struct Browser {
     program: Child,
     /// Pipe for commands. Set to `None` to make the browser exit.
     commands: Option<ChildStdin>,
     responses: Receiver<Value>,
-    /// DevTools session ID of the page, once attached.
+    /// DevTools session ID of the selected page, once attached.
     session: Option<String>,
     asked: u64,
     console_errors: Vec<String>,
@@ -84,8 +87,11 @@ impl Browser {
         Ok(browser)
     }
 
-    fn open(&mut self) -> Result<()> {
-        let target = self.call("Target.createTarget", json!({"url": "about:blank"}))?["targetId"].take();
+    /// Opens a new window and selects it. Earlier windows stay open and visible.
+    pub fn open(&mut self) -> Result<()> {
+        self.session = None;
+        let window = json!({"url": "about:blank", "newWindow": true});
+        let target = self.call("Target.createTarget", window)?["targetId"].take();
         let attached = self.call("Target.attachToTarget", json!({"targetId": target, "flatten": true}))?;
         self.session = attached["sessionId"].as_str().map(str::to_owned);
         for part in ["Page", "Runtime", "Log", "Accessibility"] {
@@ -95,6 +101,16 @@ impl Browser {
         // Emulate a focused window, because otherwise no element can receive keyboard focus.
         self.call("Emulation.setFocusEmulationEnabled", json!({"enabled": true}))?;
         self.size(1200, 900)
+    }
+
+    /// Returns the selected window, for [`Self::select`].
+    pub fn window(&self) -> Window {
+        Window(self.session.clone())
+    }
+
+    /// Directs later commands to `window`.
+    pub fn select(&mut self, window: &Window) {
+        self.session.clone_from(&window.0);
     }
 
     /// Sends a DevTools command and returns its result.
@@ -230,10 +246,11 @@ impl Browser {
         self.release(&position)
     }
 
-    /// Clicks the link, button or summary with this text.
+    /// Clicks the first visible link, button or summary with this text.
     pub fn click_on(&mut self, text: &str) -> Result<()> {
         self.click(&format!(
-            "[...document.querySelectorAll('a, button, summary')].find((one) => one.innerText.trim() === {text:?})"
+            "[...document.querySelectorAll('a, button, summary')].find((one) => \
+             one.checkVisibility() && one.innerText.trim() === {text:?})"
         ))
     }
 
@@ -244,10 +261,19 @@ impl Browser {
         self.await_next()
     }
 
+    /// Clicks the button with this text, confirms its dialog and waits for the next page to load.
+    pub fn confirm(&mut self, text: &str) -> Result<()> {
+        self.script("window.left = true")?;
+        self.click_on(text)?;
+        self.click("document.querySelector('.dialog:popover-open button.primary')")?;
+        self.await_next()
+    }
+
     /// Replaces the content of the input with this label.
     pub fn fill(&mut self, label: &str, text: &str) -> Result<()> {
         let input = format!(
-            "[...document.querySelectorAll('input')].find((one) => one.labels?.[0]?.innerText.trim() === {label:?})"
+            "[...document.querySelectorAll('input')].find((one) => \
+             (one.labels?.[0]?.innerText.trim() ?? one.ariaLabel) === {label:?})"
         );
         self.click(&input)?;
         self.script(&format!("{input}.select()"))?;

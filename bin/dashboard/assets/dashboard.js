@@ -2,6 +2,8 @@
 const $ = (id) => document.getElementById(id);
 const reducedMotion = matchMedia("(prefers-reduced-motion: reduce)");
 
+const create = (name, properties) => Object.assign(document.createElement(name), properties);
+
 function element(html) {
   const template = document.createElement("template");
   template.innerHTML = html;
@@ -24,19 +26,32 @@ function animateMoves(before) {
   }
 }
 
-// Updates `old` in place to match `now`. Keeping unchanged nodes preserves focus and clicks in
-// progress.
+// Updates `old` in place to match `now`. Keeping unchanged nodes preserves focus, typed text, open
+// dialogs and clicks in progress.
 function morph(old, now) {
-  if (old.isEqualNode(now)) return;
-  const [children, expected] = [[...old.childNodes], [...now.childNodes]];
-  if (old.nodeName !== now.nodeName || children.length !== expected.length) return old.replaceWith(now);
+  if (old.isEqualNode(now) || old.hasAttribute?.("data-static")) return;
   if (!old.attributes) {
     old.data = now.data;
     return;
   }
-  for (const { name } of [...old.attributes]) if (!now.hasAttribute(name)) old.removeAttribute(name);
-  for (const { name, value } of now.attributes) old.setAttribute(name, value);
-  children.forEach((child, at) => morph(child, expected[at]));
+  for (const { name } of [...old.attributes]) if (name !== "open" && !now.hasAttribute(name)) old.removeAttribute(name);
+  for (const { name, value } of now.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+  const key = (node) => `${node.nodeName} ${node.getAttribute?.("id")}`;
+  const unused = Map.groupBy(old.childNodes, key);
+  setChildren(old, [...now.childNodes].map((expected) => {
+    const existing = unused.get(key(expected))?.shift();
+    if (existing) morph(existing, expected);
+    return existing ?? expected;
+  }));
+}
+
+// Like `replaceChildren`, but leaves nodes that are already in position untouched.
+function setChildren(parent, children) {
+  const kept = new Set(children);
+  for (const child of [...parent.childNodes]) if (!kept.has(child)) child.remove();
+  children.forEach((child, at) => {
+    if (parent.childNodes[at] !== child) parent.insertBefore(child, parent.childNodes[at] ?? null);
+  });
 }
 
 function patch({ parts, lists }) {
@@ -44,18 +59,12 @@ function patch({ parts, lists }) {
   const added = new Map();
   for (const [id, html] of Object.entries(parts)) {
     const [old, now] = [$(id), element(html)];
-    if (old) morph(old, now);
+    if (old?.nodeName === now.nodeName) morph(old, now);
+    else if (old) old.replaceWith(now);
     else added.set(id, now);
   }
   for (const [id, order] of Object.entries(lists)) {
-    const list = $(id);
-    if (!list) continue;
-    const expected = new Set(order);
-    for (const child of [...list.children]) if (!expected.has(child.id)) child.remove();
-    order.forEach((part, at) => {
-      const child = added.get(part) ?? $(part);
-      if (child && list.children[at] !== child) list.insertBefore(child, list.children[at] ?? null);
-    });
+    if ($(id)) setChildren($(id), order.map((part) => $(part) ?? added.get(part)).filter(Boolean));
   }
   renderTimes();
   animateMoves(before);
@@ -65,55 +74,201 @@ function patch({ parts, lists }) {
 function renderTimes() {
   for (const time of document.querySelectorAll("time")) {
     const at = new Date(time.dateTime);
-    const seconds = Math.max(0, Math.round((Date.now() - at) / 1000));
-    const [size, unit] = seconds < 60 ? [1, "s"] : seconds < 3600 ? [60, "min"] : seconds < 172800 ? [3600, "h"] : [86400, "days"];
-    time.textContent = `${Math.floor(seconds / size)} ${unit} ago`;
-    time.title = at.toLocaleString();
+    const elapsed = Math.round((Date.now() - at) / 1000);
+    const seconds = Math.abs(elapsed);
+    const [size, unit] = seconds < 120 ? [1, "s"] : seconds < 7200 ? [60, "min"] : seconds < 172800 ? [3600, "h"] : [86400, "days"];
+    const amount = `${Math.floor(seconds / size)} ${unit}`;
+    const text = seconds < 2 ? "now" : elapsed < 0 ? `in ${amount}` : `${amount} ago`;
+    if (time.textContent !== text) Object.assign(time, { textContent: text, title: at.toLocaleString() });
   }
 }
 
-// Refreshes the charts. New metrics arrive every 15 seconds.
-async function refreshCharts() {
-  if (document.hidden) return;
-  for (const container of document.querySelectorAll("[data-charts]")) {
-    const response = await fetch(container.dataset.charts).catch(() => undefined);
-    if (!response?.ok) continue;
-    const now = element(await response.text());
-    if (container.firstElementChild) morph(container.firstElementChild, now);
-    else container.append(now);
-  }
-}
-refreshCharts();
-setInterval(refreshCharts, 15000);
+// Event streams. `subscribe` calls the handler with each event's name, and "end" when the stream is
+// lost. It returns a function that closes the stream.
+let worker = globalThis.SharedWorker && new SharedWorker(`/ui/streams.js${new URL(import.meta.url).search}`);
+const subscriptions = new Map();
+let nextId = 0;
 
-document.addEventListener("click", ({ target }) => {
-  const container = target.dataset?.hours && target.closest("[data-charts]");
-  if (!container) return;
-  const url = new URL(container.dataset.charts, location);
-  url.searchParams.set("hours", target.dataset.hours);
-  container.dataset.charts = url;
-  refreshCharts();
+function dispatch({ id, name, data }) {
+  const subscription = subscriptions.get(id);
+  if (name === "end" || name === "gone") subscription?.close();
+  subscription?.handlers[name]?.(data && JSON.parse(data));
+}
+
+function subscribe(url, handlers) {
+  const id = nextId++;
+  const source = worker ? undefined : new EventSource(url);
+  for (const name of Object.keys(handlers)) source?.addEventListener(name, ({ data }) => dispatch({ id, name, data }));
+  source?.addEventListener("error", () => dispatch({ id, name: "end" }));
+  worker?.port.postMessage({ id, url });
+  const close = () => {
+    if (subscriptions.delete(id)) source ? source.close() : worker?.port.postMessage({ id });
+  };
+  subscriptions.set(id, { handlers, close });
+  return close;
+}
+
+addEventListener("pagehide", () => subscriptions.forEach(({ close }) => close()));
+if (worker) {
+  worker.port.onmessage = ({ data }) => dispatch(data);
+  worker.onerror = () => {
+    worker = undefined;
+    for (const id of [...subscriptions.keys()]) dispatch({ id, name: "end" });
+  };
+  // Streams that were opened before a logout must not continue in other tabs.
+  if (document.body.classList.contains("anonymous")) worker.port.postMessage({ isLoggedOut: true });
+}
+
+// Keeps a stream open while the tab is visible. Returns a function that reopens it.
+function follow(url, handlers) {
+  let close, timer;
+  const open = () => {
+    clearTimeout(timer);
+    close?.();
+    if (document.hidden) return;
+    close = subscribe(url(), {
+      ...handlers,
+      end() {
+        handlers.end?.();
+        timer = setTimeout(open, 2000);
+      },
+    });
+  };
+  document.addEventListener("visibilitychange", open);
+  // Connect only after the first paint.
+  requestAnimationFrame(() => (timer = setTimeout(open)));
+  return open;
+}
+
+// The live page.
+const showConnectionStatus = (text) => ($("connection").textContent = text);
+const live = new URL(document.body.dataset.live ?? "", location);
+const reopenPage = document.body.dataset.live && follow(() => live.pathname + live.search, {
+  open() {
+    showConnectionStatus("");
+    // After a reconnect, the server must send the whole page.
+    live.searchParams.delete("index");
+  },
+  patch,
+  gone: () => showConnectionStatus("This object has been removed."),
+  async end() {
+    // The login page redirects unless the session has ended.
+    const response = await fetch("/ui/login", { redirect: "manual" }).catch(() => undefined);
+    if (response?.ok) location.assign(`/ui/login?${new URLSearchParams({ next: location.pathname + location.search })}`);
+    else showConnectionStatus("Connection lost. Data may be stale. Reconnecting…");
+  },
 });
 
+// Logs. Each task's lines arrive separately, so they are inserted by their timestamps.
 const LINES_MAX = 2000;
+const logTime = new Intl.DateTimeFormat("sv", { dateStyle: "short", timeStyle: "medium" });
+let isLogStale = false;
 
 function log(lines) {
   const all = $("log");
   const isAtBottom = all.scrollTop + all.clientHeight >= all.scrollHeight - 30;
-  for (const { task, text } of lines) {
-    const [line, name] = [document.createElement("div"), document.createElement("b")];
-    name.textContent = task;
-    line.append(name, " ", text);
-    line.hidden = !matchesFilter(line);
-    all.append(line);
+  clearStaleLog();
+  for (const { time, task, id, text } of lines) {
+    const at = new Date(time);
+    const stamp = isNaN(at) ? "" : `${logTime.format(at)}${time.slice(19, 23)}`;
+    const line = create("div", { time });
+    if (id) line.append(create("span", { textContent: stamp }), " ", create("a", { textContent: task, href: `/ui/tasks/${encodeURIComponent(id)}`, tabIndex: -1 }), " ");
+    line.append(text);
+    let previous = all.lastChild;
+    while (time && previous?.time > time) previous = previous.previousSibling;
+    all.insertBefore(line, previous ? previous.nextSibling : all.firstChild);
+    if (all.childNodes.length > LINES_MAX) all.firstChild.remove();
   }
-  while (all.children.length > LINES_MAX) all.firstChild.remove();
   if (isAtBottom) all.scrollTop = all.scrollHeight;
 }
 
-const matchesFilter = (line) => line.textContent.toLowerCase().includes($("log-filter").value.toLowerCase());
-$("log-filter")?.addEventListener("input", () => {
-  for (const line of $("log").children) line.hidden = !matchesFilter(line);
+function clearStaleLog() {
+  if (isLogStale) $("log").replaceChildren();
+  isLogStale = false;
+}
+
+function logUrl() {
+  // The server sends the past lines again. They may arrive before the "open" event.
+  isLogStale = true;
+  return `${$("log").dataset.log}&${new URLSearchParams({ q: new URLSearchParams(location.search).get("q") ?? "" })}`;
+}
+const reopenLog = $("log") && follow(logUrl, { open: clearStaleLog, log });
+
+// Applies filters while the user types. The live stream delivers the filtered page.
+let filterTimer;
+document.addEventListener("input", ({ target: { form } }) => {
+  if (form?.role !== "search" || !reopenPage) return;
+  clearTimeout(filterTimer);
+  filterTimer = setTimeout(() => {
+    const url = `${location.pathname}?${new URLSearchParams(new FormData(form))}`;
+    history.replaceState(null, "", url);
+    live.search = new URLSearchParams({ of: url });
+    reopenPage();
+    reopenLog?.();
+  }, 200);
+});
+
+// Charts. New metrics arrive every 15 seconds.
+const charts = document.querySelector("[data-charts]");
+
+async function refreshCharts() {
+  if (!charts || document.hidden) return;
+  const response = await fetch(charts.dataset.charts).catch(() => undefined);
+  if (!response?.ok) return;
+  const now = element(await response.text());
+  for (const axis of now.querySelectorAll(".axis")) labelTimeAxis([...axis.children]);
+  if (charts.firstElementChild) morph(charts.firstElementChild, now);
+  else charts.append(now);
+}
+
+function labelTimeAxis(labels) {
+  const times = labels.map((label) => new Date(label.dataset.time));
+  const minutes = (times.at(-1) - times[0]) / 60000;
+  const format = minutes > 4 * 1440 ? { month: "short", day: "numeric" }
+    : minutes > 1500 ? { weekday: "short", hour: "2-digit", minute: "2-digit" }
+    : { timeStyle: minutes < 10 ? "medium" : "short" };
+  labels.forEach((label, at) => (label.textContent = times[at].toLocaleString([], { hourCycle: "h23", ...format })));
+}
+
+const pointer = create("div", { className: "pointer" });
+const readout = create("div", { className: "readout" });
+let selectedPoint = 0;
+
+// Shows the value of the point that `choose` selects, and the changes next to it.
+function showReadout(plot, choose, position) {
+  const points = JSON.parse(plot.dataset.points);
+  selectedPoint = Math.max(0, Math.min(points.length - 1, choose(points)));
+  const [x, y, time, value] = points[selectedPoint];
+  const isNear = (marker) => Math.abs(parseFloat(marker.getAttribute("x1")) - (position ?? x)) < 2;
+  const changes = [...plot.querySelectorAll(".marker")].filter(isNear).map((marker) => marker.dataset.description);
+  const unit = plot.parentElement.querySelector("small").textContent;
+  readout.textContent = [`${value} ${unit}`, logTime.format(time), ...changes].join("\n");
+  Object.assign(pointer.style, { left: `${x}%`, top: `${y}%` });
+  Object.assign(readout.style, x < 50 ? { left: `${x + 2}%`, right: "" } : { left: "", right: `${102 - x}%` });
+  plot.append(pointer, readout);
+}
+
+const hideReadout = () => [pointer, readout].forEach((one) => one.remove());
+charts?.addEventListener("pointerleave", hideReadout);
+charts?.addEventListener("focusout", hideReadout);
+charts?.addEventListener("pointermove", ({ target, clientX }) => {
+  const plot = target.closest(".plot");
+  if (!plot) return hideReadout();
+  const { left, width } = plot.getBoundingClientRect();
+  const position = ((clientX - left) / width) * 100;
+  const distance = ([x]) => Math.abs(x - position);
+  showReadout(plot, (points) => points.reduce((best, point, at) => (distance(point) < distance(points[best]) ? at : best), 0), position);
+});
+charts?.addEventListener("keydown", ({ target, key }) => {
+  const step = { ArrowLeft: -1, ArrowRight: 1 }[key];
+  if (step && target.matches(".plot")) showReadout(target, (points) => (target.contains(pointer) ? selectedPoint + step : points.length));
+});
+charts?.addEventListener("click", ({ target: { dataset: { hours } } }) => {
+  if (!hours) return;
+  const url = new URL(charts.dataset.charts, location);
+  url.searchParams.set("hours", hours);
+  charts.dataset.charts = url;
+  refreshCharts();
 });
 
 // Opens a shell. The server emulates the terminal: it sends changed rows and receives keystrokes.
@@ -126,9 +281,8 @@ function shell({ target }) {
   screen.textContent = "m".repeat(80);
   const [rows, columns] = [30, Math.max(40, Math.min(160, Math.floor((screen.clientWidth * 80) / (screen.scrollWidth || 1))))];
   screen.replaceChildren(...Array.from({ length: rows }, () => document.createElement("div")));
-  const stream = new EventSource(`${target.dataset.shell}&rows=${rows}&columns=${columns}`);
   const end = (text) => {
-    stream.close();
+    close();
     state.textContent = text;
     target.disabled = false;
     $("typing").hidden = true;
@@ -139,25 +293,22 @@ function shell({ target }) {
     // Send requests sequentially to keep keystrokes in order.
     sending = sending.then(() => fetch(`/ui/shell?id=${id}`, { method: "POST", body: text })).catch(() => undefined);
   };
-  stream.addEventListener("shell", (event) => {
-    id = JSON.parse(event.data);
-    // The first POST starts the shell.
-    type("");
-    state.textContent = "Connected. Press Ctrl+Alt+Escape to leave the terminal.";
-    keys.focus();
+  const close = subscribe(`${target.dataset.shell}&rows=${rows}&columns=${columns}`, {
+    shell(shellId) {
+      id = shellId;
+      // The first POST starts the shell.
+      type("");
+      state.textContent = "Connected. Press Ctrl+Alt+Escape to leave the terminal.";
+      keys.focus();
+    },
+    screen(changed) {
+      for (const [row, runs] of Object.entries(changed)) {
+        screen.children[row]?.replaceChildren(...runs.map(([textContent, className]) => create("span", { textContent, className })));
+      }
+    },
+    gone: end,
+    end: () => end("Disconnected. The session was closed or the container has no shell."),
   });
-  stream.addEventListener("screen", (event) => {
-    for (const [row, runs] of Object.entries(JSON.parse(event.data))) {
-      screen.children[row]?.replaceChildren(...runs.map(([text, classes]) => {
-        const run = document.createElement("span");
-        run.textContent = text;
-        run.className = classes;
-        return run;
-      }));
-    }
-  });
-  stream.addEventListener("gone", (event) => end(JSON.parse(event.data)));
-  stream.onerror = () => end("Disconnected. The session was closed or the container has no shell.");
   keys.onkeydown = (event) => {
     if (event.ctrlKey && event.altKey && event.key === "Escape") return target.focus();
     if (event.isComposing || event.metaKey || (event.ctrlKey && event.shiftKey)) return;
@@ -176,38 +327,7 @@ function shell({ target }) {
 }
 $("open-shell")?.addEventListener("click", shell);
 
-const { live } = document.body.dataset;
-const showConnectionStatus = (text) => ($("connection").textContent = text);
-let stream, reconnectTimer;
-
-function listen() {
-  clearTimeout(reconnectTimer);
-  stream?.close();
-  stream = new EventSource(live);
-  stream.onopen = () => {
-    showConnectionStatus("");
-    // The server resends the log after a reconnect.
-    $("log")?.replaceChildren();
-  };
-  stream.onerror = () => {
-    showConnectionStatus("Connection lost. Data may be stale. Reconnecting…");
-    // EventSource does not reconnect after an HTTP error status, which occurs while the node
-    // restarts.
-    if (stream.readyState === EventSource.CLOSED) reconnectTimer = setTimeout(() => document.hidden || listen(), 2000);
-  };
-  stream.addEventListener("patch", (event) => patch(JSON.parse(event.data)));
-  stream.addEventListener("log", (event) => log(JSON.parse(event.data)));
-  stream.addEventListener("gone", () => (stream.close(), showConnectionStatus("This object has been removed.")));
-}
-
-// Browsers allow six connections per host across all tabs, so hidden tabs close their stream.
-if (live) {
-  // Connect only after the first paint.
-  if (!document.hidden) requestAnimationFrame(() => setTimeout(() => document.hidden || listen()));
-  document.addEventListener("visibilitychange", () => {
-    if (document.hidden) stream?.close();
-    else listen();
-  });
-}
 renderTimes();
-setInterval(renderTimes, 5000);
+refreshCharts();
+setInterval(renderTimes, 1000);
+setInterval(refreshCharts, 15000);

@@ -1,16 +1,17 @@
-//! SVG charts of metrics history, each with a text summary.
+//! SVG charts of metrics history, with axes, markers for changes, and values for the hover readout.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use askama::Template;
 use shoal_api::extension::{self, Context, HttpError, Query, history_object, history_subject};
+use shoal_api::time_text;
 use shoal_core::metrics::{Metric, Plot, Point, format, step};
-use shoal_core::model::Timestamp;
+use shoal_core::model::{Change, Timestamp};
 use shoal_core::units;
 
-use super::changes;
-use super::view::render;
+use crate::pages::events;
+use crate::ui::{Html, Tone, alert, empty_state, markup};
 
 const HOURS_DEFAULT: u64 = 24;
 /// Maximum time range. Metrics are not retained for longer.
@@ -19,50 +20,90 @@ const HOURS_MAX: u64 = 30 * 24;
 const RANGES: [(&str, u64); 4] = [("Hour", 1), ("Day", 24), ("Week", 7 * 24), ("Month", HOURS_MAX)];
 const HOUR_MS: u64 = 3_600_000;
 const POINTS_MAX: u32 = 300;
-/// The charted metrics and their titles, in display order. Metrics without data are omitted.
-const CHARTS: [(Metric, &str); 12] = [
-    (Metric::Cpu, "CPU"),
-    (Metric::Memory, "Memory"),
-    (Metric::Requests, "Requests per second"),
-    (Metric::Latency, "Time to first byte"),
-    (Metric::Responses, "Responses per second"),
-    (Metric::Errors, "Errors per second"),
-    (Metric::Connections, "Open connections"),
-    (Metric::Refused, "Refused connections per second"),
-    (Metric::Restarts, "Task exits"),
-    (Metric::Disk, "Disk"),
-    (Metric::Received, "Bytes received per second"),
-    (Metric::Sent, "Bytes sent per second"),
+/// The charted metrics with their titles and units, in display order. The unit is empty if the
+/// formatted values include it. Metrics without data are omitted.
+const CHARTS: [(Metric, &str, &str); 12] = [
+    (Metric::Cpu, "CPU", "cores"),
+    (Metric::Memory, "Memory", ""),
+    (Metric::Requests, "Requests", "per second"),
+    (Metric::Latency, "Time to first byte", ""),
+    (Metric::Responses, "Responses", "per second"),
+    (Metric::Errors, "Errors", "per second"),
+    (Metric::Connections, "Open connections", ""),
+    (Metric::Refused, "Refused connections", "per second"),
+    (Metric::Restarts, "Task exits", ""),
+    (Metric::Disk, "Disk", ""),
+    (Metric::Received, "Received", "per second"),
+    (Metric::Sent, "Sent", "per second"),
 ];
-/// Chart size in SVG user units.
-const WIDTH: f64 = 600.0;
-const HEIGHT: f64 = 120.0;
+/// Number of intervals on each axis.
+const INTERVALS: u32 = 4;
 
 #[derive(Template)]
 #[template(path = "charts.html")]
 struct Charts {
     hours: u64,
-    /// The error that prevented loading the charts, or empty if there was none.
-    error: String,
+    /// Shown instead of the charts if there are none.
+    notice: Html,
     charts: Vec<Chart>,
 }
 
+/// A chart whose coordinates are percentages of its plot area.
 struct Chart {
     name: &'static str,
+    unit: &'static str,
     /// The latest value, formatted for display.
     latest: String,
-    /// The minimum value, formatted for display.
-    low: String,
-    /// The maximum value, formatted for display.
-    high: String,
-    /// The length of the charted time range, formatted for display.
-    duration: String,
+    /// A text alternative for screen readers.
+    summary: String,
     /// SVG path through the mean values.
     line: String,
     /// SVG path of the band between the minimum and maximum of each data point.
     band: String,
-    /// Change markers as (x coordinate, description).
-    markers: Vec<(String, String)>,
+    /// Labels of the value axis as (y coordinate, text).
+    values: Vec<(u32, String)>,
+    /// Labels of the time axis, evenly spaced.
+    times: Vec<String>,
+    markers: Vec<Marker>,
+    /// JSON array with `[x, y, time in milliseconds, formatted value]` for each point.
+    points: String,
+}
+
+/// A change of the charted service or node.
+struct Marker {
+    x: String,
+    /// The revision that the change deployed, such as `r3`, or empty for other changes.
+    label: String,
+    description: String,
+}
+
+/// Returns the element into which the browser loads the charts of a `service`, `node` or `task`.
+/// Loading them separately keeps slow history queries out of page renders.
+pub(crate) fn placeholder(kind: &str, id: &str) -> Html {
+    markup!(
+        r#"<div data-charts="/ui/charts?{}={}" data-static></div><noscript>Charts require JavaScript.</noscript>"#,
+        kind,
+        id
+    )
+}
+
+/// Returns the distance between two labels of a value axis that reaches `high`. It is 1, 2 or 5
+/// times a power of ten in the displayed unit.
+fn axis_step(metric: Metric, high: f64) -> f64 {
+    let exact = high / f64::from(INTERVALS);
+    let (unit, minimum) = match metric {
+        Metric::Disk => return 1.0 / f64::from(INTERVALS),
+        Metric::Memory | Metric::Received | Metric::Sent => {
+            (1024f64.powf(exact.max(1.0).log(1024.0).floor()), 1.0)
+        }
+        Metric::Latency => (1e-3, 0.1),
+        Metric::Connections | Metric::Restarts => (1.0, 1.0),
+        _ => (1.0, 0.01),
+    };
+    let exact = (exact / unit).max(minimum);
+    let magnitude = 10f64.powf(exact.log10().floor());
+    let factor = [1.0, 2.0, 5.0].into_iter().find(|factor| factor * magnitude >= exact).unwrap_or(10.0);
+    factor * magnitude * unit
 }
 
 /// Splits `points` at gaps in the data.
@@ -71,52 +112,71 @@ fn split_at_gaps(points: &[Point]) -> Vec<&[Point]> {
     points.chunk_by(|a, b| b.at.since(a.at) <= step * 2).collect()
 }
 
+/// Returns the SVG paths of the mean values and of the band around them.
+fn paths(points: &[Point], x: impl Fn(Timestamp) -> f64, y: impl Fn(f32) -> f64) -> (String, String) {
+    let (mut line, mut band) = (String::new(), String::new());
+    // Writing to a `String` cannot fail.
+    for run in split_at_gaps(points) {
+        for (at, point) in run.iter().enumerate() {
+            let command = if at == 0 { 'M' } else { 'L' };
+            let _ = write!(line, "{command}{:.1} {:.1}", x(point.at), y(point.mean));
+            let _ = write!(band, "{command}{:.1} {:.1}", x(point.at), y(point.high));
+        }
+        // A zero-length segment renders a single point as a dot.
+        line.push_str(if run.len() == 1 { "h0" } else { "" });
+        for point in run.iter().rev() {
+            let _ = write!(band, "L{:.1} {:.1}", x(point.at), y(point.low));
+        }
+        band.push('Z');
+    }
+    (line, band)
+}
+
 fn chart(
-    metric: Metric,
-    name: &'static str,
+    (metric, name, unit): (Metric, &'static str, &'static str),
     points: &[Point],
-    markers: &[(Timestamp, String)],
+    changes: &[Change],
     (from, now): (Timestamp, Timestamp),
 ) -> Option<Chart> {
     let last = points.last()?;
     let low = points.iter().map(|point| point.low).fold(f32::INFINITY, f32::min);
     let high = points.iter().map(|point| point.high).fold(0.0, f32::max);
-    let span_secs = now.since(from).max(Duration::from_secs(1)).as_secs_f64();
-    let position = |at: Timestamp| at.since(from).as_secs_f64() / span_secs * WIDTH;
-    let x = |point: &Point| position(point.at);
-    let top = if metric == Metric::Disk { high.max(1.0) } else { high };
+    let (span, value_step) = (now.since(from).max(Duration::from_secs(1)), axis_step(metric, high.into()));
+    let x = |at: Timestamp| at.since(from).as_secs_f64() / span.as_secs_f64() * 100.0;
+    let y = |value: f32| 100.0 - f64::from(value) / (value_step * f64::from(INTERVALS)) * 100.0;
+    let text = |value: f64| format::text(metric.name(), value);
     // A metric without recent samples, such as that of a service scaled to zero, has no current
     // value.
     let is_recent = step(points).is_none_or(|step| now.since(last.at) <= step * 3);
-    let y = |value: f32| HEIGHT - f64::from(value) / f64::from(top).max(f64::MIN_POSITIVE) * HEIGHT;
-    let text = |value: f32| format::text(metric.name(), f64::from(value));
-    let (mut line, mut band) = (String::new(), String::new());
-    // Writing to a `String` cannot fail.
-    for run in split_at_gaps(points) {
-        for (at, point) in run.iter().enumerate() {
-            let _ = write!(line, "{}{:.1} {:.1}", if at == 0 { 'M' } else { 'L' }, x(point), y(point.mean));
-            let _ = write!(band, "{}{:.1} {:.1}", if at == 0 { 'M' } else { 'L' }, x(point), y(point.high));
-        }
-        // A zero-length segment renders a single point as a dot.
-        line.push_str(if run.len() == 1 { "h0" } else { "" });
-        for point in run.iter().rev() {
-            let _ = write!(band, "L{:.1} {:.1}", x(point), y(point.low));
-        }
-        band.push('Z');
-    }
+    let latest = if is_recent { text(last.mean.into()) } else { "none".to_owned() };
+    let (range, duration) =
+        (format!("{} to {}", text(low.into()), text(high.into())), units::format_duration(span));
+    let (line, band) = paths(points, x, y);
+    let marker = |change: &Change| Marker {
+        x: format!("{:.1}", x(change.at)),
+        label: change.revision.map(|revision| format!("r{revision}")).unwrap_or_default(),
+        description: format!("{} ({})", events::description(change), change.audit_entry.by),
+    };
+    let rounded = |percent: f64| (percent * 10.0).round() / 10.0;
+    let readout =
+        |point: &Point| (rounded(x(point.at)), rounded(y(point.mean)), point.at.0, text(point.mean.into()));
+    let ticks = 0..=INTERVALS;
     Some(Chart {
         name,
-        latest: if is_recent { text(last.mean) } else { "none".to_owned() },
-        low: text(low),
-        high: text(high),
-        duration: units::format_duration(now.since(from)),
+        unit,
+        summary: format!("{name}: now {latest}, {range} in the last {duration}"),
+        latest,
         line,
         band,
-        markers: markers
-            .iter()
-            .filter(|(at, _)| *at >= from)
-            .map(|(at, text)| (format!("{:.1}", position(*at)), text.clone()))
+        values: ticks
+            .clone()
+            .map(|at| (100 - at * 100 / INTERVALS, text(value_step * f64::from(at))))
             .collect(),
+        times: ticks
+            .map(|at| time_text(Timestamp(from.0 + (span * at / INTERVALS).as_millis() as u64)))
+            .collect(),
+        markers: changes.iter().filter(|change| change.at >= from).map(marker).collect(),
+        points: serde_json::to_string(&points.iter().map(readout).collect::<Vec<_>>()).unwrap_or_default(),
     })
 }
 
@@ -126,7 +186,7 @@ fn chart(
 /// # Errors
 /// 404 if the service, node or task does not exist, or 503 if the node that stores the metrics
 /// becomes unavailable.
-pub(super) async fn show(context: &Context, query: &Query) -> Result<String, HttpError> {
+pub(crate) async fn show(context: &Context, query: &Query) -> Result<Html, HttpError> {
     let hours = query.get("hours").and_then(|hours| hours.parse().ok()).unwrap_or(HOURS_DEFAULT);
     let to = extension::now();
     let hours = hours.clamp(1, HOURS_MAX);
@@ -137,29 +197,33 @@ pub(super) async fn show(context: &Context, query: &Query) -> Result<String, Htt
     // If the history is shorter than the requested range, start at the first sample.
     let memory_points = match context.api.history(request(Metric::Memory, from)).await {
         Ok(memory_points) => memory_points,
-        Err(error) => return render(&Charts { hours, charts: Vec::new(), error: error.to_string() }),
+        Err(error) => {
+            let notice = alert(Tone::Bad, format!("Failed to load metrics: {error}"));
+            return Ok(Html::of(&Charts { hours, notice, charts: Vec::new() }));
+        }
     };
     let from = memory_points.first().map_or(from, |first| from.max(first.at));
-    let markers = changes::markers(&state, history_object(&state, subject), from);
+    let changes = history_object(&state, subject).map(|object| state.changes(object)).unwrap_or_default();
     let mut shown = Vec::new();
-    for (metric, name) in CHARTS {
+    for kind @ (metric, ..) in CHARTS {
         let points = context.api.history(request(metric, from)).await?;
         // Omit charts that are zero throughout, except for resource usage.
         let is_all_zero = !matches!(metric, Metric::Cpu | Metric::Memory | Metric::Disk)
             && points.iter().all(|point| point.high == 0.0);
-        shown.extend((!is_all_zero).then_some((metric, name, points)));
+        shown.extend((!is_all_zero).then_some((kind, points)));
     }
     // Use a common start time so that the charts line up vertically.
-    let from = shown.iter().filter_map(|(_, _, points)| Some(points.first()?.at)).min().unwrap_or(from);
-    let charts = shown
-        .iter()
-        .filter_map(|(metric, name, points)| chart(*metric, name, points, &markers, (from, to)))
-        .collect();
-    render(&Charts { hours, charts, error: String::new() })
+    let from = shown.iter().filter_map(|(_, points)| Some(points.first()?.at)).min().unwrap_or(from);
+    let charts =
+        shown.iter().filter_map(|(kind, points)| chart(*kind, points, changes, (from, to))).collect();
+    let notice = empty_state("No metrics yet", "Metrics are collected every 15 seconds.");
+    Ok(Html::of(&Charts { hours, notice, charts }))
 }
 
 #[cfg(test)]
 mod tests {
+    use shoal_core::model::AuditEntry;
+
     use super::*;
 
     fn point(at: u64, mean: f32) -> Point {
@@ -169,29 +233,27 @@ mod tests {
     #[test]
     fn chart_shows_gaps_markers_and_summary() {
         let points = [point(0, 1.0), point(15, 2.0), point(30, 1.0), point(300, 0.5), point(315, 0.25)];
-        let chart = chart(
-            Metric::Cpu,
-            "CPU",
-            &points,
-            &[(Timestamp(165_000), "revision 2".into())],
-            (Timestamp(0), Timestamp(330_000)),
-        )
-        .unwrap();
-        assert_eq!(chart.markers, [("300.0".to_owned(), "revision 2".to_owned())]);
+        let audit_entry = AuditEntry::by_cluster("Image a -> b");
+        let change = Change { at: Timestamp(165_000), version: 1, audit_entry, revision: Some(2) };
+        let chart = chart(CHARTS[0], &points, &[change], (Timestamp(0), Timestamp(330_000))).unwrap();
+        assert_eq!([&chart.markers[0].x, &chart.markers[0].label], ["50.0", "r2"]);
         assert_eq!(chart.line.matches('M').count(), 2, "{}", chart.line);
-        assert!(chart.line.starts_with("M0.0 90.0L27.3 60.0"), "{}", chart.line);
-        assert_eq!([chart.latest, chart.low, chart.high, chart.duration], ["0.25", "0.12", "4", "6 min"]);
+        assert!(chart.line.starts_with("M0.0 75.0L4.5 50.0"), "{}", chart.line);
+        assert_eq!(chart.summary, "CPU: now 0.25, 0.12 to 4 in the last 6 min");
+        assert!(chart.points.starts_with(r#"[[0.0,75.0,0,"1"],[4.5,50.0,15000,"2"]"#), "{}", chart.points);
+    }
+
+    #[test]
+    fn value_axis_has_round_labels_in_the_displayed_unit() {
+        let step = |metric: Metric, high| format::text(metric.name(), axis_step(metric, high));
+        let steps = [step(Metric::Memory, 7e7), step(Metric::Latency, 0.013), step(Metric::Cpu, 0.0)];
+        assert_eq!(steps, ["20 MB", "5.0 ms", "0.01"]);
     }
 
     #[test]
     fn chart_handles_empty_and_extreme_values() {
-        assert!(chart(Metric::Cpu, "", &[], &[], (Timestamp(0), Timestamp(0))).is_none());
-        let points = [point(5, 0.0), point(3, f32::MAX)];
-        assert!(
-            !chart(Metric::Memory, "", &points, &[], (Timestamp(0), Timestamp(0)))
-                .unwrap()
-                .line
-                .contains("NaN")
-        );
+        assert!(chart(CHARTS[0], &[], &[], (Timestamp(0), Timestamp(0))).is_none());
+        let points = [point(5, 0.0), point(3, f32::MAX / 2.0)];
+        assert!(!chart(CHARTS[1], &points, &[], (Timestamp(0), Timestamp(0))).unwrap().line.contains("NaN"));
     }
 }

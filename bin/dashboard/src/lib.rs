@@ -2,44 +2,41 @@
 //! receives updates through an event stream.
 //!
 //! Names, labels and messages are untrusted. Templates escape them, and the Content Security Policy
-//! only allows the dashboard's own script.
+//! only allows the dashboard's own scripts.
+//!
+//! `routes` maps paths to the modules in `pages`, which build their content from the components in
+//! `ui`. `live`, `logs` and `shell` produce event streams, and `streams` carries all of a browser's
+//! streams over one connection.
 //!
 //! The daemon mounts [`router`] in the API server, and runs [`emulate_terminal`] in a child process
 //! for each container shell.
 
-mod actions;
-mod changes;
 mod charts;
-mod containers;
 mod emulator;
-mod events;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
+mod links;
 mod live;
-mod log_lines;
-mod map;
-mod networks;
-mod node;
-mod overview;
+mod login;
+mod logs;
+mod pages;
 mod parts;
-mod rows;
-mod service;
+mod routes;
 mod shell;
-mod task;
+mod streams;
 mod terminal;
-mod view;
+mod ui;
+mod visit;
 
 #[cfg(test)]
 mod tests;
 
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, LazyLock};
 
-use askama::Template;
 use axum::body::Body;
 use axum::extract::Request;
-use axum::middleware::{Next, from_fn, map_response};
-use axum::response::{IntoResponse as _, Response};
+use axum::middleware::{Next, from_fn};
+use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::any;
 use axum::{Extension, Router};
 use hyper::header::{
@@ -47,43 +44,49 @@ use hyper::header::{
     X_CONTENT_TYPE_OPTIONS,
 };
 use hyper::{Method, StatusCode, Uri};
-use shoal_api::extension::{Context, HttpError, Query, RequestPath, escape, is_same_origin_form};
+use shoal_api::extension::{Context, HttpError, Query, is_same_origin_form, read_body};
 
 pub use self::emulator::{EMULATE_TERMINAL, emulate_terminal};
-use self::view::{Page, View};
+use self::ui::{Html, Page, Tone, alert, capitalized, document, link_button, plain_document};
+use self::visit::{Outcome, Visit};
 
+/// Maximum size of a form body, large enough for a percent-encoded stack file.
+const FORM_BYTES_MAX: usize = 2 << 20;
+const HTML: &str = "text/html; charset=utf-8";
 /// Content Security Policy: forbids external resources, framing and cross-origin form targets.
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 /// Static assets as (name, content type, contents).
-const ASSETS: [(&str, &str, &str); 3] = [
+const ASSETS: [(&str, &str, &str); 4] = [
     ("dashboard.css", "text/css; charset=utf-8", include_str!("../assets/dashboard.css")),
     ("dashboard.js", "text/javascript; charset=utf-8", include_str!("../assets/dashboard.js")),
+    ("streams.js", "text/javascript; charset=utf-8", include_str!("../assets/streams.js")),
     ("icon.svg", "image/svg+xml", include_str!("../assets/icon.svg")),
 ];
 
 /// Returns a hash of the static assets. It is the query string of their URLs, so browsers can cache
 /// them without revalidating.
 fn assets_version() -> &'static str {
-    static VERSION: LazyLock<String> =
-        LazyLock::new(|| format!("{:x}", BuildHasherDefault::<DefaultHasher>::new().hash_one(ASSETS)));
+    static VERSION: LazyLock<String> = LazyLock::new(|| format!("{:x}", parts::hash(&ASSETS)));
     &VERSION
 }
 
-#[derive(Template)]
-#[template(path = "layout.html")]
-struct Layout<'a> {
-    title: &'a str,
-    /// URL of the live update stream, or empty for a static page.
-    live: String,
-    summary: String,
-    body: &'a str,
+/// The open connections that later requests refer to by ID.
+#[derive(Debug, Default)]
+struct Registry {
+    shells: shell::Shells,
+    channels: streams::Channels,
 }
 
-#[derive(Template)]
-#[template(path = "error.html")]
-struct ErrorBody<'a> {
-    message: &'a str,
+/// Returns an unguessable ID for an entry of the [`Registry`].
+fn random_id(context: &Context) -> String {
+    context.with_rng(|rng| format!("{:016x}{:016x}", rng.next_u64(), rng.next_u64()))
+}
+
+/// Returns the name of the user who owns an entry of the [`Registry`], or `None` for a local
+/// administrator.
+fn owner(context: &Context) -> Option<String> {
+    context.user().map(|user| user.name.clone())
 }
 
 /// Returns the routes under `/ui`.
@@ -100,18 +103,23 @@ pub fn router() -> Router {
     let methods = || any(not_found).head(not_found);
     let mut router = Router::new()
         .route("/ui", methods().get(page))
-        .route("/ui/{*view}", methods().get(page).post(actions::perform))
-        .route("/ui/live", methods().get(live::stream))
-        .route("/ui/charts", methods().get(charts_fragment))
-        .route("/ui/shell", methods().get(shell::watch).post(shell::keys));
+        .route("/ui/{*view}", methods().get(page).post(action))
+        .route("/ui/login", methods().get(login::show).post(login::log_in))
+        .route("/ui/logout", methods().post(login::log_out))
+        .route("/ui/live", methods().get(streams::single))
+        .route("/ui/logs", methods().get(streams::single))
+        .route("/ui/logs/download", methods().get(logs::download))
+        .route("/ui/shell", methods().get(streams::single).post(shell::keys))
+        .route("/ui/streams", methods().get(streams::open_channel).post(streams::subscribe))
+        .route("/ui/charts", methods().get(charts_fragment));
     for (name, kind, text) in ASSETS {
         let handler = move |uri: Uri| async move { asset(&uri, kind, text) };
         router = router.route(&format!("/ui/{name}"), methods().get(handler));
     }
     router
         .route_layer(from_fn(reject_cross_site_forms))
-        .route_layer(map_response(render_error))
-        .with_state(Arc::new(shell::Shells::default()))
+        .route_layer(from_fn(render_error))
+        .with_state(Arc::new(Registry::default()))
 }
 
 async fn reject_cross_site_forms(request: Request, next: Next) -> Result<Response, HttpError> {
@@ -122,14 +130,18 @@ async fn reject_cross_site_forms(request: Request, next: Next) -> Result<Respons
 }
 
 /// Replaces a JSON error response with an HTML page.
-async fn render_error(mut response: Response) -> Response {
-    let Some(error) = response.extensions_mut().remove::<HttpError>() else { return response };
-    let body = ErrorBody { message: &error.message }.render().unwrap_or_default();
-    let layout = Layout { title: "Request failed", live: String::new(), summary: String::new(), body: &body };
-    let mut page = html(error.status, &layout);
-    // The API server uses this extension to count rejected requests.
-    page.extensions_mut().insert(error);
-    page
+async fn render_error(Extension(context): Extension<Arc<Context>>, request: Request, next: Next) -> Response {
+    let response = next.run(request).await;
+    let is_page = response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == HTML);
+    let Some(error) = response.extensions().get::<HttpError>().filter(|_| !is_page) else { return response };
+    let mut page = Page::new(match error.status {
+        StatusCode::NOT_FOUND => "Not found",
+        StatusCode::FORBIDDEN => "Access denied",
+        _ => "Request failed",
+    });
+    page.block("error", alert(Tone::Bad, capitalized(&error.message)));
+    page.block("back", link_button("Back to the overview", "/ui/", false));
+    html(plain_document(&context, page), Some(error))
 }
 
 fn asset(uri: &Uri, kind: &'static str, text: &'static str) -> Response {
@@ -141,19 +153,54 @@ fn asset(uri: &Uri, kind: &'static str, text: &'static str) -> Response {
     response
 }
 
-/// Renders the [`View`] at the request's path.
-async fn page(
-    Extension(context): Extension<Arc<Context>>,
-    path: RequestPath,
-    query: Query,
-    uri: Uri,
-) -> Result<Response, HttpError> {
-    let view = View::at(&path, &query).ok_or_else(HttpError::no_route)?;
+/// Returns the path and query of a request.
+fn url_of(uri: &Uri) -> &str {
+    uri.path_and_query().map_or("/ui/", |url| url.as_str())
+}
+
+async fn read_form(body: Body, bytes_max: usize) -> Result<Query, HttpError> {
+    let bytes = read_body(body, bytes_max).await?;
+    let text = str::from_utf8(&bytes).map_err(|_| HttpError::invalid("invalid form data: expected UTF-8"))?;
+    Query::parse(Some(text))
+}
+
+/// Renders the page at the request's path.
+async fn page(Extension(context): Extension<Arc<Context>>, uri: Uri) -> Result<Response, HttpError> {
     context.record_events();
     let state = context.api.state()?;
-    let page = view.render(&context, &state)?;
-    let address = uri.path_and_query().map_or("/ui/", |address| address.as_str());
-    Ok(full_page(&page, format!("/ui/live?index={}&of={}", state.applied(), escape(address))))
+    let visit = Visit::new(context, state, url_of(&uri))?;
+    let page = routes::show(&visit).await?;
+    Ok(html(document(&visit, page, &[]), None))
+}
+
+/// Performs the action of a form. If it fails, shows its page again with the error.
+async fn action(
+    Extension(context): Extension<Arc<Context>>,
+    uri: Uri,
+    body: Body,
+) -> Result<Response, HttpError> {
+    let form = read_form(body, FORM_BYTES_MAX).await?;
+    let state = context.read_state().await?;
+    let mut visit = Visit::new(context, state, url_of(&uri))?;
+    visit.form = form;
+    let mut warnings = Vec::new();
+    match routes::perform(&visit).await {
+        Ok(Outcome::Redirect(url)) => return Ok(Redirect::to(&url).into_response()),
+        Ok(Outcome::Show(mut page)) => {
+            page.without_updates();
+            return Ok(html(document(&visit, *page, &[]), None));
+        }
+        Ok(Outcome::Warnings(found)) if !found.is_empty() => {
+            warnings = found;
+            visit.state = visit.context.read_state().await?;
+        }
+        Ok(Outcome::Reload | Outcome::Warnings(_)) => {
+            return Ok(Redirect::to(&visit.url_with(&[])).into_response());
+        }
+        Err(error) => visit.error = Some(error),
+    }
+    let page = routes::show(&visit).await.map_err(|error| visit.error.clone().unwrap_or(error))?;
+    Ok(html(document(&visit, page, &warnings), visit.error.as_ref()))
 }
 
 /// Returns the charts as an HTML fragment for an open page.
@@ -161,40 +208,18 @@ async fn charts_fragment(
     Extension(context): Extension<Arc<Context>>,
     query: Query,
 ) -> Result<Response, HttpError> {
-    Ok(secure_response(StatusCode::OK, "text/html; charset=utf-8", charts::show(&context, &query).await?))
+    Ok(html(charts::show(&context, &query).await?, None))
 }
 
-#[derive(Template)]
-#[template(path = "warnings.html")]
-struct WarningsBody<'a> {
-    warnings: &'a [String],
-    next: &'a str,
-}
-
-/// Shows the warnings of an action that has succeeded, with a link to `next`.
-fn warnings_page(warnings: &[String], next: &str) -> Response {
-    let body = WarningsBody { warnings, next }.render().unwrap_or_default();
-    html(
-        StatusCode::OK,
-        &Layout {
-            title: "Completed with warnings",
-            live: String::new(),
-            summary: String::new(),
-            body: &body,
-        },
-    )
-}
-
-fn full_page(page: &Page, live: String) -> Response {
-    let summary = page.lists.last().map(ToString::to_string).unwrap_or_default();
-    html(StatusCode::OK, &Layout { title: &page.title, live, summary, body: &page.body })
-}
-
-fn html(status: StatusCode, template: &impl Template) -> Response {
-    match template.render() {
-        Ok(text) => secure_response(status, "text/html; charset=utf-8", text),
-        Err(error) => HttpError::internal(error.to_string()).into_response(),
+/// Returns an HTML response, with the status of the error that it shows, if any.
+fn html(document: Html, error: Option<&HttpError>) -> Response {
+    let mut response =
+        secure_response(error.map_or(StatusCode::OK, |error| error.status), HTML, document.to_string());
+    if let Some(error) = error {
+        // The API server uses this extension to count rejected requests.
+        response.extensions_mut().insert(error.clone());
     }
+    response
 }
 
 fn secure_response(status: StatusCode, kind: &'static str, text: impl Into<Body>) -> Response {

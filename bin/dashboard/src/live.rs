@@ -3,23 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Extension;
-use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
-use hyper::header::{CACHE_CONTROL, CONTENT_TYPE};
+use hyper::StatusCode;
 use parking_lot::Mutex;
 use shoal_actors::api::EventStream;
-use shoal_api::extension::{Context, HttpError, Query, RequestPath, follow_logs, streaming_body};
+use shoal_api::extension::{Context, HttpError, Query};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, interval_at, sleep};
+use tokio::time::{Instant, sleep};
 
-use super::log_lines::LogReader;
-use super::parts::Shown;
-use super::view::{View, is_not_found};
+use crate::parts::Shown;
+use crate::routes;
+use crate::streams::{KEEP_ALIVE, event, produce};
+use crate::visit::Visit;
 
-/// Maximum number of messages buffered for a slow browser.
-const QUEUE: usize = 4;
 /// Delay for batching a burst of commits into one update.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Rate limit for rendering. A render that takes time `t` adds `t * COOLDOWN_FACTOR` to a cooldown
@@ -32,124 +29,82 @@ const COOLDOWN_MAX: Duration = Duration::from_secs(1);
 const COOLDOWN_BURST: Duration = Duration::from_millis(500);
 /// End of the shared render cooldown.
 static COOLDOWN_END: Mutex<Option<Instant>> = Mutex::new(None);
-/// Number of past log lines that a page shows initially.
-const LOG_LINES: &str = "100";
 
-/// Streams updates for an open page. The `of` query parameter is the page's path, and `index` is
+/// `GET /ui/live?of&index`: streams updates for an open page. `of` is the page's URL, and `index` is
 /// the Raft index of the state that the browser already shows.
 ///
 /// # Errors
-/// 404 if there is no such page.
-pub(super) async fn stream(
-    Extension(context): Extension<Arc<Context>>,
-    query: Query,
-) -> Result<Response, HttpError> {
-    let of = query.get("of").unwrap_or("/ui/");
-    let (path, parameters) = of.split_once('?').unwrap_or((of, ""));
-    let view = View::at(&RequestPath::parse(path)?, &Query::parse(Some(parameters))?)
-        .ok_or_else(HttpError::no_route)?;
+/// 503 if this node is not a manager.
+pub(crate) fn open(context: Arc<Context>, query: &Query) -> Result<mpsc::Receiver<Bytes>, HttpError> {
+    let events = context.api.events()?;
+    let url = query.get("of").unwrap_or("/ui/").to_owned();
     let index = query.get("index").and_then(|index| index.parse().ok());
-    let (messages, queue) = mpsc::channel(QUEUE);
-    let page = LivePage { context, view, messages, shown: Shown::default() };
-    tokio::spawn(page.run(index));
-    Ok(event_stream(queue))
-}
-
-/// Returns a response that streams the server-sent events from `queue`.
-pub(super) fn event_stream(queue: mpsc::Receiver<Bytes>) -> Response {
-    ([(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-store")], streaming_body(queue))
-        .into_response()
+    let page = LivePage { context: Arc::clone(&context), url, shown: Shown::default(), index };
+    Ok(produce(context, |messages| page.follow(events, messages)))
 }
 
 struct LivePage {
     context: Arc<Context>,
-    view: View,
-    messages: mpsc::Sender<Bytes>,
+    url: String,
     shown: Shown,
+    /// Raft index of the state that the browser loaded, until the first render.
+    index: Option<u64>,
 }
 
 impl LivePage {
-    /// Sends updates until the browser disconnects or the node stops.
-    async fn run(mut self, index: Option<u64>) {
-        let context = Arc::clone(&self.context);
-        let messages = self.messages.clone();
-        tokio::select! {
-            biased;
-            () = context.stopped() => {}
-            () = messages.closed() => {}
-            () = self.follow(index) => {}
-        }
-    }
-
-    async fn follow(&mut self, index: Option<u64>) {
-        let Ok(mut events) = self.context.api.events() else { return };
-        let mut log = match &self.view {
-            View::Service(name) => follow_logs(&self.context, name, LOG_LINES)
-                .ok()
-                .map(|parts| LogReader::new(parts, Arc::clone(&self.context.api))),
-            _ => None,
-        };
-        // If the browser already shows the current state, skip the initial patch.
-        let is_up_to_date = self.context.api.state().is_ok_and(|state| Some(state.applied()) == index);
-        let Some((mut message, mut should_continue)) = self.next_update().await else { return };
-        if is_up_to_date && should_continue {
-            message = Bytes::from_static(b":\n\n");
-        }
-        let period = self.view.refresh_interval();
-        let mut ticker = interval_at(Instant::now() + period, period);
+    async fn follow(mut self, mut events: EventStream, messages: mpsc::Sender<Bytes>) {
         loop {
-            if self.messages.send(message).await.is_err() || !should_continue {
+            await_cooldown().await;
+            while events.try_recv().is_ok() {}
+            let started = Instant::now();
+            let rendered = self.render().await;
+            extend_cooldown(started);
+            let (message, refresh_interval) = match rendered {
+                Ok(update) => update,
+                // The browser closes the stream and reports that the object was removed.
+                Err(error) if error.status == StatusCode::NOT_FOUND => (event("gone", &error.message), None),
+                // The browser reconnects.
+                Err(_) => return,
+            };
+            let (Ok(()), Some(refresh_interval)) = (messages.send(message).await, refresh_interval) else {
                 return;
-            }
+            };
             tokio::select! {
                 changed = changed(&mut events) => match changed {
                     false => return,
                     true => sleep(BATCH_DELAY).await,
                 },
-                _ = ticker.tick() => {}
-                lines = LogReader::next(&mut log) => {
-                    message = event("log", &lines);
-                    continue;
-                }
+                () = sleep(refresh_interval) => {}
             }
-            while events.try_recv().is_ok() {}
-            let Some(next_update) = self.next_update().await else { return };
-            (message, should_continue) = next_update;
         }
     }
 
-    /// Waits for the cooldown, then renders the page. Returns the message for the browser and
-    /// whether the stream continues, or `None` if this node can no longer render the page.
-    async fn next_update(&mut self) -> Option<(Bytes, bool)> {
-        // Other pages may extend the cooldown during the sleep.
-        while let Some(remaining_cooldown) = remaining_cooldown()
-            .checked_sub(COOLDOWN_BURST)
-            .filter(|remaining_cooldown| !remaining_cooldown.is_zero())
-        {
-            sleep(remaining_cooldown).await;
-        }
-        let started = Instant::now();
-        let next_update = self.render();
-        let mut cooldown_end = COOLDOWN_END.lock();
-        let from = cooldown_end.map_or(started, |until| until.max(started));
-        *cooldown_end = Some(from + (started.elapsed() * COOLDOWN_FACTOR).min(COOLDOWN_MAX));
-        next_update
+    /// Returns the message for the browser, and the time until the page must be rendered again.
+    async fn render(&mut self) -> Result<(Bytes, Option<Duration>), HttpError> {
+        let visit = Visit::new(Arc::clone(&self.context), self.context.api.state()?, &self.url)?;
+        let page = routes::show(&visit).await?;
+        let refresh_interval = page.refresh_interval;
+        let lists = page.into_lists();
+        let patch = self.shown.diff(&lists);
+        let is_up_to_date = self.index.take() == Some(visit.state.applied()) || patch.is_empty();
+        Ok((if is_up_to_date { KEEP_ALIVE } else { event("patch", &patch) }, refresh_interval))
     }
+}
 
-    fn render(&mut self) -> Option<(Bytes, bool)> {
-        let state = self.context.api.state().ok()?;
-        match self.view.render(&self.context, &state) {
-            Ok(page) => {
-                let patch = self.shown.diff(&page.lists);
-                // An empty SSE comment serves as a keep-alive.
-                let is_unchanged = patch.is_empty();
-                Some((if is_unchanged { Bytes::from_static(b":\n\n") } else { event("patch", &patch) }, true))
-            }
-            // The browser closes the stream and reports that the object was removed.
-            Err(error) if is_not_found(&error) => Some((event("gone", &error.message), false)),
-            Err(_) => None,
-        }
+async fn await_cooldown() {
+    // Other pages may extend the cooldown during the sleep.
+    while let Some(excess) =
+        remaining_cooldown().checked_sub(COOLDOWN_BURST).filter(|excess| !excess.is_zero())
+    {
+        sleep(excess).await;
     }
+}
+
+/// Adds the cost of a render that began at `started` to the shared cooldown.
+fn extend_cooldown(started: Instant) {
+    let mut cooldown_end = COOLDOWN_END.lock();
+    let from = cooldown_end.map_or(started, |until| until.max(started));
+    *cooldown_end = Some(from + (started.elapsed() * COOLDOWN_FACTOR).min(COOLDOWN_MAX));
 }
 
 /// Returns the remaining shared cooldown.
@@ -160,10 +115,4 @@ fn remaining_cooldown() -> Duration {
 /// Waits for the next commit. Returns `false` if the event stream has closed.
 async fn changed(events: &mut EventStream) -> bool {
     !matches!(events.recv().await, Err(RecvError::Closed))
-}
-
-/// Encodes a server-sent event. Compact JSON has no line breaks, so one `data:` line suffices.
-pub(super) fn event(name: &str, data: &(impl serde::Serialize + ?Sized)) -> Bytes {
-    let data = serde_json::to_string(data).unwrap_or_default();
-    format!("event: {name}\ndata: {data}\n\n").into()
 }

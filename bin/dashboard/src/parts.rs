@@ -1,45 +1,53 @@
 //! Independently updated page elements, and the diff between two renderings.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::hash::{DefaultHasher, Hasher as _};
+use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-use askama::Template;
 use serde::Serialize;
+
+use crate::ui::Html;
 
 /// A rendered HTML element that the browser can replace by its unique ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Part {
+pub(crate) struct Part {
     id: String,
-    html: String,
+    html: Html,
+    /// The part is sent to the browser whenever this changes.
+    fingerprint: u64,
 }
 
 impl Part {
-    /// Renders `template`, which must produce a single element with this ID.
-    pub(super) fn new(id: String, template: &impl Template) -> Self {
-        // Rendering only fails if formatting a value does, and these values are plain text.
-        let html = template.render().unwrap_or_default();
-        Self { id, html }
+    /// `html` must be a single element with this ID.
+    pub(crate) fn new(id: String, html: Html) -> Self {
+        Self { id, fingerprint: hash(&html), html }
+    }
+
+    /// Creates a part that contains a [`List`]. It is only sent when `frame`, the markup around the
+    /// list, changes.
+    pub(crate) fn around(id: String, html: Html, frame: &Html) -> Self {
+        Self { id, fingerprint: hash(frame), html }
     }
 }
 
-/// The children of a container element that is always present on the page.
+/// The children of a container element.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct List {
+pub(crate) struct List {
     /// ID of the container element.
     id: &'static str,
     parts: Vec<Part>,
 }
 
 impl List {
-    pub(super) fn new(id: &'static str, parts: impl IntoIterator<Item = Part>) -> Self {
+    pub(crate) fn new(id: &'static str, parts: impl IntoIterator<Item = Part>) -> Self {
         Self { id, parts: parts.into_iter().collect() }
     }
-}
 
-impl fmt::Display for List {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.parts.iter().try_for_each(|part| f.write_str(&part.html))
+    pub(crate) fn id(&self) -> &'static str {
+        self.id
+    }
+
+    pub(crate) fn html(&self) -> Html {
+        self.parts.iter().map(|part| part.html.clone()).collect()
     }
 }
 
@@ -65,7 +73,7 @@ pub(super) struct Shown {
     lists: BTreeMap<&'static str, u64>,
 }
 
-fn hash(value: &(impl std::hash::Hash + ?Sized)) -> u64 {
+pub(crate) fn hash(value: &impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     hasher.finish()
@@ -83,11 +91,10 @@ impl Shown {
                 patch.lists.insert(list.id, order);
             }
             for part in &list.parts {
-                let now = hash(&part.html);
-                if self.parts.get(&part.id) != Some(&now) {
-                    patch.parts.insert(&part.id, &part.html);
+                if self.parts.get(&part.id) != Some(&part.fingerprint) {
+                    patch.parts.insert(&part.id, part.html.as_str());
                 }
-                parts.insert(part.id.clone(), now);
+                parts.insert(part.id.clone(), part.fingerprint);
             }
         }
         self.parts = parts;
@@ -104,7 +111,7 @@ mod tests {
     fn list(texts: &[(u8, u8)]) -> List {
         let mut known = std::collections::BTreeSet::new();
         let parts = texts.iter().filter(|(id, _)| known.insert(*id));
-        let part = |(id, text): &(u8, u8)| Part { id: format!("p{id}"), html: text.to_string() };
+        let part = |(id, text): &(u8, u8)| Part::new(format!("p{id}"), text.to_string().into());
         List { id: "list", parts: parts.map(part).collect() }
     }
 
@@ -125,7 +132,7 @@ mod tests {
                     known.retain(|id, _| order.contains(id));
                 }
                 let html: String = order.iter().map(|id| known[id].as_str()).collect();
-                prop_assert_eq!(html, lists[0].to_string());
+                prop_assert_eq!(html, lists[0].html().to_string());
                 prop_assert!(shown.diff(&lists).is_empty());
             }
         }

@@ -21,8 +21,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use shoal_api::extension::{
-    Context, EngineOf, HttpError, Query, escape, is_same_origin_form, read_body, read_field, resolve_task,
-    send_to,
+    Context, EngineOf, HttpError, Query, escape, read_body, read_field, resolve_task, send_to,
 };
 use shoal_core::model::Task;
 use shoal_core::store::ObjectId;
@@ -31,8 +30,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::emulator::Emulator;
-use super::live::{event, event_stream};
+use super::streams::event;
 use super::terminal::Size;
+use super::{Registry, owner, random_id};
 
 /// Maximum number of concurrent shells.
 const SHELLS_MAX: usize = 32;
@@ -74,50 +74,57 @@ const KILL_SCRIPT: &str = r#"for signal in HUP KILL; do
   sleep 1
 done"#;
 
-/// Input channels of the open shells, by shell ID.
+/// The open shells, by shell ID.
 #[derive(Debug, Default)]
-pub(crate) struct Shells(Mutex<BTreeMap<String, mpsc::Sender<Bytes>>>);
+pub(crate) struct Shells(Mutex<BTreeMap<String, Input>>);
+
+#[derive(Debug, Clone)]
+struct Input {
+    /// Only the user who opened a shell can type into it.
+    owner: Option<String>,
+    keys: mpsc::Sender<Bytes>,
+}
 
 /// Guard that unregisters a shell when dropped.
 struct Registration {
     context: Arc<Context>,
-    shells: Arc<Shells>,
+    registry: Arc<Registry>,
     id: String,
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.shells.0.lock().remove(&self.id);
+        self.registry.shells.0.lock().remove(&self.id);
     }
 }
 
 /// `POST /ui/shell?id`: sends raw terminal input. The first request, which may be empty, starts the
 /// shell.
 pub(super) async fn keys(
-    State(shells): State<Arc<Shells>>,
+    Extension(context): Extension<Arc<Context>>,
+    State(registry): State<Arc<Registry>>,
     query: Query,
     body: Body,
 ) -> Result<StatusCode, HttpError> {
     let keys = read_body(body, KEYS_BYTES_MAX).await?;
-    let shell = shells.0.lock().get(query.get("id").unwrap_or_default()).cloned();
+    let shell = registry.shells.0.lock().get(query.get("id").unwrap_or_default()).cloned();
+    let shell = shell.filter(|shell| shell.owner == owner(&context));
     let shell = shell.ok_or_else(|| HttpError::not_found("the shell session has ended"))?;
     let busy = |_| HttpError::unavailable("the container is not accepting input");
-    shell.try_send(keys).map_err(busy)?;
+    shell.keys.try_send(keys).map_err(busy)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `GET /ui/shell?task&rows&columns`: streams a shell ID, followed by screen updates once a POST to
 /// that ID starts the shell. The GET alone runs nothing in the container.
-pub(super) async fn watch(
-    Extension(context): Extension<Arc<Context>>,
-    State(shells): State<Arc<Shells>>,
-    request: Request,
-) -> Result<Response, HttpError> {
-    if !is_same_origin_form(request.headers()) {
-        return Err(HttpError::forbidden("cross-site request rejected: no shell was started"));
-    }
-    let query = Query::parse(request.uri().query())?;
-    let task = resolve_task(&context.api.state()?, query.get("task").unwrap_or_default())?;
+pub(super) fn open(
+    context: Arc<Context>,
+    registry: &Arc<Registry>,
+    query: &Query,
+) -> Result<mpsc::Receiver<Bytes>, HttpError> {
+    let state = context.api.state()?;
+    let task = resolve_task(&state, query.get("task").unwrap_or_default())?;
+    context.require_exec(&state, &task)?;
     let location = ContainerLocation::of(&context, &task)?;
     let size = |name, default: u16, (min, max): (u16, u16)| {
         query.get(name).and_then(|text| text.parse().ok()).unwrap_or(default).clamp(min, max)
@@ -127,17 +134,16 @@ pub(super) async fn watch(
         columns: size("columns", 80, (Size::MIN.columns, Size::MAX.columns)),
     };
     let (typed, keys) = mpsc::channel(QUEUE);
-    let id = context
-        .with_rng(|rng| format!("{:032x}", u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64())));
+    let id = random_id(&context);
     let registration = {
-        let mut open = shells.0.lock();
+        let mut open = registry.shells.0.lock();
         if open.len() >= SHELLS_MAX {
             return Err(HttpError::unavailable(format!(
                 "too many open shells (maximum {SHELLS_MAX}): close one first"
             )));
         }
-        open.insert(id.clone(), typed);
-        Registration { context, shells: Arc::clone(&shells), id }
+        open.insert(id.clone(), Input { owner: owner(&context), keys: typed });
+        Registration { context, registry: Arc::clone(registry), id }
     };
     // Buffer only one message, since a screen update can exceed a megabyte.
     let (messages, queue) = mpsc::channel(1);
@@ -160,7 +166,7 @@ pub(super) async fn watch(
             );
         }
     });
-    Ok(event_stream(queue))
+    Ok(queue)
 }
 
 /// A container's ID and the engine that runs it.

@@ -30,7 +30,7 @@ fn main() -> Result<()> {
     browser.go(&ui_proxy.link)?;
     let mut take = |name: &str, view: &str, colours: &str, width, awaited: &str| {
         browser.colours(colours)?;
-        browser.size(width, 320)?;
+        browser.size(width, 820)?;
         browser.go(&format!("http://{}/ui/{view}", ui_proxy.address()))?;
         browser.wait_for(awaited, &format!("document.querySelector('{awaited}')"))?;
         // Disable animations, or moving tasks would overlap in the screenshot.
@@ -39,15 +39,16 @@ fn main() -> Result<()> {
         )?;
         browser.screenshot(&dir.join(name))
     };
-    take("dashboard-service.png", "services/shop", "light", 1200, "figure svg")?;
+    take("dashboard-service.png", "services/shop?tab=metrics", "light", 1280, "figure svg")?;
+    take("dashboard.png", "", "light", 1280, "#services")?;
     cluster.lab.cut(4)?;
     sleep(Duration::from_secs(20));
-    take("dashboard-overview.png", "", "light", 1200, "#services")?;
+    take("dashboard-overview.png", "", "light", 1280, "#services")?;
     take("dashboard-phone.png", "", "dark", 390, "#services")?;
     cluster.docker(1, &["service", "rm", "train"])?;
     cluster.docker(1, &["service", "update", "--detach", "--no-resolve-image", "--image", "bb:2", "api"])?;
     sleep(Duration::from_secs(3));
-    take("dashboard-map.png", "map", "dark", 1200, "#boxes .starting")
+    take("dashboard-map.png", "map", "dark", 1280, "#boxes .starting")
 }
 
 fn busy_minutes(cluster: &Cluster<'_>) -> Result<()> {

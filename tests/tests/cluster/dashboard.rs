@@ -26,8 +26,16 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 /// XSS payload that executes if it is rendered without escaping.
 const HOSTILE: &str = "<img src=x onerror=alert(1)>\"'&";
 /// JavaScript expression for the hosts of the running tasks on the page.
-const RUNNING: &str =
-    "[...document.querySelectorAll('#tasks .running')].map((row) => row.cells[2].innerText)";
+const RUNNING: &str = "[...document.querySelectorAll('#tasks tr')]\
+    .filter((row) => row.cells[1].innerText === 'running').map((row) => row.cells[3].innerText)";
+/// JavaScript expression for the sorted names of the tasks that have a line in the log.
+const LOGGED: &str =
+    "[...new Set([...document.querySelectorAll('#log a')].map((task) => task.innerText))].sort()";
+
+/// Returns a JavaScript expression for whether the element with this ID contains `text`.
+fn shows(id: &str, text: &str) -> String {
+    format!("document.getElementById('{id}')?.innerText.includes('{text}')")
+}
 
 /// Creates a service whose tasks log `log_text` and keep running.
 fn create(cluster: &Cluster<'_>, name: &str, replicas: &str, log_text: &str, flags: &[&str]) -> Result<()> {
@@ -56,6 +64,7 @@ fn shell(lab: &mut Lab, peer: Peer) -> Result<()> {
         ui_proxy.address()
     );
     browser.follow("web")?;
+    browser.follow("web.1")?;
     browser.follow("Shell")?;
     browser.click_on("Open shell")?;
     browser.wait_for("a prompt", "/[#$]/.test(document.getElementById('screen').innerText)")?;
@@ -105,20 +114,26 @@ fn live_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
     browser.follow("web")?;
     browser.wait_for("four tasks", &format!("{RUNNING}.length === 4"))?;
 
+    browser.follow("Settings")?;
     browser.fill("Replicas", "6")?;
     browser.follow("Scale")?;
     // A reload would clear this flag, so checking it proves that the page updated in place.
     let stays = "window.stays = true";
     browser.script(stays)?;
     browser.wait_for("six tasks", &format!("stays && {RUNNING}.length === 6"))?;
-    let names = "[...new Set([...document.querySelectorAll('#log div:not([hidden]) b')].map((task) => task.innerText))]";
+    browser.fill("Filter", "WEB.3")?;
+    browser.wait_for("one task", &format!("stays && {RUNNING}.length === 1"))?;
+    browser.follow("Logs")?;
     browser.wait_for(
         "a log line from each task",
-        &format!("{names}.sort().join() === 'web.1,web.2,web.3,web.4,web.5,web.6'"),
+        &format!("{LOGGED}.join() === 'web.1,web.2,web.3,web.4,web.5,web.6'"),
     )?;
-    browser.fill("Filter", "WEB.3")?;
-    browser.wait_for("the log lines of one task", &format!("{names}.join() === 'web.3'"))?;
+    let times = "[...document.querySelectorAll('#log span')].map((time) => time.innerText)";
+    browser.wait_for("log lines in time order", &format!("{times}.join() === {times}.sort().join()"))?;
+    browser.fill("Search", "WEB.3")?;
+    browser.wait_for("the log lines of one task", &format!("{LOGGED}.join() === 'web.3'"))?;
 
+    browser.follow("Settings")?;
     browser.fill("Image", "bb:2")?;
     browser.follow("Update")?;
     browser.follow("Map")?;
@@ -132,18 +147,19 @@ fn live_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
     )?;
     browser.go(&format!("http://{}/ui/services/web", ui_proxy.address()))?;
     browser.script(stays)?;
-    browser.wait_for("the update's progress", "document.querySelector('#head progress')")?;
-    let images =
-        "[...document.querySelectorAll('#tasks .running')].every((row) => row.cells[3].innerText === 'bb:2')";
-    let done = "document.getElementById('head').innerText.includes('update completed')";
+    browser.wait_for("the update's progress", "document.querySelector('#update progress')")?;
+    let images = "[...document.querySelectorAll('#tasks tr')].slice(0, 6).every((row) => row.cells[4].innerText === 'bb:2')";
+    let done = shows("cards", "Update completed");
     browser.wait_for(
         "the new image on all tasks",
         &format!("stays && {done} && {RUNNING}.length === 6 && {images}"),
     )?;
 
+    browser.follow("Revisions")?;
+    browser.wait_for("the difference", &shows("diff", "+ TaskTemplate.ContainerSpec.Image: bb:2"))?;
     browser.wait_for(
         "the audit log entry",
-        "/Image bb:1 -> bb:2 .* on h1/.test(document.getElementById('changes').innerText)",
+        "/Image bb:1 -> bb:2.* on h1/.test(document.getElementById('changes').innerText)",
     )?;
 
     browser.follow("Shoal")?;
@@ -160,12 +176,8 @@ fn live_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
 
     browser.follow("Shoal")?;
     browser.follow("h2")?;
-    browser.click_on("Drain")?;
-    browser.follow("Drain h2")?;
-    browser.wait_for(
-        "a drained node",
-        &format!("{RUNNING}.length === 0 && document.querySelector('#head .drained')"),
-    )?;
+    browser.confirm("Drain")?;
+    browser.wait_for("a drained node", &format!("{RUNNING}.length === 0 && {}", shows("head", "drained")))?;
     cluster.await_running("web", 6, &[2, 3], START_MAX)?;
     let console_errors = browser.console_errors()?;
     ensure!(console_errors.is_empty(), "browser console errors: {console_errors:#?}");
@@ -179,12 +191,32 @@ fn live_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(focused == "web", "a page update moved the keyboard focus from web to {focused}");
     browser.release(&link)?;
     browser.wait_for("the page of the clicked service", "location.pathname === '/ui/services/web'")?;
-    browser.wait_for("the log", &format!("{names}.length > 0"))?;
+    browser.follow("Logs")?;
+    browser.wait_for("the log", &format!("{LOGGED}.length > 0"))?;
     cluster.docker(1, &["service", "scale", "--detach", "web=7"])?;
     browser.wait_for(
         "a log line from a task created after the page loaded",
-        &format!("{names}.includes('web.7')"),
+        &format!("{LOGGED}.includes('web.7')"),
     )?;
+    Ok(())
+}
+
+/// Opens ten visible windows with a log each, and checks that all of them follow a change. Browsers
+/// allow only six connections per host.
+fn check_ten_windows(browser: &mut Browser, cluster: &Cluster<'_>, ui_proxy: &UiProxy) -> Result<()> {
+    let mut windows = Vec::new();
+    for _ in 0..10 {
+        browser.open()?;
+        browser.go(&format!("http://{}/ui/services/web?tab=logs", ui_proxy.address()))?;
+        windows.push(browser.window());
+    }
+    cluster.docker(1, &["service", "scale", "--detach", "web=3"])?;
+    for window in &windows {
+        browser.select(window);
+        let is_current =
+            format!("!document.hidden && {} && {LOGGED}.includes('web.3')", shows("cards", "3/3"));
+        browser.wait_for("the new task and its log in every window", &is_current)?;
+    }
     Ok(())
 }
 
@@ -196,13 +228,11 @@ fn reconnect_and_buttons(lab: &mut Lab, peer: Peer) -> Result<()> {
     create(&cluster, "web", "1", "at work", &flags)?;
     cluster.await_running("web", 1, &[], START_MAX)?;
     let ui_proxy = UiProxy::open(&cluster, 1)?;
-    let log_text =
-        |id: &str, text: &str| format!("document.getElementById('{id}').innerText.includes('{text}')");
     browser.go(&ui_proxy.link)?;
     browser.follow("web")?;
     browser.script("window.stays = true")?;
     cluster.kill(1)?;
-    browser.wait_for("the disconnection notice", &log_text("connection", "Connection lost"))?;
+    browser.wait_for("the disconnection notice", &shows("connection", "Connection lost"))?;
     // Give the browser time for a failed reconnection attempt.
     std::thread::sleep(Duration::from_secs(5));
     cluster.restart(1)?;
@@ -210,23 +240,25 @@ fn reconnect_and_buttons(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["service", "scale", "--detach", "web=2"])?;
     browser.wait_for("the changes after reconnecting", &format!("stays && {RUNNING}.length === 2"))?;
 
-    for (button, end) in [("Restart", "update completed"), ("Roll back", "rollback completed")] {
-        browser.follow(button)?;
-        browser.wait_for(end, &log_text("head", end))?;
+    for (button, end) in [("Restart", "Update completed"), ("Roll back", "Rollback completed")] {
+        browser.confirm(button)?;
+        browser.wait_for(end, &shows("cards", end))?;
     }
-    browser.follow("History")?;
-    browser.wait_for("a terminated task", &log_text("tasks", "ended"))?;
+    browser.wait_for("a terminated task", &shows("tasks", "ended"))?;
     browser.follow("h1")?;
     for (button, word) in [("Pause scheduling", "paused"), ("Activate", "ready")] {
         browser.follow(button)?;
-        browser.wait_for(word, &log_text("head", word))?;
+        browser.wait_for(word, &shows("head", word))?;
     }
     browser.follow("web.1")?;
-    browser.follow("shop")?;
-    browser.wait_for("the stack page", "document.querySelector('h1').innerText === 'Stack shop'")?;
-    browser.follow("web")?;
-    browser.click_on("Remove")?;
-    browser.follow("Remove web")?;
+    browser.wait_for("the task's log", &shows("log", "at work"))?;
+    check_ten_windows(&mut browser, &cluster, &ui_proxy)?;
+    browser.follow("Settings")?;
+    browser.fill("Image", "Not An Image")?;
+    browser.follow("Update")?;
+    let field = "document.querySelector('[aria-invalid]')";
+    browser.wait_for("the rejected input", &format!("{field}.value === 'Not An Image'"))?;
+    browser.confirm("Remove")?;
     cluster.await_running("web", 0, &[], START_MAX).map(drop)
 }
 
@@ -336,11 +368,20 @@ fn accessibility(lab: &mut Lab, peer: Peer) -> Result<()> {
     for (colours, width) in [("light", 1200), ("dark", 1200), ("light", 390)] {
         browser.colours(colours)?;
         browser.size(width, 900)?;
-        for view in
-            ["", "map", "services/web", "services/stuck", "tasks/web.1", "nodes/h1", "networks", "events"]
-        {
+        for view in [
+            "",
+            "map",
+            "services/web?tab=logs",
+            "services/web?tab=configuration",
+            "services/web?tab=settings",
+            "services/stuck",
+            "tasks/web.1",
+            "nodes/h1",
+            "networks",
+            "events",
+        ] {
             browser.go(&format!("http://{}/ui/{view}", ui_proxy.address()))?;
-            if view == "services/web" {
+            if view.ends_with("logs") {
                 browser
                     .wait_for("the log", "document.getElementById('log').innerText.includes('onerror')")?;
             }
@@ -348,7 +389,7 @@ fn accessibility(lab: &mut Lab, peer: Peer) -> Result<()> {
             faults.extend(found.iter().map(|fault| format!("/ui/{view} {colours} {width}: {fault}")));
             if let Some(dir) = &screenshots_dir {
                 std::fs::create_dir_all(dir)?;
-                let name = format!("ui-{}-{colours}-{width}.png", view.replace('/', "-"));
+                let name = format!("ui-{}-{colours}-{width}.png", view.replace(['/', '?', '='], "-"));
                 browser.screenshot(&dir.join(name))?;
             }
         }
@@ -440,7 +481,7 @@ const ids = all("[id]").map((one) => one.id);
 ids.filter((id, at) => ids.indexOf(id) !== at).forEach((id) => faults.push(`duplicate element ID ${id}`));
 
 const can = "a[href], button, input:not([type=hidden]), select, textarea, summary, [tabindex='0']";
-window.reachable = new Set(all(can).filter((one) => one.checkVisibility()));
+window.reachable = new Set(all(can).filter((one) => one.tabIndex >= 0 && one.checkVisibility()));
 const seen = new Set();
 window.step = () => {
   const at = document.activeElement, style = getComputedStyle(at), place = at.getBoundingClientRect();

@@ -34,7 +34,7 @@ use crate::output::print;
 /// Maximum number of concurrent browser connections.
 const CONNECTIONS_MAX: usize = 64;
 /// Maximum size of a request body.
-const FORM_BYTES_MAX: usize = 64 << 10;
+const FORM_BYTES_MAX: usize = 2 << 20;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Path prefix of the printed link, which is followed by the token. The [`Launcher`] uses

@@ -9,6 +9,7 @@ mod fake;
 #[path = "../../../api/src/tests/harness.rs"]
 mod harness;
 mod pages;
+mod roles;
 mod routing;
 mod terminal_memory;
 

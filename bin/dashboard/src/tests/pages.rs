@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use shoal_api::extension::escape;
 use shoal_core::model::{
     ClusterContainer, ClusterContainerSpec, ContainerId, ContainerStatus, NodeCondition, NodeId, NodeState,
     NodeStatus, PortConfig, PortMode, Role, ScaleStatus, Slot, StopRecord, Task, TaskId, TaskState,
@@ -27,7 +28,7 @@ async fn create(server: &Server, name: &str, replicas: u64) {
     assert_eq!(created.status, 201, "{created:?}");
 }
 
-fn text(reply: &Reply) -> String {
+pub(super) fn text(reply: &Reply) -> String {
     String::from_utf8(reply.body.clone()).unwrap()
 }
 
@@ -83,16 +84,25 @@ async fn untrusted_text_is_escaped_on_every_page() {
         ContainerChange::Wait(HOSTILE.into()),
     ];
     fake.apply(changes.map(|change| change.to(&container)).into());
-    for path in ["containers", "nodes/host1"] {
+    for path in ["containers", "nodes/host1?tab=containers"] {
         let html = text(&server.call("GET", &format!("/ui/{path}"), "").await);
-        assert!(html.contains(&format!("c-{}", container.id)), "{path} should list the container: {html}");
+        assert!(
+            html.contains(&format!("containers-{}", container.id)),
+            "{path} should list the container: {html}"
+        );
     }
     for path in [
         "",
         "containers",
         "containers?q=%22%3E%3Cscript%3E",
         "map",
+        "services",
         "services/web",
+        "services/web?tab=logs&q=%22%3E%3Cscript%3E",
+        "services/web?tab=configuration",
+        "services/web?sort=%3Cscript%3E&%3Cscript%3E=%22%3E%3Cscript%3E",
+        &format!("tasks/{}", task.id),
+        "nodes",
         "nodes/host1",
         "networks",
         "events",
@@ -115,21 +125,7 @@ async fn untrusted_text_is_escaped_on_every_page() {
     }
 }
 
-#[tokio::test]
-async fn overview_page_stays_small_with_many_services() {
-    let fake = Fake::manager();
-    (2..6).for_each(|n| {
-        fake.add_node(NodeId::from_u128(n), &format!("host{n}"), Role::Worker, NodeState::Ready)
-    });
-    let server = start(&fake, None).await;
-    for n in 0..170 {
-        create(&server, &format!("service-{n}"), 2).await;
-    }
-    let page = server.call("GET", "/ui/", "").await;
-    assert!(page.body.len() < 50_000, "{} bytes", page.body.len());
-}
-
-/// Uses 500 nodes, 200 services and 20,000 tasks.
+/// Uses 500 nodes, 200 services and 20,000 tasks. With `--nocapture`, prints the time of each view.
 #[tokio::test]
 async fn page_sizes_are_bounded_in_large_cluster() {
     let fake = Fake::manager();
@@ -140,6 +136,8 @@ async fn page_sizes_are_bounded_in_large_cluster() {
     for number in 0..200 {
         create(&server, &format!("service{number}"), 0).await;
     }
+    // The orchestrator would remove the tasks of services that have no replicas.
+    fake.disable_reconciling();
     let state = fake.now();
     let tasks = state.services().enumerate().flat_map(|(at, service)| {
         (0..100u128).map(move |number| {
@@ -153,18 +151,64 @@ async fn page_sizes_are_bounded_in_large_cluster() {
         })
     });
     fake.apply(tasks.collect());
-    for (path, kilobytes) in
-        [("", 600), ("map", 900), ("services/service7", 150), ("nodes/host7", 100), ("events", 100)]
-    {
+    assert_eq!(fake.now().tasks().len(), 20_000);
+    let task = format!("tasks/{}", fake.now().tasks().next().unwrap().id);
+    let tabs = ["tasks", "logs", "metrics", "configuration", "revisions", "settings"];
+    let tabs = tabs.map(|tab| format!("services/service7?tab={tab}"));
+    let lists =
+        ["", "services", "services?q=running&sort=-Tasks", "jobs", "containers", "networks", "events"];
+    let nodes = ["nodes", "nodes?q=host&sort=CPU&page=7", "nodes/host7", "map", &task];
+    for path in lists.into_iter().chain(nodes).chain(tabs.iter().map(String::as_str)) {
         let started = std::time::Instant::now();
         let page = server.call("GET", &format!("/ui/{path}"), "").await;
-        println!("/ui/{path}: {} KB after {:?}", page.body.len() >> 10, started.elapsed());
+        let kilobytes = page.body.len() >> 10;
+        println!("{:>5} ms {kilobytes:>4} KB /ui/{path}", started.elapsed().as_millis());
         assert!(
-            page.status == 200 && page.body.len() >> 10 <= kilobytes,
-            "{path}: {} KB",
-            page.body.len() >> 10
+            page.status == 200 && kilobytes <= if path == "map" { 900 } else { 60 },
+            "{path}: {kilobytes} KB"
         );
     }
+}
+
+#[tokio::test]
+async fn tables_are_filtered_sorted_and_paginated_by_query() {
+    let server = start(&Fake::manager(), None).await;
+    for number in 1..=60 {
+        create(&server, &format!("web{number}"), 0).await;
+    }
+    let names = async |query: &str| {
+        let page = text(&server.call("GET", &format!("/ui/services?{query}"), "").await);
+        let links = page.split("<td><a href=\"/ui/services/web").skip(1);
+        links.map(|rest| rest.split('"').next().unwrap().parse().unwrap()).collect::<Vec<u32>>()
+    };
+    assert_eq!(names("").await, Vec::from_iter(1..=50));
+    assert_eq!(names("page=99").await, Vec::from_iter(51..=60));
+    assert_eq!(names("q=WEB6+zero&sort=-Name").await, [60, 6]);
+    assert!(names("q=nothing").await.is_empty());
+}
+
+#[tokio::test]
+async fn failed_action_keeps_input_and_shows_error_at_its_field() {
+    let server = start(&Fake::manager(), None).await;
+    create(&server, "web", 2).await;
+    let rejected =
+        server.request_with("POST", "/ui/services/web?tab=settings", "", "do=scale&replicas=-7").await;
+    let page = text(&rejected);
+    assert_eq!(rejected.status, 400);
+    assert!(page.contains("aria-invalid=\"true\" autofocus value=\"-7\""), "{page}");
+    assert_eq!(page.matches("expected a non-negative integer").count(), 1, "{page}");
+}
+
+#[tokio::test]
+async fn first_page_with_assets_fits_in_150_kb() {
+    let server = start(&Fake::manager(), None).await;
+    for number in 0..60 {
+        create(&server, &format!("service-{number}"), 2).await;
+    }
+    let page = server.call("GET", "/ui/", "").await.body.len();
+    let total = page + crate::ASSETS.iter().map(|(.., text)| text.len()).sum::<usize>();
+    println!("first page with assets: {total} bytes");
+    assert!(total <= 150_000, "{total} bytes");
 }
 
 #[tokio::test]
@@ -204,12 +248,22 @@ async fn forms_apply_actions_and_reject_cross_site_requests() {
     assert_eq!((&task["ContainerSpec"]["Image"], &task["ForceUpdate"]), (&json!("i"), &json!(1)));
     assert_eq!(post("/ui/nodes/host1", own, "do=drain").await.status, 303);
     assert_eq!(server.call("GET", "/nodes/host1", "").await.json()["Spec"]["Availability"], "drain");
-    assert_eq!(post("/ui/services/web", own, "do=remove").await.header("location").as_deref(), Some("/ui/"));
+    assert_eq!(
+        post("/ui/services/web", own, "do=remove").await.header("location").as_deref(),
+        Some("/ui/services")
+    );
     assert_eq!(server.call("GET", "/services/web", "").await.status, 404);
 }
 
+/// Requests an event stream.
+pub(super) async fn listen(server: &Server, url: &str, headers: &str) -> BufReader<UnixStream> {
+    let mut stream = server.connect().await;
+    stream.write_all(format!("GET {url} HTTP/1.1\r\nHost: d\r\n{headers}\r\n").as_bytes()).await.unwrap();
+    BufReader::new(stream)
+}
+
 /// Returns the data of the next server-sent event called `name`.
-async fn next(reader: &mut BufReader<UnixStream>, name: &str) -> Value {
+pub(super) async fn next(reader: &mut BufReader<UnixStream>, name: &str) -> Value {
     let next = async {
         let mut found = false;
         loop {
@@ -232,17 +286,44 @@ async fn live_stream_patches_only_changed_elements() {
     create(&server, "web", 1).await;
     let page = text(&server.call("GET", "/ui/", "").await);
     let live = page.split_once("data-live=\"").unwrap().1.split_once('"').unwrap().0.replace("&#38;", "&");
-    let mut stream = server.connect().await;
-    stream.write_all(format!("GET {live} HTTP/1.1\r\nHost: d\r\n\r\n").as_bytes()).await.unwrap();
-    let mut reader = BufReader::new(stream);
+    let mut reader = listen(&server, &live, "").await;
+    // Wait for the keep-alive comment that follows the first render.
+    let mut line = String::new();
+    while line != ":\n" {
+        line.clear();
+        reader.read_line(&mut line).await.unwrap();
+    }
     create(&server, "db", 1).await;
     let patch = next(&mut reader, "patch").await;
-    let id = format!("s-{}", fake.now().service_named("db").unwrap().id);
+    let id = format!("services-{}", fake.now().service_named("db").unwrap().id);
     assert!(patch["parts"][&id].as_str().unwrap().contains("/ui/services/db"), "{patch}");
     let order = patch["lists"]["services"].as_array().unwrap();
     assert_eq!((order.len(), &order[0]), (2, &json!(id)), "services must be sorted by name");
-    let web = format!("s-{}", fake.now().service_named("web").unwrap().id);
+    let web = format!("services-{}", fake.now().service_named("web").unwrap().id);
     assert!(patch["parts"].get(&web).is_none(), "an unchanged row was sent: {patch}");
+}
+
+#[tokio::test]
+async fn one_channel_carries_the_streams_of_several_pages() {
+    let server = start(&Fake::manager(), None).await;
+    create(&server, "web", 1).await;
+    let mut reader = listen(&server, "/ui/streams", "").await;
+    let channel = next(&mut reader, "channel").await;
+    let subscribe = async |channel: &str, key: u32, url: &str| {
+        server
+            .call("POST", &format!("/ui/streams?channel={channel}&key={key}&url={}", escape(url)), "")
+            .await
+            .status
+    };
+    let channel = channel.as_str().unwrap();
+    for (key, page, list) in [(1, "/ui/nodes", "nodes"), (2, "/ui/services/web", "tasks")] {
+        assert_eq!(subscribe(channel, key, &format!("/ui/live?of={page}")).await, 204);
+        assert!(next(&mut reader, "patch").await["lists"][list].is_array());
+    }
+    assert_eq!(subscribe("unknown", 3, "/ui/live").await, 409);
+    assert_eq!(subscribe(channel, 3, "/services").await, 404);
+    assert_eq!(server.call("DELETE", "/services/web", "").await.status, 200);
+    next(&mut reader, "end").await;
 }
 
 #[tokio::test]
@@ -250,9 +331,7 @@ async fn live_stream_reports_removed_service() {
     let fake = Fake::manager();
     let server = start(&fake, None).await;
     create(&server, "web", 1).await;
-    let mut stream = server.connect().await;
-    stream.write_all(b"GET /ui/live?of=/ui/services/web HTTP/1.1\r\nHost: d\r\n\r\n").await.unwrap();
-    let mut reader = BufReader::new(stream);
+    let mut reader = listen(&server, "/ui/live?of=/ui/services/web", "").await;
     next(&mut reader, "patch").await;
     assert_eq!(server.call("DELETE", "/services/web", "").await.status, 200);
     assert_eq!(next(&mut reader, "gone").await, "service web not found");
@@ -279,7 +358,7 @@ async fn metrics_history_is_served_as_json_and_charts() {
     let charts = text(&server.call("GET", "/ui/charts?service=web", "").await);
     assert!(charts.contains("aria-label=\"CPU: now 0.25, 0 to 2 in"), "{charts}");
     let overview = text(&server.call("GET", "/ui/", "").await);
-    assert!(overview.contains("1.00 CPU, 1.9 GB") && overview.contains("40 %"), "{overview}");
+    assert!(overview.contains(">1.9 GB<") && overview.contains("40 %"), "{overview}");
 }
 
 #[tokio::test]
@@ -327,11 +406,11 @@ async fn lost_task_is_shown_only_on_old_node_page_after_host_rejoins() {
     let map = text(&server.call("GET", "/ui/map", "").await);
     assert!(!map.contains("web.1"), "{map}");
     let overview = text(&server.call("GET", "/ui/", "").await);
-    assert!(overview.contains("down worker, 0 tasks</p></li>"), "{overview}");
+    assert!(overview.contains("down</span></td><td>worker</td><td>0</td>"), "{overview}");
     let mut pages = Vec::new();
     for link in map.split('"').filter(|part| part.starts_with("/ui/nodes/")) {
         let page = server.call("GET", link, "").await;
-        pages.push((page.status, text(&page).contains("<td>lost")));
+        pages.push((page.status, text(&page).contains(">lost</span>")));
     }
     pages.sort_unstable();
     assert_eq!(pages, [(200, false), (200, true)]);
@@ -413,14 +492,18 @@ async fn service_page_shows_stop_reasons() {
     assert!(page.contains("exit 1; its node host1 is drained") && page.contains("its service was updated"));
 }
 
-/// The style sheet selects these elements with `:empty`, which does not match if they contain
-/// whitespace.
 #[tokio::test]
-async fn empty_problem_list_and_log_contain_no_whitespace() {
-    let server = start(&Fake::manager(), None).await;
-    create(&server, "web", 1).await;
-    for (path, empty) in [("/ui/", "aria-live=\"polite\"></ul>"), ("/ui/services/web", "\"Logs\"></pre>")] {
-        let page = text(&server.call("GET", path, "").await);
-        assert!(page.contains(empty), "{page}");
+async fn replacement_of_crashed_task_is_shown_as_restarting() {
+    let fake = Fake::manager();
+    let server = start(&fake, None).await;
+    create(&server, "web", 0).await;
+    fake.disable_reconciling();
+    let web = Arc::clone(fake.now().service_named("web").unwrap());
+    let task = Task::new(TaskId::from_u128(7), web.id, "web", Slot::Replica(1), Arc::clone(&web.spec.task));
+    let start_after = Some(Timestamp(shoal_api::extension::now().0 + 3_600_000));
+    fake.apply(vec![Write::TaskCreate(Arc::new(Task { start_after, ..task }))]);
+    for path in ["/ui/map", "/ui/services/web"] {
+        let page = text(&server.call("GET", path, "").await).to_lowercase();
+        assert!(page.contains(">restarting<") && !page.contains("waiting for a node"), "{page}");
     }
 }

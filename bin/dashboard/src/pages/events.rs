@@ -1,0 +1,121 @@
+//! The cluster's events of the last 24 hours, and the change history of one object.
+
+use std::cmp::Reverse;
+
+use serde_json::Value;
+use shoal_api::extension::now;
+use shoal_api::status::node_name;
+use shoal_core::model::{Change, Timestamp};
+use shoal_core::store::{ObjectId, State};
+
+use super::services;
+use crate::links;
+use crate::parts::hash;
+use crate::ui::{Cell, Page, Table};
+use crate::visit::Visit;
+
+const DAY_MS: u64 = 86_400_000;
+
+#[derive(Default, Hash)]
+struct Event {
+    at: Timestamp,
+    /// Distinguishes events that are otherwise equal.
+    position: usize,
+    kind: String,
+    name: String,
+    url: Option<String>,
+    text: String,
+    author: String,
+}
+
+pub(crate) fn show(visit: &Visit) -> Page {
+    let since = Timestamp(now().0.saturating_sub(DAY_MS));
+    // The change history is preferred to this node's Docker events, because it names the author of
+    // a change and survives restarts.
+    let mut events: Vec<Event> = if visit.state.records_changes() {
+        changes(&visit.state, since)
+    } else {
+        let recorded = visit.context.events_since(since);
+        recorded.iter().enumerate().map(|(position, (at, line))| docker_event(*at, position, line)).collect()
+    };
+    events.sort_by_key(|event| Reverse((event.at, event.position)));
+    let object = |event: &Event| match &event.url {
+        Some(url) => Cell::link(&event.name, url.clone()),
+        None => Cell::text(&event.name),
+    };
+    let table = Table::new("events", events, |event| format!("{:x}", hash(event)))
+        .column("Time", |event| Cell::time(event.at))
+        .column("Type", |event| Cell::status(&event.kind))
+        .wide_only()
+        .column("Object", object)
+        .column("Change", |event| Cell::text(&event.text))
+        .column("By", |event| Cell::text(&event.author))
+        .wide_only()
+        .empty("No events", "Nothing has changed in the last 24 hours.");
+    let mut page = Page::new("Events");
+    page.subtitle("Changes in the last 24 hours.").table(visit, table);
+    page
+}
+
+fn changes(state: &State, since: Timestamp) -> Vec<Event> {
+    let mut events = Vec::new();
+    for (object, changes) in state.all_changes() {
+        let (kind, target) = match object {
+            ObjectId::Service(id) => (
+                "service",
+                state.service(id).map(|service| (service.spec.name.clone(), services::url(service))),
+            ),
+            ObjectId::Node(id) => ("node", state.node(id).map(|node| (node_name(node), links::node(id)))),
+            _ => ("cluster", None),
+        };
+        let (name, url) = target.unzip();
+        let event = |(position, change): (usize, &Change)| Event {
+            at: change.at,
+            position,
+            kind: kind.to_owned(),
+            name: name.clone().unwrap_or_default(),
+            url: url.clone(),
+            text: description(change),
+            author: change.audit_entry.by.to_string(),
+        };
+        events.extend(changes.iter().enumerate().filter(|(_, change)| change.at >= since).map(event));
+    }
+    events
+}
+
+/// Describes a change, for example `revision 3: Image a -> b`.
+pub(crate) fn description(change: &Change) -> String {
+    let revision = change.revision.map(|revision| format!("revision {revision}: ")).unwrap_or_default();
+    format!("{revision}{}", change.audit_entry.description)
+}
+
+/// Parses an event in Docker's JSON format.
+fn docker_event(at: Timestamp, position: usize, line: &[u8]) -> Event {
+    let event: Value = serde_json::from_slice(line).unwrap_or_default();
+    let field = |pointer: &str| event.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+    let mut text = field("/Action").to_owned();
+    let attributes = event.pointer("/Actor/Attributes").and_then(Value::as_object);
+    for (key, value) in attributes.into_iter().flatten() {
+        if let (Some(name), Some(new)) = (key.strip_suffix(".new"), value.as_str()) {
+            text += &match field(&format!("/Actor/Attributes/{name}.old")) {
+                "" => format!(", {name} {new}"),
+                old => format!(", {name} {new} (was {old})"),
+            };
+        }
+    }
+    let (kind, name) = (field("/Type").to_owned(), field("/Actor/Attributes/name").to_owned());
+    Event { at, position, kind, name, text, ..Event::default() }
+}
+
+/// Returns a table of an object's changes, newest first.
+pub(super) fn history(state: &State, object: ObjectId) -> Table<'_, (usize, &Change)> {
+    // Changes made by one Raft command have the same version, so the key includes the position.
+    let changes = state.changes(object).iter().enumerate().rev();
+    Table::new("changes", changes, |(at, change)| format!("{}-{at}", change.version))
+        .title("Change history")
+        .column("Time", |(_, change)| Cell::time(change.at))
+        .column("Change", |(_, change)| Cell::text(description(change)))
+        .column("By", |(_, change)| Cell::text(change.audit_entry.by.to_string()))
+        .wide_only()
+        .empty("No changes", "Changes are listed here with their author.")
+}

@@ -1,0 +1,58 @@
+//! The dashboard's pages, and the text formats that they share.
+
+pub(crate) mod containers;
+pub(crate) mod events;
+pub(crate) mod jobs;
+pub(crate) mod map;
+pub(crate) mod networks;
+pub(crate) mod node;
+pub(crate) mod nodes;
+pub(crate) mod overview;
+pub(crate) mod service;
+pub(crate) mod services;
+pub(crate) mod task;
+pub(crate) mod tasks;
+
+use shoal_api::status::node_name;
+use shoal_core::model::{NodeId, PortConfig, PortMode, Protocol};
+use shoal_core::store::State;
+use shoal_core::units;
+
+use crate::links;
+use crate::ui::Cell;
+
+/// Maximum displayed length of an image name.
+const IMAGE_CHARS_MAX: usize = 40;
+
+/// Returns the image name without its digest. Long names are truncated from the left.
+fn image_name(image: &str) -> String {
+    let name = image.split_once('@').map_or(image, |(name, _)| name);
+    match name.chars().count().saturating_sub(IMAGE_CHARS_MAX) {
+        0 => name.to_owned(),
+        skipped => format!("…{}", name.chars().skip(skipped + 1).collect::<String>()),
+    }
+}
+
+fn ports_text(ports: &[PortConfig]) -> String {
+    let port = |port: &PortConfig| {
+        let protocol = if port.protocol == Protocol::Udp { "/udp" } else { "" };
+        let host = if port.mode == PortMode::Host { "host:" } else { "" };
+        format!("{host}{}→{}{protocol}", port.published_port, port.target_port)
+    };
+    ports.iter().map(port).collect::<Vec<_>>().join(" ")
+}
+
+fn bytes_text(bytes: u64) -> String {
+    units::format_size(bytes as f64)
+}
+
+/// Formats a count with its noun, such as `1 task` or `2 tasks`.
+fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Returns a link to a node, or an empty cell if there is no such node.
+fn node_cell(state: &State, id: Option<NodeId>) -> Cell {
+    let node = id.and_then(|id| state.node(id));
+    node.map(|node| Cell::link(node_name(node), links::node(node.id))).unwrap_or_default()
+}

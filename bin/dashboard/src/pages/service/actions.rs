@@ -1,0 +1,106 @@
+//! The buttons and forms that change a service. Each action is a Docker API request, so the same
+//! authorization and validation apply as for any other client.
+
+use serde_json::Value;
+use shoal_api::extension::{HttpError, Permission, resolve_service};
+use shoal_core::auth::stack_of;
+use shoal_core::labels::UPDATE_PROMOTE;
+use shoal_core::model::{Service, ServiceMode};
+
+use crate::pages::{image_name, jobs};
+use crate::ui::{Button, Field, Form, Page, markup};
+use crate::visit::{Outcome, Visit};
+
+pub(in crate::pages) fn can_deploy(visit: &Visit, service: &Service) -> bool {
+    visit.context.allows(Permission::Deploy(stack_of(&service.spec.labels)))
+}
+
+/// Adds the buttons of the page header.
+pub(super) fn add_buttons(page: &mut Page, service: &Service) {
+    let (name, update) = (&service.spec.name, service.update.as_ref().map(|update| &update.state));
+    if service.spec.mode.is_job() {
+        page.action(jobs::run_button(service).primary().html());
+    } else {
+        let consequence = "This replaces all tasks, following the service's update settings.";
+        page.action(
+            Button::new("Restart", "restart").confirm(format!("Restart {name}?"), consequence).html(),
+        );
+    }
+    if let Some(previous) = &service.previous_spec {
+        let was_rolled_back = update.is_some_and(|update| update.is_rollback());
+        let consequence = format!(
+            "This restores the previous configuration, with the image {}.{}",
+            image_name(&previous.task.container.image),
+            if was_rolled_back { " That configuration was itself rolled back." } else { "" },
+        );
+        page.action(
+            Button::new("Roll back", "rollback").confirm(format!("Roll back {name}?"), consequence).html(),
+        );
+    }
+    if update.is_some_and(|update| update.awaits_promotion()) {
+        page.action(Button::new("Promote", "promote").primary().html());
+    }
+}
+
+/// Adds the content of the Settings tab.
+pub(super) fn add_settings(page: &mut Page, visit: &Visit, service: &Service) {
+    let image = Field::text("image", "Image").value(&service.spec.task.container.image).required();
+    let image = image.hint("Tasks are replaced following the service's update settings.");
+    let image = page.render_form(visit, Form::new("image", "Update").field(image));
+    if let ServiceMode::Replicated { replicas } = service.spec.mode {
+        let replicas = Field::number("replicas", "Replicas").value(replicas.to_string()).required();
+        let form = Form::new("scale", "Scale").field(replicas.hint("The number of tasks to keep running."));
+        let form = page.render_form(visit, form);
+        page.half_panel("scale-form", "Scale", form).half_panel("image-form", "Change the image", image);
+    } else {
+        page.panel("image-form", "Change the image", image);
+    }
+    let consequence = "This stops all tasks and permanently removes the service.";
+    let button = Button::new("Remove", "remove").danger();
+    let button = button.confirm(format!("Remove {}?", service.spec.name), consequence).html();
+    page.panel(
+        "remove",
+        "Remove the service",
+        markup!(r#"<p class="muted">{}</p><div>{}</div>"#, consequence, button),
+    );
+}
+
+pub(crate) async fn perform(visit: &Visit, name: &str) -> Result<Outcome, HttpError> {
+    let (context, state) = (&visit.context, &visit.state);
+    let service = resolve_service(state, name)?;
+    let set = async |options: &str, path: &[&str], value: Value| {
+        let edit = |spec: &mut Value| *path.iter().fold(spec, |spec, name| &mut spec[name]) = value;
+        context.update_service(state, &service, options, edit).await
+    };
+    let warnings = match visit.action() {
+        "scale" => set("", &["Mode", "Replicated", "Replicas"], replicas(visit)?.into()).await,
+        "image" => {
+            let image = visit.field("image")?.trim();
+            set("resolveImage=always", &["TaskTemplate", "ContainerSpec", "Image"], image.into()).await
+        }
+        "restart" => {
+            let counter = service.spec.task.force_update.wrapping_add(1);
+            set("", &["TaskTemplate", "ForceUpdate"], counter.into()).await
+        }
+        "promote" => set("", &["Labels", UPDATE_PROMOTE.key], "next".into()).await,
+        "rollback" => context.update_service(state, &service, "rollback=previous", |_| {}).await,
+        "remove" => {
+            context.remove_service(&service).await?;
+            let list = if service.spec.mode.is_job() { "/ui/jobs" } else { "/ui/services" };
+            return Ok(Outcome::Redirect(list.to_owned()));
+        }
+        _ => Err(visit.unknown_action()),
+    }?;
+    // After a change in the Settings tab, show the tasks that it affects.
+    if warnings.is_empty() && matches!(visit.action(), "scale" | "image") {
+        return Ok(Outcome::Redirect(visit.url_with(&[("tab", "")])));
+    }
+    Ok(Outcome::Warnings(warnings))
+}
+
+fn replicas(visit: &Visit) -> Result<u32, HttpError> {
+    let text = visit.field("replicas")?;
+    let invalid =
+        |_| HttpError::field("replicas", format!("invalid value {text:?}: expected a non-negative integer"));
+    text.parse().map_err(invalid)
+}

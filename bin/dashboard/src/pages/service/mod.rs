@@ -1,0 +1,220 @@
+//! The page of a service or job.
+
+mod actions;
+mod configuration;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_api::extension::{HttpError, Permission, now, resolve_service};
+use shoal_api::status::count;
+use shoal_core::auth::stack_of;
+use shoal_core::metrics::{Metric, format};
+use shoal_core::model::{CHANGES_MAX, Service, ServiceMode, Task};
+use shoal_core::orchestrator::has_latest_spec;
+use shoal_core::scheduler::{NodeVerdict, Scheduler};
+use shoal_core::store::{ObjectId, State};
+use shoal_net::mesh::PortStats;
+
+pub(super) use self::actions::can_deploy;
+pub(crate) use self::actions::perform;
+use super::{bytes_text, counted, events, image_name, jobs, ports_text, services, tasks};
+use crate::ui::{
+    Card, Cell, Html, Page, Table, Tone, alert, capitalized, code, diff, empty_state, flatten, link, markup,
+    muted, status, time,
+};
+use crate::visit::Visit;
+use crate::{charts, links, logs};
+
+/// Maximum number of nodes in the list that explains why pending tasks cannot be scheduled.
+const REASONS_MAX: usize = 20;
+/// Traffic statistics change without a commit.
+const TRAFFIC_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(crate) fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
+    let state = &visit.state;
+    let service = resolve_service(state, name)?;
+    let mut page = header(visit, &service);
+    let mut tabs = vec!["Runs", "Tasks", "Logs", "Metrics", "Configuration", "Revisions", "Settings"];
+    tabs.retain(|&tab| match tab {
+        "Runs" => service.spec.mode.is_job(),
+        "Settings" => can_deploy(visit, &service),
+        _ => true,
+    });
+    match page.tabs(visit, &services::url(&service), &tabs) {
+        "Runs" => jobs::add_runs(&mut page, visit, &service),
+        "Logs" => {
+            let is_allowed = visit.context.allows(Permission::Logs(stack_of(&service.spec.labels)));
+            page.block("logs", logs::viewer(visit, "service", &service.id.to_string(), is_allowed));
+        }
+        "Metrics" => add_metrics(&mut page, visit, &service),
+        "Configuration" => configuration::add(&mut page, state, visit.context.visible_spec(&service.spec)),
+        "Revisions" => add_revisions(&mut page, visit, &service),
+        "Settings" => actions::add_settings(&mut page, visit, &service),
+        _ => {
+            add_scheduling_problems(&mut page, state, &service);
+            page.table(visit, tasks::table(visit, state.tasks_of_service(service.id)));
+        }
+    }
+    Ok(page)
+}
+
+/// Returns a page with everything above the tabs.
+fn header(visit: &Visit, service: &Service) -> Page {
+    let mut page = Page::new(&service.spec.name);
+    if service.spec.mode.is_job() {
+        page.crumb("Jobs", "/ui/jobs");
+    } else {
+        page.crumb("Services", "/ui/services");
+    }
+    if let Some(stack) = stack_of(&service.spec.labels) {
+        page.crumb(stack, &links::stack(stack));
+    }
+    page.badge(status(services::health(&visit.state, service))).subtitle(summary(service));
+    if can_deploy(visit, service) {
+        actions::add_buttons(&mut page, service);
+    }
+    if let Some(message) = update_message(&visit.state, service) {
+        page.block("update", message);
+    }
+    page.cards(cards(visit, service));
+    page
+}
+
+fn summary(service: &Service) -> Html {
+    let mode = match service.spec.mode {
+        ServiceMode::Replicated { replicas } => counted(replicas as usize, "replica"),
+        ServiceMode::Global => "One task per node".to_owned(),
+        ServiceMode::ReplicatedJob { completions, concurrent } => {
+            format!("{}, {concurrent} at a time,", counted(completions as usize, "task"))
+        }
+        ServiceMode::GlobalJob => "One run per node".to_owned(),
+    };
+    let ports = &service.spec.endpoint.ports;
+    let ports = if ports.is_empty() { Html::default() } else { markup!(" on {}", code(&ports_text(ports))) };
+    markup!("{} of {}{}", mode, code(&image_name(&service.spec.task.container.image)), ports)
+}
+
+/// Describes an update that is in progress, is paused, or was rolled back automatically.
+fn update_message(state: &State, service: &Service) -> Option<Html> {
+    let update = service.update.as_ref()?;
+    if update.state.is_completed() && update.state.failure().is_none() {
+        return None;
+    }
+    let text = capitalized(&update.to_string());
+    if !update.state.is_under_way() || update.state.awaits_promotion() {
+        let tone = if update.state.awaits_promotion() { Tone::Info } else { Tone::Warning };
+        let failed = update.state.failed_task().filter(|id| state.task(*id).is_some());
+        let log = failed.map(|id| link("View the task's log", &links::task(id))).unwrap_or_default();
+        return Some(alert(tone, markup!("{}. {}", text.trim_end_matches('.'), log)));
+    }
+    let live = || state.tasks_of_service(service.id).filter(|task| task.is_live());
+    let updated = live().filter(|task| has_latest_spec(service, task) && state.is_running(task)).count();
+    let message = markup!(
+        r#"{0} <span class="meter"><progress aria-label="Updated tasks" value="{1}" max="{2}"></progress> {1} of {2} tasks</span>"#,
+        text,
+        updated.to_string(),
+        live().count().to_string(),
+    );
+    Some(alert(Tone::Info, message))
+}
+
+fn cards(visit: &Visit, service: &Service) -> Vec<Card> {
+    let state = &visit.state;
+    let revision = tasks::revision(state, ObjectId::Service(service.id), u64::MAX);
+    let revision =
+        Card::new("Revision", revision.map_or_else(|| "–".to_owned(), |number| number.to_string()));
+    let revision = match service.update.as_ref().filter(|update| update.state.is_completed()) {
+        Some(update) if update.state.is_rollback() => revision.note("Rollback completed"),
+        Some(_) => revision.note("Update completed"),
+        None => revision.note(markup!("Service created {}", time(service.meta.created_at))),
+    };
+    let (tasks, is_degraded) = count(state, service);
+    if service.spec.mode.is_job() {
+        return jobs::cards(state, service)
+            .into_iter()
+            .chain([Card::new("Tasks", tasks), revision])
+            .collect();
+    }
+    let tasks = match state.scale(service.id) {
+        _ if is_degraded => Card::new("Tasks", tasks).note("Some are not running").tone(Tone::Warning),
+        Some(scale) => Card::new("Tasks", tasks).note(markup!(
+            "Autoscaled {} {}",
+            time(scale.at),
+            format!("from {} to {} tasks: {}", scale.from, scale.to, scale.why),
+        )),
+        None => Card::new("Tasks", tasks).note("Running / desired"),
+    };
+    let samples = visit.context.api.node_metrics().services(state, now());
+    let usage =
+        |name, metric: Metric, note| match samples.get(&service.id).and_then(|sample| sample.get(metric)) {
+            Some(value) => Card::new(name, format::text(metric.name(), value.into())).note(note),
+            None => Card::new(name, "–").note("No metrics"),
+        };
+    vec![
+        tasks,
+        revision,
+        usage("CPU", Metric::Cpu, "Cores, all tasks"),
+        usage("Memory", Metric::Memory, "All tasks"),
+    ]
+}
+
+/// Explains for each ineligible node why it cannot run the service's pending tasks.
+fn add_scheduling_problems(page: &mut Page, state: &State, service: &Service) {
+    let is_pending = |task: &Arc<Task>| task.is_live() && tasks::health(state, task) == "waiting";
+    if !state.tasks_of_service(service.id).any(is_pending) {
+        return;
+    }
+    let explained = Scheduler::new(state).explain_waiting(state, service, now());
+    let row = |node: &NodeVerdict| {
+        let causes: Vec<&str> = node.rejections.iter().map(|rejection| rejection.why.as_str()).collect();
+        markup!("<li>{} <span>{}</span></li>", link(&node.name, &links::node(node.node)), causes.join("; "))
+    };
+    let rejected = explained.iter().flat_map(|one| &one.nodes).filter(|node| !node.fits());
+    let rows: Html = rejected.take(REASONS_MAX).map(row).collect();
+    if !rows.is_empty() {
+        page.panel("reasons", "Why tasks are waiting", markup!(r#"<ul class="rows">{}</ul>"#, rows));
+    }
+}
+
+fn add_metrics(page: &mut Page, visit: &Visit, service: &Service) {
+    page.block("metrics", charts::placeholder("service", &service.id.to_string()));
+    let stats = visit.context.api.mesh();
+    let ports: Vec<&PortStats> =
+        stats.ports.iter().filter(|port| port.service == service.spec.name).collect();
+    if ports.is_empty() {
+        return;
+    }
+    let first_byte = |port: &&PortStats| match port.first_byte.count() {
+        0 => Cell::default(),
+        count => Cell::text(format::text("latency", port.first_byte.sum_us as f64 / count as f64 / 1e6)),
+    };
+    let table = Table::new("traffic", ports, |port| format!("{}-{:?}", port.published, port.protocol))
+        .title("Traffic through this node")
+        .column("Port", |port| Cell::number(port.published.into()))
+        .column("Open", |port| Cell::text(port.open.to_string()))
+        .column("Accepted", |port| Cell::number(port.accepted))
+        .column("Refused", |port| Cell::number(port.refused))
+        .column("Received", |port| Cell::text(bytes_text(port.bytes_in)).sorted_by(port.bytes_in))
+        .wide_only()
+        .column("Sent", |port| Cell::text(bytes_text(port.bytes_out)).sorted_by(port.bytes_out))
+        .wide_only()
+        .column("Time to first byte", first_byte)
+        .wide_only();
+    page.table(visit, table).refresh_interval = Some(TRAFFIC_INTERVAL);
+}
+
+fn add_revisions(page: &mut Page, visit: &Visit, service: &Service) {
+    let text = |spec| flatten(&visit.context.visible_spec(spec));
+    let changes = match &service.previous_spec {
+        Some(previous) => diff(&text(previous), &text(&service.spec)),
+        None => empty_state("No previous configuration", "This service has not been updated."),
+    };
+    page.panel("diff", "Changes since the previous configuration", changes);
+    page.table(visit, events::history(&visit.state, ObjectId::Service(service.id)));
+    let note = format!(
+        "The cluster keeps the current and the previous configuration in full, and a summary of the last \
+         {CHANGES_MAX} changes. Changes to values that are hidden from you do not appear in the comparison."
+    );
+    page.block("retention", muted(note));
+}

@@ -1,0 +1,93 @@
+//! The list of services.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use shoal_api::extension::now;
+use shoal_api::status::count;
+use shoal_core::auth::stack_of;
+use shoal_core::metrics::{Metric, format};
+use shoal_core::model::{Service, ServiceMode};
+use shoal_core::store::State;
+
+use super::{image_name, jobs, ports_text};
+use crate::links;
+use crate::ui::{Cell, Page, Table, Tone, code, link, markup, natural_order};
+use crate::visit::Visit;
+
+pub(crate) fn show(visit: &Visit) -> Page {
+    let mut page = Page::new("Services");
+    page.subtitle("Long-running workloads. Services that need attention come first.");
+    page.table(visit, table(visit, visit.state.services().filter(|service| !service.spec.mode.is_job())));
+    page
+}
+
+/// Summarizes a service in a status word, such as `running`, `updating` or `degraded`.
+pub(crate) fn health(state: &State, service: &Service) -> &'static str {
+    if service.spec.mode.is_job() {
+        return jobs::health(state, service);
+    }
+    let is_running =
+        || state.tasks_of_service(service.id).any(|task| task.is_live() && state.is_running(task));
+    match service.update.as_ref().map(|update| &update.state) {
+        Some(update) if update.awaits_promotion() => "awaiting promotion",
+        Some(update) if update.is_paused() => "paused",
+        Some(update) if update.is_under_way() && update.is_rollback() => "rolling back",
+        Some(update) if update.is_under_way() => "updating",
+        _ if matches!(service.spec.mode, ServiceMode::Replicated { replicas: 0 }) => "scaled to zero",
+        _ if !count(state, service).1 => "running",
+        _ if is_running() => "degraded",
+        _ => "down",
+    }
+}
+
+/// Returns the URL of a service or job.
+pub(super) fn url(service: &Service) -> String {
+    if service.spec.mode.is_job() {
+        links::job(&service.spec.name)
+    } else {
+        links::service(&service.spec.name)
+    }
+}
+
+pub(super) fn stack_cell(service: &Service) -> Cell {
+    stack_of(&service.spec.labels).map(|stack| Cell::link(stack, links::stack(stack))).unwrap_or_default()
+}
+
+/// Returns a table of services, sorted by name with the unhealthy ones first.
+pub(crate) fn table<'a>(
+    visit: &'a Visit,
+    services: impl Iterator<Item = &'a Arc<Service>>,
+) -> Table<'a, &'a Arc<Service>> {
+    let state = &visit.state;
+    let mut services: Vec<_> = services.collect();
+    services.sort_by_cached_key(|service| {
+        let needs_attention = matches!(Tone::of(health(state, service)), Tone::Warning | Tone::Bad);
+        (!needs_attention, natural_order(&service.spec.name))
+    });
+    let samples = Rc::new(visit.context.api.node_metrics().services(state, now()));
+    let usage = |metric: Metric| {
+        let samples = Rc::clone(&samples);
+        move |service: &&Arc<Service>| {
+            let value = samples.get(&service.id).and_then(|sample| sample.get(metric)).map(f64::from);
+            let cell = |value| Cell::text(format::text(metric.name(), value)).sorted_by((value * 1e3) as u64);
+            value.map(cell).unwrap_or_default()
+        }
+    };
+    let hint = markup!("Deploy a {} or run {}.", link("stack", "/ui/stacks"), code("shoal service create"));
+    Table::new("services", services, |service| service.id.to_string())
+        .column("Name", |service| Cell::link(&service.spec.name, url(service)))
+        .column("Status", |service| Cell::status(health(state, service)))
+        .column("Tasks", |service| Cell::text(count(state, service).0))
+        .column("Stack", |service| stack_cell(service))
+        .wide_only()
+        .column("Image", |service| Cell::code(image_name(&service.spec.task.container.image)))
+        .wide_only()
+        .column("Ports", |service| Cell::code(ports_text(&service.spec.endpoint.ports)))
+        .wide_only()
+        .column("CPU", usage(Metric::Cpu))
+        .wide_only()
+        .column("Memory", usage(Metric::Memory))
+        .wide_only()
+        .empty("No services", hint)
+}

@@ -1,0 +1,85 @@
+//! The table of tasks, which the pages of services and nodes show.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use shoal_api::extension::now;
+use shoal_api::status::{task_message, task_status};
+use shoal_core::model::{RolloutRole, Slot, Task, TaskState};
+use shoal_core::store::{ObjectId, State};
+
+use super::{image_name, node_cell};
+use crate::links;
+use crate::ui::{Cell, Html, Table, Tone, badge, muted};
+use crate::visit::Visit;
+
+/// Returns a status word. The replacement of a crashed task is `restarting` during its delay.
+pub(super) fn health(state: &State, task: &Task) -> &'static str {
+    match task_status(state, task) {
+        "waiting" if task.start_after.is_some_and(|at| at > now()) => "restarting",
+        status => status,
+    }
+}
+
+/// Returns a slot name such as `web.1`. For a global service, returns only the service name, since
+/// the node is shown separately.
+pub(super) fn name(task: &Task) -> String {
+    match task.slot {
+        Slot::Replica(number) => format!("{}.{number}", task.service_name),
+        Slot::Node(_) => task.service_name.to_string(),
+    }
+}
+
+/// Returns the number of the service revision with this spec version, if the history includes it.
+pub(super) fn revision(state: &State, service: ObjectId, spec_version: u64) -> Option<u32> {
+    let earlier = state.changes(service).iter().filter(|change| change.version <= spec_version);
+    earlier.rev().find_map(|change| change.revision)
+}
+
+/// Returns a task's revision and its role in a rollout, as markup and as text.
+pub(super) fn release(state: &State, task: &Task) -> (Html, String) {
+    let rollout = state.rollout(task.service_id).filter(|_| task.is_live());
+    let role = rollout.and_then(|rollout| rollout.role_of(task));
+    let number = revision(state, ObjectId::Service(task.service_id), task.spec_version);
+    let number = number.map(|number| format!("r{number}"));
+    let role_badge = role.map(|role| match role {
+        RolloutRole::Canary | RolloutRole::Green => badge(Tone::Info, role.as_str()),
+        RolloutRole::Stable | RolloutRole::Blue => badge(Tone::Neutral, role.as_str()),
+    });
+    let text = format!("{} {}", role.map_or("", RolloutRole::as_str), number.as_deref().unwrap_or_default());
+    (Html::join(number.map(Html::from).into_iter().chain(role_badge), " "), text)
+}
+
+/// Returns a table of the tasks that should be running, by slot, followed by the stopped tasks,
+/// newest first.
+pub(crate) fn table<'a>(
+    visit: &'a Visit,
+    tasks: impl Iterator<Item = &'a Arc<Task>>,
+) -> Table<'a, &'a Arc<Task>> {
+    let state = &visit.state;
+    let (mut live, mut ended): (Vec<_>, Vec<_>) = tasks.partition(|task| task.desired <= TaskState::Running);
+    live.sort_by(|a, b| {
+        (&a.service_name, a.slot, a.spec_version).cmp(&(&b.service_name, b.slot, b.spec_version))
+    });
+    ended.sort_by_key(|task| Reverse((task.meta.created_at, task.id)));
+    let message = |task: &&Arc<Task>| {
+        let text = task_message(state, task);
+        Cell::html(muted(&text)).matching(text)
+    };
+    Table::new("tasks", live.into_iter().chain(ended), |task| task.id.to_string())
+        .column("Task", |task| Cell::link(name(task), links::task(task.id)))
+        .column("State", |task| Cell::status(health(state, task)))
+        .column("Release", |task| {
+            let (html, text) = release(state, task);
+            Cell::html(html).matching(text)
+        })
+        .column("Node", |task| node_cell(state, task.node_id))
+        .wide_only()
+        .column("Image", |task| Cell::code(image_name(&task.spec.container.image)))
+        .wide_only()
+        .column("Created", |task| Cell::time(task.meta.created_at))
+        .wide_only()
+        .column("Message", message)
+        .wide_only()
+        .empty("No tasks", "Tasks appear here when they are scheduled.")
+}
