@@ -272,7 +272,7 @@ impl Browser {
     /// Replaces the content of the input with this label.
     pub fn fill(&mut self, label: &str, text: &str) -> Result<()> {
         let input = format!(
-            "[...document.querySelectorAll('input')].find((one) => \
+            "[...document.querySelectorAll('input, textarea')].find((one) => \
              (one.labels?.[0]?.innerText.trim() ?? one.ariaLabel) === {label:?})"
         );
         self.click(&input)?;

@@ -11,10 +11,12 @@
 //! The daemon mounts [`router`] in the API server, and runs [`emulate_terminal`] in a child process
 //! for each container shell.
 
+mod api;
 mod charts;
 mod emulator;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
+mod input;
 mod links;
 mod live;
 mod login;
@@ -57,10 +59,11 @@ const HTML: &str = "text/html; charset=utf-8";
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 /// Static assets as (name, content type, contents).
-const ASSETS: [(&str, &str, &str); 4] = [
+const ASSETS: [(&str, &str, &str); 5] = [
     ("dashboard.css", "text/css; charset=utf-8", include_str!("../assets/dashboard.css")),
     ("dashboard.js", "text/javascript; charset=utf-8", include_str!("../assets/dashboard.js")),
     ("streams.js", "text/javascript; charset=utf-8", include_str!("../assets/streams.js")),
+    ("editor.js", "text/javascript; charset=utf-8", include_str!("../assets/editor.js")),
     ("icon.svg", "image/svg+xml", include_str!("../assets/icon.svg")),
 ];
 
@@ -111,6 +114,7 @@ pub fn router() -> Router {
         .route("/ui/logs/download", methods().get(logs::download))
         .route("/ui/shell", methods().get(streams::single).post(shell::keys))
         .route("/ui/streams", methods().get(streams::open_channel).post(streams::subscribe))
+        .route("/ui/backups/{name}", methods().get(pages::backups::download))
         .route("/ui/charts", methods().get(charts_fragment));
     for (name, kind, text) in ASSETS {
         let handler = move |uri: Uri| async move { asset(&uri, kind, text) };

@@ -5,8 +5,12 @@
 //! actions must change the cluster only through the methods of `Context`, which authorize them.
 
 use shoal_api::extension::HttpError;
+use shoal_core::model::ContentKind::{Config, Secret};
 
-use crate::pages::{containers, events, jobs, map, networks, node, nodes, overview, service, services, task};
+use crate::pages::{
+    audit, backups, catalog, containers, contents, events, jobs, keys, map, networks, node, nodes, overview,
+    peers, service, services, stacks, task, users, volumes,
+};
 use crate::ui::Page;
 use crate::visit::{Outcome, Visit};
 
@@ -27,6 +31,23 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
         ["map"] => Ok(map::show(visit)),
         ["networks"] => Ok(networks::show(visit)),
         ["events"] => Ok(events::show(visit)),
+        ["stacks"] => Ok(stacks::list(visit)),
+        ["stacks", stacks::NEW] => stacks::editor::show(visit, None).await,
+        ["stacks", name] => stacks::stack::show(visit, name).await,
+        ["stacks", name, "edit"] => stacks::editor::show(visit, Some(name)).await,
+        ["secrets"] => Ok(contents::list(visit, Secret)),
+        ["secrets", name] => contents::show(visit, Secret, name).await,
+        ["configs"] => Ok(contents::list(visit, Config)),
+        ["configs", name] => contents::show(visit, Config, name).await,
+        ["volumes"] => volumes::list(visit).await,
+        ["volumes", name] => volumes::show(visit, name).await,
+        ["catalog"] => catalog::list(visit).await,
+        ["catalog", name] => catalog::show(visit, name).await,
+        ["keys"] => keys::show(visit).await,
+        ["peers"] => peers::show(visit).await,
+        ["backups"] => backups::show(visit).await,
+        ["users"] => users::show(visit).await,
+        ["audit"] => audit::show(visit).await,
         _ => Err(HttpError::no_route()),
     }
 }
@@ -40,6 +61,18 @@ pub(crate) async fn perform(visit: &Visit) -> Result<Outcome, HttpError> {
         ["services" | "jobs", name] => service::perform(visit, name).await,
         ["jobs"] => service::perform(visit, visit.field("name")?).await,
         ["nodes", name] => node::perform(visit, name).await,
+        ["stacks", stacks::NEW] => stacks::deploy::perform(visit, None).await,
+        ["stacks", name] => stacks::stack::perform(visit, name).await,
+        ["stacks", name, "edit"] => stacks::deploy::perform(visit, Some(name)).await,
+        ["secrets"] => contents::create(visit, Secret).await,
+        ["secrets", name] => contents::perform(visit, Secret, name).await,
+        ["configs"] => contents::create(visit, Config).await,
+        ["configs", name] => contents::perform(visit, Config, name).await,
+        ["volumes", name] => volumes::perform(visit, name).await,
+        ["keys"] => keys::perform(visit).await,
+        ["peers"] => peers::perform(visit).await,
+        ["backups"] => backups::perform(visit).await,
+        ["users"] => users::perform(visit).await,
         _ => Err(HttpError::no_route()),
     }
 }

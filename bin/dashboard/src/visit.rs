@@ -30,7 +30,6 @@ pub(crate) enum Outcome {
     /// Shows the current page with these warnings. Without warnings, this is the same as `Reload`.
     Warnings(Vec<String>),
     /// Shows a page that only exists as this response, such as a preview. It gets no live updates.
-    #[expect(dead_code, reason = "no page uses it yet")]
     Show(Box<Page>),
 }
 

@@ -16,6 +16,7 @@ mod conditions;
 mod corruption;
 mod daemon_downtime;
 mod dashboard;
+mod dashboard_stacks;
 mod database;
 mod datacenters;
 mod differential;
@@ -129,6 +130,7 @@ fn main() -> ExitCode {
         ports::SCENARIOS,
         package::SCENARIOS,
         dashboard::SCENARIOS,
+        dashboard_stacks::SCENARIOS,
         up::SCENARIOS,
         docs::SCENARIOS,
         stacks::SCENARIOS,

@@ -1,17 +1,27 @@
 //! The dashboard's pages, and the text formats that they share.
 
+pub(crate) mod audit;
+pub(crate) mod backups;
+pub(crate) mod catalog;
+mod cells;
 pub(crate) mod containers;
+pub(crate) mod contents;
 pub(crate) mod events;
 pub(crate) mod jobs;
+pub(crate) mod keys;
 pub(crate) mod map;
 pub(crate) mod networks;
 pub(crate) mod node;
 pub(crate) mod nodes;
 pub(crate) mod overview;
+pub(crate) mod peers;
 pub(crate) mod service;
 pub(crate) mod services;
+pub(crate) mod stacks;
 pub(crate) mod task;
 pub(crate) mod tasks;
+pub(crate) mod users;
+pub(crate) mod volumes;
 
 use shoal_api::status::node_name;
 use shoal_core::model::{NodeId, PortConfig, PortMode, Protocol};

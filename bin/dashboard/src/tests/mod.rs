@@ -1,7 +1,9 @@
 //! Black-box tests of the dashboard, using the API's test harness and fake node.
 
+mod administration;
 #[path = "../../../api/src/tests/allocator.rs"]
 mod allocator;
+mod browser;
 #[expect(dead_code, reason = "the API's tests use the rest")]
 #[path = "../../../api/src/tests/fake.rs"]
 mod fake;
@@ -11,6 +13,7 @@ mod harness;
 mod pages;
 mod roles;
 mod routing;
+mod stacks;
 mod terminal_memory;
 
 use std::path::Path;

@@ -97,17 +97,14 @@ impl Field {
     }
 
     /// Returns a multi-line field in a monospace font. Browsers submit its line breaks as CRLF.
-    #[expect(dead_code, reason = "no page uses it yet")]
     pub(crate) fn area(name: &'static str, label: &'static str, rows: u16) -> Self {
         Self::new(name, label, Control::Area(rows))
     }
 
-    #[expect(dead_code, reason = "no page uses it yet")]
     pub(crate) fn select(name: &'static str, label: &'static str, options: &[&str]) -> Self {
         Self::new(name, label, Control::Select(options.iter().map(|&option| option.to_owned()).collect()))
     }
 
-    #[expect(dead_code, reason = "no page uses it yet")]
     pub(crate) fn hidden(name: &'static str, value: impl Into<String>) -> Self {
         Self::new(name, "", Control::Hidden).value(value)
     }
@@ -157,8 +154,10 @@ impl Form {
     /// Restores the submitted values and attaches the error.
     pub(super) fn restore(&mut self, visit: &Visit) {
         self.is_submitted = true;
-        for field in
-            self.fields.iter_mut().filter(|field| !matches!(field.control, Control::Input("password")))
+        for field in self
+            .fields
+            .iter_mut()
+            .filter(|field| !matches!(field.control, Control::Input("password") | Control::Hidden))
         {
             visit.form.get(field.name).unwrap_or_default().clone_into(&mut field.value);
         }
@@ -166,7 +165,7 @@ impl Form {
         let mut visible: Vec<&mut Field> =
             self.fields.iter_mut().filter(|field| !matches!(field.control, Control::Hidden)).collect();
         let (name, problem) = error.message.split_once(": ").unwrap_or_default();
-        match (visible.iter().position(|field| field.name == name), &mut visible[..]) {
+        match (visible.iter().position(|field| field.name.eq_ignore_ascii_case(name)), &mut visible[..]) {
             (Some(at), fields) => problem.clone_into(&mut fields[at].error),
             (None, [only]) => only.error.clone_from(&error.message),
             (None, _) => self.error = alert(Tone::Bad, &error.message),

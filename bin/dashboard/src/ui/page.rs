@@ -81,6 +81,12 @@ impl Page {
         self
     }
 
+    /// Declares that the page shows the error of the submitted action itself.
+    pub(crate) fn handles_error(&mut self) -> &mut Self {
+        self.shows_error = true;
+        self
+    }
+
     /// Adds a block without a frame, such as an alert.
     pub(crate) fn block(&mut self, id: &str, content: Html) -> &mut Self {
         self.blocks.push(Part::new(id.to_owned(), markup!(r#"<div id="{}">{}</div>"#, id, content)));
@@ -156,7 +162,6 @@ impl Page {
     }
 
     /// Adds a form in a panel.
-    #[expect(dead_code, reason = "no page uses it yet")]
     pub(crate) fn form(&mut self, visit: &Visit, title: &str, form: Form) -> &mut Self {
         let id = format!("{}-form", form.action());
         let form = self.render_form(visit, form);

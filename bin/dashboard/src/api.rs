@@ -1,0 +1,98 @@
+//! Requests to this node's API on behalf of the user, who is authorized for each one.
+
+use async_trait::async_trait;
+use axum::body::Body;
+use hyper::{Method, StatusCode};
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use shoal_api::extension::{Context, HttpError, read_body};
+use shoal_stack::Error;
+use shoal_stack::api::{Request, Transport, plain};
+
+use crate::visit::Visit;
+
+const ERROR_BYTES_MAX: usize = 64 << 10;
+
+impl Visit {
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, HttpError> {
+        self.context.call(Method::GET, path, None).await
+    }
+
+    pub(crate) async fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: impl Serialize,
+    ) -> Result<T, HttpError> {
+        let body = Some(json!(body)).filter(|body| !body.is_null());
+        self.context.call(Method::POST, path, body.as_ref()).await
+    }
+
+    pub(crate) async fn delete(&self, path: &str) -> Result<(), HttpError> {
+        self.context.call::<Value>(Method::DELETE, path, None).await.map(drop)
+    }
+}
+
+/// The transport for `shoal-stack`. It collects the warnings.
+pub(crate) struct Client<'a> {
+    context: &'a Context,
+    warnings: Mutex<Vec<String>>,
+}
+
+impl<'a> Client<'a> {
+    pub(crate) fn new(context: &'a Context) -> Self {
+        Self { context, warnings: Mutex::default() }
+    }
+
+    pub(crate) fn into_warnings(self) -> Vec<String> {
+        self.warnings.into_inner()
+    }
+}
+
+#[async_trait]
+impl Transport for Client<'_> {
+    async fn request(&self, request: &Request) -> Result<Value, Error> {
+        // In-process requests may complete without waiting, and a large stack needs many of them.
+        tokio::task::yield_now().await;
+        let body = Some(&request.body).filter(|body| !body.is_null());
+        self.context.call(request.method.clone(), &request.path, body).await.map_err(|error| {
+            Error::Rejected { status: error.status.as_u16(), message: plain(&error.message).to_owned() }
+        })
+    }
+
+    fn warn(&self, warning: String) {
+        self.warnings.lock().push(warning);
+    }
+}
+
+pub(crate) fn http_error(error: impl Into<Error>) -> HttpError {
+    let error = error.into();
+    let status = match &error {
+        Error::Rejected { status, .. } => StatusCode::from_u16(*status).unwrap_or(StatusCode::BAD_GATEWAY),
+        Error::File { .. } | Error::Failed(_) => StatusCode::BAD_REQUEST,
+        Error::Transport(_) => StatusCode::BAD_GATEWAY,
+    };
+    HttpError { status, message: error.to_string() }
+}
+
+/// Like `Context::call`, for a request or a response that is not JSON. Returns the response's body.
+pub(crate) async fn send(
+    context: &Context,
+    method: Method,
+    path: &str,
+    body: Body,
+) -> Result<Body, HttpError> {
+    let request = hyper::Request::builder().method(method).uri(path).body(body);
+    let (mut head, body) =
+        context.send(request.map_err(|error| HttpError::invalid(error.to_string()))?).await.into_parts();
+    if head.status.is_success() {
+        return Ok(body);
+    }
+    if let Some(error) = head.extensions.remove() {
+        return Err(error);
+    }
+    // The Consul API's errors are plain text.
+    let message = String::from_utf8_lossy(&read_body(body, ERROR_BYTES_MAX).await?).into_owned();
+    Err(HttpError { status: head.status, message })
+}

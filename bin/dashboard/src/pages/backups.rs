@@ -1,0 +1,91 @@
+//! The backups on this manager.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Extension;
+use axum::body::Body;
+use axum::response::Response;
+use hyper::header::{CONTENT_DISPOSITION, HeaderValue};
+use hyper::{Method, StatusCode};
+use shoal_api::extension::{Context, HttpError, RequestPath, escape};
+use shoal_api_types::v1::{Backup, BackupKey, BackupKeyRequest, BackupList};
+use shoal_core::units::format_duration;
+
+use super::{bytes_text, cells};
+use crate::api::send;
+use crate::secure_response;
+use crate::ui::{Button, Cell, Page, Table, Tone, alert, link_button, pre};
+use crate::visit::{Outcome, Visit};
+
+const PATH: &str = "/shoal/v1/backups";
+
+pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
+    let list: BackupList = visit.get(PATH).await?;
+    let mut page = Page::new("Backups");
+    let schedule = match list.interval_seconds {
+        0 => "Automatic backups are off.".to_owned(),
+        seconds => format!(
+            "It takes one every {} and keeps {}.",
+            format_duration(Duration::from_secs(seconds)),
+            list.keep
+        ),
+    };
+    page.subtitle(format!(
+        "Encrypted copies of the cluster's state, in {} on this manager. {schedule}",
+        list.directory
+    ));
+    if list.has_key {
+        page.action(Button::new("Back up now", "create").primary().html());
+    } else {
+        page.action(Button::new("Create backup key", "key").primary().html());
+        page.block(
+            "no-key",
+            alert(Tone::Warning, "No backups are taken until the cluster has a backup key."),
+        );
+    }
+    if let Some(error) = list.last_error.as_ref().filter(|_| list.has_key) {
+        page.block("failure", alert(Tone::Bad, format!("The last backup failed: {error}")));
+    }
+    let table = Table::new("backups", &list.backups, |it| it.name.clone())
+        .column("Name", |it| Cell::code(&it.name))
+        .wide_only()
+        .column("Created", |it| cells::time(&it.created_at))
+        .column("Size", |it| Cell::text(bytes_text(it.size)).sorted_by(it.size))
+        .column("Kind", |it| Cell::text(if it.automatic { "automatic" } else { "manual" }))
+        .actions(|it| {
+            Cell::html(link_button("Download", &format!("/ui/backups/{}", escape(&it.name)), false))
+        })
+        .empty("No backups", "Take one, then download it and keep it outside the cluster.");
+    page.table(visit, table);
+    Ok(page)
+}
+
+pub(crate) async fn perform(visit: &Visit) -> Result<Outcome, HttpError> {
+    match visit.action() {
+        "create" => visit.post::<Backup>(PATH, ()).await.map(|_| Outcome::Reload),
+        "key" => {
+            let BackupKey { key, .. } =
+                visit.post("/shoal/v1/backup-key", BackupKeyRequest::default()).await?;
+            let mut page = Page::new("Backup key");
+            page.crumb("Backups", "/ui/backups").action(link_button("Done", "/ui/backups", true));
+            let advice = "Store this key outside the cluster. No backup can be restored without it.";
+            page.block("advice", alert(Tone::Warning, advice)).panel("key", "Key", pre(&key));
+            Ok(Outcome::Show(Box::new(page)))
+        }
+        _ => Err(visit.unknown_action()),
+    }
+}
+
+/// `GET /ui/backups/{name}`
+pub(crate) async fn download(
+    Extension(context): Extension<Arc<Context>>,
+    path: RequestPath,
+) -> Result<Response, HttpError> {
+    let name = escape(path.segments().last().copied().unwrap_or_default());
+    let file = send(&context, Method::GET, &format!("{PATH}/{name}"), Body::empty()).await?;
+    let mut response = secure_response(StatusCode::OK, "application/octet-stream", file);
+    // Browsers name the file after the last segment of the URL.
+    response.headers_mut().insert(CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
+    Ok(response)
+}

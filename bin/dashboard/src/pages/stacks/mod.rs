@@ -1,0 +1,95 @@
+//! Stacks: the list, a stack's page, and the editor with its plan.
+
+pub(crate) mod deploy;
+pub(crate) mod editor;
+mod plan;
+mod source;
+pub(crate) mod stack;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use shoal_api::extension::Permission;
+use shoal_core::auth::stack_of;
+use shoal_core::model::{Service, Timestamp};
+use shoal_core::store::State;
+
+pub(super) use self::source::is_source;
+use super::{cells, services};
+use crate::links;
+use crate::ui::{Cell, Page, Table, Tone, code, link_button, markup};
+use crate::visit::Visit;
+
+/// The path segment of the editor for a new stack. No stack name starts with an underscore.
+pub(crate) const NEW: &str = "_new";
+
+/// The services of a stack, sorted by name.
+struct Stack<'a> {
+    name: &'a str,
+    services: Vec<&'a Arc<Service>>,
+}
+
+impl<'a> Stack<'a> {
+    fn named(state: &'a State, name: &'a str) -> Self {
+        let mut services: Vec<_> =
+            state.services().filter(|it| stack_of(&it.spec.labels) == Some(name)).collect();
+        services.sort_by_key(|service| &service.spec.name);
+        Self { name, services }
+    }
+
+    fn all(state: &'a State) -> Vec<Self> {
+        let mut stacks = BTreeMap::new();
+        for service in state.services() {
+            let Some(name) = stack_of(&service.spec.labels) else { continue };
+            stacks.entry(name).or_insert_with(|| Self { name, services: Vec::new() }).services.push(service);
+        }
+        stacks.into_values().collect()
+    }
+
+    /// Returns the status of the service that needs attention most.
+    fn health(&self, state: &State) -> &'static str {
+        let urgency = |word: &&str| {
+            [Tone::Neutral, Tone::Good, Tone::Info, Tone::Warning, Tone::Bad]
+                .iter()
+                .position(|it| *it == Tone::of(word))
+        };
+        self.services
+            .iter()
+            .map(|service| services::health(state, service))
+            .max_by_key(urgency)
+            .unwrap_or("empty")
+    }
+
+    fn running_tasks(&self, state: &State) -> u64 {
+        let tasks = self.services.iter().flat_map(|service| state.tasks_of_service(service.id));
+        tasks.filter(|task| task.is_live() && state.is_running(task)).count() as u64
+    }
+
+    fn updated_at(&self) -> Timestamp {
+        self.services.iter().map(|service| service.meta.updated_at).max().unwrap_or_default()
+    }
+}
+
+pub(crate) fn list(visit: &Visit) -> Page {
+    let mut page = Page::new("Stacks");
+    page.subtitle("Applications that are deployed from a Compose file.");
+    let hint = if visit.context.allows(Permission::DeployAny) {
+        page.action(link_button("New stack", &format!("/ui/stacks/{NEW}"), true));
+        markup!("Select New stack to paste a Compose file, or run {}.", code("shoal stack deploy"))
+    } else {
+        "Stacks appear here when someone deploys them.".into()
+    };
+    let state = &visit.state;
+    let table =
+        Table::new("stacks", Stack::all(state), |stack| format!("{:x}", crate::parts::hash(&stack.name)))
+            .column("Name", |stack| Cell::link(stack.name, links::stack(stack.name)))
+            .column("Status", |stack| Cell::status(stack.health(state)))
+            .column("Services", |stack| cells::services(stack.services.iter().map(|it| &it.spec.name)))
+            .wide_only()
+            .column("Running tasks", |stack| Cell::number(stack.running_tasks(state)))
+            .column("Updated", |stack| Cell::time(stack.updated_at()))
+            .wide_only()
+            .empty("No stacks", hint);
+    page.table(visit, table);
+    page
+}

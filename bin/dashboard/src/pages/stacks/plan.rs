@@ -1,0 +1,156 @@
+//! The page that shows what a deployment would change.
+
+use std::collections::BTreeMap;
+
+use serde_json::json;
+use shoal_api_types::v1::{FieldChange, Forecast, ObjectChange, Plan, RunningCounts, ServiceForecast};
+
+use super::editor::{list, locate};
+use super::source;
+use crate::input::BASE;
+use crate::pages::counted;
+use crate::ui::{Card, Html, Page, Tone, alert, badge, code, diff, empty_state, markup, muted};
+use crate::visit::Visit;
+
+pub(super) struct Preview<'a> {
+    pub(super) stack: &'a str,
+    pub(super) text: String,
+    /// The file of the last deployment from the editor.
+    pub(super) saved: Option<String>,
+    pub(super) plan: Plan,
+    pub(super) forecast: Forecast,
+    pub(super) has_dependencies: bool,
+    pub(super) warnings: Vec<String>,
+}
+
+impl Preview<'_> {
+    pub(super) fn page(&self, visit: &Visit) -> Page {
+        let is_source =
+            |it: &&ObjectChange| it.kind == "config" && source::is_source_name(self.stack, &it.name);
+        let objects: Vec<&ObjectChange> = self.forecast.objects.iter().filter(|it| !is_source(it)).collect();
+        let with = |action: &'static str| objects.iter().filter(move |it| it.action == action);
+        let removed: Vec<&str> = with("remove").map(|it| it.name.as_str()).collect();
+        let mut page = Page::new(format!("Plan for {}", self.stack));
+        page.crumb("Stacks", "/ui/stacks")
+            .subtitle("Nothing has changed yet. Deploy applies this plan as a whole.");
+        page.action(self.buttons(visit, !removed.is_empty()));
+        self.add_alerts(&mut page, &removed);
+        let tasks = &self.forecast.tasks;
+        page.cards([
+            Card::new("To create", with("create").count().to_string()),
+            Card::new("To change", with("change").count().to_string()),
+            Card::new("To remove", removed.len().to_string()),
+            Card::new(
+                "Tasks affected",
+                (tasks.started + tasks.stopped + tasks.replaced + tasks.moved + tasks.waiting).to_string(),
+            ),
+        ]);
+        let changes = match &objects[..] {
+            [] => empty_state(
+                "Nothing would change",
+                "The stack already matches this file. Deploying only saves the file.",
+            ),
+            all => markup!(
+                r#"<ul class="rows plan">{}</ul>"#,
+                all.iter().map(|it| self.object(it)).collect::<Html>()
+            ),
+        };
+        page.panel("changes", "Changes to the cluster", changes);
+        if let Some(saved) = &self.saved {
+            page.panel("file", "Changes to the file", diff(saved, &self.text));
+        }
+        page
+    }
+
+    /// Returns the form that carries the text and the plan to the next step.
+    fn buttons(&self, visit: &Visit, is_destructive: bool) -> Html {
+        let plan = json!(self.plan).to_string();
+        let fields = [("name", self.stack), (BASE, visit.base()), ("text", &self.text), ("plan", &plan)];
+        let hidden = |(name, value): (&str, &str)| {
+            markup!(r#"<input type="hidden" name="{}" value="{}">"#, name, value)
+        };
+        markup!(
+            r#"<form method="post" class="actions">{}<button name="do" value="edit">Back to editor</button><button name="do" value="apply" class="primary{}">Deploy</button></form>"#,
+            fields.into_iter().map(hidden).collect::<Html>(),
+            if is_destructive { " danger" } else { "" },
+        )
+    }
+
+    fn add_alerts(&self, page: &mut Page, removed: &[&str]) {
+        if !removed.is_empty() {
+            let message = markup!(
+                "<b>These services are not in the file and will be removed:</b> {}. Their volumes are kept.",
+                removed.join(", "),
+            );
+            page.block("removals", alert(Tone::Bad, message));
+        }
+        if self.has_dependencies {
+            let message = markup!(
+                "All services are deployed at once, without waiting for {}. To follow its order, use {}.",
+                code("depends_on"),
+                code("shoal stack deploy"),
+            );
+            page.block("order", alert(Tone::Warning, message));
+        }
+        if !self.warnings.is_empty() {
+            let warning = |warning: &String| match locate(warning) {
+                (Some(line), message) => format!("Line {line}: {message}").into(),
+                (None, message) => message.into(),
+            };
+            page.block("warnings", alert(Tone::Warning, list(self.warnings.iter().map(warning))));
+        }
+    }
+
+    fn object(&self, object: &ObjectChange) -> Html {
+        let tone = match object.action.as_str() {
+            "create" => Tone::Good,
+            "remove" => Tone::Bad,
+            _ => Tone::Info,
+        };
+        let service =
+            self.forecast.services.iter().find(|it| object.kind == "service" && it.name == object.name);
+        let notes: Vec<String> =
+            object.allocations.iter().cloned().chain(service.into_iter().flat_map(notes)).collect();
+        let fields: Html = object.fields.iter().map(field).collect();
+        markup!(
+            "<li>{}<div><b>{}</b> {}<p>{}</p>{}</div></li>",
+            badge(tone, &object.action),
+            &object.name,
+            muted(&object.kind),
+            muted(notes.join(" · ")),
+            if fields.is_empty() { fields } else { markup!(r#"<pre class="diff">{}</pre>"#, fields) },
+        )
+    }
+}
+
+fn field(FieldChange { field, from, to }: &FieldChange) -> Html {
+    let name = field.trim_start_matches("TaskTemplate.").trim_start_matches("ContainerSpec.");
+    // The API omits values that may be confidential, and shortens long ones.
+    if from == to {
+        return markup!("<span>~ {}: changed</span>", name);
+    }
+    let removed = (!from.is_empty()).then(|| markup!("<del>- {}: {}</del>", name, from));
+    removed.into_iter().chain((!to.is_empty()).then(|| markup!("<ins>+ {}: {}</ins>", name, to))).collect()
+}
+
+/// Describes what happens to a service's tasks.
+fn notes(service: &ServiceForecast) -> Vec<String> {
+    let mut counts: BTreeMap<(&str, &str), usize> = BTreeMap::new();
+    for task in &service.tasks {
+        *counts.entry((&task.action, &task.reason)).or_default() += 1;
+    }
+    let note = |((action, reason), count): ((&str, &str), usize)| {
+        let tasks = counted(count, "task");
+        match action {
+            "wait" | "stay" => format!("{tasks} will {action}: {reason}"),
+            _ => format!("{tasks} to {action}"),
+        }
+    };
+    let mut notes: Vec<String> = counts.into_iter().map(note).collect();
+    let RunningCounts { before, minimum, after } = service.running;
+    if minimum < before.min(after) {
+        notes.push(format!("{minimum} of {before} running at the lowest point"));
+    }
+    notes.extend(Some(service.update_state.clone()).filter(|state| !state.is_empty()));
+    notes
+}

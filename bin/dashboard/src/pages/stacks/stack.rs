@@ -1,0 +1,167 @@
+//! The page of one stack.
+
+use std::sync::Arc;
+
+use shoal_api::extension::{HttpError, Permission};
+use shoal_api::status::{count, task_message};
+use shoal_api_types::v1::Volume;
+use shoal_core::auth::stack_of;
+use shoal_core::model::{
+    ContentKind, Network, RollbackCause, Service, Task, TaskState, UpdateState, UpdateStatus,
+};
+use shoal_core::orchestrator::has_outdated_spec;
+use shoal_stack::objects::Object;
+
+use super::{Stack, source};
+use crate::api::{Client, http_error};
+use crate::links;
+use crate::pages::{cells, contents, services, tasks, volumes};
+use crate::ui::{Button, Card, Cell, Html, Page, Table, link, link_button, markup, muted, status, time};
+use crate::visit::{Outcome, Visit};
+
+const TABS: [&str; 6] = ["Services", "Tasks", "Networks", "Secrets", "Configs", "Volumes"];
+
+pub(crate) async fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
+    let (state, stack) = (&visit.state, Stack::named(&visit.state, name));
+    let items =
+        |kind| contents::items(state, kind).into_iter().filter(|it| it.belongs_to(name, &stack.services));
+    let is_empty = stack.services.is_empty()
+        && networks(visit, &stack).is_empty()
+        && source::find(state, name).is_none();
+    if is_empty && items(ContentKind::Secret).chain(items(ContentKind::Config)).next().is_none() {
+        return Err(HttpError::not_found(format!("stack {name} not found")));
+    }
+    let mut page = header(visit, &stack);
+    let progress: Html = stack.services.iter().filter_map(|service| progress(visit, service)).collect();
+    if !progress.is_empty() {
+        page.panel("progress", "Deployment", markup!(r#"<ul class="rows rollout">{}</ul>"#, progress));
+    }
+    match page.tabs(visit, &links::stack(name), &TABS) {
+        "Tasks" => page.table(
+            visit,
+            tasks::table(visit, stack.services.iter().flat_map(|it| state.tasks_of_service(it.id))),
+        ),
+        "Networks" => page.table(visit, networks_table(networks(visit, &stack), &stack)),
+        "Secrets" => {
+            page.table(visit, contents::table(ContentKind::Secret, items(ContentKind::Secret).collect()))
+        }
+        "Configs" => {
+            page.table(visit, contents::table(ContentKind::Config, items(ContentKind::Config).collect()))
+        }
+        "Volumes" => {
+            let mut all: Vec<Volume> = visit.get(volumes::PATH).await?;
+            all.retain(|volume| stack.services.iter().any(|it| volume.services.contains(&it.spec.name)));
+            page.table(visit, volumes::table(&all))
+        }
+        _ => page.table(visit, services::table(visit, stack.services.iter().copied())),
+    };
+    Ok(page)
+}
+
+fn header(visit: &Visit, stack: &Stack<'_>) -> Page {
+    let (state, name) = (&visit.state, stack.name);
+    let mut page = Page::new(name);
+    page.crumb("Stacks", "/ui/stacks").badge(status(stack.health(state)));
+    if visit.context.allows(Permission::Deploy(Some(name))) {
+        let consequence = "Its services, networks, secrets, configs and saved file are removed. Volumes and \
+                           their data are kept.";
+        page.action(
+            Button::new("Remove", "remove")
+                .danger()
+                .confirm(format!("Remove the stack {name}?"), consequence)
+                .html(),
+        );
+        page.action(link_button("Edit", &format!("{}/edit", links::stack(name)), true));
+    }
+    if !stack.services.is_empty() {
+        page.cards([
+            Card::new("Services", stack.services.len().to_string()),
+            Card::new("Running tasks", stack.running_tasks(state).to_string()),
+            Card::new("Updated", time(stack.updated_at())),
+        ]);
+    }
+    page
+}
+
+/// Describes a service that is being updated, lacks tasks or was rolled back after a failure.
+fn progress(visit: &Visit, service: &Arc<Service>) -> Option<Html> {
+    let (state, name) = (&visit.state, &service.spec.name);
+    let (health, (_, lacks_tasks)) = (services::health(state, service), count(state, service));
+    let update =
+        service.update.as_ref().filter(|update| !update.state.is_completed() || has_failed_update(update));
+    if update.is_none() && !lacks_tasks {
+        return None;
+    }
+    let is_current = |task: &&Arc<Task>| !has_outdated_spec(state, service, task);
+    let live = || state.tasks_of_service(service.id).filter(|task| task.is_live());
+    let (done, all) =
+        (live().filter(is_current).filter(|task| state.is_running(task)).count(), live().count());
+    let has_failed = |task: &&Arc<Task>| matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
+    let failed = state
+        .tasks_of_service(service.id)
+        .filter(is_current)
+        .filter(has_failed)
+        .max_by_key(|task| task.meta.updated_at);
+    let reason =
+        failed.or_else(|| live().find(|task| !state.is_running(task))).map(|task| task_message(state, task));
+    let notes: Vec<String> = update.map(ToString::to_string).into_iter().chain(reason).collect();
+    let logs = visit.context.allows(Permission::Logs(stack_of(&service.spec.labels)));
+    Some(markup!(
+        r#"<li>{0}<div>{1} <span class="meter"><progress max="{3}" value="{2}" aria-label="Progress"></progress> {2} of {3} tasks up to date</span><p>{4}</p></div>{5}</li>"#,
+        status(health),
+        link(name, &links::service(name)),
+        done.to_string(),
+        all.to_string(),
+        muted(notes.join(" · ")),
+        if logs {
+            link_button("Logs", &format!("{}?tab=logs", links::service(name)), false)
+        } else {
+            Html::default()
+        },
+    ))
+}
+
+fn has_failed_update(update: &UpdateStatus) -> bool {
+    matches!(update.state, UpdateState::RollbackCompleted(RollbackCause::Failure(_)))
+}
+
+fn uses(service: &Service, network: &Network) -> bool {
+    service.spec.task.networks.iter().any(|attachment| attachment.network == network.id)
+}
+
+/// Returns the networks that the stack owns or uses.
+fn networks<'a>(visit: &'a Visit, stack: &Stack<'_>) -> Vec<&'a Arc<Network>> {
+    let is_related = |network: &&Arc<Network>| {
+        stack_of(&network.spec.labels) == Some(stack.name)
+            || stack.services.iter().any(|it| uses(it, network))
+    };
+    visit.state.networks().filter(is_related).collect()
+}
+
+fn networks_table<'a>(networks: Vec<&'a Arc<Network>>, stack: &'a Stack<'a>) -> Table<'a, &'a Arc<Network>> {
+    let subnets = |it: &Network| it.spec.pools.iter().map(|pool| pool.subnet.to_string()).collect::<Vec<_>>();
+    Table::new("networks", networks, |it| it.id.to_string())
+        .column("Name", |it| Cell::text(&it.spec.name))
+        .column("Subnets", move |it| Cell::code(subnets(it).join(", ")))
+        .wide_only()
+        .column("Services", move |it| {
+            cells::services(stack.services.iter().filter(|service| uses(service, it)).map(|it| &it.spec.name))
+        })
+        .empty("No networks", "The services of this stack use no overlay network.")
+}
+
+pub(crate) async fn perform(visit: &Visit, name: &str) -> Result<Outcome, HttpError> {
+    if visit.action() != "remove" {
+        return Err(visit.unknown_action());
+    }
+    visit.context.require(Permission::Deploy(Some(name)))?;
+    let client = Client::new(&visit.context);
+    let objects = Object::all(&client, name).await.map_err(http_error)?;
+    for (done, object) in objects.iter().enumerate() {
+        object.remove(&client).await.map_err(http_error).map_err(|error| HttpError {
+            message: format!("removed {done} of {} objects, then failed to remove {error}", objects.len()),
+            ..error
+        })?;
+    }
+    Ok(Outcome::Redirect("/ui/stacks".to_owned()))
+}

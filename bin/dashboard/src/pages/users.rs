@@ -1,0 +1,103 @@
+//! Users and their credentials.
+
+use shoal_api::extension::{HttpError, escape};
+use shoal_api_types::v1::{CreateUserRequest, CreateUserResponse, RemoteAccess, User};
+
+use super::cells;
+use crate::ui::{
+    Button, Cell, Details, Field, Form, Html, Page, Table, Tone, alert, code, link_button, markup, pre,
+};
+use crate::visit::{Outcome, Visit};
+
+const PATH: &str = "/shoal/v1/users";
+
+pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
+    let users: Vec<User> = visit.get(PATH).await?;
+    let remote: RemoteAccess = visit.get("/shoal/v1/remote").await?;
+    let mut page = Page::new("Users");
+    page.subtitle("People and CI jobs that use the cluster over TLS.");
+    if !remote.enabled {
+        let remedy = markup!(
+            "Remote access is off, so users cannot log in. Run {} on a manager.",
+            code("shoal remote enable")
+        );
+        page.block("remote", alert(Tone::Info, remedy));
+    }
+    let table = Table::new("users", &users, |user| user.name.clone())
+        .column("Name", |user| Cell::text(&user.name))
+        .column("Role", |user| Cell::text(&user.role))
+        .column("Stacks", |user| cells::names(&user.stacks))
+        .wide_only()
+        .column("Status", |user| Cell::status(if user.expired { "expired" } else { "active" }))
+        .column("Expires", |user| cells::time(user.expires_at.as_deref().unwrap_or_default()))
+        .wide_only()
+        .actions(|user| Cell::html(revoke_button(&user.name)))
+        .empty("No users", "Create one for each colleague and each CI job.");
+    page.table(visit, table);
+    if remote.enabled {
+        page.form(visit, "Create a user", create_form());
+    }
+    Ok(page)
+}
+
+fn revoke_button(name: &str) -> Html {
+    let consequence =
+        "The token and the certificate stop working, and open sessions end. This cannot be undone.";
+    Button::new("Revoke", "revoke")
+        .field("name", name)
+        .danger()
+        .confirm(format!("Revoke {name}?"), consequence)
+        .html()
+}
+
+fn create_form() -> Form {
+    let roles = "A viewer reads everything except confidential values. A deployer also manages some stacks. \
+                 An administrator is root on every node.";
+    Form::new("create", "Create user")
+        .field(Field::text("name", "Name").required())
+        .field(Field::select("role", "Role", &["viewer", "deployer", "administrator"]).hint(roles))
+        .field(Field::text("stacks", "Stacks").hint("For a deployer: its stacks, separated by commas."))
+        .field(
+            Field::text("networks", "Networks")
+                .hint("For a deployer: other networks that its services may join."),
+        )
+        .field(Field::text("ExpiresIn", "Expires in").value("90d").required())
+}
+
+pub(crate) async fn perform(visit: &Visit) -> Result<Outcome, HttpError> {
+    let name = visit.field("name")?.trim();
+    match visit.action() {
+        "create" => {
+            let request = CreateUserRequest {
+                name: Some(name.to_owned()),
+                role: Some(visit.field("role")?.to_owned()),
+                stacks: Some(visit.words("stacks")),
+                networks: Some(visit.words("networks")),
+                expires_in: Some(visit.field("ExpiresIn")?.trim().to_owned()),
+                grants: None,
+            };
+            Ok(Outcome::Show(Box::new(credentials(&visit.post(PATH, request).await?))))
+        }
+        "revoke" => visit.delete(&format!("{PATH}/{}", escape(name))).await.map(|()| Outcome::Reload),
+        _ => Err(visit.unknown_action()),
+    }
+}
+
+fn credentials(CreateUserResponse { user, token, remote, .. }: &CreateUserResponse) -> Page {
+    let mut page = Page::new(format!("Created {}", user.name));
+    page.crumb("Users", "/ui/users").action(link_button("Done", "/ui/users", true));
+    page.block("once", alert(Tone::Warning, "Copy the token now. It cannot be shown again."));
+    page.panel("token", "Token", pre(token));
+    let addresses = remote.endpoints.iter().map(|endpoint| code(&format!("https://{endpoint}/ui/")));
+    let details = Details::default()
+        .row("Role", &user.role)
+        .row("Stacks", user.stacks.join(", "))
+        .row("Expires", user.expires_at.clone().unwrap_or_default())
+        .row("Log in at", Html::join(addresses, " "))
+        .row(
+            "Docker context",
+            markup!("For a user with a client certificate, run {} instead.", code("shoal user create")),
+        );
+    page.panel("details", "Access", details.html());
+    page
+}

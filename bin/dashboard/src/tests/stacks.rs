@@ -1,0 +1,225 @@
+//! The stack editor, and the pages for secrets and configs.
+
+use serde_json::json;
+use shoal_core::model::ContentKind;
+
+use super::browser::{Browser, Document};
+
+const NEW: &str = "/ui/stacks/_new";
+const EDIT: &str = "/ui/stacks/shop/edit";
+const FILE: &str = "\
+# <b>Our</b> \"shop\"
+services:
+  web:
+    image: web:1
+    configs: [site]
+  db:
+    image: db:1
+configs:
+  site: {content: one}
+";
+
+impl Browser {
+    async fn preview(&self, path: &str, text: &str) -> Document {
+        let base = self.get(path).await.hidden("base");
+        self.post(path, &[("do", "preview"), ("name", "shop"), ("base", &base), ("text", text)]).await
+    }
+
+    async fn submit_plan(&self, path: &str, plan: &Document, action: &str) -> Document {
+        let [base, text, plan] = ["base", "text", "plan"].map(|name| plan.hidden(name));
+        self.post(
+            path,
+            &[("do", action), ("name", "shop"), ("base", &base), ("text", &text), ("plan", &plan)],
+        )
+        .await
+    }
+
+    async fn deploy(&self, path: &str, text: &str) {
+        let plan = self.preview(path, text).await.expect(200, &[]);
+        self.submit_plan(path, &plan, "apply").await.expect(303, &[]);
+    }
+
+    async fn with_stack() -> Self {
+        let browser = Self::start().await;
+        browser.deploy(NEW, FILE).await;
+        browser
+    }
+
+    /// Changes a service without the editor.
+    async fn scale(&self, name: &str, replicas: u64) {
+        let mut service = self.object(&format!("/services/{name}")).await;
+        service["Spec"]["Mode"] = json!({"Replicated": {"Replicas": replicas}});
+        let path = format!("/services/{name}/update?version={}", service["Version"]["Index"]);
+        assert_eq!(self.server.call("POST", &path, &service["Spec"].to_string()).await.status, 200);
+    }
+
+    fn content_names(&self, kind: ContentKind) -> Vec<String> {
+        let mut names: Vec<_> = self.fake.now().contents(kind).map(|it| it.spec.name.clone()).collect();
+        names.sort();
+        names
+    }
+}
+
+#[tokio::test]
+async fn preview_changes_nothing_and_apply_saves_the_file() {
+    let browser = Browser::start().await;
+    let before = browser.fake.now().applied();
+    let plan = browser.preview(NEW, FILE).await.expect(200, &["shop_web", "shop_default", "shop_site"]);
+    assert_eq!(browser.submit_plan(NEW, &plan, "edit").await.text_area(), FILE);
+    assert_eq!(browser.fake.now().applied(), before);
+
+    browser.submit_plan(NEW, &plan, "apply").await.expect(303, &[]);
+    let editor = browser.get(EDIT).await;
+    assert_eq!(editor.text_area(), FILE);
+    assert!(!editor.text.contains("out of date"));
+    browser.get("/ui/stacks").await.expect(200, &["/ui/stacks/shop"]);
+    for (tab, text) in
+        [("", "shop_db"), ("networks", "shop_default"), ("configs", "shop_site"), ("volumes", "No volumes")]
+    {
+        browser.get(&format!("/ui/stacks/shop?tab={tab}")).await.expect(200, &[text]);
+    }
+    browser.preview(EDIT, FILE).await.expect(200, &["Nothing would change"]);
+    browser.preview(NEW, FILE).await.expect(409, &["already exists"]);
+}
+
+#[tokio::test]
+async fn plan_shows_changes_removals_and_the_ignored_order() {
+    let browser = Browser::with_stack().await;
+    let text = FILE.replace("web:1", "web:2").replace("  db:", "  cache:\n    depends_on: [web]");
+    let expected = ["+ Image: web:2", "will be removed:</b> shop_db", "without waiting for", "+   cache:"];
+    let plan = browser.preview(EDIT, &text).await.expect(200, &expected);
+    browser.submit_plan(EDIT, &plan, "apply").await.expect(303, &[]);
+    let state = browser.fake.now();
+    assert!(state.service_named("shop_db").is_none() && state.service_named("shop_cache").is_some());
+}
+
+#[tokio::test]
+async fn errors_are_shown_at_their_line_and_keep_the_text() {
+    let browser = Browser::start().await;
+    let before = browser.fake.now().applied();
+    for (line, problem) in [
+        ("    imge: a", "did you mean image"),
+        ("    env_file: /etc/passwd", "cannot read other files"),
+        ("    user: ${HOME}", "has no value"),
+        ("    deploy: {labels: {shoal.schedul: x}}", "shoal.schedule"),
+        ("secrets: {key: {file: /etc/passwd}}", "Secrets page"),
+    ] {
+        let text = format!("\nservices:\n  web:\n    image: a\n{line}\n");
+        let editor = browser.preview(NEW, &text).await.expect(400, &["Line 5</a>", problem]);
+        assert_eq!(editor.text_area(), text);
+    }
+    assert_eq!(browser.fake.now().applied(), before);
+}
+
+#[tokio::test]
+async fn conflicting_edit_keeps_the_text_and_changes_nothing() {
+    let browser = Browser::with_stack().await;
+    let (mine, theirs) = (FILE.replace("web:1", "web:2"), FILE.replace("db:1", "db:2"));
+    let plan = browser.preview(EDIT, &mine).await;
+    browser.deploy(EDIT, &theirs).await;
+    let before = browser.fake.now().applied();
+    for action in ["preview", "apply"] {
+        let editor =
+            browser.submit_plan(EDIT, &plan, action).await.expect(409, &["Someone else changed shop"]);
+        assert_eq!(editor.text_area(), mine);
+        let again = [("do", "preview"), ("base", &editor.hidden("base")), ("text", &mine)];
+        browser.post(EDIT, &again).await.expect(200, &["- Image: db:2"]);
+    }
+    assert_eq!(browser.fake.now().applied(), before);
+}
+
+#[tokio::test]
+async fn unavailable_cluster_keeps_the_text() {
+    let browser = Browser::with_stack().await;
+    let plan = browser.preview(EDIT, &FILE.replace("web:1", "web:2")).await;
+    browser.fake.faults(|faults| faults.no_leader = true);
+    let editor = browser.submit_plan(EDIT, &plan, "apply").await.expect(503, &[]);
+    assert!(editor.text_area().contains("web:2"));
+}
+
+#[tokio::test]
+async fn editor_reports_changes_made_elsewhere_and_generates_a_file() {
+    let browser = Browser::with_stack().await;
+    browser.scale("shop_web", 3).await;
+    browser.get(EDIT).await.expect(200, &["out of date", "elsewhere: shop_web."]);
+    assert_eq!(browser.server.call("DELETE", "/configs/shop_shoal.source", "").await.status, 204);
+    let editor = browser.get(EDIT).await.expect(200, &["generated from the running services", "replicas: 3"]);
+    assert!(!editor.text.contains("Add these settings"), "{}", editor.text);
+    browser.preview(EDIT, &editor.text_area()).await.expect(200, &["Nothing would change"]);
+}
+
+#[tokio::test]
+async fn old_config_versions_are_pruned_and_removal_leaves_nothing() {
+    let browser = Browser::with_stack().await;
+    for content in ["two", "three", "four"] {
+        browser.deploy(EDIT, &FILE.replace("one", content)).await;
+    }
+    assert_eq!(
+        browser.content_names(ContentKind::Config),
+        ["shop_shoal.source", "shop_site.3", "shop_site.4"]
+    );
+    browser.post("/ui/stacks/shop", &[("do", "remove")]).await.expect(303, &[]);
+    assert!(browser.content_names(ContentKind::Config).is_empty());
+    browser.get("/ui/stacks/shop").await.expect(404, &[]);
+}
+
+#[tokio::test]
+async fn secret_is_created_and_rotated_but_never_shown() {
+    let browser = Browser::start().await;
+    let create = [("do", "create"), ("stack", "shop"), ("name", "key"), ("data", "hunter2\nx")];
+    browser.post("/ui/secrets", &create).await.expect(303, &[]);
+    browser.post("/ui/secrets", &create).await.expect(409, &[]);
+    assert_eq!(browser.fake.now().contents(ContentKind::Secret).next().unwrap().spec.data.0, b"hunter2\nx");
+    let file =
+        "services: {web: {image: a, secrets: [key]}}\nsecrets: {key: {external: true, name: shop_key}}";
+    browser.deploy(NEW, file).await;
+
+    let path = "/ui/secrets/shop_key";
+    let page = browser.get(path).await.expect(200, &["shop_web"]);
+    assert_eq!(page.text_area(), "");
+    let update = [("do", "update"), ("base", &page.hidden("base")), ("data", "hunter3")];
+    browser.post(path, &update).await.expect(303, &[]);
+    browser.post(path, &update).await.expect(409, &["someone else created shop_key.2"]);
+    let service = browser.object("/services/shop_web").await;
+    let granted = &service["Spec"]["TaskTemplate"]["ContainerSpec"]["Secrets"][0]["SecretID"];
+    assert_eq!(*granted, browser.object("/secrets/shop_key.2").await["ID"]);
+    for path in ["/ui/secrets", path, "/ui/stacks/shop?tab=secrets"] {
+        assert!(!browser.get(path).await.expect(200, &["shop_key"]).text.contains("hunter"));
+    }
+    assert_ne!(browser.post(path, &[("do", "remove")]).await.status, 303, "the secret is in use");
+}
+
+#[tokio::test]
+async fn deployer_sees_denials_at_their_line() {
+    let mut browser = Browser::start().await;
+    browser.become_user("deployer", "shop").await;
+    let text = FILE.replace("image: db:1", "image: db:1\n    volumes: [/:/host]");
+    browser.preview(NEW, &text).await.expect(400, &["Line 8</a>", "missing permission administer"]);
+    browser.deploy(NEW, FILE).await;
+    browser.deploy(EDIT, &FILE.replace("one", "two")).await;
+    let editor = browser.post(NEW, &[("do", "preview"), ("name", "other"), ("text", FILE)]).await;
+    assert_eq!(editor.expect(403, &["deploy:other"]).text_area(), FILE);
+    browser.post("/ui/stacks/shop", &[("do", "remove")]).await.expect(303, &[]);
+}
+
+#[tokio::test]
+async fn other_users_can_neither_read_nor_change_a_stack() {
+    let mut browser = Browser::start().await;
+    browser.deploy(NEW, &FILE.replace("one", "hunter2")).await;
+    let plan = browser.preview(EDIT, FILE).await;
+    for (role, stacks) in [("viewer", ""), ("deployer", "other")] {
+        browser.become_user(role, stacks).await;
+        for path in ["stacks/shop", "configs", "configs/shop_site", "configs/shop_shoal.source"] {
+            let page = browser.get(&format!("/ui/{path}")).await.expect(200, &[]).text;
+            assert!(!page.contains("hunter2") && !page.contains("Remove"), "{path}: {page}");
+        }
+        browser.get(EDIT).await.expect(403, &["deploy:shop"]);
+        browser.submit_plan(EDIT, &plan, "apply").await.expect(403, &[]);
+        // The API checks the plan's own changes, whichever stack the form names.
+        let disguised = [("do", "apply"), ("name", "other"), ("plan", &plan.hidden("plan"))];
+        browser.post(NEW, &disguised).await.expect(403, &[]);
+        for path in ["/ui/stacks/shop", "/ui/configs/shop_site"] {
+            browser.post(path, &[("do", "remove")]).await.expect(403, &[]);
+        }
+    }
+}
