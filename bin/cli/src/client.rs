@@ -1,40 +1,35 @@
-//! HTTP client that opens one connection per request, over a Unix socket, TLS or plain TCP.
+//! API client: encodes requests, decodes responses and errors, and implements dry runs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
+use http_body_util::{BodyExt as _, Limited};
 use hyper::body::{Body, Incoming};
 use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
-use rustls::ClientConfig;
-use rustls::pki_types::ServerName;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_stack::api::plain;
 pub(crate) use shoal_stack::api::{encode, filters};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
+use crate::connection::Connection;
 use crate::error::Outcome;
 use crate::host::Host;
 use crate::planning::Planning;
 
-/// Maximum size of a response body.
-const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// Response header that marks possibly stale data. Its value is the reason.
-const STALE: &str = "shoal-stale";
-const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const STALE: &str = "shoal-stale";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum size of an error that is returned instead of a stream.
+const ERROR_BYTES_MAX: usize = 1 << 20;
 
 /// Error returned by a failed API request.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     #[error("cannot reach the node at {host}: {why}\n{hint}")]
-    Unreachable { host: String, why: String, hint: &'static str },
+    Unreachable { host: String, why: String, hint: String },
     /// The node returned an error status.
     #[error("{message}")]
     Rejected {
@@ -62,9 +57,6 @@ pub(crate) struct ApiResponse {
     pub(crate) body: Bytes,
 }
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
-
 pub(crate) trait RequestBody:
     Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static
 {
@@ -74,8 +66,7 @@ impl<T: Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'sta
 /// Client for a node's API. Also works with a Docker engine's API.
 #[derive(Clone)]
 pub struct Client {
-    host: Host,
-    tls: Option<Arc<ClientConfig>>,
+    connection: Arc<Connection>,
     response_timeout: Duration,
     /// If set, requests are planned as a dry run and change nothing.
     planning: Option<Arc<Planning>>,
@@ -83,11 +74,18 @@ pub struct Client {
     has_warned: Arc<AtomicBool>,
 }
 
+impl From<Connection> for Client {
+    fn from(connection: Connection) -> Self {
+        let connection = Arc::new(connection);
+        Self { connection, response_timeout: RESPONSE_TIMEOUT, planning: None, has_warned: Arc::default() }
+    }
+}
+
 impl Client {
-    /// Creates a client for the API at `host`. `tls` is only required for a TLS host.
+    /// Creates a client for a host that needs no TLS credentials.
     #[must_use]
-    pub fn new(host: Host, tls: Option<Arc<ClientConfig>>) -> Self {
-        Self { host, tls, response_timeout: RESPONSE_TIMEOUT, planning: None, has_warned: Arc::default() }
+    pub fn new(host: Host) -> Self {
+        Connection::new(host, Vec::new(), None).into()
     }
 
     /// Returns a copy of this client in dry-run mode.
@@ -108,9 +106,10 @@ impl Client {
         self
     }
 
+    /// Returns the host in use, which changes after a failover.
     #[must_use]
     pub fn host(&self) -> &Host {
-        &self.host
+        self.connection.host()
     }
 
     /// Sends a GET request and parses the JSON response.
@@ -191,10 +190,8 @@ impl Client {
         headers: &[(&str, String)],
         body: Bytes,
     ) -> Result<ApiResponse, ClientError> {
-        self.send_with_timeout(method, path, headers, body, async |response| {
-            Ok(ApiResponse { body: self.whole(self.accepted(response).await?).await? })
-        })
-        .await
+        let request = self.request(method, path, headers, body)?;
+        self.accept(self.connection.fetch(request, self.response_timeout).await?)
     }
 
     /// Sends a request whose response is streamed or upgrades the connection.
@@ -205,17 +202,22 @@ impl Client {
         headers: &[(&str, String)],
         body: Bytes,
     ) -> Result<Response<Incoming>, ClientError> {
-        self.send_with_timeout(method, path, headers, body, async |response| self.accepted(response).await)
-            .await
+        let response = self.relay(method, path, headers, body).await?;
+        let status = response.status();
+        if is_error(status) {
+            let body = Limited::new(response.into_body(), ERROR_BYTES_MAX).collect();
+            let body = timeout(self.response_timeout, body).await.ok().and_then(Result::ok);
+            return Err(rejected(status, &body.unwrap_or_default().to_bytes()));
+        }
+        self.warn_if_stale(&response);
+        Ok(response)
     }
 
     /// Sends a PUT request with a streamed body. There is no timeout, because the body can be of any
     /// size.
     pub(crate) async fn upload(&self, path: &str, body: impl RequestBody) -> Result<(), ClientError> {
-        let request = Request::put(path).header("host", self.authority()).body(body);
-        let request = request.map_err(|e| self.invalid_response(e))?;
-        let stream = timeout(DIAL_TIMEOUT, self.dial()).await.map_err(|e| self.unreachable(e))??;
-        self.accepted(self.exchange(stream, request).await?).await.map(drop)
+        let request = self.request(Method::PUT, path, &[], body)?;
+        self.accept(self.connection.upload(request).await?).map(drop)
     }
 
     /// Forwards a request and returns the node's response, even if it has an error status.
@@ -226,99 +228,37 @@ impl Client {
         headers: &[(&str, String)],
         body: Bytes,
     ) -> Result<Response<Incoming>, ClientError> {
-        self.send_with_timeout(method, path, headers, body, async |response| Ok(response)).await
+        self.connection.open(self.request(method, path, headers, body)?, self.response_timeout).await
     }
 
-    /// Sends a request and passes the response to `take`. The response timeout covers both the
-    /// request and `take`.
-    async fn send_with_timeout<T>(
+    fn request<B>(
         &self,
         method: Method,
         path: &str,
         headers: &[(&str, String)],
-        body: Bytes,
-        take: impl AsyncFnOnce(Response<Incoming>) -> Result<T, ClientError>,
-    ) -> Result<T, ClientError> {
-        let mut request = Request::builder().method(method).uri(path).header("host", self.authority());
+        body: B,
+    ) -> Result<Request<B>, ClientError> {
+        let mut request = Request::builder().method(method).uri(path);
         for (name, value) in headers {
             request = request.header(*name, value);
         }
-        let request = request.body(Full::new(body)).map_err(|e| self.invalid_response(e))?;
-        let stream = match timeout(DIAL_TIMEOUT, self.dial()).await {
-            Ok(dialled) => dialled?,
-            Err(_) => return Err(self.unreachable("connection timed out after 5 s")),
-        };
-        let taken = async { take(self.exchange(stream, request).await?).await };
-        match timeout(self.response_timeout, taken).await {
-            Ok(taken) => taken,
-            Err(_) => {
-                let seconds = self.response_timeout.as_secs();
-                Err(self.unreachable(format!(
-                    "the request was sent, but there was no response within {seconds} s"
-                )))
-            }
-        }
+        request.body(body).map_err(|e| self.invalid_response(e))
     }
 
-    /// Sends a request on `stream` and returns once the response headers have arrived.
-    async fn exchange(
-        &self,
-        stream: Box<dyn Stream>,
-        request: Request<impl RequestBody>,
-    ) -> Result<Response<Incoming>, ClientError> {
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(|e| self.unreachable(e))?;
-        // The connection task ends when the response is complete.
-        tokio::spawn(connection.with_upgrades());
-        sender.send_request(request).await.map_err(|e| self.unreachable(with_source(&e)))
+    /// Converts an error status into a `ClientError`.
+    fn accept(&self, response: Response<Bytes>) -> Result<ApiResponse, ClientError> {
+        if is_error(response.status()) {
+            return Err(rejected(response.status(), response.body()));
+        }
+        self.warn_if_stale(&response);
+        Ok(ApiResponse { body: response.into_body() })
     }
 
-    /// Converts an error status into a `ClientError`, and warns once about stale data.
-    async fn accepted(&self, response: Response<Incoming>) -> Result<Response<Incoming>, ClientError> {
-        let status = response.status();
-        if status.is_client_error() || status.is_server_error() {
-            return Err(rejected(status, &self.whole(response).await?));
-        }
+    fn warn_if_stale<B>(&self, response: &Response<B>) {
         if let Some(why) = response.headers().get(STALE).and_then(|why| why.to_str().ok())
             && !self.has_warned.swap(true, Ordering::Relaxed)
         {
             print_status!("warning: this node's data may be stale: {why}");
-        }
-        Ok(response)
-    }
-
-    async fn whole(&self, response: Response<Incoming>) -> Result<Bytes, ClientError> {
-        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-        Ok(body.map_err(|e| self.invalid_response(e))?.to_bytes())
-    }
-
-    async fn dial(&self) -> Result<Box<dyn Stream>, ClientError> {
-        match &self.host {
-            Host::Unix(path) => {
-                let stream = UnixStream::connect(path).await.map_err(|e| self.connect_error(&e))?;
-                Ok(Box::new(stream))
-            }
-            Host::Plain(addr) => {
-                Ok(Box::new(TcpStream::connect(addr).await.map_err(|e| self.connect_error(&e))?))
-            }
-            Host::Tls(addr) => {
-                let tls =
-                    self.tls.clone().ok_or_else(|| self.unreachable("no TLS certificates were specified"))?;
-                let host = addr.rsplit_once(':').map_or(addr.as_str(), |(host, _)| host);
-                let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-                let name = ServerName::try_from(host).map_err(|e| self.unreachable(e))?;
-                let stream = TcpStream::connect(addr).await.map_err(|e| self.connect_error(&e))?;
-                let connector = tokio_rustls::TlsConnector::from(tls);
-                Ok(Box::new(connector.connect(name, stream).await.map_err(|e| self.unreachable(e))?))
-            }
-        }
-    }
-
-    fn authority(&self) -> String {
-        match &self.host {
-            Host::Unix(_) => "shoal".to_owned(),
-            Host::Tls(addr) | Host::Plain(addr) => addr.clone(),
         }
     }
 
@@ -327,33 +267,12 @@ impl Client {
     }
 
     fn invalid_response(&self, why: impl ToString) -> ClientError {
-        ClientError::InvalidResponse { host: self.host.to_string(), why: why.to_string() }
-    }
-
-    fn unreachable(&self, why: impl ToString) -> ClientError {
-        let hint = "Is `node` running there? Use --host or SHOAL_HOST to select another node, or run \
-             `shoal up` to start a local cluster.";
-        ClientError::Unreachable { host: self.host.to_string(), why: why.to_string(), hint }
-    }
-
-    fn connect_error(&self, error: &std::io::Error) -> ClientError {
-        let hint = match error.kind() {
-            std::io::ErrorKind::PermissionDenied => {
-                "You do not have permission to use this socket: run as root or as a member of the \
-                 socket's group."
-            }
-            _ => return self.unreachable(error),
-        };
-        ClientError::Unreachable { host: self.host.to_string(), why: error.to_string(), hint }
+        ClientError::InvalidResponse { host: self.host().to_string(), why: why.to_string() }
     }
 }
 
-/// Formats an error with its source, where hyper keeps the cause (a rejected certificate, a reset).
-fn with_source(error: &hyper::Error) -> String {
-    match std::error::Error::source(error) {
-        Some(source) => format!("{error}: {source}"),
-        None => error.to_string(),
-    }
+fn is_error(status: StatusCode) -> bool {
+    status.is_client_error() || status.is_server_error()
 }
 
 pub(crate) fn rejected(status: StatusCode, body: &[u8]) -> ClientError {

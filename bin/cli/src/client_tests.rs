@@ -20,14 +20,15 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 
 use crate::client::{encode, filters};
-use crate::tls::TlsFiles;
+use crate::connection::Connection;
+use crate::connection::tls::{Credentials, Pem, TlsFiles};
 use crate::{CliError, Client, ClientError, Host};
 
 async fn response(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     let (status, body) = match request.uri().path() {
         "/echo" => (
             200,
-            json!({"query": request.uri().query(), "type": request.headers().get("content-type").is_some()})
+            json!({"query": request.uri().query(), "token": request.headers().get("authorization").map(|it| it.to_str().ok())})
                 .to_string(),
         ),
         "/empty" => (200, String::new()),
@@ -61,7 +62,7 @@ fn unix() -> (tempfile::TempDir, Client) {
             tokio::spawn(serve(stream));
         }
     });
-    (dir, Client::new(Host::Unix(path), None))
+    (dir, Client::new(Host::Unix(path)))
 }
 
 #[tokio::test]
@@ -103,7 +104,7 @@ async fn slow_response_times_out() {
 
 #[tokio::test]
 async fn unreachable_error_includes_host_and_hint() {
-    let client = Client::new(Host::Unix("/nowhere/x.sock".into()), None);
+    let client = Client::new(Host::Unix("/nowhere/x.sock".into()));
     let error = client.get("/info").await.expect_err("the request should fail");
     assert!(error.is_unreachable());
     let text = error.to_string();
@@ -123,10 +124,11 @@ fn certificates(dir: &Path, issuer: &CertifiedIssuer<'_, KeyPair>, name: &str) -
     std::fs::write(path("ca"), issuer.pem()).expect("the file should be written");
     std::fs::write(path("cert"), cert.pem()).expect("the file should be written");
     std::fs::write(path("key"), key.serialize_pem()).expect("the file should be written");
-    TlsFiles { ca: Some(path("ca")), cert: Some(path("cert")), key: Some(path("key")) }
+    let read = |kind| Some(Pem::read(&path(kind)).expect("the file should be read"));
+    TlsFiles { ca: read("ca"), cert: read("cert"), key: read("key") }
 }
 
-fn new_ca(name: &str) -> CertifiedIssuer<'static, KeyPair> {
+pub(crate) fn new_ca(name: &str) -> CertifiedIssuer<'static, KeyPair> {
     let mut params = CertificateParams::new(Vec::new()).expect("the certificate parameters should be valid");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(rcgen::DnType::CommonName, name);
@@ -174,8 +176,8 @@ async fn mutual_tls_verifies_client_and_server() {
     let outsider = certificates(dir.path(), &theirs, "outsider");
 
     let request = async |files: &TlsFiles| {
-        let client =
-            Client::new(Host::Tls(addr.clone()), Some(files.load().expect("failed to load the TLS files")));
+        let credentials = Credentials::new(files, None).expect("failed to load the TLS files");
+        let client = Client::from(Connection::new(Host::Tls(addr.clone()), Vec::new(), Some(&credentials)));
         client.get("/echo").await
     };
     request(&good).await.expect("valid client and server certificates must be accepted");
@@ -188,12 +190,24 @@ async fn mutual_tls_verifies_client_and_server() {
 }
 
 #[tokio::test]
+async fn token_is_sent_only_over_tls() {
+    let (dir, plain) = unix();
+    let ca = new_ca("a");
+    let credentials = Credentials::new(&certificates(dir.path(), &ca, "x"), Some("secret\n")).unwrap();
+    let tls = Host::Tls(tls_server(&ca).await);
+    for (host, expected) in [(tls, json!("Bearer secret")), (plain.host().clone(), Value::Null)] {
+        let client = Client::from(Connection::new(host, Vec::new(), Some(&credentials)));
+        assert_eq!(client.get("/echo").await.unwrap()["token"], expected);
+    }
+}
+
+#[tokio::test]
 async fn tls_file_errors_name_flag_or_file() {
     let dir = tempfile::tempdir().expect("a temporary directory should be created");
     let files = certificates(dir.path(), &new_ca("a"), "x");
     let missing = TlsFiles { key: None, ..files.clone() };
     let error = missing.load().expect_err("the missing key should be reported");
     assert!(error.to_string().contains("--tls-key") && error.code() == 2);
-    std::fs::write(dir.path().join("x.cert"), "not PEM").expect("the file should be written");
-    assert!(files.load().expect_err("the corrupt file should be rejected").to_string().contains("x.cert"));
+    let corrupt = TlsFiles { cert: Some(Pem { origin: "x.cert".into(), data: "not PEM".into() }), ..files };
+    assert!(corrupt.load().expect_err("the corrupt file should be rejected").to_string().contains("x.cert"));
 }

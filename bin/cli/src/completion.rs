@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
+use clap::Parser as _;
 use clap_complete::CompletionCandidate;
 use clap_complete::env::Shells;
 use serde::de::DeserializeOwned;
-use shoal_api_types::v1::{ApiToken, Container, PeerDatacenter, Volume};
+use shoal_api_types::v1::{ApiToken, Container, PeerDatacenter, User, Volume};
 use shoal_api_types::{Network, Node, Service};
 
+use crate::args::ConnectionArgs;
 use crate::client::Client;
 use crate::compose::STACK_LABEL;
+use crate::connection::{Scope, connect};
 use crate::error::{CliError, Outcome};
 use crate::host::Host;
 use crate::objects::get_list;
@@ -50,6 +53,10 @@ pub(crate) fn tokens() -> Vec<CompletionCandidate> {
     named("/shoal/v1/tokens", |token: &ApiToken| &token.name)
 }
 
+pub(crate) fn users() -> Vec<CompletionCandidate> {
+    named("/shoal/v1/users", |user: &User| &user.name)
+}
+
 pub(crate) fn peers() -> Vec<CompletionCandidate> {
     named("/shoal/v1/peers", |peer: &PeerDatacenter| &peer.name)
 }
@@ -73,14 +80,13 @@ fn named<T: DeserializeOwned>(path: &str, name: fn(&T) -> &str) -> Vec<Completio
 }
 
 fn fetch<T: DeserializeOwned>(path: &str) -> Option<Vec<T>> {
-    let host = match std::env::var("SHOAL_HOST") {
-        Ok(host) => host.parse().ok()?,
-        Err(_) => crate::commands::up::default_host(),
-    };
-    if matches!(host, Host::Tls(_)) {
-        return None;
-    }
-    let client = Client::new(host, None).with_timeout(RESPONSE_TIMEOUT);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    runtime.block_on(get_list(&client, path)).ok()
+    let args = ConnectionArgs::try_parse_from(["shoal"]).ok()?;
+    let fetch = async {
+        // Without failover, which would print warnings. ssh could prompt for a password.
+        let connection = connect(&args, Scope::Node).await.ok();
+        let connection = connection.filter(|it| !matches!(it.host(), Host::Ssh(_)))?;
+        get_list(&Client::from(connection), path).await.ok()
+    };
+    runtime.block_on(async { tokio::time::timeout(RESPONSE_TIMEOUT, fetch).await.ok()? })
 }

@@ -1,42 +1,46 @@
-//! Address of the node API that the CLI connects to.
+//! Addresses of the node APIs that the CLI connects to.
 
 use std::fmt;
+use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::str::FromStr;
+
+use crate::connection::ssh::SshHost;
+
+/// Maximum number of hosts between which a command fails over.
+const HOSTS_MAX: usize = 32;
 
 /// Address of an HTTP API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Host {
     Unix(PathBuf),
-    /// TCP with mutual TLS, `host:port`.
+    /// TCP with TLS, `host:port`.
     Tls(String),
     /// Plain TCP, `host:port`. Intended for tunnels that provide their own security.
     Plain(String),
+    /// A Unix socket on another machine.
+    Ssh(SshHost),
 }
 
 impl FromStr for Host {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let remedy = "expected unix:///PATH, tcp://HOST:PORT (TLS) or http://HOST:PORT (through a tunnel)";
-        let (scheme, rest) =
-            text.split_once("://").ok_or_else(|| format!("invalid host {text:?}: {remedy}"))?;
-        match scheme {
-            "unix" if rest.starts_with('/') => Ok(Self::Unix(PathBuf::from(rest))),
-            "tcp" | "https" => authority(rest).map(Self::Tls),
-            "http" => authority(rest).map(Self::Plain),
-            _ => Err(format!("invalid host {text:?}: {remedy}")),
+        match text.split_once("://") {
+            Some(("unix", path)) if path.starts_with('/') => Ok(Self::Unix(PathBuf::from(path))),
+            Some(("tcp" | "https", addr)) => authority(addr).map(Self::Tls),
+            Some(("http", addr)) => authority(addr).map(Self::Plain),
+            // The address is not repeated, because it may contain a password.
+            Some(("ssh", addr)) => SshHost::parse(addr).map(Self::Ssh).ok_or_else(|| {
+                "invalid SSH address: expected ssh://[USER@]HOST[:PORT][/SOCKET] without spaces, quotes \
+                 or a password"
+                    .to_owned()
+            }),
+            _ => Err(format!(
+                "invalid host {text:?}: expected unix:///PATH, ssh://[USER@]HOST, tcp://HOST:PORT (TLS) or \
+                 http://HOST:PORT (through a tunnel)"
+            )),
         }
-    }
-}
-
-fn authority(text: &str) -> Result<String, String> {
-    let text = text.trim_end_matches('/');
-    match text.rsplit_once(':') {
-        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok_and(|p| p != 0) => {
-            Ok(text.to_owned())
-        }
-        _ => Err(format!("invalid address {text:?}: expected HOST:PORT")),
     }
 }
 
@@ -46,7 +50,65 @@ impl fmt::Display for Host {
             Self::Unix(path) => write!(f, "unix://{}", path.display()),
             Self::Tls(addr) => write!(f, "tcp://{addr}"),
             Self::Plain(addr) => write!(f, "http://{addr}"),
+            Self::Ssh(host) => write!(f, "ssh://{host}"),
         }
+    }
+}
+
+/// One node, or several managers of a cluster in the order in which they are tried.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostList {
+    pub(crate) first: Host,
+    pub(crate) others: Vec<Host>,
+}
+
+impl HostList {
+    pub(crate) fn collect(mut hosts: impl Iterator<Item = Result<Host, String>>) -> Result<Self, String> {
+        let invalid = || format!("invalid list of hosts: expected 1 to {HOSTS_MAX} addresses");
+        let first = hosts.next().ok_or_else(invalid)??;
+        let others: Vec<Host> = hosts.take(HOSTS_MAX).collect::<Result<_, _>>()?;
+        if others.len() < HOSTS_MAX { Ok(Self { first, others }) } else { Err(invalid()) }
+    }
+
+    pub(crate) fn has_tls(&self) -> bool {
+        [&self.first].into_iter().chain(&self.others).any(|host| matches!(host, Host::Tls(_)))
+    }
+}
+
+impl FromStr for HostList {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        Self::collect(text.split(',').map(|host| host.trim().parse()))
+    }
+}
+
+/// Splits `HOST[:PORT]`. An IPv6 address must be in brackets, which are removed.
+pub(crate) fn split_port(text: &str) -> Option<(&str, Option<u16>)> {
+    let (host, port) = match text.strip_prefix('[') {
+        Some(rest) => rest.split_once(']').filter(|(host, _)| host.parse::<Ipv6Addr>().is_ok())?,
+        None => text.split_at(text.find(':').unwrap_or(text.len())),
+    };
+    let port = match port {
+        "" => None,
+        port => Some(port.strip_prefix(':')?.parse().ok().filter(|port| *port != 0)?),
+    };
+    (!host.is_empty()).then_some((host, port))
+}
+
+/// Converts `HOST[:PORT]` to `HOST:PORT`.
+pub(crate) fn with_default_port(text: &str, port: u16) -> Result<String, String> {
+    match split_port(text) {
+        Some((_, None)) => Ok(format!("{text}:{port}")),
+        _ => authority(text),
+    }
+}
+
+fn authority(text: &str) -> Result<String, String> {
+    let text = text.trim_end_matches('/');
+    match split_port(text) {
+        Some((_, Some(_))) => Ok(text.to_owned()),
+        _ => Err(format!("invalid address {text:?}: expected HOST:PORT")),
     }
 }
 
@@ -56,16 +118,26 @@ mod tests {
 
     #[test]
     fn host_parse_and_display_round_trip() {
-        for text in ["unix:///run/shoal/shoal.sock", "tcp://10.0.0.1:2376", "http://[::1]:80"] {
+        let direct = ["unix:///run/shoal/shoal.sock", "tcp://10.0.0.1:2376", "http://[::1]:80"];
+        for text in direct.into_iter().chain(["ssh://h1", "ssh://me@[::1]:22/run/a.sock"]) {
             assert_eq!(text.parse::<Host>().map(|h| h.to_string()).as_deref(), Ok(text));
         }
     }
 
     #[test]
     fn malformed_host_is_rejected_with_hint() {
-        for text in ["", "/run/x.sock", "unix://run/x", "tcp://10.0.0.1", "tcp://:1", "ssh://host:22"] {
-            let error = text.parse::<Host>().expect_err(text);
+        let too_many = vec!["ssh://h"; HOSTS_MAX + 1].join(",");
+        for text in ["", "/x.sock", "unix://run/x", "tcp://10.0.0.1", "tcp://:1", "ssh://h,", &too_many] {
+            let error = text.parse::<HostList>().expect_err(text);
             assert!(error.contains("expected"), "{error}");
         }
+    }
+
+    #[test]
+    fn default_port_is_added_only_if_there_is_none() {
+        for (text, expected) in [("a", "a:7"), ("a:1", "a:1"), ("[::1]", "[::1]:7"), ("[::1]:1", "[::1]:1")] {
+            assert_eq!(with_default_port(text, 7).as_deref(), Ok(expected));
+        }
+        assert!(with_default_port("::1", 7).is_err());
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! [`run`] parses a command line with the definitions in [`args`] and dispatches it to a module in
 //! `commands`. Commands send their requests through [`client`], and decode the responses with the
-//! types in `shoal-api-types`. `shoal-stack` loads stack files, `spec` converts flags to service specs,
-//! and `progress` displays a rollout.
+//! types in `shoal-api-types`. `connection` selects and reaches the nodes, `shoal-stack` loads stack
+//! files, `spec` converts flags to service specs, and `progress` displays a rollout.
 //!
 //! # Example
 //!
@@ -27,6 +27,7 @@ pub mod client;
 mod clock;
 mod commands;
 mod completion;
+mod connection;
 mod demo;
 mod drain;
 mod error;
@@ -39,7 +40,6 @@ mod progress;
 mod registry;
 mod spec;
 mod tasks;
-mod tls;
 mod transport;
 
 #[cfg(test)]
@@ -54,13 +54,15 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser as _};
 use shoal_stack::{compose, parse, versions};
+use tokio::sync::OnceCell;
 
 use self::commands::{
-    backup, container, content, discovery, doctor, exec, history, man, migrate, network, node, peer, plan,
-    port, service, stack, swarm, system, token, top, ui, up, volume,
+    audit, backup, container, content, dial_stdio, discovery, doctor, exec, history, man, migrate, network,
+    node, peer, plan, port, remote, service, stack, swarm, system, token, top, ui, up, user, volume,
 };
-use args::{Cli, CliCommand, Connection, StackCommand};
+use args::{BackupCommand, Cli, CliCommand, StackCommand, SwarmCommand, VolumeCommand};
 pub use client::{Client, ClientError};
+use connection::Scope;
 pub use error::{CliError, Outcome};
 pub use host::Host;
 pub use output::print;
@@ -119,54 +121,92 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
 }
 
 async fn perform(cli: Cli) -> Outcome {
-    let connection = cli.connection.clone();
-    let done = Box::pin(run_subcommand(cli)).await;
-    let Err(CliError::Client(ClientError::Rejected { status: 503, message })) = &done else { return done };
-    // A plain Docker engine also rejects cluster requests with 503, but its error message would
-    // mislead a Shoal user.
-    let client = connect(&connection)?;
-    match client.get_as("/version").await {
-        Ok(version) if !system::is_shoal(&version) => Err(CliError::Failed(format!(
-            "{} is a container engine, not a Shoal node ({message}): specify a node's socket with \
-             --host or SHOAL_HOST",
-            client.host()
-        ))),
-        _ => done,
+    let (cell, scope) = (OnceCell::new(), scope(&cli.subcommand));
+    let connect = async || connection::connect(&cli.connection, scope).await.map(Client::from);
+    // An incorrect unlock key is also rejected with 401.
+    let is_unlock = matches!(cli.subcommand, CliCommand::Swarm(SwarmCommand::Unlock));
+    let client = async || cell.get_or_try_init(|| Box::pin(connect())).await;
+    match (Box::pin(run_subcommand(cli.subcommand, client)).await, cell.get()) {
+        (Err(CliError::Client(ClientError::Rejected { status, message })), Some(client)) if !is_unlock => {
+            let message = Box::pin(explain_rejection(client, status, message)).await;
+            Err(ClientError::Rejected { status, message }.into())
+        }
+        (done, _) => done,
     }
 }
 
-async fn run_subcommand(cli: Cli) -> Outcome {
-    let connection = cli.connection;
-    match cli.subcommand {
+/// Adds the host or the remedy to errors that depend on how the CLI is connected.
+async fn explain_rejection(client: &Client, status: u16, message: String) -> String {
+    let host = client.host();
+    match (status, host) {
+        (401, Host::Tls(_)) => format!("failed to authenticate to {host}: {message}"),
+        // Docker also uses 403 for conflicts, such as a network that is in use.
+        (403, Host::Tls(_)) if message.contains("missing permission") => {
+            format!("{message}\nRun `shoal whoami` to see your role and stacks.")
+        }
+        // A plain Docker engine also rejects cluster requests with 503, but its error message would
+        // mislead a Shoal user.
+        (503, _) if client.get_as("/version").await.is_ok_and(|it| !system::is_shoal(&it)) => format!(
+            "{host} is a container engine, not a Shoal node ({message}): specify a node's socket with \
+             --host or SHOAL_HOST"
+        ),
+        _ => message,
+    }
+}
+
+fn scope(subcommand: &CliCommand) -> Scope {
+    match subcommand {
+        CliCommand::Swarm(
+            SwarmCommand::Init(_) | SwarmCommand::Join(_) | SwarmCommand::Leave { .. } | SwarmCommand::Unlock,
+        )
+        | CliCommand::Volume(VolumeCommand::Export { .. } | VolumeCommand::Import { .. })
+        | CliCommand::Backup(BackupCommand::Restore { .. })
+        | CliCommand::Doctor(args::DoctorArgs { local: true, .. }) => Scope::Node,
+        CliCommand::Migrate(_) => Scope::WithoutDocker,
+        _ => Scope::Cluster,
+    }
+}
+
+/// `client` is called only by commands that need a node, so that the others work with any settings.
+async fn run_subcommand<'a>(
+    subcommand: CliCommand,
+    client: impl AsyncFn() -> Outcome<&'a Client>,
+) -> Outcome {
+    match subcommand {
         CliCommand::Up(flags) => up::up(&flags).await,
         CliCommand::Down(flags) => up::down(&flags).await,
-        CliCommand::Swarm(subcommand) => swarm::run(&connect(&connection)?, subcommand).await,
-        CliCommand::Node(subcommand) => node::run(&connect(&connection)?, subcommand).await,
-        CliCommand::Network(subcommand) => network::run(&connect(&connection)?, subcommand).await,
-        CliCommand::Catalog(subcommand) => discovery::catalog(&connect(&connection)?, subcommand).await,
-        CliCommand::Kv(subcommand) => discovery::kv(&connect(&connection)?, subcommand).await,
-        CliCommand::Backup(subcommand) => backup::run(&connect(&connection)?, subcommand).await,
-        CliCommand::Token(subcommand) => token::run(&connect(&connection)?, subcommand).await,
-        CliCommand::Peer(subcommand) => peer::run(&connect(&connection)?, subcommand).await,
-        CliCommand::Volume(subcommand) => volume::run(&connect(&connection)?, subcommand).await,
-        CliCommand::Secret(subcommand) => content::run(&connect(&connection)?, "secrets", subcommand).await,
-        CliCommand::Config(subcommand) => content::run(&connect(&connection)?, "configs", subcommand).await,
-        CliCommand::Service(subcommand) => service::run(&connect(&connection)?, subcommand).await,
+        CliCommand::Swarm(subcommand) => swarm::run(client().await?, subcommand).await,
+        CliCommand::Node(subcommand) => node::run(client().await?, subcommand).await,
+        CliCommand::Network(subcommand) => network::run(client().await?, subcommand).await,
+        CliCommand::Catalog(subcommand) => discovery::catalog(client().await?, subcommand).await,
+        CliCommand::Kv(subcommand) => discovery::kv(client().await?, subcommand).await,
+        CliCommand::Backup(subcommand) => backup::run(client().await?, subcommand).await,
+        CliCommand::Token(subcommand) => token::run(client().await?, subcommand).await,
+        CliCommand::Remote(subcommand) => remote::run(client().await?, subcommand).await,
+        CliCommand::User(subcommand) => user::run(client().await?, subcommand).await,
+        CliCommand::Whoami { format } => user::whoami(client().await?, format).await,
+        CliCommand::Audit(args) => audit::run(client().await?, &args).await,
+        CliCommand::DialStdio { socket } => dial_stdio::run(socket),
+        CliCommand::Peer(subcommand) => peer::run(client().await?, subcommand).await,
+        CliCommand::Volume(subcommand) => volume::run(client().await?, subcommand).await,
+        CliCommand::Secret(subcommand) => content::run(client().await?, "secrets", subcommand).await,
+        CliCommand::Config(subcommand) => content::run(client().await?, "configs", subcommand).await,
+        CliCommand::Service(subcommand) => service::run(client().await?, subcommand).await,
         CliCommand::Stack(StackCommand::Config { files }) => stack::config(&files),
-        CliCommand::Stack(subcommand) => stack::run(&connect(&connection)?, subcommand).await,
-        CliCommand::Container(subcommand) => container::run(&connect(&connection)?, subcommand).await,
-        CliCommand::Migrate(args) => Box::pin(migrate::run(&connect(&connection)?, &args)).await,
+        CliCommand::Stack(subcommand) => stack::run(client().await?, subcommand).await,
+        CliCommand::Container(subcommand) => container::run(client().await?, subcommand).await,
+        CliCommand::Migrate(args) => Box::pin(migrate::run(client().await?, &args)).await,
         CliCommand::MigrateReader { print } => migrate::reader(print).await,
-        CliCommand::Plan(args) => plan::run(&connect(&connection)?, *args).await,
-        CliCommand::Apply(args) => plan::apply(&connect(&connection)?, &args).await,
-        CliCommand::Exec(flags) => exec::run(&connect(&connection)?, &flags).await,
-        CliCommand::Port(subcommand) => port::run(&connect(&connection)?, subcommand).await,
-        CliCommand::History(args) => history::run(&connect(&connection)?, &args).await,
-        CliCommand::Doctor(args) => doctor::run(&connect(&connection)?, &args).await,
-        CliCommand::Top(args) => top::run(&connect(&connection)?, args).await,
-        CliCommand::Ui(args) => ui::run(&connect(&connection)?, &args).await,
-        CliCommand::Info { format } => system::info(&connect(&connection)?, format).await,
-        CliCommand::Version { format } => system::version(&connect(&connection)?, format).await,
+        CliCommand::Plan(args) => plan::run(client().await?, *args).await,
+        CliCommand::Apply(args) => plan::apply(client().await?, &args).await,
+        CliCommand::Exec(flags) => exec::run(client().await?, &flags).await,
+        CliCommand::Port(subcommand) => port::run(client().await?, subcommand).await,
+        CliCommand::History(args) => history::run(client().await?, &args).await,
+        CliCommand::Doctor(args) => doctor::run(client().await?, &args).await,
+        CliCommand::Top(args) => top::run(client().await?, args).await,
+        CliCommand::Ui(args) => ui::run(client().await?, &args).await,
+        CliCommand::Info { format } => system::info(client().await?, format).await,
+        CliCommand::Version { format } => system::version(client().await?, format).await,
         CliCommand::DemoServer(flags) => demo::serve(flags.listen).await.map_err(CliError::failed),
         CliCommand::Labels => {
             print(shoal_core::labels::reference_text().trim_end());
@@ -185,18 +225,4 @@ async fn run_subcommand(cli: Cli) -> Outcome {
 pub async fn run_quietly(args: &[&str]) -> Outcome {
     output::mute(true);
     Box::pin(perform(Cli::try_parse_from(args).map_err(CliError::failed)?)).await
-}
-
-fn connect(connection: &Connection) -> Outcome<Client> {
-    let files = tls::TlsFiles {
-        ca: connection.tls_ca.clone(),
-        cert: connection.tls_cert.clone(),
-        key: connection.tls_key.clone(),
-    };
-    let host = connection.host.clone().unwrap_or_else(up::default_host);
-    let tls = match host {
-        Host::Tls(_) => Some(files.load()?),
-        Host::Unix(_) | Host::Plain(_) => None,
-    };
-    Ok(Client::new(host, tls))
 }

@@ -46,6 +46,15 @@ pub(crate) fn counted<T: std::fmt::Display + PartialEq + From<u8>>(count: T, nou
     format!("{count} {noun}{}", if count == T::from(1) { "" } else { "s" })
 }
 
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Formats one line for each name and its value.
+pub(crate) fn fields(lines: &[(&str, String)]) -> String {
+    lines.iter().map(|(name, value)| format!("{name:<12}{}\n", sanitize(value))).collect()
+}
+
 /// Number of spaces between columns.
 const GAP: usize = 3;
 /// Minimum width to which a column is truncated.

@@ -3,11 +3,11 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE};
 use std::io::Write as _;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
+use crate::connection::docker_config_dir;
 use crate::error::{CliError, Outcome};
 use crate::output::text;
 
@@ -17,10 +17,7 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Returns the `X-Registry-Auth` value for an image, if the user has credentials for its registry.
 pub(crate) fn auth_for(image: &str) -> Outcome<Option<String>> {
-    let dir = std::env::var_os("DOCKER_CONFIG")
-        .map(PathBuf::from)
-        .or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".docker")));
-    let Some(path) = dir.map(|dir| dir.join("config.json")) else { return Ok(None) };
+    let Some(path) = docker_config_dir().map(|dir| dir.join("config.json")) else { return Ok(None) };
     let config = match read(&path) {
         Ok(config) => config,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),

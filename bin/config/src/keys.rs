@@ -74,5 +74,13 @@ pub(super) const PREFIX: &str = "SHOAL_";
 /// Variable that holds the path of the configuration file.
 pub(super) const CONFIG_VARIABLE: &str = "SHOAL_CONFIG";
 /// Variables of the `shoal` CLI, which the daemon ignores.
-pub(super) const CLIENT_VARIABLES: [&str; 6] =
-    ["SHOAL_HOST", "SHOAL_TLS_CA", "SHOAL_TLS_CERT", "SHOAL_TLS_KEY", "SHOAL_DIR", "SHOAL_JOIN_TOKEN"];
+pub(super) const CLIENT_VARIABLES: [&str; 8] = [
+    "SHOAL_HOST",
+    "SHOAL_CONTEXT",
+    "SHOAL_TOKEN",
+    "SHOAL_TLS_CA",
+    "SHOAL_TLS_CERT",
+    "SHOAL_TLS_KEY",
+    "SHOAL_DIR",
+    "SHOAL_JOIN_TOKEN",
+];

@@ -52,6 +52,7 @@ mod postgres_ha;
 mod proxies;
 mod quorum;
 mod rejections;
+mod remote;
 mod replacement;
 mod restarts;
 mod rolling_updates;
@@ -135,6 +136,7 @@ fn main() -> ExitCode {
         docs::SCENARIOS,
         stacks::SCENARIOS,
         clients::SCENARIOS,
+        remote::SCENARIOS,
         differential::SCENARIOS,
         jobs::SCENARIOS,
         schedules::SCENARIOS,

@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use clap_complete::ArgValueCandidates;
 
 use super::{ConvergeArgs, ListArgs};
 use crate::output::Format;
-use crate::parse;
+use crate::{completion, parse};
 
 /// Subcommands of `secret` and `config`.
 #[derive(Debug, Subcommand)]
@@ -59,6 +60,10 @@ pub struct ContentCreate {
     /// Set a label (repeatable).
     #[arg(long, short, value_name = "K=V", value_parser = parse::pair)]
     pub label: Vec<(String, String)>,
+    /// Make it part of a stack, which a deployer must do. A deployer must also start the name with
+    /// STACK_.
+    #[arg(long, add = ArgValueCandidates::new(completion::stacks))]
+    pub stack: Option<String>,
     /// Treat the content as a template in this language, expanded for each task.
     #[arg(long, value_parser = ["golang"], value_name = "LANGUAGE")]
     pub template_driver: Option<String>,

@@ -20,7 +20,7 @@ pub struct MigrateArgs {
     /// Do not ask for confirmation, including for reading the values of secrets.
     #[arg(long, short)]
     pub yes: bool,
-    /// Docker engine of a Swarm manager: unix:///PATH or http://HOST:PORT (tunnel).
+    /// Docker engine of a Swarm manager: unix:///PATH, ssh://HOST/SOCKET or http://HOST:PORT (tunnel).
     #[arg(long, value_name = "URL", default_value = "unix:///var/run/docker.sock")]
     pub swarm_host: Host,
     /// Send your registry credentials with the services. They cannot be read from either cluster.

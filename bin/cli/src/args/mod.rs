@@ -3,6 +3,7 @@
 // Doc comments here are help texts, in which brackets mark optional parts.
 #![allow(rustdoc::broken_intra_doc_links)]
 
+mod access;
 mod backup;
 mod container;
 mod content;
@@ -24,6 +25,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
+pub use access::{AuditArgs, RemoteCommand, RemoteEnable, UserAdd, UserCommand};
 pub use backup::{BackupCommand, BackupFile};
 pub use container::{ContainerCommand, PlanContainerCommand, RunArgs};
 pub use content::{ContentCommand, ContentCreate};
@@ -47,7 +49,7 @@ pub use stack::{ProjectArgs, StackCommand, StackDeploy};
 pub use swarm::{CaArgs, InitArgs, JoinArgs, RotateCa, SwarmCommand, SwarmUpdate, TokenRole};
 pub use volume::{VolumeCommand, VolumePin};
 
-use crate::host::Host;
+use crate::host::HostList;
 use crate::output::Format;
 
 /// Shoal: run and manage services on a cluster of hosts.
@@ -60,26 +62,23 @@ use crate::output::Format;
 pub struct Cli {
     /// Connection options.
     #[command(flatten)]
-    pub connection: Connection,
+    pub connection: ConnectionArgs,
     /// Subcommand to run.
     #[command(subcommand)]
     pub subcommand: CliCommand,
 }
 
 /// Options for connecting to a node's API.
-#[derive(Clone, Debug, Args)]
-pub struct Connection {
-    /// Node API to connect to: unix:///PATH, tcp://HOST:PORT (TLS) or http://HOST:PORT (tunnel)
-    /// [default: unix:///run/shoal/shoal.sock, or your `shoal up` cluster if that does not exist].
-    #[arg(
-        long,
-        short = 'H',
-        global = true,
-        help_heading = "Connection",
-        env = "SHOAL_HOST",
-        value_name = "URL"
-    )]
-    pub host: Option<Host>,
+#[derive(Clone, Debug, Default, Parser)]
+pub struct ConnectionArgs {
+    /// Node API to connect to: unix:///PATH, ssh://[USER@]HOST[:PORT][/SOCKET], tcp://HOST:PORT (TLS) or
+    /// http://HOST:PORT (tunnel). Separate several managers with commas [default: SHOAL_HOST,
+    /// SHOAL_CONTEXT, Docker's host or context, unix:///run/shoal/shoal.sock, or your `shoal up` cluster].
+    #[arg(long, short = 'H', global = true, help_heading = "Connection", value_name = "URL")]
+    pub host: Option<HostList>,
+    /// Docker context to connect to, a file from `shoal user add`, or "default" for the local node.
+    #[arg(long, global = true, help_heading = "Connection", value_name = "NAME|FILE")]
+    pub context: Option<String>,
     /// CA certificate for verifying the node (tcp:// only).
     #[arg(
         long,
@@ -90,7 +89,7 @@ pub struct Connection {
         hide_short_help = true
     )]
     pub tls_ca: Option<PathBuf>,
-    /// TLS client certificate (tcp:// only).
+    /// TLS client certificate (tcp:// only). To use a token instead, set SHOAL_TOKEN.
     #[arg(
         long,
         global = true,
@@ -164,6 +163,20 @@ pub enum CliCommand {
     /// Manage the tokens for the Consul API.
     #[command(subcommand)]
     Token(TokenCommand),
+    /// Manage access to the API and the dashboard over TLS.
+    #[command(subcommand)]
+    Remote(RemoteCommand),
+    /// Manage the users and CI jobs that have remote access.
+    #[command(subcommand)]
+    User(UserCommand),
+    /// Show the user and role that you are connected as.
+    Whoami {
+        /// Output format.
+        #[arg(long, value_enum, default_value_t)]
+        format: Format,
+    },
+    /// List changes, exec sessions, logins and denials by user.
+    Audit(AuditArgs),
     /// Manage peering with other datacenters.
     #[command(subcommand)]
     Peer(PeerCommand),
@@ -206,6 +219,12 @@ pub enum CliCommand {
     ManPages {
         /// Output directory.
         dir: PathBuf,
+    },
+    /// Connect stdin and stdout to a node's socket, for clients with an ssh:// host.
+    #[command(hide = true)]
+    DialStdio {
+        /// Path of the socket [default: that of the local node].
+        socket: Option<PathBuf>,
     },
     /// Run the HTTP server of the demo service.
     #[command(hide = true)]

@@ -11,6 +11,7 @@ use time::OffsetDateTime;
 
 use crate::args::{ContentCommand, ContentCreate, ConvergeArgs};
 use crate::client::{Client, encode};
+use crate::compose::STACK_LABEL;
 use crate::error::{CliError, Outcome};
 use crate::objects::{WithJson, decode, get_list, optional_map, without_json};
 use crate::output::{self, Format};
@@ -78,9 +79,11 @@ async fn update(client: &Client, noun: &str, name: &str, content: &[u8], flags: 
 }
 
 fn body(flags: &ContentCreate, content: &[u8]) -> Value {
+    let stack = flags.stack.iter().map(|stack| (STACK_LABEL.to_owned(), stack.clone()));
+    let labels: Vec<_> = flags.label.iter().cloned().chain(stack).collect();
     json!(ContentSpec {
         name: Some(flags.name.clone()),
-        labels: optional_map(&flags.label),
+        labels: optional_map(&labels),
         data: Some(STANDARD.encode(content)),
         driver: None,
         templating: flags.template_driver.clone().map(|name| Driver { name: Some(name), options: None }),
@@ -112,11 +115,15 @@ mod tests {
             name: "key".into(),
             file: "-".into(),
             label: vec![("a".into(), "b".into())],
+            stack: Some("shop".into()),
             template_driver: Some("golang".into()),
         };
         assert_eq!(
             body(&flags, b"x"),
-            json!({"Name": "key", "Data": "eA==", "Labels": {"a": "b"}, "Templating": {"Name": "golang"}})
+            json!({
+                "Name": "key", "Data": "eA==", "Labels": {"a": "b", STACK_LABEL: "shop"},
+                "Templating": {"Name": "golang"},
+            })
         );
     }
 

@@ -110,6 +110,7 @@ async fn without_daemon(host: &Host, error: String, args: &DoctorArgs) -> Diagno
     let name = match host {
         Host::Unix(_) => nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned(),
         Host::Tls(addr) | Host::Plain(addr) => addr.clone(),
+        Host::Ssh(host) => host.to_string(),
     };
     Diagnosis { nodes: vec![NodeDiagnosis { name, findings }] }
 }
@@ -125,7 +126,7 @@ fn load(file: &Path, environment: &str) -> Result<NodeConfig, ConfigError> {
 }
 
 async fn engine_details(socket: &Path) -> Result<EngineDetails, String> {
-    let engine = Client::new(Host::Unix(socket.to_owned()), None).with_timeout(TIMEOUT);
+    let engine = Client::new(Host::Unix(socket.to_owned())).with_timeout(TIMEOUT);
     engine.get_as("/info").await.map_err(|error| match error {
         CliError::Client(ClientError::Unreachable { why, .. }) => format!("{}: {why}", socket.display()),
         other => other.to_string(),

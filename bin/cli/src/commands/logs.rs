@@ -90,7 +90,7 @@ fn query(options: &LogOptions) -> Outcome<String> {
 
 /// Converts a duration before `now` (`10m`), a Unix timestamp or an RFC 3339 time into a Unix
 /// timestamp.
-fn parse_time(text: &str, now: OffsetDateTime) -> Outcome<String> {
+pub(super) fn parse_time(text: &str, now: OffsetDateTime) -> Outcome<String> {
     if let Ok(nanos) = parse::duration(text) {
         let then = now - time::Duration::nanoseconds(nanos);
         return Ok(format!("{}.{:09}", then.unix_timestamp(), then.nanosecond()));

@@ -1,9 +1,11 @@
 //! One module per subcommand or group of subcommands.
 
+pub(crate) mod audit;
 pub(crate) mod backup;
 pub(crate) mod ca;
 pub(crate) mod container;
 pub(crate) mod content;
+pub(crate) mod dial_stdio;
 pub(crate) mod discovery;
 pub(crate) mod doctor;
 pub(crate) mod exec;
@@ -17,6 +19,7 @@ pub(crate) mod node;
 pub(crate) mod peer;
 pub(crate) mod plan;
 pub(crate) mod port;
+pub(crate) mod remote;
 pub(crate) mod service;
 pub(crate) mod stack;
 pub(crate) mod swarm;
@@ -26,6 +29,7 @@ pub(crate) mod top;
 pub(crate) mod ui;
 pub(crate) mod unlock;
 pub(crate) mod up;
+pub(crate) mod user;
 pub(crate) mod volume;
 mod volume_archive;
 mod volume_move;

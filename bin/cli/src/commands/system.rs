@@ -43,7 +43,7 @@ fn describe(info: &SystemInfo) -> String {
             lines.push(("Datacenter", shoal_core::labels::DATACENTER.stored_or_default(&labels)));
         }
     }
-    lines.iter().map(|(name, value)| format!("{name:<12}{value}\n")).collect()
+    output::fields(&lines)
 }
 
 /// Returns whether a `/version` response is from a Shoal node rather than a plain Docker engine.

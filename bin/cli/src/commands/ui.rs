@@ -28,8 +28,9 @@ use tokio::sync::Semaphore;
 
 use crate::args::UiArgs;
 use crate::client::Client;
+use crate::connection::MANAGER_PROBE;
 use crate::error::{CliError, Outcome};
-use crate::output::print;
+use crate::output::{hex, print};
 
 /// Maximum number of concurrent browser connections.
 const CONNECTIONS_MAX: usize = 64;
@@ -47,7 +48,7 @@ type Body = BoxBody<Bytes, hyper::Error>;
 /// Serves the dashboard until the process is terminated.
 pub(crate) async fn run(client: &Client, args: &UiArgs) -> Outcome {
     // Check access first, so that an error appears in the terminal instead of the browser.
-    client.get("/swarm").await?;
+    client.get(MANAGER_PROBE).await?;
     // Use a random loopback address, because browsers send cookies to all ports of an address.
     let [a, b, c, _] = rand::rng().next_u32().to_be_bytes();
     let address = Ipv4Addr::new(127, a.max(1), b, c.clamp(1, 254));
@@ -124,7 +125,7 @@ fn refresh_page(to: &str) -> String {
 fn secret() -> String {
     let mut bytes = [0; 32];
     rand::rng().fill_bytes(&mut bytes);
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex(&bytes)
 }
 
 /// Compares hashes, so that the timing does not reveal how much of a secret matched.

@@ -129,7 +129,7 @@ async fn connect_swarm(host: &Host) -> Outcome<Client> {
             "invalid --swarm-host {host}: {problem}; expected the Docker engine of a Swarm manager"
         ))
     };
-    let client = Client::new(host.clone(), None);
+    let client = Client::new(host.clone());
     let info = match client.get("/info").await {
         Err(ClientError::Unreachable { why, .. }) => return Err(invalid(&why)),
         info => info?,

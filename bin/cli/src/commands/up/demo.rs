@@ -92,7 +92,7 @@ pub(crate) async fn deploy(client: &Client, spec: impl Fn(u16) -> Value) -> Outc
 
 /// Sends a request to the demo at `at`. Returns one line: the responding task's name, or the error.
 pub(crate) async fn response(at: &str) -> String {
-    let client = Client::new(Host::Plain(at.to_owned()), None).with_timeout(RESPONSE_TIMEOUT);
+    let client = Client::new(Host::Plain(at.to_owned())).with_timeout(RESPONSE_TIMEOUT);
     match client.send(Method::GET, "/", &[], Bytes::new()).await {
         Ok(response) => line(&response.body),
         Err(error) => format!("({error})"),

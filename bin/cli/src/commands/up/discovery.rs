@@ -1,4 +1,4 @@
-//! Selects the node to connect to if neither `--host` nor `SHOAL_HOST` is set.
+//! Selects the node to connect to if no flag, variable or context selects one.
 
 use std::fs::{self, Metadata};
 use std::io::ErrorKind;
@@ -7,7 +7,6 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use super::layout::{Layout, NODES};
-use crate::host::Host;
 
 /// The default API socket of the daemon.
 pub(crate) const SYSTEM_SOCKET: &str = "/run/shoal/shoal.sock";
@@ -15,11 +14,11 @@ const STICKY: u32 = 0o1000;
 
 /// Returns the daemon's default socket or, if that does not exist, a running node of this user's
 /// `shoal up` cluster.
-pub(crate) fn default_host() -> Host {
+pub(crate) fn default_socket() -> PathBuf {
     let requested = std::env::var_os("SHOAL_DIR").map(PathBuf::from);
     let cluster = Layout::path(requested.as_deref()).ok();
     let user = nix::unistd::geteuid().as_raw();
-    Host::Unix(select(Path::new(SYSTEM_SOCKET), cluster.as_deref(), user))
+    select(Path::new(SYSTEM_SOCKET), cluster.as_deref(), user)
 }
 
 fn select(system_socket: &Path, cluster: Option<&Path>, user: u32) -> PathBuf {

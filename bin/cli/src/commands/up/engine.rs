@@ -62,7 +62,7 @@ pub(crate) async fn choose(requested: Option<&str>, root: &Path) -> Outcome<Choi
 /// Returns a client for the engine, or `None` if tasks run as host processes, without an engine.
 pub(crate) fn client(engine: &str) -> Option<Client> {
     let path = engine.strip_prefix("unix://")?;
-    Some(Client::new(Host::Unix(PathBuf::from(path)), None))
+    Some(Client::new(Host::Unix(PathBuf::from(path))))
 }
 
 async fn ping(engine: &str) -> Result<(), String> {

@@ -137,7 +137,7 @@ impl Layout {
 
     /// Returns a client for a node's API.
     pub(crate) fn client(&self, index: usize) -> Client {
-        Client::new(Host::Unix(self.socket(index)), None)
+        Client::new(Host::Unix(self.socket(index)))
     }
 
     /// Loads the cluster's saved state, or returns `None` if `up` has not started a cluster here.

@@ -12,6 +12,6 @@ pub(super) mod image;
 mod layout;
 mod start;
 
-pub(crate) use discovery::{SYSTEM_SOCKET, default_host};
+pub(crate) use discovery::{SYSTEM_SOCKET, default_socket};
 pub(crate) use down::{down, volumes};
 pub(crate) use start::up;

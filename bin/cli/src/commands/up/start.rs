@@ -5,8 +5,9 @@ use std::net::{TcpListener, UdpSocket};
 use super::cluster::{addr, form, ip, wait_for_api};
 use super::engine::{Choice, PROCESS};
 use super::layout::{ClusterRecord, Layout, NODES};
-use super::{daemon, demo, discovery, engine, image};
-use crate::args::UpArgs;
+use super::{daemon, demo, engine, image};
+use crate::args::{ConnectionArgs, UpArgs};
+use crate::connection::{Connection, Scope, connect};
 use crate::error::{CliError, Outcome};
 use crate::host::Host;
 use crate::output;
@@ -192,11 +193,9 @@ async fn summary(layout: &Layout, record: &ClusterRecord, flags: &UpArgs) -> Out
         format!("{shoal} node ls; {shoal} service create --name web IMAGE")
     };
     let mut lines = vec![("API", format!("{host} (likewise for node2 and node3)"))];
-    let is_default = std::env::var_os("SHOAL_HOST").is_none()
-        && layout
-            .socket(0)
-            .canonicalize()
-            .is_ok_and(|socket| discovery::default_host() == Host::Unix(socket));
+    let default = Box::pin(connect(&ConnectionArgs::default(), Scope::Cluster)).await;
+    let is_default = matches!((default.as_ref().map(Connection::host), layout.socket(0).canonicalize()),
+        (Ok(Host::Unix(default)), Ok(socket)) if *default == socket);
     if is_default {
         lines.push(("Try", attempts));
     } else {

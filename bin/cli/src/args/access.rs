@@ -1,0 +1,132 @@
+//! Arguments of `shoal remote`, `shoal user` and `shoal audit`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use clap_complete::ArgValueCandidates;
+
+use super::ListArgs;
+use crate::completion;
+use crate::output::Format;
+
+/// Subcommands of `remote`.
+#[derive(Debug, Subcommand)]
+pub enum RemoteCommand {
+    /// Serve the API and the dashboard over TLS on every manager, or change the settings.
+    #[command(
+        after_help = "Exit code 3 means that the settings were saved, but that this machine could not \
+         connect to every manager."
+    )]
+    Enable(RemoteEnable),
+    /// Stop serving the API over TLS. The users and the CA are kept.
+    Disable,
+    /// Show the settings, and check the connection to each manager.
+    Status {
+        /// Output format.
+        #[arg(long, value_enum, default_value_t)]
+        format: Format,
+    },
+    /// Print the CA certificate with which clients and browsers verify the managers.
+    Ca,
+}
+
+/// Flags of `remote enable`. Omitted settings keep their values.
+#[derive(Debug, Args)]
+pub struct RemoteEnable {
+    /// TCP port of the API and the dashboard (initially 2376).
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub port: Option<u16>,
+    /// TCP port of the cluster endpoint, or 0 to turn it off (initially off).
+    #[arg(long, value_name = "PORT")]
+    pub cluster_port: Option<u16>,
+    /// Additional host name or IP address for the managers' certificates (repeatable). Replaces the
+    /// earlier names, and an empty value removes them.
+    #[arg(long)]
+    pub name: Vec<String>,
+    /// Replace the CA. Users keep their credentials, but need the new CA certificate.
+    #[arg(long)]
+    pub rotate_ca: bool,
+}
+
+/// Subcommands of `user`.
+#[derive(Debug, Subcommand)]
+pub enum UserCommand {
+    /// Create a user, write its credentials to a Docker context file, and print its token.
+    #[command(visible_alias = "create")]
+    Add(UserAdd),
+    /// List users.
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Output options.
+        #[command(flatten)]
+        list: ListArgs,
+    },
+    /// Display detailed information about users (never their credentials).
+    Inspect {
+        /// User names.
+        #[arg(required = true, add = ArgValueCandidates::new(completion::users))]
+        names: Vec<String>,
+        /// Always json; accepted for consistency.
+        #[arg(long, value_enum, default_value = "json", hide = true)]
+        format: Format,
+    },
+    /// Remove users, revoke their credentials and close their connections.
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// User names.
+        #[arg(required = true, add = ArgValueCandidates::new(completion::users))]
+        names: Vec<String>,
+    },
+}
+
+/// Flags of `user add`.
+#[derive(Debug, Args)]
+pub struct UserAdd {
+    /// Name of the user or CI job.
+    pub name: String,
+    /// Role of the user.
+    #[arg(long, value_parser = ["viewer", "deployer", "administrator"])]
+    pub role: String,
+    /// Stack that a deployer may change (repeatable).
+    #[arg(long, required_if_eq("role", "deployer"), add = ArgValueCandidates::new(completion::stacks))]
+    pub stack: Vec<String>,
+    /// Network outside its stacks to which a deployer may connect services (repeatable).
+    #[arg(long, add = ArgValueCandidates::new(completion::networks))]
+    pub network: Vec<String>,
+    /// Additional grant in the Consul API, such as key:app/*:write (repeatable).
+    #[arg(long)]
+    pub grant: Vec<String>,
+    /// Lifetime of the credentials, such as 12h or 30d.
+    #[arg(long, value_name = "DURATION", default_value = "90d")]
+    pub expires_in: String,
+    /// Address that the user connects to first, such as a name given to `shoal remote enable`
+    /// (repeatable) [default: the managers' advertised addresses].
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub endpoint: Vec<String>,
+    /// File for the credentials, which must not exist [default: NAME.dockercontext].
+    #[arg(long, short, value_name = "FILE")]
+    pub output: Option<PathBuf>,
+    /// Output format.
+    #[arg(long, value_enum, default_value_t)]
+    pub format: Format,
+}
+
+/// Flags of `audit`.
+#[derive(Debug, Args)]
+pub struct AuditArgs {
+    /// Only show the records of this user.
+    #[arg(long, value_name = "NAME", add = ArgValueCandidates::new(completion::users))]
+    pub user: Option<String>,
+    /// Only show records of this kind.
+    #[arg(long, value_parser = ["change", "exec", "access", "login", "denial"])]
+    pub kind: Option<String>,
+    /// Start time, relative (such as 24h) or absolute (such as 2026-01-31T12:00:00Z).
+    #[arg(long, value_name = "TIME")]
+    pub since: Option<String>,
+    /// Maximum number of records. The newest ones are shown.
+    #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub limit: u32,
+    /// Output format.
+    #[arg(long, value_enum, default_value_t)]
+    pub format: Format,
+}

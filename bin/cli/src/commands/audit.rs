@@ -1,0 +1,48 @@
+//! `shoal audit`: lists changes, exec sessions, logins and denials.
+
+use shoal_api_types::v1::AuditRecord;
+
+use super::logs::parse_time;
+use crate::args::AuditArgs;
+use crate::client::{Client, encode};
+use crate::error::Outcome;
+use crate::objects::{WithJson, get_list, without_json};
+use crate::output::{self, Format};
+
+pub(crate) async fn run(client: &Client, args: &AuditArgs) -> Outcome {
+    let records: Vec<WithJson<AuditRecord>> = get_list(client, &path(args)?).await?;
+    output::print(&match args.format {
+        Format::Json => output::json(&records),
+        Format::Table => table(without_json(records)),
+    });
+    Ok(())
+}
+
+fn path(args: &AuditArgs) -> Outcome<String> {
+    let since = args.since.as_deref().map(|since| parse_time(since, crate::clock::now())).transpose()?;
+    let seconds = since.as_deref().and_then(|since| since.split('.').next());
+    let filters = [("user", args.user.as_deref()), ("kind", args.kind.as_deref()), ("since", seconds)];
+    let filters = filters.into_iter().filter_map(|(name, value)| Some(format!("&{name}={}", encode(value?))));
+    Ok(format!("/shoal/v1/audit?limit={}{}", args.limit, filters.collect::<String>()))
+}
+
+fn table(records: Vec<AuditRecord>) -> String {
+    let row = |AuditRecord { time, user, node, kind, object, description }| {
+        let time = time.split_once('.').map_or_else(|| time.clone(), |(seconds, _)| format!("{seconds}Z"));
+        vec![time, user, node, kind, object, description]
+    };
+    let rows: Vec<_> = records.into_iter().map(row).collect();
+    output::untruncated_table(&["TIME", "USER", "NODE", "KIND", "OBJECT", "DESCRIPTION"], &rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filters_are_encoded_and_since_has_whole_seconds() {
+        let (user, since) = (Some("a&b".into()), Some("17.5".into()));
+        let args = AuditArgs { user, kind: None, since, limit: 5, format: Format::Table };
+        assert_eq!(path(&args).unwrap(), "/shoal/v1/audit?limit=5&user=a%26b&since=17");
+    }
+}
