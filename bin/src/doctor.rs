@@ -9,6 +9,7 @@ use std::time::Duration;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use shoal_actors::node::InspectHost;
 use shoal_config::{Engine, NodeConfig};
 use shoal_core::doctor::{Certificate, EngineDetails, HostFacts, KernelFacts, TaskContainer};
@@ -18,6 +19,8 @@ use shoal_runtime_docker::{NODE_ID_LABEL, TASK_NAME_LABEL};
 use tokio::sync::{Mutex, oneshot};
 
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Maximum size of a response, which is enough to list tens of thousands of containers.
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 pub(crate) fn inspect_host(config: &NodeConfig) -> InspectHost {
     let (config, running) = (Arc::new(config.clone()), Arc::new(Mutex::new(())));
@@ -26,8 +29,10 @@ pub(crate) fn inspect_host(config: &NodeConfig) -> InspectHost {
         Box::pin(async move {
             let (engine, tasks) = match &config.engine {
                 Engine::Docker(socket) => {
-                    let (details, tasks) = tokio::join!(engine_details(socket), task_containers(socket));
-                    (Some(details), tasks.unwrap_or_default())
+                    match tokio::try_join!(get::<EngineDetails>(socket, "/info"), task_containers(socket)) {
+                        Ok((details, tasks)) => (Some(Ok(details)), tasks),
+                        Err(error) => (Some(Err(error)), Vec::new()),
+                    }
                 }
                 Engine::Process => (None, Vec::new()),
             };
@@ -45,27 +50,25 @@ pub(crate) fn inspect_host(config: &NodeConfig) -> InspectHost {
     })
 }
 
-async fn engine_details(socket: &Path) -> Result<EngineDetails, String> {
-    match tokio::time::timeout(ENGINE_TIMEOUT, crate::engine::get(socket, "/info")).await {
-        Ok(details) => details.map_err(|error| format!("{}: {error}", socket.display())),
+async fn get<T: DeserializeOwned>(socket: &Path, path: &str) -> Result<T, String> {
+    match tokio::time::timeout(ENGINE_TIMEOUT, crate::engine::get(socket, path, RESPONSE_BYTES_MAX)).await {
+        Ok(response) => response.map_err(|error| format!("{}: {error}", socket.display())),
         Err(_) => Err(format!("{}: no response within {} s", socket.display(), ENGINE_TIMEOUT.as_secs())),
     }
 }
 
-/// Returns `None` if the engine does not respond, which [`engine_details`] reports.
-async fn task_containers(socket: &Path) -> Option<Vec<TaskContainer>> {
+async fn task_containers(socket: &Path) -> Result<Vec<TaskContainer>, String> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Container {
         labels: Option<HashMap<String, String>>,
     }
-    let listed = crate::engine::get::<Vec<Container>>(socket, "/containers/json");
-    let containers = tokio::time::timeout(ENGINE_TIMEOUT, listed).await.ok()?.ok()?;
+    let containers: Vec<Container> = get(socket, "/containers/json").await?;
     let tasks = containers.into_iter().filter_map(|container| {
         let mut labels = container.labels?;
         Some(TaskContainer { name: labels.remove(TASK_NAME_LABEL)?, node: labels.remove(NODE_ID_LABEL)? })
     });
-    Some(tasks.collect())
+    Ok(tasks.collect())
 }
 
 fn host_facts(
@@ -114,7 +117,26 @@ fn expiry(path: &Path) -> Result<Timestamp, String> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
     use super::*;
+
+    #[tokio::test]
+    async fn tasks_are_found_in_a_large_container_list() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("engine.sock");
+        assert!(task_containers(&socket).await.is_err());
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        tokio::spawn(async move {
+            let labels = r#"{"com.docker.swarm.task.name": "web.1", "com.docker.swarm.node.id": "n"}"#;
+            let response =
+                format!("HTTP/1.1 200 OK\r\n\r\n[{}{{\"Labels\": {labels}}}]", " ".repeat(2 << 20));
+            let (mut stream, _) = listener.accept().await.unwrap();
+            assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
+            stream.write_all(response.as_bytes()).await.unwrap();
+        });
+        assert_eq!(task_containers(&socket).await.unwrap()[0].name, "web.1");
+    }
 
     #[test]
     fn certificate_expiry_is_read_from_a_pem_file() {

@@ -64,7 +64,7 @@ impl EngineConnector for DockerConnector {
         struct Info {
             docker_root_dir: PathBuf,
         }
-        Box::pin(async { Ok(Some(get::<Info>(&self.0, "/info").await?.docker_root_dir)) })
+        Box::pin(async { Ok(Some(get::<Info>(&self.0, "/info", RESPONSE_BYTES_MAX).await?.docker_root_dir)) })
     }
 }
 
@@ -115,7 +115,7 @@ async fn read_log(
     mut to: DuplexStream,
 ) -> io::Result<()> {
     let path = format!("/containers/{}/json", request.container);
-    let inspected = get::<Inspected>(socket, &path);
+    let inspected = get::<Inspected>(socket, &path, RESPONSE_BYTES_MAX);
     if let Some(files) = inspected.await.ok().and_then(|inspected| inspected.files()) {
         return log_file::respond(request, files, to).await;
     }
@@ -168,14 +168,21 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// Sends a GET request to the engine and parses the JSON response.
-pub(crate) async fn get<T: serde::de::DeserializeOwned>(socket: &Path, path: &str) -> io::Result<T> {
+/// Sends a GET request to the engine and parses a JSON response of at most `limit` bytes.
+pub(crate) async fn get<T: serde::de::DeserializeOwned>(
+    socket: &Path,
+    path: &str,
+    limit: usize,
+) -> io::Result<T> {
     let response = send_get(Box::new(UnixStream::connect(socket).await?), path).await?;
-    read_json(response).await
+    read_json(response, limit).await
 }
 
-async fn read_json<T: serde::de::DeserializeOwned>(response: Response<Incoming>) -> io::Result<T> {
-    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+async fn read_json<T: serde::de::DeserializeOwned>(
+    response: Response<Incoming>,
+    limit: usize,
+) -> io::Result<T> {
+    let body = Limited::new(response.into_body(), limit).collect().await;
     // The parser's message would quote the response, which may come from a worker.
     serde_json::from_slice(&body.map_err(io::Error::other)?.to_bytes())
         .map_err(|_| io::Error::other("the engine sent an invalid response"))

@@ -13,7 +13,7 @@ use shoal_core::task::BoxFuture;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::{read_json, send_get};
+use super::{RESPONSE_BYTES_MAX, read_json, send_get};
 
 #[derive(serde::Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -39,7 +39,7 @@ pub(super) async fn inspect(
 ) -> io::Result<Option<InspectedImage>> {
     let response = send_get(engine, &path(name, "json")).await?;
     let json: ImageJson = match response.status() {
-        StatusCode::OK => read_json(response).await?,
+        StatusCode::OK => read_json(response, RESPONSE_BYTES_MAX).await?,
         StatusCode::NOT_FOUND => return Ok(None),
         status => return Err(unexpected(status)),
     };
