@@ -78,10 +78,19 @@ pub(crate) async fn run(client: &Client, subcommand: BackupCommand) -> Outcome {
             let status: RestoreStatus = client.get_as(RESTORE).await?;
             output::print(&if format == Format::Json { output::json(&status) } else { status_text(&status) });
         }
-        BackupCommand::Resume { services, node } => {
-            let request = ResumeRequest { services: Some(services), nodes: Some(node) };
-            output::print(&status_text(&client.post_as(&format!("{RESTORE}/resume"), &request).await?));
-        }
+        BackupCommand::Resume { services, node } => resume(client, services, node).await?,
+    }
+    Ok(())
+}
+
+async fn resume(client: &Client, services: Vec<String>, nodes: Vec<String>) -> Outcome {
+    let mut released = client.get_as::<RestoreStatus>(RESTORE).await?.held_services;
+    released.retain(|held| services.contains(&held.name) || services.contains(&held.id));
+    let request = ResumeRequest { services: Some(services), nodes: Some(nodes) };
+    output::print(&status_text(&client.post_as(&format!("{RESTORE}/resume"), &request).await?));
+    // Resuming does not remove the cause. For example, new tasks cannot start while a secret is missing.
+    for Unrecovered { name, reason, .. } in released {
+        print_status!("warning: resumed {name}, although {reason}");
     }
     Ok(())
 }
