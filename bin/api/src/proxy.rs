@@ -25,7 +25,7 @@ use super::body::{self, ENGINE_BYTES_MAX, HttpResponse};
 use super::context::Context;
 use super::error::HttpError;
 use super::remote;
-use super::server::{ConnectionPermit, stopped};
+use super::server::ConnectionPermit;
 
 /// Timeout for connecting to the engine.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -286,7 +286,7 @@ async fn forward_upgrade(
         return Ok(relay_response(response));
     }
     let engine = hyper::upgrade::on(&mut response);
-    let spliced = splice(client, engine, context.stop.clone(), (permit, signal));
+    let spliced = splice(client, engine, Arc::clone(context), (permit, signal));
     tokio::spawn(async move {
         if is_python {
             tokio::time::sleep(PYTHON_OUTPUT_DELAY).await;
@@ -324,11 +324,12 @@ fn relay_response(response: Response<Incoming>) -> HttpResponse {
     Response::from_parts(parts, Body::new(body))
 }
 
-/// Connects both ends of a hijacked connection until they close or the server stops.
+/// Connects both ends of a hijacked connection until they close, the credentials are revoked or
+/// the server stops.
 async fn splice(
     client: OnUpgrade,
     engine: OnUpgrade,
-    mut stop: tokio::sync::watch::Receiver<bool>,
+    context: Arc<Context>,
     guards: (Option<ConnectionPermit>, Option<CloseSignal>),
 ) {
     let ends = async { Ok::<(Upgraded, Upgraded), hyper::Error>((client.await?, engine.await?)) };
@@ -336,8 +337,9 @@ async fn splice(
         Ok((client, engine)) => {
             tokio::select! {
                 biased;
+                () = context.connection.revoked() => {}
                 () = pipe(TokioIo::new(client), TokioIo::new(engine)) => {}
-                () = stopped(&mut stop) => {}
+                () = context.stopped() => {}
             }
         }
         Err(error) => tracing::debug!(%error, "failed to upgrade connection"),

@@ -22,7 +22,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tower::ServiceExt as _;
 
-use super::access::connection::Revocable;
 use super::access::{Caller, read_only};
 use super::context::Context;
 use super::listen::{Access, ApiListener, Socket};
@@ -317,7 +316,7 @@ async fn connection(stream: Box<dyn Io>, context: Arc<Context>, permit: Connecti
     if context.access == Access::ReadOnly {
         builder.max_buf_size(read_only::BUFFER_BYTES_MAX);
     }
-    let stream = WriteTimeout::new(Revocable { stream, connection: Arc::clone(&connection) }, None);
+    let stream = WriteTimeout::new(stream, None);
     let write_timeout = Arc::clone(&stream.timeout);
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(Arc::clone(&permit));
