@@ -56,7 +56,9 @@ fn docker_rule(method: &str, segments: &[&str]) -> Option<Rule> {
         ("GET", ["containers", _, "json"] | ["volumes"] | ["volumes", _]) => Rule::Redacted,
         ("GET", ["containers", _, "logs"]) => Rule::ContainerLogs,
 
-        ("POST", ["services" | "secrets" | "configs", "create"])
+        // The Docker CLI resolves image tags with this request, as a service update does.
+        ("GET", ["distribution", .., "json"])
+        | ("POST", ["services" | "secrets" | "configs", "create"])
         | ("POST", ["services" | "secrets" | "configs", _, "update"])
         | ("DELETE", ["services" | "secrets" | "configs", _]) => Rule::Needs(DeployAny),
         ("POST", ["networks", "create"]) | ("DELETE", ["networks", _]) => Rule::ClusterNetwork,
