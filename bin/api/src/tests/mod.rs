@@ -1,5 +1,6 @@
 //! Black-box tests of the HTTP API, using real sockets and a fake node.
 
+mod access;
 mod allocator;
 mod cluster_claims;
 mod cluster_containers;

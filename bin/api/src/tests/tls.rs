@@ -14,19 +14,19 @@ use super::fake::Fake;
 use super::harness::reply;
 use crate::{ApiListener, EngineProxy, ListenAddr, ServeOptions, TlsFiles, serve};
 
-fn new_ca() -> CertifiedIssuer<'static, KeyPair> {
+pub(super) fn new_ca() -> CertifiedIssuer<'static, KeyPair> {
     let mut params = CertificateParams::new(Vec::<String>::new()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-fn issue(ca: &CertifiedIssuer<'static, KeyPair>) -> (String, String) {
+pub(super) fn issue(ca: &CertifiedIssuer<'static, KeyPair>) -> (String, String) {
     let key = KeyPair::generate().unwrap();
     let params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     (params.signed_by(&key, ca).unwrap().pem(), key.serialize_pem())
 }
 
-async fn call(
+pub(super) async fn call(
     port: u16,
     ca: &str,
     client: Option<&(String, String)>,

@@ -1,0 +1,189 @@
+//! Tests of the TLS API, the lifetime of credentials, and the audit log.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{CertificateError, RootCertStore};
+use serde_json::{Value, json};
+use shoal_core::auth::TokenWrite;
+use shoal_core::store::Write;
+use shoal_net::pki::identity::Identity;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::{ROOT, Team, add_user, assert_denied, call, service};
+use crate::ServeOptions;
+use crate::tests::fake::{Fake, OWN};
+use crate::tests::harness::Server;
+use crate::tests::proxying::{MockEngine, read_until};
+use crate::tests::tls;
+
+async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+    for _ in 0..400 {
+        if let Some(value) = attempt().await {
+            return value;
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    panic!("timed out waiting until {what}");
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap().to_owned()
+}
+
+#[tokio::test]
+async fn tls_api_accepts_only_the_certificates_of_current_users() {
+    let fake = Fake::native_manager();
+    let options = ServeOptions { remote_ip: Some(Ipv4Addr::LOCALHOST.into()), ..ServeOptions::default() };
+    let server = Server::with(&fake, None, options).await;
+    let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = occupied.local_addr().unwrap().port();
+    let enable = async |body: Value| server.call("POST", "/shoal/v1/remote", &body.to_string()).await;
+    assert_eq!(enable(json!({"Port": port})).await.status, 409);
+    drop(occupied);
+    let ca = text(&enable(json!({"Port": port})).await.json()["CACertificate"]);
+    let add = async || {
+        let created = add_user(&server, json!({"Name": "ci", "Role": "viewer"})).await;
+        (text(&created["Certificate"]), text(&created["Key"]))
+    };
+    let first = add().await;
+    assert_eq!(
+        eventually("the API listens", async || tls::call(port, &ca, Some(&first)).await.ok()).await,
+        200
+    );
+    assert_eq!(tls::call(port, &ca, None).await.unwrap(), 401);
+    assert_eq!(tls::call(port, &ca, Some(&tls::issue(&tls::new_ca()))).await.unwrap(), 401);
+
+    // Neither the same name nor the same CA makes an old certificate valid again.
+    assert_eq!(server.call("DELETE", "/shoal/v1/users/ci", "").await.status, 200);
+    let second = add().await;
+    assert_eq!(tls::call(port, &ca, Some(&first)).await.unwrap(), 401);
+
+    let new_ca = text(&enable(json!({"RotateCA": true})).await.json()["CACertificate"]);
+    assert_eq!(
+        eventually("the CA changes", async || tls::call(port, &new_ca, Some(&second)).await.ok()).await,
+        200
+    );
+    assert!(tls::call(port, &ca, Some(&second)).await.is_err());
+    assert_eq!(server.call("DELETE", "/shoal/v1/remote", "").await.status, 200);
+    eventually("the API stops", async || tls::call(port, &new_ca, Some(&second)).await.err()).await;
+}
+
+#[tokio::test]
+async fn user_certificate_is_not_a_node_certificate() {
+    let team = Team::new().await;
+    // A user can have the name of a node's ID, which is the common name in that node's certificate.
+    let created = add_user(&team.server, json!({"Name": OWN.to_string(), "Role": "administrator"})).await;
+    let certificate = CertificateDer::from_pem_slice(text(&created["Certificate"]).as_bytes()).unwrap();
+    assert!(Identity::of(&certificate).is_err());
+    let mut roots = RootCertStore::empty();
+    roots.add(team.fake.now().cluster().unwrap().root_ca.cert_der.clone().into()).unwrap();
+    let provider = rustls::crypto::ring::default_provider().into();
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider).build().unwrap();
+    let verified = verifier.verify_client_cert(&certificate, &[], UnixTime::now());
+    assert_eq!(verified.err(), Some(CertificateError::UnknownIssuer.into()));
+}
+
+#[tokio::test]
+async fn expired_credentials_get_401() {
+    let team = Team::new().await;
+    let token = text(
+        &add_user(&team.server, json!({"Name": "ci", "Role": "viewer", "ExpiresIn": "1s"})).await["Token"],
+    );
+    let rejected = async || Some(team.get(&token, "/nodes").await).filter(|reply| reply.status != 200);
+    let reply = eventually("the user expires", rejected).await;
+    assert!(reply.status == 401 && reply.message().contains("expired at"), "{reply:?}");
+    assert_eq!(team.get(ROOT, "/shoal/v1/users/ci").await.json()["Expired"], true);
+}
+
+#[tokio::test]
+async fn revocation_closes_streams_and_hijacked_connections() {
+    let (team, mut engine) = (Team::new().await, MockEngine::start());
+    let server = Server::start(&team.fake, Some(&engine.socket())).await;
+    let mut open = Vec::new();
+    for (request, response) in [
+        ("GET /containers/c/stats HTTP/1.1", "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked"),
+        (
+            "POST /exec/e/start HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: tcp",
+            "HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp",
+        ),
+    ] {
+        let mut client = server.connect().await;
+        let request = format!("{request}\r\nHost: d\r\nAuthorization: Bearer {}\r\n\r\n", team.administrator);
+        client.write_all(request.as_bytes()).await.unwrap();
+        let mut upstream = engine.next().await;
+        read_until(&mut upstream, "\r\n\r\n").await;
+        upstream.write_all(format!("{response}\r\n\r\n").as_bytes()).await.unwrap();
+        read_until(&mut client, "\r\n\r\n").await;
+        open.push((client, upstream));
+    }
+    // A client that has closed its input must not keep receiving output.
+    open[1].0.shutdown().await.unwrap();
+    team.fake.apply(vec![Write::Token(TokenWrite::Remove("ada".into()))]);
+    for (client, _upstream) in &mut open {
+        let closed = tokio::time::timeout(Duration::from_secs(20), client.read(&mut [0; 64])).await;
+        assert_eq!(closed.expect("the connection stayed open").unwrap_or_default(), 0);
+    }
+    assert_eq!(team.get(&team.administrator, "/nodes").await.status, 401);
+}
+
+#[tokio::test]
+async fn manager_without_a_majority_rejects_users_but_not_local_clients() {
+    let team = Team::new().await;
+    team.fake.faults(|faults| faults.stale = true);
+    let reply = team.get(&team.administrator, "/nodes").await;
+    assert!(reply.status == 503 && reply.message().contains("majority"), "{reply:?}");
+    assert_eq!(team.get(ROOT, "/nodes").await.status, 200);
+}
+
+#[tokio::test]
+async fn invalid_settings_are_rejected_with_the_field_name() {
+    let team = Team::new().await;
+    for (path, field, body) in [
+        ("users", "Name", json!({"Name": "a b", "Role": "viewer"})),
+        ("users", "Role", json!({"Name": "a", "Role": "owner"})),
+        ("users", "Stacks", json!({"Name": "a", "Role": "deployer"})),
+        ("users", "Stacks", json!({"Name": "a", "Role": "deployer", "Stacks": ["*"]})),
+        ("users", "Networks", json!({"Name": "a", "Role": "viewer", "Networks": ["proxy"]})),
+        ("users", "Grants", json!({"Name": "a", "Role": "viewer", "Grants": ["key"]})),
+        ("users", "ExpiresIn", json!({"Name": "a", "Role": "viewer", "ExpiresIn": "never"})),
+        ("remote", "Port", json!({"Port": 0})),
+        ("remote", "ClusterPort", json!({"ClusterPort": 2376})),
+        ("remote", "Names", json!({"Names": ["not a host"]})),
+    ] {
+        let reply = team.call(ROOT, "POST", &format!("/shoal/v1/{path}"), &body).await;
+        assert!(reply.status == 400 && reply.message().starts_with(field), "{body}: {}", reply.message());
+    }
+    assert_eq!(team.get(ROOT, "/shoal/v1/users").await.json().as_array().unwrap().len(), 3);
+    assert_eq!(team.get(ROOT, "/shoal/v1/tokens").await.json(), json!([]));
+}
+
+#[tokio::test]
+async fn audit_log_lists_changes_and_denials_by_user() {
+    let (team, mut engine) = (Team::new().await, MockEngine::start());
+    team.create(&team.deployer, "services", &service("shop", "web")).await;
+    team.get(&team.deployer, "/swarm/unlockkey").await;
+    let server = Server::start(&team.fake, Some(&engine.socket())).await;
+    let removal = call(&server, &team.administrator, "DELETE", "/volumes/data?force=1", &Value::Null);
+    tokio::join!(removal, engine.respond("HTTP/1.1 204 No Content\r\n\r\n"));
+    let summary = async |token, query: &str| {
+        let records = team.get(token, &format!("/shoal/v1/audit{query}")).await.json();
+        let line = |it: &Value| ["User", "Kind", "Description"].map(|field| text(&it[field])).join(" | ");
+        records.as_array().unwrap().iter().map(line).collect::<Vec<_>>()
+    };
+    let all =
+        eventually("all are recorded", async || Some(summary(ROOT, "").await).filter(|it| it.len() == 7))
+            .await;
+    let own = [
+        "dan | change | created service shop_web",
+        "dan | denial | GET /swarm/unlockkey: missing permission administer",
+    ];
+    assert_eq!(summary(ROOT, "?user=dan").await, own);
+    assert_eq!(summary(&team.deployer, "").await, own);
+    assert_eq!(summary(ROOT, "?user=ada").await, ["ada | change | DELETE /volumes/data"]);
+    assert!(all.iter().any(|it| it.ends_with("created user dan as deployer of shop")), "{all:?}");
+    assert_denied(&team.get(&team.deployer, "/shoal/v1/audit?user=ada").await, &[]);
+}

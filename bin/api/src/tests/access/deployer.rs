@@ -1,0 +1,278 @@
+//! Tests that a deployer can manage its stack, and cannot reach anything else.
+
+use serde_json::{Value, json};
+use shoal_core::auth::STACK_LABEL;
+use shoal_core::model::{VolumeCopy, VolumeScope};
+use shoal_core::store::Write;
+
+use super::{ROOT, Team, assert_denied, call, content, network, service, with};
+use crate::tests::fake::OWN;
+use crate::tests::harness::Server;
+use crate::tests::permissions::enable_consul_api;
+use crate::tests::proxying::MockEngine;
+
+fn task(fields: Value) -> Value {
+    json!({"TaskTemplate": fields})
+}
+
+fn container(fields: Value) -> Value {
+    task(json!({"ContainerSpec": fields}))
+}
+
+fn volume(source: &str, options: Value) -> Value {
+    container(
+        json!({"Mounts": [{"Type": "volume", "Source": source, "Target": "/v", "VolumeOptions": options}]}),
+    )
+}
+
+fn bind_mount() -> Value {
+    container(json!({"Mounts": [{"Type": "bind", "Source": "/", "Target": "/host"}]}))
+}
+
+fn file(kind: &str, id: &str, name: &str) -> Value {
+    let file = json!({"Name": "f", "UID": "0", "GID": "0", "Mode": 256});
+    container(
+        json!({format!("{kind}s"): [{format!("{kind}ID"): id, format!("{kind}Name"): name, "File": file}]}),
+    )
+}
+
+fn ok(body: &Value) -> String {
+    format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.to_string().len())
+}
+
+#[tokio::test]
+async fn deployer_manages_a_whole_stack() {
+    let team = Team::new().await;
+    let dan = &team.deployer;
+    team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
+    team.create(dan, "networks", &network("shop", "default")).await;
+    let secret = team.create(dan, "secrets", &content("shop", "key")).await;
+    let spec = [
+        file("Secret", &secret, "shop_key"),
+        volume("shop_db_data.{{.Task.Slot}}", json!({"Labels": {STACK_LABEL: "shop"}})),
+        task(json!({"Networks": [{"Target": "shop_default", "Aliases": ["web"]}, {"Target": "proxy"}]})),
+        container(json!({"Labels": {STACK_LABEL: "shop"}, "CapabilityAdd": ["CAP_NET_BIND_SERVICE"]})),
+        json!({"Labels": {"shoal.balance": "round-robin"}, "EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 80}]}}),
+    ];
+    team.create(dan, "services", &spec.into_iter().fold(service("shop", "web"), with)).await;
+    let upgrade = |spec: &mut Value| spec["TaskTemplate"]["ContainerSpec"]["Image"] = "app:2".into();
+    assert_eq!(team.update(dan, "/services/shop_web", "", upgrade).await.status, 200);
+    assert_eq!(team.update(dan, "/services/shop_web", "&rollback=previous", |_| {}).await.status, 200);
+    assert_eq!(
+        team.update(dan, "/secrets/shop_key", "", |spec| spec["Labels"]["a"] = "b".into()).await.status,
+        200
+    );
+    for path in ["/services/shop_web", "/secrets/shop_key", "/networks/shop_default"] {
+        let reply = team.call(dan, "DELETE", path, &Value::Null).await;
+        assert!(reply.status < 300, "{path}: {}", reply.message());
+    }
+}
+
+#[tokio::test]
+async fn service_settings_that_reach_outside_the_stack_are_denied() {
+    let team = Team::new().await;
+    enable_consul_api(&team.server).await;
+    let allow = |spec: &mut Value| spec["Labels"]["shoal.allow"] = "privileged,pid".into();
+    assert_eq!(team.update(ROOT, "/swarm", "", allow).await.status, 200);
+    team.create(ROOT, "networks", &network("blog", "default")).await;
+    team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
+    let secret = team.create(ROOT, "secrets", &content("blog", "key")).await;
+    let config = team.create(ROOT, "configs", &with(content("shop", "x"), json!({"Labels": null}))).await;
+    let neighbor = with(volume("shop_shared", Value::Null), task(json!({"Networks": [{"Target": "proxy"}]})));
+    team.create(ROOT, "services", &with(service("shop_admin", "db"), neighbor)).await;
+    team.create(&team.deployer, "services", &service("shop", "web")).await;
+    let port = |number| json!({"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": number}]}});
+    let bind_options =
+        json!({"DriverConfig": {"Name": "local", "Options": {"o": "bind", "type": "none", "device": "/"}}});
+    let attempts = [
+        ("bind mount", bind_mount()),
+        ("driver options", volume("shop_data", bind_options)),
+        ("driver options", volume("", json!({"DriverConfig": {"Name": "plugin"}}))),
+        ("does not start with shop_", volume("blog_data", Value::Null)),
+        ("the stack shop_admin", volume("shop_admin_data", Value::Null)),
+        ("used outside the stack", volume("shop_shared", Value::Null)),
+        ("template", volume("shop_{{index .Service.Labels \"x\"}}", Value::Null)),
+        ("VolumeOptions.Labels", volume("shop_data", json!({"Labels": {STACK_LABEL: "blog"}}))),
+        ("SYS_ADMIN", container(json!({"CapabilityAdd": ["cap_sys_admin"]}))),
+        ("ALL", container(json!({"CapabilityAdd": ["ALL"]}))),
+        ("shoal.privileged", container(json!({"Labels": {"shoal.privileged": "true"}}))),
+        ("shoal.pid", container(json!({"Labels": {"shoal.pid": "host"}}))),
+        (STACK_LABEL, container(json!({"Labels": {STACK_LABEL: "blog"}}))),
+        ("seccomp", container(json!({"Privileges": {"Seccomp": {"Mode": "unconfined"}}}))),
+        ("AppArmor", container(json!({"Privileges": {"AppArmor": {"Mode": "disabled"}}}))),
+        ("SELinux", container(json!({"Privileges": {"SELinuxContext": {"Disable": true}}}))),
+        ("OomScoreAdj", container(json!({"OomScoreAdj": -1000}))),
+        ("rtprio", container(json!({"Ulimits": [{"Name": "rtprio", "Soft": 99, "Hard": 99}]}))),
+        ("blog_key", file("Secret", &secret, "blog_key")),
+        ("shop_x", file("Config", &config, "shop_x")),
+        ("host's network", task(json!({"Networks": [{"Target": "host"}]}))),
+        ("blog_default", task(json!({"Networks": [{"Target": "blog_default"}]}))),
+        ("blog_default", json!({"Networks": [{"Target": "blog_default"}]})),
+        (
+            "another stack's service",
+            task(json!({"Networks": [{"Target": "proxy", "Aliases": ["shop_admin_db"]}]})),
+        ),
+        ("syslog", task(json!({"LogDriver": {"Name": "syslog"}}))),
+        ("shoal.priority", json!({"Labels": {"shoal.priority": "100"}})),
+        ("shoal.heal.webhook", json!({"Labels": {"shoal.heal.webhook": "http://10.0.0.1/"}})),
+        ("port 2376", port(2376)),
+        ("port 8500", port(8500)),
+        ("SERVICE_NAME", with(port(81), container(json!({"Env": ["SERVICE_80_NAME=postgres"]})))),
+    ];
+    let before = team.fake.now();
+    for (reason, patch) in attempts {
+        let spec = with(service("shop", "new"), patch.clone());
+        assert_denied(&team.call(&team.deployer, "POST", "/services/create", &spec).await, &[reason]);
+        let change = |spec: &mut Value| *spec = with(spec.take(), patch);
+        assert_denied(&team.update(&team.deployer, "/services/shop_web", "", change).await, &[reason]);
+    }
+    assert!(team.fake.now().services().eq(before.services()), "a denied request changed a service");
+}
+
+#[tokio::test]
+async fn objects_outside_the_stack_cannot_be_created_changed_or_adopted() {
+    let team = Team::new().await;
+    let dan = &team.deployer;
+    let relabel = |stack: &'static str| move |spec: &mut Value| spec["Labels"][STACK_LABEL] = stack.into();
+    let kinds: [(_, fn(&str, &str) -> Value); 4] =
+        [("services", service), ("secrets", content), ("configs", content), ("networks", network)];
+    for (kind, spec) in kinds {
+        let create = async |spec| team.call(dan, "POST", &format!("/{kind}/create"), &spec).await;
+        assert_denied(&create(spec("blog", "new")).await, &["deploy:blog"]);
+        assert_denied(&create(with(spec("shop", "new"), json!({"Labels": null}))).await, &[STACK_LABEL]);
+        assert_denied(&create(with(spec("shop", "new"), json!({"Name": "blog_new"}))).await, &["shop_"]);
+        team.create(ROOT, kind, &spec("blog", "old")).await;
+        team.create(dan, kind, &spec("shop", "old")).await;
+        let (foreign, own) = (format!("/{kind}/blog_old"), format!("/{kind}/shop_old"));
+        assert_denied(&team.call(dan, "DELETE", &foreign, &Value::Null).await, &["deploy:blog"]);
+        if kind != "networks" {
+            assert_denied(&team.update(dan, &foreign, "", relabel("shop")).await, &["deploy:blog"]);
+            assert_denied(&team.update(dan, &own, "", relabel("blog")).await, &[STACK_LABEL]);
+        }
+    }
+    assert_denied(&team.call(dan, "DELETE", "/networks/ingress", &Value::Null).await, &[]);
+    for (reason, patch) in [
+        ("shoal.grants", json!({"Labels": {"shoal.grants": "key:*:write"}})),
+        ("subnet", json!({"IPAM": {"Config": [{"Subnet": "192.168.0.0/24"}]}})),
+        ("overlay", json!({"Driver": "macvlan", "Scope": "swarm"})),
+    ] {
+        assert_denied(
+            &team.call(dan, "POST", "/networks/create", &with(network("shop", "n"), patch)).await,
+            &[reason],
+        );
+    }
+    team.create(ROOT, "secrets", &with(content("shop", "root"), json!({"Labels": null}))).await;
+    let version = with(content("shop", "root.2"), json!({"Labels": {"shoal.rotated-by": "update"}}));
+    assert_denied(&team.call(dan, "POST", "/secrets/create", &version).await, &["not part of the stack"]);
+}
+
+#[tokio::test]
+async fn privileged_service_of_an_administrator_can_only_be_scaled() {
+    let team = Team::new().await;
+    let (dan, path) = (&team.deployer, "/services/shop_agent");
+    team.create(ROOT, "services", &with(service("shop", "agent"), bind_mount())).await;
+    let patch = |patch: Value| move |spec: &mut Value| *spec = with(spec.take(), patch);
+    assert_eq!(
+        team.update(dan, path, "", patch(json!({"Mode": {"Replicated": {"Replicas": 2}}}))).await.status,
+        200
+    );
+    for change in [container(json!({"Image": "evil"})), json!({"Labels": {"used-in-a-template": "x"}})] {
+        assert_denied(&team.update(dan, path, "", patch(change)).await, &["bind mount"]);
+    }
+    let exec = team.call(dan, "POST", "/containers/shop_agent.1/exec", &json!({"Cmd": ["sh"]})).await;
+    assert_denied(&exec, &["bind mount"]);
+    assert_eq!(team.update(dan, path, "", patch(container(json!({"Mounts": []})))).await.status, 200);
+    assert_denied(&team.update(dan, path, "&rollback=previous", |_| {}).await, &["bind mount"]);
+}
+
+#[tokio::test]
+async fn plans_are_checked_when_made_and_when_applied() {
+    let team = Team::new().await;
+    let plan = async |token, spec: Value| {
+        let calls = json!([{"Path": "/networks/create", "Body": network("shop", "n")}, {"Path": "/services/create", "Body": spec}]);
+        team.call(token, "POST", "/shoal/v1/plan?forecast=1", &json!({"Calls": calls})).await.json()
+    };
+    let safe = with(service("shop", "web"), task(json!({"Networks": [{"Target": "shop_n"}]})));
+    let dangerous = with(safe.clone(), bind_mount());
+    assert_eq!(plan(&team.deployer, dangerous.clone()).await["Answers"][1]["Status"], 403);
+    let stolen = plan(ROOT, dangerous).await["Plan"].take();
+    assert_denied(&team.call(&team.deployer, "POST", "/shoal/v1/apply", &stolen).await, &["bind mount"]);
+    let preview = json!({"Plan": stolen});
+    assert_denied(
+        &team.call(&team.deployer, "POST", "/shoal/v1/plan?forecast=1", &preview).await,
+        &["bind mount"],
+    );
+    let own = plan(&team.deployer, safe).await["Plan"].take();
+    assert_eq!(team.call(&team.deployer, "POST", "/shoal/v1/apply", &own).await.status, 200);
+}
+
+#[tokio::test]
+async fn stored_registry_credentials_do_not_follow_an_image_to_another_registry() {
+    let team = Team::new().await;
+    let spec = with(service("shop", "web"), container(json!({"Image": "registry.example.com/app:1"})));
+    let created = team
+        .server
+        .request_with("POST", "/services/create", "X-Registry-Auth: c2VjcmV0\r\n", &spec.to_string())
+        .await;
+    assert_eq!(created.status, 201);
+    let image = |name: &'static str| {
+        move |spec: &mut Value| spec["TaskTemplate"]["ContainerSpec"]["Image"] = name.into()
+    };
+    let update = async |name| team.update(&team.deployer, "/services/shop_web", "", image(name)).await;
+    assert_denied(&update("evil.example.com/app:1").await, &["another registry"]);
+    assert_eq!(update("registry.example.com/app:2").await.status, 200);
+}
+
+#[tokio::test]
+async fn existing_volume_needs_the_stack_label_and_must_not_be_a_host_path() {
+    let (team, mut engine) = (Team::new().await, MockEngine::start());
+    let server = Server::start(&team.fake, Some(&engine.socket())).await;
+    let copy = VolumeCopy { scope: VolumeScope::Local, created_by: None };
+    team.fake.apply(vec![Write::NodeVolumes {
+        node: OWN,
+        added: vec![("shop_old_1".into(), copy)],
+        removed: vec![],
+    }]);
+    let labels = json!({STACK_LABEL: "shop"});
+    let pinned = container(json!({"Image": format!("app@sha256:{}", "0".repeat(64))}));
+    let spec = with(with(service("shop", "db"), pinned), volume("shop_old_{{.Task.Slot}}", Value::Null));
+    for (found, status) in [
+        (json!({"Labels": {STACK_LABEL: "shop_old"}}), 403),
+        (json!({"Labels": null}), 403),
+        (json!({"Labels": labels, "Options": {"o": "ro,bind", "device": "/"}}), 403),
+        (json!({"Labels": labels, "Options": {"type": "nfs", "o": "addr=10.0.0.1"}}), 201),
+    ] {
+        let response = ok(&found);
+        let (reply, request) = tokio::join!(
+            call(&server, &team.deployer, "POST", "/services/create", &spec),
+            engine.respond(&response)
+        );
+        assert!(request.starts_with("GET /volumes/shop_old_1 "), "{request}");
+        assert_eq!(reply.status, status, "{found}: {}", reply.json());
+    }
+}
+
+#[tokio::test]
+async fn exec_is_limited_to_own_tasks_and_own_instances() {
+    let mut team = Team::new().await;
+    for stack in ["shop", "blog"] {
+        team.create(ROOT, "services", &service(stack, "web")).await;
+    }
+    let (dan, path, command) = (team.deployer.clone(), "/containers/shop_web.1/exec", json!({"Cmd": ["sh"]}));
+    assert_denied(&team.call(&dan, "POST", "/containers/blog_web.1/exec", &command).await, &["deploy:blog"]);
+    assert_denied(&team.call(&dan, "POST", path, &json!({"privileged": true})).await, &["Privileged"]);
+
+    let (created, body) = (ok(&json!({"Id": "e1"})), json!({"Cmd": ["sh"], "Unknown": true}));
+    let (reply, (_, sent)) =
+        tokio::join!(call(&team.server, &dan, "POST", path, &body), team.engine.respond_with_body(&created));
+    assert_eq!(sent, command);
+    let inspect = format!("/exec/{}/json", reply.json()["Id"].as_str().unwrap());
+    let other = json!({"Name": "eve", "Role": "deployer", "Stacks": ["shop"]});
+    let eve = super::add_user(&team.server, other).await["Token"].as_str().unwrap().to_owned();
+    assert_denied(&team.get(&eve, &inspect).await, &[]);
+    let (reply, _) =
+        tokio::join!(call(&team.server, &dan, "GET", &inspect, &Value::Null), team.engine.respond(&created));
+    assert_eq!(reply.status, 200);
+    let records = team.get(ROOT, "/shoal/v1/audit?user=dan&kind=exec").await.json();
+    assert_eq!(records[0]["Description"], "ran a command in shop_web.1");
+}

@@ -1,0 +1,114 @@
+//! Tests that confidential values are hidden from those who may not deploy their stack.
+
+use serde_json::{Value, json};
+
+use super::{ROOT, Team, assert_denied, call, content, service, with};
+use crate::tests::harness::Server;
+use crate::tests::proxying::MockEngine;
+
+fn confidential_service(stack: &str) -> Value {
+    let options = json!({"password": "hunter2"});
+    let mount = json!({"Type": "volume", "Source": "v", "Target": "/v", "VolumeOptions": {"DriverConfig": {"Options": options}}});
+    let container = json!({"Env": ["PASSWORD=hunter2"], "Mounts": [mount]});
+    let task = json!({"ContainerSpec": container, "LogDriver": {"Name": "splunk", "Options": options}});
+    with(
+        service(stack, "db"),
+        json!({"Labels": {"shoal.heal.webhook": "https://example.com/hunter2"}, "TaskTemplate": task}),
+    )
+}
+
+fn reveals(body: &[u8]) -> bool {
+    ["hunter2", "aHVudGVyMg", "SWMTKN"].iter().any(|secret| String::from_utf8_lossy(body).contains(secret))
+}
+
+#[tokio::test]
+async fn confidential_values_are_visible_only_to_deployers_of_their_stack() {
+    let team = Team::new().await;
+    team.create(ROOT, "services", &confidential_service("blog")).await;
+    team.create(ROOT, "configs", &content("blog", "settings")).await;
+    let restart = |spec: &mut Value| spec["TaskTemplate"]["ForceUpdate"] = 1.into();
+    assert_eq!(team.update(ROOT, "/services/blog_db", "", restart).await.status, 200);
+    let task = format!("/tasks/{}", team.fake.now().tasks().next().unwrap().id);
+    for path in [
+        "/services",
+        "/services/blog_db?insertDefaults=1",
+        "/tasks",
+        &task,
+        "/configs",
+        "/configs/blog_settings",
+        "/swarm",
+    ] {
+        assert!(reveals(&team.get(&team.administrator, path).await.body), "{path}");
+        for token in [&team.viewer, &team.deployer] {
+            let reply = team.get(token, path).await;
+            assert!(reply.status == 200 && !reveals(&reply.body), "{path}: {}", reply.json());
+        }
+        let calls = json!({"Calls": [{"Method": "GET", "Path": path}]});
+        assert!(!reveals(&team.call(&team.deployer, "POST", "/shoal/v1/plan", &calls).await.body), "{path}");
+    }
+    let shown = team.get(&team.viewer, "/services/blog_db").await.json();
+    assert_eq!(shown["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"], json!(["PASSWORD=<hidden>"]));
+
+    team.create(ROOT, "services", &confidential_service("shop")).await;
+    team.create(ROOT, "configs", &content("shop", "settings")).await;
+    for path in ["/services/shop_db", "/tasks", "/configs/shop_settings"] {
+        assert!(reveals(&team.get(&team.deployer, path).await.body), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn update_does_not_confirm_a_guessed_value() {
+    let team = Team::new().await;
+    team.create(ROOT, "services", &confidential_service("blog")).await;
+    team.create(ROOT, "secrets", &content("blog", "key")).await;
+    assert_denied(&team.update(&team.deployer, "/services/blog_db", "", |_| {}).await, &["deploy:blog"]);
+    for guess in ["aHVudGVyMg==", "eA=="] {
+        let reply =
+            team.update(&team.deployer, "/secrets/blog_key", "", |spec| spec["Data"] = guess.into()).await;
+        assert_denied(&reply, &["deploy:blog"]);
+    }
+}
+
+#[tokio::test]
+async fn engine_responses_are_redacted() {
+    let (team, mut engine) = (Team::new().await, MockEngine::start());
+    let server = Server::start(&team.fake, Some(&engine.socket())).await;
+    let container = json!({
+        "Id": "visible",
+        "Config": {"Env": ["A=hunter2"]},
+        "HostConfig": {"LogConfig": {"Config": {"token": "hunter2"}}},
+        "State": {"Health": {"Log": [{"Output": "hunter2"}]}},
+    });
+    let volumes = json!({"Volumes": [{"Name": "visible", "Options": {"o": "password=hunter2"}}]});
+    let events = "{\"Action\":\"exec_start: login hunter2\"}\n{\"Action\":\"visible\"}\n".to_owned();
+    for (path, body) in [
+        ("/containers/c/json", container.to_string()),
+        ("/volumes", volumes.to_string()),
+        ("/events", events),
+    ] {
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        let (reply, request) =
+            tokio::join!(call(&server, &team.viewer, "GET", path, &Value::Null), engine.respond(&response));
+        let text = String::from_utf8_lossy(&reply.body);
+        assert!(text.contains("visible") && !reveals(&reply.body), "{path}: {text}");
+        assert!(!request.contains(&team.viewer), "the engine received the token");
+    }
+    assert_denied(
+        &call(&server, &team.viewer, "GET", "/containers/c/logs?details=1&details=0", &Value::Null).await,
+        &[],
+    );
+}
+
+#[tokio::test]
+async fn deployer_reads_only_the_logs_of_its_stacks() {
+    let team = Team::new().await;
+    team.fake.set_engine(crate::tests::fake::OWN, "/nonexistent".as_ref());
+    for stack in ["shop", "blog"] {
+        team.create(ROOT, "services", &service(stack, "web")).await;
+    }
+    for path in ["/services/blog_web/logs", "/tasks/blog_web.1/logs", "/containers/blog_web.1/logs"] {
+        assert_denied(&team.get(&team.deployer, &format!("{path}?stdout=1")).await, &["logs:blog"]);
+    }
+    assert_eq!(team.get(&team.deployer, "/services/shop_web/logs?stdout=1").await.status, 200);
+    assert_eq!(team.get(&team.viewer, "/services/blog_web/logs?stdout=1").await.status, 200);
+}
