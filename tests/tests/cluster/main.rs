@@ -55,6 +55,7 @@ mod rejections;
 mod remote;
 mod replacement;
 mod restarts;
+mod roles;
 mod rolling_updates;
 mod rollouts;
 mod runtime;
@@ -96,6 +97,7 @@ fn main() -> ExitCode {
         one_host::SCENARIOS,
         proxies::SCENARIOS,
         rolling_updates::SCENARIOS,
+        roles::SCENARIOS,
         rollouts::SCENARIOS,
         scaling::SCENARIOS,
         replacement::SCENARIOS,

@@ -1,0 +1,75 @@
+# The steps of roles.rs. SOCKET is the API of the first manager, and MANAGER the address of the
+# second. The directories vera and dan have the credentials of a viewer and a deployer.
+set -eEuo pipefail
+trap 'echo "failed at line $LINENO" >&2' ERR
+
+root() { docker --host "unix://$SOCKET" "$@"; }
+as() { DOCKER_HOST=tcp://$MANAGER:${PORT:-2376} DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH=$1 docker "${@:2}"; }
+https() { curl -sS --cacert "$1/ca.pem" -H "Authorization: Bearer $(<"$1/token")" "https://$MANAGER:2376$2" "${@:3}"; }
+eventually() { for _ in $(seq 150); do "$@" >/dev/null 2>&1 && return; sleep 0.2; done; "$@"; }
+# Runs a command, whatever its exit code, and requires that its output contains $1.
+prints() {
+  local output
+  output=$("${@:2}" 2>&1) || true
+  grep -qF -- "$1" <<<"$output" || { echo "expected \"$1\" from ${*:2}, got: $output" >&2; return 1; }
+}
+stack() {
+  cat <<YAML
+version: "3.8"
+services:
+  web:
+    image: busybox
+    command: [sh, -c, "echo started; exec sleep 1d"]
+    init: true
+    environment: {PASSWORD: hunter2}
+    secrets: [key]
+    volumes: ["$1"]
+    deploy: {placement: {constraints: [node.hostname == h3]}}
+secrets: {key: {file: key.txt}}
+volumes: {data: {}, old: {}}
+YAML
+}
+container() { root inspect --format '{{.Status.ContainerStatus.ContainerID}}' "$(root service ps -q "$1")"; }
+
+echo hunter2 >key.txt
+eventually as dan version
+stack data:/data | as dan stack deploy --detach -c - shop
+stack data:/data | root stack deploy --detach -c - blog
+for name in shop_web blog_web; do eventually prints started as vera service logs $name; done
+stack data:/data | as dan stack deploy --detach -c - shop
+own=$(container shop_web) other=$(container blog_web)
+
+# The deployer's own stack.
+prints hunter2 as dan service inspect shop_web
+prints started as dan logs "$own"
+echo piped | prints piped as dan exec -i "$own" cat
+status=0; PORT=3376 as dan exec "$own" sh -c 'exit 7' || status=$?; [ $status = 7 ]
+prints true https dan /shoal/v1/consul/v1/kv/shop/color -X PUT -d blue
+
+# Everything else.
+stack /:/host | prints 'missing permission administer' as dan stack deploy --detach -c - shop
+stack data:/data | prints 'missing permission deploy:blog' as dan stack deploy --detach -c - blog
+PORT=3376 prints 'missing permission administer' as dan run --rm --privileged busybox true
+prints 'missing permission deploy:blog' as dan exec "$other" true
+prints 'missing permission logs:blog' as dan service logs blog_web
+prints 'missing permission' as vera cp "$own:/run/secrets/key" -
+prints 'missing permission deploy' as vera service scale --detach shop_web=0
+prints 'missing grant' https dan /shoal/v1/consul/v1/kv/blog/color -X PUT -d red
+prints 'missing grant' https vera /shoal/v1/consul/v1/kv/shop/color
+for port in 2376 3376; do PORT=$port prints 'PASSWORD=<hidden>' as vera inspect --format '{{.Config.Env}}' "$own"; done
+prints '<hidden>' as vera swarm join-token -q manager
+
+# A volume with the stack's prefix that belongs to someone else.
+root service create --detach --name old --constraint node.hostname==h3 --init --mount src=shop_old,dst=/v busybox sleep 1d
+eventually prints '"Copies":[{' https dan /shoal/v1/volumes/shop_old
+root service rm old
+stack old:/old | prints 'exists without the label' as dan stack deploy --detach -c - shop
+
+# Removing the user through one manager ends its streams on another.
+prints '"Kind":"exec"' https dan /shoal/v1/audit
+as dan service logs --follow shop_web >followed 2>&1 &
+as dan exec "$own" sh -c 'echo started; sleep 1d' >executed 2>&1 &
+for file in followed executed; do eventually grep -q started $file; done
+curl -fsS --unix-socket "$SOCKET" -X DELETE http://node/shoal/v1/users/dan
+wait
+prints 'unknown or were revoked' as dan service ls
