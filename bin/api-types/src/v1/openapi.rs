@@ -451,6 +451,65 @@ fn token_operations(schemas: &mut Schemas) -> Vec<Operation> {
     ]
 }
 
+fn access_operations(schemas: &mut Schemas) -> Vec<Operation> {
+    use super::{
+        AuditRecord, CreateUserRequest, CreateUserResponse, EnableRemoteRequest, RemoteAccess, User,
+    };
+    const INVALID: (u16, &str) = (400, "The request is invalid.");
+    let operation = |method, path, id, summary, response| Operation {
+        method,
+        path,
+        id,
+        summary,
+        parameters: Vec::new(),
+        request: None,
+        response,
+        errors: &[NOT_A_MANAGER],
+    };
+    let named = |method, id, summary, response| Operation {
+        parameters: vec![required(json!({
+            "name": "name", "in": "path", "description": "The user's name.", "schema": {"type": "string"},
+        }))],
+        errors: &[(404, "The user does not exist."), NOT_A_MANAGER],
+        ..operation(method, "/users/{name}", id, summary, response)
+    };
+    let remote = schemas.one::<RemoteAccess>();
+    vec![
+        operation("get", "/remote", "inspectRemote", "Show the settings of the TLS API", remote.clone()),
+        Operation {
+            request: Some(schemas.one::<EnableRemoteRequest>()),
+            errors: &[INVALID, (409, "A port is in use, or a manager is too old."), NOT_A_MANAGER],
+            ..operation("post", "/remote", "enableRemote", "Enable or change the TLS API", remote.clone())
+        },
+        operation("delete", "/remote", "disableRemote", "Disable the TLS API", remote),
+        operation("get", "/users", "listUsers", "List the users", schemas.list::<User>()),
+        Operation {
+            request: Some(schemas.one::<CreateUserRequest>()),
+            errors: &[INVALID, (409, "The name is taken, or the TLS API is disabled."), NOT_A_MANAGER],
+            ..operation("post", "/users", "createUser", "Create a user", schemas.one::<CreateUserResponse>())
+        },
+        named("get", "inspectUser", "Inspect a user", schemas.one::<User>()),
+        named("delete", "removeUser", "Remove a user and close its connections", json!({"type": "object"})),
+        operation("get", "/whoami", "whoami", "Show the client's name and role", schemas.one::<User>()),
+        Operation {
+            parameters: vec![
+                query("user", "string", "Filter by user. Only administrators can name another user."),
+                query("kind", "string", "Filter by kind: change, exec, access, login or denial."),
+                query("since", "string", "Omit older records. A Unix timestamp or an RFC 3339 time."),
+                query("limit", "integer", "Number of the newest records to return. The default is 100."),
+            ],
+            errors: &[INVALID, NOT_A_MANAGER],
+            ..operation(
+                "get",
+                "/audit",
+                "listAuditRecords",
+                "List audit records, oldest first",
+                schemas.list::<AuditRecord>(),
+            )
+        },
+    ]
+}
+
 fn backup_operations(schemas: &mut Schemas) -> Vec<Operation> {
     use super::{
         Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, RestoreStatus, ResumeRequest,
@@ -527,7 +586,7 @@ fn document() -> Value {
     let mut schemas = Schemas::default();
     let error = schemas.one::<ErrorResponse>();
     let mut paths = json!({});
-    let groups = [operations, peer_operations, token_operations, backup_operations];
+    let groups = [operations, peer_operations, token_operations, access_operations, backup_operations];
     for operation in groups.into_iter().flat_map(|group| group(&mut schemas)) {
         paths[format!("/shoal/v1{}", operation.path)][operation.method] = operation.to_json(&error);
     }
