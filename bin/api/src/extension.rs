@@ -50,7 +50,6 @@ pub use crate::cross_site::{is_cross_site_call, is_same_origin_form};
 pub use crate::decode::{decode, is_neutral};
 pub use crate::error::HttpError;
 pub use crate::handlers::history::{object as history_object, subject as history_subject};
-pub use crate::handlers::logs::follow as follow_logs;
 pub use crate::handlers::nodes::resolve as resolve_node;
 pub use crate::handlers::services::resolve as resolve_service;
 pub use crate::handlers::tasks::resolve as resolve_task;

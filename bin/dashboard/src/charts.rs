@@ -87,23 +87,19 @@ pub(crate) fn placeholder(kind: &str, id: &str) -> Html {
     )
 }
 
-/// Returns the distance between two labels of a value axis that reaches `high`. It is 1, 2 or 5
-/// times a power of ten in the displayed unit.
+/// Returns the distance between two labels of a value axis that reaches `high`. It is a power of
+/// two for bytes, and otherwise 1, 2 or 5 times a power of ten.
 fn axis_step(metric: Metric, high: f64) -> f64 {
     let exact = high / f64::from(INTERVALS);
-    let (unit, minimum) = match metric {
+    let exact = match metric {
         Metric::Disk => return 1.0 / f64::from(INTERVALS),
-        Metric::Memory | Metric::Received | Metric::Sent => {
-            (1024f64.powf(exact.max(1.0).log(1024.0).floor()), 1.0)
-        }
-        Metric::Latency => (1e-3, 0.1),
-        Metric::Connections | Metric::Restarts => (1.0, 1.0),
-        _ => (1.0, 0.01),
+        Metric::Memory | Metric::Received | Metric::Sent => return exact.max(1024.0).log2().ceil().exp2(),
+        Metric::Latency => exact.max(1e-4),
+        Metric::Connections | Metric::Restarts => exact.max(1.0),
+        _ => exact.max(0.01),
     };
-    let exact = (exact / unit).max(minimum);
     let magnitude = 10f64.powf(exact.log10().floor());
-    let factor = [1.0, 2.0, 5.0].into_iter().find(|factor| factor * magnitude >= exact).unwrap_or(10.0);
-    factor * magnitude * unit
+    [1.0, 2.0, 5.0].into_iter().find(|factor| factor * magnitude >= exact).unwrap_or(10.0) * magnitude
 }
 
 /// Splits `points` at gaps in the data.
@@ -247,7 +243,7 @@ mod tests {
     fn value_axis_has_round_labels_in_the_displayed_unit() {
         let step = |metric: Metric, high| format::text(metric.name(), axis_step(metric, high));
         let steps = [step(Metric::Memory, 7e7), step(Metric::Latency, 0.013), step(Metric::Cpu, 0.0)];
-        assert_eq!(steps, ["20 MB", "5.0 ms", "0.01"]);
+        assert_eq!(steps, ["32 MB", "5.0 ms", "0.01"]);
     }
 
     #[test]

@@ -214,7 +214,7 @@ fn check_ten_windows(browser: &mut Browser, cluster: &Cluster<'_>, ui_proxy: &Ui
     for window in &windows {
         browser.select(window);
         let is_current =
-            format!("!document.hidden && {} && {LOGGED}.includes('web.3')", shows("cards", "3/3"));
+            format!("!document.hidden && {} && {LOGGED}.includes('web.3')", shows("head", "3 replicas"));
         browser.wait_for("the new task and its log in every window", &is_current)?;
     }
     Ok(())

@@ -178,29 +178,6 @@ pub(crate) async fn of_task(context: &Arc<Context>, id: &str, uri: &Uri) -> Resu
     response(context, uri, Of::Task(task.id), wanted, (state, task.spec.container.tty))
 }
 
-/// Follows a service's logs, starting with the last `tail` lines. Yields multiplexed frames whose
-/// lines carry task details, until the receiver is dropped.
-///
-/// # Errors
-/// 403 without the permission, 404 if the service does not exist, 503 if this node is not a manager.
-pub fn follow(context: &Arc<Context>, name: &str, tail: &str) -> Result<mpsc::Receiver<Bytes>, HttpError> {
-    let state = context.api.state()?;
-    let of = Of::Service(services::resolve(&state, name)?.id);
-    context.require(Permission::Logs(of.stack(&state)))?;
-    let wanted =
-        LogOptions::read(&Query::parse(Some(&format!("follow=1&stdout=1&stderr=1&details=1&tail={tail}")))?)?;
-    let (parts, queue) = mpsc::channel(QUEUE);
-    let collector = LogCollector {
-        context: Arc::clone(context),
-        wanted: Arc::new(wanted),
-        of,
-        is_terminal: false,
-        parts,
-    };
-    tokio::spawn(collector.run(state));
-    Ok(queue)
-}
-
 fn response(
     context: &Arc<Context>,
     uri: &Uri,

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use serde_json::Value;
-use shoal_api::extension::now;
+use shoal_api::extension::{Permission, now};
 use shoal_api::status::node_name;
 use shoal_core::model::{Change, Timestamp};
 use shoal_core::store::{ObjectId, State};
@@ -33,7 +33,7 @@ pub(crate) fn show(visit: &Visit) -> Page {
     // The change history is preferred to this node's Docker events, because it names the author of
     // a change and survives restarts.
     let mut events: Vec<Event> = if visit.state.records_changes() {
-        changes(&visit.state, since)
+        changes(visit, since)
     } else {
         let recorded = visit.context.events_since(since);
         recorded.iter().enumerate().map(|(position, (at, line))| docker_event(*at, position, line)).collect()
@@ -57,8 +57,8 @@ pub(crate) fn show(visit: &Visit) -> Page {
     page
 }
 
-fn changes(state: &State, since: Timestamp) -> Vec<Event> {
-    let mut events = Vec::new();
+fn changes(visit: &Visit, since: Timestamp) -> Vec<Event> {
+    let (state, mut events) = (&visit.state, Vec::new());
     for (object, changes) in state.all_changes() {
         let (kind, target) = match object {
             ObjectId::Service(id) => (
@@ -66,6 +66,8 @@ fn changes(state: &State, since: Timestamp) -> Vec<Event> {
                 state.service(id).map(|service| (service.spec.name.clone(), services::url(service))),
             ),
             ObjectId::Node(id) => ("node", state.node(id).map(|node| (node_name(node), links::node(id)))),
+            // The cluster's own history includes users, tokens, peers and backups.
+            _ if !visit.context.allows(Permission::Administer) => continue,
             _ => ("cluster", None),
         };
         let (name, url) = target.unzip();

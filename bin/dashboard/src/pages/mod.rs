@@ -61,6 +61,12 @@ fn counted(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
+/// Removes the explanation of how to promote an update from the command line. The dashboard has a
+/// button for it.
+fn without_cli_advice(message: &str) -> &str {
+    message.split_once("; continue with ").map_or(message, |(status, _)| status)
+}
+
 /// Returns a link to a node, or an empty cell if there is no such node.
 fn node_cell(state: &State, id: Option<NodeId>) -> Cell {
     let node = id.and_then(|id| state.node(id));

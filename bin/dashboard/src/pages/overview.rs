@@ -4,7 +4,8 @@ use shoal_api::status::{About, PROBLEMS_MAX, Problem, node_name, problems};
 use shoal_core::metrics::Metric;
 use shoal_core::model::{Node, NodeState};
 
-use super::{bytes_text, counted, nodes, services};
+use super::services::long_running;
+use super::{bytes_text, counted, nodes, services, without_cli_advice};
 use crate::links;
 use crate::ui::{Card, Html, Page, Tone, alert, link, markup, muted, status};
 use crate::visit::Visit;
@@ -23,7 +24,7 @@ pub(crate) fn show(visit: &Visit) -> Page {
         "{} of {} nodes ready, {}, {}{}",
         ready.len(),
         state.nodes().len(),
-        counted(state.services().len(), "service"),
+        counted(long_running(visit).count(), "service"),
         counted(running, "running task"),
         leader.map(|node| format!(", leader: {}", node_name(node))).unwrap_or_default(),
     ));
@@ -31,8 +32,7 @@ pub(crate) fn show(visit: &Visit) -> Page {
         [nodes_card(visit, ready.len()), services_card(visit)].into_iter().chain(usage_cards(visit, &ready)),
     );
     add_problems(&mut page, &problems(state, api.leader(), &api.node_metrics(), api.local().node_id));
-    let long_running = state.services().filter(|service| !service.spec.mode.is_job());
-    page.table(visit, services::table(visit, long_running).title("Services").page_rows(ROWS));
+    page.table(visit, services::table(visit, long_running(visit)).title("Services").page_rows(ROWS));
     page.table(visit, nodes::table(visit).title("Nodes").page_rows(ROWS));
     page
 }
@@ -47,12 +47,12 @@ fn nodes_card(visit: &Visit, ready: usize) -> Card {
 }
 
 fn services_card(visit: &Visit) -> Card {
-    let all = || visit.state.services().filter(|service| !service.spec.mode.is_job());
+    let all = || long_running(visit);
     let card = Card::new("Services", all().count().to_string()).link("/ui/services");
     match all().filter(|service| shoal_api::status::count(&visit.state, service).1).count() {
         0 if all().next().is_none() => card.note("None deployed"),
         0 => card.note("All tasks running").tone(Tone::Good),
-        degraded => card.note(format!("{degraded} missing tasks")).tone(Tone::Warning),
+        degraded => card.note(format!("{degraded} degraded")).tone(Tone::Warning),
     }
 }
 
@@ -107,5 +107,10 @@ fn problem_row(problem: &Problem) -> Html {
         About::Service(name) => link(name, &links::service(name)),
         About::Container(name) => link(name, &links::container(name)),
     };
-    markup!("<li>{} <span>{} {}</span></li>", status(problem.severity.as_str()), subject, &problem.text)
+    markup!(
+        "<li><span>{}</span> <span>{} {}</span></li>",
+        status(problem.severity.as_str()),
+        subject,
+        without_cli_advice(&problem.text)
+    )
 }

@@ -18,8 +18,13 @@ use crate::visit::Visit;
 pub(crate) fn show(visit: &Visit) -> Page {
     let mut page = Page::new("Services");
     page.subtitle("Long-running workloads. Services that need attention come first.");
-    page.table(visit, table(visit, visit.state.services().filter(|service| !service.spec.mode.is_job())));
+    page.table(visit, table(visit, long_running(visit)));
     page
+}
+
+/// Returns the services that are not jobs.
+pub(super) fn long_running(visit: &Visit) -> impl Iterator<Item = &Arc<Service>> {
+    visit.state.services().filter(|service| !service.spec.mode.is_job())
 }
 
 /// Summarizes a service in a status word, such as `running`, `updating` or `degraded`.
@@ -62,8 +67,8 @@ pub(crate) fn table<'a>(
     let state = &visit.state;
     let mut services: Vec<_> = services.collect();
     services.sort_by_cached_key(|service| {
-        let needs_attention = matches!(Tone::of(health(state, service)), Tone::Warning | Tone::Bad);
-        (!needs_attention, natural_order(&service.spec.name))
+        let tone = Tone::of(health(state, service));
+        (tone != Tone::Bad, tone != Tone::Warning, natural_order(&service.spec.name))
     });
     let samples = Rc::new(visit.context.api.node_metrics().services(state, now()));
     let usage = |metric: Metric| {

@@ -1,12 +1,11 @@
 //! The page of a task: its status, log, metrics and a shell in its container.
 
-use shoal_api::extension::{HttpError, Permission, resolve_task};
+use shoal_api::extension::{HttpError, Permission, resolve_task, stack_of_task};
 use shoal_api::status::{node_name, task_message};
-use shoal_core::auth::stack_of;
 use shoal_core::model::{Task, TaskState};
 
 use super::{services, tasks};
-use crate::ui::{Card, Details, Html, Page, Tone, alert, code, link, markup, status, time};
+use crate::ui::{Card, Details, Html, Page, Tone, alert, capitalized, code, link, markup, status, time};
 use crate::visit::Visit;
 use crate::{charts, links, logs};
 
@@ -21,20 +20,19 @@ pub(crate) fn show(visit: &Visit, id: &str) -> Result<Page, HttpError> {
         page.crumb(&service.spec.name, &services::url(service));
     }
     if matches!(Tone::of(health), Tone::Bad | Tone::Warning) {
-        page.block("message", alert(Tone::of(health), task_message(state, &task)));
+        page.block("message", alert(Tone::of(health), capitalized(&task_message(state, &task))));
     }
     page.cards(cards(visit, &task));
     // The tab of an open shell stays when its task ends, so that the last output remains visible.
     let has_shell = context.allows_exec(state, &task)
         && (task.status.state == TaskState::Running || visit.parameter("tab") == "shell");
     let tabs = ["Logs", "Details", "Metrics", "Shell"];
-    let stack = service.and_then(|service| stack_of(&service.spec.labels));
     match page.tabs(visit, &links::task(task.id), &tabs[..tabs.len() - usize::from(!has_shell)]) {
         "Details" => page.panel("details", "Details", details(visit, &task)),
         "Metrics" => page.block("metrics", charts::placeholder("task", &task.id.to_string())),
         "Shell" => page.panel("shell", "Shell", shell(&task)),
         _ => {
-            let is_allowed = context.allows(Permission::Logs(stack));
+            let is_allowed = context.allows(Permission::Logs(stack_of_task(state, &task)));
             page.block("logs", logs::viewer(visit, "task", &task.id.to_string(), is_allowed))
         }
     };

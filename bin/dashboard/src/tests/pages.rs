@@ -241,6 +241,7 @@ async fn forms_apply_actions_and_reject_cross_site_requests() {
         assert!(rejected.status == 400 && text(&rejected).contains(expected), "{form}: {}", text(&rejected));
     }
     assert_eq!(post("/ui/services/web", own, "do=image&image=i%3A2").await.status, 303);
+    assert_eq!(post("/ui/services/web", own, "do=rollback&version=1").await.status, 409);
     assert_eq!(post("/ui/services/web", own, "do=rollback").await.status, 303);
     assert_eq!(post("/ui/services/web", own, "do=restart").await.status, 303);
     let web = server.call("GET", "/services/web", "").await.json();

@@ -98,6 +98,8 @@ async fn viewer_gets_no_buttons_and_its_actions_are_denied() {
         let page = text(&server.request_with("GET", path, &viewer, "").await);
         assert!(!page.contains("name=\"do\"") && !page.contains("/ui/users"), "{page}");
     }
+    let events = text(&server.request_with("GET", "/ui/events", &viewer, "").await);
+    assert!(events.contains("shop_web") && !events.contains("created user"), "{events}");
     let specs = || {
         let state = fake.now();
         (

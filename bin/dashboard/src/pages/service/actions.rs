@@ -18,6 +18,9 @@ pub(in crate::pages) fn can_deploy(visit: &Visit, service: &Service) -> bool {
 /// Adds the buttons of the page header.
 pub(super) fn add_buttons(page: &mut Page, service: &Service) {
     let (name, update) = (&service.spec.name, service.update.as_ref().map(|update| &update.state));
+    // What a rollback or promotion deploys depends on the version. For example, rolling back after
+    // an automatic rollback would restore the revision that failed.
+    let version = service.meta.spec_version.to_string();
     if service.spec.mode.is_job() {
         page.action(jobs::run_button(service).primary().html());
     } else {
@@ -33,12 +36,11 @@ pub(super) fn add_buttons(page: &mut Page, service: &Service) {
             image_name(&previous.task.container.image),
             if was_rolled_back { " That configuration was itself rolled back." } else { "" },
         );
-        page.action(
-            Button::new("Roll back", "rollback").confirm(format!("Roll back {name}?"), consequence).html(),
-        );
+        let button = Button::new("Roll back", "rollback").field("version", &version);
+        page.action(button.confirm(format!("Roll back {name}?"), consequence).html());
     }
     if update.is_some_and(|update| update.awaits_promotion()) {
-        page.action(Button::new("Promote", "promote").primary().html());
+        page.action(Button::new("Promote", "promote").field("version", &version).primary().html());
     }
 }
 
@@ -68,6 +70,11 @@ pub(super) fn add_settings(page: &mut Page, visit: &Visit, service: &Service) {
 pub(crate) async fn perform(visit: &Visit, name: &str) -> Result<Outcome, HttpError> {
     let (context, state) = (&visit.context, &visit.state);
     let service = resolve_service(state, name)?;
+    if visit.form.get("version").is_some_and(|version| version != service.meta.spec_version.to_string()) {
+        return Err(HttpError::conflict(
+            "the service has changed since this page was loaded: review it and try again",
+        ));
+    }
     let set = async |options: &str, path: &[&str], value: Value| {
         let edit = |spec: &mut Value| *path.iter().fold(spec, |spec, name| &mut spec[name]) = value;
         context.update_service(state, &service, options, edit).await

@@ -106,10 +106,12 @@ fn text(name: &str, value: &Value) -> String {
         (Value::String(text), _) => text.clone(),
         (Value::Array(items), _) => items.iter().map(|item| text(name, item)).collect::<Vec<_>>().join(" "),
         (Value::Object(fields), _) => {
-            let fields = fields.iter().map(|(name, value)| (name, text(name, value)));
-            let set = fields
-                .filter(|(name, text)| !text.is_empty() && !matches!(name.as_str(), "SecretID" | "ConfigID"));
-            set.map(|(name, text)| format!("{name}={text}")).collect::<Vec<_>>().join(", ")
+            let field = |(name, value): (&String, &Value)| match text(name, value) {
+                text if text.is_empty() || matches!(name.as_str(), "SecretID" | "ConfigID") => None,
+                text if value.is_object() => Some(text),
+                text => Some(format!("{name}={text}")),
+            };
+            fields.iter().filter_map(field).collect::<Vec<_>>().join(", ")
         }
         (other, _) => other.to_string(),
     }

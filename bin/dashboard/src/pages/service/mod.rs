@@ -18,7 +18,7 @@ use shoal_net::mesh::PortStats;
 
 pub(super) use self::actions::can_deploy;
 pub(crate) use self::actions::perform;
-use super::{bytes_text, counted, events, image_name, jobs, ports_text, services, tasks};
+use super::{bytes_text, counted, events, image_name, jobs, ports_text, services, tasks, without_cli_advice};
 use crate::ui::{
     Card, Cell, Html, Page, Table, Tone, alert, capitalized, code, diff, empty_state, flatten, link, markup,
     muted, status, time,
@@ -42,7 +42,7 @@ pub(crate) fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
         _ => true,
     });
     match page.tabs(visit, &services::url(&service), &tabs) {
-        "Runs" => jobs::add_runs(&mut page, visit, &service),
+        "Runs" => jobs::add_runs(page.cards(cards(visit, &service)), visit, &service),
         "Logs" => {
             let is_allowed = visit.context.allows(Permission::Logs(stack_of(&service.spec.labels)));
             page.block("logs", logs::viewer(visit, "service", &service.id.to_string(), is_allowed));
@@ -52,7 +52,7 @@ pub(crate) fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
         "Revisions" => add_revisions(&mut page, visit, &service),
         "Settings" => actions::add_settings(&mut page, visit, &service),
         _ => {
-            add_scheduling_problems(&mut page, state, &service);
+            add_scheduling_problems(page.cards(cards(visit, &service)), state, &service);
             page.table(visit, tasks::table(visit, state.tasks_of_service(service.id)));
         }
     }
@@ -77,7 +77,6 @@ fn header(visit: &Visit, service: &Service) -> Page {
     if let Some(message) = update_message(&visit.state, service) {
         page.block("update", message);
     }
-    page.cards(cards(visit, service));
     page
 }
 
@@ -101,7 +100,7 @@ fn update_message(state: &State, service: &Service) -> Option<Html> {
     if update.state.is_completed() && update.state.failure().is_none() {
         return None;
     }
-    let text = capitalized(&update.to_string());
+    let text = capitalized(without_cli_advice(&update.to_string()));
     if !update.state.is_under_way() || update.state.awaits_promotion() {
         let tone = if update.state.awaits_promotion() { Tone::Info } else { Tone::Warning };
         let failed = update.state.failed_task().filter(|id| state.task(*id).is_some());
@@ -124,10 +123,12 @@ fn cards(visit: &Visit, service: &Service) -> Vec<Card> {
     let revision = tasks::revision(state, ObjectId::Service(service.id), u64::MAX);
     let revision =
         Card::new("Revision", revision.map_or_else(|| "–".to_owned(), |number| number.to_string()));
+    let last_change = state.changes(ObjectId::Service(service.id)).last();
+    let changed_at = last_change.map_or(service.meta.created_at, |change| change.at);
     let revision = match service.update.as_ref().filter(|update| update.state.is_completed()) {
         Some(update) if update.state.is_rollback() => revision.note("Rollback completed"),
         Some(_) => revision.note("Update completed"),
-        None => revision.note(markup!("Service created {}", time(service.meta.created_at))),
+        None => revision.note(markup!("Changed {}", time(changed_at))),
     };
     let (tasks, is_degraded) = count(state, service);
     if service.spec.mode.is_job() {
