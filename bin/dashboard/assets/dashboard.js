@@ -194,6 +194,9 @@ function logUrl() {
 }
 const reopenLog = $("log") && follow(logUrl, { open: clearStaleLog, log });
 
+// Moves the focus to the Cancel button of a confirmation dialog when it opens.
+document.addEventListener("toggle", ({ target }) => target.matches(".dialog:popover-open") && target.querySelector("button").focus(), true);
+
 // Applies filters while the user types. The live stream delivers the filtered page.
 let filterTimer;
 document.addEventListener("input", ({ target: { form } }) => {

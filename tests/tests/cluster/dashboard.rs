@@ -385,6 +385,10 @@ fn accessibility(lab: &mut Lab, peer: Peer) -> Result<()> {
                 browser
                     .wait_for("the log", "document.getElementById('log').innerText.includes('onerror')")?;
             }
+            if !view.is_empty() {
+                // The sidebar is the same on every page, and pressing Tab is slow.
+                browser.script("document.getElementById('sidebar').inert = true")?;
+            }
             let found = [audit(&mut browser)?, browser.console_errors()?].concat();
             faults.extend(found.iter().map(|fault| format!("/ui/{view} {colours} {width}: {fault}")));
             if let Some(dir) = &screenshots_dir {
@@ -481,7 +485,7 @@ const ids = all("[id]").map((one) => one.id);
 ids.filter((id, at) => ids.indexOf(id) !== at).forEach((id) => faults.push(`duplicate element ID ${id}`));
 
 const can = "a[href], button, input:not([type=hidden]), select, textarea, summary, [tabindex='0']";
-window.reachable = new Set(all(can).filter((one) => one.tabIndex >= 0 && one.checkVisibility()));
+window.reachable = new Set(all(can).filter((one) => one.tabIndex >= 0 && !one.closest("[inert]") && one.checkVisibility()));
 const seen = new Set();
 window.step = () => {
   const at = document.activeElement, style = getComputedStyle(at), place = at.getBoundingClientRect();
