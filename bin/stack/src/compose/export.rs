@@ -16,7 +16,7 @@ use crate::versions;
 /// A Compose key, the API field that it comes from, and the conversion.
 type Field = (&'static str, &'static str, fn(&Value) -> Value);
 
-const CONTAINER: [Field; 26] = [
+const CONTAINER: [Field; 30] = [
     ("image", "/Image", same),
     ("entrypoint", "/Command", same),
     ("command", "/Args", same),
@@ -37,6 +37,10 @@ const CONTAINER: [Field; 26] = [
     ("group_add", "/Groups", same),
     ("dns", "/DNSConfig/Nameservers", same),
     ("dns_search", "/DNSConfig/Search", same),
+    ("dns_opt", "/DNSConfig/Options", same),
+    ("extra_hosts", "/Hosts", hosts),
+    ("ulimits", "/Ulimits", ulimits),
+    ("oom_score_adj", "/OomScoreAdj", nonzero),
     ("healthcheck/test", "/Healthcheck/Test", same),
     ("healthcheck/interval", "/Healthcheck/Interval", duration),
     ("healthcheck/timeout", "/Healthcheck/Timeout", duration),
@@ -44,10 +48,11 @@ const CONTAINER: [Field; 26] = [
     ("healthcheck/start_interval", "/Healthcheck/StartInterval", duration),
     ("healthcheck/retries", "/Healthcheck/Retries", same),
 ];
-const TASK: [Field; 13] = [
+const TASK: [Field; 14] = [
     ("logging/driver", "/LogDriver/Name", same),
     ("logging/options", "/LogDriver/Options", same),
     ("deploy/placement/constraints", "/Placement/Constraints", same),
+    ("deploy/placement/preferences", "/Placement/Preferences", preferences),
     ("deploy/placement/max_replicas_per_node", "/Placement/MaxReplicas", same),
     ("deploy/resources/limits/cpus", "/Resources/Limits/NanoCPUs", cpus),
     ("deploy/resources/limits/memory", "/Resources/Limits/MemoryBytes", size),
@@ -273,6 +278,26 @@ fn same(value: &Value) -> Value {
     value.clone()
 }
 
+fn nonzero(value: &Value) -> Value {
+    if *value == 0 { Value::Null } else { value.clone() }
+}
+
+fn hosts(lines: &Value) -> Value {
+    let pairs = items(lines).iter().filter_map(|line| line.as_str()?.split_once(' '));
+    pairs.map(|(address, name)| format!("{name}={address}")).collect()
+}
+
+fn ulimits(limits: &Value) -> Value {
+    items(limits)
+        .iter()
+        .map(|it| (text(it, "/Name"), json!({"soft": it["Soft"], "hard": it["Hard"]})))
+        .collect()
+}
+
+fn preferences(all: &Value) -> Value {
+    items(all).iter().map(|it| json!({"spread": it["Spread"]["SpreadDescriptor"]})).collect()
+}
+
 fn environment(lines: &Value) -> Value {
     items(lines).iter().filter_map(|line| line.as_str()?.split_once('=')).collect()
 }
@@ -359,10 +384,13 @@ services:
     environment: {A: "1.10", B: "", C: "no"}
     ports: ["8080:80", "53/udp"]
     volumes: ["data:/data:ro", "/etc:/host", "shared:/shared"]
+    extra_hosts: ["db:10.0.0.1"]
+    ulimits: {core: 0, nofile: {soft: 1, hard: 2}}
     healthcheck: {test: "true", interval: 1500ms}
     deploy:
       replicas: 0
       labels: {a: b}
+      placement: {preferences: [{spread: node.labels.zone}]}
       update_config: {parallelism: 0, order: start-first}
       resources: {limits: {cpus: "0.25", memory: 64m}}
 networks: {edge: {external: true}}
@@ -376,9 +404,9 @@ volumes: {data: {driver_opts: {type: tmpfs}}, shared: {external: true}}
 
     #[test]
     fn settings_that_the_file_lacks_are_listed() {
-        let original = specs("services: {web: {image: a, ulimits: {core: 0}, oom_score_adj: 5}}");
+        let original = specs("services: {web: {image: a, security_opt: [no-new-privileges], isolation: x}}");
         let omitted = export("app", &original, &[]).unwrap().omitted;
-        let fields = ["OomScoreAdj", "Ulimits.0.Name"];
+        let fields = ["Isolation", "Privileges.NoNewPrivileges"];
         assert_eq!(omitted, fields.map(|field| format!("app_web: TaskTemplate.ContainerSpec.{field}")));
     }
 }
