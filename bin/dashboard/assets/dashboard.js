@@ -334,3 +334,6 @@ renderTimes();
 refreshCharts();
 setInterval(renderTimes, 1000);
 setInterval(refreshCharts, 15000);
+
+// The query string is the version of the assets.
+if (document.getElementById("gutter")) import(`./editor.js${new URL(import.meta.url).search}`);

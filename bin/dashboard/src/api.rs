@@ -17,7 +17,7 @@ const ERROR_BYTES_MAX: usize = 64 << 10;
 
 impl Visit {
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, HttpError> {
-        self.context.call(Method::GET, path, None).await
+        call(&self.context, Method::GET, path, &Value::Null).await
     }
 
     pub(crate) async fn post<T: DeserializeOwned>(
@@ -25,13 +25,23 @@ impl Visit {
         path: &str,
         body: impl Serialize,
     ) -> Result<T, HttpError> {
-        let body = Some(json!(body)).filter(|body| !body.is_null());
-        self.context.call(Method::POST, path, body.as_ref()).await
+        call(&self.context, Method::POST, path, &json!(body)).await
     }
 
     pub(crate) async fn delete(&self, path: &str) -> Result<(), HttpError> {
-        self.context.call::<Value>(Method::DELETE, path, None).await.map(drop)
+        call::<Value>(&self.context, Method::DELETE, path, &Value::Null).await.map(drop)
     }
+}
+
+/// Sends a JSON request, and removes the prefix for Docker clients from its error.
+async fn call<T: DeserializeOwned>(
+    context: &Context,
+    method: Method,
+    path: &str,
+    body: &Value,
+) -> Result<T, HttpError> {
+    let response = context.call(method, path, Some(body).filter(|body| !body.is_null())).await;
+    response.map_err(|error| HttpError { message: plain(&error.message).to_owned(), ..error })
 }
 
 /// The transport for `shoal-stack`. It collects the warnings.
@@ -55,10 +65,8 @@ impl Transport for Client<'_> {
     async fn request(&self, request: &Request) -> Result<Value, Error> {
         // In-process requests may complete without waiting, and a large stack needs many of them.
         tokio::task::yield_now().await;
-        let body = Some(&request.body).filter(|body| !body.is_null());
-        self.context.call(request.method.clone(), &request.path, body).await.map_err(|error| {
-            Error::Rejected { status: error.status.as_u16(), message: plain(&error.message).to_owned() }
-        })
+        let response = call(self.context, request.method.clone(), &request.path, &request.body).await;
+        response.map_err(|HttpError { status, message }| Error::Rejected { status: status.as_u16(), message })
     }
 
     fn warn(&self, warning: String) {

@@ -379,6 +379,9 @@ fn accessibility(lab: &mut Lab, peer: Peer) -> Result<()> {
             "nodes/h1",
             "networks",
             "events",
+            "stacks/_new",
+            "users",
+            "audit",
         ] {
             browser.go(&format!("http://{}/ui/{view}", ui_proxy.address()))?;
             if view.ends_with("logs") {

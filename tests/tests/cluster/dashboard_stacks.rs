@@ -71,6 +71,7 @@ fn deploy_diagnose_and_roll_back(lab: &mut Lab, peer: Peer) -> Result<()> {
     preview(browser, &escalating)?;
     await_text(browser, "Line 4: services.web.volumes")?;
     await_text(browser, "missing permission administer")?;
+    browser.wait_for("the cursor in the editor", "document.activeElement.id === 'text'")?;
     ensure!(
         browser.script("document.getElementById('text').value")? == escalating,
         "the editor lost its text"

@@ -29,14 +29,17 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
             Cell::html(badge(tone, &it.kind)).matching(&it.kind)
         })
         .wide_only()
-        .column("Object", |(_, it)| Cell::text(&it.object))
-        .wide_only()
-        .column("Description", |(_, it)| Cell::text(&it.description))
+        .column("Description", |(_, it)| Cell::text(description(it)))
         .column("Manager", |(_, it)| Cell::text(&it.node))
         .wide_only()
         .empty("No records", "Nothing that matches these filters has been recorded.");
     page.table(visit, table);
     Ok(page)
+}
+
+/// Returns what happened, with the object if the text does not name it.
+fn description(AuditRecord { object, description, .. }: &AuditRecord) -> String {
+    if description.contains(object) { description.clone() } else { format!("{object}: {description}") }
 }
 
 fn filters(visit: &Visit, sees_all: bool) -> Html {

@@ -15,7 +15,7 @@ use shoal_core::units::format_duration;
 use super::{bytes_text, cells};
 use crate::api::send;
 use crate::secure_response;
-use crate::ui::{Button, Cell, Page, Table, Tone, alert, link_button, pre};
+use crate::ui::{Button, Cell, Details, Page, Table, Tone, alert, code, link_button, pre};
 use crate::visit::{Outcome, Visit};
 
 const PATH: &str = "/shoal/v1/backups";
@@ -23,18 +23,7 @@ const PATH: &str = "/shoal/v1/backups";
 pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
     let list: BackupList = visit.get(PATH).await?;
     let mut page = Page::new("Backups");
-    let schedule = match list.interval_seconds {
-        0 => "Automatic backups are off.".to_owned(),
-        seconds => format!(
-            "It takes one every {} and keeps {}.",
-            format_duration(Duration::from_secs(seconds)),
-            list.keep
-        ),
-    };
-    page.subtitle(format!(
-        "Encrypted copies of the cluster's state, in {} on this manager. {schedule}",
-        list.directory
-    ));
+    page.subtitle("Encrypted copies of the cluster's state on this manager.");
     if list.has_key {
         page.action(Button::new("Back up now", "create").primary().html());
     } else {
@@ -57,7 +46,13 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
             Cell::html(link_button("Download", &format!("/ui/backups/{}", escape(&it.name)), false))
         })
         .empty("No backups", "Take one, then download it and keep it outside the cluster.");
-    page.table(visit, table);
+    let schedule = match Duration::from_secs(list.interval_seconds) {
+        Duration::ZERO => "Off".to_owned(),
+        interval => format!("Every {}, keeping the newest {}", format_duration(interval), list.keep),
+    };
+    let settings =
+        Details::default().row("Automatic backups", schedule).row("Directory", code(&list.directory));
+    page.table(visit, table).panel("settings", "Settings", settings.html());
     Ok(page)
 }
 

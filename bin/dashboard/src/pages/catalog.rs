@@ -76,10 +76,12 @@ pub(crate) async fn list(visit: &Visit) -> Result<Page, HttpError> {
         page.table(visit, checks_table(checks.iter()));
         return Ok(page);
     }
-    let of = |service: &str| checks.iter().filter(|check| check.service_name == service).collect::<Vec<_>>();
+    let mut by_service: BTreeMap<&str, Vec<&Check>> = BTreeMap::new();
+    checks.iter().for_each(|check| by_service.entry(&check.service_name).or_default().push(check));
+    let of = |service: &str| by_service.get(service).map_or(&[][..], Vec::as_slice);
     let table = Table::new("services", &services, |(name, _)| format!("{:x}", hash(name)))
         .column("Name", |(name, _)| service_link(name))
-        .column("Health", |(name, _)| health(&of(name)))
+        .column("Health", |(name, _)| health(of(name)))
         .column("Checks", |(name, _)| Cell::number(of(name).len() as u64))
         .column("Tags", |(_, tags)| cells::names(*tags))
         .wide_only()
@@ -121,7 +123,7 @@ fn service_link(name: &str) -> Cell {
 /// Returns the worst status.
 fn health(checks: &[&Check]) -> Cell {
     let is_present = |status: &&str| checks.iter().any(|check| check.status == *status);
-    Cell::status(["critical", "warning"].into_iter().find(is_present).unwrap_or("passing"))
+    Cell::status(["critical", "warning", "passing"].into_iter().find(is_present).unwrap_or("no checks"))
 }
 
 fn checks_table<'a>(checks: impl Iterator<Item = &'a Check>) -> Table<'a, &'a Check> {

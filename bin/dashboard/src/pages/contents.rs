@@ -33,6 +33,10 @@ impl Item<'_> {
         self.newest.spec.version().0
     }
 
+    pub(super) fn version(&self) -> u64 {
+        self.newest.spec.version().1
+    }
+
     pub(super) fn stack(&self) -> Option<&str> {
         stack_of(&self.newest.spec.labels)
     }
@@ -61,14 +65,14 @@ pub(super) fn items(state: &State, kind: ContentKind) -> Vec<Item<'_>> {
         let (name, number) = content.spec.version();
         let item = items.entry(name).or_insert_with(|| Item { newest: content, users: Vec::new() });
         item.users.extend(users.remove(&content.id).unwrap_or_default());
-        if number > item.newest.spec.version().1 {
+        if number > item.version() {
             item.newest = content;
         }
     }
     items.into_values().collect()
 }
 
-fn title(kind: ContentKind) -> &'static str {
+pub(super) fn title(kind: ContentKind) -> &'static str {
     match kind {
         ContentKind::Secret => "Secrets",
         ContentKind::Config => "Configs",
@@ -88,7 +92,7 @@ pub(super) fn table(kind: ContentKind, items: Vec<Item<'_>>) -> Table<'_, Item<'
         .column("Name", move |item| Cell::link(item.name(), url(kind, item.name())))
         .column("Stack", |item| item.stack().map(|it| Cell::link(it, links::stack(it))).unwrap_or_default())
         .wide_only()
-        .column("Version", |item| Cell::number(item.newest.spec.version().1))
+        .column("Version", |item| Cell::number(item.version()))
         .wide_only()
         .column("Used by", |item| cells::services(item.users.iter().copied()))
         .column("Updated", |item| Cell::time(item.newest.meta.created_at))

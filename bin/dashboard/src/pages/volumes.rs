@@ -89,9 +89,8 @@ pub(crate) async fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
             names => names.join(", "),
         }
     ));
-    if may_change && !volume.pins.is_empty() {
-        let consequence =
-            "Its services may then start on any node, with an empty volume. No data is deleted.";
+    if may_change && volume.services.is_empty() && !volume.pins.is_empty() {
+        let consequence = "A later service with this volume may then start on any node. No data is deleted.";
         page.action(
             Button::new("Unpin", "unpin").danger().confirm(format!("Unpin {name}?"), consequence).html(),
         );

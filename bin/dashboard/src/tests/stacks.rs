@@ -172,6 +172,14 @@ async fn secret_is_created_and_rotated_but_never_shown() {
     assert_eq!(browser.fake.now().contents(ContentKind::Secret).next().unwrap().spec.data.0, b"hunter2\nx");
     let file =
         "services: {web: {image: a, secrets: [key]}}\nsecrets: {key: {external: true, name: shop_key}}";
+    browser
+        .preview(NEW, &file.replace(", name: shop_key", ""))
+        .await
+        .expect(400, &["Line 2</a>", "add `name: shop_key`"]);
+    browser
+        .preview(NEW, &file.replace("shop_key", "other"))
+        .await
+        .expect(400, &["create it on the Secrets page"]);
     browser.deploy(NEW, file).await;
 
     let path = "/ui/secrets/shop_key";
@@ -195,6 +203,8 @@ async fn deployer_sees_denials_at_their_line() {
     browser.become_user("deployer", "shop").await;
     let text = FILE.replace("image: db:1", "image: db:1\n    volumes: [/:/host]");
     browser.preview(NEW, &text).await.expect(400, &["Line 8</a>", "missing permission administer"]);
+    let text = FILE.replace("image: db:1", "image: db:1\n    privileged: true");
+    browser.preview(NEW, &text).await.expect(200, &["Line 8: services.db.privileged: ignored"]);
     browser.deploy(NEW, FILE).await;
     browser.deploy(EDIT, &FILE.replace("one", "two")).await;
     let editor = browser.post(NEW, &[("do", "preview"), ("name", "other"), ("text", FILE)]).await;

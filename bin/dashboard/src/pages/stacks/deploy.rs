@@ -6,9 +6,12 @@ use std::time::Duration;
 use shoal_api::extension::{HttpError, Permission};
 use shoal_api_types::v1::{ApplyResponse, Plan};
 use shoal_core::model::ContentKind;
+use shoal_core::store::State;
 use shoal_stack::api::{Transport as _, warnings};
 use shoal_stack::changes::Changes;
+use shoal_stack::compose::{ComposeError, ContentSource, Kind, Project};
 use shoal_stack::objects::check_name;
+use shoal_stack::versions::number_of;
 
 use super::plan::Preview;
 use super::{editor, source};
@@ -56,6 +59,7 @@ async fn preview(visit: &Visit, stack: &str) -> Result<Outcome, HttpError> {
     if project.services.is_empty() {
         return Err(HttpError::invalid("the file has no services: add one, or remove the stack on its page"));
     }
+    check_external(&visit.state, stack, &project).map_err(http_error)?;
     let has_dependencies = project.services.iter().any(|service| !service.needs.is_empty());
     std::mem::take(&mut project.warnings).into_iter().for_each(|warning| client.warn(warning));
     let changes = Changes::prepare(&client, stack, project, true).await.map_err(http_error)?;
@@ -73,6 +77,22 @@ async fn preview(visit: &Visit, stack: &str) -> Result<Outcome, HttpError> {
     Ok(Outcome::Show(Box::new(preview.page(visit))))
 }
 
+/// Reports a missing secret or config with a remedy that needs no terminal.
+fn check_external(state: &State, stack: &str, project: &Project) -> Result<(), ComposeError> {
+    for content in project.contents.iter().filter(|it| it.source == ContentSource::External) {
+        let kind = if content.kind == Kind::Secret { ContentKind::Secret } else { ContentKind::Config };
+        let exists = |name: &str| state.contents(kind).any(|it| number_of(&it.spec.name, name).is_some());
+        let (name, prefixed) = (&content.name, format!("{stack}_{}", content.name));
+        let remedy = match (exists(name), exists(&prefixed)) {
+            (true, _) => continue,
+            (false, true) => format!("add `name: {prefixed}` to use the stack's {kind}"),
+            (false, false) => format!("create it on the {} page", contents::title(kind)),
+        };
+        return Err(content.location.error(format!("{kind} {name} not found: {remedy}")));
+    }
+    Ok(())
+}
+
 async fn apply(visit: &Visit, stack: &str) -> Result<Outcome, HttpError> {
     let plan: Plan = serde_json::from_str(visit.field("plan")?)
         .map_err(|_| HttpError::invalid("invalid plan: preview the changes again"))?;
@@ -81,6 +101,7 @@ async fn apply(visit: &Visit, stack: &str) -> Result<Outcome, HttpError> {
     let client = Client::new(&visit.context);
     for config in contents::items(&visit.state, ContentKind::Config) {
         if config.stack() == Some(stack)
+            && config.version() > 1
             && let Err(error) = contents::prune(&client, "configs", config.name()).await
         {
             tracing::warn!(%error, stack, "failed to remove unused versions of a config");

@@ -7,9 +7,9 @@ use shoal_api::extension::{HttpError, Permission, Role};
 use shoal_stack::compose::UNTRUSTED_FILE_NAME;
 
 use super::source;
+use crate::links;
 use crate::ui::{Html, Page, Tone, alert, link, markup};
 use crate::visit::Visit;
-use crate::{assets_version, links};
 
 const EXAMPLE: &str = "\
 services:
@@ -22,6 +22,8 @@ services:
 ";
 /// Maximum number of errors, warnings or names in one message.
 const LISTED_MAX: usize = 20;
+/// Limits the size of the page for a text that is mostly line breaks.
+const NUMBERED_LINES_MAX: usize = 20_000;
 
 #[derive(Template)]
 #[template(path = "stack_editor.html")]
@@ -36,12 +38,11 @@ struct Editor<'a> {
     /// Numbers of the lines that have errors.
     marked: BTreeSet<usize>,
     cancel: String,
-    version: &'static str,
 }
 
 impl Editor<'_> {
     fn line_count(&self) -> usize {
-        self.text.split('\n').count()
+        self.text.split('\n').take(NUMBERED_LINES_MAX).count()
     }
 
     fn is_marked(&self, line: &usize) -> bool {
@@ -97,7 +98,6 @@ pub(crate) async fn show(visit: &Visit, stack: Option<&str>) -> Result<Page, Htt
         },
         marked: errors.iter().filter_map(|(line, _)| *line).collect(),
         cancel: stack.map_or_else(|| "/ui/stacks".to_owned(), links::stack),
-        version: assets_version(),
     };
     page.block("editor", Html::of(&editor));
     Ok(page)
