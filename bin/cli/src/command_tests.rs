@@ -64,7 +64,7 @@ async fn exec_in_a_service_uses_its_only_running_task() {
     })
     .await;
     outcome.unwrap();
-    assert_eq!(paths.last().unwrap(), "/exec/e/start");
+    assert_eq!(paths, ["/services/db", "/tasks", "/containers/new/exec", "/exec/e/start"]);
 }
 
 #[tokio::test]

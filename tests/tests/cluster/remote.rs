@@ -91,6 +91,7 @@ fn context_and_failover(lab: &mut Lab, peer: Peer) -> Result<()> {
     eventually("a failover", || laptop.check("shoal exec shop_web.1 touch /tmp/go", 0, "is unavailable"))?;
     eventually("the end of the rollout", || ensure_contains(&deploy.output(), "deployed\n"))?;
     drop(deploy);
+    laptop.check("shoal exec shop_web ls /tmp", 0, "go")?;
 
     let (remove, audit) = (admin(2, "user rm ci"), admin(2, "audit --user ci"));
     cluster.lab.host(1).freeze_node(false)?;

@@ -40,11 +40,8 @@ pub(crate) async fn run(client: &Client, flags: &ExecArgs) -> Outcome {
         working_dir: Some(flags.workdir.clone().unwrap_or_default()),
         privileged: Some(flags.privileged),
     });
-    let create = async |task: &str| client.post(&format!("/containers/{}/exec", encode(task)), &wanted).await;
-    let created = match create(&flags.task).await {
-        Err(error) if error.is_not_found() => create(&only_task(client, &flags.task, error).await?).await?,
-        created => created?,
-    };
+    let task = resolve(client, &flags.task).await?;
+    let created = client.post(&format!("/containers/{}/exec", encode(&task)), &wanted).await?;
     let id = encode(decode::<ExecCreated>(&created)?.id());
     let start = format!("/exec/{id}/start");
     let options = json!(ExecStart { detach: Some(flags.detach), tty: Some(flags.tty) });
@@ -87,12 +84,16 @@ pub(crate) async fn run(client: &Client, flags: &ExecArgs) -> Outcome {
     }
 }
 
-/// Returns the ID of the only running task of the service `name`. Fails with `not_found` if there
-/// is no such service.
-async fn only_task(client: &Client, name: &str, not_found: ClientError) -> Outcome<String> {
-    let service = client.get_as::<Service>(&format!("/services/{}", encode(name))).await.ok();
-    // The API also matches ID prefixes, which could turn a typo into a command in another service.
-    let service = service.filter(|it| it.name() == name || it.id() == name).ok_or(not_found)?;
+/// Returns the ID of the only running task if `name` is a service, and otherwise `name`. The service
+/// is looked up first, because a deployer's request for an unknown container is audited as a denial.
+async fn resolve(client: &Client, name: &str) -> Outcome<String> {
+    let service = match client.get_as::<Service>(&format!("/services/{}", encode(name))).await {
+        // The API also matches ID prefixes, which could turn a typo into a command in another service.
+        Ok(service) if service.name() == name || service.id() == name => service,
+        // A worker rejects the lookup, but can run commands in its own containers.
+        Ok(_) | Err(CliError::Client(ClientError::Rejected { .. })) => return Ok(name.to_owned()),
+        Err(error) => return Err(error),
+    };
     let mut tasks = get_tasks(client, &[("service", &[service.id()])]).await?;
     // Job tasks have the desired state `complete`.
     tasks.retain(|task| task.state() == "running" && matches!(task.desired_state(), "running" | "complete"));
