@@ -115,8 +115,6 @@ if (worker) {
     worker = undefined;
     for (const id of [...subscriptions.keys()]) dispatch({ id, name: "end" });
   };
-  // Streams that were opened before a logout must not continue in other tabs.
-  if (document.body.classList.contains("anonymous")) worker.port.postMessage({ isLoggedOut: true });
 }
 
 // Keeps a stream open while the tab is visible. Returns a function that reopens it.

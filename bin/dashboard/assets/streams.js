@@ -50,9 +50,5 @@ function unsubscribe(port, id) {
 }
 
 onconnect = ({ ports: [port] }) => {
-  port.onmessage = ({ data: { id, url, isLoggedOut } }) => {
-    if (isLoggedOut) disconnect();
-    else if (url) subscribe(port, id, url);
-    else unsubscribe(port, id);
-  };
+  port.onmessage = ({ data: { id, url } }) => (url ? subscribe(port, id, url) : unsubscribe(port, id));
 };

@@ -60,6 +60,8 @@ fn busy_minutes(cluster: &Cluster<'_>) -> Result<()> {
         ("db", 1, "--limit-memory 256m"),
         ("train", 1, "--constraint node.labels.gpu==yes"),
     ] {
+        let stack = if name == "blog" || name == "train" { name } else { "store" };
+        let flags = format!("{flags} --label com.docker.stack.namespace={stack}");
         traffic::create(cluster, &program, "serve", (name, replicas), &flags.split(' ').collect::<Vec<_>>())?;
     }
     cluster.await_running("shop", 1, &[], START_MAX)?;

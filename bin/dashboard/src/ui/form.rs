@@ -165,6 +165,8 @@ impl Form {
         let mut visible: Vec<&mut Field> =
             self.fields.iter_mut().filter(|field| !matches!(field.control, Control::Hidden)).collect();
         let (name, problem) = error.message.split_once(": ").unwrap_or_default();
+        // The API names a field by its path, such as `Spec.TaskTemplate.ContainerSpec.Image`.
+        let name = name.rsplit('.').next().unwrap_or(name);
         match (visible.iter().position(|field| field.name.eq_ignore_ascii_case(name)), &mut visible[..]) {
             (Some(at), fields) => problem.clone_into(&mut fields[at].error),
             (None, [only]) => only.error.clone_from(&error.message),
