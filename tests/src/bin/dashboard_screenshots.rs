@@ -33,6 +33,9 @@ fn main() -> Result<()> {
         browser.size(width, 820)?;
         browser.go(&format!("http://{}/ui/{view}", ui_proxy.address()))?;
         browser.wait_for(awaited, &format!("document.querySelector('{awaited}')"))?;
+        // The sidebar is as high as the viewport, so the viewport must cover the page.
+        let height = browser.script("document.documentElement.scrollHeight")?;
+        browser.size(width, serde_json::from_value(height)?)?;
         // Disable animations, or moving tasks would overlap in the screenshot.
         browser.script(
             "Element.prototype.animate = () => {}; document.getAnimations().forEach((one) => one.finish())",
