@@ -19,6 +19,7 @@ use tokio::time::timeout;
 
 use super::client::Arrival;
 use super::flows::DrainSignal;
+use super::port_claims::{self, Claim};
 use super::stats::{Port, PortCounters, PortStats, add};
 use super::table::{BindAddress, Published, Table};
 use super::{Shared, client, udp};
@@ -260,14 +261,14 @@ async fn listen(
             tokio::select! {
                 biased;
                 () = closes(&mut closing) => {}
-                listener = bind_with_retry(bind_address, &error, bind) => {
+                (listener, _claim) = bind_with_retry(bind_address, &error, bind) => {
                     let _open = open();
                     accept(&shared, bind_address, &counters, &listener, closing).await;
                 }
             }
         }
         Protocol::Udp => {
-            let socket = bind_with_retry(bind_address, &error, udp::Socket::bind).await;
+            let (socket, _claim) = bind_with_retry(bind_address, &error, udp::Socket::bind).await;
             let _open = open();
             udp::serve(Arc::clone(&shared), bind_address, counters, socket).await;
         }
@@ -282,14 +283,21 @@ async fn bind_with_retry<T: Inherit>(
     bind_address: BindAddress,
     error: &Mutex<String>,
     bind: impl Fn(Address, u16) -> io::Result<T>,
-) -> Inheritable<T> {
-    let port = bind_address.number;
-    let address = bind_address.address.map_or_else(|| "this host".to_owned(), |at| at.to_string());
+) -> (Inheritable<T>, Arc<Claim>) {
+    let BindAddress { protocol, number: port, address: at } = bind_address;
+    let address = at.map_or_else(|| "this host".to_owned(), |at| at.to_string());
     let describe = |cause: &io::Error, retry_in: Duration| {
         tracing::warn!(port, error = %cause, ?retry_in, "failed to listen on published port");
         format!("port {port} of {address}: {cause}")
     };
-    let open = || handover::open(&bind_address.listener_name(), || bind(bind_address.address, port));
+    let create = |is_own: bool| {
+        if !is_own {
+            on_all(at, |ip, only_v6| port_claims::probe(protocol, ip, port, only_v6))?;
+        }
+        bind(at, port)
+    };
+    let name = bind_address.listener_name();
+    let open = || port_claims::open((protocol, port), |is_own| handover::open(&name, || create(is_own)));
     crate::host::bind::bind_with_retry(BIND_RETRY, error, open, describe).await
 }
 
@@ -414,6 +422,19 @@ pub(super) fn on_all<T>(at: Address, on: impl Fn(IpAddr, bool) -> io::Result<T>)
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn port_is_shared_between_threads_but_not_with_other_programs() {
+        let address = Some(Ipv4Addr::LOCALHOST.into());
+        let other_program = bind(address, 0).unwrap();
+        let number = other_program.local_addr().unwrap().port();
+        let (at, error) = (BindAddress { protocol: Protocol::Tcp, number, address }, Mutex::default());
+        let listen = || futures_util::FutureExt::now_or_never(bind_with_retry(at, &error, bind));
+        assert!(listen().is_none() && error.lock().contains("in use"));
+        drop(other_program);
+        let threads = [listen(), listen()];
+        assert!(threads.iter().all(Option::is_some));
+    }
 
     #[tokio::test]
     async fn every_inherited_socket_gets_a_listener() {

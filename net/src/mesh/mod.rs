@@ -14,6 +14,7 @@ pub(crate) mod http;
 mod inbound;
 mod listen;
 mod permits;
+mod port_claims;
 mod proxy_protocol;
 mod reject;
 mod rotation;
