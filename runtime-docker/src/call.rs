@@ -70,7 +70,7 @@ impl Failure {
             Self::Engine(error) => with_causes(error),
             Self::Timeout(time) => format!("no response within {} s", time.as_secs()),
         };
-        message.chars().take(MESSAGE_CHARS_MAX).collect()
+        without_mount_options(&message).chars().take(MESSAGE_CHARS_MAX).collect()
     }
 
     /// Classifies the failure of a create or start call.
@@ -120,9 +120,29 @@ fn with_causes(error: &dyn std::error::Error) -> String {
     message
 }
 
+/// Removes the options from the engine's error for a failed mount, which has the form `mount SOURCE:
+/// TARGET, data: OPTIONS: CAUSE`. They can contain credentials, and every user can read a task's
+/// error.
+fn without_mount_options(message: &str) -> String {
+    match message.split_once(", data: ") {
+        Some((mount, rest)) => format!("{mount}: {}", rest.rsplit_once(": ").unwrap_or_default().1),
+        None => message.to_owned(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mount_error_omits_the_volume_options() {
+        let message =
+            "failed to mount local volume: mount //nas/x:/v, data: user=u,pass=a: b: permission denied";
+        assert_eq!(
+            without_mount_options(message),
+            "failed to mount local volume: mount //nas/x:/v: permission denied"
+        );
+    }
 
     fn response(status_code: u16, message: &str) -> Failure {
         Failure::Engine(Error::DockerResponseServerError { status_code, message: message.into() })
