@@ -62,7 +62,9 @@ impl<'a> Reference<'a> {
     #[must_use]
     pub fn registry(&self) -> Option<&'a str> {
         let (first, _) = self.repository.split_once('/')?;
-        (first.contains(['.', ':']) || first == "localhost").then_some(first)
+        // As in Docker, an uppercase letter also marks a host, since repositories are lowercase.
+        let is_host = first.contains(|c: char| matches!(c, '.' | ':') || c.is_ascii_uppercase());
+        (is_host || first == "localhost").then_some(first)
     }
 
     #[must_use]
