@@ -36,6 +36,8 @@ use super::{Registry, owner, random_id};
 
 /// Maximum number of concurrent shells.
 const SHELLS_MAX: usize = 32;
+/// Maximum number of shells per user, so that one user cannot take all of them.
+const SHELLS_PER_USER: usize = 8;
 /// Maximum size of one input request, large enough for pasted text.
 const KEYS_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of input requests queued for a slow container.
@@ -137,12 +139,14 @@ pub(super) fn open(
     let id = random_id(&context);
     let registration = {
         let mut open = registry.shells.0.lock();
-        if open.len() >= SHELLS_MAX {
+        let owner = owner(&context);
+        let own = open.values().filter(|shell| shell.owner.is_some() && shell.owner == owner).count();
+        if open.len() >= SHELLS_MAX || own >= SHELLS_PER_USER {
             return Err(HttpError::unavailable(format!(
-                "too many open shells (maximum {SHELLS_MAX}): close one first"
+                "too many open shells (maximum {SHELLS_MAX}, and {SHELLS_PER_USER} per user): close one first"
             )));
         }
-        open.insert(id.clone(), Input { owner: owner(&context), keys: typed });
+        open.insert(id.clone(), Input { owner, keys: typed });
         Registration { context, registry: Arc::clone(registry), id }
     };
     // Buffer only one message, since a screen update can exceed a megabyte.
