@@ -63,6 +63,7 @@ pub(crate) struct Authenticator {
     pub(super) connections: Arc<ConcurrencyLimit<[u8; 32]>>,
     confirmation: Mutex<Confirmation>,
     records: Mutex<RateLimiter<Option<[u8; 32]>>>,
+    omissions: Mutex<RateLimiter<[u8; 32]>>,
     catch_ups: Mutex<RateLimiter<Host>>,
 }
 
@@ -73,6 +74,7 @@ impl Default for Authenticator {
             connections: Arc::new(ConcurrencyLimit::new((usize::MAX, CONNECTIONS_PER_USER))),
             confirmation: Mutex::default(),
             records: Mutex::new(RateLimiter::new(Duration::from_secs(60), RECORDS_PER_MINUTE)),
+            omissions: Mutex::new(RateLimiter::new(Duration::from_secs(60), (usize::MAX, 1))),
             catch_ups: Mutex::new(RateLimiter::new(Duration::from_secs(1), CATCH_UPS_PER_SECOND)),
         }
     }
@@ -197,6 +199,11 @@ impl Authenticator {
             let confirmed_at = &mut self.confirmation.lock().confirmed_at;
             *confirmed_at = Some(started_at).max(*confirmed_at);
         }
+    }
+
+    /// Returns whether this is the first record in a minute that is omitted for `user`.
+    pub(super) fn is_first_omission(&self, user: &User) -> bool {
+        self.omissions.lock().allows(user.token, Instant::now())
     }
 
     /// Limits the audit records that a client can cause without changing anything.

@@ -13,6 +13,7 @@
 mod authenticate;
 pub(crate) mod connection;
 mod containers;
+mod dns_names;
 pub(crate) mod layer;
 pub(crate) mod read_only;
 pub(crate) mod redact;
@@ -123,7 +124,8 @@ impl Context {
         match (self.caller.role(), stack) {
             (Some(Role::Administrator), _) => Ok(()),
             (Some(role), Some(stack)) if role.allows(Permission::Deploy(Some(stack))) => {
-                let checked = specs::Scope { state, role, stack }.check_task(&task.spec);
+                let scope = specs::Scope { state, role, stack };
+                let checked = scope.check_isolation().and_then(|()| scope.check_task(&task.spec));
                 checked.map_err(|problem| (Permission::Administer, format!("{action}: {problem}")))
             }
             _ => Err((Permission::Deploy(stack), action)),
@@ -144,10 +146,17 @@ impl Context {
         })
     }
 
-    /// Adds a denial to the audit log, unless the client has caused too many.
+    /// Adds a denial to the audit log. If a user causes too many, only the daemon's log has them.
     pub(crate) fn record_denial(&self, description: String) {
-        if self.authenticator.allows_record(self.user()) {
+        let user = self.user();
+        if self.authenticator.allows_record(user) {
             self.spawn_record(AuditKind::Denial, None, description);
+        } else if let Some(user) = user {
+            tracing::info!(user = user.name, kind = AuditKind::Denial.as_str(), description, "audit");
+            if self.authenticator.is_first_omission(user) {
+                let notice = "too many denials: for up to a minute, only this manager's log has them";
+                self.spawn_record(AuditKind::Denial, None, notice.to_owned());
+            }
         }
     }
 }

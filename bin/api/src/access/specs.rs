@@ -10,7 +10,7 @@ use shoal_core::catalog;
 use shoal_core::labels::{self, LABEL_PREFIX, Labels};
 use shoal_core::model::{
     ContainerOptions, ContainerSpec, EngineNetwork, LogDriver, Mount, MountKind, NetworkAttachment,
-    NetworkSpec, ServiceSpec, TaskSpec,
+    NetworkSpec, Service, ServiceSpec, TaskSpec,
 };
 use shoal_core::store::State;
 
@@ -59,8 +59,10 @@ const ULIMITS: &str = "core cpu data fsize locks memlock nofile nproc rss stack"
 const LOG_OPTIONS: &str = "compress max-buffer-size max-file max-size mode tag";
 const NETWORK_OPTIONS: &str = "encrypted com.docker.network.driver.mtu";
 const TMPFS_OPTIONS: &str = "exec noexec gid uid mode size";
-/// Ports on which clients send credentials to a host: SSH, Docker, Swarm and Consul.
-const RESERVED_PORTS: [u16; 6] = [22, 2375, 2376, 2377, 8500, 8600];
+/// Ports on which clients send credentials or queries to a host: SSH, DNS, Docker, Swarm and Consul.
+const RESERVED_PORTS: [u16; 7] = [22, 53, 2375, 2376, 2377, 8500, 8600];
+/// The engine version that a node with `--engine process` reports.
+const PROCESS_ENGINE: &str = "process";
 /// The only template that a volume's name may contain.
 const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
 
@@ -78,7 +80,7 @@ fn ensure_listed<T: AsRef<str>>(field: &str, items: impl IntoIterator<Item = T>,
     })
 }
 
-fn is_in(name: &str, stack: &str) -> bool {
+pub(super) fn is_in(name: &str, stack: &str) -> bool {
     name.strip_prefix(stack).is_some_and(|rest| rest.starts_with('_'))
 }
 
@@ -122,26 +124,26 @@ impl Scope<'_> {
         }
     }
 
-    fn owns(&self, labels: &Labels) -> bool {
+    pub(super) fn owns(&self, labels: &Labels) -> bool {
         stack_of(labels) == Some(self.stack)
     }
 
     /// Checks a new or changed service. Labels and ports that `old` has are kept, because an
     /// administrator may have set them.
-    pub(super) fn check_service(&self, old: Option<&ServiceSpec>, spec: &ServiceSpec) -> Checked {
+    pub(super) fn check_service(&self, old: Option<&Service>, spec: &ServiceSpec) -> Checked {
         let ServiceSpec { name, labels, task, endpoint, mode: _, update: _, rollback: _ } = spec;
         if old.is_none() {
             self.check_name("Spec.Name", name)?;
         }
         for (key, value) in labels.iter().filter(|(key, _)| key.starts_with(LABEL_PREFIX)) {
-            let is_kept = old.is_some_and(|old| old.labels.get(key) == Some(value));
+            let is_kept = old.is_some_and(|old| old.spec.labels.get(key) == Some(value));
             ensure(is_kept || SERVICE_LABELS.contains(&key.as_str()), || {
                 format!("Spec.Labels.{key}: the label is not allowed")
             })?;
         }
         let remote = self.state.remote_api();
         for port in
-            endpoint.ports.iter().filter(|port| old.is_none_or(|old| !old.endpoint.ports.contains(port)))
+            endpoint.ports.iter().filter(|port| old.is_none_or(|old| !old.spec.endpoint.ports.contains(port)))
         {
             let number = port.published_port;
             let is_api = remote.is_some_and(|it| it.port == number || it.cluster_port == Some(number));
@@ -149,14 +151,59 @@ impl Scope<'_> {
                 format!("Spec.EndpointSpec.Ports: port {number} is reserved")
             })?;
         }
-        if old.is_some_and(|old| is_same_workload(old, spec)) {
+        if old.is_some_and(|old| is_same_workload(&old.spec, spec)) {
             return Ok(());
         }
-        if !endpoint.ports.is_empty() && catalog::is_enabled(self.state) {
-            let names = catalog::configured_names(&task.container.env, &[&task.container.labels, labels]);
-            names.into_iter().try_for_each(|name| self.check_name("SERVICE_NAME", name))?;
+        self.check_isolation()?;
+        self.check_task(task)?;
+        super::dns_names::check(self, spec)?;
+        // Tasks of earlier revisions can keep running, with the service's new labels and ports.
+        let earlier = old.map(|old| self.revisions(old)).unwrap_or_default();
+        if old.is_some_and(|old| old.spec.labels != *labels) {
+            let mut steered = earlier.iter().filter(|task| has_templates(self.state, task));
+            steered.try_for_each(|task| self.check_task(task)).map_err(|problem| {
+                format!("Spec.Labels: an earlier revision uses them in templates, and has {problem}")
+            })?;
         }
-        self.check_task(task)
+        let mut published = earlier.iter().copied().chain([&**task]).filter(|_| !endpoint.ports.is_empty());
+        published.try_for_each(|task| self.check_catalog_names(&task.container, labels))
+    }
+
+    /// Returns the distinct task specs that a service runs, or may return to.
+    fn revisions<'s>(&'s self, service: &'s Service) -> Vec<&'s TaskSpec> {
+        let live =
+            self.state.tasks_of_service(service.id).filter(|task| task.is_live()).map(|task| &*task.spec);
+        let mut revisions = Vec::new();
+        for task in service.previous_spec.iter().chain([&service.spec]).map(|spec| &*spec.task).chain(live) {
+            if !revisions.iter().any(|known: &&TaskSpec| std::ptr::eq(*known, task) || *known == task) {
+                revisions.push(task);
+            }
+        }
+        revisions
+    }
+
+    /// Applications also use `SERVICE_NAME` for other purposes. While the catalog is off, it is
+    /// therefore enough that the name is not that of another stack's service.
+    fn check_catalog_names(&self, container: &ContainerSpec, labels: &Labels) -> Checked {
+        let is_foreign =
+            |name: &&str| self.state.service_named(name).is_some_and(|it| !self.owns(&it.spec.labels));
+        let mut names = catalog::configured_names(&container.env, &[&container.labels, labels]);
+        names.retain(|name| catalog::is_enabled(self.state) || is_foreign(name));
+        names.into_iter().try_for_each(|name| self.check_name("SERVICE_NAME", name))
+    }
+
+    /// Requires that no task can end up as a plain process next to nodes that run containers. A
+    /// cluster without any Docker engine is a demo, and has no isolation to protect.
+    pub(super) fn check_isolation(&self) -> Checked {
+        let described = self.state.nodes().filter_map(|node| Some((node, node.description.as_ref()?)));
+        let (processes, engines): (Vec<_>, Vec<_>) =
+            described.partition(|(_, it)| it.engine.version == PROCESS_ENGINE);
+        match processes.first().filter(|_| !engines.is_empty()) {
+            Some((node, _)) => {
+                Err(format!("node {} runs tasks as plain processes, with access to its host", node.name()))
+            }
+            None => Ok(()),
+        }
     }
 
     pub(super) fn check_task(&self, task: &TaskSpec) -> Checked {
@@ -178,16 +225,16 @@ impl Scope<'_> {
             )?;
             ensure_listed("Spec.TaskTemplate.LogDriver.Options", options.keys(), LOG_OPTIONS)?;
         }
-        networks.iter().try_for_each(|attachment| self.check_attachment(attachment, &container.hostname))?;
+        networks.iter().try_for_each(|attachment| self.check_attachment(attachment))?;
         let is_local = container.options.engine_network != Some(EngineNetwork::Host);
         ensure(is_local, || "Spec.TaskTemplate.Networks: the host's network is not allowed".into())?;
         self.check_container(container)
             .map_err(|problem| format!("Spec.TaskTemplate.ContainerSpec.{problem}"))
     }
 
-    fn check_attachment(&self, attachment: &NetworkAttachment, hostname: &str) -> Checked {
+    fn check_attachment(&self, attachment: &NetworkAttachment) -> Checked {
         const FIELD: &str = "Spec.TaskTemplate.Networks";
-        let NetworkAttachment { network, aliases } = attachment;
+        let NetworkAttachment { network, aliases: _ } = attachment;
         let spec = &self.state.network(*network).ok_or_else(|| format!("{FIELD}: unknown network"))?.spec;
         let is_shared = matches!(self.role, Role::Deployer { networks, .. } if networks.contains(&spec.name));
         ensure(is_shared || self.owns(&spec.labels) && spec.kind.is_overlay(), || {
@@ -195,15 +242,6 @@ impl Scope<'_> {
                 "{FIELD}: network {} is not an overlay of the stack, and is not shared with the user",
                 spec.name
             )
-        })?;
-        let foreign = self.state.services().filter(|service| !self.owns(&service.spec.labels));
-        let mut neighbors = foreign.filter(|it| it.networks.iter().any(|it| it.network == *network));
-        neighbors.try_for_each(|service| {
-            let name = &service.spec.name;
-            let mut own = aliases.iter().map(String::as_str).chain([hostname]);
-            ensure(!own.any(|alias| alias.eq_ignore_ascii_case(name)), || {
-                format!("{FIELD}: {name} is the name of another stack's service in network {}", spec.name)
-            })
         })
     }
 
@@ -307,6 +345,20 @@ impl Scope<'_> {
         ensure(pools.is_empty(), || "IPAM: choosing a subnet is not allowed".into())?;
         ensure_listed("Options", options.keys(), NETWORK_OPTIONS)
     }
+}
+
+/// Returns whether the service's labels can affect a task.
+fn has_templates(state: &State, task: &TaskSpec) -> bool {
+    let ContainerSpec { hostname, env, mounts, options, .. } = &task.container;
+    let of_mounts = mounts.iter().flat_map(|mount| {
+        let driver = mount.volume_driver.iter().flat_map(|(_, options)| options.values());
+        [&mount.source, &mount.target].into_iter().chain(mount.volume_labels.values()).chain(driver)
+    });
+    env.iter().chain([hostname]).chain(of_mounts).any(|text| text.contains("{{"))
+        || options
+            .grants
+            .iter()
+            .any(|grant| state.content(grant.content).is_some_and(|it| it.spec.is_template))
 }
 
 /// Returns whether an update only scales or restarts a service. Labels count, because templates can

@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::{Method, StatusCode};
 use serde_json::Value;
-use shoal_core::auth::{Permission, STACK_LABEL, stack_of};
-use shoal_core::model::{NodeId, TaskSpec, VolumeScope};
+use shoal_core::auth::{Permission, Role, STACK_LABEL, stack_of};
+use shoal_core::model::{NodeId, ServiceSpec, TaskSpec, VolumeScope};
 use shoal_core::store::State;
 
-use super::specs::{may_name, volume_sources};
+use super::specs::{is_in, may_name, volume_sources};
 use crate::cluster::engines;
 use crate::context::Context;
 use crate::error::HttpError;
@@ -62,6 +62,32 @@ pub(super) async fn check(
         })
         .collect();
     stream::iter(checks).buffer_unordered(CONCURRENT_REQUESTS).try_collect().await
+}
+
+/// Rejects an administrator's service in a stack such as `shop_admin` if a deployer of `shop` has
+/// mounted one of its volumes, which it could do before that stack existed.
+///
+/// # Errors
+/// 409 with the name of the other service.
+pub(super) fn check_not_claimed(state: &State, spec: &ServiceSpec) -> Result<(), HttpError> {
+    let Some(stack) = stack_of(&spec.labels).filter(|stack| stack.contains('_')) else { return Ok(()) };
+    let has_deployer = |outer: &str| {
+        let mut roles = state.tokens().users().map(|user| &user.role);
+        roles.any(|role| matches!(role, Role::Deployer { stacks, .. } if stacks.contains(outer)))
+    };
+    let is_outer = |outer: &str| is_in(stack, outer) && has_deployer(outer);
+    for other in state.services().filter(|it| stack_of(&it.spec.labels).is_some_and(is_outer)) {
+        let is_mounted =
+            |own: &&str| volume_sources(&other.spec.task).any(|it| may_name(it, own) || may_name(own, it));
+        if let Some(volume) = volume_sources(&spec.task).filter(|own| is_in(own, stack)).find(is_mounted) {
+            return Err(HttpError::conflict(format!(
+                "Spec.TaskTemplate.ContainerSpec.Mounts: volume {volume} is mounted by service {}, which a \
+                 deployer controls: choose another name for the stack",
+                other.spec.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Returns each copy's name and node, and whether the stack already mounts it. A local copy that it

@@ -8,7 +8,7 @@ use shoal_core::labels::Labels;
 use shoal_core::model::{ContentSpec, Service, ServiceSpec};
 use shoal_core::store::{ApplyError, Command, ObjectId, State, Write};
 
-use super::specs::{self, Checked, Scope};
+use super::specs::{Checked, Scope};
 use super::volumes;
 use crate::context::Context;
 use crate::convert::dry_run::name_of;
@@ -48,10 +48,13 @@ pub(crate) fn authorize_service(
     old: Option<&Service>,
     spec: &ServiceSpec,
 ) -> Result<(), HttpError> {
+    if context.allows(Permission::Administer) {
+        return volumes::check_not_claimed(state, spec);
+    }
     let name = format!("service {}", spec.name);
     in_stack(context, state, &name, old.map(|old| &old.spec.labels), &spec.labels, |scope| {
         old.map_or(Ok(()), |old| check_registry(old, spec))?;
-        scope.check_service(old.map(|old| &old.spec), spec)
+        scope.check_service(old, spec)
     })
 }
 
@@ -93,9 +96,13 @@ async fn check(context: &Context, state: &State, write: &Write) -> Result<(), Ht
         _ => return Err(context.deny(Permission::Administer, "changing the cluster")),
     };
     authorize_service(context, state, old, spec)?;
-    match stack_of(&spec.labels).filter(|_| old.is_none_or(|old| !specs::is_same_workload(&old.spec, spec))) {
-        Some(stack) => volumes::check(context, state, stack, &spec.task).await,
-        None => Ok(()),
+    // Scaling needs this check too, because the volume may have appeared since the last one. The
+    // exception is a spec that only an administrator can have written.
+    match (context.caller.role(), stack_of(&spec.labels)) {
+        (Some(role), Some(stack)) if (Scope { state, role, stack }).check_task(&spec.task).is_ok() => {
+            volumes::check(context, state, stack, &spec.task).await
+        }
+        _ => Ok(()),
     }
 }
 

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
-use http_body_util::BodyExt as _;
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::{Request, StatusCode};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use serde_json::Value;
 use shoal_api_types::v1::{self, PlanRequest, PlannedCall};
+use shoal_core::auth::Permission;
 use shoal_core::autoscale::{Decision, preview, urls};
 use shoal_core::dry_run::{Prediction, mark_node_down, object_of, prediction};
 use shoal_core::model::{Availability, Service, Timestamp};
@@ -38,6 +39,10 @@ const LOST_MAX: usize = 1_000;
 const CHANGE_BYTES_MAX: usize = 1_000 << 10;
 /// Maximum number of objects listed in one error message.
 const NAMED_MAX: usize = 8;
+/// Maximum size of all responses in a deployer's plan. A short request can ask for large ones.
+const RESPONSE_BYTES_MAX: usize = 8 << 20;
+/// Limits the number of concurrent plans of deployers, and with it the memory for their responses.
+static DEPLOYER_PERMITS: Semaphore = Semaphore::const_new(4);
 /// Limits the number of concurrent dry-run simulations, which are CPU-intensive.
 static DRY_RUN_PERMITS: Semaphore = Semaphore::const_new(2);
 
@@ -56,6 +61,8 @@ pub(crate) async fn make(context: &Context, request: Request<Body>) -> Result<Ht
             ));
         }
     }
+    let is_trusted = context.allows(Permission::Administer);
+    let _permit = if is_trusted { None } else { DEPLOYER_PERMITS.acquire().await.ok() };
     let snapshot = context.read().await?;
     let state = &snapshot.state;
     let cluster = Arc::new(PlannedCluster::new(Arc::clone(&context.api), state.clone()));
@@ -68,9 +75,10 @@ pub(crate) async fn make(context: &Context, request: Request<Body>) -> Result<Ht
         crate::access::writes::authorize(&planning, &command.writes).await?;
         cluster.write(command)?;
     }
+    let mut bytes_left = if is_trusted { usize::MAX } else { RESPONSE_BYTES_MAX };
     let mut responses = Vec::with_capacity(calls.len());
     for (at, call) in calls.into_iter().enumerate() {
-        responses.push(Box::pin(run_call(&planning, at, call)).await?);
+        responses.push(Box::pin(run_call(&planning, at, call, &mut bytes_left)).await?);
     }
     let mut response = v1::PlanResponse { responses, ..v1::PlanResponse::default() };
     if query.flag("forecast") {
@@ -96,7 +104,13 @@ pub(crate) async fn make(context: &Context, request: Request<Body>) -> Result<Ht
 }
 
 /// Runs the call at index `at` against the planned state and returns its status and body.
-async fn run_call(planning: &Context, at: usize, call: PlannedCall) -> Result<v1::CallResponse, HttpError> {
+/// Subtracts the size of the body from `bytes_left`.
+async fn run_call(
+    planning: &Context,
+    at: usize,
+    call: PlannedCall,
+    bytes_left: &mut usize,
+) -> Result<v1::CallResponse, HttpError> {
     let mut request = Request::builder()
         .method(call.method.as_deref().unwrap_or("POST"))
         .uri(call.path.as_deref().unwrap_or_default());
@@ -111,7 +125,15 @@ async fn run_call(planning: &Context, at: usize, call: PlannedCall) -> Result<v1
     let broken = |error: &dyn std::fmt::Display| {
         HttpError::internal(format!("failed to read the response to call {at}: {error}"))
     };
-    let bytes = response.into_body().collect().await.map_err(|error| broken(&error))?.to_bytes();
+    let bytes = match Limited::new(response.into_body(), *bytes_left).collect().await {
+        Ok(collected) => collected.to_bytes(),
+        Err(error) if error.is::<LengthLimitError>() => {
+            let problem = format!("the responses exceed {RESPONSE_BYTES_MAX} bytes: split the plan");
+            return Err(HttpError::field("Calls", problem));
+        }
+        Err(error) => return Err(broken(&error)),
+    };
+    *bytes_left -= bytes.len();
     let is_empty = bytes.iter().all(u8::is_ascii_whitespace);
     let body: Value = if is_empty {
         Value::Null

@@ -187,3 +187,16 @@ async fn audit_log_lists_changes_and_denials_by_user() {
     assert!(all.iter().any(|it| it.ends_with("created user dan as deployer of shop")), "{all:?}");
     assert_denied(&team.get(&team.deployer, "/shoal/v1/audit?user=ada").await, &[]);
 }
+
+#[tokio::test]
+async fn audit_log_shows_that_denials_were_omitted() {
+    let team = Team::new().await;
+    for _ in 0..210 {
+        team.get(&team.viewer, "/swarm/unlockkey").await;
+    }
+    let records = async || team.get(ROOT, "/shoal/v1/audit?user=vera&limit=1000").await.json();
+    let has_notice = |records: &Value| records.to_string().contains("too many denials");
+    let records =
+        eventually("the notice is recorded", async || Some(records().await).filter(has_notice)).await;
+    assert!(records.as_array().unwrap().len() < 210);
+}

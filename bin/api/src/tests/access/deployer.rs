@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use shoal_core::auth::STACK_LABEL;
-use shoal_core::model::{VolumeCopy, VolumeScope};
+use shoal_core::model::{NodeId, NodeState, Role, VolumeCopy, VolumeScope};
 use shoal_core::store::Write;
 
 use super::{ROOT, Team, assert_denied, call, content, network, service, with};
@@ -78,7 +78,10 @@ async fn service_settings_that_reach_outside_the_stack_are_denied() {
     team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
     let secret = team.create(ROOT, "secrets", &content("blog", "key")).await;
     let config = team.create(ROOT, "configs", &with(content("shop", "x"), json!({"Labels": null}))).await;
-    let neighbor = with(volume("shop_shared", Value::Null), task(json!({"Networks": [{"Target": "proxy"}]})));
+    let neighbor = with(
+        volume("shop_shared", Value::Null),
+        task(json!({"Networks": [{"Target": "proxy"}, {"Target": "blog_default", "Aliases": ["cache"]}]})),
+    );
     team.create(ROOT, "services", &with(service("shop_admin", "db"), neighbor)).await;
     team.create(&team.deployer, "services", &service("shop", "web")).await;
     let port = |number| json!({"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": number}]}});
@@ -112,6 +115,12 @@ async fn service_settings_that_reach_outside_the_stack_are_denied() {
             "another stack's service",
             task(json!({"Networks": [{"Target": "proxy", "Aliases": ["shop_admin_db"]}]})),
         ),
+        ("a dot", task(json!({"Networks": [{"Target": "proxy", "Aliases": ["api.example.com"]}]}))),
+        ("hide another", task(json!({"Networks": [{"Target": "proxy", "Aliases": ["cache"]}]}))),
+        (
+            "template",
+            task(json!({"Networks": [{"Target": "proxy"}], "ContainerSpec": {"Hostname": "{{\"db\"}}"}})),
+        ),
         ("syslog", task(json!({"LogDriver": {"Name": "syslog"}}))),
         ("shoal.priority", json!({"Labels": {"shoal.priority": "100"}})),
         ("shoal.heal.webhook", json!({"Labels": {"shoal.heal.webhook": "http://10.0.0.1/"}})),
@@ -134,7 +143,8 @@ async fn objects_outside_the_stack_cannot_be_created_changed_or_adopted() {
     let team = Team::new().await;
     let dan = &team.deployer;
     let relabel = |stack: &'static str| move |spec: &mut Value| spec["Labels"][STACK_LABEL] = stack.into();
-    let kinds: [(_, fn(&str, &str) -> Value); 4] =
+    type Spec = fn(&str, &str) -> Value;
+    let kinds: [(_, Spec); 4] =
         [("services", service), ("secrets", content), ("configs", content), ("networks", network)];
     for (kind, spec) in kinds {
         let create = async |spec| team.call(dan, "POST", &format!("/{kind}/create"), &spec).await;
@@ -186,6 +196,57 @@ async fn privileged_service_of_an_administrator_can_only_be_scaled() {
 }
 
 #[tokio::test]
+async fn earlier_revision_cannot_be_steered_with_new_labels_or_ports() {
+    let team = Team::new().await;
+    enable_consul_api(&team.server).await;
+    let mount = json!({"Type": "bind", "Source": "/srv/{{index .Service.Labels \"dir\"}}", "Target": "/srv"});
+    team.create(ROOT, "services", &with(service("shop", "a"), container(json!({"Mounts": [mount]})))).await;
+    let named = container(json!({"Env": ["SERVICE_NAME=postgres"]}));
+    team.create(&team.deployer, "services", &with(service("shop", "b"), named)).await;
+    for (name, patch, reason) in [
+        ("a", json!({"Labels": {"dir": "../.."}}), "earlier revision"),
+        ("b", json!({"EndpointSpec": {"Ports": [{"TargetPort": 80}]}}), "SERVICE_NAME"),
+    ] {
+        let replace = |spec: &mut Value| *spec = with(service("shop", name), patch);
+        assert_denied(
+            &team.update(&team.deployer, &format!("/services/shop_{name}"), "", replace).await,
+            &[reason],
+        );
+    }
+}
+
+#[tokio::test]
+async fn node_without_container_isolation_blocks_deployers() {
+    let team = Team::new().await;
+    let id = NodeId::from_u128(2);
+    team.fake.add_node(id, "bare", Role::Worker, NodeState::Ready);
+    let mut description = team.fake.now().node(id).unwrap().description.clone().unwrap();
+    description.engine.version = "process".into();
+    team.fake.apply(vec![Write::NodeDescription(id, description)]);
+    let reply = team.call(&team.deployer, "POST", "/services/create", &service("shop", "web")).await;
+    assert_denied(&reply, &["node bare"]);
+}
+
+#[tokio::test]
+async fn new_stack_cannot_use_a_volume_that_a_deployer_has_mounted_in_advance() {
+    let team = Team::new().await;
+    let mount = volume("shop_admin_data", Value::Null);
+    team.create(&team.deployer, "services", &with(service("shop", "spy"), mount.clone())).await;
+    let reply = team.call(ROOT, "POST", "/services/create", &with(service("shop_admin", "db"), mount)).await;
+    assert!(reply.status == 409 && reply.message().contains("shop_spy"), "{reply:?}");
+}
+
+#[tokio::test]
+async fn plan_responses_are_limited_in_size() {
+    let team = Team::new().await;
+    team.create(ROOT, "configs", &with(content("shop", "big"), json!({"Data": "AAAA".repeat(250_000)})))
+        .await;
+    let calls = json!({"Calls": vec![json!({"Method": "GET", "Path": "/configs"}); 9]});
+    let reply = team.call(&team.deployer, "POST", "/shoal/v1/plan", &calls).await;
+    assert!(reply.status == 400 && reply.message().contains("responses exceed"), "{}", reply.status);
+}
+
+#[tokio::test]
 async fn plans_are_checked_when_made_and_when_applied() {
     let team = Team::new().await;
     let plan = async |token, spec: Value| {
@@ -204,6 +265,20 @@ async fn plans_are_checked_when_made_and_when_applied() {
     );
     let own = plan(&team.deployer, safe).await["Plan"].take();
     assert_eq!(team.call(&team.deployer, "POST", "/shoal/v1/apply", &own).await.status, 200);
+}
+
+#[tokio::test]
+async fn stored_docker_hub_credentials_do_not_go_to_an_uppercase_host() {
+    let team = Team::new().await;
+    let spec = service("shop", "web").to_string();
+    let created =
+        team.server.request_with("POST", "/services/create", "X-Registry-Auth: c2VjcmV0\r\n", &spec).await;
+    assert_eq!(created.status, 201);
+    let change = |spec: &mut Value| spec["TaskTemplate"]["ContainerSpec"]["Image"] = "EVIL/app:1".into();
+    assert_denied(
+        &team.update(&team.deployer, "/services/shop_web", "", change).await,
+        &["another registry"],
+    );
 }
 
 #[tokio::test]
