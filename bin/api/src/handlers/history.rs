@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use hyper::StatusCode;
 use shoal_api_types::v1;
+use shoal_core::auth::Permission;
 use shoal_core::metrics::{Metric, Plot, Point, Subject};
 use shoal_core::model::{AuditEntry, Change, StopRecord, Task, Timestamp};
 use shoal_core::store::{ObjectId, State};
@@ -86,7 +87,7 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
         .ok_or_else(|| HttpError::field("points", format!("expected a number from 1 to {POINTS_MAX}")))?;
     let snapshot = context.read().await?;
     if ["service", "node", "task"].iter().all(|kind| query.get(kind).is_none()) {
-        let changes = all_changes(&snapshot.state, from, to);
+        let changes = all_changes(context, &snapshot.state, from, to);
         let history = v1::History { changes, ..v1::History::default() };
         return Ok(snapshot.mark(body::json(StatusCode::OK, &history)));
     }
@@ -199,13 +200,16 @@ fn stops<'a>(
 }
 
 /// Returns the changes to all objects in the time range, oldest first.
-fn all_changes(state: &State, from: Timestamp, to: Timestamp) -> Vec<v1::Change> {
-    let changes = state.all_changes().flat_map(|(object, changes)| {
-        // The entries of the shared logs name their objects themselves.
-        let is_shared = matches!(object, ObjectId::Cluster | ObjectId::CONTAINERS);
-        let of = if is_shared { String::new() } else { name_of(object, state, state) };
-        changes.iter().map(move |change| (change, of.clone()))
-    });
+fn all_changes(context: &Context, state: &State, from: Timestamp, to: Timestamp) -> Vec<v1::Change> {
+    // The cluster's own history describes users, tokens and peers.
+    let is_visible = |object| object != ObjectId::Cluster || context.allows(Permission::Administer);
+    let changes =
+        state.all_changes().filter(|(object, _)| is_visible(*object)).flat_map(|(object, changes)| {
+            // The entries of the shared logs name their objects themselves.
+            let is_shared = matches!(object, ObjectId::Cluster | ObjectId::CONTAINERS);
+            let of = if is_shared { String::new() } else { name_of(object, state, state) };
+            changes.iter().map(move |change| (change, of.clone()))
+        });
     let stops = stops(state, state.tasks(), from, to);
     let changes =
         changes.chain(stops.iter().map(|(stop, task)| (stop, format!("service {}", task.service_name))));

@@ -112,3 +112,11 @@ async fn deployer_reads_only_the_logs_of_its_stacks() {
     assert_eq!(team.get(&team.deployer, "/services/shop_web/logs?stdout=1").await.status, 200);
     assert_eq!(team.get(&team.viewer, "/services/blog_web/logs?stdout=1").await.status, 200);
 }
+
+#[tokio::test]
+async fn history_does_not_reveal_other_users() {
+    let team = Team::new().await;
+    let names_user =
+        async |token| team.get(token, "/shoal/v1/history").await.json().to_string().contains("user dan");
+    assert!(names_user(&team.administrator).await && !names_user(&team.viewer).await);
+}
