@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use shoal_api::extension::escape;
+use shoal_core::auth::STACK_LABEL;
 use shoal_core::model::{
     ClusterContainer, ClusterContainerSpec, ContainerId, ContainerStatus, NodeCondition, NodeId, NodeState,
     NodeStatus, PortConfig, PortMode, Role, ScaleStatus, Slot, StopRecord, Task, TaskId, TaskState,
@@ -134,7 +135,13 @@ async fn page_sizes_are_bounded_in_large_cluster() {
     }
     let server = start(&fake, None).await;
     for number in 0..200 {
-        create(&server, &format!("service{number}"), 0).await;
+        let spec = json!({
+            "Name": format!("service{number}"),
+            "Labels": { STACK_LABEL: format!("stack{}", number % 10) },
+            "TaskTemplate": { "ContainerSpec": { "Image": "i" } },
+            "Mode": { "Replicated": { "Replicas": 0 } },
+        });
+        assert_eq!(server.call("POST", "/services/create", &spec.to_string()).await.status, 201);
     }
     // The orchestrator would remove the tasks of services that have no replicas.
     fake.disable_reconciling();
@@ -158,7 +165,9 @@ async fn page_sizes_are_bounded_in_large_cluster() {
     let lists =
         ["", "services", "services?q=running&sort=-Tasks", "jobs", "containers", "networks", "events"];
     let nodes = ["nodes", "nodes?q=host&sort=CPU&page=7", "nodes/host7", "map", &task];
-    for path in lists.into_iter().chain(nodes).chain(tabs.iter().map(String::as_str)) {
+    let others =
+        ["stacks", "stacks/stack3", "stacks/stack3/edit", "volumes", "secrets", "configs", "users", "audit"];
+    for path in lists.into_iter().chain(nodes).chain(others).chain(tabs.iter().map(String::as_str)) {
         let started = std::time::Instant::now();
         let page = server.call("GET", &format!("/ui/{path}"), "").await;
         let kilobytes = page.body.len() >> 10;
