@@ -52,6 +52,10 @@ impl Connection {
         self.bound.lock().is_some()
     }
 
+    pub(super) fn uses_session(&self) -> bool {
+        matches!(*self.bound.lock(), Some((Credential::Session(_), _)))
+    }
+
     /// Resolves once a user has authenticated. Only one task may wait.
     pub(crate) async fn authenticated(&self) {
         self.authenticated.notified().await;

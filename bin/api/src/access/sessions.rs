@@ -133,6 +133,12 @@ impl Context {
         Ok(cookie(&id, LIFETIME))
     }
 
+    /// Returns whether the user has logged in, as opposed to sending a certificate or a token.
+    #[must_use]
+    pub fn has_session(&self) -> bool {
+        self.connection.uses_session()
+    }
+
     /// Ends the request's session. Returns the `Set-Cookie` header that removes the cookie.
     #[must_use]
     pub fn log_out(&self, headers: &HeaderMap) -> HeaderValue {

@@ -65,6 +65,7 @@ struct Sidebar<'a> {
     current: &'a str,
     /// The user's name and role, or `None` for a local administrator.
     user: Option<(&'a str, String)>,
+    has_session: bool,
 }
 
 fn sidebar(context: &Context, section: &str) -> Html {
@@ -74,6 +75,7 @@ fn sidebar(context: &Context, section: &str) -> Html {
         groups: NAVIGATION.iter().map(|&(name, entries)| (name, allowed(entries))).collect(),
         current: if section == "tasks" { "services" } else { section },
         user: context.user().map(|user| (user.name.as_str(), user.role.to_string())),
+        has_session: context.has_session(),
     })
 }
 
