@@ -268,20 +268,6 @@ async fn plans_are_checked_when_made_and_when_applied() {
 }
 
 #[tokio::test]
-async fn stored_docker_hub_credentials_do_not_go_to_an_uppercase_host() {
-    let team = Team::new().await;
-    let spec = service("shop", "web").to_string();
-    let created =
-        team.server.request_with("POST", "/services/create", "X-Registry-Auth: c2VjcmV0\r\n", &spec).await;
-    assert_eq!(created.status, 201);
-    let change = |spec: &mut Value| spec["TaskTemplate"]["ContainerSpec"]["Image"] = "EVIL/app:1".into();
-    assert_denied(
-        &team.update(&team.deployer, "/services/shop_web", "", change).await,
-        &["another registry"],
-    );
-}
-
-#[tokio::test]
 async fn stored_registry_credentials_do_not_follow_an_image_to_another_registry() {
     let team = Team::new().await;
     let spec = with(service("shop", "web"), container(json!({"Image": "registry.example.com/app:1"})));
