@@ -17,6 +17,7 @@ use rand::rngs::StdRng;
 use shoal_actors::api::NodeApi;
 use shoal_net::limits::LogLimit;
 use shoal_net::limits::admission::{Admission, AdmissionPermit};
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
@@ -40,6 +41,11 @@ const HEADERS_MAX: usize = 128;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Frees the connections of clients that have disappeared, which count towards their user's limit.
+const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
+    .with_time(Duration::from_secs(60))
+    .with_interval(Duration::from_secs(10))
+    .with_retries(6);
 /// Delay after a failed accept, for example when out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -286,6 +292,7 @@ async fn accept(listener: &ApiListener) -> io::Result<Accepted> {
         &Socket::Tls { ref listener, ref acceptor, verifies_clients } => {
             let (stream, peer) = listener.accept().await?;
             stream.set_nodelay(true)?;
+            SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
             return Ok(Accepted::Tls(TlsClient {
                 stream,
                 peer,

@@ -15,6 +15,7 @@ pub(crate) use shoal_stack::api::{encode, filters};
 use tokio::time::timeout;
 
 use crate::connection::Connection;
+use crate::error::CliError;
 use crate::error::Outcome;
 use crate::host::Host;
 use crate::planning::Planning;
@@ -119,6 +120,18 @@ impl Client {
     pub async fn get(&self, path: &str) -> Result<Value, ClientError> {
         let response = self.send(Method::GET, path, &[], Bytes::new()).await?;
         self.json(&response)
+    }
+
+    /// Returns the error for a stream that has ended early. A node closes a user's streams without
+    /// a message, so another request asks for the reason.
+    pub(crate) async fn interrupted(&self, stream: &str) -> CliError {
+        let host = self.host().to_string();
+        match self.get("/_ping").await {
+            Err(error @ ClientError::Rejected { .. }) => {
+                CliError::Failed(format!("the {stream} was closed: {error}"))
+            }
+            _ => CliError::Failed(format!("failed to read the {stream}: lost the connection to {host}")),
+        }
     }
 
     /// Sends a GET request and deserializes the JSON response.

@@ -71,7 +71,7 @@ pub(crate) async fn run(client: &Client, flags: &ExecArgs) -> Outcome {
         std::future::pending::<()>().await;
     };
     let copied = tokio::select! {
-        copied = receive(read, flags.tty) => copied,
+        copied = receive(client, read, flags.tty) => copied,
         () = input => Ok(()),
         () = sizes => Ok(()),
     };
@@ -110,12 +110,13 @@ async fn resolve(client: &Client, name: &str) -> Outcome<String> {
     }
 }
 
-async fn receive(mut from: ReadHalf<Upgraded>, is_terminal: bool) -> Outcome {
+async fn receive(client: &Client, mut from: ReadHalf<Upgraded>, is_terminal: bool) -> Outcome {
     let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
     loop {
-        let read = from.read_buf(&mut buffer).await;
-        if read.map_err(|error| CliError::Failed(format!("failed to read the exec stream: {error}")))? == 0 {
-            return Ok(());
+        match from.read_buf(&mut buffer).await {
+            Ok(0) => return Ok(()),
+            Ok(_) => {}
+            Err(_) => return Err(client.interrupted("exec stream").await),
         }
         if is_terminal {
             let bytes = buffer.split();

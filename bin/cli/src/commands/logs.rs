@@ -112,9 +112,9 @@ async fn copy(path: &str, framing: Framing, mut names: Names<'_>, options: &LogO
     let mut body = names.client.open(Method::GET, path, &[], Bytes::new()).await?.into_body();
     let (mut buffer, mut has_ended) = (BytesMut::new(), false);
     while !has_ended {
-        let frame = body.frame().await.transpose();
-        match frame.map_err(|error| CliError::Failed(format!("failed to read the log stream: {error}")))? {
-            Some(frame) => buffer.extend_from_slice(&frame.into_data().unwrap_or_default()),
+        match body.frame().await {
+            Some(Ok(frame)) => buffer.extend_from_slice(&frame.into_data().unwrap_or_default()),
+            Some(Err(_)) => return Err(names.client.interrupted("log stream").await),
             None => has_ended = true,
         }
         while let Some((stream, line)) = next(&mut buffer, framing, has_ended)? {

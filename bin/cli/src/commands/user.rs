@@ -70,10 +70,20 @@ fn ls(users: &[WithJson<User>], list: ListArgs) {
     let row = |user: &WithJson<User>| {
         let expiry = if user.expired { "expired" } else { user.expires_at.as_deref().unwrap_or("never") };
         let age = output::age(user.created_at.as_deref().unwrap_or_default(), crate::clock::now());
-        vec![user.name.clone(), user.role.clone(), user.stacks.join(","), age, expiry.to_owned()]
+        vec![
+            user.name.clone(),
+            user.role.clone(),
+            user.stacks.join(","),
+            user.networks.join(","),
+            age,
+            expiry.to_owned(),
+        ]
     };
     let rows: Vec<_> = users.iter().map(row).collect();
-    output::print(&output::untruncated_table(&["NAME", "ROLE", "STACKS", "CREATED", "EXPIRES"], &rows));
+    output::print(&output::untruncated_table(
+        &["NAME", "ROLE", "STACKS", "NETWORKS", "CREATED", "EXPIRES"],
+        &rows,
+    ));
 }
 
 async fn add(client: &Client, flags: &UserAdd) -> Outcome {
@@ -149,6 +159,15 @@ async fn create(
             "failed to write the credentials: {error}; run `shoal user rm {name}`, and add the user again"
         ))
     })?;
+    for network in &flags.network {
+        if client
+            .get(&format!("/networks/{}", encode(network)))
+            .await
+            .is_err_and(|error| error.is_not_found())
+        {
+            print_status!("warning: network {network} does not exist yet");
+        }
+    }
     Ok(created)
 }
 

@@ -13,6 +13,7 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::Semaphore;
@@ -220,7 +221,7 @@ impl Endpoint {
         let limit = self.connect_timeout;
         match (&self.host, &self.credentials) {
             (Host::Unix(path), _) => Link::over(within(limit, UnixStream::connect(path)).await?).await,
-            (Host::Plain(addr), _) => Link::over(within(limit, TcpStream::connect(addr)).await?).await,
+            (Host::Plain(addr), _) => Link::over(within(limit, connect_tcp(addr)).await?).await,
             (Host::Tls(addr), Some(credentials)) => {
                 Link::over(handshake(addr, credentials, limit).await?).await
             }
@@ -263,11 +264,22 @@ pub(crate) async fn handshake(
     let host = split_port(addr).map_or(addr, |(host, _)| host);
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     within(limit, async {
-        let stream = TcpStream::connect(addr).await?;
-        stream.set_nodelay(true)?;
+        let stream = connect_tcp(addr).await?;
         TlsConnector::from(credentials.config.clone()).connect(name, stream).await
     })
     .await
+}
+
+async fn connect_tcp(addr: &str) -> io::Result<TcpStream> {
+    /// Ends an idle stream 30 s after its node has disappeared, which would otherwise go unnoticed.
+    const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
+        .with_time(Duration::from_secs(10))
+        .with_interval(Duration::from_secs(5))
+        .with_retries(4);
+    let stream = TcpStream::connect(addr).await?;
+    stream.set_nodelay(true)?;
+    SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
+    Ok(stream)
 }
 
 async fn within<T>(limit: Duration, connect: impl Future<Output = io::Result<T>>) -> io::Result<T> {
