@@ -30,6 +30,12 @@ impl Client {
     }
 }
 
+/// Returns the name of an object for a record. The cluster stands for users, tokens and other things
+/// that their descriptions name.
+pub(super) fn object_name(object: ObjectId, before: &State, after: &State) -> String {
+    if object == ObjectId::Cluster { "cluster".to_owned() } else { name_of(object, before, after) }
+}
+
 /// Writes a record to the daemon's log, from which it can be shipped and kept for longer.
 pub(super) fn log(record: &AuditRecord) {
     let AuditRecord { user, kind, object, description, .. } = record;
@@ -72,6 +78,10 @@ pub(super) fn audit_entries(state: &State, writes: &[Write], by: &Client) -> Vec
             (object, description)
         })
         .chain(writes.iter().filter_map(|write| match write {
+            Write::Rollout(id, _) => Some((ObjectId::Service(*id), "promoted the update".to_owned())),
+            Write::ServiceUpdate(id, None) if writes.len() == 1 => {
+                Some((ObjectId::Service(*id), "resumed the update".to_owned()))
+            }
             Write::VolumePin(change) => pin_changed(state, change),
             Write::VolumeMove(write) => crate::handlers::volume_moves::describe(state, write),
             _ => None,
@@ -79,7 +89,7 @@ pub(super) fn audit_entries(state: &State, writes: &[Write], by: &Client) -> Vec
         .flat_map(|(object, description)| {
             self::writes(
                 Some(object),
-                by.record(AuditKind::Change, name_of(object, state, &after), description),
+                by.record(AuditKind::Change, object_name(object, state, &after), description),
             )
         })
         .collect()
@@ -172,6 +182,7 @@ fn difference(change: &FieldChange) -> String {
         field.strip_suffix(open).is_some_and(|before| before.is_empty() || before.ends_with('.'))
     });
     match (with_unit(name, brief(&change.from)), with_unit(name, brief(&change.to))) {
+        _ if field == "TaskTemplate.ForceUpdate" => "restarted".to_owned(),
         _ if !is_open || field.contains("Labels.") => format!("{name} changed"),
         (from, to) if from.is_empty() => format!("{name} {to}"),
         (from, to) if to.is_empty() => format!("{name} {from} -> none"),
@@ -239,6 +250,15 @@ mod tests {
         writes.extend(audit_entries);
         state.apply(state.applied() + 1, 1, Command { writes, ..Command::default() }).unwrap();
         audit_log
+    }
+
+    #[test]
+    fn restart_and_promotion_are_described() {
+        let (mut state, mut restarted) = (State::default(), spec("a:1", 1));
+        audit_log(&mut state, vec![Write::ServiceCreate(Box::new(Service::new(WEB, restarted.clone())))]);
+        Arc::make_mut(&mut restarted.task).force_update = 1;
+        assert_eq!(audit_log(&mut state, vec![Write::ServiceSpec(WEB, restarted)]), ["restarted"]);
+        assert_eq!(audit_log(&mut state, vec![Write::Rollout(WEB, None)]), ["promoted the update"]);
     }
 
     #[test]

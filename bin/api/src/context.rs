@@ -22,7 +22,6 @@ use super::audit;
 use super::body::HttpResponse;
 use super::clock;
 use super::cluster::fleet::FactsCache;
-use super::convert::dry_run::name_of;
 use super::error::HttpError;
 use super::execs::Execs;
 use super::images::LookupCache;
@@ -121,6 +120,11 @@ impl Context {
         Self { caller, request_line: request_line.into(), is_recorded: Arc::default(), ..self.clone() }
     }
 
+    /// Returns the node, also in a dry run.
+    pub(super) fn node(&self) -> &Arc<dyn NodeApi> {
+        self.real_api.as_ref().unwrap_or(&self.api)
+    }
+
     /// Calls `f` with the random number generator.
     pub fn with_rng<T>(&self, f: impl FnOnce(&mut dyn RngCore) -> T) -> T {
         f(&mut *self.rng.lock())
@@ -202,7 +206,8 @@ impl Context {
     ) -> Result<(), HttpError> {
         let mut writes = vec![write];
         if let Some((state, author)) = self.author().await {
-            let record = author.record(AuditKind::Change, name_of(object, &state, &state), description);
+            let record =
+                author.record(AuditKind::Change, audit::object_name(object, &state, &state), description);
             writes.extend(audit::writes(Some(object), record));
         }
         self.commit(expects, writes).await??;
@@ -259,11 +264,11 @@ impl Context {
         description: String,
     ) -> JoinHandle<()> {
         self.is_recorded.store(true, Ordering::Relaxed);
-        let api = Arc::clone(self.real_api.as_ref().unwrap_or(&self.api));
+        let api = Arc::clone(self.node());
         let author = self.client();
         tokio::spawn(async move {
             let state = api.state().unwrap_or_default();
-            let name = object.map(|object| name_of(object, &state, &state)).unwrap_or_default();
+            let name = object.map(|object| audit::object_name(object, &state, &state)).unwrap_or_default();
             let record = author.await.record(kind, name, description);
             audit::log(&record);
             if is_enabled(&state, Feature::Changes) {

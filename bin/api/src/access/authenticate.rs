@@ -30,6 +30,9 @@ const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 const CONNECTIONS_PER_USER: usize = 128;
 /// Maximum number of recorded denials and logins per minute, in total and per user.
 const RECORDS_PER_MINUTE: (usize, usize) = (1_000, 200);
+/// Maximum number of recorded authentication failures per minute, in total and per host. Clients with
+/// revoked credentials often retry.
+const FAILURES_PER_MINUTE: (usize, usize) = (50, 5);
 /// Maximum number of unknown credentials per second that cause a linearizable read, in total and
 /// per host.
 const CATCH_UPS_PER_SECOND: (usize, usize) = (20, 2);
@@ -64,6 +67,7 @@ pub(crate) struct Authenticator {
     confirmation: Mutex<Confirmation>,
     records: Mutex<RateLimiter<Option<[u8; 32]>>>,
     omissions: Mutex<RateLimiter<[u8; 32]>>,
+    failures: Mutex<RateLimiter<Host>>,
     catch_ups: Mutex<RateLimiter<Host>>,
 }
 
@@ -75,6 +79,7 @@ impl Default for Authenticator {
             confirmation: Mutex::default(),
             records: Mutex::new(RateLimiter::new(Duration::from_secs(60), RECORDS_PER_MINUTE)),
             omissions: Mutex::new(RateLimiter::new(Duration::from_secs(60), (usize::MAX, 1))),
+            failures: Mutex::new(RateLimiter::new(Duration::from_secs(60), FAILURES_PER_MINUTE)),
             catch_ups: Mutex::new(RateLimiter::new(Duration::from_secs(1), CATCH_UPS_PER_SECOND)),
         }
     }
@@ -145,7 +150,9 @@ impl Authenticator {
             }
         };
         let description = format!("authentication from {} failed: {problem}", context.connection.origin());
-        context.for_request(caller, String::new()).record_denial(description);
+        if self.failures.lock().allows(host, Instant::now()) {
+            context.for_request(caller, String::new()).record_denial(description);
+        }
         Err(HttpError::unauthorized(format!("{problem}: ask an administrator for new ones")))
     }
 

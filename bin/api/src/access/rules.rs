@@ -106,6 +106,8 @@ pub(super) fn is_change(method: &str, segments: &[&str]) -> bool {
         segments,
         ["shoal", "v1", "plan" | "explain", ..]
             | ["ui" | "exec" | "auth" | "session" | "grpc", ..]
+            // These handlers record their changes themselves, so such a request changed nothing.
+            | ["services" | "secrets" | "configs" | "nodes", ..]
             | ["containers", .., "wait" | "resize"]
     );
     !matches!(method, "GET" | "HEAD") && !has_no_lasting_effect

@@ -4,6 +4,7 @@
 //! Compose project, or may stand for a host directory. Only the engines have this information.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::{Method, StatusCode};
@@ -33,6 +34,8 @@ pub(super) async fn check(
     stack: &str,
     task: &TaskSpec,
 ) -> Result<(), HttpError> {
+    // A dry run cannot reach the engines through its stand-in for the node.
+    let context = &Context { api: Arc::clone(context.node()), ..context.clone() };
     let checks: Vec<_> = copies_to_check(state, stack, task)
         .into_iter()
         .map(|(name, node, is_in_use)| async move {

@@ -337,3 +337,24 @@ async fn exec_is_limited_to_own_tasks_and_own_instances() {
     let records = team.get(ROOT, "/shoal/v1/audit?user=dan&kind=exec").await.json();
     assert_eq!(records[0]["Description"], "ran a command in shop_web.1");
 }
+
+#[tokio::test]
+async fn plan_checks_a_volume_on_another_node() {
+    let (team, mut engine, other) = (Team::new().await, MockEngine::start(), NodeId::from_u128(2));
+    team.fake.add_node(other, "host2", Role::Worker, NodeState::Ready);
+    team.fake.set_engine(other, &engine.socket());
+    let copy = VolumeCopy { scope: VolumeScope::Local, created_by: None };
+    team.fake.apply(vec![Write::NodeVolumes {
+        node: other,
+        added: vec![("shop_data".into(), copy)],
+        removed: vec![],
+    }]);
+    let spec = with(service("shop", "db"), volume("shop_data", Value::Null));
+    let (calls, found) = (
+        json!({"Calls": [{"Path": "/services/create", "Body": spec}]}),
+        ok(&json!({"Labels": {STACK_LABEL: "shop"}})),
+    );
+    let (reply, _) =
+        tokio::join!(team.call(&team.deployer, "POST", "/shoal/v1/plan", &calls), engine.respond(&found));
+    assert_eq!(reply.json()["Answers"][0]["Status"], 201, "{}", reply.json());
+}
