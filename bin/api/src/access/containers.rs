@@ -99,7 +99,9 @@ fn find_task(
 ) -> Result<(State, Arc<Task>), HttpError> {
     let state = context.api.state()?;
     let task = forward::find(&state, id)?;
-    let task = task.ok_or_else(|| context.deny(otherwise, format_args!("container {id} is not a task")))?;
+    let task = task.ok_or_else(|| {
+        context.deny(otherwise, format_args!("container {id} does not exist or is not a task"))
+    })?;
     Ok((state, task))
 }
 

@@ -61,7 +61,7 @@ pub(crate) async fn authorize(
         _ if rule == Some(Rule::Public) => next.run(request).await,
         Ok(_) => restricted(&context, rule, (&path, uri), request, next).await,
         Err(error) if is_dashboard && error.status == StatusCode::UNAUTHORIZED => {
-            login_prompt(reject(request, error).await, &method, &uri)
+            login_prompt(reject(request, error).await, &uri)
         }
         Err(error) => reject(request, error).await,
     };
@@ -152,8 +152,9 @@ async fn reject(request: Request, error: HttpError) -> HttpResponse {
 }
 
 /// Replaces the body of a 401 response with a page that leads a browser to the login form.
-fn login_prompt(rejection: HttpResponse, method: &Method, uri: &Uri) -> HttpResponse {
-    let next = if method == Method::GET { target(uri) } else { "/ui/" };
+fn login_prompt(rejection: HttpResponse, uri: &Uri) -> HttpResponse {
+    // Forms are posted to the address of their page.
+    let next = if uri.path() == "/ui/logout" { "/ui/" } else { target(uri) };
     let login = format!("/ui/login?next={}", escape(next));
     let page = format!(
         "<!doctype html><meta http-equiv=\"refresh\" content=\"0; url={login}\"><title>Shoal</title>\

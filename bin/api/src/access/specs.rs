@@ -239,7 +239,8 @@ impl Scope<'_> {
         let is_shared = matches!(self.role, Role::Deployer { networks, .. } if networks.contains(&spec.name));
         ensure(is_shared || self.owns(&spec.labels) && spec.kind.is_overlay(), || {
             format!(
-                "{FIELD}: network {} is not an overlay of the stack, and is not shared with the user",
+                "{FIELD}: network {} is not an overlay of the stack (an administrator can share it with \
+                 `shoal user add --network`)",
                 spec.name
             )
         })

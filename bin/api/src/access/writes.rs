@@ -135,7 +135,9 @@ fn in_stack(
         (_, found) => {
             let reason = match found {
                 Some(_) => Cow::from(name),
-                None => format!("{name} has no label {STACK_LABEL}").into(),
+                None => {
+                    format!("{name} is not in a stack (set the label {STACK_LABEL}, or use --stack)").into()
+                }
             };
             return Err(context.deny(Permission::Deploy(stack), reason));
         }
