@@ -117,18 +117,40 @@ if (worker) {
   };
 }
 
-// Keeps a stream open while the tab is visible. Returns a function that reopens it.
-function follow(url, handlers) {
+const [RETRY_MS_MIN, RETRY_MS_MAX] = [2000, 15000];
+let hasSessionEnded = false;
+let sessionCheck;
+
+// Resolves to the server's reason for rejecting requests, if there is one. Goes to the login form
+// only if the session has ended.
+async function checkSession() {
+  const response = await fetch("/ui/session", { signal: AbortSignal.timeout(RETRY_MS_MAX) }).catch(() => undefined);
+  if (response?.status !== 401) return (await response?.json().catch(() => undefined))?.message;
+  hasSessionEnded = true;
+  location.assign(`/ui/login?${new URLSearchParams({ next: location.pathname + location.search })}`);
+  return "the session has ended";
+}
+
+// Keeps a stream open while the tab is visible, with growing delays between failed attempts. Returns
+// a function that reopens it.
+function follow(url, { lost, ...handlers }) {
   let close, timer;
+  let [attempt, delay] = [0, RETRY_MS_MIN];
   const open = () => {
     clearTimeout(timer);
     close?.();
-    if (document.hidden) return;
+    const [current, openedAt] = [++attempt, performance.now()];
+    if (document.hidden || hasSessionEnded) return;
     close = subscribe(url(), {
       ...handlers,
-      end() {
-        handlers.end?.();
-        timer = setTimeout(open, 2000);
+      async end() {
+        if (performance.now() - openedAt > RETRY_MS_MAX) delay = RETRY_MS_MIN;
+        lost?.();
+        const reason = await (sessionCheck ??= checkSession().finally(() => (sessionCheck = undefined)));
+        if (current !== attempt) return;
+        lost?.(reason);
+        timer = setTimeout(open, delay);
+        delay = Math.min(delay * 2, RETRY_MS_MAX);
       },
     });
   };
@@ -149,28 +171,33 @@ const reopenPage = document.body.dataset.live && follow(() => live.pathname + li
   },
   patch,
   gone: () => showConnectionStatus("This object has been removed."),
-  async end() {
-    // The login page redirects unless the session has ended.
-    const response = await fetch("/ui/login", { redirect: "manual" }).catch(() => undefined);
-    if (response?.ok) location.assign(`/ui/login?${new URLSearchParams({ next: location.pathname + location.search })}`);
-    else showConnectionStatus("Connection lost. Data may be stale. Reconnecting…");
+  lost(reason) {
+    // Keep the last reason until the server gives another one.
+    if (!reason && $("connection").textContent) return;
+    showConnectionStatus(`Connection lost${reason ? `: ${reason}` : ""}. Data may be stale. Reconnecting…`);
   },
 });
 
 // Logs. Each task's lines arrive separately, so they are inserted by their timestamps.
 const LINES_MAX = 2000;
 const logTime = new Intl.DateTimeFormat("sv", { dateStyle: "short", timeStyle: "medium" });
+const TASK_COLORS = 8;
+// Colors are assigned in order of appearance, because hashing would let two tasks share one by chance.
+const taskColors = new Map();
 let isLogStale = false;
 
 function log(lines) {
   const all = $("log");
   const isAtBottom = all.scrollTop + all.clientHeight >= all.scrollHeight - 30;
   clearStaleLog();
-  for (const { time, task, id, text } of lines) {
+  for (const { time, task, id, origin, is_stderr: isStderr, text } of lines) {
     const at = new Date(time);
     const stamp = isNaN(at) ? "" : `${logTime.format(at)}${time.slice(19, 23)}`;
-    const line = create("div", { time });
+    if (!taskColors.has(id)) taskColors.set(id, `t${taskColors.size % TASK_COLORS}`);
+    const line = create("div", { time, className: taskColors.get(id) });
     if (id) line.append(create("span", { textContent: stamp }), " ", create("a", { textContent: task, href: `/ui/tasks/${encodeURIComponent(id)}`, tabIndex: -1 }), " ");
+    if (origin) line.append(create("small", { textContent: origin }), " ");
+    if (isStderr) line.append(create("em", { textContent: "stderr" }), " ");
     line.append(text);
     let previous = all.lastChild;
     while (time && previous?.time > time) previous = previous.previousSibling;
@@ -335,3 +362,12 @@ setInterval(refreshCharts, 15000);
 
 // The query string is the version of the assets.
 if (document.getElementById("gutter")) import(`./editor.js${new URL(import.meta.url).search}`);
+
+// Removes the stack editor's drafts when they are no longer needed. This comes last, because it
+// throws if storage is disabled.
+document.querySelector("[action='/ui/logout']")?.addEventListener("submit", () => sessionStorage.clear());
+const deployed = new URLSearchParams(location.hash.slice(1)).get("deployed");
+if (deployed) {
+  history.replaceState(null, "", location.pathname + location.search);
+  sessionStorage.removeItem(`draft:${deployed}`);
+}

@@ -1,12 +1,56 @@
-// Keeps the stack editor's line numbers up to date, indents new lines and jumps to errors.
+// Keeps the stack editor's line numbers up to date, indents new lines, keeps a draft and jumps to
+// errors.
 const [text, gutter] = ["text", "gutter"].map((id) => document.getElementById(id));
 
-text.addEventListener("input", () => {
+function numberLines() {
   const count = text.value.split("\n").length;
   if (count === gutter.childElementCount) return;
   // This also removes the error marks, whose lines may have moved.
   gutter.innerHTML = "<i></i>".repeat(count);
   text.rows = count;
+}
+text.addEventListener("input", numberLines);
+
+// The draft outlives the session, so that the text is still there after the next login. It includes
+// `base`, so that changes by others are still reported as a conflict. dashboard.js removes it after
+// a deployment or a logout.
+const { form } = text;
+const draftKey = `draft:${form.dataset.draft}`;
+const fields = [...form.querySelectorAll("[name=text], [name=name], [name=base]")];
+const served = Object.fromEntries(fields.map((field) => [field.name, field.defaultValue]));
+
+// Storage may be disabled or full. The editor then works without a draft.
+function withStorage(use) {
+  try {
+    return use(sessionStorage);
+  } catch {
+    return undefined;
+  }
+}
+
+function saveDraft() {
+  const draft = { ...Object.fromEntries(fields.map(({ name, value }) => [name, value])), user: form.dataset.user };
+  withStorage((storage) => storage.setItem(draftKey, JSON.stringify(draft)));
+}
+
+const removeDraft = () => withStorage((storage) => storage.removeItem(draftKey));
+
+function fill(values) {
+  for (const field of fields) field.value = values[field.name];
+  document.getElementById("restored").hidden = values === served;
+  numberLines();
+}
+
+const draft = withStorage((storage) => JSON.parse(storage.getItem(draftKey)));
+if ("submitted" in form.dataset) saveDraft();
+else if (draft?.user === form.dataset.user && draft.text !== served.text) fill(draft);
+else removeDraft();
+form.addEventListener("input", saveDraft);
+document.getElementById("cancel").addEventListener("click", removeDraft);
+document.getElementById("discard").addEventListener("click", () => {
+  removeDraft();
+  fill(served);
+  text.focus();
 });
 
 text.addEventListener("keydown", (event) => {

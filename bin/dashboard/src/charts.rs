@@ -38,6 +38,8 @@ const CHARTS: [(Metric, &str, &str); 12] = [
 ];
 /// Number of intervals on each axis.
 const INTERVALS: u32 = 4;
+/// Minimum distance between the labels of two markers, in percent of the width.
+const LABEL_DISTANCE_MIN: f64 = 9.0;
 
 #[derive(Template)]
 #[template(path = "charts.html")]
@@ -72,7 +74,9 @@ struct Chart {
 /// A change of the charted service or node.
 struct Marker {
     x: String,
-    /// The revision that the change deployed, such as `r3`, or empty for other changes.
+    is_revision: bool,
+    /// The revision that the change deployed, such as `r3`. Empty for other changes, and if there is
+    /// no room.
     label: String,
     description: String,
 }
@@ -128,6 +132,29 @@ fn paths(points: &[Point], x: impl Fn(Timestamp) -> f64, y: impl Fn(f32) -> f64)
     (line, band)
 }
 
+/// Returns the markers, newest first. Of revisions that are close together, only the newest has a
+/// label.
+fn markers<'a>(
+    changes: impl DoubleEndedIterator<Item = &'a Change>,
+    x: impl Fn(Timestamp) -> f64,
+) -> Vec<Marker> {
+    let mut labeled_at = f64::INFINITY;
+    let marker = |change: &Change| {
+        let at = x(change.at);
+        let labeled = change.revision.filter(|_| labeled_at - at >= LABEL_DISTANCE_MIN);
+        if labeled.is_some() {
+            labeled_at = at;
+        }
+        Marker {
+            x: format!("{at:.1}"),
+            is_revision: change.revision.is_some(),
+            label: labeled.map(|revision| format!("r{revision}")).unwrap_or_default(),
+            description: format!("{} ({})", events::description(change), change.audit_entry.by),
+        }
+    };
+    changes.rev().map(marker).collect()
+}
+
 fn chart(
     (metric, name, unit): (Metric, &'static str, &'static str),
     points: &[Point],
@@ -148,11 +175,6 @@ fn chart(
     let (range, duration) =
         (format!("{} to {}", text(low.into()), text(high.into())), units::format_duration(span));
     let (line, band) = paths(points, x, y);
-    let marker = |change: &Change| Marker {
-        x: format!("{:.1}", x(change.at)),
-        label: change.revision.map(|revision| format!("r{revision}")).unwrap_or_default(),
-        description: format!("{} ({})", events::description(change), change.audit_entry.by),
-    };
     let rounded = |percent: f64| (percent * 10.0).round() / 10.0;
     let readout =
         |point: &Point| (rounded(x(point.at)), rounded(y(point.mean)), point.at.0, text(point.mean.into()));
@@ -171,7 +193,7 @@ fn chart(
         times: ticks
             .map(|at| time_text(Timestamp(from.0 + (span * at / INTERVALS).as_millis() as u64)))
             .collect(),
-        markers: changes.iter().filter(|change| change.at >= from).map(marker).collect(),
+        markers: markers(changes.iter().filter(|change| change.at >= from), x),
         points: serde_json::to_string(&points.iter().map(readout).collect::<Vec<_>>()).unwrap_or_default(),
     })
 }
@@ -237,6 +259,18 @@ mod tests {
         assert!(chart.line.starts_with("M0.0 75.0L4.5 50.0"), "{}", chart.line);
         assert_eq!(chart.summary, "CPU: now 0.25, 0.12 to 4 in the last 6 min");
         assert!(chart.points.starts_with(r#"[[0.0,75.0,0,"1"],[4.5,50.0,15000,"2"]"#), "{}", chart.points);
+    }
+
+    #[test]
+    fn only_the_newest_of_close_revisions_is_labeled() {
+        let changes = [(10, 3), (50, 4), (53, 5)].map(|(at, revision)| Change {
+            at: Timestamp(at),
+            version: at,
+            audit_entry: AuditEntry::by_cluster(""),
+            revision: Some(revision),
+        });
+        let markers = markers(changes.iter(), |at| at.0 as f64);
+        assert_eq!(markers.iter().map(|it| it.label.as_str()).collect::<Vec<_>>(), ["r5", "", "r3"]);
     }
 
     #[test]

@@ -109,6 +109,7 @@ pub fn router() -> Router {
         .route("/ui/{*view}", methods().get(page).post(action))
         .route("/ui/login", methods().get(login::show).post(login::log_in))
         .route("/ui/logout", methods().post(login::log_out))
+        .route("/ui/session", methods().get(login::check))
         .route("/ui/live", methods().get(streams::single))
         .route("/ui/logs", methods().get(streams::single))
         .route("/ui/logs/download", methods().get(logs::download))

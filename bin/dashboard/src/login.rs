@@ -6,7 +6,7 @@ use axum::Extension;
 use axum::body::Body;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use hyper::header::SET_COOKIE;
-use hyper::{HeaderMap, Uri};
+use hyper::{HeaderMap, StatusCode, Uri};
 use shoal_api::extension::{Context, HttpError};
 use shoal_core::store::State;
 
@@ -51,6 +51,12 @@ pub(crate) async fn log_in(
             Ok(form(&visit))
         }
     }
+}
+
+/// `GET /ui/session`: lets a page find out why it lost its stream. The API server responds instead,
+/// with 401 if the session has ended and with 503 if it cannot verify the session.
+pub(crate) async fn check() -> StatusCode {
+    StatusCode::NO_CONTENT
 }
 
 /// `POST /ui/logout`

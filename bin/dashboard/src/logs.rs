@@ -22,6 +22,7 @@ use shoal_core::store::State;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use crate::pages::tasks;
 use crate::secure_response;
 use crate::streams::{event, produce};
 use crate::ui::{Html, empty_state, markup};
@@ -39,6 +40,10 @@ const SEARCH_LINES: usize = 100_000;
 const TASK_LINES_MIN: usize = 10;
 /// A download is merged in memory. Beyond this size, its oldest lines are dropped.
 const DOWNLOAD_BYTES_MAX: usize = 16 << 20;
+/// Number of characters of a task's ID in the label of a line.
+const SHORT_ID_CHARS: usize = 6;
+/// The stream number of standard error in a frame.
+const STDERR: u8 = 2;
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Renders the log viewer. `kind` is `service` or `task`.
@@ -112,7 +117,7 @@ struct Merged {
 
 impl Merged {
     fn insert(&mut self, line: LogLine) {
-        let text = format!("{} {} {}\n", line.time, line.task, line.text);
+        let text = format!("{} {} | {}\n", line.time, line.label(), line.text);
         self.bytes += text.len();
         self.lines.insert((line.time, self.lines.len() + self.dropped), text);
         while self.bytes > DOWNLOAD_BYTES_MAX
@@ -137,6 +142,9 @@ struct LogLine {
     task: String,
     /// ID of that task.
     id: String,
+    /// Tells the tasks of one slot apart by their short ID and release, such as `k3x9ab canary r5`.
+    origin: String,
+    is_stderr: bool,
     text: String,
 }
 
@@ -152,7 +160,23 @@ impl LogLine {
             Some((format!("{seconds:.19}.{fraction:0<9.9}Z"), id.to_owned(), text))
         };
         let (time, id, text) = parse().unwrap_or((String::new(), String::new(), line));
-        Self { time, task: String::new(), id, text: text.trim_end_matches(['\r', '\n']).to_owned() }
+        Self { time, id, text: text.trim_end_matches(['\r', '\n']).to_owned(), ..Self::default() }
+    }
+
+    /// Describes the line's task. One that no longer exists is named by its short ID.
+    fn identify(&mut self, state: &State) {
+        let short_id: String = self.id.chars().take(SHORT_ID_CHARS).collect();
+        let Some(task) = self.id.parse().ok().and_then(|id| state.task(id)) else {
+            self.task = short_id;
+            return;
+        };
+        self.task = task.slot_name();
+        self.origin = format!("{short_id} {}", tasks::release(state, task).1).trim_end().to_owned();
+    }
+
+    fn label(&self) -> String {
+        let parts = [self.task.as_str(), &self.origin, if self.is_stderr { "stderr" } else { "" }];
+        parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ")
     }
 }
 
@@ -214,10 +238,11 @@ impl LogReader {
             .extend_from_slice(&frame.map_err(|error| failed(&error))?.into_data().unwrap_or_default());
         let state = self.context.api.state()?;
         let mut lines = Vec::new();
-        while let Some(bytes) = self.split_line().map_err(|error| failed(&error))? {
+        while let Some((stream, bytes)) = self.split_line().map_err(|error| failed(&error))? {
             let mut line = LogLine::parse(&String::from_utf8_lossy(&bytes));
-            line.task = task_name(&state, &line.id);
-            if [&line.text, &line.task].iter().any(|text| text.to_lowercase().contains(&self.search)) {
+            line.is_stderr = stream == STDERR;
+            line.identify(&state);
+            if [&line.text, &line.label()].iter().any(|text| text.to_lowercase().contains(&self.search)) {
                 lines.push(if self.is_following {
                     LogLine { text: plain(&line.text), ..line }
                 } else {
@@ -228,20 +253,15 @@ impl LogReader {
         Ok(Some(lines))
     }
 
-    fn split_line(&mut self) -> Result<Option<BytesMut>, frames::Malformed> {
+    /// Returns the next line with its stream number, which is 0 for the output of a TTY.
+    fn split_line(&mut self) -> Result<Option<(u8, BytesMut)>, frames::Malformed> {
         if !self.is_raw {
-            return Ok(frames::next(&mut self.buffer, FRAME_BYTES_MAX)?.map(|(_, line)| line));
+            return frames::next(&mut self.buffer, FRAME_BYTES_MAX);
         }
         let end = self.buffer.iter().position(|byte| *byte == b'\n').map(|at| at + 1);
         let end = end.or_else(|| (self.buffer.len() > FRAME_BYTES_MAX).then_some(self.buffer.len()));
-        Ok(end.map(|end| self.buffer.split_to(end)))
+        Ok(end.map(|end| (0, self.buffer.split_to(end))))
     }
-}
-
-/// Returns a task's name, such as `web.1`, or its short ID if the task no longer exists.
-fn task_name(state: &State, id: &str) -> String {
-    let task = id.parse().ok().and_then(|id| state.task(id));
-    task.map_or_else(|| id.chars().take(12).collect(), |task| task.slot_name())
 }
 
 /// Strips escape sequences and control characters, and truncates long lines.
@@ -288,6 +308,14 @@ mod tests {
         let text = merged.into_text();
         assert_eq!(text.lines().filter_map(|line| line.chars().last()).collect::<String>(), "abcd");
         assert!(text.starts_with("2026-01-01T00:00:01.250000000Z "), "{text}");
+    }
+
+    #[test]
+    fn label_has_short_id_of_removed_task_and_marks_stderr() {
+        let line = LogLine::parse("2026-01-01T00:00:01Z com.docker.swarm.task.id=abcdefghij oops");
+        let mut line = LogLine { is_stderr: true, ..line };
+        line.identify(&State::default());
+        assert_eq!(line.label(), "abcdef stderr");
     }
 
     #[test]

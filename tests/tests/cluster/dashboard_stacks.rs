@@ -90,6 +90,7 @@ fn deploy_diagnose_and_roll_back(lab: &mut Lab, peer: Peer) -> Result<()> {
     browser.follow("Logs")?;
     await_text(browser, "can't open '/run/secrets/typo'")?;
 
+    browser.follow("shop_web")?;
     browser.confirm("Roll back")?;
     await_status(browser, "running")?;
     cluster.await_running("shop_web", 2, &[], START_MAX)?;

@@ -37,8 +37,10 @@ pub(super) fn revision(state: &State, service: ObjectId, spec_version: u64) -> O
 }
 
 /// Returns a task's revision and its role in a rollout, as markup and as text.
-pub(super) fn release(state: &State, task: &Task) -> (Html, String) {
-    let rollout = state.rollout(task.service_id).filter(|_| task.is_live());
+pub(crate) fn release(state: &State, task: &Task) -> (Html, String) {
+    // A crashed canary keeps its role, but stopped tasks of earlier revisions have none.
+    let rollout =
+        state.rollout(task.service_id).filter(|it| task.is_live() || task.spec_version >= it.revision);
     let role = rollout.and_then(|rollout| rollout.role_of(task));
     let number = revision(state, ObjectId::Service(task.service_id), task.spec_version);
     let number = number.map(|number| format!("r{number}"));
@@ -47,7 +49,7 @@ pub(super) fn release(state: &State, task: &Task) -> (Html, String) {
         RolloutRole::Stable | RolloutRole::Blue => badge(Tone::Neutral, role.as_str()),
     });
     let text = format!("{} {}", role.map_or("", RolloutRole::as_str), number.as_deref().unwrap_or_default());
-    (Html::join(number.map(Html::from).into_iter().chain(role_badge), " "), text)
+    (Html::join(number.map(Html::from).into_iter().chain(role_badge), " "), text.trim().to_owned())
 }
 
 /// Returns a table of the tasks that should be running, by slot, followed by the stopped tasks,

@@ -28,6 +28,8 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
         .column("Role", |user| Cell::text(&user.role))
         .column("Stacks", |user| cells::names(&user.stacks))
         .wide_only()
+        .column("Shared networks", |user| cells::names(&user.networks))
+        .wide_only()
         .column("Status", |user| Cell::status(if user.expired { "expired" } else { "active" }))
         .column("Expires", |user| cells::time(user.expires_at.as_deref().unwrap_or_default()))
         .wide_only()
@@ -58,7 +60,7 @@ fn create_form() -> Form {
         .field(Field::select("role", "Role", &["viewer", "deployer", "administrator"]).hint(roles))
         .field(Field::text("stacks", "Stacks").hint("For a deployer: its stacks, separated by commas."))
         .field(
-            Field::text("networks", "Networks")
+            Field::text("networks", "Shared networks")
                 .hint("For a deployer: other networks that its services may join."),
         )
         .field(Field::text("ExpiresIn", "Expires in").value("90d").required())
@@ -83,21 +85,40 @@ pub(crate) async fn perform(visit: &Visit) -> Result<Outcome, HttpError> {
     }
 }
 
-fn credentials(CreateUserResponse { user, token, remote, .. }: &CreateUserResponse) -> Page {
+fn credentials(CreateUserResponse { user, token, certificate, key, remote }: &CreateUserResponse) -> Page {
     let mut page = Page::new(format!("Created {}", user.name));
     page.crumb("Users", "/ui/users").action(link_button("Done", "/ui/users", true));
-    page.block("once", alert(Tone::Warning, "Copy the token now. It cannot be shown again."));
+    page.block("once", alert(Tone::Warning, "Save the token and the key now. They cannot be shown again."));
     page.panel("token", "Token", pre(token));
     let addresses = remote.endpoints.iter().map(|endpoint| code(&format!("https://{endpoint}/ui/")));
     let details = Details::default()
         .row("Role", &user.role)
         .row("Stacks", user.stacks.join(", "))
+        .row("Shared networks", user.networks.join(", "))
         .row("Expires", user.expires_at.clone().unwrap_or_default())
         .row("Log in at", Html::join(addresses, " "))
         .row(
-            "Docker context",
-            markup!("For a user with a client certificate, run {} instead.", code("shoal user create")),
+            "Command line",
+            markup!(
+                "Save the three files below in a directory and set {} to it. To get a Docker context file instead, create users with {}.",
+                code("DOCKER_CERT_PATH"),
+                code("shoal user add"),
+            ),
         );
     page.panel("details", "Access", details.html());
+    page.panel("ca", "CA certificate", pem_file("ca.pem", &remote.ca_certificate))
+        .panel("certificate", "Client certificate", pem_file("cert.pem", certificate))
+        .panel("key", "Client key", pem_file("key.pem", key));
     page
+}
+
+/// Offers a file as text and as a download. The link contains the data, because the server does not
+/// keep it.
+fn pem_file(name: &str, pem: &str) -> Html {
+    markup!(
+        r#"<div><a class="button" download="{0}" href="data:application/x-pem-file,{1}">Download {0}</a></div>{2}"#,
+        name,
+        escape(pem),
+        pre(pem),
+    )
 }

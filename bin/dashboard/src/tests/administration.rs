@@ -28,6 +28,34 @@ async fn revoked_user_is_logged_out() {
     browser.get("/ui/audit?kind=change").await.expect(200, &["created user administrator"]);
     let invalid = [("do", "create"), ("name", "ci"), ("role", "deployer"), ("ExpiresIn", "1h")];
     browser.post("/ui/users", &invalid).await.expect(400, &["at least one stack", r#"value="ci""#]);
+    browser.get("/ui/session").await.expect(204, &[]);
     browser.post("/ui/users", &[("do", "revoke"), ("name", "administrator")]).await;
+    browser.get("/ui/session").await.expect(401, &[]);
     browser.get("/ui/users").await.expect(401, &[]);
+}
+
+#[tokio::test]
+async fn new_user_gets_certificates_and_is_listed_with_shared_networks() {
+    let mut browser = Browser::start().await;
+    browser.become_user("administrator", "").await;
+    let fields = [
+        ("do", "create"),
+        ("name", "ci"),
+        ("role", "deployer"),
+        ("stacks", "shop"),
+        ("networks", "proxy"),
+        ("ExpiresIn", "1h"),
+    ];
+    let expected =
+        ["Download ca.pem", "Download cert.pem", "BEGIN CERTIFICATE", "PRIVATE KEY", "shoal user add"];
+    browser.post("/ui/users", &fields).await.expect(200, &expected);
+    browser.get("/ui/users").await.expect(200, &[">proxy<"]);
+}
+
+#[tokio::test]
+async fn session_check_explains_a_missing_majority() {
+    let mut browser = Browser::start().await;
+    browser.become_user("viewer", "").await;
+    browser.fake.faults(|faults| faults.stale = true);
+    browser.get("/ui/session").await.expect(503, &[r#"{"message":"#, "majority"]);
 }

@@ -1,7 +1,13 @@
 //! The stack editor, and the pages for secrets and configs.
 
+use std::sync::Arc;
+
 use serde_json::json;
-use shoal_core::model::ContentKind;
+use shoal_core::model::{
+    ContentKind, Promotion, Task, TaskId, TaskState, TaskStatus, Timestamp, UpdateFailure, UpdateState,
+    UpdateStatus,
+};
+use shoal_core::store::Write;
 
 use super::browser::{Browser, Document};
 
@@ -51,6 +57,11 @@ impl Browser {
         service["Spec"]["Mode"] = json!({"Replicated": {"Replicas": replicas}});
         let path = format!("/services/{name}/update?version={}", service["Version"]["Index"]);
         assert_eq!(self.server.call("POST", &path, &service["Spec"].to_string()).await.status, 200);
+    }
+
+    fn set_update(&self, name: &str, state: UpdateState) {
+        let id = self.fake.now().service_named(name).unwrap().id;
+        self.fake.apply(vec![Write::ServiceUpdate(id, Some(UpdateStatus::new(state, Timestamp(0))))]);
     }
 
     fn content_names(&self, kind: ContentKind) -> Vec<String> {
@@ -119,8 +130,10 @@ async fn conflicting_edit_keeps_the_text_and_changes_nothing() {
     browser.deploy(EDIT, &theirs).await;
     let before = browser.fake.now().applied();
     for action in ["preview", "apply"] {
-        let editor =
-            browser.submit_plan(EDIT, &plan, action).await.expect(409, &["Someone else changed shop"]);
+        let editor = browser
+            .submit_plan(EDIT, &plan, action)
+            .await
+            .expect(409, &["shop was changed after you opened the editor, most recently by "]);
         assert_eq!(editor.text_area(), mine);
         let again = [("do", "preview"), ("base", &editor.hidden("base")), ("text", &mine)];
         browser.post(EDIT, &again).await.expect(200, &["- Image: db:2"]);
@@ -139,7 +152,8 @@ async fn unavailable_cluster_keeps_the_text() {
 
 #[tokio::test]
 async fn editor_reports_changes_made_elsewhere_and_generates_a_file() {
-    let browser = Browser::with_stack().await;
+    let browser = Browser::start().await;
+    browser.deploy(NEW, &FILE.replace("image: web:1", "image: web:1\n    deploy: {replicas: 2}")).await;
     browser.scale("shop_web", 3).await;
     browser.get(EDIT).await.expect(200, &["out of date", "elsewhere: shop_web."]);
     assert_eq!(browser.server.call("DELETE", "/configs/shop_shoal.source", "").await.status, 204);
@@ -232,4 +246,85 @@ async fn other_users_can_neither_read_nor_change_a_stack() {
             browser.post(path, &[("do", "remove")]).await.expect(403, &[]);
         }
     }
+}
+
+#[tokio::test]
+async fn draft_is_bound_to_user_and_stack() {
+    let mut browser = Browser::start().await;
+    browser.become_user("deployer", "shop").await;
+    browser.get(NEW).await.expect(200, &[r#"data-draft="_new" data-user="deployer">"#]);
+    browser.deploy(NEW, FILE).await;
+    browser
+        .preview(EDIT, "x")
+        .await
+        .expect(400, &[r#"data-draft="shop" data-user="deployer" data-submitted>"#]);
+}
+
+#[tokio::test]
+async fn conflict_names_the_last_author() {
+    let mut browser = Browser::start().await;
+    browser.deploy(NEW, FILE).await;
+    let plan = browser.preview(EDIT, FILE).await;
+    browser.become_user("deployer", "shop").await;
+    browser.post("/ui/services/shop_db", &[("do", "remove")]).await.expect(303, &[]);
+    browser.submit_plan(EDIT, &plan, "apply").await.expect(409, &["most recently by deployer on host1."]);
+}
+
+#[tokio::test]
+async fn plan_shows_units_and_network_names() {
+    let browser = Browser::with_stack().await;
+    let settings = "image: db:1\n    networks: [back]\n    healthcheck: {test: 'true', interval: 5s}\n    \
+                    deploy: {resources: {limits: {memory: 64M}}}";
+    let text = FILE.replace("image: db:1", settings) + "networks: {back: {}}";
+    let expected = [
+        "+ Healthcheck.Interval: 5 s",
+        "MemoryBytes: 64 MB",
+        "- Networks: shop_default",
+        "+ Networks: shop_back",
+    ];
+    browser.preview(EDIT, &text).await.expect(200, &expected);
+}
+
+#[tokio::test]
+async fn scheduled_job_neither_hides_the_status_nor_outdates_the_file() {
+    let browser = Browser::start().await;
+    let job = "  cron:\n    image: a\n    deploy: {mode: replicated-job, labels: {shoal.schedule: '0 0 1 1 *'}}\n  db:";
+    browser.deploy(NEW, &FILE.replace("  db:", job)).await;
+    assert!(!browser.get("/ui/stacks").await.expect(200, &[">running<"]).text.contains(">scheduled<"));
+    browser.post("/ui/jobs/shop_cron", &[("do", "restart")]).await.expect(303, &[]);
+    let editor = browser.get(EDIT).await.expect(200, &[]);
+    assert!(!editor.text.contains("out of date"), "{}", editor.text);
+
+    browser.fake.apply(vec![Write::JobRerun(browser.fake.now().service_named("shop_cron").unwrap().id)]);
+    assert_eq!(browser.get(EDIT).await.hidden("base"), editor.hidden("base"));
+}
+
+#[tokio::test]
+async fn stack_page_resolves_a_waiting_update_and_links_to_the_failed_task() {
+    let mut browser = Browser::with_stack().await;
+    browser.deploy(EDIT, &FILE.replace("web:1", "web:2")).await;
+    browser.fake.disable_reconciling();
+    let state = browser.fake.now();
+    let web = state.service_named("shop_web").unwrap();
+    let old = state.tasks_of_service(web.id).find(|task| task.is_live()).unwrap();
+    let canary =
+        Task::new(TaskId::from_u128(1 << 64), web.id, "shop_web", old.slot, Arc::clone(&web.spec.task));
+    let (id, page) = (canary.id, "/ui/stacks/shop");
+    browser.fake.apply(vec![Write::TaskCreate(Arc::new(canary))]);
+    browser.set_update("shop_web", UpdateState::AwaitsPromotion(Promotion::Step { step: 1, steps: 1 }));
+    let waiting =
+        browser.get(page).await.expect(200, &[">Promote<", ">Roll back<", " of 1 tasks up to date"]);
+    assert!(!waiting.text.contains("shoal service promote"));
+
+    let failed = TaskStatus { state: TaskState::Failed, ..TaskStatus::default() };
+    browser.fake.apply(vec![Write::TaskStatus(id, failed)]);
+    browser.set_update("shop_web", UpdateState::Paused(UpdateFailure::TaskFailed(id)));
+    browser.get(page).await.expect(200, &[&format!(r#"href="/ui/tasks/{id}">Logs"#)]);
+    let rollback = [("do", "rollback"), ("name", "shop_web")];
+    browser.become_user("viewer", "").await;
+    assert!(!browser.post(page, &rollback).await.expect(403, &[]).text.contains("Roll back"));
+    browser.become_user("deployer", "shop").await;
+    browser.post(page, &rollback).await.expect(303, &[]);
+    assert_eq!(browser.fake.now().service_named("shop_web").unwrap().spec.task.container.image, "web:1");
+    assert!(!browser.get("/ui/services/shop_web?tab=revisions").await.text.contains("has not been updated"));
 }

@@ -17,10 +17,7 @@ pub(in crate::pages) fn can_deploy(visit: &Visit, service: &Service) -> bool {
 
 /// Adds the buttons of the page header.
 pub(super) fn add_buttons(page: &mut Page, service: &Service) {
-    let (name, update) = (&service.spec.name, service.update.as_ref().map(|update| &update.state));
-    // What a rollback or promotion deploys depends on the version. For example, rolling back after
-    // an automatic rollback would restore the revision that failed.
-    let version = service.meta.spec_version.to_string();
+    let name = &service.spec.name;
     if service.spec.mode.is_job() {
         page.action(jobs::run_button(service).primary().html());
     } else {
@@ -29,6 +26,18 @@ pub(super) fn add_buttons(page: &mut Page, service: &Service) {
             Button::new("Restart", "restart").confirm(format!("Restart {name}?"), consequence).html(),
         );
     }
+    for button in rollout_buttons(service) {
+        page.action(button.html());
+    }
+}
+
+/// Returns the Roll back and Promote buttons, as far as they apply.
+pub(in crate::pages) fn rollout_buttons(service: &Service) -> Vec<Button> {
+    let (name, update) = (&service.spec.name, service.update.as_ref().map(|update| &update.state));
+    // What a rollback or promotion deploys depends on the version. For example, rolling back after
+    // an automatic rollback would restore the revision that failed.
+    let version = service.meta.spec_version.to_string();
+    let mut buttons = Vec::new();
     if let Some(previous) = &service.previous_spec {
         let was_rolled_back = update.is_some_and(|update| update.is_rollback());
         let consequence = format!(
@@ -37,11 +46,12 @@ pub(super) fn add_buttons(page: &mut Page, service: &Service) {
             if was_rolled_back { " That configuration was itself rolled back." } else { "" },
         );
         let button = Button::new("Roll back", "rollback").field("version", &version);
-        page.action(button.confirm(format!("Roll back {name}?"), consequence).html());
+        buttons.push(button.confirm(format!("Roll back {name}?"), consequence));
     }
     if update.is_some_and(|update| update.awaits_promotion()) {
-        page.action(Button::new("Promote", "promote").field("version", &version).primary().html());
+        buttons.push(Button::new("Promote", "promote").field("version", &version).primary());
     }
+    buttons
 }
 
 /// Adds the content of the Settings tab.

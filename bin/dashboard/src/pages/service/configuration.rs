@@ -94,6 +94,11 @@ fn rows(details: Details, path: &str, value: &Value) -> Details {
     }
 }
 
+/// Formats a number in the field `name` with its unit.
+pub(in crate::pages) fn number_text(name: &str, number: u64) -> String {
+    text(name, &number.into())
+}
+
 /// Formats the value of the field `name` on one line, with its unit.
 fn text(name: &str, value: &Value) -> String {
     match (value, value.as_u64()) {

@@ -3,6 +3,7 @@
 mod actions;
 mod configuration;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,13 +12,14 @@ use shoal_api::status::count;
 use shoal_core::auth::stack_of;
 use shoal_core::metrics::{Metric, format};
 use shoal_core::model::{CHANGES_MAX, Service, ServiceMode, Task};
-use shoal_core::orchestrator::has_latest_spec;
+use shoal_core::orchestrator::has_outdated_spec;
 use shoal_core::scheduler::{NodeVerdict, Scheduler};
 use shoal_core::store::{ObjectId, State};
 use shoal_net::mesh::PortStats;
 
-pub(super) use self::actions::can_deploy;
 pub(crate) use self::actions::perform;
+pub(super) use self::actions::{can_deploy, rollout_buttons};
+pub(super) use self::configuration::number_text;
 use super::{bytes_text, counted, events, image_name, jobs, ports_text, services, tasks, without_cli_advice};
 use crate::ui::{
     Card, Cell, Html, Page, Table, Tone, alert, capitalized, code, diff, empty_state, flatten, link, markup,
@@ -107,15 +109,22 @@ fn update_message(state: &State, service: &Service) -> Option<Html> {
         let log = failed.map(|id| link("View the task's log", &links::task(id))).unwrap_or_default();
         return Some(alert(tone, markup!("{}. {}", text.trim_end_matches('.'), log)));
     }
-    let live = || state.tasks_of_service(service.id).filter(|task| task.is_live());
-    let updated = live().filter(|task| has_latest_spec(service, task) && state.is_running(task)).count();
-    let message = markup!(
-        r#"{0} <span class="meter"><progress aria-label="Updated tasks" value="{1}" max="{2}"></progress> {1} of {2} tasks</span>"#,
-        text,
-        updated.to_string(),
-        live().count().to_string(),
-    );
-    Some(alert(Tone::Info, message))
+    Some(alert(Tone::Info, markup!("{} {}", text, update_meter(state, service))))
+}
+
+/// Shows how many tasks are up to date. It counts slots, because a canary or a task that starts
+/// first runs in addition to the task that it replaces.
+pub(super) fn update_meter(state: &State, service: &Service) -> Html {
+    let mut slots = BTreeMap::new();
+    for task in state.tasks_of_service(service.id).filter(|task| task.is_live()) {
+        *slots.entry(task.slot).or_insert(false) |=
+            state.is_running(task) && !has_outdated_spec(state, service, task);
+    }
+    markup!(
+        r#"<span class="meter"><progress aria-label="Updated tasks" value="{0}" max="{1}"></progress> {0} of {1} tasks up to date</span>"#,
+        slots.values().filter(|is_updated| **is_updated).count().to_string(),
+        slots.len().to_string(),
+    )
 }
 
 fn cards(visit: &Visit, service: &Service) -> Vec<Card> {
@@ -209,6 +218,12 @@ fn add_revisions(page: &mut Page, visit: &Visit, service: &Service) {
     let text = |spec| flatten(&visit.context.visible_spec(spec));
     let changes = match &service.previous_spec {
         Some(previous) => diff(&text(previous), &text(&service.spec)),
+        None if visit.state.changes(ObjectId::Service(service.id)).len() > 1 || service.update.is_some() => {
+            empty_state(
+                "No previous configuration",
+                "There is nothing to roll back to, for example because a rollback discarded it. The history lists the changes.",
+            )
+        }
         None => empty_state("No previous configuration", "This service has not been updated."),
     };
     page.panel("diff", "Changes since the previous configuration", changes);

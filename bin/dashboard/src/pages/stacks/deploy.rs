@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use shoal_api::extension::{HttpError, Permission};
+use shoal_api::extension::{HttpError, Permission, escape};
 use shoal_api_types::v1::{ApplyResponse, Plan};
 use shoal_core::model::ContentKind;
 use shoal_core::store::State;
@@ -14,7 +14,7 @@ use shoal_stack::objects::check_name;
 use shoal_stack::versions::number_of;
 
 use super::plan::Preview;
-use super::{editor, source};
+use super::{NEW, editor, source};
 use crate::api::{Client, http_error};
 use crate::links;
 use crate::pages::contents;
@@ -35,8 +35,11 @@ pub(crate) async fn perform(visit: &Visit, stack: Option<&str>) -> Result<Outcom
         return Err(HttpError::conflict(match is_new {
             true => format!("the stack {stack} already exists: choose another name, or edit that stack"),
             false => format!(
-                "Someone else changed {stack} after you opened the editor, so nothing was applied. Preview \
-                 again to compare your file with the stack as it is now."
+                "The stack {stack} was changed after you opened the editor{}. Nothing was applied. Preview \
+                 again to compare your file with the stack as it is now.",
+                source::last_author(&visit.state, stack)
+                    .map(|by| format!(", most recently by {by}"))
+                    .unwrap_or_default(),
             ),
         }));
     }
@@ -48,7 +51,12 @@ pub(crate) async fn perform(visit: &Visit, stack: Option<&str>) -> Result<Outcom
                 )
             })?
         }
-        "apply" => apply(visit, stack).await,
+        "apply" => {
+            apply(visit, stack).await?;
+            // The fragment tells the browser which draft to remove.
+            let draft = if is_new { NEW } else { stack };
+            Ok(Outcome::Redirect(format!("{}#deployed={}", links::stack(stack), escape(draft))))
+        }
         _ => Err(visit.unknown_action()),
     }
 }
@@ -66,14 +74,28 @@ async fn preview(visit: &Visit, stack: &str) -> Result<Outcome, HttpError> {
     let response =
         changes.plan(&client, source::save(&visit.state, stack, &text)).await.map_err(http_error)?;
     response.responses.iter().flat_map(|it| warnings(&it.body)).for_each(|warning| client.warn(warning));
+    // The requests that create networks come first in a plan.
+    let created = changes.networks.iter().zip(&response.responses);
+    let created = created
+        .filter_map(|((network, _), it)| Some((it.body["Id"].as_str()?.to_owned(), network.name.clone())));
+    let networks =
+        visit.state.networks().map(|it| (it.id.to_string(), it.spec.name.clone())).chain(created).collect();
     let plan = response.plan.ok_or_else(|| HttpError::invalid(response.plan_error.unwrap_or_default()))?;
     let saved = match source::find(&visit.state, stack) {
         Some(saved) => Some(source::read(visit, saved).await?),
         None => None,
     };
     let forecast = response.forecast.unwrap_or_default();
-    let preview =
-        Preview { stack, text, saved, plan, forecast, has_dependencies, warnings: client.into_warnings() };
+    let preview = Preview {
+        stack,
+        text,
+        saved,
+        plan,
+        forecast,
+        networks,
+        has_dependencies,
+        warnings: client.into_warnings(),
+    };
     Ok(Outcome::Show(Box::new(preview.page(visit))))
 }
 
@@ -93,7 +115,7 @@ fn check_external(state: &State, stack: &str, project: &Project) -> Result<(), C
     Ok(())
 }
 
-async fn apply(visit: &Visit, stack: &str) -> Result<Outcome, HttpError> {
+async fn apply(visit: &Visit, stack: &str) -> Result<(), HttpError> {
     let plan: Plan = serde_json::from_str(visit.field("plan")?)
         .map_err(|_| HttpError::invalid("invalid plan: preview the changes again"))?;
     visit.post::<ApplyResponse>("/shoal/v1/apply", plan).await?;
@@ -107,5 +129,5 @@ async fn apply(visit: &Visit, stack: &str) -> Result<Outcome, HttpError> {
             tracing::warn!(%error, stack, "failed to remove unused versions of a config");
         }
     }
-    Ok(Outcome::Redirect(links::stack(stack)))
+    Ok(())
 }

@@ -6,7 +6,7 @@ use askama::Template;
 use shoal_api::extension::{HttpError, Permission, Role};
 use shoal_stack::compose::UNTRUSTED_FILE_NAME;
 
-use super::source;
+use super::{NEW, source};
 use crate::links;
 use crate::ui::{Html, Page, Tone, alert, link, markup};
 use crate::visit::Visit;
@@ -38,6 +38,12 @@ struct Editor<'a> {
     /// Numbers of the lines that have errors.
     marked: BTreeSet<usize>,
     cancel: String,
+    /// The name under which the browser keeps a draft of the text.
+    draft: &'a str,
+    /// The owner of the draft. Empty for a local administrator.
+    user: String,
+    /// Whether the text comes from the browser, so that it supersedes the draft.
+    is_submitted: bool,
 }
 
 impl Editor<'_> {
@@ -98,6 +104,9 @@ pub(crate) async fn show(visit: &Visit, stack: Option<&str>) -> Result<Page, Htt
         },
         marked: errors.iter().filter_map(|(line, _)| *line).collect(),
         cancel: stack.map_or_else(|| "/ui/stacks".to_owned(), links::stack),
+        draft: stack.unwrap_or(NEW),
+        user: crate::owner(&visit.context).unwrap_or_default(),
+        is_submitted: !visit.action().is_empty(),
     };
     page.block("editor", Html::of(&editor));
     Ok(page)
@@ -123,7 +132,7 @@ async fn initial_text(visit: &Visit, stack: &str, page: &mut Page) -> Result<Str
         return Ok(generated_text(visit, stack, page).await);
     };
     let text = source::read(visit, saved).await?;
-    let changed = source::changed_since(&visit.state, stack, saved, &text).await;
+    let changed = source::changed_since(visit, stack, saved, &text).await;
     if !changed.is_empty() {
         let notice = markup!(
             "<b>This file may be out of date.</b> Since it was deployed, these services were changed elsewhere: {}. \

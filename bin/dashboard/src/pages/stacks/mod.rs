@@ -49,9 +49,10 @@ impl<'a> Stack<'a> {
     /// Returns the status of the service that needs attention most.
     fn health(&self, state: &State) -> &'static str {
         let urgency = |word: &&str| {
-            [Tone::Neutral, Tone::Good, Tone::Info, Tone::Warning, Tone::Bad]
-                .iter()
-                .position(|it| *it == Tone::of(word))
+            // A job that waits for its first run, or has succeeded, says less than a running service.
+            let tone = if *word == "scheduled" { Tone::Neutral } else { Tone::of(word) };
+            let tones = [Tone::Neutral, Tone::Good, Tone::Info, Tone::Warning, Tone::Bad];
+            (tones.iter().position(|it| *it == tone), *word == "running")
         };
         self.services
             .iter()

@@ -8,7 +8,7 @@ use shoal_api_types::v1::{FieldChange, Forecast, ObjectChange, Plan, RunningCoun
 use super::editor::{list, locate};
 use super::source;
 use crate::input::BASE;
-use crate::pages::counted;
+use crate::pages::{counted, service};
 use crate::ui::{Card, Html, Page, Tone, alert, badge, code, diff, empty_state, markup, muted};
 use crate::visit::Visit;
 
@@ -19,6 +19,8 @@ pub(super) struct Preview<'a> {
     pub(super) saved: Option<String>,
     pub(super) plan: Plan,
     pub(super) forecast: Forecast,
+    /// The names of existing and planned networks, by ID.
+    pub(super) networks: BTreeMap<String, String>,
     pub(super) has_dependencies: bool,
     pub(super) warnings: Vec<String>,
 }
@@ -111,7 +113,7 @@ impl Preview<'_> {
             self.forecast.services.iter().find(|it| object.kind == "service" && it.name == object.name);
         let notes: Vec<String> =
             object.allocations.iter().cloned().chain(service.into_iter().flat_map(notes)).collect();
-        let fields: Html = object.fields.iter().map(field).collect();
+        let fields: Html = object.fields.iter().map(|it| self.field(it)).collect();
         markup!(
             "<li>{}<div><b>{}</b> {}<p>{}</p>{}</div></li>",
             badge(tone, &object.action),
@@ -121,16 +123,30 @@ impl Preview<'_> {
             if fields.is_empty() { fields } else { markup!(r#"<pre class="diff">{}</pre>"#, fields) },
         )
     }
-}
 
-fn field(FieldChange { field, from, to }: &FieldChange) -> Html {
-    let name = field.trim_start_matches("TaskTemplate.").trim_start_matches("ContainerSpec.");
-    // The API omits values that may be confidential, and shortens long ones.
-    if from == to {
-        return markup!("<span>~ {}: changed</span>", name);
+    fn field(&self, FieldChange { field, from, to }: &FieldChange) -> Html {
+        let name = field.trim_start_matches("TaskTemplate.").trim_start_matches("ContainerSpec.");
+        // The API omits values that may be confidential, and shortens long ones.
+        if from == to {
+            return markup!("<span>~ {}: changed</span>", name);
+        }
+        let removed =
+            (!from.is_empty()).then(|| markup!("<del>- {}: {}</del>", name, self.value(name, from)));
+        let added = (!to.is_empty()).then(|| markup!("<ins>+ {}: {}</ins>", name, self.value(name, to)));
+        removed.into_iter().chain(added).collect()
     }
-    let removed = (!from.is_empty()).then(|| markup!("<del>- {}: {}</del>", name, from));
-    removed.into_iter().chain((!to.is_empty()).then(|| markup!("<ins>+ {}: {}</ins>", name, to))).collect()
+
+    /// Replaces network IDs with names, and adds units to numbers.
+    fn value(&self, field: &str, value: &str) -> String {
+        let network = |id| self.networks.get(id).map_or(id, String::as_str);
+        match value.parse() {
+            _ if field == "Networks" => value.split(' ').map(network).collect::<Vec<_>>().join(" "),
+            Ok(number) if !field.contains("Labels.") => {
+                service::number_text(field.rsplit('.').next().unwrap_or(field), number)
+            }
+            _ => value.to_owned(),
+        }
+    }
 }
 
 /// Describes what happens to a service's tasks.
@@ -151,6 +167,13 @@ fn notes(service: &ServiceForecast) -> Vec<String> {
     if minimum < before.min(after) {
         notes.push(format!("{minimum} of {before} running at the lowest point"));
     }
-    notes.extend(Some(service.update_state.clone()).filter(|state| !state.is_empty()));
+    // The forecast describes the final state of the update in the present tense.
+    match service.update_state.as_str() {
+        "" => {}
+        state if state.starts_with("update awaiting promotion") => {
+            notes.push("the update will wait until you promote it".to_owned())
+        }
+        state => notes.push(format!("expected result: {state}")),
+    }
     notes
 }

@@ -1,10 +1,11 @@
 //! The text of a stack's file, which the editor saves as a config of the stack.
 //!
 //! Only users who may deploy the stack can read the config, and it is removed with the stack. It is
-//! written in the same Raft entry as the services, so a service with a higher version was changed
-//! elsewhere.
+//! written in the same Raft entry as the services, so only a service with a higher version can
+//! have been changed elsewhere.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -12,9 +13,10 @@ use serde_json::json;
 use shoal_api::extension::HttpError;
 use shoal_api_types::{Network, Service};
 use shoal_core::auth::{STACK_LABEL, stack_of};
-use shoal_core::model::{Content, ContentKind};
-use shoal_core::store::State;
+use shoal_core::model::{self, Author, Change, Content, ContentKind};
+use shoal_core::store::{ObjectId, State};
 use shoal_stack::api::{Request, WithJson, get_list};
+use shoal_stack::changes::Changes;
 use shoal_stack::compose::{self, Export, Project};
 use shoal_stack::objects::list_in_stack;
 use tokio::sync::Semaphore;
@@ -26,6 +28,8 @@ use crate::parts::hash;
 use crate::visit::Visit;
 
 const SUFFIX: &str = "_shoal.source";
+/// Limits how long the editor takes to open if the registry is slow.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limits the number of files that are processed at once, each of which can take seconds.
 static PERMITS: Semaphore = Semaphore::const_new(2);
 
@@ -44,12 +48,38 @@ pub(super) fn find<'a>(state: &'a State, stack: &str) -> Option<&'a Content> {
 /// Returns a value that changes with every change to the stack's services or its file. It is empty
 /// if there is no such stack.
 pub(super) fn revision(state: &State, stack: &str) -> String {
+    // Each run of a scheduled job raises its version, which must not count as a change.
+    let version = |service: &model::Service| match last_change(state, service) {
+        Some(change) if service.spec.is_scheduled() => change.version,
+        _ => service.meta.spec_version,
+    };
     let services: Vec<_> =
-        Stack::named(state, stack).services.iter().map(|it| (it.id, it.meta.spec_version)).collect();
+        Stack::named(state, stack).services.iter().map(|it| (it.id, version(it))).collect();
     match find(state, stack) {
         None if services.is_empty() => String::new(),
         source => format!("{:x}", hash(&(services, source.map(|it| it.id)))),
     }
+}
+
+/// Returns the last change to a service's spec. For a scheduled job, only clients count.
+fn last_change<'a>(state: &'a State, service: &model::Service) -> Option<&'a Change> {
+    state.changes(ObjectId::Service(service.id)).iter().rfind(|change| {
+        let is_by_client = matches!(change.audit_entry.by, Author::Client { .. });
+        change.version <= service.meta.spec_version && (is_by_client || !service.spec.is_scheduled())
+    })
+}
+
+/// Returns who last changed one of the stack's services or its file, if the history says so.
+pub(super) fn last_author<'a>(state: &'a State, stack: &str) -> Option<&'a Author> {
+    // Changes to configs and removals are in the cluster's history.
+    let (saved, removal) =
+        (find(state, stack).map(|it| it.meta.spec_version), format!("removed service {stack}_"));
+    let others = state.changes(ObjectId::Cluster).iter();
+    let others =
+        others.filter(|it| Some(it.version) == saved || it.audit_entry.description.contains(&removal));
+    let services = Stack::named(state, stack).services;
+    let changes = services.iter().filter_map(|service| last_change(state, service)).chain(others);
+    changes.max_by_key(|change| change.version).map(|change| &change.audit_entry.by)
 }
 
 pub(super) async fn read(visit: &Visit, source: &Content) -> Result<String, HttpError> {
@@ -67,17 +97,34 @@ pub(super) fn is_source_name(stack: &str, name: &str) -> bool {
     name.strip_suffix(SUFFIX) == Some(stack)
 }
 
-/// Returns the names of the services that were created, changed or removed after `text` was saved.
-pub(super) async fn changed_since(state: &State, stack: &str, source: &Content, text: &str) -> Vec<String> {
-    let listed = load(stack, text).await.map(|project| project.services).unwrap_or_default();
-    let mut changed: BTreeSet<String> = listed.into_iter().map(|service| service.name).collect();
-    for service in Stack::named(state, stack).services {
+/// Returns the names of the services that were created, changed or removed after `text` was saved,
+/// and no longer match it.
+pub(super) async fn changed_since(visit: &Visit, stack: &str, source: &Content, text: &str) -> Vec<String> {
+    let project = load(stack, text).await.ok();
+    let mut changed: BTreeSet<String> =
+        project.iter().flat_map(|it| &it.services).map(|it| it.name.clone()).collect();
+    for service in Stack::named(&visit.state, stack).services {
         let is_listed = changed.remove(&service.spec.name);
         if !is_listed || service.meta.spec_version > source.meta.spec_version {
             changed.insert(service.spec.name.clone());
         }
     }
+    // Restarts and job runs raise the version too. If the comparison fails, warn about all of them.
+    if let Some(project) = project.filter(|_| !changed.is_empty())
+        && let Ok(Some(affected)) =
+            tokio::time::timeout(COMPARISON_TIMEOUT, Box::pin(affected_services(visit, stack, project))).await
+    {
+        changed.retain(|name| affected.contains(name));
+    }
     changed.into_iter().collect()
+}
+
+/// Returns the names of the services that deploying `project` would create, change or remove.
+async fn affected_services(visit: &Visit, stack: &str, project: Project) -> Option<BTreeSet<String>> {
+    let client = Client::new(&visit.context);
+    let changes = Changes::prepare(&client, stack, project, true).await.ok()?;
+    let forecast = changes.plan(&client, Vec::new()).await.ok()?.forecast?;
+    Some(forecast.objects.into_iter().filter(|it| it.kind == "service").map(|it| it.name).collect())
 }
 
 /// Converts the text of a file. This is the only way in which the dashboard loads one.

@@ -7,7 +7,7 @@ use shoal_api::status::{count, task_message};
 use shoal_api_types::v1::Volume;
 use shoal_core::auth::stack_of;
 use shoal_core::model::{
-    ContentKind, Network, RollbackCause, Service, Task, TaskState, UpdateState, UpdateStatus,
+    ContentKind, Network, RollbackCause, Service, Task, TaskId, TaskState, UpdateState, UpdateStatus,
 };
 use shoal_core::orchestrator::has_outdated_spec;
 use shoal_stack::objects::Object;
@@ -15,7 +15,7 @@ use shoal_stack::objects::Object;
 use super::{Stack, source};
 use crate::api::{Client, http_error};
 use crate::links;
-use crate::pages::{cells, contents, services, tasks, volumes};
+use crate::pages::{cells, contents, service, services, tasks, volumes, without_cli_advice};
 use crate::ui::{Button, Card, Cell, Html, Page, Table, link, link_button, markup, muted, status, time};
 use crate::visit::{Outcome, Visit};
 
@@ -94,8 +94,6 @@ fn progress(visit: &Visit, service: &Arc<Service>) -> Option<Html> {
     }
     let is_current = |task: &&Arc<Task>| !has_outdated_spec(state, service, task);
     let live = || state.tasks_of_service(service.id).filter(|task| task.is_live());
-    let (done, all) =
-        (live().filter(is_current).filter(|task| state.is_running(task)).count(), live().count());
     let has_failed = |task: &&Arc<Task>| matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
     let failed = state
         .tasks_of_service(service.id)
@@ -104,21 +102,34 @@ fn progress(visit: &Visit, service: &Arc<Service>) -> Option<Html> {
         .max_by_key(|task| task.meta.updated_at);
     let reason =
         failed.or_else(|| live().find(|task| !state.is_running(task))).map(|task| task_message(state, task));
-    let notes: Vec<String> = update.map(ToString::to_string).into_iter().chain(reason).collect();
-    let logs = visit.context.allows(Permission::Logs(stack_of(&service.spec.labels)));
+    let message = update.map(|update| without_cli_advice(&update.to_string()).to_owned());
+    let notes: Vec<String> = message.into_iter().chain(reason).collect();
+    // After a rollback, the task that failed no longer has the current spec.
+    let failed = failed.or_else(|| state.task(update?.state.failed_task()?));
     Some(markup!(
-        r#"<li>{0}<div>{1} <span class="meter"><progress max="{3}" value="{2}" aria-label="Progress"></progress> {2} of {3} tasks up to date</span><p>{4}</p></div>{5}</li>"#,
+        r#"<li>{}<div>{} {}<p>{}</p></div>{}</li>"#,
         status(health),
         link(name, &links::service(name)),
-        done.to_string(),
-        all.to_string(),
+        service::update_meter(state, service),
         muted(notes.join(" · ")),
-        if logs {
-            link_button("Logs", &format!("{}?tab=logs", links::service(name)), false)
-        } else {
-            Html::default()
-        },
+        buttons(visit, service, failed.map(|task| task.id)),
     ))
+}
+
+/// Returns the Logs button, and the buttons that resolve an update that waits for the user.
+fn buttons(visit: &Visit, service: &Service, failed: Option<TaskId>) -> Html {
+    let name = &service.spec.name;
+    let mut buttons = Vec::new();
+    if visit.context.allows(Permission::Logs(stack_of(&service.spec.labels))) {
+        let url = failed.map_or_else(|| format!("{}?tab=logs", links::service(name)), links::task);
+        buttons.push(link_button("Logs", &url, false));
+    }
+    let is_waiting =
+        service.update.as_ref().is_some_and(|it| it.state.awaits_promotion() || it.state.is_paused());
+    if is_waiting && service::can_deploy(visit, service) {
+        buttons.extend(service::rollout_buttons(service).into_iter().map(|it| it.field("name", name).html()));
+    }
+    Html::from_iter(buttons)
 }
 
 fn has_failed_update(update: &UpdateStatus) -> bool {
@@ -151,9 +162,14 @@ fn networks_table<'a>(networks: Vec<&'a Arc<Network>>, stack: &'a Stack<'a>) -> 
 }
 
 pub(crate) async fn perform(visit: &Visit, name: &str) -> Result<Outcome, HttpError> {
-    if visit.action() != "remove" {
-        return Err(visit.unknown_action());
+    match visit.action() {
+        "promote" | "rollback" => service::perform(visit, visit.field("name")?).await,
+        "remove" => remove(visit, name).await,
+        _ => Err(visit.unknown_action()),
     }
+}
+
+async fn remove(visit: &Visit, name: &str) -> Result<Outcome, HttpError> {
     visit.context.require(Permission::Deploy(Some(name)))?;
     let client = Client::new(&visit.context);
     let objects = Object::all(&client, name).await.map_err(http_error)?;
