@@ -17,6 +17,7 @@ use hyper::header::{CONTENT_DISPOSITION, HeaderValue};
 use hyper::{Request, StatusCode};
 use serde::Serialize;
 use shoal_api::extension::{Context, HttpError, Query, escape, resolve_service, resolve_task};
+use shoal_api::status::runs_processes;
 use shoal_api_types::frames;
 use shoal_core::store::State;
 use tokio::sync::mpsc;
@@ -136,7 +137,8 @@ impl Merged {
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 struct LogLine {
-    /// RFC 3339 in UTC with nine decimals, which sorts as text. Empty for a notice from the API.
+    /// RFC 3339 in UTC with nine decimals, which sorts as text. Empty for a notice from the API,
+    /// and for the line of a plain process.
     time: String,
     /// Name of the task that wrote the line, such as `web.1`.
     task: String,
@@ -149,15 +151,16 @@ struct LogLine {
 }
 
 impl LogLine {
-    /// Parses a line of the form `TIME com.docker.swarm.task.id=ID,… TEXT`.
+    /// Parses a line of the form `[TIME] com.docker.swarm.task.id=ID,… TEXT`.
     fn parse(line: &str) -> Self {
         let parse = || {
-            let (time, rest) = line.split_once(' ')?;
-            let time = time.strip_suffix('Z')?;
-            let (seconds, fraction) = time.split_once('.').unwrap_or((time, ""));
+            let timed = line.split_once(' ').and_then(|(time, rest)| Some((time.strip_suffix('Z')?, rest)));
+            let time = timed.map(|(time, _)| time.split_once('.').unwrap_or((time, "")));
+            let time = time.map(|(seconds, fraction)| format!("{seconds:.19}.{fraction:0<9.9}Z"));
+            let rest = timed.map_or(line, |(_, rest)| rest);
             let (details, text) = rest.split_once(' ')?;
             let id = details.split(',').find_map(|pair| pair.strip_prefix("com.docker.swarm.task.id="))?;
-            Some((format!("{seconds:.19}.{fraction:0<9.9}Z"), id.to_owned(), text))
+            Some((time.unwrap_or_default(), id.to_owned(), text))
         };
         let (time, id, text) = parse().unwrap_or((String::new(), String::new(), line));
         Self { time, id, text: text.trim_end_matches(['\r', '\n']).to_owned(), ..Self::default() }
@@ -212,8 +215,10 @@ impl LogReader {
         let search = query.get("q").unwrap_or_default().to_lowercase();
         let lines = if is_following && search.is_empty() { VIEWER_LINES } else { SEARCH_LINES };
         let tail = (lines / task_count.max(1)).max(TASK_LINES_MIN);
-        let url =
-            format!("{path}/logs?stdout=1&stderr=1&timestamps=1&details=1&follow={is_following}&tail={tail}");
+        // The logs of plain processes have no timestamps.
+        let has_times = !state.nodes().all(|node| runs_processes(node));
+        let options = format!("timestamps={has_times}&follow={is_following}&tail={tail}");
+        let url = format!("{path}/logs?stdout=1&stderr=1&details=1&{options}");
         let request =
             Request::get(url).body(Body::empty()).map_err(|error| HttpError::internal(error.to_string()))?;
         let mut response = context.send(request).await;
@@ -296,6 +301,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn line_without_a_timestamp_keeps_its_task() {
+        let line = LogLine::parse("com.docker.swarm.task.id=t1 started\n");
+        assert_eq!(line, LogLine { id: "t1".into(), text: "started".into(), ..LogLine::default() });
+    }
 
     #[test]
     fn lines_of_different_tasks_are_merged_by_time() {

@@ -10,9 +10,11 @@ use shoal_core::catalog;
 use shoal_core::labels::{self, LABEL_PREFIX, Labels};
 use shoal_core::model::{
     ContainerOptions, ContainerSpec, EngineNetwork, LogDriver, Mount, MountKind, NetworkAttachment,
-    NetworkSpec, Service, ServiceSpec, TaskSpec,
+    NetworkSpec, Node, Service, ServiceSpec, TaskSpec,
 };
 use shoal_core::store::State;
+
+use crate::status::runs_processes;
 
 /// The service labels that affect only the service itself. The others send requests from managers,
 /// preempt other tasks, or select host addresses and other nodes' images.
@@ -61,8 +63,6 @@ const NETWORK_OPTIONS: &str = "encrypted com.docker.network.driver.mtu";
 const TMPFS_OPTIONS: &str = "exec noexec gid uid mode size";
 /// Ports on which clients send credentials or queries to a host: SSH, DNS, Docker, Swarm and Consul.
 const RESERVED_PORTS: [u16; 7] = [22, 53, 2375, 2376, 2377, 8500, 8600];
-/// The engine version that a node with `--engine process` reports.
-const PROCESS_ENGINE: &str = "process";
 /// The only template that a volume's name may contain.
 const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
 
@@ -195,11 +195,10 @@ impl Scope<'_> {
     /// Requires that no task can end up as a plain process next to nodes that run containers. A
     /// cluster without any Docker engine is a demo, and has no isolation to protect.
     pub(super) fn check_isolation(&self) -> Checked {
-        let described = self.state.nodes().filter_map(|node| Some((node, node.description.as_ref()?)));
-        let (processes, engines): (Vec<_>, Vec<_>) =
-            described.partition(|(_, it)| it.engine.version == PROCESS_ENGINE);
-        match processes.first().filter(|_| !engines.is_empty()) {
-            Some((node, _)) => {
+        let has_engine = |node: &Node| node.description.is_some() && !runs_processes(node);
+        let mut processes = self.state.nodes().filter(|node| runs_processes(node));
+        match processes.next().filter(|_| self.state.nodes().any(|node| has_engine(node))) {
+            Some(node) => {
                 Err(format!("node {} runs tasks as plain processes, with access to its host", node.name()))
             }
             None => Ok(()),

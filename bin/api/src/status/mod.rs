@@ -14,6 +14,12 @@ pub(crate) use self::containers::describe_containers;
 pub use self::problems::{About, PROBLEMS_MAX, Problem, Severity, node_name, problems, task_message};
 use crate::handlers::services::status;
 
+/// Returns whether a node reports that it runs tasks as plain processes (`--engine process`).
+#[must_use]
+pub fn runs_processes(node: &Node) -> bool {
+    node.description.as_ref().is_some_and(|it| it.engine.version == "process")
+}
+
 /// Returns a one-word task status, such as `running`, `starting`, `waiting` or `failed`.
 pub fn task_status(state: &State, task: &Task) -> &'static str {
     match task.status.state {
