@@ -63,6 +63,14 @@ pub(crate) async fn authorize(
         Err(error) if is_dashboard && error.status == StatusCode::UNAUTHORIZED => {
             login_prompt(reject(request, error).await, &uri)
         }
+        Err(error) if is_dashboard && is_navigation(&request) => {
+            let text = error.message.clone();
+            let mut response = reject(request, error).await.map(|_| body::full(text));
+            response
+                .headers_mut()
+                .insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+            response
+        }
         Err(error) => reject(request, error).await,
     };
     if response.status() == StatusCode::UNAUTHORIZED && !is_identified {
@@ -149,6 +157,11 @@ async fn change_cluster_network(
 async fn reject(request: Request, error: HttpError) -> HttpResponse {
     body::discard(request.into_body()).await;
     error.into_response()
+}
+
+/// Returns whether a browser will display the response as a page.
+fn is_navigation(request: &Request) -> bool {
+    request.headers().get("sec-fetch-mode").is_some_and(|mode| mode == "navigate")
 }
 
 /// Replaces the body of a 401 response with a page that leads a browser to the login form.

@@ -136,6 +136,9 @@ async fn manager_without_a_majority_rejects_users_but_not_local_clients() {
     team.fake.faults(|faults| faults.stale = true);
     let reply = team.get(&team.administrator, "/nodes").await;
     assert!(reply.status == 503 && reply.message().contains("majority"), "{reply:?}");
+    let browser = format!("Authorization: Bearer {}\r\nSec-Fetch-Mode: navigate\r\n", team.viewer);
+    let page = team.server.request_with("GET", "/ui/", &browser, "").await;
+    assert_eq!((page.status, page.body), (503, reply.message().into_bytes()));
     assert_eq!(team.get(ROOT, "/nodes").await.status, 200);
 }
 
