@@ -76,7 +76,9 @@ fn fail_over(cluster: &Cluster<'_>) -> Result<()> {
     let first_id = writers.next_id();
     eventually("writes through every node", || writers.ensure_reached(first_id))?;
     let acknowledged = writers.acknowledged();
-    let stored = postgres::rows(cluster.lab.host(CLIENT).inside(), server(old)?)?;
+    // Ask the primary itself. A proxy can still route to the old one, which has yet to catch up.
+    let stored = exec(cluster, new, "psql -h /data -tAc 'SELECT id FROM writes'")?;
+    let stored = stored.lines().map(str::parse).collect::<Result<_, _>>()?;
     let missing: Vec<_> = acknowledged.difference(&stored).collect();
     ensure!(missing.is_empty(), "acknowledged rows are missing: {missing:?}");
     println!("primary moved from h{old} to h{new}; {} acknowledged rows, none missing", acknowledged.len());
