@@ -99,7 +99,10 @@ async fn node(call: &Call<'_>, as_list: bool) -> Outcome {
         let services = instances.iter().map(|instance| (&instance.service.id, json::Service::new(instance)));
         let services = call.matching_map(&filter, services)?;
         if as_list {
-            let services = (!instances.is_empty()).then(|| services.into_values().collect::<Vec<_>>());
+            // Consul returns null for a node without services, but a filter turns that into a list.
+            let is_filtered = node.is_some() && call.params.text("filter").is_some_and(|it| !it.is_empty());
+            let services =
+                (!instances.is_empty() || is_filtered).then(|| services.into_values().collect::<Vec<_>>());
             call.encode(&NodeServices { node, services })
         } else {
             call.encode(&node.is_some().then_some(NodeServices { node, services }))

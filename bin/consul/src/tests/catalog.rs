@@ -104,6 +104,16 @@ async fn instances_have_consuls_fields() {
 }
 
 #[tokio::test]
+async fn filter_turns_missing_services_into_an_empty_list() {
+    let Body::Node { node, checks, .. } = node_with(&[entry("c", &[], Health::Passing)]) else {
+        unreachable!()
+    };
+    let consul = Fixture::new(Body::Node { node, instances: Vec::new(), checks });
+    assert_eq!(consul.get("catalog/node-services/e").await.json()["Services"], json!(null));
+    assert_eq!(consul.get("catalog/node-services/e?filter=Port==80").await.json()["Services"], json!([]));
+}
+
+#[tokio::test]
 async fn unknown_node_is_null() {
     let consul = Fixture::new(node_with(&[]));
     assert_eq!(consul.get("catalog/node/x").await.outcome(), (200, "null"));
