@@ -249,9 +249,9 @@ impl Context {
         audit::audit_entries(&state, writes, &author)
     }
 
-    /// Records that the client has opened a shell in a container of `object`.
-    pub async fn record_audit_entry(&self, object: ObjectId, description: String) {
-        let _ = self.spawn_record(AuditKind::Exec, Some(object), description).await;
+    /// Records an action on `object` that no write of this request describes, such as opening a shell.
+    pub async fn record_audit_entry(&self, kind: AuditKind, object: ObjectId, description: String) {
+        let _ = self.spawn_record(kind, Some(object), description).await;
     }
 
     /// Records an action that does not change the state, in the daemon's log, the audit log and the

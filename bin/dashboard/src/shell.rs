@@ -23,6 +23,7 @@ use serde_json::{Value, json};
 use shoal_api::extension::{
     Context, EngineOf, HttpError, Query, escape, read_body, read_field, resolve_task, send_to,
 };
+use shoal_core::auth::AuditKind;
 use shoal_core::model::Task;
 use shoal_core::store::ObjectId;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -275,6 +276,7 @@ impl Shell {
             let stream = location.start_shell(context, size).await.map_err(|error| error.message)?;
             context
                 .record_audit_entry(
+                    AuditKind::Exec,
                     ObjectId::Service(task.service_id),
                     format!("opened a shell in {}", task.slot_name()),
                 )

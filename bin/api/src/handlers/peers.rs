@@ -7,7 +7,7 @@ use std::time::Duration;
 use hyper::StatusCode;
 use shoal_actors::peering::PeerStatus;
 use shoal_api_types::v1;
-use shoal_core::auth::Grants;
+use shoal_core::auth::{AuditKind, Grants};
 use shoal_core::catalog;
 use shoal_core::peering::{self, Invitation, PeerWrite, PeeringError, Profile};
 use shoal_core::store::{ObjectId, State, Write};
@@ -99,7 +99,7 @@ pub(crate) async fn add(context: &Context, name: &str, bytes: &[u8]) -> Result<H
     }
     let description = format!("added peer {name}{}", describe(exports.as_deref()));
     context.api.add_peer(token, exports).await?;
-    context.record_audit_entry(ObjectId::Cluster, description).await;
+    context.record_audit_entry(AuditKind::Change, ObjectId::Cluster, description).await;
     inspect(context, name).await
 }
 
