@@ -52,6 +52,28 @@ struct Operation {
 }
 
 impl Operation {
+    /// Returns an operation of a manager that has no parameters and no request body.
+    fn new(
+        method: &'static str,
+        path: &'static str,
+        id: &'static str,
+        summary: &'static str,
+        response: Value,
+    ) -> Self {
+        Self {
+            method,
+            path,
+            id,
+            summary,
+            parameters: Vec::new(),
+            request: None,
+            response,
+            errors: &[NOT_A_MANAGER],
+        }
+    }
+}
+
+impl Operation {
     fn to_json(&self, error: &Value) -> Value {
         let content = |schema: &Value| match schema["format"].as_str() {
             Some("binary") => json!({"application/octet-stream": {"schema": schema}}),
@@ -456,41 +478,43 @@ fn access_operations(schemas: &mut Schemas) -> Vec<Operation> {
         AuditRecord, CreateUserRequest, CreateUserResponse, EnableRemoteRequest, RemoteAccess, User,
     };
     const INVALID: (u16, &str) = (400, "The request is invalid.");
-    let operation = |method, path, id, summary, response| Operation {
-        method,
-        path,
-        id,
-        summary,
-        parameters: Vec::new(),
-        request: None,
-        response,
-        errors: &[NOT_A_MANAGER],
-    };
     let named = |method, id, summary, response| Operation {
         parameters: vec![required(json!({
             "name": "name", "in": "path", "description": "The user's name.", "schema": {"type": "string"},
         }))],
         errors: &[(404, "The user does not exist."), NOT_A_MANAGER],
-        ..operation(method, "/users/{name}", id, summary, response)
+        ..Operation::new(method, "/users/{name}", id, summary, response)
     };
     let remote = schemas.one::<RemoteAccess>();
     vec![
-        operation("get", "/remote", "inspectRemote", "Show the settings of the TLS API", remote.clone()),
+        Operation::new("get", "/remote", "inspectRemote", "Show the settings of the TLS API", remote.clone()),
         Operation {
             request: Some(schemas.one::<EnableRemoteRequest>()),
             errors: &[INVALID, (409, "A port is in use, or a manager is too old."), NOT_A_MANAGER],
-            ..operation("post", "/remote", "enableRemote", "Enable or change the TLS API", remote.clone())
+            ..Operation::new(
+                "post",
+                "/remote",
+                "enableRemote",
+                "Enable or change the TLS API",
+                remote.clone(),
+            )
         },
-        operation("delete", "/remote", "disableRemote", "Disable the TLS API", remote),
-        operation("get", "/users", "listUsers", "List the users", schemas.list::<User>()),
+        Operation::new("delete", "/remote", "disableRemote", "Disable the TLS API", remote),
+        Operation::new("get", "/users", "listUsers", "List the users", schemas.list::<User>()),
         Operation {
             request: Some(schemas.one::<CreateUserRequest>()),
             errors: &[INVALID, (409, "The name is taken, or the TLS API is disabled."), NOT_A_MANAGER],
-            ..operation("post", "/users", "createUser", "Create a user", schemas.one::<CreateUserResponse>())
+            ..Operation::new(
+                "post",
+                "/users",
+                "createUser",
+                "Create a user",
+                schemas.one::<CreateUserResponse>(),
+            )
         },
         named("get", "inspectUser", "Inspect a user", schemas.one::<User>()),
         named("delete", "removeUser", "Remove a user and close its connections", json!({"type": "object"})),
-        operation("get", "/whoami", "whoami", "Show the client's name and role", schemas.one::<User>()),
+        Operation::new("get", "/whoami", "whoami", "Show the client's name and role", schemas.one::<User>()),
         Operation {
             parameters: vec![
                 query("user", "string", "Filter by user. Only administrators can name another user."),
@@ -499,7 +523,7 @@ fn access_operations(schemas: &mut Schemas) -> Vec<Operation> {
                 query("limit", "integer", "Number of the newest records to return. The default is 100."),
             ],
             errors: &[INVALID, NOT_A_MANAGER],
-            ..operation(
+            ..Operation::new(
                 "get",
                 "/audit",
                 "listAuditRecords",
@@ -520,31 +544,27 @@ fn backup_operations(schemas: &mut Schemas) -> Vec<Operation> {
         required(json!({"name": name, "in": place, "description": description, "schema": {"type": "string"}}))
     };
     let key = text(super::BACKUP_KEY_HEADER, "header", "The backup key.");
-    let plain = |method, path, id, summary, response| Operation {
-        method,
-        path,
-        id,
-        summary,
-        parameters: Vec::new(),
-        request: None,
-        response,
-        errors: &[NOT_A_MANAGER],
-    };
     let (contents, status) = (schemas.one::<BackupContents>(), schemas.one::<RestoreStatus>());
     vec![
-        plain("get", "/backups", "listBackups", "List this manager's backups", schemas.one::<BackupList>()),
+        Operation::new(
+            "get",
+            "/backups",
+            "listBackups",
+            "List this manager's backups",
+            schemas.one::<BackupList>(),
+        ),
         Operation {
             errors: &[(409, "The cluster has no backup key."), NOT_A_MANAGER],
-            ..plain("post", "/backups", "createBackup", "Take a backup", schemas.one::<Backup>())
+            ..Operation::new("post", "/backups", "createBackup", "Take a backup", schemas.one::<Backup>())
         },
         Operation {
             parameters: vec![text("name", "path", "The backup's name.")],
             errors: &[(404, "The backup does not exist."), NOT_A_MANAGER],
-            ..plain("get", "/backups/{name}", "downloadBackup", "Download a backup", file.clone())
+            ..Operation::new("get", "/backups/{name}", "downloadBackup", "Download a backup", file.clone())
         },
         Operation {
             request: Some(schemas.one::<BackupKeyRequest>()),
-            ..plain(
+            ..Operation::new(
                 "post",
                 "/backup-key",
                 "getBackupKey",
@@ -556,7 +576,7 @@ fn backup_operations(schemas: &mut Schemas) -> Vec<Operation> {
             parameters: vec![key.clone()],
             request: Some(file.clone()),
             errors: &[INVALID],
-            ..plain("post", "/restore/verify", "verifyBackup", "Verify a backup", contents.clone())
+            ..Operation::new("post", "/restore/verify", "verifyBackup", "Verify a backup", contents.clone())
         },
         Operation {
             parameters: vec![
@@ -565,13 +585,19 @@ fn backup_operations(schemas: &mut Schemas) -> Vec<Operation> {
             ],
             request: Some(file),
             errors: &[INVALID, (409, "The cluster has a leader, or this node cannot become its manager.")],
-            ..plain("post", "/restore", "restoreBackup", "Restore a cluster on this node", contents)
+            ..Operation::new("post", "/restore", "restoreBackup", "Restore a cluster on this node", contents)
         },
-        plain("get", "/restore", "getRestoreStatus", "Get the progress of the last restore", status.clone()),
+        Operation::new(
+            "get",
+            "/restore",
+            "getRestoreStatus",
+            "Get the progress of the last restore",
+            status.clone(),
+        ),
         Operation {
             request: Some(schemas.one::<ResumeRequest>()),
             errors: &[(409, "An object is not held, or a volume is missing."), NOT_A_MANAGER],
-            ..plain(
+            ..Operation::new(
                 "post",
                 "/restore/resume",
                 "resumeAfterRestore",
