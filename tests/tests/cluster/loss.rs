@@ -11,7 +11,7 @@ use shoal_tests::observer::Observer;
 use shoal_tests::runner::Scenario;
 
 use super::faults::containers;
-use super::{START_MAX, STOP_MAX, ours};
+use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("moderate_packet_loss_marks_no_node_down", moderate_loss).long(),
@@ -62,6 +62,6 @@ fn heavy_loss(lab: &mut Lab, peer: Peer) -> Result<()> {
     println!("recovered {:?} after the packet loss ended", started.elapsed());
     println!("under 50 % loss: {:?}", clients.finish(&apis)?);
     // Under this much loss, stopping a task takes several retries.
-    println!("maximum excess over the replica count: {:?}", observer.finish(STOP_MAX * 3)?);
+    println!("maximum excess over the replica count: {:?}", observer.finish(Duration::from_secs(60))?);
     Ok(())
 }

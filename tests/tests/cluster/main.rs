@@ -82,9 +82,9 @@ use shoal_tests::wait;
 const HOSTS: usize = 5;
 /// Timeout for starting tasks. It is long enough for a few dozen containers on a busy machine.
 const START_MAX: Duration = Duration::from_secs(60);
-/// Timeout for stopping tasks. It covers the one-second grace period and a few dozen containers on
-/// a busy machine.
-const STOP_MAX: Duration = Duration::from_secs(20);
+/// Timeout for stopping tasks. Engines that share a busy machine can all stall for tens of seconds.
+/// It is below the interval of the sweep for orphaned containers, which would hide a missed stop.
+const STOP_MAX: Duration = Duration::from_secs(50);
 
 fn main() -> ExitCode {
     // Start the longest scenarios first, so that the labs finish at about the same time.

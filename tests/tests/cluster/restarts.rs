@@ -3,14 +3,14 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use shoal_tests::clients::Clients;
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::http::Api;
 use shoal_tests::lab::{Lab, Systemd};
 use shoal_tests::observer::Observer;
 use shoal_tests::runner::Scenario;
-use shoal_tests::wait;
+use shoal_tests::{engine, wait};
 
 use super::faults::containers;
 use super::{START_MAX, STOP_MAX, ours};
@@ -105,9 +105,10 @@ fn killed_in_turn(lab: &mut Lab, peer: Peer) -> Result<()> {
             cluster.await_ready(if host == 1 { 2 } else { 1 }, 5)?;
             // Wait for surplus containers to stop, so that they do not accumulate across kills.
             wait::until("replaced containers to stop", STOP_MAX, Duration::from_millis(200), || {
-                let running: usize = containers(&cluster)?.values().map(Vec::len).sum();
-                wait::seen(running <= 10, || format!("{running} containers are running"))
-            })?;
+                let running = running_tasks(&cluster)?;
+                wait::seen(running.len() <= 10, || format!("{} containers: {running:?}", running.len()))
+            })
+            .with_context(|| format!("after killing h{host} in round {round}; {}", cluster.why("web")))?;
         }
     }
     let started = Instant::now();
@@ -115,6 +116,17 @@ fn killed_in_turn(lab: &mut Lab, peer: Peer) -> Result<()> {
     println!("ten tasks running again after {:?}; {:?}", started.elapsed(), clients.finish(&apis)?);
     println!("maximum excess over the replica count: {:?}", observer.finish(STOP_MAX)?);
     Ok(())
+}
+
+/// Returns the task and the host of each running container, such as `web.1.TASK on h2`.
+fn running_tasks(cluster: &Cluster<'_>) -> Result<Vec<String>> {
+    let mut tasks = Vec::new();
+    for host in cluster.lab.hosts() {
+        let running = engine::running(&host.engine())?;
+        tasks.extend(running.iter().map(|it| format!("{}.{} on h{}", it.slot, it.task, host.number())));
+    }
+    tasks.sort_unstable();
+    Ok(tasks)
 }
 
 fn drain_during_scaling(lab: &mut Lab, peer: Peer) -> Result<()> {
