@@ -96,6 +96,7 @@ async fn check(context: &Context, state: &State, write: &Write) -> Result<(), Ht
         _ => return Err(context.deny(Permission::Administer, "changing the cluster")),
     };
     authorize_service(context, state, old, spec)?;
+    old.map_or(Ok(()), |old| check_rollback_target(context, state, old, spec))?;
     // Scaling needs this check too, because the volume may have appeared since the last one. The
     // exception is a spec that only an administrator can have written.
     match (context.caller.role(), stack_of(&spec.labels)) {
@@ -104,6 +105,30 @@ async fn check(context: &Context, state: &State, write: &Write) -> Result<(), Ht
         }
         _ => Ok(()),
     }
+}
+
+/// Some updates keep the previous revision as the rollback target, and carry their changes over to
+/// it. The cluster rolls back without a role check, so a deployer could use such an update to
+/// restore settings that an administrator has removed.
+fn check_rollback_target(
+    context: &Context,
+    state: &State,
+    old: &Service,
+    spec: &ServiceSpec,
+) -> Result<(), HttpError> {
+    if (ServiceSpec { mode: old.spec.mode.clone(), ..spec.clone() }) == old.spec {
+        return Ok(());
+    }
+    let mut after = state.clone();
+    let writes = vec![Write::ServiceSpec(old.id, spec.clone())];
+    after.apply(state.applied() + 1, 0, Command { writes, ..Command::default() })?;
+    let target = after.service(old.id).and_then(|service| service.previous_spec.as_ref());
+    let Some(kept) = target.filter(|target| target.task != old.spec.task) else { return Ok(()) };
+    in_stack(context, state, &format!("service {}", spec.name), None, &spec.labels, |scope| {
+        scope.check_task(&kept.task).map_err(|problem| {
+            format!("Spec: after this update, the service could roll back to a revision that has {problem}")
+        })
+    })
 }
 
 fn labels_of(state: &State, object: ObjectId) -> Result<&Labels, ApplyError> {

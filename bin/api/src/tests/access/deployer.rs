@@ -216,6 +216,25 @@ async fn earlier_revision_cannot_be_steered_with_new_labels_or_ports() {
 }
 
 #[tokio::test]
+async fn automatic_rollback_cannot_restore_settings_that_an_administrator_has_removed() {
+    let team = Team::new().await;
+    let (dan, path) = (&team.deployer, "/services/shop_app");
+    let patch = |patch: Value| move |spec: &mut Value| *spec = with(spec.take(), patch);
+    team.create(ROOT, "services", &with(service("shop", "app"), bind_mount())).await;
+    assert_eq!(team.update(ROOT, path, "", patch(container(json!({"Mounts": []})))).await.status, 200);
+    // With this label, a change that leaves the tasks alone keeps the rollback target.
+    let keeping = json!({
+        "Labels": {"shoal.heal.errors": "2x"},
+        "EndpointSpec": {"Ports": [{"TargetPort": 80}]},
+        "UpdateConfig": {"FailureAction": "rollback"},
+    });
+    assert_denied(&team.update(dan, path, "", patch(keeping.clone())).await, &["roll back", "bind mount"]);
+    let replacing = with(keeping, container(json!({"Image": "app:2"})));
+    assert_eq!(team.update(dan, path, "", patch(replacing)).await.status, 200);
+    assert!(!team.get(ROOT, path).await.json()["PreviousSpec"].to_string().contains("/host"));
+}
+
+#[tokio::test]
 async fn node_without_container_isolation_blocks_deployers() {
     let team = Team::new().await;
     let id = NodeId::from_u128(2);
