@@ -54,11 +54,17 @@ pub(super) fn writes(object: Option<ObjectId>, record: AuditRecord) -> Vec<Write
 }
 
 /// Returns audit entries that describe `writes`, to be committed in the same command. Tasks are not
-/// audited. The result is empty if the state would reject the writes.
-pub(super) fn audit_entries(state: &State, writes: &[Write], by: &Client) -> Vec<Write> {
+/// audited.
+///
+/// Writes that `state` rejects can still succeed after a concurrent change. Their record has
+/// `request_line` and the names of the new objects.
+pub(super) fn audit_entries(state: &State, writes: &[Write], by: &Client, request_line: &str) -> Vec<Write> {
     let mut after = state.clone();
     let command = Command { writes: writes.to_vec(), ..Command::default() };
-    let Ok(applied) = after.apply(state.applied() + 1, 0, command) else { return Vec::new() };
+    let Ok(applied) = after.apply(state.applied() + 1, 0, command) else {
+        let created = writes.iter().filter_map(created_name).collect::<Vec<_>>().join(", ");
+        return self::writes(None, by.record(AuditKind::Change, created, request_line.to_owned()));
+    };
     let mut objects: BTreeMap<ObjectId, EventKind> = BTreeMap::new();
     for event in applied.events.iter().filter(|event| event.kind != EventKind::StatusChanged) {
         objects.insert(event.object, event.kind);
@@ -93,6 +99,15 @@ pub(super) fn audit_entries(state: &State, writes: &[Write], by: &Client) -> Vec
             )
         })
         .collect()
+}
+
+fn created_name(write: &Write) -> Option<String> {
+    match write {
+        Write::ServiceCreate(service) => Some(format!("service {}", service.spec.name)),
+        Write::NetworkCreate(network) => Some(format!("network {}", network.spec.name)),
+        Write::ContentCreate(content) => Some(format!("{} {}", content.spec.kind, content.spec.name)),
+        _ => None,
+    }
 }
 
 /// Returns the audit entry for a change of a volume pin. The entry belongs to the pin's service, or
@@ -241,7 +256,7 @@ mod tests {
 
     fn audit_log(state: &mut State, mut writes: Vec<Write>) -> Vec<String> {
         let by = Client { name: "eva".into(), node: "h1".into() };
-        let audit_entries = audit_entries(state, &writes, &by);
+        let audit_entries = audit_entries(state, &writes, &by, "");
         let text = |write: &Write| match write {
             Write::Audit(record) => Some(record.description.clone()),
             _ => None,
@@ -282,15 +297,9 @@ mod tests {
             (state.changes(ObjectId::Service(WEB)).len(), state.changes(ObjectId::Cluster).len()),
             (0, 3)
         );
-        assert!(
-            audit_entries(
-                &state,
-                &[Write::ServiceRemove(WEB)],
-                &Client { name: String::new(), node: String::new() }
-            )
-            .is_empty(),
-            "it is refused"
-        );
+        let by = Client { name: String::new(), node: String::new() };
+        let rejected = audit_entries(&state, &[Write::ServiceRemove(WEB)], &by, "DELETE /services/web");
+        assert!(matches!(&rejected[..], [Write::Audit(it)] if it.description == "DELETE /services/web"));
     }
 
     #[test]

@@ -243,10 +243,10 @@ impl Context {
 }
 
 impl Context {
-    /// Returns the audit entries and records that describe what `writes` do.
+    /// Returns the audit entries and records that describe `writes`.
     async fn audit_entries(&self, writes: &[Write]) -> Vec<Write> {
         let Some((state, author)) = self.author().await else { return Vec::new() };
-        audit::audit_entries(&state, writes, &author)
+        audit::audit_entries(&state, writes, &author, &self.request_line)
     }
 
     /// Records an action on `object` that no write of this request describes, such as opening a shell.

@@ -192,6 +192,16 @@ async fn audit_log_lists_changes_and_denials_by_user() {
 }
 
 #[tokio::test]
+async fn change_that_succeeds_only_after_a_concurrent_one_is_audited() {
+    let team = Team::new().await;
+    let old = team.create(ROOT, "services", &service("shop", "web")).await;
+    team.fake.faults(|faults| faults.concurrent_write = Some(Write::ServiceRemove(old.parse().unwrap())));
+    team.create(&team.deployer, "services", &service("shop", "web")).await;
+    let records = team.get(ROOT, "/shoal/v1/audit?user=dan&kind=change").await.json();
+    assert_eq!(records[0]["Object"], "service shop_web", "{records}");
+}
+
+#[tokio::test]
 async fn audit_log_shows_that_denials_were_omitted() {
     let team = Team::new().await;
     for _ in 0..210 {
