@@ -70,8 +70,8 @@ fn healthy(state: &ContainerState) -> Option<bool> {
     }
 }
 
-/// Returns a synthetic exit status if a running container is unhealthy. Its error includes the
-/// output of the last health check.
+/// Returns a synthetic exit status if a running container is unhealthy. Its error omits the output
+/// of the health check, which can contain credentials, because every user can read a task's error.
 pub(crate) fn unhealthy_exit(container: &ContainerInspectResponse) -> Option<ExitStatus> {
     let state = container.state.as_ref()?;
     let health = state.health.as_ref()?;
@@ -79,12 +79,7 @@ pub(crate) fn unhealthy_exit(container: &ContainerInspectResponse) -> Option<Exi
     if !runs || health.status != Some(HealthStatusEnum::UNHEALTHY) {
         return None;
     }
-    let last = health.log.as_ref().and_then(|log| log.last()?.output.as_deref());
-    let error = match last.unwrap_or_default().trim() {
-        "" => "unhealthy container".to_owned(),
-        output => format!("unhealthy container: {output}"),
-    };
-    Some(ExitStatus { code: 1, oom_killed: false, error })
+    Some(ExitStatus { code: 1, oom_killed: false, error: "unhealthy container".to_owned() })
 }
 
 /// Returns the container's addresses as seen from its host, IPv4 first, or localhost with host
@@ -166,6 +161,14 @@ mod tests {
         assert_eq!(parse_health("Up 3 minutes (healthy)"), Some(true));
         assert_eq!(parse_health("Up 3 seconds (unhealthy)"), Some(false));
         assert_eq!(parse_health("Up 1 second (health: starting)"), Some(false));
+    }
+
+    #[test]
+    fn unhealthy_error_omits_the_output_of_the_check() {
+        let health = serde_json::json!({"Status": "unhealthy", "Log": [{"Output": "password=hunter2"}]});
+        let container = serde_json::json!({"State": {"Status": "running", "Health": health}});
+        let exit = unhealthy_exit(&serde_json::from_value(container).unwrap()).unwrap();
+        assert_eq!(exit.error, "unhealthy container");
     }
 
     #[test]

@@ -121,7 +121,7 @@ async fn restricted(
     }
     match rule {
         Rule::Public | Rule::Needs(_) | Rule::OwnExec | Rule::Confidential => next.run(request).await,
-        Rule::Redacted => redact::engine_response(next.run(request).await).await.into_response(),
+        Rule::Redacted => redact::engine_response(context, next.run(request).await).await.into_response(),
         Rule::Events => redact::events(next.run(request).await),
         Rule::ContainerLogs if containers::may_read_any_log(context, &uri) => next.run(request).await,
         // The remaining requests bypass the router, and with it these two steps.

@@ -8,9 +8,9 @@ use futures_util::StreamExt as _;
 use hyper::header::CONTENT_LENGTH;
 use serde_json::{Value, json};
 use shoal_api_types::{self as types, Driver, Map};
-use shoal_core::auth::{Permission, stack_of};
+use shoal_core::auth::{Permission, STACK_LABEL, stack_of};
 use shoal_core::labels::{MIGRATE_STANDBY, URL_LABELS};
-use shoal_core::model::Task;
+use shoal_core::model::{Service, Task};
 use shoal_core::store::State;
 
 use super::stack_of_task;
@@ -23,6 +23,8 @@ use crate::remote;
 pub const HIDDEN: &str = "<hidden>";
 /// Maximum number of JSON values in an engine's response.
 const VALUES_MAX: usize = 200_000;
+/// JSON pointer to the health check results in a container's description.
+const HEALTH_LOG: &str = "/State/Health/Log";
 /// Maximum length of an event, in bytes.
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
@@ -83,14 +85,24 @@ fn variable(text: &mut String) {
     }
 }
 
-/// Redacts an engine's description of a container, or of one or more volumes.
-pub(super) async fn engine_response(response: HttpResponse) -> Result<HttpResponse, HttpError> {
+/// Redacts an engine's description of a container, or of one or more volumes. The deployer of a
+/// container's stack keeps the results of its health check, which it needs for diagnosis.
+pub(super) async fn engine_response(
+    context: &Context,
+    response: HttpResponse,
+) -> Result<HttpResponse, HttpError> {
     let status = response.status();
     if !status.is_success() {
         return Ok(response);
     }
-    let mut value = remote::parse(&body::collect(response.into_body(), ENGINE_BYTES_MAX).await?, VALUES_MAX)?;
+    let bytes = body::collect(response.into_body(), ENGINE_BYTES_MAX).await?;
+    let mut value: Value = remote::parse(&bytes, VALUES_MAX)?;
+    let is_own = context.allows(Permission::Deploy(value["Config"]["Labels"][STACK_LABEL].as_str()));
+    let checks = value.pointer(HEALTH_LOG).filter(|_| is_own).cloned();
     engine_value(&mut value);
+    if let Some((redacted, checks)) = value.pointer_mut(HEALTH_LOG).zip(checks) {
+        *redacted = checks;
+    }
     Ok(body::json(status, &value))
 }
 

@@ -1,6 +1,7 @@
 //! Tests that confidential values are hidden from those who may not deploy their stack.
 
 use serde_json::{Value, json};
+use shoal_core::auth::STACK_LABEL;
 
 use super::{ROOT, Team, assert_denied, call, content, service, with};
 use crate::tests::harness::Server;
@@ -66,6 +67,23 @@ async fn update_does_not_confirm_a_guessed_value() {
         let reply =
             team.update(&team.deployer, "/secrets/blog_key", "", |spec| spec["Data"] = guess.into()).await;
         assert_denied(&reply, &["deploy:blog"]);
+    }
+}
+
+#[tokio::test]
+async fn health_check_output_is_visible_only_to_deployers_of_its_stack() {
+    let (team, mut engine) = (Team::new().await, MockEngine::start());
+    let server = Server::start(&team.fake, Some(&engine.socket())).await;
+    for (token, stack, is_visible) in
+        [(&team.deployer, "shop", true), (&team.deployer, "blog", false), (&team.viewer, "shop", false)]
+    {
+        let health = json!({"Log": [{"Output": "hunter2"}]});
+        let body =
+            json!({"Config": {"Labels": {STACK_LABEL: stack}}, "State": {"Health": health}}).to_string();
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        let inspect = call(&server, token, "GET", "/containers/c/json", &Value::Null);
+        let (reply, _) = tokio::join!(inspect, engine.respond(&response));
+        assert_eq!((reply.status, reveals(&reply.body)), (200, is_visible), "{stack}");
     }
 }
 
