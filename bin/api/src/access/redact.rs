@@ -1,5 +1,7 @@
 //! Hides confidential values from users who may not deploy an object's stack.
 
+use std::borrow::Cow;
+
 use axum::body::Body;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -31,6 +33,16 @@ const EVENT_BYTES_MAX: usize = 1 << 20;
 /// Returns whether the client may not see the confidential values of an object with these labels.
 pub(crate) fn is_needed(context: &Context, labels: Option<&Map>) -> bool {
     !context.allows(Permission::Deploy(labels.and_then(stack_of)))
+}
+
+/// Returns a service's labels as the client sees them. Filters must use these, or they would confirm
+/// a guessed value.
+pub(crate) fn visible_labels<'a>(context: &Context, service: &'a Service) -> Cow<'a, Map> {
+    let mut visible = Cow::Borrowed(&service.spec.labels);
+    if is_needed(context, Some(&visible)) {
+        labels(visible.to_mut());
+    }
+    visible
 }
 
 pub(crate) fn is_task_hidden(context: &Context, state: &State, task: &Task) -> bool {

@@ -68,7 +68,7 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
             filters.any("id", |prefix| service.id.to_string().starts_with(prefix))
                 && filters.any("name", |prefix| service.spec.name.starts_with(prefix))
                 && filters.any("mode", |mode| mode == mode_name(&service.spec.mode))
-                && filters.labels("label", &service.spec.labels)
+                && filters.labels("label", &redact::visible_labels(context, service))
                 && filters.any("runtime", |runtime| runtime == "container")
         })
         .map(|service| {

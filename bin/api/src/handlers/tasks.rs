@@ -36,7 +36,7 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
     let snapshot = context.read().await?;
     let wanted = TaskFilter::read(context, &snapshot.state, &filters)?;
     let mut tasks = wanted.candidates(&snapshot.state);
-    tasks.retain(|task| wanted.fits(&snapshot.state, task));
+    tasks.retain(|task| wanted.fits(context, &snapshot.state, task));
     tasks.sort_by_key(|task| task.service_id);
     let (state, specs, context) = (snapshot.state.clone(), SpecCache::default(), context.clone());
     Ok(snapshot.mark(body::list(tasks, move |task| {
@@ -98,7 +98,7 @@ impl<'a> TaskFilter<'a> {
         }
     }
 
-    fn fits(&self, state: &State, task: &Task) -> bool {
+    fn fits(&self, context: &Context, state: &State, task: &Task) -> bool {
         let service = state.service(task.service_id).map(Arc::as_ref);
         let filters = self.filters;
         filters.any("id", |prefix| task.id.to_string().starts_with(prefix))
@@ -106,7 +106,8 @@ impl<'a> TaskFilter<'a> {
             && self.services.as_ref().is_none_or(|ids| ids.contains(&task.service_id))
             && self.nodes.as_ref().is_none_or(|ids| task.node_id.is_some_and(|id| ids.contains(&id)))
             && (self.desired.is_empty() || self.desired.contains(&desired_state(task, service)))
-            && service.map_or_else(|| !filters.has("label"), |s| filters.labels("label", &s.spec.labels))
+            && (!filters.has("label")
+                || service.is_some_and(|it| filters.labels("label", &redact::visible_labels(context, it))))
             && filters.any("runtime", |runtime| runtime == "container")
             && (!self.up_to_date || service.is_some_and(|service| is_up_to_date(state, service, task)))
     }

@@ -71,6 +71,19 @@ async fn update_does_not_confirm_a_guessed_value() {
 }
 
 #[tokio::test]
+async fn label_filter_does_not_confirm_a_guessed_value() {
+    let team = Team::new().await;
+    team.create(ROOT, "services", &confidential_service("blog")).await;
+    let filters = json!({"label": ["shoal.heal.webhook=https://example.com/hunter2"]});
+    for list in ["services", "tasks"] {
+        let path = format!("/{list}?filters={}", crate::query::escape(&filters.to_string()));
+        for (token, matches) in [(&team.administrator, 1), (&team.viewer, 0)] {
+            assert_eq!(team.get(token, &path).await.json().as_array().unwrap().len(), matches, "{list}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn health_check_output_is_visible_only_to_deployers_of_its_stack() {
     let (team, mut engine) = (Team::new().await, MockEngine::start());
     let server = Server::start(&team.fake, Some(&engine.socket())).await;
