@@ -28,6 +28,7 @@ use super::images::LookupCache;
 use super::journal::Journal;
 use super::listen::Access;
 use super::permissions;
+use super::plan_queue::PlanQueue;
 use super::proxy::Engine;
 use super::rejections::Rejections;
 use super::route::ApiService;
@@ -50,6 +51,7 @@ pub struct Context {
     pub(super) execs: Arc<Execs>,
     pub(super) lookups: Arc<LookupCache>,
     pub(super) engine_facts: Arc<FactsCache>,
+    pub(super) plan_queue: Arc<PlanQueue>,
     /// Random seed of the dry run that this request belongs to, if any.
     pub(super) plan_seed: Option<u64>,
     /// Whether a dry run only validates its requests, so that registry lookups can be skipped.

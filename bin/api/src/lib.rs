@@ -43,6 +43,7 @@ mod metrics;
 mod names;
 mod permissions;
 mod plan_file;
+mod plan_queue;
 mod proxy;
 mod query;
 mod rejections;

@@ -120,13 +120,17 @@ pub(super) fn invalid(cause: impl fmt::Display) -> HttpError {
 /// # Errors
 /// 502 if the response is malformed or has more values.
 pub(super) fn parse<T: DeserializeOwned>(bytes: &[u8], values_max: usize) -> Result<T, HttpError> {
-    let count_values = || bytes.iter().filter(|byte| matches!(byte, b',' | b'{' | b'[')).count();
-    if bytes.len() > values_max && count_values() > values_max {
+    if has_more_values(bytes, values_max) {
         return Err(invalid(format!("more than {values_max} values")));
     }
     // Validating UTF-8 once is faster than validating each string.
     let text = std::str::from_utf8(bytes).ok();
     text.and_then(|text| serde_json::from_str(text).ok()).ok_or_else(|| invalid("malformed JSON"))
+}
+
+/// Returns whether `json` may have more than `most` values, without parsing it.
+pub(super) fn has_more_values(json: &[u8], most: usize) -> bool {
+    json.len() > most && json.iter().filter(|byte| matches!(byte, b',' | b'{' | b'[')).count() > most
 }
 
 /// Reads a short JSON object and returns one of its string fields.

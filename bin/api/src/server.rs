@@ -123,6 +123,7 @@ pub async fn serve(
         execs: Arc::default(),
         lookups: Arc::default(),
         engine_facts: Arc::default(),
+        plan_queue: Arc::default(),
         plan_seed: None,
         is_validating: false,
         checks_swarm: options.checks_swarm,

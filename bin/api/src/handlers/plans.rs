@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -9,6 +10,7 @@ use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::{Request, StatusCode};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_api_types::v1::{self, PlanRequest, PlannedCall};
 use shoal_core::auth::Permission;
@@ -29,7 +31,7 @@ use crate::error::HttpError;
 use crate::plan_file::{self, Content};
 use crate::query::Query;
 use crate::status::node_name;
-use crate::{clock, route};
+use crate::{clock, remote, route};
 
 /// Maximum body size of a plan or apply request.
 const PLAN_BYTES_MAX: usize = 4 << 20;
@@ -41,17 +43,41 @@ const CHANGE_BYTES_MAX: usize = 1_000 << 10;
 const NAMED_MAX: usize = 8;
 /// Maximum size of all responses in a deployer's plan. A short request can ask for large ones.
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
-/// Limits the number of concurrent plans of deployers, and with it the memory for their responses.
-static DEPLOYER_PERMITS: Semaphore = Semaphore::const_new(4);
+/// Maximum number of JSON values in a deployer's plan. A value can take 100 times its size in memory.
+const VALUES_MAX: usize = 200_000;
+/// Timeout for a deployer's plan. Each of its calls can wait for a registry.
+const DEPLOYER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Limits the number of concurrent dry-run simulations, which are CPU-intensive.
 static DRY_RUN_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// `POST /shoal/v1/plan?forecast&validate`: returns the responses to the calls without committing
 /// them. With `forecast`, also predicts their effects.
 pub(crate) async fn make(context: &Context, request: Request<Body>) -> Result<HttpResponse, HttpError> {
+    let Some(user) = context.user().filter(|_| !context.allows(Permission::Administer)) else {
+        return run(context, request).await;
+    };
+    let _turn = context.plan_queue.enter(user).await;
+    tokio::time::timeout(DEPLOYER_TIMEOUT, run(context, request)).await.unwrap_or_else(|_| {
+        Err(HttpError::unavailable(format!(
+            "failed to make the plan within {} s: check that its registries respond, or split it",
+            DEPLOYER_TIMEOUT.as_secs()
+        )))
+    })
+}
+
+/// Reads a plan or apply request.
+async fn read<T: DeserializeOwned>(context: &Context, incoming: Body) -> Result<T, HttpError> {
+    let bytes = body::read_within(incoming, PLAN_BYTES_MAX).await?;
+    if !context.allows(Permission::Administer) && remote::has_more_values(&bytes, VALUES_MAX) {
+        return Err(HttpError::invalid(format!("invalid plan: expected at most {VALUES_MAX} JSON values")));
+    }
+    decode(&bytes, "")
+}
+
+async fn run(context: &Context, request: Request<Body>) -> Result<HttpResponse, HttpError> {
     let (head, incoming) = request.into_parts();
     let query = Query::parse(head.uri.query())?;
-    let wanted: PlanRequest = decode(&body::read_within(incoming, PLAN_BYTES_MAX).await?, "")?;
+    let wanted: PlanRequest = read(context, incoming).await?;
     let (calls, lost) = (wanted.calls.unwrap_or_default(), wanted.lost.unwrap_or_default());
     for (field, count, most) in [("Calls", calls.len(), CALLS_MAX), ("Lost", lost.len(), LOST_MAX)] {
         if count > most {
@@ -62,7 +88,6 @@ pub(crate) async fn make(context: &Context, request: Request<Body>) -> Result<Ht
         }
     }
     let is_trusted = context.allows(Permission::Administer);
-    let _permit = if is_trusted { None } else { DEPLOYER_PERMITS.acquire().await.ok() };
     let snapshot = context.read().await?;
     let state = &snapshot.state;
     let cluster = Arc::new(PlannedCluster::new(Arc::clone(&context.api), state.clone()));
@@ -174,10 +199,14 @@ async fn predict(
     let failed = |error: &dyn std::fmt::Display| {
         HttpError::internal(format!("failed to simulate the change: {error}"))
     };
-    let _permit = DRY_RUN_PERMITS.acquire().await.map_err(|error| failed(&error))?;
+    let permit = DRY_RUN_PERMITS.acquire().await.map_err(|error| failed(&error))?;
     let state = state.clone();
     // Run on a blocking thread so that other requests are not delayed.
-    let work = move || prediction(&state, writes, now, &mut StdRng::seed_from_u64(seed));
+    let work = move || {
+        // The thread keeps running if the client disconnects.
+        let _permit = permit;
+        prediction(&state, writes, now, &mut StdRng::seed_from_u64(seed))
+    };
     Ok(tokio::task::spawn_blocking(work).await.map_err(|error| failed(&error))??)
 }
 
@@ -235,8 +264,7 @@ fn check_unchanged(
 
 /// `POST /shoal/v1/apply`: applies a saved plan atomically.
 pub(crate) async fn apply(context: &Context, request: Request<Body>) -> Result<HttpResponse, HttpError> {
-    let bytes = body::read_within(request.into_body(), PLAN_BYTES_MAX).await?;
-    let plan = decode(&bytes, "")?;
+    let plan = read(context, request.into_body()).await?;
     let state = context.read().await?.state;
     let Content { command, names } = plan_file::open(&state, &plan)?;
     check_unchanged(&state, &command.expects, &names)?;

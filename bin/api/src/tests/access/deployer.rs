@@ -235,6 +235,16 @@ async fn automatic_rollback_cannot_restore_settings_that_an_administrator_has_re
 }
 
 #[tokio::test]
+async fn plan_with_too_many_values_is_rejected() {
+    let team = Team::new().await;
+    let calls = json!({"Calls": [{"Path": "/services/create", "Body": vec![0; 200_000]}]});
+    for path in ["/shoal/v1/plan", "/shoal/v1/apply"] {
+        let reply = team.call(&team.deployer, "POST", path, &calls).await;
+        assert!(reply.status == 400 && reply.message().contains("JSON values"), "{path}: {}", reply.status);
+    }
+}
+
+#[tokio::test]
 async fn node_without_container_isolation_blocks_deployers() {
     let team = Team::new().await;
     let id = NodeId::from_u128(2);

@@ -1,0 +1,66 @@
+//! Limits the concurrent plans of deployers, and with them the memory that they use.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use shoal_core::auth::User;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Maximum number of concurrent plans.
+const PLANS_MAX: usize = 4;
+
+/// Runs one plan per user at a time, so that no user can occupy all permits. The number of waiting
+/// requests is bounded by the limit on each user's connections.
+#[derive(Debug)]
+pub(crate) struct PlanQueue {
+    /// Keyed by token digest.
+    users: Mutex<BTreeMap<[u8; 32], Weak<Semaphore>>>,
+    all: Arc<Semaphore>,
+}
+
+impl Default for PlanQueue {
+    fn default() -> Self {
+        Self { users: Mutex::default(), all: Arc::new(Semaphore::new(PLANS_MAX)) }
+    }
+}
+
+impl PlanQueue {
+    /// Waits for the user's turn, which lasts until the permits are dropped.
+    pub(crate) async fn enter(&self, user: &User) -> Option<[OwnedSemaphorePermit; 2]> {
+        let own = self.queue_of(user).acquire_owned().await.ok()?;
+        Some([own, Arc::clone(&self.all).acquire_owned().await.ok()?])
+    }
+
+    fn queue_of(&self, user: &User) -> Arc<Semaphore> {
+        let mut users = self.users.lock();
+        users.get(&user.token).and_then(Weak::upgrade).unwrap_or_else(|| {
+            users.retain(|_, queue| queue.strong_count() > 0);
+            let queue = Arc::new(Semaphore::new(1));
+            users.insert(user.token, Arc::downgrade(&queue));
+            queue
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use shoal_core::auth::Role;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn plans_of_one_user_do_not_block_other_users() {
+        let user =
+            |id| User { name: String::new(), role: Role::Viewer, token: [id; 32], certificate: [id; 32] };
+        let (queue, greedy) = (PlanQueue::default(), user(0));
+        let first = queue.enter(&greedy).await;
+        let mut waiting: Vec<_> = (0..8).map(|_| Box::pin(queue.enter(&greedy))).collect();
+        assert!(waiting.iter_mut().all(|turn| turn.now_or_never().is_none()));
+        let others: Vec<_> = (1..=4).filter_map(|id| queue.enter(&user(id)).now_or_never()).collect();
+        assert_eq!(others.len(), PLANS_MAX - 1);
+        drop(first);
+        assert!(waiting.remove(0).now_or_never().is_some());
+    }
+}
