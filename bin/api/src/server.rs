@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::Router;
@@ -41,6 +41,9 @@ const HEADERS_MAX: usize = 128;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time from the TLS handshake until a client must have authenticated. It covers the read that
+/// verifies a credential.
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Frees the connections of clients that have disappeared, which count towards their user's limit.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(60))
@@ -86,8 +89,8 @@ trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 /// A connection's permit from the connection limit. A handler that hijacks the connection must hold
-/// on to it.
-pub(super) type ConnectionPermit = Arc<OwnedSemaphorePermit>;
+/// on to it. A TLS connection gets its permit once the client has authenticated.
+pub(super) type ConnectionPermit = Arc<OnceLock<OwnedSemaphorePermit>>;
 
 /// Serves the API on `listeners` until `stop` becomes true or its sender is dropped, then shuts
 /// down gracefully.
@@ -175,7 +178,7 @@ impl Server {
             access: listener.access,
             // The limit is per listener, so a flood on the TCP port cannot lock out local users.
             permits: Arc::new(Semaphore::new(connections_max)),
-            admission: Admission::default(),
+            admission: Admission::for_users(),
             rejected: LogLimit::default(),
         };
         Arc::new(accept).run(listener).await;
@@ -217,9 +220,14 @@ impl AcceptLoop {
             match accepted {
                 Ok(Accepted::Plain(stream, caller)) => {
                     let context = Arc::new(self.server.context.for_client(caller, None, self.access));
-                    connections.spawn(connection(stream, context, Arc::new(permit), self.server.grace));
+                    connections.spawn(connection(
+                        stream,
+                        context,
+                        Arc::new(permit.into()),
+                        self.server.grace,
+                    ));
                 }
-                // The permit is released during the handshake, and acquired again afterwards.
+                // The permit is released, and acquired again once the client has authenticated.
                 Ok(Accepted::Tls(client)) => {
                     if let Some(ticket) = self.admission.enter(client.peer.ip()) {
                         connections.spawn(Arc::clone(&self).serve_tls(client, ticket));
@@ -256,17 +264,21 @@ impl AcceptLoop {
             }
             None => return,
         };
-        let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await else { return };
         let context = Arc::new(self.server.context.for_client(caller, Some(peer.ip()), self.access));
-        let mut serving = pin!(connection(stream, Arc::clone(&context), Arc::new(permit), self.server.grace));
+        let permit = ConnectionPermit::default();
+        let mut serving =
+            pin!(connection(stream, Arc::clone(&context), Arc::clone(&permit), self.server.grace));
         if !context.is_authenticated() {
             tokio::select! {
                 biased;
                 () = context.connection.authenticated() => {}
                 () = ticket.evicted() => return,
+                () = tokio::time::sleep(AUTHENTICATION_TIMEOUT) => return,
                 () = &mut serving => return,
             }
         }
+        let Ok(acquired) = Arc::clone(&self.permits).acquire_owned().await else { return };
+        permit.get_or_init(|| acquired);
         self.admission.expect(peer.ip());
         drop(ticket);
         serving.await;

@@ -30,6 +30,9 @@ const UNKNOWN_HOST_LIMITS: Limits = Limits { open: (256, 32), started: (200, 50)
 /// Limits for hosts of known members. They are high because all members reconnect at once when the
 /// leader fails.
 const MEMBER_LIMITS: Limits = Limits { open: (4_096, 512), started: (4_000, 1_000) };
+/// Limits for hosts from which a user of an HTTP API has authenticated. They are lower than those
+/// of members, because each connection can buffer large request headers.
+const USER_LIMITS: Limits = Limits { open: (1_024, 256), ..MEMBER_LIMITS };
 /// Numbers of open or recent connections at which new callers must validate their source address
 /// before any state is kept: (from unknown hosts, from member hosts). Member hosts have a threshold
 /// too, because their addresses can be spoofed.
@@ -110,6 +113,12 @@ impl Default for Admission {
 }
 
 impl Admission {
+    /// Creates the limits for a listener whose known hosts are those of users instead of nodes.
+    #[must_use]
+    pub fn for_users() -> Self {
+        Self { members: CallerLimiters::new(USER_LIMITS), ..Self::default() }
+    }
+
     /// Admits a connection from `from`. Returns `None` if a limit is reached.
     #[must_use]
     pub fn enter(&self, from: IpAddr) -> Option<AdmissionPermit> {

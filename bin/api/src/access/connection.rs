@@ -48,10 +48,6 @@ impl Connection {
         self.peer.map_or_else(|| "the local socket".to_owned(), |peer| peer.to_canonical().to_string())
     }
 
-    pub(super) fn was_authenticated(&self) -> bool {
-        self.bound.lock().is_some()
-    }
-
     pub(super) fn uses_session(&self) -> bool {
         matches!(*self.bound.lock(), Some((Credential::Session(_), _)))
     }

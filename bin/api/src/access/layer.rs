@@ -76,8 +76,9 @@ pub(crate) async fn authorize(
     if response.status() == StatusCode::UNAUTHORIZED && !is_identified {
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"Shoal\""));
     }
-    // The connection no longer counts as unauthenticated, so it must not stay open without a user.
-    if !is_identified && connected.connection.was_authenticated() {
+    // A connection must not stay open without a user. Announcing this also keeps a browser from
+    // sending its login on a connection that is about to time out.
+    if !is_identified {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     audit(&context, rule, &method, &segments, response.status());

@@ -11,6 +11,9 @@ use crate::query::{escape, unescape};
 /// Stands for an empty segment in a routing URI, because route parameters do not match an empty
 /// last segment. [`escape`] never produces it.
 const EMPTY_SEGMENT: &str = "!";
+/// Maximum number of segments. Each one is allocated before the client has authenticated. The
+/// longest key of the key-value store fits even if it has only slashes.
+const SEGMENTS_MAX: usize = 2_100;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ApiVersion {
@@ -73,8 +76,13 @@ impl RequestPath {
     /// Parses a path. It is split before it is decoded, so `%2F` does not separate segments.
     ///
     /// # Errors
-    /// 400 on a malformed escape or invalid UTF-8.
+    /// 400 on a malformed escape, invalid UTF-8 or too many segments.
     pub fn parse(path: &str) -> Result<Self, HttpError> {
+        if path.matches('/').count() > SEGMENTS_MAX {
+            return Err(HttpError::invalid(format!(
+                "invalid URL: expected at most {SEGMENTS_MAX} path segments"
+            )));
+        }
         let mut segments =
             path.split('/').skip(1).map(|segment| unescape(segment, false)).collect::<Result<Vec<_>, _>>()?;
         let version =

@@ -26,11 +26,11 @@ pub(super) fn issue(ca: &CertifiedIssuer<'static, KeyPair>) -> (String, String) 
     (params.signed_by(&key, ca).unwrap().pem(), key.serialize_pem())
 }
 
-pub(super) async fn call(
+pub(super) async fn connect(
     port: u16,
     ca: &str,
     client: Option<&(String, String)>,
-) -> Result<u16, Box<dyn std::error::Error>> {
+) -> Result<tokio_rustls::client::TlsStream<tokio::net::TcpStream>, Box<dyn std::error::Error>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.as_bytes())?)?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -46,7 +46,15 @@ pub(super) async fn call(
     };
     let stream = tokio::net::TcpStream::connect(("127.0.0.1", port)).await?;
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
-    let mut stream = connector.connect(ServerName::try_from("localhost")?, stream).await?;
+    Ok(connector.connect(ServerName::try_from("localhost")?, stream).await?)
+}
+
+pub(super) async fn call(
+    port: u16,
+    ca: &str,
+    client: Option<&(String, String)>,
+) -> Result<u16, Box<dyn std::error::Error>> {
+    let mut stream = connect(port, ca, client).await?;
     stream.write_all(b"GET /_ping HTTP/1.1\r\nHost: d\r\nConnection: close\r\n\r\n").await?;
     let mut raw = Vec::new();
     stream.read_to_end(&mut raw).await?;

@@ -202,6 +202,37 @@ async fn change_that_succeeds_only_after_a_concurrent_one_is_audited() {
 }
 
 #[tokio::test]
+async fn idle_connections_without_credentials_do_not_lock_out_users_and_are_closed() {
+    let ip = Some(Ipv4Addr::LOCALHOST.into());
+    let options = ServeOptions { remote_ip: ip, connections_max: 4, ..ServeOptions::default() };
+    let server = Server::with(&Fake::native_manager(), None, options).await;
+    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let enabled = server.call("POST", "/shoal/v1/remote", &json!({"Port": port}).to_string()).await.json();
+    let (ca, user) =
+        (text(&enabled["CACertificate"]), add_user(&server, json!({"Name": "ci", "Role": "viewer"})).await);
+    let user = (text(&user["Certificate"]), text(&user["Key"]));
+    let mut idle = Vec::new();
+    for _ in 0..8 {
+        idle.push(eventually("the API listens", async || tls::connect(port, &ca, None).await.ok()).await);
+    }
+    assert_eq!(tls::call(port, &ca, Some(&user)).await.unwrap(), 200);
+    // The first one still works, so it did not have to make room. A rejection ends it.
+    let mut response = String::new();
+    idle[0].write_all(b"GET /nodes HTTP/1.1\r\nHost: d\r\n\r\n").await.unwrap();
+    idle[0].read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 401"), "{response}");
+    let closed = tokio::time::timeout(Duration::from_secs(120), idle[1].read(&mut [0; 1])).await;
+    assert_eq!(closed.expect("the connection stayed open").unwrap_or_default(), 0);
+}
+
+#[tokio::test]
+async fn path_with_too_many_segments_is_rejected() {
+    let team = Team::new().await;
+    let reply = team.get(ROOT, &"/".repeat(32_000)).await;
+    assert!(reply.status == 400 && reply.message().contains("path segments"), "{}", reply.status);
+}
+
+#[tokio::test]
 async fn audit_log_shows_that_denials_were_omitted() {
     let team = Team::new().await;
     for _ in 0..210 {
