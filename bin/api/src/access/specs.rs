@@ -64,7 +64,7 @@ const TMPFS_OPTIONS: &str = "exec noexec gid uid mode size";
 /// Ports on which clients send credentials or queries to a host: SSH, DNS, Docker, Swarm and Consul.
 const RESERVED_PORTS: [u16; 7] = [22, 53, 2375, 2376, 2377, 8500, 8600];
 /// The only template that a volume's name may contain.
-const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
+pub(super) const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
 
 pub(super) type Checked = Result<(), String>;
 
@@ -164,6 +164,14 @@ impl Scope<'_> {
             steered.try_for_each(|task| self.check_task(task)).map_err(|problem| {
                 format!("Spec.Labels: an earlier revision uses them in templates, and has {problem}")
             })?;
+        }
+        let has_port = |old: &Service| {
+            old.previous_spec.iter().chain([&old.spec]).any(|spec| !spec.endpoint.ports.is_empty())
+                || self.state.tasks_of_service(old.id).any(|task| task.is_live() && !task.ports.is_empty())
+        };
+        if old.is_some_and(has_port) {
+            // These tasks stay in the catalog even if the new spec has no ports.
+            self.check_catalog_names(&ContainerSpec::default(), labels)?;
         }
         let mut published = earlier.iter().copied().chain([&**task]).filter(|_| !endpoint.ports.is_empty());
         published.try_for_each(|task| self.check_catalog_names(&task.container, labels))

@@ -235,6 +235,47 @@ async fn automatic_rollback_cannot_restore_settings_that_an_administrator_has_re
 }
 
 #[tokio::test]
+async fn catalog_name_is_checked_while_earlier_tasks_have_ports() {
+    let team = Team::new().await;
+    enable_consul_api(&team.server).await;
+    let ports = json!({"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishMode": "host"}]}});
+    team.create(&team.deployer, "services", &with(service("shop", "web"), ports)).await;
+    let renamed = with(service("shop", "web"), json!({"Labels": {"SERVICE_NAME": "bank_web"}}));
+    let reply = team.update(&team.deployer, "/services/shop_web", "", |spec| *spec = renamed).await;
+    assert_denied(&reply, &["SERVICE_NAME"]);
+}
+
+#[tokio::test]
+async fn hostname_template_cannot_expand_to_the_name_of_another_stack() {
+    let team = Team::new().await;
+    team.create(ROOT, "networks", &network("bank", "default")).await;
+    team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
+    team.fake.add_node(NodeId::from_u128(2), "east", Role::Worker, NodeState::Ready);
+    let named = |hostname: &str, networks: Value| {
+        task(json!({"Networks": networks, "ContainerSpec": {"Hostname": hostname}}))
+    };
+    let private = json!({"Target": "bank_default", "Aliases": ["db12", "cache-east"]});
+    let bank = named("ledger", json!([{"Target": "proxy"}, private]));
+    team.create(ROOT, "services", &with(service("bank", "web"), bank)).await;
+    for (at, (hostname, status)) in [
+        ("DB{{ .Task.Slot }}", 403),
+        ("db{{.Task.Slot}}{{.Task.Slot}}", 403),
+        ("cache-{{.Node.Hostname}}", 403),
+        ("ledger", 403),
+        ("d{{.Task.Slot}}", 201),
+        ("{{.Node.Hostname}}", 201),
+        ("{{.Service.Name}}-{{.Task.Slot}}", 201),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let spec = with(service("shop", &at.to_string()), named(hostname, json!([{"Target": "proxy"}])));
+        let reply = team.call(&team.deployer, "POST", "/services/create", &spec).await;
+        assert_eq!(reply.status, status, "{hostname}: {}", reply.message());
+    }
+}
+
+#[tokio::test]
 async fn plan_with_too_many_values_is_rejected() {
     let team = Team::new().await;
     let calls = json!({"Calls": [{"Path": "/services/create", "Body": vec![0; 200_000]}]});
