@@ -16,6 +16,7 @@ use super::{START_MAX, ensure_contains, eventually, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("restore_on_new_host_keeps_newer_containers_and_fences_old_manager", restore_on_new_host),
     ours("damaged_backup_changes_nothing_and_wiped_manager_keeps_its_containers", restore_in_place).light(),
+    ours("held_cron_job_is_resumed_with_a_warning", resume).light(),
     ours("container_of_wiped_node_blocks_its_volume_until_removed", wiped_node_rejoins).light(),
 ];
 
@@ -148,6 +149,24 @@ fn restore_in_place(lab: &mut Lab, peer: Peer) -> Result<()> {
     let after = containers(&cluster)?;
     ensure!(after == before, "tasks were replaced: now {after:?}, previously {before:?}");
     cluster.update(1, "db", &["--force"])
+}
+
+fn resume(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let mut cluster = Cluster::form(lab, peer, 1, 0)?;
+    let create = "service create --detach --name report --mode replicated-job --schedule @yearly \
+                  --mount source=data,target=/data busybox:latest true";
+    cluster.shoal(1, &create.split_whitespace().collect::<Vec<_>>())?;
+    let backup = Backup::take(&cluster)?;
+    cluster.kill(1)?;
+    fs::remove_dir_all(cluster.lab.host(1).node_data())?;
+    cluster.start(1)?;
+    ensure_contains(&cluster.try_shoal(1, &backup.args("restore"))?.text(), "HELD SERVICE")?;
+    let unknown = cluster.try_shoal(1, &["backup", "resume", "unknown"])?;
+    ensure!(!unknown.ok(), "resumed a service that does not exist: {}", unknown.text());
+    let resumed = cluster.try_shoal(1, &["backup", "resume", "report"])?;
+    ensure!(resumed.ok(), "failed to resume the job: {}", resumed.text());
+    ensure_contains(&resumed.text(), "warning: resumed report, although")?;
+    await_recovery(&cluster, 1)
 }
 
 fn wiped_node_rejoins(lab: &mut Lab, peer: Peer) -> Result<()> {

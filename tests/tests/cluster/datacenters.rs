@@ -56,6 +56,7 @@ fn peering(lab: &mut Lab, peer: Peer) -> Result<()> {
         "issued by datacenter west",
     )?;
     cluster.shoal(EAST, &["peer", "add", "west", &token, "--export", "service:web:read"])?;
+    ensure_contains(&cluster.shoal(EAST, &["audit", "--kind", "change"])?, "added peer west")?;
     await_connected(&cluster, WEST)?;
     // Repeating a setting succeeds, but taking the peer's name does not.
     cluster.shoal(EAST, &["swarm", "update", "--datacenter", "east"])?;

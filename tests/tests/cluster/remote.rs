@@ -1,16 +1,19 @@
 //! Remote use of the CLI: SSH, Docker contexts, tokens and failover between managers.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Host, Lab, Process, binary};
 use shoal_tests::runner::Scenario;
-use shoal_tests::{requirements, sh};
+use shoal_tests::{requirements, sh, wait};
 
 use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("remote_user_deploys_through_failover_until_revoked", context_and_failover),
     ours("remote_commands_share_one_ssh_login", ssh).light(),
+    ours("remote_log_stream_fails_when_manager_disappears", lost_stream).long(),
 ];
 
 /// A client's machine: an empty home directory on a lab host.
@@ -105,6 +108,26 @@ fn context_and_failover(lab: &mut Lab, peer: Peer) -> Result<()> {
         eventually("the revocation", || laptop.check(command, 1, "failed to authenticate"))?;
     }
     Ok(())
+}
+
+fn lost_stream(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = Cluster::form(lab, peer, 1, 0)?;
+    let laptop = Laptop::new(cluster.lab.host(2))?;
+    let admin = format!("shoal -H unix://{}", cluster.socket(1).display());
+    let create = "service create --init --name web busybox:latest sh -c 'echo hello; sleep 1d'";
+    laptop.check(
+        &format!("{admin} remote enable; {admin} {create}; {admin} user add ci --role viewer"),
+        0,
+        "",
+    )?;
+    let logs = laptop.start("logs", "shoal --context ci.dockercontext service logs -f web || echo failed")?;
+    eventually("the first line", || ensure_contains(&logs.output(), "hello"))?;
+    // The manager cannot close the connection, and the client has nothing to send.
+    cluster.lab.cut(1)?;
+    wait::until("the client to fail", Duration::from_secs(90), Duration::from_secs(1), || {
+        ensure_contains(&logs.output(), "failed\n")
+    })
+    .map(drop)
 }
 
 /// Creates keys, and a wrapper that makes ssh read the laptop's configuration.
