@@ -78,6 +78,10 @@ fn find<'a>(state: &'a State, name: &str) -> Result<&'a Token, TokenError> {
     token.map(Arc::as_ref).ok_or_else(|| TokenError::NotFound(name.to_owned()))
 }
 
+pub(super) fn grants_json(grants: &Grants) -> Vec<String> {
+    grants.0.iter().map(ToString::to_string).collect()
+}
+
 fn parse_grants(texts: &[String]) -> Result<Grants, HttpError> {
     let grants: Grants =
         texts.join(",").parse().map_err(|problem: String| HttpError::field("Grants", problem))?;
@@ -100,7 +104,7 @@ pub(super) fn parse_lifetime(text: &str, days_max: u32) -> Result<Duration, Http
 fn token_json(token: &Token) -> v1::ApiToken {
     v1::ApiToken {
         name: token.name.clone(),
-        grants: token.grants.0.iter().map(ToString::to_string).collect(),
+        grants: grants_json(&token.grants),
         created_at: clock::text(token.created_at),
         expires_at: token.expires_at.map(clock::text),
         expired: token.is_expired(clock::now()),

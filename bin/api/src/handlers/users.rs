@@ -13,7 +13,7 @@ use shoal_net::pki::sha256;
 
 use super::events::parse_time;
 use super::remote::remote_json;
-use super::tokens::{LIFETIME_DAYS_MAX, parse_lifetime};
+use super::tokens::{LIFETIME_DAYS_MAX, grants_json, parse_lifetime};
 use crate::access::TOKEN_PREFIX;
 use crate::body::{self, HttpResponse};
 use crate::clock;
@@ -50,7 +50,7 @@ pub(crate) async fn whoami(context: &Context) -> Result<HttpResponse, HttpError>
         None => v1::User {
             name: context.client().await.name,
             role: Role::Administrator.to_string(),
-            grants: texts(&Grants::all()),
+            grants: grants_json(&Grants::all()),
             ..v1::User::default()
         },
     };
@@ -192,10 +192,6 @@ fn find(state: &State, name: &str) -> Result<v1::User, HttpError> {
     user.ok_or_else(|| HttpError::not_found(format!("user {name} not found")))
 }
 
-fn texts(grants: &Grants) -> Vec<String> {
-    grants.0.iter().map(ToString::to_string).collect()
-}
-
 fn user_json(user: &User, token: &Token) -> v1::User {
     let (stacks, networks) = match &user.role {
         Role::Deployer { stacks, networks } => {
@@ -208,7 +204,7 @@ fn user_json(user: &User, token: &Token) -> v1::User {
         role: user.role.to_string(),
         stacks,
         networks,
-        grants: texts(&token.grants),
+        grants: grants_json(&token.grants),
         created_at: Some(clock::text(token.created_at)),
         expires_at: token.expires_at.map(clock::text),
         expired: token.is_expired(clock::now()),

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
+pub use shoal_core::auth::STACK_LABEL;
 
 use super::budget::Budget;
 use super::error::{ComposeError, Location, Result};
@@ -15,9 +16,6 @@ use super::tree::Node;
 use super::variables::Variables;
 use crate::json::{edit_map, put};
 
-/// Label that holds the stack name on each object of a stack. It is Docker's label, so Docker's
-/// tools recognize the stack.
-pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 pub(super) const EXTENSION: &str =
     "Shoal applies this, but `docker stack deploy` ignores it and would undo it";
 /// Maximum length of object keys and names. The limit bounds memory use, because each use of a key
