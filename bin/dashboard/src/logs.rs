@@ -144,7 +144,7 @@ struct LogLine {
     task: String,
     /// ID of that task.
     id: String,
-    /// Tells the tasks of one slot apart by their short ID and release, such as `k3x9ab canary r5`.
+    /// Distinguishes the tasks of one slot by short ID and revision, such as `k3x9ab canary r5`.
     origin: String,
     is_stderr: bool,
     text: String,

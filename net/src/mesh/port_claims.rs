@@ -19,7 +19,7 @@ static CLAIMS: Mutex<BTreeMap<(Protocol, u16), Weak<Claim>>> = Mutex::new(BTreeM
 #[derive(Debug)]
 pub(super) struct Claim;
 
-/// Opens a socket for a port. `open` is told whether the process has one already.
+/// Opens a socket for a port. `open` receives whether the process has one already.
 pub(super) fn open<T>(
     port: (Protocol, u16),
     open: impl FnOnce(bool) -> io::Result<T>,

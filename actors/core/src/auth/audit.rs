@@ -1,4 +1,4 @@
-//! The cluster-wide log of what each user did or was denied.
+//! The cluster-wide log of each user's actions and denied requests.
 
 use std::sync::Arc;
 

@@ -17,7 +17,7 @@ pub fn stack_of(labels: &Labels) -> Option<&str> {
     labels.get(STACK_LABEL).map(String::as_str)
 }
 
-/// What a user may do. New variants must be appended.
+/// A user's set of permissions. New variants must be appended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
     /// Reads the cluster's objects and all logs, but no confidential values.

@@ -3,7 +3,7 @@
 
 use shoal_core::auth::Permission::{self, Administer, DeployAny, View};
 
-/// What a request needs. Handlers check the permissions that depend on an object's stack.
+/// The permission that a request needs. Handlers check those that depend on an object's stack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rule {
     /// Needs no credentials.

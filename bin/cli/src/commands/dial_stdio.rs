@@ -22,7 +22,7 @@ pub(crate) fn run(socket: Option<PathBuf>) -> Outcome {
 }
 
 /// Copies without buffering. `io::copy` would use `splice`, which locks a pipe while it waits for the
-/// socket, so that sshd could not read what has already been written.
+/// socket, so that sshd could not read the data already written.
 fn copy(mut from: impl Read, mut to: impl Write) -> io::Result<()> {
     let mut buffer = vec![0; 64 << 10];
     loop {

@@ -37,7 +37,7 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
     Ok(page)
 }
 
-/// Returns what happened, with the object if the text does not name it.
+/// Returns the record's description, with the object if the text does not name it.
 fn description(AuditRecord { object, description, .. }: &AuditRecord) -> String {
     if description.contains(object) { description.clone() } else { format!("{object}: {description}") }
 }

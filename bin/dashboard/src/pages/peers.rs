@@ -33,7 +33,7 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
     let name = || Field::text("name", "Datacenter").required().hint("The name of the other cluster.");
     let exports = || {
         Field::text("exports", "Exports")
-            .hint("What the peer may use, such as service:web:read. Separate grants with commas.")
+            .hint("Comma-separated grants for the peer, such as service:web:read.")
     };
     let invite = page.render_form(visit, Form::new("token", "Create token").field(name()).field(exports()));
     let add = Form::new("add", "Add peer").field(name()).field(exports());

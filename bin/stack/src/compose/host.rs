@@ -15,7 +15,7 @@ const DATA_BYTES_MAX: u64 = 1 << 20;
 /// Minimum number of bytes charged to the memory budget per file, which limits the number of reads.
 const FILE_BYTES_MIN: usize = 4 << 10;
 
-/// What a stack file may use of the machine that loads it.
+/// A stack file's access to the machine that loads it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Host {
     /// Its files and home directory. For users who load a file on their own machine.

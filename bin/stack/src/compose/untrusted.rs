@@ -1,6 +1,6 @@
 //! Limits and error messages for a stack file from the dashboard.
 //!
-//! [`Host::Denied`](super::Host) is what keeps such a file from reading anything. The checks here find
+//! [`Host::Denied`](super::Host) keeps such a file from reading anything. The checks here find
 //! the keys that would try to, in order to report them at their line and with a remedy.
 
 use std::time::Duration;

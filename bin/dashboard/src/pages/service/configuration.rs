@@ -1,5 +1,5 @@
 //! Shows a service's complete spec in groups. It works on Docker's JSON format, so that it includes
-//! every field and sees only what was redacted for the user.
+//! every field and sees only the spec as redacted for the user.
 
 use serde_json::Value;
 use shoal_core::store::State;

@@ -53,7 +53,7 @@ pub(crate) async fn perform(visit: &Visit, stack: Option<&str>) -> Result<Outcom
         }
         "apply" => {
             apply(visit, stack).await?;
-            // The fragment tells the browser which draft to remove.
+            // The fragment names the draft that the browser must remove.
             let draft = if is_new { NEW } else { stack };
             Ok(Outcome::Redirect(format!("{}#deployed={}", links::stack(stack), escape(draft))))
         }

@@ -121,7 +121,7 @@ fn error(&(line, message): &(Option<usize>, &str)) -> Html {
     }
 }
 
-/// Returns the saved file or a generated one, and tells the user if it may not match the stack.
+/// Returns the saved file or a generated one, with a warning if it may not match the stack.
 async fn initial_text(visit: &Visit, stack: &str, page: &mut Page) -> Result<String, HttpError> {
     visit.context.require(Permission::Deploy(Some(stack)))?;
     let saved = source::find(&visit.state, stack);

@@ -49,7 +49,7 @@ impl<'a> Stack<'a> {
     /// Returns the status of the service that needs attention most.
     fn health(&self, state: &State) -> &'static str {
         let urgency = |word: &&str| {
-            // A job that waits for its first run, or has succeeded, says less than a running service.
+            // A running service takes precedence over a job that has not run yet or has succeeded.
             let tone = if *word == "scheduled" { Tone::Neutral } else { Tone::of(word) };
             let tones = [Tone::Neutral, Tone::Good, Tone::Info, Tone::Warning, Tone::Bad];
             (tones.iter().position(|it| *it == tone), *word == "running")

@@ -1,4 +1,4 @@
-//! The page that shows what a deployment would change.
+//! The preview of a deployment's changes.
 
 use std::collections::BTreeMap;
 
@@ -149,7 +149,7 @@ impl Preview<'_> {
     }
 }
 
-/// Describes what happens to a service's tasks.
+/// Describes the effect on a service's tasks.
 fn notes(service: &ServiceForecast) -> Vec<String> {
     let mut counts: BTreeMap<(&str, &str), usize> = BTreeMap::new();
     for task in &service.tasks {

@@ -69,7 +69,7 @@ fn last_change<'a>(state: &'a State, service: &model::Service) -> Option<&'a Cha
     })
 }
 
-/// Returns who last changed one of the stack's services or its file, if the history says so.
+/// Returns the user who last changed the stack's services or file, if the history has a record.
 pub(super) fn last_author<'a>(state: &'a State, stack: &str) -> Option<&'a Author> {
     // Changes to configs and removals are in the cluster's history.
     let (saved, removal) =
