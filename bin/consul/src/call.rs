@@ -1,6 +1,7 @@
 //! A parsed request, and the steps that all handlers share.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -49,7 +50,11 @@ impl Client {
     ) -> Result<(Credential, Source), Error> {
         let source = match self {
             Self::Administrator => return Ok((Credential::Administrator, Source::Host)),
-            Self::User(token) => return Ok((Credential::User(token), Source::Host)),
+            // A user is not a process on this host, so it must not get the host's addresses. A remote
+            // loopback address stands for a client without any.
+            Self::User(token) => {
+                return Ok((Credential::User(token), Source::Remote(Ipv4Addr::LOCALHOST.into())));
+            }
             Self::At(source) => source,
         };
         let header =
@@ -274,4 +279,16 @@ pub(crate) fn with_leader(mut reply: Reply, has_leader: bool, last_contact: Dura
     let millis = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
     reply.headers_mut().insert(const { HeaderName::from_static("x-consul-lastcontact") }, millis.into());
     reply
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn user_does_not_get_the_addresses_of_the_host() {
+        let (_, source) =
+            Client::User([0; 32]).identify(&Params::parse("").unwrap(), &HeaderMap::new()).unwrap();
+        assert!(matches!(source, Source::Remote(address) if address.is_loopback()), "{source:?}");
+    }
 }
