@@ -131,8 +131,8 @@ impl Inputs {
             expansion.files(&container.env, contents).map(|files| (container, files))
         };
         let (expanded, permit) = self.expander.run(expand).await?;
-        let (container, files) =
-            expanded.map_err(|(name, error)| ControllerError::Task(format!("{name}: {error}")))?;
+        let (container, files) = expanded
+            .map_err(|(name, error)| ControllerError::Task(format!("{name}: {}", error.redacted())))?;
         Ok((container, Files { files, permit }))
     }
 

@@ -59,9 +59,10 @@ impl TemplateError {
         matches!(self.problem, Problem::Unknown { kind: "field", .. })
     }
 
-    /// Redacts the identifier, the only source text in an error. Used for templates that are
-    /// secrets.
-    fn redacted(mut self) -> Self {
+    /// Redacts the identifier, the only source text in an error. Needed for templates that are
+    /// secrets, and for the error of a task, which every user can read.
+    #[must_use]
+    pub fn redacted(mut self) -> Self {
         if let Problem::Unknown { name, .. } = &mut self.problem {
             "(redacted)".clone_into(name);
         }
@@ -173,7 +174,12 @@ impl<'a> Expansion<'a> {
         let mut spec = self.task.spec.container.clone();
         spec.hostname = self.hostname().map_err(|error| ("Hostname".to_owned(), error))?;
         for (at, line) in spec.env.iter_mut().enumerate() {
-            *line = expand(line).map_err(|error| (format!("Env.{at}"), error))?;
+            let named = |expanded: String| match expanded.starts_with('=') && !line.starts_with('=') {
+                // The engine would quote the value in its error.
+                true => Err(TemplateError::at("", 0, Problem::Invalid("the variable's name is empty"))),
+                false => Ok(expanded),
+            };
+            *line = expand(line).and_then(named).map_err(|error| (format!("Env.{at}"), error))?;
         }
         let mut options: BTreeMap<String, MountOptions> = std::mem::take(&mut spec.options.mounts);
         for (at, mount) in spec.mounts.iter_mut().enumerate() {

@@ -123,6 +123,12 @@ fn oversized_or_deeply_nested_template_is_rejected() {
 }
 
 #[test]
+fn variable_whose_name_expands_to_nothing_is_rejected_without_its_value() {
+    let (field, error) = expand_container(|spec| spec.env = vec!["{{``}}=hunter2".into()]).unwrap_err();
+    assert_eq!((field.as_str(), error.problem), ("Env.0", Problem::Invalid("the variable's name is empty")));
+}
+
+#[test]
 fn file_templates_read_environment_and_other_files() {
     let (secret, config) = (ContentKind::Secret, ContentKind::Config);
     let text = "{{env \"A\"}} {{env \"B\"}} {{secret \"key\"}} {{.Service.Name}}";
