@@ -53,16 +53,18 @@ static DRY_RUN_PERMITS: Semaphore = Semaphore::const_new(2);
 /// `POST /shoal/v1/plan?forecast&validate`: returns the responses to the calls without committing
 /// them. With `forecast`, also predicts their effects.
 pub(crate) async fn make(context: &Context, request: Request<Body>) -> Result<HttpResponse, HttpError> {
-    let Some(user) = context.user().filter(|_| !context.allows(Permission::Administer)) else {
-        return run(context, request).await;
-    };
-    let _turn = context.plan_queue.enter(user).await;
+    let Some(_turn) = deployer_turn(context).await else { return run(context, request).await };
     tokio::time::timeout(DEPLOYER_TIMEOUT, run(context, request)).await.unwrap_or_else(|_| {
         Err(HttpError::unavailable(format!(
             "failed to make the plan within {} s: check that its registries respond, or split it",
             DEPLOYER_TIMEOUT.as_secs()
         )))
     })
+}
+
+/// Waits until a deployer's request may be read. Returns `None` for an administrator.
+async fn deployer_turn(context: &Context) -> Option<impl Sized> {
+    context.plan_queue.enter(context.user().filter(|_| !context.allows(Permission::Administer))?).await
 }
 
 /// Reads a plan or apply request.
@@ -264,6 +266,7 @@ fn check_unchanged(
 
 /// `POST /shoal/v1/apply`: applies a saved plan atomically.
 pub(crate) async fn apply(context: &Context, request: Request<Body>) -> Result<HttpResponse, HttpError> {
+    let _turn = deployer_turn(context).await;
     let plan = read(context, request.into_body()).await?;
     let state = context.read().await?.state;
     let Content { command, names } = plan_file::open(&state, &plan)?;
