@@ -30,8 +30,7 @@ pub(super) fn check(scope: &Scope<'_>, spec: &ServiceSpec) -> Checked {
         visible.remove(network);
         let hostname = &spec.task.container.hostname;
         for name in aliases.iter().chain([hostname, &spec.name]).filter(|name| !name.is_empty()) {
-            let is_same = matcher(scope.state, name, &spec.name);
-            if let Some(problem) = conflict(name, &is_same, *network, &visible, &foreign) {
+            if let Some(problem) = conflict(scope.state, (name, &spec.name), *network, &visible, &foreign) {
                 return Err(format!(
                     "Spec.TaskTemplate.Networks: the name {name:.100} is not allowed in the shared network {}, \
                      because it {problem}",
@@ -47,20 +46,23 @@ fn networks(service: &Service) -> impl Iterator<Item = NetworkId> {
     service.spec.task.networks.iter().map(|attachment| attachment.network)
 }
 
-/// Returns a function that checks whether `name` can expand to another name. IDs are left
-/// unexpanded, because they are random.
-fn matcher(state: &State, name: &str, service: &str) -> impl Fn(&String) -> bool + use<> {
-    let name = name.replace(' ', "").replace(SERVICE_TEMPLATE, service);
-    let hostnames = state.nodes().filter_map(|node| node.description.as_ref()).map(|it| it.hostname.as_str());
-    let expanded: Vec<String> = match name.contains(NODE_TEMPLATE) {
-        true => hostnames.map(|hostname| name.replace(NODE_TEMPLATE, hostname)).collect(),
-        false => vec![name],
-    };
-    let patterns: Vec<String> =
-        expanded.iter().map(|name| name.replace(SLOT_TEMPLATE, "*").to_ascii_lowercase()).collect();
-    move |other| {
-        let other = other.to_ascii_lowercase();
-        patterns.iter().any(|pattern| match (pattern.split_once('*'), pattern.rsplit_once('*')) {
+/// The lowercase names that a name can expand to, with `*` for the slot. IDs are left unexpanded,
+/// because they are random.
+struct Expansions(Vec<String>);
+
+impl Expansions {
+    fn of(state: &State, name: &str, service: &str) -> Self {
+        let name = name.replace(' ', "").replace(SERVICE_TEMPLATE, service).replace(SLOT_TEMPLATE, "*");
+        let nodes = state.nodes().filter_map(|node| node.description.as_ref());
+        Self(match name.contains(NODE_TEMPLATE) {
+            true => nodes.map(|node| name.replace(NODE_TEMPLATE, &node.hostname).to_lowercase()).collect(),
+            false => vec![name.to_lowercase()],
+        })
+    }
+
+    fn contains(&self, other: &str) -> bool {
+        let other = other.to_lowercase();
+        self.0.iter().any(|pattern| match (pattern.split_once('*'), pattern.rsplit_once('*')) {
             (Some((start, _)), Some((_, end))) => {
                 let slot = other.strip_prefix(start).and_then(|rest| rest.strip_suffix(end));
                 slot.is_some_and(|slot| slot.starts_with(|first: char| first.is_ascii_digit()))
@@ -68,12 +70,19 @@ fn matcher(state: &State, name: &str, service: &str) -> impl Fn(&String) -> bool
             _ => *pattern == other,
         })
     }
+
+    /// Returns whether either contains an example of the other.
+    fn overlaps(&self, other: &Self) -> bool {
+        let has_example =
+            |all: &Self, of: &Self| of.0.first().is_some_and(|it| all.contains(&it.replace('*', "1")));
+        has_example(self, other) || has_example(other, self)
+    }
 }
 
 /// `visible` has the other networks of the foreign services in `network`.
 fn conflict(
-    name: &str,
-    is_same: &impl Fn(&String) -> bool,
+    state: &State,
+    (name, service): (&str, &str),
     network: NetworkId,
     visible: &BTreeSet<NetworkId>,
     foreign: &[&Service],
@@ -85,17 +94,23 @@ fn conflict(
     if literal.contains('.') {
         return Some("contains a dot".to_owned());
     }
+    let names = Expansions::of(state, name, service);
     let has_alias_in = |service: &Service, is_wanted: &dyn Fn(NetworkId) -> bool| {
-        service.spec.task.networks.iter().any(|it| is_wanted(it.network) && it.aliases.iter().any(is_same))
+        let attachments = service.spec.task.networks.iter().filter(|it| is_wanted(it.network));
+        attachments.flat_map(|it| &it.aliases).any(|alias| names.contains(alias))
     };
-    // Many stacks have the alias `web` in a proxy's network, so none of them can rely on it there.
-    let is_hidden = |service: &Service| {
+    // Many stacks name their containers after the node, so none of them can rely on that name.
+    let has_hostname = |service: &Service| {
         let hostname = &service.spec.task.container.hostname;
-        let has_hostname =
-            !hostname.contains('{') && is_same(hostname) && networks(service).any(|id| visible.contains(&id));
-        (has_hostname || has_alias_in(service, &|id| visible.contains(&id)))
+        !["", NODE_TEMPLATE].contains(&hostname.replace(' ', "").as_str())
+            && networks(service).any(|id| visible.contains(&id))
+            && names.overlaps(&Expansions::of(state, hostname, &service.spec.name))
+    };
+    // Likewise, many stacks have the alias `web` in a proxy's network.
+    let is_hidden = |service: &Service| {
+        (has_hostname(service) || has_alias_in(service, &|id| visible.contains(&id)))
             && !has_alias_in(service, &|id| id == network)
     };
-    let other = foreign.iter().find(|service| is_same(&service.spec.name) || is_hidden(service))?;
+    let other = foreign.iter().find(|service| names.contains(&service.spec.name) || is_hidden(service))?;
     Some(format!("would hide another stack's service {}", other.spec.name))
 }

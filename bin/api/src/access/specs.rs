@@ -165,16 +165,39 @@ impl Scope<'_> {
                 format!("Spec.Labels: an earlier revision uses them in templates, and has {problem}")
             })?;
         }
-        let has_port = |old: &Service| {
-            old.previous_spec.iter().chain([&old.spec]).any(|spec| !spec.endpoint.ports.is_empty())
-                || self.state.tasks_of_service(old.id).any(|task| task.is_live() && !task.ports.is_empty())
-        };
-        if old.is_some_and(has_port) {
+        if old.is_some_and(|old| self.has_ports(old)) {
             // These tasks stay in the catalog even if the new spec has no ports.
             self.check_catalog_names(&ContainerSpec::default(), labels)?;
         }
         let mut published = earlier.iter().copied().chain([&**task]).filter(|_| !endpoint.ports.is_empty());
         published.try_for_each(|task| self.check_catalog_names(&task.container, labels))
+    }
+
+    /// Checks the rollback target that `service` has after an update from `old`.
+    pub(super) fn check_rollback_target(&self, old: &Service, service: &Service) -> Checked {
+        let Some(target) = &service.previous_spec else { return Ok(()) };
+        if *target == old.spec {
+            // It could keep running anyway, but its labels must not apply to tasks with new ports.
+            return match self.has_ports(service) && !self.has_ports(old) {
+                true => self.check_catalog_names(&ContainerSpec::default(), &target.labels),
+                false => Ok(()),
+            };
+        }
+        // Removed objects cannot be used, and would be reported as belonging to another stack.
+        let mut task = TaskSpec::clone(&target.task);
+        task.container.options.grants.retain(|grant| self.state.content(grant.content).is_some());
+        task.networks.retain(|attachment| self.state.network(attachment.network).is_some());
+        self.check_task(&task)?;
+        match self.has_ports(service) {
+            true => self.check_catalog_names(&task.container, &target.labels),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns whether a service has published ports in any revision or live task.
+    fn has_ports(&self, service: &Service) -> bool {
+        service.previous_spec.iter().chain([&service.spec]).any(|spec| !spec.endpoint.ports.is_empty())
+            || self.state.tasks_of_service(service.id).any(|task| task.is_live() && !task.ports.is_empty())
     }
 
     /// Returns the distinct task specs that a service runs, or may return to.
@@ -370,8 +393,10 @@ fn has_templates(state: &State, task: &TaskSpec) -> bool {
 }
 
 /// Returns whether an update only scales or restarts a service. Labels count, because templates can
-/// insert them into mounts.
+/// insert them into mounts, and so do the update settings, which can cause a rollback. Any update
+/// can run a job again.
 pub(super) fn is_same_workload(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     let restarted = TaskSpec { force_update: new.task.force_update, ..TaskSpec::clone(&old.task) };
-    old.labels == new.labels && old.endpoint == new.endpoint && restarted == *new.task
+    let unchanged = ServiceSpec { mode: new.mode.clone(), task: restarted.into(), ..old.clone() };
+    !old.mode.is_job() && unchanged == *new
 }

@@ -1,6 +1,7 @@
 //! Authorizes the changes of users other than administrators.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use shoal_core::auth::{Permission, Role, STACK_LABEL, stack_of};
 use shoal_core::image::Reference;
@@ -116,16 +117,18 @@ fn check_rollback_target(
     old: &Service,
     spec: &ServiceSpec,
 ) -> Result<(), HttpError> {
-    if (ServiceSpec { mode: old.spec.mode.clone(), ..spec.clone() }) == old.spec {
+    // During a canary, the target's tasks are still running, and the canary must stay correctable.
+    let is_canary = state.rollout(old.id).is_some_and(|rollout| rollout.keeps_old());
+    let task = Arc::clone(if is_canary { &old.spec.task } else { &spec.task });
+    if (ServiceSpec { mode: old.spec.mode.clone(), task, ..spec.clone() }) == old.spec {
         return Ok(());
     }
     let mut after = state.clone();
     let writes = vec![Write::ServiceSpec(old.id, spec.clone())];
     after.apply(state.applied() + 1, 0, Command { writes, ..Command::default() })?;
-    let target = after.service(old.id).and_then(|service| service.previous_spec.as_ref());
-    let Some(kept) = target.filter(|target| target.task != old.spec.task) else { return Ok(()) };
+    let Some(service) = after.service(old.id) else { return Ok(()) };
     in_stack(context, state, &format!("service {}", spec.name), None, &spec.labels, |scope| {
-        scope.check_task(&kept.task).map_err(|problem| {
+        scope.check_rollback_target(old, service).map_err(|problem| {
             format!("Spec: after this update, the service could roll back to a revision that has {problem}")
         })
     })

@@ -186,7 +186,11 @@ async fn privileged_service_of_an_administrator_can_only_be_scaled() {
         team.update(dan, path, "", patch(json!({"Mode": {"Replicated": {"Replicas": 2}}}))).await.status,
         200
     );
-    for change in [container(json!({"Image": "evil"})), json!({"Labels": {"used-in-a-template": "x"}})] {
+    for change in [
+        container(json!({"Image": "evil"})),
+        json!({"Labels": {"used-in-a-template": "x"}}),
+        json!({"UpdateConfig": {"FailureAction": "rollback"}}),
+    ] {
         assert_denied(&team.update(dan, path, "", patch(change)).await, &["bind mount"]);
     }
     let exec = team.call(dan, "POST", "/containers/shop_agent.1/exec", &json!({"Cmd": ["sh"]})).await;
@@ -235,6 +239,49 @@ async fn automatic_rollback_cannot_restore_settings_that_an_administrator_has_re
 }
 
 #[tokio::test]
+async fn privileged_job_of_an_administrator_cannot_be_run_again() {
+    let team = Team::new().await;
+    let job = with(bind_mount(), json!({"Mode": {"ReplicatedJob": {}}}));
+    team.create(ROOT, "services", &with(service("shop", "job"), job)).await;
+    let force = |spec: &mut Value| spec["TaskTemplate"]["ForceUpdate"] = 1.into();
+    assert_denied(&team.update(&team.deployer, "/services/shop_job", "", force).await, &["bind mount"]);
+}
+
+#[tokio::test]
+async fn rollback_target_cannot_combine_a_foreign_catalog_name_with_new_ports() {
+    let team = Team::new().await;
+    enable_consul_api(&team.server).await;
+    let (dan, path) = (&team.deployer, "/services/shop_web");
+    let ports =
+        json!({"Labels": {"shoal.heal.errors": "2x"}, "EndpointSpec": {"Ports": [{"TargetPort": 80}]}});
+    let config = team.create(dan, "configs", &content("shop", "old")).await;
+    for (label, status) in [("SERVICE_80_NAME", 403), ("harmless", 200)] {
+        let first = with(json!({"Labels": {label: "bank_web"}}), file("Config", &config, "shop_old"));
+        team.create(dan, "services", &with(service("shop", "web"), first)).await;
+        let second = with(service("shop", "web"), container(json!({"Image": "app:2"})));
+        assert_eq!(team.update(dan, path, "", |spec| *spec = second).await.status, 200);
+        if status == 200 {
+            // A config that only the target uses can be removed, which must not cause a denial.
+            assert_eq!(team.call(dan, "DELETE", "/configs/shop_old", &Value::Null).await.status, 204);
+        }
+        let reply = team.update(dan, path, "", |spec| *spec = with(spec.take(), ports.clone())).await;
+        assert_eq!(reply.status, status, "{}", reply.message());
+        assert_eq!(team.call(dan, "DELETE", path, &Value::Null).await.status, 200);
+    }
+}
+
+#[tokio::test]
+async fn foreign_catalog_name_cannot_be_left_in_the_previous_revision_when_ports_are_added() {
+    let team = Team::new().await;
+    enable_consul_api(&team.server).await;
+    let named = with(service("shop", "web"), json!({"Labels": {"SERVICE_NAME": "bank_web"}}));
+    team.create(&team.deployer, "services", &named).await;
+    let published = with(service("shop", "web"), json!({"EndpointSpec": {"Ports": [{"TargetPort": 80}]}}));
+    let reply = team.update(&team.deployer, "/services/shop_web", "", |spec| *spec = published).await;
+    assert_denied(&reply, &["roll back", "SERVICE_NAME"]);
+}
+
+#[tokio::test]
 async fn catalog_name_is_checked_while_earlier_tasks_have_ports() {
     let team = Team::new().await;
     enable_consul_api(&team.server).await;
@@ -257,7 +304,11 @@ async fn hostname_template_cannot_expand_to_the_name_of_another_stack() {
     let private = json!({"Target": "bank_default", "Aliases": ["db12", "cache-east"]});
     let bank = named("ledger", json!([{"Target": "proxy"}, private]));
     team.create(ROOT, "services", &with(service("bank", "web"), bank)).await;
+    let numbered = named("ny-{{.Task.Slot}}", json!([{"Target": "bank_default"}]));
+    team.create(ROOT, "services", &with(service("bank", "db"), numbered)).await;
     for (at, (hostname, status)) in [
+        ("ny-7", 403),
+        ("ny-{{.Task.Slot}}", 403),
         ("DB{{ .Task.Slot }}", 403),
         ("db{{.Task.Slot}}{{.Task.Slot}}", 403),
         ("cache-{{.Node.Hostname}}", 403),
