@@ -328,7 +328,7 @@ async fn listeners(config: &NodeConfig) -> anyhow::Result<Vec<ApiListener>> {
         match bind(&ApiListen::Unix(path), "--cluster-api", None).await {
             Ok(listener) => listeners.push(listener.cluster()),
             Err(error) => tracing::warn!(
-                error = format!("{error:#}"),
+                error = crate::logs::describe(&error),
                 "failed to listen on the default cluster socket; specify another one with --cluster-api"
             ),
         }

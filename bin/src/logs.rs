@@ -20,3 +20,20 @@ pub fn init(format: LogFormat, filter: Targets) {
         tracing::debug!("logging is already initialized");
     }
 }
+
+/// Formats an error with its causes, omitting those that its message already includes.
+#[must_use]
+pub fn describe(error: &anyhow::Error) -> String {
+    error.chain().skip(1).map(ToString::to_string).fold(error.to_string(), |text, cause| {
+        if text.contains(&cause) { text } else { format!("{text}: {cause}") }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn each_cause_is_described_once() {
+        let error = anyhow::anyhow!("in use").context("failed to listen: in use").context("failed to start");
+        assert_eq!(super::describe(&error), "failed to start: failed to listen: in use");
+    }
+}

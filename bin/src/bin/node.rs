@@ -54,7 +54,7 @@ fn run(config: NodeConfig) -> ExitCode {
     match actix_rt::System::new().block_on(daemon) {
         Ok(code) => code,
         Err(error) => {
-            tracing::error!(error = format!("{error:#}"), "daemon exited with an error");
+            tracing::error!(error = shoal::logs::describe(&error), "daemon exited with an error");
             ExitCode::FAILURE
         }
     }
