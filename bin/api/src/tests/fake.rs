@@ -108,10 +108,15 @@ impl Fake {
     /// Creates the manager of a cluster that was initialized by this version of Shoal.
     pub(super) fn native_manager() -> Arc<Self> {
         let fake = Self::manager();
-        let mut cluster = Cluster::clone(fake.now().cluster().unwrap());
-        cluster.spec.labels.insert(FOUNDED.key.into(), ShoalVersion::CURRENT.numbers());
-        fake.apply(vec![Write::Cluster(Box::new(cluster))]);
+        fake.set_founded(ShoalVersion::CURRENT.numbers());
         fake
+    }
+
+    /// Records the version of Shoal that initialized the cluster, which 0.1 did not do.
+    pub(super) fn set_founded(&self, version: String) {
+        let mut cluster = Cluster::clone(self.now().cluster().unwrap());
+        cluster.spec.labels.insert(FOUNDED.key.into(), version);
+        self.apply(vec![Write::Cluster(Box::new(cluster))]);
     }
 
     fn begin(&self, options: &InitOptions) {

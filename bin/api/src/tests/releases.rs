@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde_json::Value;
+use shoal_core::labels::FOUNDED;
 
 use super::fake::Fake;
 use super::harness::Server;
@@ -85,10 +86,12 @@ impl IdMap {
 async fn recorded_sessions_of_earlier_versions_still_work() {
     let mut sessions = 0;
     for version_dir in std::fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path()) {
-        let server = Server::start(&Fake::inactive(), None).await;
+        let (fake, session) = (Fake::inactive(), session(&version_dir));
+        let founded = session.iter().find_map(|it| it["answer"]["Spec"]["Labels"][FOUNDED.key].as_str());
+        let server = Server::start(&fake, None).await;
         let mut now = IdMap::default();
         let mut wrong = Vec::new();
-        for exchange in session(&version_dir) {
+        for exchange in &session {
             let request = exchange["request"].as_str().unwrap();
             let (method, path) = request.split_once(' ').unwrap();
             let body = if exchange["body"].is_null() { String::new() } else { exchange["body"].to_string() };
@@ -97,6 +100,9 @@ async fn recorded_sessions_of_earlier_versions_still_work() {
                 wrong
                     .push(format!("{request}: got status {}, expected {}", reply.status, exchange["status"]));
                 continue;
+            }
+            if let Some(version) = founded.filter(|_| path.ends_with("/swarm/init")) {
+                fake.set_founded(version.to_owned());
             }
             let response = serde_json::from_slice(&reply.body).unwrap_or_default();
             wrong.extend(now.learn(request, &exchange["answer"], &response));
