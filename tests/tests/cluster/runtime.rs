@@ -15,6 +15,7 @@ use super::{START_MAX, STOP_MAX, both, ensure_contains, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     both("container_matches_service_spec", container_matches_spec).light(),
     both("unstartable_task_reports_engine_error", unstartable_tasks).light(),
+    ours("template_error_of_a_task_omits_the_source", template_error).light(),
     ours("node_socket_passes_requests_to_engine", engine_passthrough).light(),
 ];
 
@@ -57,6 +58,20 @@ fn container_matches_spec(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     let log = cluster.lab.docker(2, &["logs", &container.id])?;
     ensure_contains(&log.text(), "started")
+}
+
+fn template_error(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = Cluster::form(lab, peer, 1, 0)?;
+    let file = cluster.lab.dir().join("template").display().to_string();
+    std::fs::write(&file, "password={{hunter2}}")?;
+    cluster.docker(1, &["config", "create", "--template-driver", "golang", "settings", &file])?;
+    cluster.create(1, "web", 1, &["--config", "settings"])?;
+    let (error, _) = wait::until("the task to fail", START_MAX, Duration::from_millis(200), || {
+        let tasks = serde_json::to_string(&cluster.tasks(1, "web")?)?;
+        wait::seen(tasks.contains("unknown function"), || tasks.clone()).map(|()| tasks)
+    })?;
+    ensure!(!error.contains("hunter2"), "the error quotes the config: {error}");
+    Ok(())
 }
 
 fn unstartable_tasks(lab: &mut Lab, peer: Peer) -> Result<()> {
