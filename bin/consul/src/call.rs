@@ -50,8 +50,8 @@ impl Client {
     ) -> Result<(Credential, Source), Error> {
         let source = match self {
             Self::Administrator => return Ok((Credential::Administrator, Source::Host)),
-            // A user is not a process on this host, so it must not get the host's addresses. A remote
-            // loopback address stands for a client without any.
+            // A user is not a process on this host, so it must not get the host's addresses. A
+            // remote loopback address stands for a client without any.
             Self::User(token) => {
                 return Ok((Credential::User(token), Source::Remote(Ipv4Addr::LOCALHOST.into())));
             }

@@ -35,8 +35,8 @@ pub(crate) fn is_needed(context: &Context, labels: Option<&Map>) -> bool {
     !context.allows(Permission::Deploy(labels.and_then(stack_of)))
 }
 
-/// Returns a service's labels as the client sees them. Filters must use these, or they would confirm
-/// a guessed value.
+/// Returns a service's labels as the client sees them. Filters must use these, or they would
+/// confirm a guessed value.
 pub(crate) fn visible_labels<'a>(context: &Context, service: &'a Service) -> Cow<'a, Map> {
     let mut visible = Cow::Borrowed(&service.spec.labels);
     if is_needed(context, Some(&visible)) {

@@ -34,7 +34,7 @@ pub(super) async fn check(
     stack: &str,
     task: &TaskSpec,
 ) -> Result<(), HttpError> {
-    // A dry run has no access to the engines, so that it cannot change them. These requests only read.
+    // A dry run has no access to the engines, so that it cannot change them. This only reads.
     let context = &Context { api: Arc::clone(context.node()), ..context.clone() };
     let checks: Vec<_> = copies_to_check(state, stack, task)
         .into_iter()

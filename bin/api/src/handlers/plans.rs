@@ -43,7 +43,7 @@ const CHANGE_BYTES_MAX: usize = 1_000 << 10;
 const NAMED_MAX: usize = 8;
 /// Maximum size of all responses in a deployer's plan. A short request can ask for large ones.
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
-/// Maximum number of JSON values in a deployer's plan. A value can take 100 times its size in memory.
+/// Maximum number of JSON values in a deployer's plan. Decoding can take 100 times their size.
 const VALUES_MAX: usize = 200_000;
 /// Timeout for a deployer's plan. Each of its calls can wait for a registry.
 const DEPLOYER_TIMEOUT: Duration = Duration::from_secs(120);
