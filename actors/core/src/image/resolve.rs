@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Reference, resolved};
+use crate::auth::stack_of;
 use crate::labels::IMAGE_SOURCE;
 use crate::model::{EngineImage, Node, NodeId, ResolvedImage, ServiceSpec};
 use crate::orchestrator::needs_new_containers;
@@ -200,7 +201,10 @@ pub fn resolve_without_registry(
             }
         }
         (None, None) => {
-            let others = state.services().filter_map(|other| Some((other, of_same_tag(&other.spec)?)));
+            // The deployer of another stack could pair the tag with a digest of its choice.
+            let stack = stack_of(&spec.labels);
+            let others = state.services().filter(|other| stack_of(&other.spec.labels) == stack);
+            let others = others.filter_map(|other| Some((other, of_same_tag(&other.spec)?)));
             match others.max_by_key(|(other, _)| other.task_spec_version) {
                 Some((other, image)) => {
                     warn(image, format!("Using the image of service {}", other.spec.name))

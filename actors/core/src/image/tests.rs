@@ -4,6 +4,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
+use crate::auth::STACK_LABEL;
 use crate::labels::{AT_MOST_ONE, BALANCE, IMAGE_SOURCE};
 use crate::model::{
     Digest, EndpointSpec, EngineImage, ManagerStatus, Node, NodeDescription, NodeId, NodeState, NodeStatus,
@@ -133,12 +134,14 @@ fn image_is_resolved_again_according_to_refresh_mode() {
 fn failed_registry_lookup_falls_back_to_known_image_with_a_warning() {
     let (old, new) = (ResolvedImage::Engine(local(1, 7)), local(1, 8));
     let other = ServiceSpec { name: "other".to_owned(), ..spec(NAME, Some(REGISTRY)) };
+    let foreign = ServiceSpec { labels: [(STACK_LABEL.into(), "shop".into())].into(), ..other.clone() };
     for (existing, cached, expected, warning) in [
         (Some(spec(NAME, Some(REGISTRY))), Some(new), REGISTRY, "keeps its current image"),
         (Some(spec(NAME, Some(old))), Some(new), ResolvedImage::Engine(new), "copy on manager"),
         (Some(spec(NAME, Some(old))), Some(local(2, 8)), ResolvedImage::Engine(local(2, 8)), "instead of"),
         (Some(spec(NAME, Some(old))), None, old, "keeps its current image"),
         (Some(other), None, REGISTRY, "image of service other"),
+        (Some(foreign), None, ResolvedImage::Unresolved, IMAGE_SOURCE.key),
         (Some(spec("another:1", Some(REGISTRY))), None, ResolvedImage::Unresolved, IMAGE_SOURCE.key),
         (None, None, ResolvedImage::Unresolved, IMAGE_SOURCE.key),
     ] {
