@@ -70,7 +70,7 @@ impl Failure {
             Self::Engine(error) => with_causes(error),
             Self::Timeout(time) => format!("no response within {} s", time.as_secs()),
         };
-        without_mount_options(&message).chars().take(MESSAGE_CHARS_MAX).collect()
+        without_log_options(&without_mount_options(&message)).chars().take(MESSAGE_CHARS_MAX).collect()
     }
 
     /// Classifies the failure of a create or start call.
@@ -130,9 +130,24 @@ fn without_mount_options(message: &str) -> String {
     }
 }
 
+/// Keeps only the last cause of a log driver's failure. The others quote its options.
+fn without_log_options(message: &str) -> String {
+    const FAILURE: &str = "failed to initialize logging driver";
+    match message.split_once(FAILURE) {
+        Some((start, rest)) => format!("{start}{FAILURE}: {}", rest.rsplit_once(": ").unwrap_or_default().1),
+        None => message.to_owned(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn log_driver_error_omits_the_options() {
+        let message = "failed to initialize logging driver: dial unix /run/secret: connect: no such file";
+        assert_eq!(response(500, message).message(), "failed to initialize logging driver: no such file");
+    }
 
     #[test]
     fn mount_error_omits_the_volume_options() {
