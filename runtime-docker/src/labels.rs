@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use bollard::models::ContainerSummary;
 use shoal_core::labels::{
     BRIDGE_NETWORK, CLUSTER_CONTAINER_GENERATION, CLUSTER_CONTAINER_ID, CLUSTER_CONTAINER_NODE,
     CONTAINER_ATTACHMENT, CONTAINER_LEASE, CONTAINER_NETWORKS, CONTAINER_RESOURCES,
@@ -38,6 +39,15 @@ pub(crate) const CLUSTER_NODE: &str = CLUSTER_CONTAINER_NODE.key;
 /// Returns the ID and generation in the labels of a cluster container.
 pub(crate) fn owner(labels: &HashMap<String, String>) -> Option<(ContainerId, u32)> {
     Some((labels.get(CLUSTER_ID)?.parse().ok()?, labels.get(CLUSTER_GENERATION)?.parse().ok()?))
+}
+
+/// Returns the task ID of a task's container. Containers inherit the labels of their image, so a
+/// cluster container can have those of a task, and vice versa. The name decides then.
+pub(crate) fn task_of(container: &ContainerSummary) -> Option<&str> {
+    let labels = container.labels.as_ref()?;
+    let task = labels.get(TASK_ID)?;
+    let has_task_name = container.names.iter().flatten().any(|name| name.ends_with(task));
+    (has_task_name || owner(labels).is_none()).then_some(task)
 }
 
 /// Returns the labels of a task's container. System labels override the user's, so a service cannot

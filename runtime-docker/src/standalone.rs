@@ -207,12 +207,11 @@ pub fn is_task(container: &Value) -> bool {
 }
 
 fn from_summary(found: ContainerSummary) -> Option<StandaloneContainer> {
-    let labels = found.labels.unwrap_or_default();
-    let owner = labels::owner(&labels);
-    // A cluster container can inherit a task's labels from its image.
-    if labels.contains_key(labels::TASK_ID) && owner.is_none() {
+    if labels::task_of(&found).is_some() {
         return None;
     }
+    let labels = found.labels.unwrap_or_default();
+    let owner = labels::owner(&labels);
     let state = match found.state {
         Some(SummaryState::CREATED) => ContainerState::Created,
         Some(SummaryState::RUNNING | SummaryState::PAUSED | SummaryState::RESTARTING) => {

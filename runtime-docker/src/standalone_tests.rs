@@ -123,6 +123,16 @@ fn container_summary_is_parsed_and_tasks_are_skipped() {
 }
 
 #[test]
+fn task_with_inherited_owner_labels_is_not_a_cluster_container() {
+    let owner = shoal_core::model::ContainerId::from_u128(7).to_string();
+    let labels = json!({labels::TASK_ID: "t1", labels::CLUSTER_ID: owner, labels::CLUSTER_GENERATION: "1"});
+    let named = |name| json!({"Id": "c", "Names": [name], "Labels": labels});
+    let summary = |name| from_summary(serde_json::from_value(named(name)).unwrap());
+    assert_eq!(summary("/web.1.t1"), None);
+    assert!(summary("/box").unwrap().owner.is_some());
+}
+
+#[test]
 fn container_id_is_extracted_from_event() {
     let of = |text: Value| subject(serde_json::from_value(text).unwrap());
     assert_eq!(

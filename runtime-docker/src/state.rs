@@ -107,13 +107,7 @@ pub(crate) fn addresses(container: &ContainerInspectResponse) -> Vec<IpAddr> {
 
 /// Converts a container list entry. The exit code and health are parsed from its status text.
 pub(crate) fn from_summary(container: &ContainerSummary) -> Option<LocalContainer> {
-    let found = container.labels.as_ref()?;
-    let task = found.get(labels::TASK_ID)?;
-    // `docker commit` copies labels, so a cluster container can have those of a task, and vice versa.
-    if labels::owner(found).is_some() && !container.names.iter().flatten().any(|name| name.ends_with(task)) {
-        return None;
-    }
-    let task_id: TaskId = task.parse().ok()?;
+    let task_id: TaskId = labels::task_of(container)?.parse().ok()?;
     let status_text = container.status.as_deref().unwrap_or_default();
     let mut status = ContainerStatus {
         container_id: container.id.clone().unwrap_or_default(),
