@@ -135,6 +135,7 @@ fn engine_value(value: &mut Value) {
                         options.values_mut().for_each(|it| *it = json!(HIDDEN))
                     }
                     // These have driver options, and the output of health checks.
+                    ("Error", Value::String(error)) if !error.is_empty() => HIDDEN.clone_into(error),
                     ("HostConfig", Value::Object(settings)) => settings.clear(),
                     ("Log", Value::Array(checks)) => checks.clear(),
                     (_, value) => engine_value(value),

@@ -108,7 +108,7 @@ async fn engine_responses_are_redacted() {
         "Id": "visible",
         "Config": {"Env": ["A=hunter2"]},
         "HostConfig": {"LogConfig": {"Config": {"token": "hunter2"}}},
-        "State": {"Health": {"Log": [{"Output": "hunter2"}]}},
+        "State": {"Error": "failed to mount: password=hunter2", "Health": {"Log": [{"Output": "hunter2"}]}},
     });
     let volumes = json!({"Volumes": [{"Name": "visible", "Options": {"o": "password=hunter2"}}]});
     let events = "{\"Action\":\"exec_start: login hunter2\"}\n{\"Action\":\"visible\"}\n".to_owned();
