@@ -120,14 +120,14 @@ pub(super) async fn keys(
 
 /// `GET /ui/shell?task&rows&columns`: streams a shell ID, followed by screen updates once a POST to
 /// that ID starts the shell. The GET alone runs nothing in the container.
-pub(super) fn open(
+pub(super) async fn open(
     context: Arc<Context>,
     registry: &Arc<Registry>,
     query: &Query,
 ) -> Result<mpsc::Receiver<Bytes>, HttpError> {
     let state = context.api.state()?;
     let task = resolve_task(&state, query.get("task").unwrap_or_default())?;
-    context.require_exec(&state, &task)?;
+    context.require_exec(&state, &task).await?;
     let location = ContainerLocation::of(&context, &task)?;
     let size = |name, default: u16, (min, max): (u16, u16)| {
         query.get(name).and_then(|text| text.parse().ok()).unwrap_or(default).clamp(min, max)

@@ -66,7 +66,7 @@ async fn open(
     match path.segments()[..] {
         ["ui", "live"] => live::open(context, &query),
         ["ui", "logs"] => logs::open(context, &query).await,
-        ["ui", "shell"] => shell::open(context, registry, &query),
+        ["ui", "shell"] => shell::open(context, registry, &query).await,
         _ => Err(HttpError::no_route()),
     }
 }

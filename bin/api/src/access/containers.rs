@@ -76,7 +76,7 @@ pub(super) async fn exec(
     let (parts, incoming) = request.into_parts();
     let bytes = body::read(incoming).await?;
     let (state, task) = find_task(context, id, Permission::Administer)?;
-    context.require_exec(&state, &task)?;
+    context.require_exec(&state, &task).await?;
     let fields: Map<String, Value> = serde_json::from_slice(&bytes)
         .map_err(|_| HttpError::invalid("invalid exec request: expected a JSON object"))?;
     // The engine matches field names loosely, so only known names are passed on.

@@ -5,10 +5,11 @@
 
 use std::collections::BTreeSet;
 
+use shoal_core::auth::stack_of;
 use shoal_core::model::{NetworkAttachment, NetworkId, Service, ServiceSpec};
 use shoal_core::store::State;
 
-use super::specs::{Checked, SLOT_TEMPLATE, Scope};
+use super::specs::{Checked, SLOT_TEMPLATE, Scope, assigned_stacks};
 
 /// The templates that a hostname in a shared network may contain. A deployer cannot choose their
 /// values freely.
@@ -18,23 +19,44 @@ const NODE_TEMPLATE: &str = "{{.Node.Hostname}}";
 
 /// Checks the names that `spec` has in the networks that other stacks use.
 pub(super) fn check(scope: &Scope<'_>, spec: &ServiceSpec) -> Checked {
-    let foreign: Vec<&Service> =
-        scope.state.services().filter(|it| !scope.owns(&it.spec.labels)).map(AsRef::as_ref).collect();
-    for NetworkAttachment { network, aliases } in &spec.task.networks {
-        let Some(shared) = scope.state.network(*network) else { continue };
-        let neighbors = foreign.iter().filter(|it| networks(it).any(|id| id == *network));
-        let mut visible: BTreeSet<NetworkId> = neighbors.flat_map(|it| networks(it)).collect();
-        if visible.is_empty() && scope.owns(&shared.spec.labels) {
-            continue;
-        }
-        visible.remove(network);
-        let hostname = &spec.task.container.hostname;
-        for name in aliases.iter().chain([hostname, &spec.name]).filter(|name| !name.is_empty()) {
-            if let Some(problem) = conflict(scope.state, (name, &spec.name), *network, &visible, &foreign) {
+    let services: Vec<&ServiceSpec> = scope.state.services().map(|service| &service.spec).collect();
+    match conflicts(scope.state, spec, &services).first() {
+        Some(Conflict { name, network, problem }) => Err(format!(
+            "Spec.TaskTemplate.Networks: the name {name:.100} is not allowed in the shared network {network}, \
+             because it {problem}"
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Rejects `spec` if a deployer of another stack has taken a name that [`check`] would have denied,
+/// had `spec` existed first.
+pub(super) fn check_not_claimed(state: &State, old: Option<&Service>, spec: &ServiceSpec) -> Checked {
+    let assigned: BTreeSet<&str> = assigned_stacks(state).collect();
+    let has_same_names = |old: &Service| {
+        old.spec.task.networks == spec.task.networks
+            && old.spec.task.container.hostname == spec.task.container.hostname
+    };
+    if assigned.is_empty() || old.is_some_and(has_same_names) {
+        return Ok(());
+    }
+    let before: Vec<&ServiceSpec> = state.services().map(|service| &service.spec).collect();
+    let after: Vec<_> = before.iter().copied().filter(|it| it.name != spec.name).chain([spec]).collect();
+    let is_other = |stack: &str| assigned.contains(stack) && stack_of(&spec.labels) != Some(stack);
+    for other in state.services().filter(|it| stack_of(&it.spec.labels).is_some_and(is_other)) {
+        let target = other.previous_spec.iter().map(|target| (target, "can roll back to"));
+        for (revision, relation) in [(&other.spec, "has")].into_iter().chain(target) {
+            let mut new = conflicts(state, revision, &after);
+            if !new.is_empty() {
+                let known = conflicts(state, revision, &before);
+                new.retain(|conflict| !known.contains(conflict));
+            }
+            if let Some(Conflict { name, network, problem }) = new.first() {
                 return Err(format!(
-                    "Spec.TaskTemplate.Networks: the name {name:.100} is not allowed in the shared network {}, \
-                     because it {problem}",
-                    shared.spec.name
+                    "Spec.TaskTemplate.Networks: service {}, which a deployer controls, {relation} the name \
+                     {name:.100} in network {network}, and that name {problem}: rename or remove one of the \
+                     services",
+                    other.spec.name
                 ));
             }
         }
@@ -42,8 +64,39 @@ pub(super) fn check(scope: &Scope<'_>, spec: &ServiceSpec) -> Checked {
     Ok(())
 }
 
-fn networks(service: &Service) -> impl Iterator<Item = NetworkId> {
-    service.spec.task.networks.iter().map(|attachment| attachment.network)
+/// A name that a deployer may not have in a network.
+#[derive(PartialEq)]
+struct Conflict<'a> {
+    name: &'a str,
+    network: &'a str,
+    problem: String,
+}
+
+/// Returns the names of `spec` that could divert the traffic of those `services` that are outside
+/// its stack.
+fn conflicts<'a>(state: &'a State, spec: &'a ServiceSpec, services: &[&ServiceSpec]) -> Vec<Conflict<'a>> {
+    let stack = stack_of(&spec.labels);
+    let foreign: Vec<_> = services.iter().copied().filter(|it| stack_of(&it.labels) != stack).collect();
+    let mut found = Vec::new();
+    for NetworkAttachment { network, aliases } in &spec.task.networks {
+        let Some(shared) = state.network(*network) else { continue };
+        let neighbors = foreign.iter().filter(|it| networks(it).any(|id| id == *network));
+        let mut visible: BTreeSet<NetworkId> = neighbors.flat_map(|it| networks(it)).collect();
+        if visible.is_empty() && stack_of(&shared.spec.labels) == stack {
+            continue;
+        }
+        visible.remove(network);
+        let hostname = &spec.task.container.hostname;
+        for name in aliases.iter().chain([hostname, &spec.name]).filter(|name| !name.is_empty()) {
+            let problem = problem(state, (name, &spec.name), *network, &visible, &foreign);
+            found.extend(problem.map(|problem| Conflict { name, network: &shared.spec.name, problem }));
+        }
+    }
+    found
+}
+
+fn networks(service: &ServiceSpec) -> impl Iterator<Item = NetworkId> {
+    service.task.networks.iter().map(|attachment| attachment.network)
 }
 
 /// The lowercase names that a name can expand to, with `*` for the slot. IDs are left unexpanded,
@@ -80,12 +133,12 @@ impl Expansions {
 }
 
 /// `visible` has the other networks of the foreign services in `network`.
-fn conflict(
+fn problem(
     state: &State,
     (name, service): (&str, &str),
     network: NetworkId,
     visible: &BTreeSet<NetworkId>,
-    foreign: &[&Service],
+    foreign: &[&ServiceSpec],
 ) -> Option<String> {
     let literal = TEMPLATES.iter().fold(name.replace(' ', ""), |name, template| name.replace(template, "0"));
     if literal.contains('{') {
@@ -95,22 +148,22 @@ fn conflict(
         return Some("contains a dot".to_owned());
     }
     let names = Expansions::of(state, name, service);
-    let has_alias_in = |service: &Service, is_wanted: &dyn Fn(NetworkId) -> bool| {
-        let attachments = service.spec.task.networks.iter().filter(|it| is_wanted(it.network));
+    let has_alias_in = |service: &ServiceSpec, is_wanted: &dyn Fn(NetworkId) -> bool| {
+        let attachments = service.task.networks.iter().filter(|it| is_wanted(it.network));
         attachments.flat_map(|it| &it.aliases).any(|alias| names.contains(alias))
     };
     // Many stacks name their containers after the node, so none of them can rely on that name.
-    let has_hostname = |service: &Service| {
-        let hostname = &service.spec.task.container.hostname;
+    let has_hostname = |service: &ServiceSpec| {
+        let hostname = &service.task.container.hostname;
         !["", NODE_TEMPLATE].contains(&hostname.replace(' ', "").as_str())
             && networks(service).any(|id| visible.contains(&id))
-            && names.overlaps(&Expansions::of(state, hostname, &service.spec.name))
+            && names.overlaps(&Expansions::of(state, hostname, &service.name))
     };
     // Likewise, many stacks have the alias `web` in a proxy's network.
-    let is_hidden = |service: &Service| {
+    let is_hidden = |service: &ServiceSpec| {
         (has_hostname(service) || has_alias_in(service, &|id| visible.contains(&id)))
             && !has_alias_in(service, &|id| id == network)
     };
-    let other = foreign.iter().find(|service| names.contains(&service.spec.name) || is_hidden(service))?;
-    Some(format!("would hide another stack's service {}", other.spec.name))
+    let other = foreign.iter().find(|service| names.contains(&service.name) || is_hidden(service))?;
+    Some(format!("would hide another stack's service {}", other.name))
 }

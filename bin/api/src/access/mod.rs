@@ -103,7 +103,8 @@ impl Context {
         if self.allows(permission) { Ok(()) } else { Err(self.deny(permission, &self.request_line)) }
     }
 
-    /// Returns whether the client may run commands in a task's container.
+    /// Returns whether the client may run commands in a task's container. Unlike
+    /// [`Self::require_exec`], it does not check the task's existing volumes.
     #[must_use]
     pub fn allows_exec(&self, state: &State, task: &Task) -> bool {
         self.check_exec(state, task).is_ok()
@@ -112,9 +113,16 @@ impl Context {
     /// Requires the right to run commands in a task's container.
     ///
     /// # Errors
-    /// Same as [`Self::require`].
-    pub fn require_exec(&self, state: &State, task: &Task) -> Result<(), HttpError> {
-        self.check_exec(state, task).map_err(|(permission, reason)| self.deny(permission, reason))
+    /// Same as [`Self::require`], and 503 if the task's node does not describe its volumes.
+    pub async fn require_exec(&self, state: &State, task: &Task) -> Result<(), HttpError> {
+        self.check_exec(state, task).map_err(|(permission, reason)| self.deny(permission, reason))?;
+        match stack_of_task(state, task).filter(|_| !self.allows(Permission::Administer)) {
+            Some(stack) => {
+                volumes::check_running(self, state, stack, task, &format!("exec in {}", task.slot_name()))
+                    .await
+            }
+            None => Ok(()),
+        }
     }
 
     /// A deployer may not enter a task that it could not have created, because an administrator may

@@ -59,6 +59,19 @@ const DEFAULT_CAPABILITIES: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID
 /// The limits that do not raise a process's priority.
 const ULIMITS: &str = "core cpu data fsize locks memlock nofile nproc rss stack";
 const LOG_OPTIONS: &str = "compress max-buffer-size max-file max-size mode tag";
+/// The placeholders of a log tag. The engine evaluates any Go template there, and some exhaust its
+/// memory.
+const TAG_FIELDS: [&str; 7] = [
+    "{{.DaemonName}}",
+    "{{.FullID}}",
+    "{{.ID}}",
+    "{{.ImageFullID}}",
+    "{{.ImageID}}",
+    "{{.ImageName}}",
+    "{{.Name}}",
+];
+/// Maximum length of a log tag, which the engine adds to every line.
+const TAG_BYTES_MAX: usize = 256;
 const NETWORK_OPTIONS: &str = "encrypted com.docker.network.driver.mtu";
 const TMPFS_OPTIONS: &str = "exec noexec gid uid mode size";
 /// Ports on which clients send credentials or queries to a host: SSH, DNS, Docker, Swarm and Consul.
@@ -100,6 +113,14 @@ pub(super) fn volume_sources(task: &TaskSpec) -> impl Iterator<Item = &str> {
     volumes.map(|mount| mount.source.as_str()).filter(|source| !source.is_empty())
 }
 
+/// Returns the stacks that have a deployer.
+pub(super) fn assigned_stacks(state: &State) -> impl Iterator<Item = &str> {
+    state.tokens().users().flat_map(|user| match &user.role {
+        Role::Deployer { stacks, .. } => stacks.iter().map(String::as_str).collect(),
+        Role::Viewer | Role::Administrator => Vec::new(),
+    })
+}
+
 /// A stack that `role` may deploy.
 pub(super) struct Scope<'a> {
     pub(super) state: &'a State,
@@ -114,11 +135,11 @@ impl Scope<'_> {
         let stack = self.stack;
         ensure(is_in(name, stack), || format!("{field}: the name {name:.100} does not start with {stack}_"))?;
         let deployed = self.state.services().filter_map(|service| stack_of(&service.spec.labels));
-        let assigned = self.state.tokens().users().flat_map(|user| match &user.role {
-            Role::Deployer { stacks, .. } => stacks.iter().map(String::as_str).collect(),
-            Role::Viewer | Role::Administrator => Vec::new(),
-        });
-        match deployed.chain(assigned).find(|other| other.len() > stack.len() && is_in(name, other)) {
+        // DNS and the catalog ignore case.
+        let lowercase = name.to_ascii_lowercase();
+        let is_owner =
+            |other: &&str| other.len() > stack.len() && is_in(&lowercase, &other.to_ascii_lowercase());
+        match deployed.chain(assigned_stacks(self.state)).find(is_owner) {
             Some(other) => Err(format!("{field}: the name {name} belongs to the stack {other}")),
             None => Ok(()),
         }
@@ -216,11 +237,16 @@ impl Scope<'_> {
     /// Applications also use `SERVICE_NAME` for other purposes. While the catalog is off, it is
     /// therefore enough that the name is not that of another stack's service.
     fn check_catalog_names(&self, container: &ContainerSpec, labels: &Labels) -> Checked {
-        let is_foreign =
-            |name: &&str| self.state.service_named(name).is_some_and(|it| !self.owns(&it.spec.labels));
-        let mut names = catalog::configured_names(&container.env, &[&container.labels, labels]);
-        names.retain(|name| catalog::is_enabled(self.state) || is_foreign(name));
-        names.into_iter().try_for_each(|name| self.check_name("SERVICE_NAME", name))
+        for name in catalog::configured_names(&container.env, &[&container.labels, labels]) {
+            let mut foreign = self.state.services().filter(|it| !self.owns(&it.spec.labels));
+            ensure(!foreign.any(|it| it.spec.name.eq_ignore_ascii_case(name)), || {
+                format!("SERVICE_NAME: {name} is the name of a service outside the stack")
+            })?;
+            if catalog::is_enabled(self.state) {
+                self.check_name("SERVICE_NAME", name)?;
+            }
+        }
+        Ok(())
     }
 
     /// Requires that no task can end up as a plain process next to nodes that run containers. A
@@ -254,6 +280,13 @@ impl Scope<'_> {
                 "json-file local none",
             )?;
             ensure_listed("Spec.TaskTemplate.LogDriver.Options", options.keys(), LOG_OPTIONS)?;
+            ensure(options.get("tag").is_none_or(|tag| is_plain_tag(tag)), || {
+                format!(
+                    "Spec.TaskTemplate.LogDriver.Options: a tag may have up to {TAG_BYTES_MAX} bytes, and only \
+                     the templates {}",
+                    TAG_FIELDS.join(", ")
+                )
+            })?;
         }
         networks.iter().try_for_each(|attachment| self.check_attachment(attachment))?;
         let is_local = container.options.engine_network != Some(EngineNetwork::Host);
@@ -376,6 +409,11 @@ impl Scope<'_> {
         ensure(pools.is_empty(), || "IPAM: choosing a subnet is not allowed".into())?;
         ensure_listed("Options", options.keys(), NETWORK_OPTIONS)
     }
+}
+
+fn is_plain_tag(tag: &str) -> bool {
+    let literal = || TAG_FIELDS.iter().fold(tag.replace(' ', ""), |tag, field| tag.replace(field, "0"));
+    tag.len() <= TAG_BYTES_MAX && !literal().contains("{{")
 }
 
 /// Returns whether the service's labels can affect a task.

@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::{Method, StatusCode};
-use serde_json::Value;
-use shoal_core::auth::{Permission, Role, STACK_LABEL, stack_of};
-use shoal_core::model::{NodeId, ServiceSpec, TaskSpec, VolumeScope};
+use serde_json::{Value, json};
+use shoal_core::auth::{Permission, STACK_LABEL, stack_of};
+use shoal_core::model::{NodeId, ServiceSpec, Task, TaskSpec, VolumeScope};
 use shoal_core::store::State;
 
-use super::specs::{is_in, may_name, volume_sources};
-use crate::cluster::engines;
+use super::specs::{assigned_stacks, is_in, may_name, volume_sources};
+use crate::cluster::engines::{self, LIST_TIMEOUT};
 use crate::context::Context;
 use crate::error::HttpError;
 use crate::query::escape;
@@ -23,8 +23,11 @@ use crate::remote;
 const CONCURRENT_REQUESTS: usize = 16;
 /// Maximum number of JSON values in the description of a volume.
 const VALUES_MAX: usize = 1_000;
+/// Maximum number of JSON values in a node's list of the stack's volumes.
+const LIST_VALUES_MAX: usize = 200_000;
 
-/// Requires that every existing volume of `task` belongs to `stack`.
+/// Requires that every existing volume of `task` belongs to `stack`. `subject` starts the message of
+/// a denial.
 ///
 /// # Errors
 /// 403 if one does not, and 503 if the node that has it does not respond.
@@ -33,38 +36,93 @@ pub(super) async fn check(
     state: &State,
     stack: &str,
     task: &TaskSpec,
+    subject: &str,
 ) -> Result<(), HttpError> {
     // A dry run has no access to the engines, so that it cannot change them. This only reads.
     let context = &Context { api: Arc::clone(context.node()), ..context.clone() };
-    let checks: Vec<_> = copies_to_check(state, stack, task)
-        .into_iter()
-        .map(|(name, node, is_in_use)| async move {
-            let target = format!("/volumes/{}", escape(&name));
-            let unavailable = |cause: String| {
-                let node = state.node(node).map_or("", |node| node.name());
-                HttpError::unavailable(format!(
-                    "failed to check the owner of volume {name} on node {node}: {cause}"
-                ))
-            };
-            let volume: Value =
-                match engines::fetch(context, node, Method::GET, &target, Default::default()).await {
-                    Ok((StatusCode::OK, bytes)) => remote::parse(&bytes, VALUES_MAX)?,
-                    Ok((StatusCode::NOT_FOUND, _)) => return Ok(()),
-                    Ok((status, _)) => return Err(unavailable(status.to_string())),
-                    Err(error) => return Err(unavailable(error.message)),
-                };
-            let problem = if is_host_path(&volume) {
-                "stands for a path on the host".to_owned()
-            } else if !is_in_use && volume["Labels"][STACK_LABEL] != stack {
-                format!("exists without the label {STACK_LABEL}={stack}")
-            } else {
-                return Ok(());
-            };
-            let reason = format!("Spec.TaskTemplate.ContainerSpec.Mounts: volume {name} {problem}");
-            Err(context.deny(Permission::Administer, reason))
-        })
-        .collect();
-    stream::iter(checks).buffer_unordered(CONCURRENT_REQUESTS).try_collect().await
+    let check = Check { context, state, stack, subject };
+    check.copies(copies_to_check(state, stack, task)).await?;
+    check.tmpfs_volumes(task).await
+}
+
+/// Like [`check`], for the volumes of a task on its node.
+pub(super) async fn check_running(
+    context: &Context,
+    state: &State,
+    stack: &str,
+    task: &Task,
+    subject: &str,
+) -> Result<(), HttpError> {
+    let mut copies = copies_to_check(state, stack, &task.spec);
+    copies.retain(|(_, node, _)| Some(*node) == task.node_id);
+    Check { context, state, stack, subject }.copies(copies).await
+}
+
+struct Check<'a> {
+    context: &'a Context,
+    state: &'a State,
+    stack: &'a str,
+    subject: &'a str,
+}
+
+impl Check<'_> {
+    async fn copies(&self, copies: Vec<(String, NodeId, bool)>) -> Result<(), HttpError> {
+        let checks: Vec<_> =
+            copies.iter().map(|(name, node, is_in_use)| self.copy(name, *node, *is_in_use)).collect();
+        stream::iter(checks).buffer_unordered(CONCURRENT_REQUESTS).try_collect().await
+    }
+
+    async fn copy(&self, name: &str, node: NodeId, is_in_use: bool) -> Result<(), HttpError> {
+        let target = format!("/volumes/{}", escape(name));
+        let cause = match engines::fetch(self.context, node, Method::GET, &target, Default::default()).await {
+            Ok((StatusCode::OK, bytes)) => {
+                return self.volume(name, &remote::parse(&bytes, VALUES_MAX)?, is_in_use);
+            }
+            Ok((StatusCode::NOT_FOUND, _)) => return Ok(()),
+            Ok((status, _)) => status.to_string(),
+            Err(error) => error.message,
+        };
+        let node = self.state.node(node).map_or("", |node| node.name());
+        Err(HttpError::unavailable(format!(
+            "failed to check the owner of volume {name} on node {node}: {cause}"
+        )))
+    }
+
+    /// The cluster state omits tmpfs volumes, so all engines are asked for them. A node that does not
+    /// respond is skipped, because it would otherwise block every new volume in the cluster.
+    async fn tmpfs_volumes(&self, task: &TaskSpec) -> Result<(), HttpError> {
+        let in_use = sources_in_use(self.state, self.stack);
+        let new: Vec<&str> = volume_sources(task).filter(|source| !in_use.contains(source)).collect();
+        if new.is_empty() {
+            return Ok(());
+        }
+        let filters = json!({"name": [format!("{}_", self.stack)], "driver": ["local"]});
+        let target = format!("/volumes?filters={}", escape(&filters.to_string()));
+        for (_, reply) in engines::gather(self.context, self.state, Method::GET, &target, LIST_TIMEOUT).await
+        {
+            let Ok((StatusCode::OK, bytes)) = reply else { continue };
+            let listed: Value = remote::parse(&bytes, LIST_VALUES_MAX).unwrap_or_default();
+            for volume in listed["Volumes"].as_array().into_iter().flatten() {
+                let name = volume["Name"].as_str().unwrap_or_default();
+                if volume["Options"]["type"] == "tmpfs" && new.iter().any(|source| may_name(source, name)) {
+                    self.volume(name, volume, false)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn volume(&self, name: &str, volume: &Value, is_in_use: bool) -> Result<(), HttpError> {
+        let problem = if is_host_path(volume) {
+            "stands for a path on the host".to_owned()
+        } else if !is_in_use && volume["Labels"][STACK_LABEL] != self.stack {
+            format!("exists without the label {STACK_LABEL}={}", self.stack)
+        } else {
+            return Ok(());
+        };
+        let reason = format!("{}: volume {name:.100} {problem}", self.subject);
+        Err(self.context.deny(Permission::Administer, reason))
+    }
 }
 
 /// Rejects an administrator's service in a stack such as `shop_admin` if a deployer of `shop` has
@@ -74,11 +132,7 @@ pub(super) async fn check(
 /// 409 with the name of the other service.
 pub(super) fn check_not_claimed(state: &State, spec: &ServiceSpec) -> Result<(), HttpError> {
     let Some(stack) = stack_of(&spec.labels).filter(|stack| stack.contains('_')) else { return Ok(()) };
-    let has_deployer = |outer: &str| {
-        let mut roles = state.tokens().users().map(|user| &user.role);
-        roles.any(|role| matches!(role, Role::Deployer { stacks, .. } if stacks.contains(outer)))
-    };
-    let is_outer = |outer: &str| is_in(stack, outer) && has_deployer(outer);
+    let is_outer = |outer: &str| is_in(stack, outer) && assigned_stacks(state).any(|it| it == outer);
     for other in state.services().filter(|it| stack_of(&it.spec.labels).is_some_and(is_outer)) {
         let is_mounted =
             |own: &&str| volume_sources(&other.spec.task).any(|it| may_name(it, own) || may_name(own, it));
@@ -96,8 +150,7 @@ pub(super) fn check_not_claimed(state: &State, spec: &ServiceSpec) -> Result<(),
 /// Returns each copy's name and node, and whether the stack already mounts it. A local copy that it
 /// mounts needs no check, so that a node that is down does not block deployments.
 fn copies_to_check(state: &State, stack: &str, task: &TaskSpec) -> Vec<(String, NodeId, bool)> {
-    let own = state.services().filter(|service| stack_of(&service.spec.labels) == Some(stack));
-    let in_use: BTreeSet<&str> = own.flat_map(|service| volume_sources(&service.spec.task)).collect();
+    let in_use = sources_in_use(state, stack);
     let mut copies = Vec::new();
     for source in volume_sources(task) {
         let is_in_use = in_use.contains(source);
@@ -108,6 +161,11 @@ fn copies_to_check(state: &State, stack: &str, task: &TaskSpec) -> Vec<(String, 
         }
     }
     copies
+}
+
+fn sources_in_use<'a>(state: &'a State, stack: &str) -> BTreeSet<&'a str> {
+    let own = state.services().filter(|service| stack_of(&service.spec.labels) == Some(stack));
+    own.flat_map(|service| volume_sources(&service.spec.task)).collect()
 }
 
 fn is_host_path(volume: &Value) -> bool {

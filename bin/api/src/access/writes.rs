@@ -10,7 +10,7 @@ use shoal_core::model::{ContentSpec, Service, ServiceSpec};
 use shoal_core::store::{ApplyError, Command, ObjectId, State, Write};
 
 use super::specs::{Checked, Scope};
-use super::volumes;
+use super::{dns_names, volumes};
 use crate::context::Context;
 use crate::convert::dry_run::name_of;
 use crate::error::HttpError;
@@ -42,7 +42,7 @@ pub(crate) async fn authorize(context: &Context, writes: &[Write]) -> Result<(),
 /// Handlers call this before they resolve the image, which sends the registry credentials.
 ///
 /// # Errors
-/// Same as [`authorize`].
+/// Same as [`authorize`], and 409 if a deployer has taken a name that the service needs.
 pub(crate) fn authorize_service(
     context: &Context,
     state: &State,
@@ -50,13 +50,14 @@ pub(crate) fn authorize_service(
     spec: &ServiceSpec,
 ) -> Result<(), HttpError> {
     if context.allows(Permission::Administer) {
-        return volumes::check_not_claimed(state, spec);
+        volumes::check_not_claimed(state, spec)?;
     }
     let name = format!("service {}", spec.name);
     in_stack(context, state, &name, old.map(|old| &old.spec.labels), &spec.labels, |scope| {
         old.map_or(Ok(()), |old| check_registry(old, spec))?;
         scope.check_service(old, spec)
-    })
+    })?;
+    dns_names::check_not_claimed(state, old, spec).map_err(HttpError::conflict)
 }
 
 async fn check(context: &Context, state: &State, write: &Write) -> Result<(), HttpError> {
@@ -97,12 +98,14 @@ async fn check(context: &Context, state: &State, write: &Write) -> Result<(), Ht
         _ => return Err(context.deny(Permission::Administer, "changing the cluster")),
     };
     authorize_service(context, state, old, spec)?;
-    old.map_or(Ok(()), |old| check_rollback_target(context, state, old, spec))?;
+    if let Some(old) = old {
+        check_rollback_target(context, state, old, spec).await?;
+    }
     // Scaling needs this check too, because the volume may have appeared since the last one. The
     // exception is a spec that only an administrator can have written.
     match (context.caller.role(), stack_of(&spec.labels)) {
         (Some(role), Some(stack)) if (Scope { state, role, stack }).check_task(&spec.task).is_ok() => {
-            volumes::check(context, state, stack, &spec.task).await
+            volumes::check(context, state, stack, &spec.task, "Spec.TaskTemplate.ContainerSpec.Mounts").await
         }
         _ => Ok(()),
     }
@@ -111,7 +114,7 @@ async fn check(context: &Context, state: &State, write: &Write) -> Result<(), Ht
 /// Some updates keep the previous revision as the rollback target, and carry their changes over to
 /// it. The cluster rolls back without a role check, so a deployer could use such an update to
 /// restore settings that an administrator has removed.
-fn check_rollback_target(
+async fn check_rollback_target(
     context: &Context,
     state: &State,
     old: &Service,
@@ -131,7 +134,14 @@ fn check_rollback_target(
         scope.check_rollback_target(old, service).map_err(|problem| {
             format!("Spec: after this update, the service could roll back to a revision that has {problem}")
         })
-    })
+    })?;
+    match (service.previous_spec.as_ref().filter(|target| **target != old.spec), stack_of(&spec.labels)) {
+        (Some(target), Some(stack)) => {
+            let field = "Spec: after this update, the service could roll back to a revision with this mount";
+            volumes::check(context, state, stack, &target.task, field).await
+        }
+        _ => Ok(()),
+    }
 }
 
 fn labels_of(state: &State, object: ObjectId) -> Result<&Labels, ApplyError> {

@@ -16,9 +16,9 @@ fn web(labels: &Value) -> String {
     json!({ "Name": "web", "Labels": labels, "TaskTemplate": container }).to_string()
 }
 
-/// Puts `web` into a canary rollout that is waiting for promotion.
-fn await_promotion(fake: &Fake) {
-    let service = fake.now().service_named("web").unwrap().clone();
+/// Puts a service into a canary rollout that is waiting for promotion.
+pub(super) fn await_promotion(fake: &Fake, name: &str) {
+    let service = fake.now().service_named(name).unwrap().clone();
     let revision = service.task_spec_version;
     let stage = RolloutStage::Canary { promoted: 0 };
     let state = UpdateState::AwaitsPromotion(Promotion::Step { step: 1, steps: 2 });
@@ -66,7 +66,7 @@ async fn promote_label_advances_rollout_and_is_not_stored() {
         "{rejected:?}"
     );
 
-    await_promotion(&fake);
+    await_promotion(&fake, "web");
     let status = server.call("GET", "/services/web", "").await.json()["UpdateStatus"].clone();
     assert_eq!((&status["State"], &status["Awaits"]), (&json!("completed"), &json!("promotion")));
     assert!(status.get("CompletedAt").is_none(), "{status}");
@@ -100,7 +100,7 @@ async fn with_waiting_canary() -> Server {
     })
     .await;
     assert_eq!(updated.status, 200, "{updated:?}");
-    await_promotion(&fake);
+    await_promotion(&fake, "web");
     server
 }
 
@@ -178,7 +178,7 @@ async fn docker_cli_exits_at_promotion_step_and_can_promote() {
         while fake.now().service_named("web").unwrap().spec.task.container.env.is_empty() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        await_promotion(&fake);
+        await_promotion(&fake, "web");
     };
     let (output, ()) = tokio::join!(run(&server, &update), waits);
     assert!(output.status.success(), "{output:?}");

@@ -1,15 +1,19 @@
 //! Tests that a deployer can manage its stack, and cannot reach anything else.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 use shoal_core::auth::STACK_LABEL;
 use shoal_core::model::{NodeId, NodeState, Role, VolumeCopy, VolumeScope};
 use shoal_core::store::Write;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{ROOT, Team, assert_denied, call, content, network, service, with};
 use crate::tests::fake::OWN;
 use crate::tests::harness::Server;
 use crate::tests::permissions::enable_consul_api;
 use crate::tests::proxying::MockEngine;
+use crate::tests::rollouts::await_promotion;
 
 fn task(fields: Value) -> Value {
     json!({"TaskTemplate": fields})
@@ -27,6 +31,10 @@ fn volume(source: &str, options: Value) -> Value {
 
 fn bind_mount() -> Value {
     container(json!({"Mounts": [{"Type": "bind", "Source": "/", "Target": "/host"}]}))
+}
+
+fn log_tag(tag: &str) -> Value {
+    task(json!({"LogDriver": {"Name": "json-file", "Options": {"tag": tag}}}))
 }
 
 fn file(kind: &str, id: &str, name: &str) -> Value {
@@ -49,6 +57,7 @@ async fn deployer_manages_a_whole_stack() {
     let secret = team.create(dan, "secrets", &content("shop", "key")).await;
     let spec = [
         file("Secret", &secret, "shop_key"),
+        log_tag("{{.ImageName}}/{{ .Name }}"),
         volume("shop_db_data.{{.Task.Slot}}", json!({"Labels": {STACK_LABEL: "shop"}})),
         task(json!({"Networks": [{"Target": "shop_default", "Aliases": ["web"]}, {"Target": "proxy"}]})),
         container(json!({"Labels": {STACK_LABEL: "shop"}, "CapabilityAdd": ["CAP_NET_BIND_SERVICE"]})),
@@ -122,6 +131,13 @@ async fn service_settings_that_reach_outside_the_stack_are_denied() {
             task(json!({"Networks": [{"Target": "proxy"}], "ContainerSpec": {"Hostname": "{{\"db\"}}"}})),
         ),
         ("syslog", task(json!({"LogDriver": {"Name": "syslog"}}))),
+        ("a tag", log_tag("{{pad .Name 100000000000 0}}")),
+        ("a tag", log_tag(&"{{.Name}}".repeat(100))),
+        (
+            "the stack shop_admin",
+            with(port(81), container(json!({"Env": ["SERVICE_NAME=shop_ADMIN_cache"]}))),
+        ),
+        ("outside the stack", with(port(81), container(json!({"Env": ["SERVICE_NAME=shop_admin_DB"]})))),
         ("shoal.priority", json!({"Labels": {"shoal.priority": "100"}})),
         ("shoal.heal.webhook", json!({"Labels": {"shoal.heal.webhook": "http://10.0.0.1/"}})),
         ("port 2376", port(2376)),
@@ -239,6 +255,22 @@ async fn automatic_rollback_cannot_restore_settings_that_an_administrator_has_re
 }
 
 #[tokio::test]
+async fn canary_that_replaces_a_privileged_revision_can_only_be_corrected() {
+    let team = Team::new().await;
+    let (dan, path) = (&team.deployer, "/services/shop_app");
+    let patch = |patch: Value| move |spec: &mut Value| *spec = with(spec.take(), patch);
+    let canary = with(service("shop", "app"), json!({"Labels": {"shoal.update.canary": "1"}}));
+    team.create(ROOT, "services", &with(canary, bind_mount())).await;
+    assert_eq!(team.update(dan, path, "", patch(container(json!({"Mounts": []})))).await.status, 200);
+    await_promotion(&team.fake, "shop_app");
+    let arming = json!({"UpdateConfig": {"FailureAction": "rollback"}});
+    assert_denied(&team.update(dan, path, "", patch(arming)).await, &["roll back", "bind mount"]);
+    let corrected = team.update(dan, path, "", patch(container(json!({"Image": "app:2"})))).await;
+    assert_eq!(corrected.status, 200, "{}", corrected.message());
+    assert!(team.get(ROOT, path).await.json()["PreviousSpec"].to_string().contains("/host"));
+}
+
+#[tokio::test]
 async fn privileged_job_of_an_administrator_cannot_be_run_again() {
     let team = Team::new().await;
     let job = with(bind_mount(), json!({"Mode": {"ReplicatedJob": {}}}));
@@ -334,6 +366,94 @@ async fn plan_with_too_many_values_is_rejected() {
         let reply = team.call(&team.deployer, "POST", path, &calls).await;
         assert!(reply.status == 400 && reply.message().contains("JSON values"), "{path}: {}", reply.status);
     }
+}
+
+#[tokio::test]
+async fn plan_and_apply_requests_of_a_deployer_run_one_at_a_time() {
+    let team = Team::new().await;
+    let (dan, empty) = (&team.deployer, json!({}));
+    for path in ["/shoal/v1/plan", "/shoal/v1/apply"] {
+        // The server asks for the body when the request's turn has come.
+        let mut unfinished = team.server.connect().await;
+        let head = format!(
+            "POST {path} HTTP/1.1\r\nHost: shoal\r\nAuthorization: Bearer {dan}\r\n\
+             Content-Length: 2\r\nExpect: 100-continue\r\n\r\n"
+        );
+        unfinished.write_all(head.as_bytes()).await.unwrap();
+        let mut status = [0; 12];
+        unfinished.read_exact(&mut status).await.unwrap();
+        assert_eq!(&status, b"HTTP/1.1 100");
+
+        let mut next = Box::pin(team.call(dan, "POST", path, &empty));
+        assert!(tokio::time::timeout(Duration::from_millis(200), &mut next).await.is_err(), "{path}");
+        let expected = team.call(ROOT, "POST", path, &empty).await.status;
+        drop(unfinished);
+        assert_eq!(next.await.status, expected, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn service_is_rejected_if_a_deployer_has_taken_its_name_in_advance() {
+    let team = Team::new().await;
+    team.create(ROOT, "networks", &network("blog", "default")).await;
+    team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
+    let joined = |networks: Value| task(json!({"Networks": networks}));
+    let alias = |network: &str, alias: &str| joined(json!([{"Target": network, "Aliases": [alias]}]));
+    team.create(&team.deployer, "services", &with(service("shop", "spy"), alias("proxy", "db"))).await;
+    // The names do not conflict until a service has both networks.
+    team.create(ROOT, "services", &with(service("blog", "db"), alias("blog_default", "db"))).await;
+    let web = with(service("blog", "web"), joined(json!([{"Target": "proxy"}, {"Target": "blog_default"}])));
+    for (relation, next) in [("has", "a"), ("can roll back to", "b")] {
+        let reply = team.call(ROOT, "POST", "/services/create", &web).await;
+        let expected = format!("shop_spy, which a deployer controls, {relation} the name db");
+        assert!(reply.status == 409 && reply.message().contains(&expected), "{reply:?}");
+        let rename = |spec: &mut Value| *spec = with(spec.take(), alias("proxy", next));
+        assert_eq!(team.update(&team.deployer, "/services/shop_spy", "", rename).await.status, 200);
+    }
+    team.create(ROOT, "services", &web).await;
+}
+
+#[tokio::test]
+async fn tmpfs_volume_needs_the_stack_label() {
+    let (team, mut engine) = (Team::new().await, MockEngine::start());
+    let server = Server::start(&team.fake, Some(&engine.socket())).await;
+    let pinned = container(json!({"Image": format!("app@sha256:{}", "0".repeat(64))}));
+    let spec = with(with(service("shop", "db"), pinned), volume("shop_run", Value::Null));
+    let tmpfs = |name, labels| json!({"Name": name, "Labels": labels, "Options": {"type": "tmpfs"}});
+    for (labels, status) in [(Value::Null, 403), (json!({STACK_LABEL: "shop"}), 201)] {
+        let listed = ok(&json!({"Volumes": [tmpfs("shop_other", Value::Null), tmpfs("shop_run", labels)]}));
+        let (reply, _) = tokio::join!(
+            call(&server, &team.deployer, "POST", "/services/create", &spec),
+            engine.respond(&listed)
+        );
+        assert_eq!(reply.status, status, "{}", reply.json());
+    }
+}
+
+#[tokio::test]
+async fn volume_with_a_host_path_cannot_be_entered_or_restored() {
+    let (team, mut engine) = (Team::new().await, MockEngine::start());
+    let (server, dan) = (Server::start(&team.fake, Some(&engine.socket())).await, &team.deployer);
+    let copy = VolumeCopy { scope: VolumeScope::Shared, created_by: None };
+    let added = vec![("shop_host".into(), copy)];
+    team.fake.apply(vec![Write::NodeVolumes { node: OWN, added, removed: vec![] }]);
+    let pinned = container(json!({"Image": format!("app@sha256:{}", "0".repeat(64))}));
+    let plain = with(service("shop", "app"), pinned);
+    team.create(ROOT, "services", &with(plain.clone(), volume("shop_host", Value::Null))).await;
+    let found = ok(&json!({"Options": {"o": "bind", "device": "/"}}));
+    let mut request = async |path: &str, body: Value| {
+        tokio::join!(call(&server, dan, "POST", path, &body), engine.respond(&found)).0
+    };
+    let exec = request("/containers/shop_app.1/exec", json!({"Cmd": ["sh"]})).await;
+    assert_denied(&exec, &["exec in shop_app.1", "path on the host"]);
+
+    let path = "/services/shop_app";
+    assert_eq!(team.update(ROOT, path, "", |spec| *spec = plain.clone()).await.status, 200);
+    let version = &team.get(ROOT, path).await.json()["Version"]["Index"];
+    let keeping =
+        json!({"Labels": {"shoal.heal.errors": "2x"}, "EndpointSpec": {"Ports": [{"TargetPort": 80}]}});
+    let update = request(&format!("{path}/update?version={version}"), with(plain, keeping)).await;
+    assert_denied(&update, &["roll back", "path on the host"]);
 }
 
 #[tokio::test]
