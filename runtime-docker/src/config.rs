@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use bollard::models::{
-    ContainerCreateBody, DeviceMapping, DeviceRequest, HealthConfig, HostConfig, HostConfigLogConfig, Mount,
-    MountBindOptions, MountBindOptionsPropagationEnum, MountTmpfsOptions, MountType, MountVolumeOptions,
-    MountVolumeOptionsDriverConfig, PortBinding, PortMap, ResourcesUlimits,
+    ContainerCreateBody, ContainerInspectResponse, DeviceMapping, DeviceRequest, HealthConfig, HostConfig,
+    HostConfigLogConfig, Mount, MountBindOptions, MountBindOptionsPropagationEnum, MountTmpfsOptions,
+    MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig, PortBinding, PortMap, ResourcesUlimits,
 };
 use shoal_core::mesh::addresses_to_bind;
 use shoal_core::model::{
@@ -240,6 +240,18 @@ fn health(check: &model::HealthConfig, start_interval: Duration) -> HealthConfig
         start_period: nanos(check.start_period),
         retries: (check.retries > 0).then(|| i64::try_from(check.retries).unwrap_or(i64::MAX)),
         start_interval: nanos(start_interval),
+    }
+}
+
+/// Rejects a container whose health check has no command. The engine panics when it runs that check,
+/// which stops all containers on the host.
+pub(crate) fn check_health_command(container: &ContainerInspectResponse) -> Result<(), ControllerError> {
+    let check = container.config.as_ref().and_then(|config| config.healthcheck.as_ref());
+    match check.and_then(|check| check.test.as_deref()) {
+        Some([kind]) if kind == "CMD" => Err(ControllerError::Task(
+            "invalid health check: expected a command after CMD; fix it in the image or the service".into(),
+        )),
+        _ => Ok(()),
     }
 }
 

@@ -331,6 +331,8 @@ impl DockerController {
         let task = of.id;
         let id = self.find(task).await?;
         crate::other_writers::check_volumes(self.docker()?, of, self.node, self.started_at).await?;
+        // The container's configuration includes what it inherits from its image.
+        config::check_health_command(&self.inspect_state(task).await?)?;
         let call = self.docker()?.start_container(&id, None::<StartContainerOptions>);
         let result = within(CHANGE_TIMEOUT, call).await;
         let result = result.map_err(|failure| self.start_failure(task, failure));

@@ -138,6 +138,20 @@ async fn missing_executable_fails_start_with_engine_error() {
 }
 
 #[tokio::test]
+async fn health_check_without_a_command_fails_start() {
+    let Some(image) = image("health_check_without_a_command_fails_start") else { return };
+    let engine = controller(&socket());
+    // With this interval, a regression fails the test without crashing the engine.
+    let interval = Duration::from_secs(3600);
+    let healthcheck = Some(HealthConfig { test: vec!["CMD".into()], interval, ..HealthConfig::default() });
+    let task = task(ContainerSpec { healthcheck, ..program(&image, &["true"]) });
+    engine.prepare(&task, silent()).await.unwrap();
+    let result = engine.start(&task).await;
+    engine.remove(task.id).await.unwrap();
+    assert!(matches!(&result, Err(ControllerError::Task(text)) if text.contains("CMD")), "{result:?}");
+}
+
+#[tokio::test]
 async fn passing_health_check_reports_healthy_and_failing_one_reports_exit() {
     let Some(image) = image("passing_health_check_reports_healthy_and_failing_one_reports_exit") else {
         return;

@@ -253,6 +253,10 @@ fn health(path: &str, json: Healthcheck) -> Result<Option<HealthConfig>, HttpErr
     };
     check_count(&format!("{path}.Test"), read.test.len(), ITEMS_MAX)?;
     match read.test.first().map(String::as_str) {
+        // The engine accepts this, and panics when it runs the check.
+        Some("CMD") if read.test.len() == 1 => {
+            return Err(HttpError::field(&format!("{path}.Test"), "missing command: expected it after CMD"));
+        }
         None | Some("NONE" | "CMD" | "CMD-SHELL" | "") => {}
         Some(other) => {
             return Err(HttpError::field(

@@ -364,6 +364,7 @@ fn invalid_container_values_are_rejected_by_field() {
         ("Ulimits", json!([{"Name": "nofile", "Soft": 5, "Hard": -7}]), "Ulimits.0"),
         ("DNSConfig", json!({"Search": ["x".repeat(300)]}), "DNSConfig.Search.0"),
         ("Healthcheck", json!({"Test": vec!["CMD"; 4_097]}), "Healthcheck.Test"),
+        ("Healthcheck", json!({"Test": ["CMD"]}), "Healthcheck.Test"),
         (
             "Mounts",
             json!([{"Type": "tmpfs", "Target": "/t", "TmpfsOptions": {"SizeBytes": -1}}]),
