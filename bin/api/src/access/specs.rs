@@ -72,6 +72,8 @@ const TAG_FIELDS: [&str; 7] = [
 ];
 /// Maximum length of a log tag, which the engine adds to every line.
 const TAG_BYTES_MAX: usize = 256;
+/// Maximum value of the log option `max-file`. The engine visits that many files on each rotation.
+const LOG_FILES_MAX: u32 = 1_000;
 const NETWORK_OPTIONS: &str = "encrypted com.docker.network.driver.mtu";
 const TMPFS_OPTIONS: &str = "exec noexec gid uid mode size";
 /// Ports on which clients send credentials or queries to a host: SSH, DNS, Docker, Swarm and Consul.
@@ -280,6 +282,12 @@ impl Scope<'_> {
                 "json-file local none",
             )?;
             ensure_listed("Spec.TaskTemplate.LogDriver.Options", options.keys(), LOG_OPTIONS)?;
+            let is_small = |count: &String| count.parse().is_ok_and(|it: u32| it <= LOG_FILES_MAX);
+            ensure(options.get("max-file").is_none_or(is_small), || {
+                format!(
+                    "Spec.TaskTemplate.LogDriver.Options: max-file must be a number up to {LOG_FILES_MAX}"
+                )
+            })?;
             ensure(options.get("tag").is_none_or(|tag| is_plain_tag(tag)), || {
                 format!(
                     "Spec.TaskTemplate.LogDriver.Options: a tag may have up to {TAG_BYTES_MAX} bytes, and only \
@@ -347,8 +355,13 @@ impl Scope<'_> {
         ensure(seccomp.is_none() && !is_apparmor_off && selinux.is_none(), || {
             "Privileges: changing the seccomp, AppArmor or SELinux profile is not allowed".into()
         })?;
-        let tmpfs = mounts.values().flat_map(|options| &options.tmpfs).filter_map(|option| option.first());
-        ensure_listed("Mounts.TmpfsOptions", tmpfs, TMPFS_OPTIONS)?;
+        for option in mounts.values().flat_map(|options| &options.tmpfs) {
+            ensure_listed("Mounts.TmpfsOptions", option.first(), TMPFS_OPTIONS)?;
+            // The kernel would read the text after a comma as another option.
+            ensure(!option.iter().any(|part| part.contains(',')), || {
+                "Mounts.TmpfsOptions: a value with a comma is not allowed".into()
+            })?;
+        }
         ensure(endpoint_options.is_empty(), || "Networks: driver options are not allowed".into())
     }
 

@@ -98,10 +98,20 @@ impl Check<'_> {
         }
         let filters = json!({"name": [format!("{}_", self.stack)], "driver": ["local"]});
         let target = format!("/volumes?filters={}", escape(&filters.to_string()));
-        for (_, reply) in engines::gather(self.context, self.state, Method::GET, &target, LIST_TIMEOUT).await
-        {
-            let Ok((StatusCode::OK, bytes)) = reply else { continue };
-            let listed: Value = remote::parse(&bytes, LIST_VALUES_MAX).unwrap_or_default();
+        let replies = engines::gather(self.context, self.state, Method::GET, &target, LIST_TIMEOUT).await;
+        for (node, reply) in replies {
+            // A deployer can make the list too long, so that must not skip the check.
+            let listed = match reply {
+                Ok((StatusCode::OK, bytes)) => remote::parse(&bytes, LIST_VALUES_MAX),
+                Err(error) if error.status == StatusCode::BAD_GATEWAY => Err(error),
+                _ => continue,
+            };
+            let listed: Value = listed.map_err(|error| {
+                HttpError::unavailable(format!(
+                    "failed to check the volumes of node {}: {error}",
+                    node.name()
+                ))
+            })?;
             for volume in listed["Volumes"].as_array().into_iter().flatten() {
                 let name = volume["Name"].as_str().unwrap_or_default();
                 if volume["Options"]["type"] == "tmpfs" && new.iter().any(|source| may_name(source, name)) {

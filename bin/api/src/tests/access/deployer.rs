@@ -131,6 +131,13 @@ async fn service_settings_that_reach_outside_the_stack_are_denied() {
             task(json!({"Networks": [{"Target": "proxy"}], "ContainerSpec": {"Hostname": "{{\"db\"}}"}})),
         ),
         ("syslog", task(json!({"LogDriver": {"Name": "syslog"}}))),
+        ("max-file", task(json!({"LogDriver": {"Name": "local", "Options": {"max-file": "2000000000"}}}))),
+        (
+            "comma",
+            container(json!({"Mounts": [
+                {"Type": "tmpfs", "Target": "/t", "TmpfsOptions": {"Options": [["uid", "0,dev"]]}},
+            ]})),
+        ),
         ("a tag", log_tag("{{pad .Name 100000000000 0}}")),
         ("a tag", log_tag(&"{{.Name}}".repeat(100))),
         (
@@ -414,14 +421,64 @@ async fn service_is_rejected_if_a_deployer_has_taken_its_name_in_advance() {
 }
 
 #[tokio::test]
+async fn hostname_of_a_task_stays_taken_until_the_task_has_stopped() {
+    let team = Team::new().await;
+    let (dan, path) = (&team.deployer, "/services/shop_spy");
+    team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
+    let spy = with(service("shop", "spy"), task(json!({"Networks": [{"Target": "proxy"}]})));
+    let named = |hostname: &str| with(spy.clone(), container(json!({"Hostname": hostname})));
+    team.create(dan, "services", &named("blog_db")).await;
+    team.fake.disable_reconciling();
+    let assert_taken = async || {
+        let reply = team.call(ROOT, "POST", "/services/create", &service("blog", "db")).await;
+        assert!(reply.status == 409 && reply.message().contains("still has a task"), "{reply:?}");
+    };
+    for hostname in ["a", "b"] {
+        assert_eq!(team.update(dan, path, "", |spec| *spec = named(hostname)).await.status, 200);
+    }
+    assert_taken().await;
+    assert_eq!(team.call(dan, "DELETE", path, &Value::Null).await.status, 200);
+    assert_taken().await;
+    team.fake.apply(team.fake.now().tasks().map(|task| Write::TaskRemove(task.id)).collect());
+    team.create(ROOT, "services", &service("blog", "db")).await;
+}
+
+#[tokio::test]
+async fn proxy_can_join_the_networks_of_stacks_with_the_same_aliases() {
+    let team = Team::new().await;
+    let private = |stack: &str, name: &str| {
+        let networks = json!([{"Target": format!("{stack}_default"), "Aliases": [name]}]);
+        with(service(stack, name), task(json!({"Networks": networks})))
+    };
+    for (token, stack) in [(ROOT, "blog"), (&team.deployer, "shop")] {
+        team.create(token, "networks", &network(stack, "default")).await;
+        team.create(token, "services", &private(stack, "db")).await;
+    }
+    let both = task(json!({"Networks": [{"Target": "shop_default"}, {"Target": "blog_default"}]}));
+    team.create(ROOT, "services", &with(service("edge", "proxy"), both.clone())).await;
+    for (token, stack) in [(ROOT, "blog"), (&team.deployer, "shop")] {
+        team.create(token, "services", &private(stack, "cache")).await;
+    }
+    let full_name = team.call(&team.deployer, "POST", "/services/create", &private("shop", "blog_db")).await;
+    assert_denied(&full_name, &["another stack's service blog_db"]);
+    // Unlike the proxy, this service relies on the short names of its own stack.
+    let member = team.call(ROOT, "POST", "/services/create", &with(service("blog", "web"), both)).await;
+    assert_eq!(member.status, 409, "{member:?}");
+}
+
+#[tokio::test]
 async fn tmpfs_volume_needs_the_stack_label() {
     let (team, mut engine) = (Team::new().await, MockEngine::start());
     let server = Server::start(&team.fake, Some(&engine.socket())).await;
     let pinned = container(json!({"Image": format!("app@sha256:{}", "0".repeat(64))}));
     let spec = with(with(service("shop", "db"), pinned), volume("shop_run", Value::Null));
     let tmpfs = |name, labels| json!({"Name": name, "Labels": labels, "Options": {"type": "tmpfs"}});
-    for (labels, status) in [(Value::Null, 403), (json!({STACK_LABEL: "shop"}), 201)] {
-        let listed = ok(&json!({"Volumes": [tmpfs("shop_other", Value::Null), tmpfs("shop_run", labels)]}));
+    let list = |labels| json!([tmpfs("shop_other", Value::Null), tmpfs("shop_run", labels)]);
+    let too_long = json!(vec![0; 300_000]);
+    for (volumes, status) in
+        [(list(Value::Null), 403), (too_long, 503), (list(json!({STACK_LABEL: "shop"})), 201)]
+    {
+        let listed = ok(&json!({"Volumes": volumes}));
         let (reply, _) = tokio::join!(
             call(&server, &team.deployer, "POST", "/services/create", &spec),
             engine.respond(&listed)
