@@ -57,10 +57,10 @@ deny:
 
 # Start a cluster on this machine. Stop it with `just down`.
 up *ARGS:
-    cargo build --locked
-    ./target/debug/shoal up {{ARGS}}
+    cargo build --profile demo --locked
+    ./target/demo/shoal up {{ARGS}}
 down *ARGS:
-    ./target/debug/shoal down {{ARGS}}
+    ./target/demo/shoal down {{ARGS}}
 
 # Run the checks that must pass before merging. Does not modify any files.
 ci: lint check test

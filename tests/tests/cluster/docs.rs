@@ -27,9 +27,9 @@ const PAGE_MAX: Duration = Duration::from_secs(600);
 
 /// Setup for pages that start their own cluster. It replaces `cargo` with a stub, because the
 /// binaries are already built.
-const QUICK_START_SETUP: &str = r#"cargo() { [ "$*" = build ]; }"#;
+const QUICK_START_SETUP: &str = r#"cargo() { [ "$*" = "build --profile demo" ]; }"#;
 /// Setup for the guides, which assume a running cluster.
-const GUIDE_SETUP: &str = r#"PATH=$PWD/target/debug:$PATH
+const GUIDE_SETUP: &str = r#"PATH=$PWD/target/demo:$PATH
     shoal up --no-demo
     export SHOAL_HOST=unix://$HOME/.local/state/shoal/node1/shoal.sock"#;
 
@@ -56,7 +56,7 @@ impl Page {
     fn run(&self, host: &Host) -> Result<()> {
         let name = self.path.file_stem().context("the page has no name")?;
         let home = host.dir().join(name);
-        let programs = home.join("target/debug");
+        let programs = home.join("target/demo");
         fs::create_dir_all(&programs)?;
         symlink(binary("shoal")?, programs.join("shoal"))?;
         fs::write(home.join("page.sh"), &self.script)?;
@@ -68,7 +68,7 @@ impl Page {
             &home,
             &format!("{setup}\nPS4='+ ${{SECONDS}}s, line $LINENO: '; set -x; . ./page.sh"),
         );
-        let cleanup = shell(host, &home, "target/debug/shoal down");
+        let cleanup = shell(host, &home, "target/demo/shoal down");
         println!("{}: {:.0?}", self.path.display(), started.elapsed());
         result.and(cleanup).with_context(|| {
             let log = fs::read_to_string(home.join("output.log")).unwrap_or_default();
