@@ -19,6 +19,7 @@ use crate::model::{
 };
 use crate::store::{ObjectId, Write};
 
+use super::node_impact::blocks_update;
 use super::pass::{ReconcilePass, ReplaceOptions};
 use super::slot::SlotTasks;
 
@@ -30,6 +31,8 @@ pub(super) struct Progress<'a> {
     pub(super) current: Option<&'a Arc<Task>>,
     /// The task waiting to be replaced, if the slot has no up-to-date task.
     pub(super) outdated: Option<&'a Arc<Task>>,
+    /// An outdated task that runs until `current` does, although it could stay on its node.
+    pub(super) predecessor: Option<&'a Arc<Task>>,
     /// Whether this pass replaces the slot's task for a reason other than the update.
     pub(super) replaced: bool,
     /// Whether the update has to skip the outdated task for now.
@@ -38,7 +41,7 @@ pub(super) struct Progress<'a> {
 
 impl<'a> Progress<'a> {
     pub(super) fn new(slot: &'a SlotTasks<'a>, current: Option<&'a Arc<Task>>) -> Self {
-        Self { slot, current, outdated: None, replaced: false, is_blocked: false }
+        Self { slot, current, outdated: None, predecessor: None, replaced: false, is_blocked: false }
     }
 
     /// Returns whether the slot had a task before the change and has ever been scheduled. A slot
@@ -103,6 +106,9 @@ pub(super) fn advance(pass: &mut ReconcilePass<'_>, service: &Service, progress:
         // drops.
         run.config.order = UpdateOrder::StartFirst;
     }
+    if run.config.order == UpdateOrder::StopFirst {
+        progress.iter().for_each(|slot| cancel_unplaced_overlap(pass, service, slot));
+    }
     let stuck: Vec<&Task> = progress.iter().filter_map(|slot| stuck(pass, service, &run, slot)).collect();
     let failed: Vec<&Task> = progress
         .iter()
@@ -128,6 +134,20 @@ pub(super) fn advance(pass: &mut ReconcilePass<'_>, service: &Service, progress:
         replace_next(pass, service, &run, waiting, busy.len());
     }
     report(pass, service, &run, &busy);
+}
+
+/// Cancels a start-first replacement that has no node, so that the update replaces the old task
+/// stop-first. Such a replacement is left when a node returns, and the old task may hold the only port
+/// or resources that it could use.
+fn cancel_unplaced_overlap(pass: &mut ReconcilePass<'_>, service: &Service, slot: &Progress<'_>) {
+    if let (Some(new), Some(old)) = (slot.current, slot.predecessor)
+        && new.node_id.is_none()
+        && old.is_running_healthy()
+        && !blocks_update(pass.state, service, old)
+        && pass.state.replacement_task(old.id).is_none()
+    {
+        pass.shut_down(new, &StopReason::OriginalKept);
+    }
 }
 
 /// Returns whether `failed` out of `tasks` exceeds the tolerated failure ratio.

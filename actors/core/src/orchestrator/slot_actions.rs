@@ -148,6 +148,7 @@ pub(super) fn settle<'a>(
                 if is_healed { &StopReason::MemoryFull } else { &StopReason::ServiceUpdated },
             );
         }
+        progress.predecessor = old;
         pass.release(slot, current);
         return Some(progress);
     }

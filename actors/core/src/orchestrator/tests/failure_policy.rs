@@ -86,6 +86,23 @@ fn task_on_down_node_is_replaced_only_if_its_local_volume_is_disposable() {
 }
 
 #[test]
+fn update_without_spare_capacity_completes_after_a_node_returns() {
+    let mut task = spec("a");
+    task.placement.max_replicas = 1;
+    let mut world = running(ServiceMode::Replicated { replicas: 3 }, task);
+    let node = world.live_in(3).node_id.unwrap();
+    world.node_state(node, NodeState::Down);
+    world.change_task(S, |task| task.container.image = "b".into());
+    world.pass(seconds(2));
+    world.settle_within(seconds(30));
+    assert_eq!(world.live().len(), 4, "expected a replacement that has no node");
+    world.node_state(node, NodeState::Ready);
+    world.settle();
+    assert_eq!(world.update_state(), Some(UpdateState::Completed));
+    world.assert_converged();
+}
+
+#[test]
 fn original_task_is_kept_if_node_returns_before_replacement_runs() {
     let mut world = running(TWO, spec("a"));
     let (before, original) = (world.live_ids(), world.live_in(1));
