@@ -243,8 +243,8 @@ fn health(check: &model::HealthConfig, start_interval: Duration) -> HealthConfig
     }
 }
 
-/// Rejects a container whose health check has no command. The engine panics when it runs that check,
-/// which stops all containers on the host.
+/// Rejects a container whose health check has no command. The engine panics when it runs that
+/// check, which stops all containers on the host.
 pub(crate) fn check_health_command(container: &ContainerInspectResponse) -> Result<(), ControllerError> {
     let check = container.config.as_ref().and_then(|config| config.healthcheck.as_ref());
     match check.and_then(|check| check.test.as_deref()) {

@@ -331,7 +331,7 @@ impl DockerController {
         let task = of.id;
         let id = self.find(task).await?;
         crate::other_writers::check_volumes(self.docker()?, of, self.node, self.started_at).await?;
-        // The container's configuration includes what it inherits from its image.
+        // Inspect the container, because the health check may be inherited from the image.
         config::check_health_command(&self.inspect_state(task).await?)?;
         let call = self.docker()?.start_container(&id, None::<StartContainerOptions>);
         let result = within(CHANGE_TIMEOUT, call).await;

@@ -137,8 +137,8 @@ pub(super) fn advance(pass: &mut ReconcilePass<'_>, service: &Service, progress:
 }
 
 /// Cancels a start-first replacement that has no node, so that the update replaces the old task
-/// stop-first. Such a replacement is left when a node returns, and the old task may hold the only port
-/// or resources that it could use.
+/// stop-first. Such a replacement is left when a node returns, and the old task may hold the only
+/// port or resources that it could use.
 fn cancel_unplaced_overlap(pass: &mut ReconcilePass<'_>, service: &Service, slot: &Progress<'_>) {
     if let (Some(new), Some(old)) = (slot.current, slot.predecessor)
         && new.node_id.is_none()

@@ -181,8 +181,8 @@ impl<'a> Reserved<'a> {
         if is_own && neighbors.is_empty() {
             return None;
         }
-        // A proxy that joins the networks of several stacks sees `db` in many of them, so it must use
-        // full names there.
+        // A proxy that joins the networks of several stacks sees `db` in many of them, so it
+        // must use full names there.
         let is_guest = |service: &ServiceSpec, id: NetworkId| {
             let owner = state.network(id).and_then(|it| stack_of(&it.spec.labels));
             is_own && owner.is_some() && owner != stack_of(&service.labels)
@@ -263,8 +263,8 @@ fn networks(service: &ServiceSpec) -> impl Iterator<Item = NetworkId> {
     service.task.networks.iter().map(|attachment| attachment.network)
 }
 
-/// Returns the lowercase names that a hostname can expand to, with [`ANY_SLOT`] for the slot. IDs are
-/// left unexpanded, because they are random.
+/// Returns the lowercase names that a hostname can expand to, with [`ANY_SLOT`] for the slot. IDs
+/// are left unexpanded, because they are random.
 fn expand(state: &State, hostname: &str, service: &str) -> Vec<String> {
     let name = hostname.replace(' ', "").replace(SERVICE_TEMPLATE, service).replace(SLOT_TEMPLATE, ANY_SLOT);
     let nodes = state.nodes().filter_map(|node| node.description.as_ref());
