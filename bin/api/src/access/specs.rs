@@ -4,13 +4,14 @@
 //! Specs are destructured without `..`, so that a new field does not compile until it has a rule.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use shoal_core::auth::{Role, STACK_LABEL, stack_of};
 use shoal_core::catalog;
 use shoal_core::labels::{self, LABEL_PREFIX, Labels};
 use shoal_core::model::{
     ContainerOptions, ContainerSpec, EngineNetwork, LogDriver, Mount, MountKind, NetworkAttachment,
-    NetworkSpec, Node, Service, ServiceSpec, TaskSpec,
+    NetworkSpec, Node, Service, ServiceSpec, Task, TaskSpec,
 };
 use shoal_core::store::State;
 
@@ -217,18 +218,22 @@ impl Scope<'_> {
         }
     }
 
-    /// Returns whether a service has published ports in any revision or live task.
+    /// Returns whether a service has published ports in any revision or unfinished task.
     fn has_ports(&self, service: &Service) -> bool {
         service.previous_spec.iter().chain([&service.spec]).any(|spec| !spec.endpoint.ports.is_empty())
-            || self.state.tasks_of_service(service.id).any(|task| task.is_live() && !task.ports.is_empty())
+            || self.unfinished_tasks(service).any(|task| !task.ports.is_empty())
+    }
+
+    /// Includes stopping tasks: they stay in the catalog, and a deployer chooses their grace period.
+    fn unfinished_tasks(&self, service: &Service) -> impl Iterator<Item = &Arc<Task>> {
+        self.state.tasks_of_service(service.id).filter(|task| task.is_live() || task.occupies_node())
     }
 
     /// Returns the distinct task specs that a service runs, or may return to.
     fn revisions<'s>(&'s self, service: &'s Service) -> Vec<&'s TaskSpec> {
-        let live =
-            self.state.tasks_of_service(service.id).filter(|task| task.is_live()).map(|task| &*task.spec);
+        let tasks = self.unfinished_tasks(service).map(|task| &*task.spec);
         let mut revisions = Vec::new();
-        for task in service.previous_spec.iter().chain([&service.spec]).map(|spec| &*spec.task).chain(live) {
+        for task in service.previous_spec.iter().chain([&service.spec]).map(|spec| &*spec.task).chain(tasks) {
             if !revisions.iter().any(|known: &&TaskSpec| std::ptr::eq(*known, task) || *known == task) {
                 revisions.push(task);
             }

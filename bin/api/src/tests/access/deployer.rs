@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use shoal_core::auth::STACK_LABEL;
-use shoal_core::model::{NodeId, NodeState, Role, VolumeCopy, VolumeScope};
+use shoal_core::model::{NodeId, NodeState, Role, TaskState, VolumeCopy, VolumeScope};
 use shoal_core::store::Write;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -329,6 +329,33 @@ async fn catalog_name_is_checked_while_earlier_tasks_have_ports() {
     let renamed = with(service("shop", "web"), json!({"Labels": {"SERVICE_NAME": "bank_web"}}));
     let reply = team.update(&team.deployer, "/services/shop_web", "", |spec| *spec = renamed).await;
     assert_denied(&reply, &["SERVICE_NAME"]);
+}
+
+#[tokio::test]
+async fn stopping_task_cannot_be_given_a_foreign_catalog_name() {
+    let name = json!({"SERVICE_NAME": "bank_web"});
+    let port = |mode: &str| json!({"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishMode": mode}]}});
+    for (first, last) in
+        [(port("host"), json!({"Labels": name})), (container(json!({"Labels": name})), port("ingress"))]
+    {
+        let team = Team::new().await;
+        enable_consul_api(&team.server).await;
+        team.create(&team.deployer, "services", &with(service("shop", "web"), first)).await;
+        team.fake.disable_reconciling();
+        let replace = async |patch: Value| {
+            let new = with(service("shop", "web"), patch);
+            team.update(&team.deployer, "/services/shop_web", "", |spec| *spec = new).await
+        };
+        // After two updates, only the task remains of the first revision.
+        for image in ["app:2", "app:3"] {
+            assert_eq!(replace(container(json!({"Image": image}))).await.status, 200);
+        }
+        let task = team.fake.now().tasks().next().unwrap().id;
+        team.fake.apply(vec![Write::TaskDesired(task, TaskState::Shutdown)]);
+        assert_denied(&replace(last.clone()).await, &["SERVICE_NAME"]);
+        team.fake.apply(vec![Write::TaskRemove(task)]);
+        assert_eq!(replace(last).await.status, 200);
+    }
 }
 
 #[tokio::test]
