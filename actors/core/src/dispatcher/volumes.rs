@@ -40,6 +40,11 @@ pub fn truncate_volumes(volumes: &mut VolumeList) -> usize {
     before - volumes.len()
 }
 
+/// Returns whether [`truncate_volumes`] may have removed names from the end of this list.
+pub fn is_volume_list_full<'a>(names: impl Iterator<Item = &'a str>) -> bool {
+    names.map(size).sum::<usize>() + NAME_BYTES_MAX + ENTRY_BYTES > LIST_BYTES_MAX
+}
+
 fn size(name: &str) -> usize {
     name.len() + ENTRY_BYTES
 }
@@ -136,8 +141,7 @@ fn difference(state: &State, node: NodeId, volumes: &VolumeList) -> Option<(Writ
         .map(|(name, &scope)| (name.clone(), VolumeCopy { scope, created_by: creators.get(name).cloned() }))
         .collect();
     // A full list may have been truncated, so keep pinned volumes that sort after its last name.
-    let is_full =
-        volumes.keys().map(|name| size(name)).sum::<usize>() + NAME_BYTES_MAX + ENTRY_BYTES > LIST_BYTES_MAX;
+    let is_full = is_volume_list_full(volumes.keys().map(String::as_str));
     let may_exist = |name: &str| {
         is_full
             && volumes.last_key_value().is_some_and(|(last, _)| name > last.as_str())

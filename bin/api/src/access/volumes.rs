@@ -10,7 +10,8 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use shoal_core::auth::{Permission, STACK_LABEL, stack_of};
-use shoal_core::model::{NodeId, ServiceSpec, Task, TaskSpec, VolumeScope};
+use shoal_core::dispatcher::is_volume_list_full;
+use shoal_core::model::{Node, NodeId, ServiceSpec, Task, TaskSpec, VolumeScope};
 use shoal_core::store::State;
 
 use super::specs::{assigned_stacks, is_in, may_name, volume_sources};
@@ -42,7 +43,7 @@ pub(super) async fn check(
     let context = &Context { api: Arc::clone(context.node()), ..context.clone() };
     let check = Check { context, state, stack, subject };
     check.copies(copies_to_check(state, stack, task)).await?;
-    check.tmpfs_volumes(task).await
+    check.unrecorded(task, state.nodes()).await
 }
 
 /// Like [`check`], for the volumes of a task on its node.
@@ -55,7 +56,9 @@ pub(super) async fn check_running(
 ) -> Result<(), HttpError> {
     let mut copies = copies_to_check(state, stack, &task.spec);
     copies.retain(|(_, node, _)| Some(*node) == task.node_id);
-    Check { context, state, stack, subject }.copies(copies).await
+    let check = Check { context, state, stack, subject };
+    check.copies(copies).await?;
+    check.unrecorded(&task.spec, task.node_id.and_then(|id| state.node(id))).await
 }
 
 struct Check<'a> {
@@ -88,23 +91,36 @@ impl Check<'_> {
         )))
     }
 
-    /// The cluster state omits tmpfs volumes, so all engines are asked for them. A node that does not
-    /// respond is skipped, because it would otherwise block every new volume in the cluster.
-    async fn tmpfs_volumes(&self, task: &TaskSpec) -> Result<(), HttpError> {
-        let in_use = sources_in_use(self.state, self.stack);
-        let new: Vec<&str> = volume_sources(task).filter(|source| !in_use.contains(source)).collect();
-        if new.is_empty() {
+    /// Asks the engines for the volumes that the cluster state omits: tmpfs volumes, and those that
+    /// did not fit into a node's report.
+    ///
+    /// A deployer can fill a report, so such a node must respond. Others are skipped if they do
+    /// not, because they would block every new volume in the cluster.
+    async fn unrecorded(
+        &self,
+        task: &TaskSpec,
+        nodes: impl IntoIterator<Item = &Arc<Node>>,
+    ) -> Result<(), HttpError> {
+        let sources: Vec<&str> = volume_sources(task).collect();
+        if sources.is_empty() {
             return Ok(());
         }
-        let filters = json!({"name": [format!("{}_", self.stack)], "driver": ["local"]});
+        let in_use = sources_in_use(self.state, self.stack);
+        let has_new = sources.iter().any(|source| !in_use.contains(source));
+        let is_full = |node: &Node| is_volume_list_full(self.state.volumes_of_node(node.id));
+        let nodes = nodes.into_iter().filter(|node| has_new || is_full(node)).cloned().collect();
+        let filters = json!({"name": [format!("{}_", self.stack)]});
         let target = format!("/volumes?filters={}", escape(&filters.to_string()));
-        let replies = engines::gather(self.context, self.state, Method::GET, &target, LIST_TIMEOUT).await;
-        for (node, reply) in replies {
-            // A deployer can make the list too long, so that must not skip the check.
+        let replies =
+            engines::gather_from(self.context, self.state, nodes, Method::GET, &target, LIST_TIMEOUT);
+        for (node, reply) in replies.await {
             let listed = match reply {
                 Ok((StatusCode::OK, bytes)) => remote::parse(&bytes, LIST_VALUES_MAX),
+                // A deployer can make the list too long, so that must not skip the check.
                 Err(error) if error.status == StatusCode::BAD_GATEWAY => Err(error),
-                _ => continue,
+                _ if !is_full(&node) => continue,
+                Ok((status, _)) => Err(HttpError::unavailable(status.to_string())),
+                Err(error) => Err(error),
             };
             let listed: Value = listed.map_err(|error| {
                 HttpError::unavailable(format!(
@@ -114,8 +130,8 @@ impl Check<'_> {
             })?;
             for volume in listed["Volumes"].as_array().into_iter().flatten() {
                 let name = volume["Name"].as_str().unwrap_or_default();
-                if volume["Options"]["type"] == "tmpfs" && new.iter().any(|source| may_name(source, name)) {
-                    self.volume(name, volume, false)?;
+                for source in sources.iter().filter(|source| may_name(source, name)) {
+                    self.volume(name, volume, in_use.contains(source))?;
                 }
             }
         }
