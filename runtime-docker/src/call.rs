@@ -70,7 +70,7 @@ impl Failure {
             Self::Engine(error) => with_causes(error),
             Self::Timeout(time) => format!("no response within {} s", time.as_secs()),
         };
-        without_log_options(&without_mount_options(&message)).chars().take(MESSAGE_CHARS_MAX).collect()
+        without_driver_options(&message).chars().take(MESSAGE_CHARS_MAX).collect()
     }
 
     /// Classifies the failure of a create or start call.
@@ -120,23 +120,19 @@ fn with_causes(error: &dyn std::error::Error) -> String {
     message
 }
 
-/// Removes the options from the engine's error for a failed mount, which has the form `mount SOURCE:
-/// TARGET, data: OPTIONS: CAUSE`. They can contain credentials, and every user can read a task's
-/// error.
-fn without_mount_options(message: &str) -> String {
-    match message.split_once(", data: ") {
-        Some((mount, rest)) => format!("{mount}: {}", rest.rsplit_once(": ").unwrap_or_default().1),
-        None => message.to_owned(),
-    }
-}
-
-/// Keeps only the last cause of a log driver's failure. The others quote its options.
-fn without_log_options(message: &str) -> String {
-    const FAILURE: &str = "failed to initialize logging driver";
-    match message.split_once(FAILURE) {
-        Some((start, rest)) => format!("{start}{FAILURE}: {}", rest.rsplit_once(": ").unwrap_or_default().1),
-        None => message.to_owned(),
-    }
+/// Keeps only the last cause of a volume or log driver's failure. The others quote its options,
+/// which can contain credentials, and every user can read a task's error.
+fn without_driver_options(message: &str) -> String {
+    const FAILURES: [&str; 3] = [
+        "error resolving passed in network volume address",
+        "failed to initialize logging driver",
+        "failed to mount local volume",
+    ];
+    let shortened = FAILURES.iter().find_map(|failure| {
+        let (start, rest) = message.split_once(failure)?;
+        Some(format!("{start}{failure}: {}", rest.rsplit_once(": ").unwrap_or_default().1))
+    });
+    shortened.unwrap_or_else(|| message.to_owned())
 }
 
 #[cfg(test)]
@@ -151,12 +147,10 @@ mod tests {
 
     #[test]
     fn mount_error_omits_the_volume_options() {
-        let message =
-            "failed to mount local volume: mount //nas/x:/v, data: user=u,pass=a: b: permission denied";
-        assert_eq!(
-            without_mount_options(message),
-            "failed to mount local volume: mount //nas/x:/v: permission denied"
-        );
+        for mount in ["mount //nas/x:/v, data: user=u,pass=a: b", "mount //nas/x:/v"] {
+            let message = format!("failed to mount local volume: {mount}: permission denied");
+            assert_eq!(response(500, &message).message(), "failed to mount local volume: permission denied");
+        }
     }
 
     fn response(status_code: u16, message: &str) -> Failure {
