@@ -1,6 +1,7 @@
 //! The middleware that authenticates and authorizes each request before it is routed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::{OriginalUri, Request};
@@ -11,6 +12,7 @@ use hyper::header::{
 };
 use hyper::{Method, StatusCode, Uri};
 use shoal_core::auth::{AuditKind, Permission};
+use tokio::sync::oneshot;
 
 use super::rules::{self, Rule};
 use super::{Caller, containers, read_only, redact};
@@ -22,6 +24,10 @@ use crate::handlers::networks;
 use crate::listen::Access;
 use crate::query::escape;
 use crate::route::{Ctx, RequestPath, target};
+
+/// Time that a change may continue after its client has disconnected. Revocation closes
+/// connections, so this counts toward its limit of two seconds.
+const DISCONNECT_GRACE: Duration = Duration::from_secs(1);
 
 /// A request extension that marks a request from the dashboard, whose context is authenticated.
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +45,6 @@ pub(crate) async fn authorize(
     if let Err(error) = check_listener(&connected, &request, &segments) {
         return reject(request, error).await;
     }
-    let rule = rules::rule(method.as_str(), &segments);
     let is_dashboard = path.segment(0) == "ui";
     let caller = match request.extensions().get::<InProcess>() {
         Some(_) if !connected.is_authenticated() => Err(HttpError::unauthorized("authentication required")),
@@ -52,10 +57,48 @@ pub(crate) async fn authorize(
     if is_root && (connected.access == Access::Page || matches!(connected.caller, Caller::Unverified(_))) {
         return Redirect::to("/ui/").into_response();
     }
-    let is_identified = caller.is_ok();
     let line = format!("{method} {:.200}", request.uri().path());
     let context = Arc::new(connected.for_request(caller.clone().unwrap_or(Caller::Unverified(None)), line));
     request.extensions_mut().insert(Arc::clone(&context));
+    let is_audited_change = is_audited(&context) && rules::is_change(method.as_str(), &segments);
+    let response = respond(Arc::clone(&context), caller, (path, uri), request, next);
+    if is_audited_change { outlive_disconnect(context, response).await } else { response.await }
+}
+
+/// Runs a change in its own task. The server drops a request when its client disconnects, which
+/// would otherwise allow a change without an audit record.
+async fn outlive_disconnect(
+    context: Arc<Context>,
+    response: impl Future<Output = HttpResponse> + Send + 'static,
+) -> HttpResponse {
+    let (mut sender, receiver) = oneshot::channel();
+    tokio::spawn(async move {
+        let abandoned = async {
+            sender.closed().await;
+            tokio::time::sleep(DISCONNECT_GRACE).await;
+        };
+        tokio::select! {
+            response = response => drop(sender.send(response)),
+            () = abandoned => if !context.is_recorded() {
+                let description = format!("{}: the client disconnected, result unknown", context.request_line);
+                context.spawn_record(AuditKind::Change, None, description);
+            }
+        }
+    });
+    receiver.await.unwrap_or_else(|_| HttpError::internal("failed to complete the request").into_response())
+}
+
+/// Runs the request if the caller may send it, and records it.
+async fn respond(
+    context: Arc<Context>,
+    caller: Result<Caller, HttpError>,
+    (path, uri): (RequestPath, Uri),
+    request: Request,
+    next: Next,
+) -> HttpResponse {
+    let (method, segments) = (request.method().clone(), path.segments());
+    let rule = rules::rule(method.as_str(), &segments);
+    let (is_identified, is_dashboard) = (caller.is_ok(), path.segment(0) == "ui");
     let mut response = match caller {
         Ok(_) if context.allows(Permission::Administer) => next.run(request).await,
         _ if rule == Some(Rule::Public) => next.run(request).await,
@@ -185,10 +228,14 @@ fn login_prompt(rejection: HttpResponse, uri: &Uri) -> HttpResponse {
     response
 }
 
+fn is_audited(context: &Context) -> bool {
+    matches!(context.caller, Caller::User(_) | Caller::Certificate(_))
+}
+
 /// Records the requests of remote clients that their handlers have not described, such as those
 /// that go to an engine.
 fn audit(context: &Context, rule: Option<Rule>, method: &Method, segments: &[&str], status: StatusCode) {
-    if !matches!(context.caller, Caller::User(_) | Caller::Certificate(_)) || context.is_recorded() {
+    if !is_audited(context) || context.is_recorded() {
         return;
     }
     let line = || context.request_line.to_string();
@@ -196,7 +243,10 @@ fn audit(context: &Context, rule: Option<Rule>, method: &Method, segments: &[&st
         context.record_denial(format!("{}: missing grant", line()));
     } else if status.is_success() && rule == Some(Rule::Confidential) {
         context.spawn_record(AuditKind::Access, None, line());
-    } else if status.is_success() && rules::is_change(method.as_str(), segments) {
+    } else if status.is_success()
+        && rules::is_change(method.as_str(), segments)
+        && !rules::records_own_changes(segments)
+    {
         context.spawn_record(AuditKind::Change, None, line());
     }
 }

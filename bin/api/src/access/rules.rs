@@ -99,16 +99,18 @@ fn shoal_rule(method: &str, segments: &[&str]) -> Option<Rule> {
     })
 }
 
-/// Returns whether a successful request may have changed something, and therefore belongs in the
-/// audit log.
+/// Returns whether a request may change something that belongs in the audit log.
 pub(super) fn is_change(method: &str, segments: &[&str]) -> bool {
     let has_no_lasting_effect = matches!(
         segments,
         ["shoal", "v1", "plan" | "explain", ..]
             | ["ui" | "exec" | "auth" | "session" | "grpc", ..]
-            // These handlers record their changes themselves, so such a request changed nothing.
-            | ["services" | "secrets" | "configs" | "nodes", ..]
             | ["containers", .., "wait" | "resize"]
     );
     !matches!(method, "GET" | "HEAD") && !has_no_lasting_effect
+}
+
+/// Returns whether the handler records all of its changes. Without a record, it changed nothing.
+pub(super) fn records_own_changes(segments: &[&str]) -> bool {
+    matches!(segments, ["services" | "secrets" | "configs" | "nodes", ..])
 }

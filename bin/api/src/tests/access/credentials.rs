@@ -192,6 +192,28 @@ async fn audit_log_lists_changes_and_denials_by_user() {
 }
 
 #[tokio::test]
+async fn change_is_audited_if_its_client_disconnects() {
+    let (team, mut engine) = (Team::new().await, MockEngine::start());
+    let server = Server::start(&team.fake, Some(&engine.socket())).await;
+    for (volume, response) in [("quick", "HTTP/1.1 204 No Content\r\n\r\n"), ("slow", "")] {
+        let (mut client, token) = (server.connect().await, &team.administrator);
+        let line = format!("DELETE /volumes/{volume}");
+        let head = format!("{line} HTTP/1.1\r\nHost: shoal\r\nAuthorization: Bearer {token}\r\n\r\n");
+        client.write_all(head.as_bytes()).await.unwrap();
+        let mut forwarded = engine.next().await;
+        read_until(&mut forwarded, "\r\n\r\n").await;
+        drop(client);
+        // On a slow machine, the server may have given up already.
+        let _ = forwarded.write_all(response.as_bytes()).await;
+        eventually("the change is recorded", async || {
+            let records = team.get(ROOT, "/shoal/v1/audit?user=ada&kind=change").await.json();
+            records.to_string().contains(&line).then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
 async fn change_that_succeeds_only_after_a_concurrent_one_is_audited() {
     let team = Team::new().await;
     let old = team.create(ROOT, "services", &service("shop", "web")).await;
