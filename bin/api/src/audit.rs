@@ -101,7 +101,8 @@ pub(super) fn audit_entries(state: &State, writes: &[Write], by: &Client, reques
         .collect()
 }
 
-fn created_name(write: &Write) -> Option<String> {
+/// Returns the kind and name of the object that `write` creates, if any.
+pub(super) fn created_name(write: &Write) -> Option<String> {
     match write {
         Write::ServiceCreate(service) => Some(format!("service {}", service.spec.name)),
         Write::NetworkCreate(network) => Some(format!("network {}", network.spec.name)),

@@ -223,6 +223,10 @@ impl Context {
         writes: Vec<Write>,
     ) -> Result<Result<u64, ApiError>, HttpError> {
         Box::pin(access::writes::authorize(self, &writes)).await?;
+        // Authorization can wait for engines, so this check comes after it.
+        if let Ok(state) = self.api.state() {
+            access::writes::check_new_ids(&state, &writes)?;
+        }
         let record =
             |write: &Write| if let Write::Audit(record) = write { Some(record.clone()) } else { None };
         let records: Vec<_> = writes.iter().filter_map(record).collect();

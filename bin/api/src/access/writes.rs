@@ -11,6 +11,7 @@ use shoal_core::store::{ApplyError, Command, ObjectId, State, Write};
 
 use super::specs::{Checked, Scope};
 use super::{dns_names, volumes};
+use crate::audit;
 use crate::context::Context;
 use crate::convert::dry_run::name_of;
 use crate::error::HttpError;
@@ -35,6 +36,30 @@ pub(crate) async fn authorize(context: &Context, writes: &[Write]) -> Result<(),
         }
     }
     Ok(())
+}
+
+/// Requires that new objects have unused IDs. The client chooses the seed of a plan's IDs, and
+/// could otherwise take over what remains of a removed object, such as its tasks.
+///
+/// # Errors
+/// 409 with the name of the new object.
+pub(crate) fn check_new_ids(state: &State, writes: &[Write]) -> Result<(), HttpError> {
+    let reused = writes.iter().find(|write| match write {
+        Write::ServiceCreate(new) => {
+            state.service(new.id).is_some() || state.tasks_of_service(new.id).next().is_some()
+        }
+        Write::NetworkCreate(new) => {
+            state.network(new.id).is_some() || state.retired_networks().any(|it| it.id == new.id)
+        }
+        Write::ContentCreate(new) => state.content(new.id).is_some(),
+        _ => false,
+    });
+    match reused.and_then(audit::created_name) {
+        Some(name) => Err(HttpError::conflict(format!(
+            "failed to create {name}: its ID is still in use: create a new plan with another seed"
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Requires that the client may create `spec`, or update `old` to it.

@@ -515,6 +515,31 @@ async fn tmpfs_volume_needs_the_stack_label() {
 }
 
 #[tokio::test]
+async fn full_volume_report_does_not_hide_a_host_path() {
+    let (team, mut engine) = (Team::new().await, MockEngine::start());
+    let (server, dan) = (Server::start(&team.fake, Some(&engine.socket())).await, &team.deployer);
+    let copy = VolumeCopy { scope: VolumeScope::Local, created_by: None };
+    let added = (0..484).map(|number| (format!("shop_{number:0250}"), copy.clone())).collect();
+    team.fake.apply(vec![Write::NodeVolumes { node: OWN, added, removed: vec![] }]);
+    let pinned = container(json!({"Image": format!("app@sha256:{}", "0".repeat(64))}));
+    let spec = |name| with(with(service("shop", name), pinned.clone()), volume("shop_host", Value::Null));
+    let found = json!({"Name": "shop_host", "Labels": {STACK_LABEL: "shop"}, "Options": {"o": "bind"}});
+    let listed = ok(&json!({"Volumes": [found]}));
+    let failed = "HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n";
+    let mut assert_rejected = async |path: &str, body: Value| {
+        let (reply, _) = tokio::join!(call(&server, dan, "POST", path, &body), engine.respond(&listed));
+        assert_denied(&reply, &["path on the host"]);
+        let (reply, _) = tokio::join!(call(&server, dan, "POST", path, &body), engine.respond(failed));
+        assert_eq!(reply.status, 503, "{}", reply.json());
+    };
+    assert_rejected("/services/create", spec("new")).await;
+    // A volume that the stack already mounts needs the check too.
+    team.create(ROOT, "services", &spec("app")).await;
+    assert_rejected("/services/create", spec("new")).await;
+    assert_rejected("/containers/shop_app.1/exec", json!({"Cmd": ["sh"]})).await;
+}
+
+#[tokio::test]
 async fn volume_with_a_host_path_cannot_be_entered_or_restored() {
     let (team, mut engine) = (Team::new().await, MockEngine::start());
     let (server, dan) = (Server::start(&team.fake, Some(&engine.socket())).await, &team.deployer);
@@ -590,6 +615,51 @@ async fn plans_are_checked_when_made_and_when_applied() {
     );
     let own = plan(&team.deployer, safe).await["Plan"].take();
     assert_eq!(team.call(&team.deployer, "POST", "/shoal/v1/apply", &own).await.status, 200);
+}
+
+#[tokio::test]
+async fn repeated_plan_seed_cannot_reuse_the_id_of_an_object() {
+    let team = Team::new().await;
+    let dan = &team.deployer;
+    let plan = async |calls: Value| {
+        let request = json!({"Seed": 1, "Calls": calls});
+        team.call(dan, "POST", "/shoal/v1/plan?forecast=1", &request).await.json()["Plan"].take()
+    };
+    let apply = async |plan: &Value| team.call(dan, "POST", "/shoal/v1/apply", plan).await;
+    type Spec = fn(&str, &str) -> Value;
+    let kinds: [(_, Spec); 3] = [("secrets", content), ("networks", network), ("services", service)];
+    let mut first = Value::Null;
+    for (kind, spec) in kinds {
+        let create = |name| json!({"Path": format!("/{kind}/create"), "Body": spec("shop", name)});
+        let remove = json!({"Method": "DELETE", "Path": format!("/{kind}/shop_a")});
+        first = plan(json!([create("a")])).await;
+        assert_eq!(apply(&first).await.status, 200, "{kind}");
+        apply(&plan(json!([remove, create("b")])).await).await;
+        assert_eq!(team.get(dan, &format!("/{kind}/shop_a")).await.status, 200, "{kind}");
+    }
+    // The tasks of a removed service keep its ID in use.
+    team.fake.disable_reconciling();
+    team.call(dan, "DELETE", "/services/shop_a", &Value::Null).await;
+    let reply = apply(&first).await;
+    assert!(reply.status == 409 && reply.message().contains("ID is still in use"), "{reply:?}");
+    team.fake.apply(team.fake.now().tasks().map(|task| Write::TaskRemove(task.id)).collect());
+    assert_eq!(apply(&first).await.status, 200);
+}
+
+#[tokio::test]
+async fn id_of_a_network_cannot_be_reused_until_nodes_have_removed_it() {
+    let team = Team::new().await;
+    let dan = &team.deployer;
+    let calls = json!({"Calls": [{"Path": "/networks/create", "Body": network("shop", "n")}]});
+    let plan = team.call(dan, "POST", "/shoal/v1/plan?forecast=1", &calls).await.json()["Plan"].take();
+    assert_eq!(team.call(dan, "POST", "/shoal/v1/apply", &plan).await.status, 200);
+    let joined = with(service("shop", "web"), task(json!({"Networks": [{"Target": "shop_n"}]})));
+    team.create(dan, "services", &joined).await;
+    for path in ["/services/shop_web", "/networks/shop_n"] {
+        assert!(team.call(dan, "DELETE", path, &Value::Null).await.status < 300, "{path}");
+    }
+    let reply = team.call(dan, "POST", "/shoal/v1/apply", &plan).await;
+    assert!(reply.status == 409 && reply.message().contains("ID is still in use"), "{reply:?}");
 }
 
 #[tokio::test]
