@@ -48,7 +48,7 @@ pub(crate) use message::fuzz;
 const PORT: u16 = 53;
 /// Port on which DNS is served at gateways. Kernel rules redirect containers' port 53 traffic to
 /// it, which leaves port 53 on the host free for services to publish.
-pub(crate) const GATEWAY_PORT: u16 = 15_353;
+pub const GATEWAY_PORT: u16 = 15_353;
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Time for forwarded queries to finish when the server closes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

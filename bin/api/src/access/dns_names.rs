@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_core::auth::stack_of;
-use shoal_core::model::{Network, NetworkId, Service, ServiceSpec, Task, TaskSpec};
+use shoal_core::model::{Network, NetworkId, Service, ServiceSpec, TaskSpec};
 use shoal_core::store::State;
 
-use super::specs::{Checked, SLOT_TEMPLATE, Scope, assigned_stacks, is_in};
+use super::specs::{Checked, SLOT_TEMPLATE, Scope, assigned_stacks, stack_among};
 
 /// The templates that a hostname in a shared network may contain. A deployer cannot choose their
 /// values freely.
@@ -96,16 +96,10 @@ fn revisions<'a>(state: &'a State, stacks: &BTreeSet<&'a str>) -> Vec<Revision<'
         found.push(Revision::of(stack, &service.spec, Source::Spec));
         found.extend(service.previous_spec.iter().map(|it| Revision::of(stack, it, Source::RollbackTarget)));
     }
-    let stack_of_task = |task: &'a Task| match state.service(task.service_id) {
-        Some(service) => stack_of(&service.spec.labels),
-        // A deployer can omit the container's label, but cannot set it to another stack.
-        None => stack_of(&task.spec.container.labels)
-            .or_else(|| stacks.iter().copied().find(|stack| is_in(&task.service_name, stack))),
-    };
     let mut seen = BTreeSet::new();
     for task in state.tasks().filter(|it| it.occupies_node() && !it.spec.container.hostname.is_empty()) {
         if seen.insert((task.service_id, Arc::as_ptr(&task.spec)))
-            && let Some(stack) = stack_of_task(task).filter(|it| stacks.contains(it))
+            && let Some(stack) = stack_among(state, task, stacks)
         {
             found.push(Revision {
                 stack,

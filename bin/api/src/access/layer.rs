@@ -243,10 +243,16 @@ fn audit(context: &Context, rule: Option<Rule>, method: &Method, segments: &[&st
         context.record_denial(format!("{}: missing grant", line()));
     } else if status.is_success() && rule == Some(Rule::Confidential) {
         context.spawn_record(AuditKind::Access, None, line());
-    } else if status.is_success()
-        && rules::is_change(method.as_str(), segments)
-        && !rules::records_own_changes(segments)
-    {
-        context.spawn_record(AuditKind::Change, None, line());
+    } else if rules::is_change(method.as_str(), segments) && !rules::records_own_changes(segments) {
+        if status.is_success() {
+            context.spawn_record(AuditKind::Change, None, line());
+        } else if status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED {
+            // For example, a transaction can be committed although its result is too large to send.
+            context.spawn_record(
+                AuditKind::Change,
+                None,
+                format!("{}: status {status}, result unknown", line()),
+            );
+        }
     }
 }

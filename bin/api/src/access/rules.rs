@@ -107,7 +107,7 @@ pub(super) fn is_change(method: &str, segments: &[&str]) -> bool {
             | ["ui" | "exec" | "auth" | "session" | "grpc", ..]
             | ["containers", .., "wait" | "resize"]
     );
-    !matches!(method, "GET" | "HEAD") && !has_no_lasting_effect
+    !matches!(method, "GET" | "HEAD" | "OPTIONS") && !has_no_lasting_effect
 }
 
 /// Returns whether the handler records all of its changes. Without a record, it changed nothing.

@@ -3,7 +3,7 @@
 //!
 //! Specs are destructured without `..`, so that a new field does not compile until it has a rule.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_core::auth::{Role, STACK_LABEL, stack_of};
@@ -11,9 +11,10 @@ use shoal_core::catalog;
 use shoal_core::labels::{self, LABEL_PREFIX, Labels};
 use shoal_core::model::{
     ContainerOptions, ContainerSpec, EngineNetwork, LogDriver, Mount, MountKind, NetworkAttachment,
-    NetworkSpec, Node, Service, ServiceSpec, Task, TaskSpec,
+    NetworkSpec, Node, PortMode, Service, ServiceSpec, Task, TaskSpec,
 };
 use shoal_core::store::State;
+use shoal_net::{dns, overlay};
 
 use crate::status::runs_processes;
 
@@ -78,7 +79,9 @@ const LOG_FILES_MAX: u32 = 1_000;
 const NETWORK_OPTIONS: &str = "encrypted com.docker.network.driver.mtu";
 const TMPFS_OPTIONS: &str = "exec noexec gid uid mode size";
 /// Ports on which clients send credentials or queries to a host: SSH, DNS, Docker, Swarm and Consul.
-const RESERVED_PORTS: [u16; 7] = [22, 53, 2375, 2376, 2377, 8500, 8600];
+/// Gateways redirect the DNS and Consul requests of all containers to the last two.
+const RESERVED_PORTS: [u16; 9] =
+    [22, 53, 2375, 2376, 2377, 8500, 8600, dns::GATEWAY_PORT, overlay::CONSUL_GATEWAY_PORT];
 /// The only template that a volume's name may contain.
 pub(super) const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
 
@@ -122,6 +125,49 @@ pub(super) fn assigned_stacks(state: &State) -> impl Iterator<Item = &str> {
         Role::Deployer { stacks, .. } => stacks.iter().map(String::as_str).collect(),
         Role::Viewer | Role::Administrator => Vec::new(),
     })
+}
+
+/// Returns the stack of a task if it is one of `stacks`, even if its service has been removed.
+pub(super) fn stack_among<'a>(
+    state: &'a State,
+    task: &'a Task,
+    stacks: &BTreeSet<&'a str>,
+) -> Option<&'a str> {
+    let stack = match state.service(task.service_id) {
+        Some(service) => stack_of(&service.spec.labels),
+        // A deployer can omit the container's label, but cannot set it to another stack.
+        None => stack_of(&task.spec.container.labels)
+            .or_else(|| stacks.iter().copied().find(|stack| is_in(&task.service_name, stack))),
+    };
+    stack.filter(|stack| stacks.contains(stack))
+}
+
+/// Rejects a new ingress port that a deployer's task of another stack holds in host mode. The
+/// cluster state reserves only the ports of current specs, but an old task can run indefinitely.
+pub(super) fn check_ports_not_claimed(state: &State, old: Option<&Service>, spec: &ServiceSpec) -> Checked {
+    let mut stacks: BTreeSet<&str> = assigned_stacks(state).collect();
+    stacks.retain(|stack| stack_of(&spec.labels) != Some(stack));
+    let ingress = spec.endpoint.ports_in(PortMode::Ingress).filter(|port| port.published_port != 0);
+    let new: BTreeSet<_> = ingress
+        .filter(|port| old.is_none_or(|old| !old.spec.endpoint.ports.contains(port)))
+        .map(|port| (port.protocol, port.published_port))
+        .collect();
+    if stacks.is_empty() || new.is_empty() {
+        return Ok(());
+    }
+    for task in state.tasks().filter(|task| task.occupies_node()) {
+        let mut held = task.ports.iter().filter(|port| port.mode == PortMode::Host);
+        if let Some(port) = held.find(|port| new.contains(&(port.protocol, port.published_port)))
+            && stack_among(state, task, &stacks).is_some()
+        {
+            return Err(format!(
+                "Spec.EndpointSpec.Ports: service {}, which a deployer controls, still has a task with \
+                 port {}: stop that task, or choose another port",
+                task.service_name, port.published_port
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// A stack that `role` may deploy.
@@ -190,8 +236,9 @@ impl Scope<'_> {
             })?;
         }
         if old.is_some_and(|old| self.has_ports(old)) {
-            // These tasks stay in the catalog even if the new spec has no ports.
-            self.check_catalog_names(&ContainerSpec::default(), labels)?;
+            // Even if the new spec has no ports, old tasks stay in the catalog, and a rollback
+            // publishes the new ones.
+            self.check_catalog_names(&task.container, labels)?;
         }
         let mut published = earlier.iter().copied().chain([&**task]).filter(|_| !endpoint.ports.is_empty());
         published.try_for_each(|task| self.check_catalog_names(&task.container, labels))

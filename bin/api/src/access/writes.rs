@@ -10,7 +10,7 @@ use shoal_core::model::{ContentSpec, Service, ServiceSpec};
 use shoal_core::store::{ApplyError, Command, ObjectId, State, Write};
 
 use super::specs::{Checked, Scope};
-use super::{dns_names, volumes};
+use super::{dns_names, specs, volumes};
 use crate::audit;
 use crate::context::Context;
 use crate::convert::dry_run::name_of;
@@ -49,7 +49,10 @@ pub(crate) fn check_new_ids(state: &State, writes: &[Write]) -> Result<(), HttpE
             state.service(new.id).is_some() || state.tasks_of_service(new.id).next().is_some()
         }
         Write::NetworkCreate(new) => {
-            state.network(new.id).is_some() || state.retired_networks().any(|it| it.id == new.id)
+            // A bridge's name has only a part of the ID.
+            let bridge = new.info().bridge();
+            state.networks().any(|it| it.info().bridge() == bridge)
+                || state.retired_networks().any(|it| it.bridge() == bridge)
         }
         Write::ContentCreate(new) => state.content(new.id).is_some(),
         _ => false,
@@ -67,7 +70,7 @@ pub(crate) fn check_new_ids(state: &State, writes: &[Write]) -> Result<(), HttpE
 /// Handlers call this before they resolve the image, which sends the registry credentials.
 ///
 /// # Errors
-/// Same as [`authorize`], and 409 if a deployer has taken a name that the service needs.
+/// Same as [`authorize`], and 409 if a deployer has taken a name or port that the service needs.
 pub(crate) fn authorize_service(
     context: &Context,
     state: &State,
@@ -82,6 +85,7 @@ pub(crate) fn authorize_service(
         old.map_or(Ok(()), |old| check_registry(old, spec))?;
         scope.check_service(old, spec)
     })?;
+    specs::check_ports_not_claimed(state, old, spec).map_err(HttpError::conflict)?;
     dns_names::check_not_claimed(state, old, spec).map_err(HttpError::conflict)
 }
 

@@ -192,10 +192,14 @@ async fn audit_log_lists_changes_and_denials_by_user() {
 }
 
 #[tokio::test]
-async fn change_is_audited_if_its_client_disconnects() {
+async fn change_is_audited_after_a_disconnect_or_a_server_error() {
     let (team, mut engine) = (Team::new().await, MockEngine::start());
     let server = Server::start(&team.fake, Some(&engine.socket())).await;
-    for (volume, response) in [("quick", "HTTP/1.1 204 No Content\r\n\r\n"), ("slow", "")] {
+    for (volume, response) in [
+        ("quick", "HTTP/1.1 204 No Content\r\n\r\n"),
+        ("slow", ""),
+        ("failed", "HTTP/1.1 500 Failed\r\nContent-Length: 0\r\n\r\n"),
+    ] {
         let (mut client, token) = (server.connect().await, &team.administrator);
         let line = format!("DELETE /volumes/{volume}");
         let head = format!("{line} HTTP/1.1\r\nHost: shoal\r\nAuthorization: Bearer {token}\r\n\r\n");

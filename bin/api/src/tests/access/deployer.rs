@@ -149,6 +149,8 @@ async fn service_settings_that_reach_outside_the_stack_are_denied() {
         ("shoal.heal.webhook", json!({"Labels": {"shoal.heal.webhook": "http://10.0.0.1/"}})),
         ("port 2376", port(2376)),
         ("port 8500", port(8500)),
+        ("port 15353", port(15_353)),
+        ("port 15850", port(15_850)),
         ("SERVICE_NAME", with(port(81), container(json!({"Env": ["SERVICE_80_NAME=postgres"]})))),
     ];
     let before = team.fake.now();
@@ -326,9 +328,27 @@ async fn catalog_name_is_checked_while_earlier_tasks_have_ports() {
     enable_consul_api(&team.server).await;
     let ports = json!({"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishMode": "host"}]}});
     team.create(&team.deployer, "services", &with(service("shop", "web"), ports)).await;
-    let renamed = with(service("shop", "web"), json!({"Labels": {"SERVICE_NAME": "bank_web"}}));
-    let reply = team.update(&team.deployer, "/services/shop_web", "", |spec| *spec = renamed).await;
-    assert_denied(&reply, &["SERVICE_NAME"]);
+    let env = container(json!({"Env": ["SERVICE_NAME=bank_web"]}));
+    for patch in [json!({"Labels": {"SERVICE_NAME": "bank_web"}}), env] {
+        let renamed = with(service("shop", "web"), patch);
+        let reply = team.update(&team.deployer, "/services/shop_web", "", |spec| *spec = renamed).await;
+        assert_denied(&reply, &["SERVICE_NAME"]);
+    }
+}
+
+#[tokio::test]
+async fn host_port_of_a_task_stays_taken_until_the_task_has_stopped() {
+    let team = Team::new().await;
+    let port = |mode: &str| json!({"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 9000, "PublishMode": mode}]}});
+    team.create(&team.deployer, "services", &with(service("shop", "spy"), port("host"))).await;
+    team.fake.disable_reconciling();
+    let closed = team.update(&team.deployer, "/services/shop_spy", "", |spec| *spec = service("shop", "spy"));
+    assert_eq!(closed.await.status, 200);
+    let web = with(service("bank", "web"), port("ingress"));
+    let reply = team.call(ROOT, "POST", "/services/create", &web).await;
+    assert!(reply.status == 409 && reply.message().contains("shop_spy"), "{reply:?}");
+    team.fake.apply(team.fake.now().tasks().map(|task| Write::TaskRemove(task.id)).collect());
+    team.create(ROOT, "services", &web).await;
 }
 
 #[tokio::test]
