@@ -123,13 +123,15 @@ fn with_causes(error: &dyn std::error::Error) -> String {
 /// Keeps only the last cause of a volume or log driver's failure. The others quote its options,
 /// which can contain credentials, and every user can read a task's error.
 fn without_driver_options(message: &str) -> String {
-    const FAILURES: [&str; 3] = [
+    const FAILURES: [&str; 4] = [
         "error resolving passed in network volume address",
         "failed to initialize logging driver",
         "failed to mount local volume",
+        // The options in a mount error of a volume plugin.
+        ", data",
     ];
     let shortened = FAILURES.iter().find_map(|failure| {
-        let (start, rest) = message.split_once(failure)?;
+        let (start, rest) = message.split_once(failure).filter(|(_, rest)| rest.starts_with(':'))?;
         Some(format!("{start}{failure}: {}", rest.rsplit_once(": ").unwrap_or_default().1))
     });
     shortened.unwrap_or_else(|| message.to_owned())
@@ -147,6 +149,7 @@ mod tests {
 
     #[test]
     fn mount_error_omits_the_volume_options() {
+        assert_eq!(response(500, "mount a:b, data: pass=c: busy").message(), "mount a:b, data: busy");
         for mount in ["mount //nas/x:/v, data: user=u,pass=a: b", "mount //nas/x:/v"] {
             let message = format!("failed to mount local volume: {mount}: permission denied");
             assert_eq!(response(500, &message).message(), "failed to mount local volume: permission denied");
