@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use shoal_core::auth::STACK_LABEL;
-use shoal_core::model::{NodeId, NodeState, Role, TaskState, VolumeCopy, VolumeScope};
+use shoal_core::model::{ContentKind, NodeId, NodeState, Role, TaskState, VolumeCopy, VolumeScope};
 use shoal_core::store::Write;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -655,9 +655,13 @@ async fn repeated_plan_seed_cannot_reuse_the_id_of_an_object() {
         first = plan(json!([create("a")])).await;
         assert_eq!(apply(&first).await.status, 200, "{kind}");
         apply(&plan(json!([remove, create("b")])).await).await;
-        assert_eq!(team.get(dan, &format!("/{kind}/shop_a")).await.status, 200, "{kind}");
     }
+    let state = team.fake.now();
+    assert!(state.content_versions(ContentKind::Secret, "shop_b").is_empty());
+    assert!(state.network_named("shop_b").is_none() && state.service_named("shop_b").is_none());
+
     // The tasks of a removed service keep its ID in use.
+    assert_eq!(apply(&first).await.status, 200);
     team.fake.disable_reconciling();
     team.call(dan, "DELETE", "/services/shop_a", &Value::Null).await;
     let reply = apply(&first).await;
