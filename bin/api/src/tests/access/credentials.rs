@@ -218,6 +218,23 @@ async fn change_is_audited_after_a_disconnect_or_a_server_error() {
 }
 
 #[tokio::test]
+async fn failed_request_is_audited_only_if_it_may_have_changed_something() {
+    let (team, mut engine) = (Team::new().await, MockEngine::start());
+    let server = Server::start(&team.fake, Some(&engine.socket())).await;
+    for (method, status) in [("OPTIONS", 200), ("POST", 501), ("POST", 409), ("POST", 500)] {
+        let response = format!("HTTP/1.1 {status} Status\r\nContent-Length: 0\r\n\r\n");
+        let request = call(&server, &team.administrator, method, "/plugins/a/enable", &Value::Null);
+        tokio::join!(request, engine.respond(&response));
+    }
+    let records = eventually("the failure is recorded", async || {
+        let records = team.get(ROOT, "/shoal/v1/audit?user=ada").await.json();
+        records.to_string().contains("500 Internal Server Error, result unknown").then_some(records)
+    })
+    .await;
+    assert_eq!(records.as_array().unwrap().len(), 1, "{records}");
+}
+
+#[tokio::test]
 async fn change_that_succeeds_only_after_a_concurrent_one_is_audited() {
     let team = Team::new().await;
     let old = team.create(ROOT, "services", &service("shop", "web")).await;

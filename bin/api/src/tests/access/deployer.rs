@@ -4,11 +4,14 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use shoal_core::auth::STACK_LABEL;
-use shoal_core::model::{ContentKind, NodeId, NodeState, Role, TaskState, VolumeCopy, VolumeScope};
+use shoal_core::model::{
+    ContentKind, Network, NetworkId, NodeId, NodeState, Role, TaskState, VolumeCopy, VolumeScope,
+};
 use shoal_core::store::Write;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{ROOT, Team, assert_denied, call, content, network, service, with};
+use crate::access::writes::check_new_ids;
 use crate::tests::fake::OWN;
 use crate::tests::harness::Server;
 use crate::tests::permissions::enable_consul_api;
@@ -684,6 +687,18 @@ async fn id_of_a_network_cannot_be_reused_until_nodes_have_removed_it() {
     }
     let reply = team.call(dan, "POST", "/shoal/v1/apply", &plan).await;
     assert!(reply.status == 409 && reply.message().contains("ID is still in use"), "{reply:?}");
+}
+
+#[tokio::test]
+async fn new_network_cannot_have_the_bridge_name_of_another() {
+    let team = Team::new().await;
+    let taken: NetworkId = team.create(ROOT, "networks", &network("bank", "n")).await.parse().unwrap();
+    // IDs are written in base 36, and a bridge's name has the last 11 digits.
+    for (difference, is_allowed) in [(36u128.pow(11), false), (1, true)] {
+        let id = NetworkId::from_u128(taken.as_u128() - difference);
+        let create = Write::NetworkCreate(Box::new(Network { id, ..Network::default() }));
+        assert_eq!(check_new_ids(&team.fake.now(), &[create]).is_ok(), is_allowed);
+    }
 }
 
 #[tokio::test]
