@@ -10,7 +10,7 @@ use shoal_core::auth::stack_of;
 use shoal_core::model::{Network, NetworkId, Service, ServiceSpec, TaskSpec};
 use shoal_core::store::State;
 
-use super::specs::{Checked, SLOT_TEMPLATE, Scope, assigned_stacks, stack_among};
+use super::specs::{Checked, SLOT_TEMPLATE, Scope, other_assigned_stacks, stack_among};
 
 /// The templates that a hostname in a shared network may contain. A deployer cannot choose their
 /// values freely.
@@ -35,8 +35,7 @@ pub(super) fn check(scope: &Scope<'_>, spec: &ServiceSpec) -> Checked {
 /// Rejects `spec` if a deployer of another stack has taken a name that [`check`] would have denied,
 /// had `spec` existed first.
 pub(super) fn check_not_claimed(state: &State, old: Option<&Service>, spec: &ServiceSpec) -> Checked {
-    let mut stacks: BTreeSet<&str> = assigned_stacks(state).collect();
-    stacks.retain(|stack| stack_of(&spec.labels) != Some(stack));
+    let stacks = other_assigned_stacks(state, spec);
     let has_same_names = |old: &Service| {
         old.spec.task.networks == spec.task.networks
             && old.spec.task.container.hostname == spec.task.container.hostname

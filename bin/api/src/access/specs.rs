@@ -127,6 +127,11 @@ pub(super) fn assigned_stacks(state: &State) -> impl Iterator<Item = &str> {
     })
 }
 
+/// Returns the stacks that have a deployer, except for the stack of `spec`.
+pub(super) fn other_assigned_stacks<'a>(state: &'a State, spec: &ServiceSpec) -> BTreeSet<&'a str> {
+    assigned_stacks(state).filter(|stack| stack_of(&spec.labels) != Some(stack)).collect()
+}
+
 /// Returns the stack of a task if it is one of `stacks`, even if its service has been removed.
 pub(super) fn stack_among<'a>(
     state: &'a State,
@@ -145,8 +150,7 @@ pub(super) fn stack_among<'a>(
 /// Rejects a new ingress port that a deployer's task of another stack holds in host mode. The
 /// cluster state reserves only the ports of current specs, but an old task can run indefinitely.
 pub(super) fn check_ports_not_claimed(state: &State, old: Option<&Service>, spec: &ServiceSpec) -> Checked {
-    let mut stacks: BTreeSet<&str> = assigned_stacks(state).collect();
-    stacks.retain(|stack| stack_of(&spec.labels) != Some(stack));
+    let stacks = other_assigned_stacks(state, spec);
     let ingress = spec.endpoint.ports_in(PortMode::Ingress).filter(|port| port.published_port != 0);
     let new: BTreeSet<_> = ingress
         .filter(|port| old.is_none_or(|old| !old.spec.endpoint.ports.contains(port)))
