@@ -39,7 +39,7 @@ pub(crate) async fn authorize(context: &Context, writes: &[Write]) -> Result<(),
 }
 
 /// Requires that new objects have unused IDs. The client chooses the seed of a plan's IDs, and
-/// could otherwise take over what remains of a removed object, such as its tasks.
+/// could otherwise adopt the tasks or the bridge of a removed object.
 ///
 /// # Errors
 /// 409 with the name of the new object.
