@@ -41,8 +41,8 @@ pub(super) async fn check(
 ) -> Result<(), HttpError> {
     // A dry run has no access to the engines, so that it cannot change them. This only reads.
     let context = &Context { api: Arc::clone(context.node()), ..context.clone() };
-    let check = Check { context, state, stack, subject };
-    check.copies(copies_to_check(state, stack, task)).await?;
+    let check = Check::new(context, state, stack, subject);
+    check.copies(check.recorded_copies(task)).await?;
     check.unrecorded(task, state.nodes()).await
 }
 
@@ -54,9 +54,9 @@ pub(super) async fn check_running(
     task: &Task,
     subject: &str,
 ) -> Result<(), HttpError> {
-    let mut copies = copies_to_check(state, stack, &task.spec);
+    let check = Check::new(context, state, stack, subject);
+    let mut copies = check.recorded_copies(&task.spec);
     copies.retain(|(_, node, _)| Some(*node) == task.node_id);
-    let check = Check { context, state, stack, subject };
     check.copies(copies).await?;
     check.unrecorded(&task.spec, task.node_id.and_then(|id| state.node(id))).await
 }
@@ -66,9 +66,32 @@ struct Check<'a> {
     state: &'a State,
     stack: &'a str,
     subject: &'a str,
+    /// Sources of the volumes that the stack's services already mount.
+    in_use: BTreeSet<&'a str>,
 }
 
-impl Check<'_> {
+impl<'a> Check<'a> {
+    fn new(context: &'a Context, state: &'a State, stack: &'a str, subject: &'a str) -> Self {
+        let own = state.services().filter(|service| stack_of(&service.spec.labels) == Some(stack));
+        let in_use = own.flat_map(|service| volume_sources(&service.spec.task)).collect();
+        Self { context, state, stack, subject, in_use }
+    }
+
+    /// Returns each copy's name and node, and whether the stack already mounts it. A local copy
+    /// that it mounts needs no check, so that a node that is down does not block deployments.
+    fn recorded_copies(&self, task: &TaskSpec) -> Vec<(String, NodeId, bool)> {
+        let mut copies = Vec::new();
+        for source in volume_sources(task) {
+            let is_in_use = self.in_use.contains(source);
+            for (name, volume) in self.state.volumes().filter(|(name, _)| may_name(source, name)) {
+                let unchecked =
+                    volume.copies.iter().filter(|(_, it)| !is_in_use || it.scope == VolumeScope::Shared);
+                copies.extend(unchecked.map(|(node, _)| (name.to_owned(), *node, is_in_use)));
+            }
+        }
+        copies
+    }
+
     async fn copies(&self, copies: Vec<(String, NodeId, bool)>) -> Result<(), HttpError> {
         let checks: Vec<_> =
             copies.iter().map(|(name, node, is_in_use)| self.copy(name, *node, *is_in_use)).collect();
@@ -105,8 +128,7 @@ impl Check<'_> {
         if sources.is_empty() {
             return Ok(());
         }
-        let in_use = sources_in_use(self.state, self.stack);
-        let has_new = sources.iter().any(|source| !in_use.contains(source));
+        let has_new = sources.iter().any(|source| !self.in_use.contains(source));
         let is_full = |node: &Node| is_volume_list_full(self.state.volumes_of_node(node.id));
         let nodes = nodes.into_iter().filter(|node| has_new || is_full(node)).cloned().collect();
         let filters = json!({"name": [format!("{}_", self.stack)]});
@@ -131,7 +153,7 @@ impl Check<'_> {
             for volume in listed["Volumes"].as_array().into_iter().flatten() {
                 let name = volume["Name"].as_str().unwrap_or_default();
                 for source in sources.iter().filter(|source| may_name(source, name)) {
-                    self.volume(name, volume, in_use.contains(source))?;
+                    self.volume(name, volume, self.in_use.contains(source))?;
                 }
             }
         }
@@ -171,27 +193,6 @@ pub(super) fn check_not_claimed(state: &State, spec: &ServiceSpec) -> Result<(),
         }
     }
     Ok(())
-}
-
-/// Returns each copy's name and node, and whether the stack already mounts it. A local copy that it
-/// mounts needs no check, so that a node that is down does not block deployments.
-fn copies_to_check(state: &State, stack: &str, task: &TaskSpec) -> Vec<(String, NodeId, bool)> {
-    let in_use = sources_in_use(state, stack);
-    let mut copies = Vec::new();
-    for source in volume_sources(task) {
-        let is_in_use = in_use.contains(source);
-        for (name, volume) in state.volumes().filter(|(name, _)| may_name(source, name)) {
-            let unchecked =
-                volume.copies.iter().filter(|(_, it)| !is_in_use || it.scope == VolumeScope::Shared);
-            copies.extend(unchecked.map(|(node, _)| (name.to_owned(), *node, is_in_use)));
-        }
-    }
-    copies
-}
-
-fn sources_in_use<'a>(state: &'a State, stack: &str) -> BTreeSet<&'a str> {
-    let own = state.services().filter(|service| stack_of(&service.spec.labels) == Some(stack));
-    own.flat_map(|service| volume_sources(&service.spec.task)).collect()
 }
 
 fn is_host_path(volume: &Value) -> bool {
