@@ -13,7 +13,7 @@ use shoal_core::model::{
     ContainerOptions, ContainerSpec, EngineNetwork, LogDriver, Mount, MountKind, NetworkAttachment,
     NetworkSpec, Node, PortMode, Service, ServiceSpec, Task, TaskSpec,
 };
-use shoal_core::store::State;
+use shoal_core::store::{DYNAMIC_PORTS, State};
 use shoal_net::{dns, overlay};
 
 use crate::status::runs_processes;
@@ -224,6 +224,11 @@ impl Scope<'_> {
             ensure(!is_api && !RESERVED_PORTS.contains(&number), || {
                 format!("Spec.EndpointSpec.Ports: port {number} is reserved")
             })?;
+            // An old task can keep its port, and would capture it once it is assigned to a service.
+            ensure(port.mode != PortMode::Host || !DYNAMIC_PORTS.contains(&number), || {
+                let (first, last) = DYNAMIC_PORTS.into_inner();
+                format!("Spec.EndpointSpec.Ports: port {number} in host mode: {first} to {last} are reserved")
+            })?;
         }
         if old.is_some_and(|old| is_same_workload(&old.spec, spec)) {
             return Ok(());
@@ -239,12 +244,12 @@ impl Scope<'_> {
                 format!("Spec.Labels: an earlier revision uses them in templates, and has {problem}")
             })?;
         }
-        if old.is_some_and(|old| self.has_ports(old)) {
+        if !endpoint.ports.is_empty() || old.is_some_and(|old| self.has_ports(old)) {
             // Even if the new spec has no ports, old tasks stay in the catalog, and a rollback
             // publishes the new ones.
             self.check_catalog_names(&task.container, labels)?;
         }
-        let mut published = earlier.iter().copied().chain([&**task]).filter(|_| !endpoint.ports.is_empty());
+        let mut published = earlier.iter().filter(|_| !endpoint.ports.is_empty());
         published.try_for_each(|task| self.check_catalog_names(&task.container, labels))
     }
 

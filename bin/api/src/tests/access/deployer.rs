@@ -154,6 +154,10 @@ async fn service_settings_that_reach_outside_the_stack_are_denied() {
         ("port 8500", port(8500)),
         ("port 15353", port(15_353)),
         ("port 15850", port(15_850)),
+        (
+            "port 30000 in host mode",
+            json!({"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 30_000, "PublishMode": "host"}]}}),
+        ),
         ("SERVICE_NAME", with(port(81), container(json!({"Env": ["SERVICE_80_NAME=postgres"]})))),
     ];
     let before = team.fake.now();
