@@ -238,6 +238,10 @@ impl RealMesh {
     }
 }
 
+fn addresses(memberships: &[TaskNetwork]) -> Vec<IpAddr> {
+    memberships.iter().flat_map(|membership| membership.addresses.iter().copied()).collect()
+}
+
 impl Mesh for RealMesh {
     fn set_routes(&self, routes: Routes) {
         let mut known = self.known.lock();
@@ -272,16 +276,13 @@ impl Mesh for RealMesh {
         task: TaskId,
         memberships: &'a [TaskNetwork],
     ) -> BoxFuture<'a, Result<(), String>> {
+        self.names.assign_addresses(task, &addresses(memberships));
         Box::pin(self.overlay.attach(task, memberships))
     }
 
     fn resolve(&self, task: &Task) {
-        let addresses = task.networks.iter().flat_map(|membership| membership.addresses.iter().copied());
-        let servers = &task.spec.container.dns_nameservers;
-        let servers: Vec<IpAddr> = servers.iter().filter_map(|server| server.parse().ok()).collect();
-        // Set the servers even if the list is empty, because the task's addresses may have belonged
-        // to a task with other DNS servers.
-        self.names.prefer(addresses, &servers);
+        let servers = task.spec.container.dns_nameservers.iter().filter_map(|server| server.parse().ok());
+        self.names.set_custom_servers(task.id, addresses(&task.networks), servers.collect());
     }
 
     fn set_resolver(

@@ -41,10 +41,12 @@ pub(super) async fn forward(shared: &Shared, namespace: Option<&Namespace>, ques
 }
 
 async fn query_upstreams(shared: &Shared, question: &Question) -> Option<Vec<u8>> {
-    let preferred = shared.preferred.read().get(&question.client_ip()).cloned();
-    let is_host = preferred.is_none();
-    let mut servers =
-        preferred.map_or_else(|| shared.upstreams.servers(&shared.own()), |servers| servers.to_vec());
+    let custom = shared.custom.read().servers(question.client_ip());
+    let is_host = custom.is_none();
+    let mut servers = match custom {
+        Some(servers) => servers.into_iter().map(|ip| SocketAddr::new(ip, shared.upstream_port)).collect(),
+        None => shared.upstreams.servers(&shared.own()),
+    };
     if !servers.is_empty() {
         count(&shared.stats.forwarded);
     }

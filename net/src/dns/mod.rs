@@ -7,6 +7,7 @@
 
 mod consul;
 mod container;
+mod custom;
 mod forward;
 mod listen;
 mod message;
@@ -28,10 +29,11 @@ use std::time::Duration;
 
 use hickory_server::proto::op::ResponseCode;
 use shoal_core::dns::{ConsulZone, NameTable, Scope};
-use shoal_core::model::{AttachmentId, NetworkInfo};
+use shoal_core::model::{AttachmentId, NetworkInfo, TaskId};
 use tokio::sync::watch;
 
 use container::{Interception, Namespace, NamespaceThread};
+use custom::CustomServers;
 use listen::Listeners;
 use message::{Question, Read, Reply, Transport};
 use resolv::Upstreams;
@@ -117,8 +119,7 @@ struct Shared {
     /// The server's own listen addresses.
     own: RwLock<Arc<BTreeSet<IpAddr>>>,
     upstreams: Upstreams,
-    /// Custom upstream servers, by container address.
-    preferred: RwLock<BTreeMap<IpAddr, Arc<[SocketAddr]>>>,
+    custom: RwLock<CustomServers>,
     upstream_port: u16,
     bounds: Limits,
     forwards: Arc<ConcurrencyLimit<Client>>,
@@ -279,7 +280,7 @@ impl DnsServer {
             consul: RwLock::default(),
             own: RwLock::default(),
             upstreams: Upstreams::new(resolv_conf, upstream_port),
-            preferred: RwLock::default(),
+            custom: RwLock::default(),
             upstream_port,
             bounds,
             forwards: Arc::new(ConcurrencyLimit::new(bounds.forwards)),
@@ -306,6 +307,7 @@ impl DnsServer {
     /// If an address is not assigned to an interface yet, serving starts once it is assigned.
     pub fn set_addresses(&self, gateways: BTreeMap<IpAddr, Arc<NetworkInfo>>) {
         let mut listeners = self.listeners.lock();
+        self.shared.custom.write().set_networks(gateways.values().cloned().collect());
         let own = listeners.follow(&self.shared, gateways);
         *self.shared.own.write() = Arc::new(own);
     }
@@ -347,19 +349,15 @@ impl DnsServer {
         listeners.serve_consul(&self.shared, zone.view.datacenter().is_some());
     }
 
-    /// Forwards external queries from `clients` to `servers` instead of the host's DNS servers. An
-    /// empty `servers` restores the default.
-    pub fn prefer(&self, clients: impl IntoIterator<Item = IpAddr>, servers: &[IpAddr]) {
-        let servers = servers.iter().map(|server| SocketAddr::new(*server, self.shared.upstream_port));
-        let servers: Arc<[SocketAddr]> = servers.collect();
-        let mut preferred = self.shared.preferred.write();
-        for client in clients {
-            if servers.is_empty() {
-                preferred.remove(&client);
-            } else {
-                preferred.insert(client, Arc::clone(&servers));
-            }
-        }
+    /// Forwards the external queries of `task` from its `addresses` to `servers` instead of the
+    /// host's DNS servers. An empty `servers` restores the default.
+    pub fn set_custom_servers(&self, task: TaskId, addresses: Vec<IpAddr>, servers: Vec<IpAddr>) {
+        self.shared.custom.write().set(task, addresses, servers);
+    }
+
+    /// Removes the custom servers of earlier tasks from the addresses of a task or container.
+    pub fn assign_addresses(&self, owner: TaskId, addresses: &[IpAddr]) {
+        self.shared.custom.write().assign(owner, addresses);
     }
 
     #[must_use]

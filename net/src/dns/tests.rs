@@ -395,12 +395,33 @@ async fn custom_upstreams_apply_only_to_their_container() {
     let served = TestServer::new(22, &[ip(22, 200)]).await;
     let client = served.client().await;
     let bytes = question(5, "example.com.", RecordType::A);
-    served.server.prefer([ip(22, 5)], &[ip(22, 201)]);
+    let task = TaskId::from_u128(5);
+    served.server.set_custom_servers(task, vec![ip(22, 5)], vec![ip(22, 201)]);
     assert_eq!(client.query(&bytes).await.unwrap(), upstream_response(&bytes, Upstream::Truncates));
     let other = Client::new(ip(22, 6), ip(22, 1)).await;
     assert_eq!(other.query(&bytes).await.unwrap(), upstream_response(&bytes, Upstream::Answers));
-    served.server.prefer([ip(22, 5)], &[]);
+    served.server.set_custom_servers(task, vec![ip(22, 5)], Vec::new());
     assert_eq!(client.query(&bytes).await.unwrap(), upstream_response(&bytes, Upstream::Answers));
+}
+
+#[test]
+fn custom_upstreams_end_when_the_address_is_reassigned() {
+    let (mut custom, [task, container]) = (CustomServers::default(), [1, 2].map(TaskId::from_u128));
+    custom.set(task, vec![ip(1, 5)], vec![ip(9, 9)]);
+    custom.assign(task, &[ip(1, 5)]);
+    custom.assign(container, &[ip(1, 6)]);
+    assert_eq!(custom.servers(ip(1, 5)), Some(vec![ip(9, 9)]));
+    custom.assign(container, &[ip(1, 5)]);
+    assert_eq!(custom.servers(ip(1, 5)), None);
+}
+
+#[test]
+fn custom_upstreams_in_other_networks_are_omitted() {
+    let mut custom = CustomServers::default();
+    custom.set_networks(vec![network(1), network(2)]);
+    let mapped = "::ffff:127.2.0.7".parse().unwrap();
+    custom.set(TaskId::from_u128(1), vec![ip(1, 5)], vec![ip(1, 7), ip(2, 7), mapped, ip(9, 9)]);
+    assert_eq!(custom.servers(ip(1, 5)), Some(vec![ip(1, 7), ip(9, 9)]));
 }
 
 #[tokio::test]
