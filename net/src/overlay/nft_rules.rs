@@ -182,7 +182,9 @@ pub(super) fn rules(here: &LocalNetworks, table: &OverlayTable) -> Rules {
         set(format!("set {keyword}_all"), format!("{kind}; flags interval"), plain(subnets(false)));
         set(format!("set {keyword}_open"), format!("{kind}; flags interval"), plain(subnets(true)));
     }
-    rules.base = counters() + &prerouting_rules(here) + &postrouting_rules(here) + &forwarded(here);
+    rules.base =
+        [counters(), source_rules(here), prerouting_rules(here), postrouting_rules(here), forwarded(here)]
+            .concat();
     // Drop ICMP redirects, which would reveal the backend behind a virtual IP to the sender.
     let _ = write!(
         rules.base,
@@ -199,6 +201,29 @@ fn counters() -> String {
 /// Returns the rule suffix that counts a packet under `why` and drops it.
 fn reject(why: DropReason) -> String {
     format!("counter name \"{}\" drop", why.counter())
+}
+
+/// Builds the rules that drop packets with a spoofed source address. They also cover packets for the
+/// host, because a reply to such a packet, as from a published port, would enter another network.
+fn source_rules(here: &LocalNetworks) -> String {
+    let mut text =
+        "  chain sources {\n    type filter hook prerouting priority -300; policy accept;\n".to_owned();
+    let foreign = reject(DropReason::Foreign);
+    for Family { keyword, v4, .. } in &FAMILIES {
+        // Neighbor discovery uses link-local and unspecified addresses.
+        let link_local = if *v4 { "" } else { " ip6 saddr != fe80::/10 ip6 saddr != ::" };
+        for (bridge, network) in here.bridges() {
+            let pools = network.pools.iter().filter(|pool| pool.subnet.addr().is_ipv4() == *v4);
+            let outside: Vec<_> = pools.map(|pool| format!(" {keyword} saddr != {}", pool.subnet)).collect();
+            let outside = outside.concat() + link_local;
+            if !outside.is_empty() {
+                let _ = writeln!(text, "    iifname \"{bridge}\"{outside} {foreign}");
+            }
+        }
+        let elsewhere = format!("iifname != \"{BRIDGE_PREFIX}*\" iifname != \"{DEVICE}\" iifname != \"lo\"");
+        let _ = writeln!(text, "    {elsewhere} {keyword} saddr @{keyword}_all {foreign}");
+    }
+    text + "  }\n"
 }
 
 fn prerouting_rules(here: &LocalNetworks) -> String {
@@ -306,20 +331,12 @@ fn forwarded(here: &LocalNetworks) -> String {
          {{\n    type filter hook forward priority -10; policy accept;\n{dead}",
         input_to_consul(here) + &input_from_internal(here)
     );
-    let (crossing, foreign) = (reject(DropReason::CrossNetwork), reject(DropReason::Foreign));
-    for (bridge, network) in here.bridges() {
-        // Isolate networks: drop traffic between bridges and traffic with a spoofed source address.
+    let crossing = reject(DropReason::CrossNetwork);
+    for (bridge, _) in here.bridges() {
         let _ = writeln!(
             text,
             "    iifname \"{bridge}\" oifname \"{BRIDGE_PREFIX}*\" oifname != \"{bridge}\" {crossing}"
         );
-        for pool in &network.pools {
-            let keyword = if pool.subnet.addr().is_ipv4() { "ip" } else { "ip6" };
-            let link_local = if keyword == "ip6" { " ip6 saddr != fe80::/10" } else { "" };
-            let subnet = pool.subnet;
-            let _ =
-                writeln!(text, "    iifname \"{bridge}\" {keyword} saddr != {subnet}{link_local} {foreign}");
-        }
     }
     // The engine has similar rules for internal networks, but a firewall reload removes the
     // engine's rules, so Shoal adds its own.
@@ -476,6 +493,21 @@ mod tests {
         }
         let drops = text.lines().filter(|line| line.ends_with(" drop") && !line.contains("redirect"));
         assert!(drops.into_iter().all(|line| line.contains("counter name")), "{text}");
+    }
+
+    #[test]
+    fn spoofed_sources_are_dropped_before_routing() {
+        let text = source_rules(&here(true));
+        let (from, foreign) = (format!("iifname \"{}\"", info(1).bridge()), reject(DropReason::Foreign));
+        for rule in [
+            "hook prerouting".to_owned(),
+            format!("{from} ip saddr != 10.1.0.0/16 {foreign}"),
+            // The network has no IPv6 subnet, but its containers can still send IPv6 packets.
+            format!("{from} ip6 saddr != fe80::/10 ip6 saddr != :: {foreign}"),
+            format!("iifname != \"lo\" ip saddr @ip_all {foreign}"),
+        ] {
+            assert!(text.contains(&rule), "{rule}: {text}");
+        }
     }
 
     #[test]

@@ -439,6 +439,13 @@ fn network_isolation(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     let after = rejected(&cluster, "foreign")?;
     ensure!(after > before, "dropped spoofed packets were not counted: {before} before, {after} after");
+    // The host must not respond to a spoofed address either: its response would enter that network.
+    let (host, other) = (shoal_tests::lab::address(1), addresses(&cluster, "b")?.remove(0));
+    let script = format!("ip addr add {other}/32 dev eth0 && ! busybox ping -c2 -W1 -I {other} {host}");
+    let args = ["nsenter", "--target", &pid.to_string(), "--net", "sh", "-c", &script];
+    let output = sh::run(&mut cluster.lab.host(1).inside().command(args), LOAD_TIMEOUT)?;
+    ensure!(output.ok(), "expected spoofed pings to the host to fail: {}", output.text());
+    ensure!(rejected(&cluster, "foreign")? > after, "spoofed packets for the host were not dropped");
     Ok(())
 }
 
