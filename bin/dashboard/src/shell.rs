@@ -199,6 +199,7 @@ impl ContainerLocation {
 
     /// Starts a shell and returns the upgraded HTTP connection that carries its input and output.
     async fn start_shell(&self, context: &Context, size: Size) -> Result<Upgraded, HttpError> {
+        context.confirm_user().await?;
         let exec_config = json!({
             "AttachStdin": true, "AttachStdout": true, "AttachStderr": true, "Tty": true,
             "Env": ["TERM=xterm"],

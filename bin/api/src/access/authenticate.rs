@@ -136,12 +136,7 @@ impl Authenticator {
         }
         let (caller, problem) = match find()? {
             Lookup::Valid(user) if self.is_current(api) => return Ok(user),
-            Lookup::Valid(_) => {
-                return Err(HttpError::unavailable(
-                    "failed to verify the credentials: this manager cannot reach a majority of the managers. \
-                     Use another manager, or the local socket through SSH",
-                ));
-            }
+            Lookup::Valid(_) => return Err(no_majority()),
             Lookup::Expired(user, at) => {
                 (Caller::User(user), format!("the credentials expired at {}", clock::text(at)))
             }
@@ -200,12 +195,16 @@ impl Authenticator {
         confirmation.confirmed_at.is_some_and(|at| at.elapsed() < STALE_MAX)
     }
 
-    async fn confirm(&self, api: &Arc<dyn NodeApi>) {
+    /// Returns whether a majority has confirmed the local state.
+    async fn confirm(&self, api: &Arc<dyn NodeApi>) -> bool {
         let started_at = Instant::now();
-        if let Ok(Ok((_, Freshness::Fresh))) = tokio::time::timeout(STALE_MAX, api.read()).await {
+        let is_fresh =
+            matches!(tokio::time::timeout(STALE_MAX, api.read()).await, Ok(Ok((_, Freshness::Fresh))));
+        if is_fresh {
             let confirmed_at = &mut self.confirmation.lock().confirmed_at;
             *confirmed_at = Some(started_at).max(*confirmed_at);
         }
+        is_fresh
     }
 
     /// Returns whether this is the first record in a minute that is omitted for `user`.
@@ -217,6 +216,28 @@ impl Authenticator {
     pub(super) fn allows_record(&self, user: Option<&User>) -> bool {
         self.records.lock().allows(user.map(|user| user.token), Instant::now())
     }
+}
+
+impl Context {
+    /// Requires that a majority of the managers confirms the client's user now. Does nothing for
+    /// other clients.
+    ///
+    /// # Errors
+    /// 401 if the user was removed, and 503 without a majority.
+    pub async fn confirm_user(&self) -> Result<(), HttpError> {
+        let Some(user) = self.user() else { return Ok(()) };
+        if !self.authenticator.confirm(&self.api).await {
+            return Err(no_majority());
+        }
+        self.authenticator.verify(self, Credential::Token(user.token)).await.map(drop)
+    }
+}
+
+fn no_majority() -> HttpError {
+    HttpError::unavailable(
+        "failed to verify the credentials: this manager cannot reach a majority of the managers. Use another \
+         manager, or the local socket through SSH",
+    )
 }
 
 /// Removes a user's bearer token from `headers` and returns its digest.

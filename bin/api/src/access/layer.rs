@@ -98,6 +98,12 @@ async fn respond(
 ) -> HttpResponse {
     let (method, segments) = (request.method().clone(), path.segments());
     let rule = rules::rule(method.as_str(), &segments);
+    let caller = match caller {
+        Ok(caller) if rules::needs_quorum(method.as_str(), &segments) => {
+            Box::pin(context.confirm_user()).await.map(|()| caller)
+        }
+        caller => caller,
+    };
     let (is_identified, is_dashboard) = (caller.is_ok(), path.segment(0) == "ui");
     let mut response = match caller {
         Ok(_) if context.allows(Permission::Administer) => next.run(request).await,

@@ -110,6 +110,19 @@ pub(super) fn is_change(method: &str, segments: &[&str]) -> bool {
     !matches!(method, "GET" | "HEAD" | "OPTIONS") && !has_no_lasting_effect
 }
 
+/// Returns whether a request can change a host or disclose confidential data without a commit, which
+/// would fail on a manager that has missed a revocation.
+pub(super) fn needs_quorum(method: &str, segments: &[&str]) -> bool {
+    match (method, segments) {
+        (_, ["containers", .., "archive" | "export" | "ws"] | ["shoal", "v1", "volumes", _, "archive"]) => {
+            true
+        }
+        ("GET" | "HEAD" | "OPTIONS", _) => rule(method, segments) == Some(Rule::Confidential),
+        (_, ["ui" | "shoal", ..] | [.., "resize"]) => false,
+        _ => !records_own_changes(segments),
+    }
+}
+
 /// Returns whether the handler records all of its changes. Without a record, it changed nothing.
 pub(super) fn records_own_changes(segments: &[&str]) -> bool {
     matches!(segments, ["services" | "secrets" | "configs" | "nodes", ..])

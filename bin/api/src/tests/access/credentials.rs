@@ -143,6 +143,23 @@ async fn manager_without_a_majority_rejects_users_but_not_local_clients() {
 }
 
 #[tokio::test]
+async fn manager_that_was_just_cut_off_starts_no_commands() {
+    let team = Team::new().await;
+    assert_eq!(team.get(&team.administrator, "/nodes").await.status, 200);
+    team.fake.faults(|faults| faults.stale = true);
+    for (token, method, path) in [
+        (&team.deployer, "POST", "/containers/web/exec"),
+        (&team.deployer, "POST", "/exec/1/start"),
+        (&team.administrator, "POST", "/containers/create"),
+        (&team.administrator, "GET", "/containers/web/archive"),
+        (&team.administrator, "GET", "/swarm/unlockkey"),
+    ] {
+        let reply = team.call(token, method, path, &Value::Null).await;
+        assert!(reply.status == 503 && reply.message().contains("majority"), "{path}: {reply:?}");
+    }
+}
+
+#[tokio::test]
 async fn invalid_settings_are_rejected_with_the_field_name() {
     let team = Team::new().await;
     for (path, field, body) in [
