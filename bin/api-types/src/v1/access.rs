@@ -53,6 +53,8 @@ responses! {
         pub key: String,
         /// The addresses and the CA certificate of the API.
         pub remote: RemoteAccess,
+        /// Existing services that give the user more access than the role should have.
+        pub warnings: Vec<String>,
     }
 
     /// A record in the audit log.

@@ -15,6 +15,7 @@ pub(crate) mod connection;
 mod containers;
 mod dns_names;
 pub(crate) mod layer;
+pub(crate) mod raw_sockets;
 pub(crate) mod read_only;
 pub(crate) mod redact;
 pub(crate) mod rules;

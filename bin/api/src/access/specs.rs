@@ -16,6 +16,7 @@ use shoal_core::model::{
 use shoal_core::store::{DYNAMIC_PORTS, State};
 use shoal_net::{dns, overlay};
 
+use super::raw_sockets;
 use crate::status::runs_processes;
 
 /// The service labels that affect only the service itself. The others send requests from managers,
@@ -55,9 +56,9 @@ const SERVICE_LABELS: [&str; 33] = [
     labels::UPDATE_WATCH.key,
     labels::VOLUME_DISPOSABLE.key,
 ];
-/// The capabilities that every container has by default. They can be added after dropping `ALL`.
+/// Docker's default capabilities, except for `NET_RAW`. They can be added after dropping `ALL`.
 const DEFAULT_CAPABILITIES: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL MKNOD NET_BIND_SERVICE \
-    NET_RAW SETFCAP SETGID SETPCAP SETUID SYS_CHROOT";
+    SETFCAP SETGID SETPCAP SETUID SYS_CHROOT";
 /// The limits that do not raise a process's priority.
 const ULIMITS: &str = "core cpu data fsize locks memlock nofile nproc rss stack";
 const LOG_OPTIONS: &str = "compress max-buffer-size max-file max-size mode tag";
@@ -268,6 +269,10 @@ impl Scope<'_> {
         task.container.options.grants.retain(|grant| self.state.content(grant.content).is_some());
         task.networks.retain(|attachment| self.state.network(attachment.network).is_some());
         self.check_task(&task)?;
+        let running = self.unfinished_tasks(service).map(|task| &*task.spec).chain([&*old.spec.task]);
+        ensure(!raw_sockets::would_restore(self.state, &task, running), || {
+            "the capability NET_RAW: update the service with --force to replace that revision".to_owned()
+        })?;
         match self.has_ports(service) {
             true => self.check_catalog_names(&task.container, &target.labels),
             false => Ok(()),
@@ -379,18 +384,21 @@ impl Scope<'_> {
     }
 
     fn check_container(&self, container: &ContainerSpec) -> Checked {
-        // The engine accepts only those sysctls that apply to the container's own namespaces.
         #[rustfmt::skip]
         let ContainerSpec {
-            labels, mounts, cap_add, ulimits, options,
+            labels, mounts, cap_add, sysctls, ulimits, options,
             image: _, command: _, args: _, hostname: _, env: _, dir: _, user: _, groups: _, init: _, tty: _,
             open_stdin: _, read_only: _, stop_signal: _, stop_grace_period: _, hosts: _, dns_nameservers: _,
-            dns_search: _, dns_options: _, healthcheck: _, sysctls: _, cap_drop: _,
+            dns_search: _, dns_options: _, healthcheck: _, cap_drop: _,
         } = container;
         self.check_engine_labels("Labels", labels, &[labels::SHM_SIZE.key])?;
         mounts.iter().try_for_each(|mount| self.check_mount(mount))?;
-        let capabilities = cap_add.iter().map(|name| name.to_ascii_uppercase().replacen("CAP_", "", 1));
-        ensure_listed("CapabilityAdd", capabilities, DEFAULT_CAPABILITIES)?;
+        ensure_listed("CapabilityAdd", cap_add.iter().map(|it| capability_name(it)), DEFAULT_CAPABILITIES)?;
+        // The engine accepts only sysctls of the container's own namespaces, but with proxy ARP, the
+        // container would claim the addresses of its neighbors.
+        if let Some(name) = sysctls.keys().find(|name| name.contains("proxy_arp")) {
+            return Err(format!("Sysctls: {name:.100} is not allowed"));
+        }
         ensure_listed("Ulimits", ulimits.iter().map(|limit| &limit.name), ULIMITS)?;
         self.check_options(options)
     }
@@ -485,6 +493,12 @@ impl Scope<'_> {
     }
 }
 
+/// Returns a capability's name in uppercase and without the prefix `CAP_`.
+pub(super) fn capability_name(text: &str) -> String {
+    let name = text.to_ascii_uppercase();
+    name.strip_prefix("CAP_").unwrap_or(&name).to_owned()
+}
+
 fn is_plain_tag(tag: &str) -> bool {
     let literal = || TAG_FIELDS.iter().fold(tag.replace(' ', ""), |tag, field| tag.replace(field, "0"));
     tag.len() <= TAG_BYTES_MAX && !literal().contains("{{")
@@ -507,8 +521,11 @@ fn has_templates(state: &State, task: &TaskSpec) -> bool {
 /// Returns whether an update only scales or restarts a service. Labels count, because templates can
 /// insert them into mounts, and so do the update settings, which can cause a rollback. Any update
 /// can run a job again.
-pub(super) fn is_same_workload(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+fn is_same_workload(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     let restarted = TaskSpec { force_update: new.task.force_update, ..TaskSpec::clone(&old.task) };
-    let unchanged = ServiceSpec { mode: new.mode.clone(), task: restarted.into(), ..old.clone() };
+    let mut unchanged = ServiceSpec { mode: new.mode.clone(), task: restarted.into(), ..old.clone() };
+    if unchanged.task != new.task {
+        raw_sockets::drop_default(&mut unchanged.task);
+    }
     !old.mode.is_job() && unchanged == *new
 }

@@ -21,6 +21,7 @@ use shoal_core::version::{Feature, is_enabled};
 use shoal_core::{attach, catalog};
 
 use super::{pick, schedules};
+use crate::access::raw_sockets;
 use crate::access::redact;
 use crate::access::writes::authorize_service;
 use crate::body::{self, HttpResponse};
@@ -143,7 +144,9 @@ pub(crate) async fn create(
     if spec.name.is_empty() {
         spec.name = generate_name(context, &context.api.state()?)?;
     }
-    authorize_service(context, &context.api.state()?, None, &spec)?;
+    let local_state = context.api.state()?;
+    raw_sockets::restrict(context, &local_state, None, &mut spec);
+    authorize_service(context, &local_state, None, &spec)?;
     check_dns_conflicts(&state, None, &spec)?;
     check_script_checks(context, None, &spec).await?;
     let image_warning = images::resolve(context, None, &mut spec, Refresh::Always).await?;
@@ -299,6 +302,7 @@ pub(crate) async fn update(
         spec.mode = service.spec.mode.clone();
     }
     spec.endpoint.keep_assigned_ports(&service.spec.endpoint);
+    raw_sockets::restrict(context, &snapshot.state, Some(&service.spec), &mut spec);
     authorize_service(context, &snapshot.state, Some(&service), &spec)?;
     if let Some(how) = promotion {
         return promote_rollout(context, &snapshot.state, &service, &spec, how).await;
@@ -323,6 +327,8 @@ pub(crate) async fn update(
     let image_warning =
         if rollback { None } else { images::resolve(context, Some(base), &mut spec, refresh).await? };
     if !rollback {
+        // A tag that refers to a new image also changes the task.
+        raw_sockets::restrict(context, &snapshot.state, Some(&service.spec), &mut spec);
         check_strategy_removal(&service, &spec)?;
     }
     let is_rewritten = is_enabled(&snapshot.state, Feature::Notation)

@@ -159,6 +159,9 @@ async fn create(
             "failed to write the credentials: {error}; run `shoal user rm {name}`, and add the user again"
         ))
     })?;
+    for warning in &created.warnings {
+        print_status!("warning: {warning}");
+    }
     for network in &flags.network {
         if client
             .get(&format!("/networks/{}", encode(network)))

@@ -85,10 +85,14 @@ pub(crate) async fn perform(visit: &Visit) -> Result<Outcome, HttpError> {
     }
 }
 
-fn credentials(CreateUserResponse { user, token, certificate, key, remote }: &CreateUserResponse) -> Page {
+fn credentials(created: &CreateUserResponse) -> Page {
+    let CreateUserResponse { user, token, certificate, key, remote, warnings } = created;
     let mut page = Page::new(format!("Created {}", user.name));
     page.crumb("Users", "/ui/users").action(link_button("Done", "/ui/users", true));
     page.block("once", alert(Tone::Warning, "Save the token and the key now. They cannot be shown again."));
+    if !warnings.is_empty() {
+        page.block("warnings", Html::join(warnings.iter().map(|it| alert(Tone::Warning, it.as_str())), ""));
+    }
     page.panel("token", "Token", pre(token));
     let addresses = remote.endpoints.iter().map(|endpoint| code(&format!("https://{endpoint}/ui/")));
     let details = Details::default()

@@ -10,7 +10,7 @@ use shoal_core::model::{
 use shoal_core::store::Write;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::{ROOT, Team, assert_denied, call, content, network, service, with};
+use super::{ROOT, Team, add_user, assert_denied, call, content, network, service, with};
 use crate::access::writes::check_new_ids;
 use crate::tests::fake::OWN;
 use crate::tests::harness::Server;
@@ -80,6 +80,64 @@ async fn deployer_manages_a_whole_stack() {
     }
 }
 
+async fn dropped_capabilities(team: &Team, service: &str) -> Value {
+    let service = team.get(ROOT, &format!("/services/{service}")).await.json();
+    service["Spec"]["TaskTemplate"]["ContainerSpec"]["CapabilityDrop"].clone()
+}
+
+#[tokio::test]
+async fn stacks_of_deployers_have_no_raw_sockets() {
+    let team = Team::new().await;
+    let granted = with(service("shop", "ping"), container(json!({"CapabilityAdd": ["CAP_NET_RAW"]})));
+    for (token, spec, expected) in [
+        (&team.deployer, service("shop", "web"), json!(["CAP_NET_RAW"])),
+        (ROOT, service("shop", "db"), json!(["CAP_NET_RAW"])),
+        (ROOT, granted, Value::Null),
+        (ROOT, service("blog", "web"), Value::Null),
+    ] {
+        let id = team.create(token, "services", &spec).await;
+        assert_eq!(dropped_capabilities(&team, &id).await, expected, "{spec}");
+    }
+    // Deploying the same file again is not a change.
+    let before = team.get(ROOT, "/services/shop_web").await.json();
+    let redeploy = |spec: &mut Value| *spec = service("shop", "web");
+    assert_eq!(team.update(&team.deployer, "/services/shop_web", "", redeploy).await.status, 200);
+    assert_eq!(team.get(ROOT, "/services/shop_web").await.json(), before);
+}
+
+#[tokio::test]
+async fn existing_service_loses_raw_sockets_with_its_next_restart() {
+    let team = Team::new().await;
+    team.create(ROOT, "services", &with(service("blog", "web"), bind_mount())).await;
+    let created = add_user(&team.server, json!({"Name": "bo", "Role": "deployer", "Stacks": ["blog"]})).await;
+    assert!(created["Warnings"][0].as_str().unwrap().contains("update --force blog_web"), "{created}");
+    let token = created["Token"].as_str().unwrap().to_owned();
+    let scale = |spec: &mut Value| spec["Mode"] = json!({"Replicated": {"Replicas": 2}});
+    assert_eq!(team.update(&token, "/services/blog_web", "", scale).await.status, 200);
+    assert_eq!(dropped_capabilities(&team, "blog_web").await, Value::Null);
+    let restart = |spec: &mut Value| spec["TaskTemplate"]["ForceUpdate"] = 1.into();
+    assert_eq!(team.update(&token, "/services/blog_web", "", restart).await.status, 200);
+    assert_eq!(dropped_capabilities(&team, "blog_web").await, json!(["CAP_NET_RAW"]));
+    assert_eq!(team.update(ROOT, "/services/blog_web", "&rollback=previous", |_| {}).await.status, 200);
+    assert_eq!(dropped_capabilities(&team, "blog_web").await, json!(["CAP_NET_RAW"]));
+}
+
+#[tokio::test]
+async fn automatic_rollback_cannot_be_enabled_to_restore_raw_sockets() {
+    let team = Team::new().await;
+    let ports = json!({"EndpointSpec": {"Ports": [{"TargetPort": 80}]}});
+    team.create(ROOT, "services", &with(service("blog", "web"), ports)).await;
+    let created = add_user(&team.server, json!({"Name": "bo", "Role": "deployer", "Stacks": ["blog"]})).await;
+    let (token, path) = (created["Token"].as_str().unwrap().to_owned(), "/services/blog_web");
+    let restart = |count: u64| move |spec: &mut Value| spec["TaskTemplate"]["ForceUpdate"] = count.into();
+    let enable = |spec: &mut Value| spec["Labels"]["shoal.heal.errors"] = "2x".into();
+    assert_eq!(team.update(ROOT, path, "", restart(1)).await.status, 200);
+    let reply = team.update(&token, path, "", enable).await;
+    assert!(reply.status == 403 && reply.message().contains("NET_RAW"), "{reply:?}");
+    assert_eq!(team.update(&token, path, "", restart(2)).await.status, 200);
+    assert_eq!(team.update(&token, path, "", enable).await.status, 200);
+}
+
 #[tokio::test]
 async fn service_settings_that_reach_outside_the_stack_are_denied() {
     let team = Team::new().await;
@@ -109,6 +167,8 @@ async fn service_settings_that_reach_outside_the_stack_are_denied() {
         ("template", volume("shop_{{index .Service.Labels \"x\"}}", Value::Null)),
         ("VolumeOptions.Labels", volume("shop_data", json!({"Labels": {STACK_LABEL: "blog"}}))),
         ("SYS_ADMIN", container(json!({"CapabilityAdd": ["cap_sys_admin"]}))),
+        ("NET_RAW", container(json!({"CapabilityAdd": ["CAP_NET_RAW"]}))),
+        ("proxy_arp", container(json!({"Sysctls": {"net/ipv4/conf/all/proxy_arp_pvlan": "1"}}))),
         ("ALL", container(json!({"CapabilityAdd": ["ALL"]}))),
         ("shoal.privileged", container(json!({"Labels": {"shoal.privileged": "true"}}))),
         ("shoal.pid", container(json!({"Labels": {"shoal.pid": "host"}}))),
@@ -767,7 +827,7 @@ async fn exec_is_limited_to_own_tasks_and_own_instances() {
     assert_eq!(sent, command);
     let inspect = format!("/exec/{}/json", reply.json()["Id"].as_str().unwrap());
     let other = json!({"Name": "eve", "Role": "deployer", "Stacks": ["shop"]});
-    let eve = super::add_user(&team.server, other).await["Token"].as_str().unwrap().to_owned();
+    let eve = add_user(&team.server, other).await["Token"].as_str().unwrap().to_owned();
     assert_denied(&team.get(&eve, &inspect).await, &[]);
     let (reply, _) =
         tokio::join!(call(&team.server, &dan, "GET", &inspect, &Value::Null), team.engine.respond(&created));
