@@ -32,6 +32,10 @@ const CONSUL_REDIRECTS: [Redirect; 3] =
 pub(super) const GATEWAY_PORTS: [(&str, u16); 3] =
     [("udp", GATEWAY_PORT), ("tcp", GATEWAY_PORT), ("tcp", CONSUL_GATEWAY_PORT)];
 
+/// Masquerades with a random source port. By default, the kernel keeps the port that the task chose,
+/// and requests to that port of the host would then count as replies and go to the task.
+const REMAP: &str = "masquerade to :32768-65535 fully-random";
+
 /// The networks and addresses present on this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct LocalNetworks {
@@ -249,32 +253,40 @@ fn prerouting_rules(here: &LocalNetworks) -> String {
     text + "  }\n"
 }
 
+/// Builds the rules that give packets matching `condition` a gateway's address as their source.
+fn masquerade_as_gateway(condition: &str) -> String {
+    format!("    {condition} meta l4proto {{ tcp, udp }} {REMAP}\n    {condition} masquerade\n")
+}
+
 fn postrouting_rules(here: &LocalNetworks) -> String {
     let mut text =
         "  chain postrouting {\n    type nat hook postrouting priority 90; policy accept;\n".to_owned();
     for Family { keyword, v4, .. } in &FAMILIES {
         // Masquerade when a task reaches itself through a virtual IP. Otherwise the task would see
         // its own address as the source, and its reply would bypass NAT.
-        let _ =
-            writeln!(text, "    ct status dnat {keyword} saddr . {keyword} daddr @{keyword}_self masquerade");
+        text += &masquerade_as_gateway(&format!(
+            "ct status dnat {keyword} saddr . {keyword} daddr @{keyword}_self"
+        ));
         if !here.bridge_filter {
             // Without bridge filtering, replies between tasks on one bridge bypass NAT.
             // Masquerading routes them through the host.
             for (bridge, network) in here.bridges() {
                 for pool in network.pools.iter().filter(|pool| pool.subnet.addr().is_ipv4() == *v4) {
-                    let _ = writeln!(
-                        text,
-                        "    ct status dnat {keyword} saddr {} oifname \"{bridge}\" masquerade",
-                        pool.subnet
-                    );
+                    let subnet = pool.subnet;
+                    text += &masquerade_as_gateway(&format!(
+                        "ct status dnat {keyword} saddr {subnet} oifname \"{bridge}\""
+                    ));
                 }
             }
         }
         // Masquerade outbound traffic, because external hosts have no route to task addresses.
-        let _ = writeln!(
-            text,
-            "    {keyword} saddr @{keyword}_open oifname != \"{BRIDGE_PREFIX}*\" oifname != \"{DEVICE}\" masquerade"
+        let outbound = format!(
+            "{keyword} saddr @{keyword}_open oifname != \"{BRIDGE_PREFIX}*\" oifname != \"{DEVICE}\""
         );
+        let _ = writeln!(text, "    {outbound} meta l4proto tcp {REMAP}");
+        // SIP and NAT traversal depend on UDP source ports, so only those of DNS are changed.
+        let _ = writeln!(text, "    {outbound} udp sport {{ 53, 8600 }} {REMAP}");
+        let _ = writeln!(text, "    {outbound} masquerade");
     }
     text + "  }\n"
 }
@@ -493,6 +505,22 @@ mod tests {
         }
         let drops = text.lines().filter(|line| line.ends_with(" drop") && !line.contains("redirect"));
         assert!(drops.into_iter().all(|line| line.contains("counter name")), "{text}");
+    }
+
+    #[test]
+    fn masquerading_does_not_capture_requests_to_the_host() {
+        let text = rules(&here(false), &OverlayTable::default()).whole();
+        let position = |rule: &str| text.find(rule).unwrap_or_else(|| panic!("{rule}: {text}"));
+        let bridge = info(1).bridge();
+        for (condition, protocol) in [
+            ("ip daddr @ip_self".to_owned(), "meta l4proto { tcp, udp }"),
+            (format!("ip saddr 10.1.0.0/16 oifname \"{bridge}\""), "meta l4proto { tcp, udp }"),
+            (format!("oifname != \"{DEVICE}\""), "udp sport { 53, 8600 }"),
+            (format!("oifname != \"{DEVICE}\""), "meta l4proto tcp"),
+        ] {
+            let remapped = position(&format!("{condition} {protocol} {REMAP}"));
+            assert!(remapped < position(&format!("{condition} masquerade\n")), "{text}");
+        }
     }
 
     #[test]

@@ -446,6 +446,27 @@ fn network_isolation(lab: &mut Lab, peer: Peer) -> Result<()> {
     let output = sh::run(&mut cluster.lab.host(1).inside().command(args), LOAD_TIMEOUT)?;
     ensure!(output.ok(), "expected spoofed pings to the host to fail: {}", output.text());
     ensure!(rejected(&cluster, "foreign")? > after, "spoofed packets for the host were not dropped");
+    ensure_host_port_is_not_captured(&cluster, &pid.to_string())
+}
+
+/// The task with the process `pid` on h1 connects from port 8091 to a client on h2. That client's
+/// connection to port 8091 of h1 must not reach the task.
+fn ensure_host_port_is_not_captured(cluster: &Cluster<'_>, pid: &str) -> Result<()> {
+    shoal_tests::requirements::command("curl", "curl")?;
+    let [host, client] = [1, 2].map(shoal_tests::lab::address);
+    let run = |host: usize, script: &str| {
+        sh::run(&mut cluster.lab.host(host).inside().command(["sh", "-c", script]), LOAD_TIMEOUT)
+    };
+    // Without a firewall, the client would reset the task's connection.
+    let firewall = "nft 'add table ip client; add chain ip client input { type filter hook input priority 0; }; \
+                    add rule ip client input tcp dport 40000 ct state new drop'";
+    ensure!(run(2, firewall)?.ok(), "failed to set up the client's firewall");
+    let curl = "curl --silent --noproxy '*' --max-time 5 --local-port";
+    // The task's socket must still be open when the client connects.
+    run(1, &format!("nsenter --target {pid} --net {curl} 8091 {client}:40000 >/dev/null 2>&1 & sleep 1"))?;
+    let request = run(2, &format!("{curl} 40000 {host}:8091"))?;
+    run(2, "nft delete table ip client")?;
+    ensure!(request.code == Some(7), "expected the host to refuse the connection: {:?}", request.code);
     Ok(())
 }
 
