@@ -6,6 +6,9 @@ use std::sync::Arc;
 
 use shoal_core::model::{NetworkInfo, TaskId};
 
+/// Maximum number of servers to query, as in the engine's resolver. Each can delay a query.
+const SERVERS_MAX: usize = 3;
+
 struct Settings {
     task: TaskId,
     addresses: Vec<IpAddr>,
@@ -42,14 +45,22 @@ impl CustomServers {
         self.by_client.retain(|client, settings| settings.task == owner || !addresses.contains(client));
     }
 
-    /// Returns the servers for `client`, or `None` if it uses the host's. Omits those in networks
-    /// that the task is not in: the host can reach them, but the task must not.
+    /// Returns the servers for `client`, or `None` if it uses the host's. Omits those in overlay
+    /// networks that the task is not in: the host can reach them, but the task must not.
     pub(super) fn servers(&self, client: IpAddr) -> Option<Vec<IpAddr>> {
         let settings = self.by_client.get(&client)?;
         let is_joined = |network: &NetworkInfo| settings.addresses.iter().any(|it| network.contains(*it));
         let is_reachable = |server: &IpAddr| {
             self.networks.iter().all(|network| !network.contains(*server) || is_joined(network))
         };
-        Some(settings.servers.iter().map(IpAddr::to_canonical).filter(is_reachable).collect())
+        Some(
+            settings
+                .servers
+                .iter()
+                .map(IpAddr::to_canonical)
+                .filter(is_reachable)
+                .take(SERVERS_MAX)
+                .collect(),
+        )
     }
 }

@@ -243,7 +243,7 @@ impl Shared {
             // the engine try the container's next DNS server.
             return Step::Send(question.failure(ResponseCode::ServFail));
         }
-        match self.forwards.take(listen_address.client(from.ip())) {
+        match self.forwards.take_fairly(listen_address.client(from.ip())) {
             Some(taken) => Step::Forward(question, taken),
             None => {
                 count(&self.stats.failures);

@@ -48,9 +48,20 @@ impl<K: Ord + Clone> ConcurrencyLimit<K> {
 
     /// Takes a permit for `source`. Returns `None` if either limit is reached.
     pub fn take(self: &Arc<Self>, source: K) -> Option<Permit<K>> {
+        self.take_if(source, |_, free| free > 0)
+    }
+
+    /// Like [`Self::take`], but a source gets a permit only if it holds fewer than are free. Busy
+    /// sources therefore leave permits for others, as with the dynamic queue length thresholds of
+    /// Choudhury and Hahne (1998).
+    pub fn take_fairly(self: &Arc<Self>, source: K) -> Option<Permit<K>> {
+        self.take_if(source, |held, free| held < free)
+    }
+
+    fn take_if(self: &Arc<Self>, source: K, allows: fn(usize, usize) -> bool) -> Option<Permit<K>> {
         let mut now = self.now.lock();
         let its = now.each.get(&source).copied().unwrap_or_default();
-        if now.all >= self.all || its >= self.each {
+        if its >= self.each || !allows(its, self.all - now.all) {
             return None;
         }
         now.all += 1;
@@ -247,6 +258,14 @@ mod tests {
         drop((second, third));
         let now = limit.now.lock();
         assert!(now.all == 0 && now.each.is_empty());
+    }
+
+    #[test]
+    fn busy_sources_leave_fair_permits_for_others() {
+        let limit = Arc::new(ConcurrencyLimit::new((512, 64)));
+        let requests = (0..50).cycle().take(50 * 64);
+        let held: Vec<_> = requests.filter_map(|source| limit.take_fairly(source)).collect();
+        assert!(held.len() >= 500 && limit.take_fairly(50).is_some(), "{}", held.len());
     }
 
     #[test]
