@@ -153,6 +153,9 @@ async fn manager_that_was_just_cut_off_starts_no_commands() {
         (&team.administrator, "POST", "/containers/create"),
         (&team.administrator, "GET", "/containers/web/archive"),
         (&team.administrator, "GET", "/swarm/unlockkey"),
+        (&team.administrator, "GET", "/images/app/get"),
+        (&team.administrator, "POST", "/shoal/v1/backup-key"),
+        (&team.administrator, "PUT", "/shoal/v1/volumes/data/archive"),
     ] {
         let reply = team.call(token, method, path, &Value::Null).await;
         assert!(reply.status == 503 && reply.message().contains("majority"), "{path}: {reply:?}");
