@@ -239,7 +239,7 @@ async fn serve_connections(
                 continue;
             }
         };
-        let Some(taken) = shared.connections.take(listen_address.client(from.ip())) else {
+        let Some(taken) = shared.connections.take_fairly(listen_address.client(from.ip())) else {
             count(&shared.stats.connections_rejected);
             continue;
         };

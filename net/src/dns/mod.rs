@@ -151,7 +151,12 @@ struct ListenAddress {
 
 impl ListenAddress {
     fn client(&self, source: IpAddr) -> Client {
-        self.namespace.as_ref().map_or(Client::Address(source), |inside| Client::Container(inside.container))
+        match &self.namespace {
+            Some(inside) => Client::Container(inside.container),
+            // A task can send from any IPv6 address in its network, so they share one limit.
+            None if self.network.is_some() && source.is_ipv6() => Client::Address(self.address),
+            None => Client::Address(source),
+        }
     }
 
     /// Returns the standalone container that has sent a query from `source`.

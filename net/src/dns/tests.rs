@@ -472,6 +472,18 @@ async fn forwarded_queries_are_limited_per_source_and_in_total() {
     assert_eq!(served.server.stats().failures, 5);
 }
 
+#[test]
+fn ipv6_sources_in_a_network_share_one_limit() {
+    let is_one_client = |addresses: [&str; 3]| {
+        let [address, first, second] = addresses.map(|text| text.parse().unwrap());
+        let gateway =
+            ListenAddress { address, network: Some(network(1)), namespace: None, is_consul_only: false };
+        gateway.client(first) == gateway.client(second)
+    };
+    assert!(is_one_client(["fd00::1", "fd00::5", "fd00::6"]));
+    assert!(!is_one_client(["127.1.0.1", "127.1.0.5", "127.1.0.6"]));
+}
+
 #[tokio::test]
 async fn gateway_serves_only_its_own_network() {
     let served = TestServer::new(17, &[]).await;
