@@ -114,7 +114,8 @@ pub(super) fn is_change(method: &str, segments: &[&str]) -> bool {
 /// would fail on a manager that has missed a revocation.
 pub(super) fn needs_quorum(method: &str, segments: &[&str]) -> bool {
     match (method, segments) {
-        (_, ["containers", .., "archive" | "export" | "ws"] | ["images", .., "get"]) => true,
+        // `GET /swarm` returns the join tokens.
+        (_, ["containers", .., "archive" | "export" | "ws"] | ["images", .., "get"] | ["swarm"]) => true,
         ("GET" | "HEAD" | "OPTIONS", _) => rule(method, segments) == Some(Rule::Confidential),
         (_, ["ui", ..] | ["shoal", "v1", "plan" | "apply" | "consul", ..] | [.., "resize"]) => false,
         _ => !records_own_changes(segments),

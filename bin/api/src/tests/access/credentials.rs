@@ -154,6 +154,7 @@ async fn manager_that_was_just_cut_off_starts_no_commands() {
         (&team.administrator, "GET", "/containers/web/archive"),
         (&team.administrator, "GET", "/swarm/unlockkey"),
         (&team.administrator, "GET", "/images/app/get"),
+        (&team.administrator, "GET", "/swarm"),
         (&team.administrator, "POST", "/shoal/v1/backup-key"),
         (&team.administrator, "PUT", "/shoal/v1/volumes/data/archive"),
     ] {
