@@ -33,6 +33,7 @@ use shoal_core::model::Task;
 use shoal_core::store::State;
 
 pub(crate) use self::authenticate::{Authenticator, TOKEN_PREFIX};
+pub(crate) use self::specs::check_catalog_not_claimed;
 use crate::context::Context;
 use crate::error::HttpError;
 
@@ -135,6 +136,13 @@ impl Context {
             (Some(role), Some(stack)) if role.allows(Permission::Deploy(Some(stack))) => {
                 let scope = specs::Scope { state, role, stack };
                 let checked = scope.check_isolation().and_then(|()| scope.check_task(&task.spec));
+                let checked = checked.and_then(|()| match raw_sockets::is_granted(state, &task.spec) {
+                    true => {
+                        Err("the task has the capability NET_RAW (replace it with `service update --force`)"
+                            .into())
+                    }
+                    false => Ok(()),
+                });
                 checked.map_err(|problem| (Permission::Administer, format!("{action}: {problem}")))
             }
             _ => Err((Permission::Deploy(stack), action)),

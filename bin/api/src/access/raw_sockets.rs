@@ -4,53 +4,83 @@
 use std::sync::Arc;
 
 use shoal_core::auth::{Permission, stack_of};
-use shoal_core::model::{ContainerSpec, ServiceSpec, TaskSpec};
-use shoal_core::store::State;
+use shoal_core::model::{ContainerSpec, Service, ServiceSpec, TaskSpec};
+use shoal_core::store::{State, Write};
 
-use super::specs::{assigned_stacks, capability_name};
+use super::specs::{assigned_stacks, capability_name, has_process_nodes};
 use crate::context::Context;
-use crate::status::runs_processes;
+use crate::error::HttpError;
 
-/// Drops `NET_RAW` from a new or changed service whose stack has a deployer. This also applies to an
-/// administrator's requests, because the deployer can run commands in the tasks.
+/// Drops `NET_RAW` from a new or changed service whose stack has a deployer, and returns whether it
+/// did. This also applies to an administrator's requests, because the deployer controls the tasks.
 ///
 /// A task spec that is unchanged from `old` stays as it is, so that scaling does not restart tasks.
-pub(crate) fn restrict(context: &Context, state: &State, old: Option<&ServiceSpec>, spec: &mut ServiceSpec) {
-    let Some(stack) = stack_of(&spec.labels) else { return };
+pub(crate) fn restrict(
+    context: &Context,
+    state: &State,
+    old: Option<&ServiceSpec>,
+    spec: &mut ServiceSpec,
+) -> bool {
+    let Some(stack) = stack_of(&spec.labels) else { return false };
     // The state may no longer have the user who sent the request.
     let has_deployer =
         !context.allows(Permission::Administer) || assigned_stacks(state).any(|it| it == stack);
     let is_unchanged = old.is_some_and(|old| old.task == spec.task && stack_of(&old.labels) == Some(stack));
-    if has_deployer && !is_unchanged && has_capabilities(state) {
+    let applies = has_deployer && !is_unchanged && is_granted(state, &spec.task);
+    if applies {
         drop_default(&mut spec.task);
     }
+    applies
 }
 
-/// Returns a warning for each service in `stacks` whose tasks have `NET_RAW` by default.
+/// Requires that a saved plan needs no change by [`restrict`].
+///
+/// # Errors
+/// 409 if a stack has got its first deployer since the plan was made.
+pub(crate) fn check_plan(context: &Context, state: &State, writes: &[Write]) -> Result<(), HttpError> {
+    for write in writes {
+        let (old, spec) = match write {
+            Write::ServiceCreate(service) => (None, &service.spec),
+            Write::ServiceSpec(id, spec) => (state.service(*id).map(|old| &old.spec), spec),
+            _ => continue,
+        };
+        // Authorization denies the others.
+        let is_allowed = context.allows(Permission::Deploy(stack_of(&spec.labels)));
+        if is_allowed && restrict(context, state, old, &mut spec.clone()) {
+            return Err(HttpError::conflict(format!(
+                "failed to apply the plan: service {} would have the capability NET_RAW, but its stack now \
+                 has a deployer: create a new plan",
+                spec.name
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns a warning for each service in `stacks` whose spec or tasks have `NET_RAW` by default.
 pub(crate) fn warnings(state: &State, stacks: &[String]) -> Vec<String> {
-    let is_affected = |spec: &&ServiceSpec| {
-        stack_of(&spec.labels).is_some_and(|stack| stacks.iter().any(|it| it == stack))
-            && has_default(&spec.task.container)
-            && has_capabilities(state)
+    let warning = |service: &Arc<Service>| {
+        let ServiceSpec { name, labels, task, .. } = &service.spec;
+        stack_of(labels).filter(|stack| stacks.iter().any(|it| it == stack))?;
+        let mut live = state.tasks_of_service(service.id).filter(|it| it.is_live());
+        let remedy = if is_granted(state, task) {
+            format!("run `shoal service update --force {name}`, and promote any canary,")
+        } else if live.any(|it| is_granted(state, &it.spec)) {
+            "finish its update".to_owned()
+        } else {
+            return None;
+        };
+        Some(format!(
+            "tasks of service {name} have the capability NET_RAW, with which a deployer could intercept \
+             other stacks' traffic: {remedy} to drop it"
+        ))
     };
-    let warning = |ServiceSpec { name, .. }: &ServiceSpec| {
-        format!(
-            "the tasks of service {name} have the capability NET_RAW, with which a deployer can intercept \
-             other stacks' traffic: run `shoal service update --force {name}` to drop it"
-        )
-    };
-    state.services().map(|service| &service.spec).filter(is_affected).map(warning).collect()
+    state.services().filter_map(warning).collect()
 }
 
-/// Returns whether a rollback to `target` would grant `NET_RAW`, which none of `running` has.
-pub(super) fn would_restore<'a>(
-    state: &State,
-    target: &TaskSpec,
-    mut running: impl Iterator<Item = &'a TaskSpec>,
-) -> bool {
-    has_default(&target.container)
-        && !running.any(|task| has_default(&task.container))
-        && has_capabilities(state)
+/// Returns whether a task has `NET_RAW` without having asked for it.
+pub(super) fn is_granted(state: &State, task: &TaskSpec) -> bool {
+    has_default(&task.container) && !has_process_nodes(state)
 }
 
 /// Drops `NET_RAW`, unless the task already adds or drops it.
@@ -63,12 +93,7 @@ pub(super) fn drop_default(task: &mut Arc<TaskSpec>) {
     }
 }
 
-fn has_default(container: &ContainerSpec) -> bool {
+pub(crate) fn has_default(container: &ContainerSpec) -> bool {
     let mut names = container.cap_add.iter().chain(&container.cap_drop).map(|it| capability_name(it));
     !names.any(|name| name == "NET_RAW" || name == "ALL")
-}
-
-/// The `process` engine rejects tasks that set capabilities.
-fn has_capabilities(state: &State) -> bool {
-    !state.nodes().any(|node| runs_processes(node))
 }

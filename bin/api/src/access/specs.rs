@@ -120,6 +120,11 @@ pub(super) fn volume_sources(task: &TaskSpec) -> impl Iterator<Item = &str> {
     volumes.map(|mount| mount.source.as_str()).filter(|source| !source.is_empty())
 }
 
+/// Returns whether any node uses the `process` engine, which has no capabilities or networks.
+pub(super) fn has_process_nodes(state: &State) -> bool {
+    state.nodes().any(|node| runs_processes(node))
+}
+
 /// Returns the stacks that have a deployer.
 pub(super) fn assigned_stacks(state: &State) -> impl Iterator<Item = &str> {
     state.tokens().users().flat_map(|user| match &user.role {
@@ -169,6 +174,31 @@ pub(super) fn check_ports_not_claimed(state: &State, old: Option<&Service>, spec
                 "Spec.EndpointSpec.Ports: service {}, which a deployer controls, still has a task with \
                  port {}: stop that task, or choose another port",
                 task.service_name, port.published_port
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Requires that turning the Consul API on gives no deployer a catalog name outside its stack. While
+/// the API is off, `SERVICE_NAME` can have almost any value.
+pub(crate) fn check_catalog_not_claimed(state: &State) -> Checked {
+    let stacks: BTreeSet<_> = assigned_stacks(state).collect();
+    for service in state.services() {
+        let Some(stack) = stack_of(&service.spec.labels).filter(|it| stacks.contains(it)) else { continue };
+        let scope = Scope { state, role: &Role::Administrator, stack };
+        if !scope.has_ports(service) {
+            continue;
+        }
+        let specs = service.previous_spec.iter().chain([&service.spec]);
+        let of_service = specs.flat_map(|spec| catalog::configured_names(&[], &[&spec.labels]));
+        let containers = scope.revisions(service).into_iter().map(|task| &task.container);
+        let of_tasks = containers.flat_map(|it| catalog::configured_names(&it.env, &[&it.labels]));
+        if let Some(name) = of_service.chain(of_tasks).find(|name| scope.check_name("", name).is_err()) {
+            return Err(format!(
+                "failed to enable the Consul API: a revision of service {}, which a deployer controls, has \
+                 the SERVICE_NAME {name}: remove that service, or update it twice without this name",
+                service.spec.name
             ));
         }
     }
@@ -268,9 +298,13 @@ impl Scope<'_> {
         let mut task = TaskSpec::clone(&target.task);
         task.container.options.grants.retain(|grant| self.state.content(grant.content).is_some());
         task.networks.retain(|attachment| self.state.network(attachment.network).is_some());
+        if task.networks.is_empty() && !target.task.networks.is_empty() {
+            task.container.options.engine_network = Some(EngineNetwork::None);
+        }
         self.check_task(&task)?;
-        let running = self.unfinished_tasks(service).map(|task| &*task.spec).chain([&*old.spec.task]);
-        ensure(!raw_sockets::would_restore(self.state, &task, running), || {
+        let has_raw_sockets = |task| raw_sockets::is_granted(self.state, task);
+        let mut running = self.unfinished_tasks(service).map(|task| &*task.spec).chain([&*old.spec.task]);
+        ensure(!has_raw_sockets(&task) || running.any(has_raw_sockets), || {
             "the capability NET_RAW: update the service with --force to replace that revision".to_owned()
         })?;
         match self.has_ports(service) {
@@ -366,7 +400,15 @@ impl Scope<'_> {
         let is_local = container.options.engine_network != Some(EngineNetwork::Host);
         ensure(is_local, || "Spec.TaskTemplate.Networks: the host's network is not allowed".into())?;
         self.check_container(container)
-            .map_err(|problem| format!("Spec.TaskTemplate.ContainerSpec.{problem}"))
+            .map_err(|problem| format!("Spec.TaskTemplate.ContainerSpec.{problem}"))?;
+        // All stacks share the default bridge, and Shoal's packet filter does not apply to it.
+        let has_network =
+            !networks.is_empty() || container.options.engine_network == Some(EngineNetwork::None);
+        ensure(has_network || has_process_nodes(self.state), || {
+            "Spec.TaskTemplate.Networks: the engine's default bridge is not allowed (join a network of the \
+             stack, or `none`)"
+                .into()
+        })
     }
 
     fn check_attachment(&self, attachment: &NetworkAttachment) -> Checked {
@@ -396,7 +438,10 @@ impl Scope<'_> {
         ensure_listed("CapabilityAdd", cap_add.iter().map(|it| capability_name(it)), DEFAULT_CAPABILITIES)?;
         // The engine accepts only sysctls of the container's own namespaces, but with proxy ARP, the
         // container would claim the addresses of its neighbors.
-        if let Some(name) = sysctls.keys().find(|name| name.contains("proxy_arp")) {
+        // Engine 27 joins interface sysctls with commas, so a value could add another one.
+        if let Some((name, _)) =
+            sysctls.iter().find(|(name, value)| format!("{name}={value}").contains("proxy_arp"))
+        {
             return Err(format!("Sysctls: {name:.100} is not allowed"));
         }
         ensure_listed("Ulimits", ulimits.iter().map(|limit| &limit.name), ULIMITS)?;

@@ -127,6 +127,18 @@ pub(crate) async fn inspect(context: &Context, id: &str, query: &Query) -> Resul
     Ok(snapshot.mark(body::json(StatusCode::OK, &json)))
 }
 
+/// Converts a spec. Host access that the cluster does not allow also counts as a denial by role.
+fn convert_spec(
+    context: &Context,
+    json: types::ServiceSpec,
+    state: &State,
+) -> Result<(ServiceSpec, Vec<String>), HttpError> {
+    service_spec_with_warnings(json, state).map_err(|error| {
+        let is_denial = error.status == StatusCode::FORBIDDEN && !context.allows(Permission::Administer);
+        if is_denial { context.deny(Permission::Administer, error) } else { error }
+    })
+}
+
 /// `POST /services/create`
 pub(crate) async fn create(
     context: &Context,
@@ -137,7 +149,7 @@ pub(crate) async fn create(
     swarm_conflicts::check_service(context, &json, None).await?;
     // A referenced network or secret may have just been created through another manager.
     let state = if references_objects(&json) { context.read().await?.state } else { State::default() };
-    let (mut spec, ignored) = service_spec_with_warnings(json, &state)?;
+    let (mut spec, ignored) = convert_spec(context, json, &state)?;
     if let Some(auth) = registry_auth(headers)? {
         Arc::make_mut(&mut spec.task).container.options.registry_auth = Some(auth);
     }
@@ -285,7 +297,7 @@ pub(crate) async fn update(
         }
     }
     let (wanted, ignored) =
-        wanted.map(|json| service_spec_with_warnings(json, &snapshot.state)).transpose()?.unzip();
+        wanted.map(|json| convert_spec(context, json, &snapshot.state)).transpose()?.unzip();
     let service = resolve(&snapshot.state, id)?;
     if service.meta.spec_version != version {
         return Err(HttpError::out_of_sequence());
@@ -302,7 +314,16 @@ pub(crate) async fn update(
         spec.mode = service.spec.mode.clone();
     }
     spec.endpoint.keep_assigned_ports(&service.spec.endpoint);
-    raw_sockets::restrict(context, &snapshot.state, Some(&service.spec), &mut spec);
+    let is_restricted = raw_sockets::restrict(context, &snapshot.state, Some(&service.spec), &mut spec);
+    // `docker service update --cap-add` only removes a dropped capability from the inspected spec.
+    // Unlike `docker stack deploy`, that command sends `registryAuthFrom`.
+    let is_edit = !rollback && query.get("registryAuthFrom") == Some("spec");
+    let raw_sockets_warning =
+        (is_restricted && is_edit && !raw_sockets::has_default(&service.spec.task.container)).then(|| {
+            "NET_RAW stays dropped, because the stack has a deployer: an administrator can grant it with \
+         `shoal service update --cap-add NET_RAW`"
+                .to_owned()
+        });
     authorize_service(context, &snapshot.state, Some(&service), &spec)?;
     if let Some(how) = promotion {
         return promote_rollout(context, &snapshot.state, &service, &spec, how).await;
@@ -341,6 +362,7 @@ pub(crate) async fn update(
             unknown.flatten(),
             autoscale_range_warning(&spec),
             image_warning,
+            raw_sockets_warning,
             start_first_warning(&spec),
             hostname_warning(&snapshot.state, &spec),
             container_label_warning(&spec),

@@ -123,6 +123,49 @@ async fn existing_service_loses_raw_sockets_with_its_next_restart() {
 }
 
 #[tokio::test]
+async fn plan_from_before_the_first_deployer_is_rejected() {
+    let team = Team::new().await;
+    let calls = json!({"Calls": [{"Path": "/services/create", "Body": service("blog", "web")}]});
+    let plan = team.call(ROOT, "POST", "/shoal/v1/plan?forecast=1", &calls).await.json()["Plan"].take();
+    add_user(&team.server, json!({"Name": "bo", "Role": "deployer", "Stacks": ["blog"]})).await;
+    let reply = team.call(ROOT, "POST", "/shoal/v1/apply", &plan).await;
+    assert!(reply.status == 409 && reply.message().contains("NET_RAW"), "{reply:?}");
+}
+
+#[tokio::test]
+async fn removing_the_dropped_capability_causes_a_warning() {
+    let team = Team::new().await;
+    team.create(ROOT, "services", &service("shop", "web")).await;
+    let remove = |spec: &mut Value| spec["TaskTemplate"]["ContainerSpec"]["CapabilityDrop"] = json!([]);
+    for (query, warns) in [("&registryAuthFrom=spec", true), ("", false)] {
+        let reply = team.update(ROOT, "/services/shop_web", query, remove).await.json();
+        assert_eq!(reply["Warnings"].to_string().contains("NET_RAW stays dropped"), warns, "{reply}");
+    }
+}
+
+#[tokio::test]
+async fn earlier_task_with_raw_sockets_is_reported_and_cannot_be_entered() {
+    let team = Team::new().await;
+    team.create(ROOT, "services", &service("blog", "web")).await;
+    team.fake.disable_reconciling();
+    let deployer = |name: &str| json!({"Name": name, "Role": "deployer", "Stacks": ["blog"]});
+    let token = add_user(&team.server, deployer("bo")).await["Token"].as_str().unwrap().to_owned();
+    let restart = |spec: &mut Value| spec["TaskTemplate"]["ForceUpdate"] = 1.into();
+    assert_eq!(team.update(ROOT, "/services/blog_web", "", restart).await.status, 200);
+    let created = add_user(&team.server, deployer("cy")).await;
+    assert!(created["Warnings"].to_string().contains("finish its update"), "{}", created["Warnings"]);
+    let path = format!("/containers/{}/exec", team.fake.now().tasks().next().unwrap().name());
+    assert_denied(&team.call(&token, "POST", &path, &json!({"Cmd": ["sh"]})).await, &["NET_RAW"]);
+}
+
+#[tokio::test]
+async fn host_access_that_the_cluster_forbids_names_the_permission() {
+    let team = Team::new().await;
+    let spec = with(service("shop", "web"), container(json!({"Labels": {"shoal.privileged": "true"}})));
+    assert_denied(&team.call(&team.deployer, "POST", "/services/create", &spec).await, &["administer"]);
+}
+
+#[tokio::test]
 async fn automatic_rollback_cannot_be_enabled_to_restore_raw_sockets() {
     let team = Team::new().await;
     let ports = json!({"EndpointSpec": {"Ports": [{"TargetPort": 80}]}});
@@ -169,6 +212,9 @@ async fn service_settings_that_reach_outside_the_stack_are_denied() {
         ("SYS_ADMIN", container(json!({"CapabilityAdd": ["cap_sys_admin"]}))),
         ("NET_RAW", container(json!({"CapabilityAdd": ["CAP_NET_RAW"]}))),
         ("proxy_arp", container(json!({"Sysctls": {"net/ipv4/conf/all/proxy_arp_pvlan": "1"}}))),
+        ("Sysctls", container(json!({"Sysctls": {"net.ipv4.conf.eth0.forwarding": "1,x.proxy_arp=1"}}))),
+        ("default bridge", task(json!({"Networks": []}))),
+        ("default bridge", task(json!({"Networks": [{"Target": "bridge"}]}))),
         ("ALL", container(json!({"CapabilityAdd": ["ALL"]}))),
         ("shoal.privileged", container(json!({"Labels": {"shoal.privileged": "true"}}))),
         ("shoal.pid", container(json!({"Labels": {"shoal.pid": "host"}}))),
@@ -182,7 +228,7 @@ async fn service_settings_that_reach_outside_the_stack_are_denied() {
         ("shop_x", file("Config", &config, "shop_x")),
         ("host's network", task(json!({"Networks": [{"Target": "host"}]}))),
         ("blog_default", task(json!({"Networks": [{"Target": "blog_default"}]}))),
-        ("blog_default", json!({"Networks": [{"Target": "blog_default"}]})),
+        ("blog_default", json!({"Networks": [{"Target": "blog_default"}], "TaskTemplate": {"Networks": []}})),
         (
             "another stack's service",
             task(json!({"Networks": [{"Target": "proxy", "Aliases": ["shop_admin_db"]}]})),
@@ -387,6 +433,24 @@ async fn foreign_catalog_name_cannot_be_left_in_the_previous_revision_when_ports
     let published = with(service("shop", "web"), json!({"EndpointSpec": {"Ports": [{"TargetPort": 80}]}}));
     let reply = team.update(&team.deployer, "/services/shop_web", "", |spec| *spec = published).await;
     assert_denied(&reply, &["roll back", "SERVICE_NAME"]);
+}
+
+#[tokio::test]
+async fn consul_api_cannot_be_enabled_while_a_deployer_has_a_foreign_catalog_name() {
+    let team = Team::new().await;
+    let ports = with(service("shop", "web"), json!({"EndpointSpec": {"Ports": [{"TargetPort": 80}]}}));
+    let enable = |spec: &mut Value| spec["Labels"]["shoal.consul-api"] = "true".into();
+    for patch in
+        [json!({"Labels": {"SERVICE_NAME": "vault"}}), container(json!({"Env": ["SERVICE_NAME=vault"]}))]
+    {
+        team.create(&team.deployer, "services", &with(ports.clone(), patch)).await;
+        let reply = team.update(ROOT, "/swarm", "", enable).await;
+        assert!(reply.status == 409 && reply.message().contains("shop_web"), "{reply:?}");
+        assert_eq!(team.call(ROOT, "DELETE", "/services/shop_web", &Value::Null).await.status, 200);
+    }
+    team.create(&team.deployer, "services", &with(ports, json!({"Labels": {"SERVICE_NAME": "shop_site"}})))
+        .await;
+    enable_consul_api(&team.server).await;
 }
 
 #[tokio::test]

@@ -84,7 +84,7 @@ fn service(stack: &str, name: &str) -> Value {
     json!({
         "Name": format!("{stack}_{name}"),
         "Labels": {STACK_LABEL: stack},
-        "TaskTemplate": {"ContainerSpec": {"Image": "app:1"}},
+        "TaskTemplate": {"ContainerSpec": {"Image": "app:1"}, "Networks": [{"Target": "none"}]},
     })
 }
 
