@@ -224,6 +224,12 @@ fn source_rules(here: &LocalNetworks) -> String {
                 let _ = writeln!(text, "    iifname \"{bridge}\"{outside} {foreign}");
             }
         }
+        if !*v4 {
+            // Any socket can choose its IPv6 source. With a virtual IP as the source, it would create
+            // conntrack entries that exempt later connections to that address from NAT.
+            let unassigned = "ip6 saddr @ip6_all ip6 saddr . ip6 saddr != @ip6_self";
+            let _ = writeln!(text, "    iifname \"{BRIDGE_PREFIX}*\" {unassigned} {foreign}");
+        }
         let elsewhere = format!("iifname != \"{BRIDGE_PREFIX}*\" iifname != \"{DEVICE}\" iifname != \"lo\"");
         let _ = writeln!(text, "    {elsewhere} {keyword} saddr @{keyword}_all {foreign}");
     }
@@ -532,6 +538,7 @@ mod tests {
             format!("{from} ip saddr != 10.1.0.0/16 {foreign}"),
             // The network has no IPv6 subnet, but its containers can still send IPv6 packets.
             format!("{from} ip6 saddr != fe80::/10 ip6 saddr != :: {foreign}"),
+            format!("ip6 saddr @ip6_all ip6 saddr . ip6 saddr != @ip6_self {foreign}"),
             format!("iifname != \"lo\" ip saddr @ip_all {foreign}"),
         ] {
             assert!(text.contains(&rule), "{rule}: {text}");
