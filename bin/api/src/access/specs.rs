@@ -120,6 +120,23 @@ pub(super) fn volume_sources(task: &TaskSpec) -> impl Iterator<Item = &str> {
     volumes.map(|mount| mount.source.as_str()).filter(|source| !source.is_empty())
 }
 
+/// Includes stopping tasks: they stay in the catalog, and a deployer chooses their grace period.
+fn unfinished_tasks<'a>(state: &'a State, service: &Service) -> impl Iterator<Item = &'a Arc<Task>> {
+    state.tasks_of_service(service.id).filter(|task| task.is_live() || task.occupies_node())
+}
+
+/// Returns the distinct task specs that a service runs, or may return to.
+pub(super) fn revisions<'a>(state: &'a State, service: &'a Service) -> Vec<&'a TaskSpec> {
+    let tasks = unfinished_tasks(state, service).map(|task| &*task.spec);
+    let mut revisions = Vec::new();
+    for task in service.previous_spec.iter().chain([&service.spec]).map(|spec| &*spec.task).chain(tasks) {
+        if !revisions.iter().any(|known: &&TaskSpec| std::ptr::eq(*known, task) || *known == task) {
+            revisions.push(task);
+        }
+    }
+    revisions
+}
+
 /// Returns whether any node uses the `process` engine, which has no capabilities or networks.
 pub(super) fn has_process_nodes(state: &State) -> bool {
     state.nodes().any(|node| runs_processes(node))
@@ -192,7 +209,7 @@ pub(crate) fn check_catalog_not_claimed(state: &State) -> Checked {
         }
         let specs = service.previous_spec.iter().chain([&service.spec]);
         let of_service = specs.flat_map(|spec| catalog::configured_names(&[], &[&spec.labels]));
-        let containers = scope.revisions(service).into_iter().map(|task| &task.container);
+        let containers = revisions(state, service).into_iter().map(|task| &task.container);
         let of_tasks = containers.flat_map(|it| catalog::configured_names(&it.env, &[&it.labels]));
         if let Some(name) = of_service.chain(of_tasks).find(|name| scope.check_name("", name).is_err()) {
             return Err(format!(
@@ -233,34 +250,13 @@ impl Scope<'_> {
         stack_of(labels) == Some(self.stack)
     }
 
-    /// Checks a new or changed service. Labels and ports that `old` has are kept, because an
-    /// administrator may have set them.
+    /// Checks a new or changed service.
     pub(super) fn check_service(&self, old: Option<&Service>, spec: &ServiceSpec) -> Checked {
         let ServiceSpec { name, labels, task, endpoint, mode: _, update: _, rollback: _ } = spec;
         if old.is_none() {
             self.check_name("Spec.Name", name)?;
         }
-        for (key, value) in labels.iter().filter(|(key, _)| key.starts_with(LABEL_PREFIX)) {
-            let is_kept = old.is_some_and(|old| old.spec.labels.get(key) == Some(value));
-            ensure(is_kept || SERVICE_LABELS.contains(&key.as_str()), || {
-                format!("Spec.Labels.{key}: the label is not allowed")
-            })?;
-        }
-        let remote = self.state.remote_api();
-        for port in
-            endpoint.ports.iter().filter(|port| old.is_none_or(|old| !old.spec.endpoint.ports.contains(port)))
-        {
-            let number = port.published_port;
-            let is_api = remote.is_some_and(|it| it.port == number || it.cluster_port == Some(number));
-            ensure(!is_api && !RESERVED_PORTS.contains(&number), || {
-                format!("Spec.EndpointSpec.Ports: port {number} is reserved")
-            })?;
-            // An old task can keep its port, and would capture it once it is assigned to a service.
-            ensure(port.mode != PortMode::Host || !DYNAMIC_PORTS.contains(&number), || {
-                let (first, last) = DYNAMIC_PORTS.into_inner();
-                format!("Spec.EndpointSpec.Ports: port {number} in host mode: {first} to {last} are reserved")
-            })?;
-        }
+        self.check_labels_and_ports(old, spec)?;
         if old.is_some_and(|old| is_same_workload(&old.spec, spec)) {
             return Ok(());
         }
@@ -268,7 +264,7 @@ impl Scope<'_> {
         self.check_task(task)?;
         super::dns_names::check(self, spec)?;
         // Tasks of earlier revisions can keep running, with the service's new labels and ports.
-        let earlier = old.map(|old| self.revisions(old)).unwrap_or_default();
+        let earlier = old.map(|old| revisions(self.state, old)).unwrap_or_default();
         if old.is_some_and(|old| old.spec.labels != *labels) {
             let mut steered = earlier.iter().filter(|task| has_templates(self.state, task));
             steered.try_for_each(|task| self.check_task(task)).map_err(|problem| {
@@ -284,6 +280,35 @@ impl Scope<'_> {
         published.try_for_each(|task| self.check_catalog_names(&task.container, labels))
     }
 
+    /// Labels and ports that `old` has are kept, because an administrator may have set them.
+    fn check_labels_and_ports(&self, old: Option<&Service>, spec: &ServiceSpec) -> Checked {
+        for (key, value) in spec.labels.iter().filter(|(key, _)| key.starts_with(LABEL_PREFIX)) {
+            let is_kept = old.is_some_and(|old| old.spec.labels.get(key) == Some(value));
+            ensure(is_kept || SERVICE_LABELS.contains(&key.as_str()), || {
+                format!("Spec.Labels.{key}: the label is not allowed")
+            })?;
+        }
+        let remote = self.state.remote_api();
+        for port in spec
+            .endpoint
+            .ports
+            .iter()
+            .filter(|port| old.is_none_or(|old| !old.spec.endpoint.ports.contains(port)))
+        {
+            let number = port.published_port;
+            let is_api = remote.is_some_and(|it| it.port == number || it.cluster_port == Some(number));
+            ensure(!is_api && !RESERVED_PORTS.contains(&number), || {
+                format!("Spec.EndpointSpec.Ports: port {number} is reserved")
+            })?;
+            // An old task can keep its port, and would capture it once it is assigned to a service.
+            ensure(port.mode != PortMode::Host || !DYNAMIC_PORTS.contains(&number), || {
+                let (first, last) = DYNAMIC_PORTS.into_inner();
+                format!("Spec.EndpointSpec.Ports: port {number} in host mode: {first} to {last} are reserved")
+            })?;
+        }
+        Ok(())
+    }
+
     /// Checks the rollback target that `service` has after an update from `old`.
     pub(super) fn check_rollback_target(&self, old: &Service, service: &Service) -> Checked {
         let Some(target) = &service.previous_spec else { return Ok(()) };
@@ -294,6 +319,7 @@ impl Scope<'_> {
                 false => Ok(()),
             };
         }
+        self.check_labels_and_ports(Some(old), target)?;
         // Removed objects cannot be used, and would be reported as belonging to another stack.
         let mut task = TaskSpec::clone(&target.task);
         task.container.options.grants.retain(|grant| self.state.content(grant.content).is_some());
@@ -303,7 +329,8 @@ impl Scope<'_> {
         }
         self.check_task(&task)?;
         let has_raw_sockets = |task| raw_sockets::is_granted(self.state, task);
-        let mut running = self.unfinished_tasks(service).map(|task| &*task.spec).chain([&*old.spec.task]);
+        let mut running =
+            unfinished_tasks(self.state, service).map(|task| &*task.spec).chain([&*old.spec.task]);
         ensure(!has_raw_sockets(&task) || running.any(has_raw_sockets), || {
             "the capability NET_RAW: update the service with --force to replace that revision".to_owned()
         })?;
@@ -316,24 +343,7 @@ impl Scope<'_> {
     /// Returns whether a service has published ports in any revision or unfinished task.
     fn has_ports(&self, service: &Service) -> bool {
         service.previous_spec.iter().chain([&service.spec]).any(|spec| !spec.endpoint.ports.is_empty())
-            || self.unfinished_tasks(service).any(|task| !task.ports.is_empty())
-    }
-
-    /// Includes stopping tasks: they stay in the catalog, and a deployer chooses their grace period.
-    fn unfinished_tasks(&self, service: &Service) -> impl Iterator<Item = &Arc<Task>> {
-        self.state.tasks_of_service(service.id).filter(|task| task.is_live() || task.occupies_node())
-    }
-
-    /// Returns the distinct task specs that a service runs, or may return to.
-    fn revisions<'s>(&'s self, service: &'s Service) -> Vec<&'s TaskSpec> {
-        let tasks = self.unfinished_tasks(service).map(|task| &*task.spec);
-        let mut revisions = Vec::new();
-        for task in service.previous_spec.iter().chain([&service.spec]).map(|spec| &*spec.task).chain(tasks) {
-            if !revisions.iter().any(|known: &&TaskSpec| std::ptr::eq(*known, task) || *known == task) {
-                revisions.push(task);
-            }
-        }
-        revisions
+            || unfinished_tasks(self.state, service).any(|task| !task.ports.is_empty())
     }
 
     /// Applications also use `SERVICE_NAME` for other purposes. While the catalog is off, it is

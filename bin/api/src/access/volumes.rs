@@ -14,7 +14,7 @@ use shoal_core::dispatcher::is_volume_list_full;
 use shoal_core::model::{Node, NodeId, ServiceSpec, Task, TaskSpec, VolumeScope};
 use shoal_core::store::State;
 
-use super::specs::{assigned_stacks, is_in, may_name, volume_sources};
+use super::specs::{assigned_stacks, is_in, may_name, revisions, volume_sources};
 use crate::cluster::engines::{self, LIST_TIMEOUT};
 use crate::context::Context;
 use crate::error::HttpError;
@@ -182,12 +182,12 @@ pub(super) fn check_not_claimed(state: &State, spec: &ServiceSpec) -> Result<(),
     let Some(stack) = stack_of(&spec.labels).filter(|stack| stack.contains('_')) else { return Ok(()) };
     let is_outer = |outer: &str| is_in(stack, outer) && assigned_stacks(state).any(|it| it == outer);
     for other in state.services().filter(|it| stack_of(&it.spec.labels).is_some_and(is_outer)) {
-        let is_mounted =
-            |own: &&str| volume_sources(&other.spec.task).any(|it| may_name(it, own) || may_name(own, it));
+        let mounted: Vec<_> = revisions(state, other).into_iter().flat_map(volume_sources).collect();
+        let is_mounted = |own: &&str| mounted.iter().any(|it| may_name(it, own) || may_name(own, it));
         if let Some(volume) = volume_sources(&spec.task).filter(|own| is_in(own, stack)).find(is_mounted) {
             return Err(HttpError::conflict(format!(
-                "Spec.TaskTemplate.ContainerSpec.Mounts: volume {volume} is mounted by service {}, which a \
-                 deployer controls: choose another name for the stack",
+                "Spec.TaskTemplate.ContainerSpec.Mounts: volume {volume} is mounted by a revision of service \
+                 {}, which a deployer controls: choose another name for the stack",
                 other.spec.name
             )));
         }

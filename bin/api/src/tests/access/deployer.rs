@@ -377,6 +377,21 @@ async fn automatic_rollback_cannot_restore_settings_that_an_administrator_has_re
 }
 
 #[tokio::test]
+async fn automatic_rollback_cannot_restore_labels_or_ports_that_an_administrator_has_removed() {
+    let port =
+        |number: u16| json!({"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": number}]}});
+    let priority = with(port(81), json!({"Labels": {"shoal.priority": "100"}}));
+    for (reason, granted) in [("shoal.priority", priority), ("port 8500", port(8500))] {
+        let (team, path) = (Team::new().await, "/services/shop_app");
+        team.create(ROOT, "services", &with(service("shop", "app"), granted)).await;
+        let plain = with(with(service("shop", "app"), port(81)), container(json!({"Image": "app:2"})));
+        assert_eq!(team.update(ROOT, path, "", |spec| *spec = plain).await.status, 200);
+        let enable = |spec: &mut Value| spec["Labels"]["shoal.heal.errors"] = "2x".into();
+        assert_denied(&team.update(&team.deployer, path, "", enable).await, &["roll back", reason]);
+    }
+}
+
+#[tokio::test]
 async fn canary_that_replaces_a_privileged_revision_can_only_be_corrected() {
     let team = Team::new().await;
     let (dan, path) = (&team.deployer, "/services/shop_app");
@@ -733,8 +748,22 @@ async fn new_stack_cannot_use_a_volume_that_a_deployer_has_mounted_in_advance() 
     let team = Team::new().await;
     let mount = volume("shop_admin_data", Value::Null);
     team.create(&team.deployer, "services", &with(service("shop", "spy"), mount.clone())).await;
-    let reply = team.call(ROOT, "POST", "/services/create", &with(service("shop_admin", "db"), mount)).await;
-    assert!(reply.status == 409 && reply.message().contains("shop_spy"), "{reply:?}");
+    team.fake.disable_reconciling();
+    let db = with(service("shop_admin", "db"), mount);
+    // The volume is in the current spec, then in the rollback target, then only in a task.
+    for image in ["app:2", "app:3", "app:4"] {
+        let reply = team.call(ROOT, "POST", "/services/create", &db).await;
+        assert!(reply.status == 409 && reply.message().contains("shop_spy"), "{image}: {reply:?}");
+        let next = with(service("shop", "spy"), container(json!({"Image": image})));
+        assert_eq!(
+            team.update(&team.deployer, "/services/shop_spy", "", |spec| *spec = next).await.status,
+            200
+        );
+        if image == "app:4" {
+            team.fake.apply(team.fake.now().tasks().map(|task| Write::TaskRemove(task.id)).collect());
+        }
+    }
+    team.create(ROOT, "services", &db).await;
 }
 
 #[tokio::test]
