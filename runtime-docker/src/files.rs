@@ -172,8 +172,8 @@ fn write(path: &Path, file: &TaskFile) -> io::Result<()> {
         }
         Ok(()) => {}
     }
-    // Set the mode last, because `chown` can clear mode bits.
-    out.set_permissions(fs::Permissions::from_mode(grant.mode))
+    // A user chooses the content and the owner, so the file must not be setuid or setgid.
+    out.set_permissions(fs::Permissions::from_mode(grant.mode & 0o777))
 }
 
 #[cfg(test)]
@@ -194,7 +194,7 @@ mod tests {
         let (one, two) = (TaskId::from_u128(1), TaskId::from_u128(2));
         let node = NodeId::from_u128(std::process::id().into());
         let files = Files::new(node);
-        files.put(one, &[file("a", 0o400), file("b", 0o444)]).unwrap();
+        files.put(one, &[file("a", 0o400), file("b", 0o6444)]).unwrap();
         files.put(two, &[file("c", 0o440)]).unwrap();
         let b = files.path(one, 1).unwrap();
         assert!(is_in_memory(&b));
