@@ -3,8 +3,8 @@
 use async_trait::async_trait;
 use hyper::Method;
 use serde_json::Value;
-use shoal_stack::Error;
 use shoal_stack::api::{Request, Transport};
+use shoal_stack::{Cause, Error};
 
 use crate::client::{Client, ClientError};
 use crate::error::CliError;
@@ -35,7 +35,7 @@ impl From<Error> for CliError {
         match error {
             Error::Rejected { status, message } => ClientError::Rejected { status, message }.into(),
             Error::Transport(cause) => cause.downcast().map_or_else(Self::failed, |it| Self::Client(*it)),
-            Error::File { is_invalid: true, .. } => Self::Usage(error.to_string()),
+            Error::File { cause: Cause::Invalid, .. } => Self::Usage(error.to_string()),
             Error::File { .. } | Error::Failed(_) => Self::failed(error),
         }
     }

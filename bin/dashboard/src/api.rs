@@ -8,8 +8,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use shoal_api::extension::{Context, HttpError, read_body};
-use shoal_stack::Error;
 use shoal_stack::api::{Request, Transport, plain};
+use shoal_stack::{Cause, Error};
 
 use crate::visit::Visit;
 
@@ -78,6 +78,7 @@ pub(crate) fn http_error(error: impl Into<Error>) -> HttpError {
     let error = error.into();
     let status = match &error {
         Error::Rejected { status, .. } => StatusCode::from_u16(*status).unwrap_or(StatusCode::BAD_GATEWAY),
+        Error::File { cause: Cause::Denied, .. } => StatusCode::FORBIDDEN,
         Error::File { .. } | Error::Failed(_) => StatusCode::BAD_REQUEST,
         Error::Transport(_) => StatusCode::BAD_GATEWAY,
     };

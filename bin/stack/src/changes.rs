@@ -15,7 +15,7 @@ use crate::compose::{
 use crate::json::{edit_list, number, put, text};
 use crate::objects::list_in_stack;
 use crate::versions::{self, Origin, Step, Version};
-use crate::{Error, Result, placement};
+use crate::{Cause, Error, Result, placement};
 
 const IMAGE: &str = "/TaskTemplate/ContainerSpec/Image";
 /// One base64-encoded byte, sent instead of secret or config data in dry runs.
@@ -207,8 +207,7 @@ impl Changes {
 #[derive(Default)]
 struct Rejections {
     errors: Vec<ComposeError>,
-    /// Whether a request was invalid in itself, rather than in conflict with the cluster's state.
-    is_invalid: bool,
+    cause: Cause,
 }
 
 impl Rejections {
@@ -221,7 +220,7 @@ impl Rejections {
             Ok(body) => return Some(body),
             Err(error) => error,
         };
-        self.is_invalid |= matches!(error, Error::Rejected { status: 400, .. });
+        self.cause = self.cause.max(error.file_cause());
         self.errors.push(locate(&error.to_string()));
         None
     }
@@ -230,7 +229,7 @@ impl Rejections {
         if self.errors.is_empty() {
             return Ok(());
         }
-        Err(Error::File { errors: self.errors.clone(), is_invalid: self.is_invalid })
+        Err(Error::File { errors: self.errors.clone(), cause: self.cause })
     }
 }
 
@@ -310,9 +309,10 @@ async fn new_networks(
 
 /// Attributes a missing object or a missing permission to a key of the stack file.
 fn locate(error: Error, location: &Location) -> Error {
+    let cause = error.file_cause();
     match error {
         Error::Failed(message) | Error::Rejected { status: 403, message } => {
-            Error::conflict(location.error(message))
+            Error::File { errors: vec![location.error(message)], cause }
         }
         other => other,
     }

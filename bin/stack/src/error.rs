@@ -15,23 +15,40 @@ pub enum Error {
     Failed(String),
     /// The stack file cannot be deployed.
     #[error("{}Nothing was changed.", errors.iter().map(|error| format!("{error}\n")).collect::<String>())]
-    File {
-        errors: Vec<ComposeError>,
-        /// Whether the file is invalid in itself, rather than in conflict with the cluster's state.
-        is_invalid: bool,
-    },
+    File { errors: Vec<ComposeError>, cause: Cause },
+}
+
+/// Why a stack file cannot be deployed. Of several causes, the greatest is reported.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cause {
+    /// The file conflicts with the cluster's state.
+    #[default]
+    Conflict,
+    /// The user lacks a permission.
+    Denied,
+    /// The file is invalid in itself.
+    Invalid,
 }
 
 impl Error {
+    /// Returns the cause to report if this error concerns a part of the stack file.
+    pub(crate) fn file_cause(&self) -> Cause {
+        match self {
+            Self::Rejected { status: 400, .. } => Cause::Invalid,
+            Self::Rejected { status: 403, .. } => Cause::Denied,
+            _ => Cause::Conflict,
+        }
+    }
+
     /// A part of the stack file that conflicts with the cluster's state.
     pub(crate) fn conflict(error: ComposeError) -> Self {
-        Self::File { errors: vec![error], is_invalid: false }
+        Self::File { errors: vec![error], cause: Cause::Conflict }
     }
 }
 
 impl From<ComposeError> for Error {
     fn from(error: ComposeError) -> Self {
-        Self::File { errors: vec![error], is_invalid: true }
+        Self::File { errors: vec![error], cause: Cause::Invalid }
     }
 }
 

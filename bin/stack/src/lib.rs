@@ -25,4 +25,4 @@ pub mod placement;
 pub mod ports;
 pub mod versions;
 
-pub use error::{Error, Result};
+pub use error::{Cause, Error, Result};

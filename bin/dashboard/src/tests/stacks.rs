@@ -216,7 +216,7 @@ async fn deployer_sees_denials_at_their_line() {
     let mut browser = Browser::start().await;
     browser.become_user("deployer", "shop").await;
     let text = FILE.replace("image: db:1", "image: db:1\n    volumes: [/:/host]");
-    browser.preview(NEW, &text).await.expect(400, &["Line 8</a>", "missing permission administer"]);
+    browser.preview(NEW, &text).await.expect(403, &["Line 8</a>", "missing permission administer"]);
     let text = FILE.replace("image: db:1", "image: db:1\n    privileged: true");
     browser.preview(NEW, &text).await.expect(200, &["Line 8: services.db.privileged: ignored"]);
     browser.deploy(NEW, FILE).await;
