@@ -11,7 +11,7 @@ use hyper::header::{
     CACHE_CONTROL, CONNECTION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE,
 };
 use hyper::{Method, StatusCode, Uri};
-use shoal_core::auth::{AuditKind, Permission};
+use shoal_core::auth::{self, AuditKind, Permission};
 use tokio::sync::oneshot;
 
 use super::rules::{self, Rule};
@@ -60,7 +60,7 @@ pub(crate) async fn authorize(
     let line = format!("{method} {:.200}", request.uri().path());
     let context = Arc::new(connected.for_request(caller.clone().unwrap_or(Caller::Unverified(None)), line));
     request.extensions_mut().insert(Arc::clone(&context));
-    let is_audited_change = is_audited(&context) && rules::is_change(method.as_str(), &segments);
+    let is_audited_change = is_audited(&context) && may_change(&context, &method, &segments);
     let response = respond(Arc::clone(&context), caller, (path, uri), request, next);
     if is_audited_change { outlive_disconnect(context, response).await } else { response.await }
 }
@@ -238,6 +238,18 @@ fn is_audited(context: &Context) -> bool {
     matches!(context.caller, Caller::User(_) | Caller::Certificate(_))
 }
 
+/// Returns whether a request can change something. Every user can send Consul requests, where even
+/// invalid input gets status 500, and each record costs a commit.
+fn may_change(context: &Context, method: &Method, segments: &[&str]) -> bool {
+    let is_read_only = || {
+        let state = context.api.state().ok()?;
+        let token = state.tokens().with_digest(&context.user()?.token)?;
+        Some(token.grants.resources(auth::Access::Write).next().is_none())
+    };
+    rules::is_change(method.as_str(), segments)
+        && !(matches!(segments, ["shoal", "v1", "consul", ..]) && is_read_only() == Some(true))
+}
+
 /// Records the requests of remote clients that their handlers have not described, such as those
 /// that go to an engine.
 fn audit(context: &Context, rule: Option<Rule>, method: &Method, segments: &[&str], status: StatusCode) {
@@ -249,7 +261,7 @@ fn audit(context: &Context, rule: Option<Rule>, method: &Method, segments: &[&st
         context.record_denial(format!("{}: missing grant", line()));
     } else if status.is_success() && rule == Some(Rule::Confidential) {
         context.spawn_record(AuditKind::Access, None, line());
-    } else if rules::is_change(method.as_str(), segments) && !rules::records_own_changes(segments) {
+    } else if may_change(context, method, segments) && !rules::records_own_changes(segments) {
         if status.is_success() {
             context.spawn_record(AuditKind::Change, None, line());
         } else if status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED {

@@ -256,6 +256,22 @@ async fn failed_request_is_audited_only_if_it_may_have_changed_something() {
 }
 
 #[tokio::test]
+async fn consul_request_without_a_write_grant_is_not_audited_as_a_change() {
+    let team = Team::new().await;
+    let extensions = axum::Router::new().route("/shoal/v1/consul/v1/txn", axum::routing::put(async || ()));
+    let server = Server::with(&team.fake, None, ServeOptions { extensions, ..Default::default() }).await;
+    for token in [&team.viewer, &team.administrator] {
+        assert_eq!(call(&server, token, "PUT", "/shoal/v1/consul/v1/txn", &Value::Null).await.status, 200);
+    }
+    eventually("the administrator's request is recorded", async || {
+        let records = team.get(ROOT, "/shoal/v1/audit?user=ada").await.json();
+        records.to_string().contains("/txn").then_some(())
+    })
+    .await;
+    assert_eq!(team.get(ROOT, "/shoal/v1/audit?user=vera").await.json(), json!([]));
+}
+
+#[tokio::test]
 async fn change_that_succeeds_only_after_a_concurrent_one_is_audited() {
     let team = Team::new().await;
     let old = team.create(ROOT, "services", &service("shop", "web")).await;
