@@ -23,6 +23,7 @@ use shoal_core::task::{
 };
 use shoal_net::dns::{self, DnsServer, DnsStats};
 use shoal_net::mesh::{Addresses, Leader, MeshStats, Proxy};
+pub use shoal_net::overlay::SourcePorts;
 use shoal_net::overlay::{self, LocalNetworksCallback, Overlay, OverlayStats};
 use shoal_net::{CallError, Endpoint, FrameReceiver, FrameSender, Kind, Peer};
 use shoal_wire::codec;
@@ -61,6 +62,7 @@ pub trait Mesh: Send + Sync + 'static {
         &'a self,
         _task: TaskId,
         _attachments: &'a [TaskNetwork],
+        _ports: SourcePorts,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(std::future::ready(Ok(())))
     }
@@ -275,9 +277,10 @@ impl Mesh for RealMesh {
         &'a self,
         task: TaskId,
         memberships: &'a [TaskNetwork],
+        ports: SourcePorts,
     ) -> BoxFuture<'a, Result<(), String>> {
         self.names.assign_addresses(task, &addresses(memberships));
-        Box::pin(self.overlay.attach(task, memberships))
+        Box::pin(self.overlay.attach(task, memberships, ports))
     }
 
     fn resolve(&self, task: &Task) {
@@ -431,12 +434,13 @@ impl Controller for ClusterController {
         Box::pin(async move {
             let unready =
                 |why| ControllerError::Unavailable(format!("the task's networks are not ready: {why}"));
-            if self.mesh.attach(task.id, &task.networks).await.is_err() {
+            let attach = || self.mesh.attach(task.id, &task.networks, SourcePorts::of(task));
+            if attach().await.is_err() {
                 // The bridge may have been removed since the container was created, either by a
                 // user or by another node that shares this engine and found the bridge empty.
                 // Recreate the bridge.
                 self.runtime.restore_networks(task).await?;
-                self.mesh.attach(task.id, &task.networks).await.map_err(unready)?;
+                attach().await.map_err(unready)?;
             }
             let task = self.inputs.of(task, true).await?.0;
             self.mesh.resolve(&task);

@@ -11,6 +11,7 @@ use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::model::{Attachment, AttachmentId};
 use shoal_core::task::Controller;
 use shoal_net::Peer;
+use shoal_net::overlay::SourcePorts;
 use shoal_wire::v1::Outcome;
 use shoal_wire::{Kind, codec};
 use tokio::time::Instant;
@@ -129,7 +130,7 @@ impl Member {
         self.attached.update_resolver(&attachment.container);
         plain.hold(id, &attachment.networks).await.map_err(|error| error.to_string())?;
         if let Some(mesh) = &self.mesh {
-            mesh.attach(id.as_task(), &attachment.networks).await?;
+            mesh.attach(id.as_task(), &attachment.networks, SourcePorts::Preserved).await?;
         }
         if let Some(held) = self.attached.held().get_mut(&id) {
             held.ready = true;

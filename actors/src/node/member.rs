@@ -32,7 +32,7 @@ use crate::discovery::{AgentInfo, Forwarder};
 use crate::dispatcher::{Agent, ClusterUpdate};
 use crate::images::{ClusterImages, TransferStats};
 use crate::inputs::{Expander, Inputs};
-use crate::mesh::{ClusterController, MeshParts};
+use crate::mesh::{ClusterController, MeshParts, SourcePorts};
 use crate::metrics::{HostReader, Metrics, MetricsReader, Recorder};
 use crate::peer_addresses::PeerAddresses;
 use crate::routing::{Prober, Routing};
@@ -141,7 +141,8 @@ impl Member {
                     let mesh = Arc::clone(mesh);
                     mesh.resolve(&stored.task);
                     scope.spawn(async move {
-                        if let Err(why) = mesh.attach(stored.task.id, &stored.task.networks).await {
+                        let ports = SourcePorts::of(&stored.task);
+                        if let Err(why) = mesh.attach(stored.task.id, &stored.task.networks, ports).await {
                             tracing::warn!(task = %stored.task.id, why, "failed to set up task networks");
                         }
                     });

@@ -19,6 +19,7 @@ mod tunnel;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -107,12 +108,30 @@ pub struct OverlayStats {
     pub error: String,
 }
 
+/// How NAT chooses the source ports of a container's outbound TCP and UDP traffic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SourcePorts {
+    /// The container's own ports if they are free, as in Docker. NFS and SIP depend on this.
+    Preserved,
+    /// Random ports above 32767. A container that chose the number of one of the host's ports could
+    /// receive requests to that port, because they would count as replies.
+    Random,
+}
+
+impl SourcePorts {
+    /// Returns the policy for a task's container.
+    #[must_use]
+    pub fn of(task: &Task) -> Self {
+        if task.spec.container.drops_net_raw() { Self::Random } else { Self::Preserved }
+    }
+}
+
 /// Input from which the kernel rules and routes are derived.
 #[derive(Debug, Default)]
 struct DesiredState {
     /// Network attachments of local tasks and standalone containers, from before their start until
     /// their removal.
-    tasks: BTreeMap<TaskId, Vec<TaskNetwork>>,
+    tasks: BTreeMap<TaskId, (Vec<TaskNetwork>, SourcePorts)>,
     /// All networks that appear in routes.
     networks: BTreeMap<NetworkId, Arc<NetworkInfo>>,
     /// The networks whose gateways serve the Consul API.
@@ -129,6 +148,18 @@ struct DesiredState {
     /// Whether the node is leaving the cluster, so that all kernel state must be removed.
     leave: bool,
     stop: bool,
+}
+
+impl DesiredState {
+    /// Returns the addresses whose source ports NAT preserves. A stopped task can still be attached
+    /// after its address has been reassigned, so random ports take precedence.
+    fn preserved_ports(&self) -> BTreeSet<IpAddr> {
+        let addresses = |policy| -> BTreeSet<IpAddr> {
+            let tasks = self.tasks.values().filter(|(_, ports)| *ports == policy);
+            tasks.flat_map(|(memberships, _)| memberships).flat_map(|it| &it.addresses).copied().collect()
+        };
+        &addresses(SourcePorts::Preserved) - &addresses(SourcePorts::Random)
+    }
 }
 
 /// Result of the last attempt to apply the desired state.
@@ -275,7 +306,12 @@ impl Overlay {
     ///
     /// # Errors
     /// Returns the reason if setup fails or times out.
-    pub async fn attach(&self, task: TaskId, endpoints: &[TaskNetwork]) -> Result<(), String> {
+    pub async fn attach(
+        &self,
+        task: TaskId,
+        endpoints: &[TaskNetwork],
+        ports: SourcePorts,
+    ) -> Result<(), String> {
         let endpoints: Vec<TaskNetwork> = endpoints.iter().filter(|it| it.is_overlay()).cloned().collect();
         if endpoints.is_empty() {
             return Ok(());
@@ -283,7 +319,7 @@ impl Overlay {
         let mut done = self.0.done.subscribe();
         let number = self.0.change(|desired| {
             desired.containers += 1;
-            desired.tasks.insert(task, endpoints.clone());
+            desired.tasks.insert(task, (endpoints.clone(), ports));
         });
         let ready = done.wait_for(|done| done.number >= number);
         match tokio::time::timeout(READY_TIMEOUT, ready).await {
@@ -549,9 +585,10 @@ fn here(inner: &OverlayState, desired: &DesiredState) -> LocalNetworks {
         bridge_filter: host::bridge_filter(),
         round_robin_offset,
         consul_networks: desired.consul_networks.clone(),
+        preserved_ports: desired.preserved_ports(),
         ..LocalNetworks::default()
     };
-    for membership in desired.tasks.values().flatten() {
+    for membership in desired.tasks.values().flat_map(|(memberships, _)| memberships) {
         here.networks.insert(membership.network.id, Arc::clone(&membership.network));
         here.addresses.extend(membership.addresses.iter().map(|ip| (*ip, membership.network.id)));
     }
@@ -644,8 +681,6 @@ fn device(inner: &Arc<OverlayState>) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
-
     use shoal_core::mesh::{Backend, Backends, Options, Route, RouteNetwork, RouteOwner};
     use shoal_core::model::{Pool, ServiceId, Slot};
 
@@ -692,6 +727,21 @@ mod tests {
             others: Backends::default(),
         };
         RouteChange { before: None, after: Some(Arc::new(after)) }
+    }
+
+    #[test]
+    fn reassigned_address_does_not_inherit_preserved_ports() {
+        let mut desired = DesiredState::default();
+        for (task, address, ports) in [
+            (1, "10.1.0.3", SourcePorts::Preserved),
+            (2, "10.1.0.3", SourcePorts::Random),
+            (3, "10.1.0.3", SourcePorts::Preserved),
+            (4, "10.1.0.4", SourcePorts::Preserved),
+        ] {
+            let network = TaskNetwork { network: info(1), aliases: Vec::new(), addresses: vec![ip(address)] };
+            desired.tasks.insert(TaskId::from_u128(task), (vec![network], ports));
+        }
+        assert_eq!(desired.preserved_ports(), BTreeSet::from([ip("10.1.0.4")]));
     }
 
     #[test]

@@ -43,6 +43,8 @@ pub(super) struct LocalNetworks {
     pub(super) networks: BTreeMap<NetworkId, Arc<NetworkInfo>>,
     /// Addresses of local tasks and their networks.
     pub(super) addresses: BTreeMap<IpAddr, NetworkId>,
+    /// Addresses of local tasks whose outbound traffic keeps its source ports.
+    pub(super) preserved_ports: BTreeSet<IpAddr>,
     /// The networks whose gateways serve the Consul API.
     pub(super) consul_networks: BTreeSet<NetworkId>,
     /// Whether bridged traffic passes through netfilter.
@@ -174,6 +176,7 @@ pub(super) fn rules(here: &LocalNetworks, table: &OverlayTable) -> Rules {
         }
         let plain = |keys: Vec<String>| keys.into_iter().map(|key| (key, String::new())).collect();
         let own = here.addresses.keys().filter(|ip| ip.is_ipv4() == *v4).map(|ip| format!("{ip} . {ip}"));
+        let preserved = here.preserved_ports.iter().filter(|ip| ip.is_ipv4() == *v4).map(ToString::to_string);
         let subnets = |open_only: bool| {
             let networks = here.networks.values().filter(move |network| !open_only || !network.internal);
             let pools = networks.flat_map(|network| &network.pools).map(|pool| pool.subnet);
@@ -183,6 +186,7 @@ pub(super) fn rules(here: &LocalNetworks, table: &OverlayTable) -> Rules {
         set(format!("map {keyword}_virtual"), format!("{kind} : verdict"), leads);
         set(format!("set {keyword}_dead"), (*kind).to_owned(), dead);
         set(format!("set {keyword}_self"), format!("{kind} . {kind}"), plain(own.collect()));
+        set(format!("set {keyword}_preserved"), (*kind).to_owned(), plain(preserved.collect()));
         set(format!("set {keyword}_all"), format!("{kind}; flags interval"), plain(subnets(false)));
         set(format!("set {keyword}_open"), format!("{kind}; flags interval"), plain(subnets(true)));
     }
@@ -289,9 +293,8 @@ fn postrouting_rules(here: &LocalNetworks) -> String {
         let outbound = format!(
             "{keyword} saddr @{keyword}_open oifname != \"{BRIDGE_PREFIX}*\" oifname != \"{DEVICE}\""
         );
-        let _ = writeln!(text, "    {outbound} meta l4proto tcp {REMAP}");
-        // SIP and NAT traversal depend on UDP source ports, so only those of DNS are changed.
-        let _ = writeln!(text, "    {outbound} udp sport {{ 53, 8600 }} {REMAP}");
+        let untrusted = format!("{keyword} saddr != @{keyword}_preserved meta l4proto {{ tcp, udp }}");
+        let _ = writeln!(text, "    {outbound} {untrusted} {REMAP}");
         let _ = writeln!(text, "    {outbound} masquerade");
     }
     text + "  }\n"
@@ -422,6 +425,7 @@ mod tests {
             device: true,
             round_robin_offset: 0,
             consul_networks: BTreeSet::new(),
+            preserved_ports: BTreeSet::new(),
         }
     }
 
@@ -521,8 +525,7 @@ mod tests {
         for (condition, protocol) in [
             ("ip daddr @ip_self".to_owned(), "meta l4proto { tcp, udp }"),
             (format!("ip saddr 10.1.0.0/16 oifname \"{bridge}\""), "meta l4proto { tcp, udp }"),
-            (format!("oifname != \"{DEVICE}\""), "udp sport { 53, 8600 }"),
-            (format!("oifname != \"{DEVICE}\""), "meta l4proto tcp"),
+            (format!("oifname != \"{DEVICE}\""), "ip saddr != @ip_preserved meta l4proto { tcp, udp }"),
         ] {
             let remapped = position(&format!("{condition} {protocol} {REMAP}"));
             assert!(remapped < position(&format!("{condition} masquerade\n")), "{text}");

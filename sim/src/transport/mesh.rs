@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use shoal_actors::mesh::{Mesh, MeshFactory};
+use shoal_actors::mesh::{Mesh, MeshFactory, SourcePorts};
 use shoal_core::mesh::{Load, Options, Route, RouteOwner, Routes, SelectionCause, choose};
 use shoal_core::model::{AttachmentId, NodeId, Task, TaskId, TaskNetwork};
 use shoal_core::task::BoxFuture;
@@ -134,7 +134,12 @@ impl Mesh for SimMesh {
         }
     }
 
-    fn attach<'a>(&'a self, task: TaskId, _: &'a [TaskNetwork]) -> BoxFuture<'a, Result<(), String>> {
+    fn attach<'a>(
+        &'a self,
+        task: TaskId,
+        _: &'a [TaskNetwork],
+        _: SourcePorts,
+    ) -> BoxFuture<'a, Result<(), String>> {
         self.lock().attached.insert(task);
         Box::pin(std::future::ready(Ok(())))
     }
@@ -298,7 +303,7 @@ mod tests {
     #[tokio::test]
     async fn bridges_that_are_released_before_the_detach_are_reported() {
         let (mesh, id) = (SimMesh::default(), AttachmentId::from_u128(7));
-        mesh.attach(id.as_task(), &[]).await.unwrap();
+        mesh.attach(id.as_task(), &[], SourcePorts::Preserved).await.unwrap();
         mesh.releases_bridges(id);
         assert_eq!(mesh.take_violations().len(), 1);
         mesh.detach(id.as_task());

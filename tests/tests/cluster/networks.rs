@@ -29,6 +29,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("running_service_can_add_and_remove_networks", add_and_remove_network),
     ours("network_survives_rule_flush_and_daemon_crash", rule_flush_and_daemon_crash),
     ours("exhausted_subnet_is_reported_on_pending_tasks", exhausted_subnet),
+    ours("nat_randomizes_only_the_source_ports_of_untrusted_tasks", source_ports),
     ours("dual_stack_network_carries_ipv6", dual_stack),
     ours("standalone_containers_share_network_with_tasks", standalone_containers),
     ours("container_connected_later_resolves_cluster_names", connected_later).light(),
@@ -446,7 +447,52 @@ fn network_isolation(lab: &mut Lab, peer: Peer) -> Result<()> {
     let output = sh::run(&mut cluster.lab.host(1).inside().command(args), LOAD_TIMEOUT)?;
     ensure!(output.ok(), "expected spoofed pings to the host to fail: {}", output.text());
     ensure!(rejected(&cluster, "foreign")? > after, "spoofed packets for the host were not dropped");
-    ensure_host_port_is_not_captured(&cluster, &pid.to_string())
+    Ok(())
+}
+
+/// Returns the process ID of a container on h1.
+fn process_id(cluster: &Cluster<'_>, container: &str) -> Result<String> {
+    let output = cluster.lab.docker(1, &["inspect", "--format", "{{.State.Pid}}", container])?;
+    Ok(output.text().trim().to_owned())
+}
+
+fn source_ports(lab: &mut Lab, peer: Peer) -> Result<()> {
+    /// Prints the source port of the first TCP connection and of the first datagram.
+    const SERVER: &str = "from socket import *
+udp = socket(AF_INET, SOCK_DGRAM); udp.bind(('', 40001))
+tcp = create_server(('', 40001))
+print(tcp.accept()[1][1], udp.recvfrom(1)[1][1])";
+    /// Sends from port 8092 to the address in its argument.
+    const CLIENT: &str = "import sys, time; from socket import *
+to = (sys.argv[1], 40001)
+while True:
+    try: create_connection(to, source_address=('', 8092)); break
+    except ConnectionRefusedError: time.sleep(0.1)
+udp = socket(AF_INET, SOCK_DGRAM); udp.bind(('', 8092)); udp.sendto(b'x', to)";
+
+    shoal_tests::requirements::command("python3", "python3")?;
+    let cluster = form(lab, peer, 1, 1)?;
+    cluster.docker(1, &["network", "create", "--driver", "overlay", "one"])?;
+    let flags = ["--network", "one", "--constraint", "node.hostname==h1"];
+    create(&cluster, "trusted", 1, &flags)?;
+    create(&cluster, "untrusted", 1, &[&flags[..], &["--cap-drop", "NET_RAW"]].concat())?;
+    let pid = |service| process_id(&cluster, &container(&cluster, 1, service)?);
+    let observed_ports = |service| -> Result<Vec<u16>> {
+        let (pid, server) = (pid(service)?, shoal_tests::lab::address(2));
+        let args = ["nsenter", "--target", &pid, "--net", "python3", "-c", CLIENT, &server];
+        let mut client = cluster.lab.host(1).inside().command(args);
+        let mut server = cluster.lab.host(2).inside().command(["python3", "-c", SERVER]);
+        let output = std::thread::scope(|scope| {
+            scope.spawn(|| sh::run(&mut client, LOAD_TIMEOUT));
+            sh::run_checked(&mut server, LOAD_TIMEOUT)
+        })?;
+        Ok(output.split_whitespace().map(str::parse).collect::<Result<_, _>>()?)
+    };
+    let ports = observed_ports("untrusted")?;
+    ensure!(ports.len() == 2 && ports.iter().all(|port| *port > 32767), "expected random ports: {ports:?}");
+    let ports = observed_ports("trusted")?;
+    ensure!(ports == [8092, 8092], "expected the task's own ports: {ports:?}");
+    ensure_host_port_is_not_captured(&cluster, &pid("untrusted")?)
 }
 
 /// The task with the process `pid` on h1 connects from port 8091 to a client on h2. That client's
@@ -760,9 +806,19 @@ fn dual_stack(lab: &mut Lab, peer: Peer) -> Result<()> {
         all.push(second.with_context(|| format!("the task has no IPv6 address: {memberships}"))?.to_owned());
     }
     let from = container(&cluster, 2, "web")?;
-    for address in all {
+    for address in &all {
         await_response(&cluster, (2, &from), &format!("http://[{address}]:80/"))?;
     }
+    // A task cannot send from an address that is in the subnet but belongs to no task on its node.
+    let target: std::net::Ipv6Addr = all[0].parse()?;
+    let forged = std::net::Ipv6Addr::from_bits(target.to_bits() | 0xff00);
+    let pid = process_id(&cluster, &container(&cluster, 1, "web")?)?;
+    let before = rejected(&cluster, "foreign")?;
+    let pings = all.iter().map(|to| format!("; busybox ping -c1 -W1 -I {forged} {to}")).collect::<Vec<_>>();
+    let script = format!("ip addr add {forged}/128 dev eth0 nodad{}", pings.concat());
+    let args = ["nsenter", "--target", &pid, "--net", "sh", "-c", &script];
+    let output = sh::run(&mut cluster.lab.host(1).inside().command(args), LOAD_TIMEOUT)?;
+    ensure!(rejected(&cluster, "foreign")? > before, "forged packets were not dropped: {}", output.text());
     Ok(())
 }
 

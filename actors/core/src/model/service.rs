@@ -185,6 +185,13 @@ impl ContainerSpec {
         self == other || (crate::image::is_same(self, other) && self.normalized() == other.normalized())
     }
 
+    /// Returns whether the container drops the capability `NET_RAW` by name. Every task in a
+    /// deployer's stack does, so nodes treat the traffic of such containers as untrusted.
+    #[must_use]
+    pub fn drops_net_raw(&self) -> bool {
+        self.cap_drop.iter().any(|name| ["NET_RAW", "CAP_NET_RAW"].contains(&&*name.to_ascii_uppercase()))
+    }
+
     /// Returns a canonical form without the image or any differences that do not affect a running
     /// container.
     fn normalized(&self) -> Self {

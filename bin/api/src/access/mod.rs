@@ -137,10 +137,10 @@ impl Context {
                 let scope = specs::Scope { state, role, stack };
                 let checked = scope.check_isolation().and_then(|()| scope.check_task(&task.spec));
                 let checked = checked.and_then(|()| match raw_sockets::is_granted(state, &task.spec) {
-                    true => {
-                        Err("the task has the capability NET_RAW (replace it with `service update --force`)"
-                            .into())
-                    }
+                    true => Err(
+                        "the task does not drop NET_RAW by name (replace it with `service update --force`)"
+                            .into(),
+                    ),
                     false => Ok(()),
                 });
                 checked.map_err(|problem| (Permission::Administer, format!("{action}: {problem}")))

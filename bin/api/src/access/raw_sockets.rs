@@ -1,5 +1,6 @@
 //! Removes the capability `NET_RAW` from the stacks of deployers. With it, a container could forge
-//! ARP messages and receive the traffic of other stacks on the same bridge.
+//! ARP messages and receive the traffic of other stacks on the same bridge. Nodes also give
+//! tasks that drop it by name random NAT ports, so dropping `ALL` is not enough.
 
 use std::sync::Arc;
 
@@ -48,7 +49,7 @@ pub(crate) fn check_plan(context: &Context, state: &State, writes: &[Write]) -> 
         let is_allowed = context.allows(Permission::Deploy(stack_of(&spec.labels)));
         if is_allowed && restrict(context, state, old, &mut spec.clone()) {
             return Err(HttpError::conflict(format!(
-                "failed to apply the plan: service {} would have the capability NET_RAW, but its stack now \
+                "failed to apply the plan: service {} would not drop NET_RAW by name, but its stack now \
                  has a deployer: create a new plan",
                 spec.name
             )));
@@ -57,7 +58,7 @@ pub(crate) fn check_plan(context: &Context, state: &State, writes: &[Write]) -> 
     Ok(())
 }
 
-/// Returns a warning for each service in `stacks` whose spec or tasks have `NET_RAW` by default.
+/// Returns a warning for each service in `stacks` whose spec or tasks do not drop `NET_RAW` yet.
 pub(crate) fn warnings(state: &State, stacks: &[String]) -> Vec<String> {
     let warning = |service: &Arc<Service>| {
         let ServiceSpec { name, labels, task, .. } = &service.spec;
@@ -71,14 +72,14 @@ pub(crate) fn warnings(state: &State, stacks: &[String]) -> Vec<String> {
             return None;
         };
         Some(format!(
-            "tasks of service {name} have the capability NET_RAW, with which a deployer could intercept \
-             other stacks' traffic: {remedy} to drop it"
+            "tasks of service {name} do not drop the capability NET_RAW by name, so a deployer could \
+             intercept other stacks' traffic: {remedy} to drop it"
         ))
     };
     state.services().filter_map(warning).collect()
 }
 
-/// Returns whether a task has `NET_RAW` without having asked for it.
+/// Returns whether a task neither drops `NET_RAW` by name nor has asked for it.
 pub(super) fn is_granted(state: &State, task: &TaskSpec) -> bool {
     has_default(&task.container) && !has_process_nodes(state)
 }
@@ -94,6 +95,6 @@ pub(super) fn drop_default(task: &mut Arc<TaskSpec>) {
 }
 
 pub(crate) fn has_default(container: &ContainerSpec) -> bool {
-    let mut names = container.cap_add.iter().chain(&container.cap_drop).map(|it| capability_name(it));
-    !names.any(|name| name == "NET_RAW" || name == "ALL")
+    let mut added = container.cap_add.iter().map(|it| capability_name(it));
+    !container.drops_net_raw() && !added.any(|name| name == "NET_RAW" || name == "ALL")
 }

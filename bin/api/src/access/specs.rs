@@ -332,7 +332,7 @@ impl Scope<'_> {
         let mut running =
             unfinished_tasks(self.state, service).map(|task| &*task.spec).chain([&*old.spec.task]);
         ensure(!has_raw_sockets(&task) || running.any(has_raw_sockets), || {
-            "the capability NET_RAW: update the service with --force to replace that revision".to_owned()
+            "a revision that does not drop NET_RAW: replace it with `service update --force`".to_owned()
         })?;
         match self.has_ports(service) {
             true => self.check_catalog_names(&task.container, &target.labels),

@@ -89,8 +89,10 @@ async fn dropped_capabilities(team: &Team, service: &str) -> Value {
 async fn stacks_of_deployers_have_no_raw_sockets() {
     let team = Team::new().await;
     let granted = with(service("shop", "ping"), container(json!({"CapabilityAdd": ["CAP_NET_RAW"]})));
+    let hardened = with(service("shop", "api"), container(json!({"CapabilityDrop": ["ALL"]})));
     for (token, spec, expected) in [
         (&team.deployer, service("shop", "web"), json!(["CAP_NET_RAW"])),
+        (&team.deployer, hardened, json!(["ALL", "CAP_NET_RAW"])),
         (ROOT, service("shop", "db"), json!(["CAP_NET_RAW"])),
         (ROOT, granted, Value::Null),
         (ROOT, service("blog", "web"), Value::Null),
