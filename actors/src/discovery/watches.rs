@@ -190,6 +190,7 @@ mod tests {
             network: None,
             container: None,
             addresses: Vec::new(),
+            is_restricted_user: false,
         };
         watches.register(Topic::of(&State::default(), &caller, query).unwrap(), &caller, query)
     }

@@ -33,14 +33,13 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_api_types::ServiceUpdated;
 use shoal_api_types::v1::ErrorResponse;
-pub use shoal_core::auth::{Permission, Role, STACK_LABEL, User, stack_of};
+pub use shoal_core::auth::{HIDDEN, Permission, Role, STACK_LABEL, User, stack_of};
 use shoal_core::model::{Node, Service, ServiceSpec, Timestamp};
 use shoal_core::store::State;
 use tower::ServiceExt as _;
 
 use crate::access::layer::InProcess;
 use crate::access::redact;
-pub use crate::access::redact::HIDDEN;
 pub use crate::access::stack_of_task;
 pub use crate::body::{discard as discard_body, queued as streaming_body, read_within as read_body};
 pub use crate::clock::now;

@@ -59,6 +59,13 @@ prints 'missing grant' https vera /shoal/v1/consul/v1/kv/shop/color
 for port in 2376 3376; do PORT=$port prints 'PASSWORD=<hidden>' as vera inspect --format '{{.Config.Env}}' "$own"; done
 prints '<hidden>' as vera swarm join-token -q manager
 
+# The catalog publishes SERVICE_* variables as metadata.
+root service create --detach --name meta --publish 8099:80 --env SERVICE_DB_URL=hunter2 --init busybox sleep 1d
+eventually prints '"db_url":"<hidden>"' https vera /shoal/v1/consul/v1/catalog/service/meta
+prints '"db_url":"<hidden>"' https vera /shoal/v1/consul/v1/health/service/meta
+prints '"db_url":"hunter2"' curl -sS --unix-socket "$SOCKET" http://node/shoal/v1/consul/v1/health/service/meta
+root service rm meta
+
 # A volume with the stack's prefix that belongs to someone else.
 root service create --detach --name old --constraint node.hostname==h3 --init --mount src=shop_old,dst=/v busybox sleep 1d
 eventually prints '"Copies":[{' https dan /shoal/v1/volumes/shop_old

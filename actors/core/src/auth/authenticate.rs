@@ -90,14 +90,21 @@ impl Claim {
             }
         };
         let Location { network, container, addresses } = location;
-        Ok(Caller { principal, grants, node: Some(node), network, container, addresses })
+        let user = self.token().and_then(|digest| state.tokens().user(digest));
+        let is_restricted_user = user.is_some_and(|user| user.role != super::Role::Administrator);
+        Ok(Caller { principal, grants, node: Some(node), network, container, addresses, is_restricted_user })
     }
 
     /// Returns the time at which the credential expires, if it does.
     #[must_use]
     pub fn expires_at(&self, state: &State) -> Option<Timestamp> {
+        state.tokens().with_digest(self.token()?)?.expires_at
+    }
+
+    /// Returns the digest of the token that the client has presented.
+    fn token(&self) -> Option<&[u8; 32]> {
         let (Proof::TokenDigest(digest) | Proof::User(digest)) = &self.proof else { return None };
-        state.tokens().with_digest(digest)?.expires_at
+        Some(digest)
     }
 }
 
@@ -132,6 +139,7 @@ fn peer(state: &State, name: &str) -> Result<Caller, Denied> {
         network: None,
         container: None,
         addresses: Vec::new(),
+        is_restricted_user: false,
     })
 }
 

@@ -16,5 +16,5 @@ pub use audit::{AUDIT_RECORDS_MAX, AuditKind, AuditLog, AuditRecord};
 pub use authenticate::{Claim, Sender, may_revoke, network_grants};
 pub use model::{Access, Caller, Credential, Denied, Grant, Grants, NamePattern, Principal, Resource, Token};
 pub use remote::RemoteApi;
-pub use roles::{Permission, Role, STACK_LABEL, User, stack_of};
+pub use roles::{HIDDEN, Permission, Role, STACK_LABEL, User, stack_of};
 pub use tokens::{TokenError, TokenWrite, Tokens, check_token_name};

@@ -114,6 +114,8 @@ pub struct Caller {
     pub container: Option<TaskId>,
     /// The client's own addresses, which it may register and check without an address grant.
     pub addresses: Vec<IpAddr>,
+    /// Whether the client is a viewer or a deployer, who may not see confidential values.
+    pub is_restricted_user: bool,
 }
 
 /// Error returned when a request is not authorized.

@@ -11,6 +11,9 @@ use crate::labels::Labels;
 /// The label that assigns a service, network, volume, secret or config to a stack.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 
+/// Replaces a value that a user may not see.
+pub const HIDDEN: &str = "<hidden>";
+
 /// Returns the stack of the object that has these labels.
 #[must_use]
 pub fn stack_of(labels: &Labels) -> Option<&str> {

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use super::{Body, Mutation, Operation, Query, RequestError};
-use crate::auth::{Access, Caller, Denied};
-use crate::catalog::Check;
+use crate::auth::{Access, Caller, Denied, HIDDEN};
+use crate::catalog::{Check, Instance};
 use crate::kv::{self, Op};
 
 /// Validates the operations of a transaction, and checks that the caller has a grant for each.
@@ -73,5 +73,23 @@ pub fn filter_remote(caller: &Caller, body: Arc<Body>) -> Arc<Body> {
         }),
         Body::Sessions(_) | Body::Nodes(_) | Body::Node { .. } | Body::Status { .. } => body = Body::None,
     }
+    hide_metadata(caller, &mut body);
     Arc::new(body)
+}
+
+/// Hides the values of service metadata from a viewer or deployer who may not register the service.
+/// They can come from environment variables.
+pub(super) fn hide_metadata(caller: &Caller, body: &mut Body) {
+    let hide = |instance: &mut Arc<Instance>| {
+        let service = &instance.service;
+        if !service.meta.is_empty() && !caller.grants.allows_service(&service.name, Access::Write) {
+            Arc::make_mut(instance).service.meta.values_mut().for_each(|value| HIDDEN.clone_into(value));
+        }
+    };
+    match body {
+        _ if !caller.is_restricted_user => {}
+        Body::Service(entries) => entries.iter_mut().map(|entry| &mut entry.instance).for_each(hide),
+        Body::Node { instances, .. } => instances.iter_mut().for_each(hide),
+        _ => {}
+    }
 }

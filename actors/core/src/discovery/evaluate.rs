@@ -54,7 +54,7 @@ pub fn evaluate(sources: Sources<'_>, caller: &Caller, query: &Query) -> Result<
     let is_visible = |session: &&Arc<Session>| {
         session.is_usable_by(&caller.principal) || caller.grants.allows_node(&session.spec.node, Access::Read)
     };
-    let (index, body) = match query {
+    let (index, mut body) = match query {
         Query::Key(key) => {
             caller.require_key(key, Access::Read)?;
             (kv.key_index(key), Body::Entries(kv.entry(key).cloned().into_iter().collect()))
@@ -91,6 +91,7 @@ pub fn evaluate(sources: Sources<'_>, caller: &Caller, query: &Query) -> Result<
             catalog::read(state, caller, query).unwrap_or((1, Body::None))
         }
     };
+    super::authorize::hide_metadata(caller, &mut body);
     if matches!(body, Body::Entries(_) | Body::Names(_)) {
         check_size(body.bytes())?;
     } else if body.bytes() > CATALOG_RESULT_BYTES_MAX {

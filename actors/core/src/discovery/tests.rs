@@ -17,6 +17,7 @@ fn caller(grants: &str) -> Caller {
         network: None,
         container: None,
         addresses: Vec::new(),
+        is_restricted_user: false,
     }
 }
 

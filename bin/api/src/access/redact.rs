@@ -10,6 +10,7 @@ use futures_util::StreamExt as _;
 use hyper::header::CONTENT_LENGTH;
 use serde_json::{Value, json};
 use shoal_api_types::{self as types, Driver, Map};
+use shoal_core::auth::HIDDEN;
 use shoal_core::auth::{Permission, STACK_LABEL, stack_of};
 use shoal_core::labels::{MIGRATE_STANDBY, URL_LABELS};
 use shoal_core::model::{Service, Task};
@@ -21,8 +22,6 @@ use crate::context::Context;
 use crate::error::HttpError;
 use crate::remote;
 
-/// The text that replaces a confidential value.
-pub const HIDDEN: &str = "<hidden>";
 /// Maximum number of JSON values in an engine's response.
 const VALUES_MAX: usize = 200_000;
 /// JSON pointer to the health check results in a container's description.

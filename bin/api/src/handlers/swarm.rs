@@ -3,6 +3,7 @@
 use hyper::StatusCode;
 use shoal_actors::api::{ApiError, InitOptions, JoinOptions, LocalState};
 use shoal_api_types::JoinTokens;
+use shoal_core::auth::HIDDEN;
 use shoal_core::auth::Permission;
 use shoal_core::catalog;
 use shoal_core::labels::{CONSUL_API, DATACENTER};
@@ -10,7 +11,6 @@ use shoal_core::model::{Cluster, ClusterSpec, ContentId, UnlockKey};
 use shoal_core::store::{Expect, ObjectId, Write};
 
 use crate::access::check_catalog_not_claimed;
-use crate::access::redact::HIDDEN;
 use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;

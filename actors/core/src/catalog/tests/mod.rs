@@ -175,6 +175,7 @@ fn host(node: u128, grants: &str) -> Caller {
         network: None,
         container: None,
         addresses: vec![[127, 0, 0, 1].into(), [192, 0, 2, node as u8].into()],
+        is_restricted_user: false,
     }
 }
 
