@@ -172,7 +172,9 @@ pub(crate) async fn prepare(
         ContentSpec { name: Some(name.to_owned()), labels: Some(labels), ..body.clone() }
     };
     let current = versions.iter().find(|it| is_version(it, base));
-    let unmarked = versions.first().filter(|it| !is_version(it, base));
+    let stack = body.labels.as_ref().and_then(|labels| labels.get(STACK_LABEL));
+    let is_own = |it: &Content| it.labels().get(STACK_LABEL).is_none_or(|own| Some(own) == stack);
+    let unmarked = versions.first().filter(|it| !is_version(it, base) && is_own(it));
     // Each candidate is an existing version, with the name and label to send in a dry-run update.
     // After a manual rotation, the node accepts the data of the last stack deployment only under
     // the name `base`.
@@ -215,8 +217,12 @@ pub struct Rotation {
 /// Creates a version of `base` with `data`, unless the current version has that data. The caller
 /// sends the updates.
 pub async fn rotate(api: &dyn Transport, noun: &str, base: &str, data: &[u8]) -> Result<Rotation> {
-    let before = existing(api, noun, base).await?;
-    let ContentSpec { labels, templating, .. } = before[0].spec.clone().unwrap_or_default();
+    let mut before = existing(api, noun, base).await?;
+    let current = before.iter().find(|it| is_version(it, base)).unwrap_or(&before[0]);
+    let ContentSpec { labels, templating, .. } = current.spec.clone().unwrap_or_default();
+    // A deployer of another stack can have created a matching name, and must not get the new data.
+    let stack = current.labels().get(STACK_LABEL).cloned();
+    before.retain(|it| it.labels().get(STACK_LABEL).is_none_or(|own| Some(own) == stack.as_ref()));
     let body = ContentSpec { labels, templating, ..ContentSpec::default() };
     let version = prepare(api, noun, base, data, body, Origin::Update).await?.perform(api).await?;
     let mut updates = Vec::new();
