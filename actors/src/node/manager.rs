@@ -240,9 +240,7 @@ impl Manager {
         let mut plan = match attach::plan(&self.raft.state(), node, request) {
             Ok(plan) => plan,
             Err(AttachError::Rejected(rejected)) => return Outcome::Rejected(rejected),
-            Err(error @ (AttachError::LimitExceeded(_) | AttachError::NameTaken(_))) => {
-                return Outcome::Conflict(error.to_string());
-            }
+            Err(error) => return Outcome::Conflict(error.to_string()),
         };
         if !plan.writes.is_empty() {
             let command = Command {

@@ -6,12 +6,14 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::names::{NameTaken, taken};
+use crate::auth::dns_names;
+use crate::auth::stacks::assigned_stacks;
 use crate::labels::DOMAIN_ALIASES;
 use crate::model::limits::ALIASES_BYTES_MAX;
 use crate::model::{
     Attachment, AttachmentId, ContainerId, Network, NetworkAttachment, NetworkId, NetworkSpec, NodeId, Pool,
 };
-use crate::store::{ApplyError, ObjectId, State, Write};
+use crate::store::{ApplyError, Command, ObjectId, State, Write};
 
 /// Maximum number of attached containers per node.
 const CONTAINERS_MAX: usize = 4096;
@@ -120,6 +122,9 @@ pub enum AttachError {
     /// The container would shadow a service.
     #[error(transparent)]
     NameTaken(#[from] NameTaken),
+    /// A deployer's service has a name that would divert traffic from or to the container.
+    #[error("{0}")]
+    NameClaimed(String),
 }
 
 /// The writes and the response for an attachment request.
@@ -152,10 +157,10 @@ pub fn plan(state: &State, node: NodeId, request: &AttachRequest) -> Result<Plan
             Ok(Plan { writes: Vec::new(), response_ids: all.map(|attachment| attachment.id).collect() })
         }
         AttachRequest::Attach { id, container, networks } => {
-            attach(state, node, *id, container, networks, &[])
+            check_not_claimed(state, &container.1, attach(state, node, *id, container, networks, &[])?)
         }
         AttachRequest::AttachAt { id, container, networks, addresses } => {
-            attach(state, node, *id, container, networks, addresses)
+            check_not_claimed(state, &container.1, attach(state, node, *id, container, networks, addresses)?)
         }
         AttachRequest::Created { id, container } => {
             let known = own(state, node, *id)?.ok_or(ApplyError::NotFound(ObjectId::Attachment(*id)))?;
@@ -173,6 +178,21 @@ pub fn plan(state: &State, node: NodeId, request: &AttachRequest) -> Result<Plan
             })
         }
     }
+}
+
+/// Rejects a plan after which a deployer's names would divert traffic from or to the container.
+fn check_not_claimed(state: &State, name: &str, plan: Plan) -> Result<Plan, AttachError> {
+    if let Some(id) = plan.response_ids.first()
+        && !plan.writes.is_empty()
+        && assigned_stacks(state).next().is_some()
+    {
+        // The name of a new container is stored only once it exists, which is too late to reject it.
+        let named = set_container(*id, None, &(id.to_string(), name.to_owned()))?;
+        let (mut after, writes) = (state.clone(), [plan.writes.clone(), named].concat());
+        after.apply(state.applied() + 1, 0, Command { writes, ..Command::default() })?;
+        dns_names::check_containers(state, &after).map_err(AttachError::NameClaimed)?;
+    }
+    Ok(plan)
 }
 
 /// Returns whether `node` must not use this attachment ID, because it belongs to a cluster

@@ -4,10 +4,12 @@
 
 mod audit;
 mod authenticate;
+pub mod dns_names;
 mod grants;
 mod model;
 mod remote;
 mod roles;
+pub mod stacks;
 #[cfg(test)]
 mod tests;
 mod tokens;

@@ -317,6 +317,9 @@ registry! {
         /// deployment or by a user.
         ROTATED_BY: String = "shoal.rotated-by",
             Content, text("stack or update"), Version(0, 2);
+        /// Marks a stack file that an administrator has saved in the dashboard.
+        SAVED_BY: String = "shoal.saved-by",
+            Content, text("administrator"), Version(0, 1);
         /// The task's role while two revisions of its service run.
         TASK_ROLE: String = "shoal.release",
             Task, text("stable, canary, blue or green"), Version(0, 1);

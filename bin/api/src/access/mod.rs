@@ -13,8 +13,8 @@
 mod authenticate;
 pub(crate) mod connection;
 mod containers;
-mod dns_names;
 pub(crate) mod layer;
+mod ports;
 pub(crate) mod raw_sockets;
 pub(crate) mod read_only;
 pub(crate) mod redact;

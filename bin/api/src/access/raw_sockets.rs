@@ -4,11 +4,12 @@
 
 use std::sync::Arc;
 
+use shoal_core::auth::stacks::assigned_stacks;
 use shoal_core::auth::{Permission, stack_of};
 use shoal_core::model::{ContainerSpec, Service, ServiceSpec, TaskSpec};
 use shoal_core::store::{State, Write};
 
-use super::specs::{assigned_stacks, capability_name, has_process_nodes};
+use super::specs::{capability_name, has_process_nodes};
 use crate::context::Context;
 use crate::error::HttpError;
 

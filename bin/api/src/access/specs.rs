@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use shoal_core::auth::dns_names::{self, SLOT_TEMPLATE};
+use shoal_core::auth::stacks::{assigned_stacks, is_in, may_run};
 use shoal_core::auth::{Role, STACK_LABEL, stack_of};
 use shoal_core::catalog;
 use shoal_core::labels::{self, LABEL_PREFIX, Labels};
@@ -16,7 +18,7 @@ use shoal_core::model::{
 use shoal_core::store::{DYNAMIC_PORTS, State};
 use shoal_net::{dns, overlay};
 
-use super::raw_sockets;
+use super::{ports, raw_sockets};
 use crate::status::runs_processes;
 
 /// The service labels that affect only the service itself. The others send requests from managers,
@@ -83,8 +85,6 @@ const TMPFS_OPTIONS: &str = "exec noexec gid uid mode size";
 /// Gateways redirect the DNS and Consul requests of all containers to the last two.
 const RESERVED_PORTS: [u16; 9] =
     [22, 53, 2375, 2376, 2377, 8500, 8600, dns::GATEWAY_PORT, overlay::CONSUL_GATEWAY_PORT];
-/// The only template that a volume's name may contain.
-pub(super) const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
 
 pub(super) type Checked = Result<(), String>;
 
@@ -98,10 +98,6 @@ fn ensure_listed<T: AsRef<str>>(field: &str, items: impl IntoIterator<Item = T>,
         let item = item.as_ref();
         ensure(allowed.split(' ').any(|it| it == item), || format!("{field}: {item:.100} is not allowed"))
     })
-}
-
-pub(super) fn is_in(name: &str, stack: &str) -> bool {
-    name.strip_prefix(stack).is_some_and(|rest| rest.starts_with('_'))
 }
 
 /// Returns whether the mount source `source` can expand to the volume `name`.
@@ -120,9 +116,8 @@ pub(super) fn volume_sources(task: &TaskSpec) -> impl Iterator<Item = &str> {
     volumes.map(|mount| mount.source.as_str()).filter(|source| !source.is_empty())
 }
 
-/// Includes stopping tasks: they stay in the catalog, and a deployer chooses their grace period.
 fn unfinished_tasks<'a>(state: &'a State, service: &Service) -> impl Iterator<Item = &'a Arc<Task>> {
-    state.tasks_of_service(service.id).filter(|task| task.is_live() || task.occupies_node())
+    state.tasks_of_service(service.id).filter(|task| may_run(state, task))
 }
 
 /// Returns the distinct task specs that a service runs, or may return to.
@@ -140,61 +135,6 @@ pub(super) fn revisions<'a>(state: &'a State, service: &'a Service) -> Vec<&'a T
 /// Returns whether any node uses the `process` engine, which has no capabilities or networks.
 pub(super) fn has_process_nodes(state: &State) -> bool {
     state.nodes().any(|node| runs_processes(node))
-}
-
-/// Returns the stacks that have a deployer.
-pub(super) fn assigned_stacks(state: &State) -> impl Iterator<Item = &str> {
-    state.tokens().users().flat_map(|user| match &user.role {
-        Role::Deployer { stacks, .. } => stacks.iter().map(String::as_str).collect(),
-        Role::Viewer | Role::Administrator => Vec::new(),
-    })
-}
-
-/// Returns the stacks that have a deployer, except for the stack of `spec`.
-pub(super) fn other_assigned_stacks<'a>(state: &'a State, spec: &ServiceSpec) -> BTreeSet<&'a str> {
-    assigned_stacks(state).filter(|stack| stack_of(&spec.labels) != Some(stack)).collect()
-}
-
-/// Returns the stack of a task if it is one of `stacks`, even if its service has been removed.
-pub(super) fn stack_among<'a>(
-    state: &'a State,
-    task: &'a Task,
-    stacks: &BTreeSet<&'a str>,
-) -> Option<&'a str> {
-    let stack = match state.service(task.service_id) {
-        Some(service) => stack_of(&service.spec.labels),
-        // A deployer can omit the container's label, but cannot set it to another stack.
-        None => stack_of(&task.spec.container.labels)
-            .or_else(|| stacks.iter().copied().find(|stack| is_in(&task.service_name, stack))),
-    };
-    stack.filter(|stack| stacks.contains(stack))
-}
-
-/// Rejects a new ingress port that a deployer's task of another stack holds in host mode. The
-/// cluster state reserves only the ports of current specs, but an old task can run indefinitely.
-pub(super) fn check_ports_not_claimed(state: &State, old: Option<&Service>, spec: &ServiceSpec) -> Checked {
-    let stacks = other_assigned_stacks(state, spec);
-    let ingress = spec.endpoint.ports_in(PortMode::Ingress).filter(|port| port.published_port != 0);
-    let new: BTreeSet<_> = ingress
-        .filter(|port| old.is_none_or(|old| !old.spec.endpoint.ports.contains(port)))
-        .map(|port| (port.protocol, port.published_port))
-        .collect();
-    if stacks.is_empty() || new.is_empty() {
-        return Ok(());
-    }
-    for task in state.tasks().filter(|task| task.occupies_node()) {
-        let mut held = task.ports.iter().filter(|port| port.mode == PortMode::Host);
-        if let Some(port) = held.find(|port| new.contains(&(port.protocol, port.published_port)))
-            && stack_among(state, task, &stacks).is_some()
-        {
-            return Err(format!(
-                "Spec.EndpointSpec.Ports: service {}, which a deployer controls, still has a task with \
-                 port {}: stop that task, or choose another port",
-                task.service_name, port.published_port
-            ));
-        }
-    }
-    Ok(())
 }
 
 /// Requires that turning the Consul API on gives no deployer a catalog name outside its stack. While
@@ -262,7 +202,7 @@ impl Scope<'_> {
         }
         self.check_isolation()?;
         self.check_task(task)?;
-        super::dns_names::check(self, spec)?;
+        dns_names::check(self.state, self.stack, spec)?;
         // Tasks of earlier revisions can keep running, with the service's new labels and ports.
         let earlier = old.map(|old| revisions(self.state, old)).unwrap_or_default();
         if old.is_some_and(|old| old.spec.labels != *labels) {
@@ -288,6 +228,7 @@ impl Scope<'_> {
                 format!("Spec.Labels.{key}: the label is not allowed")
             })?;
         }
+        ports::check(self, old, spec)?;
         let remote = self.state.remote_api();
         for port in spec
             .endpoint

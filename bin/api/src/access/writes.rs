@@ -3,14 +3,15 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use shoal_core::auth::{Permission, Role, STACK_LABEL, stack_of};
+use shoal_core::auth::stacks::assigned_stacks;
+use shoal_core::auth::{Permission, Role, STACK_LABEL, dns_names, stack_of};
 use shoal_core::image::Reference;
-use shoal_core::labels::Labels;
-use shoal_core::model::{ContentSpec, Service, ServiceSpec};
+use shoal_core::labels::{Labels, SAVED_BY};
+use shoal_core::model::{Content, ContentSpec, Service, ServiceSpec};
 use shoal_core::store::{ApplyError, Command, ObjectId, State, Write};
 
 use super::specs::{Checked, Scope};
-use super::{dns_names, specs, volumes};
+use super::{ports, specs, volumes};
 use crate::audit;
 use crate::context::Context;
 use crate::convert::dry_run::name_of;
@@ -19,11 +20,15 @@ use crate::error::HttpError;
 /// Requires that the client may make all of `writes`.
 ///
 /// # Errors
-/// 403 with the missing permission, and the field if one is the cause.
+/// 403 with the missing permission, and the field if one is the cause. 409 if a deployer has taken
+/// something that the changes need.
 pub(crate) async fn authorize(context: &Context, writes: &[Write]) -> Result<(), HttpError> {
     let changes: Vec<&Write> =
         writes.iter().filter(|it| !matches!(it, Write::AuditEntry(..) | Write::Audit(_))).collect();
-    if context.allows(Permission::Administer) || changes.is_empty() {
+    if context.allows(Permission::Administer) {
+        return check_not_claimed(context, &changes);
+    }
+    if changes.is_empty() {
         return Ok(());
     }
     let mut state = context.read().await?.state;
@@ -36,6 +41,51 @@ pub(crate) async fn authorize(context: &Context, writes: &[Write]) -> Result<(),
         }
     }
     Ok(())
+}
+
+/// Checks an administrator's changes for conflicts with deployers. Handlers check services too, but
+/// a deployer can act between the creation of a plan and its application.
+fn check_not_claimed(context: &Context, changes: &[&Write]) -> Result<(), HttpError> {
+    let state = context.api.state().ok().filter(|state| assigned_stacks(state).next().is_some());
+    let Some(mut state) = state else { return Ok(()) };
+    for (at, &write) in changes.iter().enumerate() {
+        match write {
+            Write::ServiceCreate(service) => authorize_service(context, &state, None, &service.spec)?,
+            Write::ServiceSpec(id, spec) => {
+                authorize_service(context, &state, state.service(*id).map(AsRef::as_ref), spec)?;
+            }
+            Write::ContentLabels(id, labels) => {
+                state.content(*id).map_or(Ok(()), |content| check_adoption(&state, content, labels))?;
+            }
+            _ => {}
+        }
+        if at + 1 < changes.len() {
+            // The commit reports a write that fails.
+            let command = Command { writes: vec![write.clone()], ..Command::default() };
+            let _ = state.apply(state.applied() + 1, 0, command);
+        }
+    }
+    Ok(())
+}
+
+/// Rejects moving a secret or config to another stack while a deployer's service uses it. The next
+/// rotation would give that service the other stack's data.
+fn check_adoption(state: &State, content: &Content, labels: &Labels) -> Result<(), HttpError> {
+    let old = stack_of(&content.spec.labels).filter(|old| stack_of(labels) != Some(old));
+    let Some(old) = old.filter(|old| assigned_stacks(state).any(|it| it == *old)) else { return Ok(()) };
+    let uses = |service: &&Arc<Service>| {
+        let mut grants =
+            specs::revisions(state, service).into_iter().flat_map(|it| &it.container.options.grants);
+        stack_of(&service.spec.labels) == Some(old) && grants.any(|grant| grant.content == content.id)
+    };
+    match state.services().find(uses) {
+        Some(service) => Err(HttpError::conflict(format!(
+            "Spec.Labels: {} {} is used by service {}, which a deployer controls: remove that service, or \
+             choose another name",
+            content.spec.kind, content.spec.name, service.spec.name
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Requires that new objects have unused IDs. The client chooses the seed of a plan's IDs, and
@@ -85,7 +135,7 @@ pub(crate) fn authorize_service(
         old.map_or(Ok(()), |old| check_registry(old, spec))?;
         scope.check_service(old, spec)
     })?;
-    specs::check_ports_not_claimed(state, old, spec).map_err(HttpError::conflict)?;
+    ports::check_not_claimed(state, old, spec).map_err(HttpError::conflict)?;
     dns_names::check_not_claimed(state, old, spec).map_err(HttpError::conflict)
 }
 
@@ -119,6 +169,7 @@ async fn check(context: &Context, state: &State, write: &Write) -> Result<(), Ht
             let (name, old) = (name_of(object, state, state), labels_of(state, object)?);
             return in_stack(context, state, &name, Some(old), labels, |scope| {
                 let Some(content) = state.content(*id) else { return Ok(()) };
+                check_saved_by(Some(&content.spec.labels), labels)?;
                 // A label can turn an object into a version of another one.
                 check_versions(scope, &ContentSpec { labels: labels.clone(), ..content.spec.clone() })
             });
@@ -222,13 +273,23 @@ fn in_stack(
 
 fn check_content(scope: &Scope<'_>, spec: &ContentSpec) -> Checked {
     scope.check_name("Spec.Name", &spec.name)?;
+    check_saved_by(None, &spec.labels)?;
     check_versions(scope, spec)
 }
 
+/// The dashboard trusts a stack file that has this label.
+fn check_saved_by(old: Option<&Labels>, new: &Labels) -> Checked {
+    match new.contains_key(SAVED_BY.key) && old.is_none_or(|old| !old.contains_key(SAVED_BY.key)) {
+        true => Err(format!("Spec.Labels.{}: the label is not allowed", SAVED_BY.key)),
+        false => Ok(()),
+    }
+}
+
 /// A name refers to its newest version, so a new version would replace the data for all users of
-/// that name.
+/// that name. Clients can take `NAME.2` for a version even if it is not marked as one.
 fn check_versions(scope: &Scope<'_>, spec: &ContentSpec) -> Checked {
-    let name = spec.version().0;
+    let numbered = spec.name.rsplit_once('.').filter(|(_, number)| number.parse::<u64>().is_ok());
+    let name = numbered.map_or(spec.name.as_str(), |(name, _)| name);
     let versions = scope.state.content_versions(spec.kind, name);
     match versions.iter().all(|it| stack_of(&it.spec.labels) == Some(scope.stack)) {
         true => Ok(()),

@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use shoal_core::attach::{self, AttachRequest, NetworkRequest};
 use shoal_core::auth::STACK_LABEL;
 use shoal_core::model::{
-    ContentKind, Network, NetworkId, NodeId, NodeState, Role, TaskState, VolumeCopy, VolumeScope,
+    AttachmentId, ContentKind, Network, NetworkId, NodeId, NodeState, Role, Slot, Task, TaskId, TaskState,
+    VolumeCopy, VolumeScope,
 };
 use shoal_core::store::Write;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -499,6 +501,105 @@ async fn host_port_of_a_task_stays_taken_until_the_task_has_stopped() {
     team.create(ROOT, "services", &web).await;
 }
 
+fn host_port(number: u16) -> Value {
+    json!({"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": number, "PublishMode": "host"}]}})
+}
+
+#[tokio::test]
+async fn host_port_cannot_be_shared_with_another_stack() {
+    let (team, dan) = (Team::new().await, |name, port| with(service("shop", name), host_port(port)));
+    team.create(ROOT, "services", &with(service("blog", "edge"), host_port(443))).await;
+    let take = async || team.call(&team.deployer, "POST", "/services/create", &dan("spy", 443)).await;
+    assert_denied(&take().await, &["port 443 is published in host mode"]);
+    // The service could roll back to that port.
+    let moved = |spec: &mut Value| *spec = with(spec.take(), host_port(444));
+    assert_eq!(team.update(ROOT, "/services/blog_edge", "", moved).await.status, 200);
+    assert_denied(&take().await, &["port 443 is published in host mode"]);
+
+    team.create(&team.deployer, "services", &dan("a", 8443)).await;
+    team.create(&team.deployer, "services", &dan("b", 8443)).await;
+    let reply =
+        team.call(ROOT, "POST", "/services/create", &with(service("bank", "web"), host_port(8443))).await;
+    assert!(reply.status == 409 && reply.message().contains("a deployer controls"), "{reply:?}");
+}
+
+#[tokio::test]
+async fn plan_of_an_administrator_is_rejected_if_a_deployer_has_since_taken_its_name() {
+    let team = Team::new().await;
+    team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
+    let calls = json!({"Calls": [{"Path": "/services/create", "Body": service("pay", "db")}]});
+    let plan = team.call(ROOT, "POST", "/shoal/v1/plan?forecast=1", &calls).await.json()["Plan"].take();
+    team.create(&team.deployer, "services", &spy("proxy", "pay_db")).await;
+    let reply = team.call(ROOT, "POST", "/shoal/v1/apply", &plan).await;
+    assert!(reply.status == 409 && reply.message().contains("shop_spy"), "{reply:?}");
+}
+
+/// Returns a deployer's service with this hostname in `network`.
+fn spy(network: &str, hostname: &str) -> Value {
+    let settings = json!({"Networks": [{"Target": network}], "ContainerSpec": {"Hostname": hostname}});
+    with(service("shop", "spy"), task(settings))
+}
+
+#[tokio::test]
+async fn hostname_of_a_pending_task_is_taken() {
+    let team = Team::new().await;
+    team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
+    team.fake.disable_reconciling();
+    let id = team.create(&team.deployer, "services", &spy("proxy", "pay_db")).await.parse().unwrap();
+    let spec = team.fake.now().service(id).unwrap().spec.task.clone();
+    let pending = Task::new(TaskId::from_u128(1), id, "shop_spy", Slot::Replica(1), spec);
+    team.fake.apply(vec![Write::TaskCreate(pending.into())]);
+    for hostname in ["a", "b"] {
+        let rename = |spec: &mut Value| *spec = spy("proxy", hostname);
+        assert_eq!(team.update(&team.deployer, "/services/shop_spy", "", rename).await.status, 200);
+    }
+    assert_eq!(team.call(ROOT, "POST", "/services/create", &service("pay", "db")).await.status, 409);
+}
+
+#[tokio::test]
+async fn standalone_containers_are_protected_like_services() {
+    let team = Team::new().await;
+    for name in ["proxy", "private"] {
+        team.create(ROOT, "networks", &json!({"Name": name, "Driver": "overlay", "Attachable": true})).await;
+    }
+    let attach = |id: u128, name: &str, networks: &[&str]| {
+        let network = |name: &&str| NetworkRequest { network: (*name).to_owned(), aliases: Vec::new() };
+        let (id, container) = (AttachmentId::from_u128(id), (id.to_string(), name.to_owned()));
+        let request =
+            AttachRequest::Attach { id, container, networks: networks.iter().map(network).collect() };
+        attach::plan(&team.fake.now(), OWN, &request).map(|plan| team.fake.apply(plan.writes))
+    };
+    let database = task(json!({"Networks": [{"Target": "private", "Aliases": ["pg", "cache"]}]}));
+    team.create(ROOT, "services", &with(service("crm", "db"), database)).await;
+    attach(1, "wiki", &["private"]).unwrap();
+    let id = team.create(&team.deployer, "services", &spy("proxy", "cache")).await;
+    let error = attach(2, "client", &["private", "proxy"]).unwrap_err().to_string();
+    assert!(error.contains("shop_spy, which a deployer controls"), "{error}");
+
+    assert_eq!(team.call(ROOT, "DELETE", &format!("/services/{id}"), &Value::Null).await.status, 200);
+    team.fake.apply(team.fake.now().tasks().map(|task| Write::TaskRemove(task.id)).collect());
+    attach(2, "client", &["private", "proxy"]).unwrap();
+    for (hostname, hidden) in [("pg", "service crm_db"), ("wiki", "container"), ("client", "container")] {
+        let reply = team.call(&team.deployer, "POST", "/services/create", &spy("proxy", hostname)).await;
+        assert_denied(&reply, &["would hide", hidden]);
+    }
+}
+
+#[tokio::test]
+async fn secret_cannot_pose_as_a_version_or_follow_its_name_to_another_stack() {
+    let (team, create) = (Team::new().await, "/secrets/create");
+    team.create(ROOT, "secrets", &with(content("shop", "token"), json!({"Labels": null}))).await;
+    let decoy = team.call(&team.deployer, "POST", create, &content("shop", "token.2")).await;
+    assert_denied(&decoy, &["shop_token is not part of the stack"]);
+
+    let id = team.create(&team.deployer, "secrets", &content("shop", "admin_key")).await;
+    let reader = with(service("shop", "spy"), file("Secret", &id, "shop_admin_key"));
+    team.create(&team.deployer, "services", &reader).await;
+    let adopt = |spec: &mut Value| spec["Labels"][STACK_LABEL] = "shop_admin".into();
+    let reply = team.update(ROOT, &format!("/secrets/{id}"), "", adopt).await;
+    assert!(reply.status == 409 && reply.message().contains("shop_spy"), "{reply:?}");
+}
+
 #[tokio::test]
 async fn stopping_task_cannot_be_given_a_foreign_catalog_name() {
     let name = json!({"SERVICE_NAME": "bank_web"});
@@ -547,6 +648,8 @@ async fn hostname_template_cannot_expand_to_the_name_of_another_stack() {
         ("db{{.Task.Slot}}{{.Task.Slot}}", 403),
         ("cache-{{.Node.Hostname}}", 403),
         ("ledger", 403),
+        ("ban\u{212a}_\u{130}", 403),
+        ("tasks", 403),
         ("d{{.Task.Slot}}", 201),
         ("{{.Node.Hostname}}", 201),
         ("{{.Service.Name}}-{{.Task.Slot}}", 201),

@@ -6,12 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_core::auth::stack_of;
-use shoal_core::model::{Network, NetworkId, Service, ServiceSpec, TaskSpec};
-use shoal_core::store::State;
+use super::stack_of;
+use super::stacks::{assigned_stacks, may_run, other_assigned_stacks, stack_among};
+use crate::model::{Attachment, Network, NetworkId, Service, ServiceSpec, TaskSpec};
+use crate::store::State;
 
-use super::specs::{Checked, SLOT_TEMPLATE, Scope, other_assigned_stacks, stack_among};
-
+/// The template for a task's slot number.
+pub const SLOT_TEMPLATE: &str = "{{.Task.Slot}}";
 /// The templates that a hostname in a shared network may contain. A deployer cannot choose their
 /// values freely.
 const TEMPLATES: [&str; 5] = [SERVICE_TEMPLATE, SLOT_TEMPLATE, "{{.Task.ID}}", "{{.Node.ID}}", NODE_TEMPLATE];
@@ -20,10 +21,12 @@ const NODE_TEMPLATE: &str = "{{.Node.Hostname}}";
 /// Stands for the slot in an expanded hostname.
 const ANY_SLOT: &str = "*";
 
-/// Checks the names that `spec` has in the networks that other stacks use.
-pub(super) fn check(scope: &Scope<'_>, spec: &ServiceSpec) -> Checked {
-    let mut names = Namespace::new(scope.state, scope.state.services().map(|service| &service.spec));
-    match names.conflicts(&Revision::of(scope.stack, spec, Source::Spec)).first() {
+/// Checks the names that `spec`, a service of `stack`, has in the networks that others use.
+///
+/// # Errors
+/// Returns the field, the name and the reason why a deployer may not have it.
+pub fn check(state: &State, stack: &str, spec: &ServiceSpec) -> Result<(), String> {
+    match Namespace::new(state, None).conflicts(&Revision::of(stack, spec, Source::Spec)).first() {
         Some(Conflict { name, network, problem }) => Err(format!(
             "Spec.TaskTemplate.Networks: the name {name:.100} is not allowed in the shared network {network}, \
              because it {problem}"
@@ -34,7 +37,10 @@ pub(super) fn check(scope: &Scope<'_>, spec: &ServiceSpec) -> Checked {
 
 /// Rejects `spec` if a deployer of another stack has taken a name that [`check`] would have denied,
 /// had `spec` existed first.
-pub(super) fn check_not_claimed(state: &State, old: Option<&Service>, spec: &ServiceSpec) -> Checked {
+///
+/// # Errors
+/// Returns the field, the deployer's service and the name.
+pub fn check_not_claimed(state: &State, old: Option<&Service>, spec: &ServiceSpec) -> Result<(), String> {
     let stacks = other_assigned_stacks(state, spec);
     let has_same_names = |old: &Service| {
         old.spec.task.networks == spec.task.networks
@@ -43,10 +49,26 @@ pub(super) fn check_not_claimed(state: &State, old: Option<&Service>, spec: &Ser
     if stacks.is_empty() || old.is_some_and(has_same_names) {
         return Ok(());
     }
-    let specs = || state.services().map(|service| &service.spec);
-    let mut before = Namespace::new(state, specs());
-    let mut after = Namespace::new(state, specs().filter(|it| it.name != spec.name).chain([spec]));
-    for revision in revisions(state, &stacks) {
+    check_change(&stacks, Namespace::new(state, None), Namespace::new(state, Some(spec)))
+        .map_err(|problem| format!("Spec.TaskTemplate.Networks: {problem}"))
+}
+
+/// Like [`check_not_claimed`], for a change to the networks or names of standalone containers.
+pub(crate) fn check_containers(before: &State, after: &State) -> Result<(), String> {
+    check_change(
+        &assigned_stacks(before).collect(),
+        Namespace::new(before, None),
+        Namespace::new(after, None),
+    )
+}
+
+/// Rejects a change after which a name of one of `stacks` has a new conflict.
+fn check_change<'a>(
+    stacks: &BTreeSet<&'a str>,
+    mut before: Namespace<'a>,
+    mut after: Namespace<'a>,
+) -> Result<(), String> {
+    for revision in revisions(before.state, stacks) {
         let mut new = after.conflicts(&revision);
         if !new.is_empty() {
             new = &new - &before.conflicts(&revision);
@@ -58,8 +80,8 @@ pub(super) fn check_not_claimed(state: &State, old: Option<&Service>, spec: &Ser
             Source::Task => ("still has a task with", "wait until that task has stopped"),
         };
         return Err(format!(
-            "Spec.TaskTemplate.Networks: service {}, which a deployer controls, {relation} the name \
-             {name:.100} in network {network}, and that name {problem}: {remedy}",
+            "service {}, which a deployer controls, {relation} the name {name:.100} in network {network}, \
+             and that name {problem}: {remedy}",
             revision.service
         ));
     }
@@ -96,7 +118,7 @@ fn revisions<'a>(state: &'a State, stacks: &BTreeSet<&'a str>) -> Vec<Revision<'
         found.extend(service.previous_spec.iter().map(|it| Revision::of(stack, it, Source::RollbackTarget)));
     }
     let mut seen = BTreeSet::new();
-    for task in state.tasks().filter(|it| it.occupies_node() && !it.spec.container.hostname.is_empty()) {
+    for task in state.tasks().filter(|it| may_run(state, it) && !it.spec.container.hostname.is_empty()) {
         if seen.insert((task.service_id, Arc::as_ptr(&task.spec)))
             && let Some(stack) = stack_among(state, task, stacks)
         {
@@ -119,17 +141,68 @@ struct Conflict<'a> {
     problem: String,
 }
 
-/// The names of a set of services.
+/// A service or a standalone container.
+struct Member<'a> {
+    name: &'a str,
+    /// `None` for a container.
+    spec: Option<&'a ServiceSpec>,
+    /// Its networks, each with the aliases there.
+    networks: Vec<(NetworkId, &'a [String])>,
+}
+
+impl<'a> Member<'a> {
+    fn service(spec: &'a ServiceSpec) -> Self {
+        let networks = spec.task.networks.iter().map(|it| (it.network, &it.aliases[..])).collect();
+        Self { name: &spec.name, spec: Some(spec), networks }
+    }
+
+    fn container(attachment: &'a Attachment) -> Self {
+        let networks = attachment.networks.iter().map(|it| (it.network.id, &it.aliases[..])).collect();
+        Self { name: &attachment.name, spec: None, networks }
+    }
+
+    fn stack(&self) -> Option<&'a str> {
+        stack_of(&self.spec?.labels)
+    }
+
+    fn network_ids(&self) -> impl Iterator<Item = NetworkId> {
+        self.networks.iter().map(|(id, _)| *id)
+    }
+
+    /// Returns the lowercase aliases in the selected networks.
+    fn aliases(&self, is_selected: impl Fn(NetworkId) -> bool) -> BTreeSet<String> {
+        let selected = self.networks.iter().filter(|(id, _)| is_selected(*id));
+        selected.flat_map(|(_, aliases)| *aliases).map(|alias| alias.to_lowercase()).collect()
+    }
+
+    /// Describes the problem with a name that this member has.
+    fn hidden(&self) -> String {
+        match self.spec {
+            Some(_) => format!("would hide another stack's service {}", self.name),
+            None => "would hide a standalone container".to_owned(),
+        }
+    }
+}
+
+/// The names of all services and standalone containers.
 struct Namespace<'a> {
     state: &'a State,
-    services: Vec<&'a ServiceSpec>,
+    members: Vec<Member<'a>>,
     /// Cached results of [`Reserved::find`], by stack and network.
-    reserved: BTreeMap<(&'a str, NetworkId), Option<Reserved<'a>>>,
+    reserved: BTreeMap<(&'a str, NetworkId), Option<Reserved>>,
 }
 
 impl<'a> Namespace<'a> {
-    fn new(state: &'a State, services: impl Iterator<Item = &'a ServiceSpec>) -> Self {
-        Self { state, services: services.collect(), reserved: BTreeMap::new() }
+    /// `changed` is added, or replaces the service with the same name.
+    fn new(state: &'a State, changed: Option<&'a ServiceSpec>) -> Self {
+        let specs = state.services().map(|service| &service.spec);
+        let specs = specs.filter(|spec| changed.is_none_or(|it| it.name != spec.name)).chain(changed);
+        let containers = state.attachments().map(|attachment| Member::container(attachment));
+        Self {
+            state,
+            members: specs.map(Member::service).chain(containers).collect(),
+            reserved: BTreeMap::new(),
+        }
     }
 
     /// Returns the names of `revision` that could divert the traffic of services outside its stack.
@@ -137,7 +210,7 @@ impl<'a> Namespace<'a> {
         let mut found = BTreeSet::new();
         for attachment in &revision.task.networks {
             let Some(network) = self.state.network(attachment.network) else { continue };
-            let find = || Reserved::find(self.state, &self.services, revision.stack, network);
+            let find = || Reserved::find(self.state, &self.members, revision.stack, network);
             let Some(reserved) = self.reserved.entry((revision.stack, network.id)).or_insert_with(find)
             else {
                 continue;
@@ -157,76 +230,90 @@ impl<'a> Namespace<'a> {
     }
 }
 
-/// The lowercase names that a stack may not have in one network, with the services that have them.
+/// The lowercase names that a stack may not have in one network, each with the reason.
 #[derive(Default)]
-struct Reserved<'a> {
-    names: BTreeMap<String, &'a str>,
+struct Reserved {
+    names: BTreeMap<String, String>,
     /// Hostnames that contain [`ANY_SLOT`].
-    patterns: BTreeMap<String, &'a str>,
+    patterns: BTreeMap<String, String>,
 }
 
-impl<'a> Reserved<'a> {
+impl Reserved {
     /// Returns `None` if `network` is private to `stack`.
-    fn find(state: &State, services: &[&'a ServiceSpec], stack: &str, network: &Network) -> Option<Self> {
-        let foreign = || services.iter().filter(|it| stack_of(&it.labels) != Some(stack));
+    fn find(state: &State, members: &[Member<'_>], stack: &str, network: &Network) -> Option<Self> {
+        let foreign = || members.iter().filter(|it| it.stack() != Some(stack));
         let is_own = stack_of(&network.spec.labels) == Some(stack);
-        let neighbors: Vec<_> = foreign().filter(|it| networks(it).any(|id| id == network.id)).collect();
+        let neighbors: Vec<_> = foreign().filter(|it| it.network_ids().any(|id| id == network.id)).collect();
         if is_own && neighbors.is_empty() {
             return None;
         }
         // A proxy that joins the networks of several stacks sees `db` in many of them, so it
         // must use full names there.
-        let is_guest = |service: &ServiceSpec, id: NetworkId| {
+        let is_guest = |member: &Member<'_>, id: NetworkId| {
             let owner = state.network(id).and_then(|it| stack_of(&it.spec.labels));
-            is_own && owner.is_some() && owner != stack_of(&service.labels)
+            is_own && owner.is_some() && owner != member.stack()
         };
         let visible: BTreeSet<NetworkId> = neighbors
             .iter()
-            .flat_map(|it| networks(it).filter(|id| *id != network.id && !is_guest(it, *id)))
+            .flat_map(|it| it.network_ids().filter(|id| *id != network.id && !is_guest(it, *id)))
             .collect();
         let mut reserved = Self::default();
-        for service in foreign() {
-            reserved.add(state, service, network.id, &visible);
+        for member in foreign() {
+            match member.spec {
+                Some(spec) => reserved.add_service(state, member, spec, network.id, &visible),
+                None => reserved.add_container(member, |id| id == network.id || visible.contains(&id)),
+            }
         }
+        // Every name also resolves with the network's name as a suffix.
+        let suffix = format!(".{}", network.spec.name.to_lowercase());
+        let short = |(name, problem): (&String, &String)| {
+            Some((name.strip_suffix(&suffix)?.to_owned(), problem.clone()))
+        };
+        let short: Vec<_> = reserved.names.iter().filter_map(short).collect();
+        reserved.names.extend(short);
+        reserved.names.insert("tasks".to_owned(), format!("would hide tasks{suffix}"));
         Some(reserved)
     }
 
-    /// Adds the names that `service` has in the `visible` networks, and its full name.
-    fn add(
+    /// Adds the names that a service has in the `visible` networks, and its full name.
+    fn add_service(
         &mut self,
         state: &State,
-        service: &'a ServiceSpec,
+        member: &Member<'_>,
+        spec: &ServiceSpec,
         shared: NetworkId,
         visible: &BTreeSet<NetworkId>,
     ) {
-        let aliases = |is_wanted: &dyn Fn(NetworkId) -> bool| -> BTreeSet<String> {
-            let attachments = service.task.networks.iter().filter(|it| is_wanted(it.network));
-            attachments.flat_map(|it| &it.aliases).map(|alias| alias.to_lowercase()).collect()
-        };
-        self.names.insert(service.name.to_lowercase(), &service.name);
-        if !networks(service).any(|id| visible.contains(&id)) {
+        self.names.insert(member.name.to_lowercase(), member.hidden());
+        if !member.network_ids().any(|id| visible.contains(&id)) {
             return;
         }
-        let mut private = aliases(&|id| visible.contains(&id));
+        let mut private = member.aliases(|id| visible.contains(&id));
         // Many stacks name their containers after the node, so none of them can rely on that name.
-        let hostname = &service.task.container.hostname;
+        let hostname = &spec.task.container.hostname;
         if hostname.replace(' ', "") != NODE_TEMPLATE {
-            private.extend(expand(state, hostname, &service.name));
+            private.extend(expand(state, hostname, member.name));
         }
         // Likewise, many stacks have the alias `web` in a proxy's network.
-        for name in &private - &aliases(&|id| id == shared) {
+        for name in &private - &member.aliases(|id| id == shared) {
             let names = if name.contains(ANY_SLOT) { &mut self.patterns } else { &mut self.names };
-            names.insert(name, &service.name);
+            names.insert(name, member.hidden());
+        }
+    }
+
+    /// Adds the names that a container has in the selected networks.
+    fn add_container(&mut self, member: &Member<'_>, is_selected: impl Fn(NetworkId) -> bool) {
+        if member.network_ids().any(&is_selected) {
+            for name in member.aliases(is_selected).into_iter().chain([member.name.to_lowercase()]) {
+                self.names.entry(name).or_insert_with(|| member.hidden());
+            }
         }
     }
 
     fn name_problem(&self, name: &str) -> Option<String> {
-        if name.contains('.') {
-            return Some("contains a dot".to_owned());
-        }
-        let name = name.to_lowercase();
-        let numbered = || self.patterns.iter().find(|(pattern, _)| matches(pattern, &name)).map(|it| it.1);
-        self.names.get(&name).or_else(numbered).map(|other| hides(other))
+        let lowercase = name.to_lowercase();
+        let numbered = || self.patterns.iter().find(|(it, _)| matches(it, &lowercase)).map(|it| it.1);
+        syntax_problem(name).or_else(|| self.names.get(&lowercase).or_else(numbered).cloned())
     }
 
     fn hostname_problem(&self, state: &State, hostname: &str, service: &str) -> Option<String> {
@@ -234,8 +321,8 @@ impl<'a> Reserved<'a> {
         if literal.contains('{') {
             return Some(format!("has a template other than {}", TEMPLATES.join(", ")));
         }
-        if literal.contains('.') {
-            return Some("contains a dot".to_owned());
+        if let Some(problem) = syntax_problem(&literal) {
+            return Some(problem);
         }
         expand(state, hostname, service).iter().find_map(|own| {
             let is_hidden = |(other, _): &(&String, _)| {
@@ -243,17 +330,18 @@ impl<'a> Reserved<'a> {
             };
             let start = own.split(ANY_SLOT).next().unwrap_or_default();
             let similar = self.names.range(start.to_owned()..).take_while(|it| it.0.starts_with(start));
-            similar.chain(&self.patterns).find(is_hidden).map(|(_, other)| hides(other))
+            similar.chain(&self.patterns).find(is_hidden).map(|(_, problem)| problem.clone())
         })
     }
 }
 
-fn hides(service: &str) -> String {
-    format!("would hide another stack's service {service}")
-}
-
-fn networks(service: &ServiceSpec) -> impl Iterator<Item = NetworkId> {
-    service.task.networks.iter().map(|attachment| attachment.network)
+/// Resolvers differ in how they fold the case of other characters. For example, the engine treats
+/// U+0130 as `i`.
+fn syntax_problem(name: &str) -> Option<String> {
+    match name.chars().find(|it| !it.is_ascii_alphanumeric() && !matches!(it, '_' | '-'))? {
+        '.' => Some("contains a dot".to_owned()),
+        _ => Some("has characters other than ASCII letters, digits, _ and -".to_owned()),
+    }
 }
 
 /// Returns the lowercase names that a hostname can expand to, with [`ANY_SLOT`] for the slot. IDs
