@@ -71,6 +71,8 @@ pub struct Context {
     pub(super) request_line: Arc<str>,
     /// Whether the request has added a record to the audit log.
     pub(super) is_recorded: Arc<AtomicBool>,
+    /// Whether the request only tests what another role may do, so that denials are not recorded.
+    pub(super) is_probe: bool,
     pub(super) access: Access,
     /// Becomes `true` when the server stops.
     pub(super) stop: tokio::sync::watch::Receiver<bool>,

@@ -139,6 +139,7 @@ pub async fn serve(
         caller: Caller::Unverified(None),
         request_line: Arc::default(),
         is_recorded: Arc::default(),
+        is_probe: false,
         access: Access::Full,
         stop,
     });

@@ -225,7 +225,7 @@ impl Context {
     /// # Errors
     /// 401 if the user was removed, and 503 without a majority.
     pub async fn confirm_user(&self) -> Result<(), HttpError> {
-        let Some(user) = self.user() else { return Ok(()) };
+        let Some(user) = self.user().filter(|_| !self.is_probe) else { return Ok(()) };
         if !self.authenticator.confirm(&self.api).await {
             return Err(no_majority());
         }

@@ -105,6 +105,27 @@ impl Context {
         if self.allows(permission) { Ok(()) } else { Err(self.deny(permission, &self.request_line)) }
     }
 
+    /// Returns a context for dry runs with the rights that every deployer of `stack` has, to check
+    /// input that one of them may have prepared. Returns `None` if the client has no more rights in
+    /// that stack.
+    #[must_use]
+    pub fn as_deployer_of(&self, stack: &str) -> Option<Self> {
+        let state = self.api.state().unwrap_or_default();
+        let shared = state.tokens().users().filter_map(|user| match &user.role {
+            Role::Deployer { stacks, networks } if stacks.contains(stack) => Some(networks.clone()),
+            _ => None,
+        });
+        let networks = shared.reduce(|a, b| &a & &b).unwrap_or_default();
+        let is_stronger = match self.caller.role()? {
+            Role::Administrator => true,
+            Role::Deployer { stacks, networks: own } => stacks.contains(stack) && *own != networks,
+            Role::Viewer => false,
+        };
+        let role = Role::Deployer { stacks: [stack.to_owned()].into(), networks };
+        let user = User { name: "deployer".to_owned(), role, token: [0; 32], certificate: [0; 32] };
+        is_stronger.then(|| Self { caller: Caller::User(Arc::new(user)), is_probe: true, ..self.clone() })
+    }
+
     /// Returns whether the client may run commands in a task's container. Unlike
     /// [`Self::require_exec`], it does not check the task's existing volumes.
     #[must_use]
@@ -165,6 +186,9 @@ impl Context {
 
     /// Adds a denial to the audit log. If a user causes too many, only the daemon's log has them.
     pub(crate) fn record_denial(&self, description: String) {
+        if self.is_probe {
+            return;
+        }
         let user = self.user();
         if self.authenticator.allows_record(user) {
             self.spawn_record(AuditKind::Denial, None, description);

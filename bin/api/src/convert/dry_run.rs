@@ -123,7 +123,7 @@ fn shown(path: &str, value: &Value) -> String {
             let item = |item: &Value| match item.as_str() {
                 Some(text) if path.ends_with("Env") => text.split('=').next().unwrap_or_default().to_owned(),
                 Some(text) => text.to_owned(),
-                None if item.to_string().contains("Options") => "…".to_owned(),
+                None if !path.ends_with("Mounts") && item.to_string().contains("Options") => "…".to_owned(),
                 None => brief(item),
             };
             items.iter().map(item).collect::<Vec<_>>().join(" ")

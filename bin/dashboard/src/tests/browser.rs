@@ -12,7 +12,7 @@ pub(super) struct Browser {
     pub(super) fake: Arc<Fake>,
     pub(super) server: Server,
     /// The `Authorization` header, or empty for a local administrator.
-    authorization: String,
+    pub(super) authorization: String,
 }
 
 #[derive(Debug)]

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
+use shoal_core::auth::STACK_LABEL;
 use shoal_core::model::{
     ContentKind, Promotion, Task, TaskId, TaskState, TaskStatus, Timestamp, UpdateFailure, UpdateState,
     UpdateStatus,
@@ -224,6 +227,60 @@ async fn deployer_sees_denials_at_their_line() {
     let editor = browser.post(NEW, &[("do", "preview"), ("name", "other"), ("text", FILE)]).await;
     assert_eq!(editor.expect(403, &["deploy:other"]).text_area(), FILE);
     browser.post("/ui/stacks/shop", &[("do", "remove")]).await.expect(303, &[]);
+}
+
+#[tokio::test]
+async fn administrator_is_not_offered_a_file_that_its_author_could_not_deploy() {
+    let mut browser = Browser::start().await;
+    browser.become_user("deployer", "shop").await;
+    browser.deploy(NEW, FILE).await;
+    let deployer = std::mem::take(&mut browser.authorization);
+    assert_eq!(browser.get(EDIT).await.expect(200, &[]).text_area(), FILE);
+
+    let with_mount = FILE.replace("image: db:1", "image: db:1\n    volumes: [/:/host]");
+    let plant = async |text: &str, labels| {
+        let spec = json!({"Name": "shop_shoal.source", "Labels": labels, "Data": STANDARD.encode(text)});
+        browser.server.request_with("DELETE", "/configs/shop_shoal.source", &deployer, "").await;
+        browser.server.request_with("POST", "/configs/create", &deployer, &spec.to_string()).await.status
+    };
+    assert_eq!(
+        plant(&with_mount, json!({STACK_LABEL: "shop", "shoal.saved-by": "administrator"})).await,
+        403
+    );
+    // An administrator would correct the error in the second file, and deploy the mount.
+    for text in [with_mount.clone(), with_mount.replace("configs: [site]", "configs: [sit]")] {
+        assert_eq!(plant(&text, json!({STACK_LABEL: "shop"})).await, 201);
+        let editor = browser.get(EDIT).await.expect(200, &["The saved file was not loaded"]).text_area();
+        assert!(editor.contains("db:1") && !editor.contains("/host"), "{editor}");
+    }
+
+    browser.preview(EDIT, &with_mount).await.expect(200, &["+ Mounts: /:/host"]);
+    browser.deploy(EDIT, &with_mount).await;
+    assert_eq!(browser.get(EDIT).await.expect(200, &[]).text_area(), with_mount);
+}
+
+#[tokio::test]
+async fn rotation_skips_a_matching_name_in_another_stack() {
+    let browser = Browser::start().await;
+    for (stack, name, labels) in [
+        ("shop", "shop_admin_key.2", json!({STACK_LABEL: "shop", "shoal.rotated-by": "update"})),
+        ("shop_admin", "shop_admin_key.3", json!({STACK_LABEL: "shop_admin", "shoal.rotated-by": "stack"})),
+    ] {
+        let secret = json!({"Name": name, "Labels": labels, "Data": STANDARD.encode(name)});
+        let id =
+            browser.server.call("POST", "/secrets/create", &secret.to_string()).await.json()["ID"].take();
+        let grant = json!({"SecretID": id, "SecretName": name, "File": {"Name": "key"}});
+        let task = json!({"ContainerSpec": {"Image": "a", "Secrets": [grant]}});
+        let service = json!({"Name": format!("{stack}_web"), "TaskTemplate": task});
+        assert_eq!(browser.server.call("POST", "/services/create", &service.to_string()).await.status, 201);
+    }
+    let path = "/ui/secrets/shop_admin_key";
+    let base = browser.get(path).await.hidden("base");
+    browser.post(path, &[("do", "update"), ("base", &base), ("data", "new")]).await.expect(303, &[]);
+    for (service, secret) in [("shop_web", "shop_admin_key.2"), ("shop_admin_web", "shop_admin_key.4")] {
+        let state = browser.fake.now();
+        assert_eq!(state.service_named(service).unwrap().spec.task.container.options.grants[0].name, secret);
+    }
 }
 
 #[tokio::test]

@@ -71,8 +71,7 @@ async fn preview(visit: &Visit, stack: &str) -> Result<Outcome, HttpError> {
     let has_dependencies = project.services.iter().any(|service| !service.needs.is_empty());
     std::mem::take(&mut project.warnings).into_iter().for_each(|warning| client.warn(warning));
     let changes = Changes::prepare(&client, stack, project, true).await.map_err(http_error)?;
-    let response =
-        changes.plan(&client, source::save(&visit.state, stack, &text)).await.map_err(http_error)?;
+    let response = changes.plan(&client, source::save(visit, stack, &text)).await.map_err(http_error)?;
     response.responses.iter().flat_map(|it| warnings(&it.body)).for_each(|warning| client.warn(warning));
     // The requests that create networks come first in a plan.
     let created = changes.networks.iter().zip(&response.responses);

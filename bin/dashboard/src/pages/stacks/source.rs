@@ -10,9 +10,10 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
-use shoal_api::extension::HttpError;
+use shoal_api::extension::{HttpError, Permission};
 use shoal_api_types::{Network, Service};
 use shoal_core::auth::{STACK_LABEL, stack_of};
+use shoal_core::labels::SAVED_BY;
 use shoal_core::model::{self, Author, Change, Content, ContentKind};
 use shoal_core::store::{ObjectId, State};
 use shoal_stack::api::{Request, WithJson, get_list};
@@ -87,14 +88,33 @@ pub(super) async fn read(visit: &Visit, source: &Content) -> Result<String, Http
 }
 
 /// Returns the requests that save `text` as the stack's file.
-pub(super) fn save(state: &State, stack: &str, text: &str) -> Vec<Request> {
-    let spec = json!({"Name": format!("{stack}{SUFFIX}"), "Labels": {STACK_LABEL: stack}, "Data": STANDARD.encode(text)});
-    let remove = find(state, stack).map(|old| Request::delete(format!("/configs/{}", old.id)));
+pub(super) fn save(visit: &Visit, stack: &str, text: &str) -> Vec<Request> {
+    let mut labels = json!({STACK_LABEL: stack});
+    if visit.context.allows(Permission::Administer) {
+        labels[SAVED_BY.key] = "administrator".into();
+    }
+    let spec = json!({"Name": format!("{stack}{SUFFIX}"), "Labels": labels, "Data": STANDARD.encode(text)});
+    let remove = find(&visit.state, stack).map(|old| Request::delete(format!("/configs/{}", old.id)));
     remove.into_iter().chain([Request::post("/configs/create", spec)]).collect()
 }
 
 pub(super) fn is_source_name(stack: &str, name: &str) -> bool {
     name.strip_suffix(SUFFIX) == Some(stack)
+}
+
+pub(super) fn is_from_administrator(source: &Content) -> bool {
+    source.spec.labels.contains_key(SAVED_BY.key)
+}
+
+/// Requires that a deployer could deploy `text` by itself. Otherwise it could hide a bind mount in
+/// the file, and wait for an administrator to make an unrelated change.
+///
+/// Any error counts, because the administrator would correct it and deploy the rest.
+pub(super) async fn check_as_deployer(visit: &Visit, stack: &str, text: &str) -> Result<(), HttpError> {
+    let Some(context) = visit.context.as_deployer_of(stack) else { return Ok(()) };
+    let (client, project) = (Client::new(&context), load(stack, text).await?);
+    let changes = Changes::prepare(&client, stack, project, true).await.map_err(http_error)?;
+    changes.validate(&client).await.map_err(http_error)
 }
 
 /// Returns the names of the services that were created, changed or removed after `text` was saved,
