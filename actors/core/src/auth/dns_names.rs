@@ -236,6 +236,8 @@ struct Reserved {
     names: BTreeMap<String, String>,
     /// Hostnames that contain [`ANY_SLOT`].
     patterns: BTreeMap<String, String>,
+    /// Names that are allowed as aliases, but not as hostnames.
+    aliases: BTreeMap<String, String>,
 }
 
 impl Reserved {
@@ -294,9 +296,17 @@ impl Reserved {
         if hostname.replace(' ', "") != NODE_TEMPLATE {
             private.extend(expand(state, hostname, member.name));
         }
-        // Likewise, many stacks have the alias `web` in a proxy's network.
-        for name in &private - &member.aliases(|id| id == shared) {
-            let names = if name.contains(ANY_SLOT) { &mut self.patterns } else { &mut self.names };
+        // Many stacks have the alias `web` in a proxy's network. The cluster's DNS server prefers the
+        // private one, but the engine resolves hostnames by itself.
+        let shared_aliases = member.aliases(|id| id == shared);
+        for name in private {
+            let names = if shared_aliases.contains(&name) {
+                &mut self.aliases
+            } else if name.contains(ANY_SLOT) {
+                &mut self.patterns
+            } else {
+                &mut self.names
+            };
             names.insert(name, member.hidden());
         }
     }
@@ -330,7 +340,11 @@ impl Reserved {
             };
             let start = own.split(ANY_SLOT).next().unwrap_or_default();
             let similar = self.names.range(start.to_owned()..).take_while(|it| it.0.starts_with(start));
-            similar.chain(&self.patterns).find(is_hidden).map(|(_, problem)| problem.clone())
+            similar
+                .chain(&self.patterns)
+                .chain(&self.aliases)
+                .find(is_hidden)
+                .map(|(_, problem)| problem.clone())
         })
     }
 }

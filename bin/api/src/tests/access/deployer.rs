@@ -636,8 +636,8 @@ async fn hostname_template_cannot_expand_to_the_name_of_another_stack() {
     let named = |hostname: &str, networks: Value| {
         task(json!({"Networks": networks, "ContainerSpec": {"Hostname": hostname}}))
     };
-    let private = json!({"Target": "bank_default", "Aliases": ["db12", "cache-east"]});
-    let bank = named("ledger", json!([{"Target": "proxy"}, private]));
+    let private = json!({"Target": "bank_default", "Aliases": ["db12", "cache-east", "api"]});
+    let bank = named("ledger", json!([{"Target": "proxy", "Aliases": ["api"]}, private]));
     team.create(ROOT, "services", &with(service("bank", "web"), bank)).await;
     let numbered = named("ny-{{.Task.Slot}}", json!([{"Target": "bank_default"}]));
     team.create(ROOT, "services", &with(service("bank", "db"), numbered)).await;
@@ -650,6 +650,7 @@ async fn hostname_template_cannot_expand_to_the_name_of_another_stack() {
         ("ledger", 403),
         ("ban\u{212a}_\u{130}", 403),
         ("tasks", 403),
+        ("api", 403),
         ("d{{.Task.Slot}}", 201),
         ("{{.Node.Hostname}}", 201),
         ("{{.Service.Name}}-{{.Task.Slot}}", 201),
