@@ -137,7 +137,8 @@ pub(crate) async fn update(
     let content = resolve(&snapshot.state, kind, wanted)?;
     // Check this first, because the response reveals whether the request has the right data.
     context.require(Permission::Deploy(stack_of(&content.spec.labels)))?;
-    let versions = snapshot.state.content_versions(kind, content.spec.version().0);
+    let mut versions = snapshot.state.content_versions(kind, content.spec.version().0);
+    versions.retain(|it| context.allows(Permission::Deploy(stack_of(&it.spec.labels))));
     let deployed = versions.iter().find(|version| !version.spec.is_manual_rotation());
     let labels = changed_labels(&content, deployed.map(|version| &version.spec), json)?;
     let unchanged = Expect::SpecVersion(ObjectId::Content(content.id), version);

@@ -601,6 +601,22 @@ async fn secret_cannot_pose_as_a_version_or_follow_its_name_to_another_stack() {
 }
 
 #[tokio::test]
+async fn data_of_a_version_in_another_stack_cannot_be_guessed() {
+    let team = Team::new().await;
+    let version = |stack, name, by, data| {
+        let labels = json!({STACK_LABEL: stack, "shoal.rotated-by": by});
+        json!({"Name": name, "Labels": labels, "Data": data})
+    };
+    let id =
+        team.create(&team.deployer, "secrets", &version("shop", "shop_admin_key.2", "update", "YQ==")).await;
+    team.create(ROOT, "secrets", &version("shop_admin", "shop_admin_key.3", "stack", "Yg==")).await;
+    for data in ["Yg==", "Yw=="] {
+        let guess = |spec: &mut Value| *spec = version("shop", "shop_admin_key", "update", data);
+        assert_eq!(team.update(&team.deployer, &format!("/secrets/{id}"), "", guess).await.status, 400);
+    }
+}
+
+#[tokio::test]
 async fn stopping_task_cannot_be_given_a_foreign_catalog_name() {
     let name = json!({"SERVICE_NAME": "bank_web"});
     let port = |mode: &str| json!({"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishMode": mode}]}});
