@@ -111,7 +111,8 @@ pub(crate) fn parse(
     budget: &mut Budget,
     warnings: &mut BTreeSet<String>,
 ) -> Result<Node> {
-    let mut text = text.trim_start_matches('\u{feff}').to_owned();
+    // YAML counts a lone CR as a line break, and corrections find their line by counting LFs.
+    let mut text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
     let (mut first_error, mut retries) = (None, 0);
     loop {
         let before = budget.clone();
