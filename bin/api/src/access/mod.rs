@@ -105,25 +105,20 @@ impl Context {
         if self.allows(permission) { Ok(()) } else { Err(self.deny(permission, &self.request_line)) }
     }
 
-    /// Returns a context for dry runs with the rights that every deployer of `stack` has, to check
-    /// input that one of them may have prepared. Returns `None` if the client has no more rights in
-    /// that stack.
+    /// Returns a context for dry runs that limits an administrator to the rights of the deployers of
+    /// `stack`, for input that they may have prepared. Returns `None` for other clients.
     #[must_use]
     pub fn as_deployer_of(&self, stack: &str) -> Option<Self> {
         let state = self.api.state().unwrap_or_default();
         let shared = state.tokens().users().filter_map(|user| match &user.role {
-            Role::Deployer { stacks, networks } if stacks.contains(stack) => Some(networks.clone()),
+            Role::Deployer { stacks, networks } if stacks.contains(stack) => Some(networks),
             _ => None,
         });
-        let networks = shared.reduce(|a, b| &a & &b).unwrap_or_default();
-        let is_stronger = match self.caller.role()? {
-            Role::Administrator => true,
-            Role::Deployer { stacks, networks: own } => stacks.contains(stack) && *own != networks,
-            Role::Viewer => false,
-        };
+        let networks = shared.flatten().cloned().collect();
         let role = Role::Deployer { stacks: [stack.to_owned()].into(), networks };
-        let user = User { name: "deployer".to_owned(), role, token: [0; 32], certificate: [0; 32] };
-        is_stronger.then(|| Self { caller: Caller::User(Arc::new(user)), is_probe: true, ..self.clone() })
+        let user = User { name: String::new(), role, token: [0; 32], certificate: [0; 32] };
+        let caller = Caller::User(Arc::new(user));
+        self.allows(Permission::Administer).then(|| Self { caller, is_probe: true, ..self.clone() })
     }
 
     /// Returns whether the client may run commands in a task's container. Unlike
@@ -179,6 +174,7 @@ impl Context {
     fn forbidden(&self, permission: Permission<'_>, reason: impl Display) -> HttpError {
         let problem = format!("{reason}: missing permission {permission}");
         HttpError::forbidden(match self.user() {
+            Some(_) if self.is_probe => format!("{problem} (checked with a deployer's rights)"),
             Some(user) => format!("{problem} (user {} has the role {})", user.name, user.role),
             None => problem,
         })

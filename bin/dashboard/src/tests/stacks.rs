@@ -230,33 +230,48 @@ async fn deployer_sees_denials_at_their_line() {
 }
 
 #[tokio::test]
-async fn administrator_is_not_offered_a_file_that_its_author_could_not_deploy() {
+async fn administrator_edits_a_file_of_a_deployer_with_the_rights_of_a_deployer() {
     let mut browser = Browser::start().await;
+    let with_mount = FILE.replace("image: db:1", "image: db:1\n    volumes: [/:/host]");
     browser.become_user("deployer", "shop").await;
     browser.deploy(NEW, FILE).await;
+    let trusted = json!({STACK_LABEL: "shop", "shoal.saved-by": "administrator"});
+    let forged = json!({"Name": "shop_forged", "Labels": trusted, "Data": "YQ=="}).to_string();
     let deployer = std::mem::take(&mut browser.authorization);
-    assert_eq!(browser.get(EDIT).await.expect(200, &[]).text_area(), FILE);
+    assert_eq!(browser.server.request_with("POST", "/configs/create", &deployer, &forged).await.status, 403);
 
-    let with_mount = FILE.replace("image: db:1", "image: db:1\n    volumes: [/:/host]");
-    let plant = async |text: &str, labels| {
-        let spec = json!({"Name": "shop_shoal.source", "Labels": labels, "Data": STANDARD.encode(text)});
-        browser.server.request_with("DELETE", "/configs/shop_shoal.source", &deployer, "").await;
-        browser.server.request_with("POST", "/configs/create", &deployer, &spec.to_string()).await.status
+    browser.deploy(EDIT, &FILE.replace("web:1", "web:2")).await;
+    let assert_limited = async || {
+        let expected = ["the bind mount of / is not allowed", "Use my administrator rights"];
+        assert_eq!(browser.preview(EDIT, &with_mount).await.expect(403, &expected).text_area(), with_mount);
     };
-    assert_eq!(
-        plant(&with_mount, json!({STACK_LABEL: "shop", "shoal.saved-by": "administrator"})).await,
-        403
-    );
-    // An administrator would correct the error in the second file, and deploy the mount.
-    for text in [with_mount.clone(), with_mount.replace("configs: [site]", "configs: [sit]")] {
-        assert_eq!(plant(&text, json!({STACK_LABEL: "shop"})).await, 201);
-        let editor = browser.get(EDIT).await.expect(200, &["The saved file was not loaded"]).text_area();
-        assert!(editor.contains("db:1") && !editor.contains("/host"), "{editor}");
-    }
+    assert_limited().await;
+    // Neither the administrator's edit nor the removal of the deployer makes the file trusted.
+    assert!(browser.server.call("DELETE", "/shoal/v1/users/deployer", "").await.status < 300);
+    assert_limited().await;
 
-    browser.preview(EDIT, &with_mount).await.expect(200, &["+ Mounts: /:/host"]);
-    browser.deploy(EDIT, &with_mount).await;
-    assert_eq!(browser.get(EDIT).await.expect(200, &[]).text_area(), with_mount);
+    let base = browser.get(EDIT).await.hidden("base");
+    let form = [("do", "preview"), ("base", &base), ("text", &with_mount), ("elevated", "1")];
+    let plan = browser.post(EDIT, &form).await.expect(200, &["+ Mounts: /:/host"]);
+    browser.submit_plan(EDIT, &plan, "apply").await.expect(303, &[]);
+    browser.deploy(EDIT, &with_mount.replace("db:1", "db:2")).await;
+    assert!(!browser.get("/shoal/v1/audit?kind=denial").await.text.contains("bind mount"));
+}
+
+#[test]
+fn carriage_return_is_read_as_a_line_break() {
+    // The quoted string needs a correction, which must find its line.
+    let file =
+        "services:\n  web:\n    image: a\r    x-a: \"\n         '\nx\"\r    x-b: |\n    volumes: [/:/a] #'\n";
+    let project = |text: &str| {
+        let mut loaded = shoal_stack::compose::load_untrusted(text).unwrap();
+        shoal_stack::compose::project(&mut loaded, "shop", &Default::default())
+            .unwrap()
+            .services
+            .remove(0)
+            .spec
+    };
+    assert_eq!(project(file), project(&file.replace('\r', "\n")));
 }
 
 #[tokio::test]

@@ -4,8 +4,6 @@ use std::collections::BTreeSet;
 
 use askama::Template;
 use shoal_api::extension::{HttpError, Permission, Role};
-use shoal_core::auth::stacks::assigned_stacks;
-use shoal_stack::compose::Export;
 use shoal_stack::compose::UNTRUSTED_FILE_NAME;
 
 use super::{NEW, source};
@@ -46,6 +44,8 @@ struct Editor<'a> {
     user: String,
     /// Whether the text comes from the browser, so that it supersedes the draft.
     is_submitted: bool,
+    /// Whether an administrator has chosen to use its own rights. `None` if there is no such choice.
+    is_elevated: Option<bool>,
 }
 
 impl Editor<'_> {
@@ -71,6 +71,11 @@ pub(super) fn list(items: impl ExactSizeIterator<Item = Html>) -> Html {
     let more = items.len().checked_sub(LISTED_MAX).filter(|more| *more > 0);
     let items = items.take(LISTED_MAX).chain(more.map(|more| format!("and {more} more").into()));
     markup!("<ul>{}</ul>", items.map(|item| markup!("<li>{}</li>", item)).collect::<Html>())
+}
+
+/// Returns whether the form asks for the rights of an administrator instead of a deployer.
+pub(super) fn is_elevated(visit: &Visit) -> bool {
+    visit.form.get("elevated").is_some()
 }
 
 /// Shows the editor for `stack`, or for a new one.
@@ -109,6 +114,7 @@ pub(crate) async fn show(visit: &Visit, stack: Option<&str>) -> Result<Page, Htt
         draft: stack.unwrap_or(NEW),
         user: crate::owner(&visit.context).unwrap_or_default(),
         is_submitted: !visit.action().is_empty(),
+        is_elevated: stack.and_then(|it| source::limited_context(visit, it)).map(|_| is_elevated(visit)),
     };
     page.block("editor", Html::of(&editor));
     Ok(page)
@@ -134,18 +140,6 @@ async fn initial_text(visit: &Visit, stack: &str, page: &mut Page) -> Result<Str
         return Ok(generated_text(visit, stack, page).await);
     };
     let text = source::read(visit, saved).await?;
-    if !source::is_from_administrator(saved)
-        && let Err(error) = Box::pin(source::check_as_deployer(visit, stack, &text)).await
-    {
-        let notice = markup!(
-            "<b>The saved file was not loaded.</b> No administrator has saved it, and a deployer could not deploy \
-             it: {}. Review {} before you copy anything from it.",
-            first_problem(&error),
-            link("the saved file", &format!("/ui/configs/{}", saved.spec.name)),
-        );
-        page.block("untrusted", alert(Tone::Bad, notice));
-        return Ok(generated_text(visit, stack, page).await);
-    }
     let changed = source::changed_since(visit, stack, saved, &text).await;
     if !changed.is_empty() {
         let notice = markup!(
@@ -159,25 +153,12 @@ async fn initial_text(visit: &Visit, stack: &str, page: &mut Page) -> Result<Str
     Ok(text)
 }
 
-fn first_problem(error: &HttpError) -> &str {
-    locate(error.message.lines().next().unwrap_or_default()).1
-}
-
-/// A deployer chooses the values in a generated file too, and they may not be reproduced exactly.
-async fn generate(visit: &Visit, stack: &str) -> Result<Export, HttpError> {
-    let export = source::generate(visit, stack).await?;
-    if assigned_stacks(&visit.state).any(|it| it == stack) {
-        Box::pin(source::check_as_deployer(visit, stack, &export.text)).await?;
-    }
-    Ok(export)
-}
-
 async fn generated_text(visit: &Visit, stack: &str, page: &mut Page) -> String {
     let origin = markup!(
         "<b>This file was generated from the running services.</b> It has no comments and no depends_on, and \
          it refers to secrets and configs as external."
     );
-    let (text, notice) = match generate(visit, stack).await {
+    let (text, notice) = match source::generate(visit, stack).await {
         Ok(export) if export.omitted.is_empty() => (export.text, alert(Tone::Info, origin)),
         Ok(export) => {
             let omitted = list(export.omitted.iter().map(Html::from));
@@ -185,7 +166,7 @@ async fn generated_text(visit: &Visit, stack: &str, page: &mut Page) -> String {
             (export.text, alert(Tone::Warning, notice))
         }
         Err(error) => {
-            let cause = first_problem(&error);
+            let cause = locate(error.message.lines().next().unwrap_or_default()).1;
             let notice = format!(
                 "Failed to generate a file from the running services: {cause}. Paste the stack's file."
             );

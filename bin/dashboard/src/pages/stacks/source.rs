@@ -10,8 +10,9 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
-use shoal_api::extension::{HttpError, Permission};
+use shoal_api::extension::{Context, HttpError, Permission};
 use shoal_api_types::{Network, Service};
+use shoal_core::auth::stacks::assigned_stacks;
 use shoal_core::auth::{STACK_LABEL, stack_of};
 use shoal_core::labels::SAVED_BY;
 use shoal_core::model::{self, Author, Change, Content, ContentKind};
@@ -88,13 +89,13 @@ pub(super) async fn read(visit: &Visit, source: &Content) -> Result<String, Http
 }
 
 /// Returns the requests that save `text` as the stack's file.
-pub(super) fn save(visit: &Visit, stack: &str, text: &str) -> Vec<Request> {
+pub(super) fn save(context: &Context, state: &State, stack: &str, text: &str) -> Vec<Request> {
     let mut labels = json!({STACK_LABEL: stack});
-    if visit.context.allows(Permission::Administer) {
+    if context.allows(Permission::Administer) {
         labels[SAVED_BY.key] = "administrator".into();
     }
     let spec = json!({"Name": format!("{stack}{SUFFIX}"), "Labels": labels, "Data": STANDARD.encode(text)});
-    let remove = find(&visit.state, stack).map(|old| Request::delete(format!("/configs/{}", old.id)));
+    let remove = find(state, stack).map(|old| Request::delete(format!("/configs/{}", old.id)));
     remove.into_iter().chain([Request::post("/configs/create", spec)]).collect()
 }
 
@@ -102,19 +103,13 @@ pub(super) fn is_source_name(stack: &str, name: &str) -> bool {
     name.strip_suffix(SUFFIX) == Some(stack)
 }
 
-pub(super) fn is_from_administrator(source: &Content) -> bool {
-    source.spec.labels.contains_key(SAVED_BY.key)
-}
-
-/// Requires that a deployer could deploy `text` by itself. Otherwise it could hide a bind mount in
-/// the file, and wait for an administrator to make an unrelated change.
-///
-/// Any error counts, because the administrator would correct it and deploy the rest.
-pub(super) async fn check_as_deployer(visit: &Visit, stack: &str, text: &str) -> Result<(), HttpError> {
-    let Some(context) = visit.context.as_deployer_of(stack) else { return Ok(()) };
-    let (client, project) = (Client::new(&context), load(stack, text).await?);
-    let changes = Changes::prepare(&client, stack, project, true).await.map_err(http_error)?;
-    changes.validate(&client).await.map_err(http_error)
+/// Returns a context with a deployer's rights if an administrator edits a stack whose file a deployer
+/// may have prepared. The deployer could otherwise hide a bind mount in the file, and wait for the
+/// administrator to make an unrelated change.
+pub(super) fn limited_context(visit: &Visit, stack: &str) -> Option<Context> {
+    let is_untrusted = assigned_stacks(&visit.state).any(|it| it == stack)
+        || find(&visit.state, stack).is_some_and(|it| !it.spec.labels.contains_key(SAVED_BY.key));
+    visit.context.as_deployer_of(stack).filter(|_| is_untrusted)
 }
 
 /// Returns the names of the services that were created, changed or removed after `text` was saved,
@@ -141,7 +136,9 @@ pub(super) async fn changed_since(visit: &Visit, stack: &str, source: &Content, 
 
 /// Returns the names of the services that deploying `project` would create, change or remove.
 async fn affected_services(visit: &Visit, stack: &str, project: Project) -> Option<BTreeSet<String>> {
-    let client = Client::new(&visit.context);
+    // Even a dry run sends the services' registry credentials to the registries in the file.
+    let limited = limited_context(visit, stack);
+    let client = Client::new(limited.as_ref().unwrap_or(&visit.context));
     let changes = Changes::prepare(&client, stack, project, true).await.ok()?;
     let forecast = changes.plan(&client, Vec::new()).await.ok()?.forecast?;
     Some(forecast.objects.into_iter().filter(|it| it.kind == "service").map(|it| it.name).collect())
