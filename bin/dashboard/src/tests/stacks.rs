@@ -255,6 +255,10 @@ async fn administrator_edits_a_file_of_a_deployer_with_the_rights_of_a_deployer(
     let plan = browser.post(EDIT, &form).await.expect(200, &["+ Mounts: /:/host"]);
     browser.submit_plan(EDIT, &plan, "apply").await.expect(303, &[]);
     browser.deploy(EDIT, &with_mount.replace("db:1", "db:2")).await;
+    // An editor that was opened with the limit keeps it.
+    let (base, text) = (browser.get(EDIT).await.hidden("base"), with_mount.replace("/host", "/other"));
+    let form = [("do", "preview"), ("base", &base), ("text", &text), ("limited", "1")];
+    assert_eq!(browser.post(EDIT, &form).await.expect(403, &[]).hidden("limited"), "1");
     assert!(!browser.get("/shoal/v1/audit?kind=denial").await.text.contains("bind mount"));
 }
 

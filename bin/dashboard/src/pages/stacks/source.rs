@@ -107,7 +107,9 @@ pub(super) fn is_source_name(stack: &str, name: &str) -> bool {
 /// may have prepared. The deployer could otherwise hide a bind mount in the file, and wait for the
 /// administrator to make an unrelated change.
 pub(super) fn limited_context(visit: &Visit, stack: &str) -> Option<Context> {
-    let is_untrusted = assigned_stacks(&visit.state).any(|it| it == stack)
+    // The form remembers the decision, because the deployer may be gone before the text is submitted.
+    let is_untrusted = visit.form.get("limited").is_some()
+        || assigned_stacks(&visit.state).any(|it| it == stack)
         || find(&visit.state, stack).is_some_and(|it| !it.spec.labels.contains_key(SAVED_BY.key));
     visit.context.as_deployer_of(stack).filter(|_| is_untrusted)
 }
