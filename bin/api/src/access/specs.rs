@@ -12,8 +12,8 @@ use shoal_core::auth::{Role, STACK_LABEL, stack_of};
 use shoal_core::catalog;
 use shoal_core::labels::{self, LABEL_PREFIX, Labels};
 use shoal_core::model::{
-    ContainerOptions, ContainerSpec, EngineNetwork, LogDriver, Mount, MountKind, NetworkAttachment,
-    NetworkSpec, Node, PortMode, Service, ServiceSpec, Task, TaskSpec,
+    ContainerOptions, ContainerSpec, ContentKind, EngineNetwork, LogDriver, Mount, MountKind,
+    NetworkAttachment, NetworkSpec, Node, PortMode, Service, ServiceSpec, Task, TaskSpec,
 };
 use shoal_core::store::{DYNAMIC_PORTS, State};
 use shoal_net::{dns, overlay};
@@ -135,6 +135,29 @@ pub(super) fn revisions<'a>(state: &'a State, service: &'a Service) -> Vec<&'a T
 /// Returns whether any node uses the `process` engine, which has no capabilities or networks.
 pub(super) fn has_process_nodes(state: &State) -> bool {
     state.nodes().any(|node| runs_processes(node))
+}
+
+/// Rejects the first service of a stack such as `shop_pay` if a deployer of `shop` already has objects
+/// with its prefix. The new stack could take them for its own.
+pub(super) fn check_prefix_not_claimed(state: &State, spec: &ServiceSpec) -> Checked {
+    let Some(stack) = stack_of(&spec.labels) else { return Ok(()) };
+    let outer: BTreeSet<_> = assigned_stacks(state).filter(|outer| is_in(stack, outer)).collect();
+    if outer.is_empty() || state.services().any(|it| stack_of(&it.spec.labels) == Some(stack)) {
+        return Ok(());
+    }
+    let contents =
+        [ContentKind::Secret, ContentKind::Config].into_iter().flat_map(|kind| state.contents(kind));
+    let mut objects = (contents.map(|it| (&it.spec.name, &it.spec.labels)))
+        .chain(state.networks().map(|it| (&it.spec.name, &it.spec.labels)));
+    let claimed = objects.find_map(|(name, labels)| {
+        Some((name, stack_of(labels).filter(|owner| outer.contains(owner) && is_in(name, stack))?))
+    });
+    claimed.map_or(Ok(()), |(name, owner)| {
+        Err(format!(
+            "Spec.Labels.{STACK_LABEL}: {name} belongs to the stack {owner}, which a deployer controls: \
+             remove it, or choose another name for the stack {stack}"
+        ))
+    })
 }
 
 /// Requires that turning the Consul API on gives no deployer a catalog name outside its stack. While
@@ -408,8 +431,7 @@ impl Scope<'_> {
         } = options;
         for grant in grants {
             ensure(self.state.content(grant.content).is_some_and(|it| self.owns(&it.spec.labels)), || {
-                let field =
-                    if grant.kind == shoal_core::model::ContentKind::Secret { "Secrets" } else { "Configs" };
+                let field = if grant.kind == ContentKind::Secret { "Secrets" } else { "Configs" };
                 format!(
                     "{field}: {} {} does not have the label {STACK_LABEL}={}",
                     grant.kind, grant.name, self.stack

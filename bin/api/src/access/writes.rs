@@ -135,6 +135,7 @@ pub(crate) fn authorize_service(
         old.map_or(Ok(()), |old| check_registry(old, spec))?;
         scope.check_service(old, spec)
     })?;
+    specs::check_prefix_not_claimed(state, spec).map_err(HttpError::conflict)?;
     ports::check_not_claimed(state, old, spec).map_err(HttpError::conflict)?;
     dns_names::check_not_claimed(state, old, spec).map_err(HttpError::conflict)
 }
