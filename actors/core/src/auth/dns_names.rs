@@ -193,10 +193,9 @@ struct Namespace<'a> {
 }
 
 impl<'a> Namespace<'a> {
-    /// `changed` is added, or replaces the service with the same name.
-    fn new(state: &'a State, changed: Option<&'a ServiceSpec>) -> Self {
-        let specs = state.services().map(|service| &service.spec);
-        let specs = specs.filter(|spec| changed.is_none_or(|it| it.name != spec.name)).chain(changed);
+    /// Includes the rollback targets, which can be restored without a check, and the spec `added`.
+    fn new(state: &'a State, added: Option<&'a ServiceSpec>) -> Self {
+        let specs = state.services().flat_map(|it| it.previous_spec.iter().chain([&it.spec])).chain(added);
         let containers = state.attachments().map(|attachment| Member::container(attachment));
         Self {
             state,
@@ -236,8 +235,6 @@ struct Reserved {
     names: BTreeMap<String, String>,
     /// Hostnames that contain [`ANY_SLOT`].
     patterns: BTreeMap<String, String>,
-    /// Names that are allowed as aliases, but not as hostnames.
-    aliases: BTreeMap<String, String>,
 }
 
 impl Reserved {
@@ -264,6 +261,12 @@ impl Reserved {
             match member.spec {
                 Some(spec) => reserved.add_service(state, member, spec, network.id, &visible),
                 None => reserved.add_container(member, |id| id == network.id || visible.contains(&id)),
+            }
+        }
+        if !is_own {
+            for member in &neighbors {
+                let aliases = member.aliases(|id| id == network.id);
+                reserved.names.extend(aliases.into_iter().map(|alias| (alias, member.hidden())));
             }
         }
         // Every name also resolves with the network's name as a suffix.
@@ -296,17 +299,9 @@ impl Reserved {
         if hostname.replace(' ', "") != NODE_TEMPLATE {
             private.extend(expand(state, hostname, member.name));
         }
-        // Many stacks have the alias `web` in a proxy's network. The cluster's DNS server prefers the
-        // private one, but the engine resolves hostnames by itself.
-        let shared_aliases = member.aliases(|id| id == shared);
-        for name in private {
-            let names = if shared_aliases.contains(&name) {
-                &mut self.aliases
-            } else if name.contains(ANY_SLOT) {
-                &mut self.patterns
-            } else {
-                &mut self.names
-            };
+        // A guest in the stack's own network must not take the stack's short names away.
+        for name in &private - &member.aliases(|id| id == shared) {
+            let names = if name.contains(ANY_SLOT) { &mut self.patterns } else { &mut self.names };
             names.insert(name, member.hidden());
         }
     }
@@ -340,11 +335,7 @@ impl Reserved {
             };
             let start = own.split(ANY_SLOT).next().unwrap_or_default();
             let similar = self.names.range(start.to_owned()..).take_while(|it| it.0.starts_with(start));
-            similar
-                .chain(&self.patterns)
-                .chain(&self.aliases)
-                .find(is_hidden)
-                .map(|(_, problem)| problem.clone())
+            similar.chain(&self.patterns).find(is_hidden).map(|(_, problem)| problem.clone())
         })
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::parse::{self, PortName, TaskName};
 use super::table::{NameTable, Scope};
-use crate::mesh::{Backend, Route, RouteOwner};
+use crate::mesh::{Backend, Route};
 use crate::model::{NetworkId, PortConfig, TaskId};
 
 /// Maximum number of addresses in an answer. More would not fit in a DNS message.
@@ -179,21 +179,6 @@ fn addresses(backend: &Backend, network: NetworkId) -> impl Iterator<Item = &IpA
     here.flat_map(|(_, addresses)| addresses)
 }
 
-/// Of the services that have a name in one network, keeps those that have it in most of the client's
-/// networks. Many stacks have the alias `api` in a proxy's network, and a client means the one that
-/// is also in its private network.
-fn prefer_closest_services(entries: &mut Vec<(NetworkId, &Arc<Route>)>) {
-    let services = || entries.iter().filter(|(_, route)| !route.is_container());
-    let mut counts: BTreeMap<RouteOwner, usize> = BTreeMap::new();
-    services().for_each(|(_, route)| *counts.entry(route.owner).or_default() += 1);
-    let mut highest: BTreeMap<NetworkId, usize> = BTreeMap::new();
-    for (network, route) in services() {
-        let count = highest.entry(*network).or_default();
-        *count = (*count).max(counts.get(&route.owner).copied().unwrap_or_default());
-    }
-    entries.retain(|(network, route)| counts.get(&route.owner) == highest.get(network));
-}
-
 /// Rotates `all` by `turn` for round-robin, then truncates it to `most` items.
 pub(super) fn rotate_and_truncate<T>(all: &mut Vec<T>, turn: u64, most: usize) {
     if let Some(first) = turn.checked_rem(all.len() as u64) {
@@ -267,9 +252,6 @@ impl NameTable {
             let is_tasks = matches!(name_kind, NameKind::Tasks);
             entries
                 .retain(|(network, route)| !route.is_container() || !is_tasks && !services.contains(network));
-            if services.len() > 1 && *scope != Scope::All {
-                prefer_closest_services(&mut entries);
-            }
             if entries.iter().any(|(_, route)| !self.has_exited(route)) {
                 entries.retain(|(_, route)| !self.has_exited(route));
             }

@@ -141,19 +141,6 @@ fn service_resolves_to_vip_in_shared_network() {
 }
 
 #[test]
-fn shared_alias_resolves_to_the_service_in_the_private_network() {
-    let mut own = route(1, "wiki_api", &[(1, 10), (2, 10)], &["api"]);
-    own.backends = vec![task(21, Slot::Replica(1), &[1, 2])].into();
-    let mut other = route(2, "shop_api", &[(1, 11)], &["api"]);
-    other.backends = vec![task(22, Slot::Replica(1), &[1])].into();
-    let table = table([own, other]);
-    let resolve = |networks, name| table.answer(&scope(networks), name, QueryKind::A, 0);
-    assert_eq!(resolve(&[1, 2], "api"), addresses([(1, 10)]));
-    assert_eq!(resolve(&[1, 2], "tasks.api"), addresses([(1, 21)]));
-    assert_eq!(resolve(&[1], "api"), addresses([(1, 10), (1, 11)]));
-}
-
-#[test]
 fn service_without_vip_resolves_to_task_addresses() {
     assert_eq!(a(&[2], "db"), addresses([(2, 31), (2, 32)]));
     assert_eq!(example().answer(&scope(&[2]), "db", QueryKind::A, 1), addresses([(2, 32), (2, 31)]));

@@ -11,11 +11,11 @@
 //! connections of users whose credentials have ended.
 
 mod authenticate;
+pub(crate) mod confinement;
 pub(crate) mod connection;
 mod containers;
 pub(crate) mod layer;
 mod ports;
-pub(crate) mod raw_sockets;
 pub(crate) mod read_only;
 pub(crate) mod redact;
 pub(crate) mod rules;
@@ -152,7 +152,7 @@ impl Context {
             (Some(role), Some(stack)) if role.allows(Permission::Deploy(Some(stack))) => {
                 let scope = specs::Scope { state, role, stack };
                 let checked = scope.check_isolation().and_then(|()| scope.check_task(&task.spec));
-                let checked = checked.and_then(|()| match raw_sockets::is_granted(state, &task.spec) {
+                let checked = checked.and_then(|()| match confinement::is_granted(state, &task.spec) {
                     true => Err(
                         "the task does not drop NET_RAW by name (replace it with `service update --force`)"
                             .into(),

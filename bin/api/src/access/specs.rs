@@ -18,7 +18,7 @@ use shoal_core::model::{
 use shoal_core::store::{DYNAMIC_PORTS, State};
 use shoal_net::{dns, overlay};
 
-use super::{ports, raw_sockets};
+use super::{confinement, ports};
 use crate::status::runs_processes;
 
 /// The service labels that affect only the service itself. The others send requests from managers,
@@ -220,7 +220,7 @@ impl Scope<'_> {
             self.check_name("Spec.Name", name)?;
         }
         self.check_labels_and_ports(old, spec)?;
-        if old.is_some_and(|old| is_same_workload(&old.spec, spec)) {
+        if old.is_some_and(|old| is_same_workload(self.state, &old.spec, spec)) {
             return Ok(());
         }
         self.check_isolation()?;
@@ -292,7 +292,7 @@ impl Scope<'_> {
             task.container.options.engine_network = Some(EngineNetwork::None);
         }
         self.check_task(&task)?;
-        let has_raw_sockets = |task| raw_sockets::is_granted(self.state, task);
+        let has_raw_sockets = |task| confinement::is_granted(self.state, task);
         let mut running =
             unfinished_tasks(self.state, service).map(|task| &*task.spec).chain([&*old.spec.task]);
         ensure(!has_raw_sockets(&task) || running.any(has_raw_sockets), || {
@@ -539,11 +539,12 @@ fn has_templates(state: &State, task: &TaskSpec) -> bool {
 /// Returns whether an update only scales or restarts a service. Labels count, because templates can
 /// insert them into mounts, and so do the update settings, which can cause a rollback. Any update
 /// can run a job again.
-fn is_same_workload(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+fn is_same_workload(state: &State, old: &ServiceSpec, new: &ServiceSpec) -> bool {
     let restarted = TaskSpec { force_update: new.task.force_update, ..TaskSpec::clone(&old.task) };
     let mut unchanged = ServiceSpec { mode: new.mode.clone(), task: restarted.into(), ..old.clone() };
     if unchanged.task != new.task {
-        raw_sockets::drop_default(&mut unchanged.task);
+        confinement::drop_default(&mut unchanged.task);
+        confinement::remove_short_name(state, &mut unchanged);
     }
     !old.mode.is_job() && unchanged == *new
 }

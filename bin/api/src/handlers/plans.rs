@@ -22,7 +22,7 @@ use shoal_wire::codec;
 use tokio::sync::Semaphore;
 
 use super::nodes;
-use crate::access::raw_sockets;
+use crate::access::confinement;
 use crate::body::{self, HttpResponse};
 use crate::context::Context;
 use crate::convert::dry_run::{dry_run_json, name_of};
@@ -272,7 +272,7 @@ pub(crate) async fn apply(context: &Context, request: Request<Body>) -> Result<H
     let state = context.read().await?.state;
     let Content { command, names } = plan_file::open(&state, &plan)?;
     check_unchanged(&state, &command.expects, &names)?;
-    raw_sockets::check_plan(context, &state, &command.writes)?;
+    confinement::check_plan(context, &state, &command.writes)?;
     let services = command.writes.iter().filter_map(|write| service_json(write, &state)).collect();
     let drained_nodes = command.writes.iter().filter_map(|write| drained_json(write, &state)).collect();
     let expects = command.expects.clone();

@@ -21,7 +21,7 @@ use shoal_core::version::{Feature, is_enabled};
 use shoal_core::{attach, catalog};
 
 use super::{pick, schedules};
-use crate::access::raw_sockets;
+use crate::access::confinement;
 use crate::access::redact;
 use crate::access::writes::authorize_service;
 use crate::body::{self, HttpResponse};
@@ -157,7 +157,8 @@ pub(crate) async fn create(
         spec.name = generate_name(context, &context.api.state()?)?;
     }
     let local_state = context.api.state()?;
-    raw_sockets::restrict(context, &local_state, None, &mut spec);
+    let requested = Arc::clone(&spec.task);
+    confinement::restrict(context, &local_state, None, &mut spec);
     authorize_service(context, &local_state, None, &spec)?;
     check_dns_conflicts(&state, None, &spec)?;
     check_script_checks(context, None, &spec).await?;
@@ -177,6 +178,7 @@ pub(crate) async fn create(
         [
             unknown,
             schedule_warning,
+            confinement::short_name_warning(&requested, &service.spec),
             image_warning,
             start_first_warning(&service.spec),
             hostname_warning(&state, &service.spec),
@@ -314,12 +316,13 @@ pub(crate) async fn update(
         spec.mode = service.spec.mode.clone();
     }
     spec.endpoint.keep_assigned_ports(&service.spec.endpoint);
-    let is_restricted = raw_sockets::restrict(context, &snapshot.state, Some(&service.spec), &mut spec);
+    let requested = Arc::clone(&spec.task);
+    let is_restricted = confinement::restrict(context, &snapshot.state, Some(&service.spec), &mut spec);
     // `docker service update --cap-add` only removes a dropped capability from the inspected spec.
     // Unlike `docker stack deploy`, that command sends `registryAuthFrom`.
     let is_edit = !rollback && query.get("registryAuthFrom") == Some("spec");
     let raw_sockets_warning =
-        (is_restricted && is_edit && !raw_sockets::has_default(&service.spec.task.container)).then(|| {
+        (is_restricted && is_edit && !confinement::has_default(&service.spec.task.container)).then(|| {
             "NET_RAW stays dropped, because the stack has a deployer: an administrator can grant it with \
          `shoal service update --cap-add NET_RAW`"
                 .to_owned()
@@ -349,7 +352,7 @@ pub(crate) async fn update(
         if rollback { None } else { images::resolve(context, Some(base), &mut spec, refresh).await? };
     if !rollback {
         // A tag that refers to a new image also changes the task.
-        raw_sockets::restrict(context, &snapshot.state, Some(&service.spec), &mut spec);
+        confinement::restrict(context, &snapshot.state, Some(&service.spec), &mut spec);
         check_strategy_removal(&service, &spec)?;
     }
     let is_rewritten = is_enabled(&snapshot.state, Feature::Notation)
@@ -363,6 +366,7 @@ pub(crate) async fn update(
             autoscale_range_warning(&spec),
             image_warning,
             raw_sockets_warning,
+            confinement::short_name_warning(&requested, &spec),
             start_first_warning(&spec),
             hostname_warning(&snapshot.state, &spec),
             container_label_warning(&spec),

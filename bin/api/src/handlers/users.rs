@@ -14,7 +14,7 @@ use shoal_net::pki::sha256;
 use super::events::parse_time;
 use super::remote::remote_json;
 use super::tokens::{LIFETIME_DAYS_MAX, grants_json, parse_lifetime};
-use crate::access::{TOKEN_PREFIX, raw_sockets};
+use crate::access::{TOKEN_PREFIX, confinement};
 use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
@@ -98,7 +98,7 @@ pub(crate) async fn create(context: &Context, bytes: &[u8]) -> Result<HttpRespon
     let write = Write::Token(TokenWrite::CreateUser(Box::new(token), Box::new(user)));
     context.propose_described(write, ObjectId::Cluster, description).await?;
     let (certificate, key, remote) = (certificate.pem(), key.serialize_pem(), remote_json(&state));
-    let warnings = raw_sockets::warnings(&state, &json.stacks);
+    let warnings = confinement::warnings(&state, &json.stacks);
     Ok(body::json(
         StatusCode::OK,
         &v1::CreateUserResponse { user: json, token: secret, certificate, key, remote, warnings },

@@ -617,6 +617,47 @@ async fn data_of_a_version_in_another_stack_cannot_be_guessed() {
 }
 
 #[tokio::test]
+async fn short_name_of_a_deployer_does_not_resolve_in_a_shared_network() {
+    let (team, create) = (Team::new().await, "/services/create");
+    team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
+    let joined = |stack: &str, name: &str, alias: &str| {
+        let network = |name: &str| json!({"Target": name, "Aliases": [alias]});
+        let networks = [network(&format!("{stack}_default")), network("proxy")];
+        with(service(stack, name), task(json!({"Networks": networks})))
+    };
+    for (token, stack) in [(&team.deployer, "shop"), (ROOT, "wiki")] {
+        team.create(token, "networks", &network(stack, "default")).await;
+        team.create(token, "services", &joined(stack, "api", "api")).await;
+    }
+    let before = team.get(ROOT, "/services/shop_api").await.json();
+    let networks = &before["Spec"]["TaskTemplate"]["Networks"];
+    assert_eq!([&networks[0]["Aliases"], &networks[1]["Aliases"]], [&json!(["api"]), &Value::Null]);
+    let redeploy = |spec: &mut Value| *spec = joined("shop", "api", "api");
+    assert_eq!(team.update(&team.deployer, "/services/shop_api", "", redeploy).await.status, 200);
+    assert_eq!(team.get(ROOT, "/services/shop_api").await.json(), before);
+
+    let take = async || team.call(&team.deployer, "POST", create, &joined("shop", "spy", "api")).await;
+    assert_denied(&take().await, &["would hide another stack's service wiki_api"]);
+    // The service could roll back to that name.
+    let rename = |spec: &mut Value| *spec = joined("wiki", "api", "backend");
+    assert_eq!(team.update(ROOT, "/services/wiki_api", "", rename).await.status, 200);
+    assert_denied(&take().await, &["would hide another stack's service wiki_api"]);
+
+    let only_shared = task(json!({"Networks": [{"Target": "proxy", "Aliases": ["db"]}]}));
+    let reply = team.call(&team.deployer, "POST", create, &with(service("shop", "db"), only_shared)).await;
+    assert!(reply.json()["Warnings"].to_string().contains("connect to shop_db"), "{reply:?}");
+}
+
+#[tokio::test]
+async fn new_stack_is_rejected_if_a_deployer_has_a_secret_with_its_prefix() {
+    let team = Team::new().await;
+    team.create(&team.deployer, "secrets", &content("shop", "pay_key")).await;
+    let reply = team.call(ROOT, "POST", "/services/create", &service("shop_pay", "web")).await;
+    assert!(reply.status == 409 && reply.message().contains("shop_pay_key"), "{reply:?}");
+    team.create(ROOT, "services", &service("shop_admin", "web")).await;
+}
+
+#[tokio::test]
 async fn stopping_task_cannot_be_given_a_foreign_catalog_name() {
     let name = json!({"SERVICE_NAME": "bank_web"});
     let port = |mode: &str| json!({"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishMode": mode}]}});

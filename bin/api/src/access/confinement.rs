@@ -1,6 +1,10 @@
-//! Removes the capability `NET_RAW` from the stacks of deployers. With it, a container could forge
-//! ARP messages and receive the traffic of other stacks on the same bridge. Nodes also give
-//! tasks that drop it by name random NAT ports, so dropping `ALL` is not enough.
+//! Removes two defaults from the stacks of deployers, with which a task could receive the traffic of
+//! other stacks:
+//!
+//! - The capability `NET_RAW`, which allows forging ARP messages. Nodes also give tasks that drop it
+//!   by name random NAT ports, so dropping `ALL` is not enough.
+//! - A service's short name in shared networks. `stack deploy` adds it as an alias in every network,
+//!   and many stacks have a `web` or an `api`.
 
 use std::sync::Arc;
 
@@ -13,8 +17,9 @@ use super::specs::{capability_name, has_process_nodes};
 use crate::context::Context;
 use crate::error::HttpError;
 
-/// Drops `NET_RAW` from a new or changed service whose stack has a deployer, and returns whether it
-/// did. This also applies to an administrator's requests, because the deployer controls the tasks.
+/// Removes these defaults from a new or changed service whose stack has a deployer, and returns
+/// whether it dropped `NET_RAW`. This also applies to an administrator's requests, because the
+/// deployer controls the tasks.
 ///
 /// A task spec that is unchanged from `old` stays as it is, so that scaling does not restart tasks.
 pub(crate) fn restrict(
@@ -28,14 +33,44 @@ pub(crate) fn restrict(
     let has_deployer =
         !context.allows(Permission::Administer) || assigned_stacks(state).any(|it| it == stack);
     let is_unchanged = old.is_some_and(|old| old.task == spec.task && stack_of(&old.labels) == Some(stack));
-    let applies = has_deployer && !is_unchanged && is_granted(state, &spec.task);
+    if !has_deployer || is_unchanged {
+        return false;
+    }
+    remove_short_name(state, spec);
+    let applies = is_granted(state, &spec.task);
     if applies {
         drop_default(&mut spec.task);
     }
     applies
 }
 
-/// Requires that a saved plan needs no change by [`restrict`].
+/// Removes the alias `web` of the service `shop_web` from the networks outside the stack `shop`.
+pub(super) fn remove_short_name(state: &State, spec: &mut ServiceSpec) {
+    let Some(stack) = stack_of(&spec.labels) else { return };
+    let Some(short) = spec.name.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_')) else { return };
+    let is_shared = |id| state.network(id).is_some_and(|it| stack_of(&it.spec.labels) != Some(stack));
+    let mut networks = spec.task.networks.clone();
+    for attachment in networks.iter_mut().filter(|it| is_shared(it.network)) {
+        attachment.aliases.retain(|alias| alias != short);
+    }
+    if networks != spec.task.networks {
+        Arc::make_mut(&mut spec.task).networks = networks;
+    }
+}
+
+/// Returns a warning if [`restrict`] has removed the only aliases that a service had in `requested`.
+pub(crate) fn short_name_warning(requested: &TaskSpec, spec: &ServiceSpec) -> Option<String> {
+    let has_alias = |task: &TaskSpec| task.networks.iter().any(|it| !it.aliases.is_empty());
+    (has_alias(requested) && !has_alias(&spec.task)).then(|| {
+        format!(
+            "the short name of {0} does not resolve in shared networks, because the stack has a deployer: \
+             connect to {0}, or add a network of the stack",
+            spec.name
+        )
+    })
+}
+
+/// Requires that [`restrict`] would not drop `NET_RAW` from the services of a saved plan.
 ///
 /// # Errors
 /// 409 if a stack has got its first deployer since the plan was made.
