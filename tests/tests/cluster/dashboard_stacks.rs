@@ -17,6 +17,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("dashboard_administrator_edits_keys_and_downloads_backup", administer),
 ];
 
+/// The tasks avoid the browser's host: Chromium aborts requests when its network interfaces change.
 const FILE: &str = r#"services:
   web:
     image: bb:1
@@ -25,12 +26,13 @@ const FILE: &str = r#"services:
     secrets: [key]
     deploy:
       replicas: 2
+      placement: {constraints: [node.role == worker]}
 secrets:
   key: {external: true, name: shop_key}
 "#;
 
 fn await_text(browser: &mut Browser, text: &str) -> Result<()> {
-    browser.wait_for(text, &format!("document.querySelector('main').innerText.includes({text:?})")).map(drop)
+    browser.wait_for(text, &format!("document.querySelector('main')?.innerText.includes({text:?})")).map(drop)
 }
 
 fn await_status(browser: &mut Browser, status: &str) -> Result<()> {
@@ -103,7 +105,7 @@ fn deploy_diagnose_and_roll_back(lab: &mut Lab, peer: Peer) -> Result<()> {
 
     let mut errors = browser.console_errors()?;
     // The browser logs the status of the rejected preview.
-    errors.retain(|error| !error.contains("status of 400"));
+    errors.retain(|error| !error.contains("status of 403"));
     ensure!(errors.is_empty(), "browser console errors: {errors:#?}");
     Ok(())
 }
