@@ -108,7 +108,7 @@ pub(super) fn is_source_name(stack: &str, name: &str) -> bool {
 /// administrator to make an unrelated change.
 pub(super) fn limited_context(visit: &Visit, stack: &str) -> Option<Context> {
     // The form remembers the decision, because the deployer may be gone before the text is submitted.
-    let is_untrusted = visit.form.get("limited").is_some()
+    let is_untrusted = visit.form.get("limited") == Some("1")
         || assigned_stacks(&visit.state).any(|it| it == stack)
         || find(&visit.state, stack).is_some_and(|it| !it.spec.labels.contains_key(SAVED_BY.key));
     visit.context.as_deployer_of(stack).filter(|_| is_untrusted)
