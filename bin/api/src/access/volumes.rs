@@ -47,6 +47,24 @@ pub(super) async fn check(
     check.unrecorded(task, state.nodes()).await
 }
 
+/// Rejects an administrator's service in a stack such as `shop_admin` if one of its volumes exists with
+/// the label of `shop`. A deployer of `shop` could mount that volume again after the stack is removed.
+///
+/// # Errors
+/// 409 with the name of the volume, and 503 if the node that has it does not respond.
+pub(super) async fn check_not_labeled(
+    context: &Context,
+    state: &State,
+    spec: &ServiceSpec,
+) -> Result<(), HttpError> {
+    match stack_of(&spec.labels).filter(|stack| assigned_stacks(state).any(|outer| is_in(stack, outer))) {
+        Some(stack) => {
+            check(context, state, stack, &spec.task, "Spec.TaskTemplate.ContainerSpec.Mounts").await
+        }
+        None => Ok(()),
+    }
+}
+
 /// Like [`check`], for the volumes of a task on its node.
 pub(super) async fn check_running(
     context: &Context,
@@ -162,6 +180,16 @@ impl<'a> Check<'a> {
     }
 
     fn volume(&self, name: &str, volume: &Value, is_in_use: bool) -> Result<(), HttpError> {
+        if self.context.allows(Permission::Administer) {
+            let owner = volume["Labels"][STACK_LABEL].as_str().unwrap_or_default();
+            return match !is_in_use && is_in(name, self.stack) && is_in(self.stack, owner) {
+                true => Err(HttpError::conflict(format!(
+                    "{}: volume {name:.100} belongs to the stack {owner}: remove it, or choose another name",
+                    self.subject
+                ))),
+                false => Ok(()),
+            };
+        }
         let problem = if is_host_path(volume) {
             "stands for a path on the host".to_owned()
         } else if !is_in_use && volume["Labels"][STACK_LABEL] != self.stack {

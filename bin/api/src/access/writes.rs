@@ -26,7 +26,7 @@ pub(crate) async fn authorize(context: &Context, writes: &[Write]) -> Result<(),
     let changes: Vec<&Write> =
         writes.iter().filter(|it| !matches!(it, Write::AuditEntry(..) | Write::Audit(_))).collect();
     if context.allows(Permission::Administer) {
-        return check_not_claimed(context, &changes);
+        return check_not_claimed(context, &changes).await;
     }
     if changes.is_empty() {
         return Ok(());
@@ -45,14 +45,21 @@ pub(crate) async fn authorize(context: &Context, writes: &[Write]) -> Result<(),
 
 /// Checks an administrator's changes for conflicts with deployers. Handlers check services too, but
 /// a deployer can act between the creation of a plan and its application.
-fn check_not_claimed(context: &Context, changes: &[&Write]) -> Result<(), HttpError> {
+async fn check_not_claimed(context: &Context, changes: &[&Write]) -> Result<(), HttpError> {
     let state = context.api.state().ok().filter(|state| assigned_stacks(state).next().is_some());
     let Some(mut state) = state else { return Ok(()) };
     for (at, &write) in changes.iter().enumerate() {
         match write {
-            Write::ServiceCreate(service) => authorize_service(context, &state, None, &service.spec)?,
+            Write::ServiceCreate(service) => {
+                authorize_service(context, &state, None, &service.spec)?;
+                volumes::check_not_labeled(context, &state, &service.spec).await?;
+            }
             Write::ServiceSpec(id, spec) => {
-                authorize_service(context, &state, state.service(*id).map(AsRef::as_ref), spec)?;
+                let old = state.service(*id).map(AsRef::as_ref);
+                authorize_service(context, &state, old, spec)?;
+                if old.is_none_or(|old| old.spec.task.container.mounts != spec.task.container.mounts) {
+                    volumes::check_not_labeled(context, &state, spec).await?;
+                }
             }
             Write::ContentLabels(id, labels) => {
                 state.content(*id).map_or(Ok(()), |content| check_adoption(&state, content, labels))?;

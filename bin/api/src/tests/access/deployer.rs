@@ -844,6 +844,20 @@ async fn tmpfs_volume_needs_the_stack_label() {
 }
 
 #[tokio::test]
+async fn new_stack_cannot_use_a_volume_with_the_label_of_a_deployer() {
+    let (team, mut engine) = (Team::new().await, MockEngine::start());
+    let server = Server::start(&team.fake, Some(&engine.socket())).await;
+    let pinned = container(json!({"Image": format!("app@sha256:{}", "0".repeat(64))}));
+    let spec = with(with(service("shop_crm", "db"), pinned), volume("shop_crm_data", Value::Null));
+    for (owner, status) in [("shop", 409), ("shop_crm", 201)] {
+        let listed = ok(&json!({"Volumes": [{"Name": "shop_crm_data", "Labels": {STACK_LABEL: owner}}]}));
+        let (reply, _) =
+            tokio::join!(call(&server, ROOT, "POST", "/services/create", &spec), engine.respond(&listed));
+        assert_eq!(reply.status, status, "{}", reply.json());
+    }
+}
+
+#[tokio::test]
 async fn full_volume_report_does_not_hide_a_host_path() {
     let (team, mut engine) = (Team::new().await, MockEngine::start());
     let (server, dan) = (Server::start(&team.fake, Some(&engine.socket())).await, &team.deployer);
