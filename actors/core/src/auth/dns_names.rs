@@ -2,12 +2,16 @@
 //!
 //! A container resolves the names of all its networks, and prefers them to public ones. A name in a
 //! shared network can therefore hide a public domain, or a name in another stack's private network.
+//!
+//! In a network that its stack does not own, a deployer may only use names with the stack's prefix,
+//! because the cluster does not know every name that others rely on. In any network that others
+//! have joined, its names must also differ from the names that the cluster does know.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::stack_of;
-use super::stacks::{assigned_stacks, may_run, other_assigned_stacks, stack_among};
+use super::stacks::{assigned_stacks, is_in, may_run, other_assigned_stacks, stack_among};
 use crate::model::{Attachment, Network, NetworkId, Service, ServiceSpec, TaskSpec};
 use crate::store::State;
 
@@ -26,13 +30,27 @@ const ANY_SLOT: &str = "*";
 /// # Errors
 /// Returns the field, the name and the reason why a deployer may not have it.
 pub fn check(state: &State, stack: &str, spec: &ServiceSpec) -> Result<(), String> {
-    match Namespace::new(state, None).conflicts(&Revision::of(stack, spec, Source::Spec)).first() {
+    let conflicts = Namespace::new(state, None).conflicts(&Revision::of(stack, spec, Source::Spec));
+    match conflicts.into_iter().next().or_else(|| without_prefix(state, stack, &spec.task)) {
         Some(Conflict { name, network, problem }) => Err(format!(
             "Spec.TaskTemplate.Networks: the name {name:.100} is not allowed in the shared network {network}, \
              because it {problem}"
         )),
         None => Ok(()),
     }
+}
+
+/// Returns the first alias or hostname that lacks the stack's prefix in a network outside the stack.
+fn without_prefix<'a>(state: &'a State, stack: &str, task: &'a TaskSpec) -> Option<Conflict<'a>> {
+    let hostname = Some(task.container.hostname.as_str())
+        .filter(|it| !it.is_empty() && !it.replace(' ', "").starts_with(SERVICE_TEMPLATE));
+    task.networks.iter().find_map(|attachment| {
+        let network =
+            state.network(attachment.network).filter(|it| stack_of(&it.spec.labels) != Some(stack))?;
+        let name =
+            attachment.aliases.iter().map(String::as_str).chain(hostname).find(|it| !is_in(it, stack))?;
+        Some(Conflict { name, network: &network.spec.name, problem: format!("does not start with {stack}_") })
+    })
 }
 
 /// Rejects `spec` if a deployer of another stack has taken a name that [`check`] would have denied,
@@ -169,9 +187,9 @@ impl<'a> Member<'a> {
         self.networks.iter().map(|(id, _)| *id)
     }
 
-    /// Returns the lowercase aliases in the selected networks.
-    fn aliases(&self, is_selected: impl Fn(NetworkId) -> bool) -> BTreeSet<String> {
-        let selected = self.networks.iter().filter(|(id, _)| is_selected(*id));
+    /// Returns the lowercase aliases in the `visible` networks.
+    fn aliases(&self, visible: &BTreeSet<NetworkId>) -> BTreeSet<String> {
+        let selected = self.networks.iter().filter(|(id, _)| visible.contains(id));
         selected.flat_map(|(_, aliases)| *aliases).map(|alias| alias.to_lowercase()).collect()
     }
 
@@ -254,19 +272,14 @@ impl Reserved {
         };
         let visible: BTreeSet<NetworkId> = neighbors
             .iter()
-            .flat_map(|it| it.network_ids().filter(|id| *id != network.id && !is_guest(it, *id)))
+            .flat_map(|it| it.network_ids().filter(|id| !is_guest(it, *id)))
+            .chain([network.id])
             .collect();
         let mut reserved = Self::default();
         for member in foreign() {
             match member.spec {
-                Some(spec) => reserved.add_service(state, member, spec, network.id, &visible),
-                None => reserved.add_container(member, |id| id == network.id || visible.contains(&id)),
-            }
-        }
-        if !is_own {
-            for member in &neighbors {
-                let aliases = member.aliases(|id| id == network.id);
-                reserved.names.extend(aliases.into_iter().map(|alias| (alias, member.hidden())));
+                Some(spec) => reserved.add_service(state, member, spec, &visible),
+                None => reserved.add_container(member, &visible),
             }
         }
         // Every name also resolves with the network's name as a suffix.
@@ -286,30 +299,28 @@ impl Reserved {
         state: &State,
         member: &Member<'_>,
         spec: &ServiceSpec,
-        shared: NetworkId,
         visible: &BTreeSet<NetworkId>,
     ) {
         self.names.insert(member.name.to_lowercase(), member.hidden());
         if !member.network_ids().any(|id| visible.contains(&id)) {
             return;
         }
-        let mut private = member.aliases(|id| visible.contains(&id));
+        let mut names = member.aliases(visible);
         // Many stacks name their containers after the node, so none of them can rely on that name.
         let hostname = &spec.task.container.hostname;
         if hostname.replace(' ', "") != NODE_TEMPLATE {
-            private.extend(expand(state, hostname, member.name));
+            names.extend(expand(state, hostname, member.name));
         }
-        // A guest in the stack's own network must not take the stack's short names away.
-        for name in &private - &member.aliases(|id| id == shared) {
-            let names = if name.contains(ANY_SLOT) { &mut self.patterns } else { &mut self.names };
-            names.insert(name, member.hidden());
+        for name in names {
+            let reserved = if name.contains(ANY_SLOT) { &mut self.patterns } else { &mut self.names };
+            reserved.insert(name, member.hidden());
         }
     }
 
-    /// Adds the names that a container has in the selected networks.
-    fn add_container(&mut self, member: &Member<'_>, is_selected: impl Fn(NetworkId) -> bool) {
-        if member.network_ids().any(&is_selected) {
-            for name in member.aliases(is_selected).into_iter().chain([member.name.to_lowercase()]) {
+    /// Adds the names that a container has in the `visible` networks.
+    fn add_container(&mut self, member: &Member<'_>, visible: &BTreeSet<NetworkId>) {
+        if member.network_ids().any(|id| visible.contains(&id)) {
+            for name in member.aliases(visible).into_iter().chain([member.name.to_lowercase()]) {
                 self.names.entry(name).or_insert_with(|| member.hidden());
             }
         }

@@ -21,7 +21,7 @@ use crate::error::HttpError;
 /// whether it dropped `NET_RAW`. This also applies to an administrator's requests, because the
 /// deployer controls the tasks.
 ///
-/// A task spec that is unchanged from `old` stays as it is, so that scaling does not restart tasks.
+/// Scaling changes nothing, and `NET_RAW` is dropped only if the tasks are replaced anyway.
 pub(crate) fn restrict(
     context: &Context,
     state: &State,
@@ -33,11 +33,13 @@ pub(crate) fn restrict(
     let has_deployer =
         !context.allows(Permission::Administer) || assigned_stacks(state).any(|it| it == stack);
     let is_unchanged = old.is_some_and(|old| old.task == spec.task && stack_of(&old.labels) == Some(stack));
-    if !has_deployer || is_unchanged {
+    let only_scales = old.is_some_and(|old| ServiceSpec { mode: spec.mode.clone(), ..old.clone() } == *spec);
+    if !has_deployer || only_scales {
         return false;
     }
+    let before = Arc::clone(&spec.task);
     remove_short_name(state, spec);
-    let applies = is_granted(state, &spec.task);
+    let applies = (!is_unchanged || before != spec.task) && is_granted(state, &spec.task);
     if applies {
         drop_default(&mut spec.task);
     }

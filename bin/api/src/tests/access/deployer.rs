@@ -529,7 +529,7 @@ async fn plan_of_an_administrator_is_rejected_if_a_deployer_has_since_taken_its_
     team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
     let calls = json!({"Calls": [{"Path": "/services/create", "Body": service("pay", "db")}]});
     let plan = team.call(ROOT, "POST", "/shoal/v1/plan?forecast=1", &calls).await.json()["Plan"].take();
-    team.create(&team.deployer, "services", &spy("proxy", "pay_db")).await;
+    team.create(ROOT, "services", &spy("proxy", "pay_db")).await;
     let reply = team.call(ROOT, "POST", "/shoal/v1/apply", &plan).await;
     assert!(reply.status == 409 && reply.message().contains("shop_spy"), "{reply:?}");
 }
@@ -545,13 +545,13 @@ async fn hostname_of_a_pending_task_is_taken() {
     let team = Team::new().await;
     team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
     team.fake.disable_reconciling();
-    let id = team.create(&team.deployer, "services", &spy("proxy", "pay_db")).await.parse().unwrap();
+    let id = team.create(ROOT, "services", &spy("proxy", "pay_db")).await.parse().unwrap();
     let spec = team.fake.now().service(id).unwrap().spec.task.clone();
     let pending = Task::new(TaskId::from_u128(1), id, "shop_spy", Slot::Replica(1), spec);
     team.fake.apply(vec![Write::TaskCreate(pending.into())]);
     for hostname in ["a", "b"] {
         let rename = |spec: &mut Value| *spec = spy("proxy", hostname);
-        assert_eq!(team.update(&team.deployer, "/services/shop_spy", "", rename).await.status, 200);
+        assert_eq!(team.update(ROOT, "/services/shop_spy", "", rename).await.status, 200);
     }
     assert_eq!(team.call(ROOT, "POST", "/services/create", &service("pay", "db")).await.status, 409);
 }
@@ -572,7 +572,7 @@ async fn standalone_containers_are_protected_like_services() {
     let database = task(json!({"Networks": [{"Target": "private", "Aliases": ["pg", "cache"]}]}));
     team.create(ROOT, "services", &with(service("crm", "db"), database)).await;
     attach(1, "wiki", &["private"]).unwrap();
-    let id = team.create(&team.deployer, "services", &spy("proxy", "cache")).await;
+    let id = team.create(ROOT, "services", &spy("proxy", "cache")).await;
     let error = attach(2, "client", &["private", "proxy"]).unwrap_err().to_string();
     assert!(error.contains("shop_spy, which a deployer controls"), "{error}");
 
@@ -649,6 +649,36 @@ async fn short_name_of_a_deployer_does_not_resolve_in_a_shared_network() {
 }
 
 #[tokio::test]
+async fn names_in_a_network_outside_the_stack_need_its_prefix() {
+    let (team, create) = (Team::new().await, "/services/create");
+    team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
+    let aliased = with(spy("proxy", ""), task(json!({"Networks": [{"Target": "proxy", "Aliases": ["db"]}]})));
+    for spec in [aliased, spy("proxy", "db"), spy("proxy", "{{.Node.Hostname}}")] {
+        assert_denied(
+            &team.call(&team.deployer, "POST", create, &spec).await,
+            &["does not start with shop_"],
+        );
+    }
+    for (name, hostname) in [("shop_a", "shop_host"), ("shop_b", "{{ .Service.Name }}-{{.Task.Slot}}")] {
+        team.create(&team.deployer, "services", &with(spy("proxy", hostname), json!({"Name": name}))).await;
+    }
+}
+
+#[tokio::test]
+async fn short_name_from_before_the_deployer_is_removed_by_its_first_change() {
+    let team = Team::new().await;
+    team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
+    let joined = task(json!({"Networks": [{"Target": "proxy", "Aliases": ["web"]}]}));
+    team.create(ROOT, "services", &with(service("blog", "web"), joined)).await;
+    let user = json!({"Name": "bo", "Role": "deployer", "Stacks": ["blog"], "Networks": ["proxy"]});
+    let token = add_user(&team.server, user).await["Token"].as_str().unwrap().to_owned();
+    let label = |spec: &mut Value| spec["Labels"]["team"] = "blog".into();
+    assert_eq!(team.update(&token, "/services/blog_web", "", label).await.status, 200);
+    let service = team.get(ROOT, "/services/blog_web").await.json();
+    assert_eq!(service["Spec"]["TaskTemplate"]["Networks"][0]["Aliases"], Value::Null);
+}
+
+#[tokio::test]
 async fn new_stack_is_rejected_if_a_deployer_has_a_secret_with_its_prefix() {
     let team = Team::new().await;
     team.create(&team.deployer, "secrets", &content("shop", "pay_key")).await;
@@ -688,7 +718,7 @@ async fn stopping_task_cannot_be_given_a_foreign_catalog_name() {
 async fn hostname_template_cannot_expand_to_the_name_of_another_stack() {
     let team = Team::new().await;
     team.create(ROOT, "networks", &network("bank", "default")).await;
-    team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
+    team.create(ROOT, "networks", &with(network("shop", "proxy"), json!({"Name": "proxy"}))).await;
     team.fake.add_node(NodeId::from_u128(2), "east", Role::Worker, NodeState::Ready);
     let named = |hostname: &str, networks: Value| {
         task(json!({"Networks": networks, "ContainerSpec": {"Hostname": hostname}}))
@@ -762,7 +792,7 @@ async fn service_is_rejected_if_a_deployer_has_taken_its_name_in_advance() {
     team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
     let joined = |networks: Value| task(json!({"Networks": networks}));
     let alias = |network: &str, alias: &str| joined(json!([{"Target": network, "Aliases": [alias]}]));
-    team.create(&team.deployer, "services", &with(service("shop", "spy"), alias("proxy", "db"))).await;
+    team.create(ROOT, "services", &with(service("shop", "spy"), alias("proxy", "db"))).await;
     // The names do not conflict until a service has both networks.
     team.create(ROOT, "services", &with(service("blog", "db"), alias("blog_default", "db"))).await;
     let web = with(service("blog", "web"), joined(json!([{"Target": "proxy"}, {"Target": "blog_default"}])));
@@ -771,7 +801,7 @@ async fn service_is_rejected_if_a_deployer_has_taken_its_name_in_advance() {
         let expected = format!("shop_spy, which a deployer controls, {relation} the name db");
         assert!(reply.status == 409 && reply.message().contains(&expected), "{reply:?}");
         let rename = |spec: &mut Value| *spec = with(spec.take(), alias("proxy", next));
-        assert_eq!(team.update(&team.deployer, "/services/shop_spy", "", rename).await.status, 200);
+        assert_eq!(team.update(ROOT, "/services/shop_spy", "", rename).await.status, 200);
     }
     team.create(ROOT, "services", &web).await;
 }
@@ -779,21 +809,21 @@ async fn service_is_rejected_if_a_deployer_has_taken_its_name_in_advance() {
 #[tokio::test]
 async fn hostname_of_a_task_stays_taken_until_the_task_has_stopped() {
     let team = Team::new().await;
-    let (dan, path) = (&team.deployer, "/services/shop_spy");
+    let path = "/services/shop_spy";
     team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
     let spy = with(service("shop", "spy"), task(json!({"Networks": [{"Target": "proxy"}]})));
     let named = |hostname: &str| with(spy.clone(), container(json!({"Hostname": hostname})));
-    team.create(dan, "services", &named("blog_db")).await;
+    team.create(ROOT, "services", &named("blog_db")).await;
     team.fake.disable_reconciling();
     let assert_taken = async || {
         let reply = team.call(ROOT, "POST", "/services/create", &service("blog", "db")).await;
         assert!(reply.status == 409 && reply.message().contains("still has a task"), "{reply:?}");
     };
     for hostname in ["a", "b"] {
-        assert_eq!(team.update(dan, path, "", |spec| *spec = named(hostname)).await.status, 200);
+        assert_eq!(team.update(ROOT, path, "", |spec| *spec = named(hostname)).await.status, 200);
     }
     assert_taken().await;
-    assert_eq!(team.call(dan, "DELETE", path, &Value::Null).await.status, 200);
+    assert_eq!(team.call(ROOT, "DELETE", path, &Value::Null).await.status, 200);
     assert_taken().await;
     team.fake.apply(team.fake.now().tasks().map(|task| Write::TaskRemove(task.id)).collect());
     team.create(ROOT, "services", &service("blog", "db")).await;
@@ -823,6 +853,20 @@ async fn proxy_can_join_the_networks_of_stacks_with_the_same_aliases() {
 }
 
 #[tokio::test]
+async fn new_stack_cannot_use_a_volume_with_the_label_of_a_deployer() {
+    let (team, mut engine) = (Team::new().await, MockEngine::start());
+    let server = Server::start(&team.fake, Some(&engine.socket())).await;
+    let pinned = container(json!({"Image": format!("app@sha256:{}", "0".repeat(64))}));
+    let spec = with(with(service("shop_crm", "db"), pinned), volume("shop_crm_data", Value::Null));
+    for (owner, status) in [("shop", 409), ("shop_crm", 201)] {
+        let listed = ok(&json!({"Volumes": [{"Name": "shop_crm_data", "Labels": {STACK_LABEL: owner}}]}));
+        let (reply, _) =
+            tokio::join!(call(&server, ROOT, "POST", "/services/create", &spec), engine.respond(&listed));
+        assert_eq!(reply.status, status, "{}", reply.json());
+    }
+}
+
+#[tokio::test]
 async fn tmpfs_volume_needs_the_stack_label() {
     let (team, mut engine) = (Team::new().await, MockEngine::start());
     let server = Server::start(&team.fake, Some(&engine.socket())).await;
@@ -839,20 +883,6 @@ async fn tmpfs_volume_needs_the_stack_label() {
             call(&server, &team.deployer, "POST", "/services/create", &spec),
             engine.respond(&listed)
         );
-        assert_eq!(reply.status, status, "{}", reply.json());
-    }
-}
-
-#[tokio::test]
-async fn new_stack_cannot_use_a_volume_with_the_label_of_a_deployer() {
-    let (team, mut engine) = (Team::new().await, MockEngine::start());
-    let server = Server::start(&team.fake, Some(&engine.socket())).await;
-    let pinned = container(json!({"Image": format!("app@sha256:{}", "0".repeat(64))}));
-    let spec = with(with(service("shop_crm", "db"), pinned), volume("shop_crm_data", Value::Null));
-    for (owner, status) in [("shop", 409), ("shop_crm", 201)] {
-        let listed = ok(&json!({"Volumes": [{"Name": "shop_crm_data", "Labels": {STACK_LABEL: owner}}]}));
-        let (reply, _) =
-            tokio::join!(call(&server, ROOT, "POST", "/services/create", &spec), engine.respond(&listed));
         assert_eq!(reply.status, status, "{}", reply.json());
     }
 }
