@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::parse::{self, PortName, TaskName};
 use super::table::{NameTable, Scope};
-use crate::mesh::{Backend, Route};
+use crate::mesh::{Backend, Route, RouteOwner};
 use crate::model::{NetworkId, PortConfig, TaskId};
 
 /// Maximum number of addresses in an answer. More would not fit in a DNS message.
@@ -179,6 +179,20 @@ fn addresses(backend: &Backend, network: NetworkId) -> impl Iterator<Item = &IpA
     here.flat_map(|(_, addresses)| addresses)
 }
 
+/// Clients outside the cluster see every private network, in which a deployer can choose any alias
+/// or hostname. These must not override a domain or another owner's own name.
+fn remove_overriding_aliases(entries: &mut Vec<(NetworkId, &Arc<Route>)>, name: &str) {
+    let is_trusted = |route: &Route| match route.owner {
+        RouteOwner::Service(_) => route.name.eq_ignore_ascii_case(name),
+        RouteOwner::Container(_) => true,
+        RouteOwner::Hostname(_) => false,
+    };
+    let is_owner = |route: &Route| is_trusted(route) && route.name.eq_ignore_ascii_case(name);
+    if name.contains('.') || entries.iter().any(|(_, route)| is_owner(route)) {
+        entries.retain(|(_, route)| is_trusted(route));
+    }
+}
+
 /// Rotates `all` by `turn` for round-robin, then truncates it to `most` items.
 pub(super) fn rotate_and_truncate<T>(all: &mut Vec<T>, turn: u64, most: usize) {
     if let Some(first) = turn.checked_rem(all.len() as u64) {
@@ -245,6 +259,9 @@ impl NameTable {
     fn find_in(&self, scope: &Scope, name: &str) -> Option<Found<'_>> {
         let found = |name_kind, name: &str| {
             let mut entries: Vec<_> = self.named(scope, name).collect();
+            if *scope == Scope::All {
+                remove_overriding_aliases(&mut entries, name);
+            }
             // A service takes precedence over a standalone container with the same name.
             let services =
                 entries.iter().filter(|(_, route)| !route.is_container()).map(|(network, _)| *network);

@@ -141,6 +141,24 @@ fn service_resolves_to_vip_in_shared_network() {
 }
 
 #[test]
+fn alias_overrides_no_other_name_for_outside_clients() {
+    let mut victim = route(1, "blog_api", &[(1, 0)], &[]);
+    victim.backends = vec![task(21, Slot::Replica(1), &[1])].into();
+    let names = ["blog_api", "blog_api.front", "tasks.blog_api"];
+    let mut other = route(2, "shop_spy", &[(2, 0)], &[&names[..], &["example.com", "spy"]].concat());
+    other.backends = vec![task(22, Slot::Replica(1), &[2])].into();
+    let table = table([victim, other]);
+    let resolve = |name| table.answer(&Scope::All, name, QueryKind::A, 0);
+    for name in names {
+        assert_eq!(resolve(name), addresses([(1, 21)]), "{name}");
+    }
+    assert_eq!(resolve("example.com"), Answer::NotClusterName);
+    for name in ["spy", "example.com.back"] {
+        assert_eq!(resolve(name), addresses([(2, 22)]), "{name}");
+    }
+}
+
+#[test]
 fn service_without_vip_resolves_to_task_addresses() {
     assert_eq!(a(&[2], "db"), addresses([(2, 31), (2, 32)]));
     assert_eq!(example().answer(&scope(&[2]), "db", QueryKind::A, 1), addresses([(2, 32), (2, 31)]));
