@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use shoal_core::auth::dns_names::{self, SLOT_TEMPLATE};
 use shoal_core::auth::stacks::{assigned_stacks, is_in, may_run};
@@ -79,6 +80,8 @@ const TAG_FIELDS: [&str; 7] = [
 const TAG_BYTES_MAX: usize = 256;
 /// Maximum value of the log option `max-file`. The engine visits that many files on each rotation.
 const LOG_FILES_MAX: u32 = 1_000;
+/// Maximum stop grace period. A task keeps running for that long after its service is removed.
+const GRACE_PERIOD_MAX: Duration = Duration::from_secs(3600);
 const NETWORK_OPTIONS: &str = "encrypted com.docker.network.driver.mtu";
 const TMPFS_OPTIONS: &str = "exec noexec gid uid mode size";
 /// Ports on which clients send credentials or queries to a host: SSH, DNS, Docker, Swarm and Consul.
@@ -402,9 +405,9 @@ impl Scope<'_> {
     fn check_container(&self, container: &ContainerSpec) -> Checked {
         #[rustfmt::skip]
         let ContainerSpec {
-            labels, mounts, cap_add, sysctls, ulimits, options,
+            labels, mounts, cap_add, sysctls, ulimits, options, stop_grace_period,
             image: _, command: _, args: _, hostname: _, env: _, dir: _, user: _, groups: _, init: _, tty: _,
-            open_stdin: _, read_only: _, stop_signal: _, stop_grace_period: _, hosts: _, dns_nameservers: _,
+            open_stdin: _, read_only: _, stop_signal: _, hosts: _, dns_nameservers: _,
             dns_search: _, dns_options: _, healthcheck: _, cap_drop: _,
         } = container;
         self.check_engine_labels("Labels", labels, &[labels::SHM_SIZE.key])?;
@@ -418,6 +421,9 @@ impl Scope<'_> {
         {
             return Err(format!("Sysctls: {name:.100} is not allowed"));
         }
+        ensure(stop_grace_period.is_none_or(|period| period <= GRACE_PERIOD_MAX), || {
+            "StopGracePeriod: more than 1h is not allowed".into()
+        })?;
         ensure_listed("Ulimits", ulimits.iter().map(|limit| &limit.name), ULIMITS)?;
         self.check_options(options)
     }

@@ -237,6 +237,7 @@ async fn service_settings_that_reach_outside_the_stack_are_denied() {
             "another stack's service",
             task(json!({"Networks": [{"Target": "proxy", "Aliases": ["shop_admin_db"]}]})),
         ),
+        ("StopGracePeriod", container(json!({"StopGracePeriod": 7_200_000_000_000_u64}))),
         ("a dot", task(json!({"Networks": [{"Target": "proxy", "Aliases": ["api.example.com"]}]}))),
         ("hide another", task(json!({"Networks": [{"Target": "proxy", "Aliases": ["cache"]}]}))),
         (
