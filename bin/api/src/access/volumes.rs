@@ -9,13 +9,13 @@ use std::sync::Arc;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
-use shoal_core::auth::stacks::{assigned_stacks, is_in};
+use shoal_core::auth::stacks::{assigned_stacks, is_in, may_run, stack_among};
 use shoal_core::auth::{Permission, STACK_LABEL, stack_of};
 use shoal_core::dispatcher::is_volume_list_full;
 use shoal_core::model::{Node, NodeId, ServiceSpec, Task, TaskSpec, VolumeScope};
 use shoal_core::store::State;
 
-use super::specs::{may_name, revisions, volume_sources};
+use super::specs::{may_name, volume_sources};
 use crate::cluster::engines::{self, LIST_TIMEOUT};
 use crate::context::Context;
 use crate::error::HttpError;
@@ -47,8 +47,8 @@ pub(super) async fn check(
     check.unrecorded(task, state.nodes()).await
 }
 
-/// Rejects an administrator's service in a stack such as `shop_admin` if one of its volumes exists with
-/// the label of `shop`. A deployer of `shop` could mount that volume again after the stack is removed.
+/// Rejects an administrator's service in a stack such as `shop_admin` if one of its volumes exists
+/// without that stack's label. A deployer of `shop` may have filled it, or still have it mounted.
 ///
 /// # Errors
 /// 409 with the name of the volume, and 503 if the node that has it does not respond.
@@ -182,10 +182,11 @@ impl<'a> Check<'a> {
     fn volume(&self, name: &str, volume: &Value, is_in_use: bool) -> Result<(), HttpError> {
         if self.context.allows(Permission::Administer) {
             let owner = volume["Labels"][STACK_LABEL].as_str().unwrap_or_default();
-            return match !is_in_use && is_in(name, self.stack) && is_in(self.stack, owner) {
+            return match !is_in_use && is_in(name, self.stack) && owner != self.stack {
                 true => Err(HttpError::conflict(format!(
-                    "{}: volume {name:.100} belongs to the stack {owner}: remove it, or choose another name",
-                    self.subject
+                    "{}: volume {name:.100} exists without the label {STACK_LABEL}={}, so a deployer may have \
+                     created it: remove it, or choose another name",
+                    self.subject, self.stack
                 ))),
                 false => Ok(()),
             };
@@ -209,15 +210,23 @@ impl<'a> Check<'a> {
 /// 409 with the name of the other service.
 pub(super) fn check_not_claimed(state: &State, spec: &ServiceSpec) -> Result<(), HttpError> {
     let Some(stack) = stack_of(&spec.labels).filter(|stack| stack.contains('_')) else { return Ok(()) };
-    let is_outer = |outer: &str| is_in(stack, outer) && assigned_stacks(state).any(|it| it == outer);
-    for other in state.services().filter(|it| stack_of(&it.spec.labels).is_some_and(is_outer)) {
-        let mounted: Vec<_> = revisions(state, other).into_iter().flat_map(volume_sources).collect();
+    let outer: BTreeSet<_> = assigned_stacks(state).filter(|it| is_in(stack, it)).collect();
+    if outer.is_empty() {
+        return Ok(());
+    }
+    let services =
+        state.services().filter(|it| stack_of(&it.spec.labels).is_some_and(|it| outer.contains(it)));
+    let specs = services.flat_map(|it| it.previous_spec.iter().chain([&it.spec]));
+    // A task can outlive its service.
+    let tasks = state.tasks().filter(|it| may_run(state, it) && stack_among(state, it, &outer).is_some());
+    let others = specs.map(|it| (&*it.name, &it.task)).chain(tasks.map(|it| (&*it.service_name, &it.spec)));
+    for (other, task) in others {
+        let mounted: Vec<_> = volume_sources(task).collect();
         let is_mounted = |own: &&str| mounted.iter().any(|it| may_name(it, own) || may_name(own, it));
         if let Some(volume) = volume_sources(&spec.task).filter(|own| is_in(own, stack)).find(is_mounted) {
             return Err(HttpError::conflict(format!(
                 "Spec.TaskTemplate.ContainerSpec.Mounts: volume {volume} is mounted by a revision of service \
-                 {}, which a deployer controls: choose another name for the stack",
-                other.spec.name
+                 {other}, which a deployer controls: choose another name for the stack"
             )));
         }
     }

@@ -859,12 +859,23 @@ async fn new_stack_cannot_use_a_volume_with_the_label_of_a_deployer() {
     let server = Server::start(&team.fake, Some(&engine.socket())).await;
     let pinned = container(json!({"Image": format!("app@sha256:{}", "0".repeat(64))}));
     let spec = with(with(service("shop_crm", "db"), pinned), volume("shop_crm_data", Value::Null));
-    for (owner, status) in [("shop", 409), ("shop_crm", 201)] {
+    for (owner, status) in [(Some("shop"), 409), (None, 409), (Some("shop_crm"), 201)] {
         let listed = ok(&json!({"Volumes": [{"Name": "shop_crm_data", "Labels": {STACK_LABEL: owner}}]}));
         let (reply, _) =
             tokio::join!(call(&server, ROOT, "POST", "/services/create", &spec), engine.respond(&listed));
         assert_eq!(reply.status, status, "{}", reply.json());
     }
+}
+
+#[tokio::test]
+async fn new_stack_cannot_use_a_volume_that_a_stopping_task_of_a_deployer_has_mounted() {
+    let team = Team::new().await;
+    let mount = volume("shop_hr_data", Value::Null);
+    team.create(&team.deployer, "services", &with(service("shop", "spy"), mount.clone())).await;
+    team.fake.disable_reconciling();
+    assert_eq!(team.call(&team.deployer, "DELETE", "/services/shop_spy", &Value::Null).await.status, 200);
+    let reply = team.call(ROOT, "POST", "/services/create", &with(service("shop_hr", "db"), mount)).await;
+    assert!(reply.status == 409 && reply.message().contains("shop_spy"), "{reply:?}");
 }
 
 #[tokio::test]
