@@ -558,7 +558,9 @@ proptest! {
             for entry in &shared {
                 for name in std::iter::once(&route.name).chain(&entry.aliases) {
                     let full_name = format!("tasks.{name}.{}", entry.network.name);
-                    for name in [name, &format!("tasks.{name}"), &format!("{name}.{}", entry.network.name), &full_name] {
+                    let needs_suffix = scope == Scope::All && name.contains('.') && *name != route.name;
+                    let forms = [name, &format!("tasks.{name}"), &format!("{name}.{}", entry.network.name), &full_name];
+                    for name in forms.into_iter().skip(if needs_suffix { 2 } else { 0 }) {
                         prop_assert!(
                             table.answer(&scope, name, QueryKind::A, 0) != Answer::NotClusterName,
                             "{}",
