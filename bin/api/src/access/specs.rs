@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::auth::dns_names::{self, SLOT_TEMPLATE};
-use shoal_core::auth::stacks::{assigned_stacks, is_in, may_run};
+use shoal_core::auth::stacks::{assigned_stacks, is_in, may_run, stack_among};
 use shoal_core::auth::{Role, STACK_LABEL, stack_of};
 use shoal_core::catalog;
 use shoal_core::labels::{self, LABEL_PREFIX, Labels};
@@ -113,6 +113,14 @@ pub(super) fn may_name(source: &str, name: &str) -> bool {
     }
 }
 
+/// Returns whether the mount source `source` can expand to a name with the prefix of `stack`.
+fn may_be_in(source: &str, stack: &str) -> bool {
+    let Some((start, end)) = source.split_once(SLOT_TEMPLATE) else { return is_in(source, stack) };
+    let Some(rest) = stack.strip_prefix(start) else { return is_in(start, stack) };
+    let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
+    (1..=digits).any(|length| is_in(end, &rest[length..]))
+}
+
 /// Returns the sources of the named volumes that a task mounts.
 pub(super) fn volume_sources(task: &TaskSpec) -> impl Iterator<Item = &str> {
     let volumes = task.container.mounts.iter().filter(|mount| mount.kind == MountKind::Volume);
@@ -147,6 +155,21 @@ pub(super) fn check_prefix_not_claimed(state: &State, spec: &ServiceSpec) -> Che
     let outer: BTreeSet<_> = assigned_stacks(state).filter(|outer| is_in(stack, outer)).collect();
     if outer.is_empty() || state.services().any(|it| stack_of(&it.spec.labels) == Some(stack)) {
         return Ok(());
+    }
+    let is_outer = |labels| stack_of(labels).is_some_and(|it| outer.contains(it));
+    let services = state.services().filter(|it| is_outer(&it.spec.labels));
+    let specs = services.flat_map(|it| it.previous_spec.iter().chain([&it.spec]));
+    // A task can outlive its service.
+    let tasks = state.tasks().filter(|it| may_run(state, it) && stack_among(state, it, &outer).is_some());
+    for (service, task) in
+        specs.map(|it| (&*it.name, &it.task)).chain(tasks.map(|it| (&*it.service_name, &it.spec)))
+    {
+        if let Some(volume) = volume_sources(task).find(|source| may_be_in(source, stack)) {
+            return Err(format!(
+                "Spec.Labels.{STACK_LABEL}: volume {volume} is mounted by a revision of service {service}, \
+                 which a deployer controls: choose another name for the stack {stack}"
+            ));
+        }
     }
     let contents =
         [ContentKind::Secret, ContentKind::Config].into_iter().flat_map(|kind| state.contents(kind));
@@ -484,6 +507,11 @@ impl Scope<'_> {
             format!("Mounts: the name of volume {source:.100} may contain only the template {SLOT_TEMPLATE}")
         })?;
         self.check_name("Mounts", source)?;
+        let deployed = self.state.services().filter_map(|service| stack_of(&service.spec.labels));
+        let mut nested = deployed.chain(assigned_stacks(self.state)).filter(|it| is_in(it, self.stack));
+        if let Some(other) = nested.find(|other| may_be_in(source, other)) {
+            return Err(format!("Mounts: the name {source} can belong to the stack {other}"));
+        }
         let foreign = self.state.services().filter(|service| !self.owns(&service.spec.labels));
         let specs = foreign.flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
         let mut others = specs

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
-use shoal_core::auth::stacks::{assigned_stacks, is_in, may_run, stack_among};
+use shoal_core::auth::stacks::{assigned_stacks, is_in};
 use shoal_core::auth::{Permission, STACK_LABEL, stack_of};
 use shoal_core::dispatcher::is_volume_list_full;
 use shoal_core::model::{Node, NodeId, ServiceSpec, Task, TaskSpec, VolumeScope};
@@ -185,7 +185,7 @@ impl<'a> Check<'a> {
             return match !is_in_use && is_in(name, self.stack) && owner != self.stack {
                 true => Err(HttpError::conflict(format!(
                     "{}: volume {name:.100} exists without the label {STACK_LABEL}={}, so a deployer may have \
-                     created it: remove it, or choose another name",
+                     created it: use a new volume, and copy the data if it is yours",
                     self.subject, self.stack
                 ))),
                 false => Ok(()),
@@ -201,36 +201,6 @@ impl<'a> Check<'a> {
         let reason = format!("{}: volume {name:.100} {problem}", self.subject);
         Err(self.context.deny(Permission::Administer, reason))
     }
-}
-
-/// Rejects an administrator's service in a stack such as `shop_admin` if a deployer of `shop` has
-/// mounted one of its volumes, which it could do before that stack existed.
-///
-/// # Errors
-/// 409 with the name of the other service.
-pub(super) fn check_not_claimed(state: &State, spec: &ServiceSpec) -> Result<(), HttpError> {
-    let Some(stack) = stack_of(&spec.labels).filter(|stack| stack.contains('_')) else { return Ok(()) };
-    let outer: BTreeSet<_> = assigned_stacks(state).filter(|it| is_in(stack, it)).collect();
-    if outer.is_empty() {
-        return Ok(());
-    }
-    let services =
-        state.services().filter(|it| stack_of(&it.spec.labels).is_some_and(|it| outer.contains(it)));
-    let specs = services.flat_map(|it| it.previous_spec.iter().chain([&it.spec]));
-    // A task can outlive its service.
-    let tasks = state.tasks().filter(|it| may_run(state, it) && stack_among(state, it, &outer).is_some());
-    let others = specs.map(|it| (&*it.name, &it.task)).chain(tasks.map(|it| (&*it.service_name, &it.spec)));
-    for (other, task) in others {
-        let mounted: Vec<_> = volume_sources(task).collect();
-        let is_mounted = |own: &&str| mounted.iter().any(|it| may_name(it, own) || may_name(own, it));
-        if let Some(volume) = volume_sources(&spec.task).filter(|own| is_in(own, stack)).find(is_mounted) {
-            return Err(HttpError::conflict(format!(
-                "Spec.TaskTemplate.ContainerSpec.Mounts: volume {volume} is mounted by a revision of service \
-                 {other}, which a deployer controls: choose another name for the stack"
-            )));
-        }
-    }
-    Ok(())
 }
 
 fn is_host_path(volume: &Value) -> bool {

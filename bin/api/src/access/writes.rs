@@ -134,9 +134,6 @@ pub(crate) fn authorize_service(
     old: Option<&Service>,
     spec: &ServiceSpec,
 ) -> Result<(), HttpError> {
-    if context.allows(Permission::Administer) {
-        volumes::check_not_claimed(state, spec)?;
-    }
     let name = format!("service {}", spec.name);
     in_stack(context, state, &name, old.map(|old| &old.spec.labels), &spec.labels, |scope| {
         old.map_or(Ok(()), |old| check_registry(old, spec))?;

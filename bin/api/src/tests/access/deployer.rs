@@ -879,6 +879,24 @@ async fn new_stack_cannot_use_a_volume_that_a_stopping_task_of_a_deployer_has_mo
 }
 
 #[tokio::test]
+async fn volume_template_cannot_reach_into_a_nested_stack() {
+    let (team, create) = (Team::new().await, "/services/create");
+    let mounting = |name, source| with(service("shop", name), volume(source, Value::Null));
+    team.create(ROOT, "services", &service("shop_eu1", "db")).await;
+    let reply = team.call(&team.deployer, "POST", create, &mounting("a", "shop_eu{{.Task.Slot}}_db-2")).await;
+    assert_denied(&reply, &["the stack shop_eu1"]);
+    team.create(&team.deployer, "services", &mounting("a", "shop_eu{{.Task.Slot}}-db")).await;
+    // What the new stack mounts does not matter, because its templates could expand to any name.
+    for (name, source, stack) in
+        [("b", "shop_v{{.Task.Slot}}_data", "shop_v2"), ("c", "shop_pay_db-1", "shop_pay")]
+    {
+        team.create(&team.deployer, "services", &mounting(name, source)).await;
+        let reply = team.call(ROOT, "POST", create, &service(stack, "db")).await;
+        assert!(reply.status == 409 && reply.message().contains(source), "{reply:?}");
+    }
+}
+
+#[tokio::test]
 async fn tmpfs_volume_needs_the_stack_label() {
     let (team, mut engine) = (Team::new().await, MockEngine::start());
     let server = Server::start(&team.fake, Some(&engine.socket())).await;
