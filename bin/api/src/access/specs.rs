@@ -159,15 +159,19 @@ pub(super) fn check_prefix_not_claimed(state: &State, spec: &ServiceSpec) -> Che
     let is_outer = |labels| stack_of(labels).is_some_and(|it| outer.contains(it));
     let services = state.services().filter(|it| is_outer(&it.spec.labels));
     let specs = services.flat_map(|it| it.previous_spec.iter().chain([&it.spec]));
+    let specs = specs.map(|it| (&*it.name, &it.task, &it.labels));
     // A task can outlive its service.
     let tasks = state.tasks().filter(|it| may_run(state, it) && stack_among(state, it, &outer).is_some());
-    for (service, task) in
-        specs.map(|it| (&*it.name, &it.task)).chain(tasks.map(|it| (&*it.service_name, &it.spec)))
-    {
-        if let Some(volume) = volume_sources(task).find(|source| may_be_in(source, stack)) {
+    let tasks = tasks.map(|it| (&*it.service_name, &it.spec, &it.spec.container.labels));
+    // DNS and the catalog ignore case.
+    let has_prefix = |name: &&str| is_in(&name.to_ascii_lowercase(), &stack.to_ascii_lowercase());
+    for (service, task, labels) in specs.chain(tasks) {
+        let names = catalog::configured_names(&task.container.env, &[&task.container.labels, labels]);
+        let volume = volume_sources(task).find(|source| may_be_in(source, stack));
+        if let Some(name) = volume.or_else(|| names.into_iter().chain([service]).find(has_prefix)) {
             return Err(format!(
-                "Spec.Labels.{STACK_LABEL}: volume {volume} is mounted by a revision of service {service}, \
-                 which a deployer controls: choose another name for the stack {stack}"
+                "Spec.Labels.{STACK_LABEL}: the name {name} is used by a revision of service {service}, which \
+                 a deployer controls: choose another name for the stack {stack}"
             ));
         }
     }

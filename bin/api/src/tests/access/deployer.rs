@@ -897,6 +897,18 @@ async fn volume_template_cannot_reach_into_a_nested_stack() {
 }
 
 #[tokio::test]
+async fn new_stack_is_rejected_if_a_deployer_has_a_catalog_name_with_its_prefix() {
+    let team = Team::new().await;
+    let named = container(json!({"Env": ["SERVICE_NAME=shop_PAY_api"]}));
+    team.create(&team.deployer, "services", &with(service("shop", "spy"), named)).await;
+    team.create(&team.deployer, "services", &service("shop", "crm_api")).await;
+    for stack in ["shop_pay", "shop_crm"] {
+        let reply = team.call(ROOT, "POST", "/services/create", &service(stack, "web")).await;
+        assert!(reply.status == 409 && reply.message().contains("a deployer controls"), "{reply:?}");
+    }
+}
+
+#[tokio::test]
 async fn tmpfs_volume_needs_the_stack_label() {
     let (team, mut engine) = (Team::new().await, MockEngine::start());
     let server = Server::start(&team.fake, Some(&engine.socket())).await;
