@@ -71,7 +71,7 @@ pub struct Context {
     pub(super) request_line: Arc<str>,
     /// Whether the request has added a record to the audit log.
     pub(super) is_recorded: Arc<AtomicBool>,
-    /// Whether the request only tests what another role may do, so that denials are not recorded.
+    /// Whether the request is a dry run with a substitute role. Its denials are not audited.
     pub(super) is_probe: bool,
     pub(super) access: Access,
     /// Becomes `true` when the server stops.

@@ -137,6 +137,11 @@ fn is_version(object: &Content, base: &str) -> bool {
     object.name() == base || origin(object).is_some()
 }
 
+/// Returns whether an object has the label of a stack other than `stack`.
+fn is_in_other_stack(object: &Content, stack: Option<&String>) -> bool {
+    object.labels().get(STACK_LABEL).is_some_and(|own| Some(own) != stack)
+}
+
 /// Returns the version that the name `base` refers to.
 pub async fn current(api: &dyn Transport, noun: &str, base: &str) -> Result<Version> {
     let all = existing(api, noun, base).await?;
@@ -173,8 +178,7 @@ pub(crate) async fn prepare(
     };
     let current = versions.iter().find(|it| is_version(it, base));
     let stack = body.labels.as_ref().and_then(|labels| labels.get(STACK_LABEL));
-    let is_own = |it: &Content| it.labels().get(STACK_LABEL).is_none_or(|own| Some(own) == stack);
-    let unmarked = versions.first().filter(|it| !is_version(it, base) && is_own(it));
+    let unmarked = versions.first().filter(|it| !is_version(it, base) && !is_in_other_stack(it, stack));
     // Each candidate is an existing version, with the name and label to send in a dry-run update.
     // After a manual rotation, the node accepts the data of the last stack deployment only under
     // the name `base`.
@@ -222,7 +226,7 @@ pub async fn rotate(api: &dyn Transport, noun: &str, base: &str, data: &[u8]) ->
     let ContentSpec { labels, templating, .. } = current.spec.clone().unwrap_or_default();
     // A deployer of another stack can have created a matching name, and must not get the new data.
     let stack = current.labels().get(STACK_LABEL).cloned();
-    before.retain(|it| it.labels().get(STACK_LABEL).is_none_or(|own| Some(own) == stack.as_ref()));
+    before.retain(|it| !is_in_other_stack(it, stack.as_ref()));
     let body = ContentSpec { labels, templating, ..ContentSpec::default() };
     let version = prepare(api, noun, base, data, body, Origin::Update).await?.perform(api).await?;
     let mut updates = Vec::new();

@@ -31,7 +31,7 @@ fn configured(service: &Service) -> impl Iterator<Item = &PortConfig> {
     service.previous_spec.iter().chain([&service.spec]).flat_map(|spec| &spec.endpoint.ports)
 }
 
-fn is_new(old: Option<&Service>, port: &PortConfig) -> bool {
+pub(super) fn is_new(old: Option<&Service>, port: &PortConfig) -> bool {
     old.is_none_or(|old| !old.spec.endpoint.ports.contains(port))
 }
 

@@ -143,6 +143,11 @@ pub(super) fn revisions<'a>(state: &'a State, service: &'a Service) -> Vec<&'a T
     revisions
 }
 
+/// Returns the stacks that have a service or a deployer.
+fn known_stacks(state: &State) -> impl Iterator<Item = &str> {
+    state.services().filter_map(|service| stack_of(&service.spec.labels)).chain(assigned_stacks(state))
+}
+
 /// Returns whether any node uses the `process` engine, which has no capabilities or networks.
 pub(super) fn has_process_nodes(state: &State) -> bool {
     state.nodes().any(|node| runs_processes(node))
@@ -228,12 +233,11 @@ impl Scope<'_> {
     pub(super) fn check_name(&self, field: &str, name: &str) -> Checked {
         let stack = self.stack;
         ensure(is_in(name, stack), || format!("{field}: the name {name:.100} does not start with {stack}_"))?;
-        let deployed = self.state.services().filter_map(|service| stack_of(&service.spec.labels));
         // DNS and the catalog ignore case.
         let lowercase = name.to_ascii_lowercase();
         let is_owner =
             |other: &&str| other.len() > stack.len() && is_in(&lowercase, &other.to_ascii_lowercase());
-        match deployed.chain(assigned_stacks(self.state)).find(is_owner) {
+        match known_stacks(self.state).find(is_owner) {
             Some(other) => Err(format!("{field}: the name {name} belongs to the stack {other}")),
             None => Ok(()),
         }
@@ -283,12 +287,7 @@ impl Scope<'_> {
         }
         ports::check(self, old, spec)?;
         let remote = self.state.remote_api();
-        for port in spec
-            .endpoint
-            .ports
-            .iter()
-            .filter(|port| old.is_none_or(|old| !old.spec.endpoint.ports.contains(port)))
-        {
+        for port in spec.endpoint.ports.iter().filter(|port| ports::is_new(old, port)) {
             let number = port.published_port;
             let is_api = remote.is_some_and(|it| it.port == number || it.cluster_port == Some(number));
             ensure(!is_api && !RESERVED_PORTS.contains(&number), || {
@@ -511,8 +510,7 @@ impl Scope<'_> {
             format!("Mounts: the name of volume {source:.100} may contain only the template {SLOT_TEMPLATE}")
         })?;
         self.check_name("Mounts", source)?;
-        let deployed = self.state.services().filter_map(|service| stack_of(&service.spec.labels));
-        let mut nested = deployed.chain(assigned_stacks(self.state)).filter(|it| is_in(it, self.stack));
+        let mut nested = known_stacks(self.state).filter(|it| is_in(it, self.stack));
         if let Some(other) = nested.find(|other| may_be_in(source, other)) {
             return Err(format!("Mounts: the name {source} can belong to the stack {other}"));
         }

@@ -886,7 +886,7 @@ async fn volume_template_cannot_reach_into_a_nested_stack() {
     let reply = team.call(&team.deployer, "POST", create, &mounting("a", "shop_eu{{.Task.Slot}}_db-2")).await;
     assert_denied(&reply, &["the stack shop_eu1"]);
     team.create(&team.deployer, "services", &mounting("a", "shop_eu{{.Task.Slot}}-db")).await;
-    // What the new stack mounts does not matter, because its templates could expand to any name.
+    // The new stack's mounts are ignored, because their templates can expand to any name.
     for (name, source, stack) in
         [("b", "shop_v{{.Task.Slot}}_data", "shop_v2"), ("c", "shop_pay_db-1", "shop_pay")]
     {
