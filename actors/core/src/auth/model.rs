@@ -114,7 +114,7 @@ pub struct Caller {
     pub container: Option<TaskId>,
     /// The client's own addresses, which it may register and check without an address grant.
     pub addresses: Vec<IpAddr>,
-    /// Whether the client is a viewer or a deployer, who may not see confidential values.
+    /// Whether the client is a viewer or a deployer. Confidential values are hidden from both.
     pub is_restricted_user: bool,
 }
 

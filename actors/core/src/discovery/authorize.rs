@@ -77,8 +77,8 @@ pub fn filter_remote(caller: &Caller, body: Arc<Body>) -> Arc<Body> {
     Arc::new(body)
 }
 
-/// Hides the values of service metadata from a viewer or deployer who may not register the service.
-/// They can come from environment variables.
+/// Hides the values of service metadata from viewers and deployers without write access to the
+/// service, because the values can come from environment variables.
 pub(super) fn hide_metadata(caller: &Caller, body: &mut Body) {
     let hide = |instance: &mut Arc<Instance>| {
         let service = &instance.service;
