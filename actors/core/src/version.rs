@@ -277,7 +277,7 @@ fn is_in_use(state: &State, write: &Write, feature: Feature) -> bool {
         return true;
     }
     let Write::ServiceSpec(id, _) = write else { return false };
-    let mut specs = state.service(*id).into_iter().flat_map(|it| it.previous_spec.iter().chain([&it.spec]));
+    let mut specs = state.service(*id).into_iter().flat_map(|it| it.specs());
     feature.row().2 == Readers::Nodes && specs.any(|spec| Feature::of_service(spec) == Some(feature))
 }
 

@@ -213,7 +213,7 @@ struct Namespace<'a> {
 impl<'a> Namespace<'a> {
     /// Includes the rollback targets, which can be restored without a check, and the spec `added`.
     fn new(state: &'a State, added: Option<&'a ServiceSpec>) -> Self {
-        let specs = state.services().flat_map(|it| it.previous_spec.iter().chain([&it.spec])).chain(added);
+        let specs = state.services().flat_map(|it| it.specs()).chain(added);
         let containers = state.attachments().map(|attachment| Member::container(attachment));
         Self {
             state,

@@ -34,7 +34,7 @@ pub fn keys(container: &ContainerSpec) -> BTreeSet<String> {
 /// rollback restores, of an active task or of a cluster container.
 #[must_use]
 pub fn keys_in_use(state: &State, candidates: &BTreeSet<String>) -> BTreeSet<String> {
-    let revisions = state.services().flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
+    let revisions = state.services().flat_map(|service| service.specs());
     let tasks = state.tasks().filter(|task| task.occupies_node());
     let specs = revisions.map(|spec| &spec.task).chain(tasks.map(|task| &task.spec));
     let of_services = specs.flat_map(|spec| keys(&spec.container));

@@ -78,6 +78,7 @@ pub use service::{
     ContainerSpec, EndpointMode, EndpointSpec, FailureAction, HOST_GATEWAY, HealthConfig, LogDriver, Mount,
     MountKind, Placement, PortConfig, PortMode, Preference, Protocol, RegistryAuth, RestartCondition,
     RestartPolicy, Service, ServiceMode, ServiceSpec, TaskSpec, Ulimit, UpdateConfig, UpdateOrder,
+    capability_name,
 };
 pub use stop_record::StopRecord;
 pub use task::{ChosenPort, ContainerFault, ContainerStatus, Slot, Task, TaskState, TaskStatus};

@@ -177,6 +177,13 @@ pub struct ContainerSpec {
 /// Default of [`ContainerSpec::stop_grace_period`].
 pub(crate) const STOP_GRACE_PERIOD_DEFAULT: Duration = Duration::from_secs(10);
 
+/// Returns a capability's name in uppercase and without the prefix `CAP_`.
+#[must_use]
+pub fn capability_name(text: &str) -> String {
+    let name = text.to_ascii_uppercase();
+    name.strip_prefix("CAP_").unwrap_or(&name).to_owned()
+}
+
 impl ContainerSpec {
     /// Returns whether both specs produce the same container, even if clients wrote them
     /// differently.
@@ -189,7 +196,7 @@ impl ContainerSpec {
     /// deployer's stack does, so nodes treat the traffic of such containers as untrusted.
     #[must_use]
     pub fn drops_net_raw(&self) -> bool {
-        self.cap_drop.iter().any(|name| ["NET_RAW", "CAP_NET_RAW"].contains(&&*name.to_ascii_uppercase()))
+        self.cap_drop.iter().any(|name| capability_name(name) == "NET_RAW")
     }
 
     /// Returns a canonical form without the image or any differences that do not affect a running
@@ -198,7 +205,7 @@ impl ContainerSpec {
         let mut spec = Self { image: String::new(), options: self.options.runtime_options(), ..self.clone() };
         for capabilities in [&mut spec.cap_add, &mut spec.cap_drop] {
             for name in capabilities.iter_mut() {
-                *name = name.to_ascii_uppercase().trim_start_matches("CAP_").to_owned();
+                *name = capability_name(name);
             }
             capabilities.sort();
             capabilities.dedup();
@@ -502,5 +509,10 @@ impl Service {
             update: None,
             networks: Vec::new(),
         }
+    }
+
+    /// Returns the rollback target, if there is one, and then the current spec.
+    pub fn specs(&self) -> impl Iterator<Item = &ServiceSpec> {
+        self.previous_spec.iter().chain([&self.spec])
     }
 }

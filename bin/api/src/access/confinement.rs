@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use shoal_core::auth::stacks::assigned_stacks;
 use shoal_core::auth::{Permission, stack_of};
-use shoal_core::model::{ContainerSpec, Service, ServiceSpec, TaskSpec};
+use shoal_core::model::{ContainerSpec, Service, ServiceSpec, TaskSpec, capability_name};
 use shoal_core::store::{State, Write};
 
-use super::specs::{capability_name, has_process_nodes};
+use super::specs::has_process_nodes;
 use crate::context::Context;
 use crate::error::HttpError;
 

@@ -28,7 +28,7 @@ fn held<'a>(wanted: &Numbers, ports: impl IntoIterator<Item = &'a PortConfig>) -
 
 /// Returns the ports of a service's spec and of its rollback target.
 fn configured(service: &Service) -> impl Iterator<Item = &PortConfig> {
-    service.previous_spec.iter().chain([&service.spec]).flat_map(|spec| &spec.endpoint.ports)
+    service.specs().flat_map(|spec| &spec.endpoint.ports)
 }
 
 pub(super) fn is_new(old: Option<&Service>, port: &PortConfig) -> bool {

@@ -14,7 +14,7 @@ use shoal_core::catalog;
 use shoal_core::labels::{self, LABEL_PREFIX, Labels};
 use shoal_core::model::{
     ContainerOptions, ContainerSpec, ContentKind, EngineNetwork, LogDriver, Mount, MountKind,
-    NetworkAttachment, NetworkSpec, Node, PortMode, Service, ServiceSpec, Task, TaskSpec,
+    NetworkAttachment, NetworkSpec, Node, PortMode, Service, ServiceSpec, Task, TaskSpec, capability_name,
 };
 use shoal_core::store::{DYNAMIC_PORTS, State};
 use shoal_net::{dns, overlay};
@@ -135,7 +135,7 @@ fn unfinished_tasks<'a>(state: &'a State, service: &Service) -> impl Iterator<It
 pub(super) fn revisions<'a>(state: &'a State, service: &'a Service) -> Vec<&'a TaskSpec> {
     let tasks = unfinished_tasks(state, service).map(|task| &*task.spec);
     let mut revisions = Vec::new();
-    for task in service.previous_spec.iter().chain([&service.spec]).map(|spec| &*spec.task).chain(tasks) {
+    for task in service.specs().map(|spec| &*spec.task).chain(tasks) {
         if !revisions.iter().any(|known: &&TaskSpec| std::ptr::eq(*known, task) || *known == task) {
             revisions.push(task);
         }
@@ -163,7 +163,7 @@ pub(super) fn check_prefix_not_claimed(state: &State, spec: &ServiceSpec) -> Che
     }
     let is_outer = |labels| stack_of(labels).is_some_and(|it| outer.contains(it));
     let services = state.services().filter(|it| is_outer(&it.spec.labels));
-    let specs = services.flat_map(|it| it.previous_spec.iter().chain([&it.spec]));
+    let specs = services.flat_map(|it| it.specs());
     let specs = specs.map(|it| (&*it.name, &it.task, &it.labels));
     // A task can outlive its service.
     let tasks = state.tasks().filter(|it| may_run(state, it) && stack_among(state, it, &outer).is_some());
@@ -205,7 +205,7 @@ pub(crate) fn check_catalog_not_claimed(state: &State) -> Checked {
         if !scope.has_ports(service) {
             continue;
         }
-        let specs = service.previous_spec.iter().chain([&service.spec]);
+        let specs = service.specs();
         let of_service = specs.flat_map(|spec| catalog::configured_names(&[], &[&spec.labels]));
         let containers = revisions(state, service).into_iter().map(|task| &task.container);
         let of_tasks = containers.flat_map(|it| catalog::configured_names(&it.env, &[&it.labels]));
@@ -335,7 +335,7 @@ impl Scope<'_> {
 
     /// Returns whether a service has published ports in any revision or unfinished task.
     fn has_ports(&self, service: &Service) -> bool {
-        service.previous_spec.iter().chain([&service.spec]).any(|spec| !spec.endpoint.ports.is_empty())
+        service.specs().any(|spec| !spec.endpoint.ports.is_empty())
             || unfinished_tasks(self.state, service).any(|task| !task.ports.is_empty())
     }
 
@@ -515,7 +515,7 @@ impl Scope<'_> {
             return Err(format!("Mounts: the name {source} can belong to the stack {other}"));
         }
         let foreign = self.state.services().filter(|service| !self.owns(&service.spec.labels));
-        let specs = foreign.flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
+        let specs = foreign.flat_map(|service| service.specs());
         let mut others = specs
             .flat_map(|spec| volume_sources(&spec.task))
             .chain(self.state.cluster_volumes().map(|volume| volume.name.as_str()));
@@ -545,12 +545,6 @@ impl Scope<'_> {
         ensure(pools.is_empty(), || "IPAM: choosing a subnet is not allowed".into())?;
         ensure_listed("Options", options.keys(), NETWORK_OPTIONS)
     }
-}
-
-/// Returns a capability's name in uppercase and without the prefix `CAP_`.
-pub(super) fn capability_name(text: &str) -> String {
-    let name = text.to_ascii_uppercase();
-    name.strip_prefix("CAP_").unwrap_or(&name).to_owned()
 }
 
 fn is_plain_tag(tag: &str) -> bool {

@@ -307,7 +307,7 @@ fn check_versions(scope: &Scope<'_>, spec: &ContentSpec) -> Checked {
 fn check_registry(old: &Service, new: &ServiceSpec) -> Checked {
     let new = &new.task.container;
     let Some(auth) = &new.options.registry_auth else { return Ok(()) };
-    let revisions = old.previous_spec.iter().chain([&old.spec]).map(|spec| &spec.task.container);
+    let revisions = old.specs().map(|spec| &spec.task.container);
     let sources: Vec<_> = revisions.filter(|it| it.options.registry_auth.as_ref() == Some(auth)).collect();
     let registry = Reference::parse(&new.image).registry();
     if sources.is_empty() || sources.iter().any(|it| Reference::parse(&it.image).registry() == registry) {
