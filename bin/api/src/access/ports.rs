@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use shoal_core::auth::stack_of;
-use shoal_core::auth::stacks::{is_in, may_run, other_assigned_stacks, stack_among};
+use shoal_core::auth::stacks::{may_run, other_assigned_stacks, stack_among};
 use shoal_core::model::{PortConfig, PortMode, Protocol, Service, ServiceSpec, Task};
 use shoal_core::store::State;
 
@@ -44,10 +44,8 @@ pub(super) fn check(scope: &Scope<'_>, old: Option<&Service>, spec: &ServiceSpec
     if wanted.is_empty() {
         return Ok(());
     }
-    let is_foreign = |task: &Task| match state.service(task.service_id) {
-        Some(service) => !scope.owns(&service.spec.labels),
-        None => !is_in(&task.service_name, scope.stack),
-    };
+    let own = BTreeSet::from([scope.stack]);
+    let is_foreign = |task: &Task| stack_among(state, task, &own).is_none();
     let services = state.services().filter(|service| !scope.owns(&service.spec.labels));
     let tasks = state.tasks().filter(|it| !it.ports.is_empty() && may_run(state, it) && is_foreign(it));
     let foreign = services

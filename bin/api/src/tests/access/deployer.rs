@@ -525,6 +525,20 @@ async fn host_port_cannot_be_shared_with_another_stack() {
 }
 
 #[tokio::test]
+async fn host_port_of_a_stopping_task_in_a_nested_stack_is_taken() {
+    let team = Team::new().await;
+    let labeled = with(service("shop_pay", "edge"), container(json!({"Labels": {STACK_LABEL: "shop_pay"}})));
+    let id = team.create(ROOT, "services", &with(labeled, host_port(443))).await.parse().unwrap();
+    team.fake.disable_reconciling();
+    let spec = team.fake.now().service(id).unwrap().spec.clone();
+    let mut task = Task::new(TaskId::from_u128(1), id, &spec.name, Slot::Replica(2), spec.task);
+    task.ports = spec.endpoint.ports;
+    team.fake.apply(vec![Write::TaskCreate(task.into()), Write::ServiceRemove(id)]);
+    let spy = with(service("shop", "spy"), host_port(443));
+    assert_denied(&team.call(&team.deployer, "POST", "/services/create", &spy).await, &["port 443"]);
+}
+
+#[tokio::test]
 async fn plan_of_an_administrator_is_rejected_if_a_deployer_has_since_taken_its_name() {
     let team = Team::new().await;
     team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
