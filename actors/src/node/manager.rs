@@ -51,6 +51,8 @@ const VOTER_SYNC_INTERVAL: Duration = Duration::from_millis(100);
 const VOTER_SYNC_IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of cluster containers that one manager creates at once.
 const CREATES_MAX: usize = 1024;
+/// Maximum number of attempts to commit an attachment while deployers make concurrent changes.
+const ATTACH_ATTEMPTS: u32 = 7;
 /// Rate limit for container reports: each node may cause `REPORT_WRITES_MAX` writes per
 /// `REPORT_WINDOW`. Each commit counts as `COMMIT_COST` additional writes.
 const REPORT_WINDOW: Duration = Duration::from_secs(10);
@@ -229,6 +231,18 @@ impl Manager {
 
     /// Handles a node's attachment request for its standalone containers.
     pub(super) async fn attach(&self, node: NodeId, request: &AttachRequest) -> AttachResponse {
+        for attempt in 0..ATTACH_ATTEMPTS {
+            match self.try_attach(node, request).await {
+                Outcome::Rejected(ApplyError::ConcurrentChange) => {
+                    tokio::time::sleep(Duration::from_millis(5 << attempt)).await;
+                }
+                response => return response,
+            }
+        }
+        Outcome::Unavailable(ApplyError::ConcurrentChange.to_string())
+    }
+
+    async fn try_attach(&self, node: NodeId, request: &AttachRequest) -> AttachResponse {
         // Another manager may have handled the node's previous request. Catch up with the leader
         // first, so that the local state includes that request's result.
         if let Err(error) = self.raft.read_index().await {

@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use hyper::header::HeaderValue;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng as _};
+use rand::{Rng as _, RngCore, SeedableRng as _};
 use shoal_actors::api::{ApiError, Freshness, NodeApi};
 use shoal_core::auth::AuditKind;
 use shoal_core::model::TaskSpec;
 use shoal_core::store::{ApplyError, Command, Expect, ObjectId, State, Write};
 use shoal_core::version::{Feature, is_enabled};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use super::access::connection::Connection;
 use super::access::{self, Authenticator, Caller};
@@ -28,14 +29,22 @@ use super::images::LookupCache;
 use super::journal::Journal;
 use super::listen::Access;
 use super::permissions;
-use super::plan_queue::PlanQueue;
 use super::proxy::Engine;
 use super::rejections::Rejections;
 use super::route::ApiService;
+use super::user_queues::{PlanQueue, UserQueues};
 
 /// Timeout for committing a write. After it, the client gets a 503.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(5_000);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for repeating a change that conflicts with concurrent ones.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Bounds of the randomized exponential backoff between these attempts.
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_millis(320);
+/// Minimum time between two changes of a deployer. Each one makes the concurrent changes of all
+/// other users start over, so they would never finish during a flood.
+const DEPLOYER_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The server's state, and the client and access level of one request.
 #[derive(Clone)]
@@ -52,6 +61,7 @@ pub struct Context {
     pub(super) lookups: Arc<LookupCache>,
     pub(super) engine_facts: Arc<FactsCache>,
     pub(super) plan_queue: Arc<PlanQueue>,
+    pub(super) change_queues: Arc<UserQueues>,
     /// Random seed of the dry run that this request belongs to, if any.
     pub(super) plan_seed: Option<u64>,
     /// Whether a dry run only validates its requests, so that registry lookups can be skipped.
@@ -218,13 +228,59 @@ impl Context {
         Ok(())
     }
 
-    /// Authorizes and commits `writes` as they are. The outer error is a denial or a timeout.
+    /// Authorizes and commits `writes` as they are, and starts over if a concurrent change has made
+    /// the authorization invalid. The outer error is a denial or a timeout.
     pub(super) async fn commit(
         &self,
         expects: Vec<Expect>,
         writes: Vec<Write>,
     ) -> Result<Result<u64, ApiError>, HttpError> {
-        Box::pin(access::writes::authorize(self, &writes)).await?;
+        if self.plan_seed.is_some() || !writes.iter().any(access::writes::can_conflict) {
+            Box::pin(access::writes::authorize(self, &writes)).await?;
+            return self.submit(expects, writes).await;
+        }
+        let turn = match self.restricted_user() {
+            Some(user) => self.change_queues.enter(user).await,
+            None => None,
+        };
+        let result = Box::pin(self.commit_in_sequence(expects, writes)).await;
+        if let (Some(turn), Ok(Ok(_))) = (turn, &result) {
+            tokio::spawn(async move {
+                tokio::time::sleep(DEPLOYER_INTERVAL).await;
+                drop(turn);
+            });
+        }
+        result
+    }
+
+    async fn commit_in_sequence(
+        &self,
+        expects: Vec<Expect>,
+        writes: Vec<Write>,
+    ) -> Result<Result<u64, ApiError>, HttpError> {
+        let (deadline, mut backoff) = (Instant::now() + RETRY_TIMEOUT, BACKOFF_MIN);
+        loop {
+            let Some(sequence) = access::writes::authorize(self, &writes).await? else {
+                return self.submit(expects, writes).await;
+            };
+            let sequenced = writes.iter().cloned().chain([Write::Sequence(sequence)]).collect();
+            match self.submit(expects.clone(), sequenced).await? {
+                Err(ApiError::Rejected(ApplyError::ConcurrentChange)) if Instant::now() < deadline => {}
+                done => return Ok(done),
+            }
+            tokio::time::sleep(self.with_rng(|rng| rng.random_range(Duration::ZERO..backoff))).await;
+            backoff = BACKOFF_MAX.min(backoff * 2);
+            // An administrator's change is checked against the local state, which may lag behind.
+            self.read().await?;
+        }
+    }
+
+    /// Proposes writes that have been authorized.
+    async fn submit(
+        &self,
+        expects: Vec<Expect>,
+        writes: Vec<Write>,
+    ) -> Result<Result<u64, ApiError>, HttpError> {
         // Authorization can wait for engines, so this check comes after it.
         if let Ok(state) = self.api.state() {
             access::writes::check_new_ids(&state, &writes)?;

@@ -43,7 +43,6 @@ mod metrics;
 mod names;
 mod permissions;
 mod plan_file;
-mod plan_queue;
 mod proxy;
 mod query;
 mod rejections;
@@ -57,6 +56,7 @@ mod stale;
 pub mod status;
 mod swarm_conflicts;
 mod tls;
+mod user_queues;
 mod write_timeout;
 
 #[cfg(test)]

@@ -127,6 +127,7 @@ pub async fn serve(
         lookups: Arc::default(),
         engine_facts: Arc::default(),
         plan_queue: Arc::default(),
+        change_queues: Arc::default(),
         plan_seed: None,
         is_validating: false,
         checks_swarm: options.checks_swarm,

@@ -754,6 +754,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("peering", peering()),
         ("tokens and forwarded requests", tokens_and_requests()),
         ("users and audit records", users_and_audit_records()),
+        ("change sequences", change_sequences()),
         ("feed", feed()),
         ("key-value store", key_value_store()),
         ("volume moves", volume_moves()),
@@ -1180,6 +1181,17 @@ fn users_and_audit_records() -> Vec<u8> {
     let extras = [Extra::User(user.into()), Extra::RemoteApi(remote.into()), Extra::Audit(record.into())];
     let roles = [auth::Role::Viewer, auth::Role::Administrator];
     bytes(&(writes, extras, roles, AuditKind::ALL, Credential::User([9; 32])))
+}
+
+/// Also checks that a snapshot restores the counts.
+fn change_sequences() -> Vec<u8> {
+    use shoal_core::auth::Sequence;
+    let writes =
+        [Sequence::Administrator { by_deployers: 0 }, Sequence::Deployer { all: 1 }].map(Write::Sequence);
+    let mut state = State::default();
+    state.apply(0, 1, Command { writes: writes.to_vec(), ..Command::default() }).unwrap();
+    assert_eq!(State::default().needing(state.needs()).with_extras(state.extras()), state);
+    bytes(&(writes, state.extras(), ApplyError::ConcurrentChange))
 }
 
 /// Encodes the writes, snapshot records and messages of the key-value store. Also checks that the

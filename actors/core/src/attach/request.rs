@@ -6,8 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::names::{NameTaken, taken};
-use crate::auth::dns_names;
-use crate::auth::stacks::assigned_stacks;
+use crate::auth::{Sequence, dns_names};
 use crate::labels::DOMAIN_ALIASES;
 use crate::model::limits::ALIASES_BYTES_MAX;
 use crate::model::{
@@ -181,16 +180,17 @@ pub fn plan(state: &State, node: NodeId, request: &AttachRequest) -> Result<Plan
 }
 
 /// Rejects a plan after which a deployer's names would divert traffic from or to the container.
-fn check_not_claimed(state: &State, name: &str, plan: Plan) -> Result<Plan, AttachError> {
+fn check_not_claimed(state: &State, name: &str, mut plan: Plan) -> Result<Plan, AttachError> {
     if let Some(id) = plan.response_ids.first()
         && !plan.writes.is_empty()
-        && assigned_stacks(state).next().is_some()
+        && let Some(sequence) = Sequence::of_administrator(state)
     {
         // The name of a new container is stored only once it exists, which is too late to reject it.
         let named = set_container(*id, None, &(id.to_string(), name.to_owned()))?;
         let (mut after, writes) = (state.clone(), [plan.writes.clone(), named].concat());
         after.apply(state.applied() + 1, 0, Command { writes, ..Command::default() })?;
         dns_names::check_containers(state, &after).map_err(AttachError::NameClaimed)?;
+        plan.writes.push(Write::Sequence(sequence));
     }
     Ok(plan)
 }

@@ -9,6 +9,7 @@ mod grants;
 mod model;
 mod remote;
 mod roles;
+mod sequence;
 pub mod stacks;
 #[cfg(test)]
 mod tests;
@@ -19,4 +20,5 @@ pub use authenticate::{Claim, Sender, may_revoke, network_grants};
 pub use model::{Access, Caller, Credential, Denied, Grant, Grants, NamePattern, Principal, Resource, Token};
 pub use remote::RemoteApi;
 pub use roles::{HIDDEN, Permission, Role, STACK_LABEL, User, stack_of};
+pub use sequence::{ChangeCounts, Sequence};
 pub use tokens::{TokenError, TokenWrite, Tokens, check_token_name};

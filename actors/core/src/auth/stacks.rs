@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Role, stack_of};
+use crate::labels::Labels;
 use crate::model::{ServiceSpec, Task, TaskState};
 use crate::store::State;
 
@@ -30,6 +31,12 @@ pub fn assigned_stacks(state: &State) -> impl Iterator<Item = &str> {
         Role::Deployer { stacks, .. } => stacks.iter().map(String::as_str).collect(),
         Role::Viewer | Role::Administrator => Vec::new(),
     })
+}
+
+/// Returns the stack in an object's labels if it has a deployer.
+#[must_use]
+pub fn assigned_stack<'a>(state: &State, labels: &'a Labels) -> Option<&'a str> {
+    stack_of(labels).filter(|stack| assigned_stacks(state).any(|it| it == *stack))
 }
 
 /// Returns the stacks that have a deployer, except for the stack of `spec`.

@@ -104,6 +104,9 @@ pub enum ApplyError {
     Token(#[from] TokenError),
     #[error(transparent)]
     Catalog(#[from] CatalogError),
+    /// The command must be checked again. See [`crate::auth::Sequence`].
+    #[error("too many concurrent changes by other users: nothing was changed, try again")]
+    ConcurrentChange,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -276,6 +279,7 @@ impl Applying<'_> {
             }
             Write::Backup(write) => self.backup(*write),
             Write::Token(write) => Ok(self.state.tokens.apply(write)?),
+            Write::Sequence(sequence) => self.state.change_counts.advance(sequence),
             Write::RemoteApi(settings) => {
                 self.state.remote_api = Some(settings.into());
                 self.touch_cluster();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::ContainerWrite;
-use crate::auth::{AuditRecord, RemoteApi, TokenWrite};
+use crate::auth::{AuditRecord, RemoteApi, Sequence, TokenWrite};
 use crate::backup::BackupWrite;
 use crate::catalog::CatalogWrite;
 use crate::kv::KvWrite;
@@ -241,6 +241,9 @@ pub enum Write {
     RemoteApi(Box<RemoteApi>),
     /// Adds a record to the log of users' actions.
     Audit(Box<AuditRecord>),
+    /// Counts the command as a change that was checked against other stacks. Rejected if a
+    /// conflicting change was committed after that check.
+    Sequence(Sequence),
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -288,7 +291,7 @@ impl Write {
                 Some(Feature::Healing)
             }
             Self::Peer(_) | Self::Token(TokenWrite::Create(_)) => Some(Feature::Catalog),
-            Self::Token(_) | Self::RemoteApi(_) => Some(Feature::Users),
+            Self::Token(_) | Self::RemoteApi(_) | Self::Sequence(_) => Some(Feature::Users),
             Self::NetworkCreate(network) if network.spec.kind != NetworkKind::default() => {
                 Some(Feature::NetworkOptions)
             }
@@ -379,6 +382,7 @@ impl Write {
             | Self::NodeKey { .. }
             | Self::NodeKeysReset
             | Self::JobRerun(_)
+            | Self::Sequence(_)
             | Self::Detach { .. }
             | Self::Rollout(..) => FIXED,
             Self::TaskOfService(task)

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::addresses::{attachment_addresses, vips_of};
 use super::{ObjectId, State};
-use crate::auth::{AuditRecord, RemoteApi, Token, User};
+use crate::auth::{AuditRecord, ChangeCounts, RemoteApi, Token, User};
 use crate::backup::{BackupKey, Recovery};
 use crate::catalog::CatalogRecord;
 use crate::injected_bugs::{Bug, is_injected};
@@ -154,6 +154,7 @@ pub enum Extra {
     User(Arc<User>),
     RemoteApi(Arc<RemoteApi>),
     Audit(Arc<AuditRecord>),
+    ChangeCounts(ChangeCounts),
 }
 
 impl State {
@@ -211,6 +212,9 @@ impl State {
         extras.extend(self.tokens.users().cloned().map(Extra::User));
         extras.extend(self.remote_api.clone().map(Extra::RemoteApi));
         extras.extend(self.audit_log.iter().cloned().map(Extra::Audit));
+        if self.change_counts != ChangeCounts::default() {
+            extras.push(Extra::ChangeCounts(self.change_counts));
+        }
         extras
     }
 
@@ -262,6 +266,7 @@ impl State {
                 Extra::User(user) => self.tokens.insert_user(user),
                 Extra::RemoteApi(settings) => self.remote_api = Some(settings),
                 Extra::Audit(record) => self.audit_log.add(record),
+                Extra::ChangeCounts(counts) => self.change_counts = counts,
                 Extra::Peer(peer) => self.peers.restore_peer(peer),
                 Extra::PeerInvitation(invitation) => self.peers.restore_invitation(invitation),
                 Extra::BackupKey(key) => self.backup_key = Some(key),

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::ObjectId;
 use super::addresses::{addresses_of, holds};
 use super::containers::Containers;
-use crate::auth::{AuditLog, RemoteApi, Tokens};
+use crate::auth::{AuditLog, ChangeCounts, RemoteApi, Tokens};
 use crate::backup::{BackupKey, Recovery};
 use crate::catalog::Catalog;
 use crate::kv::Kv;
@@ -80,6 +80,7 @@ pub struct State {
     pub(super) tokens: Tokens,
     pub(super) remote_api: Option<Arc<RemoteApi>>,
     pub(super) audit_log: AuditLog,
+    pub(super) change_counts: ChangeCounts,
     pub(super) backup_key: Option<BackupKey>,
     /// When a node that holds the backup key first stopped being a manager.
     pub(super) backup_key_exposed: Option<Timestamp>,
@@ -135,6 +136,10 @@ impl State {
     #[must_use]
     pub fn audit_log(&self) -> &AuditLog {
         &self.audit_log
+    }
+
+    pub(crate) fn change_counts(&self) -> ChangeCounts {
+        self.change_counts
     }
 
     #[must_use]

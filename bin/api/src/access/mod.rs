@@ -33,7 +33,6 @@ use shoal_core::model::Task;
 use shoal_core::store::State;
 
 pub(crate) use self::authenticate::{Authenticator, TOKEN_PREFIX};
-pub(crate) use self::specs::check_catalog_not_claimed;
 use crate::context::Context;
 use crate::error::HttpError;
 
@@ -85,6 +84,11 @@ impl Context {
     #[must_use]
     pub fn user(&self) -> Option<&User> {
         if let Caller::User(user) = &self.caller { Some(user) } else { None }
+    }
+
+    /// Returns the client's user if it is a viewer or a deployer.
+    pub(crate) fn restricted_user(&self) -> Option<&User> {
+        self.user().filter(|_| !self.allows(Permission::Administer))
     }
 
     #[must_use]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::auth::dns_names::{self, SLOT_TEMPLATE};
-use shoal_core::auth::stacks::{assigned_stacks, is_in, may_run, stack_among};
+use shoal_core::auth::stacks::{assigned_stack, assigned_stacks, is_in, may_run, stack_among};
 use shoal_core::auth::{Role, STACK_LABEL, stack_of};
 use shoal_core::catalog;
 use shoal_core::labels::{self, LABEL_PREFIX, Labels};
@@ -197,10 +197,9 @@ pub(super) fn check_prefix_not_claimed(state: &State, spec: &ServiceSpec) -> Che
 
 /// Requires that turning the Consul API on gives no deployer a catalog name outside its stack. While
 /// the API is off, `SERVICE_NAME` can have almost any value.
-pub(crate) fn check_catalog_not_claimed(state: &State) -> Checked {
-    let stacks: BTreeSet<_> = assigned_stacks(state).collect();
+pub(super) fn check_catalog_not_claimed(state: &State) -> Checked {
     for service in state.services() {
-        let Some(stack) = stack_of(&service.spec.labels).filter(|it| stacks.contains(it)) else { continue };
+        let Some(stack) = assigned_stack(state, &service.spec.labels) else { continue };
         let scope = Scope { state, role: &Role::Administrator, stack };
         if !scope.has_ports(service) {
             continue;

@@ -52,7 +52,7 @@ pub(super) async fn check(
 ///
 /// # Errors
 /// 409 with the name of the volume, and 503 if the node that has it does not respond.
-pub(super) async fn check_not_labeled(
+pub(super) async fn check_not_claimed(
     context: &Context,
     state: &State,
     spec: &ServiceSpec,

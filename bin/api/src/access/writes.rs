@@ -3,10 +3,11 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use shoal_core::auth::stacks::assigned_stacks;
-use shoal_core::auth::{Permission, Role, STACK_LABEL, dns_names, stack_of};
+use shoal_core::auth::stacks::assigned_stack;
+use shoal_core::auth::{Permission, Role, STACK_LABEL, Sequence, dns_names, stack_of};
+use shoal_core::catalog;
 use shoal_core::image::Reference;
-use shoal_core::labels::{Labels, SAVED_BY};
+use shoal_core::labels::{CONSUL_API, Labels, SAVED_BY};
 use shoal_core::model::{Content, ContentSpec, Service, ServiceSpec};
 use shoal_core::store::{ApplyError, Command, ObjectId, State, Write};
 
@@ -17,21 +18,38 @@ use crate::context::Context;
 use crate::convert::dry_run::name_of;
 use crate::error::HttpError;
 
-/// Requires that the client may make all of `writes`.
+/// Returns whether a write can take a name or port, or depends on those that others have taken.
+pub(crate) fn can_conflict(write: &Write) -> bool {
+    matches!(
+        write,
+        Write::ServiceCreate(_)
+            | Write::ServiceSpec(..)
+            | Write::NetworkCreate(_)
+            | Write::ContentCreate(_)
+            | Write::ContentLabels(..)
+            | Write::Cluster(_)
+    )
+}
+
+/// Requires that the client may make all of `writes`. Returns the sequence that keeps this result
+/// valid until the commit, or `None` if the result does not depend on other users' changes.
 ///
 /// # Errors
 /// 403 with the missing permission, and the field if one is the cause. 409 if a deployer has taken
 /// something that the changes need.
-pub(crate) async fn authorize(context: &Context, writes: &[Write]) -> Result<(), HttpError> {
+pub(crate) async fn authorize(context: &Context, writes: &[Write]) -> Result<Option<Sequence>, HttpError> {
     let changes: Vec<&Write> =
         writes.iter().filter(|it| !matches!(it, Write::AuditEntry(..) | Write::Audit(_))).collect();
     if context.allows(Permission::Administer) {
-        return check_not_claimed(context, &changes).await;
+        let Ok(state) = context.api.state() else { return Ok(None) };
+        let Some(sequence) = Sequence::of_administrator(&state) else { return Ok(None) };
+        return check_not_claimed(context, state, &changes).await.map(|()| Some(sequence));
     }
     if changes.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
     let mut state = context.read().await?.state;
+    let sequence = Sequence::of_deployer(&state);
     for (at, &write) in changes.iter().enumerate() {
         check(context, &state, write).await?;
         if at + 1 < changes.len() {
@@ -40,29 +58,31 @@ pub(crate) async fn authorize(context: &Context, writes: &[Write]) -> Result<(),
             state.apply(state.applied() + 1, 0, command)?;
         }
     }
-    Ok(())
+    Ok(Some(sequence))
 }
 
-/// Checks an administrator's changes for conflicts with deployers. Handlers check services too, but
-/// a deployer can act between the creation of a plan and its application.
-async fn check_not_claimed(context: &Context, changes: &[&Write]) -> Result<(), HttpError> {
-    let state = context.api.state().ok().filter(|state| assigned_stacks(state).next().is_some());
-    let Some(mut state) = state else { return Ok(()) };
+/// Checks an administrator's changes for conflicts with deployers.
+async fn check_not_claimed(context: &Context, mut state: State, changes: &[&Write]) -> Result<(), HttpError> {
     for (at, &write) in changes.iter().enumerate() {
         match write {
             Write::ServiceCreate(service) => {
-                authorize_service(context, &state, None, &service.spec)?;
-                volumes::check_not_labeled(context, &state, &service.spec).await?;
+                check_service_not_claimed(&state, None, &service.spec)?;
+                volumes::check_not_claimed(context, &state, &service.spec).await?;
             }
             Write::ServiceSpec(id, spec) => {
                 let old = state.service(*id).map(AsRef::as_ref);
-                authorize_service(context, &state, old, spec)?;
+                check_service_not_claimed(&state, old, spec)?;
                 if old.is_none_or(|old| old.spec.task.container.mounts != spec.task.container.mounts) {
-                    volumes::check_not_labeled(context, &state, spec).await?;
+                    volumes::check_not_claimed(context, &state, spec).await?;
                 }
             }
             Write::ContentLabels(id, labels) => {
                 state.content(*id).map_or(Ok(()), |content| check_adoption(&state, content, labels))?;
+            }
+            Write::Cluster(cluster)
+                if CONSUL_API.stored(&cluster.spec.labels) == Some(true) && !catalog::is_enabled(&state) =>
+            {
+                specs::check_catalog_not_claimed(&state).map_err(HttpError::conflict)?;
             }
             _ => {}
         }
@@ -78,8 +98,8 @@ async fn check_not_claimed(context: &Context, changes: &[&Write]) -> Result<(), 
 /// Rejects moving a secret or config to another stack while a deployer's service uses it. The next
 /// rotation would give that service the other stack's data.
 fn check_adoption(state: &State, content: &Content, labels: &Labels) -> Result<(), HttpError> {
-    let old = stack_of(&content.spec.labels).filter(|old| stack_of(labels) != Some(old));
-    let Some(old) = old.filter(|old| assigned_stacks(state).any(|it| it == *old)) else { return Ok(()) };
+    let old = assigned_stack(state, &content.spec.labels).filter(|old| stack_of(labels) != Some(old));
+    let Some(old) = old else { return Ok(()) };
     let uses = |service: &&Arc<Service>| {
         let mut grants =
             specs::revisions(state, service).into_iter().flat_map(|it| &it.container.options.grants);
@@ -127,7 +147,7 @@ pub(crate) fn check_new_ids(state: &State, writes: &[Write]) -> Result<(), HttpE
 /// Handlers call this before they resolve the image, which sends the registry credentials.
 ///
 /// # Errors
-/// Same as [`authorize`], and 409 if a deployer has taken a name or port that the service needs.
+/// 403 with the missing permission, and the field if one is the cause.
 pub(crate) fn authorize_service(
     context: &Context,
     state: &State,
@@ -138,7 +158,15 @@ pub(crate) fn authorize_service(
     in_stack(context, state, &name, old.map(|old| &old.spec.labels), &spec.labels, |scope| {
         old.map_or(Ok(()), |old| check_registry(old, spec))?;
         scope.check_service(old, spec)
-    })?;
+    })
+}
+
+/// Rejects a service if a deployer of another stack has taken a name or port that it needs.
+fn check_service_not_claimed(
+    state: &State,
+    old: Option<&Service>,
+    spec: &ServiceSpec,
+) -> Result<(), HttpError> {
     specs::check_prefix_not_claimed(state, spec).map_err(HttpError::conflict)?;
     ports::check_not_claimed(state, old, spec).map_err(HttpError::conflict)?;
     dns_names::check_not_claimed(state, old, spec).map_err(HttpError::conflict)
@@ -183,6 +211,7 @@ async fn check(context: &Context, state: &State, write: &Write) -> Result<(), Ht
         _ => return Err(context.deny(Permission::Administer, "changing the cluster")),
     };
     authorize_service(context, state, old, spec)?;
+    check_service_not_claimed(state, old, spec)?;
     if let Some(old) = old {
         check_rollback_target(context, state, old, spec).await?;
     }

@@ -65,7 +65,7 @@ pub(crate) async fn make(context: &Context, request: Request<Body>) -> Result<Ht
 
 /// Waits until a deployer's request may be read. Returns `None` for an administrator.
 async fn deployer_turn(context: &Context) -> Option<impl Sized> {
-    context.plan_queue.enter(context.user().filter(|_| !context.allows(Permission::Administer))?).await
+    context.plan_queue.enter(context.restricted_user()?).await
 }
 
 /// Reads a plan or apply request.

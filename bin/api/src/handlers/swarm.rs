@@ -6,11 +6,10 @@ use shoal_api_types::JoinTokens;
 use shoal_core::auth::HIDDEN;
 use shoal_core::auth::Permission;
 use shoal_core::catalog;
-use shoal_core::labels::{CONSUL_API, DATACENTER};
+use shoal_core::labels::DATACENTER;
 use shoal_core::model::{Cluster, ClusterSpec, ContentId, UnlockKey};
 use shoal_core::store::{Expect, ObjectId, Write};
 
-use crate::access::check_catalog_not_claimed;
 use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
@@ -183,9 +182,6 @@ pub(crate) async fn update(
     let root = root_change(json.ca_config.as_ref(), cluster, rotation, clock::now())?;
     let mut next = Cluster::clone(cluster);
     next.spec = swarm_spec(json, &cluster.spec)?;
-    if CONSUL_API.stored(&next.spec.labels) == Some(true) && !catalog::is_enabled(&snapshot.state) {
-        check_catalog_not_claimed(&snapshot.state).map_err(HttpError::conflict)?;
-    }
     let datacenter = DATACENTER.stored_or_default(&next.spec.labels);
     if datacenter != catalog::datacenter(&snapshot.state) {
         snapshot.state.peers().check_own_name(&datacenter)?;

@@ -115,7 +115,7 @@ pub(crate) async fn remove(context: &Context, name: &str) -> Result<HttpResponse
 
 /// `GET /shoal/v1/audit?user&kind&since&limit`
 pub(crate) async fn audit(context: &Context, query: &Query) -> Result<HttpResponse, HttpError> {
-    let own = context.user().filter(|_| !context.allows(Permission::Administer));
+    let own = context.restricted_user();
     let user = query.get("user").or_else(|| own.map(|user| user.name.as_str()));
     if own.is_some_and(|own| user != Some(&own.name)) {
         return Err(context.deny(Permission::Administer, "reading the audit records of another user"));

@@ -23,7 +23,7 @@ use shoal_core::store::{Command, ContainerChange, Event, State, Write};
 use shoal_core::version::ShoalVersion;
 use shoal_net::mesh::{MeshStats, PortStats};
 use shoal_net::pki::ca::{CertificateAuthority, ROOT_VALIDITY};
-use tokio::sync::broadcast;
+use tokio::sync::{Barrier, broadcast};
 
 /// Faults that tests can inject.
 #[derive(Debug, Clone, Default)]
@@ -39,6 +39,8 @@ pub(super) struct Faults {
     pub(super) unreachable: Vec<NodeId>,
     /// A write of another client, which commits just before the next proposal.
     pub(super) concurrent_write: Option<Write>,
+    /// The next proposal waits at this barrier twice before it commits.
+    pub(super) pause: Option<Arc<Barrier>>,
 }
 
 struct Inner {
@@ -362,6 +364,11 @@ impl NodeApi for Fake {
         }
         if faults.no_leader {
             return Err(ApiError::NoLeader("2 of 3 managers are unreachable".into()));
+        }
+        if let Some(barrier) = faults.pause {
+            self.faults(|faults| faults.pause = None);
+            barrier.wait().await;
+            barrier.wait().await;
         }
         if let Some(write) = faults.concurrent_write {
             self.faults(|faults| faults.concurrent_write = None);

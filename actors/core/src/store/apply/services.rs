@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{ApplyError, Applying};
+use crate::auth::stacks::assigned_stack;
 use crate::failure_policy;
 use crate::labels::SCALE;
 use crate::model::{
@@ -225,6 +226,12 @@ impl Applying<'_> {
 
     pub(super) fn rollout(&mut self, id: ServiceId, rollout: Option<Rollout>) -> Result<(), ApplyError> {
         let mut service = self.service(id)?;
+        // These changes affect the rollback target of the next update, which a role may not allow.
+        if self.state.rollouts.get(&id).map(Rollout::keeps_old) != rollout.as_ref().map(Rollout::keeps_old)
+            && assigned_stack(self.state, &service.spec.labels).is_some()
+        {
+            self.state.change_counts.invalidate_deployers();
+        }
         match rollout {
             Some(rollout) => self.state.rollouts.insert(id, rollout),
             None => self.state.rollouts.remove(&id),

@@ -24,17 +24,17 @@ fn task(fields: Value) -> Value {
     json!({"TaskTemplate": fields})
 }
 
-fn container(fields: Value) -> Value {
+pub(super) fn container(fields: Value) -> Value {
     task(json!({"ContainerSpec": fields}))
 }
 
-fn volume(source: &str, options: Value) -> Value {
+pub(super) fn volume(source: &str, options: Value) -> Value {
     container(
         json!({"Mounts": [{"Type": "volume", "Source": source, "Target": "/v", "VolumeOptions": options}]}),
     )
 }
 
-fn bind_mount() -> Value {
+pub(super) fn bind_mount() -> Value {
     container(json!({"Mounts": [{"Type": "bind", "Source": "/", "Target": "/host"}]}))
 }
 
@@ -502,7 +502,7 @@ async fn host_port_of_a_task_stays_taken_until_the_task_has_stopped() {
     team.create(ROOT, "services", &web).await;
 }
 
-fn host_port(number: u16) -> Value {
+pub(super) fn host_port(number: u16) -> Value {
     json!({"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": number, "PublishMode": "host"}]}})
 }
 
@@ -550,7 +550,7 @@ async fn plan_of_an_administrator_is_rejected_if_a_deployer_has_since_taken_its_
 }
 
 /// Returns a deployer's service with this hostname in `network`.
-fn spy(network: &str, hostname: &str) -> Value {
+pub(super) fn spy(network: &str, hostname: &str) -> Value {
     let settings = json!({"Networks": [{"Target": network}], "ContainerSpec": {"Hostname": hostname}});
     with(service("shop", "spy"), task(settings))
 }

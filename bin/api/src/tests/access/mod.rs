@@ -2,6 +2,7 @@
 
 mod credentials;
 mod deployer;
+mod races;
 mod routes;
 mod viewer;
 

@@ -1,4 +1,4 @@
-//! Limits the concurrent plans of deployers, and with them the memory that they use.
+//! Limits the concurrent plans and changes of deployers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -10,26 +10,18 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// Maximum number of concurrent plans.
 const PLANS_MAX: usize = 4;
 
-/// Runs one plan per user at a time, so that no user can occupy all permits. The number of waiting
-/// requests is bounded by the limit on each user's connections.
-#[derive(Debug)]
-pub(crate) struct PlanQueue {
+/// Runs one request per user at a time. The number of waiting requests is bounded by the limit on
+/// each user's connections.
+#[derive(Debug, Default)]
+pub(crate) struct UserQueues {
     /// Keyed by token digest.
     users: Mutex<BTreeMap<[u8; 32], Weak<Semaphore>>>,
-    all: Arc<Semaphore>,
 }
 
-impl Default for PlanQueue {
-    fn default() -> Self {
-        Self { users: Mutex::default(), all: Arc::new(Semaphore::new(PLANS_MAX)) }
-    }
-}
-
-impl PlanQueue {
-    /// Waits for the user's turn, which lasts until the permits are dropped.
-    pub(crate) async fn enter(&self, user: &User) -> Option<[OwnedSemaphorePermit; 2]> {
-        let own = self.queue_of(user).acquire_owned().await.ok()?;
-        Some([own, Arc::clone(&self.all).acquire_owned().await.ok()?])
+impl UserQueues {
+    /// Waits for the user's turn, which lasts until the permit is dropped.
+    pub(crate) async fn enter(&self, user: &User) -> Option<OwnedSemaphorePermit> {
+        self.queue_of(user).acquire_owned().await.ok()
     }
 
     fn queue_of(&self, user: &User) -> Arc<Semaphore> {
@@ -40,6 +32,28 @@ impl PlanQueue {
             users.insert(user.token, Arc::downgrade(&queue));
             queue
         })
+    }
+}
+
+/// Limits the memory that plans use. Each user has one plan at a time, so that no user can occupy all
+/// permits.
+#[derive(Debug)]
+pub(crate) struct PlanQueue {
+    users: UserQueues,
+    all: Arc<Semaphore>,
+}
+
+impl Default for PlanQueue {
+    fn default() -> Self {
+        Self { users: UserQueues::default(), all: Arc::new(Semaphore::new(PLANS_MAX)) }
+    }
+}
+
+impl PlanQueue {
+    /// Waits for the user's turn, which lasts until the permits are dropped.
+    pub(crate) async fn enter(&self, user: &User) -> Option<[OwnedSemaphorePermit; 2]> {
+        let own = self.users.enter(user).await?;
+        Some([own, Arc::clone(&self.all).acquire_owned().await.ok()?])
     }
 }
 

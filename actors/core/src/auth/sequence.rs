@@ -1,0 +1,89 @@
+//! Makes the checks between stacks atomic with their commit.
+//!
+//! A manager checks a change against its copy of the state, for example that no deployer has taken
+//! a port. Two conflicting changes could both pass if they are checked at the same time. Each
+//! checked command therefore has a [`Sequence`], which makes the later one fail, so that its manager
+//! checks it again. This is optimistic concurrency control. The checks themselves stay outside
+//! `apply`, where a stricter rule in a patch version would make the managers' states diverge.
+
+use serde::{Deserialize, Serialize};
+
+use super::stacks::assigned_stacks;
+use crate::store::{ApplyError, State};
+
+/// The numbers of checked changes since the cluster got its first deployer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeCounts {
+    all: u64,
+    by_deployers: u64,
+}
+
+/// The author of a checked change, and the count in the state that it was checked against.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Sequence {
+    /// Conflicts with every other checked change.
+    Deployer { all: u64 },
+    /// Conflicts only with deployers' changes, so administrators do not delay each other.
+    Administrator { by_deployers: u64 },
+}
+
+impl Sequence {
+    /// Returns the sequence of a deployer's change that was checked against `state`.
+    #[must_use]
+    pub fn of_deployer(state: &State) -> Self {
+        Self::Deployer { all: state.change_counts().all }
+    }
+
+    /// Returns the sequence of an administrator's change that was checked against `state`, or `None`
+    /// if the cluster has no deployer.
+    #[must_use]
+    pub fn of_administrator(state: &State) -> Option<Self> {
+        let by_deployers = state.change_counts().by_deployers;
+        assigned_stacks(state).next().map(|_| Self::Administrator { by_deployers })
+    }
+}
+
+impl ChangeCounts {
+    /// Counts a change, unless a conflicting one was counted after its check.
+    pub(crate) fn advance(&mut self, sequence: Sequence) -> Result<(), ApplyError> {
+        match sequence {
+            Sequence::Deployer { all } if all == self.all => self.by_deployers += 1,
+            Sequence::Administrator { by_deployers } if by_deployers == self.by_deployers => {}
+            _ => return Err(ApplyError::ConcurrentChange),
+        }
+        self.all += 1;
+        Ok(())
+    }
+
+    /// Counts a change by the cluster itself that deployers' checks depend on.
+    pub(crate) fn invalidate_deployers(&mut self) {
+        self.all += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DEPLOYER: Sequence = Sequence::Deployer { all: 0 };
+    const ADMINISTRATOR: Sequence = Sequence::Administrator { by_deployers: 0 };
+
+    #[test]
+    fn concurrent_changes_conflict_if_one_is_by_a_deployer() {
+        for (first, second, expected) in [
+            (DEPLOYER, DEPLOYER, Err(ApplyError::ConcurrentChange)),
+            (DEPLOYER, ADMINISTRATOR, Err(ApplyError::ConcurrentChange)),
+            (ADMINISTRATOR, DEPLOYER, Err(ApplyError::ConcurrentChange)),
+            (ADMINISTRATOR, ADMINISTRATOR, Ok(())),
+        ] {
+            let mut counts = ChangeCounts::default();
+            assert_eq!(counts.advance(first), Ok(()));
+            assert_eq!(counts.advance(second), expected, "{first:?}, then {second:?}");
+        }
+    }
+
+    #[test]
+    fn cluster_without_deployers_needs_no_sequence() {
+        assert_eq!(Sequence::of_administrator(&State::default()), None);
+    }
+}
