@@ -4,7 +4,7 @@
 //! election never changes them.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
@@ -67,6 +67,22 @@ fn places(subnet: IpNet) -> std::ops::RangeInclusive<u128> {
 
 pub(super) fn overlap(a: IpNet, b: IpNet) -> bool {
     a.contains(&b.network()) || b.contains(&a.network())
+}
+
+/// Returns the first subnet of `pool` with the prefix length `size` that overlaps none of `taken`,
+/// which is sorted by first address. This runs in Raft's `apply`, so it must stay linear.
+fn first_free(pool: Ipv4Net, size: u8, taken: &[IpNet]) -> Option<Ipv4Net> {
+    let mut subnet = Ipv4Net::new(pool.network(), size).ok()?;
+    for &other in taken {
+        if let IpAddr::V4(last) = other.broadcast()
+            && overlap(other, subnet.into())
+        {
+            // Continue after the candidate subnet that contains the last conflicting address.
+            let last = Ipv4Net::new(last, size).ok()?.broadcast();
+            subnet = Ipv4Net::new(u32::from(last).checked_add(1)?.into(), size).ok()?;
+        }
+    }
+    pool.contains(&subnet).then_some(subnet)
 }
 
 impl Pool {
@@ -143,63 +159,45 @@ impl Pool {
 }
 
 impl State {
-    /// Finds a network or node whose addresses overlap `subnet`. Returns its description, for error
-    /// messages, and its address range.
-    fn conflict(&self, subnet: IpNet) -> Option<(String, IpNet)> {
-        let of_networks = self
-            .networks()
-            .flat_map(|network| network.spec.pools.iter().map(move |pool| (network, pool.subnet)));
-        let network = of_networks.into_iter().find(|(_, other)| overlap(*other, subnet));
-        if let Some((network, other)) = network {
-            return Some((format!("network '{}'", network.spec.name), other));
-        }
-        self.nodes().find_map(|node| {
-            let description = node.description.as_ref();
-            let addr = description.and_then(|d| d.addr.parse::<std::net::SocketAddr>().ok())?;
-            subnet.contains(&addr.ip()).then(|| (format!("node {}", node.id), IpNet::from(addr.ip())))
+    /// Describes a network or node whose addresses overlap `subnet`, for error messages.
+    fn conflict(&self, subnet: IpNet) -> Option<String> {
+        let network =
+            self.networks().find(|it| it.spec.pools.iter().any(|pool| overlap(pool.subnet, subnet)));
+        network.map(|network| format!("network '{}'", network.spec.name)).or_else(|| {
+            let (node, _) = self.node_addresses().find(|(_, address)| subnet.contains(address))?;
+            Some(format!("node {node}"))
         })
     }
 
-    /// Returns the range that prevents automatic allocation of `subnet`: one in use, or one of a
-    /// removed network whose bridge may still exist.
-    fn taken(&self, subnet: IpNet) -> Option<IpNet> {
-        let resting = || {
-            let mut pools =
-                self.retired_networks().flat_map(|network| &network.pools).map(|pool| pool.subnet);
-            pools.find(|other| overlap(*other, subnet))
-        };
-        self.conflict(subnet).map(|(_, other)| other).or_else(resting)
+    fn node_addresses(&self) -> impl Iterator<Item = (NodeId, IpAddr)> {
+        self.nodes().filter_map(|node| {
+            Some((node.id, node.description.as_ref()?.addr.parse::<SocketAddr>().ok()?.ip()))
+        })
     }
 
-    /// Returns the first free subnet in the cluster's address pools. Each conflicting range is
-    /// skipped in one step.
+    /// Returns the ranges that automatic allocation avoids, sorted by their first address: those in
+    /// use, and those of removed networks whose bridges may still exist.
+    fn taken_ranges(&self) -> Vec<IpNet> {
+        let pools = (self.networks().flat_map(|network| &network.spec.pools))
+            .chain(self.retired_networks().flat_map(|network| &network.pools));
+        let nodes = self.node_addresses().map(|(_, address)| IpNet::from(address));
+        let mut taken: Vec<_> = pools.map(|pool| pool.subnet).chain(nodes).collect();
+        taken.sort_by_cached_key(IpNet::network);
+        taken
+    }
+
+    /// Returns the first free subnet in the cluster's address pools.
     fn free_subnet(&self) -> Option<IpNet> {
         let usual = AddressPools::default();
         let wanted = self.cluster().map_or(&usual, |cluster| &cluster.spec.address_pools);
-        wanted.pools.iter().find_map(|pool| {
-            let mut first = pool.network();
-            loop {
-                let subnet = Ipv4Net::new(first, wanted.size).ok()?;
-                if !pool.contains(&subnet) {
-                    return None;
-                }
-                let Some(other) = self.taken(subnet.into()) else { return Some(subnet.into()) };
-                let last = match other.broadcast() {
-                    IpAddr::V4(last) => last.max(subnet.broadcast()),
-                    IpAddr::V6(_) => subnet.broadcast(),
-                };
-                // Align to the end of the candidate subnet that contains the last conflicting
-                // address.
-                let last = Ipv4Net::new(last, wanted.size).ok()?.broadcast();
-                first = Ipv4Addr::from(u32::from(last).checked_add(1)?);
-            }
-        })
+        let taken = self.taken_ranges();
+        wanted.pools.iter().find_map(|pool| first_free(*pool, wanted.size, &taken)).map(IpNet::from)
     }
 
     /// Validates the user's subnets and allocates any missing ones.
     pub(super) fn allocate_pools(&self, id: NetworkId, spec: &mut NetworkSpec) -> Result<(), ApplyError> {
         for (place, pool) in spec.pools.iter().enumerate() {
-            if let Some((owner, _)) = self.conflict(pool.subnet) {
+            if let Some(owner) = self.conflict(pool.subnet) {
                 return Err(ApplyError::SubnetTaken { subnet: pool.subnet.to_string(), owner });
             }
             if let Some(other) = spec.pools[..place].iter().find(|other| overlap(other.subnet, pool.subnet)) {
@@ -218,10 +216,11 @@ impl State {
             let cluster = self.cluster().map_or(0, |cluster| cluster.id.as_u128());
             let first = 0xfd << 120 | (cluster & ((1 << 40) - 1)) << 80;
             let preferred = id.as_u128() & 0xffff;
+            let taken = self.taken_ranges();
             let subnet = (0..=0xffffu128).find_map(|step| {
                 let base = first | ((preferred + step) & 0xffff) << 64;
                 let subnet = IpNet::V6(Ipv6Net::new(Ipv6Addr::from(base), 64).ok()?);
-                self.taken(subnet).is_none().then_some(subnet)
+                taken.iter().all(|other| !overlap(*other, subnet)).then_some(subnet)
             });
             let subnet = subnet.ok_or(ApplyError::NoSubnetLeft)?;
             spec.pools.push(Pool { subnet, gateway: at(subnet, 1), range: None });

@@ -311,6 +311,20 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
 }
 
 proptest! {
+    #[test]
+    fn first_free_subnet_matches_exhaustive_search(
+        size in 21u8..=29, ranges in prop::collection::vec((0u32..2048, 21u8..=32), 0..12),
+    ) {
+        let base = u32::from(Ipv4Addr::new(10, 50, 0, 0));
+        let net = |offset: u32, length| Ipv4Net::new((base + offset).into(), length).unwrap().trunc();
+        let mut taken: Vec<IpNet> = ranges.iter().map(|&(at, length)| net(at, length).into()).collect();
+        taken.sort_by_key(IpNet::network);
+        let pool = net(1024, 22);
+        let is_free = |subnet: &Ipv4Net| taken.iter().all(|other| !overlap(*other, (*subnet).into()));
+        let expected = pool.subnets(size).ok().and_then(|mut subnets| subnets.find(is_free));
+        prop_assert_eq!(first_free(pool, size, &taken), expected);
+    }
+
     /// Pools yield exactly as many subnets as fit, subnets never overlap, and released ones are
     /// reused.
     #[test]
