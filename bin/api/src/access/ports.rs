@@ -64,18 +64,16 @@ pub(super) fn check(scope: &Scope<'_>, old: Option<&Service>, spec: &ServiceSpec
 /// Rejects a new port that a deployer of another stack has in host mode.
 pub(super) fn check_not_claimed(state: &State, old: Option<&Service>, spec: &ServiceSpec) -> Checked {
     let stacks = other_assigned_stacks(state, spec);
-    let new = || spec.endpoint.ports.iter().filter(|port| is_new(old, port));
-    let (all, in_host_mode) = (numbers(new()), numbers(new().filter(|port| port.mode == PortMode::Host)));
-    if stacks.is_empty() || all.is_empty() {
+    let wanted = numbers(spec.endpoint.ports.iter().filter(|port| is_new(old, port)));
+    if stacks.is_empty() || wanted.is_empty() {
         return Ok(());
     }
     let is_assigned =
         |service: &Service| stack_of(&service.spec.labels).is_some_and(|it| stacks.contains(it));
     for service in state.services().filter(|service| is_assigned(service)) {
-        // The state rejects a spec that conflicts with an ingress port, but a rollout starts tasks
-        // of the rollback target without one.
-        let wanted = if state.rollout(service.id).is_some() { &all } else { &in_host_mode };
-        if let Some(port) = held(wanted, configured(service)) {
+        // A new ingress port counts too. The state would reject a rollback that conflicts with it, but
+        // a later rollout can start tasks of the rollback target without one.
+        if let Some(port) = held(&wanted, configured(service)) {
             return Err(format!(
                 "Spec.EndpointSpec.Ports: service {}, which a deployer controls, has port {port} in host \
                  mode or can roll back to it: remove that service, or choose another port",
@@ -84,7 +82,7 @@ pub(super) fn check_not_claimed(state: &State, old: Option<&Service>, spec: &Ser
         }
     }
     for task in state.tasks().filter(|task| may_run(state, task)) {
-        if let Some(port) = held(&all, task.ports.iter())
+        if let Some(port) = held(&wanted, task.ports.iter())
             && stack_among(state, task, &stacks).is_some()
         {
             return Err(format!(

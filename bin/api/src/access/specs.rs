@@ -82,6 +82,8 @@ const TAG_BYTES_MAX: usize = 256;
 const LOG_FILES_MAX: u32 = 1_000;
 /// Maximum stop grace period. A task keeps running for that long after its service is removed.
 const GRACE_PERIOD_MAX: Duration = Duration::from_secs(3600);
+/// Maximum number of networks in a stack. Each one takes a subnet from the cluster's address pool.
+const NETWORKS_MAX: usize = 100;
 const NETWORK_OPTIONS: &str = "encrypted com.docker.network.driver.mtu";
 const TMPFS_OPTIONS: &str = "exec noexec gid uid mode size";
 /// Ports on which clients send credentials or queries to a host: SSH, DNS, Docker, Swarm and Consul.
@@ -539,6 +541,9 @@ impl Scope<'_> {
         let NetworkSpec { name, labels, options, pools, kind, internal: _, attachable: _, ipv6: _ } = spec;
         self.check_name("Name", name)?;
         self.check_engine_labels("Labels", labels, &[])?;
+        ensure(self.state.networks().filter(|it| self.owns(&it.spec.labels)).count() < NETWORKS_MAX, || {
+            format!("Name: more than {NETWORKS_MAX} networks in a stack are not allowed")
+        })?;
         ensure(kind.is_overlay(), || "Driver: only overlay networks are allowed".into())?;
         // Every node routes the subnet to the overlay, even if it is in use on the host's network.
         ensure(pools.is_empty(), || "IPAM: choosing a subnet is not allowed".into())?;

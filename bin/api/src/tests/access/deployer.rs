@@ -495,6 +495,8 @@ async fn host_port_of_a_task_stays_taken_until_the_task_has_stopped() {
     team.fake.disable_reconciling();
     let closed = team.update(&team.deployer, "/services/shop_spy", "", |spec| *spec = service("shop", "spy"));
     assert_eq!(closed.await.status, 200);
+    let restart = |spec: &mut Value| spec["TaskTemplate"]["ForceUpdate"] = 1.into();
+    assert_eq!(team.update(&team.deployer, "/services/shop_spy", "", restart).await.status, 200);
     let web = with(service("bank", "web"), port("ingress"));
     let reply = team.call(ROOT, "POST", "/services/create", &web).await;
     assert!(reply.status == 409 && reply.message().contains("shop_spy"), "{reply:?}");
@@ -522,6 +524,30 @@ async fn host_port_cannot_be_shared_with_another_stack() {
     let reply =
         team.call(ROOT, "POST", "/services/create", &with(service("bank", "web"), host_port(8443))).await;
     assert!(reply.status == 409 && reply.message().contains("a deployer controls"), "{reply:?}");
+}
+
+#[tokio::test]
+async fn host_port_of_a_rollback_target_cannot_become_an_ingress_port() {
+    let team = Team::new().await;
+    team.create(&team.deployer, "services", &with(service("shop", "spy"), host_port(8080))).await;
+    let moved = |spec: &mut Value| *spec = with(spec.take(), host_port(8081));
+    assert_eq!(team.update(&team.deployer, "/services/shop_spy", "", moved).await.status, 200);
+    team.fake.disable_reconciling();
+    team.fake.apply(team.fake.now().tasks().map(|task| Write::TaskRemove(task.id)).collect());
+    let ingress = json!({"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]}});
+    let reply = team.call(ROOT, "POST", "/services/create", &with(service("bank", "web"), ingress)).await;
+    assert!(reply.status == 409 && reply.message().contains("can roll back to it"), "{reply:?}");
+}
+
+#[tokio::test]
+async fn number_of_networks_in_a_stack_is_limited() {
+    let team = Team::new().await;
+    for number in 0..99 {
+        team.create(ROOT, "networks", &network("shop", &number.to_string())).await;
+    }
+    team.create(&team.deployer, "networks", &network("shop", "last")).await;
+    let reply = team.call(&team.deployer, "POST", "/networks/create", &network("shop", "extra")).await;
+    assert_denied(&reply, &["more than 100 networks"]);
 }
 
 #[tokio::test]
