@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use rand::{RngCore as _, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 use shoal_core::attach::{self, AttachError};
+use shoal_core::auth::Sequence;
 use shoal_core::containers::{ContainerCopy, ContainerReconciler, accept_reports};
 use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::model::{Cluster, JoinTokens, Node, NodeId, Timestamp};
@@ -52,7 +53,7 @@ const VOTER_SYNC_IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of cluster containers that one manager creates at once.
 const CREATES_MAX: usize = 1024;
 /// Maximum number of attempts to commit an attachment while deployers make concurrent changes.
-const ATTACH_ATTEMPTS: u32 = 7;
+const ATTACH_ATTEMPTS: u32 = 4;
 /// Rate limit for container reports: each node may cause `REPORT_WRITES_MAX` writes per
 /// `REPORT_WINDOW`. Each commit counts as `COMMIT_COST` additional writes.
 const REPORT_WINDOW: Duration = Duration::from_secs(10);
@@ -231,15 +232,20 @@ impl Manager {
 
     /// Handles a node's attachment request for its standalone containers.
     pub(super) async fn attach(&self, node: NodeId, request: &AttachRequest) -> AttachResponse {
-        for attempt in 0..ATTACH_ATTEMPTS {
+        for _ in 0..ATTACH_ATTEMPTS {
             match self.try_attach(node, request).await {
-                Outcome::Rejected(ApplyError::ConcurrentChange) => {
-                    tokio::time::sleep(Duration::from_millis(5 << attempt)).await;
-                }
+                Outcome::Rejected(ApplyError::ConcurrentChange) => {}
                 response => return response,
             }
+            let writes = vec![Write::Sequence(Sequence::Priority)];
+            if let Err(error) =
+                self.raft.propose(Command { at: (self.clock)(), writes, ..Command::default() }).await
+            {
+                return Outcome::Unavailable(error.to_string());
+            }
         }
-        Outcome::Unavailable(ApplyError::ConcurrentChange.to_string())
+        // Nodes of version 0.1 cannot decode this error.
+        Outcome::Conflict(ApplyError::ConcurrentChange.to_string())
     }
 
     async fn try_attach(&self, node: NodeId, request: &AttachRequest) -> AttachResponse {

@@ -10,7 +10,7 @@ use hyper::header::HeaderValue;
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore, SeedableRng as _};
 use shoal_actors::api::{ApiError, Freshness, NodeApi};
-use shoal_core::auth::AuditKind;
+use shoal_core::auth::{AuditKind, Sequence};
 use shoal_core::model::TaskSpec;
 use shoal_core::store::{ApplyError, Command, Expect, ObjectId, State, Write};
 use shoal_core::version::{Feature, is_enabled};
@@ -18,7 +18,8 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::access::connection::Connection;
-use super::access::{self, Authenticator, Caller};
+use super::access::writes::{Attempt, authorize, can_conflict, check_new_ids};
+use super::access::{Authenticator, Caller};
 use super::audit;
 use super::body::HttpResponse;
 use super::clock;
@@ -43,7 +44,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(320);
 /// Minimum time between two changes of a deployer. Each one makes the concurrent changes of all
-/// other users start over, so they would never finish during a flood.
+/// other deployers start over, so they would never finish during a flood.
 const DEPLOYER_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The server's state, and the client and access level of one request.
@@ -235,8 +236,8 @@ impl Context {
         expects: Vec<Expect>,
         writes: Vec<Write>,
     ) -> Result<Result<u64, ApiError>, HttpError> {
-        if self.plan_seed.is_some() || !writes.iter().any(access::writes::can_conflict) {
-            Box::pin(access::writes::authorize(self, &writes)).await?;
+        if self.plan_seed.is_some() || !writes.iter().any(|write| can_conflict(self, write)) {
+            Box::pin(authorize(self, &writes, Attempt::First)).await?;
             return self.submit(expects, writes).await;
         }
         let turn = match self.restricted_user() {
@@ -259,8 +260,9 @@ impl Context {
         writes: Vec<Write>,
     ) -> Result<Result<u64, ApiError>, HttpError> {
         let (deadline, mut backoff) = (Instant::now() + RETRY_TIMEOUT, BACKOFF_MIN);
+        let mut attempt = Attempt::First;
         loop {
-            let Some(sequence) = access::writes::authorize(self, &writes).await? else {
+            let Some(sequence) = authorize(self, &writes, attempt).await? else {
                 return self.submit(expects, writes).await;
             };
             let sequenced = writes.iter().cloned().chain([Write::Sequence(sequence)]).collect();
@@ -269,9 +271,11 @@ impl Context {
                 done => return Ok(done),
             }
             tokio::time::sleep(self.with_rng(|rng| rng.random_range(Duration::ZERO..backoff))).await;
-            backoff = BACKOFF_MAX.min(backoff * 2);
-            // An administrator's change is checked against the local state, which may lag behind.
-            self.read().await?;
+            (attempt, backoff) = (Attempt::Repeated, BACKOFF_MAX.min(backoff * 2));
+            if let Sequence::Administrator { .. } = sequence {
+                // This also updates the local state, against which the change is checked.
+                self.submit(Vec::new(), vec![Write::Sequence(Sequence::Priority)]).await??;
+            }
         }
     }
 
@@ -283,7 +287,7 @@ impl Context {
     ) -> Result<Result<u64, ApiError>, HttpError> {
         // Authorization can wait for engines, so this check comes after it.
         if let Ok(state) = self.api.state() {
-            access::writes::check_new_ids(&state, &writes)?;
+            check_new_ids(&state, &writes)?;
         }
         let record =
             |write: &Write| if let Write::Audit(record) = write { Some(record.clone()) } else { None };

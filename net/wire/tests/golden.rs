@@ -1187,7 +1187,8 @@ fn users_and_audit_records() -> Vec<u8> {
 fn change_sequences() -> Vec<u8> {
     use shoal_core::auth::Sequence;
     let writes =
-        [Sequence::Administrator { by_deployers: 0 }, Sequence::Deployer { all: 1 }].map(Write::Sequence);
+        [Sequence::Administrator { by_deployers: 0 }, Sequence::Deployer { all: 1 }, Sequence::Priority]
+            .map(Write::Sequence);
     let mut state = State::default();
     state.apply(0, 1, Command { writes: writes.to_vec(), ..Command::default() }).unwrap();
     assert_eq!(State::default().needing(state.needs()).with_extras(state.extras()), state);

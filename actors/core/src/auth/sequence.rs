@@ -6,16 +6,24 @@
 //! checks it again. This is optimistic concurrency control. The checks themselves stay outside
 //! `apply`, where a stricter rule in a patch version would make the managers' states diverge.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use super::stacks::assigned_stacks;
+use crate::model::Timestamp;
 use crate::store::{ApplyError, State};
+
+/// Maximum duration of a [`Sequence::Priority`]. It covers a check that waits for a hung engine.
+const PRIORITY_MAX: Duration = Duration::from_secs(5);
 
 /// The numbers of checked changes since the cluster got its first deployer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeCounts {
     all: u64,
     by_deployers: u64,
+    /// When an administrator whose change is still outstanding took priority.
+    priority_since: Option<Timestamp>,
 }
 
 /// The author of a checked change, and the count in the state that it was checked against.
@@ -25,6 +33,9 @@ pub enum Sequence {
     Deployer { all: u64 },
     /// Conflicts only with deployers' changes, so administrators do not delay each other.
     Administrator { by_deployers: u64 },
+    /// Not a change. Rejects deployers' changes until the next one of an administrator, who sends
+    /// this after a conflict. Otherwise, a flood of quick changes could overtake every attempt.
+    Priority,
 }
 
 impl Sequence {
@@ -45,13 +56,20 @@ impl Sequence {
 
 impl ChangeCounts {
     /// Counts a change, unless a conflicting one was counted after its check.
-    pub(crate) fn advance(&mut self, sequence: Sequence) -> Result<(), ApplyError> {
+    pub(crate) fn advance(&mut self, sequence: Sequence, now: Timestamp) -> Result<(), ApplyError> {
+        // The times come from different managers. A wrong clock must not block deployers.
+        let must_wait = self.priority_since.is_some_and(|at| now.since(at).max(at.since(now)) < PRIORITY_MAX);
         match sequence {
-            Sequence::Deployer { all } if all == self.all => self.by_deployers += 1,
+            Sequence::Deployer { all } if all == self.all && !must_wait => self.by_deployers += 1,
             Sequence::Administrator { by_deployers } if by_deployers == self.by_deployers => {}
+            Sequence::Priority => {
+                self.priority_since = Some(now);
+                return Ok(());
+            }
             _ => return Err(ApplyError::ConcurrentChange),
         }
         self.all += 1;
+        self.priority_since = None;
         Ok(())
     }
 
@@ -65,6 +83,7 @@ impl ChangeCounts {
 mod tests {
     use super::*;
 
+    const NOW: Timestamp = Timestamp(1 << 50);
     const DEPLOYER: Sequence = Sequence::Deployer { all: 0 };
     const ADMINISTRATOR: Sequence = Sequence::Administrator { by_deployers: 0 };
 
@@ -77,9 +96,21 @@ mod tests {
             (ADMINISTRATOR, ADMINISTRATOR, Ok(())),
         ] {
             let mut counts = ChangeCounts::default();
-            assert_eq!(counts.advance(first), Ok(()));
-            assert_eq!(counts.advance(second), expected, "{first:?}, then {second:?}");
+            assert_eq!(counts.advance(first, NOW), Ok(()));
+            assert_eq!(counts.advance(second, NOW), expected, "{first:?}, then {second:?}");
         }
+    }
+
+    #[test]
+    fn priority_blocks_deployers_until_it_is_used_or_expires() {
+        let mut counts = ChangeCounts::default();
+        counts.advance(Sequence::Priority, NOW).unwrap();
+        assert_eq!(counts.advance(DEPLOYER, NOW), Err(ApplyError::ConcurrentChange));
+        for at in [NOW.plus(PRIORITY_MAX), NOW.minus(PRIORITY_MAX)] {
+            assert_eq!({ counts }.advance(DEPLOYER, at), Ok(()));
+        }
+        assert_eq!(counts.advance(ADMINISTRATOR, NOW), Ok(()));
+        assert_eq!(counts.advance(Sequence::Deployer { all: 1 }, NOW), Ok(()));
     }
 
     #[test]

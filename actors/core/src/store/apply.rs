@@ -279,7 +279,7 @@ impl Applying<'_> {
             }
             Write::Backup(write) => self.backup(*write),
             Write::Token(write) => Ok(self.state.tokens.apply(write)?),
-            Write::Sequence(sequence) => self.state.change_counts.advance(sequence),
+            Write::Sequence(sequence) => self.state.change_counts.advance(sequence, self.at),
             Write::RemoteApi(settings) => {
                 self.state.remote_api = Some(settings.into());
                 self.touch_cluster();

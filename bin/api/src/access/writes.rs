@@ -18,17 +18,29 @@ use crate::context::Context;
 use crate::convert::dry_run::name_of;
 use crate::error::HttpError;
 
-/// Returns whether a write can take a name or port, or depends on those that others have taken.
-pub(crate) fn can_conflict(write: &Write) -> bool {
-    matches!(
-        write,
+/// Whether a request's writes have been authorized before, against an earlier state.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Attempt {
+    First,
+    Repeated,
+}
+
+fn is_change(write: &Write) -> bool {
+    !matches!(write, Write::AuditEntry(..) | Write::Audit(_))
+}
+
+/// Returns whether the authorization of `write` can affect that of another user's write, or depend on
+/// it. For an administrator, these are the writes that can take a name or port, or move an object.
+pub(crate) fn can_conflict(context: &Context, write: &Write) -> bool {
+    match write {
         Write::ServiceCreate(_)
-            | Write::ServiceSpec(..)
-            | Write::NetworkCreate(_)
-            | Write::ContentCreate(_)
-            | Write::ContentLabels(..)
-            | Write::Cluster(_)
-    )
+        | Write::ServiceSpec(..)
+        | Write::NetworkCreate(_)
+        | Write::ContentCreate(_)
+        | Write::ContentLabels(..)
+        | Write::Cluster(_) => true,
+        _ => is_change(write) && !context.allows(Permission::Administer),
+    }
 }
 
 /// Requires that the client may make all of `writes`. Returns the sequence that keeps this result
@@ -37,9 +49,12 @@ pub(crate) fn can_conflict(write: &Write) -> bool {
 /// # Errors
 /// 403 with the missing permission, and the field if one is the cause. 409 if a deployer has taken
 /// something that the changes need.
-pub(crate) async fn authorize(context: &Context, writes: &[Write]) -> Result<Option<Sequence>, HttpError> {
-    let changes: Vec<&Write> =
-        writes.iter().filter(|it| !matches!(it, Write::AuditEntry(..) | Write::Audit(_))).collect();
+pub(crate) async fn authorize(
+    context: &Context,
+    writes: &[Write],
+    attempt: Attempt,
+) -> Result<Option<Sequence>, HttpError> {
+    let changes: Vec<&Write> = writes.iter().filter(|write| is_change(write)).collect();
     if context.allows(Permission::Administer) {
         let Ok(state) = context.api.state() else { return Ok(None) };
         let Some(sequence) = Sequence::of_administrator(&state) else { return Ok(None) };
@@ -51,7 +66,7 @@ pub(crate) async fn authorize(context: &Context, writes: &[Write]) -> Result<Opt
     let mut state = context.read().await?.state;
     let sequence = Sequence::of_deployer(&state);
     for (at, &write) in changes.iter().enumerate() {
-        check(context, &state, write).await?;
+        check(context, &state, write, attempt).await?;
         if at + 1 < changes.len() {
             // A later write may refer to an object that this one creates.
             let command = Command { writes: vec![write.clone()], ..Command::default() };
@@ -172,7 +187,7 @@ fn check_service_not_claimed(
     dns_names::check_not_claimed(state, old, spec).map_err(HttpError::conflict)
 }
 
-async fn check(context: &Context, state: &State, write: &Write) -> Result<(), HttpError> {
+async fn check(context: &Context, state: &State, write: &Write, attempt: Attempt) -> Result<(), HttpError> {
     let owned = |object: ObjectId| {
         let labels = labels_of(state, object)?;
         in_stack(context, state, &name_of(object, state, state), None, labels, |_| Ok(()))
@@ -214,6 +229,10 @@ async fn check(context: &Context, state: &State, write: &Write) -> Result<(), Ht
     check_service_not_claimed(state, old, spec)?;
     if let Some(old) = old {
         check_rollback_target(context, state, old, spec).await?;
+    }
+    // A hung engine makes the remaining check so slow that other changes would overtake every attempt.
+    if attempt == Attempt::Repeated {
+        return Ok(());
     }
     // Scaling needs this check too, because the volume may have appeared since the last one. The
     // exception is a spec that only an administrator can have written.

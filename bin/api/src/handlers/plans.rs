@@ -23,6 +23,7 @@ use tokio::sync::Semaphore;
 
 use super::nodes;
 use crate::access::confinement;
+use crate::access::writes::{Attempt, authorize};
 use crate::body::{self, HttpResponse};
 use crate::context::Context;
 use crate::convert::dry_run::{dry_run_json, name_of};
@@ -100,7 +101,7 @@ async fn run(context: &Context, request: Request<Body>) -> Result<HttpResponse, 
     if let Some(plan) = &wanted.plan {
         let Content { command, names } = plan_file::open(state, plan)?;
         check_unchanged(state, &command.expects, &names)?;
-        crate::access::writes::authorize(&planning, &command.writes).await?;
+        authorize(&planning, &command.writes, Attempt::First).await?;
         cluster.write(command)?;
     }
     let mut bytes_left = if is_trusted { usize::MAX } else { RESPONSE_BYTES_MAX };

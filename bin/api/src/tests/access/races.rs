@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use shoal_core::attach::{self, AttachRequest, NetworkRequest};
+use shoal_core::auth::{STACK_LABEL, Sequence};
 use shoal_core::model::AttachmentId;
-use shoal_core::store::{ApplyError, Command};
+use shoal_core::store::{ApplyError, Command, Write};
 use tokio::sync::Barrier;
 
 use super::deployer::{bind_mount, container, host_port, spy, volume};
 use super::{ROOT, Team, Token, assert_denied, network, service, with};
+use crate::clock;
 use crate::tests::fake::OWN;
 use crate::tests::harness::Reply;
 use crate::tests::rollouts::await_promotion;
@@ -81,4 +83,36 @@ async fn rollout_that_starts_during_an_update_cannot_keep_a_privileged_rollback_
     let start = async { await_promotion(&team.fake, "shop_app") };
     let reply = overtake(&team, team.update(&team.deployer, path, "", automatic), start).await;
     assert_denied(&reply, &["roll back", "bind mount"]);
+}
+
+#[tokio::test]
+async fn deployer_cannot_remove_a_service_that_is_being_moved_out_of_its_stack() {
+    let (team, path) = (Team::new().await, "/services/shop_web");
+    team.create(&team.deployer, "services", &service("shop", "web")).await;
+    let moving = team.update(ROOT, path, "", |spec| spec["Labels"][STACK_LABEL] = "bank".into());
+    let reply = overtake(&team, team.call(&team.deployer, "DELETE", path, &Value::Null), moving).await;
+    assert_denied(&reply, &["deploy:bank"]);
+}
+
+#[tokio::test]
+async fn overtaken_administrator_gets_priority_over_deployers() {
+    let (team, spec) = (Team::new().await, service("blog", "web"));
+    // The proposals are the first attempt, the priority and the second attempt.
+    let [first, priority, second] = [(); 3].map(|()| Arc::new(Barrier::new(2)));
+    let pause = |barrier| team.fake.faults(|faults| faults.pause = Some(Arc::clone(barrier)));
+    let change = || vec![Write::Sequence(Sequence::of_deployer(&team.fake.now()))];
+    pause(&first);
+    let flood = async {
+        for (current, next) in [(&first, &priority), (&priority, &second)] {
+            current.wait().await;
+            team.fake.apply(change());
+            pause(next);
+            current.wait().await;
+        }
+        second.wait().await;
+        let command = Command { at: clock::now(), writes: change(), ..Command::default() };
+        assert_eq!(team.fake.now().apply(u64::MAX, 1, command), Err(ApplyError::ConcurrentChange));
+        second.wait().await;
+    };
+    assert_eq!(tokio::join!(team.call(ROOT, "POST", "/services/create", &spec), flood).0.status, 201);
 }
