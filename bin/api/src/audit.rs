@@ -33,7 +33,11 @@ impl Client {
 /// Returns the name of an object for a record. The cluster stands for users, tokens and other things
 /// that their descriptions name.
 pub(super) fn object_name(object: ObjectId, before: &State, after: &State) -> String {
-    if object == ObjectId::Cluster { "cluster".to_owned() } else { name_of(object, before, after) }
+    match object {
+        ObjectId::Cluster => "cluster".to_owned(),
+        ObjectId::CONTAINERS => "containers".to_owned(),
+        _ => name_of(object, before, after),
+    }
 }
 
 /// Writes a record to the daemon's log, from which it can be shipped and kept for longer.

@@ -109,15 +109,30 @@ pub(crate) async fn container(
     let state = context.api.state().ok().filter(|_| !is_task);
     let found = state.map(|state| find(&state, wanted)).transpose()?.flatten();
     let Some((task, node)) = found.and_then(|task| Some((Arc::clone(&task), task.node_id?))) else {
-        return proxy::forward(context, request).await;
+        return standalone(context, request, wanted, action).await;
     };
     let is_local = context.api.local().node_id == Some(node);
     if is_shadowed(context, &task, is_local, wanted).await? {
-        return proxy::forward(context, request).await;
+        return standalone(context, request, wanted, action).await;
     }
     let target = Target::of_task(&task, if is_local { EngineOf::ThisNode } else { EngineOf::Node(node) });
     *request.uri_mut() = renamed(request.uri(), &target.id)?;
     relay(context, request, &target, action).await
+}
+
+/// Forwards a request for a container of this node that is not a task, and audits access to its files.
+async fn standalone(
+    context: &Arc<Context>,
+    request: Request<Body>,
+    name: &str,
+    action: &[&str],
+) -> Result<HttpResponse, HttpError> {
+    let access = describe_access(&request, action, &format!("container {name:.100}"));
+    let response = proxy::forward(context, request).await?;
+    if let Some((kind, description)) = access.filter(|_| response.status().as_u16() < 300) {
+        context.spawn_record(kind, None, description);
+    }
+    Ok(response)
 }
 
 /// Forwards a request whose path has the container's ID, and audits access to its files.
@@ -138,10 +153,8 @@ pub(crate) async fn relay(
             _ => response,
         };
     }
-    if let Some(access) = access.filter(|_| response.status().as_u16() < 300) {
-        let kind =
-            if matches!(action, ["exec" | "attach", ..]) { AuditKind::Exec } else { AuditKind::Access };
-        let commit = context.spawn_record(kind, Some(target.audit_log), access);
+    if let Some((kind, description)) = access.filter(|_| response.status().as_u16() < 300) {
+        let commit = context.spawn_record(kind, Some(target.audit_log), description);
         // Do not wait when attaching to a cluster container, because that would slow down every
         // `docker run`.
         if !matches!((target.audit_log, action), (ObjectId::Container(_), ["attach"])) {
@@ -205,15 +218,15 @@ async fn verify_inspect(container: &str, response: HttpResponse) -> Result<HttpR
 
 /// Describes a request that can read or change the files of a container, including its secrets.
 /// Commands are omitted, because they may contain passwords.
-fn describe_access(request: &Request<Body>, action: &[&str], name: &str) -> Option<String> {
+fn describe_access(request: &Request<Body>, action: &[&str], name: &str) -> Option<(AuditKind, String)> {
     let query = Query::parse(request.uri().query()).unwrap_or_default();
     let path = query.get("path").unwrap_or_default();
     Some(match (request.method().as_str(), action) {
-        (_, ["exec"]) => format!("ran a command in {name}"),
-        (_, ["attach", ..]) => format!("attached to {name}"),
-        (_, ["export"]) => format!("exported {name}"),
-        ("GET", ["archive"]) => format!("copied files from {name}: {path:?}"),
-        ("PUT", ["archive"]) => format!("copied files to {name}: {path:?}"),
+        (_, ["exec"]) => (AuditKind::Exec, format!("ran a command in {name}")),
+        (_, ["attach", ..]) => (AuditKind::Exec, format!("attached to {name}")),
+        (_, ["export"]) => (AuditKind::Access, format!("exported {name}")),
+        ("GET", ["archive"]) => (AuditKind::Access, format!("copied files from {name}: {path:?}")),
+        ("PUT", ["archive"]) => (AuditKind::Access, format!("copied files to {name}: {path:?}")),
         _ => return None,
     })
 }

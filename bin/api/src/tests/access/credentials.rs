@@ -239,6 +239,27 @@ async fn change_is_audited_after_a_disconnect_or_a_server_error() {
 }
 
 #[tokio::test]
+async fn access_to_a_standalone_container_is_audited() {
+    let (team, mut engine) = (Team::new().await, MockEngine::start());
+    let server = Server::start(&team.fake, Some(&engine.socket())).await;
+    for (token, method, action, kind, expected) in [
+        (ROOT, "POST", "exec", "exec", "ran a command in container db"),
+        (&team.administrator, "GET", "attach/ws", "exec", "attached to container db"),
+        (&team.administrator, "GET", "export", "access", "exported container db"),
+        (&team.administrator, "GET", "archive?path=/etc", "access", "copied files from container db"),
+    ] {
+        let path = format!("/containers/db/{action}");
+        let request = call(&server, token, method, &path, &Value::Null);
+        tokio::join!(request, engine.respond("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"));
+        eventually(expected, async || {
+            let records = team.get(ROOT, &format!("/shoal/v1/audit?kind={kind}")).await.json();
+            records.to_string().contains(expected).then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
 async fn failed_request_is_audited_only_if_it_may_have_changed_something() {
     let (team, mut engine) = (Team::new().await, MockEngine::start());
     let server = Server::start(&team.fake, Some(&engine.socket())).await;
