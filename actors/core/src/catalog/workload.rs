@@ -13,9 +13,9 @@ use super::{
 use crate::labels::FAILOVER;
 use crate::mesh::{Route, receives_traffic};
 use crate::model::{
-    Attachment, AttachmentId, ClusterContainer, ContainerHealth, ContainerId, ContainerState, Node,
-    NodeState, PortConfig, PortMode, Protocol, SHORT_ID_LEN, Service, Task, TaskId, TaskNetwork, TaskSpec,
-    TaskState,
+    Attachment, AttachmentId, ClusterContainer, ContainerHealth, ContainerId, ContainerSpec, ContainerState,
+    EngineNetwork, Node, NodeState, PortConfig, PortMode, Protocol, SHORT_ID_LEN, Service, Task, TaskId,
+    TaskNetwork, TaskSpec, TaskState,
 };
 use crate::store::State;
 
@@ -223,7 +223,8 @@ impl<'a> Workload<'a> {
                 true => Check::derived(&instance, Health::Passing, "The container is running"),
                 false => Check::derived(&instance, Health::Critical, "The container receives no traffic"),
             };
-            let checks = [status].into_iter().chain(configured_check(&instance, settings, port, published));
+            let checks =
+                [status].into_iter().chain(self.configured_check(&instance, settings, port, published));
             let checks = checks.collect();
             Some((instance, checks))
         };
@@ -253,6 +254,51 @@ impl<'a> Workload<'a> {
         }
     }
 
+    /// Returns the check that `SERVICE_CHECK_*` defines.
+    fn configured_check(
+        &self,
+        instance: &Instance,
+        settings: &Settings<'_>,
+        port: &PortConfig,
+        published: SocketAddr,
+    ) -> Option<Check> {
+        // A deployer could publish the number of a host program's port, and send requests to that
+        // program from inside the host's firewall.
+        let untrusted = match self.kind {
+            Kind::Task(task) => Some(&task.spec.container).filter(|it| it.drops_net_raw()),
+            _ => None,
+        };
+        // An ingress port leads to any task of the service, so the task's own address is preferred.
+        let overlay = instance
+            .overlay_addresses
+            .first()
+            .filter(|_| port.mode == PortMode::Ingress || untrusted.is_some());
+        let target = overlay.map_or(published, |it| SocketAddr::new(it.address, it.port));
+        let (kind, health) = settings.check(port.target_port, target)?;
+        let has_no_tcp_port = |container: &ContainerSpec| {
+            port.protocol != Protocol::Tcp || container.options.engine_network == Some(EngineNetwork::None)
+        };
+        if kind.is_run_by_node() && overlay.is_none() && untrusted.is_some_and(has_no_tcp_port) {
+            return None;
+        }
+        let service = &instance.service;
+        let spec = CheckSpec {
+            id: format!("service:{}", service.id),
+            name: format!("Service '{}' check", service.name),
+            service_id: service.id.clone(),
+            kind,
+            ..CheckSpec::default()
+        };
+        Some(Check {
+            node: instance.node.clone(),
+            spec,
+            status: CheckStatus { health, output: String::new() },
+            allowed_targets: vec![target.ip().into()],
+            network: overlay.map(|it| it.network),
+            ..Check::default()
+        })
+    }
+
     /// Returns the address of a port on the host, or `None` until the port has a number.
     fn published_address(&self, port: &PortConfig, node: &CatalogNode) -> Option<SocketAddr> {
         let number = match self.kind {
@@ -269,35 +315,6 @@ impl<'a> Workload<'a> {
         let address = bound.find(|it| !is_own_bound && !it.is_unspecified()).unwrap_or(own);
         (number != 0).then_some(SocketAddr::new(address, number))
     }
-}
-
-/// Returns the check that `SERVICE_CHECK_*` defines.
-fn configured_check(
-    instance: &Instance,
-    settings: &Settings<'_>,
-    port: &PortConfig,
-    published: SocketAddr,
-) -> Option<Check> {
-    // An ingress port leads to any task of the service, so the task's own address is preferred.
-    let overlay = instance.overlay_addresses.first().filter(|_| port.mode == PortMode::Ingress);
-    let target = overlay.map_or(published, |it| SocketAddr::new(it.address, it.port));
-    let (kind, health) = settings.check(port.target_port, target)?;
-    let service = &instance.service;
-    let spec = CheckSpec {
-        id: format!("service:{}", service.id),
-        name: format!("Service '{}' check", service.name),
-        service_id: service.id.clone(),
-        kind,
-        ..CheckSpec::default()
-    };
-    Some(Check {
-        node: instance.node.clone(),
-        spec,
-        status: CheckStatus { health, output: String::new() },
-        allowed_targets: vec![target.ip().into()],
-        network: overlay.map(|it| it.network),
-        ..Check::default()
-    })
 }
 
 /// Returns the last component of an image's repository, or `None` for an image ID.

@@ -255,3 +255,29 @@ fn index_does_not_reveal_a_node_without_a_grant() {
     lab.allow(&operator(1), &deregister("ext", "1", ""));
     assert!(index(&lab, "ext") > visible);
 }
+
+#[test]
+fn check_of_an_untrusted_task_does_not_probe_its_host() {
+    let udp = PortConfig { protocol: Protocol::Udp, ..port(9090, 9090) };
+    let host_mode = PortConfig { mode: PortMode::Host, ..port(9090, 9090) };
+    for (port, engine_network, has_overlay) in
+        [(host_mode, None, true), (port(9090, 9090), Some(EngineNetwork::None), false), (udp, None, false)]
+    {
+        let mut service = service(1, "web", vec![port], &["SERVICE_CHECK_HTTP=/quit"]);
+        let task = Arc::make_mut(&mut service.spec.task);
+        task.container.cap_drop = strings(&["CAP_NET_RAW"]);
+        task.container.options.engine_network = engine_network;
+        task.networks.retain(|_| has_overlay);
+        let mut writes = new_task(1, 1, 1);
+        if let Write::TaskAssign { ports, .. } = &mut writes[1] {
+            *ports = service.spec.endpoint.ports_in(PortMode::Host).cloned().collect();
+        }
+        let mut lab = Lab::new();
+        lab.apply([vec![Write::ServiceCreate(Box::new(service))], writes].concat());
+        lab.apply(vec![task_status(1, TaskState::Running)]);
+        assert_eq!(lab.names(), ["web"]);
+        let probes = lab.state.catalog().checks().filter(|check| check.spec.kind.is_run_by_node());
+        let networks: Vec<_> = probes.map(|check| check.network).collect();
+        assert_eq!(networks, Vec::from_iter(has_overlay.then_some(Some(NETWORK))));
+    }
+}
