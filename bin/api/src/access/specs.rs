@@ -269,6 +269,7 @@ impl Scope<'_> {
                 format!("Spec.Labels: an earlier revision uses them in templates, and has {problem}")
             })?;
         }
+        old.map_or(Ok(()), |old| self.check_exposed(old, spec))?;
         if !endpoint.ports.is_empty() || old.is_some_and(|old| self.has_ports(old)) {
             // Even if the new spec has no ports, old tasks stay in the catalog, and a rollback
             // publishes the new ones.
@@ -276,6 +277,25 @@ impl Scope<'_> {
         }
         let mut published = earlier.iter().filter(|_| !endpoint.ports.is_empty());
         published.try_for_each(|task| self.check_catalog_names(&task.container, labels))
+    }
+
+    /// A new ingress port also leads to the tasks of earlier revisions. For one in the host's network,
+    /// the deployer could choose any port of the host as the target.
+    fn check_exposed(&self, old: &Service, spec: &ServiceSpec) -> Checked {
+        if !spec.endpoint.ports_in(PortMode::Ingress).any(|port| ports::is_new(Some(old), port)) {
+            return Ok(());
+        }
+        // A rollout can start tasks of the rollback target.
+        let target = old.previous_spec.iter().filter(|_| self.state.rollout(old.id).is_some());
+        let running = unfinished_tasks(self.state, old).map(|task| &task.spec);
+        let mut tasks: Vec<_> = target.chain([&old.spec]).map(|it| &it.task).chain(running).collect();
+        tasks.dedup();
+        tasks.into_iter().try_for_each(|task| self.check_task(task)).map_err(|problem| {
+            format!(
+                "Spec.EndpointSpec.Ports: change the ports after the tasks of an earlier revision have been \
+                 replaced, because it has {problem}"
+            )
+        })
     }
 
     /// Labels and ports that `old` has are kept, because an administrator may have set them.

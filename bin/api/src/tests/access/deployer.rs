@@ -350,8 +350,11 @@ async fn earlier_revision_cannot_be_steered_with_new_labels_or_ports() {
     team.create(ROOT, "services", &with(service("shop", "a"), container(json!({"Mounts": [mount]})))).await;
     let named = container(json!({"Env": ["SERVICE_NAME=postgres"]}));
     team.create(&team.deployer, "services", &with(service("shop", "b"), named)).await;
+    let on_host = task(json!({"Networks": [{"Target": "host"}]}));
+    team.create(ROOT, "services", &with(service("shop", "c"), on_host)).await;
     for (name, patch, reason) in [
         ("a", json!({"Labels": {"dir": "../.."}}), "earlier revision"),
+        ("c", json!({"EndpointSpec": {"Ports": [{"TargetPort": 2375}]}}), "the host's network"),
         ("b", json!({"EndpointSpec": {"Ports": [{"TargetPort": 80}]}}), "SERVICE_NAME"),
     ] {
         let replace = |spec: &mut Value| *spec = with(service("shop", name), patch);
