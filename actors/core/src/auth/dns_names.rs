@@ -11,7 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::stack_of;
-use super::stacks::{assigned_stacks, is_in, may_run, other_assigned_stacks, stack_among};
+use super::stacks::{
+    assigned_stacks, has_prefix, is_in, may_run, nested_stacks, other_assigned_stacks, stack_among,
+};
 use crate::model::{Attachment, Network, NetworkId, Service, ServiceSpec, TaskSpec};
 use crate::store::State;
 
@@ -31,7 +33,7 @@ const ANY_SLOT: &str = "*";
 /// Returns the field, the name and the reason why a deployer may not have it.
 pub fn check(state: &State, stack: &str, spec: &ServiceSpec) -> Result<(), String> {
     let conflicts = Namespace::new(state, None).conflicts(&Revision::of(stack, spec, Source::Spec));
-    match conflicts.into_iter().next().or_else(|| without_prefix(state, stack, &spec.task)) {
+    match conflicts.into_iter().next().or_else(|| without_prefix(state, stack, spec)) {
         Some(Conflict { name, network, problem }) => Err(format!(
             "Spec.TaskTemplate.Networks: the name {name:.100} is not allowed in the shared network {network}, \
              because it {problem}"
@@ -40,16 +42,45 @@ pub fn check(state: &State, stack: &str, spec: &ServiceSpec) -> Result<(), Strin
     }
 }
 
-/// Returns the first alias or hostname that lacks the stack's prefix in a network outside the stack.
-fn without_prefix<'a>(state: &'a State, stack: &str, task: &'a TaskSpec) -> Option<Conflict<'a>> {
-    let hostname = Some(task.container.hostname.as_str())
-        .filter(|it| !it.is_empty() && !it.replace(' ', "").starts_with(SERVICE_TEMPLATE));
-    task.networks.iter().find_map(|attachment| {
-        let network =
-            state.network(attachment.network).filter(|it| stack_of(&it.spec.labels) != Some(stack))?;
-        let name =
-            attachment.aliases.iter().map(String::as_str).chain(hostname).find(|it| !is_in(it, stack))?;
-        Some(Conflict { name, network: &network.spec.name, problem: format!("does not start with {stack}_") })
+/// Returns the first alias or hostname in a network outside the stack that lacks the stack's prefix,
+/// or has that of a nested stack.
+fn without_prefix<'a>(state: &'a State, stack: &str, spec: &'a ServiceSpec) -> Option<Conflict<'a>> {
+    let nested: BTreeSet<_> = nested_stacks(state, stack).collect();
+    shared_names(state, stack, &spec.task).find_map(|(name, network)| {
+        // Aliases are not templates, but one with braces has already been denied.
+        let is_service = name.replace(' ', "").starts_with(SERVICE_TEMPLATE);
+        let problem = if is_in(name, stack) || is_service {
+            let other = nested.iter().find(|other| may_have_prefix(state, name, &spec.name, other))?;
+            format!("can belong to the stack {other}")
+        } else {
+            format!("does not start with {stack}_")
+        };
+        Some(Conflict { name, network: &network.spec.name, problem })
+    })
+}
+
+/// Returns the aliases and the hostname that a task has in networks outside `stack`.
+pub fn shared_names<'a>(
+    state: &'a State,
+    stack: &str,
+    task: &'a TaskSpec,
+) -> impl Iterator<Item = (&'a str, &'a Network)> {
+    let hostname = Some(task.container.hostname.as_str()).filter(|it| !it.is_empty());
+    let networks = task.networks.iter().filter_map(|it| Some((&it.aliases, &**state.network(it.network)?)));
+    networks.filter(move |(_, network)| stack_of(&network.spec.labels) != Some(stack)).flat_map(
+        move |(aliases, network)| {
+            aliases.iter().map(String::as_str).chain(hostname).map(move |it| (it, network))
+        },
+    )
+}
+
+/// Returns whether an alias or hostname of `service` can expand to a name with the prefix of `stack`.
+#[must_use]
+pub fn may_have_prefix(state: &State, name: &str, service: &str, stack: &str) -> bool {
+    let lowercase = stack.to_lowercase();
+    expand(state, name, service).iter().any(|name| {
+        let slot = name.split_once(ANY_SLOT).and_then(|(start, _)| lowercase.strip_prefix(start));
+        has_prefix(name, stack) || slot.is_some_and(|rest| rest.starts_with(|it: char| it.is_ascii_digit()))
     })
 }
 

@@ -13,6 +13,27 @@ pub fn is_in(name: &str, stack: &str) -> bool {
     name.strip_prefix(stack).is_some_and(|rest| rest.starts_with('_'))
 }
 
+/// Returns whether `other` is a different stack whose names could pass as those of `stack`, such as
+/// `shop_pay` or `Shop` for `shop`. DNS and the catalog ignore case.
+#[must_use]
+pub fn is_nested(other: &str, stack: &str) -> bool {
+    other != stack && has_prefix(&format!("{other}_"), stack)
+}
+
+/// Like [`is_in`], but ignores case.
+#[must_use]
+pub fn has_prefix(name: &str, stack: &str) -> bool {
+    name.split_at_checked(stack.len())
+        .is_some_and(|(start, rest)| start.eq_ignore_ascii_case(stack) && rest.starts_with('_'))
+}
+
+/// Returns the stacks that are [nested](is_nested) in `stack`, and have a service or a deployer. The
+/// names with their prefixes are not available to a deployer of `stack`.
+pub fn nested_stacks<'a>(state: &'a State, stack: &str) -> impl Iterator<Item = &'a str> {
+    let deployed = state.services().filter_map(|service| stack_of(&service.spec.labels));
+    deployed.chain(assigned_stacks(state)).filter(move |other| is_nested(other, stack))
+}
+
 /// Returns whether a container with this task's settings runs, or can start without another role
 /// check. That includes a stopping task, whose grace period a deployer chooses, and a failed task
 /// that a rollout replaces with a copy.

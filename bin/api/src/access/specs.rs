@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::auth::dns_names::{self, SLOT_TEMPLATE};
-use shoal_core::auth::stacks::{assigned_stack, assigned_stacks, is_in, may_run, stack_among};
+use shoal_core::auth::stacks::{
+    assigned_stack, assigned_stacks, has_prefix, is_in, is_nested, may_run, nested_stacks, stack_among,
+};
 use shoal_core::auth::{Role, STACK_LABEL, stack_of};
 use shoal_core::catalog;
 use shoal_core::labels::{self, LABEL_PREFIX, Labels};
@@ -145,11 +147,6 @@ pub(super) fn revisions<'a>(state: &'a State, service: &'a Service) -> Vec<&'a T
     revisions
 }
 
-/// Returns the stacks that have a service or a deployer.
-fn known_stacks(state: &State) -> impl Iterator<Item = &str> {
-    state.services().filter_map(|service| stack_of(&service.spec.labels)).chain(assigned_stacks(state))
-}
-
 /// Returns whether any node uses the `process` engine, which has no capabilities or networks.
 pub(super) fn has_process_nodes(state: &State) -> bool {
     state.nodes().any(|node| runs_processes(node))
@@ -159,7 +156,7 @@ pub(super) fn has_process_nodes(state: &State) -> bool {
 /// with its prefix. The new stack could take them for its own.
 pub(super) fn check_prefix_not_claimed(state: &State, spec: &ServiceSpec) -> Checked {
     let Some(stack) = stack_of(&spec.labels) else { return Ok(()) };
-    let outer: BTreeSet<_> = assigned_stacks(state).filter(|outer| is_in(stack, outer)).collect();
+    let outer: BTreeSet<_> = assigned_stacks(state).filter(|outer| is_nested(stack, outer)).collect();
     if outer.is_empty() || state.services().any(|it| stack_of(&it.spec.labels) == Some(stack)) {
         return Ok(());
     }
@@ -170,12 +167,14 @@ pub(super) fn check_prefix_not_claimed(state: &State, spec: &ServiceSpec) -> Che
     // A task can outlive its service.
     let tasks = state.tasks().filter(|it| may_run(state, it) && stack_among(state, it, &outer).is_some());
     let tasks = tasks.map(|it| (&*it.service_name, &it.spec, &it.spec.container.labels));
-    // DNS and the catalog ignore case.
-    let has_prefix = |name: &&str| is_in(&name.to_ascii_lowercase(), &stack.to_ascii_lowercase());
     for (service, task, labels) in specs.chain(tasks) {
         let names = catalog::configured_names(&task.container.env, &[&task.container.labels, labels]);
         let volume = volume_sources(task).find(|source| may_be_in(source, stack));
-        if let Some(name) = volume.or_else(|| names.into_iter().chain([service]).find(has_prefix)) {
+        let published = names.into_iter().chain([service]).find(|name| has_prefix(name, stack));
+        let shared = outer.iter().flat_map(|outer| dns_names::shared_names(state, outer, task));
+        let alias =
+            shared.map(|(name, _)| name).find(|it| dns_names::may_have_prefix(state, it, service, stack));
+        if let Some(name) = volume.or(published).or(alias) {
             return Err(format!(
                 "Spec.Labels.{STACK_LABEL}: the name {name} is used by a revision of service {service}, which \
                  a deployer controls: choose another name for the stack {stack}"
@@ -234,11 +233,7 @@ impl Scope<'_> {
     pub(super) fn check_name(&self, field: &str, name: &str) -> Checked {
         let stack = self.stack;
         ensure(is_in(name, stack), || format!("{field}: the name {name:.100} does not start with {stack}_"))?;
-        // DNS and the catalog ignore case.
-        let lowercase = name.to_ascii_lowercase();
-        let is_owner =
-            |other: &&str| other.len() > stack.len() && is_in(&lowercase, &other.to_ascii_lowercase());
-        match known_stacks(self.state).find(is_owner) {
+        match nested_stacks(self.state, stack).find(|other| has_prefix(name, other)) {
             Some(other) => Err(format!("{field}: the name {name} belongs to the stack {other}")),
             None => Ok(()),
         }
@@ -253,6 +248,7 @@ impl Scope<'_> {
         let ServiceSpec { name, labels, task, endpoint, mode: _, update: _, rollback: _ } = spec;
         if old.is_none() {
             self.check_name("Spec.Name", name)?;
+            self.check_not_published("Spec.Name", name)?;
         }
         self.check_labels_and_ports(old, spec)?;
         if old.is_some_and(|old| is_same_workload(self.state, &old.spec, spec)) {
@@ -364,15 +360,32 @@ impl Scope<'_> {
     /// therefore enough that the name is not that of another stack's service.
     fn check_catalog_names(&self, container: &ContainerSpec, labels: &Labels) -> Checked {
         for name in catalog::configured_names(&container.env, &[&container.labels, labels]) {
-            let mut foreign = self.state.services().filter(|it| !self.owns(&it.spec.labels));
-            ensure(!foreign.any(|it| it.spec.name.eq_ignore_ascii_case(name)), || {
-                format!("SERVICE_NAME: {name} is the name of a service outside the stack")
-            })?;
+            self.check_not_published("SERVICE_NAME", name)?;
             if catalog::is_enabled(self.state) {
                 self.check_name("SERVICE_NAME", name)?;
             }
         }
         Ok(())
+    }
+
+    /// Requires that `name` differs from the catalog names of other stacks' services. The catalog
+    /// ignores case, and appends the port if a service has several.
+    fn check_not_published(&self, field: &str, name: &str) -> Checked {
+        let is_same = |long: &str, short: &str| {
+            let base = long.rsplit_once('-').filter(|(_, port)| port.parse::<u16>().is_ok());
+            long.eq_ignore_ascii_case(short) || base.is_some_and(|(base, _)| base.eq_ignore_ascii_case(short))
+        };
+        let is_taken = |spec: &ServiceSpec| {
+            let container = &spec.task.container;
+            let configured = catalog::configured_names(&container.env, &[&container.labels, &spec.labels]);
+            // Any stack may use a name such as `api` for other purposes while the catalog is off.
+            let configured = configured.into_iter().filter(|it| has_prefix(it, self.stack));
+            configured.chain([&*spec.name]).any(|other| is_same(other, name) || is_same(name, other))
+        };
+        let mut foreign = self.state.services().filter(|it| !self.owns(&it.spec.labels));
+        ensure(!foreign.any(|service| service.specs().any(is_taken)), || {
+            format!("{field}: {name} is the name of a service outside the stack")
+        })
     }
 
     /// Requires that no task can end up as a plain process next to nodes that run containers. A
@@ -531,8 +544,7 @@ impl Scope<'_> {
             format!("Mounts: the name of volume {source:.100} may contain only the template {SLOT_TEMPLATE}")
         })?;
         self.check_name("Mounts", source)?;
-        let mut nested = known_stacks(self.state).filter(|it| is_in(it, self.stack));
-        if let Some(other) = nested.find(|other| may_be_in(source, other)) {
+        if let Some(other) = nested_stacks(self.state, self.stack).find(|other| may_be_in(source, other)) {
             return Err(format!("Mounts: the name {source} can belong to the stack {other}"));
         }
         let foreign = self.state.services().filter(|service| !self.owns(&service.spec.labels));

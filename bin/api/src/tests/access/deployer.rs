@@ -709,6 +709,48 @@ async fn names_in_a_network_outside_the_stack_need_its_prefix() {
 }
 
 #[tokio::test]
+async fn names_in_a_shared_network_cannot_have_the_prefix_of_a_nested_stack() {
+    let alias = task(json!({"Networks": [{"Target": "proxy", "Aliases": ["shop_PAY_web"]}]}));
+    for (nested, spec) in [
+        ("shop_pay", with(service("shop", "spy"), alias)),
+        ("shop_spy", spy("proxy", "{{.Service.Name}}_web")),
+        ("shop_2", spy("proxy", "shop_{{.Task.Slot}}_web")),
+    ] {
+        let [late, early] = [Team::new().await, Team::new().await];
+        for team in [&late, &early] {
+            team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
+        }
+        late.create(ROOT, "services", &service(nested, "db")).await;
+        let reply = late.call(&late.deployer, "POST", "/services/create", &spec).await;
+        assert_denied(&reply, &["can belong to the stack", nested]);
+
+        early.create(&early.deployer, "services", &spec).await;
+        let reply = early.call(ROOT, "POST", "/services/create", &service(nested, "db")).await;
+        assert!(reply.status == 409 && reply.message().contains("shop_spy"), "{reply:?}");
+    }
+}
+
+#[tokio::test]
+async fn service_cannot_join_the_catalog_entry_of_another_stack() {
+    let team = Team::new().await;
+    let mut foreign = service("blog", "api");
+    foreign["Name"] = "shop_api".into();
+    team.create(ROOT, "services", &foreign).await;
+    let named = container(json!({"Env": ["SERVICE_NAME=shop_db-80"]}));
+    team.create(ROOT, "services", &with(service("blog", "db"), named)).await;
+    for name in ["API", "api-80", "db"] {
+        let reply = team.call(&team.deployer, "POST", "/services/create", &service("shop", name)).await;
+        assert_denied(&reply, &["a service outside the stack"]);
+    }
+    team.create(&team.deployer, "services", &service("shop", "web")).await;
+    assert_eq!(team.call(ROOT, "POST", "/services/create", &service("Shop", "web")).await.status, 409);
+    let user = add_user(&team.server, json!({"Name": "bo", "Role": "deployer", "Stacks": ["Blog"]})).await;
+    let token = user["Token"].as_str().unwrap().to_owned();
+    let reply = team.call(&token, "POST", "/services/create", &service("Blog", "new")).await;
+    assert_denied(&reply, &["belongs to the stack blog"]);
+}
+
+#[tokio::test]
 async fn short_name_from_before_the_deployer_is_removed_by_its_first_change() {
     let team = Team::new().await;
     team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
