@@ -12,7 +12,7 @@ mod roles;
 mod sequence;
 pub mod stacks;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod tokens;
 
 pub use audit::{AUDIT_RECORDS_MAX, AuditKind, AuditLog, AuditRecord};

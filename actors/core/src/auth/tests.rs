@@ -203,7 +203,7 @@ fn deployer(stack: &str) -> Role {
     Role::Deployer { stacks: [stack.to_owned()].into(), networks: [].into() }
 }
 
-fn create_user(name: &str, secret: &str) -> Write {
+pub(crate) fn create_user(name: &str, secret: &str) -> Write {
     let Write::Token(TokenWrite::Create(token)) = create_token(name, secret) else { unreachable!() };
     let user = User { name: name.into(), role: deployer("shop"), token: token.digest, certificate: [9; 32] };
     Write::Token(TokenWrite::CreateUser(token, Box::new(user)))

@@ -10,12 +10,13 @@ use super::{
     CatalogNode, Check, CheckSpec, CheckStatus, Health, Indexes, Instance, Origin, OverlayAddress,
     ServiceDefinition,
 };
+use crate::auth::stacks::assigned_stack;
 use crate::labels::FAILOVER;
 use crate::mesh::{Route, receives_traffic};
 use crate::model::{
-    Attachment, AttachmentId, ClusterContainer, ContainerHealth, ContainerId, ContainerSpec, ContainerState,
-    EngineNetwork, Node, NodeState, PortConfig, PortMode, Protocol, SHORT_ID_LEN, Service, Task, TaskId,
-    TaskNetwork, TaskSpec, TaskState,
+    Attachment, AttachmentId, ClusterContainer, ContainerHealth, ContainerId, ContainerState, EngineNetwork,
+    Node, NodeState, PortConfig, PortMode, Protocol, SHORT_ID_LEN, Service, Task, TaskId, TaskNetwork,
+    TaskSpec, TaskState,
 };
 use crate::store::State;
 
@@ -264,21 +265,13 @@ impl<'a> Workload<'a> {
     ) -> Option<Check> {
         // A deployer could publish the number of a host program's port, and send requests to that
         // program from inside the host's firewall.
-        let untrusted = match self.kind {
-            Kind::Task(task) => Some(&task.spec.container).filter(|it| it.drops_net_raw()),
-            _ => None,
-        };
+        let is_untrusted = self.is_untrusted();
         // An ingress port leads to any task of the service, so the task's own address is preferred.
-        let overlay = instance
-            .overlay_addresses
-            .first()
-            .filter(|_| port.mode == PortMode::Ingress || untrusted.is_some());
+        let overlay =
+            instance.overlay_addresses.first().filter(|_| port.mode == PortMode::Ingress || is_untrusted);
         let target = overlay.map_or(published, |it| SocketAddr::new(it.address, it.port));
         let (kind, health) = settings.check(port.target_port, target)?;
-        let has_no_tcp_port = |container: &ContainerSpec| {
-            port.protocol != Protocol::Tcp || container.options.engine_network == Some(EngineNetwork::None)
-        };
-        if kind.is_run_by_node() && overlay.is_none() && untrusted.is_some_and(has_no_tcp_port) {
+        if is_untrusted && overlay.is_none() && kind.is_run_by_node() {
             return None;
         }
         let service = &instance.service;
@@ -297,6 +290,17 @@ impl<'a> Workload<'a> {
             network: overlay.map(|it| it.network),
             ..Check::default()
         })
+    }
+
+    /// Returns whether a deployer controls the workload, or can have created it and since been removed.
+    fn is_untrusted(&self) -> bool {
+        let Kind::Task(task) = self.kind else { return false };
+        let TaskSpec { container, networks, .. } = &*task.spec;
+        let is_isolated =
+            !networks.is_empty() || container.options.engine_network == Some(EngineNetwork::None);
+        let service = self.state.service(task.service_id);
+        (container.drops_net_raw() && is_isolated)
+            || service.is_some_and(|it| assigned_stack(self.state, &it.spec.labels).is_some())
     }
 
     /// Returns the address of a port on the host, or `None` until the port has a number.

@@ -32,7 +32,10 @@ pub(crate) fn restrict(
     // The state may no longer have the user who sent the request.
     let has_deployer =
         !context.allows(Permission::Administer) || assigned_stacks(state).any(|it| it == stack);
-    let is_unchanged = old.is_some_and(|old| old.task == spec.task && stack_of(&old.labels) == Some(stack));
+    let is_unchanged = old.is_some_and(|old| {
+        let has_same_tasks = old.task == spec.task && old.endpoint.host_ports() == spec.endpoint.host_ports();
+        has_same_tasks && stack_of(&old.labels) == Some(stack)
+    });
     let only_scales = old.is_some_and(|old| ServiceSpec { mode: spec.mode.clone(), ..old.clone() } == *spec);
     if !has_deployer || only_scales {
         return false;

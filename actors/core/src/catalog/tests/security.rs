@@ -1,6 +1,8 @@
 use Health::{Critical, Passing};
 
 use super::*;
+use crate::auth::STACK_LABEL;
+use crate::auth::tests::create_user;
 use crate::catalog::reject_script_checks;
 
 #[test]
@@ -258,14 +260,17 @@ fn index_does_not_reveal_a_node_without_a_grant() {
 
 #[test]
 fn check_of_an_untrusted_task_does_not_probe_its_host() {
-    let udp = PortConfig { protocol: Protocol::Udp, ..port(9090, 9090) };
-    let host_mode = PortConfig { mode: PortMode::Host, ..port(9090, 9090) };
-    for (port, engine_network, has_overlay) in
-        [(host_mode, None, true), (port(9090, 9090), Some(EngineNetwork::None), false), (udp, None, false)]
-    {
+    let host_mode = || PortConfig { mode: PortMode::Host, ..port(9090, 9090) };
+    for (port, has_deployer, engine_network, has_overlay) in [
+        (host_mode(), false, None, true),
+        (port(9090, 9090), false, Some(EngineNetwork::None), false),
+        (host_mode(), true, None, true),
+        (port(9090, 9090), true, None, false),
+    ] {
         let mut service = service(1, "web", vec![port], &["SERVICE_CHECK_HTTP=/quit"]);
+        service.spec.labels.insert(STACK_LABEL.into(), "shop".into());
         let task = Arc::make_mut(&mut service.spec.task);
-        task.container.cap_drop = strings(&["CAP_NET_RAW"]);
+        task.container.cap_drop.extend((!has_deployer).then(|| "CAP_NET_RAW".to_owned()));
         task.container.options.engine_network = engine_network;
         task.networks.retain(|_| has_overlay);
         let mut writes = new_task(1, 1, 1);
@@ -273,6 +278,7 @@ fn check_of_an_untrusted_task_does_not_probe_its_host() {
             *ports = service.spec.endpoint.ports_in(PortMode::Host).cloned().collect();
         }
         let mut lab = Lab::new();
+        lab.apply(Vec::from_iter(has_deployer.then(|| create_user("dan", "secret"))));
         lab.apply([vec![Write::ServiceCreate(Box::new(service))], writes].concat());
         lab.apply(vec![task_status(1, TaskState::Running)]);
         assert_eq!(lab.names(), ["web"]);

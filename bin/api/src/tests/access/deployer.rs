@@ -127,6 +127,16 @@ async fn existing_service_loses_raw_sockets_with_its_next_restart() {
 }
 
 #[tokio::test]
+async fn existing_service_loses_raw_sockets_with_a_new_host_port() {
+    let team = Team::new().await;
+    team.create(ROOT, "services", &service("blog", "web")).await;
+    add_user(&team.server, json!({"Name": "bo", "Role": "deployer", "Stacks": ["blog"]})).await;
+    let publish = |spec: &mut Value| *spec = with(spec.take(), host_port(9090));
+    assert_eq!(team.update(ROOT, "/services/blog_web", "", publish).await.status, 200);
+    assert_eq!(dropped_capabilities(&team, "blog_web").await, json!(["CAP_NET_RAW"]));
+}
+
+#[tokio::test]
 async fn plan_from_before_the_first_deployer_is_rejected() {
     let team = Team::new().await;
     let calls = json!({"Calls": [{"Path": "/services/create", "Body": service("blog", "web")}]});
