@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rand_chacha::ChaCha12Rng;
-use shoal_core::auth::{Caller, Claim, Credential, Denied, Sender};
+use shoal_core::auth::{AuditKind, Caller, Claim, Credential, Denied, Sender};
 use shoal_core::catalog;
 use shoal_core::discovery::{
     self, Blocking, Consistency, Operation, Query, QueryResult, Request, RequestError, Response, Source,
@@ -15,6 +15,7 @@ use shoal_core::discovery::{
 use shoal_core::model::NodeId;
 use shoal_core::store::State;
 use shoal_core::time_scale::TimeScale;
+use shoal_net::limits::RateLimiter;
 use shoal_net::pki::sha256;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_raft::RaftHandle;
@@ -29,6 +30,8 @@ use crate::peering::Peering;
 
 /// Maximum duration of a blocking query, as in Consul.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(600);
+/// Maximum number of separately committed audit records per minute, as (total, per user and kind).
+const RECORDS_MAX: (usize, usize) = (1_000, 200);
 
 /// Dependencies for starting a [`Server`].
 pub(crate) struct ServerParts {
@@ -46,6 +49,7 @@ pub(crate) struct ServerParts {
 pub(crate) struct Server {
     pub(super) parts: ServerParts,
     pub(super) quotas: Quotas,
+    pub(super) records: Mutex<RateLimiter<(String, AuditKind)>>,
     watches: Watches,
 }
 
@@ -85,7 +89,8 @@ impl Server {
     /// Starts the server. Its watches end when `scope` is aborted.
     pub(crate) fn start(parts: ServerParts, scope: &Scope) -> Self {
         let watches = Watches::start(&parts.raft, parts.time_scale, scope);
-        Self { parts, quotas: Quotas::new(), watches }
+        let records = Mutex::new(RateLimiter::new(Duration::from_secs(60), RECORDS_MAX));
+        Self { parts, quotas: Quotas::new(), records, watches }
     }
 
     /// Returns the number of open blocking queries.
@@ -101,8 +106,12 @@ impl Server {
 
     /// Authorizes and evaluates a request. See [`super::Discovery::request`].
     pub(crate) async fn request(&self, sender: Sender, request: Request) -> Result<Response, RequestError> {
-        let class = Class::of(&request.operation);
-        let result = self.serve(class, sender, request).await;
+        let Request { credential, source, datacenter, operation } = request;
+        let (class, claim) = (Class::of(&operation), Claim::new(sender, &credential, source, sha256));
+        let result = self.serve(class, &claim, datacenter, operation).await;
+        if let Err(RequestError::Denied(denied)) = &result {
+            Box::pin(self.audit(&claim, AuditKind::Denial, || denied.to_string())).await;
+        }
         self.parts.metrics.record(class, &result);
         result
     }
@@ -118,20 +127,31 @@ impl Server {
         self.request(Sender::Peer(name.to_owned()), request).await
     }
 
-    async fn serve(&self, class: Class, sender: Sender, request: Request) -> Result<Response, RequestError> {
-        let Request { credential, source, datacenter, operation } = request;
-        let claim = Claim::new(sender, &credential, source, sha256);
-        let caller = self.authenticate(&claim).await?;
+    async fn serve(
+        &self,
+        class: Class,
+        claim: &Claim,
+        datacenter: Option<String>,
+        operation: Operation,
+    ) -> Result<Response, RequestError> {
+        let caller = self.authenticate(claim).await?;
         let _permit = self.quotas.admit(class, &caller.principal)?;
         let peer = datacenter.filter(|name| !name.eq_ignore_ascii_case(catalog::datacenter(&self.state())));
         match (operation, peer) {
             (Operation::Read { query, consistency, blocking }, peer) => {
                 let blocking = blocking.map(|it| (it.index, Instant::now() + it.wait.min(WAIT_MAX)));
-                self.read(&claim, caller, Read { peer, query, consistency, blocking }).await
+                self.read(claim, caller, Read { peer, query, consistency, blocking }).await
             }
-            (write, Some(peer)) => Box::pin(self.forward(&caller, &peer, write)).await,
+            (write, Some(peer)) => {
+                let response = Box::pin(self.forward(&caller, &peer, write)).await?;
+                Box::pin(
+                    self.audit(claim, AuditKind::Change, || format!("sent a write to datacenter {peer:?}")),
+                )
+                .await;
+                Ok(response)
+            }
             (Operation::Write(mutation), None) => {
-                let body = Box::pin(self.write(&claim, &caller, mutation)).await?;
+                let body = Box::pin(self.write(claim, &caller, mutation)).await?;
                 let state = self.state();
                 let result =
                     QueryResult { index: state.discovery_index(), body: body.into(), failover: None };

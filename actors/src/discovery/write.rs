@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use rand::Rng as _;
-use shoal_core::auth::{Caller, Claim};
+use shoal_core::auth::{AuditKind, AuditRecord, Caller, Claim};
 use shoal_core::catalog;
 use shoal_core::discovery::{self, Body, Mutation, RequestError};
 use shoal_core::kv::{Kv, KvWrite, Op, SessionId, SessionSpec, Verb};
 use shoal_core::store::{ApplyError, Command, Write};
 use shoal_raft::ProposeError;
+use tokio::time::Instant;
 
 use super::quota::{CATALOG_WRITE_COST, write_cost};
 use super::server::Server;
@@ -33,18 +34,20 @@ impl Server {
                 discovery::authorize_ops(caller, &ops)?;
                 self.quotas.pace_write(&caller.principal, cost_of(&ops)).await?;
                 let write = KvWrite::Transaction { ops, owner: caller.principal.clone() };
-                self.commit(vec![Write::Kv(write)]).await.map(|()| Body::None)
+                self.commit(claim, vec![Write::Kv(write)]).await.map(|()| Body::None)
             }
             Mutation::Key(op) => self.transact(claim, caller, vec![op]).await.map(|_| Body::None),
             Mutation::Transaction(ops) => self.transact(claim, caller, ops).await,
-            Mutation::SessionCreate(spec) => self.create_session(caller, spec).await,
+            Mutation::SessionCreate(spec) => self.create_session(claim, caller, spec).await,
             Mutation::SessionRenew(id) => {
                 // A renewal takes a place in the leader's queue of reads.
                 let _permit = self.quotas.read_index().await?;
                 let session = self.parts.sessions.renew(id, &caller.principal).await?;
                 Ok(Body::Sessions(session.into_iter().collect()))
             }
-            Mutation::SessionDestroy(id) => self.destroy_session(caller, id).await.map(|()| Body::None),
+            Mutation::SessionDestroy(id) => {
+                self.destroy_session(claim, caller, id).await.map(|()| Body::None)
+            }
             mutation => self.change_catalog(claim, caller, &mutation).await.map(|()| Body::None),
         }
     }
@@ -61,8 +64,10 @@ impl Server {
             self.quotas.pace_write(&caller.principal, cost_of(&ops) + trees).await?;
             let write = KvWrite::Transaction { ops, owner: caller.principal.clone() };
             let _permit = self.quotas.proposal().await?;
-            let command = self.command(vec![Write::Kv(write)]);
-            self.parts.raft.propose_with_output(command).await.map_err(request_error)?
+            let (command, record) = self.command(claim, vec![Write::Kv(write)]);
+            let results = self.parts.raft.propose_with_output(command).await.map_err(request_error)?;
+            record.iter().for_each(log);
+            results
         } else {
             self.catch_up().await?;
             discovery::authorize_ops(&self.verify(claim)?, &ops)?;
@@ -71,22 +76,32 @@ impl Server {
         Ok(Body::Entries(results.into_entries()))
     }
 
-    async fn create_session(&self, caller: &Caller, spec: SessionSpec) -> Result<Body, RequestError> {
+    async fn create_session(
+        &self,
+        claim: &Claim,
+        caller: &Caller,
+        spec: SessionSpec,
+    ) -> Result<Body, RequestError> {
         self.catch_up().await?;
         let id = SessionId(self.parts.rng.lock().random_range(1..=u128::MAX));
         let write = discovery::plan_session(&self.state(), caller, id, spec)?;
         self.quotas.pace_write(&caller.principal, write_cost(SESSION_OPERATIONS, 0)).await?;
-        self.commit(vec![Write::Kv(write)]).await?;
+        self.commit(claim, vec![Write::Kv(write)]).await?;
         let session = self.state().kv().session(id).cloned();
         let lost = || RequestError::Unavailable("failed to read the new session".into());
         Ok(Body::Sessions(vec![session.ok_or_else(lost)?]))
     }
 
-    async fn destroy_session(&self, caller: &Caller, id: SessionId) -> Result<(), RequestError> {
+    async fn destroy_session(
+        &self,
+        claim: &Claim,
+        caller: &Caller,
+        id: SessionId,
+    ) -> Result<(), RequestError> {
         self.catch_up().await?;
         let Some(write) = discovery::plan_session_end(&self.state(), caller, id)? else { return Ok(()) };
         self.quotas.pace_write(&caller.principal, write_cost(SESSION_OPERATIONS, 0)).await?;
-        self.commit(vec![Write::Kv(write)]).await
+        self.commit(claim, vec![Write::Kv(write)]).await
     }
 
     async fn change_catalog(
@@ -104,17 +119,52 @@ impl Server {
         self.quotas.pace_write(&caller.principal, CATALOG_WRITE_COST).await?;
         // The state may have changed during the delay.
         let writes = self.quotas.pace_evaluation(&caller.principal, plan).await??;
-        if writes.is_empty() { Ok(()) } else { self.commit(writes).await }
+        if writes.is_empty() { Ok(()) } else { self.commit(claim, writes).await }
     }
 
-    async fn commit(&self, writes: Vec<Write>) -> Result<(), RequestError> {
+    async fn commit(&self, claim: &Claim, writes: Vec<Write>) -> Result<(), RequestError> {
         let _permit = self.quotas.proposal().await?;
-        self.parts.raft.propose(self.command(writes)).await.map(drop).map_err(request_error)
+        let (command, record) = self.command(claim, writes);
+        self.parts.raft.propose(command).await.map_err(request_error)?;
+        record.iter().for_each(log);
+        Ok(())
     }
 
-    fn command(&self, writes: Vec<Write>) -> Command {
-        Command { at: (self.parts.clock)(), writes, ..Command::default() }
+    /// Returns the command for `writes`, and the audit record that it includes if a user sent them.
+    fn command(&self, claim: &Claim, mut writes: Vec<Write>) -> (Command, Option<AuditRecord>) {
+        let record = self.record(claim, AuditKind::Change, || discovery::describe_writes(&writes));
+        writes.extend(record.clone().map(|record| Write::Audit(Box::new(record))));
+        (Command { at: (self.parts.clock)(), writes, ..Command::default() }, record)
     }
+
+    fn record(
+        &self,
+        claim: &Claim,
+        kind: AuditKind,
+        describe: impl FnOnce() -> String,
+    ) -> Option<AuditRecord> {
+        discovery::audit_record(&self.state(), claim, kind, (self.parts.clock)(), describe)
+    }
+
+    /// Records a user's request that has not committed anything in this cluster. If the user causes
+    /// too many of these, only the daemon's log has them.
+    pub(super) async fn audit(&self, claim: &Claim, kind: AuditKind, describe: impl FnOnce() -> String) {
+        let Some(record) = self.record(claim, kind, describe) else { return };
+        log(&record);
+        if self.records.lock().allows((record.user.clone(), kind), Instant::now())
+            && let Ok(_permit) = self.quotas.proposal().await
+        {
+            let command =
+                Command { at: record.at, writes: vec![Write::Audit(Box::new(record))], ..Command::default() };
+            // The request's own result is more useful to the client than this error.
+            let _ = self.parts.raft.propose(command).await;
+        }
+    }
+}
+
+fn log(record: &AuditRecord) {
+    let AuditRecord { user, kind, object, description, .. } = record;
+    tracing::info!(user, kind = kind.as_str(), object, description, "audit");
 }
 
 fn cost_of(ops: &[Op]) -> Duration {

@@ -3,7 +3,7 @@
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::discovery::Discovery as _;
 use shoal_actors::node::Node;
-use shoal_core::auth::{Credential, Denied, Token, TokenWrite};
+use shoal_core::auth::{Credential, Denied, Role, Token, TokenWrite, User};
 use shoal_core::discovery::{
     Blocking, Consistency, Operation, Query, Request, RequestError, Response, Source,
 };
@@ -125,5 +125,29 @@ fn watch_leaves_an_isolated_leader_and_only_stale_reads_work_without_quorum() {
         assert!(stale.index == index && !stale.has_leader && stale.last_contact > 10 * SECOND, "{stale:?}");
         worker.stop().await.unwrap();
         managers.stop().await;
+    });
+}
+
+#[test]
+#[ignore = "long simulation"]
+fn changes_and_denials_of_a_user_are_audited() {
+    run(1, Depth::Fast, async |world| {
+        let (managers, worker) = form(&world).await;
+        let (name, digest, grants) = ("vera".to_owned(), sha256(b"vera"), grants("key:app/*:write"));
+        let token = Token { name: name.clone(), digest, grants, created_at: clock()(), expires_at: None };
+        let user = User { name, role: Role::Viewer, token: digest, certificate: [1; 32] };
+        managers.propose(Write::Token(TokenWrite::CreateUser(Box::new(token), Box::new(user)))).await;
+        let node = worker.node().unwrap();
+        for token in ["vera", "app"] {
+            send(node, token, set("app/a", "hunter2")).await.unwrap();
+            send(node, token, set("other", "hunter2")).await.unwrap_err();
+        }
+        sleep(SECOND).await;
+        let state = managers.state();
+        let records = state.audit_log().iter();
+        let records: Vec<_> = records.map(|it| format!("{} {}", it.user, it.description)).collect();
+        let [change, denial] = &records[..] else { panic!("{records:?}") };
+        assert_eq!(change, "vera changed key \"app/a\"");
+        assert!(denial.starts_with("vera Permission denied") && denial.contains("other"), "{denial}");
     });
 }

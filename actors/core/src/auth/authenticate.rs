@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-use super::{Caller, Credential, Denied, Grants, Principal};
+use super::{Caller, Credential, Denied, Grants, Principal, User};
 use crate::discovery::Source;
 use crate::labels::GRANTS;
 use crate::model::{Network, NetworkId, NodeId, TaskId, TaskNetwork, Timestamp};
@@ -99,6 +99,13 @@ impl Claim {
     #[must_use]
     pub fn expires_at(&self, state: &State) -> Option<Timestamp> {
         state.tokens().with_digest(self.token()?)?.expires_at
+    }
+
+    /// Returns the user whose token's secret is in the request, and the node that received it.
+    pub(crate) fn presented_user<'a>(&self, state: &'a State) -> Option<(&'a User, NodeId)> {
+        let Proof::TokenDigest(digest) = &self.proof else { return None };
+        let (Sender::Manager(node) | Sender::Worker(node)) = self.sender else { return None };
+        Some((state.tokens().user(digest)?, node))
     }
 
     /// Returns the digest of the token that the client has presented.
