@@ -133,7 +133,7 @@ impl Server {
     /// Returns the command for `writes`, and the audit record that it includes if a user sent them.
     fn command(&self, claim: &Claim, mut writes: Vec<Write>) -> (Command, Option<AuditRecord>) {
         let record = self.record(claim, AuditKind::Change, || discovery::describe_writes(&writes));
-        writes.extend(record.clone().map(|record| Write::Audit(Box::new(record))));
+        writes.extend(record.clone().map(|record| Write::Audit(Box::new(record.truncated()))));
         (Command { at: (self.parts.clock)(), writes, ..Command::default() }, record)
     }
 
@@ -154,8 +154,11 @@ impl Server {
         if self.records.lock().allows((record.user.clone(), kind), Instant::now())
             && let Ok(_permit) = self.quotas.proposal().await
         {
-            let command =
-                Command { at: record.at, writes: vec![Write::Audit(Box::new(record))], ..Command::default() };
+            let command = Command {
+                at: record.at,
+                writes: vec![Write::Audit(Box::new(record.truncated()))],
+                ..Command::default()
+            };
             // The request's own result is more useful to the client than this error.
             let _ = self.parts.raft.propose(command).await;
         }
