@@ -29,7 +29,7 @@ pub use model::{
 };
 pub use plan::plan;
 pub use read::{read, topic};
-pub use settings::{configured_names, reject_script_checks, service_environment};
+pub use settings::{check_settings, configured_names, reject_script_checks, service_environment};
 pub use store::{Catalog, CatalogRecord};
 pub use validate::{OUTPUT_BYTES_MAX, is_datacenter_name};
 pub use write::{CatalogError, CatalogWrite};

@@ -147,6 +147,15 @@ pub(super) fn revisions<'a>(state: &'a State, service: &'a Service) -> Vec<&'a T
     revisions
 }
 
+/// Like [`revisions`], but includes the rollback target only while a rollout can start its tasks.
+fn active_revisions<'a>(state: &'a State, service: &'a Service) -> Vec<&'a TaskSpec> {
+    let target = service.previous_spec.iter().filter(|_| state.rollout(service.id).is_some());
+    let running = unfinished_tasks(state, service).map(|task| &task.spec);
+    let mut tasks: Vec<_> = target.chain([&service.spec]).map(|it| &it.task).chain(running).collect();
+    tasks.dedup();
+    tasks.into_iter().map(Arc::as_ref).collect()
+}
+
 /// Returns whether any node uses the `process` engine, which has no capabilities or networks.
 pub(super) fn has_process_nodes(state: &State) -> bool {
     state.nodes().any(|node| runs_processes(node))
@@ -265,7 +274,10 @@ impl Scope<'_> {
                 format!("Spec.Labels: an earlier revision uses them in templates, and has {problem}")
             })?;
         }
-        old.map_or(Ok(()), |old| self.check_exposed(old, spec))?;
+        if let Some(old) = old {
+            self.check_exposed(old, spec)?;
+            self.check_probed(old, spec)?;
+        }
         if !endpoint.ports.is_empty() || old.is_some_and(|old| self.has_ports(old)) {
             // Even if the new spec has no ports, old tasks stay in the catalog, and a rollback
             // publishes the new ones.
@@ -281,16 +293,29 @@ impl Scope<'_> {
         if !spec.endpoint.ports_in(PortMode::Ingress).any(|port| ports::is_new(Some(old), port)) {
             return Ok(());
         }
-        // A rollout can start tasks of the rollback target.
-        let target = old.previous_spec.iter().filter(|_| self.state.rollout(old.id).is_some());
-        let running = unfinished_tasks(self.state, old).map(|task| &task.spec);
-        let mut tasks: Vec<_> = target.chain([&old.spec]).map(|it| &it.task).chain(running).collect();
-        tasks.dedup();
-        tasks.into_iter().try_for_each(|task| self.check_task(task)).map_err(|problem| {
+        active_revisions(self.state, old).into_iter().try_for_each(|task| self.check_task(task)).map_err(|problem| {
             format!(
                 "Spec.EndpointSpec.Ports: change the ports after the tasks of an earlier revision have been \
                  replaced, because it has {problem}"
             )
+        })
+    }
+
+    /// Once the deployer is removed, the catalog would trust a task that does not drop `NET_RAW`, and
+    /// could send its checks to a port of the host.
+    fn check_probed(&self, old: &Service, spec: &ServiceSpec) -> Checked {
+        let has_new_port = spec.endpoint.ports.iter().any(|port| ports::is_new(Some(old), port));
+        let has_new_check = |task: &TaskSpec| {
+            let container = &task.container;
+            let [before, after] = [&old.spec.labels, &spec.labels]
+                .map(|labels| catalog::check_settings(&container.env, &[&container.labels, labels]));
+            !after.is_empty() && (has_new_port || before != after)
+        };
+        let mut tasks = active_revisions(self.state, old).into_iter();
+        ensure(!tasks.any(|task| confinement::is_granted(self.state, task) && has_new_check(task)), || {
+            "Spec.Labels: changing the SERVICE_CHECK settings or the ports of a revision that does not drop \
+             NET_RAW is not allowed (replace it with `service update --force`)"
+                .to_owned()
         })
     }
 

@@ -137,6 +137,16 @@ async fn existing_service_loses_raw_sockets_with_a_new_host_port() {
 }
 
 #[tokio::test]
+async fn existing_service_with_raw_sockets_cannot_get_a_check() {
+    let team = Team::new().await;
+    team.create(ROOT, "services", &service("blog", "web")).await;
+    let user = add_user(&team.server, json!({"Name": "bo", "Role": "deployer", "Stacks": ["blog"]})).await;
+    let token = user["Token"].as_str().unwrap().to_owned();
+    let probe = |spec: &mut Value| spec["Labels"]["SERVICE_CHECK_HTTP"] = "/quit".into();
+    assert_denied(&team.update(&token, "/services/blog_web", "", probe).await, &["SERVICE_CHECK"]);
+}
+
+#[tokio::test]
 async fn plan_from_before_the_first_deployer_is_rejected() {
     let team = Team::new().await;
     let calls = json!({"Calls": [{"Path": "/services/create", "Body": service("blog", "web")}]});
