@@ -164,6 +164,8 @@ impl Location {
             Source::Host => Self { addresses: host_addresses(state, node), ..Self::default() },
             // The host's loopback addresses do not belong to a remote client.
             Source::Remote(address) if address.to_canonical().is_loopback() => Self::default(),
+            // A container that calls a listener of its node keeps its address only for a while.
+            Source::Remote(address) if is_in_overlay(state, address.to_canonical()) => Self::default(),
             Source::Remote(address) => Self { addresses: vec![address.to_canonical()], ..Self::default() },
             Source::Overlay(network, address) => {
                 Self::of_container(state, node, network, address.to_canonical()).unwrap_or_default()
@@ -181,6 +183,11 @@ impl Location {
         let addresses = networks.iter().flat_map(|it| it.addresses.iter().copied()).collect();
         Some(Self { network: Some(network), container: Some(id), addresses })
     }
+}
+
+fn is_in_overlay(state: &State, address: IpAddr) -> bool {
+    let overlays = state.networks().filter(|network| network.spec.kind.local().is_none());
+    overlays.flat_map(|network| &network.spec.pools).any(|pool| pool.subnet.contains(&address))
 }
 
 /// Returns the addresses that belong to every process on a node's host.

@@ -142,6 +142,8 @@ fn network_grants_need_a_container_on_the_sending_node() {
     ] {
         assert_eq!(anonymous(node, source), Err(Denied::NoCredential), "{source:?}");
     }
+    let remote = from_worker(&state, NODE, &token("s"), Source::Remote(granted)).unwrap();
+    assert!(remote.addresses.is_empty(), "expected an overlay address to belong only to a known container");
 }
 
 #[test]

@@ -204,7 +204,9 @@ impl<'a> Planner<'a> {
                     && old.spec.kind != CheckKind::Maintenance
                     && new.checks.iter().all(|(spec, _)| spec.id != old.spec.id)
             };
-            for old in self.rules.catalog.checks_of_instance(&node.name, &id).filter(is_unlisted) {
+            let unlisted: Vec<_> =
+                self.result.checks_of_instance(&node.name, &id).filter(is_unlisted).cloned().collect();
+            for old in unlisted {
                 if new.replace_checks {
                     self.write(CatalogWrite::RemoveCheck {
                         node: node.name.clone(),
@@ -239,10 +241,19 @@ impl<'a> Planner<'a> {
             rules.is_own_container(host)
                 || rules.is_own_node(host) && (has_probe || it.belongs_to(&service.name))
         });
+        // Earlier checks may lead to the container that the instance has belonged to so far.
+        let holder = old.and_then(|old| old.registered_by);
+        let checks = rules.catalog.checks_of_instance(&node.name, &service.id);
+        let probes = checks.filter(|check| holder.is_some() && target_host(&check.spec.kind).is_some());
+        let mut probes: Vec<_> = probes.map(|check| check.spec.id.clone()).collect();
+        let registered_by = workload.map(|it| it.id).or_else(|| holder.filter(|_| !probes.is_empty()));
+        if registered_by == holder {
+            probes.clear();
+        }
         let instance = Instance {
             node: node.name.clone(),
             origin: old.map(|old| old.origin).filter(|old| *old == Origin::Agent).unwrap_or(origin),
-            registered_by: workload.map(|it| it.id),
+            registered_by,
             overlay_addresses: Vec::new(),
             failover: failover_of(&service.meta).transpose()?.unwrap_or_default(),
             owner: old.map_or_else(|| self.owner(), |old| old.owner.clone()),
@@ -258,7 +269,27 @@ impl<'a> Planner<'a> {
         if old.is_none() && own.filter(|it| !it.is_managed()).count() >= WORKLOAD_INSTANCES_MAX {
             return Err(too_many("instances of this container", WORKLOAD_INSTANCES_MAX));
         }
+        for id in probes {
+            self.write(CatalogWrite::RemoveCheck { node: node.name.clone(), id })?;
+        }
         self.write(CatalogWrite::PutInstance(Box::new(instance)))
+    }
+
+    /// Makes an instance end with the calling container if that adds a check of itself, as if it had
+    /// registered both together.
+    fn bind_instance(&mut self, node: &CatalogNode, spec: &CheckSpec) -> Planned {
+        let Some(instance) = self.result.instance(&node.name, &spec.service_id).cloned() else {
+            return Ok(());
+        };
+        let (rules, address) = (&self.rules, &instance.service.address);
+        let is_granted = rules.caller.grants.address_ranges().next().is_some();
+        let is_own_check =
+            target_host(&spec.kind).is_some_and(|host| !is_granted || rules.is_own_container(host));
+        let is_on_own_node = rules.is_own_node(if address.is_empty() { &node.address } else { address });
+        if rules.workload.is_some() && instance.workload().is_none() && is_own_check && is_on_own_node {
+            self.put_instance(node, instance.origin, instance.service.clone(), true)?;
+        }
+        Ok(())
     }
 
     fn put_check(&mut self, node: &CatalogNode, spec: CheckSpec, status: CheckStatus) -> Planned {
@@ -278,7 +309,9 @@ impl<'a> Planner<'a> {
         if spec.kind.is_run_by_node() && old.is_none_or(|old| !old.spec.kind.is_run_by_node()) {
             self.require_runner(node, owner.as_ref())?;
         }
-        let allowed_targets = self.rules.allowed_targets(&spec.kind)?;
+        self.bind_instance(node, &spec)?;
+        let instance = self.result.instance(&node.name, &spec.service_id);
+        let allowed_targets = self.rules.allowed_targets(&spec.kind, instance.map(Arc::as_ref))?;
         let network = target_host(&spec.kind).and(self.rules.caller.network);
         let is_confined = network.is_some() && self.rules.caller.grants.address_ranges().next().is_none();
         let node = node.name.clone();

@@ -101,13 +101,23 @@ impl<'a> Rules<'a> {
 
     /// Returns the networks that a check may connect to. The node compares a host name with them
     /// after it has resolved it.
-    pub(super) fn allowed_targets(&self, kind: &CheckKind) -> Result<Vec<IpNet>, Denied> {
+    ///
+    /// A container's addresses are reused, so they count only if the check ends with the container.
+    pub(super) fn allowed_targets(
+        &self,
+        kind: &CheckKind,
+        instance: Option<&Instance>,
+    ) -> Result<Vec<IpNet>, Denied> {
         let Some(host) = target_host(kind) else { return Ok(Vec::new()) };
-        if let Ok(address) = host.parse() {
-            self.caller.require_address(address)?;
+        let mut caller = self.caller.clone();
+        if caller.container.is_some() && caller.container != instance.and_then(Instance::workload) {
+            caller.addresses.clear();
         }
-        let own = self.caller.addresses.iter().map(|address| IpNet::from(*address));
-        Ok(own.chain(self.caller.grants.address_ranges()).collect())
+        if let Ok(address) = host.parse() {
+            caller.require_address(address)?;
+        }
+        let own = caller.addresses.iter().map(|address| IpNet::from(*address));
+        Ok(own.chain(caller.grants.address_ranges()).collect())
     }
 
     /// Requires that a new instance does not join a managed service that its container is not part

@@ -83,6 +83,41 @@ fn checks_probe_only_own_or_granted_addresses() {
 }
 
 #[test]
+fn check_of_a_container_ends_with_it() {
+    for variant in 0..4 {
+        let mut lab = Lab::new();
+        lab.apply([new_container(1, 1, "a", vec![], &[]), new_container(2, 1, "b", vec![], &[])].concat());
+        let (caller, address) = lab.inside(1, "service:app:write");
+        let kind = http(&format!("http://{address}/"));
+        let check = CheckSpec { id: "x".into(), service_id: "app".into(), kind, ..CheckSpec::default() };
+        let plain = || agent("app", "", "", vec![]);
+        lab.allow(&caller, &plain());
+        lab.allow(&caller, &Mutation::AgentRegister(registration(None, vec![check])));
+        let (other, other_address) = lab.inside(2, "service:app:write");
+        match variant {
+            0 => {}
+            1 => lab.allow(&caller, &plain()),
+            2 => lab.allow(&operator(1), &plain()),
+            _ => lab.allow(&other, &agent("app", "", &other_address, vec![])),
+        }
+        assert_eq!(lab.state.catalog().check("h1", "x").is_some(), variant < 3);
+        lab.apply(vec![container_state(1, ContainerState::Exited)]);
+        assert!(lab.state.catalog().check("h1", "x").is_none(), "variant {variant}");
+    }
+}
+
+#[test]
+fn container_cannot_check_itself_for_the_instance_of_another() {
+    let mut lab = Lab::new();
+    lab.apply([new_container(1, 1, "a", vec![], &[]), new_container(2, 1, "b", vec![], &[])].concat());
+    let [(first, first_address), (second, address)] = [1, 2].map(|id| lab.inside(id, "service:app:write"));
+    lab.allow(&first, &agent("app", "", &first_address, vec![]));
+    let kind = http(&format!("http://{address}/"));
+    let check = CheckSpec { id: "x".into(), service_id: "app".into(), kind, ..CheckSpec::default() };
+    lab.deny(&second, &Mutation::AgentRegister(registration(None, vec![check])), "missing grant address:");
+}
+
+#[test]
 fn instances_have_only_own_or_granted_addresses() {
     let mut lab = Lab::new();
     lab.apply(new_container(1, 1, "app", vec![], &[]));
