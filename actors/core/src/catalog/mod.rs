@@ -32,6 +32,7 @@ pub use read::{read, topic};
 pub use settings::{check_settings, configured_names, reject_script_checks, service_environment};
 pub use store::{Catalog, CatalogRecord};
 pub use validate::{OUTPUT_BYTES_MAX, is_datacenter_name};
+pub use workload::is_confined;
 pub use write::{CatalogError, CatalogWrite};
 
 use crate::labels::{CONSUL_API, DATACENTER, FAILOVER};

@@ -242,14 +242,9 @@ impl<'a> Planner<'a> {
                 || rules.is_own_node(host) && (has_probe || it.belongs_to(&service.name))
         });
         // Earlier checks may lead to the container that the instance has belonged to so far.
-        let holder = old.and_then(|old| old.registered_by);
-        let checks = rules.catalog.checks_of_instance(&node.name, &service.id);
-        let probes = checks.filter(|check| holder.is_some() && target_host(&check.spec.kind).is_some());
-        let mut probes: Vec<_> = probes.map(|check| check.spec.id.clone()).collect();
-        let registered_by = workload.map(|it| it.id).or_else(|| holder.filter(|_| !probes.is_empty()));
-        if registered_by == holder {
-            probes.clear();
-        }
+        let mut checks = rules.catalog.checks_of_instance(&node.name, &service.id);
+        let is_probed = checks.any(|check| target_host(&check.spec.kind).is_some());
+        let registered_by = workload.map(|it| it.id).or_else(|| old?.registered_by.filter(|_| is_probed));
         let instance = Instance {
             node: node.name.clone(),
             origin: old.map(|old| old.origin).filter(|old| *old == Origin::Agent).unwrap_or(origin),
@@ -269,9 +264,6 @@ impl<'a> Planner<'a> {
         if old.is_none() && own.filter(|it| !it.is_managed()).count() >= WORKLOAD_INSTANCES_MAX {
             return Err(too_many("instances of this container", WORKLOAD_INSTANCES_MAX));
         }
-        for id in probes {
-            self.write(CatalogWrite::RemoveCheck { node: node.name.clone(), id })?;
-        }
         self.write(CatalogWrite::PutInstance(Box::new(instance)))
     }
 
@@ -287,7 +279,13 @@ impl<'a> Planner<'a> {
             target_host(&spec.kind).is_some_and(|host| !is_granted || rules.is_own_container(host));
         let is_on_own_node = rules.is_own_node(if address.is_empty() { &node.address } else { address });
         if rules.workload.is_some() && instance.workload().is_none() && is_own_check && is_on_own_node {
-            self.put_instance(node, instance.origin, instance.service.clone(), true)?;
+            return self.put_instance(node, instance.origin, instance.service.clone(), true);
+        }
+        // A concurrent registration could release the instance before the check is added.
+        let is_bound = instance.registered_by.is_some() && instance.registered_by == rules.caller.container;
+        let is_put = |write: &CatalogWrite| matches!(write, CatalogWrite::PutInstance(it) if it.key() == instance.key());
+        if is_bound && target_host(&spec.kind).is_some() && !self.writes.iter().any(is_put) {
+            self.write(CatalogWrite::PutInstance(Box::new(Instance::clone(&instance))))?;
         }
         Ok(())
     }

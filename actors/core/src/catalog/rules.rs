@@ -103,6 +103,7 @@ impl<'a> Rules<'a> {
     /// after it has resolved it.
     ///
     /// A container's addresses are reused, so they count only if the check ends with the container.
+    /// A viewer or deployer whose container is unknown may still be calling from one.
     pub(super) fn allowed_targets(
         &self,
         kind: &CheckKind,
@@ -110,7 +111,11 @@ impl<'a> Rules<'a> {
     ) -> Result<Vec<IpNet>, Denied> {
         let Some(host) = target_host(kind) else { return Ok(Vec::new()) };
         let mut caller = self.caller.clone();
-        if caller.container.is_some() && caller.container != instance.and_then(Instance::workload) {
+        let is_temporary = match caller.container {
+            Some(container) => Some(container) != instance.and_then(Instance::workload),
+            None => caller.is_restricted_user,
+        };
+        if is_temporary {
             caller.addresses.clear();
         }
         if let Ok(address) = host.parse() {

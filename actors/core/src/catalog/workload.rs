@@ -295,11 +295,8 @@ impl<'a> Workload<'a> {
     /// Returns whether a deployer controls the workload, or can have created it and since been removed.
     fn is_untrusted(&self) -> bool {
         let Kind::Task(task) = self.kind else { return false };
-        let TaskSpec { container, networks, .. } = &*task.spec;
-        let is_isolated =
-            !networks.is_empty() || container.options.engine_network == Some(EngineNetwork::None);
         let service = self.state.service(task.service_id);
-        (container.drops_net_raw() && is_isolated)
+        is_confined(&task.spec)
             || service.is_some_and(|it| assigned_stack(self.state, &it.spec.labels).is_some())
     }
 
@@ -319,6 +316,15 @@ impl<'a> Workload<'a> {
         let address = bound.find(|it| !is_own_bound && !it.is_unspecified()).unwrap_or(own);
         (number != 0).then_some(SocketAddr::new(address, number))
     }
+}
+
+/// Returns whether a task has the restrictions of a deployer's: it drops `NET_RAW` by name, and uses
+/// neither the default bridge nor the host's network.
+#[must_use]
+pub fn is_confined(task: &TaskSpec) -> bool {
+    let TaskSpec { container, networks, .. } = task;
+    let is_isolated = !networks.is_empty() || container.options.engine_network == Some(EngineNetwork::None);
+    container.drops_net_raw() && is_isolated
 }
 
 /// Returns the last component of an image's repository, or `None` for an image ID.

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::validate::OUTPUT_BYTES_MAX;
+use super::validate::target_host;
 use super::{Catalog, CatalogNode, Check, CheckKind, CheckStatus, Instance};
 use crate::auth::{Denied, Principal};
 use crate::discovery::RequestError;
@@ -110,7 +111,13 @@ impl Catalog {
             }
             CatalogWrite::PutInstance(instance) => {
                 self.require_registered(&instance.node, &instance.service.id)?;
-                self.put_instance(Instance { node: self.node_name(&instance.node)?, ..*instance });
+                let (node, id) = (self.node_name(&instance.node)?, &instance.service.id);
+                // These checks may lead to the previous container, whose address will be reused.
+                let holder = self.instance(&node, id).and_then(|old| old.registered_by);
+                if holder.is_some() && holder != instance.registered_by {
+                    self.retain_checks(&node, id, |check| target_host(&check.spec.kind).is_none());
+                }
+                self.put_instance(Instance { node, ..*instance });
             }
             CatalogWrite::RemoveInstance { node, id } => {
                 self.require_registered(&node, &id)?;

@@ -311,8 +311,9 @@ impl Scope<'_> {
                 .map(|labels| catalog::check_settings(&container.env, &[&container.labels, labels]));
             !after.is_empty() && (has_new_port || before != after)
         };
+        let is_trusted = |task: &TaskSpec| !catalog::is_confined(task) && !has_process_nodes(self.state);
         let mut tasks = active_revisions(self.state, old).into_iter();
-        ensure(!tasks.any(|task| confinement::is_granted(self.state, task) && has_new_check(task)), || {
+        ensure(!tasks.any(|task| is_trusted(task) && has_new_check(task)), || {
             "Spec.Labels: changing the SERVICE_CHECK settings or the ports of a revision that does not drop \
              NET_RAW is not allowed (replace it with `service update --force`)"
                 .to_owned()

@@ -107,6 +107,37 @@ fn check_of_a_container_ends_with_it() {
 }
 
 #[test]
+fn concurrent_registration_cannot_release_a_check_from_its_container() {
+    for (is_bound, is_check_first) in [(false, true), (true, true), (true, false)] {
+        let mut lab = Lab::new();
+        lab.apply(new_container(1, 1, "a", vec![], &[]));
+        let (caller, address) = lab.inside(1, "service:app:write");
+        lab.allow(&caller, &agent("app", "", if is_bound { &address } else { "" }, vec![]));
+        let kind = http(&format!("http://{address}/"));
+        let check = CheckSpec { id: "x".into(), service_id: "app".into(), kind, ..CheckSpec::default() };
+        let mut mutations =
+            [agent("app", "", "192.0.2.1", vec![]), Mutation::AgentRegister(registration(None, vec![check]))];
+        if is_check_first {
+            mutations.reverse();
+        }
+        for writes in mutations.map(|it| plan(&lab.state, &caller, &it).unwrap()) {
+            lab.apply(writes);
+        }
+        lab.apply(vec![container_state(1, ContainerState::Exited)]);
+        assert!(lab.state.catalog().check("h1", "x").is_none(), "{is_bound}, {is_check_first}");
+    }
+}
+
+#[test]
+fn user_outside_a_known_container_cannot_check_its_own_address() {
+    let mut lab = Lab::new();
+    let remote = Caller { addresses: vec![[172, 17, 0, 2].into()], ..host(1, "service:app:write") };
+    let probe = agent("app", "", "", vec![http("http://172.17.0.2/")]);
+    lab.deny(&Caller { is_restricted_user: true, ..remote.clone() }, &probe, "missing grant address:");
+    lab.allow(&remote, &probe);
+}
+
+#[test]
 fn container_cannot_check_itself_for_the_instance_of_another() {
     let mut lab = Lab::new();
     lab.apply([new_container(1, 1, "a", vec![], &[]), new_container(2, 1, "b", vec![], &[])].concat());

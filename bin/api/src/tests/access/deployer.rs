@@ -144,6 +144,13 @@ async fn existing_service_with_raw_sockets_cannot_get_a_check() {
     let token = user["Token"].as_str().unwrap().to_owned();
     let probe = |spec: &mut Value| spec["Labels"]["SERVICE_CHECK_HTTP"] = "/quit".into();
     assert_denied(&team.update(&token, "/services/blog_web", "", probe).await, &["SERVICE_CHECK"]);
+
+    let granted = with(service("shop", "ping"), container(json!({"CapabilityAdd": ["CAP_NET_RAW"]})));
+    team.create(ROOT, "services", &granted).await;
+    let replace = |spec: &mut Value| {
+        *spec = with(service("shop", "ping"), json!({"Labels": {"SERVICE_CHECK_TCP": "1"}}))
+    };
+    assert_denied(&team.update(&team.deployer, "/services/shop_ping", "", replace).await, &["SERVICE_CHECK"]);
 }
 
 #[tokio::test]
