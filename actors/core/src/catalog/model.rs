@@ -231,6 +231,12 @@ impl Instance {
         }
     }
 
+    /// Returns whether a registration with this instance's ID is unrelated to it, because both the
+    /// service and the owner differ. It then inherits nothing.
+    pub(super) fn is_replaced_by(&self, service: &str, owner: Option<&Principal>) -> bool {
+        self.owner.as_ref() != owner && !self.service.name.eq_ignore_ascii_case(service)
+    }
+
     /// Returns the task or container that the instance ends with.
     #[must_use]
     pub fn workload(&self) -> Option<TaskId> {

@@ -241,17 +241,21 @@ impl<'a> Planner<'a> {
             rules.is_own_container(host)
                 || rules.is_own_node(host) && (has_probe || it.belongs_to(&service.name))
         });
+        // Another client may have registered this ID first, under a name that it is allowed to use.
+        let owner = self.owner();
+        let previous = old.filter(|old| !old.is_replaced_by(&service.name, owner.as_ref()));
         // Earlier checks may lead to the container that the instance has belonged to so far.
         let mut checks = rules.catalog.checks_of_instance(&node.name, &service.id);
         let is_probed = checks.any(|check| target_host(&check.spec.kind).is_some());
-        let registered_by = workload.map(|it| it.id).or_else(|| old?.registered_by.filter(|_| is_probed));
+        let registered_by =
+            workload.map(|it| it.id).or_else(|| previous?.registered_by.filter(|_| is_probed));
         let instance = Instance {
             node: node.name.clone(),
             origin: old.map(|old| old.origin).filter(|old| *old == Origin::Agent).unwrap_or(origin),
             registered_by,
             overlay_addresses: Vec::new(),
             failover: failover_of(&service.meta).transpose()?.unwrap_or_default(),
-            owner: old.map_or_else(|| self.owner(), |old| old.owner.clone()),
+            owner: previous.map_or(owner, |old| old.owner.clone()),
             indexes: Indexes::default(),
             service,
         };

@@ -112,6 +112,11 @@ impl Catalog {
             CatalogWrite::PutInstance(instance) => {
                 self.require_registered(&instance.node, &instance.service.id)?;
                 let (node, id) = (self.node_name(&instance.node)?, &instance.service.id);
+                let old = self.instance(&node, id);
+                if old.is_some_and(|old| old.is_replaced_by(&instance.service.name, instance.owner.as_ref()))
+                {
+                    self.retain_checks(&node, id, |_| false);
+                }
                 // These checks may lead to the previous container, whose address will be reused.
                 let holder = self.instance(&node, id).and_then(|old| old.registered_by);
                 if holder.is_some() && holder != instance.registered_by {

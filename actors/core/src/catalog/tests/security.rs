@@ -129,6 +129,18 @@ fn concurrent_registration_cannot_release_a_check_from_its_container() {
 }
 
 #[test]
+fn instance_inherits_nothing_from_another_client_that_had_its_id() {
+    let mut lab = Lab::new();
+    lab.apply(new_container(1, 1, "a", vec![], &[]));
+    let (caller, address) = lab.inside(1, "service:spy:write");
+    lab.allow(&caller, &agent("spy", "db", &address, vec![ttl(), http(&format!("http://{address}/"))]));
+    lab.allow(&operator(1), &agent("db", "", "", vec![]));
+    assert_eq!(lab.state.catalog().checks_of_instance("h1", "db").count(), 0);
+    lab.apply(vec![container_state(1, ContainerState::Exited)]);
+    assert!(lab.state.catalog().instance("h1", "db").is_some());
+}
+
+#[test]
 fn user_outside_a_known_container_cannot_check_its_own_address() {
     let mut lab = Lab::new();
     let remote = Caller { addresses: vec![[172, 17, 0, 2].into()], ..host(1, "service:app:write") };
