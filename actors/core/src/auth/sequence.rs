@@ -33,8 +33,8 @@ pub enum Sequence {
     Deployer { all: u64 },
     /// Conflicts only with deployers' changes, so administrators do not delay each other.
     Administrator { by_deployers: u64 },
-    /// Not a change. Rejects deployers' changes until the next one of an administrator, who sends
-    /// this after a conflict. Otherwise, a flood of quick changes could overtake every attempt.
+    /// Blocks deployers' changes until an administrator's change commits, for up to five seconds.
+    /// A manager proposes this after a conflict, to prevent starvation of the retried change.
     Priority,
 }
 

@@ -1,5 +1,5 @@
-//! Audit records for users who send their token to a listener of the Consul API. The Docker API
-//! records the requests that arrive through it.
+//! Audit records for Consul API requests that are authenticated with a user's token. Requests
+//! through the Docker API are audited separately.
 
 use crate::auth::{AuditKind, AuditRecord, Claim};
 use crate::catalog::CatalogWrite;
