@@ -36,7 +36,7 @@ fuzz TARGET SECONDS="60":
 
 # Run the cluster simulator: `just sim run --seed 7`, `just sim check --seeds 20`.
 sim *ARGS:
-    cargo run --profile sim-dev --locked --package shoal-sim --bin sim -- {{ARGS}}
+    cargo run --profile sim --locked --package shoal-sim --bin sim -- {{ARGS}}
 
 # Build the Debian package and the tar archive.
 package *ARGS:
