@@ -33,7 +33,7 @@ fn is_missing_path(page: &Path, span: &str) -> bool {
         return false;
     };
     let root = repository();
-    // ARCHITECTURE.md defines `core/` as an abbreviation for the core's source directory.
+    // The code map defines `core/` as an abbreviation for the core's source directory.
     if let Some(rest) = span.strip_prefix("core/") {
         return !root.join("actors/core/src").join(rest).exists();
     }
