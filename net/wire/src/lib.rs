@@ -4,7 +4,7 @@
 //! - `codec` encodes and decodes values with size limits.
 //! - `v1` defines the messages.
 //!
-//! `v1` serializes the structs of `shoal_core::model` directly. The tests in `tests/golden.rs` fail
+//! `v1` serializes the structs of `shoal_core::model` directly. The tests in `tests/golden` fail
 //! if their encoding changes. `v1` must then keep a copy of the old struct and convert between the
 //! two.
 //!

@@ -1,0 +1,69 @@
+//! Golden-byte tests for the version 1 wire and storage formats. A model change that alters these
+//! bytes breaks running clusters. Instead of changing the bytes, keep a copy of the old struct in
+//! `v1` and convert between the two.
+//!
+//! After adding a message, regenerate the file with `UPDATE_GOLDEN=1 cargo test -p shoal-wire
+//! --test golden`.
+#![allow(clippy::unwrap_used)]
+
+mod containers;
+mod discovery;
+mod networks;
+mod objects;
+mod operations;
+mod round_trips;
+mod samples;
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_core::alerts::{Alert, AlertId, AlertKind};
+use shoal_core::attach::NetworkRequest;
+use shoal_core::containers::ContainerReport;
+use shoal_core::image::{ImageOffer, ImageRequest};
+use shoal_core::mesh::{Backend, Balance, Options, Route, RouteNetwork, RouteOwner, Routes};
+use shoal_core::metrics::{Metric, Sample, Subject};
+use shoal_core::model::*;
+use shoal_core::store::{
+    ApplyError, Command, Expect, Extra, NewTask, ObjectId, RootChange, State, StateV1, Write,
+};
+use shoal_core::task::{CreateFailure, EngineCreated, Input};
+use shoal_core::version::{self, ShoalVersion, TooOld};
+use shoal_wire::codec;
+use shoal_wire::v1::*;
+
+use crate::containers::*;
+use crate::discovery::*;
+use crate::networks::*;
+use crate::objects::*;
+use crate::operations::*;
+use crate::samples::*;
+
+const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/v1.txt");
+
+fn bytes<T: serde::Serialize>(value: &T) -> Vec<u8> {
+    codec::encode(value).unwrap()
+}
+
+#[test]
+fn encodings_match_golden_bytes() {
+    let mut text = String::new();
+    for (name, bytes) in samples() {
+        let hex = bytes.iter().fold(String::new(), |mut hex, b| {
+            let _ = write!(hex, "{b:02x}");
+            hex
+        });
+        let _ = writeln!(text, "{name}: {hex}");
+    }
+    if std::env::var("UPDATE_GOLDEN").is_ok_and(|value| value == "1") {
+        std::fs::create_dir_all(std::path::Path::new(FILE).parent().unwrap()).unwrap();
+        std::fs::write(FILE, &text).unwrap();
+    }
+    let known = std::fs::read_to_string(FILE).unwrap();
+    for (now, known) in text.lines().zip(known.lines()) {
+        assert_eq!(now, known, "the version 1 encoding changed");
+    }
+    assert_eq!(text.lines().count(), known.lines().count());
+}

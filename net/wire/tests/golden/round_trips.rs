@@ -1,0 +1,123 @@
+//! Checks that the samples decode to the values that were encoded.
+
+use super::*;
+
+#[test]
+fn version_0_1_can_decode_options_with_any_balancing_mode() {
+    for balance in [Balance::RoundRobin, Balance::PerRequest, Balance::LeastConnections, Balance::Local] {
+        let options = Options { balance, drain_delay: Duration::from_secs(45), ..route().options };
+        let bytes = codec::encode(&options).unwrap();
+        assert_eq!(codec::decode::<Options>(&bytes).unwrap(), options);
+        let (drain, proxy_header): (Duration, bool) = codec::decode(&bytes).unwrap();
+        assert_eq!((drain.as_millis(), proxy_header), (45_000, true));
+    }
+}
+
+#[test]
+fn explicit_default_drain_timeout_survives_encoding() {
+    for is_drain_set in [false, true] {
+        let options = Options { is_drain_set, balance: Balance::Local, ..Options::default() };
+        let bytes = codec::encode(&options).unwrap();
+        assert_eq!(codec::decode::<Options>(&bytes).unwrap(), options);
+        assert_eq!(codec::decode::<(Duration, bool)>(&bytes).unwrap().0.as_millis(), 60_000);
+    }
+}
+
+#[test]
+fn network_kinds_survive_encoding_and_need_version_0_2() {
+    for network in networks_of_new_kinds() {
+        assert_eq!(codec::decode::<Network>(&codec::encode(&network).unwrap()).unwrap(), network);
+        let info = network.info();
+        assert_eq!(codec::decode::<NetworkInfo>(&codec::encode(&info).unwrap()).unwrap(), info);
+        assert_eq!(Write::NetworkCreate(Box::new(network)).needs().numbers(), "0.2");
+    }
+    assert_eq!(Write::NetworkCreate(Box::new(network())).feature(), None);
+}
+
+#[test]
+fn catalog_round_trips_through_the_snapshot_encoding() {
+    let state = catalog_state();
+    let restored = State::default().with_extras(codec::decode(&bytes(&state.extras())).unwrap());
+    assert_eq!((restored.catalog(), restored.catalog().counts()), (state.catalog(), (1, 1, 1)));
+}
+
+#[test]
+fn container_options_round_trip_and_keep_legacy_encoding() {
+    assert_eq!(codec::decode::<ContainerOptions>(&bytes(&options())).unwrap(), options());
+    assert_eq!(codec::decode::<ContainerOptions>(&bytes(&leased())).unwrap(), leased());
+    assert_eq!(codec::decode::<[ContainerOptions; 3]>(&bytes(&with_images())).unwrap(), with_images());
+    let read = codec::decode::<ContainerOptions>(&bytes(&with_notation())).unwrap();
+    assert_eq!(read.notation.overrides, with_notation().notation.overrides);
+    assert_eq!(codec::decode::<ContainerStatus>(&bytes(&with_port())).unwrap(), with_port());
+    for registry_auth in [None, Some(RegistryAuth(Secret(vec![1, 2, 3])))] {
+        let alone = ContainerOptions { registry_auth: registry_auth.clone(), ..ContainerOptions::default() };
+        assert_eq!(bytes(&alone), bytes(&registry_auth));
+        assert_eq!(codec::decode::<ContainerOptions>(&bytes(&alone)).unwrap(), alone);
+    }
+}
+
+#[test]
+fn state_round_trips() {
+    let state = state();
+    assert_eq!(codec::decode_record::<State>(&bytes(&state)).unwrap(), state);
+}
+
+#[test]
+fn legacy_snapshot_without_shared_specs_is_decoded() {
+    let hex = include_str!("golden/state-v1.txt").trim();
+    let bytes: Vec<u8> =
+        (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
+    let StateV1(old) = codec::decode_record(&bytes).unwrap();
+    let now = state();
+    assert!(old.nodes().eq(now.nodes()) && old.services().eq(now.services()) && old.tasks().eq(now.tasks()));
+    assert!(old.networks().eq(now.networks()) && old.attachments().eq(now.attachments()));
+    assert_eq!((old.applied(), old.cluster()), (now.applied(), now.cluster()));
+    let task = old.task(TaskId::from_u128(5)).unwrap();
+    assert!(Arc::ptr_eq(&task.spec, &old.service(task.service_id).unwrap().spec.task));
+    assert!(
+        old.may_have_bridge(NetworkId::from_u128(9), node(2)),
+        "a node with tasks in the network may have its bridge"
+    );
+}
+
+/// Checks that `bytes_max`, which estimates a write's size before encoding, is an upper bound.
+#[test]
+fn encoded_write_never_exceeds_bytes_max() {
+    let texts = |length: usize| {
+        let text = "w".repeat(length);
+        let status = TaskStatus {
+            state: TaskState::Failed,
+            at: Timestamp(u64::MAX),
+            message: text.clone(),
+            error: text.clone(),
+            container: Some(ContainerStatus {
+                container_id: text.clone(),
+                pid: Some(u32::MAX),
+                exit_code: Some(i64::MIN),
+                fault: ContainerFault::OutOfMemory,
+                ports: Vec::new(),
+            }),
+        };
+        let port = PortConfig { name: text.clone(), ..port() };
+        let id = TaskId::from_u128(u128::MAX);
+        let failure = UpdateFailure::NoNode { task: id, why: text.clone() };
+        let state = UpdateState::RollingBack(RollbackCause::Failure(failure));
+        let update = UpdateStatus { state, unplaced: Some(text.clone()), ..service().update.unwrap() };
+        vec![
+            Write::TaskStatus(id, status),
+            Write::TaskAssign {
+                id,
+                node: node(u128::MAX),
+                ports: vec![port; 9],
+                message: text,
+                at: Timestamp(u64::MAX),
+            },
+            Write::ServiceUpdate(ServiceId::from_u128(u128::MAX), Some(update)),
+            Write::TaskDesired(id, TaskState::Remove),
+        ]
+    };
+    for write in [0, 1, 300, 70_000].into_iter().flat_map(texts).chain(create_task_command().writes) {
+        let most = write.bytes_max().unwrap();
+        assert!(bytes(&write).len() <= most, "{} > {most}: {write:?}", bytes(&write).len());
+    }
+}

@@ -1,0 +1,204 @@
+//! The list of named samples, in the order of `v1.txt`.
+
+use super::*;
+
+pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
+    let managers = vec![ManagerAddr { node_id: node(1), addr: "10.0.0.1:2377".into() }];
+    let joined = Joined {
+        cluster_id: ClusterId::from_u128(1),
+        node_id: node(2),
+        role: Role::Worker,
+        cert_der: vec![1],
+        ca_der: vec![2],
+        managers: managers.clone(),
+    };
+    let removes = Command {
+        writes: vec![
+            Write::TaskRemove(TaskId::from_u128(5)),
+            Write::ServiceRemove(ServiceId::from_u128(6)),
+            Write::NodeRemove(node(2)),
+        ],
+        ..Command::default()
+    };
+    let with_expectations = Command {
+        expects: vec![
+            Expect::SpecVersion(ObjectId::Service(ServiceId::from_u128(6)), 7),
+            Expect::Revision(ObjectId::Task(TaskId::from_u128(5)), 8),
+            Expect::Exists(ObjectId::Cluster),
+            Expect::Placeable(node(2), 9),
+        ],
+        ..Command::default()
+    };
+    let expects_role = Command { expects: vec![Expect::Role(node(2), Role::Manager)], ..Command::default() };
+    let reports = FromNode::Reports {
+        number: 4,
+        reports: vec![TaskReport { task_id: TaskId::from_u128(5), status: task().status }],
+    };
+    let cluster = ToNode::Cluster { managers: managers.clone(), role: Role::Manager, removed: vec![node(9)] };
+    let complete = Assignments::Complete { sequence: 1, tasks: vec![Arc::new(task())] };
+    let incremental =
+        Assignments::Incremental { sequence: 2, changed: vec![], removed: vec![TaskId::from_u128(5)] };
+    let tasks = [Arc::new(task())];
+    let update = TaskUpdate {
+        extent: UpdateScope::LastPart,
+        tasks: TaskBundle::from_iter(&tasks),
+        removed: vec![TaskId::from_u128(5)],
+    };
+    vec![
+        ("hello", bytes(&Hello { node_id: Some(node(2)), version: 0 })),
+        ("join response", bytes(&JoinResponse::Ok(joined))),
+        ("join refusal", bytes(&JoinResponse::Err(JoinRejection::TooMany))),
+        ("renew request", bytes(&RenewRequest { csr_der: vec![1, 2] })),
+        ("propose request", bytes(&ProposeRequest { id: 11, command: command() })),
+        ("propose expectation of a role", bytes(&ProposeRequest { id: 14, command: expects_role })),
+        (
+            "propose networks",
+            bytes(&ProposeRequest {
+                id: 13,
+                command: Command {
+                    writes: vec![
+                        Write::NetworkCreate(Box::new(network())),
+                        Write::NetworkRemove(NetworkId::from_u128(9)),
+                    ],
+                    ..Command::default()
+                },
+            }),
+        ),
+        ("propose contents", bytes(&ProposeRequest { id: 15, command: contents() })),
+        ("propose removals", bytes(&ProposeRequest { id: 12, command: removes })),
+        ("propose expectations", bytes(&ProposeRequest { id: 13, command: with_expectations })),
+        ("propose response", bytes(&ProposeResponse::Rejected(ApplyError::NameTaken("web".into())))),
+        ("seat request", bytes(&MembershipRequest { node_id: node(2), addr: "10.0.0.2:2377".into() })),
+        ("session request", bytes(&SessionRequest { description: description(), incarnation: 3 })),
+        ("session open", bytes(&ToNode::Reply(SessionReply::Open { session: 1, heartbeat_ms: 300 }))),
+        ("beat answered", bytes(&ToNode::Beat(8))),
+        ("assignments complete", bytes(&ToNode::Assignments(complete))),
+        ("assignments incremental", bytes(&ToNode::Assignments(incremental))),
+        ("cluster", bytes(&cluster)),
+        ("acknowledged", bytes(&ToNode::Acknowledged(4))),
+        ("closed", bytes(&ToNode::Closed(managers.first().cloned()))),
+        ("beat", bytes(&FromNode::Beat(8))),
+        ("reports", bytes(&reports)),
+        ("described", bytes(&FromNode::Described(description()))),
+        ("engine health", bytes(&FromNode::Engine(shoal_core::task::EngineHealth::Hung))),
+        ("duplicate", bytes(&SessionReply::Duplicate(([10, 0, 0, 2], 2377).into()))),
+        ("instance", bytes(&Instance { id: 7, has_session: true })),
+        ("leaving", bytes(&FromNode::Leaving)),
+        ("state 2", bytes(&state())),
+        ("routes complete", bytes(&Routes::Complete(vec![Arc::new(route())]))),
+        (
+            "routes changed",
+            bytes(&Routes::Changed {
+                changed: vec![],
+                removed: vec![RouteOwner::Service(ServiceId::from_u128(6))],
+            }),
+        ),
+        ("routes patched", bytes(&route_patch())),
+        ("connect request", bytes(&connect())),
+        ("port taken", bytes(&ProposeResponse::Rejected(port_taken()))),
+        ("attach list", bytes(&AttachRequest::List)),
+        ("attach enter", bytes(&attach_request())),
+        (
+            "attach made",
+            bytes(&AttachRequest::Created {
+                id: AttachmentId::from_u128(10),
+                container: ("c0ffee".into(), "box".into()),
+            }),
+        ),
+        (
+            "attach leave",
+            bytes(&AttachRequest::Detach {
+                id: AttachmentId::from_u128(10),
+                network: Some(NetworkId::from_u128(9)),
+            }),
+        ),
+        ("attach response", bytes(&AttachResponse::Done(vec![Arc::new(attachment())]))),
+        ("propose attachments", bytes(&ProposeRequest { id: 15, command: attachments() })),
+        ("not attachable", bytes(&ProposeResponse::Rejected(ApplyError::NotAttachable("back".into())))),
+        ("propose task of a service", bytes(&ProposeRequest { id: 16, command: create_task_command() })),
+        ("tasks", bytes(&ToNode::Tasks(update))),
+        ("networks removed", bytes(&ToNode::NetworksRemoved(vec![NetworkId::from_u128(9)]))),
+        ("networks cleared", bytes(&FromNode::NetworksCleared(vec![NetworkId::from_u128(9)]))),
+        (
+            "probe",
+            bytes(&ToNode::Probe {
+                number: 7,
+                node: node(2),
+                addr: "10.0.0.2:2377".into(),
+                challenge: [9; 16],
+                within_ms: 200,
+            }),
+        ),
+        ("probed", bytes(&FromNode::Probed { number: 7, node: node(2), proof: Some(node_signature()) })),
+        ("life proof", bytes(&node_signature())),
+        ("container options", bytes(&options())),
+        ("container with a port", bytes(&with_port())),
+        ("input request", bytes(&InputRequest::Content(TaskId::from_u128(5), ContentId::from_u128(11)))),
+        ("input", bytes(&InputResponse::Done(Input::Content { is_template: true, data: Secret(vec![1]) }))),
+        ("propose an unlock key", bytes(&ProposeRequest { id: 17, command: unlock_keys() })),
+        ("unlock key in a snapshot", bytes(&Extra::UnlockKey(UnlockKey::new([7; 32])))),
+        ("propose rollouts", bytes(&ProposeRequest { id: 17, command: rollouts() })),
+        ("join refused, too old", bytes(&JoinResponse::Err(JoinRejection::TooOld(too_old())))),
+        ("renew", bytes(&ToNode::Renew)),
+        ("trust", bytes(&FromNode::Trust(trust()))),
+        ("propose a rotation", bytes(&ProposeRequest { id: 17, command: rotation() })),
+        ("rotation in a snapshot", bytes(&state_during_ca_rotation().extras())),
+        (
+            "propose a task of the former release",
+            bytes(&ProposeRequest { id: 17, command: previous_revision_task_command() }),
+        ),
+        ("replaced runs", bytes(&SkipReason::Replaced)),
+        ("figures", bytes(&metrics())),
+        ("plot", bytes(&plot())),
+        ("propose a scale", bytes(&ProposeRequest { id: 17, command: scale() })),
+        ("propose notes and a successor", bytes(&ProposeRequest { id: 17, command: audited_command() })),
+        ("notes in a snapshot", bytes(&audited_state().extras())),
+        (
+            "peer status",
+            bytes(&PeerStatus { unreachable: vec![node(2)], stopped: vec![TaskId::from_u128(7)] }),
+        ),
+        ("wake", bytes(&WakeRequest { service: ServiceId::from_u128(6) })),
+        ("woken", bytes(&WakeResponse { hold_ms: 30_000 })),
+        ("volumes", bytes(&FromNode::Volumes(scopes().into()))),
+        ("renew lease", bytes(&FromNode::RenewLease(7))),
+        ("lease granted", bytes(&ToNode::LeaseGranted(7))),
+        ("container options with a lease", bytes(&leased())),
+        ("container options with images", bytes(&with_images())),
+        ("image request", bytes(&ImageRequest { task: TaskId::from_u128(5), skip: vec![node(2)] })),
+        ("image offer", bytes(&Some(ImageOffer { id: Digest([1; 32]), size: Some(9), holder: node(2) }))),
+        ("registry credentials request", bytes(&InputRequest::RegistryAuth(TaskId::from_u128(5)))),
+        ("registry credentials", bytes(&Input::RegistryAuth(Some(RegistryAuth(Secret(vec![1])))))),
+        ("propose volumes and a stop", bytes(&ProposeRequest { id: 17, command: volumes() })),
+        ("volumes in a snapshot", bytes(&volume_extras())),
+        ("container options with a notation", bytes(&with_notation())),
+        ("propose node keys", bytes(&ProposeRequest { id: 17, command: node_key_writes() })),
+        ("node keys in a snapshot", bytes(&Extra::NodeKeys(node(2), node_keys()))),
+        ("catalog writes", bytes(&catalog_command())),
+        ("catalog in a snapshot", bytes(&catalog_state().extras())),
+        ("backups and restores", backups()),
+        ("manager keys", bytes(&ToNode::ManagerKeys(vec![(node(2), node_keys())]))),
+        ("propose container writes", bytes(&container_writes())),
+        ("container calls", bytes(&container_calls())),
+        ("container replies", bytes(&container_replies())),
+        ("container records", bytes(&(RecordsRequest::List, container_report()))),
+        ("peering", peering()),
+        ("tokens and forwarded requests", tokens_and_requests()),
+        ("users and audit records", users_and_audit_records()),
+        ("change sequences", change_sequences()),
+        ("feed", feed()),
+        ("key-value store", key_value_store()),
+        ("volume moves", volume_moves()),
+        ("job rerun", bytes(&Write::JobRerun(ServiceId::from_u128(6)))),
+        ("network kinds", bytes(&networks_of_new_kinds().map(|network| (network.info(), network)))),
+        ("static addresses", static_addresses()),
+        ("container options with endpoint options", bytes(&with_endpoint_options())),
+        (
+            "route options with a drain delay",
+            bytes(&Options { drain_delay: Duration::from_secs(20), ..route().options }),
+        ),
+        (
+            "raise catalog indexes",
+            bytes(&Write::Catalog(shoal_core::catalog::CatalogWrite::RaiseIndexes(vec!["web".into()]))),
+        ),
+    ]
+}
