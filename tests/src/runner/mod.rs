@@ -35,7 +35,7 @@ pub struct Scenario {
     /// Whether the scenario can also run on Docker Swarm.
     pub both: bool,
     pub load: Load,
-    /// Whether the scenario is too slow for CI, and runs only if [`runs_long`] is true.
+    /// Whether the scenario is left out of CI to save time, and runs only if [`runs_long`] is true.
     pub long: bool,
     pub run: Run,
 }

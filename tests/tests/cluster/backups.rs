@@ -16,8 +16,8 @@ use super::{START_MAX, ensure_contains, eventually, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("restore_on_new_host_keeps_newer_containers_and_fences_old_manager", restore_on_new_host),
     ours("damaged_backup_changes_nothing_and_wiped_manager_keeps_its_containers", restore_in_place).light(),
-    ours("held_cron_job_is_resumed_with_a_warning", resume).light(),
-    ours("container_of_wiped_node_blocks_its_volume_until_removed", wiped_node_rejoins).light(),
+    ours("held_cron_job_is_resumed_with_a_warning", resume).light().long(),
+    ours("container_of_wiped_node_blocks_its_volume_until_removed", wiped_node_rejoins).light().long(),
 ];
 
 const DATA: [&str; 2] = ["--mount", "source=data,target=/data"];

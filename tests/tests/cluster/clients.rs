@@ -15,7 +15,7 @@ use shoal_tests::{requirements, sh, wait};
 use super::{START_MAX, both, ensure_contains, mesh, metrics, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("voting_app_update_loses_no_votes", voting_app),
+    ours("voting_app_update_loses_no_votes", voting_app).long(),
     both("all_docker_cli_versions_run_a_stack", cli_versions).light(),
     both("python_sdk_manages_services", python).light(),
     ours("compose_runs_containers_through_node_api", compose).light(),

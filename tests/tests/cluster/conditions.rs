@@ -12,8 +12,8 @@ use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("engine_crash_replaces_only_tasks_whose_containers_exited", dead_engine),
-    ours("unreachable_node_is_not_ready", unreachable_node),
-    ours("cluster_recovers_after_all_managers_change_address", managers_move),
+    ours("unreachable_node_is_not_ready", unreachable_node).long(),
+    ours("cluster_recovers_after_all_managers_change_address", managers_move).long(),
     ours("cloned_manager_is_rejected", cloned_manager),
 ];
 

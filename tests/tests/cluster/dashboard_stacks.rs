@@ -14,7 +14,7 @@ use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("dashboard_deployer_deploys_diagnoses_and_rolls_back", deploy_diagnose_and_roll_back),
-    ours("dashboard_administrator_edits_keys_and_downloads_backup", administer),
+    ours("dashboard_administrator_edits_keys_and_downloads_backup", administer).long(),
 ];
 
 /// The tasks avoid the browser's host: Chromium aborts requests when its network interfaces change.

@@ -17,9 +17,9 @@ use super::streams::{connect, echoes};
 use super::{START_MAX, STOP_MAX, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("upgraded_connection_lasts_until_drain_timeout", upgraded_connections).light(),
+    ours("upgraded_connection_lasts_until_drain_timeout", upgraded_connections).light().long(),
     ours("removed_service_completes_requests_via_port", removal_via_port).light(),
-    ours("removed_service_completes_requests_via_dns_name", removal_via_dns_name),
+    ours("removed_service_completes_requests_via_dns_name", removal_via_dns_name).long(),
     ours("short_drain_timeout_resets_connections", short_drain_timeout).light(),
 ];
 

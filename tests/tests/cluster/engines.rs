@@ -13,7 +13,7 @@ use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("overlay_works_behind_default_deny_firewalls", firewalls),
-    ours("overlay_bridge_survives_engine_upgrade", upgrade),
+    ours("overlay_bridge_survives_engine_upgrade", upgrade).long(),
 ];
 
 const POLL: Duration = Duration::from_millis(300);

@@ -24,7 +24,7 @@ use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("resource_exhaustion_by_worker_does_not_block_clients", worker_exhausts_resources),
-    ours("stalled_udp_task_does_not_block_other_traffic", stalled_udp_task),
+    ours("stalled_udp_task_does_not_block_other_traffic", stalled_udp_task).long(),
 ];
 
 /// Maximum memory growth of an attacked node. It covers the connections, the streams and a few MiB

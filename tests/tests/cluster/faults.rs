@@ -18,11 +18,11 @@ use super::{START_MAX, STOP_MAX, both, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     both("tasks_of_isolated_worker_are_replaced", worker_cut),
     both("isolated_leader_is_replaced", leader_cut),
-    ours("node_stays_up_if_only_its_link_to_leader_is_cut", cut_from_leader_only),
-    both("cluster_recovers_from_partition", partition),
-    ours("briefly_frozen_leader_marks_no_node_down", leader_starved),
-    ours("tasks_recover_after_engine_is_killed", engine_killed),
-    ours("short_engine_hang_keeps_node_and_tasks", engine_hangs),
+    ours("node_stays_up_if_only_its_link_to_leader_is_cut", cut_from_leader_only).long(),
+    both("cluster_recovers_from_partition", partition).long(),
+    ours("briefly_frozen_leader_marks_no_node_down", leader_starved).long(),
+    ours("tasks_recover_after_engine_is_killed", engine_killed).long(),
+    ours("short_engine_hang_keeps_node_and_tasks", engine_hangs).long(),
 ];
 
 /// Timeout for a failover. Swarm needs about 20 s to replace the tasks of a lost node.

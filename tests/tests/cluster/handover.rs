@@ -21,7 +21,7 @@ use super::{START_MAX, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("node_restart_fails_no_request", restart_under_load),
-    ours("ports_close_if_no_daemon_takes_over", no_successor).light(),
+    ours("ports_close_if_no_daemon_takes_over", no_successor).light().long(),
     ours("systemd_restart_keeps_ports_and_stop_closes_them", with_systemd).light(),
 ];
 

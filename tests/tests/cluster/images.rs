@@ -15,7 +15,7 @@ use super::{ensure_contains, eventually, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("image_identity_is_the_same_on_all_nodes_with_or_without_registry", registry),
     ours("image_identity_follows_manager_builds_not_worker_builds", local_builds),
-    ours("images_are_copied_between_image_stores", image_stores),
+    ours("images_are_copied_between_image_stores", image_stores).long(),
     ours("image_cleanup_keeps_rollback_and_user_images", cleanup),
 ];
 

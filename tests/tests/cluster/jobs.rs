@@ -9,8 +9,8 @@ use super::{START_MAX, both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     both("job_runs_each_slot_once", run_to_completion),
-    ours("redeployed_job_runs_once_more", redeploy),
-    ours("completed_job_is_not_rerun_after_failover", failover_after_completion),
+    ours("redeployed_job_runs_once_more", redeploy).long(),
+    ours("completed_job_is_not_rerun_after_failover", failover_after_completion).long(),
 ];
 
 /// Returns the number of known tasks of a service and how many of them completed.

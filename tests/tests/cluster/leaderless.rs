@@ -12,7 +12,7 @@ use super::ours;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("data_plane_works_without_quorum", without_quorum),
-    ours("partial_partition_excludes_unreachable_backends", partial_partition),
+    ours("partial_partition_excludes_unreachable_backends", partial_partition).long(),
 ];
 
 fn without_quorum(lab: &mut Lab, peer: Peer) -> Result<()> {

@@ -15,7 +15,7 @@ use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("moderate_packet_loss_marks_no_node_down", moderate_loss).long(),
-    ours("heavy_packet_loss_loses_no_writes", heavy_loss),
+    ours("heavy_packet_loss_loses_no_writes", heavy_loss).long(),
 ];
 
 fn moderate_loss(lab: &mut Lab, peer: Peer) -> Result<()> {

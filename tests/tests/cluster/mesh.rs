@@ -18,10 +18,10 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("published_port_binds_only_labeled_addresses", bind_addresses),
     ours("rollouts_lose_no_requests", rolling_updates),
     ours("published_ports_forward_udp_traffic", udp_traffic),
-    ours("udp_flows_move_off_a_drained_task", udp_flows_during_drain),
+    ours("udp_flows_move_off_a_drained_task", udp_flows_during_drain).long(),
     ours("task_sees_tcp_client_address", tcp_client_address),
-    ours("task_sees_udp_client_address", udp_client_address),
-    ours("udp_flow_recovers_from_broken_return_path", udp_reply_rules_deleted),
+    ours("task_sees_udp_client_address", udp_client_address).long(),
+    ours("udp_flow_recovers_from_broken_return_path", udp_reply_rules_deleted).long(),
     ours("traffic_avoids_a_lost_node", lost_node),
 ];
 

@@ -11,7 +11,7 @@ use shoal_tests::runner::Scenario;
 use super::{START_MAX, STOP_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("drain_plan_matches_actual_placement", drain_plan),
+    ours("drain_plan_matches_actual_placement", drain_plan).long(),
     ours("stack_plan_applies_atomically_or_is_rejected", stack_plan),
 ];
 

@@ -17,7 +17,7 @@ use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("unreachable_proxy_does_not_block_rollout", changes_with_unreachable_proxy).long(),
-    ours("isolated_node_is_removed_from_routes_but_serves_local_tasks", disconnected_node),
+    ours("isolated_node_is_removed_from_routes_but_serves_local_tasks", disconnected_node).long(),
 ];
 
 /// Timeout for each change. Waiting for an unreachable node's connections would take the 60 s

@@ -15,10 +15,10 @@ use super::faults::containers;
 use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("quorum_loss_gives_stale_reads_and_failed_writes", quorum_lost_and_restored).alone(),
+    ours("quorum_loss_gives_stale_reads_and_failed_writes", quorum_lost_and_restored).alone().long(),
     ours("force_new_cluster_recovers_from_quorum_loss", force_new_cluster),
     ours("full_follower_disk_loses_no_writes", follower_full).alone().long(),
-    ours("full_leader_disk_loses_no_writes", leader_full).alone(),
+    ours("full_leader_disk_loses_no_writes", leader_full).alone().long(),
 ];
 
 /// Time limit for a request without a quorum to return: 5 s, plus some client overhead.

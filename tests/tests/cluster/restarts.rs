@@ -17,10 +17,10 @@ use super::{START_MAX, STOP_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("restarted_node_adopts_its_containers", container_adoption),
-    ours("full_cluster_restart_keeps_containers", full_cluster_restart),
-    ours("killing_each_node_in_turn_loses_no_writes", killed_in_turn),
-    ours("drain_during_scaling_loses_no_writes", drain_during_scaling),
-    ours("systemd_keeps_restarting_a_crashing_node", systemd_restarts).light(),
+    ours("full_cluster_restart_keeps_containers", full_cluster_restart).long(),
+    ours("killing_each_node_in_turn_loses_no_writes", killed_in_turn).long(),
+    ours("drain_during_scaling_loses_no_writes", drain_during_scaling).long(),
+    ours("systemd_keeps_restarting_a_crashing_node", systemd_restarts).light().long(),
 ];
 
 fn container_adoption(lab: &mut Lab, peer: Peer) -> Result<()> {

@@ -14,7 +14,7 @@ use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("scheduled_job_runs_once_per_tick_across_failover", schedule_across_failover),
-    ours("unschedulable_job_fails_at_deadline_with_reason", deadline).light(),
+    ours("unschedulable_job_fails_at_deadline_with_reason", deadline).light().long(),
     ours("higher_priority_service_preempts_a_task", priority).light(),
 ];
 

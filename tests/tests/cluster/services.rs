@@ -15,10 +15,10 @@ use super::{START_MAX, STOP_MAX, both, ensure_contains, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     both("docker_cli_manages_service_lifecycle", through_docker),
     ours("shoal_cli_manages_service_lifecycle", through_shoal),
-    both("scaling_up_and_down_never_overshoots", scaling),
+    both("scaling_up_and_down_never_overshoots", scaling).long(),
     both("failed_task_is_restarted_and_kept_in_history", restart_on_failure).light(),
-    both("restart_policy_limits_restarts", restart_limits).light(),
-    ours("sixty_tasks_start_on_three_hosts", sixty_replicas),
+    both("restart_policy_limits_restarts", restart_limits).light().long(),
+    ours("sixty_tasks_start_on_three_hosts", sixty_replicas).long(),
 ];
 
 /// Runs a command with the CLI under test.

@@ -18,11 +18,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     both("docker_cli_redeploys_and_removes_stack", through_docker),
     ours("changed_secret_is_rolled_out_and_back", secret_versions),
     ours("stack_services_start_in_dependency_order", dependency_order).light(),
-    ours("redeploying_failing_stack_fails_again", repeated_failure).light(),
-    ours("stack_deploy_moves_port_between_services_atomically", port_handover).light(),
+    ours("redeploying_failing_stack_fails_again", repeated_failure).light().long(),
+    ours("stack_deploy_moves_port_between_services_atomically", port_handover).light().long(),
     ours("mounted_docker_socket_serves_cluster_api", mounted_socket).light(),
-    ours("tasks_resolve_each_other_as_in_swarm", peer_name_resolution),
-    ours("stack_is_redeployed_while_old_tasks_stop", redeploy_while_stopping).light(),
+    ours("tasks_resolve_each_other_as_in_swarm", peer_name_resolution).long(),
+    ours("stack_is_redeployed_while_old_tasks_stop", redeploy_while_stopping).light().long(),
     ours("stack_commands_show_progress_on_terminal", terminal_progress).light(),
 ];
 

@@ -17,7 +17,7 @@ use super::{START_MAX, STOP_MAX, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("proxy_forwards_half_close_and_reset", half_close_and_reset),
     ours("slow_readers_block_no_other_clients_and_lose_no_data", slow_readers).long(),
-    ours("idle_connections_stay_usable", idle_connections).light(),
+    ours("idle_connections_stay_usable", idle_connections).light().long(),
 ];
 
 const POLL: Duration = Duration::from_millis(100);

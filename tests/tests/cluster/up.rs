@@ -14,7 +14,7 @@ use super::{STOP_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("shoal_up_serves_demo_and_down_cleans_up", up_and_down),
-    ours("shoal_down_cleans_up_after_killed_nodes", down_after_kill),
+    ours("shoal_down_cleans_up_after_killed_nodes", down_after_kill).long(),
 ];
 
 /// Timeout for starting three nodes, building an image and deploying a service.

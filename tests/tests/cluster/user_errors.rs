@@ -14,8 +14,8 @@ use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("out_of_range_values_are_rejected_without_memory_growth", absurd_values),
-    ours("many_tasks_with_large_env_run_and_fail_over", large_environment),
-    ours("cli_gives_up_waiting_when_task_keeps_restarting", restart_loop).light(),
+    ours("many_tasks_with_large_env_run_and_fail_over", large_environment).long(),
+    ours("cli_gives_up_waiting_when_task_keeps_restarting", restart_loop).light().long(),
 ];
 
 /// Allowed memory growth of the leader. Actually creating the tasks for an absurd replica count

@@ -14,7 +14,7 @@ use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("volume_moves_with_its_task_and_moves_back_on_drain", move_and_drain).light(),
-    ours("volume_move_to_full_or_occupied_node_changes_nothing", failed_moves).light(),
+    ours("volume_move_to_full_or_occupied_node_changes_nothing", failed_moves).light().long(),
     ours("volume_archive_round_trips_and_restic_example_restores", archives).light(),
 ];
 

@@ -21,7 +21,7 @@ use super::{ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("consul_clients_follow_catalog_and_keys", clients),
-    ours("catalog_and_locks_survive_node_failures", failures::run).light(),
+    ours("catalog_and_locks_survive_node_failures", failures::run).light().long(),
 ];
 
 /// The published port of the service `web`.

@@ -24,7 +24,7 @@ use super::{eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("swarm_differential_cases", each_case),
-    ours("swarm_differential_sequences", sequences),
+    ours("swarm_differential_sequences", sequences).long(),
     ours("swarm_differential_generic_resources", generic_resources),
 ];
 
