@@ -43,7 +43,8 @@ fn table_row(bug: Bug, args: &cli::Bugs, found: Option<&(u64, Outcome)>) -> Stri
 
 /// Runs `sim bugs`.
 pub(crate) fn run(args: &cli::Bugs) -> anyhow::Result<ExitCode> {
-    let bugs = if args.bugs.is_empty() { Bug::ALL.to_vec() } else { args.bugs.clone() };
+    let mut bugs = if args.bugs.is_empty() { Bug::ALL.to_vec() } else { args.bugs.clone() };
+    bugs.retain(|bug| !args.skip.contains(bug));
     println!("| Bug | Found by | Seeds needed |\n|---|---|---|");
     let (mut count, started_at) = (0, Instant::now());
     for bug in &bugs {

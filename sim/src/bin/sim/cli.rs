@@ -330,6 +330,9 @@ pub(crate) struct Bugs {
     /// Bugs to inject (default: all).
     #[arg(value_parser = bug)]
     pub(crate) bugs: Vec<shoal_core::injected_bugs::Bug>,
+    /// Bugs to leave out.
+    #[arg(long, value_name = "BUG", num_args = 1.., value_parser = bug)]
+    pub(crate) skip: Vec<shoal_core::injected_bugs::Bug>,
     /// Maximum number of seeds per bug.
     #[arg(long, default_value_t = 1_000)]
     pub(crate) seeds: u64,
