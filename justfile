@@ -62,5 +62,6 @@ up *ARGS:
 down *ARGS:
     ./target/demo/shoal down {{ARGS}}
 
-# Run the checks that must pass before merging. Does not modify any files.
-ci: lint check test
+# Run CI stages, by default all: `just ci --list`, `just ci format clippy tests`.
+ci *STAGES:
+    .ci/run {{STAGES}}

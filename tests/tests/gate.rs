@@ -1,9 +1,63 @@
-//! Tests `.ci/summary`, the last CI step, which must succeed exactly when nothing failed.
+//! Tests the CI scripts: `.ci/run` must run the selected stages, and `.ci/summary`, its last step,
+//! must succeed exactly when nothing failed.
 
-use std::path::Path;
-use std::process::Command;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::process::{Command, Output};
 
 use anyhow::Result;
+use shoal_tests::markdown::repository;
+
+/// Runs `.ci/run` in an empty directory, with a `cargo` that only prints its arguments and exits
+/// with `cargo_status`.
+fn run(args: &[&str], cargo_status: u8) -> Result<Output> {
+    let root = tempfile::tempdir()?;
+    fs::create_dir(root.path().join(".ci"))?;
+    for script in [".ci/run", ".ci/summary"] {
+        symlink(repository().join(script), root.path().join(script))?;
+    }
+    let fake = format!(r#"cargo() {{ echo "cargo $*"; return {cargo_status}; }}; export -f cargo"#);
+    let script = format!(r#"{fake}; exec .ci/run "$@""#);
+    Ok(Command::new("bash").args(["-c", &script, "bash"]).args(args).current_dir(root.path()).output()?)
+}
+
+#[test]
+fn only_selected_stages_run() {
+    let output = run(&["clippy", "format"], 0).unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success(), "expected the script to succeed: {text}");
+    let calls: Vec<_> = text.lines().filter(|line| line.starts_with("cargo ")).collect();
+    assert_eq!(calls, ["cargo fmt --all --check", "cargo build --workspace --all-targets --locked"]);
+}
+
+#[test]
+fn failed_stage_fails_the_run_after_the_other_stages() {
+    let output = run(&["format", "clippy"], 1).unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(!output.status.success(), "expected the script to fail: {text}");
+    assert!(text.ends_with("\n0 passed, 2 failed, 0 skipped\n"), "unexpected totals: {text}");
+}
+
+#[test]
+fn unknown_stage_is_rejected_before_any_stage_runs() {
+    let output = run(&["format", "test"], 0).unwrap();
+    assert_eq!(output.status.code(), Some(2));
+    assert!(output.stdout.is_empty());
+    assert!(String::from_utf8(output.stderr).unwrap().starts_with("invalid stage \"test\""));
+}
+
+#[test]
+fn github_workflow_runs_every_stage_once() {
+    let list = String::from_utf8(run(&["--list"], 0).unwrap().stdout).unwrap();
+    let mut stages: Vec<_> = list.lines().filter_map(|line| line.split(' ').next()).collect();
+    let workflow = fs::read_to_string(repository().join(".github/workflows/ci.yml")).unwrap();
+    let jobs = workflow.lines().filter_map(|line| line.trim().strip_prefix("stages: "));
+    let mut called: Vec<_> = jobs.flat_map(str::split_whitespace).collect();
+    stages.sort_unstable();
+    called.sort_unstable();
+    assert!(stages.contains(&"tests"), "unexpected list of stages: {list}");
+    assert_eq!(called, stages);
+}
 
 /// Runs `.ci/summary` on steps given as (status, name, log). Returns whether it succeeded and its
 /// output.
@@ -12,10 +66,10 @@ fn summary(steps: &[(&str, &str, &str)]) -> Result<(bool, String)> {
     let mut lines = String::new();
     for (status, name, log) in steps {
         lines.push_str(&format!("{status} 7 {name}\n"));
-        std::fs::write(logs.path().join(format!("{name}.log")), log)?;
+        fs::write(logs.path().join(format!("{name}.log")), log)?;
     }
-    std::fs::write(logs.path().join("steps"), lines)?;
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.ci/summary");
+    fs::write(logs.path().join("steps"), lines)?;
+    let script = repository().join(".ci/summary");
     let output = Command::new(script).arg(logs.path()).output()?;
     Ok((output.status.success(), String::from_utf8(output.stdout)?))
 }
