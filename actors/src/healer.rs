@@ -11,7 +11,7 @@ use shoal_core::heal::{
     COMPARISON_WINDOW, Comparison, Healer, Message, ResponseCounts, WebhookNotifier, watched,
 };
 use shoal_core::metrics::{Metric, Plot, SAMPLE_INTERVAL, Subject};
-use shoal_core::model::{NodeId, ServiceId, Timestamp};
+use shoal_core::model::{Backoff, NodeId, ServiceId, Timestamp};
 use shoal_core::store::State;
 use shoal_core::task::BoxFuture;
 
@@ -22,10 +22,9 @@ use shoal_raft::RaftHandle;
 
 /// Timeout for one webhook call.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of attempts to deliver a webhook. The delay between attempts starts at `PAUSE`
-/// and doubles each time.
+/// Maximum number of attempts to deliver a webhook.
 const TRIES: u32 = 4;
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(16));
 
 /// Delivers a webhook message.
 pub type SendWebhook =
@@ -115,6 +114,6 @@ async fn deliver(send_webhook: SendWebhook, message: Message, destinations: Dest
                 tracing::info!(service = message.service, error, "failed to deliver webhook");
             }
         }
-        tokio::time::sleep(PAUSE * 2u32.pow(nth)).await;
+        tokio::time::sleep(RETRY.delay_after(nth)).await;
     }
 }

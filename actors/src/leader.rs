@@ -9,7 +9,7 @@ use futures_util::StreamExt as _;
 use rand::RngCore;
 use rand_chacha::ChaCha12Rng;
 use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::Timestamp;
+use shoal_core::model::{Backoff, Timestamp};
 use shoal_core::plan::{Plan, Step};
 use shoal_core::store::{Command, Event, State};
 use tokio::sync::broadcast;
@@ -24,9 +24,8 @@ const COMMAND_WRITES_MAX: usize = 512;
 const COMMAND_BYTES: usize = 256 << 10;
 /// Maximum number of concurrent proposals.
 const COMMANDS_IN_FLIGHT_MAX: usize = 64;
-/// Base delay before reconciling again from fresh state after a failed proposal.
-const RETRY_AFTER: Duration = Duration::from_millis(50);
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
+/// Backoff before reconciling again from fresh state after a failed proposal.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 /// Maximum time between reconciliations, even if nothing changes.
 const WAKE_AFTER_MAX: Duration = Duration::from_secs(30);
 
@@ -123,7 +122,7 @@ impl<D: Reconciler> LeaderActor<D> {
         };
         // Stay busy until the retry, because the reconciler's tables may no longer match the state.
         leading.failures = leading.failures.saturating_add(1);
-        let after = RETRY_AFTER.saturating_mul(1 << leading.failures.min(6)).min(RETRY_AFTER_MAX);
+        let after = RETRY.delay_after(leading.failures);
         tracing::debug!(reconciler = D::NAME, error, ?after, "proposal failed; retrying reconciliation");
         self.metrics.failed();
         ctx.run_later(after, move |actor, ctx| actor.catch_up(generation, ctx));

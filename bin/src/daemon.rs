@@ -17,7 +17,7 @@ use shoal_actors::node::{
 };
 use shoal_actors::task_runner::Limits;
 use shoal_consul::{ConsulApi, HostListener};
-use shoal_core::model::{ClusterSpec, NodeId};
+use shoal_core::model::{Backoff, ClusterSpec, NodeId};
 use shoal_core::task::Controller;
 use shoal_core::time_scale::TimeScale;
 use shoal_net::runtime::task_scope::Scope;
@@ -38,7 +38,7 @@ use shoal_api::{ApiListener, EngineProxy, ListenAddr, ServeOptions, TlsFiles, se
 use shoal_config::{ApiListen, DataDir, Engine, NodeConfig, Start};
 
 /// Initial and maximum delay between attempts of `--init` and `--join`.
-const START_RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(10));
+const START_RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
 /// Timeout for a graceful shutdown.
 const STOP_MAX: Duration = Duration::from_secs(20);
 /// Interval between checks for a fatal node failure.
@@ -400,7 +400,7 @@ async fn start_metrics(
 /// Performs `--init` or `--join` if the node is not in a cluster. Retries until it succeeds or
 /// fails permanently.
 async fn enter(node: Node, config: NodeConfig) {
-    let mut delay = START_RETRY.0;
+    let mut backoff = START_RETRY;
     loop {
         if node.local().state != LocalState::Inactive {
             return;
@@ -423,6 +423,7 @@ async fn enter(node: Node, config: NodeConfig) {
                 availability: config.availability,
             }),
         };
+        let delay = backoff.next_delay();
         match result.await {
             Ok(id) => return tracing::info!(node = %id, "node is a cluster member"),
             Err(error @ (ApiError::Invalid(_) | ApiError::Conflict(_))) => {
@@ -433,7 +434,6 @@ async fn enter(node: Node, config: NodeConfig) {
             }
         }
         tokio::time::sleep(delay).await;
-        delay = (delay * 2).min(START_RETRY.1);
     }
 }
 

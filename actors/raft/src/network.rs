@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable};
-use openraft::network::{Backoff, RPCOption};
+use openraft::network::RPCOption;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     VoteRequest, VoteResponse,
@@ -18,7 +18,7 @@ use openraft::{RaftNetwork, RaftNetworkFactory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::NodeId;
+use shoal_core::model::{Backoff, NodeId};
 use shoal_core::time_scale::TimeScale;
 use shoal_wire::{Kind, codec};
 use tokio::sync::oneshot;
@@ -262,10 +262,9 @@ impl RaftNetwork<TypeConfig> for Client {
         }
     }
 
-    fn backoff(&self) -> Backoff {
-        let steps = [50, 100, 200].map(Duration::from_millis);
-        let time_scale = self.net.time_scale;
-        let longest = std::iter::repeat(time_scale.of(Duration::from_millis(200)));
-        Backoff::new(steps.into_iter().map(move |step| time_scale.of(step)).chain(longest))
+    fn backoff(&self) -> openraft::network::Backoff {
+        let mut backoff =
+            Backoff::new(Duration::from_millis(50), Duration::from_millis(200)).scaled(self.net.time_scale);
+        openraft::network::Backoff::new(std::iter::repeat_with(move || backoff.next_delay()))
     }
 }

@@ -2,31 +2,28 @@
 
 use std::time::Duration;
 
+use shoal_core::model::Backoff;
 use shoal_core::time_scale::TimeScale;
 
-const DELAY_MIN: Duration = Duration::from_millis(20);
-const DELAY_MAX: Duration = Duration::from_millis(500);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
 /// Backoff state of a node's search for the leader. A manager that is not the leader responds with
 /// a hint that names the leader. Hints do not reset the backoff: during an election, hints still
 /// name the old leader, so without backoff the nodes would flood the managers with retries.
 #[derive(Debug)]
 pub(super) struct LeaderSearch {
-    min_delay: Duration,
-    longest: Duration,
-    next: Duration,
+    backoff: Backoff,
     followed: bool,
 }
 
 impl LeaderSearch {
     pub(super) fn new(time_scale: TimeScale) -> Self {
-        let min_delay = time_scale.of(DELAY_MIN);
-        Self { min_delay, longest: time_scale.of(DELAY_MAX), next: min_delay, followed: false }
+        Self { backoff: RETRY.scaled(time_scale), followed: false }
     }
 
     /// Resets the backoff after a successful session.
     pub(super) fn found(&mut self) {
-        self.next = self.min_delay;
+        self.backoff.reset();
         self.followed = false;
     }
 
@@ -35,12 +32,7 @@ impl LeaderSearch {
     /// exponentially.
     pub(super) fn pause(&mut self, hinted: bool) -> Duration {
         self.followed = hinted && !self.followed;
-        if self.followed {
-            return self.min_delay;
-        }
-        let pause = self.next;
-        self.next = (pause * 2).min(self.longest);
-        pause
+        if self.followed { self.backoff.min_delay() } else { self.backoff.next_delay() }
     }
 }
 

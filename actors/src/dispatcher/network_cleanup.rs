@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_core::model::NetworkId;
+use shoal_core::model::{Backoff, NetworkId};
 use shoal_core::task::{BoxFuture, ControllerError};
 use tokio::time::{Instant, sleep_until};
 
-const PAUSE_MIN: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 
 /// The networks that still have resources on the host, or the error from checking.
 type Found = Result<BTreeSet<NetworkId>, ControllerError>;
@@ -19,7 +18,7 @@ pub(super) struct NetworkCleanup {
     tidy: Box<dyn Fn(BTreeSet<NetworkId>) -> BoxFuture<'static, Found> + Send + Sync>,
     removed: BTreeSet<NetworkId>,
     scan: Option<BoxFuture<'static, Found>>,
-    pause: Duration,
+    backoff: Backoff,
     next: Instant,
 }
 
@@ -28,13 +27,13 @@ impl NetworkCleanup {
         tidy: impl Fn(BTreeSet<NetworkId>) -> BoxFuture<'static, Found> + Send + Sync + 'static,
     ) -> Self {
         let (removed, scan) = (BTreeSet::new(), None);
-        Self { tidy: Box::new(tidy), removed, scan, pause: PAUSE_MIN, next: Instant::now() }
+        Self { tidy: Box::new(tidy), removed, scan, backoff: RETRY, next: Instant::now() }
     }
 
     /// Adds removed networks. The leader waits for this node to report that they are cleaned up.
     pub(super) fn add(&mut self, networks: Vec<NetworkId>) {
         self.removed.extend(networks);
-        self.pause = PAUSE_MIN;
+        self.backoff.reset();
         self.next = Instant::now();
     }
 
@@ -53,8 +52,7 @@ impl NetworkCleanup {
             };
             let found = scan.await;
             self.scan = None;
-            self.next = Instant::now() + self.pause;
-            self.pause = (self.pause * 2).min(PAUSE_MAX);
+            self.next = Instant::now() + self.backoff.next_delay();
             match found {
                 Ok(found) => {
                     let cleared: Vec<NetworkId> = self.removed.difference(&found).copied().collect();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use shoal_core::attach::{AttachRequest, AttachmentTracker, Step};
 use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::{Attachment, AttachmentId};
+use shoal_core::model::{Attachment, AttachmentId, Backoff};
 use shoal_core::task::Controller;
 use shoal_net::Peer;
 use shoal_net::overlay::SourcePorts;
@@ -31,8 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(300);
 /// Delay after a wake-up, to batch events that arrive together.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
-const RETRY_MIN: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(30);
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 fn leave(id: AttachmentId) -> AttachRequest {
     AttachRequest::Detach { id, network: None }
@@ -154,7 +153,7 @@ impl Member {
     /// Watches the engine's container events, reconnecting with backoff.
     pub(super) async fn watch_attached(member: Weak<Self>, controller: Arc<dyn Controller>) {
         let Some(plain) = controller.standalone() else { return };
-        let mut delay = RETRY_MIN;
+        let mut backoff = RETRY;
         loop {
             let notify = |container: &str| {
                 if let Some(member) = member.upgrade() {
@@ -166,11 +165,10 @@ impl Member {
             let started = Instant::now();
             let error = plain.watch(&notify).await;
             tracing::debug!(%error, "container event stream failed");
-            if started.elapsed() > RETRY_MAX {
-                delay = RETRY_MIN;
+            if started.elapsed() > RETRY.max_delay() {
+                backoff.reset();
             }
-            tokio::time::sleep(delay).await;
-            delay = (delay * 2).min(RETRY_MAX);
+            tokio::time::sleep(backoff.next_delay()).await;
             // Events may have been missed while disconnected.
             let Some(member) = member.upgrade() else { return };
             member.attached.kick.notify_one();
@@ -185,20 +183,19 @@ impl Member {
     pub(super) async fn run_attachment_loop(member: Weak<Self>) {
         let started = Instant::now();
         let mut tracker = AttachmentTracker::default();
-        let mut delay = RETRY_MIN;
+        let mut backoff = RETRY;
         loop {
             let Some(this) = member.upgrade() else { return };
             let wait = match this.reconcile_attachments(&mut tracker, started).await {
                 Ok(any) => {
-                    delay = RETRY_MIN;
+                    backoff.reset();
                     let often = any || this.attached.is_uncertain();
                     let usual = if often { POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
-                    tracker.next(started.elapsed()).map_or(usual, |due| due.min(usual).max(RETRY_MIN))
+                    tracker.next(started.elapsed()).map_or(usual, |due| due.min(usual).max(RETRY.min_delay()))
                 }
                 Err(error) => {
                     tracing::debug!(%error, "failed to check attached containers");
-                    delay = (delay * 2).min(RETRY_MAX);
-                    delay
+                    backoff.grow()
                 }
             };
             // Drop the member so that the wait does not keep it alive.

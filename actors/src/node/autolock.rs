@@ -7,16 +7,15 @@ use std::io;
 use std::sync::Weak;
 use std::time::Duration;
 
-use shoal_core::model::Role;
+use shoal_core::model::{Backoff, Role};
 use shoal_net::pki::identity::Credentials;
 use shoal_raft::{KeyError, ProposeError, RaftHandle};
 use tokio::time::sleep;
 
 use super::Member;
 
-/// Initial delay before retrying a failed or unfinished change. It doubles with each attempt.
-const RETRY_MIN: Duration = Duration::from_millis(200);
-const RETRY_MAX: Duration = Duration::from_secs(5);
+/// Backoff before retrying a failed or unfinished change.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 
 /// Error returned when applying the autolock setting fails.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +52,7 @@ impl Member {
 
     /// Applies changes of the replicated unlock key for as long as this node is a manager.
     pub(super) async fn run_autolock_loop(member: Weak<Self>, raft: RaftHandle) {
-        let (mut applied, mut delay) = (raft.applied(), RETRY_MIN);
+        let (mut applied, mut backoff) = (raft.applied(), RETRY);
         loop {
             applied.borrow_and_update();
             let followed = match member.upgrade().filter(|member| !member.is_stopped()) {
@@ -62,7 +61,7 @@ impl Member {
             };
             match followed {
                 Ok(true) => {
-                    delay = RETRY_MIN;
+                    backoff.reset();
                     if applied.changed().await.is_err() {
                         return;
                     }
@@ -70,11 +69,11 @@ impl Member {
                 }
                 Ok(false) => {}
                 Err(error) => {
+                    let delay = backoff.delay();
                     tracing::warn!(%error, ?delay, "failed to apply the autolock setting to the data directory; retrying")
                 }
             }
-            sleep(delay).await;
-            delay = (delay * 2).min(RETRY_MAX);
+            sleep(backoff.next_delay()).await;
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use shoal_core::backup::Credentials;
+use shoal_core::model::Backoff;
 use shoal_raft::RaftHandle;
 use tokio::time::{sleep, timeout};
 
@@ -11,9 +12,9 @@ use super::{Member, propose_error};
 use crate::api::ApiError;
 use crate::backup::{Backup, BackupFile, BackupStatus, write_verified};
 
-/// Minimum time between two checks, and the first delay after a failure, which then doubles.
+/// Minimum time between two checks.
 const PAUSE: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(300);
+const RETRY: Backoff = Backoff::new(PAUSE, Duration::from_secs(300));
 /// How long a manager that steps down waits for the backup directory.
 const LAST_BACKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -74,7 +75,7 @@ impl Member {
         }
         let newest = backups.resume(&raft.state(), id).await;
         let mut last = newest.map(|backup| (backup.created_at, Credentials::of(&backup.state)));
-        let (interval, mut delay) = (backups.config().interval, PAUSE);
+        let (interval, mut backoff) = (backups.config().interval, RETRY);
         if interval.is_zero() {
             return;
         }
@@ -94,15 +95,15 @@ impl Member {
                     (Ok(_), Some(member)) => member.back_up(true).await,
                 };
                 match &result {
-                    Ok(_) => (last, delay) = (Some((now, credentials)), PAUSE),
+                    Ok(_) => (last, backoff) = (Some((now, credentials)), RETRY),
                     Err(error) => {
                         backups.record(now, &result);
-                        delay = (delay * 2).min(RETRY_MAX);
+                        let delay = backoff.grow();
                         tracing::warn!(%error, ?delay, "failed to take a backup; retrying");
                     }
                 }
             }
-            sleep(delay).await;
+            sleep(backoff.delay()).await;
         }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::Role;
+use shoal_core::model::{Backoff, Role};
 use shoal_net::Endpoint;
 
 use super::Member;
@@ -13,6 +13,7 @@ use crate::clock::Clock;
 use crate::identity::JoinError;
 
 const RENEW_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(32));
 
 impl Member {
     /// Obtains a new certificate for this node's current role and starts using it.
@@ -110,8 +111,7 @@ impl Member {
                 let next = member.credentials.lock().renew_at().since(clock());
                 next.clamp(Duration::from_secs(1), RENEW_CHECK_INTERVAL)
             };
-            let backoff = Duration::from_secs(1 << failures.min(5));
-            let rest = due.max(if failures > 0 { backoff } else { Duration::ZERO });
+            let rest = due.max(if failures > 0 { RETRY.delay_after(failures) } else { Duration::ZERO });
             // Remember a renewal request that arrives during this wait, because the leader repeats
             // the request only occasionally.
             is_requested |= tokio::time::timeout(rest, wanted.notified()).await.is_ok();

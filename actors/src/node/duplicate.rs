@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use shoal_core::model::NodeId;
+use shoal_core::model::{Backoff, NodeId};
 use shoal_core::node_address::MoveEvidence;
 use shoal_net::pki::identity::Credentials;
 use shoal_net::{Endpoint, Peer};
@@ -26,8 +26,7 @@ use crate::api::{ApiError, LocalState};
 use crate::task_runner::TaskStore;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-const RETRY_MIN: Duration = Duration::from_millis(250);
-const RETRY_MAX: Duration = Duration::from_secs(4);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(4));
 /// Maximum number of peers contacted per round.
 const PEERS_MAX: usize = 16;
 
@@ -109,7 +108,7 @@ impl Member {
     /// Confirms a new address, stores it, and announces it to nodes that have lost contact.
     pub(super) async fn publish_address(member: Weak<Self>, location: Location) {
         let mut unconfirmed = location.moved_from();
-        let (mut is_saved, mut delay) = (false, RETRY_MIN);
+        let (mut is_saved, mut backoff) = (false, RETRY);
         for round in 0..usize::MAX {
             let Some(member) = member.upgrade() else { return };
             let endpoint = member.node.endpoint();
@@ -136,8 +135,7 @@ impl Member {
                 }
             }
             drop(member);
-            sleep(delay).await;
-            delay = (delay * 2).min(RETRY_MAX);
+            sleep(backoff.next_delay()).await;
         }
     }
 

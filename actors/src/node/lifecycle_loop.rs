@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use shoal_core::model::Backoff;
 use shoal_core::node_lifecycle::{DesiredMembership, LifecycleState, RaftStatus, Step};
 use shoal_raft::{KeyError, OpenError, StartError};
 use tokio::time::{Instant, sleep};
@@ -12,10 +13,8 @@ use tokio::time::{Instant, sleep};
 use super::{Member, Node, internal};
 use crate::api::ApiError;
 
-/// Initial delay before repeating a step that failed or has had no effect yet. It doubles with each
-/// attempt.
-const RETRY_MIN: Duration = Duration::from_millis(50);
-const RETRY_MAX: Duration = Duration::from_secs(2);
+/// Backoff before repeating a step that failed or has had no effect yet.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 /// Interval at which the loop re-evaluates the next step even though nothing has changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Time that a restarted manager needs to read its Raft log and learn who the voters are. Only
@@ -62,23 +61,22 @@ impl Node {
 
     async fn live(self, member: Weak<Member>, settle: Duration) {
         let settled = Instant::now() + self.0.time_scale.of(settle);
-        let (mut last, mut delay) = (Step::Idle, RETRY_MIN);
+        let (mut last, mut backoff) = (Step::Idle, RETRY);
         loop {
             let Some(member) = member.upgrade().filter(|member| !member.is_stopped()) else { return };
             let step = member.situation().next_step();
             if step != last {
-                (last, delay) = (step, RETRY_MIN);
+                (last, backoff) = (step, RETRY);
             }
             let rest = match step {
                 Step::Idle => POLL_INTERVAL,
                 Step::RequestVoterRole if Instant::now() < settled => settled - Instant::now(),
                 _ => {
+                    let delay = backoff.next_delay();
                     if let Err(error) = self.take(step, &member).await {
                         tracing::debug!(%error, ?step, ?delay, "lifecycle step failed; retrying");
                     }
-                    let rest = delay;
-                    delay = (delay * 2).min(RETRY_MAX);
-                    rest
+                    delay
                 }
             };
             if step == Step::Leave {

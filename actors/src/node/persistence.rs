@@ -3,14 +3,14 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use shoal_core::model::Backoff;
 use shoal_wire::v1::ManagerAddr;
 use tokio::sync::Notify;
 
 use super::Member;
 use super::files::Saved;
 
-const WRITE_RETRY_MIN: Duration = Duration::from_secs(1);
-const WRITE_RETRY_MAX: Duration = Duration::from_secs(30);
+const WRITE_RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 impl Member {
     /// Updates the saved state and writes it to disk. A failed write is retried in the background.
@@ -45,9 +45,9 @@ impl Member {
     pub(super) async fn retry_writes(member: Weak<Self>, unwritten: Arc<Notify>) {
         loop {
             unwritten.notified().await;
-            let mut delay = WRITE_RETRY_MIN;
+            let mut backoff = WRITE_RETRY;
             loop {
-                tokio::time::sleep(delay).await;
+                tokio::time::sleep(backoff.next_delay()).await;
                 let Some(member) = member.upgrade() else { return };
                 match member.retry_write().await {
                     Ok(()) => break,
@@ -55,7 +55,6 @@ impl Member {
                         tracing::warn!(%error, "failed to save the certificate and node state; retrying");
                     }
                 }
-                delay = (delay * 2).min(WRITE_RETRY_MAX);
             }
             tracing::info!("saved the certificate and node state");
         }

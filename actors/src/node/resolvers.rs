@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use shoal_core::model::AttachmentId;
+use shoal_core::model::{AttachmentId, Backoff};
 use shoal_core::task::Controller;
 use tokio::sync::Notify;
 
@@ -17,7 +17,7 @@ use crate::mesh::Mesh;
 /// Maximum number of containers that are updated concurrently.
 const UPDATES_MAX: usize = 16;
 /// Initial and maximum delay before inspecting a container again.
-const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 
 /// The attachments whose container may have changed. Each maps to the container's engine ID, or to
 /// `None` if the attachment was released.
@@ -63,15 +63,14 @@ impl ResolverQueue {
         engine_id: Option<String>,
     ) -> AttachmentId {
         let (Some(runtime), Some(mesh)) = (controller.standalone(), mesh) else { return id };
-        let mut delay = RETRY.0;
+        let mut backoff = RETRY;
         let resolver = loop {
             let Some(engine_id) = &engine_id else { break None };
             match runtime.resolver(engine_id).await {
                 Ok(resolver) => break Some(resolver),
                 Err(error) => tracing::debug!(container = engine_id, %error, "failed to inspect container"),
             }
-            tokio::time::sleep(delay).await;
-            delay = RETRY.1.min(delay * 2);
+            tokio::time::sleep(backoff.next_delay()).await;
             if self.changed.lock().contains_key(&id) {
                 return id;
             }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::select_ok;
 use shoal_core::auth::Principal;
 use shoal_core::discovery::{Operation, RequestError, Response};
+use shoal_core::model::Backoff;
 use shoal_core::peering::{self, Importer, Profile, printable};
 use shoal_net::limits::LogLimit;
 use shoal_net::pki::peer::PeerCertificate;
@@ -28,8 +29,7 @@ const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for connecting to one manager, and the delay before the next one is tried in parallel.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CONNECT_STAGGER: Duration = Duration::from_millis(400);
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 /// Time for a peer to respond, in addition to the wait of a blocking query.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum rate at which exports are read, in bytes per second.
@@ -67,7 +67,7 @@ impl Drop for Published<'_> {
 
 impl Peering {
     pub(super) async fn stay_connected(self, link: Arc<Link>) {
-        let (mut backoff, mut last, log) = (BACKOFF_MIN, None, LogLimit::new(Duration::from_secs(60)));
+        let (mut backoff, mut last, log) = (RETRY, None, LogLimit::new(Duration::from_secs(60)));
         // Spreads this cluster's managers over the peer's.
         let offset = self.0.endpoint.identity().map_or(0, |own| own.node_id.as_u128() % 251) as usize;
         loop {
@@ -82,7 +82,7 @@ impl Peering {
                     last = Some(connection.remote());
                     let error = self.use_connection(&link, Arc::new(connection), &certificate).await;
                     if connected_at.elapsed() > HEARTBEAT_INTERVAL {
-                        backoff = BACKOFF_MIN;
+                        backoff.reset();
                     }
                     printable(&error)
                 }
@@ -92,8 +92,7 @@ impl Peering {
                 tracing::info!(peer = link.name, error, times, "no connection to a peer; retrying");
             }
             *link.contact.lock() = Contact { connected: None, error };
-            sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            sleep(backoff.next_delay()).await;
         }
     }
 

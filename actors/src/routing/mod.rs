@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_core::mesh::{Exclusions, LocalRoutes, Routes};
-use shoal_core::model::{NodeId, Task, TaskState};
+use shoal_core::model::{Backoff, NodeId, Task, TaskState};
 use shoal_core::time_scale::TimeScale;
 use shoal_net::mesh::RESTART_TIMEOUT;
 use tokio::sync::Notify;
@@ -134,14 +134,14 @@ impl Routing {
     pub(crate) async fn run_cache_writer(self: Arc<Self>, time_scale: TimeScale) {
         loop {
             self.updated.notified().await;
-            let mut delay = time_scale.of(SAVE_DELAY);
+            let mut backoff =
+                Backoff::new(time_scale.of(SAVE_DELAY), SAVE_RETRY_MAX).with_growth_percent(400);
             let bytes = loop {
-                tokio::time::sleep(delay).await;
+                tokio::time::sleep(backoff.next_delay()).await;
                 match self.save().await {
                     Ok(bytes) => break bytes,
                     Err(error) => tracing::warn!(%error, "failed to write the route cache; retrying"),
                 }
-                delay = (delay * 4).min(SAVE_RETRY_MAX);
             };
             tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / SAVE_BYTES_PER_SECOND)).await;
         }

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{AsyncContext, Context, Handler, Message};
-use shoal_core::model::{TaskId, TaskStatus};
+use shoal_core::model::{Backoff, TaskId, TaskStatus};
 
 use super::actor::TaskRunnerActor;
 use super::messages::Saved;
 use super::{Change, StoredTask, TaskStore};
 
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// Changes that are not yet on disk, at most one per task.
 pub(super) struct Records {
@@ -83,7 +83,7 @@ impl TaskRunnerActor {
         self.records.busy = true;
         let backoff = match self.records.failures {
             0 => Duration::ZERO,
-            failures => Duration::from_millis(100 << failures.min(6)).min(RETRY_DELAY_MAX),
+            failures => RETRY.delay_after(failures),
         };
         ctx.notify_later(Flush, self.limits.flush_delay.max(backoff));
     }

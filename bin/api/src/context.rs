@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use hyper::header::HeaderValue;
 use rand::rngs::StdRng;
-use rand::{Rng as _, RngCore, SeedableRng as _};
+use rand::{RngCore, SeedableRng as _};
 use shoal_actors::api::{ApiError, Freshness, NodeApi};
 use shoal_core::auth::{AuditKind, Sequence};
-use shoal_core::model::TaskSpec;
+use shoal_core::model::{Backoff, TaskSpec};
 use shoal_core::store::{ApplyError, Command, Expect, ObjectId, State, Write};
 use shoal_core::version::{Feature, is_enabled};
 use tokio::task::JoinHandle;
@@ -41,8 +41,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for repeating a change that conflicts with concurrent ones.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bounds of the randomized exponential backoff between these attempts.
-const BACKOFF_MIN: Duration = Duration::from_millis(10);
-const BACKOFF_MAX: Duration = Duration::from_millis(320);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(320));
 /// Minimum time between two changes of a deployer. Each one makes the concurrent changes of all
 /// other deployers start over, so they would never finish during a flood.
 const DEPLOYER_INTERVAL: Duration = Duration::from_millis(100);
@@ -259,7 +258,7 @@ impl Context {
         expects: Vec<Expect>,
         writes: Vec<Write>,
     ) -> Result<Result<u64, ApiError>, HttpError> {
-        let (deadline, mut backoff) = (Instant::now() + RETRY_TIMEOUT, BACKOFF_MIN);
+        let (deadline, mut backoff) = (Instant::now() + RETRY_TIMEOUT, RETRY);
         let mut attempt = Attempt::First;
         loop {
             let Some(sequence) = authorize(self, &writes, attempt).await? else {
@@ -270,8 +269,8 @@ impl Context {
                 Err(ApiError::Rejected(ApplyError::ConcurrentChange)) if Instant::now() < deadline => {}
                 done => return Ok(done),
             }
-            tokio::time::sleep(self.with_rng(|rng| rng.random_range(Duration::ZERO..backoff))).await;
-            (attempt, backoff) = (Attempt::Repeated, BACKOFF_MAX.min(backoff * 2));
+            tokio::time::sleep(self.with_rng(|rng| backoff.next_delay_with_jitter(rng))).await;
+            attempt = Attempt::Repeated;
             if let Sequence::Administrator { .. } = sequence {
                 // This also updates the local state, against which the change is checked.
                 self.submit(Vec::new(), vec![Write::Sequence(Sequence::Priority)]).await??;

@@ -44,8 +44,6 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for sending a response.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Initial and maximum delay between attempts to bind an address.
-const BIND_RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(15));
 /// Delay after a failed accept, for example when out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -123,7 +121,7 @@ impl Server {
             (|| shoal_net::handover::tcp_listener(addr, shoal_net::bind_tcp), Mutex::default());
         let listener = tokio::select! {
             biased;
-            listener = shoal_net::bind_with_retry(BIND_RETRY, &error, bind, describe) => listener,
+            listener = shoal_net::bind_with_retry(&error, bind, describe) => listener,
             () = self.api.stopped() => return,
         };
         tracing::info!(%addr, "Consul API ready");

@@ -22,8 +22,6 @@ use super::{ListenAddress, Shared, Step, Transport};
 use crate::handover::{self, Inheritable};
 use crate::host::bind::{bind_tcp, socket};
 
-/// Initial and maximum delay between attempts to bind an address.
-const BIND_RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(15));
 /// Pause after a failed accept or receive, so that the loop does not spin.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Receive buffer size for UDP queries. Longer ones are truncated and treated as malformed.
@@ -164,7 +162,7 @@ async fn bind_with_retry(at: SocketAddr, error: &Mutex<String>) -> Sockets {
         let udp = handover::open(&format!("udp {at}"), || bind_udp(at))?;
         Ok((udp, handover::tcp_listener(at, bind_tcp)?))
     };
-    crate::host::bind::bind_with_retry(BIND_RETRY, error, bind, describe).await
+    crate::host::bind::bind_with_retry(error, bind, describe).await
 }
 
 pub(super) fn bind_udp(at: SocketAddr) -> io::Result<UdpSocket> {

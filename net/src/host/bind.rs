@@ -1,6 +1,7 @@
 //! Binds sockets whose address may be in use, or may not exist yet.
 
 use parking_lot::Mutex;
+use shoal_core::model::Backoff;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,21 +11,21 @@ use tokio::net::TcpListener;
 
 /// Length of a listener's accept queue.
 const BACKLOG: i32 = 1024;
+const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(15));
 
-/// Retries `bind` until it succeeds, with exponential backoff between the (initial, maximum) delays
-/// in `apart`.
+/// Retries `bind` until it succeeds, with exponential backoff.
 ///
 /// `describe` formats each failure, given the delay until the next attempt. `error` holds the
 /// latest such message and is cleared on success.
 pub async fn bind_with_retry<T>(
-    apart: (Duration, Duration),
     error: &Mutex<String>,
     bind: impl Fn() -> io::Result<T>,
     describe: impl Fn(&io::Error, Duration) -> String,
 ) -> T {
     let set_error = |text: String| *error.lock() = text;
-    let mut delay = apart.0;
+    let mut backoff = RETRY;
     loop {
+        let delay = backoff.next_delay();
         match bind() {
             Ok(bound) => {
                 set_error(String::new());
@@ -33,7 +34,6 @@ pub async fn bind_with_retry<T>(
             Err(cause) => set_error(describe(&cause, delay)),
         }
         tokio::time::sleep(delay).await;
-        delay = (delay * 2).min(apart.1);
     }
 }
 

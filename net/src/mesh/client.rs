@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use shoal_core::mesh::{Backend, Balance, Load, Route, RouteOwner, SelectionCause, choose};
-use shoal_core::model::{Protocol, ServiceId, TaskId};
+use shoal_core::model::{Backoff, Protocol, ServiceId, TaskId};
 use shoal_wire::v1::{ConnectRequest, connect_status};
 use shoal_wire::{Kind, codec};
 use socket2::{Domain, Socket, Type};
@@ -46,7 +46,7 @@ const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// accepts it. A node that has failed leaves the routes much sooner, which ends the wait.
 pub const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial and maximum delay of the exponential backoff for a task that is not listening yet.
-const LISTEN_RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+const LISTEN_RETRY: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
 /// A connection to a task: a local socket, or a stream to the task's node with the bytes already
@@ -323,7 +323,7 @@ struct RetryState {
     /// Tasks whose node has been restarting or unreachable.
     awaited: BTreeSet<TaskId>,
     /// Delay before retrying the tasks in `young`.
-    pause: Duration,
+    backoff: Backoff,
 }
 
 impl RetryState {
@@ -336,7 +336,7 @@ impl RetryState {
             draining: false,
             young: Vec::new(),
             awaited: BTreeSet::new(),
-            pause: LISTEN_RETRY.0,
+            backoff: LISTEN_RETRY,
         }
     }
 
@@ -376,12 +376,12 @@ impl RetryState {
         let retry_at = match (self.young.is_empty(), self.draining) {
             (true, false) => return false,
             (true, true) => self.until,
-            (false, _) => self.until.min(Instant::now() + self.pause),
+            (false, _) => self.until.min(Instant::now() + self.backoff.delay()),
         };
         let _ = timeout_at(retry_at, changed.changed()).await;
         tried.retain(|task| !self.young.contains(task));
         self.young.clear();
-        self.pause = LISTEN_RETRY.1.min(self.pause * 2);
+        self.backoff.grow();
         Instant::now() < self.until
     }
 }
@@ -610,7 +610,7 @@ mod tests {
             retry.young.push(TWO);
             let before = Instant::now();
             let should_continue = retry.wait(&mut changed, &mut tried).await;
-            assert!(before.elapsed() <= LISTEN_RETRY.1);
+            assert!(before.elapsed() <= LISTEN_RETRY.max_delay());
             if !should_continue {
                 break;
             }

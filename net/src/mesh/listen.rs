@@ -27,8 +27,6 @@ use crate::handover::{self, Inherit, Inheritable};
 use crate::own_addresses;
 
 const BACKLOG: u32 = 4096;
-/// Initial and maximum delay between attempts to bind a port that is in use.
-const BIND_RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(15));
 /// Delay after a failed accept, such as when out of file descriptors, to avoid a busy loop.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long a closing listener keeps accepting connections whose handshakes are already in
@@ -298,7 +296,7 @@ async fn bind_with_retry<T: Inherit>(
     };
     let name = bind_address.listener_name();
     let open = || port_claims::open((protocol, port), |is_own| handover::open(&name, || create(is_own)));
-    crate::host::bind::bind_with_retry(BIND_RETRY, error, open, describe).await
+    crate::host::bind::bind_with_retry(error, open, describe).await
 }
 
 /// Accepts clients until the mesh shuts down.

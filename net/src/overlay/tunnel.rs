@@ -12,7 +12,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use shoal_core::model::NodeId;
+use shoal_core::model::{Backoff, NodeId};
 use shoal_core::overlay::{Dropped, OverlayTable};
 use shoal_wire::Kind;
 use tokio::runtime::Handle;
@@ -41,7 +41,7 @@ const BATCH_BYTES: usize = 256 << 10;
 const BATCH_PACKETS: usize = 256;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Initial and maximum backoff between connection attempts.
-const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// Idle time after which a stream is closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
@@ -237,7 +237,7 @@ async fn send(
     mut batches: mpsc::Receiver<(u64, Bytes)>,
 ) {
     let mut stream: Option<(Box<dyn Tx>, Box<dyn Rx>)> = None;
-    let mut retry = RETRY.0;
+    let mut backoff = RETRY;
     loop {
         let (packets, bytes) = match timeout(IDLE_MAX, batches.recv()).await {
             Ok(Some(batch)) => batch,
@@ -253,15 +253,14 @@ async fn send(
             let peer = Peer { node_id: Some(node), addr };
             match shared.endpoint.open_raw(&peer, Kind::Packets, Vec::new(), CONNECT_TIMEOUT).await {
                 Ok((tx, rx, _)) => {
-                    retry = RETRY.0;
+                    backoff.reset();
                     stream = Some((tx, rx));
                 }
                 Err(error) => {
                     tracing::debug!(%node, %error, "failed to open tunnel to node");
                     add(&tunnel.counters.lost, packets);
                     // Batches queued during the backoff are stale, so drop them too.
-                    tokio::time::sleep(retry).await;
-                    retry = (retry * 2).min(RETRY.1);
+                    tokio::time::sleep(backoff.next_delay()).await;
                     while let Ok((packets, _)) = batches.try_recv() {
                         add(&tunnel.counters.lost, packets);
                     }

@@ -8,17 +8,15 @@ use std::ops::Deref;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use shoal_core::model::{KeyDigest, NodeId};
+use shoal_core::model::{Backoff, KeyDigest, NodeId};
 use shoal_wire::Protocol;
 use tokio::time::Instant;
 
 use crate::transport::server::{close, identity_of, key_of};
 use crate::transport::{Connection, Window};
 
-/// Base backoff after a failed dial, doubled for each failure up to `BACKOFF_MAX`. Calls fail
-/// immediately during the backoff.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// Backoff after a failed dial. Calls fail immediately during the backoff.
+const REDIAL: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
 /// Slot count at which unused slots are pruned.
 const SLOTS_MAX: usize = 4096;
 /// Reference count of an idle connection: one in `Pool` and one in `Tracked`.
@@ -52,7 +50,7 @@ impl Slot {
     /// Returns the last dial error while the backoff is in effect.
     pub(crate) fn backoff_error(&self) -> Option<String> {
         let (at, why) = self.failure.as_ref()?;
-        let wait = BACKOFF_MIN.saturating_mul(1 << self.failures.min(6)).min(BACKOFF_MAX);
+        let wait = REDIAL.delay_after(self.failures);
         (at.elapsed() < wait).then(|| why.clone())
     }
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::{ClusterContainer, ContainerId, ContainerState};
+use crate::model::{Backoff, ClusterContainer, ContainerId, ContainerState};
 use crate::store::State;
 use crate::task::CreateFailure;
 
@@ -14,8 +14,7 @@ const JOBS_MAX: usize = 256;
 /// Maximum number of concurrent jobs of one kind per node. The limit is per node so that a slow
 /// node does not delay other nodes, and per kind so that image transfers do not delay removals.
 const NODE_JOBS_MAX: usize = 8;
-const RETRY_MIN: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(30);
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// Number of attempts with an unknown outcome after which another node is tried.
 const ATTEMPTS_MAX: u32 = 3;
 /// Maximum number of nodes that are avoided because they failed to create a container.
@@ -44,14 +43,14 @@ fn key(container: &ClusterContainer) -> CopyKey {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Backoff {
+struct Retries {
     failures: u32,
     until: Duration,
 }
 
-impl Backoff {
+impl Retries {
     fn fail(&mut self, now: Duration) {
-        self.until = now + RETRY_MIN.saturating_mul(1 << self.failures.min(8)).min(RETRY_MAX);
+        self.until = now + RETRY.delay_after(self.failures);
         self.failures = self.failures.saturating_add(1);
     }
 }
@@ -59,7 +58,7 @@ impl Backoff {
 /// The retry state of one copy of a container.
 #[derive(Debug, Clone, Default)]
 struct Attempts {
-    backoff: Backoff,
+    retries: Retries,
     /// The error message, set once the node has definitely failed to create the copy.
     failure: Option<String>,
 }
@@ -71,7 +70,7 @@ pub struct JobQueue {
     attempts: BTreeMap<CopyKey, Attempts>,
     /// The backoff between attempts to restore each container. It continues when the container
     /// moves to another node.
-    restores: BTreeMap<ContainerId, Backoff>,
+    restores: BTreeMap<ContainerId, Retries>,
 }
 
 impl JobQueue {
@@ -114,11 +113,11 @@ impl JobQueue {
         self.running.remove(&key(&job.container));
         let Err(failure) = result else { return };
         let attempts = self.attempts.entry(key(&job.container)).or_default();
-        attempts.backoff.fail(now);
+        attempts.retries.fail(now);
         let is_final =
-            matches!(failure, CreateFailure::Rejected { .. }) || attempts.backoff.failures >= ATTEMPTS_MAX;
+            matches!(failure, CreateFailure::Rejected { .. }) || attempts.retries.failures >= ATTEMPTS_MAX;
         if job.kind == JobKind::Restore && is_final {
-            *attempts = Attempts { backoff: Backoff::default(), failure: Some(failure.to_string()) };
+            *attempts = Attempts { retries: Retries::default(), failure: Some(failure.to_string()) };
             self.restores.entry(job.container.id).or_default().fail(now);
         }
     }
@@ -132,8 +131,8 @@ impl JobQueue {
         is_obsolete: bool,
     ) -> Option<(JobKind, Duration)> {
         let attempts = self.attempts.get(&key(copy));
-        let retry_at = attempts.map_or(Duration::ZERO, |attempts| attempts.backoff.until);
-        let restore_at = self.restores.get(&copy.id).map_or(retry_at, |backoff| backoff.until.max(retry_at));
+        let retry_at = attempts.map_or(Duration::ZERO, |attempts| attempts.retries.until);
+        let restore_at = self.restores.get(&copy.id).map_or(retry_at, |retries| retries.until.max(retry_at));
         let failure = attempts.and_then(|attempts| attempts.failure.as_ref());
         if !is_obsolete {
             return Some(match failure {

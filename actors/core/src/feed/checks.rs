@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use crate::catalog::{Check, CheckKind, CheckStatus, Health};
 use crate::discovery::Mutation;
+use crate::model::Backoff;
 
 /// Initial and maximum delay between two writes for one check.
-const WRITE_DELAY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
+const WRITE_DELAY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(4));
 /// Minimum interval between writes that change only the output of a check.
 const OUTPUT_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent writes.
@@ -41,7 +42,7 @@ struct Run {
     critical_since: Option<Duration>,
     /// The earliest time of the next write, or `None` during a write.
     write_at: Option<Duration>,
-    write_delay: Duration,
+    write_delay: Backoff,
     /// The earliest time of the next write that changes only the output.
     output_at: Duration,
 }
@@ -57,7 +58,7 @@ pub struct CheckRunner {
 impl Run {
     fn new(number: u64, check: Arc<Check>, now: Duration) -> Self {
         let due_at = Some(now.saturating_add(ttl(&check).unwrap_or_default()));
-        let (write_at, write_delay) = (Some(now), WRITE_DELAY.0);
+        let (write_at, write_delay) = (Some(now), WRITE_DELAY);
         Self {
             number,
             check,
@@ -159,7 +160,7 @@ impl CheckRunner {
         run.due_at = Some(now.saturating_add(ttl));
         // The status is written again only if an expiry has overtaken the client's write, so give
         // the feed time to show that write.
-        run.write_at = run.write_at.map(|_| now + WRITE_DELAY.0);
+        run.write_at = run.write_at.map(|_| now + WRITE_DELAY.min_delay());
         run.result = status;
         run.track_health(now);
     }
@@ -178,8 +179,12 @@ impl CheckRunner {
     pub fn written(&mut self, id: &RunId, is_accepted: bool, now: Duration) {
         self.writes -= 1;
         let Some(run) = self.run(id) else { return };
-        run.write_delay = if is_accepted { WRITE_DELAY.0 } else { (run.write_delay * 2).min(WRITE_DELAY.1) };
-        run.write_at = Some(now + run.write_delay);
+        if is_accepted {
+            run.write_delay.reset();
+        } else {
+            run.write_delay.grow();
+        }
+        run.write_at = Some(now + run.write_delay.delay());
     }
 
     fn run(&mut self, id: &RunId) -> Option<&mut Run> {

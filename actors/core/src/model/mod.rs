@@ -1,6 +1,7 @@
 //! The cluster's data model: plain data types, and logic that depends on only one object.
 
 mod attachment;
+mod backoff;
 mod bundle;
 mod change;
 mod cluster;
@@ -37,6 +38,7 @@ pub mod constraint;
 pub mod limits;
 
 pub use attachment::Attachment;
+pub use backoff::Backoff;
 pub use bundle::{BundleBuilder, BundleError, TaskBundle};
 pub use change::{
     AUDIT_ENTRY_BYTES_MAX, AuditEntry, Author, CHANGES_MAX, CLUSTER_CHANGES_MAX, Change, ChangeLog, Rule,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::injected_bugs::{Bug, is_injected};
-use crate::model::{RestartCondition, RestartPolicy, Service, Task, TaskState};
+use crate::model::{Backoff, RestartCondition, RestartPolicy, Service, Task, TaskState};
 
 use super::outdated::has_latest_spec;
 
@@ -88,8 +88,7 @@ fn delay(policy: &RestartPolicy, restarts: u32) -> Duration {
     let Some(further) = restarts.checked_sub(RESTARTS_WITHOUT_BACKOFF).filter(|further| *further > 0) else {
         return policy.delay;
     };
-    let doubled = 1u32.checked_shl(further).unwrap_or(u32::MAX);
-    policy.delay.max(DELAY_MIN).saturating_mul(doubled).min(DELAY_MAX.max(policy.delay))
+    Backoff::new(policy.delay.max(DELAY_MIN), DELAY_MAX.max(policy.delay)).delay_after(further)
 }
 
 /// Returns how often the slot was restarted within the policy's window before `ended` terminated.

@@ -4,17 +4,16 @@ use std::time::Duration;
 
 use super::{Action, ControllerError, ExitStatus, LocalContainer, RunState};
 use crate::injected_bugs::{Bug, is_injected};
-use crate::model::{ContainerFault, ContainerStatus, Task, TaskState, TaskStatus, Timestamp};
+use crate::model::{Backoff, ContainerFault, ContainerStatus, Task, TaskState, TaskStatus, Timestamp};
 
 /// Maximum delay between retries of a failed runtime operation.
 pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(200), RETRY_DELAY_MAX);
 
 /// Returns the backoff after `attempts` consecutive failures. It doubles up to [`RETRY_DELAY_MAX`].
 #[must_use]
 pub fn retry_delay(attempts: u32) -> Duration {
-    let factor = 1u32 << attempts.saturating_sub(1).min(10);
-    RETRY_DELAY_MIN.saturating_mul(factor).min(RETRY_DELAY_MAX)
+    RETRY.delay_after(attempts.saturating_sub(1))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,10 +6,11 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use shoal_core::model::Backoff;
 use shoal_net::limits::LogLimit;
 
 /// Initial and maximum delay between attempts. Each attempt may read the whole log again.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
+const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 /// Minimum interval between log messages about the wait.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -23,12 +24,12 @@ pub async fn retry_while_disk_full<T, E: Error + 'static, F: Future<Output = Res
     report: impl Fn(&E),
     mut attempt: impl FnMut() -> F,
 ) -> Result<T, E> {
-    let (mut pause, log) = (PAUSE.0, LogLimit::new(LOG_INTERVAL));
+    let (mut backoff, log) = (RETRY, LogLimit::new(LOG_INTERVAL));
     loop {
         let error = match attempt().await {
             Err(error) if is_full(&error) => error,
             done => {
-                if pause > PAUSE.0 {
+                if backoff != RETRY {
                     tracing::info!(dir = %dir.display(), "disk space is available again; resuming");
                 }
                 return done;
@@ -39,8 +40,7 @@ pub async fn retry_while_disk_full<T, E: Error + 'static, F: Future<Output = Res
             let dir = dir.display();
             tracing::error!(%error, %dir, "disk is full; the node resumes automatically when space is freed");
         }
-        tokio::time::sleep(pause).await;
-        pause = pause.saturating_mul(2).min(PAUSE.1);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 
@@ -76,7 +76,7 @@ mod tests {
         assert_eq!(done.await.unwrap(), 7);
         let pauses: Vec<_> = tries.windows(2).map(|pair| pair[1] - pair[0]).collect();
         assert!(pauses.is_sorted(), "{pauses:?}");
-        assert_eq!((pauses.first(), pauses.last()), (Some(&PAUSE.0), Some(&PAUSE.1)));
+        assert_eq!((pauses.first(), pauses.last()), (Some(&RETRY.min_delay()), Some(&RETRY.max_delay())));
     }
 
     #[tokio::test(start_paused = true)]

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::Content;
+use shoal_core::model::{Backoff, Content};
 use shoal_core::store::{Extra, State, StateV1};
 use shoal_core::version::ShoalVersion;
 use shoal_wire::codec;
@@ -258,7 +258,7 @@ impl SnapshotStore {
         let (key, size) = (self.keys.newest(), image.len() as u64);
         let record = Record::V1 { meta, image: image.into() };
         let bytes = file(&key, &record)?;
-        let mut pause = Duration::from_millis(200);
+        let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
         loop {
             let write = self.disk.replace(FILE, bytes.clone());
             if is_injected(Bug::SnapshotNotAwaited) {
@@ -269,10 +269,9 @@ impl SnapshotStore {
                 Ok(()) => break,
                 Err(error) if is_full(&error) => {
                     tracing::warn!(%error, "no disk space for a snapshot; the log will grow until space is freed");
-                    if self.health.pause(pause).await {
+                    if self.health.pause(backoff.next_delay()).await {
                         return Err(SnapshotError::Stopping);
                     }
-                    pause = (pause * 2).min(Duration::from_secs(5));
                 }
                 Err(error) => {
                     self.health.fail(format!("raft/{FILE}: {error}"));

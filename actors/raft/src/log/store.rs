@@ -11,7 +11,7 @@ use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{AnyError, RaftLogReader};
 use serde::Serialize;
 use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::NodeId;
+use shoal_core::model::{Backoff, NodeId};
 use shoal_core::version::ShoalVersion;
 use shoal_wire::codec;
 use tokio::time::Instant;
@@ -293,16 +293,15 @@ impl LogStore {
     /// Writes a record durably. Retries while the disk is full.
     async fn write(&mut self, kind: Kind, index: u64, content: &[u8]) -> Result<FrameLocation, WriteError> {
         let started_at = Instant::now();
-        let mut pause = Duration::from_millis(100);
+        let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
         self.health.busy(Some(started_at));
         let written = loop {
             match self.try_write(kind, index, content).await {
                 Err(WriteError::Io(error)) if is_full(&error) => {
                     self.health.set_full(Some(format!("the manager's disk is full: {error}")));
-                    if self.health.pause(pause).await {
+                    if self.health.pause(backoff.next_delay()).await {
                         break Err(WriteError::Stopping);
                     }
-                    pause = (pause * 2).min(Duration::from_secs(1));
                 }
                 other => break other,
             }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::feed::View;
-use shoal_core::model::NodeId;
+use shoal_core::model::{Backoff, NodeId};
 use shoal_core::time_scale::TimeScale;
 use shoal_core::version::ShoalVersion;
 use shoal_net::{Endpoint, Peer};
@@ -25,7 +25,7 @@ use crate::peer_addresses::PeerAddresses;
 const FEED_SINCE: ShoalVersion = ShoalVersion::new(0, 2);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial and maximum delay between two attempts to open the feed.
-const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
+const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(4));
 
 /// The receiving end of the feed.
 pub(crate) struct Follower {
@@ -56,10 +56,10 @@ impl Follower {
     /// Follows the leader of the node's session, or any manager while there is no session. The
     /// session detects a failed leader, so the feed needs no heartbeats.
     async fn follow_managers(&self, newest: &Newest) {
-        let (initial, maximum) = self.time_scale.both(RETRY_DELAY);
-        let (mut session, mut delay) = (self.session.clone(), initial);
+        let (mut session, mut backoff) = (self.session.clone(), RETRY.scaled(self.time_scale));
         // A session usually opens at once, which makes connections to other managers unnecessary.
-        let _ = tokio::time::timeout(2 * initial, session.wait_for(|it| it.leader.is_some())).await;
+        let _ =
+            tokio::time::timeout(2 * backoff.min_delay(), session.wait_for(|it| it.leader.is_some())).await;
         for attempt in 0usize.. {
             let AgentStatus { leader, sessions, .. } = *session.borrow();
             let known = newest.borrow().as_ref().map(|(view, index)| (view.datacenter().is_some(), *index));
@@ -67,6 +67,7 @@ impl Follower {
             let is_needed = leader.is_some() || known.is_none_or(|(is_enabled, _)| is_enabled);
             // The leader's index can be lower after the cluster was restored from a backup.
             let min_index = known.filter(|_| leader.is_none()).map_or(0, |(_, index)| index);
+            let delay = backoff.next_delay();
             let follow = async {
                 if let Some(manager) = self.choose_manager(leader, attempt).filter(|_| is_needed)
                     && let Err(error) = self.follow(manager, min_index, newest).await
@@ -77,11 +78,11 @@ impl Follower {
             };
             // A lost session also ends the stream, because its manager has probably failed.
             let has_changed = |it: &AgentStatus| (it.leader, it.sessions) != (leader, sessions);
-            delay = tokio::select! {
+            tokio::select! {
                 biased;
-                Ok(_) = async { session.wait_for(has_changed).await.map(drop) } => initial,
-                () = Box::pin(follow) => (delay * 2).min(maximum),
-            };
+                Ok(_) = async { session.wait_for(has_changed).await.map(drop) } => backoff.reset(),
+                () = Box::pin(follow) => {}
+            }
         }
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::containers::RENEW_INTERVAL;
-use shoal_core::model::{ClusterContainer, ClusterVolume, ContainerState, CreateRequest};
+use shoal_core::model::{Backoff, ClusterContainer, ClusterVolume, ContainerState, CreateRequest};
 use shoal_core::store::{ApplyError, Command, ContainerChange, ObjectId, Write};
 use shoal_core::task::CreateFailure;
 use shoal_raft::{ProposeError, RaftHandle};
@@ -19,8 +19,7 @@ use crate::node::{Member, propose_error};
 
 /// How long a proposal is retried. This is long enough for a new leader to be elected.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(12);
-const RETRY_MIN: Duration = Duration::from_millis(50);
-const RETRY_MAX: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 /// Timeout for the scheduler's decision.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time to delay an error response while the container's record is removed. Removing the
@@ -176,7 +175,7 @@ impl Member {
         term: Option<u64>,
         writes: Vec<Write>,
     ) -> Result<(), ApiError> {
-        let (deadline, mut delay) = (Instant::now() + COMMIT_TIMEOUT, RETRY_MIN);
+        let (deadline, mut backoff) = (Instant::now() + COMMIT_TIMEOUT, RETRY);
         loop {
             let command =
                 Command { term, at: (self.node.0.clock)(), expects: Vec::new(), writes: writes.clone() };
@@ -186,10 +185,9 @@ impl Member {
                     | ProposeError::Unavailable(_)
                     | ProposeError::NotAppliedLocally { .. }
                     | ProposeError::Overloaded(_),
-                ) if Instant::now() < deadline => sleep(delay).await,
+                ) if Instant::now() < deadline => sleep(backoff.next_delay()).await,
                 result => return result.map(drop).map_err(propose_error),
             }
-            delay = (delay * 2).min(RETRY_MAX);
         }
     }
 }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use shoal_core::containers::{ContainerCopy, REPORTS_MAX, differences};
+use shoal_core::model::Backoff;
 use shoal_core::version::Feature;
 use shoal_wire::v1::RecordsRequest;
 use shoal_wire::{Kind, codec};
@@ -20,24 +21,23 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(600);
 /// Delay after a wake-up, to batch events that arrive together.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
-const RETRY_MIN: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(8);
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
 
 impl Member {
     pub(in crate::node) async fn run_report_loop(member: Weak<Self>) {
-        let mut delay = RETRY_MIN;
+        let mut backoff = RETRY;
         loop {
             let Some(this) = member.upgrade() else { return };
             let wait = match this.report_containers().await {
                 Ok(wait) => {
-                    delay = RETRY_MIN;
+                    backoff.reset();
                     wait
                 }
                 Err(error) => {
                     tracing::debug!(%error, "failed to report cluster containers");
                     let is_idle = this.containers.watched.lock().is_empty();
-                    delay = (delay * 2).min(if is_idle { POLL_INTERVAL } else { RETRY_MAX });
-                    delay
+                    backoff = backoff.with_max(if is_idle { POLL_INTERVAL } else { RETRY.max_delay() });
+                    backoff.grow()
                 }
             };
             // Drop the member so that the wait does not keep it alive.
@@ -88,7 +88,7 @@ impl Member {
             (false, true) => POLL_INTERVAL,
             // An unconfirmed container's state can only be reported once its creation is committed.
             // That commit causes no engine event, so poll again soon.
-            (false, false) => RETRY_MIN,
+            (false, false) => RETRY.min_delay(),
         })
     }
 

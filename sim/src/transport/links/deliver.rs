@@ -2,7 +2,6 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use shoal_net::CallError;
@@ -12,9 +11,7 @@ use shoal_wire::Kind;
 use tokio::time::Instant;
 
 use super::connection::over;
-use super::{
-    End, IDLE_TIMEOUT, InFlightItem, Message, Port, RETRY_AFTER, RETRY_DELAY_MAX, Side, State, VERIFIED_MAX,
-};
+use super::{End, IDLE_TIMEOUT, InFlightItem, Message, Port, RETRANSMIT, Side, State, VERIFIED_MAX};
 
 impl State {
     /// Returns the port that the connection end is bound to, unless the port is closed.
@@ -53,7 +50,7 @@ impl State {
         // are checked later, when the message arrives.
         while self.network_faults.sample_loss_and_duplication().0 {
             self.network_faults.lost += 1;
-            takes += retry_delay(tries);
+            takes += RETRANSMIT.delay_after(tries);
             tries += 1;
         }
         self.in_flight.send(now + takes, InFlightItem { sent: now, tries, connection, to, message });
@@ -85,7 +82,7 @@ impl State {
         if waits || self.network_faults.cut(from, at) {
             self.network_faults.lost += u64::from(!waits);
             if !is_close && from_process {
-                let at = now + retry_delay(in_flight.tries);
+                let at = now + RETRANSMIT.delay_after(in_flight.tries);
                 in_flight.tries += 1;
                 self.in_flight.send(at, in_flight);
             }
@@ -440,8 +437,4 @@ impl State {
             self.end(id, side, Closed::Broken("timed out".into()));
         }
     }
-}
-
-pub(super) fn retry_delay(tries: u32) -> Duration {
-    RETRY_AFTER.saturating_mul(1 << tries.min(6)).min(RETRY_DELAY_MAX)
 }

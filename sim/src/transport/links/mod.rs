@@ -16,6 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use shoal_actors::clock::Clock;
+use shoal_core::model::Backoff;
 use shoal_core::time_scale::TimeScale;
 use shoal_net::CallError;
 use shoal_net::pki::identity::Credentials;
@@ -38,9 +39,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 const WINDOW_BYTES: usize = 1 << 20;
 /// Maximum number of cached certificate verification results.
 const VERIFIED_MAX: usize = 8_192;
-/// Initial retransmission delay. The delay doubles with each attempt.
-const RETRY_AFTER: Duration = Duration::from_millis(25);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Delay before a lost message is sent again.
+const RETRANSMIT: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_secs(1));
 
 /// Index of a connection end: 0 for the dialling side, 1 for the accepting side.
 type Side = usize;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Method, StatusCode};
-use shoal_core::model::{Node, NodeId, Timestamp};
+use shoal_core::model::{Backoff, Node, NodeId, Timestamp};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc};
 use tokio::task::JoinSet;
@@ -39,8 +39,7 @@ const QUEUE_LINES: usize = 64;
 const LINES_PER_SECOND_MAX: u32 = 1000;
 /// Interval at which a stream looks for new nodes.
 const NODE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(200);
-const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(5);
+const RECONNECT: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 /// How long the stream stays open after `until`, so that delayed events can still arrive.
 const SETTLE: Duration = Duration::from_millis(300);
 const ERROR_BYTES_MAX: usize = 8 << 10;
@@ -209,7 +208,7 @@ impl Subscription {
         let state = context.api.state().ok()?;
         let mut translator = Translator::new(Arc::clone(context), &state, node, Arc::clone(&self.filters));
         drop(state);
-        let (mut since, mut latest, mut delay) = (self.start.clone(), 0, RECONNECT_DELAY_MIN);
+        let (mut since, mut latest, mut backoff) = (self.start.clone(), 0, RECONNECT);
         let (mut window, mut count) = (Instant::now(), 0);
         loop {
             context.api.state().ok()?.node(id)?;
@@ -230,7 +229,7 @@ impl Subscription {
                     latest = event.nanos;
                     let next = latest.saturating_add(1);
                     since = Some(format!("{}.{:09}", next / 1_000_000_000, next % 1_000_000_000));
-                    delay = RECONNECT_DELAY_MIN;
+                    backoff.reset();
                 }
                 let mut state = context.api.state().ok()?;
                 if event.is_ahead_of(&state) {
@@ -240,8 +239,7 @@ impl Subscription {
                     self.client.send(line).await.ok()?;
                 }
             }
-            sleep(delay).await;
-            delay = (delay * 2).min(RECONNECT_DELAY_MAX);
+            sleep(backoff.next_delay()).await;
         }
     }
 }

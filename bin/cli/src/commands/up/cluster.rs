@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use shoal_core::model::Backoff;
 use tokio::time::{Instant, sleep};
 
 use super::daemon::{is_running, log_tail};
@@ -13,22 +14,8 @@ use crate::output::{items, text};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const FORM_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_MIN: Duration = Duration::from_millis(20);
-const POLL_MAX: Duration = Duration::from_millis(500);
-
-/// Polling delay with exponential backoff.
-struct Backoff(Duration);
-
-impl Backoff {
-    fn new() -> Self {
-        Self(POLL_MIN)
-    }
-
-    async fn wait(&mut self) {
-        sleep(self.0).await;
-        self.0 = (self.0 * 3 / 2).min(POLL_MAX);
-    }
-}
+const POLL: Backoff =
+    Backoff::new(Duration::from_millis(20), Duration::from_millis(500)).with_growth_percent(150);
 
 /// Returns a node's `ip:port` address.
 pub(crate) fn addr(index: usize, port: u16) -> String {
@@ -43,7 +30,7 @@ pub(crate) fn ip(index: usize) -> String {
 /// Waits until the daemon's API responds.
 pub(crate) async fn wait_for_api(layout: &Layout, record: &ClusterRecord, index: usize) -> Outcome {
     let client = layout.client(index);
-    let (started, mut pause) = (Instant::now(), Backoff::new());
+    let (started, mut backoff) = (Instant::now(), POLL);
     loop {
         let Err(why) = client.get("/info").await else { return Ok(()) };
         let ended = record.nodes[index].process.is_none_or(|process| !is_running(process));
@@ -56,7 +43,7 @@ pub(crate) async fn wait_for_api(layout: &Layout, record: &ClusterRecord, index:
                 log_tail(&log)
             )));
         }
-        pause.wait().await;
+        sleep(backoff.next_delay()).await;
     }
 }
 
@@ -99,7 +86,7 @@ async fn join(first: &Client, client: &Client, index: usize, port: u16) -> Outco
 
 /// Waits until the node is an active member and returns its ID.
 async fn wait_active(layout: &Layout, client: &Client, index: usize) -> Outcome<String> {
-    let (started, mut pause) = (Instant::now(), Backoff::new());
+    let (started, mut backoff) = (Instant::now(), POLL);
     loop {
         let (state, id) = state(client).await?;
         if state == "active" && !id.is_empty() {
@@ -120,13 +107,13 @@ async fn wait_active(layout: &Layout, client: &Client, index: usize) -> Outcome<
                 log.display()
             )));
         }
-        pause.wait().await;
+        sleep(backoff.next_delay()).await;
     }
 }
 
 /// Waits until every node is ready and every manager is reachable.
 async fn wait_ready(layout: &Layout, first: &Client) -> Outcome {
-    let (started, mut pause) = (Instant::now(), Backoff::new());
+    let (started, mut backoff) = (Instant::now(), POLL);
     loop {
         let nodes = first.get("/nodes").await;
         if nodes.as_ref().is_ok_and(|nodes| ready(nodes) == usize::from(NODES)) {
@@ -142,7 +129,7 @@ async fn wait_ready(layout: &Layout, first: &Client) -> Outcome {
                 layout.root().display()
             )));
         }
-        pause.wait().await;
+        sleep(backoff.next_delay()).await;
     }
 }
 
