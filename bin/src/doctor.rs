@@ -15,6 +15,7 @@ use shoal_config::{Engine, NodeConfig};
 use shoal_core::doctor::{Certificate, EngineDetails, HostFacts, KernelFacts, TaskContainer};
 use shoal_core::model::Timestamp;
 use shoal_net::inspect;
+use shoal_runtime_docker::raw::Request;
 use shoal_runtime_docker::{NODE_ID_LABEL, TASK_NAME_LABEL};
 use tokio::sync::{Mutex, oneshot};
 
@@ -51,10 +52,12 @@ pub(crate) fn inspect_host(config: &NodeConfig) -> InspectHost {
 }
 
 async fn get<T: DeserializeOwned>(socket: &Path, path: &str) -> Result<T, String> {
-    match tokio::time::timeout(ENGINE_TIMEOUT, crate::engine::get(socket, path, RESPONSE_BYTES_MAX)).await {
-        Ok(response) => response.map_err(|error| format!("{}: {error}", socket.display())),
-        Err(_) => Err(format!("{}: no response within {} s", socket.display(), ENGINE_TIMEOUT.as_secs())),
-    }
+    let request = Request {
+        response_bytes_max: RESPONSE_BYTES_MAX,
+        timeout: Some(ENGINE_TIMEOUT),
+        ..Request::get(path)
+    };
+    crate::engine::fetch(socket, request).await.map_err(|error| format!("{}: {error}", socket.display()))
 }
 
 async fn task_containers(socket: &Path) -> Result<Vec<TaskContainer>, String> {

@@ -8,17 +8,11 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use bytes::Bytes;
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::body::Incoming;
-use hyper::client::conn::http1;
-use hyper::header::HOST;
-use hyper::{Request, Response};
-use hyper_util::rt::TokioIo;
 use shoal_actors::engine::{EngineConnection, EngineConnector, InspectedImage};
 use shoal_core::image::ImageArchive;
 use shoal_core::model::NodeId;
 use shoal_core::task::BoxFuture;
+use shoal_runtime_docker::raw::Request;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadBuf};
 use tokio::net::UnixStream;
 
@@ -26,8 +20,6 @@ use self::log_file::{Inspected, LogRequest};
 
 /// Size of the buffer between a log file and its reader.
 const BUFFER_BYTES: usize = 256 << 10;
-/// Maximum size of a JSON response.
-const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// A Docker engine, reached through its Unix socket.
 pub(crate) struct DockerConnector(pub(crate) PathBuf);
@@ -64,7 +56,7 @@ impl EngineConnector for DockerConnector {
         struct Info {
             docker_root_dir: PathBuf,
         }
-        Box::pin(async { Ok(Some(get::<Info>(&self.0, "/info", RESPONSE_BYTES_MAX).await?.docker_root_dir)) })
+        Box::pin(async { Ok(Some(fetch::<Info>(&self.0, Request::get("/info")).await?.docker_root_dir)) })
     }
 }
 
@@ -115,7 +107,7 @@ async fn read_log(
     mut to: DuplexStream,
 ) -> io::Result<()> {
     let path = format!("/containers/{}/json", request.container);
-    let inspected = get::<Inspected>(socket, &path, RESPONSE_BYTES_MAX);
+    let inspected = fetch::<Inspected>(socket, Request::get(&path));
     if let Some(files) = inspected.await.ok().and_then(|inspected| inspected.files()) {
         return log_file::respond(request, files, to).await;
     }
@@ -168,33 +160,11 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// Sends a GET request to the engine and parses a JSON response of at most `limit` bytes.
-pub(crate) async fn get<T: serde::de::DeserializeOwned>(
+/// Sends a request to the local engine and parses the JSON response.
+pub(crate) async fn fetch<T: serde::de::DeserializeOwned>(
     socket: &Path,
-    path: &str,
-    limit: usize,
+    request: Request<'_>,
 ) -> io::Result<T> {
-    let response = send_get(Box::new(UnixStream::connect(socket).await?), path).await?;
-    read_json(response, limit).await
-}
-
-async fn read_json<T: serde::de::DeserializeOwned>(
-    response: Response<Incoming>,
-    limit: usize,
-) -> io::Result<T> {
-    let body = Limited::new(response.into_body(), limit).collect().await;
-    // The parser's message would quote the response, which may come from a worker.
-    serde_json::from_slice(&body.map_err(io::Error::other)?.to_bytes())
-        .map_err(|_| io::Error::other("the engine sent an invalid response"))
-}
-
-async fn send_get(connection: EngineConnection, path: &str) -> io::Result<Response<Incoming>> {
-    let (mut sender, driver) = http1::handshake(TokioIo::new(connection)).await.map_err(io::Error::other)?;
-    tokio::spawn(async move {
-        if let Err(error) = driver.await {
-            tracing::debug!(%error, "engine connection failed");
-        }
-    });
-    let request = Request::get(path).header(HOST, "docker").body(Empty::<Bytes>::new());
-    sender.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other)
+    let response = request.send(socket).await.map_err(io::Error::other)?;
+    response.json().ok_or_else(|| io::Error::other("the engine sent an invalid response"))
 }

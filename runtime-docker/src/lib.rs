@@ -39,6 +39,7 @@ mod networks;
 mod other_writers;
 mod probe;
 mod processes;
+pub mod raw;
 mod resolver;
 mod standalone;
 mod state;

@@ -1,30 +1,29 @@
 //! Lists the engine's named volumes and watches them for changes.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::time::Duration;
 
 use bollard::Docker;
 use bollard::query_parameters::ListVolumesOptions;
 use shoal_core::model::VolumeScope;
 use shoal_core::task::ControllerError;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 
 use crate::call::{Failure, within};
+use crate::raw::Request;
 use crate::volume_data::STAGING_PREFIX;
 
 /// Timeout for listing volumes. It is long because the engine queries every volume plugin and
 /// retries an unresponsive one for 15 s or more.
 const LIST_TIMEOUT: Duration = Duration::from_secs(90);
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
-/// Request that subscribes to volume events, with the URL-encoded filter
+/// Request target that subscribes to volume events, with the URL-encoded filter
 /// `{"type":["volume"],"event":["create","destroy","prune"]}`. The engine sends the response header
 /// before it subscribes, and `since` makes it replay the events in between.
-const EVENTS_REQUEST: &str = "GET /events?since=1&filters=%7B%22type%22%3A%5B%22volume%22%5D%2C%22event%22\
-                              %3A%5B%22create%22%2C%22destroy%22%2C%22prune%22%5D%7D HTTP/1.0\r\n\
-                              Host: docker\r\n\r\n";
+const EVENTS_TARGET: &str = "/events?since=1&filters=%7B%22type%22%3A%5B%22volume%22%5D%2C%22event%22\
+                             %3A%5B%22create%22%2C%22destroy%22%2C%22prune%22%5D%7D";
 
 pub(crate) async fn list(docker: &Docker) -> Result<BTreeMap<String, VolumeScope>, ControllerError> {
     let listed = within(LIST_TIMEOUT, docker.list_volumes(None::<ListVolumesOptions>)).await;
@@ -52,7 +51,7 @@ impl VolumeEvents {
     pub(crate) async fn changed(&self, socket: &str) {
         let mut subscription = self.0.lock().await;
         if subscription.is_none() {
-            *subscription = subscribe(socket).await.ok();
+            *subscription = Request::get(EVENTS_TARGET).open(socket.as_ref()).await.ok();
         }
         if let Some(stream) = subscription.as_mut()
             && matches!(stream.read(&mut [0; 4096]).await, Ok(1..))
@@ -62,10 +61,4 @@ impl VolumeEvents {
         *subscription = None;
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
-}
-
-async fn subscribe(socket: &str) -> io::Result<UnixStream> {
-    let mut engine = UnixStream::connect(socket).await?;
-    engine.write_all(EVENTS_REQUEST.as_bytes()).await?;
-    Ok(engine)
 }

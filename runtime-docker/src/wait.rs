@@ -5,11 +5,9 @@
 use std::io;
 
 use bollard::errors::Error;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::UnixStream;
+use serde_json::Value;
 
-/// Maximum response size that is read.
-const RESPONSE_BYTES_MAX: u64 = 64 << 10;
+use crate::raw::{self, Request, Response};
 
 /// Waits until the engine reports that the container is not running.
 ///
@@ -17,32 +15,30 @@ const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 /// Returns the engine's error, or an I/O error if the connection closes. That means the engine
 /// stopped, not the container.
 pub(crate) async fn not_running(socket: &str, id: &str) -> Result<(), Error> {
-    let mut engine = UnixStream::connect(socket.trim_start_matches("unix://")).await?;
-    // An HTTP/1.0 response is not chunked and ends when the connection closes.
-    let request = format!("POST /containers/{id}/wait HTTP/1.0\r\nHost: docker\r\nContent-Length: 0\r\n\r\n");
-    engine.write_all(request.as_bytes()).await?;
-    let mut response = Vec::new();
-    engine.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await?;
-    match read(&response) {
+    let target = format!("/containers/{id}/wait");
+    let request = Request { timeout: None, ..Request::post(&target, None) };
+    let response = request.send(socket.trim_start_matches("unix://")).await.map_err(io::Error::other)?;
+    match outcome(&response) {
         Some((200, _)) => Ok(()),
         Some((status_code, message)) => Err(Error::DockerResponseServerError { status_code, message }),
-        None => Err(io::Error::other("the engine closed the connection").into()),
+        None => Err(io::Error::other(raw::Error::Incomplete).into()),
     }
 }
 
-/// Parses the status and message of a complete response. The headers arrive immediately, so only a
+/// Returns the status and message of a complete response. The headers arrive immediately, so only a
 /// full body shows that the container exited.
-fn read(response: &[u8]) -> Option<(u16, String)> {
-    let mut headers = [httparse::EMPTY_HEADER; 64];
-    let mut head = httparse::Response::new(&mut headers);
-    let httparse::Status::Complete(length) = head.parse(response).ok()? else { return None };
-    let body: serde_json::Value = serde_json::from_slice(response.get(length..)?).ok()?;
-    Some((head.code?, body["message"].as_str().unwrap_or_default().to_owned()))
+fn outcome(response: &Response) -> Option<(u16, String)> {
+    let body: Value = response.json()?;
+    Some((response.status, body["message"].as_str().unwrap_or_default().to_owned()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn read(bytes: &[u8]) -> Option<(u16, String)> {
+        outcome(&Response::parse(bytes.to_vec()).ok()?)
+    }
 
     #[test]
     fn truncated_wait_response_is_not_an_exit() {

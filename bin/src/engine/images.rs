@@ -1,10 +1,16 @@
 //! Image requests to the engine of any node. The responses are untrusted.
+//!
+//! These requests need HTTP/1.1: only its chunked encoding shows that an image archive is complete.
 
 use std::io;
 
-use http_body_util::BodyExt as _;
-use hyper::StatusCode;
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper::header::HOST;
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use shoal_actors::engine::{EngineConnection, InspectedImage};
 use shoal_core::image::{ImageArchive, Reference};
@@ -13,7 +19,8 @@ use shoal_core::task::BoxFuture;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::{RESPONSE_BYTES_MAX, read_json, send_get};
+/// Maximum size of a JSON response.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(serde::Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -39,7 +46,7 @@ pub(super) async fn inspect(
 ) -> io::Result<Option<InspectedImage>> {
     let response = send_get(engine, &path(name, "json")).await?;
     let json: ImageJson = match response.status() {
-        StatusCode::OK => read_json(response, RESPONSE_BYTES_MAX).await?,
+        StatusCode::OK => read_json(response).await?,
         StatusCode::NOT_FOUND => return Ok(None),
         status => return Err(unexpected(status)),
     };
@@ -69,4 +76,22 @@ impl ImageArchive for Export {
             Ok(frame.and_then(|frame| frame.into_data().ok()).map(Vec::from))
         })
     }
+}
+
+async fn read_json<T: serde::de::DeserializeOwned>(response: Response<Incoming>) -> io::Result<T> {
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+    // The parser's message would quote the response, which may come from a worker.
+    serde_json::from_slice(&body.map_err(io::Error::other)?.to_bytes())
+        .map_err(|_| io::Error::other("the engine sent an invalid response"))
+}
+
+async fn send_get(connection: EngineConnection, path: &str) -> io::Result<Response<Incoming>> {
+    let (mut sender, driver) = http1::handshake(TokioIo::new(connection)).await.map_err(io::Error::other)?;
+    tokio::spawn(async move {
+        if let Err(error) = driver.await {
+            tracing::debug!(%error, "engine connection failed");
+        }
+    });
+    let request = Request::get(path).header(HOST, "docker").body(Empty::<Bytes>::new());
+    sender.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other)
 }

@@ -70,13 +70,11 @@ fn only_the_primary_network_is_joined_at_creation() {
 
 #[test]
 fn failed_engine_response_is_classified_as_rejected_or_unknown() {
-    assert_eq!(
-        http::parse(b"HTTP/1.0 409 Conflict\r\n\r\n{\"message\":\"taken\"}\n"),
-        Err(rejected(409, "taken"))
-    );
-    assert_eq!(http::parse(b"HTTP/1.0 400 Bad Request\r\n\r\ntoo old\n"), Err(rejected(400, "too old")));
+    let parse = |bytes: &[u8]| http::classify(crate::raw::Response::parse(bytes.to_vec()));
+    assert_eq!(parse(b"HTTP/1.0 409 Conflict\r\n\r\n{\"message\":\"taken\"}\n"), Err(rejected(409, "taken")));
+    assert_eq!(parse(b"HTTP/1.0 400 Bad Request\r\n\r\ntoo old\n"), Err(rejected(400, "too old")));
     for truncated in [&b"HTTP/1.0 201"[..], b"HTTP/1.0 201 Created\r\n\r\n{\"Id\":"] {
-        let created = http::parse(truncated).and_then(|body| parse_created(&body));
+        let created = parse(truncated).and_then(|body| parse_created(&body));
         assert!(matches!(created, Err(CreateFailure::Unknown(_))), "{created:?}");
     }
     assert_eq!(escape("linux/arm64 &"), "linux%2Farm64%20%26");
