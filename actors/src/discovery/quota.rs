@@ -1,13 +1,13 @@
 //! Limits on the resources that the clients of one manager use, per principal and in total.
 //! They leave most of Raft's queues to orchestration.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_core::auth::Principal;
 use shoal_core::discovery::{Operation, RequestError};
+use shoal_net::limits::rate::RateLimiter;
 use shoal_net::limits::{ConcurrencyLimit, Permit};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
@@ -41,8 +41,6 @@ const BURST: Duration = Duration::from_secs(1);
 /// A request that exceeds the rate is delayed, or rejected if the delay would be longer than this.
 const WRITE_DELAY_MAX: Duration = Duration::from_secs(1);
 const READ_DELAY_MAX: Duration = Duration::from_secs(5);
-/// Number of principals in a [`Pacer`] above which the idle ones are removed.
-const PRINCIPALS_KEPT: usize = 256;
 
 /// The kind of request, for limits and metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -201,18 +199,17 @@ fn too_high(rate: &str) -> RequestError {
     RequestError::Quota(format!("the {rate} is too high: try again later"))
 }
 
-/// A rate limiter that delays requests (the generic cell rate algorithm). All principals together
-/// get a quarter more than one, so that one alone cannot delay the others.
+/// Delays requests that exceed their rate. All principals together get a quarter more than one, so
+/// that one alone cannot delay the others.
 struct Pacer {
     delay_max: Duration,
-    /// The time until which the total budget is spent.
-    total: Instant,
-    each: BTreeMap<Principal, Instant>,
+    total: RateLimiter<()>,
+    each: RateLimiter<Principal>,
 }
 
 impl Pacer {
     fn new(delay_max: Duration) -> Self {
-        Self { delay_max, total: Instant::now(), each: BTreeMap::new() }
+        Self { delay_max, total: RateLimiter::default(), each: RateLimiter::default() }
     }
 
     /// Spends `cost` and returns the required delay. Returns `None`, and spends nothing, if the
@@ -224,23 +221,19 @@ impl Pacer {
     }
 
     fn delay(&self, principal: &Principal, cost: Duration, now: Instant) -> Duration {
-        let (own, total) = self.after(principal, cost, now);
+        let own = self.each.backlog(principal, now) + cost;
+        let total = self.total.backlog(&(), now) + Self::total_cost(cost);
         // The total has the larger burst, because it includes requests that are being delayed.
-        (own - now).max((total - now).saturating_sub(self.delay_max)).saturating_sub(BURST)
+        own.max(total.saturating_sub(self.delay_max)).saturating_sub(BURST)
     }
 
     fn spend(&mut self, principal: &Principal, cost: Duration, now: Instant) {
-        let (own, total) = self.after(principal, cost, now);
-        self.total = total;
-        if self.each.insert(principal.clone(), own).is_none() && self.each.len() > PRINCIPALS_KEPT {
-            self.each.retain(|_, spent| *spent > now);
-        }
+        self.each.spend(principal.clone(), cost, now);
+        self.total.spend((), Self::total_cost(cost), now);
     }
 
-    /// Returns the times until which the principal's and the total budget are spent after `cost`.
-    fn after(&self, principal: &Principal, cost: Duration, now: Instant) -> (Instant, Instant) {
-        let own = self.each.get(principal).map_or(now, |spent| now.max(*spent));
-        (own + cost, self.total.max(now) + cost * 4 / 5)
+    fn total_cost(cost: Duration) -> Duration {
+        cost * 4 / 5
     }
 }
 

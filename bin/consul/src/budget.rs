@@ -11,6 +11,7 @@ use hyper::StatusCode;
 use parking_lot::Mutex;
 use shoal_actors::discovery::ClientKey;
 use shoal_core::discovery::Source;
+use shoal_net::limits::rate::RateLimiter;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::Error;
@@ -36,8 +37,7 @@ pub(crate) struct Budgets {
     other_bodies: Arc<Semaphore>,
     address_bodies: Mutex<BTreeMap<IpAddr, Weak<Semaphore>>>,
     unsent: Unsent,
-    /// The time at which each client has its whole filter time again.
-    restored_at: Mutex<BTreeMap<ClientKey, Instant>>,
+    filter_time: Mutex<RateLimiter<ClientKey>>,
 }
 
 /// A response that counts for its client until it is dropped.
@@ -68,7 +68,7 @@ impl Budgets {
             other_bodies: Arc::new(Semaphore::new(LARGE_BODIES_MAX)),
             address_bodies: Mutex::default(),
             unsent: Unsent::default(),
-            restored_at: Mutex::default(),
+            filter_time: Mutex::default(),
         }
     }
 
@@ -120,8 +120,8 @@ impl Budgets {
         keep: impl Fn(&T) -> bool,
     ) -> Result<Vec<T>, Error> {
         let started = Instant::now();
-        let restored_at = self.restored_at.lock().get(&client).map_or(started, |at| started.max(*at));
-        let available = FILTER_TIME_MAX.saturating_sub((restored_at - started) / FILTER_TIME_FACTOR);
+        let backlog = self.filter_time.lock().backlog(&client, started.into());
+        let available = FILTER_TIME_MAX.saturating_sub(backlog / FILTER_TIME_FACTOR);
         let mut kept = Vec::new();
         let is_complete = elements.all(|element| {
             let has_time = started.elapsed() < available;
@@ -130,9 +130,7 @@ impl Budgets {
             }
             has_time
         });
-        let mut all = self.restored_at.lock();
-        all.retain(|_, at| *at > started);
-        all.insert(client, restored_at + started.elapsed() * FILTER_TIME_FACTOR);
+        self.filter_time.lock().spend(client, started.elapsed() * FILTER_TIME_FACTOR, started.into());
         let message = "this client's filters take too much time: use a simpler filter, or try again later";
         if is_complete { Ok(kept) } else { Err(Error::new(StatusCode::TOO_MANY_REQUESTS, message)) }
     }
@@ -174,7 +172,7 @@ mod tests {
         let budgets = Budgets::new();
         let error = budgets.filter(CLIENTS[0], std::iter::repeat(()), |_| false).unwrap_err();
         assert_eq!(error.status, StatusCode::TOO_MANY_REQUESTS);
-        assert!(budgets.restored_at.lock().contains_key(&CLIENTS[0]));
+        assert!(budgets.filter_time.lock().backlog(&CLIENTS[0], Instant::now().into()) > FILTER_TIME_MAX);
         assert_eq!(budgets.filter(CLIENTS[1], 0..4, |number| number % 2 == 0), Ok(vec![0, 2]));
     }
 }

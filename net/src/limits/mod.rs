@@ -2,6 +2,7 @@
 
 pub mod admission;
 pub mod open_files;
+pub mod rate;
 pub mod shares;
 
 use parking_lot::Mutex;
