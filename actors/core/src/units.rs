@@ -11,11 +11,20 @@ use std::time::Duration;
 
 /// Upper bound for nanoseconds and bytes, so that they fit in Docker's signed 64-bit fields.
 const VALUE_MAX: f64 = 9.2e18;
+const HOUR_NANOS: f64 = 3600e9;
+const DAY_NANOS: f64 = 24.0 * HOUR_NANOS;
 
 /// Parses a duration in Docker's syntax, such as `1h30m`, `1.5s`, `500ms` or `0`.
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    if text == "0" { Some(Duration::ZERO) } else { total(&duration_terms(text)?) }
+    if text == "0" { Some(Duration::ZERO) } else { total(&duration_terms(text, HOUR_NANOS)?) }
+}
+
+/// Parses a duration that can also have days, such as `7d` or `1d12h`. Unlike in
+/// [`parse_duration`], `0` needs a unit too.
+#[must_use]
+pub fn parse_duration_with_days(text: &str) -> Option<Duration> {
+    total(&duration_terms(text, DAY_NANOS)?)
 }
 
 /// Parses a duration in a label. Unlike in [`parse_duration`], a whole number without a unit means
@@ -25,11 +34,12 @@ pub fn parse_label_duration(text: &str) -> Option<Duration> {
     if text.bytes().all(|byte| byte.is_ascii_digit()) {
         return text.parse().ok().map(Duration::from_secs);
     }
-    total(&duration_terms(text).filter(|terms| terms.is_sorted_by(|a, b| a.1 > b.1))?)
+    total(&duration_terms(text, HOUR_NANOS).filter(|terms| terms.is_sorted_by(|a, b| a.1 > b.1))?)
 }
 
-/// Splits a duration into pairs of a number and its unit in nanoseconds.
-fn duration_terms(mut text: &str) -> Option<Vec<(f64, f64)>> {
+/// Splits a duration into pairs of a number and its unit in nanoseconds. Units above `unit_max`
+/// are invalid.
+fn duration_terms(mut text: &str, unit_max: f64) -> Option<Vec<(f64, f64)>> {
     let mut terms = Vec::new();
     while !text.is_empty() {
         let (number, rest) = split_number(text)?;
@@ -40,7 +50,8 @@ fn duration_terms(mut text: &str) -> Option<Vec<(f64, f64)>> {
             "ms" => 1e6,
             "s" => 1e9,
             "m" => 60e9,
-            "h" => 3600e9,
+            "h" => HOUR_NANOS,
+            "d" if unit_max >= DAY_NANOS => DAY_NANOS,
             _ => return None,
         };
         terms.push((number, nanos));
@@ -151,6 +162,12 @@ mod tests {
             assert_eq!(parse_label_duration(text), None, "{text}");
         }
         assert_eq!((parse_duration("5s3m"), parse_duration("45")), (Some(Duration::from_secs(185)), None));
+    }
+
+    #[test]
+    fn days_are_accepted_only_on_request() {
+        assert_eq!(parse_duration_with_days("1d12h"), Some(Duration::from_secs(36 * 3600)));
+        assert_eq!((parse_duration("1d"), parse_duration_with_days("0")), (None, None));
     }
 
     #[test]

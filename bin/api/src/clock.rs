@@ -1,6 +1,7 @@
 //! The API's only access to the wall clock, plus timestamp parsing and formatting.
 
 use shoal_core::model::Timestamp;
+use shoal_core::units::parse_duration_with_days;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -27,8 +28,8 @@ pub(super) fn parse_time(text: &str, now: Timestamp) -> Option<Timestamp> {
     if text.len() > TEXT_BYTES_MAX {
         return None;
     }
-    if let Some(nanos) = ago(text) {
-        return Some(Timestamp(now.0.saturating_sub(nanos / 1_000_000)));
+    if let Some(ago) = parse_duration_with_days(text) {
+        return Some(now.minus(ago));
     }
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     let is_number = |digits: &str| digits.bytes().all(|b| b.is_ascii_digit());
@@ -40,27 +41,6 @@ pub(super) fn parse_time(text: &str, now: Timestamp) -> Option<Timestamp> {
     let whole = [text.to_owned(), format!("{text}Z"), format!("{text}:00Z"), format!("{text}T00:00:00Z")];
     let time = whole.iter().find_map(|text| OffsetDateTime::parse(text, &Rfc3339).ok())?;
     u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok().map(Timestamp)
-}
-
-/// Parses a duration such as `1h30m` into nanoseconds.
-fn ago(text: &str) -> Option<u64> {
-    let mut rest = text;
-    let mut total = 0.0f64;
-    while !rest.is_empty() {
-        let (number, tail) = rest.split_at(rest.find(|c: char| !(c.is_ascii_digit() || c == '.'))?);
-        let (unit, tail) = tail.split_at(tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len()));
-        let unit = match unit {
-            "ms" => 1e6,
-            "s" => 1e9,
-            "m" => 60e9,
-            "h" => 3600e9,
-            "d" => 86_400e9,
-            _ => return None,
-        };
-        total += number.parse::<f64>().ok()? * unit;
-        rest = tail;
-    }
-    (!text.is_empty() && total < 9.2e18).then_some(total as u64)
 }
 
 #[cfg(test)]
@@ -84,6 +64,7 @@ mod tests {
             ("1h30m", now.0 - 5_400_000),
             ("7d", now.0 - 604_800_000),
             ("999999h", 0),
+            ("0", 0),
             ("1600000000", 1_600_000_000_000),
             ("1600000000.25", 1_600_000_000_250),
             ("2023-11-14T22:13:20.123456789Z", 1_700_000_000_123),

@@ -139,16 +139,8 @@ fn bug(name: &str) -> Result<shoal_core::injected_bugs::Bug, String> {
 
 /// Parses a duration such as `90`, `90s`, `10m` or `2h`.
 fn time(text: &str) -> Result<Duration, String> {
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let seconds = match unit {
-        "" | "s" => 1,
-        "m" => 60,
-        "h" => 3_600,
-        _ => return Err(format!("invalid duration {text:?}: expected a value such as 90s, 10m or 2h")),
-    };
-    let number: u64 =
-        number.parse().map_err(|_| format!("invalid duration {text:?}: expected a value such as 90s"))?;
-    Ok(Duration::from_secs(number.saturating_mul(seconds)))
+    shoal_core::units::parse_label_duration(text)
+        .ok_or_else(|| format!("invalid duration {text:?}: expected a value such as 90s, 10m or 2h"))
 }
 
 #[derive(Args)]
