@@ -39,6 +39,8 @@
 //! }
 //! ```
 
+#![forbid(unsafe_code)]
+
 pub mod api;
 pub mod autoscaler;
 pub mod backup;

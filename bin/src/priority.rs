@@ -4,14 +4,12 @@
 //! be moved to other nodes and overload those too.
 
 /// A typical nice value for essential system daemons. The process runtime resets it for tasks.
-const NICE: libc::c_int = -10;
+const NICE: i32 = -10;
 
 /// Raises the priority of this thread and of threads that it starts later. Does nothing if the
 /// process lacks the privilege.
 pub fn raise() {
-    // SAFETY: the call takes no pointers. ID 0 refers to the calling thread.
-    if unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) } != 0 {
-        let error = std::io::Error::last_os_error();
+    if let Err(error) = rustix::process::setpriority_process(None, NICE) {
         tracing::debug!(%error, "failed to raise the daemon's scheduling priority");
     }
 }

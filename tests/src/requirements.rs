@@ -42,8 +42,7 @@ pub const BUSYBOX: &str = "/bin/busybox";
 /// Returns the first missing requirement, such as `nft (install nftables)`, or `None` if a lab can
 /// run.
 pub fn missing() -> Option<String> {
-    // SAFETY: geteuid has no preconditions and cannot fail.
-    if unsafe { libc::geteuid() } != 0 {
+    if !rustix::process::geteuid().is_root() {
         return Some("root privileges".to_owned());
     }
     for (command, package) in COMMANDS {

@@ -27,6 +27,8 @@
 //! # Ok::<(), shoal_core::store::ApplyError>(())
 //! ```
 
+#![forbid(unsafe_code)]
+
 pub mod alerts;
 pub mod attach;
 pub mod auth;

@@ -11,6 +11,9 @@
 //! [`serve`] runs the server on a set of [`ApiListener`]s, and [`serve_metrics`] serves Prometheus
 //! metrics. The dashboard is a separate package that builds on [`extension`] and [`status`].
 
+// The tests count allocations with a custom allocator.
+#![cfg_attr(not(test), forbid(unsafe_code))]
+
 // Lets the test harness refer to this crate as `shoal_api`, which it must do because the
 // dashboard's tests include the same file.
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Table and JSON output, and helpers for reading API responses.
 
 use std::fmt::Write as _;
-use std::os::fd::RawFd;
+use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(crate) use shoal_stack::json::{items, number, text};
@@ -19,12 +19,9 @@ pub enum Format {
 }
 
 /// Returns the terminal's columns and rows, or `None` if `descriptor` is not a terminal.
-pub(crate) fn terminal_size(descriptor: RawFd) -> Option<(u16, u16)> {
-    // SAFETY: an all-zero `winsize` is valid.
-    let mut size: libc::winsize = unsafe { std::mem::zeroed() };
-    // SAFETY: the pointer refers to a live `winsize`, which is all that TIOCGWINSZ writes to.
-    let done = unsafe { libc::ioctl(descriptor, libc::TIOCGWINSZ, &raw mut size) };
-    (done == 0 && size.ws_col > 0).then_some((size.ws_col, size.ws_row))
+pub(crate) fn terminal_size(descriptor: impl AsFd) -> Option<(u16, u16)> {
+    let size = rustix::termios::tcgetwinsize(descriptor).ok()?;
+    (size.ws_col > 0).then_some((size.ws_col, size.ws_row))
 }
 
 /// Removes control, bidirectional and invisible characters, so that text cannot control the
@@ -64,7 +61,7 @@ const COLUMN_MIN: usize = 8;
 pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
     // Ignore the terminal width in tests, so that results do not depend on it.
     let most =
-        terminal_size(libc::STDOUT_FILENO).filter(|_| !cfg!(test)).map(|(columns, _)| usize::from(columns));
+        terminal_size(std::io::stdout()).filter(|_| !cfg!(test)).map(|(columns, _)| usize::from(columns));
     table_with_max_width(headings, rows, most.unwrap_or(usize::MAX))
 }
 

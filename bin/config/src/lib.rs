@@ -13,6 +13,8 @@
 //! # Ok::<(), shoal_config::ConfigError>(())
 //! ```
 
+#![forbid(unsafe_code)]
+
 mod data_dir;
 mod disk;
 mod env;

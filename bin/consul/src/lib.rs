@@ -6,6 +6,8 @@
 //!
 //! [`serve`] runs the API's own listeners, and [`ConsulApi::router`] mounts it in the Docker API.
 
+#![forbid(unsafe_code)]
+
 mod budget;
 mod cache;
 mod call;

@@ -9,6 +9,7 @@ use std::io::{self, Read, Write};
 use std::process::Stdio;
 use std::time::Duration;
 
+use rustix::process::{Resource, Rlimit, setpriority_process, setrlimit};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, Command};
 
@@ -18,9 +19,9 @@ use super::terminal::{Size, Terminal};
 pub const EMULATE_TERMINAL: &str = "emulate-terminal";
 /// Maximum frame size, enough for every cell of the largest screen.
 const FRAME_BYTES_MAX: usize = 2 << 20;
-const MEMORY_BYTES_MAX: libc::rlim_t = 64 << 20;
+const MEMORY_BYTES_MAX: u64 = 64 << 20;
 /// Nice value of the child, which would otherwise inherit the daemon's raised priority.
-const NICE: libc::c_int = 10;
+const NICE: i32 = 10;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Entry point of the child process. Returns when stdin closes.
@@ -30,13 +31,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 pub fn emulate_terminal(rows: &str, columns: &str) -> io::Result<()> {
     let parse = |text: &str| text.parse().map_err(io::Error::other);
     let size = Size { rows: parse(rows)?, columns: parse(columns)? };
-    let limit = |bytes| libc::rlimit { rlim_cur: bytes, rlim_max: bytes };
-    // SAFETY: the pointers are valid for each call. A failure keeps the inherited setting.
-    unsafe {
-        libc::setrlimit(libc::RLIMIT_DATA, &limit(MEMORY_BYTES_MAX));
-        libc::setrlimit(libc::RLIMIT_CORE, &limit(0));
-        libc::setpriority(libc::PRIO_PROCESS, 0, NICE);
-    }
+    let limit = |bytes| Rlimit { current: Some(bytes), maximum: Some(bytes) };
+    // A failure keeps the inherited setting.
+    let _ = setrlimit(Resource::Data, limit(MEMORY_BYTES_MAX));
+    let _ = setrlimit(Resource::Core, limit(0));
+    let _ = setpriority_process(None, NICE);
     let (mut terminal, mut requests, mut responses) = (Terminal::new(size), io::stdin(), io::stdout());
     let mut prefix = [0; 4];
     while requests.read_exact(&mut prefix).is_ok() {

@@ -11,6 +11,9 @@
 //! The daemon mounts [`router`] in the API server, and runs [`emulate_terminal`] in a child process
 //! for each container shell.
 
+// The tests count allocations with a custom allocator.
+#![cfg_attr(not(test), forbid(unsafe_code))]
+
 mod api;
 mod charts;
 mod emulator;

@@ -1,5 +1,7 @@
 //! The `node` binary: loads the configuration, sets up logging and runs the daemon.
 
+#![forbid(unsafe_code)]
+
 use std::io::Write as _;
 use std::process::ExitCode;
 

@@ -14,6 +14,8 @@
 //! # Ok::<(), shoal_stack::compose::ComposeError>(())
 //! ```
 
+#![forbid(unsafe_code)]
+
 pub mod api;
 pub mod changes;
 pub mod compose;

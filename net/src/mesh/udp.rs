@@ -106,16 +106,10 @@ impl Inherit for Socket {
 
 /// Allows IP fragmentation, so that replies larger than the path MTU are not lost.
 fn allow_fragments(socket: &std::net::UdpSocket) {
-    use std::os::fd::AsRawFd as _;
-    let no = libc::IP_PMTUDISC_DONT;
-    let size = libc::socklen_t::try_from(size_of_val(&no)).unwrap_or_default();
-    for (level, name) in
-        [(libc::IPPROTO_IP, libc::IP_MTU_DISCOVER), (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER)]
-    {
-        // SAFETY: the socket is open and the value pointer and size are valid. The call has no
-        // effect if the socket is of another address family.
-        unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const no).cast(), size) };
-    }
+    use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
+    // A call has no effect if the socket is of another address family.
+    let _ = sockopt::set_ip_mtu_discover(socket, Ipv4PathMtuDiscovery::DONT);
+    let _ = sockopt::set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::DONT);
 }
 
 /// A queued datagram and the permit for its bytes in the queue.

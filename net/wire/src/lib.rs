@@ -25,6 +25,8 @@
 //! # Ok::<(), codec::CodecError>(())
 //! ```
 
+#![forbid(unsafe_code)]
+
 pub mod codec;
 mod protocol;
 pub mod v1;

@@ -2,7 +2,8 @@
 
 use std::io;
 
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 use crate::proc::ProcessId;
 
@@ -45,8 +46,7 @@ pub(crate) fn signal(process: &ProcessId, number: i32) -> io::Result<()> {
 /// cgroup.
 pub(crate) fn kill_all(pids: &[i32]) {
     for pid in pids.iter().filter(|pid| **pid > 1) {
-        // SAFETY: `kill` takes no pointers. The PIDs were just read from the task's cgroup.
-        let _ = sent(unsafe { libc::kill(*pid, libc::SIGKILL) });
+        let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL);
     }
 }
 

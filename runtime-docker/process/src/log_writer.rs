@@ -23,6 +23,7 @@ use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
 };
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use shoal_core::model::TaskId;
 use tokio::process::Command;
 
@@ -150,20 +151,16 @@ pub fn write_logs(dir: &Path) -> io::Result<()> {
 /// Sets the process name, raises the file limit and ignores termination signals. On host shutdown
 /// all processes get SIGTERM at once, and the tasks' final output must still be written.
 fn prepare() {
-    // SAFETY: `NAME` is a valid C string, `SIG_IGN` installs no handler, and `limit` is a valid
-    // local struct.
+    let _ = nix::sys::prctl::set_name(NAME);
+    // SAFETY: `SIG_IGN` installs no handler.
     unsafe {
-        libc::prctl(libc::PR_SET_NAME, NAME.as_ptr());
         for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP] {
             libc::signal(signal, libc::SIG_IGN);
         }
-        // Each task needs four descriptors, so the default soft limit would soon be reached.
-        let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-        if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) == 0 {
-            limit.rlim_cur = limit.rlim_max;
-            libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit);
-        }
     }
+    // Each task needs four descriptors, so the default soft limit would soon be reached.
+    let limit = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
 /// Receives a task's directory name and pipes. Returns `None` once the node has closed the socket.

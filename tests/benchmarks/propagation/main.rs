@@ -79,7 +79,8 @@ fn bench(mut args: impl Iterator<Item = String>) -> Result<()> {
     if let Some(missing) = requirements::missing() {
         bail!("this benchmark needs {missing}");
     }
-    raise_file_limit()?;
+    // The daemons inherit the limit, and each published port uses several descriptors.
+    shoal_net::limits::open_files::raise_limit();
     let mut lab = Lab::up(3)?;
     for host in WATCHED {
         // Expose the DNS server to programs outside the cluster.
@@ -129,24 +130,6 @@ fn bench(mut args: impl Iterator<Item = String>) -> Result<()> {
             println!("| {total} x {TASKS} | {changes} | {kind} | {} |", cells.join(" | "));
         }
     }
-    Ok(())
-}
-
-/// Raises the open file limit, which the daemons inherit. Each published port uses several
-/// descriptors.
-fn raise_file_limit() -> Result<()> {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the pointer refers to a valid `rlimit`.
-    ensure!(
-        unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) } == 0,
-        "failed to read the open file limit"
-    );
-    limit.rlim_cur = limit.rlim_max;
-    // SAFETY: the pointer refers to an initialized `rlimit`.
-    ensure!(
-        unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) } == 0,
-        "failed to raise the open file limit"
-    );
     Ok(())
 }
 

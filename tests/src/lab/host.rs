@@ -5,6 +5,7 @@ use std::process::Child;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::namespace::Namespace;
 use super::{Engine, container_processes, network};
@@ -204,18 +205,19 @@ impl Host {
 
     /// Suspends the node, the engine and all containers, like a paused virtual machine.
     pub fn pause(&self, duration: Duration) -> Result<()> {
-        // SAFETY: kill has no memory safety requirements.
-        let signal = |pid, signal| unsafe { libc::kill(pid, signal) };
+        let signal = |pid, signal| {
+            let _ = Pid::from_raw(pid).map(|pid| kill_process(pid, signal));
+        };
         self.freeze_node(true)?;
         self.hang_engine(true)?;
         let processes = container_processes(&self.group).into_iter();
         let pids: Vec<_> = processes.filter(|it| it.host == self.number).map(|it| it.pid).collect();
         for &pid in &pids {
-            signal(pid, libc::SIGSTOP);
+            signal(pid, Signal::STOP);
         }
         std::thread::sleep(duration);
         for pid in pids {
-            signal(pid, libc::SIGCONT);
+            signal(pid, Signal::CONT);
         }
         self.hang_engine(false)?;
         self.freeze_node(false)

@@ -6,6 +6,8 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process};
+
 use crate::sh;
 
 /// Name prefix of all lab directories and cgroups.
@@ -60,9 +62,8 @@ fn kill_all_of(dir: &Path) {
         };
         let Ok(line) = fs::read(entry.path().join("cmdline")) else { continue };
         if pid as u32 != myself && String::from_utf8_lossy(&line).contains(&needle) {
-            // SAFETY: kill has no memory safety requirements. PID reuse in this short window is
-            // unlikely.
-            unsafe { libc::kill(pid, libc::SIGKILL) };
+            // PID reuse in this short window is unlikely.
+            let _ = Pid::from_raw(pid).map(|pid| kill_process(pid, Signal::KILL));
         }
     }
     thread::sleep(Duration::from_millis(100));

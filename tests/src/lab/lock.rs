@@ -1,7 +1,6 @@
 //! A machine-wide lock that lets only one process run labs at a time.
 
 use std::fs::{File, OpenOptions};
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -31,8 +30,7 @@ impl Lock {
             .with_context(|| format!("failed to open {PATH}"))?;
         let started = Instant::now();
         let mut announced = false;
-        // SAFETY: the descriptor is open for as long as `file` lives.
-        while unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
+        while file.try_lock().is_err() {
             if started.elapsed() > LOCK_TIMEOUT {
                 bail!("timed out after {LOCK_TIMEOUT:?} waiting for another test run to release {PATH}");
             }

@@ -2,13 +2,14 @@
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader};
-use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use nix::sched::{CloneFlags, setns};
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::sh;
 
@@ -107,9 +108,7 @@ impl Namespace {
         thread::scope(|scope| {
             // Use a temporary thread, because switching back to the original namespace could fail.
             let done = scope.spawn(|| {
-                // SAFETY: the descriptor is open, and only this short-lived thread changes its
-                // namespace.
-                let entered = unsafe { libc::setns(net.as_raw_fd(), libc::CLONE_NEWNET) } == 0;
+                let entered = setns(&net, CloneFlags::CLONE_NEWNET).is_ok();
                 ensure!(entered, "failed to enter the host's network namespace");
                 work()
             });
@@ -156,8 +155,7 @@ impl Namespace {
         // The parent `nsenter` process stops when the program does. Resume it too, so that it can
         // reap the program later.
         if let Some(child) = child.filter(|_| !suspend) {
-            // SAFETY: kill has no memory safety requirements.
-            unsafe { libc::kill(child.id().cast_signed(), libc::SIGCONT) };
+            let _ = kill_process(Pid::from_child(child), Signal::CONT);
         }
         Ok(())
     }

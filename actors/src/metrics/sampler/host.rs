@@ -1,8 +1,5 @@
 //! Resource usage of the whole host.
 
-use std::ffi::CString;
-use std::mem;
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -31,13 +28,7 @@ pub(in crate::metrics) fn disk_usage(dirs: &[PathBuf]) -> Option<f32> {
 
 /// Returns the used fraction as `df` computes it, excluding blocks reserved for root.
 fn used_fraction(dir: &Path) -> Option<f32> {
-    let path = CString::new(dir.as_os_str().as_bytes()).ok()?;
-    // SAFETY: `statvfs` contains only integers, for which all zeros is valid.
-    let mut disk: libc::statvfs = unsafe { mem::zeroed() };
-    // SAFETY: `path` is NUL-terminated, and both pointers outlive the call.
-    if unsafe { libc::statvfs(path.as_ptr(), &raw mut disk) } != 0 {
-        return None;
-    }
+    let disk = rustix::fs::statvfs(dir).ok()?;
     let used = disk.f_blocks.saturating_sub(disk.f_bfree) as f32;
     Some(used / (used + disk.f_bavail as f32)).filter(|part| part.is_finite())
 }

@@ -156,7 +156,7 @@ async fn send_input(mut to: WriteHalf<Upgraded>) {
 async fn forward_resizes(client: &Client, id: &str) {
     let Ok(mut changes) = signal(SignalKind::window_change()) else { return };
     loop {
-        if let Some((columns, rows)) = terminal_size(libc::STDOUT_FILENO) {
+        if let Some((columns, rows)) = terminal_size(std::io::stdout()) {
             // Ignore errors: the command may have exited already.
             let _ = client.post(&format!("/exec/{id}/resize?h={rows}&w={columns}"), &Value::Null).await;
         }

@@ -38,7 +38,7 @@ pub(crate) async fn run(client: &Client, args: &HistoryArgs) -> Outcome {
         named.into_iter().filter_map(|(kind, name)| Some(format!("{kind}={}&", encode(name.as_ref()?))));
     let named = named.next().unwrap_or_default();
     let path = format!("/shoal/v1/history?{named}since={}&points={}", encode(&args.since), args.points);
-    let width = output::terminal_size(libc::STDOUT_FILENO).map_or(usize::MAX, |(columns, _)| columns.into());
+    let width = output::terminal_size(std::io::stdout()).map_or(usize::MAX, |(columns, _)| columns.into());
     output::print(&match args.format {
         Format::Json => output::json(&client.get(&path).await?),
         Format::Table => render(&client.get_as(&path).await?, clock::now().date(), width),

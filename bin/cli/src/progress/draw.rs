@@ -189,7 +189,7 @@ fn redraw(before: usize, lines: &[String]) -> usize {
 }
 
 fn columns() -> usize {
-    terminal_size(libc::STDERR_FILENO).map_or(100, |(columns, _)| usize::from(columns) - 1)
+    terminal_size(std::io::stderr()).map_or(100, |(columns, _)| usize::from(columns) - 1)
 }
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ pub(crate) async fn run(client: &Client, args: TopArgs) -> Outcome {
     // Fetch first, so that errors are reported before switching to the alternate screen.
     let overview = client.get_as(PATH).await?;
     if args.once || !stdout().is_terminal() || !stdin().is_terminal() {
-        let columns = terminal_size(libc::STDOUT_FILENO).map_or(COLUMNS_DEFAULT, |size| size.0.into());
+        let columns = terminal_size(stdout()).map_or(COLUMNS_DEFAULT, |size| size.0.into());
         print(&overview::plain_text(&overview, columns));
         return Ok(());
     }

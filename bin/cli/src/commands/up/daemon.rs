@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 
 use super::layout::ProcessId;
@@ -95,10 +96,12 @@ fn is_node(process: ProcessId) -> bool {
     })
 }
 
-fn signal(process: ProcessId, signal: libc::c_int) {
-    if is_running(process) {
-        // SAFETY: `kill` does not access our memory. The PID was just verified by its start time.
-        unsafe { libc::kill(process.pid, signal) };
+fn signal(process: ProcessId, signal: Signal) {
+    if is_running(process)
+        && let Some(pid) = Pid::from_raw(process.pid)
+    {
+        // The process may have exited since the check.
+        let _ = kill_process(pid, signal);
     }
 }
 
@@ -106,17 +109,17 @@ fn signal(process: ProcessId, signal: libc::c_int) {
 /// after `grace`. Returns the number killed.
 pub(crate) async fn stop(processes: &[ProcessId], grace: Duration) -> usize {
     let ours: Vec<ProcessId> = processes.iter().copied().filter(|p| is_running(*p) && is_node(*p)).collect();
-    stop_all(&ours, libc::SIGINT, grace).await
+    stop_all(&ours, Signal::INT, grace).await
 }
 
-async fn stop_all(ours: &[ProcessId], first: libc::c_int, grace: Duration) -> usize {
+async fn stop_all(ours: &[ProcessId], first: Signal, grace: Duration) -> usize {
     ours.iter().for_each(|process| signal(*process, first));
     let asked = Instant::now();
     while ours.iter().any(|process| is_running(*process)) && asked.elapsed() < grace {
         sleep(POLL).await;
     }
     let late: Vec<ProcessId> = ours.iter().copied().filter(|process| is_running(*process)).collect();
-    late.iter().for_each(|process| signal(*process, libc::SIGKILL));
+    late.iter().for_each(|process| signal(*process, Signal::KILL));
     let killed = Instant::now();
     while late.iter().any(|process| is_running(*process)) && killed.elapsed() < Duration::from_secs(5) {
         sleep(POLL).await;
@@ -133,7 +136,7 @@ pub(crate) async fn stop_marked(mark: &str, grace: Duration) -> usize {
         .filter(|pid| u32::try_from(*pid).is_ok_and(|pid| pid != own) && has_variable(*pid, mark))
         .filter_map(|pid| Some(ProcessId { pid, start_ticks: stat(pid)?.start_ticks }))
         .collect();
-    stop_all(&marked, libc::SIGTERM, grace).await;
+    stop_all(&marked, Signal::TERM, grace).await;
     marked.len()
 }
 
@@ -210,7 +213,7 @@ mod tests {
         // The executable is not named `node`, so `stop` must leave the process alone.
         assert_eq!(stop(&[process], Duration::from_millis(50)).await, 0);
         assert!(is_running(process));
-        stop_all(&[process], libc::SIGTERM, Duration::from_secs(5)).await;
+        stop_all(&[process], Signal::TERM, Duration::from_secs(5)).await;
         assert!(!is_running(process));
     }
 }
