@@ -7,10 +7,11 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use shoal_core::attach::AttachRequest;
-use shoal_core::auth::Grants;
 use shoal_core::backup::{BackupKey, BackupName};
 use shoal_core::doctor::NodeReport;
-use shoal_core::metrics::{MetricsCache, Plot, Point};
+use shoal_core::grants::Grants;
+use shoal_core::metrics::{Plot, Point};
+use shoal_core::metrics_cache::MetricsCache;
 use shoal_core::model::{
     Attachment, Availability, ClusterContainer, ClusterId, ClusterSpec, ClusterVolume, CreateRequest,
     EngineImage, NodeDescription, NodeId, ServiceId, UnlockKey,

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use futures_util::future::{Fuse, FutureExt as _, join_all};
 use shoal_core::autoscale::{Autoscaler, WakeOutcome, urls};
+use shoal_core::labels::LOCAL_URLS;
 use shoal_core::metrics::SAMPLE_INTERVAL;
-use shoal_core::model::{LOCAL_URLS, ServiceId, Timestamp};
+use shoal_core::model::{BoxFuture, ServiceId, Timestamp};
 use shoal_core::plan::{Action, Step};
 use shoal_core::store::{Command, State};
-use shoal_core::task::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 

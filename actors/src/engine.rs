@@ -4,8 +4,7 @@
 use std::io;
 
 use shoal_core::image::ImageArchive;
-use shoal_core::model::{EngineImage, NodeId};
-use shoal_core::task::BoxFuture;
+use shoal_core::model::{BoxFuture, EngineImage, NodeId};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// A bidirectional byte stream.

@@ -10,10 +10,9 @@ use rand_chacha::ChaCha12Rng;
 use shoal_core::heal::{
     COMPARISON_WINDOW, Comparison, Healer, Message, ResponseCounts, WebhookNotifier, watched,
 };
-use shoal_core::metrics::{Metric, Plot, SAMPLE_INTERVAL, Subject};
-use shoal_core::model::{Backoff, NodeId, ServiceId, Timestamp};
+use shoal_core::metrics::{Plot, SAMPLE_INTERVAL, Subject};
+use shoal_core::model::{Backoff, BoxFuture, Metric, NodeId, ServiceId, Timestamp};
 use shoal_core::store::State;
-use shoal_core::task::BoxFuture;
 
 use crate::autoscaler::{Destinations, act, settled};
 use crate::clock::Clock;

@@ -9,9 +9,8 @@ use std::time::Duration;
 use shoal_core::model::{
     ContainerSpec, Grant, MountKind, NodeDescription, NodeId, RegistryAuth, Task, TaskSpec,
 };
-use shoal_core::task::{
-    ControllerError, Expansion, Input, InputRequest, NodeAttributes, TaskFile, templates,
-};
+use shoal_core::task::{ControllerError, Input, InputRequest};
+use shoal_core::template::{Expansion, NodeAttributes, TaskFile, templates};
 use shoal_net::{Endpoint, Peer};
 use shoal_wire::v1::{InputResponse, Outcome};
 use shoal_wire::{Kind, codec};

@@ -302,8 +302,8 @@ where
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::TaskId;
-    use shoal_core::store::{Expect, ObjectId, Write};
+    use shoal_core::model::{ObjectId, TaskId};
+    use shoal_core::store::{Expect, Write};
 
     use super::*;
 

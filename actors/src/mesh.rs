@@ -14,13 +14,14 @@ use shoal_core::feed::View;
 use shoal_core::image::ImageSource;
 use shoal_core::mesh::{Exclusions, Route, RouteChange, RouteOwner, Routes};
 use shoal_core::model::{
-    AttachmentId, ContainerSpec, ContainerStatus, NetworkId, NodeDescription, NodeId, ServiceId, Task,
-    TaskId, TaskNetwork, VolumeScope,
+    AttachmentId, BoxFuture, ContainerSpec, ContainerStatus, NetworkId, NodeDescription, NodeId, ServiceId,
+    Task, TaskId, TaskNetwork, VolumeScope,
 };
 use shoal_core::task::{
-    BoxFuture, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
-    StandaloneContainers, TaskFile,
+    Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
+    StandaloneContainers,
 };
+use shoal_core::template::TaskFile;
 use shoal_net::dns::{self, DnsServer, DnsStats};
 use shoal_net::mesh::{Addresses, Leader, MeshStats, Proxy};
 pub use shoal_net::overlay::SourcePorts;

@@ -185,7 +185,7 @@ impl PeerAddresses {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::task::BoxFuture;
+    use shoal_core::model::BoxFuture;
     use shoal_net::gossip::View;
     use shoal_net::pki::identity::Credentials;
 

@@ -10,8 +10,7 @@ use std::task::{Context, Poll, Waker};
 
 use shoal_actors::engine::{EngineConnection, EngineConnector, InspectedImage};
 use shoal_core::image::ImageArchive;
-use shoal_core::model::NodeId;
-use shoal_core::task::BoxFuture;
+use shoal_core::model::{BoxFuture, NodeId};
 use shoal_runtime_docker::raw::Request;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadBuf};
 use tokio::net::UnixStream;

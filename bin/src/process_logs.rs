@@ -18,8 +18,7 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use shoal_actors::engine::{EngineConnection, EngineConnector, InspectedImage};
 use shoal_core::image::ImageArchive;
-use shoal_core::model::{NodeId, TaskId};
-use shoal_core::task::BoxFuture;
+use shoal_core::model::{BoxFuture, NodeId, TaskId};
 use tokio::sync::mpsc;
 
 use shoal_api_types::frames;

@@ -10,9 +10,10 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use shoal_core::mesh::{Backend, Balance, Options, Route, RouteChange, RouteOwner};
-use shoal_core::model::{NodeId, PortConfig, PortMode, Protocol, Role, ServiceId, Slot, TaskId};
-use shoal_core::task::BoxFuture;
+use shoal_core::mesh::{Backend, Options, Route, RouteChange, RouteOwner};
+use shoal_core::model::{
+    Balance, BoxFuture, NodeId, PortConfig, PortMode, Protocol, Role, ServiceId, Slot, TaskId,
+};
 use shoal_net::mesh::{Addresses, Config, Leader, Proxy};
 use support::{TestNetwork, Udp, World};
 

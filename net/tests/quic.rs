@@ -7,8 +7,7 @@ mod support;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use shoal_core::model::{KeyDigest, NodeId, Role, Timestamp};
-use shoal_core::task::BoxFuture;
+use shoal_core::model::{BoxFuture, KeyDigest, NodeId, Role, Timestamp};
 use shoal_net::limits::admission::Admission;
 use shoal_net::pki::identity::{Credentials, key_digest};
 use shoal_net::pki::next_root::next_root;

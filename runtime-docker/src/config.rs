@@ -8,10 +8,10 @@ use bollard::models::{
     HostConfigLogConfig, Mount, MountBindOptions, MountBindOptionsPropagationEnum, MountTmpfsOptions,
     MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig, PortBinding, PortMap, ResourcesUlimits,
 };
-use shoal_core::mesh::addresses_to_bind;
+use shoal_core::labels::{Device, Gpus, HostAccess, addresses_to_bind};
 use shoal_core::model::{
-    self, ContainerOptions, ContainerSpec, EngineNetwork, Gpus, Grant, HOST_GATEWAY, HostAccess, MountKind,
-    MountOptions, NodeId, PortConfig, PortMode, Protocol, Seccomp, Task,
+    self, ContainerOptions, ContainerSpec, EngineNetwork, Grant, HOST_GATEWAY, MountKind, MountOptions,
+    NodeId, PortConfig, PortMode, Protocol, Seccomp, Task,
 };
 use shoal_core::task::ControllerError;
 
@@ -104,7 +104,7 @@ fn host(task: &Task, ports: PortMap, file: &GrantPathFn<'_>) -> Result<HostConfi
     })
 }
 
-fn device(device: &model::Device) -> DeviceMapping {
+fn device(device: &Device) -> DeviceMapping {
     DeviceMapping {
         path_on_host: text(&device.host),
         path_in_container: text(&device.container),

@@ -184,7 +184,7 @@ fn resources_log_driver_and_host_ports_are_mapped() {
         published_port,
         ..PortConfig::default()
     };
-    let at = |text: &str| vec![shoal_core::mesh::bind_address(text).unwrap()];
+    let at = |text: &str| vec![shoal_core::labels::bind_address(text).unwrap()];
     let ports = vec![
         port(PortMode::Host, 80, 8080),
         port(PortMode::Host, 81, 0),

@@ -16,25 +16,26 @@ use bollard::{API_DEFAULT_VERSION, Docker};
 use shoal_core::image::ImageSource;
 use shoal_core::image::cleanup::CleanupThreshold;
 use shoal_core::model::{
-    ContainerSpec, ContainerStatus, NetworkId, NodeDescription, NodeId, PortMode, Task, TaskId, VolumeScope,
+    BoxFuture, ContainerSpec, ContainerStatus, NetworkId, NodeDescription, NodeId, PortMode, Task, TaskId,
+    VolumeScope,
 };
 use shoal_core::storage::VolumeStore;
 use shoal_core::task::{
-    BoxFuture, CleanupOutcome, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer,
-    Progress, RunState, StandaloneContainers, TaskFile,
+    CleanupOutcome, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
+    StandaloneContainers,
 };
+use shoal_core::template::TaskFile;
 
 use crate::bridges::Bridges;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 use crate::files::Files;
 use crate::generic::Reservations;
 use crate::images::{Cleanup, Images, MeasureDisk};
-use crate::networks;
 use crate::probe::Prober;
 use crate::processes::Processes;
 use crate::volume_data::VolumeData;
 use crate::volumes::{self, VolumeEvents};
-use crate::{config, describe, labels, state, wait};
+use crate::{config, describe, labels, networks, state, wait};
 
 /// Effectively disables the client library's timeout. Each call has its own timeout, and streams
 /// may run indefinitely.

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use shoal_core::model::{NodeId, TaskId};
-use shoal_core::task::TaskFile;
+use shoal_core::template::TaskFile;
 
 /// `statfs` magic numbers of tmpfs and ramfs.
 const MEMORY_FS_MAGIC: [i64; 2] = [0x0102_1994, 0x8584_58f6];

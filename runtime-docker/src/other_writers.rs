@@ -7,8 +7,8 @@ use std::time::SystemTime;
 use bollard::Docker;
 use bollard::models::ContainerSummary;
 use bollard::query_parameters::ListContainersOptionsBuilder;
+use shoal_core::labels::written_volumes;
 use shoal_core::model::{NodeId, Task};
-use shoal_core::storage::written_volumes;
 use shoal_core::task::ControllerError;
 
 use crate::call::{Failure, INSPECT_TIMEOUT, within};

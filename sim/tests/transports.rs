@@ -12,8 +12,7 @@ use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use shoal_core::model::Timestamp;
-use shoal_core::task::BoxFuture;
+use shoal_core::model::{BoxFuture, Timestamp};
 use shoal_core::time_scale::TimeScale;
 use shoal_net::Wire;
 use shoal_sim::report::trace::Trace;

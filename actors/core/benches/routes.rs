@@ -83,7 +83,7 @@ fn cluster(tasks: u32) -> State {
     state
 }
 
-type Touch<'a> = &'a mut dyn FnMut(&State, shoal_core::store::ObjectId, shoal_core::store::EventKind);
+type Touch<'a> = &'a mut dyn FnMut(&State, shoal_core::model::ObjectId, shoal_core::store::EventKind);
 
 fn apply(state: &mut State, writes: Vec<Write>, touch: Touch<'_>) {
     let applied = state.apply(state.applied() + 1, 1, Command { writes, ..Command::default() });

@@ -27,7 +27,7 @@ use shoal_core::model::{
 };
 use shoal_core::scheduler::{Demand, NodeTable, Scheduler};
 use shoal_core::store::{Command, ContainerChange, State, Write};
-use shoal_core::{mesh, model};
+use shoal_core::{labels, model};
 
 const NOW: Timestamp = Timestamp(1_000_000);
 /// Number of rounds. The fastest is reported, because other load on the machine only adds time.

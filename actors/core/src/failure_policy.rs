@@ -6,21 +6,17 @@
 use std::time::Duration;
 
 use crate::injected_bugs::{Bug, is_injected};
-use crate::labels::{AT_MOST_ONE, DRAIN_DEADLINE, FAILURE_DELAY, Labels, VOLUME_DISPOSABLE};
-use crate::model::{ClusterContainer, Node, Service, ServiceMode, ServiceSpec, Task, UpdateOrder};
-use crate::storage::{Storage, exclusive_volume, pinned_volumes};
+use crate::labels::{DRAIN_DEADLINE, FAILURE_DELAY, FailureDelay, Labels, SINGLE_DELAY, Storage};
+use crate::model::{ClusterContainer, Node, Service, ServiceMode, Task};
+use crate::storage::pinned_volumes;
 use crate::store::State;
 
 const REPLICATED_DELAY: Duration = Duration::from_secs(2);
-const SINGLE_DELAY: Duration = Duration::from_secs(10);
 const WRITER_DELAY: Duration = Duration::from_secs(15);
 
 /// Time for which the first leader after a cold start (a restart of the whole cluster) waits for
 /// nodes to reconnect before it replaces their tasks.
 pub const COLD_START_GRACE: Duration = Duration::from_secs(60);
-/// Added to the failure delay to get the lease duration. Covers the renewal interval and
-/// reconnecting, so that an interruption shorter than the delay does not stop the task.
-const LEASE_SLACK: Duration = Duration::from_secs(5);
 /// Time for which the leader waits beyond a task's lease and stop grace period. Covers the restart
 /// of a daemon and the engine's time to kill the container.
 pub const FENCE_MARGIN: Duration = Duration::from_secs(5);
@@ -67,19 +63,11 @@ impl FailurePolicy {
         }
         let cluster = state.cluster().map(|cluster| &cluster.spec.labels);
         let mut scopes = [Some(labels), Some(&node.spec.labels), cluster].into_iter().flatten();
-        scopes.find_map(|labels| FAILURE_DELAY.stored(labels))
+        scopes.find_map(|labels| FAILURE_DELAY.stored(labels)).map(|delay| match delay {
+            FailureDelay::After(delay) => Self::ReplaceAfter(delay),
+            FailureDelay::Never => Self::Keep,
+        })
     }
-}
-
-/// Returns how long a service's tasks may keep running without contact with the leader. Returns
-/// `None` unless `labels` enable [`AT_MOST_ONE`].
-#[must_use]
-pub fn lease(labels: &Labels) -> Option<Duration> {
-    let delay = match FAILURE_DELAY.stored(labels) {
-        Some(FailurePolicy::ReplaceAfter(delay)) => delay,
-        _ => SINGLE_DELAY,
-    };
-    AT_MOST_ONE.stored_or_default(labels).then(|| delay.saturating_add(LEASE_SLACK))
 }
 
 /// Returns the time from the loss of a node's session until an at-most-one task on it has certainly
@@ -98,35 +86,4 @@ pub fn fence_time(task: &Task) -> Option<Duration> {
 #[must_use]
 pub fn drain_deadline(node: &Node) -> Option<Duration> {
     DRAIN_DEADLINE.stored(&node.spec.labels)
-}
-
-/// Returns a warning if start-first updates would make two tasks write to the same volume.
-#[must_use]
-pub fn start_first_warning(spec: &ServiceSpec) -> Option<String> {
-    let volume = exclusive_volume(spec).filter(|_| starts_first(spec))?;
-    Some(format!(
-        "service {} uses start-first: during an update, the old and the new task both write to volume \
-         {volume}. Use stop-first unless the application supports this",
-        spec.name
-    ))
-}
-
-/// Returns whether updates or rollbacks of the service start the new task before stopping the old
-/// one.
-pub(crate) fn starts_first(spec: &ServiceSpec) -> bool {
-    spec.update.iter().chain(&spec.rollback).any(|config| config.order == UpdateOrder::StartFirst)
-}
-
-/// Returns an error message if old and new tasks of this service must not run side by side: it sets
-/// [`AT_MOST_ONE`], or it has a single-writer volume and its update order is not start-first.
-pub(crate) fn overlap_conflict(spec: &ServiceSpec) -> Option<String> {
-    if lease(&spec.labels).is_some() {
-        return Some(format!("conflicts with {AT_MOST_ONE}: remove one of the two labels"));
-    }
-    let is_requested = spec.update.as_ref().is_some_and(|config| config.order == UpdateOrder::StartFirst);
-    let volume = exclusive_volume(spec).filter(|_| !is_requested)?;
-    Some(format!(
-        "old and new tasks would both write to volume {volume}: set the update order to start-first if \
-         the application supports this, or list the volume in {VOLUME_DISPOSABLE}"
-    ))
 }

@@ -30,6 +30,7 @@
 #![forbid(unsafe_code)]
 
 pub mod alerts;
+pub mod apply;
 pub mod attach;
 pub mod auth;
 pub mod autoscale;
@@ -46,6 +47,7 @@ pub mod doctor;
 pub mod dry_run;
 pub mod failure_policy;
 pub mod feed;
+pub mod grants;
 pub mod heal;
 pub mod image;
 pub mod injected_bugs;
@@ -54,6 +56,7 @@ pub mod labels;
 pub mod liveness;
 pub mod mesh;
 pub mod metrics;
+pub mod metrics_cache;
 pub mod model;
 pub mod node_address;
 pub mod node_lifecycle;
@@ -61,15 +64,22 @@ pub mod orchestrator;
 pub mod overlay;
 pub mod peering;
 pub mod plan;
+#[cfg(test)]
+mod recovery_tests;
+mod requests;
 pub mod root_rotation;
 pub mod scheduler;
 pub mod storage;
 pub mod store;
 pub mod suggest;
+mod tables;
 pub mod task;
+pub mod template;
 pub mod time_scale;
+pub mod traffic;
 pub mod units;
 pub mod version;
+pub mod volume_moves;
 pub mod voters;
 #[cfg(test)]
 mod wording_tests;

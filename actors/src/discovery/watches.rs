@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::auth::{self, Caller, Grants, Principal};
+use shoal_core::auth::{self, Caller, Principal};
 use shoal_core::discovery::{Changes, Query, QueryResult, RequestError, Topic};
+use shoal_core::grants::Grants;
 use shoal_core::model::{NetworkId, NodeId};
 use shoal_core::store::State;
 use shoal_core::time_scale::TimeScale;

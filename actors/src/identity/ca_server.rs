@@ -8,9 +8,10 @@ use std::time::Duration;
 use shoal_core::backup::Awaited;
 use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::model::{
-    Cluster, KeyDigest, Node, NodeDescription, NodeId, NodeSpec, NodeState, NodeStatus, Role, Timestamp,
+    Cluster, KeyDigest, Node, NodeDescription, NodeId, NodeSpec, NodeState, NodeStatus, ObjectId, Role,
+    Timestamp,
 };
-use shoal_core::store::{ApplyError, Command, Expect, ObjectId, State, Write};
+use shoal_core::store::{ApplyError, Command, Expect, State, Write};
 use shoal_core::version::{self, Feature, ShoalVersion};
 use shoal_net::Caller;
 use shoal_net::limits::RateLimiter;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::alerts::{self, Alert, AlertId, AlertKind, Series};
-use shoal_core::metrics::{Metric, SAMPLE_INTERVAL, Subject};
-use shoal_core::model::Timestamp;
+use shoal_core::alerts::{self, Alert, AlertId, Series};
+use shoal_core::metrics::{SAMPLE_INTERVAL, Subject};
+use shoal_core::model::{AlertKind, Metric, Timestamp};
 
 use crate::metrics::history::History;
 

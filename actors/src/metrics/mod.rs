@@ -17,7 +17,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use parking_lot::Mutex;
-use shoal_core::metrics::{MetricsCache, NodeMetrics, Plot, Point};
+use shoal_core::metrics::{Plot, Point};
+use shoal_core::metrics_cache::{MetricsCache, NodeMetrics};
 use shoal_core::model::{NodeId, Timestamp};
 
 use crate::metrics::history::History;

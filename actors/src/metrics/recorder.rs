@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::alerts::{Alert, AlertKind};
-use shoal_core::metrics::{Metric, NodeMetrics, REPORT_INTERVAL, SAMPLE_INTERVAL, Sample, Subject};
-use shoal_core::model::{NodeId, ServiceId, TaskId, Timestamp};
+use shoal_core::alerts::Alert;
+use shoal_core::metrics::{REPORT_INTERVAL, SAMPLE_INTERVAL, Sample, Subject};
+use shoal_core::metrics_cache::NodeMetrics;
+use shoal_core::model::{AlertKind, Metric, NodeId, ServiceId, TaskId, Timestamp};
 use shoal_core::store::State;
 use shoal_net::{Endpoint, Peer};
 use shoal_wire::{Kind, codec};

@@ -8,10 +8,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use shoal_core::attach::AttachRequest;
-use shoal_core::auth::Grants;
 use shoal_core::backup::{BackupKey, BackupName};
 use shoal_core::doctor::NodeReport;
-use shoal_core::metrics::{MetricsCache, Plot, Point};
+use shoal_core::grants::Grants;
+use shoal_core::metrics::{Plot, Point};
+use shoal_core::metrics_cache::MetricsCache;
 use shoal_core::model::{
     Attachment, ClusterContainer, ClusterVolume, CreateRequest, EngineImage, NodeId, ServiceId, UnlockKey,
 };

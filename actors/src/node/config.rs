@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use shoal_core::doctor::HostFacts;
-use shoal_core::model::NodeId;
-use shoal_core::task::{BoxFuture, Controller};
+use shoal_core::model::{BoxFuture, NodeId};
+use shoal_core::task::Controller;
 use shoal_core::time_scale::TimeScale;
 use shoal_net::gossip::{GossipConfig, Membership};
 use shoal_raft::disk::Disk;

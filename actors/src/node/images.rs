@@ -4,8 +4,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_core::image::{self, HOLDERS_MAX, ImageOffer, ImageRequest, Reference, TransferLimits};
-use shoal_core::model::{ContainerId, ContainerSpec, EngineImage, NodeId, NodeState, ResolvedImage, TaskId};
+use shoal_core::image::{self, HOLDERS_MAX, ImageOffer, ImageRequest, TransferLimits};
+use shoal_core::model::{
+    ContainerId, ContainerSpec, EngineImage, NodeId, NodeState, Reference, ResolvedImage, TaskId,
+    resolved_image,
+};
 use shoal_core::storage::is_moving_to;
 use shoal_core::store::State;
 use shoal_net::transport::Tx;
@@ -63,7 +66,7 @@ impl Member {
         let _permit = self.image_permits.acquire(from).await?;
         let container = &self.container_on(from, request.task).await?;
         let reference = Reference::parse(&container.image);
-        let on_manager = match image::resolved(container) {
+        let on_manager = match resolved_image(container) {
             Some(ResolvedImage::Engine(_)) => None,
             Some(ResolvedImage::Registry(digest)) => self.find_on_managers(&reference.pinned(digest)).await,
             Some(ResolvedImage::Unresolved) | None => self.find_on_managers(&container.image).await,

@@ -6,9 +6,9 @@ use std::time::Duration;
 use shoal_core::labels::FOUNDED;
 use shoal_core::model::{
     Cluster, ClusterId, JoinTokens, ManagerStatus, Node as NodeObject, NodeId, NodeSpec, NodeState,
-    NodeStatus, Role,
+    NodeStatus, ObjectId, Role,
 };
-use shoal_core::store::{Command, Expect, ObjectId, Write};
+use shoal_core::store::{Command, Expect, Write};
 use shoal_core::version::ShoalVersion;
 use shoal_net::Identity;
 use shoal_net::pki::ca::{CertificateAuthority, JoinToken, ROOT_VALIDITY};

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::model::{KeyDigest, Node, NodeId, Role};
+use shoal_core::model::{BoxFuture, KeyDigest, Node, NodeId, Role};
 use shoal_core::store::PeerError;
-use shoal_core::task::BoxFuture;
 use shoal_core::version::ShoalVersion;
 use shoal_net::limits::ConcurrencyLimit;
 use shoal_net::pki::life_proof;

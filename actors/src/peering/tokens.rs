@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::auth::Grants;
 use shoal_core::catalog;
+use shoal_core::grants::Grants;
+use shoal_core::model::is_datacenter_name;
 use shoal_core::peering::{PeerWrite, PeeringError, Profile, printable};
 use shoal_core::store::{ApplyError, Command, State, Write};
 use shoal_net::pki::peer::{PeerCertificate, PeerToken, secret_digest};
@@ -79,7 +80,7 @@ impl Peering {
         }
         let certificate =
             connection.client(&proof).ok_or("invalid proof: expected a signature of the connection")?;
-        if !catalog::is_datacenter_name(&name) {
+        if !is_datacenter_name(&name) {
             return Err("invalid datacenter: expected a DNS label".into());
         }
         let (state, own) = self.current().await.map_err(|_| "the cluster has no leader")?;

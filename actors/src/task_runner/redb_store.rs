@@ -10,8 +10,7 @@ use std::sync::Arc;
 
 use redb::backends::{FileBackend, InMemoryBackend};
 use redb::{Database, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition};
-use shoal_core::model::RegistryAuth;
-use shoal_core::task::BoxFuture;
+use shoal_core::model::{BoxFuture, RegistryAuth};
 
 use super::{Change, StoreError, StoredTask, TaskStore};
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use shoal_api_types::v1::FieldChange;
 use shoal_core::auth::{AuditKind, AuditRecord};
-use shoal_core::model::{AuditEntry, Author, PinChange, ServiceId, UpdateState};
-use shoal_core::store::{Command, EventKind, ObjectId, State, Write};
+use shoal_core::model::{AuditEntry, Author, ObjectId, PinChange, ServiceId, UpdateState};
+use shoal_core::store::{Command, EventKind, State, Write};
 use shoal_core::units;
 
 use super::convert::dry_run::{differences, name_of, settings};

@@ -3,8 +3,7 @@
 //! The regular handlers run against it, so a planned request is validated and executed exactly like
 //! a real one.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -13,9 +12,10 @@ use shoal_actors::api::{ApiError, EventStream, Freshness, InitOptions, JoinOptio
 use shoal_actors::engine::EngineConnection;
 use shoal_core::attach::AttachRequest;
 use shoal_core::dry_run::object_of;
-use shoal_core::metrics::{MetricsCache, Plot, Point};
-use shoal_core::model::{Attachment, EngineImage, NodeId, ServiceId, UnlockKey};
-use shoal_core::store::{Command, ObjectId, State, Write};
+use shoal_core::metrics::{Plot, Point};
+use shoal_core::metrics_cache::MetricsCache;
+use shoal_core::model::{Attachment, EngineImage, NodeId, ObjectId, ServiceId, UnlockKey};
+use shoal_core::store::{Command, State, Write};
 use shoal_net::mesh::MeshStats;
 
 /// Raft index at which a dry run starts. It makes the versions of planned objects independent of

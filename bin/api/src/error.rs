@@ -4,7 +4,8 @@ use axum::response::{IntoResponse, Response};
 use hyper::StatusCode;
 use shoal_actors::api::ApiError;
 use shoal_core::labels::LabelError;
-use shoal_core::store::{ApplyError, ObjectId};
+use shoal_core::model::ObjectId;
+use shoal_core::store::ApplyError;
 
 /// An error response: a status code and a `{"message": …}` body.
 ///

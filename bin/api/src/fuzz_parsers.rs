@@ -5,7 +5,7 @@ use std::sync::Arc;
 use shoal_core::model::{
     ContentId, ContentKind, Grant, NodeId, Secret, ServiceId, Slot, Task, TaskId, TaskSpec,
 };
-use shoal_core::task::{Expansion, NodeAttributes, TaskFile, check_template};
+use shoal_core::template::{Expansion, NodeAttributes, TaskFile, check_template};
 
 const SECRET: &str = "z9q-hunter2";
 

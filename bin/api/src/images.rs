@@ -9,9 +9,11 @@ use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, StatusCode};
 use parking_lot::Mutex;
 use serde_json::Value;
-use shoal_core::image::{self, LookupError, Reference, Refresh, Resolution, Source};
+use shoal_core::image::{self, LookupError, Refresh, Resolution, Source};
 use shoal_core::labels::IMAGE_SOURCE;
-use shoal_core::model::{ContainerSpec, Digest, EngineImage, NodeState, ResolvedImage, ServiceSpec};
+use shoal_core::model::{
+    ContainerSpec, Digest, EngineImage, NodeState, Reference, ResolvedImage, ServiceSpec,
+};
 use shoal_core::store::State;
 use shoal_core::version::{self, Feature};
 use tokio::time::Instant;

@@ -1,8 +1,8 @@
 //! Checks every service that the API writes against the cluster's `--allow` list.
 
 use hyper::Uri;
-use shoal_core::labels::URL_LABELS;
-use shoal_core::model::{LOCAL_URLS, NotAllowed, Permissions, ServiceSpec};
+use shoal_core::labels::{LOCAL_URLS, NotAllowed, Permissions, URL_LABELS};
+use shoal_core::model::ServiceSpec;
 use shoal_core::store::{State, Write};
 
 use super::error::HttpError;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use askama::Template;
 use shoal_api::extension::{self, Context, HttpError, Query, history_object, history_subject};
 use shoal_api::time_text;
-use shoal_core::metrics::{Metric, Plot, Point, format, step};
-use shoal_core::model::{Change, Timestamp};
+use shoal_core::metrics::{Plot, Point, format, step};
+use shoal_core::model::{Change, Metric, Timestamp};
 use shoal_core::units;
 
 use crate::pages::events;

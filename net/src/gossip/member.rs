@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chitchat::{Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, spawn_chitchat};
-use shoal_core::model::{NodeId, Role};
-use shoal_core::task::BoxFuture;
+use shoal_core::model::{BoxFuture, NodeId, Role};
 use shoal_core::time_scale::TimeScale;
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -25,8 +25,7 @@ pub use member::{GOSSIP_INTERVAL, GossipConfig, GossipError, start};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use shoal_core::model::{NodeId, Role};
-use shoal_core::task::BoxFuture;
+use shoal_core::model::{BoxFuture, NodeId, Role};
 use tokio::sync::mpsc;
 
 use crate::pki::identity::Credentials;

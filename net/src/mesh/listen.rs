@@ -8,7 +8,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::mesh::{Route, RouteChange, RouteOwner, addresses_to_bind};
+use shoal_core::labels::addresses_to_bind;
+use shoal_core::mesh::{Route, RouteChange, RouteOwner};
 use shoal_core::model::Protocol;
 use socket2::SockFilter;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};

@@ -34,12 +34,10 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use shoal_core::mesh::{Options, RouteChange, RouteOwner};
-use shoal_core::model::{NodeId, Task, TaskId};
-use shoal_core::task::BoxFuture;
+use shoal_core::model::{BoxFuture, NodeId, Task, TaskId};
 use tokio::sync::watch;
 
-use crate::limits::ConcurrencyLimit;
-use crate::limits::open_files;
+use crate::limits::{ConcurrencyLimit, open_files};
 use crate::runtime::threads::Threads;
 use crate::{Endpoint, FrameReceiver, FrameSender, Kind, handover};
 use flows::{DrainSignal, Flows};

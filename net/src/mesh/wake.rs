@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::ServiceId;
-use shoal_core::task::BoxFuture;
+use shoal_core::model::{BoxFuture, ServiceId};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 

@@ -25,9 +25,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use shoal_core::mesh::RouteChange;
-use shoal_core::model::{NetworkId, NetworkInfo, NodeId, Task, TaskId, TaskNetwork};
+use shoal_core::model::{BoxFuture, NetworkId, NetworkInfo, NodeId, Task, TaskId, TaskNetwork};
 use shoal_core::overlay::{Dropped, OverlayTable};
-use shoal_core::task::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;

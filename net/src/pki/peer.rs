@@ -14,8 +14,7 @@ use shoal_core::peering::{MANAGERS_MAX, Profile, SecretDigest};
 use shoal_wire::codec;
 
 use crate::pki::identity::{Identity, key_digest};
-use crate::pki::sha256;
-use crate::pki::tls;
+use crate::pki::{sha256, tls};
 
 const TOKEN_PREFIX: &str = "SHLPEER-1-";
 const TOKEN_CHARS_MAX: usize = 2048;
@@ -71,7 +70,7 @@ impl FromStr for PeerToken {
             let token: Self = codec::decode(&URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()?;
             let is_valid = (1..=MANAGERS_MAX).contains(&token.managers.len())
                 && token.secret.0.len() == SECRET_BYTES
-                && shoal_core::catalog::is_datacenter_name(&token.datacenter);
+                && shoal_core::model::is_datacenter_name(&token.datacenter);
             is_valid.then_some(token)
         };
         parse().ok_or(ParsePeerTokenError)

@@ -13,15 +13,13 @@ pub(crate) mod server;
 pub(crate) mod socket;
 pub(crate) mod stats;
 
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::Bytes;
-use shoal_core::model::{NodeId, Role, Timestamp};
-use shoal_core::task::BoxFuture;
+use shoal_core::model::{BoxFuture, NodeId, Role, Timestamp};
 use shoal_wire::Protocol;
 use tokio::time::Instant;
 

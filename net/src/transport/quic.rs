@@ -16,7 +16,7 @@ use quinn::{
 use quinn_proto::HashedConnectionIdGenerator;
 use ring::hmac;
 use rustls::pki_types::CertificateDer;
-use shoal_core::task::BoxFuture;
+use shoal_core::model::BoxFuture;
 use shoal_wire::Protocol;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -27,12 +27,11 @@ use crate::pki::identity::{Credentials, Identity};
 use crate::pki::tls::{self, Clock};
 use crate::runtime::task_scope::{Scope, ScopedRuntime};
 use crate::runtime::threads::Threads;
-use crate::transport::access;
 use crate::transport::arrivals::{Arrival, ArrivalSocket, Arrivals};
 use crate::transport::endpoint::{BindError, CallError, RESET_KEY_BYTES, udp_socket};
 use crate::transport::{
     Closed, Connection, Dial, ExpectedPeer, IncomingConnection, PresentedCertificate, Proof, Rx, Stream,
-    Transport, Tx, Window,
+    Transport, Tx, Window, access,
 };
 
 const INITIAL_RTT: Duration = Duration::from_millis(50);

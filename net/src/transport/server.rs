@@ -9,8 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::{KeyDigest, NodeId, Role};
-use shoal_core::task::BoxFuture;
+use shoal_core::model::{BoxFuture, KeyDigest, NodeId, Role};
 use shoal_core::version::ShoalVersion;
 use shoal_wire::v1::Hello;
 use shoal_wire::{Kind, Protocol, codec};
@@ -19,13 +18,12 @@ use tokio::runtime::Handle;
 use crate::limits::{ConcurrencyLimit, LogLimit};
 use crate::pki::identity::{Credentials, Identity, key_digest};
 use crate::pki::manager_keys::KeyCheck;
-use crate::transport::access;
 use crate::transport::endpoint::EndpointState;
 use crate::transport::frame::{Frame, FrameReceiver, FrameSender};
 use crate::transport::peer::PeerConnection;
 use crate::transport::pool::Opened;
 use crate::transport::stats::count;
-use crate::transport::{Connection, IncomingConnection, PresentedCertificate, Stream, Tx};
+use crate::transport::{Connection, IncomingConnection, PresentedCertificate, Stream, Tx, access};
 
 /// Timeout for the TLS handshake, and again for the caller's hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,8 +3,9 @@
 
 use serde::de::{DeserializeOwned, Deserializer, Error as _, Visitor, value};
 use shoal_core::alerts::Alert;
-use shoal_core::attach::NetworkRequest;
-use shoal_core::model::{EngineInfo, NodeDescription, NodeTrust, Platform, Resources, TaskStatus};
+use shoal_core::model::{
+    EngineInfo, NetworkRequest, NodeDescription, NodeTrust, Platform, Resources, TaskStatus,
+};
 use shoal_wire::{Kind, v1};
 
 const PAGE: &str = include_str!("../../../docs/internals/worker-input.md");

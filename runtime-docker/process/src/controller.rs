@@ -9,11 +9,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use shoal_core::model::{
-    ContainerStatus, EngineInfo, NodeDescription, NodeId, Platform, Resources, Task, TaskId,
+    BoxFuture, ContainerStatus, EngineInfo, NodeDescription, NodeId, Platform, Resources, Task, TaskId,
 };
-use shoal_core::task::{
-    BoxFuture, Controller, ControllerError, ExitStatus, LocalContainer, Progress, RunState,
-};
+use shoal_core::task::{Controller, ControllerError, ExitStatus, LocalContainer, Progress, RunState};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

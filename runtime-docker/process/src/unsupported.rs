@@ -1,7 +1,8 @@
 //! Detects container features that a plain process cannot provide, so that they are rejected rather
 //! than silently ignored.
 
-use shoal_core::model::{EngineNetwork, HostAccess, PortMode, Task};
+use shoal_core::labels::HostAccess;
+use shoal_core::model::{EngineNetwork, PortMode, Task};
 
 /// Returns the names of the unsupported features that `task` uses.
 pub(crate) fn unsupported_features(task: &Task) -> Vec<&'static str> {

@@ -13,8 +13,8 @@ use std::sync::{Arc, OnceLock};
 
 use bollard::Docker;
 use parking_lot::Mutex;
-use shoal_core::image::{self, HOLDERS_MAX, ImageRequest, ImageSource, Reference, Step};
-use shoal_core::model::{ContainerSpec, ResolvedImage, Task, TaskId};
+use shoal_core::image::{self, HOLDERS_MAX, ImageRequest, ImageSource, Step};
+use shoal_core::model::{ContainerSpec, Reference, ResolvedImage, Task, TaskId, resolved_image};
 use shoal_core::task::{ControllerError, Progress};
 use tokio::sync::Semaphore;
 
@@ -188,7 +188,7 @@ impl Images {
     ) -> Result<Option<String>, TransferError> {
         let Some(source) = self.source.get() else { return Ok(None) };
         progress(format!("looking for {} on other nodes", container.image));
-        let wanted = match image::resolved(container) {
+        let wanted = match resolved_image(container) {
             Some(ResolvedImage::Registry(digest)) => Some(Reference::parse(&container.image).pinned(digest)),
             Some(ResolvedImage::Engine(image)) => Some(image.id.to_string()),
             Some(ResolvedImage::Unresolved) | None => None,

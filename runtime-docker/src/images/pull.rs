@@ -7,8 +7,7 @@ use bollard::models::CreateImageInfo;
 use bollard::query_parameters::CreateImageOptionsBuilder;
 use bollard::{BollardRequest, Docker};
 use futures_util::StreamExt;
-use shoal_core::image::Reference;
-use shoal_core::model::RegistryAuth;
+use shoal_core::model::{Reference, RegistryAuth};
 use shoal_core::task::{ControllerError, Progress};
 
 use crate::call::Failure;

@@ -5,8 +5,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use shoal_core::image::{ImageArchive, TransferLimits};
-use shoal_core::model::Digest;
-use shoal_core::task::BoxFuture;
+use shoal_core::model::{BoxFuture, Digest};
 use tar::{EntryType, Header};
 
 use super::archive::{ArchiveError, ArchiveFilter, fuzz_archive};

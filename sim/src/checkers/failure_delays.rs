@@ -9,8 +9,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_core::labels::FAILURE_DELAY;
-use shoal_core::model::{Availability, ClusterContainer, Node, Service, ServiceMode, Task, TaskState};
-use shoal_core::store::{ObjectId, State};
+use shoal_core::model::{
+    Availability, ClusterContainer, Node, ObjectId, Service, ServiceMode, Task, TaskState,
+};
+use shoal_core::store::State;
 use shoal_core::time_scale::TimeScale;
 use tokio::time::Instant;
 

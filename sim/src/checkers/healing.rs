@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use shoal_core::heal::Message;
-use shoal_core::model::{Author, Change, Timestamp};
-use shoal_core::store::{ObjectId, State};
+use shoal_core::model::{Author, Change, ObjectId, Timestamp};
+use shoal_core::store::State;
 
 use crate::workload::load::{
     DISK_FILL_TIME, FILLING_HOST, FULL, LEAK_FILL_TIME, LEAKS, NEW_IMAGE, QUEUE, QUEUE_TURN, REFUSES,

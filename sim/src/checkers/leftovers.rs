@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_core::attach::StandaloneContainer;
-use shoal_core::dispatcher::is_assigned_to_node;
-use shoal_core::model::{Node, Role, TaskId, TaskState, UnlockKey};
+use shoal_core::model::{Node, Role, TaskId, TaskState, UnlockKey, is_assigned_to_node};
 use shoal_core::store::State;
 use shoal_raft::encryption_key_id;
 use shoal_raft::inspect::{KEY, data_keys};

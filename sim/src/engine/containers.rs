@@ -10,13 +10,14 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use shoal_core::model::{
-    ContainerState, ContainerStatus, EngineInfo, NetworkId, NetworkInfo, NodeDescription, NodeId, Platform,
-    Resources, Task, TaskId, TaskNetwork, TaskState, VolumeScope,
+    BoxFuture, ContainerState, ContainerStatus, EngineInfo, NetworkId, NetworkInfo, NodeDescription, NodeId,
+    Platform, Resources, Task, TaskId, TaskNetwork, TaskState, VolumeScope,
 };
 use shoal_core::task::{
-    BoxFuture, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
-    StandaloneContainers, TaskFile,
+    Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
+    StandaloneContainers,
 };
+use shoal_core::template::TaskFile;
 use tokio::sync::{oneshot, watch};
 
 use crate::engine::activity::{Activity, Instance};

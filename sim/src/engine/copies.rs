@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use shoal_core::attach::{NetworkRequest, StandaloneContainer};
-use shoal_core::model::{ClusterContainer, ContainerState, CreateRequest, Secret};
+use shoal_core::attach::StandaloneContainer;
+use shoal_core::model::{ClusterContainer, ContainerState, CreateRequest, NetworkRequest, Secret};
 use shoal_core::task::{CreateFailure, EngineCreated, NewContainer};
 
 use super::containers::Engine;

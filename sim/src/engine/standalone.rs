@@ -5,13 +5,12 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_core::attach::{NetworkRequest, StandaloneContainer};
+use shoal_core::attach::StandaloneContainer;
 use shoal_core::model::{
-    Attachment, AttachmentId, ClusterContainer, ContainerState, CreateRequest, NetworkId, NodeId, TaskNetwork,
+    Attachment, AttachmentId, BoxFuture, ClusterContainer, ContainerState, CreateRequest, NetworkId,
+    NetworkRequest, NodeId, TaskNetwork,
 };
-use shoal_core::task::{
-    BoxFuture, ControllerError, CreateFailure, EngineCreated, NewContainer, StandaloneContainers,
-};
+use shoal_core::task::{ControllerError, CreateFailure, EngineCreated, NewContainer, StandaloneContainers};
 use tokio::sync::broadcast;
 
 use crate::engine::containers::Engine;

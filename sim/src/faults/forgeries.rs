@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
-use shoal_core::attach::{AttachRequest, NetworkRequest};
+use shoal_core::attach::AttachRequest;
 use shoal_core::model::limits::PORTS_MAX;
 use shoal_core::model::{
-    AttachmentId, ChosenPort, ContainerStatus, NodeDescription, NodeId, NodeTrust, Protocol, TaskStatus,
+    AttachmentId, ChosenPort, ContainerStatus, NetworkRequest, NodeDescription, NodeId, NodeTrust, Protocol,
+    TaskStatus,
 };
 use shoal_core::store::State;
 use shoal_core::task::{EngineHealth, InputRequest};

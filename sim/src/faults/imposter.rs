@@ -7,9 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use shoal_core::model::{NodeId, Role, Task, TaskId};
+use shoal_core::model::{BoxFuture, NodeId, Role, Task, TaskId};
 use shoal_core::store::State;
-use shoal_core::task::BoxFuture;
 use shoal_net::gossip::{GossipConfig, Membership};
 use shoal_net::pki::ca::CertificateAuthority;
 use shoal_net::runtime::task_scope::Scope;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
-use shoal_core::model::{NodeSpec, Role};
-use shoal_core::store::{Command, Expect, ObjectId, Write};
+use shoal_core::model::{NodeSpec, ObjectId, Role};
+use shoal_core::store::{Command, Expect, Write};
 use shoal_core::time_scale::TimeScale;
 use tokio::time::{sleep, timeout};
 

@@ -12,9 +12,10 @@ use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::NodeApi as _;
 use shoal_core::labels::HEAL_DISK;
 use shoal_core::model::{
-    AuditEntry, Author, EndpointSpec, PortConfig, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec,
+    AuditEntry, Author, EndpointSpec, ObjectId, PortConfig, Service, ServiceId, ServiceMode, ServiceSpec,
+    TaskSpec,
 };
-use shoal_core::store::{Command, Expect, ObjectId, State, Write};
+use shoal_core::store::{Command, Expect, State, Write};
 use tokio::time::{Instant, sleep};
 
 use crate::checkers::{Scaling, calls, healing};

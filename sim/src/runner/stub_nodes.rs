@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use shoal_core::model::{
-    ClusterId, EngineInfo, NodeDescription, NodeId, Platform, Resources, Role, Task, TaskId, TaskState,
-    TaskStatus, Timestamp,
+    BoxFuture, ClusterId, EngineInfo, NodeDescription, NodeId, Platform, Resources, Role, Task, TaskId,
+    TaskState, TaskStatus, Timestamp,
 };
-use shoal_core::task::BoxFuture;
 use shoal_net::pki::ca::CertificateAuthority;
 use shoal_net::pki::identity::{Credentials, NodeKey};
 use shoal_net::pki::life_proof;

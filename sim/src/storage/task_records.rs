@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::task_runner::{Change, MemoryTaskStore, StoreError, StoredTask, TaskStore};
-use shoal_core::task::BoxFuture;
+use shoal_core::model::BoxFuture;
 
 use crate::storage::disk::SimDisk;
 

@@ -13,8 +13,7 @@ use std::time::Duration;
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use shoal_core::model::{ClusterId, NodeId};
-use shoal_core::task::BoxFuture;
+use shoal_core::model::{BoxFuture, ClusterId, NodeId};
 use shoal_core::time_scale::TimeScale;
 use shoal_net::gossip::{GossipConfig, Member, Membership, View};
 use shoal_net::pki::identity::Credentials;

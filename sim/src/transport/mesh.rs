@@ -11,12 +11,10 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::mesh::{Mesh, MeshFactory, SourcePorts};
 use shoal_core::mesh::{Load, Options, Route, RouteOwner, Routes, SelectionCause, choose};
-use shoal_core::model::{AttachmentId, NodeId, Task, TaskId, TaskNetwork};
-use shoal_core::task::BoxFuture;
+use shoal_core::model::{AttachmentId, BoxFuture, NodeId, Task, TaskId, TaskNetwork};
 use shoal_core::time_scale::TimeScale;
-use shoal_net::Kind;
 use shoal_net::mesh::MeshStats;
-use shoal_net::{FrameReceiver, FrameSender};
+use shoal_net::{FrameReceiver, FrameSender, Kind};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

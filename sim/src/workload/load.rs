@@ -13,8 +13,9 @@ use shoal_actors::metrics::MetricsCallback;
 use shoal_actors::node::{MetricsConfig, MetricsSource};
 use shoal_actors::task_runner::RunningTask;
 use shoal_core::heal::Message;
-use shoal_core::metrics::{Metric, NodeMetrics, Sample};
-use shoal_core::model::TaskId;
+use shoal_core::metrics::Sample;
+use shoal_core::metrics_cache::NodeMetrics;
+use shoal_core::model::{Metric, TaskId};
 use shoal_core::store::State;
 use tokio::time::Instant;
 

@@ -8,11 +8,12 @@ use std::time::Duration;
 use shoal_actors::api::{InitOptions, NodeApi as _};
 use shoal_actors::discovery::Discovery as _;
 use shoal_actors::node::Node;
-use shoal_core::auth::{Credential, Grants};
+use shoal_core::auth::Credential;
 use shoal_core::catalog::{CatalogNode, CheckSpec, CheckStatus, Registration, ServiceDefinition};
 use shoal_core::discovery::{
     Blocking, Body, Consistency, Mutation, Operation, Query, Request, RequestError, Response, Source,
 };
+use shoal_core::grants::Grants;
 use shoal_core::kv::{Op, Value, Verb};
 use shoal_core::labels::{CONSUL_API, DATACENTER};
 use shoal_core::model::{Availability, ClusterSpec, NodeSpec, Role, RotationStage, Secret};

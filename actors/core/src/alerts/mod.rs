@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::metrics::{Metric, SAMPLE_INTERVAL, Subject};
-use crate::model::Timestamp;
-use crate::store::{ObjectId, State};
+use crate::metrics::{SAMPLE_INTERVAL, Subject};
+use crate::model::{AlertKind, ObjectId, Timestamp};
+use crate::store::State;
 use crate::units;
 use growth::growth;
 use streak::{REFUSED, RESTARTS, streak};
@@ -25,34 +25,6 @@ pub struct Point {
     pub at: Timestamp,
     /// The value in the metric's unit, or NaN if it was not measured.
     pub mean: f32,
-}
-
-/// The kind of problem that an alert reports.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum AlertKind {
-    /// Memory usage is growing and will reach the limit within a week.
-    Memory,
-    /// The disk will be full within a week.
-    Disk,
-    /// Tasks keep restarting more than three times an hour.
-    Restarts,
-    /// Connections have been refused for at least 6 minutes.
-    Refused,
-}
-
-impl AlertKind {
-    pub const ALL: [Self; 4] = [Self::Memory, Self::Disk, Self::Restarts, Self::Refused];
-
-    /// Returns the metric that this kind of alert is based on.
-    #[must_use]
-    pub const fn metric(self) -> Metric {
-        match self {
-            Self::Memory => Metric::Memory,
-            Self::Disk => Metric::Disk,
-            Self::Restarts => Metric::Restarts,
-            Self::Refused => Metric::Refused,
-        }
-    }
 }
 
 /// Identifies an alert. The ID stays the same when the problem recurs.

@@ -11,6 +11,5 @@ mod tests;
 mod tracker;
 
 pub use names::{NameTaken, ShadowedName, hidden};
-pub(crate) use request::allows_domain_aliases;
-pub use request::{AttachError, AttachRequest, NetworkRequest, Plan, plan};
+pub use request::{AttachError, AttachRequest, Plan, plan};
 pub use tracker::{AttachmentTracker, CREATION_TIMEOUT, StandaloneContainer, Step};

@@ -7,12 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use super::names::{NameTaken, taken};
 use crate::auth::{Sequence, dns_names};
-use crate::labels::DOMAIN_ALIASES;
+use crate::labels::{DOMAIN_ALIASES, allows_domain_aliases};
 use crate::model::limits::ALIASES_BYTES_MAX;
 use crate::model::{
-    Attachment, AttachmentId, ContainerId, Network, NetworkAttachment, NetworkId, NetworkSpec, NodeId, Pool,
+    Attachment, AttachmentId, ContainerId, Network, NetworkAttachment, NetworkId, NetworkRequest, NodeId,
+    ObjectId, Pool,
 };
-use crate::store::{ApplyError, Command, ObjectId, State, Write};
+use crate::store::{ApplyError, Command, State, Write};
 
 /// Maximum number of attached containers per node.
 const CONTAINERS_MAX: usize = 4096;
@@ -31,15 +32,6 @@ const REQUEST_ALIASES_MAX: usize = NETWORKS_MAX * ALIASES_MAX;
 /// Maximum total size of one node's attachments, as estimated by [`cost`]. Every node keeps them in
 /// memory.
 const NODE_BYTES_MAX: usize = 2 << 20;
-
-/// A network to attach a container to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NetworkRequest {
-    /// Network name or full ID.
-    pub network: String,
-    /// Additional DNS names for the container in this network.
-    pub aliases: Vec<String>,
-}
 
 /// An attachment request from a node. A node, identified by its certificate, can only act on its
 /// own containers.
@@ -305,10 +297,6 @@ fn attach(
         writes.extend(set_container(id, known, container)?);
     }
     Ok(Plan { writes, response_ids: vec![id] })
-}
-
-pub(crate) fn allows_domain_aliases(network: &NetworkSpec) -> bool {
-    DOMAIN_ALIASES.stored_or_default(&network.labels)
 }
 
 /// Minimum number of containers that each node may attach to a network, even in a small subnet.

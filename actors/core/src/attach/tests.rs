@@ -7,8 +7,9 @@ use proptest::prelude::*;
 use super::*;
 use crate::check::check;
 use crate::mesh::Route;
+use crate::model::ObjectId;
 use crate::model::*;
-use crate::store::{ApplyError, Command, ObjectId, State, Write};
+use crate::store::{ApplyError, Command, State, Write};
 
 const HERE: NodeId = NodeId::from_u128(1);
 const THERE: NodeId = NodeId::from_u128(2);

@@ -3,10 +3,11 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-use super::{Caller, Credential, Denied, Grants, Principal, User};
-use crate::discovery::Source;
+use super::{Caller, Credential, Denied, Principal, User};
+use crate::grants::Grants;
 use crate::labels::GRANTS;
 use crate::model::{Network, NetworkId, NodeId, TaskId, TaskNetwork, Timestamp};
+use crate::requests::Source;
 use crate::store::State;
 
 /// The party that passed a request to this manager, as authenticated by the transport.
@@ -77,7 +78,7 @@ impl Claim {
             Proof::Administrator | Proof::User(_) => {
                 return Err(Denied::Forbidden("users and administrators must connect to a manager".into()));
             }
-            _ if !crate::catalog::is_enabled(state) => {
+            _ if !state.has_consul_api() => {
                 return Err(Denied::Forbidden("the Consul API is turned off in this cluster".into()));
             }
             Proof::Node => (Principal::Node(node), Arc::default()),
@@ -128,7 +129,7 @@ pub fn may_revoke(old: &State, new: &State) -> bool {
     let exports = |state: &State, name| state.peers().get(name).map(|peer| Arc::clone(&peer.exports));
     new.tokens().revokes_any_of(old.tokens())
         || old.peers().names().any(|name| exports(old, name) != exports(new, name))
-        || crate::catalog::is_enabled(old) != crate::catalog::is_enabled(new)
+        || old.has_consul_api() != new.has_consul_api()
 }
 
 fn token(state: &State, digest: &[u8; 32], now: Timestamp) -> Result<(Principal, Arc<Grants>), Denied> {

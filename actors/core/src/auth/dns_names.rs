@@ -10,10 +10,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::stack_of;
 use super::stacks::{
     assigned_stacks, has_prefix, is_in, may_run, nested_stacks, other_assigned_stacks, stack_among,
 };
+use crate::labels::stack_of;
 use crate::model::{Attachment, Network, NetworkId, Service, ServiceSpec, TaskSpec};
 use crate::store::State;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::{Role, stack_of};
-use crate::labels::Labels;
+use super::Role;
+use crate::labels::{Labels, stack_of};
 use crate::model::{ServiceSpec, Task, TaskState};
 use crate::store::State;
 

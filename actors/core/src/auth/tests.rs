@@ -6,6 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::catalog::tests::setting;
 use crate::discovery::Source;
+use crate::grants::{Access, Grants};
 use crate::labels::{CONSUL_HOST, GRANTS, validate_network};
 use crate::model::{
     AttachmentId, Network, NetworkAttachment, NetworkId, NetworkSpec, Node, NodeId, Secret, TaskId, Timestamp,

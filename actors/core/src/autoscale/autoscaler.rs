@@ -5,10 +5,13 @@ use std::time::Duration;
 
 use super::{Decision, Scaler, ServiceLoad, TaskLoad};
 use crate::labels::{SCALE, ScaleOptions, is_published};
-use crate::metrics::{MetricsCache, Sample, with_traffic};
-use crate::model::{AuditEntry, Role, ScaleStatus, Service, ServiceId, ServiceMode, TaskId, Timestamp};
+use crate::metrics::Sample;
+use crate::metrics_cache::{MetricsCache, with_traffic};
+use crate::model::{
+    AuditEntry, ObjectId, Role, ScaleStatus, Service, ServiceId, ServiceMode, TaskId, Timestamp,
+};
 use crate::plan::{Action, Step};
-use crate::store::{Expect, ObjectId, State, Write};
+use crate::store::{Expect, State, Write};
 
 /// Holds the recent load history of each autoscaled service. A new leader starts without history.
 #[derive(Debug, Default)]
@@ -185,10 +188,11 @@ mod tests {
 
     use super::*;
     use crate::labels::SCALE;
-    use crate::metrics::{Metric, NodeMetrics, REPORT_INTERVAL};
+    use crate::metrics::REPORT_INTERVAL;
+    use crate::metrics_cache::NodeMetrics;
     use crate::model::{
-        Author, EndpointSpec, Node, NodeId, PortConfig, ServiceMode, ServiceSpec, Slot, Task, TaskSpec,
-        TaskState, TaskStatus,
+        Author, EndpointSpec, Metric, Node, NodeId, PortConfig, ServiceMode, ServiceSpec, Slot, Task,
+        TaskSpec, TaskState, TaskStatus,
     };
     use crate::store::Command;
 

@@ -12,8 +12,8 @@
 
 use super::load::ServiceLoad;
 use super::scaler::{OVERLOAD_RETENTION, Recommendation, TOLERANCE, percent, tasks_for};
-use crate::metrics::{Metric, SAMPLE_INTERVAL};
-use crate::model::Timestamp;
+use crate::metrics::SAMPLE_INTERVAL;
+use crate::model::{Metric, Timestamp};
 
 /// Seconds between two samples.
 const PERIOD: f64 = SAMPLE_INTERVAL.as_secs() as f64;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::injected_bugs::{Bug, is_injected};
 use crate::labels::{ScaleOptions, is_published};
-use crate::metrics::{Metric, SAMPLE_INTERVAL, Sample, is_current};
-use crate::model::{NodeId, Service, Timestamp};
+use crate::metrics::{SAMPLE_INTERVAL, Sample, is_current};
+use crate::model::{Metric, NodeId, Service, Timestamp};
 
 /// Warm-up period of a task, during which startup dominates its CPU usage and it gets little
 /// traffic.

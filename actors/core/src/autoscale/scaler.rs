@@ -9,8 +9,8 @@ use super::load::{ServiceLoad, TaskRequirement};
 use super::projection;
 use super::reason::{Decision, Reason};
 use crate::labels::ScaleOptions;
-use crate::metrics::{Metric, REPORT_INTERVAL, SAMPLE_INTERVAL};
-use crate::model::{ScaleStatus, ServiceMode, Timestamp};
+use crate::metrics::{REPORT_INTERVAL, SAMPLE_INTERVAL};
+use crate::model::{Metric, ScaleStatus, ServiceMode, Timestamp};
 
 /// Relative deviation that does not trigger scaling. Slightly above 10% because metrics are
 /// rounded.

@@ -5,12 +5,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::recovery::{BackupWrite, Report};
-use crate::dispatcher::is_assigned_to_node;
-use crate::model::{
-    Attachment, BundleError, ClusterContainer, ClusterVolume, Network, NetworkId, Node, NodeId, Rollout,
-    ScheduleStatus, Service, ServiceId, Task, TaskBundle, TaskId, TaskState, VolumePin,
-};
+use super::{BackupWrite, Record, Report, ServiceRecord, Tasks};
+use crate::model::{Network, NetworkId, NodeId, ServiceId, Task, TaskId, TaskState, is_assigned_to_node};
 use crate::store::State;
 
 /// Maximum number of tasks in one record, which must fit into a command.
@@ -27,58 +23,6 @@ pub struct Checkpoint {
     pub records: Vec<Record>,
     /// The node's tasks that are being stopped.
     pub stopping: Vec<TaskId>,
-}
-
-/// One part of a [`Checkpoint`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Record {
-    /// Who has access to the cluster. A restore must not undo a revocation.
-    Access {
-        /// All members, so that a restore also awaits those that joined after the backup.
-        nodes: Vec<NodeId>,
-        removed_nodes: Vec<NodeId>,
-        /// The IDs of all API tokens. See [`crate::auth::Token::short_digest`].
-        tokens: Vec<u64>,
-        /// The names of all peer datacenters.
-        peers: Vec<String>,
-    },
-    Node(Arc<Node>),
-    /// A network without its allocation cursors.
-    Network(Box<Network>),
-    Service(Box<ServiceRecord>),
-    /// The pins of the volume with this name, by service name.
-    Pins(String, BTreeMap<String, VolumePin>),
-    Volume(Arc<ClusterVolume>),
-    Container(Arc<ClusterContainer>),
-    Attachment(Arc<Attachment>),
-}
-
-/// A service and some of its tasks on one node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceRecord {
-    pub(crate) service: Arc<Service>,
-    pub(crate) rollout: Option<Rollout>,
-    pub(crate) schedule: Option<Arc<ScheduleStatus>>,
-    pub(crate) tasks: Tasks,
-}
-
-/// Tasks that are compared by pointer first, and are encoded with one copy of each spec.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "TaskBundle", into = "TaskBundle")]
-pub(crate) struct Tasks(pub(crate) Vec<Arc<Task>>);
-
-impl From<Tasks> for TaskBundle {
-    fn from(tasks: Tasks) -> Self {
-        tasks.0.iter().collect()
-    }
-}
-
-impl TryFrom<TaskBundle> for Tasks {
-    type Error = BundleError;
-
-    fn try_from(bundle: TaskBundle) -> Result<Self, BundleError> {
-        Ok(Self(bundle.open()?.into_iter().map(Arc::new).collect()))
-    }
 }
 
 impl Checkpoint {

@@ -7,17 +7,15 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::indexes::differences;
-use super::store::Key;
 use super::validate::{META_MAX, is_meta_pair, is_name};
 use super::workload::Workload;
 use super::{
-    Catalog, CatalogNode, Check, CheckSpec, CheckStatus, Health, Instance, MANAGER_SERVICE, Origin,
-    SERF_HEALTH, ServiceDefinition, is_enabled, stores_managed,
+    Catalog, CatalogNode, Check, CheckSpec, CheckStatus, Health, Instance, Key, MANAGER_SERVICE, Origin,
+    SERF_HEALTH, ServiceDefinition, differences, stores_managed,
 };
 use crate::labels::LABEL_PREFIX;
-use crate::model::{Node, NodeId, NodeState, ServiceId, TaskId};
-use crate::store::{Event, ObjectId, State};
+use crate::model::{Node, NodeId, NodeState, ObjectId, ServiceId, TaskId};
+use crate::store::{Event, State};
 
 /// Returns the catalog after a command, without its new indexes. `after` has the command's writes.
 /// Returns `None` if the command cannot have changed the catalog.
@@ -33,7 +31,7 @@ pub(crate) fn after_command(before: &State, after: &State, events: &[Event]) -> 
         return None;
     }
     let mut derivation = Derivation::new(before, after, is_on);
-    let is_switched = is_on != stores_managed(before) || is_enabled(after) != is_enabled(before);
+    let is_switched = is_on != stores_managed(before) || after.has_consul_api() != before.has_consul_api();
     if is_switched || before.catalog().nodes.is_empty() {
         derivation.mark_all();
     } else {
@@ -146,7 +144,7 @@ impl<'a> Derivation<'a> {
         if let Some(former) = former {
             self.copy_entries(&previous, &former.name, &name);
         }
-        match node.filter(|_| is_enabled(self.state)).and_then(|node| manager_instance(node, &name)) {
+        match node.filter(|_| self.state.has_consul_api()).and_then(|node| manager_instance(node, &name)) {
             Some(instance) => self.catalog.put_instance(instance),
             None => self.catalog.remove_instance(&name, MANAGER_SERVICE),
         }

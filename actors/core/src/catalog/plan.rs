@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use super::rules::Rules;
-use super::validate::{self, CHECKS_MAX, failover_of, invalid, target_host, truncated};
+use super::validate::{self, CHECKS_MAX, failover_of, invalid, truncated};
 use super::{
     Catalog, CatalogError, CatalogNode, CatalogWrite, Check, CheckKind, CheckSpec, CheckStatus, Health,
     Indexes, Instance, NODE_MAINTENANCE, Origin, Registration, SERVICE_MAINTENANCE_PREFIX, ServiceDefinition,
-    view,
+    target_host, view,
 };
-use crate::auth::{Access, Caller, Denied, Principal};
-use crate::discovery::{Mutation, RequestError};
+use crate::auth::{Caller, Denied, Principal};
+use crate::grants::Access;
+use crate::requests::{Mutation, RequestError};
 use crate::store::{State, Write};
 
 /// Maximum number of instances that one container registers for itself.

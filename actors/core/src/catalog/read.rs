@@ -9,8 +9,9 @@ use std::sync::Arc;
 use super::{
     Catalog, CatalogNode, CatalogTopic, Check, CheckKind, Instance, ServiceEntry, stores_managed, view,
 };
-use crate::auth::{Access, Caller};
-use crate::discovery::{Body, Query};
+use crate::auth::Caller;
+use crate::grants::Access;
+use crate::requests::{Body, Query};
 use crate::store::State;
 
 /// Returns the topic whose changes affect the query, or `None` if it does not read the catalog.

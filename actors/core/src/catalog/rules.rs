@@ -11,10 +11,10 @@ use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv4Net};
 
-use super::validate::target_host;
 use super::workload::{Publication, Workload};
-use super::{Catalog, CatalogNode, CheckKind, Instance, MANAGER_SERVICE};
-use crate::auth::{Access, Caller, Denied};
+use super::{Catalog, CatalogNode, CheckKind, Instance, MANAGER_SERVICE, target_host};
+use crate::auth::{Caller, Denied};
+use crate::grants::Access;
 use crate::store::State;
 
 /// A caller, with the state that its request is checked against.

@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use super::{
     CatalogNode, CheckKind, CheckSpec, CheckStatus, DERIVED_PREFIX, HttpCheck, NODE_MAINTENANCE,
-    Registration, SERVICE_MAINTENANCE_PREFIX, ServiceDefinition,
+    OUTPUT_BYTES_MAX, Registration, SERVICE_MAINTENANCE_PREFIX, ServiceDefinition, target_host,
 };
-use crate::discovery::RequestError;
 use crate::labels::FAILOVER;
+use crate::model::is_word;
+use crate::requests::RequestError;
 
-/// Maximum length of a check's output and notes. A longer output is truncated.
-pub const OUTPUT_BYTES_MAX: usize = 4096;
 const NAME_BYTES_MAX: usize = 256;
 /// The default IDs and names of checks contain the ID or name of the instance.
 const CHECK_NAME_BYTES_MAX: usize = 512;
@@ -61,21 +60,6 @@ fn name(field: &str, text: &str, bytes_max: usize) -> Checked {
         return Ok(());
     }
     Err(invalid(field, text, &format!("1 to {bytes_max} bytes without control characters")))
-}
-
-fn is_word(text: &str) -> bool {
-    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
-}
-
-/// Returns whether `name` can name a datacenter: up to 63 lowercase letters, digits, `-` and `_`.
-/// The words that have a meaning in `.consul` names are excluded.
-#[must_use]
-pub fn is_datacenter_name(name: &str) -> bool {
-    is_word(name)
-        && name.len() <= 63
-        && !name.contains(char::is_uppercase)
-        && !name.starts_with(['-', '_'])
-        && !["addr", "node", "query", "service"].contains(&name)
 }
 
 pub(super) fn is_meta_pair(key: &str, value: &str) -> bool {
@@ -151,26 +135,6 @@ fn service(service: &ServiceDefinition) -> Checked {
         return Err(invalid("Weights.Passing", "0", "at least 1"));
     }
     meta("Meta", &service.meta)
-}
-
-/// Returns the host that a check connects to, or `None` if it has no valid target.
-pub(super) fn target_host(kind: &CheckKind) -> Option<&str> {
-    let authority = match kind {
-        CheckKind::Tcp { address, .. } => address
-            .rsplit_once(':')
-            .filter(|(_, port)| port.parse::<u16>().is_ok())
-            .map(|_| address.as_str())?,
-        CheckKind::Http { request, .. } => {
-            let rest =
-                request.url.strip_prefix("http://").or_else(|| request.url.strip_prefix("https://"))?;
-            rest.split(['/', '?', '#']).next()?.rsplit('@').next()?
-        }
-        _ => return None,
-    };
-    match authority.strip_prefix('[') {
-        Some(rest) => Some(rest.split_once(']')?.0),
-        None => authority.split(':').next(),
-    }
 }
 
 fn http_request(request: &HttpCheck) -> Checked {

@@ -12,13 +12,13 @@ use super::{
 };
 use crate::auth::stacks::assigned_stack;
 use crate::labels::FAILOVER;
-use crate::mesh::{Route, receives_traffic};
 use crate::model::{
     Attachment, AttachmentId, ClusterContainer, ContainerHealth, ContainerId, ContainerState, EngineNetwork,
     Node, NodeState, PortConfig, PortMode, Protocol, SHORT_ID_LEN, Service, Task, TaskId, TaskNetwork,
     TaskSpec, TaskState,
 };
 use crate::store::State;
+use crate::traffic::{published_hostname, receives_traffic};
 
 #[derive(Clone, Copy)]
 enum Kind<'a> {
@@ -139,7 +139,7 @@ impl<'a> Workload<'a> {
         match self.kind {
             Kind::Task(task) => {
                 names.extend([task.service_name.to_string(), task.name(), task.slot_name()]);
-                names.extend(Route::for_hostname(self.state, self.id).map(|route| route.name));
+                names.extend(published_hostname(self.state, self.id).map(|(name, _)| name));
             }
             Kind::Container(container) => {
                 names.push(container.name.clone());

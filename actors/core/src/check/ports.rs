@@ -60,7 +60,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::mesh::{bind_address, bind_addresses_overlap};
+    use crate::labels::{bind_address, bind_addresses_overlap};
 
     fn nets() -> impl Strategy<Value = Vec<IpNet>> {
         let texts = [

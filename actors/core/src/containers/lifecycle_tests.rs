@@ -4,12 +4,13 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::attach::{self, AttachRequest, NetworkRequest, StandaloneContainer};
+use crate::attach::{self, AttachRequest, StandaloneContainer};
 use crate::failure_policy::COLD_START_GRACE;
 use crate::labels::FAILURE_DELAY;
 use crate::model::*;
-use crate::store::ContainerChange::{self, *};
-use crate::store::{ApplyError, Command, ContainerWrite, ObjectId, State, Write};
+use crate::model::{NetworkRequest, ObjectId};
+use crate::store::ContainerChange::*;
+use crate::store::{ApplyError, Command, ContainerChange, ContainerWrite, State, Write};
 use crate::task::CreateFailure;
 
 const HERE: NodeId = NodeId::from_u128(1);

@@ -14,4 +14,4 @@ pub use directives::{AFFINITIES_LABEL, CONSTRAINTS_LABEL, DirectiveError, Direct
 pub use jobs::{Job, JobKind, JobQueue};
 pub use reconcile::{CREATE_EXPIRY, ContainerReconciler, RENEW_INTERVAL};
 pub use report::{ContainerCopy, ContainerReport, REPORTS_MAX, accept_reports, differences};
-pub use response::{sanitize_response, sanitize_text};
+pub use response::sanitize_response;

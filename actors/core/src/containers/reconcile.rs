@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use crate::failure_policy::{COLD_START_GRACE, FailurePolicy};
 use crate::model::{
-    AuditEntry, ClusterContainer, ContainerId, ExpressionKind, Node, NodeId, RestrictionCause, Timestamp,
+    AuditEntry, ClusterContainer, ContainerId, ExpressionKind, Node, NodeId, ObjectId, RestrictionCause,
+    Timestamp,
 };
 use crate::plan::{Plan, Step};
 use crate::scheduler::constraint_filter;
-use crate::store::{ContainerChange, Event, Expect, ObjectId, State, Write};
+use crate::store::{ContainerChange, Event, Expect, State, Write};
 
 /// Time after which the leader abandons a create whose manager has stopped renewing it.
 pub const CREATE_EXPIRY: Duration = Duration::from_secs(30);

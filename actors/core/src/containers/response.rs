@@ -1,15 +1,9 @@
 //! Limits for a node's response to a create request. The node is untrusted.
 
+use crate::model::sanitize_text;
 use crate::task::{CreateFailure, EngineCreated};
 
-const TEXT_CHARS_MAX: usize = 1024;
 const WARNINGS_MAX: usize = 16;
-
-/// Truncates a node's message and replaces control characters, which could control a terminal.
-#[must_use]
-pub fn sanitize_text(text: &str) -> String {
-    text.chars().take(TEXT_CHARS_MAX).map(|it| if it.is_control() { ' ' } else { it }).collect()
-}
 
 /// Truncates the messages in a response, and replaces a status that is not an HTTP error with 500.
 /// The store validates the engine ID.

@@ -4,8 +4,9 @@
 use std::sync::Arc;
 
 use super::{Body, Mutation, Operation, Query, RequestError};
-use crate::auth::{Access, Caller, Denied, HIDDEN};
+use crate::auth::{Caller, Denied, HIDDEN};
 use crate::catalog::{Check, Instance};
+use crate::grants::Access;
 use crate::kv::{self, Op};
 
 /// Validates the operations of a transaction, and checks that the caller has a grant for each.

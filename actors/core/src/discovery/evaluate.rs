@@ -8,8 +8,9 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
 use super::{Body, Query, RequestError, filter_remote};
-use crate::auth::{Access, Caller, Denied};
+use crate::auth::{Caller, Denied};
 use crate::catalog::{self, CatalogNode, Check, Health, Instance, ServiceEntry};
+use crate::grants::Access;
 use crate::kv::{self, Entry, KvWrite, Op, Session, SessionId, SessionSpec, Verb};
 use crate::model::{Node, NodeId};
 use crate::peering::{self, Import, Imports};

@@ -4,8 +4,6 @@
 mod audit;
 mod authorize;
 mod evaluate;
-mod request;
-mod response;
 #[cfg(test)]
 mod tests;
 mod topic;
@@ -15,6 +13,6 @@ pub use authorize::{authorize_ops, authorize_remote, filter_remote};
 pub use evaluate::{
     QueryResult, Sources, affected_failovers, evaluate, plan_session, plan_session_end, transaction_bytes,
 };
-pub use request::{Blocking, Consistency, Mutation, Operation, Query, Request, Source};
-pub use response::{Body, RequestError, Response};
 pub use topic::{Changes, Topic};
+
+pub use crate::requests::*;

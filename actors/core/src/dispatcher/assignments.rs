@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::injected_bugs::{Bug, is_injected};
-use crate::model::{NodeId, PortConfig, Task, TaskId, TaskState};
+use crate::model::{NodeId, PortConfig, Task, TaskId, TaskState, is_assigned_to_node};
 use crate::store::State;
 
 /// Maximum number of tasks in an incremental message. The rest follow in the next message.
@@ -51,19 +51,6 @@ pub struct AssignmentSet {
     sequence: u64,
     /// `None` until the complete set has been sent.
     sent: Option<BTreeMap<TaskId, Sent>>,
-}
-
-/// Returns whether `task` belongs in the assignments of `node`.
-///
-/// Includes tasks that must stop, so that the node stops them, and terminated tasks, so that it
-/// keeps their logs for as long as they are in the task history.
-#[must_use]
-pub fn is_assigned_to_node(task: &Task, node: NodeId) -> bool {
-    let is_remembered = || {
-        let state = task.status.state;
-        state.is_terminal() && state != TaskState::Orphaned && task.desired < TaskState::Remove
-    };
-    task.node_id == Some(node) && (task.occupies_node() || is_remembered())
 }
 
 impl AssignmentSet {

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::dirty_set::DirtySet;
 use crate::mesh::{DirtyRoutes, RouteTable};
-use crate::model::{NodeId, TaskId};
-use crate::store::{Event, EventKind, ObjectId, State};
+use crate::model::{NodeId, ObjectId, TaskId};
+use crate::store::{Event, EventKind, State};
 
 /// A committed change to the state.
 #[derive(Debug, Clone, Copy)]

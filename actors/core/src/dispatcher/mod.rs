@@ -30,7 +30,7 @@ mod storage_tests;
 #[cfg(test)]
 mod tests;
 
-pub use assignments::{AssignmentSet, Assignments, INCREMENT_MAX, is_assigned_to_node};
+pub use assignments::{AssignmentSet, Assignments, INCREMENT_MAX};
 pub use changes::Change;
 pub use leader::{Dispatcher, ReportsOverflow};
 pub use message::{ClusterView, Incoming, Message, Output};

@@ -7,8 +7,11 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::{ContainerStatus, Meta, Node, NodeId, Task, TaskId, TaskState, TaskStatus, Timestamp};
-use crate::store::{Command, Event, EventKind, ObjectId, State, Write};
+use crate::model::{
+    ContainerStatus, Meta, Node, NodeId, ObjectId, Task, TaskId, TaskState, TaskStatus, Timestamp,
+    is_assigned_to_node,
+};
+use crate::store::{Command, Event, EventKind, State, Write};
 
 const NODE: NodeId = NodeId::from_u128(1);
 const OTHER: NodeId = NodeId::from_u128(2);

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::parse;
 use super::response::rotate_and_truncate;
-use super::{Answer, NameTable, QueryKind, Scope};
+use super::{Answer, NameTable, QueryKind, Scope, parse};
 use crate::feed::{InstanceKey, InstanceRecord, View};
 use crate::mesh::Exclusions;
+use crate::model::is_host_name;
 
 /// Maximum number of instances in an answer. More SRV records would not fit in a DNS message.
 const INSTANCES_MAX: usize = 1024;
@@ -235,7 +235,7 @@ impl ConsulQuery<'_> {
         let is_node = instance.is_node_address && host == Host::parse(&instance.address);
         let name = match host {
             Host::Name(name) => name.to_owned(),
-            Host::Address(_) if is_node && parse::is_host_name(&key.node) => {
+            Host::Address(_) if is_node && is_host_name(&key.node) => {
                 format!("{}.node.{datacenter}.consul", key.node)
             }
             Host::Address(address) => format!("{}.addr.{datacenter}.consul", format_hex(address)),

@@ -13,6 +13,5 @@ mod tests;
 
 pub use consul::{ConsulAnswer, ConsulQuery, ConsulTarget, ConsulZone};
 pub use local::ContainerResolver;
-pub(crate) use parse::is_host_name;
 pub use response::{Answer, QueryKind, SrvTarget};
 pub use table::{NameTable, Scope};

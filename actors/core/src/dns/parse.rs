@@ -13,16 +13,6 @@ pub(super) fn normalized(name: &str) -> Option<String> {
     (!name.is_empty() && name.len() <= NAME_BYTES_MAX).then(|| name.to_ascii_lowercase())
 }
 
-/// Returns whether `text` is a host name that is short enough to be followed by a zone.
-pub(crate) fn is_host_name(text: &str) -> bool {
-    let is_label = |label: &str| {
-        (1..=63).contains(&label.len())
-            && !label.starts_with('-')
-            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
-    };
-    text.len() <= 160 && text.split('.').all(is_label)
-}
-
 /// Parses a reverse lookup name such as `4.3.2.1.in-addr.arpa` into an address.
 pub(super) fn reverse(name: &str) -> Option<IpAddr> {
     if let Some(labels) = name.strip_suffix(".in-addr.arpa") {

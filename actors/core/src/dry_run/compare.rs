@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use super::effects::{ObjectChange, ServicePrediction, TaskChange, Wave};
 use super::world::World;
-use crate::model::{ClusterContainer, NodeState, Service, ServiceId, Slot, Task, TaskState, UpdateState};
+use crate::model::{
+    ClusterContainer, NodeState, ObjectId, Service, ServiceId, Slot, Task, TaskState, UpdateState,
+};
 use crate::orchestrator::{hold_reason, outdated};
 use crate::storage::pinned_volumes;
-use crate::store::{ObjectId, State};
+use crate::store::State;
 
 fn object_change<T>(
     before: Option<&T>,

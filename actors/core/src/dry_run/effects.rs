@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::model::{NodeId, ServiceId, Slot, UpdateState};
-use crate::store::{ObjectId, State};
+use crate::model::{NodeId, ObjectId, ServiceId, Slot, UpdateState};
+use crate::store::State;
 
 /// The predicted outcome for an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::effects::{Prediction, TaskChange};
-use crate::model::NodeState;
-use crate::store::{Expect, ObjectId, State};
+use crate::model::{NodeState, ObjectId};
+use crate::store::{Expect, State};
 
 /// Returns the object that a precondition refers to.
 #[must_use]

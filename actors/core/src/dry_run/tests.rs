@@ -11,12 +11,12 @@ use rand_chacha::ChaCha8Rng;
 use super::*;
 use crate::model::{
     Availability, ClusterContainer, ClusterContainerSpec, ContainerId, CreateRequest, Mount, MountKind, Node,
-    NodeDescription, PortConfig, Resources, Service, ServiceMode, ServiceSpec, Slot, Task, TaskSpec,
-    TaskState, TaskStatus, UpdateConfig, UpdateOrder,
+    NodeDescription, ObjectId, PortConfig, Resources, Service, ServiceMode, ServiceSpec, Slot, Task,
+    TaskSpec, TaskState, TaskStatus, UpdateConfig, UpdateOrder,
 };
 use crate::orchestrator::Orchestrator;
 use crate::scheduler::Scheduler;
-use crate::store::{Command, ContainerChange, Expect, ObjectId};
+use crate::store::{Command, ContainerChange, Expect};
 
 const START: Timestamp = Timestamp(1_000_000);
 const CPU: u64 = 1_000_000_000;

@@ -8,13 +8,13 @@ use rand::RngCore;
 use super::history::{History, is_serving};
 use crate::containers::ContainerReconciler;
 use crate::model::{
-    ClusterContainer, ContainerState, NodeState, ServiceId, Slot, Task, TaskId, TaskState, TaskStatus,
-    Timestamp,
+    ClusterContainer, ContainerState, NodeState, ObjectId, ServiceId, Slot, Task, TaskId, TaskState,
+    TaskStatus, Timestamp,
 };
 use crate::orchestrator::Orchestrator;
 use crate::plan::Plan;
 use crate::scheduler::Scheduler;
-use crate::store::{ApplyError, Command, ContainerChange, Event, EventKind, Expect, ObjectId, State, Write};
+use crate::store::{ApplyError, Command, ContainerChange, Event, EventKind, Expect, State, Write};
 
 /// Work limit of a simulation: the total number of tasks that the orchestrator may examine.
 /// Updating thousands of tasks one at a time is expensive, because each step examines all of them.

@@ -36,7 +36,7 @@ impl Publisher {
 
     /// Derives the view of a newer state. Returns whether the view has changed.
     pub fn update(&mut self, state: State, imports: Arc<Imports>) -> bool {
-        if !catalog::is_enabled(&state) {
+        if !state.has_consul_api() {
             return std::mem::take(self).sources.is_some();
         }
         let (old, old_imports) = self.sources.take().unwrap_or_default();

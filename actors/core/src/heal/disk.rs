@@ -1,10 +1,10 @@
 //! Pauses a node whose disk is nearly full, and resumes it once space is freed.
 
 use crate::labels::{HEAL_DISK, PAUSED};
-use crate::metrics::{Metric, MetricsCache};
-use crate::model::{AuditEntry, Author, Availability, Node, NodeSpec, Rule};
+use crate::metrics_cache::MetricsCache;
+use crate::model::{AuditEntry, Author, Availability, Metric, Node, NodeSpec, ObjectId, Rule};
 use crate::plan::{Action, Step};
-use crate::store::{Expect, ObjectId, State, Write};
+use crate::store::{Expect, State, Write};
 
 /// Hysteresis: a node resumes once its disk usage is this far below the limit.
 const HYSTERESIS: f64 = 0.05;

@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::injected_bugs::{Bug, is_injected};
-use crate::metrics::{Metric, MetricsCache, REPORT_INTERVAL, is_current};
+use crate::metrics::{REPORT_INTERVAL, is_current};
+use crate::metrics_cache::MetricsCache;
 use crate::model::{
-    AuditEntry, Author, NodeId, Role, RollbackCause, Rule, Service, ServiceId, Timestamp, UpdateFailure,
-    UpdateState, UpdateStatus,
+    AuditEntry, Author, Metric, NodeId, ObjectId, Role, RollbackCause, Rule, Service, ServiceId, Timestamp,
+    UpdateFailure, UpdateState, UpdateStatus,
 };
 use crate::orchestrator::has_outdated_spec;
 use crate::plan::{Action, Step};
-use crate::store::{Expect, ObjectId, State, Write};
+use crate::store::{Expect, State, Write};
 
 /// Length of both the baseline window before a deployment and the observation window after it.
 pub const COMPARISON_WINDOW: Duration = Duration::from_mins(30);

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use rand::RngCore;
 
-use crate::failure_policy::{overlap_conflict, starts_first};
-use crate::metrics::{Metric, MetricsCache};
+use crate::labels::{Storage, has_one_writer, overlap_conflict, starts_first};
+use crate::metrics_cache::MetricsCache;
 use crate::model::{
-    AuditEntry, Author, Change, Rule, Service, ServiceId, Task, TaskId, TaskState, Timestamp,
+    AuditEntry, Author, Change, Metric, ObjectId, Rule, Service, ServiceId, Task, TaskId, TaskState,
+    Timestamp,
 };
 use crate::orchestrator::reason::StopReason;
 use crate::plan::{Action, Step};
-use crate::storage::{Storage, has_one_writer};
-use crate::store::{Expect, NewTask, ObjectId, State, Write};
+use crate::store::{Expect, NewTask, State, Write};
 use crate::units;
 
 /// Time above the memory threshold after which a task is replaced. It is replaced sooner if it

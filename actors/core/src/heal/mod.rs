@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 
 use rand::RngCore;
 
-use crate::metrics::MetricsCache;
+use crate::metrics_cache::MetricsCache;
 use crate::model::{ServiceId, Timestamp};
 use crate::plan::Action;
 use crate::store::State;

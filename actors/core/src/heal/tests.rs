@@ -7,14 +7,15 @@ use rand_chacha::ChaCha8Rng;
 
 use super::*;
 use crate::labels::{HEAL_DISK, ServiceSettings};
-use crate::metrics::{Metric, NodeMetrics, Sample};
+use crate::metrics::Sample;
+use crate::metrics_cache::NodeMetrics;
 use crate::model::{
-    AuditEntry, Availability, EndpointSpec, Node, NodeId, PortConfig, Service, ServiceMode, ServiceSpec,
-    Slot, Task, TaskId, TaskSpec, TaskState, TaskStatus, UpdateState,
+    AuditEntry, Availability, EndpointSpec, Metric, Node, NodeId, ObjectId, PortConfig, Service, ServiceMode,
+    ServiceSpec, Slot, Task, TaskId, TaskSpec, TaskState, TaskStatus, UpdateState,
 };
 use crate::orchestrator::Orchestrator;
 use crate::plan::Step;
-use crate::store::{Command, ObjectId, Write};
+use crate::store::{Command, Write};
 
 const WEB: ServiceId = ServiceId::from_u128(9);
 const NODE: NodeId = NodeId::from_u128(1);

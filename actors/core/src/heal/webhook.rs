@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use crate::alerts::AlertId;
-use crate::model::{Author, ServiceId, Timestamp};
-use crate::store::{ObjectId, State};
+use crate::model::{Author, ObjectId, ServiceId, Timestamp};
+use crate::store::State;
 
 /// Maximum number of notifications per service and hour.
 const NOTIFICATIONS_PER_HOUR_MAX: usize = 20;
@@ -83,9 +83,8 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::alerts::AlertKind;
     use crate::metrics::Subject;
-    use crate::model::{AuditEntry, Service, ServiceMode, ServiceSpec};
+    use crate::model::{AlertKind, AuditEntry, Service, ServiceMode, ServiceSpec};
     use crate::store::{Command, Write};
 
     const WEB: ServiceId = ServiceId::from_u128(1);

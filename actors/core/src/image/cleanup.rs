@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Reference, resolved};
-use crate::model::{ContainerSpec, ResolvedImage, Timestamp};
+use crate::model::{ContainerSpec, Reference, ResolvedImage, Timestamp, resolved_image};
 use crate::store::State;
 
 /// Maximum number of keys in one request to a manager.
@@ -21,7 +20,7 @@ const MARGIN_PERCENT: u8 = 5;
 /// Returns the strings by which a spec identifies its image: its digests, or else its name.
 #[must_use]
 pub fn keys(container: &ContainerSpec) -> BTreeSet<String> {
-    match resolved(container) {
+    match resolved_image(container) {
         Some(ResolvedImage::Registry(digest)) => [digest.to_string()].into(),
         Some(ResolvedImage::Engine(image)) => {
             image.digest.into_iter().chain([image.id]).map(|digest| digest.to_string()).collect()

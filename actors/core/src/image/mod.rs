@@ -6,13 +6,11 @@
 //! the source.
 
 pub mod cleanup;
-mod reference;
 mod resolve;
 #[cfg(test)]
 mod tests;
 mod transfer;
 
-pub use reference::Reference;
 pub use resolve::{
     LookupError, Refresh, Resolution, Source, SourceError, inherit, needs_resolution, record,
     resolve_without_registry, source_node,
@@ -25,30 +23,7 @@ pub use transfer::{
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::model::{ContainerSpec, ResolvedImage, Task, TaskSpec};
-
-/// Returns the recorded image of a container, or else the digest in its name.
-#[must_use]
-pub fn resolved(container: &ContainerSpec) -> Option<ResolvedImage> {
-    container
-        .options
-        .image
-        .or_else(|| Reference::parse(&container.image).sha256().map(ResolvedImage::Registry))
-}
-
-/// Returns whether two containers run the same image.
-///
-/// Docker's client appends the digest to the name, while other clients leave that to the manager.
-/// This difference alone must not restart tasks.
-pub(crate) fn is_same(a: &ContainerSpec, b: &ContainerSpec) -> bool {
-    match (resolved(a), resolved(b)) {
-        (Some(first), Some(second)) => {
-            first.is_same(second) && Reference::parse(&a.image).has_tag_of(&Reference::parse(&b.image))
-        }
-        (None, None) => a.image == b.image,
-        _ => false,
-    }
-}
+use crate::model::{Reference, ResolvedImage, Task, TaskSpec};
 
 /// Rewrites tasks for a node that runs version 0.1, which cannot decode a recorded image. This is
 /// done per node, so a worker that claims an old version affects only itself.

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Reference, resolved};
-use crate::auth::stack_of;
-use crate::labels::IMAGE_SOURCE;
-use crate::model::{EngineImage, Node, NodeId, ResolvedImage, ServiceSpec};
-use crate::orchestrator::needs_new_containers;
+use crate::labels::{IMAGE_SOURCE, stack_of};
+use crate::model::{
+    EngineImage, Node, NodeId, Reference, ResolvedImage, ServiceSpec, needs_new_containers, resolved_image,
+};
 use crate::store::State;
 
 const EACH_NODE: &str = "each-node";
@@ -162,7 +161,8 @@ pub fn resolve_without_registry(
     let of_same_tag = |other: &ServiceSpec| {
         let is_comparable = Reference::parse(&other.task.container.image).has_tag_of(&reference)
             && Source::from_labels(&other.labels) == Source::Default;
-        resolved(&other.task.container).filter(|image| is_comparable && *image != ResolvedImage::Unresolved)
+        resolved_image(&other.task.container)
+            .filter(|image| is_comparable && *image != ResolvedImage::Unresolved)
     };
     let previous = state.service_named(&spec.name).and_then(|service| of_same_tag(&service.spec));
     let remedy = match error {

@@ -4,11 +4,11 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::auth::STACK_LABEL;
-use crate::labels::{AT_MOST_ONE, BALANCE, IMAGE_SOURCE};
+use crate::labels::{AT_MOST_ONE, BALANCE, IMAGE_SOURCE, STACK_LABEL};
 use crate::model::{
-    Digest, EndpointSpec, EngineImage, ManagerStatus, Node, NodeDescription, NodeId, NodeState, NodeStatus,
-    Service, ServiceId, ServiceMode, ServiceSpec, Slot, Task, TaskId, TaskSpec, TaskState, TaskStatus,
+    ContainerSpec, Digest, EndpointSpec, EngineImage, ManagerStatus, Node, NodeDescription, NodeId,
+    NodeState, NodeStatus, Service, ServiceId, ServiceMode, ServiceSpec, Slot, Task, TaskId, TaskSpec,
+    TaskState, TaskStatus,
 };
 use crate::store::{Command, State, Write};
 use crate::version::{self, Feature, ShoalVersion};

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Reference, resolved};
-use crate::model::{ContainerSpec, Digest, EngineImage, NodeId, NodeState, ResolvedImage, TaskId, TaskState};
+use crate::model::{
+    BoxFuture, ContainerSpec, Digest, EngineImage, NodeId, NodeState, Reference, ResolvedImage, TaskId,
+    TaskState, is_same_image, resolved_image,
+};
 use crate::store::State;
-use crate::task::BoxFuture;
 
 /// Maximum number of nodes that are asked for one image.
 pub const HOLDERS_MAX: usize = 16;
@@ -29,7 +30,7 @@ pub enum Step {
 pub fn steps(container: &ContainerSpec) -> Vec<Step> {
     let reference = Reference::parse(&container.image);
     let name = reference.exact();
-    match resolved(container) {
+    match resolved_image(container) {
         None => vec![Step::Cached(name.clone()), Step::Pull(name), Step::Transfer],
         Some(ResolvedImage::Unresolved) => vec![Step::Pull(name.clone()), Step::Cached(name), Step::Transfer],
         Some(ResolvedImage::Registry(digest)) => {
@@ -76,7 +77,7 @@ pub fn offer(
     receiver: NodeId,
     skip: &[NodeId],
 ) -> Option<ImageOffer> {
-    let (id, trusted) = match (resolved(container), on_manager) {
+    let (id, trusted) = match (resolved_image(container), on_manager) {
         (Some(ResolvedImage::Engine(image)), _) | (_, Some(image)) => (image.id, Some(image)),
         // The containerd image store keeps the registry's manifests, so the digest is also an ID.
         (Some(ResolvedImage::Registry(digest)), None) => (digest, None),
@@ -86,7 +87,7 @@ pub fn offer(
     let has_started = |state| (TaskState::Ready..TaskState::Rejected).contains(&state);
     let users = state
         .tasks()
-        .filter(|task| has_started(task.status.state) && super::is_same(&task.spec.container, container));
+        .filter(|task| has_started(task.status.state) && is_same_image(&task.spec.container, container));
     let containers = state.containers().filter(|user| {
         let is_same =
             matches!(user.spec.resolved_image, Some(ResolvedImage::Engine(image)) if image.id == id);
@@ -107,7 +108,7 @@ pub fn offer(
 /// no other node has the image, tasks then wait for that node instead of being rejected.
 #[must_use]
 pub fn is_source_down(state: &State, container: &ContainerSpec) -> bool {
-    let Some(ResolvedImage::Engine(image)) = resolved(container) else { return false };
+    let Some(ResolvedImage::Engine(image)) = resolved_image(container) else { return false };
     state.node(image.node).is_some_and(|node| node.status.state != NodeState::Ready)
 }
 

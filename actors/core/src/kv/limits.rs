@@ -1,14 +1,10 @@
-//! Limits on requests and quotas on stored data.
-//!
-//! The quotas are checked in `apply`, so all managers must agree on them. A version that changes
-//! one needs a `Feature`.
+//! Limits on requests.
 
-use std::ops::{Add, Sub};
 use std::time::Duration;
 
-use super::{KvError, Op, SessionSpec};
-use crate::discovery::RequestError;
+use super::{Op, SessionSpec};
 use crate::labels::SESSION_TTL_MIN;
+use crate::requests::RequestError;
 use crate::store::State;
 
 /// Maximum size of a value, and of all values of a transaction together.
@@ -19,72 +15,6 @@ pub const OPS_MAX: usize = 64;
 const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 const SESSION_CHECKS_MAX: usize = 16;
 const SESSION_TEXT_BYTES_MAX: usize = 512;
-
-/// The quota of the whole cluster.
-pub(super) const TOTAL_MAX: Usage = Usage { bytes: 64 << 20, keys: 1 << 18, sessions: 1 << 14 };
-/// The quota of each principal other than the administrator.
-pub(super) const OWNER_MAX: Usage = Usage { bytes: 32 << 20, keys: 1 << 17, sessions: 1 << 12 };
-
-/// An amount of stored data. A key in its lock delay counts once more.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Usage {
-    /// The size of keys, values and the settings of sessions.
-    pub bytes: usize,
-    pub keys: usize,
-    pub sessions: usize,
-}
-
-impl Usage {
-    pub(super) fn at_most(self, limit: Self) -> Self {
-        Self {
-            bytes: self.bytes.min(limit.bytes),
-            keys: self.keys.min(limit.keys),
-            sessions: self.sessions.min(limit.sessions),
-        }
-    }
-
-    /// Checks that replacing `removed` with `added` stays within `limit`. An amount that does not
-    /// grow is always accepted.
-    pub(super) fn admit(self, removed: Self, added: Self, limit: Self, scope: &str) -> Result<(), KvError> {
-        let after = self + added - removed;
-        let amounts = [
-            (self.bytes, after.bytes, limit.bytes, "bytes"),
-            (self.keys, after.keys, limit.keys, "keys"),
-            (self.sessions, after.sessions, limit.sessions, "sessions"),
-        ];
-        match amounts.into_iter().find(|(before, after, limit, _)| after > before && after > limit) {
-            None => Ok(()),
-            Some((_, _, limit, unit)) => Err(KvError::Quota(format!(
-                "key-value store quota exceeded: {scope} can have at most {limit} {unit}; delete unused \
-                 keys or sessions"
-            ))),
-        }
-    }
-}
-
-impl Add for Usage {
-    type Output = Self;
-
-    fn add(self, other: Self) -> Self {
-        Self {
-            bytes: self.bytes + other.bytes,
-            keys: self.keys + other.keys,
-            sessions: self.sessions + other.sessions,
-        }
-    }
-}
-
-impl Sub for Usage {
-    type Output = Self;
-
-    fn sub(self, other: Self) -> Self {
-        Self {
-            bytes: self.bytes - other.bytes,
-            keys: self.keys - other.keys,
-            sessions: self.sessions - other.sessions,
-        }
-    }
-}
 
 /// Checks the number and the sizes of a transaction's operations.
 ///

@@ -13,23 +13,35 @@
 //! assert_eq!(PRIORITY.parse("-5"), Ok(-5));
 //! ```
 
+mod bind_addresses;
+mod failure;
 mod heal;
+mod host_access;
 mod job;
 mod label;
 mod legacy;
+mod mounts;
 mod reference;
 mod registry;
 mod rollout;
 mod scale;
 mod service;
+mod stack;
 #[cfg(test)]
 mod tests;
 mod validate;
 mod values;
 
+pub use bind_addresses::{
+    addresses_to_bind, apply_bind_address_labels, bind_address, bind_addresses_overlap, format_bind_address,
+};
+pub use failure::{FailureDelay, SINGLE_DELAY, lease, start_first_warning};
+pub(crate) use failure::{overlap_conflict, starts_first};
+pub use host_access::{Device, Gpus, HostAccess, LOCAL_URLS, NotAllowed, PERMISSIONS, Permissions};
 pub(crate) use job::COUNTED_MAX;
 pub use job::{JobOptions, Overlap, Schedule};
 pub use label::{Entry, Label, LabelError, Labels, Scope};
+pub use mounts::{Storage, VolumeMount, exclusive_volume, has_one_writer, written_volumes};
 pub use reference::{reference_page, reference_text};
 pub use registry::*;
 pub(crate) use rollout::Strategy;
@@ -37,6 +49,8 @@ pub use rollout::{RolloutSettings, StepSize, StrategyKind, rollout_label_warning
 pub(crate) use scale::is_published;
 pub use scale::{ExternalMetric, ScaleOptions};
 pub use service::ServiceSettings;
+pub use stack::{STACK_LABEL, stack_of};
 pub use validate::{
-    container_label_warning, validate_cluster, validate_cluster_container, validate_network, validate_node,
+    allows_domain_aliases, container_label_warning, validate_cluster, validate_cluster_container,
+    validate_network, validate_node,
 };

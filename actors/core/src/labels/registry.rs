@@ -8,13 +8,10 @@ use jiff::tz::TimeZone;
 
 use super::label::Since::{Gate, Version};
 use super::values::{self, text};
-use super::{Entry, Label, Overlap, Scope, StepSize, StrategyKind};
-use crate::auth::Grants;
-use crate::failure_policy::FailurePolicy;
-use crate::mesh::Balance;
-use crate::model::{Device, Expression, Gpus};
-use crate::orchestrator::Promote;
-use crate::scheduler::Strategy;
+use super::{Device, Entry, FailureDelay, Gpus, Label, Overlap, Scope, StepSize, StrategyKind};
+use crate::grants::Grants;
+use crate::model::strategy::Strategy;
+use crate::model::{Balance, Expression, Promote, label_keys};
 use crate::version::{Feature, ShoalVersion};
 
 /// Common prefix of all labels.
@@ -43,7 +40,7 @@ pub(super) const INTERNAL: &str = "Labels that Shoal sets";
 macro_rules! registry {
     ($($section:expr => {$(
         $(#[doc = $help:literal])+
-        $name:ident: $type:ty = $key:literal,
+        $name:ident: $type:ty = $key:expr,
             $($scope:ident)|+, $value:expr, $since:expr $(, default $default:literal)?;
     )+})+) => {
         $($(
@@ -99,7 +96,7 @@ registry! {
     }
     "Jobs and schedules" => {
         /// Runs the job on a cron schedule, instead of once.
-        SCHEDULE: Cron = "shoal.schedule",
+        SCHEDULE: Cron = label_keys::SCHEDULE,
             Service, values::CRON, Gate(Feature::Schedules);
         /// Time zone of the schedule.
         SCHEDULE_ZONE: TimeZone = "shoal.schedule.zone",
@@ -138,7 +135,7 @@ registry! {
         UPDATE_KEEP: Duration = "shoal.update.keep",
             Service, values::DURATION, Gate(Feature::Canaries), default "5m";
         /// Promotes a waiting update when it is added to the service. It is not stored.
-        UPDATE_PROMOTE: Promote = "shoal.update.promote",
+        UPDATE_PROMOTE: Promote = label_keys::UPDATE_PROMOTE,
             Service, values::PROMOTE, Gate(Feature::Canaries);
         /// How long a new task may wait for a node, or make no progress in starting, before the
         /// update counts it as failed.
@@ -200,7 +197,7 @@ registry! {
         /// How long a node must be down before its tasks are replaced. The service's value takes
         /// precedence over the node's, and the node's over the cluster's. Without it, the delay is
         /// 2 to 15 seconds, depending on replicas and storage.
-        FAILURE_DELAY: FailurePolicy = "shoal.failure.delay",
+        FAILURE_DELAY: FailureDelay = "shoal.failure.delay",
             Service | ClusterContainer | Node | Cluster, values::DELAY, Gate(Feature::FailurePolicy);
         /// Ensures that two tasks of one slot never run at the same time.
         AT_MOST_ONE: bool = "shoal.failure.at-most-one",
@@ -211,16 +208,16 @@ registry! {
     }
     "Self-healing and alerts" => {
         /// Replaces a task that reaches this percentage of its memory limit.
-        HEAL_MEMORY: f64 = "shoal.heal.memory",
+        HEAL_MEMORY: f64 = label_keys::HEAL_MEMORY,
             Service, values::THRESHOLD, Gate(Feature::Healing);
         /// Rolls back an update that multiplies the error rate by this factor.
-        HEAL_ERRORS: f64 = "shoal.heal.errors",
+        HEAL_ERRORS: f64 = label_keys::HEAL_ERRORS,
             Service, values::FACTOR, Gate(Feature::Healing);
         /// Receives a POST request for each automatic action and alert of the service.
         HEAL_WEBHOOK: String = "shoal.heal.webhook",
             Service, values::URL, Gate(Feature::Healing);
         /// Pauses the node when its disk usage reaches this level.
-        HEAL_DISK: f64 = "shoal.heal.disk",
+        HEAL_DISK: f64 = label_keys::HEAL_DISK,
             Node, values::THRESHOLD, Version(0, 2);
         /// The alerts to silence.
         SILENCE: () = "shoal.silence",
@@ -315,7 +312,7 @@ registry! {
             Node, text("disk"), Version(0, 2);
         /// Marks a secret or config called `NAME.N` as revision N of `NAME`, created by a stack
         /// deployment or by a user.
-        ROTATED_BY: String = "shoal.rotated-by",
+        ROTATED_BY: String = label_keys::ROTATED_BY,
             Content, text("stack or update"), Version(0, 2);
         /// Marks a stack file that an administrator has saved in the dashboard.
         SAVED_BY: String = "shoal.saved-by",

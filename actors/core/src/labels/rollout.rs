@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{
     LabelError, UPDATE_CANARY, UPDATE_KEEP, UPDATE_PROMOTE, UPDATE_PROMOTION, UPDATE_STRATEGY, UPDATE_WATCH,
 };
-use crate::failure_policy::overlap_conflict;
+use crate::labels::overlap_conflict;
 use crate::model::{PortMode, ServiceMode, ServiceSpec};
 use crate::units::parse_percent;
 

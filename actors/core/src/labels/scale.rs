@@ -8,8 +8,7 @@ use super::{
     LabelError, Labels, SCALE, SCALE_CONNECTIONS, SCALE_CPU, SCALE_HOLD, SCALE_LATENCY, SCALE_MEMORY,
     SCALE_REQUESTS, SCALE_URL, SCALE_VALUE,
 };
-use crate::metrics::Metric;
-use crate::model::{PortMode, ServiceMode, ServiceSpec};
+use crate::model::{Metric, PortMode, ServiceMode, ServiceSpec};
 
 /// An external metric to scale by, such as a queue length.
 #[derive(Debug, Clone, PartialEq)]

@@ -1,23 +1,17 @@
 //! Service settings parsed from `shoal.*` labels.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::registry::UPDATE_PREFIX;
 use super::validate::validate;
 use super::{
-    AT_MOST_ONE, BALANCE, DRAIN, DRAIN_DELAY, FAILURE_DELAY, HEAL_WEBHOOK, JOB_RERUN, JobOptions, LabelError,
-    PLACEMENT_AFFINITY, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY, PRIORITY, PROGRESS_DEADLINE,
-    PROXY_PROTOCOL, REBALANCE, RolloutSettings, ScaleOptions, Scope, heal,
+    AT_MOST_ONE, FAILURE_DELAY, HEAL_WEBHOOK, JOB_RERUN, JobOptions, LabelError, PLACEMENT_AFFINITY,
+    PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY, PRIORITY, PROGRESS_DEADLINE, REBALANCE, RolloutSettings,
+    ScaleOptions, Scope, heal,
 };
-use crate::failure_policy::starts_first;
+use crate::labels::starts_first;
+use crate::model::strategy::Strategy;
 use crate::model::{Expression, ServiceSpec};
-use crate::scheduler::Strategy;
-use crate::{mesh, storage};
-
-/// Drain delay of a service behind Traefik. By default, Traefik polls the task list every 15 s, and
-/// can take another 2 s to apply a change (`providersThrottleDuration`).
-const TRAEFIK_DELAY: Duration = Duration::from_secs(20);
 
 /// Typed access to the `shoal.*` labels of a service.
 ///
@@ -46,9 +40,9 @@ impl<'a> ServiceSettings<'a> {
         validate(Scope::Service, &spec.labels)?;
         JobOptions::from_submitted_labels(&spec.labels)?;
         JobOptions::check_mode(spec)?;
-        mesh::apply_bind_address_labels(&spec.labels, &mut spec.endpoint.ports.clone())?;
+        super::apply_bind_address_labels(&spec.labels, &mut spec.endpoint.ports.clone())?;
         RolloutSettings::of(spec)?;
-        storage::validate(spec)?;
+        super::mounts::validate(spec)?;
         check_failure_policy(spec)?;
         if let Some(options) = ScaleOptions::from_labels(&spec.labels)? {
             options.fit(spec)?;
@@ -92,22 +86,6 @@ impl<'a> ServiceSettings<'a> {
     #[must_use]
     pub fn progress_deadline(self) -> Duration {
         PROGRESS_DEADLINE.stored_or_default(&self.spec.labels)
-    }
-
-    /// Returns the load balancing, connection draining and PROXY protocol options.
-    #[must_use]
-    pub fn traffic(self) -> mesh::Options {
-        let labels = &self.spec.labels;
-        let drain = DRAIN.stored(labels);
-        let timeout = drain.unwrap_or_else(|| DRAIN.default_value());
-        let delay = DRAIN_DELAY.stored(labels).or_else(|| is_behind_traefik(labels).then_some(TRAEFIK_DELAY));
-        mesh::Options {
-            drain: timeout,
-            is_drain_set: drain.is_some(),
-            drain_delay: delay.unwrap_or_default().min(timeout),
-            proxy_header: PROXY_PROTOCOL.stored_or_default(labels),
-            balance: BALANCE.stored_or_default(labels),
-        }
     }
 
     /// Returns the autoscaling options, or `None` if autoscaling is off or its labels are invalid.
@@ -159,16 +137,6 @@ impl<'a> ServiceSettings<'a> {
     pub fn webhook(self) -> Option<String> {
         HEAL_WEBHOOK.stored(&self.spec.labels)
     }
-}
-
-/// Returns whether Traefik sends requests to the addresses of the service's tasks. Its Swarm
-/// provider needs at least a label with the port. With `lbswarm`, it uses the virtual IP instead.
-fn is_behind_traefik(labels: &BTreeMap<String, String>) -> bool {
-    let is = |key: &str, value: &str| labels.get(key).is_some_and(|it| it.eq_ignore_ascii_case(value));
-    labels.keys().any(|key| key.starts_with("traefik."))
-        && !is("traefik.enable", "false")
-        && !is("traefik.swarm.lbswarm", "true")
-        && !is("traefik.docker.lbswarm", "true")
 }
 
 fn check_failure_policy(spec: &ServiceSpec) -> Result<(), LabelError> {

@@ -8,7 +8,6 @@ use super::{
     Entry, Labels, PRIORITY, REGISTRY, SHM_SIZE, Scope, ServiceSettings, reference_page, validate_cluster,
     validate_node,
 };
-use crate::mesh::Balance;
 use crate::model::{EndpointSpec, ServiceMode, ServiceSpec};
 use crate::version::Feature;
 
@@ -95,40 +94,9 @@ fn invalid_stored_label_does_not_affect_other_settings() {
         ("shoal.schedule", "never"),
     ]);
     let settings = spec.settings();
-    assert_eq!(
-        (settings.traffic().balance, settings.traffic().drain),
-        (Balance::Local, Duration::from_secs(60))
-    );
     assert_eq!((settings.heal_memory(), settings.webhook().as_deref()), (None, Some("https://pager/alerts")));
     assert_eq!((settings.priority(), settings.progress_deadline()), (7, Duration::from_secs(600)));
     assert!(settings.job().is_err());
-}
-
-#[test]
-fn drain_is_delayed_only_for_services_that_a_proxy_polls() {
-    let port = ("traefik.http.services.web.loadbalancer.server.port", "80");
-    for (labels, seconds) in [
-        (&[][..], 0),
-        (&[port], 20),
-        (&[port, ("traefik.enable", "False")], 0),
-        (&[port, ("traefik.swarm.lbswarm", "true")], 0),
-        (&[port, ("traefik.docker.lbswarm", "true")], 0),
-        (&[port, ("traefik.swarm.lbswarm", "false")], 20),
-        (&[port, ("shoal.drain", "5s")], 5),
-        (&[port, ("shoal.drain.delay", "0s")], 0),
-        (&[("shoal.drain.delay", "35s")], 35),
-    ] {
-        assert_eq!(spec(labels).settings().traffic().drain_delay.as_secs(), seconds, "{labels:?}");
-    }
-}
-
-#[test]
-fn drain_label_overrides_default_timeout_for_direct_connections() {
-    let direct = |pairs| spec(pairs).settings().traffic().drain_direct().as_secs();
-    assert_eq!(
-        (direct(&[]), direct(&[("shoal.drain", "60s")]), direct(&[("shoal.drain", "5")])),
-        (10, 60, 5)
-    );
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Checks labels against the registry, and suggests corrections for unknown keys.
 
 use super::registry::{RESERVED_PREFIXES, SYNONYMS};
-use super::{CONSUL_HOST, Entry, GRANTS, LABEL_PREFIX, LabelError, Labels, REGISTRY, Scope};
-use crate::model::ServiceSpec;
+use super::{CONSUL_HOST, DOMAIN_ALIASES, Entry, GRANTS, LABEL_PREFIX, LabelError, Labels, REGISTRY, Scope};
+use crate::model::{NetworkSpec, ServiceSpec};
 
 /// Maximum number of edits by which a typo differs from the intended key.
 const TYPO_EDITS_MAX: usize = 2;
@@ -118,4 +118,10 @@ fn typo_of(scope: Scope, key: &str) -> Option<&'static str> {
         .filter(|(edits, _)| *edits <= edits_max)
         .min()
         .map(|(_, known)| known)
+}
+
+/// Returns whether containers in the network may have aliases that contain a dot.
+#[must_use]
+pub fn allows_domain_aliases(network: &NetworkSpec) -> bool {
+    DOMAIN_ALIASES.stored_or_default(&network.labels)
 }

@@ -8,17 +8,13 @@ use ipnet::IpNet;
 use jiff::tz::TimeZone;
 
 use super::job::{self, Overlap};
-use super::legacy;
 use super::rollout::{self, StepSize, StrategyKind};
-use crate::alerts::AlertKind;
-use crate::auth::Grants;
-use crate::catalog::is_datacenter_name;
-use crate::failure_policy::FailurePolicy;
-use crate::mesh::{Balance, bind_address};
+use super::{FailureDelay, legacy};
+use crate::grants::Grants;
+use crate::labels::{Device, Gpus, PERMISSIONS, bind_address};
 use crate::model::limits::{DURATION_MAX, EXPRESSIONS_MAX, MEMORY_BYTES_MAX, PLACEMENTS_MAX, REPLICAS_MAX};
-use crate::model::{Device, Expression, ExpressionKind, Gpus, PERMISSIONS};
-use crate::orchestrator::Promote;
-use crate::scheduler::Strategy;
+use crate::model::strategy::Strategy;
+use crate::model::{AlertKind, Balance, Expression, ExpressionKind, Promote, is_datacenter_name};
 use crate::units;
 use crate::version::ShoalVersion;
 
@@ -99,10 +95,10 @@ pub(super) const HOLD_TIME: ValueType<Duration> =
     duration("a duration up to 5 minutes, such as 30s", |text| {
         duration_in(text, NANOSECOND..=Duration::from_secs(300))
     });
-pub(super) const DELAY: ValueType<FailurePolicy> =
+pub(super) const DELAY: ValueType<FailureDelay> =
     simple("delay", "a duration such as 30s or 5m, or \"never\"", |text| match text {
-        "never" => Some(FailurePolicy::Keep),
-        _ => duration_in(text, Duration::ZERO..=DURATION_MAX).map(FailurePolicy::ReplaceAfter),
+        "never" => Some(FailureDelay::Never),
+        _ => duration_in(text, Duration::ZERO..=DURATION_MAX).map(FailureDelay::After),
     });
 
 pub(super) const SIZE: ValueType<u64> = ValueType {
@@ -204,7 +200,7 @@ pub(super) const AFFINITIES: ValueType<Vec<Expression>> =
 pub(super) const GRANTS: ValueType<Grants> =
     detailed("up to 64 grants, such as service:db:write,key:app/*:read", str::parse);
 pub(super) const HOST_NAME: ValueType<String> = simple("host name", "a host name, such as consul", |text| {
-    crate::dns::is_host_name(text).then(|| text.to_ascii_lowercase())
+    crate::model::is_host_name(text).then(|| text.to_ascii_lowercase())
 });
 pub(super) const DATACENTER: ValueType<String> = simple(
     "datacenter",

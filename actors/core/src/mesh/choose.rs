@@ -1,7 +1,7 @@
 //! Load balancing: selects the backend for a connection.
 
-use super::{Backend, Balance, Route};
-use crate::model::{NodeId, TaskId};
+use super::{Backend, Route};
+use crate::model::{Balance, NodeId, TaskId};
 
 /// A backend's load, as seen by the local node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::routes::has_hostname;
 use super::{Route, RouteChange, RouteOwner, Routes};
 use crate::dirty_set::DirtySet;
-use crate::model::TaskId;
-use crate::store::{EventKind, ObjectId, State};
+use crate::model::{ObjectId, TaskId};
+use crate::store::{EventKind, State};
+use crate::traffic::has_hostname;
 
 /// Routes that may have changed, each with its possibly changed tasks.
 pub type DirtyRoutes = BTreeMap<RouteOwner, DirtySet>;

@@ -9,16 +9,17 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::backends::{Backend, Backends};
-use crate::attach::allows_domain_aliases;
-use crate::injected_bugs::{Bug, is_injected};
-use crate::labels::{DOMAIN_ALIASES, DRAIN};
+use crate::labels::{BALANCE, DOMAIN_ALIASES, DRAIN, DRAIN_DELAY, PROXY_PROTOCOL, allows_domain_aliases};
 use crate::model::{
-    AttachmentId, NetworkInfo, Node, NodeState, PortConfig, PortMode, RolloutStage, Service, ServiceId,
-    ServiceNetwork, ServiceSpec, Slot, Task, TaskId, TaskNetwork, TaskState,
+    AttachmentId, Balance, NetworkInfo, Node, PortConfig, PortMode, RolloutStage, Service, ServiceId,
+    ServiceNetwork, ServiceSpec, Slot, Task, TaskId, TaskNetwork,
 };
 use crate::store::State;
-use crate::task::{Expansion, NodeAttributes};
+use crate::traffic::{is_chosen_by_node, published_hostname, receives_traffic};
 
+/// Drain delay of a service behind Traefik. By default, Traefik polls the task list every 15 s, and
+/// can take another 2 s to apply a change (`providersThrottleDuration`).
+const TRAEFIK_DELAY: Duration = Duration::from_secs(20);
 const DRAIN_DIRECT_DEFAULT: Duration = Duration::from_secs(10);
 /// Bit of [`EncodedOptions::flags`] that is set if a label sets the drain timeout to its default
 /// value.
@@ -35,32 +36,6 @@ pub struct RouteNetwork {
     pub aliases: Vec<String>,
     /// Virtual IPs in this network. Empty if the name resolves directly to task addresses.
     pub addresses: Vec<IpAddr>,
-}
-
-/// How published ports distribute traffic over tasks. The discriminants are part of the wire
-/// format.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Balance {
-    /// Each new connection goes to the next task.
-    #[default]
-    RoundRobin = 0,
-    /// Round robin, with HTTP/1 keep-alive connections also moving to the next task after each
-    /// response.
-    PerRequest = 1,
-    /// The task with the fewest connections from the node that accepted the client.
-    LeastConnections = 2,
-    /// Round robin over the tasks on the node that accepted the client. Falls back to other nodes
-    /// if no local task accepts connections.
-    Local = 3,
-}
-
-impl Balance {
-    pub(crate) const NAMES: [(&str, Self); 4] = [
-        ("round-robin", Self::RoundRobin),
-        ("per-request", Self::PerRequest),
-        ("least-connections", Self::LeastConnections),
-        ("local", Self::Local),
-    ];
 }
 
 /// A service's traffic settings, parsed from its labels.
@@ -124,6 +99,22 @@ impl Default for Options {
 }
 
 impl Options {
+    /// Returns the load balancing, connection draining and PROXY protocol options of a service.
+    #[must_use]
+    pub fn of(spec: &ServiceSpec) -> Self {
+        let labels = &spec.labels;
+        let drain = DRAIN.stored(labels);
+        let timeout = drain.unwrap_or_else(|| DRAIN.default_value());
+        let delay = DRAIN_DELAY.stored(labels).or_else(|| is_behind_traefik(labels).then_some(TRAEFIK_DELAY));
+        Self {
+            drain: timeout,
+            is_drain_set: drain.is_some(),
+            drain_delay: delay.unwrap_or_default().min(timeout),
+            proxy_header: PROXY_PROTOCOL.stored_or_default(labels),
+            balance: BALANCE.stored_or_default(labels),
+        }
+    }
+
     /// Returns the drain timeout for direct task-to-task connections. Its default is shorter than
     /// for published ports, because idle connections cannot be distinguished from active ones.
     #[must_use]
@@ -158,29 +149,6 @@ pub struct Route {
     pub networks: Vec<RouteNetwork>,
     /// Tasks that have addresses but receive no traffic, such as starting or stopping ones.
     pub others: Backends,
-}
-
-/// Returns whether the task is eligible for traffic: it is running, not unhealthy, meant to keep
-/// running, and its node is not down.
-#[must_use]
-pub fn is_eligible_for_traffic(task: &Task, node: &Node) -> bool {
-    let early = task.status.state >= TaskState::Assigned && is_injected(Bug::TrafficTooEarly);
-    let runs = task.status.state == TaskState::Running || early && !task.status.state.is_terminal();
-    runs && !task.is_unhealthy() && task.desired == TaskState::Running && node.status.state != NodeState::Down
-}
-
-/// Returns whether the task currently receives traffic: it passes [`is_eligible_for_traffic`] and
-/// does not belong to the inactive revision of a blue-green rollout.
-#[must_use]
-pub fn receives_traffic(state: &State, task: &Task, node: &Node) -> bool {
-    let is_withheld = state.rollout(task.service_id).is_some_and(|rollout| rollout.withholds(task));
-    is_eligible_for_traffic(task, node) && !is_withheld
-}
-
-/// Returns whether a hostname template uses a value that the node reports, which is any of its
-/// attributes except the ID. A worker could choose it to spoof `tasks.db` or a public domain.
-fn is_chosen_by_node(template: &str) -> bool {
-    template.split(".Node").skip(1).any(|field| !field.starts_with(".ID"))
 }
 
 /// Returns a warning if [`Route::for_hostname`] withholds the hostnames of a service's tasks.
@@ -218,7 +186,7 @@ impl Route {
             owner: RouteOwner::Service(service.id),
             name: service.spec.name.clone(),
             ports,
-            options: service.spec.settings().traffic(),
+            options: Options::of(&service.spec),
             backends: Backends::default(),
             networks,
             others: Backends::default(),
@@ -261,26 +229,9 @@ impl Route {
     /// network.
     #[must_use]
     pub fn for_hostname(state: &State, id: TaskId) -> Option<Self> {
-        let task = state.task(id).filter(|task| has_hostname(task) && task.occupies_node())?;
+        let (name, memberships) = published_hostname(state, id)?;
+        let task = state.task(id)?;
         let node = state.node(task.node_id?)?;
-        let description = node.description.as_ref()?;
-        let labels = state.service(task.service_id).map(|service| &service.spec.labels);
-        let (facts, none) = (NodeAttributes::of(node.id, description), BTreeMap::new());
-        let expansion = Expansion::new(task, &facts, labels.unwrap_or(&none));
-        let name = match task.spec.container.hostname.as_str() {
-            "" => default_hostname(task)?.to_owned(),
-            _ => expansion.hostname().ok()?,
-        };
-        let is_restricted = name.contains('.') && is_chosen_by_node(&task.spec.container.hostname);
-        let is_published = |membership: &&TaskNetwork| {
-            let network = state.network(membership.network.id);
-            membership.is_overlay()
-                && (!is_restricted || network.is_some_and(|it| allows_domain_aliases(&it.spec)))
-        };
-        let memberships: Vec<TaskNetwork> = task.networks.iter().filter(is_published).cloned().collect();
-        if memberships.is_empty() {
-            return None;
-        }
         let network = |membership: &TaskNetwork| RouteNetwork {
             network: Arc::clone(&membership.network),
             aliases: Vec::new(),
@@ -356,20 +307,6 @@ impl Route {
     }
 }
 
-/// Length of the container ID prefix that engines use as the default hostname.
-const HOSTNAME_CHARS: usize = 12;
-
-fn default_hostname(task: &Task) -> Option<&str> {
-    task.status.container.as_ref()?.container_id.get(..HOSTNAME_CHARS)
-}
-
-/// Returns whether a task's hostname should resolve in its networks. Programs often register
-/// themselves with other services under that name.
-pub(super) fn has_hostname(task: &Task) -> bool {
-    !task.networks.is_empty()
-        && (!task.spec.container.hostname.is_empty() || default_hostname(task).is_some())
-}
-
 pub(super) fn backend(task: TaskId, node: &Node, slot: Slot, memberships: &[TaskNetwork]) -> Backend {
     Backend {
         task,
@@ -396,4 +333,14 @@ fn networks(state: &State, service: &Service) -> Vec<RouteNetwork> {
         })
     };
     service.networks.iter().filter_map(membership).collect()
+}
+
+/// Returns whether Traefik sends requests to the addresses of the service's tasks. Its Swarm
+/// provider needs at least a label with the port. With `lbswarm`, it uses the virtual IP instead.
+fn is_behind_traefik(labels: &BTreeMap<String, String>) -> bool {
+    let is = |key: &str, value: &str| labels.get(key).is_some_and(|it| it.eq_ignore_ascii_case(value));
+    labels.keys().any(|key| key.starts_with("traefik."))
+        && !is("traefik.enable", "false")
+        && !is("traefik.swarm.lbswarm", "true")
+        && !is("traefik.docker.lbswarm", "true")
 }

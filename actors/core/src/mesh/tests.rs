@@ -4,10 +4,9 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::labels::{BALANCE, ServiceSettings};
+use crate::labels::{BALANCE, ServiceSettings, bind_address};
 use crate::model::*;
-use crate::store::tests as store;
-use crate::store::{Command, State, Write};
+use crate::store::{Command, State, Write, tests as store};
 
 fn ids(numbers: &[u128]) -> Vec<TaskId> {
     numbers.iter().map(|number| TaskId::from_u128(*number)).collect()
@@ -224,9 +223,9 @@ fn traffic_labels_are_parsed_and_validated() {
     let read = |key: &str, value: &str| {
         let spec =
             ServiceSpec { labels: BTreeMap::from([(key.into(), value.into())]), ..service(1, 80).spec };
-        ServiceSettings::parse(&spec).map(ServiceSettings::traffic)
+        ServiceSettings::parse(&spec).map(|_| Options::of(&spec))
     };
-    assert_eq!(service(1, 80).spec.settings().traffic(), Options::default());
+    assert_eq!(Options::of(&service(1, 80).spec), Options::default());
     assert_eq!(read("shoal.drain", "5s").map(|o| o.drain), Ok(Duration::from_secs(5)));
     assert_eq!(read("shoal.drain", "1m30s").map(|o| o.drain), Ok(Duration::from_secs(90)));
     assert_eq!(read("shoal.drain", "1h").map(|o| o.drain), Ok(Duration::from_secs(3600)));

@@ -1,18 +1,14 @@
 //! Resource and traffic metrics of tasks, services and nodes. They feed the metrics history, alerts
 //! and autoscaling.
 
-mod cache;
 pub mod format;
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{NodeId, ServiceId, TaskId, Timestamp};
+use crate::model::{Metric, NodeId, ServiceId, TaskId, Timestamp};
 use crate::store::State;
-
-pub(crate) use cache::with_traffic;
-pub use cache::{MetricsCache, NodeMetrics, REPORT_ITEMS_MAX, is_silenced};
 
 /// Interval at which nodes measure and report metrics. Short, so that the autoscaler reacts to
 /// bursts within seconds.
@@ -24,72 +20,6 @@ pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(15);
 /// overdue.
 pub(crate) fn is_current(at: Timestamp, now: Timestamp) -> bool {
     now.since(at) < REPORT_INTERVAL + Duration::from_secs(2)
-}
-
-/// A kind of metric. The variant order is part of the file and wire formats, so add new ones at the
-/// end.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Metric {
-    /// CPU usage in cores, such as 1.5.
-    Cpu,
-    /// Memory usage in bytes, excluding reclaimable memory.
-    Memory,
-    /// Used fraction (0 to 1) of the fullest disk that the node or its containers write to.
-    Disk,
-    /// Open client connections.
-    Connections,
-    /// Requests per second for HTTP/1, and new connections per second for other protocols.
-    Requests,
-    /// Mean time to the first byte of a response, in seconds.
-    Latency,
-    /// Connections per second that no task accepted.
-    Refused,
-    /// Bytes per second received from clients.
-    Received,
-    /// Bytes per second sent to clients.
-    Sent,
-    /// Number of tasks that exited on their own since the previous sample.
-    Restarts,
-    /// HTTP/1 responses per second.
-    Responses,
-    /// HTTP/1 responses per second with a status of 500 or above.
-    Errors,
-}
-
-impl Metric {
-    pub const ALL: [Self; 12] = [
-        Self::Cpu,
-        Self::Memory,
-        Self::Disk,
-        Self::Connections,
-        Self::Requests,
-        Self::Latency,
-        Self::Refused,
-        Self::Received,
-        Self::Sent,
-        Self::Restarts,
-        Self::Responses,
-        Self::Errors,
-    ];
-
-    /// Returns the name used in JSON, options and labels.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Cpu => "cpu",
-            Self::Memory => "memory",
-            Self::Disk => "disk",
-            Self::Connections => "connections",
-            Self::Requests => "requests",
-            Self::Latency => "latency",
-            Self::Refused => "refused",
-            Self::Received => "received",
-            Self::Sent => "sent",
-            Self::Restarts => "restarts",
-            Self::Responses => "responses",
-            Self::Errors => "errors",
-        }
-    }
 }
 
 /// The values of all metrics at one point in time. Any value may be missing.

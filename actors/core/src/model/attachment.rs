@@ -39,3 +39,12 @@ impl AttachmentId {
         TaskId::from_u128(self.as_u128())
     }
 }
+
+/// A network to attach a container to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkRequest {
+    /// Network name or full ID.
+    pub network: String,
+    /// Additional DNS names for the container in this network.
+    pub aliases: Vec<String>,
+}

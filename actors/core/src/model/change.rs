@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::Timestamp;
-use crate::labels::{HEAL_DISK, HEAL_ERRORS, HEAL_MEMORY};
+use super::label_keys::{HEAL_DISK, HEAL_ERRORS, HEAL_MEMORY};
 
 /// Maximum number of audit entries per object.
 pub const CHANGES_MAX: usize = 20;
@@ -31,9 +31,9 @@ impl Rule {
     #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
-            Self::Memory => HEAL_MEMORY.key,
-            Self::Errors => HEAL_ERRORS.key,
-            Self::Disk => HEAL_DISK.key,
+            Self::Memory => HEAL_MEMORY,
+            Self::Errors => HEAL_ERRORS,
+            Self::Disk => HEAL_DISK,
         }
     }
 }

@@ -10,7 +10,7 @@ use super::{
     AttachmentId, ContainerId, ContainerSpec, Expression, Meta, NodeId, Platform, PortConfig, ResolvedImage,
     Resources, Secret, TaskId, Timestamp, VolumeScope,
 };
-use crate::attach::NetworkRequest;
+use crate::model::NetworkRequest;
 
 /// Length of an engine's container ID.
 const ENGINE_ID_LEN: usize = 64;

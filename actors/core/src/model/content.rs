@@ -5,8 +5,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::label_keys::ROTATED_BY;
 use super::{ContentId, Meta, Secret};
-use crate::labels::ROTATED_BY;
 
 /// Distinguishes secrets from configs. Each kind has its own namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ impl ContentSpec {
     /// never rotated has version 1.
     #[must_use]
     pub fn version(&self) -> (&str, u64) {
-        let parts = self.name.rsplit_once('.').filter(|_| self.labels.contains_key(ROTATED_BY.key));
+        let parts = self.name.rsplit_once('.').filter(|_| self.labels.contains_key(ROTATED_BY));
         let version = parts.and_then(|(base, number)| Some((base, number.parse().ok()?)));
         version.filter(|(_, number)| *number > 1).unwrap_or((&self.name, 1))
     }
@@ -63,7 +63,7 @@ impl ContentSpec {
     /// deployment.
     #[must_use]
     pub fn is_manual_rotation(&self) -> bool {
-        self.labels.get(ROTATED_BY.key).is_some_and(|by| by == "update")
+        self.labels.get(ROTATED_BY).is_some_and(|by| by == "update")
     }
 
     /// Returns the lookup key: the kind and the lowercase name.

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::NodeId;
+use super::{ContainerSpec, NodeId, Reference};
 
 const SHA256_PREFIX: &str = "sha256:";
 
@@ -90,5 +90,29 @@ impl ResolvedImage {
             (Self::Engine(a), Self::Engine(b)) if a.id == b.id || a.node == b.node => a.id == b.id,
             _ => self.digest().is_some() && self.digest() == other.digest(),
         }
+    }
+}
+
+/// Returns the recorded image of a container, or else the digest in its name.
+#[must_use]
+pub fn resolved_image(container: &ContainerSpec) -> Option<ResolvedImage> {
+    container
+        .options
+        .image
+        .or_else(|| Reference::parse(&container.image).sha256().map(ResolvedImage::Registry))
+}
+
+/// Returns whether two containers run the same image.
+///
+/// Docker's client appends the digest to the name, while other clients leave that to the manager.
+/// This difference alone must not restart tasks.
+#[must_use]
+pub fn is_same_image(a: &ContainerSpec, b: &ContainerSpec) -> bool {
+    match (resolved_image(a), resolved_image(b)) {
+        (Some(first), Some(second)) => {
+            first.is_same(second) && Reference::parse(&a.image).has_tag_of(&Reference::parse(&b.image))
+        }
+        (None, None) => a.image == b.image,
+        _ => false,
     }
 }

@@ -2,23 +2,27 @@
 
 mod attachment;
 mod backoff;
+mod balance;
 mod bundle;
 mod change;
 mod cluster;
 mod cluster_container;
 mod content;
 mod expression;
-mod host_access;
+mod future;
 mod ids;
 mod image;
 mod local_address;
+mod metric;
 mod network;
 mod node;
 mod node_keys;
 mod notation;
+mod object_id;
 mod options;
 mod pools;
 mod preemption;
+mod reference;
 mod resources;
 mod rollout;
 mod root_rotation;
@@ -27,6 +31,7 @@ mod schedule;
 mod service;
 mod stop_record;
 mod task;
+mod text;
 mod time;
 mod unlock_key;
 mod update;
@@ -35,10 +40,13 @@ mod volume_move;
 
 mod condition;
 pub mod constraint;
+pub(crate) mod label_keys;
 pub mod limits;
+pub mod strategy;
 
-pub use attachment::Attachment;
+pub use attachment::{Attachment, NetworkRequest};
 pub use backoff::Backoff;
+pub use balance::Balance;
 pub use bundle::{BundleBuilder, BundleError, TaskBundle};
 pub use change::{
     AUDIT_ENTRY_BYTES_MAX, AuditEntry, Author, CHANGES_MAX, CLUSTER_CHANGES_MAX, Change, ChangeLog, Rule,
@@ -51,13 +59,14 @@ pub use cluster_container::{
 pub use condition::NodeCondition;
 pub use content::{Content, ContentKind, ContentSpec};
 pub use expression::{Expression, ExpressionError, ExpressionKind, Pattern};
-pub use host_access::{Device, Gpus, HostAccess, LOCAL_URLS, NotAllowed, PERMISSIONS, Permissions};
+pub use future::BoxFuture;
 pub use ids::{
     AttachmentId, ClusterId, ContainerId, ContentId, ID_LEN, MoveId, NetworkId, NodeId, ParseIdError,
     ServiceId, TaskId,
 };
-pub use image::{Digest, EngineImage, ParseDigestError, ResolvedImage};
+pub use image::{Digest, EngineImage, ParseDigestError, ResolvedImage, is_same_image, resolved_image};
 pub use local_address::{is_local, is_local_host};
+pub use metric::{AlertKind, Metric};
 pub use network::{
     BRIDGE_PREFIX, LocalNetwork, Network, NetworkAttachment, NetworkInfo, NetworkKind, NetworkSpec, Pool,
     ServiceNetwork, TUNNEL_DEVICE, TaskNetwork,
@@ -68,11 +77,13 @@ pub use node::{
 };
 pub use node_keys::{KeyDigest, NodeKeys};
 pub use notation::{FieldOverride, Notation};
+pub use object_id::ObjectId;
 pub use options::{ContainerOptions, EngineNetwork, Grant, MountOptions, SeLinux, Seccomp};
 pub use pools::{AddressPools, PoolsError};
 pub use preemption::Preemption;
+pub use reference::Reference;
 pub use resources::{ResourceRequirements, Resources};
-pub use rollout::{Rollout, RolloutRole, RolloutStage};
+pub use rollout::{Promote, Rollout, RolloutRole, RolloutStage};
 pub use root_rotation::{FormerRoot, NextRoot, NodeTrust, RootDigest, RootRotation, RotationStage};
 pub use scale::ScaleStatus;
 pub use schedule::{RUNS_MAX, ScheduleStatus, ScheduledRun, SkipReason, SkippedRuns};
@@ -80,10 +91,14 @@ pub use service::{
     ContainerSpec, EndpointMode, EndpointSpec, FailureAction, HOST_GATEWAY, HealthConfig, LogDriver, Mount,
     MountKind, Placement, PortConfig, PortMode, Preference, Protocol, RegistryAuth, RestartCondition,
     RestartPolicy, Service, ServiceMode, ServiceSpec, TaskSpec, Ulimit, UpdateConfig, UpdateOrder,
-    capability_name,
+    capability_name, needs_new_containers,
 };
 pub use stop_record::StopRecord;
-pub use task::{ChosenPort, ContainerFault, ContainerStatus, Slot, Task, TaskState, TaskStatus};
+pub use task::{
+    ChosenPort, ContainerFault, ContainerStatus, Slot, Task, TaskState, TaskStatus, has_latest_spec,
+    is_assigned_to_node,
+};
+pub use text::{is_datacenter_name, is_host_name, is_word, sanitize_text};
 pub use time::Timestamp;
 pub use unlock_key::UnlockKey;
 pub use update::{Promotion, RollbackCause, UpdateFailure, UpdateState, UpdateStatus};

@@ -100,3 +100,12 @@ impl Rollout {
         })
     }
 }
+
+/// How far a promotion advances the rollout.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Promote {
+    /// To the next step that needs promotion.
+    Next,
+    /// To completion.
+    All,
+}

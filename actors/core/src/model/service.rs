@@ -9,11 +9,11 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::constraint::{Attribute, Constraint};
+use super::label_keys::SCHEDULE;
 use super::{
-    ContainerOptions, Grant, Meta, MountOptions, NetworkAttachment, Notation, Platform, ResourceRequirements,
-    Secret, ServiceId, ServiceNetwork, UpdateStatus,
+    ContainerOptions, Grant, Meta, MountOptions, NetworkAttachment, NetworkId, Notation, Platform,
+    ResourceRequirements, Secret, ServiceId, ServiceNetwork, UpdateStatus,
 };
-use crate::labels::SCHEDULE;
 
 /// Determines how many tasks a service runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -189,7 +189,7 @@ impl ContainerSpec {
     /// differently.
     #[must_use]
     pub fn is_equivalent_to(&self, other: &Self) -> bool {
-        self == other || (crate::image::is_same(self, other) && self.normalized() == other.normalized())
+        self == other || (super::is_same_image(self, other) && self.normalized() == other.normalized())
     }
 
     /// Returns whether the container drops the capability `NET_RAW` by name. Every task in a
@@ -492,7 +492,7 @@ impl ServiceSpec {
     /// Returns whether this is a job with a cron schedule.
     #[must_use]
     pub fn is_scheduled(&self) -> bool {
-        self.labels.contains_key(SCHEDULE.key)
+        self.labels.contains_key(SCHEDULE)
     }
 }
 
@@ -515,4 +515,20 @@ impl Service {
     pub fn specs(&self) -> impl Iterator<Item = &ServiceSpec> {
         self.previous_spec.iter().chain([&self.spec])
     }
+}
+
+/// Returns whether changing from one spec to the other requires new containers.
+#[must_use]
+pub fn needs_new_containers(a: &TaskSpec, b: &TaskSpec) -> bool {
+    let TaskSpec { container, resources, restart: _, placement: _, log_driver, networks, force_update } = a;
+    !container.is_equivalent_to(&b.container)
+        || *resources != b.resources
+        || *log_driver != b.log_driver
+        || (*networks != b.networks && aliases_by_network(networks) != aliases_by_network(&b.networks))
+        || *force_update != b.force_update
+}
+
+/// Normalizes attachments for comparison, because clients order networks and aliases differently.
+fn aliases_by_network(networks: &[NetworkAttachment]) -> BTreeMap<NetworkId, BTreeSet<&String>> {
+    networks.iter().map(|attachment| (attachment.network, attachment.aliases.iter().collect())).collect()
 }

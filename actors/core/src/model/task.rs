@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Meta, NodeId, PortConfig, Protocol, ServiceId, TaskId, TaskNetwork, TaskSpec, Timestamp};
+use super::{
+    Meta, NodeId, PortConfig, Protocol, Service, ServiceId, TaskId, TaskNetwork, TaskSpec, Timestamp,
+};
 
 /// The lifecycle state of a task, which only moves forward. The numeric values match Swarm's and
 /// leave gaps for new states.
@@ -346,4 +348,24 @@ impl Task {
     pub fn occupies_node(&self) -> bool {
         self.node_id.is_some() && self.status.state >= TaskState::Assigned && !self.status.state.is_terminal()
     }
+}
+
+/// Returns whether `task` belongs in the assignments of `node`.
+///
+/// Includes tasks that must stop, so that the node stops them, and terminated tasks, so that it
+/// keeps their logs for as long as they are in the task history.
+#[must_use]
+pub fn is_assigned_to_node(task: &Task, node: NodeId) -> bool {
+    let is_remembered = || {
+        let state = task.status.state;
+        state.is_terminal() && state != TaskState::Orphaned && task.desired < TaskState::Remove
+    };
+    task.node_id == Some(node) && (task.occupies_node() || is_remembered())
+}
+
+/// Returns whether the task was created since the service's task spec last changed. For a job, this
+/// means that it belongs to the current run.
+#[must_use]
+pub fn has_latest_spec(service: &Service, task: &Task) -> bool {
+    task.spec_version >= service.task_spec_version
 }

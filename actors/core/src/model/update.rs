@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::label_keys::UPDATE_PROMOTE;
 use super::{ServiceSpec, TaskId, Timestamp};
-use crate::labels::UPDATE_PROMOTE;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpdateFailure {

@@ -9,12 +9,12 @@ use crate::store::State;
 
 use super::global::exclusion_reason;
 use super::node_impact::{NodeImpact, node_impact};
-use super::outdated::has_latest_spec;
 use super::pass::{ReconcilePass, ReplaceOptions};
 use super::reason::StopReason;
 use super::restart::{Restart, restart};
 use super::slot::{DesiredSlot, SlotTasks};
 use super::slot_actions::retain_slot;
+use crate::model::has_latest_spec;
 
 /// A slot's progress in the current run.
 enum Progress<'a> {

@@ -42,16 +42,15 @@ use std::time::Duration;
 use rand::RngCore;
 
 use crate::injected_bugs::{Bug, is_injected};
-use crate::model::{Node, NodeId, ServiceId, Task, TaskId, TaskState, Timestamp};
+use crate::model::{Node, NodeId, ObjectId, ServiceId, Task, TaskId, TaskState, Timestamp};
 use crate::plan::Plan;
-use crate::store::{Event, EventKind, ObjectId, State};
+use crate::store::{Event, EventKind, State};
 
 pub use node_loss::hold_reason;
-pub(crate) use outdated::needs_new_containers;
-pub use outdated::{has_latest_spec, has_outdated_spec, outdated};
+pub use outdated::{has_outdated_spec, outdated};
 pub use pass::STOP_LIMIT;
 use pass::{PassTimes, ReconcilePass};
-pub use promotion::{Promote, PromoteError, promote};
+pub use promotion::{PromoteError, promote};
 use reason::StopReason;
 use task_reaper::history_limit;
 

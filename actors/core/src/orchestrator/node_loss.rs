@@ -6,8 +6,9 @@ use super::outdated::outdated;
 use super::pass::{ReconcilePass, StopWait};
 use crate::failure_policy::{COLD_START_GRACE, FailurePolicy, fence_time};
 use crate::injected_bugs::{Bug, is_injected};
+use crate::labels::Storage;
 use crate::model::{Availability, Node, NodeState, Service, Task, Timestamp};
-use crate::storage::{Storage, pinned_volumes, unavailable_message};
+use crate::storage::{pinned_volumes, unavailable_message};
 use crate::store::State;
 
 /// Returns whether the node is down.

@@ -1,9 +1,7 @@
 //! Decides whether a task is outdated relative to its service's spec.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::injected_bugs::{Bug, is_injected};
-use crate::model::{NetworkAttachment, NetworkId, PortConfig, Service, Task, TaskSpec};
+use crate::model::{PortConfig, Service, Task, has_latest_spec, needs_new_containers};
 use crate::store::State;
 
 use super::placement::unmet_placement;
@@ -45,21 +43,6 @@ pub(super) fn is_other_revision(service: &Service, task: &Task) -> bool {
         && (needs_new_containers(&service.spec.task, &task.spec) || ports_differ(service, task))
 }
 
-/// Returns whether changing from one spec to the other requires new containers.
-pub(crate) fn needs_new_containers(a: &TaskSpec, b: &TaskSpec) -> bool {
-    let TaskSpec { container, resources, restart: _, placement: _, log_driver, networks, force_update } = a;
-    !container.is_equivalent_to(&b.container)
-        || *resources != b.resources
-        || *log_driver != b.log_driver
-        || (*networks != b.networks && aliases_by_network(networks) != aliases_by_network(&b.networks))
-        || *force_update != b.force_update
-}
-
-/// Normalizes attachments for comparison, because clients order networks and aliases differently.
-fn aliases_by_network(networks: &[NetworkAttachment]) -> BTreeMap<NetworkId, BTreeSet<&String>> {
-    networks.iter().map(|attachment| (attachment.network, attachment.aliases.iter().collect())).collect()
-}
-
 fn ports_differ(service: &Service, task: &Task) -> bool {
     let wanted = service.spec.endpoint.host_ports();
     let is = |want: &PortConfig, have: &PortConfig| {
@@ -70,11 +53,4 @@ fn ports_differ(service: &Service, task: &Task) -> bool {
     };
     wanted.len() != task.ports.len()
         || !wanted.iter().all(|want| task.ports.iter().any(|have| is(want, have)))
-}
-
-/// Returns whether the task was created since the service's task spec last changed. For a job, this
-/// means that it belongs to the current run.
-#[must_use]
-pub fn has_latest_spec(service: &Service, task: &Task) -> bool {
-    task.spec_version >= service.task_spec_version
 }

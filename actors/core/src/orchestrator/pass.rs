@@ -10,13 +10,13 @@ use rand::RngCore;
 use super::reason::StopReason;
 use crate::batch::{Batch, WRITES_PER_STEP};
 use crate::injected_bugs::{Bug, is_injected};
-use crate::model::{PortMode, Service, Slot, Task, TaskId, TaskState, TaskStatus, Timestamp};
+use crate::model::{ObjectId, PortMode, Service, Slot, Task, TaskId, TaskState, TaskStatus, Timestamp};
 use crate::plan::Plan;
-use crate::store::{Expect, NewTask, ObjectId, State, Write};
+use crate::store::{Expect, NewTask, State, Write};
 
-use super::outdated::has_latest_spec;
 use super::restart::{Attempt, describe_exit};
 use super::slot::SlotTasks;
+use crate::model::has_latest_spec;
 
 /// Maximum number of tasks created per pass. The next pass creates the rest.
 pub(super) const CREATED_PER_PASS: usize = 8192;
@@ -32,7 +32,7 @@ pub const STOP_LIMIT: Duration = Duration::from_secs(60);
 /// Returns how long a task's connections may drain before it is stopped.
 fn drain_timeout(service: &Service) -> Duration {
     let published = service.spec.endpoint.ports_in(PortMode::Ingress).next().is_some();
-    let options = service.spec.settings().traffic();
+    let options = crate::mesh::Options::of(&service.spec);
     if published { options.drain } else { options.drain_delay }
 }
 

@@ -1,16 +1,7 @@
 //! Manual promotion of canary and blue-green rollouts.
 
-use crate::model::{Rollout, RolloutStage, Service, UpdateState, UpdateStatus};
+use crate::model::{Promote, Rollout, RolloutStage, Service, UpdateState, UpdateStatus};
 use crate::store::{State, Write};
-
-/// How far a promotion advances the rollout.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Promote {
-    /// To the next step that needs promotion.
-    Next,
-    /// To completion.
-    All,
-}
 
 /// Error returned when a rollout cannot be promoted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

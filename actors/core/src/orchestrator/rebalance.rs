@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::model::{AuditEntry, NodeId, Service, Slot, Task, TaskState, Timestamp};
+use crate::labels::Storage;
+use crate::model::{AuditEntry, NodeId, ObjectId, Service, Slot, Task, TaskState, Timestamp};
 use crate::scheduler::{NodeVerdict, Scheduler};
-use crate::storage::Storage;
-use crate::store::{ObjectId, Write};
+use crate::store::Write;
 
 use super::pass::ReconcilePass;
 use super::slot::SlotTasks;

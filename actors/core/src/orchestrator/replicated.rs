@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::labels::Storage;
 use crate::model::{NodeId, Service, Slot};
-use crate::storage::Storage;
 use crate::store::State;
 
 use super::node_loss::is_lost;

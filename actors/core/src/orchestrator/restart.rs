@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{Backoff, RestartCondition, RestartPolicy, Service, Task, TaskState};
 
-use super::outdated::has_latest_spec;
+use crate::model::has_latest_spec;
 
 /// Maximum crash-loop backoff, unless the policy's own delay is longer.
 const DELAY_MAX: Duration = Duration::from_secs(30);

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::reason::StopReason;
-use crate::failure_policy::overlap_conflict;
 use crate::injected_bugs::{Bug, is_injected};
+use crate::labels::overlap_conflict;
 use crate::model::{
-    AuditEntry, FailureAction, PortMode, RestartCondition, RollbackCause, Service, Slot, Task, TaskState,
-    Timestamp, UpdateConfig, UpdateFailure, UpdateOrder, UpdateState, UpdateStatus,
+    AuditEntry, FailureAction, ObjectId, PortMode, RestartCondition, RollbackCause, Service, Slot, Task,
+    TaskState, Timestamp, UpdateConfig, UpdateFailure, UpdateOrder, UpdateState, UpdateStatus,
 };
-use crate::store::{ObjectId, Write};
+use crate::store::Write;
 
 use super::node_impact::blocks_update;
 use super::pass::{ReconcilePass, ReplaceOptions};

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::node_impact::{NodeImpact, node_impact};
-use super::outdated::{has_latest_spec, is_other_revision, outdated};
+use super::outdated::{is_other_revision, outdated};
 use super::pass::{NewTasks, ReconcilePass};
 use super::reason::StopReason;
 use super::rolling_update::{
@@ -29,7 +29,7 @@ use super::slot_actions::{retain_slot, settle};
 use crate::labels::{RolloutSettings, Strategy};
 use crate::model::{
     FailureAction, Promotion, Rollout, RolloutStage, Service, Slot, Task, Timestamp, UpdateState,
-    UpdateStatus,
+    UpdateStatus, has_latest_spec,
 };
 use crate::store::Write;
 

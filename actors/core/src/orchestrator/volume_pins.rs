@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use super::pass::ReconcilePass;
 use super::reason::StopReason;
 use super::slot::SlotTasks;
+use crate::labels::has_one_writer;
 use crate::model::{MountKind, Service, Slot, Task, VolumeScope};
-use crate::storage::{has_one_writer, pin_change, pinned_volumes};
+use crate::storage::{pin_change, pinned_volumes};
 use crate::store::Write;
 
 /// Pins each volume to the node on which the service uses it, if there is exactly one. An existing

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::entries::{entry_bytes, exported_entries};
-use crate::auth::{Access, Grants, Resource};
 use crate::catalog::{CatalogTopic, ServiceEntry};
+use crate::grants::{Access, Grants, Resource};
 use crate::store::State;
 
 /// Size in bytes at which an update takes no more services.

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::entries::{accepted_entries, exported_entries, is_name, is_valid_node, public_check, public_node};
 use crate::auth::Denied;
 use crate::catalog::{CatalogNode, Check};
-use crate::discovery::{Body, Mutation, Operation, Query, RequestError, Response};
 use crate::kv::{KvError, Op, Verb};
+use crate::requests::{Body, Mutation, Operation, Query, RequestError, Response};
 use crate::store::State;
 
 /// Maximum number of objects in a peer's response.

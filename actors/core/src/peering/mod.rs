@@ -9,12 +9,12 @@ mod exports;
 mod forwarding;
 mod imports;
 mod profile;
-mod store;
 #[cfg(test)]
 mod tests;
 
 pub use exports::{ExportUpdate, Exporter, check_exports};
 pub use forwarding::{RemoteError, accept_response, check_operation, export_response, printable};
 pub use imports::{Import, Importer, Imports, failover};
-pub use profile::{MANAGERS_MAX, Profile, ProfileManager};
-pub use store::{Invitation, PEERS_MAX, Peer, PeerWrite, PeeringError, Peers, SecretDigest};
+pub use profile::MANAGERS_MAX;
+
+pub use crate::tables::peering::*;

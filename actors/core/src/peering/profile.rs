@@ -2,36 +2,14 @@
 
 use std::net::SocketAddr;
 
-use serde::{Deserialize, Serialize};
-
-use crate::model::{ClusterId, KeyDigest, Node, NodeId, NodeKeys, Role};
+use super::{Profile, ProfileManager};
+use crate::model::{KeyDigest, Node, NodeId, Role};
 use crate::store::State;
 
 /// Maximum number of managers in a profile.
 pub const MANAGERS_MAX: usize = 16;
 /// The current root and, during a CA rotation, the next one.
 const ROOTS_MAX: usize = 2;
-
-/// The roots and managers of a cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Profile {
-    pub cluster_id: ClusterId,
-    /// The Raft index of the state that the profile describes. It keeps a manager with an outdated
-    /// state from restoring an older profile.
-    pub version: u64,
-    /// Root certificates in DER format.
-    pub roots: Vec<Vec<u8>>,
-    pub managers: Vec<ProfileManager>,
-}
-
-/// A manager that may speak for its cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProfileManager {
-    pub id: NodeId,
-    pub addr: SocketAddr,
-    /// If set, the manager's certificate must have one of these keys.
-    pub keys: Option<NodeKeys>,
-}
 
 impl Profile {
     /// Returns the profile of the local cluster, or `None` if the cluster is not initialized.

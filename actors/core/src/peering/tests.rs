@@ -6,9 +6,10 @@ use proptest::prelude::*;
 use super::entries::entry_bytes;
 use super::imports::IMPORT_BYTES_MAX;
 use super::*;
-use crate::auth::{Denied, Grants};
+use crate::auth::Denied;
 use crate::catalog::*;
 use crate::discovery::{Body, Consistency, Mutation, Operation, Query, RequestError, Response};
+use crate::grants::Grants;
 use crate::kv::{Entry, KvError, Op, SessionId, Value, Verb};
 use crate::labels::DATACENTER;
 use crate::model::{

@@ -9,10 +9,10 @@ use super::containers::HeldCopy;
 use super::demand::{Demand, Rule};
 use super::filter::Filter;
 use super::ranking::container_strategy;
-use crate::labels::{PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY};
+use crate::labels::{NotAllowed, PERMISSIONS, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY};
 use crate::model::{
-    ClusterContainer, ContainerId, ExpressionKind, Node, NodeId, NodeRestriction, NotAllowed, PERMISSIONS,
-    Platform, ResolvedImage, Resources, RestrictionCause, ServiceId, TaskSpec, VolumeScope,
+    ClusterContainer, ContainerId, ExpressionKind, Node, NodeId, NodeRestriction, Platform, ResolvedImage,
+    Resources, RestrictionCause, ServiceId, TaskSpec, VolumeScope,
 };
 use crate::storage::node_names;
 use crate::store::State;

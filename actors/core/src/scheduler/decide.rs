@@ -14,9 +14,8 @@ use super::priority::priority_of;
 use super::queue::{Group, GroupKey, Waiting};
 use super::wait_reason::WaitReason;
 use crate::batch::{BYTES_PER_STEP, Batch, WRITES_PER_STEP};
-use crate::failure_policy::starts_first;
 use crate::injected_bugs::{Bug, is_injected};
-use crate::labels::PLACEMENT_AFFINITY;
+use crate::labels::{PLACEMENT_AFFINITY, starts_first};
 use crate::model::{
     Expression, NetworkId, PortConfig, Service, TaskId, TaskSpec, TaskState, TaskStatus, Timestamp,
 };

@@ -6,9 +6,9 @@ use ipnet::IpNet;
 
 use super::bits::Bits;
 use super::filter::Filter;
-use super::ranking::Strategy;
-use crate::mesh::bind_addresses_overlap;
+use crate::labels::bind_addresses_overlap;
 use crate::model::constraint::{Attribute, Constraint};
+use crate::model::strategy::Strategy;
 use crate::model::{ClusterContainer, NodeId, Platform, PortConfig, PortMode, Protocol, ServiceId, TaskSpec};
 use crate::storage::{Requirement, VolumeConflict};
 use crate::store::State;

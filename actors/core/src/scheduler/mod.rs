@@ -42,7 +42,7 @@ pub use explain::{Explanation, FilterRejection, NodeVerdict};
 pub(crate) use expressions::constraint_filter;
 pub use filter::{Filter, Rejections};
 pub use node_info::NodeTable;
-pub use ranking::{Strategy, container_strategy};
+pub use ranking::container_strategy;
 pub use score::{BranchTasks, Score};
 pub use strategy::Placed;
 
@@ -51,10 +51,10 @@ use self::demand::{VolumeNodes, taken_ports};
 use self::node_info::Held;
 use self::priority::priority_of;
 use self::queue::{Group, GroupKey, Queue, waits};
-use crate::model::{NodeId, Service, Slot, Task, TaskId, Timestamp};
+use crate::model::{NodeId, ObjectId, Service, Slot, Task, TaskId, Timestamp};
 use crate::plan::Step;
 use crate::storage::requirement;
-use crate::store::{Event, ObjectId, State, Write};
+use crate::store::{Event, State, Write};
 
 /// Places tasks and cluster containers. Built from a state, then kept up to date by
 /// [`Scheduler::observe`].

@@ -1,43 +1,15 @@
 //! The spread, binpack and random strategies of classic Docker Swarm, and overcommit.
 
-use std::fmt;
-
-use serde::{Deserialize, Serialize};
-
 use super::column::FULL_SHARE;
 use super::demand::Demand;
 use super::node_info::NodeTable;
 use super::strategy::{FAILING, Key};
 use crate::labels::{Labels, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY};
+use crate::model::strategy::Strategy;
 use crate::store::State;
 
 /// The weight of a node whose CPU and memory are fully reserved.
 const WEIGHT_MAX: u32 = 2 * FULL_SHARE;
-
-/// How the eligible nodes are ranked. A node's weight is the sum of the reserved shares of its CPU
-/// and memory after the placement. A resource that is not requested counts as fully reserved.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Strategy {
-    /// Prefers the node with the lowest weight, then the one with the fewest containers.
-    #[default]
-    Spread,
-    /// Prefers the node with the highest weight, then the one with the most containers.
-    Binpack,
-    /// Ranks nodes by a hash of the node ID and the container or task ID.
-    Random,
-}
-
-impl Strategy {
-    /// The label value of each strategy, in declaration order.
-    pub const NAMES: [(&str, Self); 3] =
-        [("spread", Self::Spread), ("binpack", Self::Binpack), ("random", Self::Random)];
-}
-
-impl fmt::Display for Strategy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(Self::NAMES[*self as usize].0)
-    }
-}
 
 /// Returns the strategy and overcommit for cluster containers that do not set their own.
 #[must_use]

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use super::attributes::value_of;
 use super::demand::Demand;
 use super::node_info::NodeTable;
-use super::ranking::Strategy;
 use super::strategy::{FAILING, Key};
 use crate::model::Timestamp;
+use crate::model::strategy::Strategy;
 
 /// Number of a service's tasks on all nodes that share one value of a spread attribute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,8 +9,9 @@ use super::decide::{ASSIGNED, Outcome, PlacementPass};
 use super::demand::VolumeNodes;
 use super::filter::Filter;
 use super::wait_reason::WaitReason;
+use crate::labels::Storage;
 use crate::model::{NodeId, NodeState, PinChange, Service, Slot, Task, TaskId, TaskState, Timestamp};
-use crate::storage::{Storage, VolumeConflict, pin_change, requirement, unavailable_message};
+use crate::storage::{VolumeConflict, pin_change, requirement, unavailable_message};
 use crate::store::{State, Write};
 
 /// Delay before a new service first uses a volume. It allows time for the other services of its

@@ -4,7 +4,8 @@ use std::fmt;
 
 use super::explain::FilterRejection;
 use super::filter::Rejections;
-use crate::model::{NodeId, NotAllowed};
+use crate::labels::NotAllowed;
+use crate::model::NodeId;
 use crate::store::NoAddress;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::mounts::{Storage, VolumeMount, has_one_writer};
-use crate::auth::STACK_LABEL;
 use crate::injected_bugs::{Bug, is_injected};
+use crate::labels::{STACK_LABEL, Storage, VolumeMount, has_one_writer};
 use crate::model::{Node, NodeId, PinChange, Service, Slot, Task, TaskState, Volume, VolumePin, VolumeScope};
 use crate::store::State;
 
@@ -365,7 +364,7 @@ fn previous_node(state: &State, service: &Service, task: &Task, mount: &VolumeMo
 }
 
 /// Returns whether a task mounts the named volume.
-pub(super) fn mounts(state: &State, task: &Task, name: &str) -> bool {
+pub(crate) fn mounts(state: &State, task: &Task, name: &str) -> bool {
     let no_labels = Default::default();
     let labels = state.service(task.service_id).map_or(&no_labels, |service| &service.spec.labels);
     Storage::of(task, labels).volumes.iter().any(|mount| mount.name == name)

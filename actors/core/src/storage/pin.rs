@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::location::{mounts, node_names, pin_change, pinned_volumes, pinning_mounts};
-use super::mounts::Storage;
 use super::moves::is_being_renamed;
-use crate::model::{Node, NodeId, PinChange, Service, Slot, StopRecord, Task, TaskState, Timestamp};
+use crate::labels::Storage;
+use crate::model::{
+    Node, NodeId, ObjectId, PinChange, Service, Slot, StopRecord, Task, TaskState, Timestamp,
+};
 use crate::plan::Step;
-use crate::store::{Expect, ObjectId, State, Write};
+use crate::store::{Expect, State, Write};
 
 #[derive(Debug, Clone, Copy)]
 pub struct PinRequest<'a> {

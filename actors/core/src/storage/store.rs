@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::MoveId;
-use crate::task::BoxFuture;
+use crate::model::{BoxFuture, MoveId};
 
 /// The failure of an operation on a volume's data. Each variant has the complete message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::location::{VolumeConflict, pinned_volumes, requirement};
-use super::mounts::Storage;
+use crate::labels::Storage;
 use crate::model::{
     Availability, MountKind, NodeId, NodeState, Service, Task, TaskState, VolumePin, VolumeScope,
 };

@@ -2,8 +2,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::*;
-use crate::failure_policy::start_first_warning;
-use crate::labels::{RolloutSettings, ServiceSettings, VOLUME_DISPOSABLE, validate_node};
+use crate::labels::{
+    RolloutSettings, ServiceSettings, VOLUME_DISPOSABLE, start_first_warning, validate_node,
+};
 use crate::model::{
     Mount, MountKind, ServiceId, ServiceMode, ServiceSpec, Slot, TaskSpec, UpdateConfig, UpdateOrder,
     VolumeScope,

@@ -65,7 +65,7 @@ fn places(subnet: IpNet) -> std::ops::RangeInclusive<u128> {
     1..=last.saturating_sub(1)
 }
 
-pub(super) fn overlap(a: IpNet, b: IpNet) -> bool {
+pub(crate) fn overlap(a: IpNet, b: IpNet) -> bool {
     a.contains(&b.network()) || b.contains(&a.network())
 }
 
@@ -195,7 +195,7 @@ impl State {
     }
 
     /// Validates the user's subnets and allocates any missing ones.
-    pub(super) fn allocate_pools(&self, id: NetworkId, spec: &mut NetworkSpec) -> Result<(), ApplyError> {
+    pub(crate) fn allocate_pools(&self, id: NetworkId, spec: &mut NetworkSpec) -> Result<(), ApplyError> {
         for (place, pool) in spec.pools.iter().enumerate() {
             if let Some(owner) = self.conflict(pool.subnet) {
                 return Err(ApplyError::SubnetTaken { subnet: pool.subnet.to_string(), owner });
@@ -298,7 +298,7 @@ impl State {
     }
 
     /// Allocates a service's virtual IPs. Existing ones are kept, and unused ones are released.
-    pub(super) fn allocate_vips(
+    pub(crate) fn allocate_vips(
         &mut self,
         before: &[ServiceNetwork],
         spec: &ServiceSpec,
@@ -326,7 +326,7 @@ impl State {
         Ok(networks)
     }
 
-    pub(super) fn release(&mut self, addresses: impl IntoIterator<Item = IpAddr>) {
+    pub(crate) fn release(&mut self, addresses: impl IntoIterator<Item = IpAddr>) {
         for address in addresses {
             self.addresses.remove(&address);
         }
@@ -334,7 +334,7 @@ impl State {
 
     /// Allocates addresses in each `wanted` network that is not already in `before`. Returns the
     /// old and new attachments together. `fixed` has the static addresses.
-    pub(super) fn allocate_addresses(
+    pub(crate) fn allocate_addresses(
         &mut self,
         before: &[TaskNetwork],
         wanted: &[NetworkAttachment],
@@ -354,7 +354,7 @@ impl State {
     }
 
     /// Describes a service, task or container that uses the network, for error messages.
-    pub(super) fn user_of(&self, id: NetworkId) -> Option<String> {
+    pub(crate) fn user_of(&self, id: NetworkId) -> Option<String> {
         let wants = |spec: &ServiceSpec| spec.task.networks.iter().any(|attachment| attachment.network == id);
         let service = self.services().find(|service| {
             // An update in progress may still roll back to the previous spec.
@@ -384,19 +384,19 @@ impl State {
 }
 
 /// Returns whether a task holds addresses, which it does until it is known to have ended.
-pub(super) fn holds(task: &Task) -> bool {
+pub(crate) fn holds(task: &Task) -> bool {
     !task.networks.is_empty() && task.occupies_node()
 }
 
-pub(super) fn vips_of(service: &Service) -> impl Iterator<Item = IpAddr> + '_ {
+pub(crate) fn vips_of(service: &Service) -> impl Iterator<Item = IpAddr> + '_ {
     service.networks.iter().flat_map(|network| network.addresses.iter().copied())
 }
 
-pub(super) fn addresses_of(task: &Task) -> impl Iterator<Item = IpAddr> + '_ {
+pub(crate) fn addresses_of(task: &Task) -> impl Iterator<Item = IpAddr> + '_ {
     attachment_addresses(&task.networks)
 }
 
-pub(super) fn attachment_addresses(places: &[TaskNetwork]) -> impl Iterator<Item = IpAddr> + '_ {
+pub(crate) fn attachment_addresses(places: &[TaskNetwork]) -> impl Iterator<Item = IpAddr> + '_ {
     places.iter().flat_map(|place| place.addresses.iter().copied())
 }
 

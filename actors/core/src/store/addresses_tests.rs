@@ -4,7 +4,9 @@ use super::super::tests::{service, task};
 use super::super::{Command, Write};
 use super::*;
 use crate::check::check;
-use crate::model::{AttachmentId, Node, NodeState, NodeStatus, ServiceId, TaskId, TaskStatus, Timestamp};
+use crate::model::{
+    AttachmentId, Node, NodeState, NodeStatus, ObjectId, ServiceId, TaskId, TaskStatus, Timestamp,
+};
 
 fn network(id: u128, name: &str, subnets: &[&str]) -> Network {
     let pools = subnets.iter().map(|subnet| Pool::new(subnet.parse().unwrap(), None).unwrap()).collect();
@@ -251,7 +253,7 @@ fn network_cannot_be_removed_until_its_services_are_removed() {
     assert_eq!(range(&state).to_string(), "10.128.16.0/20");
     assert_eq!(
         apply(&mut state, remove()),
-        Err(ApplyError::NotFound(super::super::ObjectId::Network(NetworkId::from_u128(1))))
+        Err(ApplyError::NotFound(ObjectId::Network(NetworkId::from_u128(1))))
     );
 }
 

@@ -11,14 +11,14 @@ use crate::model::{Network, NetworkId, NetworkInfo, NodeId, TaskNetwork};
 
 impl State {
     /// Records that the node has a task or standalone container in these networks.
-    pub(super) fn record_bridges(&mut self, node: NodeId, memberships: &[TaskNetwork]) {
+    pub(crate) fn record_bridges(&mut self, node: NodeId, memberships: &[TaskNetwork]) {
         for membership in memberships {
             self.bridges.entry(membership.network.id).or_default().insert(node);
         }
     }
 
     /// Retires a removed network if any node may still have host resources for it.
-    pub(super) fn retire(&mut self, network: &Network) {
+    pub(crate) fn retire(&mut self, network: &Network) {
         if self.bridges.contains_key(&network.id) {
             self.retired.insert(network.id, Arc::new(network.info()));
         }
@@ -26,14 +26,14 @@ impl State {
 
     /// Records that a node has cleaned up a retired network. Existing networks are ignored because
     /// the node may get a new task in them at any time.
-    pub(super) fn forget_bridge(&mut self, network: NetworkId, node: NodeId) {
+    pub(crate) fn forget_bridge(&mut self, network: NetworkId, node: NodeId) {
         if self.retired.contains_key(&network) {
             self.drop_bridge(network, node);
         }
     }
 
     /// Drops all records of a node that left the cluster. The node cleans up its own host.
-    pub(super) fn forget_bridges_of(&mut self, node: NodeId) {
+    pub(crate) fn forget_bridges_of(&mut self, node: NodeId) {
         let known: Vec<NetworkId> =
             self.bridges.iter().filter(|(_, nodes)| nodes.contains(&node)).map(|(id, _)| *id).collect();
         known.into_iter().for_each(|network| self.drop_bridge(network, node));

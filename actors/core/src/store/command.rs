@@ -8,39 +8,20 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::ContainerWrite;
-use crate::auth::{AuditRecord, RemoteApi, Sequence, TokenWrite};
-use crate::backup::BackupWrite;
-use crate::catalog::CatalogWrite;
-use crate::kv::KvWrite;
 use crate::labels::MIN_VERSION;
 use crate::model::{
-    AttachmentId, AuditEntry, Cluster, ClusterVolume, ContainerId, Content, ContentId, KeyDigest,
-    ManagerStatus, Network, NetworkAttachment, NetworkId, NetworkKind, NextRoot, Node, NodeDescription,
-    NodeId, NodeSpec, NodeStatus, NodeTrust, PinChange, PortConfig, Role, Rollout, RootDigest, ScaleStatus,
-    ScheduleStatus, Service, ServiceId, ServiceSpec, Slot, StopRecord, Task, TaskId, TaskState, TaskStatus,
-    Timestamp, UnlockKey, UpdateFailure, UpdateStatus, VolumeCopy,
+    AttachmentId, AuditEntry, Cluster, ClusterVolume, Content, ContentId, KeyDigest, ManagerStatus, Network,
+    NetworkAttachment, NetworkId, NetworkKind, NextRoot, Node, NodeDescription, NodeId, NodeSpec, NodeStatus,
+    NodeTrust, ObjectId, PinChange, PortConfig, Role, Rollout, RootDigest, ScaleStatus, ScheduleStatus,
+    Service, ServiceId, ServiceSpec, Slot, StopRecord, Task, TaskId, TaskState, TaskStatus, Timestamp,
+    UnlockKey, UpdateFailure, UpdateStatus, VolumeCopy,
 };
-use crate::peering::PeerWrite;
+use crate::tables::auth::{AuditRecord, RemoteApi, Sequence, TokenWrite};
+use crate::tables::backup::BackupWrite;
+use crate::tables::catalog::CatalogWrite;
+use crate::tables::kv::KvWrite;
+use crate::tables::peering::PeerWrite;
 use crate::version::{Feature, ShoalVersion};
-
-/// Identifies an object in the state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum ObjectId {
-    Cluster,
-    Node(NodeId),
-    Service(ServiceId),
-    Task(TaskId),
-    Network(NetworkId),
-    Attachment(AttachmentId),
-    Content(ContentId),
-    Container(ContainerId),
-}
-
-impl ObjectId {
-    /// The owner of the audit log that all containers share. It is separate from the cluster's, so
-    /// that short-lived containers do not displace other entries.
-    pub const CONTAINERS: Self = Self::Container(ContainerId::from_u128(0));
-}
 
 /// A precondition of a command. If any fails, the whole command is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

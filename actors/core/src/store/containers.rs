@@ -63,7 +63,7 @@ impl ContainerChange {
     }
 
     /// Returns the size of the variable part in bytes, or `None` if it is a whole spec.
-    pub(super) fn bytes(&self) -> Option<usize> {
+    pub(crate) fn bytes(&self) -> Option<usize> {
         match self {
             Self::Create(_) | Self::Spec(_) => None,
             Self::Wait(text) | Self::Created(text) | Self::Rename(text) | Self::Reschedule(text) => {
@@ -81,11 +81,11 @@ impl ContainerChange {
 
 /// All cluster containers and volumes, with their indexes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Containers {
-    pub(super) current: OrdMap<ContainerId, Arc<ClusterContainer>>,
+pub(crate) struct Containers {
+    pub(crate) current: OrdMap<ContainerId, Arc<ClusterContainer>>,
     /// Copies that their nodes must remove, by ID and generation.
-    pub(super) obsolete: OrdMap<(ContainerId, u32), Arc<ClusterContainer>>,
-    pub(super) volumes: OrdMap<String, Arc<ClusterVolume>>,
+    pub(crate) obsolete: OrdMap<(ContainerId, u32), Arc<ClusterContainer>>,
+    pub(crate) volumes: OrdMap<String, Arc<ClusterVolume>>,
     /// The containers that no engine has created yet.
     unfinished: OrdSet<ContainerId>,
     by_name: OrdMap<String, ContainerId>,
@@ -95,7 +95,7 @@ pub(super) struct Containers {
 
 impl Containers {
     /// Inserts or replaces a container.
-    pub(super) fn put(&mut self, container: Arc<ClusterContainer>) {
+    pub(crate) fn put(&mut self, container: Arc<ClusterContainer>) {
         self.remove(container.id);
         self.by_name.insert(container.name.clone(), container.id);
         if !container.engine_id.is_empty() {
@@ -110,7 +110,7 @@ impl Containers {
         self.current.insert(container.id, container);
     }
 
-    pub(super) fn remove(&mut self, id: ContainerId) {
+    pub(crate) fn remove(&mut self, id: ContainerId) {
         let Some(container) = self.current.remove(&id) else { return };
         self.unfinished.remove(&id);
         self.by_name.remove(&container.name);

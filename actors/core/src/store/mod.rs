@@ -1,14 +1,14 @@
 //! The replicated state, the commands that change it, and its queries.
 
-mod addresses;
-mod apply;
+pub(crate) mod addresses;
 mod bridges;
 mod command;
-mod containers;
+pub(crate) mod containers;
+mod error;
 mod node_keys;
-mod ports;
+pub(crate) mod ports;
 mod query;
-mod restore;
+mod recovery;
 mod roots;
 mod snapshot;
 mod state;
@@ -16,11 +16,10 @@ mod state;
 pub(crate) mod tests;
 
 pub use addresses::NoAddress;
-pub use apply::{Applied, ApplyError};
-pub use command::{Command, Expect, NewTask, ObjectId, RootChange, Write};
+pub use command::{Command, Expect, NewTask, RootChange, Write};
 pub use containers::{ContainerChange, ContainerWrite};
+pub use error::ApplyError;
 pub use node_keys::PeerError;
 pub use ports::DYNAMIC_PORTS;
-pub use restore::Restoration;
 pub use snapshot::{Extra, StateV1};
-pub use state::{Event, EventKind, State};
+pub use state::{Applied, Event, EventKind, State};

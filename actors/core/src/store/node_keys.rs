@@ -1,7 +1,7 @@
 //! Verifies peers against the node keys and roles in the state.
 
-use super::{ApplyError, ObjectId, State};
-use crate::model::{KeyDigest, NodeId, NodeKeys, Role};
+use super::{ApplyError, State};
+use crate::model::{KeyDigest, NodeId, NodeKeys, ObjectId, Role};
 use crate::version::Feature;
 
 /// Why a peer with a valid certificate is rejected.
@@ -58,7 +58,7 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn record_node_key(
+    pub(crate) fn record_node_key(
         &mut self,
         node: NodeId,
         proven: KeyDigest,

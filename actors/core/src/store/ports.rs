@@ -10,7 +10,7 @@ use ipnet::IpNet;
 
 use super::{ApplyError, State};
 use crate::injected_bugs::{Bug, is_injected};
-use crate::mesh::bind_addresses_overlap;
+use crate::labels::bind_addresses_overlap;
 use crate::model::{PortConfig, PortMode, Protocol, Service, ServiceId};
 
 /// Range from which unspecified published ports are allocated.
@@ -27,7 +27,7 @@ fn exclude(a: &PortConfig, b: &PortConfig) -> bool {
 }
 
 /// Returns whether two ports conflict.
-pub(super) fn clash(a: &PortConfig, b: &PortConfig) -> bool {
+pub(crate) fn clash(a: &PortConfig, b: &PortConfig) -> bool {
     a.published_port == b.published_port && exclude(a, b)
 }
 
@@ -60,7 +60,7 @@ impl State {
 
     /// Rejects ports that conflict with other services or containers, and allocates unspecified
     /// ingress ports. `id` is the service that publishes `ports`, or `None` for a new container.
-    pub(super) fn allocate_ports(
+    pub(crate) fn allocate_ports(
         &self,
         id: Option<ServiceId>,
         ports: &mut [PortConfig],
@@ -182,7 +182,7 @@ mod tests {
     fn services_share_port_on_disjoint_bind_addresses() {
         use PortMode::{Host, Ingress};
         let at = |mode, bind_addresses: &[&str]| PortConfig {
-            at: bind_addresses.iter().map(|text| crate::mesh::bind_address(text).unwrap()).collect(),
+            at: bind_addresses.iter().map(|text| crate::labels::bind_address(text).unwrap()).collect(),
             ..port(mode, 80)
         };
         let mut state = State::default();

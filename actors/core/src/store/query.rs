@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use super::{ObjectId, State};
-use crate::labels::SCALE;
+use super::State;
+use crate::labels::{Permissions, SCALE};
 use crate::model::{
     Attachment, AttachmentId, Change, Cluster, Content, ContentId, ContentKind, Meta, MoveId, MovePhase,
-    Network, NetworkId, Node, NodeId, NodeState, Permissions, Preemption, Rollout, ScaleStatus,
-    ScheduleStatus, Service, ServiceId, ServiceSpec, StopRecord, Task, TaskId, TaskState, Timestamp,
-    UnlockKey, Volume, VolumeMove, VolumePin,
+    Network, NetworkId, Node, NodeId, NodeState, ObjectId, Preemption, Rollout, ScaleStatus, ScheduleStatus,
+    Service, ServiceId, ServiceSpec, StopRecord, Task, TaskId, TaskState, Timestamp, UnlockKey, Volume,
+    VolumeMove, VolumePin,
 };
 use crate::version::Feature;
 
@@ -139,7 +139,7 @@ impl State {
     }
 
     /// Returns whether a task of the named service may have run on the node.
-    pub(super) fn has_tasks_on(&self, service: &str, node: NodeId) -> bool {
+    pub(crate) fn has_tasks_on(&self, service: &str, node: NodeId) -> bool {
         self.tasks_of_node(node).any(|task| *task.service_name == *service && task.may_have_run())
     }
 

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
-use super::{ApplyError, ObjectId, RootChange, State};
+use super::{ApplyError, RootChange, State};
 use crate::injected_bugs::{Bug, is_injected};
-use crate::model::{FormerRoot, NodeId, NodeTrust, RootDigest, RootRotation, RotationStage, Timestamp};
+use crate::model::{
+    FormerRoot, NodeId, NodeTrust, ObjectId, RootDigest, RootRotation, RotationStage, Timestamp,
+};
 
 /// Maximum number of old roots to retain. Each rotation that supersedes an unfinished one adds one.
 const OLD_ROOTS_MAX: usize = 8;
@@ -43,7 +45,7 @@ impl State {
     }
 
     /// Starts a rotation, or changes or cancels the one in progress.
-    pub(super) fn rotate_root(&mut self, change: RootChange, at: Timestamp) -> Result<(), ApplyError> {
+    pub(crate) fn rotate_root(&mut self, change: RootChange, at: Timestamp) -> Result<(), ApplyError> {
         let RootChange { present, next, forced } = change;
         let before = self.root_rotation.take();
         if before.as_ref().is_some_and(|before| before.present != present) {
@@ -83,7 +85,7 @@ impl State {
 
     /// Makes the next root the current one if every node has a certificate from it. Returns whether
     /// it did.
-    pub(super) fn replace_root(&mut self, digest: RootDigest) -> bool {
+    pub(crate) fn replace_root(&mut self, digest: RootDigest) -> bool {
         let may = self.nodes_behind.is_empty() || is_injected(Bug::RootReplacedEarly);
         let Some(rotation) = self.root_rotation.clone().filter(|_| may) else { return false };
         let next = rotation.next.clone().filter(|next| next.digest == digest);
@@ -100,7 +102,7 @@ impl State {
     }
 
     /// Completes the rotation if every node trusts only the current root.
-    pub(super) fn end_rotation(&mut self) {
+    pub(crate) fn end_rotation(&mut self) {
         if let Some(rotation) = &mut self.root_rotation
             && rotation.stage() == RotationStage::DroppingOldRoots
             && self.nodes_behind.is_empty()
@@ -121,7 +123,7 @@ impl State {
     }
 
     /// Records a node's reported trust state. Returns whether anything changed.
-    pub(super) fn set_trust(&mut self, node: NodeId, trust: NodeTrust) -> bool {
+    pub(crate) fn set_trust(&mut self, node: NodeId, trust: NodeTrust) -> bool {
         let is_news = self.is_trust_changed(node, &trust);
         if self.root_rotation.as_ref().is_some_and(|rotation| rotation.wanted() == trust) {
             self.nodes_behind.remove(&node);

@@ -7,20 +7,20 @@ use imbl::OrdSet;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::State;
 use super::addresses::{attachment_addresses, vips_of};
-use super::{ObjectId, State};
-use crate::auth::{AuditRecord, ChangeCounts, RemoteApi, Token, User};
-use crate::backup::{BackupKey, Recovery};
-use crate::catalog::CatalogRecord;
 use crate::injected_bugs::{Bug, is_injected};
-use crate::kv;
 use crate::model::{
     Attachment, BundleError, ChangeLog, Cluster, ClusterContainer, ClusterVolume, Content, Network,
-    NetworkId, NetworkInfo, Node, NodeId, NodeKeys, NodeTrust, Preemption, Rollout, RootRotation,
+    NetworkId, NetworkInfo, Node, NodeId, NodeKeys, NodeTrust, ObjectId, Preemption, Rollout, RootRotation,
     ScaleStatus, ScheduleStatus, Service, ServiceId, Slot, StopRecord, Task, TaskBundle, TaskId, TaskSpec,
     Timestamp, UnlockKey, Volume, VolumeMove,
 };
-use crate::peering::{Invitation, Peer};
+use crate::tables::auth::{AuditRecord, ChangeCounts, RemoteApi, Token, User};
+use crate::tables::backup::{BackupKey, Recovery};
+use crate::tables::catalog::CatalogRecord;
+use crate::tables::kv;
+use crate::tables::peering::{Invitation, Peer};
 
 #[derive(Serialize, Deserialize)]
 struct Image {

@@ -6,92 +6,92 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
-use super::ObjectId;
 use super::addresses::{addresses_of, holds};
 use super::containers::Containers;
-use crate::auth::{AuditLog, ChangeCounts, RemoteApi, Tokens};
-use crate::backup::{BackupKey, Recovery};
-use crate::catalog::Catalog;
-use crate::kv::Kv;
+use crate::labels::CONSUL_API;
 use crate::model::{
     Attachment, AttachmentId, ChangeLog, Cluster, Content, ContentId, ContentKind, MoveId, Network,
-    NetworkId, NetworkInfo, Node, NodeId, NodeKeys, NodeTrust, Preemption, Rollout, RootRotation,
+    NetworkId, NetworkInfo, Node, NodeId, NodeKeys, NodeTrust, ObjectId, Preemption, Rollout, RootRotation,
     ScaleStatus, ScheduleStatus, Service, ServiceId, Slot, StopRecord, Task, TaskId, Timestamp, UnlockKey,
     Volume, VolumeMove,
 };
-use crate::peering::Peers;
+use crate::tables::auth::{AuditLog, ChangeCounts, RemoteApi, Tokens};
+use crate::tables::backup::{BackupKey, Recovery};
+use crate::tables::catalog::Catalog;
+use crate::tables::kv::{Kv, Results};
+use crate::tables::peering::Peers;
 use crate::version::ShoalVersion;
 
 /// The replicated state of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct State {
-    pub(super) applied: u64,
+    pub(crate) applied: u64,
     /// The oldest Shoal version that can read everything ever written to this state.
-    pub(super) needs: ShoalVersion,
-    pub(super) cluster: Option<Arc<Cluster>>,
-    pub(super) nodes: OrdMap<NodeId, Arc<Node>>,
-    pub(super) removed_nodes: OrdMap<NodeId, Timestamp>,
-    pub(super) services: OrdMap<ServiceId, Arc<Service>>,
-    pub(super) tasks: OrdMap<TaskId, Arc<Task>>,
-    pub(super) networks: OrdMap<NetworkId, Arc<Network>>,
-    pub(super) attachments: OrdMap<AttachmentId, Arc<Attachment>>,
+    pub(crate) needs: ShoalVersion,
+    pub(crate) cluster: Option<Arc<Cluster>>,
+    pub(crate) nodes: OrdMap<NodeId, Arc<Node>>,
+    pub(crate) removed_nodes: OrdMap<NodeId, Timestamp>,
+    pub(crate) services: OrdMap<ServiceId, Arc<Service>>,
+    pub(crate) tasks: OrdMap<TaskId, Arc<Task>>,
+    pub(crate) networks: OrdMap<NetworkId, Arc<Network>>,
+    pub(crate) attachments: OrdMap<AttachmentId, Arc<Attachment>>,
     /// Nodes that may have host resources for each network. See the `bridges` module.
-    pub(super) bridges: OrdMap<NetworkId, OrdSet<NodeId>>,
+    pub(crate) bridges: OrdMap<NetworkId, OrdSet<NodeId>>,
     /// Removed networks that some node has not cleaned up yet.
-    pub(super) retired: OrdMap<NetworkId, Arc<NetworkInfo>>,
-    pub(super) contents: OrdMap<ContentId, Arc<Content>>,
+    pub(crate) retired: OrdMap<NetworkId, Arc<NetworkInfo>>,
+    pub(crate) contents: OrdMap<ContentId, Arc<Content>>,
     /// Schedule status of each scheduled job.
-    pub(super) schedules: OrdMap<ServiceId, Arc<ScheduleStatus>>,
+    pub(crate) schedules: OrdMap<ServiceId, Arc<ScheduleStatus>>,
     /// The autoscaler's last change to each service.
-    pub(super) scales: OrdMap<ServiceId, Arc<ScaleStatus>>,
+    pub(crate) scales: OrdMap<ServiceId, Arc<ScaleStatus>>,
     /// When the replica count of each autoscaled service was last changed manually.
-    pub(super) manually_scaled_at: OrdMap<ServiceId, Timestamp>,
+    pub(crate) manually_scaled_at: OrdMap<ServiceId, Timestamp>,
     /// Change history of each object.
-    pub(super) changes: OrdMap<ObjectId, Arc<ChangeLog>>,
+    pub(crate) changes: OrdMap<ObjectId, Arc<ChangeLog>>,
     /// Maps a task to the replacement that self-healing started alongside it.
-    pub(super) replacements: OrdMap<TaskId, TaskId>,
+    pub(crate) replacements: OrdMap<TaskId, TaskId>,
     /// The latest preemption made for each service slot.
-    pub(super) preemptions: OrdMap<(ServiceId, Slot), Preemption>,
+    pub(crate) preemptions: OrdMap<(ServiceId, Slot), Preemption>,
     /// Key that encrypts the managers' data directories while autolock is on.
-    pub(super) unlock_key: Option<UnlockKey>,
+    pub(crate) unlock_key: Option<UnlockKey>,
     /// Rollout progress of services that are running two revisions.
-    pub(super) rollouts: OrdMap<ServiceId, Rollout>,
-    pub(super) root_rotation: Option<Arc<RootRotation>>,
+    pub(crate) rollouts: OrdMap<ServiceId, Rollout>,
+    pub(crate) root_rotation: Option<Arc<RootRotation>>,
     /// Nodes that have not confirmed the current CA rotation stage, with their last known trust
     /// state.
-    pub(super) nodes_behind: OrdMap<NodeId, NodeTrust>,
+    pub(crate) nodes_behind: OrdMap<NodeId, NodeTrust>,
     /// When a node that holds the newest root key first stopped being a manager.
-    pub(super) root_key_exposed: Option<Timestamp>,
+    pub(crate) root_key_exposed: Option<Timestamp>,
     /// Named volumes, by name.
-    pub(super) volumes: OrdMap<String, Arc<Volume>>,
+    pub(crate) volumes: OrdMap<String, Arc<Volume>>,
     /// The volume names of each node that has reported them.
-    pub(super) node_volumes: OrdMap<NodeId, OrdSet<String>>,
-    pub(super) volume_moves: OrdMap<MoveId, Arc<VolumeMove>>,
-    pub(super) stop_records: OrdMap<TaskId, Arc<StopRecord>>,
+    pub(crate) node_volumes: OrdMap<NodeId, OrdSet<String>>,
+    pub(crate) volume_moves: OrdMap<MoveId, Arc<VolumeMove>>,
+    pub(crate) stop_records: OrdMap<TaskId, Arc<StopRecord>>,
     /// When the drain of each drained node began.
-    pub(super) drains: OrdMap<NodeId, Timestamp>,
-    pub(super) node_keys: OrdMap<NodeId, NodeKeys>,
-    pub(super) containers: Containers,
+    pub(crate) drains: OrdMap<NodeId, Timestamp>,
+    pub(crate) node_keys: OrdMap<NodeId, NodeKeys>,
+    pub(crate) containers: Containers,
     /// Number of commands that have changed the key-value store, the sessions or the catalog.
-    pub(super) discovery_changes: u64,
-    pub(super) kv: Kv,
-    pub(super) catalog: Arc<Catalog>,
-    pub(super) peers: Peers,
-    pub(super) tokens: Tokens,
-    pub(super) remote_api: Option<Arc<RemoteApi>>,
-    pub(super) audit_log: AuditLog,
-    pub(super) change_counts: ChangeCounts,
-    pub(super) backup_key: Option<BackupKey>,
+    pub(crate) discovery_changes: u64,
+    pub(crate) kv: Kv,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) peers: Peers,
+    pub(crate) tokens: Tokens,
+    pub(crate) remote_api: Option<Arc<RemoteApi>>,
+    pub(crate) audit_log: AuditLog,
+    pub(crate) change_counts: ChangeCounts,
+    pub(crate) backup_key: Option<BackupKey>,
     /// When a node that holds the backup key first stopped being a manager.
-    pub(super) backup_key_exposed: Option<Timestamp>,
+    pub(crate) backup_key_exposed: Option<Timestamp>,
     /// The most recent restore from a backup.
-    pub(super) recovery: Option<Arc<Recovery>>,
+    pub(crate) recovery: Option<Arc<Recovery>>,
     // This field and the following ones are derived indexes, which are rebuilt on load.
-    pub(super) contents_by_name: OrdMap<(ContentKind, String), ContentId>,
-    pub(super) services_by_name: OrdMap<String, ServiceId>,
-    pub(super) tasks_by_service: OrdMap<ServiceId, OrdSet<TaskId>>,
-    pub(super) tasks_by_node: OrdMap<NodeId, OrdSet<TaskId>>,
-    pub(super) addresses: OrdSet<IpAddr>,
+    pub(crate) contents_by_name: OrdMap<(ContentKind, String), ContentId>,
+    pub(crate) services_by_name: OrdMap<String, ServiceId>,
+    pub(crate) tasks_by_service: OrdMap<ServiceId, OrdSet<TaskId>>,
+    pub(crate) tasks_by_node: OrdMap<NodeId, OrdSet<TaskId>>,
+    pub(crate) addresses: OrdSet<IpAddr>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -160,6 +160,12 @@ impl State {
         self.discovery_changes + 1
     }
 
+    /// Returns whether the Consul API is turned on.
+    #[must_use]
+    pub fn has_consul_api(&self) -> bool {
+        self.cluster().is_some_and(|cluster| CONSUL_API.stored(&cluster.spec.labels) == Some(true))
+    }
+
     /// Returns the stored catalog. It has managed instances only while the Consul API is on or the
     /// cluster has a peer.
     #[must_use]
@@ -172,7 +178,7 @@ impl State {
         &self.kv
     }
 
-    pub(super) fn index_task(&mut self, task: &Task) {
+    pub(crate) fn index_task(&mut self, task: &Task) {
         self.tasks_by_service.entry(task.service_id).or_default().insert(task.id);
         if let Some(node) = task.node_id {
             self.tasks_by_node.entry(node).or_default().insert(task.id);
@@ -182,7 +188,7 @@ impl State {
         }
     }
 
-    pub(super) fn unindex_task(&mut self, task: &Task) {
+    pub(crate) fn unindex_task(&mut self, task: &Task) {
         if holds(task) {
             self.release(addresses_of(task));
         }
@@ -201,4 +207,12 @@ impl State {
             }
         }
     }
+}
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Applied {
+    /// The changes, in order.
+    pub events: Vec<Event>,
+    /// The results of the command's key-value transaction, if it has one.
+    pub results: Results,
 }

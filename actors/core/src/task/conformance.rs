@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use super::{BoxFuture, Controller, ControllerError, Progress, RunState};
-use crate::model::{ContainerSpec, Task, TaskId, TaskSpec};
+use super::{Controller, ControllerError, Progress, RunState};
+use crate::model::{BoxFuture, ContainerSpec, Task, TaskId, TaskSpec};
 
 /// Sleeps briefly so that a started program can initialize. Supplied by the caller because this
 /// crate has no clock.

@@ -2,20 +2,18 @@
 //! and pass the same conformance suite.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
 use std::net::IpAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 
+use super::EngineProbe;
 use super::standalone::StandaloneContainers;
-use super::{EngineProbe, TaskFile};
 use crate::image::ImageSource;
 use crate::model::{
-    ContainerFault, ContainerSpec, ContainerStatus, NetworkId, NodeDescription, Task, TaskId, VolumeScope,
+    BoxFuture, ContainerFault, ContainerSpec, ContainerStatus, NetworkId, NodeDescription, Task, TaskId,
+    VolumeScope,
 };
 use crate::storage::VolumeStore;
-
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+use crate::template::TaskFile;
 
 /// Callback for progress messages, such as "pulling layer 2 of 5".
 pub type Progress = Arc<dyn Fn(String) + Send + Sync>;

@@ -9,11 +9,10 @@ mod lease;
 mod local;
 mod outage;
 mod standalone;
-mod template;
 mod volume_guard;
 
 pub use controller::{
-    BoxFuture, CleanupOutcome, Controller, ControllerError, ExitStatus, LocalContainer, Progress, RunState,
+    CleanupOutcome, Controller, ControllerError, ExitStatus, LocalContainer, Progress, RunState,
 };
 pub use engine_health::{EngineHealth, EngineMonitor, EngineProbe, Outage};
 pub use fsm::{Action, Next, awaits_start, interrupts, step, with_updated_message};
@@ -22,7 +21,4 @@ pub use lease::Lease;
 pub use local::{Container, Health, Local, Outcome, RETRY_DELAY_MAX, retry_delay};
 pub use outage::end_without_engine;
 pub use standalone::{CreateFailure, EngineCreated, NewContainer, StandaloneContainers};
-pub use template::{
-    Expansion, NodeAttributes, TEMPLATE_BYTES_MAX, TaskFile, TemplateError, check_template, templates,
-};
 pub use volume_guard::VolumeGuard;

@@ -2,10 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::controller::{BoxFuture, ControllerError};
-use crate::attach::{NetworkRequest, StandaloneContainer};
+use super::controller::ControllerError;
+use crate::attach::StandaloneContainer;
 use crate::dns::ContainerResolver;
-use crate::model::{Attachment, AttachmentId, ClusterContainer, ClusterVolume, CreateRequest, TaskNetwork};
+use crate::model::{
+    Attachment, AttachmentId, BoxFuture, ClusterContainer, ClusterVolume, CreateRequest, NetworkRequest,
+    TaskNetwork,
+};
 
 /// Everything that a runtime needs to create one copy of a cluster container.
 #[derive(Clone, Copy)]

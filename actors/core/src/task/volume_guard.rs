@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Local;
 use crate::injected_bugs::{Bug, is_injected};
+use crate::labels::written_volumes;
 use crate::model::{Task, TaskId, TaskState};
-use crate::storage::written_volumes;
 
 #[derive(Debug)]
 struct Writer {

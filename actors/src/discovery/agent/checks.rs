@@ -11,7 +11,7 @@ use shoal_core::auth::Credential;
 use shoal_core::catalog::{Check, CheckStatus, Health};
 use shoal_core::discovery::{Operation, Request, RequestError, Response, Source};
 use shoal_core::feed::{CheckAction, CheckRunner};
-use shoal_core::task::BoxFuture;
+use shoal_core::model::BoxFuture;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

@@ -6,7 +6,7 @@ use shoal_core::auth::Credential;
 use shoal_core::discovery::{
     Blocking, Consistency, Mutation, Operation, Query, Request, RequestError, Source,
 };
-use shoal_core::task::BoxFuture;
+use shoal_core::model::BoxFuture;
 use shoal_core::time_scale::TimeScale;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::transport::{Rx, Tx};

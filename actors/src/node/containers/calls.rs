@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::attach::AttachRequest;
-use shoal_core::containers::{ContainerCopy, sanitize_response, sanitize_text};
+use shoal_core::containers::{ContainerCopy, sanitize_response};
 use shoal_core::image::TransferLimits;
 use shoal_core::model::{
     Attachment, AttachmentId, ClusterContainer, ContainerState, CreateRequest, NodeId, NodeState,
-    ResolvedImage,
+    ResolvedImage, sanitize_text,
 };
 use shoal_core::store::State;
 use shoal_core::task::{CreateFailure, EngineCreated};

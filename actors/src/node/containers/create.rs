@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::containers::RENEW_INTERVAL;
-use shoal_core::model::{Backoff, ClusterContainer, ClusterVolume, ContainerState, CreateRequest};
-use shoal_core::store::{ApplyError, Command, ContainerChange, ObjectId, Write};
+use shoal_core::model::{Backoff, ClusterContainer, ClusterVolume, ContainerState, CreateRequest, ObjectId};
+use shoal_core::store::{ApplyError, Command, ContainerChange, Write};
 use shoal_core::task::CreateFailure;
 use shoal_raft::{ProposeError, RaftHandle};
 use tokio::sync::oneshot;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::attach::{AttachRequest, NetworkRequest};
+use shoal_core::attach::AttachRequest;
 use shoal_core::containers::ContainerCopy;
-use shoal_core::model::{Attachment, AttachmentId};
+use shoal_core::model::{Attachment, AttachmentId, NetworkRequest};
 use shoal_core::store::ApplyError;
 use shoal_core::task::{CreateFailure, EngineCreated, NewContainer, StandaloneContainers};
 use shoal_wire::v1::{ContainerCall, ContainerReply, CreateCall, Outcome};

@@ -9,10 +9,9 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use shoal_core::model::{ContainerSpec, MoveId, MoveWrite, NodeId, VolumeMove};
-use shoal_core::storage::{
-    CopyPass, MoveAction, MoveJob, VolumeError, finish_job, images_of_move, next_action,
-};
+use shoal_core::storage::{CopyPass, VolumeError, images_of_move};
 use shoal_core::store::{Command, Write};
+use shoal_core::volume_moves::{MoveAction, MoveJob, finish_job, next_action};
 use shoal_net::Peer;
 use shoal_raft::RaftHandle;
 use shoal_wire::v1::{VolumeCall, VolumeReply, VolumeTicket};

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_core::model::{MoveId, NodeId};
+use shoal_core::model::{BoxFuture, MoveId, NodeId};
 use shoal_core::storage::{DataReader, DataWriter, VolumeError, VolumeStore};
-use shoal_core::task::{BoxFuture, ControllerError};
+use shoal_core::task::ControllerError;
 use shoal_net::transport::{Rx, Tx};
 use shoal_net::{FrameReceiver, FrameSender, Peer};
 use shoal_wire::v1::{VolumeCall, VolumeReply, VolumeTicket};

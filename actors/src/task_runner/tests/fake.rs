@@ -5,10 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{ContainerStatus, NodeDescription, Task, TaskId};
-use shoal_core::task::{
-    Action, BoxFuture, Controller, ControllerError, ExitStatus, LocalContainer, Progress, RunState,
-};
+use shoal_core::model::{BoxFuture, ContainerStatus, NodeDescription, Task, TaskId};
+use shoal_core::task::{Action, Controller, ControllerError, ExitStatus, LocalContainer, Progress, RunState};
 use tokio::sync::Notify;
 
 #[derive(Default)]

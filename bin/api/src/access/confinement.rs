@@ -8,8 +8,9 @@
 
 use std::sync::Arc;
 
+use shoal_core::auth::Permission;
 use shoal_core::auth::stacks::assigned_stacks;
-use shoal_core::auth::{Permission, stack_of};
+use shoal_core::labels::stack_of;
 use shoal_core::model::{ContainerSpec, Service, ServiceSpec, TaskSpec, capability_name};
 use shoal_core::store::{State, Write};
 

@@ -11,7 +11,8 @@ use hyper::header::{
     CACHE_CONTROL, CONNECTION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE,
 };
 use hyper::{Method, StatusCode, Uri};
-use shoal_core::auth::{self, AuditKind, Permission};
+use shoal_core::auth::{AuditKind, Permission};
+use shoal_core::grants;
 use tokio::sync::oneshot;
 
 use super::rules::{self, Rule};
@@ -244,7 +245,7 @@ fn may_change(context: &Context, method: &Method, segments: &[&str]) -> bool {
     let is_read_only = || {
         let state = context.api.state().ok()?;
         let token = state.tokens().with_digest(&context.user()?.token)?;
-        Some(token.grants.resources(auth::Access::Write).next().is_none())
+        Some(token.grants.resources(grants::Access::Write).next().is_none())
     };
     rules::is_change(method.as_str(), segments)
         && !(matches!(segments, ["shoal", "v1", "consul", ..]) && is_read_only() == Some(true))

@@ -28,7 +28,8 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use nix::unistd::Uid;
-use shoal_core::auth::{AuditKind, Permission, Role, User, stack_of};
+use shoal_core::auth::{AuditKind, Permission, Role, User};
+use shoal_core::labels::stack_of;
 use shoal_core::model::Task;
 use shoal_core::store::State;
 

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use shoal_core::auth::stack_of;
 use shoal_core::auth::stacks::{may_run, other_assigned_stacks, stack_among};
+use shoal_core::labels::stack_of;
 use shoal_core::model::{PortConfig, PortMode, Protocol, Service, ServiceSpec, Task};
 use shoal_core::store::State;
 

@@ -10,9 +10,8 @@ use futures_util::StreamExt as _;
 use hyper::header::CONTENT_LENGTH;
 use serde_json::{Value, json};
 use shoal_api_types::{self as types, Driver, Map};
-use shoal_core::auth::HIDDEN;
-use shoal_core::auth::{Permission, STACK_LABEL, stack_of};
-use shoal_core::labels::{MIGRATE_STANDBY, URL_LABELS};
+use shoal_core::auth::{HIDDEN, Permission};
+use shoal_core::labels::{MIGRATE_STANDBY, STACK_LABEL, URL_LABELS, stack_of};
 use shoal_core::model::{Service, Task};
 use shoal_core::store::State;
 

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_core::auth::Role;
 use shoal_core::auth::dns_names::{self, SLOT_TEMPLATE};
 use shoal_core::auth::stacks::{
     assigned_stack, assigned_stacks, has_prefix, is_in, is_nested, may_run, nested_stacks, stack_among,
 };
-use shoal_core::auth::{Role, STACK_LABEL, stack_of};
 use shoal_core::catalog;
-use shoal_core::labels::{self, LABEL_PREFIX, Labels};
+use shoal_core::labels::{self, LABEL_PREFIX, Labels, STACK_LABEL, stack_of};
 use shoal_core::model::{
     ContainerOptions, ContainerSpec, ContentKind, EngineNetwork, LogDriver, Mount, MountKind,
     NetworkAttachment, NetworkSpec, Node, PortMode, Service, ServiceSpec, Task, TaskSpec, capability_name,
@@ -387,7 +387,7 @@ impl Scope<'_> {
     fn check_catalog_names(&self, container: &ContainerSpec, labels: &Labels) -> Checked {
         for name in catalog::configured_names(&container.env, &[&container.labels, labels]) {
             self.check_not_published("SERVICE_NAME", name)?;
-            if catalog::is_enabled(self.state) {
+            if self.state.has_consul_api() {
                 self.check_name("SERVICE_NAME", name)?;
             }
         }

@@ -4,12 +4,10 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use shoal_core::auth::stacks::assigned_stack;
-use shoal_core::auth::{Permission, Role, STACK_LABEL, Sequence, dns_names, stack_of};
-use shoal_core::catalog;
-use shoal_core::image::Reference;
-use shoal_core::labels::{CONSUL_API, Labels, SAVED_BY};
-use shoal_core::model::{Content, ContentSpec, Service, ServiceSpec};
-use shoal_core::store::{ApplyError, Command, ObjectId, State, Write};
+use shoal_core::auth::{Permission, Role, Sequence, dns_names};
+use shoal_core::labels::{CONSUL_API, Labels, SAVED_BY, STACK_LABEL, stack_of};
+use shoal_core::model::{Content, ContentSpec, ObjectId, Reference, Service, ServiceSpec};
+use shoal_core::store::{ApplyError, Command, State, Write};
 
 use super::specs::{Checked, Scope};
 use super::{ports, specs, volumes};
@@ -95,7 +93,7 @@ async fn check_not_claimed(context: &Context, mut state: State, changes: &[&Writ
                 state.content(*id).map_or(Ok(()), |content| check_adoption(&state, content, labels))?;
             }
             Write::Cluster(cluster)
-                if CONSUL_API.stored(&cluster.spec.labels) == Some(true) && !catalog::is_enabled(&state) =>
+                if CONSUL_API.stored(&cluster.spec.labels) == Some(true) && !state.has_consul_api() =>
             {
                 specs::check_catalog_not_claimed(&state).map_err(HttpError::conflict)?;
             }

@@ -6,7 +6,7 @@ use shoal_core::model::{
     ContainerOptions, ContainerSpec, ContentKind, HOST_GATEWAY, HealthConfig, Mount, MountOptions, Ulimit,
 };
 use shoal_core::store::State;
-use shoal_core::task::TEMPLATE_BYTES_MAX;
+use shoal_core::template::TEMPLATE_BYTES_MAX;
 
 use super::grants::{configs_json, grants, secrets_json};
 use super::mount::{mount, mount_json};

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use shoal_core::labels::ROTATED_BY;
 use shoal_core::model::limits::LABELS_BYTES_MAX;
 use shoal_core::model::{Content, ContentKind, ContentSpec, Secret};
-use shoal_core::task::check_template;
+use shoal_core::template::check_template;
 
 use super::{non_default, small, validate};
 use crate::clock;

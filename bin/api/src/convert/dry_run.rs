@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 use shoal_api_types::v1;
 use shoal_core::dry_run::{ObjectChange, Prediction, ServicePrediction, TaskChange};
-use shoal_core::model::{NodeId, PortConfig, Service, Slot};
-use shoal_core::store::{ObjectId, State};
+use shoal_core::model::{NodeId, ObjectId, PortConfig, Service, Slot};
+use shoal_core::store::State;
 
 use super::node::{node_spec_json, state_name};
 use super::service::{resolved_image_json, spec_json};

@@ -1,18 +1,17 @@
 use std::sync::Arc;
 
 use hyper::Uri;
-use shoal_core::labels::{LabelError, ServiceSettings, URL_LABELS};
+use shoal_core::labels::{HostAccess, LabelError, ServiceSettings, URL_LABELS, apply_bind_address_labels};
 use shoal_core::model::limits::{
     COUNTED_MAX, COUNTED_PER_SLOT_MAX, HOST_PORTS_MAX, NETWORK_ATTACHMENTS_MAX, PLACEMENTS_MAX, REPLICAS_MAX,
     SERVICE_BYTES_MAX,
 };
 use shoal_core::model::{
-    HostAccess, LogDriver, PortMode, ResolvedImage, RestartPolicy, Service, ServiceMode, ServiceSpec,
-    TaskSpec, UpdateConfig, UpdateState, UpdateStatus,
+    LogDriver, PortMode, ResolvedImage, RestartPolicy, Service, ServiceMode, ServiceSpec, TaskSpec,
+    UpdateConfig, UpdateState, UpdateStatus,
 };
-use shoal_core::{failure_policy, mesh};
 
-use shoal_core::orchestrator::has_latest_spec;
+use shoal_core::model::has_latest_spec;
 use shoal_core::store::State;
 
 use super::container::{container, container_json};
@@ -21,9 +20,8 @@ use super::policy::{placement, placement_json, restart, restart_json, update, up
 use super::ports::{endpoint, endpoint_json, port_json};
 use super::resources::{resources, resources_json};
 use super::{check_count, count, ignored, nanos, non_default, notation, signed, small, templates, validate};
-use crate::clock;
 use crate::error::HttpError;
-use crate::permissions;
+use crate::{clock, permissions};
 use shoal_api_types::{
     self as types, Driver, Empty, Endpoint, Replicated, ReplicatedJob, ServiceStatus, version,
 };
@@ -71,7 +69,7 @@ pub(crate) fn service_spec_with_warnings(
     // The lease is how long an at-most-one task may run while its node is disconnected. The store
     // derives it from the labels. Do the same here, or an unchanged service would differ from the
     // stored one.
-    task.container.options.lease = failure_policy::lease(&labels);
+    task.container.options.lease = shoal_core::labels::lease(&labels);
     let mut spec = ServiceSpec {
         name,
         labels,
@@ -82,7 +80,7 @@ pub(crate) fn service_spec_with_warnings(
         endpoint,
     };
     ServiceSettings::parse(&spec)?;
-    mesh::apply_bind_address_labels(&spec.labels, &mut spec.endpoint.ports)?;
+    apply_bind_address_labels(&spec.labels, &mut spec.endpoint.ports)?;
     check_urls(&spec)?;
     templates::check(&spec)?;
     host_access(&spec, state)?;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use shoal_core::model::{NodeId, ServiceId, ServiceSpec, Slot, Task, TaskId};
-use shoal_core::task::{Expansion, NodeAttributes};
+use shoal_core::template::{Expansion, NodeAttributes};
 
 use crate::error::HttpError;
 
@@ -14,7 +14,7 @@ use crate::error::HttpError;
 /// Returns 400 with the name of the invalid field.
 pub(super) fn check(spec: &ServiceSpec) -> Result<(), HttpError> {
     let container = &spec.task.container;
-    if shoal_core::task::templates(container).next().is_none() {
+    if shoal_core::template::templates(container).next().is_none() {
         return Ok(());
     }
     let node =

@@ -7,8 +7,8 @@ use shoal_actors::api::Freshness;
 use shoal_actors::backup::{Backup, BackupFile};
 use shoal_api_types::v1::{self, BACKUP_BYTES_MAX, BACKUP_KEY_HEADER};
 use shoal_core::backup::{self, Awaited, BackupKey, BackupWrite};
-use shoal_core::model::NodeId;
-use shoal_core::store::{ObjectId, State, Write};
+use shoal_core::model::{NodeId, ObjectId};
+use shoal_core::store::{State, Write};
 
 use crate::body::{self, HttpResponse};
 use crate::context::Context;

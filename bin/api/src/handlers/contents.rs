@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use shoal_core::auth::{Permission, stack_of};
-use shoal_core::model::{Content, ContentId, ContentKind, Meta};
-use shoal_core::store::{Expect, ObjectId, State, Write};
+use shoal_core::auth::Permission;
+use shoal_core::labels::stack_of;
+use shoal_core::model::{Content, ContentId, ContentKind, Meta, ObjectId};
+use shoal_core::store::{Expect, State, Write};
 
 use super::pick;
 use crate::access::redact;

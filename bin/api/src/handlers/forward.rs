@@ -8,8 +8,8 @@ use hyper::http::uri::PathAndQuery;
 use hyper::{Request, Response, StatusCode, Uri};
 use serde_json::{Value, json};
 use shoal_core::auth::AuditKind;
-use shoal_core::model::{NodeId, Task, TaskId};
-use shoal_core::store::{ObjectId, State};
+use shoal_core::model::{NodeId, ObjectId, Task, TaskId};
+use shoal_core::store::State;
 
 use crate::body::{self, HttpResponse};
 use crate::context::Context;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use hyper::StatusCode;
 use shoal_api_types::v1;
 use shoal_core::auth::Permission;
-use shoal_core::metrics::{Metric, Plot, Point, Subject};
-use shoal_core::model::{AuditEntry, Change, StopRecord, Task, Timestamp};
-use shoal_core::store::{ObjectId, State};
+use shoal_core::metrics::{Plot, Point, Subject};
+use shoal_core::model::{AuditEntry, Change, Metric, ObjectId, StopRecord, Task, Timestamp};
+use shoal_core::store::State;
 
 use super::{nodes, services, tasks};
 use crate::body::{self, HttpResponse};

@@ -11,7 +11,8 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{Request, Response, StatusCode, Uri};
-use shoal_core::auth::{Permission, stack_of};
+use shoal_core::auth::Permission;
+use shoal_core::labels::stack_of;
 use shoal_core::model::{ServiceId, Task, TaskId, TaskState};
 use shoal_core::store::State;
 use tokio::sync::mpsc;
@@ -22,15 +23,14 @@ use super::forward::container_id;
 use super::{services, tasks};
 use crate::access::{redact, stack_of_task};
 use crate::body::{self, HttpResponse};
-use crate::clock;
 use crate::context::Context;
 use crate::error::HttpError;
 use crate::log_frames::{LogFormat, LogLines, notice};
 use crate::proxy::{EngineOf, send_to};
 use crate::query::{Query, escape};
-use crate::remote;
 use crate::route::{ApiVersion, version_of};
 use crate::server::stopped;
+use crate::{clock, remote};
 
 /// Timeout for an engine's response headers.
 const HEADERS_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use hyper::StatusCode;
 use shoal_api_types::v1;
-use shoal_core::mesh::{Route, RouteNetwork, receives_traffic};
+use shoal_core::mesh::{Route, RouteNetwork};
 use shoal_core::model::{PortMode, Service, Task, TaskState};
 use shoal_core::store::State;
+use shoal_core::traffic::receives_traffic;
 
 use super::services;
 use crate::body::{self, HttpResponse};

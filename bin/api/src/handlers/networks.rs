@@ -8,8 +8,8 @@ use serde::Deserialize as _;
 use serde_json::Value;
 use shoal_actors::api::ApiError;
 use shoal_core::labels::{INGRESS_REMOVED, MIGRATE_RUN};
-use shoal_core::model::{Cluster, EngineNetwork, Network, NetworkId, NetworkKind, NetworkSpec};
-use shoal_core::store::{Expect, ObjectId, State, Write};
+use shoal_core::model::{Cluster, EngineNetwork, Network, NetworkId, NetworkKind, NetworkSpec, ObjectId};
+use shoal_core::store::{Expect, State, Write};
 use shoal_runtime_docker::BRIDGE_LABEL;
 
 use super::pick;
@@ -23,9 +23,8 @@ use crate::convert::network::{
 };
 use crate::decode::decode_with_warning;
 use crate::error::HttpError;
-use crate::proxy;
 use crate::query::{Filters, Query, escape};
-use crate::swarm_conflicts;
+use crate::{proxy, swarm_conflicts};
 use shoal_api_types::{self as types, NetworkCreated};
 
 const FILTERS: [&str; 7] = ["driver", "id", "label", "name", "scope", "type", "dangling"];

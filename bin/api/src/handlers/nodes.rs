@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use shoal_core::model::{Node, NodeId, NodeSpec, NodeState, Role};
-use shoal_core::store::{Expect, ObjectId, State, Write};
+use shoal_core::model::{Node, NodeId, NodeSpec, NodeState, ObjectId, Role};
+use shoal_core::store::{Expect, State, Write};
 use shoal_core::voters;
 
 use super::pick;

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use hyper::StatusCode;
 use shoal_api_types::v1;
-use shoal_core::metrics::{Metric, MetricsCache, Sample};
-use shoal_core::model::{Node, NodeId, NodeState, Service, Slot};
+use shoal_core::metrics::Sample;
+use shoal_core::metrics_cache::MetricsCache;
+use shoal_core::model::{Metric, Node, NodeId, NodeState, Service, Slot};
 use shoal_core::store::State;
 
 use crate::body::{self, HttpResponse};

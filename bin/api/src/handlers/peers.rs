@@ -7,10 +7,12 @@ use std::time::Duration;
 use hyper::StatusCode;
 use shoal_actors::peering::PeerStatus;
 use shoal_api_types::v1;
-use shoal_core::auth::{AuditKind, Grants};
+use shoal_core::auth::AuditKind;
 use shoal_core::catalog;
+use shoal_core::grants::Grants;
+use shoal_core::model::{ObjectId, is_datacenter_name};
 use shoal_core::peering::{self, Invitation, PeerWrite, PeeringError, Profile};
-use shoal_core::store::{ObjectId, State, Write};
+use shoal_core::store::{State, Write};
 use shoal_net::pki::peer::{ParsePeerTokenError, PeerToken, secret_digest};
 
 use super::tokens::parse_lifetime;
@@ -64,7 +66,7 @@ pub(crate) async fn create_token(
         .map_or(Ok(TOKEN_LIFETIME), |text| parse_lifetime(text, TOKEN_DAYS_MAX))?;
     let state = context.read().await?.state;
     let datacenter = catalog::datacenter(&state);
-    if !catalog::is_datacenter_name(name) {
+    if !is_datacenter_name(name) {
         return Err(HttpError::invalid(format!(
             "invalid datacenter name {name:?}: expected the other cluster's name, which is set with \
              `shoal swarm update --datacenter`"

@@ -16,8 +16,8 @@ use shoal_api_types::v1::{self, PlanRequest, PlannedCall};
 use shoal_core::auth::Permission;
 use shoal_core::autoscale::{Decision, preview, urls};
 use shoal_core::dry_run::{Prediction, mark_node_down, object_of, prediction};
-use shoal_core::model::{Availability, Service, Timestamp};
-use shoal_core::store::{ApplyError, Command, Expect, ObjectId, State, Write};
+use shoal_core::model::{Availability, ObjectId, Service, Timestamp};
+use shoal_core::store::{ApplyError, Command, Expect, State, Write};
 use shoal_wire::codec;
 use tokio::sync::Semaphore;
 

@@ -3,7 +3,7 @@
 
 use hyper::StatusCode;
 use shoal_api_types::v1;
-use shoal_core::mesh::format_bind_address;
+use shoal_core::labels::format_bind_address;
 use shoal_core::model::Protocol;
 use shoal_net::mesh::PortStats;
 

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
-use shoal_core::model::Timestamp;
-use shoal_core::store::{Expect, ObjectId, Write};
+use shoal_core::model::{ObjectId, Timestamp};
+use shoal_core::store::{Expect, Write};
 use shoal_runtime_docker::BRIDGE_LABEL;
 
 use super::networks::{is_used, query_engine, read};

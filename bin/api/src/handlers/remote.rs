@@ -6,8 +6,8 @@ use hyper::StatusCode;
 use shoal_actors::api::ApiError;
 use shoal_api_types::v1;
 use shoal_core::auth::RemoteApi;
-use shoal_core::model::PortConfig;
-use shoal_core::store::{Expect, ObjectId, State, Write};
+use shoal_core::model::{ObjectId, PortConfig};
+use shoal_core::store::{Expect, State, Write};
 
 use crate::body::{self, HttpResponse};
 use crate::context::Context;

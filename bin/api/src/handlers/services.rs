@@ -3,37 +3,33 @@
 use std::sync::Arc;
 
 use hyper::{HeaderMap, StatusCode};
-use shoal_core::auth::{Permission, stack_of};
-use shoal_core::failure_policy::start_first_warning;
+use shoal_core::auth::Permission;
 use shoal_core::image::{self, Refresh};
 use shoal_core::labels::{
     LABEL_PREFIX, SCALE, ScaleOptions, UPDATE_PROMOTE, URL_LABELS, container_label_warning,
-    rollout_label_warning,
+    rollout_label_warning, stack_of, start_first_warning,
 };
 use shoal_core::mesh::hostname_warning;
 use shoal_core::model::{
-    RegistryAuth, RollbackCause, Secret, Service, ServiceId, ServiceMode, ServiceSpec, Task, TaskState,
-    UpdateState, UpdateStatus,
+    ObjectId, Promote, RegistryAuth, RollbackCause, Secret, Service, ServiceId, ServiceMode, ServiceSpec,
+    Task, TaskState, UpdateState, UpdateStatus, has_latest_spec,
 };
-use shoal_core::orchestrator::{Promote, has_latest_spec, promote};
-use shoal_core::store::{Expect, ObjectId, State, Write};
+use shoal_core::orchestrator::promote;
+use shoal_core::store::{Expect, State, Write};
 use shoal_core::version::{Feature, is_enabled};
 use shoal_core::{attach, catalog};
 
 use super::{pick, schedules};
-use crate::access::confinement;
-use crate::access::redact;
 use crate::access::writes::authorize_service;
+use crate::access::{confinement, redact};
 use crate::body::{self, HttpResponse};
-use crate::clock;
 use crate::context::Context;
 use crate::convert::{insert_defaults, service_json, service_spec_with_warnings};
 use crate::decode::decode_with_warning;
 use crate::error::HttpError;
 use crate::images::{self, REGISTRY_AUTH};
-use crate::names;
 use crate::query::Query;
-use crate::swarm_conflicts;
+use crate::{clock, names, swarm_conflicts};
 use shoal_api_types::{self as types, ServiceCreated, ServiceStatus, ServiceUpdated};
 
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
@@ -219,7 +215,7 @@ async fn check_script_checks(
     };
     if let Err(error) = check(after)
         && before.is_none_or(|before| check(before).is_ok())
-        && catalog::is_enabled(&context.read().await?.state)
+        && context.read().await?.state.has_consul_api()
     {
         return Err(HttpError::invalid(error.to_string()));
     }

@@ -3,12 +3,11 @@
 use hyper::StatusCode;
 use shoal_actors::api::{ApiError, InitOptions, JoinOptions, LocalState};
 use shoal_api_types::JoinTokens;
-use shoal_core::auth::HIDDEN;
-use shoal_core::auth::Permission;
+use shoal_core::auth::{HIDDEN, Permission};
 use shoal_core::catalog;
 use shoal_core::labels::DATACENTER;
-use shoal_core::model::{Cluster, ClusterSpec, ContentId, UnlockKey};
-use shoal_core::store::{Expect, ObjectId, Write};
+use shoal_core::model::{Cluster, ClusterSpec, ContentId, ObjectId, UnlockKey};
+use shoal_core::store::{Expect, Write};
 
 use crate::body::{self, HttpResponse};
 use crate::clock;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use shoal_core::model::{Service, ServiceId, Task, TaskState};
-use shoal_core::orchestrator::{has_latest_spec, outdated};
+use shoal_core::model::{Service, ServiceId, Task, TaskState, has_latest_spec};
+use shoal_core::orchestrator::outdated;
 use shoal_core::store::State;
 
 use super::{nodes, pick, services};

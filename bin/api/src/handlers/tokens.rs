@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use shoal_api_types::v1;
-use shoal_core::auth::{self, Grants, Token, TokenError, TokenWrite};
-use shoal_core::store::{ObjectId, State, Write};
+use shoal_core::auth::{self, Token, TokenError, TokenWrite};
+use shoal_core::grants::Grants;
+use shoal_core::model::ObjectId;
+use shoal_core::store::{State, Write};
 use shoal_core::units;
 use shoal_net::pki::sha256;
 

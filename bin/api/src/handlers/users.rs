@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use hyper::StatusCode;
 use shoal_api_types::v1;
-use shoal_core::auth::{
-    self, AUDIT_RECORDS_MAX, AuditKind, Grants, Permission, Role, Token, TokenWrite, User,
-};
-use shoal_core::store::{ObjectId, State, Write};
+use shoal_core::auth::{self, AUDIT_RECORDS_MAX, AuditKind, Permission, Role, Token, TokenWrite, User};
+use shoal_core::grants::Grants;
+use shoal_core::model::ObjectId;
+use shoal_core::store::{State, Write};
 use shoal_net::pki::sha256;
 
 use super::events::parse_time;

@@ -9,10 +9,10 @@ use http_body_util::BodyExt as _;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use shoal_api_types::v1;
-use shoal_core::model::{MoveId, MoveWrite, NodeId, VolumeMove};
-use shoal_core::storage::{self, DataReader, DataWriter, MoveError, MoveRequest, VolumeError};
-use shoal_core::store::{ObjectId, State, Write};
-use shoal_core::task::BoxFuture;
+use shoal_core::model::{BoxFuture, MoveId, MoveWrite, NodeId, ObjectId, VolumeMove};
+use shoal_core::storage::{self, DataReader, DataWriter, VolumeError};
+use shoal_core::store::{State, Write};
+use shoal_core::volume_moves::{MoveError, MoveRequest, cancel_moves, plan_moves};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -75,7 +75,7 @@ pub(crate) async fn start(context: &Context, bytes: &[u8]) -> Result<HttpRespons
         return Err(HttpError::field("Node", "invalid value: expected another node than From"));
     }
     let request = MoveRequest { name: name.as_deref(), source, target };
-    let moves = context.with_rng(|rng| storage::plan_moves(&state, request, clock::now(), rng))?;
+    let moves = context.with_rng(|rng| plan_moves(&state, request, clock::now(), rng))?;
     let blocked = moves.iter().filter_map(|it| state.node(it.source)).find(|node| !node.is_schedulable());
     let warning = blocked.map(|node| {
         format!(
@@ -96,7 +96,7 @@ pub(crate) async fn start(context: &Context, bytes: &[u8]) -> Result<HttpRespons
 
 /// `POST /shoal/v1/volumes/{name}/cancel`
 pub(crate) async fn cancel(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
-    let writes = storage::cancel_moves(&context.read().await?.state, name)?;
+    let writes = cancel_moves(&context.read().await?.state, name)?;
     let response = v1::CancelMovesResponse { moves_cancelled: writes.len() };
     context.propose(Vec::new(), writes).await?;
     Ok(body::json(StatusCode::OK, &response))

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use shoal_api_types::v1;
-use shoal_core::mesh::format_bind_address;
+use shoal_core::labels::format_bind_address;
 use shoal_core::model::{ClusterContainer, ContainerHealth, PortConfig};
 use shoal_core::store::State;
 

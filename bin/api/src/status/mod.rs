@@ -4,8 +4,8 @@
 mod containers;
 mod problems;
 
-use shoal_core::metrics::{Metric, MetricsCache};
-use shoal_core::model::{Availability, Node, NodeState, Role, Service, ServiceMode, Task, TaskState};
+use shoal_core::metrics_cache::MetricsCache;
+use shoal_core::model::{Availability, Metric, Node, NodeState, Role, Service, ServiceMode, Task, TaskState};
 use shoal_core::store::State;
 use shoal_core::units;
 

@@ -1,9 +1,10 @@
 //! Collects the cluster's current problems, most severe first.
 
 use shoal_core::heal::is_paused_for_disk;
-use shoal_core::metrics::{Metric, MetricsCache, Subject, is_silenced};
+use shoal_core::metrics::Subject;
+use shoal_core::metrics_cache::{MetricsCache, is_silenced};
 use shoal_core::model::{
-    Node, NodeId, NodeState, Role, RollbackCause, Service, Task, TaskState, UpdateState,
+    Metric, Node, NodeId, NodeState, Role, RollbackCause, Service, Task, TaskState, UpdateState,
 };
 use shoal_core::orchestrator::hold_reason;
 use shoal_core::store::State;

@@ -11,8 +11,8 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use shoal_api::{ApiListener, ServeOptions};
+use shoal_core::model::ObjectId;
 use shoal_core::model::*;
-use shoal_core::store::ObjectId;
 
 use super::fake::{Fake, OWN};
 use super::harness::{Reply, Server, filters};

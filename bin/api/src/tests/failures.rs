@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use shoal_core::model::{
-    AuditEntry, NodeId, NodeState, NodeStatus, Role, StopRecord, TaskId, TaskState, TaskStatus,
+    AuditEntry, NodeId, NodeState, NodeStatus, ObjectId, Role, StopRecord, TaskId, TaskState, TaskStatus,
 };
-use shoal_core::store::{ObjectId, Write};
+use shoal_core::store::Write;
 use shoal_core::version::Feature;
 
 use super::fake::{Fake, OWN};

@@ -15,8 +15,10 @@ use shoal_actors::api::{
 use shoal_actors::engine::EngineConnection;
 use shoal_core::attach::{self, AttachError, AttachRequest};
 use shoal_core::labels::FOUNDED;
-use shoal_core::metrics::{Metric, MetricsCache, NodeMetrics, Plot, Point, Sample};
-use shoal_core::model::{EngineImage, ServiceId, *};
+use shoal_core::metrics::{Plot, Point, Sample};
+use shoal_core::metrics_cache::{MetricsCache, NodeMetrics};
+use shoal_core::model::*;
+use shoal_core::model::{EngineImage, Metric, ServiceId};
 use shoal_core::root_rotation::next_step;
 use shoal_core::scheduler::Scheduler;
 use shoal_core::store::{Command, ContainerChange, Event, State, Write};

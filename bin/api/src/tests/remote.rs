@@ -1,7 +1,7 @@
 //! Tests that responses and container IDs from a compromised worker cannot mislead a manager.
 
-use shoal_core::model::{ContainerStatus, NodeId, TaskStatus};
-use shoal_core::store::{ObjectId, Write};
+use shoal_core::model::{ContainerStatus, NodeId, ObjectId, TaskStatus};
+use shoal_core::store::Write;
 use tokio::io::AsyncWriteExt as _;
 
 use super::fake::{Fake, OWN};

@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn every_metric_has_a_column() {
-        for metric in shoal_core::metrics::Metric::ALL {
+        for metric in shoal_core::model::Metric::ALL {
             assert!(COLUMNS.iter().any(|(name, _)| *name == metric.name()), "{}", metric.name());
         }
     }

@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use serde_json::Value;
 use shoal_api::extension::{Permission, now};
 use shoal_api::status::node_name;
-use shoal_core::model::{Change, Timestamp};
-use shoal_core::store::{ObjectId, State};
+use shoal_core::model::{Change, ObjectId, Timestamp};
+use shoal_core::store::State;
 
 use super::services;
 use crate::links;

@@ -2,8 +2,7 @@
 
 use shoal_api::extension::{HttpError, Permission, resolve_node};
 use shoal_api::status::{Gauge, gauges, node_name, node_status_label, role_label};
-use shoal_core::model::{Availability, Node, NodeState};
-use shoal_core::store::ObjectId;
+use shoal_core::model::{Availability, Node, NodeState, ObjectId};
 
 use super::{bytes_text, containers, counted, events, nodes, tasks};
 use crate::ui::{

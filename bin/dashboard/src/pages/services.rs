@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use shoal_api::extension::now;
 use shoal_api::status::count;
-use shoal_core::auth::stack_of;
-use shoal_core::metrics::{Metric, format};
-use shoal_core::model::{Service, ServiceMode};
+use shoal_core::labels::stack_of;
+use shoal_core::metrics::format;
+use shoal_core::model::{Metric, Service, ServiceMode};
 use shoal_core::store::State;
 
 use super::{image_name, jobs, ports_text};

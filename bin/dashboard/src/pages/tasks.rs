@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use shoal_api::extension::now;
 use shoal_api::status::{task_message, task_status};
-use shoal_core::model::{RolloutRole, Slot, Task, TaskState};
-use shoal_core::store::{ObjectId, State};
+use shoal_core::model::{ObjectId, RolloutRole, Slot, Task, TaskState};
+use shoal_core::store::State;
 
 use super::{image_name, node_cell};
 use crate::links;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use shoal_api::extension::escape;
-use shoal_core::auth::STACK_LABEL;
+use shoal_core::labels::STACK_LABEL;
 use shoal_core::model::{
     ClusterContainer, ClusterContainerSpec, ContainerId, ContainerStatus, NodeCondition, NodeId, NodeState,
     NodeStatus, PortConfig, PortMode, Role, ScaleStatus, Slot, StopRecord, Task, TaskId, TaskState,

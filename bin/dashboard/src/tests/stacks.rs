@@ -5,7 +5,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
-use shoal_core::auth::STACK_LABEL;
+use shoal_core::labels::STACK_LABEL;
 use shoal_core::model::{
     ContentKind, Promotion, Task, TaskId, TaskState, TaskStatus, Timestamp, UpdateFailure, UpdateState,
     UpdateStatus,

@@ -76,8 +76,9 @@ pub(crate) fn peering() -> Vec<u8> {
 }
 
 pub(crate) fn tokens_and_requests() -> Vec<u8> {
-    use shoal_core::auth::{Credential, Denied, Grants, Token, TokenWrite};
+    use shoal_core::auth::{Credential, Denied, Token, TokenWrite};
     use shoal_core::discovery::{Blocking, Consistency, Operation, Query, Request, Source};
+    use shoal_core::grants::Grants;
     let token = Token {
         name: "app".into(),
         digest: [1; 32],

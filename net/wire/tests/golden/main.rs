@@ -19,16 +19,14 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::alerts::{Alert, AlertId, AlertKind};
-use shoal_core::attach::NetworkRequest;
+use shoal_core::alerts::{Alert, AlertId};
 use shoal_core::containers::ContainerReport;
 use shoal_core::image::{ImageOffer, ImageRequest};
-use shoal_core::mesh::{Backend, Balance, Options, Route, RouteNetwork, RouteOwner, Routes};
-use shoal_core::metrics::{Metric, Sample, Subject};
+use shoal_core::mesh::{Backend, Options, Route, RouteNetwork, RouteOwner, Routes};
+use shoal_core::metrics::{Sample, Subject};
 use shoal_core::model::*;
-use shoal_core::store::{
-    ApplyError, Command, Expect, Extra, NewTask, ObjectId, RootChange, State, StateV1, Write,
-};
+use shoal_core::model::{AlertKind, Balance, Metric, NetworkRequest, ObjectId};
+use shoal_core::store::{ApplyError, Command, Expect, Extra, NewTask, RootChange, State, StateV1, Write};
 use shoal_core::task::{CreateFailure, EngineCreated, Input};
 use shoal_core::version::{self, ShoalVersion, TooOld};
 use shoal_wire::codec;

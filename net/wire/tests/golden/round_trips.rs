@@ -64,7 +64,7 @@ fn state_round_trips() {
 
 #[test]
 fn legacy_snapshot_without_shared_specs_is_decoded() {
-    let hex = include_str!("golden/state-v1.txt").trim();
+    let hex = include_str!("state-v1.txt").trim();
     let bytes: Vec<u8> =
         (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
     let StateV1(old) = codec::decode_record(&bytes).unwrap();

@@ -7,11 +7,11 @@ use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
 use shoal_core::model::{
     Availability, Content, ContentId, ContentKind, ContentSpec, EndpointMode, FailureAction, Grant, Meta,
-    RollbackCause, Secret, Service, ServiceId, ServiceMode, ServiceSpec, TaskState, TaskStatus, UpdateState,
-    UpdateStatus,
+    ObjectId, Promote, RollbackCause, Secret, Service, ServiceId, ServiceMode, ServiceSpec, TaskState,
+    TaskStatus, UpdateState, UpdateStatus,
 };
-use shoal_core::orchestrator::{Promote, promote};
-use shoal_core::store::{Expect, ObjectId, State, Write};
+use shoal_core::orchestrator::promote;
+use shoal_core::store::{Expect, State, Write};
 
 use super::expectation::{Expectation, Outcome, ServiceSummary};
 use super::spec::{is_absent, is_bounded, spec, summary_text};

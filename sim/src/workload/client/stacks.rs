@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
-use shoal_core::model::{ContentId, ContentKind};
-use shoal_core::store::{Expect, ObjectId, State, Write};
+use shoal_core::model::{ContentId, ContentKind, ObjectId};
+use shoal_core::store::{Expect, State, Write};
 
 use super::Client;
 use super::services::Named;

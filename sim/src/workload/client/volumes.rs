@@ -6,9 +6,11 @@ use std::time::Duration;
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
 use shoal_core::labels::{DRAIN_DEADLINE, FAILURE_DELAY};
-use shoal_core::model::{AuditEntry, Availability, Node as NodeObject, NodeSpec, NodeState, TaskState};
+use shoal_core::model::{
+    AuditEntry, Availability, Node as NodeObject, NodeSpec, NodeState, ObjectId, TaskState,
+};
 use shoal_core::storage::{self, PinRequest};
-use shoal_core::store::{Expect, ObjectId, State, Write};
+use shoal_core::store::{Expect, State, Write};
 
 use super::services::Named;
 use super::{Client, pick};

@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_actors::api::NodeApi as _;
-use shoal_core::model::{Availability, NodeId, Role};
+use shoal_core::model::{Availability, BoxFuture, NodeId, Role};
 use shoal_core::store::{Command, State, Write};
-use shoal_core::task::BoxFuture;
 use shoal_net::pki::ca::{CertificateAuthority, JoinToken};
 use shoal_net::pki::identity::{Credentials, NodeKey};
 use shoal_net::runtime::task_scope::Scope;

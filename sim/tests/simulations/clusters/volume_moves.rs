@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 use rand::SeedableRng as _;
 use shoal_core::model::{Mount, MountKind, MoveId, MovePhase, MoveWrite, NodeId};
-use shoal_core::storage::{CopyPass, MoveRequest, cancel_moves, plan_moves};
+use shoal_core::storage::CopyPass;
+use shoal_core::volume_moves::{MoveRequest, cancel_moves, plan_moves};
 use shoal_net::Peer;
 use shoal_sim::checkers::VolumeRows;
 use shoal_sim::engine::containers::Engine;
@@ -80,7 +81,7 @@ async fn database() -> World {
     world.hosts.iter().for_each(|host| host.engine.set_failure_rates(Default::default()));
     until("the volume should be reported", &world.nodes, |state| state.nodes().len() == 5).await;
     let entry = Box::new(shoal_core::model::AuditEntry::by_cluster("configured"));
-    assert!(propose(&world, vec![Write::AuditEntry(shoal_core::store::ObjectId::Cluster, entry)]).await);
+    assert!(propose(&world, vec![Write::AuditEntry(shoal_core::model::ObjectId::Cluster, entry)]).await);
     until("the volume should be reported", &world.nodes, |state| state.volume(VOLUME).is_some()).await;
     let mut task = TaskSpec::default();
     task.container.image = "db".into();

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use super::*;
 use crate::labels::ScaleOptions;
-use crate::metrics::{Metric, SAMPLE_INTERVAL, Sample};
+use crate::metrics::{SAMPLE_INTERVAL, Sample};
 use crate::model::{
-    EndpointSpec, PortConfig, Resources, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec, Timestamp,
+    EndpointSpec, Metric, PortConfig, Resources, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec,
+    Timestamp,
 };
 
 /// Returns a spec with a published port and reservations of 1 CPU and 1 GB.

@@ -1,6 +1,7 @@
 use Health::{Critical, Passing};
 
 use super::*;
+use crate::tables::catalog::indexes;
 
 #[test]
 fn task_is_listed_while_it_runs_and_passes_while_it_receives_traffic() {

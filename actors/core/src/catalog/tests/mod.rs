@@ -7,8 +7,10 @@ mod security;
 use std::sync::Arc;
 
 use super::*;
-use crate::auth::{Caller, Grants, Principal};
+use crate::auth::{Caller, Principal};
 use crate::discovery::{Body, Mutation, Query, RequestError};
+use crate::grants::Grants;
+use crate::labels::CONSUL_API;
 use crate::model::*;
 use crate::store::{ApplyError, Command, ContainerChange, ContainerWrite, NewTask, Write};
 

@@ -93,10 +93,10 @@ proptest! {
     #[test]
     fn incremental_derivation_equals_full_derivation(commands in steps()) {
         run(commands, |_, state| {
-            let mut full = derive_all(state, is_enabled(state));
+            let mut full = derive_all(state, state.has_consul_api());
             full.stamp(state.catalog(), u64::MAX);
             assert_eq!(changes(state.catalog(), &full), []);
-            if is_enabled(state) {
+            if state.has_consul_api() {
                 let mut restarted = Lab { state: state.clone() };
                 restarted.apply(vec![setting(false)]);
                 restarted.apply(vec![setting(true)]);
@@ -122,7 +122,7 @@ proptest! {
         run(commands, |before, after| {
             let (old, new) = (before.catalog(), after.catalog());
             assert_eq!(after.discovery_index(), before.discovery_index() + u64::from(old != new));
-            if !(is_enabled(before) && is_enabled(after)) {
+            if !(before.has_consul_api() && after.has_consul_api()) {
                 return;
             }
             let callers = [operator(1), Caller { network: Some(NETWORK), ..operator(1) }];

@@ -1,9 +1,9 @@
 use Health::{Critical, Passing};
 
 use super::*;
-use crate::auth::STACK_LABEL;
 use crate::auth::tests::create_user;
 use crate::catalog::reject_script_checks;
+use crate::labels::STACK_LABEL;
 
 #[test]
 fn script_settings_are_detected_and_never_become_checks_or_metadata() {

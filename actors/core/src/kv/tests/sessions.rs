@@ -1,11 +1,11 @@
 use super::*;
 use crate::catalog::{Check, CheckKind, CheckSpec, CheckStatus, Health, SERF_HEALTH};
-use crate::kv::limits::OWNER_MAX;
 use crate::labels::{CONSUL_API, SESSION_TTL_MIN};
 use crate::model::{
     Cluster, ClusterId, ClusterSpec, JoinTokens, Meta, Node, NodeDescription, NodeId, NodeSpec, NodeState,
     NodeStatus, RootCa,
 };
+use crate::tables::kv::quota::OWNER_MAX;
 
 const MEMBER: NodeId = NodeId::from_u128(1);
 

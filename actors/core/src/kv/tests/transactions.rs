@@ -1,8 +1,8 @@
 use super::*;
 use crate::discovery::RequestError;
-use crate::kv::limits::{OWNER_MAX, TOTAL_MAX};
-use crate::kv::store::TOMBSTONES_MAX;
-use crate::kv::transaction::RESULTS_MAX;
+use crate::tables::kv::quota::{OWNER_MAX, TOTAL_MAX};
+use crate::tables::kv::store::TOMBSTONES_MAX;
+use crate::tables::kv::transaction::RESULTS_MAX;
 
 fn fill(state: &mut State, prefix: &str, count: usize) {
     let ops = (0..count).map(|number| op(&format!("{prefix}{number}"), Verb::Set(value(""))));

@@ -2,9 +2,8 @@
 
 use super::canary::{count, running};
 use super::*;
-use crate::mesh::receives_traffic;
-use crate::model::{FailureAction, Promotion, RollbackCause, UpdateFailure};
-use crate::orchestrator::Promote;
+use crate::model::{FailureAction, Promote, Promotion, RollbackCause, UpdateFailure};
+use crate::traffic::receives_traffic;
 
 const MANUAL: [(&str, &str); 2] = [("shoal.update.strategy", "blue-green"), ("shoal.update.keep", "600s")];
 

@@ -1,8 +1,10 @@
 //! Tests of canary rollouts.
 
 use super::*;
-use crate::model::{FailureAction, Promotion, RollbackCause, UpdateFailure, UpdateOrder, UpdateStatus};
-use crate::orchestrator::{Promote, PromoteError, promote};
+use crate::model::{
+    FailureAction, Promote, Promotion, RollbackCause, UpdateFailure, UpdateOrder, UpdateStatus,
+};
+use crate::orchestrator::{PromoteError, promote};
 
 /// Returns a cluster with a fully running service that has image `a` and these labels.
 pub(super) fn running(replicas: u64, labels: &[(&str, &str)], config: UpdateConfig) -> World {

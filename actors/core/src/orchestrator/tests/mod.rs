@@ -29,12 +29,12 @@ use rand_chacha::ChaCha8Rng;
 use super::Orchestrator;
 use crate::check::{Violation, check, check_transition, converged};
 use crate::model::{
-    Availability, Meta, Node, NodeDescription, NodeId, NodeState, NodeStatus, Platform, Resources,
+    Availability, Meta, Node, NodeDescription, NodeId, NodeState, NodeStatus, ObjectId, Platform, Resources,
     RestartCondition, RestartPolicy, Service, ServiceId, ServiceMode, ServiceSpec, Slot, Task, TaskId,
     TaskSpec, TaskState, TaskStatus, Timestamp, UpdateConfig, UpdateState,
 };
 use crate::plan::Plan;
-use crate::store::{ApplyError, Command, Expect, ObjectId, State, Write};
+use crate::store::{ApplyError, Command, Expect, State, Write};
 
 const S: ServiceId = ServiceId::from_u128(900);
 

@@ -7,8 +7,7 @@ use proptest::prelude::*;
 use super::canary::running;
 use super::property::default_config;
 use super::*;
-use crate::model::{FailureAction, UpdateOrder};
-use crate::orchestrator::Promote;
+use crate::model::{FailureAction, Promote, UpdateOrder};
 
 const REPLICAS: u64 = 3;
 

@@ -3,9 +3,9 @@
 use super::with_scheduler::*;
 use super::*;
 use crate::model::{Mount, MountKind, MoveId, MovePhase, MoveWrite, VolumeMove, VolumeScope};
-use crate::storage::{
-    MoveAction, MoveError, MoveJob, MoveRequest, PinError, PinRequest, VolumeError, cancel_moves, finish_job,
-    images_of_move, is_moving_to, next_action, pin, plan_moves,
+use crate::storage::{PinError, PinRequest, VolumeError, images_of_move, is_moving_to, pin};
+use crate::volume_moves::{
+    MoveAction, MoveError, MoveJob, MoveRequest, cancel_moves, finish_job, next_action, plan_moves,
 };
 
 /// Runs the service on node 3.

@@ -1,9 +1,10 @@
 //! Runs the real scheduler in a [`World`], and models the volumes of its nodes.
 
 use super::*;
+use crate::labels::Storage;
 use crate::model::{AuditEntry, Mount, MountKind, UpdateOrder, VolumeCopy, VolumeScope};
 use crate::scheduler::Scheduler;
-use crate::storage::{Storage, creators};
+use crate::storage::creators;
 
 pub(super) const OTHER: ServiceId = ServiceId::from_u128(901);
 

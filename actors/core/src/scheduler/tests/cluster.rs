@@ -203,7 +203,7 @@ pub(super) fn any_service(number: u128) -> impl Strategy<Value = Service> {
             }
             let mut service = service(number, spec, port.map(|(number, _)| number));
             if let Some((port, (_, bind_address))) = service.spec.endpoint.ports.first_mut().zip(port) {
-                port.at = crate::mesh::bind_address(bind_address).into_iter().collect();
+                port.at = crate::labels::bind_address(bind_address).into_iter().collect();
             }
             service
         },

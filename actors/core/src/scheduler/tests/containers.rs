@@ -452,7 +452,7 @@ fn scheduler_reads_a_resize_together_with_the_version_of_its_node() {
     assert_eq!(lab.run(memory(500)), Ok(1));
     let resize = ContainerChange::Spec(Arc::new(memory(1500))).to(&lab.get(1));
     let events = apply(&mut lab.state, vec![resize]).events;
-    let of_node = events.iter().find(|event| matches!(event.object, crate::store::ObjectId::Node(_)));
+    let of_node = events.iter().find(|event| matches!(event.object, crate::model::ObjectId::Node(_)));
     lab.scheduler.observe(&lab.state, of_node.unwrap());
     assert!(lab.eligible(memory(1000)).is_empty());
 }

@@ -11,8 +11,8 @@ use http_body_util::{BodyExt as _, Limited};
 use hyper::{Method, Request, Response, StatusCode};
 use serde_json::Value;
 use shoal_core::auth::AuditKind;
-use shoal_core::model::{ClusterContainer, ClusterContainerSpec};
-use shoal_core::store::{ApplyError, ContainerChange, ObjectId, State};
+use shoal_core::model::{ClusterContainer, ClusterContainerSpec, ObjectId};
+use shoal_core::store::{ApplyError, ContainerChange, State};
 
 use super::filter::Selection;
 use super::find::Found;

@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 use shoal_actors::api::{ApiError, CreateError, CreatedContainer};
 use shoal_api_types::v1;
 use shoal_core::auth::AuditKind;
-use shoal_core::model::{ClusterContainer, NodeId, is_engine_id};
+use shoal_core::model::{ClusterContainer, NodeId, ObjectId, is_engine_id};
 use shoal_core::scheduler::{Explanation, Scheduler};
-use shoal_core::store::{ApplyError, Command, ContainerChange, ObjectId, State};
+use shoal_core::store::{ApplyError, Command, ContainerChange, State};
 
 use super::draft::{Draft, no_such_image};
 use super::find::find;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use serde_json::{Map, Value, json};
-use shoal_core::image::Reference;
 use shoal_core::model::limits::SERVICE_BYTES_MAX;
 use shoal_core::model::{
     ClusterContainer, ClusterContainerSpec, ClusterVolume, ContainerId, CreateRequest, ExpressionKind, Node,
-    NodeId, NodeRestriction, Platform, PortConfig, ResolvedImage, Resources, RestrictionCause, Secret,
+    NodeId, NodeRestriction, Platform, PortConfig, Reference, ResolvedImage, Resources, RestrictionCause,
+    Secret,
 };
 use shoal_core::store::State;
 

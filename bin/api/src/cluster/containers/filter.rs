@@ -7,8 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
-use shoal_core::image::Reference;
-use shoal_core::model::{Expression, ExpressionKind, NodeId};
+use shoal_core::model::{Expression, ExpressionKind, NodeId, Reference};
 use shoal_core::store::State;
 
 use super::find::find;

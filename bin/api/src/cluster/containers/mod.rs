@@ -184,8 +184,8 @@ pub(super) async fn commit(
     );
     let id = remote::read_field(response.into_body(), "Id").await?;
     let tag = query.get("repo").map(|repo| match query.get("tag") {
-        Some(tag) => format!("{}:{tag}", shoal_core::image::Reference::parse(repo).repository),
-        None => shoal_core::image::Reference::parse(repo).exact(),
+        Some(tag) => format!("{}:{tag}", shoal_core::model::Reference::parse(repo).repository),
+        None => shoal_core::model::Reference::parse(repo).exact(),
     });
     let id = images::adopt(context, found.existing_node()?, &id, tag.as_slice()).await?;
     Ok(body::json(StatusCode::CREATED, &json!({ "Id": id })))

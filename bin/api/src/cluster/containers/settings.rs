@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use serde_json::{Map, Value, json};
 use shoal_core::catalog;
 use shoal_core::containers::Directives;
+use shoal_core::labels::{Device, Gpus, HostAccess};
 use shoal_core::model::limits::{LABELS_BYTES_MAX, PORTS_MAX};
-use shoal_core::model::{ClusterVolume, Device, Gpus, HostAccess, PortConfig, PortMode, Protocol, Resources};
+use shoal_core::model::{ClusterVolume, PortConfig, PortMode, Protocol, Resources};
 use shoal_core::store::State;
 
 use super::json::{is_set, items, strings, text};
@@ -67,7 +68,7 @@ pub(super) fn service_environment(
     labels: &BTreeMap<String, String>,
 ) -> Result<Vec<String>, HttpError> {
     let env = catalog::service_environment(items(&request["Env"]).map(text));
-    if catalog::is_enabled(state) {
+    if state.has_consul_api() {
         catalog::reject_script_checks(&env, &[labels])
             .map_err(|error| HttpError::invalid(error.to_string()))?;
     }

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use shoal_core::image::Reference;
 use shoal_core::labels::CLUSTER_CONTAINER_ID;
-use shoal_core::model::{ClusterContainer, Node};
+use shoal_core::model::{ClusterContainer, Node, Reference};
 use shoal_core::store::State;
 
 use super::owner::{self, Owner};

@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::Value;
-use shoal_core::image::Reference;
-use shoal_core::model::{Digest, Node, NodeId, Pattern, ResolvedImage, SHORT_ID_LEN};
+use shoal_core::model::{Digest, Node, NodeId, Pattern, Reference, ResolvedImage, SHORT_ID_LEN};
 use shoal_core::store::State;
 
 use crate::cluster::fleet::{Fleet, Object, is_manager, remove_respellings, text};

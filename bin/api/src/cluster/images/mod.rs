@@ -15,8 +15,7 @@ use std::time::Duration;
 use axum::extract::Request;
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
-use shoal_core::image::Reference;
-use shoal_core::model::{Digest, Expression, Node, NodeId};
+use shoal_core::model::{Digest, Expression, Node, NodeId, Reference};
 use shoal_core::store::State;
 
 use self::catalog::Catalog;

@@ -3,8 +3,7 @@
 
 use hyper::Method;
 use serde_json::Value;
-use shoal_core::image::Reference;
-use shoal_core::model::{EngineImage, Node, ResolvedImage, Timestamp};
+use shoal_core::model::{EngineImage, Node, Reference, ResolvedImage, Timestamp};
 use shoal_core::store::State;
 
 use super::inspect_path;

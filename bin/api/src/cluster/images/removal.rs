@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
-use shoal_core::image::Reference;
-use shoal_core::model::{ClusterContainer, ContainerState, Digest, NodeId, SHORT_ID_LEN, Timestamp};
+use shoal_core::model::{
+    ClusterContainer, ContainerState, Digest, NodeId, Reference, SHORT_ID_LEN, Timestamp,
+};
 use shoal_core::store::State;
 
 use super::catalog::{self, Catalog, Image, canonical};

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use shoal_core::attach::{self, AttachRequest, NetworkRequest};
-use shoal_core::auth::STACK_LABEL;
+use shoal_core::attach::{self, AttachRequest};
+use shoal_core::labels::STACK_LABEL;
 use shoal_core::model::{
-    AttachmentId, ContentKind, Network, NetworkId, NodeId, NodeState, Role, Slot, Task, TaskId, TaskState,
-    VolumeCopy, VolumeScope,
+    AttachmentId, ContentKind, Network, NetworkId, NetworkRequest, NodeId, NodeState, Role, Slot, Task,
+    TaskId, TaskState, VolumeCopy, VolumeScope,
 };
 use shoal_core::store::Write;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

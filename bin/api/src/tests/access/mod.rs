@@ -9,7 +9,7 @@ mod viewer;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use shoal_core::auth::STACK_LABEL;
+use shoal_core::labels::STACK_LABEL;
 
 use super::fake::{Fake, OWN};
 use super::harness::{Reply, Server};

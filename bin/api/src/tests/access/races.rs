@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use shoal_core::attach::{self, AttachRequest, NetworkRequest};
-use shoal_core::auth::{STACK_LABEL, Sequence};
-use shoal_core::model::AttachmentId;
+use shoal_core::attach::{self, AttachRequest};
+use shoal_core::auth::Sequence;
+use shoal_core::labels::STACK_LABEL;
+use shoal_core::model::{AttachmentId, NetworkRequest};
 use shoal_core::store::{ApplyError, Command, Write};
 use tokio::sync::Barrier;
 

@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use shoal_core::labels::{LABEL_PREFIX, MIGRATE_CONSTRAINT, MIGRATE_RUN, MIGRATE_STANDBY};
+use shoal_core::labels::{LABEL_PREFIX, MIGRATE_CONSTRAINT, MIGRATE_RUN, MIGRATE_STANDBY, Storage};
 use shoal_core::model::{
     EndpointSpec, Mount, MountKind, Pool, ServiceId, ServiceMode, ServiceSpec, Slot, TaskSpec,
 };
-use shoal_core::storage::Storage;
 
 use super::plan::Findings;
 use super::standby::{CONSTRAINTS, Definition, Facts, NETWORKS, NO_NODE, is_standby, is_unschedulable, take};

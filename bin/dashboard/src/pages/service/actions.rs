@@ -3,8 +3,7 @@
 
 use serde_json::Value;
 use shoal_api::extension::{HttpError, Permission, resolve_service};
-use shoal_core::auth::stack_of;
-use shoal_core::labels::UPDATE_PROMOTE;
+use shoal_core::labels::{UPDATE_PROMOTE, stack_of};
 use shoal_core::model::{Service, ServiceMode};
 
 use crate::pages::{image_name, jobs};

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use shoal_api::extension::{HttpError, Permission, now, resolve_service};
 use shoal_api::status::count;
-use shoal_core::auth::stack_of;
-use shoal_core::metrics::{Metric, format};
-use shoal_core::model::{CHANGES_MAX, Service, ServiceMode, Task};
+use shoal_core::labels::stack_of;
+use shoal_core::metrics::format;
+use shoal_core::model::{CHANGES_MAX, Metric, ObjectId, Service, ServiceMode, Task};
 use shoal_core::orchestrator::has_outdated_spec;
 use shoal_core::scheduler::{NodeVerdict, Scheduler};
-use shoal_core::store::{ObjectId, State};
+use shoal_core::store::State;
 use shoal_net::mesh::PortStats;
 
 pub(crate) use self::actions::perform;

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_api::extension::Permission;
-use shoal_core::auth::stack_of;
+use shoal_core::labels::stack_of;
 use shoal_core::model::{Service, Timestamp};
 use shoal_core::store::State;
 

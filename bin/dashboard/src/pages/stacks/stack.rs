@@ -5,7 +5,7 @@ use std::sync::Arc;
 use shoal_api::extension::{HttpError, Permission};
 use shoal_api::status::{count, task_message};
 use shoal_api_types::v1::Volume;
-use shoal_core::auth::stack_of;
+use shoal_core::labels::stack_of;
 use shoal_core::model::{
     ContentKind, Network, RollbackCause, Service, Task, TaskId, TaskState, UpdateState, UpdateStatus,
 };

@@ -1,0 +1,29 @@
+//! Load balancing modes.
+
+use serde::{Deserialize, Serialize};
+
+/// How published ports distribute traffic over tasks. The discriminants are part of the wire
+/// format.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Balance {
+    /// Each new connection goes to the next task.
+    #[default]
+    RoundRobin = 0,
+    /// Round robin, with HTTP/1 keep-alive connections also moving to the next task after each
+    /// response.
+    PerRequest = 1,
+    /// The task with the fewest connections from the node that accepted the client.
+    LeastConnections = 2,
+    /// Round robin over the tasks on the node that accepted the client. Falls back to other nodes
+    /// if no local task accepts connections.
+    Local = 3,
+}
+
+impl Balance {
+    pub(crate) const NAMES: [(&str, Self); 4] = [
+        ("round-robin", Self::RoundRobin),
+        ("per-request", Self::PerRequest),
+        ("least-connections", Self::LeastConnections),
+        ("local", Self::Local),
+    ];
+}

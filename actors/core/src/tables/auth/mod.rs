@@ -1,0 +1,17 @@
+//! Tokens, users, the TLS API and the audit log.
+
+mod audit;
+mod model;
+mod remote;
+mod roles;
+mod sequence;
+mod tokens;
+
+pub use audit::{AUDIT_RECORDS_MAX, AuditKind, AuditLog, AuditRecord};
+pub use model::{Caller, Credential, Denied, Principal, Token};
+pub use remote::RemoteApi;
+pub use roles::{HIDDEN, Permission, Role, User};
+pub use sequence::{ChangeCounts, Sequence};
+pub use tokens::{TokenError, TokenWrite, Tokens, check_token_name};
+
+pub(crate) use sequence::ConcurrentChange;
