@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_api_types::v1::FieldChange;
+use shoal_api_types::v1::{self, FieldChange};
 use shoal_core::auth::{AuditKind, AuditRecord};
-use shoal_core::model::{AuditEntry, Author, ObjectId, PinChange, ServiceId, UpdateState};
+use shoal_core::model::{AuditEntry, Author, MoveWrite, ObjectId, PinChange, ServiceId, UpdateState};
 use shoal_core::store::{Command, EventKind, State, Write};
 use shoal_core::units;
 
 use super::convert::dry_run::{differences, name_of, settings};
+use crate::convert::volume_move::move_json;
 
 /// Maximum number of changed fields listed per object.
 const DIFFERENCES_MAX: usize = 6;
@@ -93,7 +94,7 @@ pub(super) fn audit_entries(state: &State, writes: &[Write], by: &Client, reques
                 Some((ObjectId::Service(*id), "resumed the update".to_owned()))
             }
             Write::VolumePin(change) => pin_changed(state, change),
-            Write::VolumeMove(write) => crate::handlers::volume_moves::describe(state, write),
+            Write::VolumeMove(write) => move_changed(state, write),
             _ => None,
         }))
         .flat_map(|(object, description)| {
@@ -231,6 +232,20 @@ fn brief(text: &str) -> String {
         }
         None => text.to_owned(),
     }
+}
+
+/// Returns the description of a user's change to the moves, for the audit log.
+fn move_changed(state: &State, write: &MoveWrite) -> Option<(ObjectId, String)> {
+    let (action, moving) = match write {
+        MoveWrite::Start(moving) => ("started", moving),
+        MoveWrite::Advance { id, .. } => ("cancelled", state.volume_move(*id)?.as_ref()),
+        MoveWrite::Copied { .. } => return None,
+    };
+    let v1::VolumeMove { volumes, source, target, .. } = move_json(state, moving);
+    Some((
+        ObjectId::Cluster,
+        format!("{action} moving volume {} from {source} to {target}", volumes.join(", ")),
+    ))
 }
 
 #[cfg(test)]

@@ -39,27 +39,27 @@ use shoal_core::model::{Node, Service, ServiceSpec, Timestamp};
 use shoal_core::store::State;
 use tower::ServiceExt as _;
 
-use crate::access::layer::InProcess;
 use crate::access::redact;
 pub use crate::access::stack_of_task;
-pub use crate::body::{discard as discard_body, queued as streaming_body, read_within as read_body};
 pub use crate::clock::now;
 pub use crate::context::Context;
 use crate::convert::{NodeView, node_json, service_json, written_spec_json};
-pub use crate::cross_site::{is_cross_site_call, is_same_origin_form};
-pub use crate::decode::{decode, is_neutral};
-pub use crate::error::HttpError;
+pub use crate::engine::proxy::{EngineOf, send_to};
+pub use crate::engine::remote::read_field;
 pub use crate::handlers::history::{object as history_object, subject as history_subject};
 pub use crate::handlers::nodes::resolve as resolve_node;
 pub use crate::handlers::services::resolve as resolve_service;
 pub use crate::handlers::tasks::resolve as resolve_task;
 use crate::handlers::{nodes, services};
-use crate::listen::Access;
-pub use crate::proxy::{EngineOf, send_to};
-pub use crate::query::{Query, escape, unescape};
-pub use crate::remote::read_field;
-pub use crate::route::RequestPath;
-pub use crate::write_timeout::{WriteLimit, WriteTimeout};
+pub use crate::http::body::{discard as discard_body, queued as streaming_body, read_within as read_body};
+pub use crate::http::cross_site::{is_cross_site_call, is_same_origin_form};
+pub use crate::http::decode::{decode, is_neutral};
+pub use crate::http::error::HttpError;
+use crate::http::listen::Access;
+pub use crate::http::path::RequestPath;
+pub use crate::http::query::{Query, escape, unescape};
+pub use crate::http::write_timeout::{WriteLimit, WriteTimeout};
+use crate::route::authorize::InProcess;
 
 /// Maximum size of a response that [`Context::call`] decodes.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -70,7 +70,7 @@ impl Context {
     pub async fn send(&self, mut request: Request<Body>) -> Response {
         request.extensions_mut().insert(Arc::new(Self { access: Access::Full, ..self.clone() }));
         request.extensions_mut().insert(InProcess);
-        let Ok(response) = self.service.clone().oneshot(request).await;
+        let Ok(response) = self.routers.api.clone().oneshot(request).await;
         response
     }
 
@@ -90,7 +90,7 @@ impl Context {
         let request = request.map_err(|error| HttpError::invalid(format!("invalid request: {error}")))?;
         let response = self.send(request).await;
         let status = response.status();
-        let bytes = crate::body::collect(response.into_body(), RESPONSE_BYTES_MAX).await?;
+        let bytes = crate::http::body::collect(response.into_body(), RESPONSE_BYTES_MAX).await?;
         if !status.is_success() {
             let message = serde_json::from_slice(&bytes).map_or_else(
                 |_| String::from_utf8_lossy(&bytes).trim().to_owned(),
@@ -108,14 +108,9 @@ impl Context {
     pub fn visible_spec(&self, spec: &ServiceSpec) -> Value {
         let mut json = written_spec_json(spec);
         if redact::is_needed(self, Some(&spec.labels)) {
-            redact::service_spec(&mut json);
+            crate::convert::redact::service_spec(&mut json);
         }
         serde_json::to_value(json).unwrap_or_default()
-    }
-
-    /// Resolves when the server stops.
-    pub async fn stopped(&self) {
-        crate::server::stopped(&mut self.stop.clone()).await;
     }
 
     /// Reads the state with linearizable consistency if possible, and otherwise the local copy.

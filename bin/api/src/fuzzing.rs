@@ -6,9 +6,9 @@ use shoal_core::store::State;
 use super::convert::content::content_spec;
 use super::convert::network::network_spec;
 use super::convert::{insert_defaults, node_spec, service_json, service_spec, swarm_spec};
-use super::decode::decode;
-use super::query::{Filters, Query};
-use super::route::ApiVersion;
+use crate::http::decode::decode;
+use crate::http::path::ApiVersion;
+use crate::http::query::{Filters, Query};
 use shoal_api_types::{InitRequest, JoinRequest, SwarmSpec};
 
 /// Parses a request body. The first byte selects the request type.

@@ -14,7 +14,7 @@ use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::convert::docker_names;
-use super::query::Filters;
+use crate::http::query::Filters;
 
 /// Capacity of both the event history and the subscriber channel.
 const ENTRIES_MAX: usize = 1_024;

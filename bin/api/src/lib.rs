@@ -21,54 +21,35 @@ extern crate self as shoal_api;
 
 mod access;
 mod audit;
-mod body;
-mod case_insensitive;
 mod clock;
 mod cluster;
 mod context;
 mod convert;
-mod cross_site;
-mod decode;
-mod dry_run_cluster;
-mod error;
-mod execs;
+mod engine;
 pub mod extension;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_parsers;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod handlers;
-mod images;
+mod http;
 mod journal;
-mod listen;
-mod log_frames;
-mod metrics;
+mod lookup;
 mod names;
 mod permissions;
-mod plan_file;
-mod proxy;
-mod query;
-mod rejections;
-mod remote;
-mod remote_api;
 mod route;
 mod scheduler;
 mod server;
-pub mod shutdown;
-mod stale;
 pub mod status;
-mod swarm_conflicts;
-mod tls;
-mod user_queues;
-mod write_timeout;
 
 #[cfg(test)]
 mod tests;
 
 pub use clock::text as time_text;
-pub use listen::{ApiListener, BindError, ListenAddr, ParseListenError, inherit};
-pub use metrics::serve_metrics;
-pub use proxy::EngineProxy;
-pub use rejections::Rejections;
+pub use http::client::EngineProxy;
+pub use http::listen::{ApiListener, BindError, ListenAddr, ParseListenError, inherit};
+pub use http::rejections::Rejections;
+pub use http::shutdown;
+pub use http::tls::{TlsError, TlsFiles, server_only_acceptor};
+pub use server::metrics::serve_metrics;
 pub use server::{ServeOptions, serve};
-pub use tls::{TlsError, TlsFiles, server_only_acceptor};

@@ -5,7 +5,7 @@ use shoal_core::labels::{LOCAL_URLS, NotAllowed, Permissions, URL_LABELS};
 use shoal_core::model::ServiceSpec;
 use shoal_core::store::{State, Write};
 
-use super::error::HttpError;
+use crate::http::error::HttpError;
 use shoal_core::model::is_local_host;
 
 /// Checks the services in `writes`. Works on writes instead of requests, because rollbacks and

@@ -4,7 +4,7 @@ use shoal_core::scheduler::Scheduler;
 use shoal_core::store::State;
 use tokio::sync::Semaphore;
 
-use crate::error::HttpError;
+use crate::http::error::HttpError;
 
 /// Limits the number of schedulers that are built concurrently.
 static PERMITS: Semaphore = Semaphore::const_new(2);

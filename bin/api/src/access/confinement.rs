@@ -16,7 +16,7 @@ use shoal_core::store::{State, Write};
 
 use super::specs::has_process_nodes;
 use crate::context::Context;
-use crate::error::HttpError;
+use crate::http::error::HttpError;
 
 /// Removes these defaults from a new or changed service whose stack has a deployer, and returns
 /// whether it dropped `NET_RAW`. This also applies to an administrator's requests, because the

@@ -7,7 +7,7 @@ use hyper::body::Body;
 use hyper::header::UPGRADE;
 use hyper::{Method, Request};
 
-use crate::error::HttpError;
+use crate::http::error::HttpError;
 
 /// Maximum number of connections. Together with [`BUFFER_BYTES_MAX`], it bounds the memory that
 /// containers can occupy through this socket.
@@ -21,7 +21,7 @@ pub(crate) const BUFFER_BYTES_MAX: usize = 16 << 10;
 ///
 /// # Errors
 /// 403 unless the request lists or inspects objects, or reads logs, statistics or events.
-pub(super) fn check<B: Body>(request: &Request<B>, segments: &[&str]) -> Result<(), HttpError> {
+pub(crate) fn check<B: Body>(request: &Request<B>, segments: &[&str]) -> Result<(), HttpError> {
     let reads = matches!(*request.method(), Method::GET | Method::HEAD)
         && !request.headers().contains_key(UPGRADE)
         && request.body().is_end_stream();
@@ -35,7 +35,7 @@ pub(super) fn check<B: Body>(request: &Request<B>, segments: &[&str]) -> Result<
 
 /// Returns whether a path segment is free of special characters. The engine decodes and normalizes
 /// paths itself, so it could route other segments differently.
-pub(super) fn is_plain(segment: &str) -> bool {
+pub(crate) fn is_plain(segment: &str) -> bool {
     !matches!(segment, "" | "." | "..")
         && segment.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-:@".contains(&byte))
 }

@@ -9,17 +9,19 @@ use bytes::BytesMut;
 use futures_util::StreamExt as _;
 use hyper::header::CONTENT_LENGTH;
 use serde_json::{Value, json};
-use shoal_api_types::{self as types, Driver, Map};
+use shoal_api_types as types;
+use shoal_api_types::Map;
 use shoal_core::auth::{HIDDEN, Permission};
-use shoal_core::labels::{MIGRATE_STANDBY, STACK_LABEL, URL_LABELS, stack_of};
+use shoal_core::labels::{STACK_LABEL, stack_of};
 use shoal_core::model::{Service, Task};
 use shoal_core::store::State;
 
 use super::stack_of_task;
-use crate::body::{self, ENGINE_BYTES_MAX, HttpResponse};
 use crate::context::Context;
-use crate::error::HttpError;
-use crate::remote;
+use crate::convert::redact::{labels, service_spec, variable};
+use crate::engine::remote;
+use crate::http::body::{self, ENGINE_BYTES_MAX, HttpResponse};
+use crate::http::error::HttpError;
 
 /// Maximum number of JSON values in an engine's response.
 const VALUES_MAX: usize = 200_000;
@@ -58,26 +60,6 @@ pub(crate) fn service(context: &Context, mut service: types::Service) -> types::
     service
 }
 
-pub(crate) fn service_spec(spec: &mut types::ServiceSpec) {
-    spec.labels.iter_mut().for_each(labels);
-    spec.task_template.iter_mut().for_each(task_spec);
-}
-
-/// Hides the labels that hold URLs, which often contain a token, or the settings of a service.
-pub(crate) fn labels(labels: &mut Map) {
-    for key in URL_LABELS.into_iter().chain([MIGRATE_STANDBY.key]) {
-        labels.get_mut(key).into_iter().for_each(|value| HIDDEN.clone_into(value));
-    }
-}
-
-pub(crate) fn task_spec(spec: &mut types::TaskSpec) {
-    spec.log_driver.iter_mut().for_each(driver);
-    let Some(container) = &mut spec.container_spec else { return };
-    container.env.iter_mut().flatten().for_each(variable);
-    let volumes = container.mounts.iter_mut().flatten().filter_map(|mount| mount.volume_options.as_mut());
-    volumes.filter_map(|options| options.driver_config.as_mut()).for_each(driver);
-}
-
 pub(crate) fn content(context: &Context, mut content: types::Content) -> types::Content {
     if let Some(spec) = content.spec.as_mut().filter(|spec| is_needed(context, spec.labels.as_ref())) {
         spec.data = spec.data.as_ref().map(|_| STANDARD.encode(HIDDEN));
@@ -85,19 +67,9 @@ pub(crate) fn content(context: &Context, mut content: types::Content) -> types::
     content
 }
 
-fn driver(driver: &mut Driver) {
-    driver.options.iter_mut().flat_map(Map::values_mut).for_each(|value| HIDDEN.clone_into(value));
-}
-
-fn variable(text: &mut String) {
-    if let Some((name, _)) = text.split_once('=') {
-        *text = format!("{name}={HIDDEN}");
-    }
-}
-
 /// Redacts an engine's description of a container, or of one or more volumes. The deployer of a
 /// container's stack keeps the results of its health check, which it needs for diagnosis.
-pub(super) async fn engine_response(
+pub(crate) async fn engine_response(
     context: &Context,
     response: HttpResponse,
 ) -> Result<HttpResponse, HttpError> {
@@ -145,7 +117,7 @@ fn engine_value(value: &mut Value) {
 }
 
 /// Removes the events of exec instances, which have the command and its arguments.
-pub(super) fn events(mut response: HttpResponse) -> HttpResponse {
+pub(crate) fn events(mut response: HttpResponse) -> HttpResponse {
     response.headers_mut().remove(CONTENT_LENGTH);
     let is_kept = |line: &&[u8]| {
         let event: Value = serde_json::from_slice(line).unwrap_or_default();

@@ -100,7 +100,7 @@ fn shoal_rule(method: &str, segments: &[&str]) -> Option<Rule> {
 }
 
 /// Returns whether a request may change something that belongs in the audit log.
-pub(super) fn is_change(method: &str, segments: &[&str]) -> bool {
+pub(crate) fn is_change(method: &str, segments: &[&str]) -> bool {
     let has_no_lasting_effect = matches!(
         segments,
         ["shoal", "v1", "plan" | "explain", ..]
@@ -112,7 +112,7 @@ pub(super) fn is_change(method: &str, segments: &[&str]) -> bool {
 
 /// Returns whether a request can change a host or disclose confidential data without a commit, which
 /// would fail on a manager that has missed a revocation.
-pub(super) fn needs_quorum(method: &str, segments: &[&str]) -> bool {
+pub(crate) fn needs_quorum(method: &str, segments: &[&str]) -> bool {
     match (method, segments) {
         // `GET /swarm` returns the join tokens.
         (_, ["containers", .., "archive" | "export" | "ws"] | ["images", .., "get"] | ["swarm"]) => true,
@@ -123,6 +123,6 @@ pub(super) fn needs_quorum(method: &str, segments: &[&str]) -> bool {
 }
 
 /// Returns whether the handler records all of its changes. Without a record, it changed nothing.
-pub(super) fn records_own_changes(segments: &[&str]) -> bool {
+pub(crate) fn records_own_changes(segments: &[&str]) -> bool {
     matches!(segments, ["services" | "secrets" | "configs" | "nodes", ..])
 }

@@ -17,11 +17,11 @@ use shoal_core::model::{Node, NodeId, ServiceSpec, Task, TaskSpec, VolumeScope};
 use shoal_core::store::State;
 
 use super::specs::{may_name, volume_sources};
-use crate::cluster::engines::{self, LIST_TIMEOUT};
 use crate::context::Context;
-use crate::error::HttpError;
-use crate::query::escape;
-use crate::remote;
+use crate::engine::engines::{self, LIST_TIMEOUT};
+use crate::engine::remote;
+use crate::http::error::HttpError;
+use crate::http::query::escape;
 
 const CONCURRENT_REQUESTS: usize = 16;
 /// Maximum number of JSON values in the description of a volume.

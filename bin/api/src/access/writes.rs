@@ -14,7 +14,7 @@ use super::{ports, specs, volumes};
 use crate::audit;
 use crate::context::Context;
 use crate::convert::dry_run::name_of;
-use crate::error::HttpError;
+use crate::http::error::HttpError;
 
 /// Whether a request's writes have been authorized before, against an earlier state.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -15,14 +15,15 @@ use shoal_core::model::{
 };
 use tokio::sync::mpsc;
 
-use super::fleet::{Fleet, shares_engine};
+use super::images;
 use super::lines::Lines;
 use super::objects::{Target, retarget};
-use super::{engines, images};
-use crate::body::{self, HttpResponse};
 use crate::context::Context;
-use crate::error::HttpError;
-use crate::proxy;
+use crate::engine::engines;
+use crate::engine::fleet::{Fleet, shares_engine};
+use crate::engine::proxy;
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
 
 /// Maximum number of output lines buffered for a slow client.
 const QUEUE_LINES: usize = 16;

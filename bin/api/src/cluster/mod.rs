@@ -2,9 +2,7 @@
 
 mod build;
 pub(crate) mod containers;
-pub(crate) mod engines;
 mod events;
-pub(crate) mod fleet;
 mod images;
 mod lines;
 mod networks;

@@ -16,22 +16,24 @@ use shoal_core::store::State;
 use shoal_runtime_docker::BRIDGE_LABEL;
 
 use super::COMPOSE_PREFIX;
-use super::engines::{self, LIST_TIMEOUT};
-use super::fleet::{self, Failures, Fleet, Object, call, is_manager, remove_respellings, string_map, text};
 use super::objects::{Target, split_node};
 use super::shapes;
-use crate::body::{self, HttpResponse};
-use crate::case_insensitive::Folded;
 use crate::context::Context;
 use crate::convert::network::{
     DRIVER, INGRESS, SCOPE, containers_json, ingress_json, is_cluster_scoped, network_json, network_spec,
     services_json,
 };
-use crate::decode::decode;
-use crate::error::HttpError;
+use crate::engine::engines::{self, LIST_TIMEOUT};
+use crate::engine::fleet::{
+    self, Failures, Fleet, Object, call, is_manager, remove_respellings, string_map, text,
+};
 use crate::handlers::networks as node_endpoint;
 use crate::handlers::prune::{self, PruneFilter};
-use crate::query::{Filters, escape};
+use crate::http::body::{self, HttpResponse};
+use crate::http::case_insensitive::Folded;
+use crate::http::decode::decode;
+use crate::http::error::HttpError;
+use crate::http::query::{Filters, escape};
 
 const FILTERS: [&str; 8] = ["driver", "id", "label", "name", "scope", "type", "dangling", "node"];
 const BRIDGE: &str = "bridge";

@@ -7,14 +7,16 @@ use axum::extract::Request;
 use hyper::Uri;
 use shoal_core::model::Node;
 use shoal_core::store::State;
+use tower::ServiceExt as _;
 
 use super::{build, events, images, networks, system, volumes};
-use crate::body::HttpResponse;
 use crate::context::Context;
-use crate::error::HttpError;
+use crate::context::extract::Ctx;
 use crate::handlers::nodes;
-use crate::query::{Filters, Query, escape, unescape};
-use crate::route::{ApiVersion, Ctx, RequestPath, as_node, version_of};
+use crate::http::body::HttpResponse;
+use crate::http::error::HttpError;
+use crate::http::path::{ApiVersion, RequestPath, version_of};
+use crate::http::query::{Filters, Query, escape, unescape};
 
 /// Handles a request, or passes it to the node endpoint's routes.
 pub(super) async fn dispatch(
@@ -64,7 +66,7 @@ pub(super) async fn dispatch(
             networks::inspect(context, &name.join("/"), target, request).await
         }
         ("DELETE", ["networks", name @ ..]) => networks::remove(context, &name.join("/"), request).await,
-        _ => as_node(path.clone(), request).await,
+        _ => as_node(&context, &path, request).await,
     }
 }
 
@@ -74,7 +76,7 @@ pub(super) struct Target(pub(super) Uri);
 
 impl Target {
     pub(super) fn as_str(&self) -> &str {
-        crate::route::target(&self.0)
+        crate::http::path::target(&self.0)
     }
 
     pub(super) fn query(&self) -> Result<Query, HttpError> {
@@ -134,4 +136,16 @@ pub(super) fn split_node<'a>(
         Some((node, name)) => Ok((Some(nodes::resolve(context, state, node)?), name)),
         None => Ok((None, name)),
     }
+}
+
+/// Handles a request of the cluster endpoint as the node endpoint does.
+async fn as_node(
+    context: &Context,
+    path: &RequestPath,
+    mut request: Request,
+) -> Result<HttpResponse, HttpError> {
+    let original = std::mem::replace(request.uri_mut(), path.routing_uri()?);
+    request.extensions_mut().insert(axum::extract::OriginalUri(original));
+    let Ok(response) = context.routers.node.clone().oneshot(request).await;
+    Ok(response)
 }

@@ -3,9 +3,11 @@
 use axum::extract::Request;
 
 use super::{containers, objects};
-use crate::body::HttpResponse;
-use crate::error::HttpError;
-use crate::route::{Ctx, RequestPath, Routes};
+use crate::context::extract::Ctx;
+use crate::http::body::HttpResponse;
+use crate::http::error::HttpError;
+use crate::http::path::RequestPath;
+use crate::http::routes::Routes;
 
 /// The allowed first segments of engine paths that are not about containers. An unknown path is not
 /// forwarded, because the engine also reads `/v1.41.0/containers/create` or `/containers%2Fcreate`

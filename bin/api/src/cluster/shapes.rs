@@ -8,8 +8,8 @@ use std::sync::LazyLock;
 use serde_json::{Value, json};
 use shoal_core::model::Node;
 
-use super::fleet::{Object, is_manager};
 use crate::clock;
+use crate::engine::fleet::{Object, is_manager};
 
 pub(super) static IMAGE: LazyLock<Value> = LazyLock::new(|| {
     json!({

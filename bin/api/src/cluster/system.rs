@@ -11,17 +11,17 @@ use shoal_core::scheduler::container_strategy;
 use shoal_core::store::State;
 
 use super::events::owner::{self, Owner};
-use super::fleet::{self, Fleet, Object, is_manager, text};
 use super::images::catalog::Catalog;
 use super::objects::Target;
 use super::{shapes, volumes};
-use crate::body::{self, ENGINE_BYTES_MAX, HttpResponse};
 use crate::context::Context;
 use crate::convert::docker_names::node_state;
-use crate::error::HttpError;
+use crate::engine::fleet::{self, Fleet, Object, is_manager, text};
 use crate::handlers::system as node_endpoint;
-use crate::query::Filters;
-use crate::route::ApiVersion;
+use crate::http::body::{self, ENGINE_BYTES_MAX, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::path::ApiVersion;
+use crate::http::query::Filters;
 
 /// This endpoint lowers its advertised API version to match the oldest engine, but not below this
 /// version.

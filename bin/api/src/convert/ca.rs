@@ -12,7 +12,7 @@ use shoal_net::pki::next_root::{NextRootError, SuppliedRoot, next_root};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::clock;
-use crate::error::HttpError;
+use crate::http::error::HttpError;
 use shoal_api_types::{CaConfig, TlsInfo};
 
 const CERT: &str = "Spec.CAConfig.SigningCACert";

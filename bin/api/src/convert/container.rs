@@ -12,7 +12,7 @@ use super::grants::{configs_json, grants, secrets_json};
 use super::mount::{mount, mount_json};
 use super::privileges::{privileges, privileges_json};
 use super::{check_count, count, duration, nanos, non_default, short, signed, validate};
-use crate::error::HttpError;
+use crate::http::error::HttpError;
 use shoal_api_types::{self as types, DnsConfig, Healthcheck};
 
 /// Minimum health check interval that the engine accepts.

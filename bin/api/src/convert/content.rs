@@ -9,8 +9,8 @@ use shoal_core::template::check_template;
 
 use super::{non_default, small, validate};
 use crate::clock;
-use crate::decode::{is_neutral, reject};
-use crate::error::HttpError;
+use crate::http::decode::{is_neutral, reject};
+use crate::http::error::HttpError;
 use shoal_api_types::{self as types, Driver, Map, version};
 
 /// The only supported template driver.

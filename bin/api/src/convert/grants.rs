@@ -5,8 +5,8 @@ use shoal_core::model::{ContentKind, Grant};
 use shoal_core::store::State;
 
 use super::{check_count, short};
-use crate::decode::reject;
-use crate::error::HttpError;
+use crate::http::decode::reject;
+use crate::http::error::HttpError;
 use shoal_api_types::{GrantedConfig, GrantedFile, GrantedSecret};
 
 /// Default file mode: world-readable.

@@ -9,7 +9,7 @@ use shoal_core::model::Preference;
 use shoal_core::model::constraint::{Attribute, Constraint};
 
 use super::validate;
-use crate::decode::is_neutral;
+use crate::http::decode::is_neutral;
 
 /// Maximum number of warnings. Each item of a list can cause one.
 const WARNINGS_MAX: usize = 32;

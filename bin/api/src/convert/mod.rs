@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Serialize;
 use shoal_wire::codec;
 
-use super::error::HttpError;
+use crate::http::error::HttpError;
 
 mod ca;
 mod container;
@@ -21,6 +21,7 @@ mod notation;
 mod policy;
 mod ports;
 mod privileges;
+pub(crate) mod redact;
 mod resources;
 mod service;
 mod swarm;
@@ -28,6 +29,7 @@ mod task;
 mod templates;
 mod unlock_key;
 mod validate;
+pub(crate) mod volume_move;
 
 pub(super) use ca::{RootView, pem, reject_custom_ca, root_change, root_warnings};
 pub(super) use node::{NodeView, node_json, node_spec};

@@ -2,7 +2,7 @@ use shoal_core::model::limits::MEMORY_BYTES_MAX;
 use shoal_core::model::{Mount, MountKind, MountOptions};
 
 use super::{count, name_of, non_default, parse_name, signed};
-use crate::error::HttpError;
+use crate::http::error::HttpError;
 use shoal_api_types::{self as types, BindOptions, Driver, TmpfsOptions, VolumeOptions};
 
 const KINDS: [(&str, MountKind); 3] =

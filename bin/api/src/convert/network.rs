@@ -16,9 +16,9 @@ use shoal_core::store::State;
 
 use super::{check_count, non_default, small, validate};
 use crate::clock;
-use crate::decode::reject;
-use crate::error::HttpError;
-use crate::handlers::networks::resolve;
+use crate::http::decode::reject;
+use crate::http::error::HttpError;
+use crate::lookup;
 use shoal_api_types::{
     self as types, ConfigReference, Driver, Ipam, IpamConfig, IpamOptions, NetworkCreate, NetworkTarget,
     SwarmNetwork, SwarmNetworkSpec, VirtualIp, version,
@@ -395,11 +395,11 @@ pub(super) fn attachments(
             options.engine_network = Some(network);
             return Ok(Vec::new());
         }
-        if target == INGRESS || resolve(state, &target)?.spec.kind == NetworkKind::Ingress {
+        if target == INGRESS || lookup::network(state, &target)?.spec.kind == NetworkKind::Ingress {
             let problem = "cannot attach to the ingress network: publish a port to reach the service's tasks";
             return Err(HttpError::field(&at("Target"), problem));
         }
-        let network = resolve(state, &target)?.id;
+        let network = lookup::network(state, &target)?.id;
         if found.iter().any(|other| other.network == network) {
             let problem = format!("network {target} is specified twice: put all aliases in one entry");
             return Err(HttpError::field(&at("Target"), problem));

@@ -8,7 +8,7 @@ use super::resources::generic_json;
 use super::validate::{availability, availability_name};
 use super::{name_of, non_default, parse_name, signed, small};
 use crate::clock;
-use crate::error::HttpError;
+use crate::http::error::HttpError;
 use shoal_api_types::{self as types, EngineDescription, Limits, ManagerStatus, Plugin, TlsInfo, version};
 
 const ROLES: [(&str, Role); 2] = [("worker", Role::Worker), ("manager", Role::Manager)];

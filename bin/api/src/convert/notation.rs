@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use shoal_core::model::{FieldOverride, Notation};
 
-use crate::decode::is_neutral;
-use crate::error::HttpError;
+use crate::http::decode::is_neutral;
+use crate::http::error::HttpError;
 use shoal_api_types::{Map, SeLinuxContext, ServiceSpec};
 
 /// Fields that the model's JSON always includes, but that Swarm omits unless the client sent them.

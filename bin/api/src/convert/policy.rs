@@ -9,7 +9,7 @@ use shoal_core::model::{
 };
 
 use super::{check_count, count, duration, name_of, nanos, non_default, parse_name, short, signed};
-use crate::error::HttpError;
+use crate::http::error::HttpError;
 use shoal_api_types::{self as types, SpreadOver};
 
 const CONDITIONS: [(&str, RestartCondition); 3] = [

@@ -6,7 +6,7 @@ use shoal_core::model::limits::{PORT_NAME_BYTES_MAX, PORTS_MAX};
 use shoal_core::model::{EndpointMode, EndpointSpec, PortConfig, PortMode, Protocol};
 
 use super::{check_count, name_of, non_default, parse_name, short};
-use crate::error::HttpError;
+use crate::http::error::HttpError;
 use shoal_api_types::{self as types, Port};
 
 const MODES: [(&str, EndpointMode); 2] = [("vip", EndpointMode::Vip), ("dnsrr", EndpointMode::Dnsrr)];

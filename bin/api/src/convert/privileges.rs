@@ -6,8 +6,8 @@ use serde_json::Value;
 use shoal_core::model::{ContainerOptions, SeLinux, Seccomp};
 
 use super::{non_default, parse_name};
-use crate::decode::reject;
-use crate::error::HttpError;
+use crate::http::decode::reject;
+use crate::http::error::HttpError;
 use shoal_api_types::{self as types, AppArmor, Privileges, SeLinuxContext};
 
 /// Maximum size of a seccomp profile, about ten times that of the engine's default profile.

@@ -7,8 +7,8 @@ use shoal_core::model::limits::{GENERIC_MAX, MEMORY_BYTES_MAX, NANO_CPUS_MAX, PI
 use shoal_core::model::{self, EngineInfo, ResourceRequirements};
 
 use super::{check_count, count, non_default, signed};
-use crate::decode::reject;
-use crate::error::HttpError;
+use crate::http::decode::reject;
+use crate::http::error::HttpError;
 use shoal_api_types::{GenericResource, GenericResourceSpec, Limits, Reservations, Resources};
 
 /// Minimum CPU amount that the engine accepts: 0.001 CPUs.

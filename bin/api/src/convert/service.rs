@@ -20,11 +20,10 @@ use super::policy::{placement, placement_json, restart, restart_json, update, up
 use super::ports::{endpoint, endpoint_json, port_json};
 use super::resources::{resources, resources_json};
 use super::{check_count, count, ignored, nanos, non_default, notation, signed, small, templates, validate};
-use crate::error::HttpError;
+use crate::http::error::HttpError;
 use crate::{clock, permissions};
-use shoal_api_types::{
-    self as types, Driver, Empty, Endpoint, Replicated, ReplicatedJob, ServiceStatus, version,
-};
+use shoal_api_types as types;
+use shoal_api_types::{Driver, Empty, Endpoint, Replicated, ReplicatedJob, ServiceStatus, version};
 
 #[cfg(any(test, fuzzing))]
 pub(crate) fn service_spec(json: types::ServiceSpec, state: &State) -> Result<ServiceSpec, HttpError> {

@@ -9,8 +9,8 @@ use super::ca::RootView;
 use super::network::custom_ingress;
 use super::{count, duration, nanos, non_default, signed, small};
 use crate::clock;
-use crate::decode::reject;
-use crate::error::HttpError;
+use crate::http::decode::reject;
+use crate::http::error::HttpError;
 use shoal_api_types::{
     CaConfig, ClusterInfo, DispatcherConfig, EncryptionConfig, JoinTokens, Orchestration, RaftConfig, Swarm,
     SwarmSpec, TaskDefaults, Version, version,

@@ -12,9 +12,9 @@ use shoal_core::store::State;
 use super::network::{attachment_json, ingress_attachment};
 use super::non_default;
 use super::ports::port_json;
+use super::redact;
 use super::resources::generic_json;
 use super::service::task_spec_json;
-use crate::access::redact;
 use crate::clock;
 use shoal_api_types::{self as types, ContainerStatus, PortStatus, version};
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use shoal_core::model::{NodeId, ServiceId, ServiceSpec, Slot, Task, TaskId};
 use shoal_core::template::{Expansion, NodeAttributes};
 
-use crate::error::HttpError;
+use crate::http::error::HttpError;
 
 /// Rejects a specification with a template that cannot be expanded.
 ///

@@ -6,7 +6,7 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use shoal_core::backup::BackupKey;
 use shoal_core::model::UnlockKey;
 
-use crate::error::HttpError;
+use crate::http::error::HttpError;
 
 const PREFIX: &str = "SWMKEY-1-";
 const BACKUP_PREFIX: &str = "SHOALBK-1-";

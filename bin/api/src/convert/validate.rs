@@ -3,7 +3,7 @@
 use shoal_core::model::Availability;
 
 use super::{name_of, parse_name};
-use crate::error::HttpError;
+use crate::http::error::HttpError;
 
 /// Maximum length of a service name, which is used as a DNS label.
 const NAME_LEN_MAX: usize = 63;

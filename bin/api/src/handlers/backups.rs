@@ -10,13 +10,14 @@ use shoal_core::backup::{self, Awaited, BackupKey, BackupWrite};
 use shoal_core::model::{NodeId, ObjectId};
 use shoal_core::store::{State, Write};
 
-use crate::body::{self, HttpResponse};
+use crate::clock;
 use crate::context::Context;
 use crate::convert::{backup_key, backup_key_text};
-use crate::decode::decode;
-use crate::error::HttpError;
-use crate::query::Query;
-use crate::{clock, stale};
+use crate::http::body::{self, HttpResponse};
+use crate::http::decode::decode;
+use crate::http::error::HttpError;
+use crate::http::query::Query;
+use crate::http::stale;
 
 /// `GET /shoal/v1/backups`
 pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {

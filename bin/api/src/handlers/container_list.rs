@@ -3,10 +3,10 @@
 use hyper::StatusCode;
 
 use super::nodes;
-use crate::body::{self, HttpResponse};
 use crate::context::Context;
-use crate::error::HttpError;
-use crate::query::Query;
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::query::Query;
 use crate::status::describe_containers;
 
 /// `GET /shoal/v1/containers?node`: lists the containers of all nodes, or only of `node`.

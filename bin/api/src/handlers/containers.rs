@@ -18,12 +18,12 @@ use shoal_core::model::{Attachment, AttachmentId, NetworkRequest, TaskNetwork};
 use shoal_runtime_docker as runtime;
 
 use super::networks::{inspect_engine_network, reject_cluster_bridge};
-use crate::body::{self, HttpResponse};
-use crate::cluster::engines;
 use crate::context::Context;
-use crate::error::HttpError;
-use crate::proxy::{self, EngineOf};
-use crate::query::{Query, escape};
+use crate::engine::engines;
+use crate::engine::proxy::{self, EngineOf};
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::query::{Query, escape};
 
 /// Timeout for inspecting a container on another node.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -242,7 +242,7 @@ async fn inspect(context: &Context, host: Host, name_or_id: &str) -> Result<Opti
             "failed to inspect container {name_or_id}: unexpected engine response (status {status})"
         ))
     };
-    let container: Value = crate::remote::parse(&bytes, INSPECT_VALUES_MAX).unwrap_or_default();
+    let container: Value = crate::engine::remote::parse(&bytes, INSPECT_VALUES_MAX).unwrap_or_default();
     let text = |field: &str| container[field].as_str().map(ToOwned::to_owned).ok_or_else(invalid);
     Ok(Some(Container {
         id: text("Id")?,

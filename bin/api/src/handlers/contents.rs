@@ -9,14 +9,14 @@ use shoal_core::labels::stack_of;
 use shoal_core::model::{Content, ContentId, ContentKind, Meta, ObjectId};
 use shoal_core::store::{Expect, State, Write};
 
-use super::pick;
 use crate::access::redact;
-use crate::body::{self, HttpResponse};
 use crate::context::Context;
 use crate::convert::content::{changed_labels, content_json, content_spec, content_warning};
-use crate::decode::{decode, decode_with_warning};
-use crate::error::HttpError;
-use crate::query::{Filters, Query};
+use crate::http::body::{self, HttpResponse};
+use crate::http::decode::{decode, decode_with_warning};
+use crate::http::error::HttpError;
+use crate::http::query::{Filters, Query};
+use crate::lookup::pick;
 use shoal_api_types::ContentCreated;
 
 /// Finds a secret or config by ID, name or ID prefix. A name refers to the newest version.

@@ -4,9 +4,9 @@ use hyper::StatusCode;
 use shoal_api_types::v1;
 use shoal_core::doctor::{Finding, NodeReport};
 
-use crate::body::{self, HttpResponse};
 use crate::context::Context;
-use crate::query::Query;
+use crate::http::body::{self, HttpResponse};
+use crate::http::query::Query;
 
 /// `GET /shoal/v1/doctor?local`: checks this node and, on a manager without `local`, all others.
 pub(crate) async fn run(context: &Context, query: &Query) -> HttpResponse {

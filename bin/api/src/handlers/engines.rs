@@ -9,12 +9,12 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use shoal_api_types::v1;
 use shoal_runtime_docker::BRIDGE_LABEL;
 
-use crate::body::{self, HttpResponse};
-use crate::cluster::engines::{Reply, gather};
 use crate::context::Context;
 use crate::convert::network::SCOPE;
-use crate::error::HttpError;
-use crate::remote;
+use crate::engine::engines::{Reply, gather};
+use crate::engine::remote;
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of JSON values in an engine's list.

@@ -13,14 +13,14 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 
-use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
-use crate::error::HttpError;
+use crate::engine::proxy;
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::query::{Filters, Query, escape};
+use crate::http::shutdown::stopped;
 use crate::journal::Entry;
-use crate::proxy;
-use crate::query::{Filters, Query, escape};
-use crate::server::stopped;
 
 /// Maximum number of lines buffered for a slow client.
 const QUEUE_LINES: usize = 256;

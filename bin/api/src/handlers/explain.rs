@@ -11,10 +11,10 @@ use shoal_core::storage::pinned_volumes;
 use shoal_core::store::State;
 
 use super::services;
-use crate::body::{self, HttpResponse};
 use crate::context::Context;
-use crate::error::HttpError;
-use crate::query::Query;
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::query::Query;
 use crate::{clock, scheduler};
 
 /// `GET /shoal/v1/explain?service`: for each group of equivalent pending tasks, lists every node

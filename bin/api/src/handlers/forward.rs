@@ -11,14 +11,14 @@ use shoal_core::auth::AuditKind;
 use shoal_core::model::{NodeId, ObjectId, Task, TaskId};
 use shoal_core::store::State;
 
-use crate::body::{self, HttpResponse};
 use crate::context::Context;
-use crate::error::HttpError;
-use crate::execs::RemoteExec;
-use crate::proxy::{self, EngineOf};
-use crate::query::{Query, escape};
-use crate::remote;
-use crate::route::version_of;
+use crate::context::execs::RemoteExec;
+use crate::engine::proxy::{self, EngineOf};
+use crate::engine::remote;
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::path::version_of;
+use crate::http::query::{Query, escape};
 
 /// Minimum length of a container ID prefix.
 const ID_CHARS_MIN: usize = 12;

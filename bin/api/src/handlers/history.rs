@@ -12,12 +12,12 @@ use shoal_core::model::{AuditEntry, Change, Metric, ObjectId, StopRecord, Task, 
 use shoal_core::store::State;
 
 use super::{nodes, services, tasks};
-use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
 use crate::convert::dry_run::name_of;
-use crate::error::HttpError;
-use crate::query::Query;
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::query::Query;
 
 /// Default number of data points per metric.
 const POINTS_DEFAULT: u32 = 60;

@@ -22,15 +22,16 @@ use tokio::time::timeout;
 use super::forward::container_id;
 use super::{services, tasks};
 use crate::access::{redact, stack_of_task};
-use crate::body::{self, HttpResponse};
+use crate::clock;
 use crate::context::Context;
-use crate::error::HttpError;
-use crate::log_frames::{LogFormat, LogLines, notice};
-use crate::proxy::{EngineOf, send_to};
-use crate::query::{Query, escape};
-use crate::route::{ApiVersion, version_of};
-use crate::server::stopped;
-use crate::{clock, remote};
+use crate::engine::log_frames::{LogFormat, LogLines, notice};
+use crate::engine::proxy::{EngineOf, send_to};
+use crate::engine::remote;
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::path::{ApiVersion, version_of};
+use crate::http::query::{Query, escape};
+use crate::http::shutdown::stopped;
 
 /// Timeout for an engine's response headers.
 const HEADERS_TIMEOUT: Duration = Duration::from_secs(5);

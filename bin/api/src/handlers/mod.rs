@@ -5,6 +5,7 @@ pub(super) mod container_list;
 pub(super) mod containers;
 pub(super) mod contents;
 pub(super) mod doctor;
+mod dry_run_cluster;
 pub(super) mod engines;
 pub(super) mod events;
 pub(super) mod explain;
@@ -16,6 +17,7 @@ pub(super) mod networks;
 pub(super) mod nodes;
 pub(super) mod overview;
 pub(super) mod peers;
+mod plan_file;
 pub(super) mod plans;
 pub(super) mod ports;
 pub(super) mod prune;
@@ -24,69 +26,9 @@ pub(super) mod schedules;
 pub(super) mod services;
 pub(super) mod swarm;
 pub(super) mod system;
+pub(super) mod task_containers;
 pub(super) mod tasks;
 pub(super) mod tokens;
 pub(super) mod users;
 pub(super) mod volume_moves;
 pub(super) mod volumes;
-
-use super::error::HttpError;
-
-/// Finds an object by full ID, then by name, then by unique ID prefix.
-fn pick<T>(
-    kind: &str,
-    wanted: &str,
-    objects: impl Iterator<Item = T>,
-    id: impl Fn(&T) -> String,
-    is_named: impl Fn(&T) -> bool,
-) -> Result<T, HttpError> {
-    let missing = || HttpError::not_found(format!("{kind} {wanted} not found"));
-    if wanted.is_empty() {
-        return Err(missing());
-    }
-    let (mut named, mut prefixed) = (Vec::new(), Vec::new());
-    for object in objects {
-        let id = id(&object);
-        if id == wanted {
-            return Ok(object);
-        }
-        if is_named(&object) {
-            named.push(object);
-        } else if id.starts_with(wanted) {
-            prefixed.push(object);
-        }
-    }
-    let mut found = if named.is_empty() { prefixed } else { named };
-    match (found.pop(), found.len()) {
-        (Some(one), 0) => Ok(one),
-        (None, _) => Err(missing()),
-        (Some(_), more) => Err(HttpError::invalid(format!(
-            "{kind} {wanted} is ambiguous ({} matches found): use the full ID",
-            more + 1
-        ))),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn picked(wanted: &str) -> Result<&'static str, String> {
-        let objects = [("abc1", "web"), ("abd2", "db"), ("ab", "twin"), ("x9", "twin"), ("db9", "cache")];
-        pick("service", wanted, objects.into_iter(), |o| o.0.to_owned(), |o| o.1 == wanted)
-            .map(|o| o.0)
-            .map_err(|e| e.message)
-    }
-
-    #[test]
-    fn object_is_found_by_id_then_name_then_prefix() {
-        assert_eq!(picked("ab"), Ok("ab"));
-        assert_eq!(picked("db"), Ok("abd2"));
-        assert_eq!(picked("abc"), Ok("abc1"));
-        assert_eq!(picked("db9"), Ok("db9"));
-        assert_eq!(picked("nope"), Err("service nope not found".into()));
-        assert!(picked("a").unwrap_err().contains("ambiguous (3 matches found)"));
-        assert!(picked("twin").unwrap_err().contains("ambiguous (2 matches found)"));
-        assert!(picked("").is_err());
-    }
-}

@@ -11,11 +11,11 @@ use shoal_core::store::State;
 use shoal_core::traffic::receives_traffic;
 
 use super::services;
-use crate::body::{self, HttpResponse};
 use crate::context::Context;
 use crate::convert::port_json;
-use crate::error::HttpError;
-use crate::query::Query;
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::query::Query;
 
 /// `GET /shoal/v1/names?service`. Omits services that have neither a published port nor a network.
 pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpResponse, HttpError> {

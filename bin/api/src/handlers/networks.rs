@@ -12,30 +12,23 @@ use shoal_core::model::{Cluster, EngineNetwork, Network, NetworkId, NetworkKind,
 use shoal_core::store::{Expect, State, Write};
 use shoal_runtime_docker::BRIDGE_LABEL;
 
-use super::pick;
-use crate::body::{self, HttpResponse};
-use crate::case_insensitive::Folded;
 use crate::context::{Context, Snapshot};
 use crate::convert::network::{
     DRIVER, INGRESS, SCOPE, containers_json, custom_ingress, driver_of, engine_network_json,
     has_predefined_ingress, ingress_json, is_cluster_scoped, network_json, network_spec, services_json,
     warning,
 };
-use crate::decode::decode_with_warning;
-use crate::error::HttpError;
-use crate::query::{Filters, Query, escape};
-use crate::{proxy, swarm_conflicts};
-use shoal_api_types::{self as types, NetworkCreated};
+use crate::engine::{proxy, swarm_conflicts};
+use crate::http::body::{self, HttpResponse};
+use crate::http::case_insensitive::Folded;
+use crate::http::decode::decode_with_warning;
+use crate::http::error::HttpError;
+use crate::http::query::{Filters, Query, escape};
+use crate::lookup;
+use shoal_api_types as types;
+use shoal_api_types::NetworkCreated;
 
 const FILTERS: [&str; 7] = ["driver", "id", "label", "name", "scope", "type", "dangling"];
-
-/// Finds a cluster network by ID, name or ID prefix.
-///
-/// # Errors
-/// 404 if nothing matches, 400 if `wanted` is ambiguous.
-pub(crate) fn resolve(state: &State, wanted: &str) -> Result<Arc<Network>, HttpError> {
-    pick("network", wanted, state.networks(), |n| n.id.to_string(), |n| n.spec.name == wanted).cloned()
-}
 
 /// Reads the cluster state. Returns `None` if this node is not an unlocked manager. The engine then
 /// handles all networks.
@@ -52,7 +45,7 @@ pub(crate) async fn named(
     wanted: &str,
 ) -> Result<Option<(Snapshot, Arc<Network>)>, HttpError> {
     let Some(snapshot) = read(context).await? else { return Ok(None) };
-    let network = match resolve(&snapshot.state, wanted) {
+    let network = match lookup::network(&snapshot.state, wanted) {
         Ok(network) => network,
         Err(error) if error.status == StatusCode::NOT_FOUND => return Ok(None),
         Err(error) => return Err(error),

@@ -7,13 +7,13 @@ use shoal_core::model::{Node, NodeId, NodeSpec, NodeState, ObjectId, Role};
 use shoal_core::store::{Expect, State, Write};
 use shoal_core::voters;
 
-use super::pick;
-use crate::body::{self, HttpResponse};
 use crate::context::Context;
 use crate::convert::{NodeView, RootView, node_json, node_spec};
-use crate::decode::decode;
-use crate::error::HttpError;
-use crate::query::Query;
+use crate::http::body::{self, HttpResponse};
+use crate::http::decode::decode;
+use crate::http::error::HttpError;
+use crate::http::query::Query;
+use crate::lookup::pick;
 use shoal_api_types as types;
 
 const FILTERS: [&str; 6] = ["id", "label", "node.label", "membership", "name", "role"];

@@ -9,10 +9,10 @@ use shoal_core::metrics_cache::MetricsCache;
 use shoal_core::model::{Metric, Node, NodeId, NodeState, Service, Slot};
 use shoal_core::store::State;
 
-use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
-use crate::error::HttpError;
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
 use crate::status::{
     About, PROBLEMS_MAX, Problem, count, gauges, is_present, node_name, node_status_label, problems,
     role_label, task_status, update_status,

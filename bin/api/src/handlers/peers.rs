@@ -16,11 +16,11 @@ use shoal_core::store::{State, Write};
 use shoal_net::pki::peer::{ParsePeerTokenError, PeerToken, secret_digest};
 
 use super::tokens::parse_lifetime;
-use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
-use crate::decode::decode;
-use crate::error::HttpError;
+use crate::http::body::{self, HttpResponse};
+use crate::http::decode::decode;
+use crate::http::error::HttpError;
 
 const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 const TOKEN_DAYS_MAX: u32 = 7;

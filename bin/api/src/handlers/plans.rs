@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use hyper::http::request::Parts;
 use hyper::{Request, StatusCode};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -20,20 +21,22 @@ use shoal_core::model::{Availability, ObjectId, Service, Timestamp};
 use shoal_core::store::{ApplyError, Command, Expect, State, Write};
 use shoal_wire::codec;
 use tokio::sync::Semaphore;
+use tower::ServiceExt as _;
 
+use super::dry_run_cluster::{Changes, PlannedCluster};
 use super::nodes;
+use super::plan_file::{self, Content};
 use crate::access::confinement;
 use crate::access::writes::{Attempt, authorize};
-use crate::body::{self, HttpResponse};
+use crate::clock;
 use crate::context::Context;
 use crate::convert::dry_run::{dry_run_json, name_of};
-use crate::decode::decode;
-use crate::dry_run_cluster::{Changes, PlannedCluster};
-use crate::error::HttpError;
-use crate::plan_file::{self, Content};
-use crate::query::Query;
+use crate::engine::remote;
+use crate::http::body::{self, HttpResponse};
+use crate::http::decode::decode;
+use crate::http::error::HttpError;
+use crate::http::query::Query;
 use crate::status::node_name;
-use crate::{clock, remote, route};
 
 /// Maximum body size of a plan or apply request.
 const PLAN_BYTES_MAX: usize = 4 << 20;
@@ -149,7 +152,7 @@ async fn run_call(
     let invalid = |error: hyper::http::Error| HttpError::field(&format!("Calls.{at}"), error.to_string());
     let (head, ()) = request.body(()).map_err(invalid)?.into_parts();
     let bytes = Bytes::from(call.body.map(|body| body.to_string()).unwrap_or_default());
-    let response = route::planned(planning, head, bytes).await;
+    let response = send_planned(planning, head, bytes).await;
     let status = response.status().as_u16();
     let broken = |error: &dyn std::fmt::Display| {
         HttpError::internal(format!("failed to read the response to call {at}: {error}"))
@@ -301,4 +304,12 @@ fn service_json(write: &Write, state: &State) -> Option<v1::AppliedService> {
         _ => return None,
     };
     Some(v1::AppliedService { id: id.to_string(), name, exists })
+}
+
+/// Handles a request as part of a dry run. `context` must be backed by a `PlannedCluster`.
+async fn send_planned(context: &Context, head: Parts, bytes: Bytes) -> HttpResponse {
+    let mut request = Request::from_parts(head, bytes.into());
+    request.extensions_mut().insert(Arc::new(context.clone()));
+    let Ok(response) = context.routers.dry_run.clone().oneshot(request).await;
+    response
 }

@@ -7,9 +7,9 @@ use shoal_core::labels::format_bind_address;
 use shoal_core::model::Protocol;
 use shoal_net::mesh::PortStats;
 
-use crate::body::{self, HttpResponse};
 use crate::context::Context;
-use crate::query::Query;
+use crate::http::body::{self, HttpResponse};
+use crate::http::query::Query;
 use crate::status::describe_containers;
 
 /// `GET /shoal/v1/ports?service`: lists the ports of all services and containers, or only the ports

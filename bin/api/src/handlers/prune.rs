@@ -13,11 +13,11 @@ use shoal_core::store::{Expect, Write};
 use shoal_runtime_docker::BRIDGE_LABEL;
 
 use super::networks::{is_used, query_engine, read};
-use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::{Context, Snapshot};
-use crate::error::HttpError;
-use crate::query::{Filters, Query, escape};
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::query::{Filters, Query, escape};
 
 const FILTERS: [&str; 3] = ["until", "label", "label!"];
 /// Engine filter for user-defined networks without containers.

@@ -9,12 +9,13 @@ use shoal_core::auth::RemoteApi;
 use shoal_core::model::{ObjectId, PortConfig};
 use shoal_core::store::{Expect, State, Write};
 
-use crate::body::{self, HttpResponse};
 use crate::context::Context;
 use crate::convert::pem;
-use crate::decode::decode;
-use crate::error::HttpError;
-use crate::remote_api::{certificates, is_host};
+use crate::http::body::{self, HttpResponse};
+use crate::http::certificates;
+use crate::http::certificates::is_host;
+use crate::http::decode::decode;
+use crate::http::error::HttpError;
 
 /// The port that Docker uses for TLS.
 const DEFAULT_PORT: u16 = 2376;

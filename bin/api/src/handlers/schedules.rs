@@ -9,11 +9,11 @@ use shoal_core::model::{ScheduleStatus, ScheduledRun, Service, SkippedRuns, Slot
 use shoal_core::store::State;
 
 use super::services;
-use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
-use crate::error::HttpError;
-use crate::query::Query;
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::query::Query;
 
 /// `GET /shoal/v1/schedules?service`: lists all scheduled jobs, or only `service`.
 pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpResponse, HttpError> {

@@ -12,25 +12,29 @@ use shoal_core::labels::{
 use shoal_core::mesh::hostname_warning;
 use shoal_core::model::{
     ObjectId, Promote, RegistryAuth, RollbackCause, Secret, Service, ServiceId, ServiceMode, ServiceSpec,
-    Task, TaskState, UpdateState, UpdateStatus, has_latest_spec,
+    UpdateState, UpdateStatus,
 };
 use shoal_core::orchestrator::promote;
 use shoal_core::store::{Expect, State, Write};
 use shoal_core::version::{Feature, is_enabled};
 use shoal_core::{attach, catalog};
 
-use super::{pick, schedules};
+use super::schedules;
 use crate::access::writes::authorize_service;
 use crate::access::{confinement, redact};
-use crate::body::{self, HttpResponse};
 use crate::context::Context;
 use crate::convert::{insert_defaults, service_json, service_spec_with_warnings};
-use crate::decode::decode_with_warning;
-use crate::error::HttpError;
-use crate::images::{self, REGISTRY_AUTH};
-use crate::query::Query;
-use crate::{clock, names, swarm_conflicts};
-use shoal_api_types::{self as types, ServiceCreated, ServiceStatus, ServiceUpdated};
+use crate::engine::images::{self, REGISTRY_AUTH};
+use crate::engine::swarm_conflicts;
+use crate::http::body::{self, HttpResponse};
+use crate::http::decode::decode_with_warning;
+use crate::http::error::HttpError;
+use crate::http::query::Query;
+use crate::lookup::pick;
+use crate::status::status;
+use crate::{clock, names};
+use shoal_api_types as types;
+use shoal_api_types::{ServiceCreated, ServiceUpdated};
 
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 /// Maximum number of attempts to generate an unused service name.
@@ -82,33 +86,6 @@ fn mode_name(mode: &ServiceMode) -> &'static str {
         ServiceMode::Global => "global",
         ServiceMode::ReplicatedJob { .. } => "replicated-job",
         ServiceMode::GlobalJob => "global-job",
-    }
-}
-
-/// Counts a service's running, desired and completed tasks.
-pub(crate) fn status(state: &State, service: &Service) -> ServiceStatus {
-    let live = || state.tasks_of_service(service.id).filter(|task| task.desired <= TaskState::Running);
-    let reachable = || live().filter(|task| !state.is_on_down_node(task));
-    // Do not count tasks that a rollout keeps without traffic, such as the standby set of a
-    // blue-green update. They exist in addition to the replicas.
-    let is_serving =
-        |task: &&Arc<Task>| state.rollout(service.id).is_none_or(|rollout| !rollout.withholds(task));
-    let running =
-        reachable().filter(|task| task.status.state == TaskState::Running).filter(is_serving).count() as u64;
-    let desired = match service.spec.mode {
-        ServiceMode::Replicated { replicas } => replicas,
-        ServiceMode::ReplicatedJob { concurrent, .. } => concurrent,
-        ServiceMode::Global | ServiceMode::GlobalJob => {
-            reachable().filter(|task| !task.status.state.is_terminal()).count() as u64
-        }
-    };
-    let is_done =
-        |task: &&Arc<Task>| task.status.state == TaskState::Complete && has_latest_spec(service, task);
-    let completed = if service.spec.mode.is_job() { live().filter(is_done).count() as u64 } else { 0 };
-    ServiceStatus {
-        running_tasks: Some(running),
-        desired_tasks: Some(desired),
-        completed_tasks: Some(completed),
     }
 }
 

@@ -9,16 +9,16 @@ use shoal_core::labels::DATACENTER;
 use shoal_core::model::{Cluster, ClusterSpec, ContentId, ObjectId, UnlockKey};
 use shoal_core::store::{Expect, Write};
 
-use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
 use crate::convert::{
     RootView, address_pools, availability, reject_custom_ca, root_change, set_data_path_port, swarm_json,
     swarm_spec, unlock_key as read_key, unlock_key_text,
 };
-use crate::decode::decode;
-use crate::error::HttpError;
-use crate::query::Query;
+use crate::http::body::{self, HttpResponse};
+use crate::http::decode::decode;
+use crate::http::error::HttpError;
+use crate::http::query::Query;
 use shoal_api_types::{self as types, InitRequest, JoinRequest, SwarmSpec};
 
 /// Maximum number of manager addresses in a request.

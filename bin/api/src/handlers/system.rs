@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 use shoal_actors::api::{Local, LocalState};
 use shoal_core::model::{Role, constraint::normalize_arch};
 
-use crate::body::{self, HttpResponse, empty, full};
 use crate::context::Context;
 use crate::convert::{RootView, cluster_info, ignored_settings, root_warnings};
-use crate::error::HttpError;
-use crate::route::{API_MAX, API_MIN, ApiVersion};
+use crate::http::body::{self, HttpResponse, empty, full};
+use crate::http::error::HttpError;
+use crate::http::path::{API_MAX, API_MIN, ApiVersion};
 use shoal_api_types::{Peer, SwarmInfo};
 
 const SHOAL_VERSION: &str = env!("CARGO_PKG_VERSION");

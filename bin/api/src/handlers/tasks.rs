@@ -8,13 +8,14 @@ use shoal_core::model::{Service, ServiceId, Task, TaskState, has_latest_spec};
 use shoal_core::orchestrator::outdated;
 use shoal_core::store::State;
 
-use super::{nodes, pick, services};
+use super::{nodes, services};
 use crate::access::redact;
-use crate::body::{self, HttpResponse};
 use crate::context::Context;
-use crate::convert::{SpecCache, desired_state, task_json};
-use crate::error::HttpError;
-use crate::query::{Filters, Query};
+use crate::convert::{self, SpecCache, desired_state, task_json};
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::query::{Filters, Query};
+use crate::lookup::pick;
 
 const FILTERS: [&str; 8] =
     ["id", "label", "name", "node", "service", "desired-state", "_up-to-date", "runtime"];
@@ -50,8 +51,8 @@ pub(crate) async fn inspect(context: &Context, id: &str) -> Result<HttpResponse,
     let task = resolve(&snapshot.state, id)?;
     let mut json = task_json(&task, &snapshot.state);
     if redact::is_task_hidden(context, &snapshot.state, &task) {
-        json.labels.iter_mut().for_each(redact::labels);
-        json.spec.iter_mut().for_each(redact::task_spec);
+        json.labels.iter_mut().for_each(convert::redact::labels);
+        json.spec.iter_mut().for_each(convert::redact::task_spec);
     }
     Ok(snapshot.mark(body::json(StatusCode::OK, &json)))
 }

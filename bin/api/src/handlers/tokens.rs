@@ -12,11 +12,11 @@ use shoal_core::store::{State, Write};
 use shoal_core::units;
 use shoal_net::pki::sha256;
 
-use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
-use crate::decode::decode;
-use crate::error::HttpError;
+use crate::http::body::{self, HttpResponse};
+use crate::http::decode::decode;
+use crate::http::error::HttpError;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 pub(super) const LIFETIME_DAYS_MAX: u32 = 3650;

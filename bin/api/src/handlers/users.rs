@@ -14,14 +14,15 @@ use shoal_net::pki::sha256;
 use super::events::parse_time;
 use super::remote::remote_json;
 use super::tokens::{LIFETIME_DAYS_MAX, grants_json, parse_lifetime};
-use crate::access::{TOKEN_PREFIX, confinement};
-use crate::body::{self, HttpResponse};
+use crate::access::confinement;
 use crate::clock;
 use crate::context::Context;
-use crate::decode::decode;
-use crate::error::HttpError;
-use crate::query::Query;
-use crate::remote_api::certificates;
+use crate::context::TOKEN_PREFIX;
+use crate::http::body::{self, HttpResponse};
+use crate::http::certificates;
+use crate::http::decode::decode;
+use crate::http::error::HttpError;
+use crate::http::query::Query;
 
 const DEFAULT_LIFETIME: &str = "90d";
 /// Maximum number of a deployer's stacks, and of its networks.

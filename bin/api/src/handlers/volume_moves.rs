@@ -9,20 +9,21 @@ use http_body_util::BodyExt as _;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use shoal_api_types::v1;
-use shoal_core::model::{BoxFuture, MoveId, MoveWrite, NodeId, ObjectId, VolumeMove};
-use shoal_core::storage::{self, DataReader, DataWriter, VolumeError};
-use shoal_core::store::{State, Write};
+use shoal_core::model::{BoxFuture, MoveId, MoveWrite};
+use shoal_core::storage::{DataReader, DataWriter, VolumeError};
+use shoal_core::store::Write;
 use shoal_core::volume_moves::{MoveError, MoveRequest, cancel_moves, plan_moves};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::nodes;
-use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
-use crate::decode::decode;
-use crate::error::HttpError;
-use crate::query::Query;
+use crate::convert::volume_move::move_json;
+use crate::http::body::{self, HttpResponse};
+use crate::http::decode::decode;
+use crate::http::error::HttpError;
+use crate::http::query::Query;
 
 /// Time for which a client may pause while it sends or reads an archive.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -100,36 +101,6 @@ pub(crate) async fn cancel(context: &Context, name: &str) -> Result<HttpResponse
     let response = v1::CancelMovesResponse { moves_cancelled: writes.len() };
     context.propose(Vec::new(), writes).await?;
     Ok(body::json(StatusCode::OK, &response))
-}
-
-/// Returns the description of a user's change to the moves, for the audit log.
-pub(crate) fn describe(state: &State, write: &MoveWrite) -> Option<(ObjectId, String)> {
-    let (action, moving) = match write {
-        MoveWrite::Start(moving) => ("started", moving),
-        MoveWrite::Advance { id, .. } => ("cancelled", state.volume_move(*id)?.as_ref()),
-        MoveWrite::Copied { .. } => return None,
-    };
-    let v1::VolumeMove { volumes, source, target, .. } = move_json(state, moving);
-    Some((
-        ObjectId::Cluster,
-        format!("{action} moving volume {} from {source} to {target}", volumes.join(", ")),
-    ))
-}
-
-fn move_json(state: &State, moving: &VolumeMove) -> v1::VolumeMove {
-    let name = |id: NodeId| state.node(id).map_or_else(|| id.to_string(), |node| node.name().to_owned());
-    let is_queued = storage::is_queued(state, moving);
-    v1::VolumeMove {
-        id: moving.id.to_string(),
-        volumes: moving.volumes.iter().cloned().collect(),
-        source: name(moving.source),
-        target: name(moving.target),
-        state: if is_queued { "queued" } else { moving.phase.as_str() }.to_owned(),
-        message: moving.message.clone(),
-        copied_bytes: moving.copied_bytes,
-        retired_volumes: moving.volumes.iter().map(|volume| moving.retired_name(volume)).collect(),
-        created_at: clock::text(moving.created_at),
-    }
 }
 
 struct Download(mpsc::Sender<Result<Bytes, VolumeError>>);

@@ -8,12 +8,12 @@ use shoal_core::storage::{self, PinError, PinRequest, VolumeStatus, VolumeSummar
 use shoal_core::store::{State, Write};
 
 use super::{nodes, services};
-use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
 use crate::convert::docker_names::node_state;
-use crate::decode::decode;
-use crate::error::HttpError;
+use crate::http::body::{self, HttpResponse};
+use crate::http::decode::decode;
+use crate::http::error::HttpError;
 
 /// Maximum number of attempts to pin a volume. A pin can conflict with a concurrent placement by
 /// the scheduler.

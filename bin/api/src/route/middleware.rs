@@ -10,11 +10,11 @@ use bytes::Bytes;
 use hyper::Method;
 use hyper::body::Body as _;
 
-use super::RequestPath;
-use super::extract::Ctx;
-use crate::body::HttpResponse;
-use crate::cross_site::is_cross_site_call;
-use crate::error::HttpError;
+use crate::context::extract::Ctx;
+use crate::http::body::HttpResponse;
+use crate::http::cross_site::is_cross_site_call;
+use crate::http::error::HttpError;
+use crate::http::path::RequestPath;
 
 /// Logs each request, and counts the responses that result from an [`HttpError`]. Errors from the
 /// engine are not counted.

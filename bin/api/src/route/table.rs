@@ -9,20 +9,21 @@ use axum::extract::{FromRequest as _, Request};
 use hyper::{Method, Uri};
 use shoal_core::model::ContentKind;
 
-use super::RequestPath;
-use super::extract::{Call, Ctx};
-use super::methods::{Routes, delete, get, post};
-use crate::body::HttpResponse;
 use crate::cluster::containers::{explain_existing, explain_request};
-use crate::error::HttpError;
+use crate::context::extract::{Call, Ctx};
+use crate::engine::proxy;
 use crate::handlers::containers::Host;
 use crate::handlers::{
     backups, container_list, containers, contents, doctor, events, explain, forward, history, logs, names,
     networks, nodes, overview, peers, plans, ports, prune, remote, schedules, services, swarm, system, tasks,
     tokens, users, volume_moves, volumes,
 };
-use crate::proxy;
-use crate::query::Query;
+use crate::http::body::HttpResponse;
+use crate::http::error::HttpError;
+use crate::http::path::RequestPath;
+use crate::http::path::target;
+use crate::http::query::Query;
+use crate::http::routes::{Routes, delete, get, post};
 
 /// First path segments of the endpoints in [`object_routes`].
 pub(super) const OBJECTS: [&str; 5] = ["nodes", "services", "tasks", "secrets", "configs"];
@@ -335,9 +336,4 @@ async fn unmatched_in_dry_run(path: RequestPath, request: Request) -> Result<Htt
 async fn not_found(request: Request) -> Result<HttpResponse, HttpError> {
     Call::from_request(request, &()).await?;
     Err(HttpError::no_route())
-}
-
-/// Returns the path and query, unmodified.
-pub(crate) fn target(uri: &Uri) -> &str {
-    uri.path_and_query().map_or("/", |target| target.as_str())
 }

@@ -9,8 +9,8 @@ use shoal_core::model::{
 use shoal_core::orchestrator::hold_reason;
 use shoal_core::store::State;
 
+use super::status;
 use crate::convert::join_reasons;
-use crate::handlers::services::status;
 
 /// Maximum number of problems shown.
 pub const PROBLEMS_MAX: usize = 30;

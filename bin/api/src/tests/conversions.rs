@@ -12,7 +12,7 @@ use shoal_core::store::{Command, State, Write};
 
 use crate::convert::network::{network_json, network_spec};
 use crate::convert::{service_json, service_spec, swarm_spec};
-use crate::decode::decode;
+use crate::http::decode::decode;
 use shoal_api_types as types;
 
 fn map() -> impl Strategy<Value = BTreeMap<String, String>> {

@@ -16,11 +16,11 @@ use shoal_core::scheduler::Scheduler;
 use shoal_core::store::{Command, State, Write};
 
 use super::allocator::peak_bytes;
-use crate::body::BODY_BYTES_MAX;
 use crate::convert::network::network_spec;
 use crate::convert::{node_spec, service_spec, swarm_spec};
-use crate::decode::decode;
-use crate::error::HttpError;
+use crate::http::body::BODY_BYTES_MAX;
+use crate::http::decode::decode;
+use crate::http::error::HttpError;
 
 /// CPU time limit for one decision or log entry, as a multiple of the time for [`baseline_time`]. A
 /// relative limit is independent of the machine and the optimization level.

@@ -6,7 +6,7 @@ use shoal_core::model::*;
 use shoal_core::store::State;
 
 use crate::convert::service_spec;
-use crate::decode::decode;
+use crate::http::decode::decode;
 use shoal_api_types as types;
 
 fn read(json: &str) -> Result<ServiceSpec, String> {

@@ -9,7 +9,7 @@ use shoal_core::labels::FOUNDED;
 
 use super::fake::Fake;
 use super::harness::Server;
-use crate::decode::is_neutral;
+use crate::http::decode::is_neutral;
 
 const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/releases");
 /// Fields that are not compared, because they come from a real host or a running leader.

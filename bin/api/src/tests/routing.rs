@@ -10,7 +10,7 @@ use tokio::io::AsyncWriteExt as _;
 use super::fake::Fake;
 use super::harness::{Reply, Server};
 use super::proxying::{MockEngine, read_until};
-use crate::body::{BODY_BYTES_MAX, CONTENT_BYTES_MAX};
+use crate::http::body::{BODY_BYTES_MAX, CONTENT_BYTES_MAX};
 use crate::{ApiListener, ServeOptions};
 
 const SWARM_SPELLINGS: [&str; 6] =

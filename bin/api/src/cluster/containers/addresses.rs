@@ -14,8 +14,8 @@ use super::find::Found;
 use super::host_of;
 use super::json::{self, text};
 use crate::context::Context;
-use crate::error::HttpError;
 use crate::handlers::containers;
+use crate::http::error::HttpError;
 
 /// Moves the addresses in an endpoint's settings to `addresses`, where they replace earlier ones
 /// for `network`.

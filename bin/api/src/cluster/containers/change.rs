@@ -17,15 +17,16 @@ use shoal_core::store::{ApplyError, ContainerChange, State};
 use super::filter::Selection;
 use super::find::Found;
 use super::{host_of, json, list, settings};
-use crate::body::{self, BoxError, HttpResponse};
-use crate::cluster::engines;
-use crate::cluster::fleet::Failures;
+use crate::clock;
 use crate::context::Context;
-use crate::error::HttpError;
+use crate::context::extract::Call;
+use crate::engine::engines;
+use crate::engine::fleet::Failures;
+use crate::engine::proxy;
 use crate::handlers::containers;
-use crate::query::Query;
-use crate::route::Call;
-use crate::{clock, proxy};
+use crate::http::body::{self, BoxError, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::query::Query;
 
 /// The fields of `HostConfig` that an update can change.
 const UPDATE_FIELDS: &str = "BlkioWeight CpuPeriod CpuQuota CpuRealtimePeriod CpuRealtimeRuntime CpuShares \
@@ -184,7 +185,7 @@ pub(super) async fn remove(
     if status.is_success() {
         return Ok(body::empty(StatusCode::NO_CONTENT));
     }
-    Err(HttpError { status, message: crate::remote::field(&bytes, "message")? })
+    Err(HttpError { status, message: crate::engine::remote::field(&bytes, "message")? })
 }
 
 /// Removes the record of a container that its engine has removed, without waiting for the node to

@@ -17,13 +17,14 @@ use shoal_core::store::{ApplyError, Command, ContainerChange, State};
 use super::draft::{Draft, no_such_image};
 use super::find::find;
 use super::{addresses, detached, node_name, sync};
-use crate::body::{self, HttpResponse};
-use crate::cluster::engines;
 use crate::context::Context;
-use crate::error::HttpError;
+use crate::context::extract::Call;
+use crate::engine::engines;
+use crate::engine::remote;
 use crate::handlers::explain;
-use crate::route::Call;
-use crate::{names, remote, scheduler};
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::{names, scheduler};
 
 /// Number of generated names to try. Later attempts append a random number to the name.
 const NAME_ATTEMPTS: u32 = 5;

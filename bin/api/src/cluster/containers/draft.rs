@@ -19,15 +19,15 @@ use super::addresses;
 use super::find::find;
 use super::json::{self, items, text};
 use super::settings::{self, Storage};
-use crate::cluster::engines::{self, LIST_TIMEOUT};
-use crate::cluster::fleet::{is_manager, silent_manager};
 use crate::cluster::{images, networks, volumes};
 use crate::context::Context;
-use crate::error::HttpError;
-use crate::handlers::networks::resolve as resolve_network;
-use crate::query::{Query, escape};
-use crate::remote;
-use crate::route::ApiVersion;
+use crate::engine::engines::{self, LIST_TIMEOUT};
+use crate::engine::fleet::{is_manager, silent_manager};
+use crate::engine::remote;
+use crate::http::error::HttpError;
+use crate::http::path::ApiVersion;
+use crate::http::query::{Query, escape};
+use crate::lookup;
 
 /// Maximum number of volumes, networks or containers that a request refers to. Resolving each
 /// reference may take a request to every node.
@@ -232,7 +232,7 @@ impl Resolver<'_> {
         let wanted = shoal_runtime_docker::wanted(&self.body);
         check_count(wanted.len(), "networks")?;
         for network in wanted.into_iter().map(|wanted| wanted.network) {
-            let overlay = resolve_network(self.state, &network).ok();
+            let overlay = lookup::network(self.state, &network).ok();
             let is_exact =
                 overlay.as_ref().is_some_and(|it| it.spec.name == network || it.id.to_string() == network);
             let local =

@@ -16,9 +16,9 @@ use super::list::Entry;
 use super::view::health_name;
 use crate::cluster::COMPOSE_PREFIX;
 use crate::context::Context;
-use crate::error::HttpError;
-use crate::handlers::networks::resolve as resolve_network;
-use crate::query::{Filters, Query, escape};
+use crate::http::error::HttpError;
+use crate::http::query::{Filters, Query, escape};
+use crate::lookup;
 
 const ENGINE_FILTERS: [&str; 10] = [
     "ancestor",
@@ -94,7 +94,7 @@ impl Selection {
                     "ancestor" => {
                         context.api.find_image(&value, None).await?.map(|image| image.id.to_string())
                     }
-                    "network" => resolve_network(state, &value).ok().map(|network| network.spec.name.clone()),
+                    "network" => lookup::network(state, &value).ok().map(|network| network.spec.name.clone()),
                     _ => None,
                 });
             }

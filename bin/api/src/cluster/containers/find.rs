@@ -11,13 +11,13 @@ use shoal_core::model::{ClusterContainer, NodeId, ObjectId, SHORT_ID_LEN, Task, 
 use shoal_core::store::State;
 
 use super::settings::is_name;
-use crate::cluster::engines::{self, LIST_TIMEOUT, Reply};
-use crate::cluster::fleet::{is_manager, silent_manager};
 use crate::context::Context;
-use crate::error::HttpError;
+use crate::engine::engines::{self, LIST_TIMEOUT, Reply};
+use crate::engine::fleet::{is_manager, silent_manager};
+use crate::engine::remote;
 use crate::handlers::forward::{self, Target};
-use crate::query::escape;
-use crate::remote;
+use crate::http::error::HttpError;
+use crate::http::query::escape;
 
 /// A cluster container, a task's container, or a container that Shoal does not manage.
 #[derive(Debug, Clone, Default)]

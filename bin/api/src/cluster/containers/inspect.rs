@@ -10,11 +10,12 @@ use super::find::{Found, no_such_container};
 use super::json::{self, text};
 use super::settings;
 use super::view::{self, Summary};
-use crate::body::{self, HttpResponse};
-use crate::cluster::engines;
+use crate::clock;
 use crate::context::Context;
-use crate::error::HttpError;
-use crate::{clock, remote};
+use crate::engine::engines;
+use crate::engine::remote;
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
 
 /// Maximum number of JSON values in a container's description.
 const VALUES_MAX: usize = 50_000;

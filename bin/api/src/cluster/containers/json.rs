@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
-use crate::case_insensitive;
-use crate::error::HttpError;
+use crate::http::case_insensitive;
+use crate::http::error::HttpError;
 
 /// The top-level fields of a create request.
 const CONFIG_FIELDS: &str = "ArgsEscaped AttachStderr AttachStdin AttachStdout Cmd Cpuset Domainname \

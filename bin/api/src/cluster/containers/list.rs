@@ -15,13 +15,15 @@ use super::find::{Found, imitates_record};
 use super::settings::is_name;
 use super::version_prefix;
 use super::view::{Summary, node_ip};
-use crate::body::{self, HttpResponse};
-use crate::cluster::engines::{self, LIST_TIMEOUT, Reply};
 use crate::context::Context;
-use crate::error::HttpError;
+use crate::context::extract::Call;
+use crate::engine::engines::{self, LIST_TIMEOUT, Reply};
+use crate::engine::remote;
 use crate::handlers::forward;
-use crate::route::{Call, RequestPath};
-use crate::{remote, stale};
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::path::RequestPath;
+use crate::http::stale;
 
 /// Timeout for a node's response when the client has requested container sizes.
 const SIZE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -24,15 +24,18 @@ use shoal_core::store::{ContainerChange, State};
 
 pub(crate) use self::create::{explain_existing, explain_request};
 use self::find::{Found, find, no_such_container, node_named};
-use super::{engines, images};
-use crate::body::{self, HttpResponse};
+use super::images;
 use crate::context::Context;
-use crate::error::HttpError;
+use crate::context::extract::Call;
+use crate::engine::engines;
+use crate::engine::{proxy, remote};
 use crate::handlers::containers::{self, Host};
-use crate::handlers::{forward, networks};
-use crate::query::{Query, escape};
-use crate::route::{ApiVersion, Call, RequestPath};
-use crate::{proxy, remote};
+use crate::handlers::forward;
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::path::{ApiVersion, RequestPath};
+use crate::http::query::{Query, escape};
+use crate::lookup;
 
 /// The last path segments that an engine accepts after a container's name.
 const ACTIONS: &str = "archive attach changes checkpoints exec export json kill logs pause rename resize \
@@ -203,7 +206,7 @@ pub(super) async fn connection(
     let mut wanted = json::object(&body::read(incoming).await?, "Container EndpointConfig")?;
     let found = find(context, json::text(&wanted["Container"])).await?;
     let (host, state) = (host_of(context, &found)?, context.read().await?.state);
-    let overlay = networks::resolve(&state, network).ok();
+    let overlay = lookup::network(&state, network).ok();
     let network = match (&overlay, network.split_once('/')) {
         (Some(overlay), _) => overlay.spec.name.clone(),
         (_, None) => network.to_owned(),

@@ -13,8 +13,8 @@ use shoal_core::store::State;
 
 use super::json::{is_set, items, strings, text};
 use super::view::is_system_label;
-use crate::cluster::fleet::is_manager;
-use crate::error::HttpError;
+use crate::engine::fleet::is_manager;
+use crate::http::error::HttpError;
 
 /// Maximum length of a container or volume name.
 pub(in crate::cluster) const NAME_BYTES_MAX: usize = 255;

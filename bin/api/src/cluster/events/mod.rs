@@ -19,19 +19,19 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use self::translate::{Event, Translator};
-use super::engines::{self, LIST_TIMEOUT};
-use super::fleet::{self, Fleet, shares_engine};
 use super::lines::Lines;
 use super::objects::Target;
-use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
-use crate::error::HttpError;
+use crate::engine::engines::{self, LIST_TIMEOUT};
+use crate::engine::fleet::{self, Fleet, shares_engine};
+use crate::engine::proxy::{self, EngineOf};
 use crate::handlers::events::{engine_uri, parse_time, pass};
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::query::Filters;
+use crate::http::shutdown::stopped;
 use crate::journal::Entry;
-use crate::proxy::{self, EngineOf};
-use crate::query::Filters;
-use crate::server::stopped;
 
 /// Maximum number of lines buffered for a slow client.
 const QUEUE_LINES: usize = 64;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use shoal_core::model::{ClusterContainer, Node, NodeId, SHORT_ID_LEN, TaskId, is_engine_id};
 use shoal_core::store::State;
 
-use crate::cluster::fleet::{is_manager, shares_engine};
 use crate::context::Context;
+use crate::engine::fleet::{is_manager, shares_engine};
 
 pub(in crate::cluster) enum Owner {
     Record(Arc<ClusterContainer>),

@@ -12,9 +12,9 @@ use shoal_core::store::State;
 
 use super::owner::{self, Owner};
 use crate::cluster::COMPOSE_PREFIX;
-use crate::cluster::fleet::{is_manager, is_named, shares_engine};
 use crate::context::Context;
-use crate::query::Filters;
+use crate::engine::fleet::{is_manager, is_named, shares_engine};
+use crate::http::query::Filters;
 
 /// The types of events that an engine can send. Events of other types come from the cluster state.
 const TYPES: [&str; 7] = ["builder", "container", "daemon", "image", "network", "plugin", "volume"];

@@ -8,9 +8,9 @@ use serde_json::Value;
 use shoal_core::model::{Digest, Node, NodeId, Pattern, Reference, ResolvedImage, SHORT_ID_LEN};
 use shoal_core::store::State;
 
-use crate::cluster::fleet::{Fleet, Object, is_manager, remove_respellings, text};
 use crate::cluster::shapes;
-use crate::query::Filters;
+use crate::engine::fleet::{Fleet, Object, is_manager, remove_respellings, text};
+use crate::http::query::Filters;
 
 /// An entry of an engine's image list.
 pub(in crate::cluster) struct Image {

@@ -20,14 +20,14 @@ use shoal_core::store::State;
 
 use self::catalog::Catalog;
 pub(super) use self::tags::adopt;
-use super::engines::{self, LIST_TIMEOUT, Reply};
-use super::fleet::{self, Fleet, is_manager};
 use super::objects::Target;
-use crate::body::{self, HttpResponse};
 use crate::context::Context;
-use crate::error::HttpError;
-use crate::proxy;
-use crate::query::escape;
+use crate::engine::engines::{self, LIST_TIMEOUT, Reply};
+use crate::engine::fleet::{self, Fleet, is_manager};
+use crate::engine::proxy;
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::query::escape;
 
 /// Time that an image affinity waits for a node's images. It is longer than for a list, because a
 /// missed response would misplace the container.

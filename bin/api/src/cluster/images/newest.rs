@@ -8,10 +8,10 @@ use shoal_core::store::State;
 
 use super::inspect_path;
 use crate::clock;
-use crate::cluster::engines::{self, LIST_TIMEOUT};
-use crate::cluster::fleet::{self, call, is_manager};
 use crate::context::Context;
-use crate::error::HttpError;
+use crate::engine::engines::{self, LIST_TIMEOUT};
+use crate::engine::fleet::{self, call, is_manager};
+use crate::http::error::HttpError;
 
 /// Returns the image that most recently got `name` on any manager, and a warning if the managers
 /// may disagree. Returns `None` if no manager has the name.

@@ -13,14 +13,14 @@ use shoal_core::store::State;
 use super::catalog::{self, Catalog, Image, canonical};
 use super::tags::TIMEOUT;
 use super::{is_id_of, source};
-use crate::body::{self, HttpResponse};
-use crate::cluster::engines::PRUNE_TIMEOUT;
-use crate::cluster::fleet::{self, Failures, Fleet, Object, call, is_manager, string_map, text};
 use crate::cluster::objects::Target;
 use crate::context::Context;
-use crate::error::HttpError;
+use crate::engine::engines::PRUNE_TIMEOUT;
+use crate::engine::fleet::{self, Failures, Fleet, Object, call, is_manager, string_map, text};
 use crate::handlers::prune::PruneFilter;
-use crate::query::{Filters, escape};
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::query::{Filters, escape};
 
 fn users<'a>(state: &'a State, image: &'a Image) -> impl Iterator<Item = &'a ClusterContainer> {
     state.containers().map(AsRef::as_ref).filter(|it| image.provides(&it.spec.image, it.spec.resolved_image))

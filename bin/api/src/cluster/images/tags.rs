@@ -20,13 +20,13 @@ use shoal_runtime_docker::DockerController;
 
 use super::catalog::{self, Catalog, Image};
 use super::{copies, inspect_path};
-use crate::body::HttpResponse;
-use crate::cluster::engines;
-use crate::cluster::fleet::{self, Fleet, call, is_manager, shares_engine};
 use crate::context::Context;
-use crate::error::HttpError;
-use crate::proxy::{self, CloseSignal};
-use crate::query::escape;
+use crate::engine::engines;
+use crate::engine::fleet::{self, Fleet, call, is_manager, shares_engine};
+use crate::engine::proxy::{self, CloseSignal};
+use crate::http::body::HttpResponse;
+use crate::http::error::HttpError;
+use crate::http::query::escape;
 
 /// Timeout for inspecting, tagging or removing an image.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);

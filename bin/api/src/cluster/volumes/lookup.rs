@@ -10,10 +10,10 @@ use shoal_core::model::{ClusterVolume, Node, NodeId, is_engine_id};
 use shoal_core::store::State;
 
 use super::{merge, path, record_json};
-use crate::cluster::engines::{self, LIST_TIMEOUT};
-use crate::cluster::fleet::{self, Fleet, Object, is_manager, shares_engine, string_map, text};
 use crate::context::Context;
-use crate::error::HttpError;
+use crate::engine::engines::{self, LIST_TIMEOUT};
+use crate::engine::fleet::{self, Fleet, Object, is_manager, shares_engine, string_map, text};
+use crate::http::error::HttpError;
 
 /// An engine's description of a volume, or the reason why there is none.
 pub(super) type Described = (Arc<Node>, Result<Object, HttpError>);

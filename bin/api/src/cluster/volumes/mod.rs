@@ -18,19 +18,19 @@ use shoal_core::store::{State, Write};
 pub(super) use self::lookup::holders;
 use self::lookup::{copies, find};
 use super::containers::settings::{NAME_BYTES_MAX, is_name};
-use super::engines::{self, LIST_TIMEOUT};
-use super::fleet::{
-    self, Fleet, Object, call, is_manager, remove_respellings, shares_engine, string_map, text,
-};
 use super::objects::{Target, split_node};
 use super::shapes;
-use crate::body::{self, HttpResponse};
-use crate::case_insensitive::Folded;
 use crate::clock;
 use crate::context::Context;
-use crate::error::HttpError;
+use crate::engine::engines::{self, LIST_TIMEOUT};
+use crate::engine::fleet::{
+    self, Fleet, Object, call, is_manager, remove_respellings, shares_engine, string_map, text,
+};
 use crate::handlers::networks::matches;
-use crate::query::escape;
+use crate::http::body::{self, HttpResponse};
+use crate::http::case_insensitive::Folded;
+use crate::http::error::HttpError;
+use crate::http::query::escape;
 
 const FILTERS: [&str; 5] = ["dangling", "driver", "label", "name", "node"];
 const LOCAL: &str = "local";
@@ -252,7 +252,7 @@ pub(super) async fn create(context: &Context, request: Request) -> Result<HttpRe
     let bytes = body::read(request.into_body()).await?;
     let wanted = serde_json::from_slice(&bytes).and_then(|json| CreateBody::deserialize(Folded(json)));
     let wanted = wanted.map_err(|error| HttpError::invalid(format!("invalid request body: {error}")))?;
-    crate::decode::reject(
+    crate::http::decode::reject(
         "ClusterVolumeSpec",
         wanted.cluster_volume_spec.as_ref(),
         "not supported: omit this field",

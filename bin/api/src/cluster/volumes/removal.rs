@@ -12,15 +12,15 @@ use shoal_core::storage;
 use shoal_core::store::Write;
 
 use super::{ANONYMOUS_LABEL, LOCAL, List, copies, is_copy_of, missing, path, record_json, used_names};
-use crate::body::{self, HttpResponse};
-use crate::cluster::engines::PRUNE_TIMEOUT;
-use crate::cluster::fleet::{self, Failures, Fleet, Object, call, shares_engine, string_map, text};
 use crate::cluster::objects::{Target, split_node};
 use crate::context::Context;
-use crate::error::HttpError;
+use crate::engine::engines::PRUNE_TIMEOUT;
+use crate::engine::fleet::{self, Failures, Fleet, Object, call, shares_engine, string_map, text};
 use crate::handlers::prune::PruneFilter;
-use crate::query::escape;
-use crate::route::ApiVersion;
+use crate::http::body::{self, HttpResponse};
+use crate::http::error::HttpError;
+use crate::http::path::ApiVersion;
+use crate::http::query::escape;
 
 /// Timeout for removing a volume, or for measuring all volumes of an engine.
 const TIMEOUT: Duration = Duration::from_secs(60);

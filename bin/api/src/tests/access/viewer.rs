@@ -76,7 +76,7 @@ async fn label_filter_does_not_confirm_a_guessed_value() {
     team.create(ROOT, "services", &confidential_service("blog")).await;
     let filters = json!({"label": ["shoal.heal.webhook=https://example.com/hunter2"]});
     for list in ["services", "tasks"] {
-        let path = format!("/{list}?filters={}", crate::query::escape(&filters.to_string()));
+        let path = format!("/{list}?filters={}", crate::http::query::escape(&filters.to_string()));
         for (token, matches) in [(&team.administrator, 1), (&team.viewer, 0)] {
             assert_eq!(team.get(token, &path).await.json().as_array().unwrap().len(), matches, "{list}");
         }

@@ -1,0 +1,128 @@
+//! The client of a request, and its permissions.
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use nix::unistd::Uid;
+use rustls::pki_types::CertificateDer;
+use shoal_core::auth::{AuditKind, Permission, Role, User};
+use shoal_net::pki::sha256;
+use x509_parser::x509::X509Name;
+
+use super::Context;
+use crate::http::certificates::CA_NAME;
+use crate::http::error::HttpError;
+
+/// The identity of a client.
+#[derive(Debug, Clone)]
+pub(crate) enum Caller {
+    /// A TLS client that has not been identified. Holds the digest of its certificate, if it has
+    /// presented one.
+    Unverified(Option<[u8; 32]>),
+    /// A client of a Unix socket, with its UID. It is an administrator.
+    Local(u32),
+    /// A client with a certificate from `--api-ca`, with the name in it. It is an administrator.
+    Certificate(String),
+    User(Arc<User>),
+}
+
+impl Caller {
+    /// Identifies a client by its certificate. `is_verified` is true if the certificate is from the CA
+    /// in [`TlsFiles`](crate::TlsFiles).
+    pub(crate) fn of_certificate(certificate: Option<&CertificateDer<'_>>, is_verified: bool) -> Self {
+        let Some(certificate) = certificate else { return Self::Unverified(None) };
+        let name = |name: &X509Name<'_>| Some(name.iter_common_name().next()?.as_str().ok()?.to_owned());
+        match x509_parser::parse_x509_certificate(certificate) {
+            // Users must not become administrators if the API's own CA is passed as `--api-ca`.
+            Ok((_, parsed)) if is_verified && name(parsed.issuer()).as_deref() != Some(CA_NAME) => {
+                Self::Certificate(name(parsed.subject()).unwrap_or_default())
+            }
+            _ => Self::Unverified(Some(sha256(certificate))),
+        }
+    }
+
+    /// Returns the name for audit records. May block, because looking up a UID can use the network.
+    pub(crate) fn name(&self) -> String {
+        match self {
+            Self::Unverified(_) => "(anonymous)".to_owned(),
+            Self::Local(id) => {
+                let known = nix::unistd::User::from_uid(Uid::from_raw(*id)).ok().flatten();
+                known.map_or_else(|| format!("user {id}"), |user| user.name)
+            }
+            Self::Certificate(name) => name.clone(),
+            Self::User(user) => user.name.clone(),
+        }
+    }
+
+    pub(crate) fn role(&self) -> Option<&Role> {
+        match self {
+            Self::Unverified(_) => None,
+            Self::Local(_) | Self::Certificate(_) => Some(&Role::Administrator),
+            Self::User(user) => Some(&user.role),
+        }
+    }
+}
+
+impl Context {
+    /// Returns the client's user. `None` for local administrators, for certificates from
+    /// `--api-ca`, and before login.
+    #[must_use]
+    pub fn user(&self) -> Option<&User> {
+        if let Caller::User(user) = &self.caller { Some(user) } else { None }
+    }
+
+    /// Returns the client's user if it is a viewer or a deployer.
+    pub(crate) fn restricted_user(&self) -> Option<&User> {
+        self.user().filter(|_| !self.allows(Permission::Administer))
+    }
+
+    #[must_use]
+    pub fn is_authenticated(&self) -> bool {
+        self.caller.role().is_some()
+    }
+
+    #[must_use]
+    pub fn allows(&self, permission: Permission<'_>) -> bool {
+        self.caller.role().is_some_and(|role| role.allows(permission))
+    }
+
+    /// Requires a permission.
+    ///
+    /// # Errors
+    /// 403 with the name of the permission. The denial is recorded in the audit log.
+    pub fn require(&self, permission: Permission<'_>) -> Result<(), HttpError> {
+        if self.allows(permission) { Ok(()) } else { Err(self.deny(permission, &self.request_line)) }
+    }
+
+    /// Records a denial and returns its error. `reason` must not contain confidential values.
+    pub(crate) fn deny(&self, permission: Permission<'_>, reason: impl Display) -> HttpError {
+        self.record_denial(format!("{reason}: missing permission {permission}"));
+        self.forbidden(permission, reason)
+    }
+
+    pub(crate) fn forbidden(&self, permission: Permission<'_>, reason: impl Display) -> HttpError {
+        let problem = format!("{reason}: missing permission {permission}");
+        HttpError::forbidden(match self.user() {
+            Some(_) if self.is_probe => format!("{problem} (checked with a deployer's rights)"),
+            Some(user) => format!("{problem} (user {} has the role {})", user.name, user.role),
+            None => problem,
+        })
+    }
+
+    /// Adds a denial to the audit log. If a user causes too many, only the daemon's log has them.
+    pub(crate) fn record_denial(&self, description: String) {
+        if self.is_probe {
+            return;
+        }
+        let user = self.user();
+        if self.authenticator.allows_record(user) {
+            self.spawn_record(AuditKind::Denial, None, description);
+        } else if let Some(user) = user {
+            tracing::info!(user = user.name, kind = AuditKind::Denial.as_str(), description, "audit");
+            if self.authenticator.is_first_omission(user) {
+                let notice = "too many denials: for up to a minute, only this manager's log has them";
+                self.spawn_record(AuditKind::Denial, None, notice.to_owned());
+            }
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Closes a user's connections when the credentials are revoked or expire.
+//!
+//! The server drops the whole connection, which also ends followed logs and event streams without
+//! any help from their handlers.
+
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use shoal_actors::api::NodeApi;
+use shoal_core::auth::User;
+use shoal_net::limits::Permit;
+use shoal_net::limits::admission::RemoteHost;
+use tokio::sync::{Notify, watch};
+
+use super::authenticate::{Authenticator, Credential};
+use super::sessions::Host;
+use crate::context::Context;
+use crate::http::error::HttpError;
+
+/// Interval at which the credential of an open connection is checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The authentication state of one connection.
+#[derive(Debug, Default)]
+pub(crate) struct Connection {
+    peer: Option<IpAddr>,
+    /// The credential of the latest authenticated request. HTTP/1 has one request at a time.
+    bound: Mutex<Option<(Credential, Permit<[u8; 32]>)>>,
+    /// Signals the first authenticated request.
+    authenticated: Notify,
+    is_revoked: watch::Sender<bool>,
+}
+
+impl Connection {
+    /// Creates the state for a connection from `peer`, which is `None` for a Unix socket.
+    pub(crate) fn new(peer: Option<IpAddr>) -> Arc<Self> {
+        Arc::new(Self { peer, ..Self::default() })
+    }
+
+    pub(super) fn host(&self) -> Host {
+        self.peer.map(RemoteHost::of)
+    }
+
+    /// Describes the peer for audit records.
+    pub(super) fn origin(&self) -> String {
+        self.peer.map_or_else(|| "the local socket".to_owned(), |peer| peer.to_canonical().to_string())
+    }
+
+    pub(super) fn uses_session(&self) -> bool {
+        matches!(*self.bound.lock(), Some((Credential::Session(_), _)))
+    }
+
+    /// Resolves once a user has authenticated. Only one task may wait.
+    pub(crate) async fn authenticated(&self) {
+        self.authenticated.notified().await;
+    }
+
+    /// Resolves once the connection must close.
+    pub(crate) async fn revoked(&self) {
+        let _ = self.is_revoked.subscribe().wait_for(|is_revoked| *is_revoked).await;
+    }
+
+    /// Makes the connection last only as long as `credential` is valid.
+    ///
+    /// # Errors
+    /// 429 if the user has too many connections.
+    pub(super) fn bind(
+        self: &Arc<Self>,
+        context: &Context,
+        credential: Credential,
+        user: &User,
+    ) -> Result<(), HttpError> {
+        let mut bound = self.bound.lock();
+        if bound.as_ref().is_some_and(|(current, _)| *current == credential) {
+            return Ok(());
+        }
+        let permit = context.authenticator.connections.take(user.token).ok_or_else(|| {
+            HttpError::too_many(format!("user {} has too many open connections: close some", user.name))
+        })?;
+        if bound.replace((credential, permit)).is_none() {
+            self.authenticated.notify_one();
+            tokio::spawn(monitor(
+                Arc::downgrade(self),
+                Arc::clone(&context.authenticator),
+                Arc::clone(&context.api),
+            ));
+        }
+        Ok(())
+    }
+}
+
+async fn monitor(connection: Weak<Connection>, authenticator: Arc<Authenticator>, api: Arc<dyn NodeApi>) {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let Some(connection) = connection.upgrade() else { return };
+        let credential = connection.bound.lock().as_ref().map(|(credential, _)| *credential);
+        if credential.is_some_and(|it| !authenticator.is_valid(&api, it, connection.host())) {
+            connection.is_revoked.send_replace(true);
+            return;
+        }
+    }
+}

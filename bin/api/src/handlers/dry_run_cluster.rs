@@ -1,0 +1,142 @@
+//! A `NodeApi` for dry runs, which applies writes to a copy of the state.
+//!
+//! The regular handlers run against it, so a planned request is validated and executed exactly like
+//! a real one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use shoal_actors::api::{ApiError, EventStream, Freshness, InitOptions, JoinOptions, Local, NodeApi};
+use shoal_actors::engine::EngineConnection;
+use shoal_core::attach::AttachRequest;
+use shoal_core::dry_run::object_of;
+use shoal_core::metrics::{Plot, Point};
+use shoal_core::metrics_cache::MetricsCache;
+use shoal_core::model::{Attachment, EngineImage, NodeId, ObjectId, ServiceId, UnlockKey};
+use shoal_core::store::{Command, State, Write};
+use shoal_net::mesh::MeshStats;
+
+/// Raft index at which a dry run starts. It makes the versions of planned objects independent of
+/// concurrent commits and distinct from all real versions.
+const VERSIONS: u64 = 1 << 52;
+
+/// The writes recorded during a dry run.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Changes {
+    pub(crate) writes: Vec<Write>,
+    /// Objects that must be unchanged for the writes to be valid.
+    pub(crate) needs: BTreeSet<ObjectId>,
+}
+
+pub(crate) struct PlannedCluster {
+    real: Arc<dyn NodeApi>,
+    planned: Mutex<(State, Changes)>,
+}
+
+impl PlannedCluster {
+    pub(crate) fn new(real: Arc<dyn NodeApi>, mut state: State) -> Self {
+        state.skip(VERSIONS.max(state.applied()));
+        Self { real, planned: Mutex::new((state, Changes::default())) }
+    }
+
+    pub(crate) fn changes(&self) -> Changes {
+        self.planned.lock().1.clone()
+    }
+
+    /// Applies `command` to the copy of the state and records its writes.
+    pub(crate) fn write(&self, command: Command) -> Result<u64, ApiError> {
+        let (state, changes) = &mut *self.planned.lock();
+        let index = state.applied() + 1;
+        let (needs, writes) =
+            (command.expects.iter().map(object_of).collect::<Vec<_>>(), command.writes.clone());
+        state.apply(index, 0, command)?;
+        changes.needs.extend(needs);
+        changes.writes.extend(writes);
+        Ok(index)
+    }
+}
+
+fn not_planned<T>() -> Result<T, ApiError> {
+    Err(ApiError::Invalid("this operation cannot be planned".to_owned()))
+}
+
+#[async_trait]
+impl NodeApi for PlannedCluster {
+    fn local(&self) -> Local {
+        self.real.local()
+    }
+
+    async fn init(&self, _: InitOptions) -> Result<NodeId, ApiError> {
+        not_planned()
+    }
+
+    async fn join(&self, _: JoinOptions) -> Result<NodeId, ApiError> {
+        not_planned()
+    }
+
+    async fn leave(&self, _: bool) -> Result<(), ApiError> {
+        not_planned()
+    }
+
+    async fn set_managers(&self, _: Vec<String>) -> Result<Vec<(NodeId, std::net::SocketAddr)>, ApiError> {
+        not_planned()
+    }
+
+    async fn unlock(&self, _: UnlockKey) -> Result<(), ApiError> {
+        not_planned()
+    }
+
+    fn state(&self) -> Result<State, ApiError> {
+        Ok(self.planned.lock().0.clone())
+    }
+
+    async fn read(&self) -> Result<(State, Freshness), ApiError> {
+        Ok((self.state()?, Freshness::Fresh))
+    }
+
+    async fn propose(&self, command: Command) -> Result<u64, ApiError> {
+        self.write(command)
+    }
+
+    async fn attach(&self, _: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
+        not_planned()
+    }
+
+    fn events(&self) -> Result<EventStream, ApiError> {
+        not_planned()
+    }
+
+    async fn engine_of(&self, _: NodeId) -> Result<EngineConnection, ApiError> {
+        not_planned()
+    }
+
+    async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError> {
+        self.real.find_image(name, node).await
+    }
+
+    fn leader(&self) -> Option<NodeId> {
+        self.real.leader()
+    }
+
+    fn mesh(&self) -> MeshStats {
+        self.real.mesh()
+    }
+
+    fn node_metrics(&self) -> MetricsCache {
+        self.real.node_metrics()
+    }
+
+    async fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64> {
+        self.real.external_metrics(urls).await
+    }
+
+    async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {
+        self.real.history(plot).await
+    }
+
+    fn reachable_managers(&self) -> Vec<NodeId> {
+        self.real.reachable_managers()
+    }
+}

@@ -1,0 +1,18 @@
+//! HTTP building blocks: listeners, bodies, paths, queries and errors.
+
+pub(crate) mod body;
+pub(crate) mod case_insensitive;
+pub(crate) mod certificates;
+pub(crate) mod client;
+pub(crate) mod cross_site;
+pub(crate) mod decode;
+pub(crate) mod error;
+pub(crate) mod listen;
+pub(crate) mod path;
+pub(crate) mod query;
+pub(crate) mod rejections;
+pub(crate) mod routes;
+pub mod shutdown;
+pub(crate) mod stale;
+pub(crate) mod tls;
+pub(crate) mod write_timeout;

@@ -1,0 +1,365 @@
+//! The API server's accept loops, connection limits and graceful shutdown.
+
+pub(crate) mod metrics;
+mod remote_api;
+
+use parking_lot::Mutex;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use shoal_actors::api::NodeApi;
+use shoal_net::limits::LogLimit;
+use shoal_net::limits::admission::{Admission, AdmissionPermit};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+use tower::ServiceExt as _;
+
+use crate::access::read_only;
+use crate::context::{Caller, Context};
+use crate::http::client::{Engine, EngineProxy};
+use crate::http::listen::{Access, ApiListener, ConnectionPermit, Socket};
+use crate::http::rejections::Rejections;
+use crate::http::shutdown::{self, stopped};
+use crate::http::tls;
+use crate::http::write_timeout::{WriteLimit, WriteTimeout};
+use crate::route;
+
+/// Maximum size of the request line and headers. Large enough for the credentials of several
+/// registries.
+const HEADER_BYTES_MAX: usize = 128 << 10;
+/// Maximum number of request headers.
+const HEADERS_MAX: usize = 128;
+/// Timeout for reading request headers, which also limits idle time between requests.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
+/// Timeout for the TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time from the TLS handshake until a client must have authenticated. It covers the read that
+/// verifies a credential.
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(15);
+/// Frees the connections of clients that have disappeared, which count towards their user's limit.
+const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
+    .with_time(Duration::from_secs(60))
+    .with_interval(Duration::from_secs(10))
+    .with_retries(6);
+/// Delay after a failed accept, for example when out of file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Options for the API server.
+#[derive(Debug, Clone)]
+pub struct ServeOptions {
+    /// Maximum number of connections per listener, including hijacked ones. Further connections
+    /// wait.
+    pub connections_max: usize,
+    /// Grace period for running requests and streams at shutdown.
+    pub grace: Duration,
+    /// Counters of rejected requests.
+    pub rejections: Rejections,
+    /// The routes under `/ui` and `/shoal/v1/consul`, built with [`extension`](crate::extension). The
+    /// router must not have a fallback. By default it is empty, and those paths respond with 404.
+    pub extensions: Router,
+    /// Whether to query the engine for a Docker Swarm, and reject changes that conflict with it.
+    pub checks_swarm: bool,
+    /// The address on which a manager serves the TLS API once it is enabled. `None` never serves it.
+    pub remote_ip: Option<IpAddr>,
+}
+
+impl Default for ServeOptions {
+    fn default() -> Self {
+        Self {
+            connections_max: 1024,
+            grace: shutdown::GRACE,
+            rejections: Rejections::default(),
+            extensions: Router::new(),
+            checks_swarm: false,
+            remote_ip: None,
+        }
+    }
+}
+
+/// A bidirectional byte stream.
+trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+
+/// Serves the API on `listeners` until `stop` becomes true or its sender is dropped, then shuts
+/// down gracefully.
+///
+/// ```no_run
+/// use std::sync::Arc;
+///
+/// use shoal_actors::api::NodeApi;
+/// use shoal_api::{ApiListener, EngineProxy, ServeOptions, serve};
+///
+/// # async fn example(node: Arc<dyn NodeApi>) -> Result<(), Box<dyn std::error::Error>> {
+/// let listener = ApiListener::bind(&"unix:///run/shoal.sock".parse()?, None).await?;
+/// let engine = EngineProxy { socket: Some("/var/run/docker.sock".into()) };
+/// let (stop, stopped) = tokio::sync::watch::channel(false);
+/// let server = tokio::spawn(serve(vec![listener], node, engine, ServeOptions::default(), stopped));
+/// stop.send(true)?;
+/// server.await?;
+/// # Ok(())
+/// # }
+/// ```
+pub async fn serve(
+    listeners: Vec<ApiListener>,
+    api: Arc<dyn NodeApi>,
+    engine: EngineProxy,
+    options: ServeOptions,
+    stop: watch::Receiver<bool>,
+) {
+    let context = Arc::new(Context {
+        api,
+        real_api: None,
+        engine: Arc::new(Engine::new(engine)),
+        rejections: options.rejections,
+        execs: Arc::default(),
+        lookups: Arc::default(),
+        engine_facts: Arc::default(),
+        plan_queue: Arc::default(),
+        change_queues: Arc::default(),
+        plan_seed: None,
+        is_validating: false,
+        checks_swarm: options.checks_swarm,
+        journal: Arc::default(),
+        rng: Arc::new(Mutex::new(StdRng::from_os_rng())),
+        routers: route::routers(options.extensions),
+        remote_ip: options.remote_ip,
+        authenticator: Arc::default(),
+        connection: Arc::default(),
+        caller: Caller::Unverified(None),
+        request_line: Arc::default(),
+        is_recorded: Arc::default(),
+        is_probe: false,
+        access: Access::Full,
+        stop,
+    });
+    let keeping = tokio::spawn(Arc::clone(&context.journal).keep(Arc::clone(&context.api)));
+    let server = Server { context, connections_max: options.connections_max, grace: options.grace };
+    let mut loops: JoinSet<()> =
+        listeners.into_iter().map(|listener| server.clone().listen(listener)).collect();
+    if let Some(ip) = options.remote_ip {
+        loops.spawn(remote_api::run(server, ip));
+    }
+    while loops.join_next().await.is_some() {}
+    keeping.abort();
+}
+
+/// The settings and state that all listeners share.
+#[derive(Clone)]
+pub(crate) struct Server {
+    pub(crate) context: Arc<Context>,
+    connections_max: usize,
+    grace: Duration,
+}
+
+impl Server {
+    /// Returns a server whose listeners, requests and streams end on another signal.
+    pub(crate) fn stopping_on(&self, stop: watch::Receiver<bool>) -> Self {
+        Self { context: Arc::new(Context { stop, ..Context::clone(&self.context) }), ..self.clone() }
+    }
+
+    /// Serves `listener` until the server stops.
+    pub(crate) async fn listen(self, listener: ApiListener) {
+        let connections_max = match listener.access {
+            Access::ReadOnly => self.connections_max.min(read_only::CONNECTIONS_MAX),
+            _ => self.connections_max,
+        };
+        let accept = AcceptLoop {
+            server: self,
+            access: listener.access,
+            // The limit is per listener, so a flood on the TCP port cannot lock out local users.
+            permits: Arc::new(Semaphore::new(connections_max)),
+            admission: Admission::for_users(),
+            rejected: LogLimit::default(),
+        };
+        Arc::new(accept).run(listener).await;
+    }
+}
+
+struct AcceptLoop {
+    server: Server,
+    access: Access,
+    permits: Arc<Semaphore>,
+    /// Limits the number of TCP connections that have not authenticated.
+    admission: Admission,
+    /// Rate-limits the logging of failed handshakes, which anyone on the network can trigger.
+    rejected: LogLimit,
+}
+
+impl AcceptLoop {
+    async fn run(self: Arc<Self>, listener: ApiListener) {
+        let (mut connections, mut stop) = (JoinSet::new(), self.server.context.stop.clone());
+        loop {
+            let permit = tokio::select! {
+                biased;
+                () = stopped(&mut stop) => break,
+                permit = Arc::clone(&self.permits).acquire_owned() => permit,
+            };
+            let Ok(permit) = permit else { break };
+            let accepted = tokio::select! {
+                biased;
+                () = stopped(&mut stop) => break,
+                Some(_) = connections.join_next() => continue,
+                accepted = accept(&listener) => accepted,
+            };
+            match accepted {
+                Ok(Accepted::Plain(stream, caller)) => {
+                    let context = Arc::new(self.server.context.for_client(caller, None, self.access));
+                    connections.spawn(connection(
+                        stream,
+                        context,
+                        Arc::new(permit.into()),
+                        self.server.grace,
+                    ));
+                }
+                // The permit is released, and acquired again once the client has authenticated.
+                Ok(Accepted::Tls(client)) => {
+                    if let Some(ticket) = self.admission.enter(client.peer.ip()) {
+                        connections.spawn(Arc::clone(&self).serve_tls(client, ticket));
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept API connection");
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
+                }
+            }
+        }
+        drop(listener);
+        while connections.join_next().await.is_some() {}
+    }
+
+    /// Serves a TLS connection. Until the client has authenticated, with a certificate from the
+    /// administrators' CA or in a request, it holds `ticket` and can be evicted.
+    async fn serve_tls(self: Arc<Self>, client: TlsClient, mut ticket: AdmissionPermit) {
+        let peer = client.peer;
+        let handshake =
+            shutdown::handshake_until_stopped(handshake(client), self.server.context.stop.clone());
+        let handshake = tokio::select! {
+            biased;
+            handshake = handshake => handshake,
+            () = ticket.evicted() => None,
+        };
+        let (stream, caller) = match handshake {
+            Some(Ok(accepted)) => accepted,
+            Some(Err(error)) => {
+                if let Some(times) = self.rejected.should_log() {
+                    tracing::info!(%peer, error, times, "TLS handshake failed");
+                }
+                return;
+            }
+            None => return,
+        };
+        let context = Arc::new(self.server.context.for_client(caller, Some(peer.ip()), self.access));
+        let permit = ConnectionPermit::default();
+        let mut serving =
+            pin!(connection(stream, Arc::clone(&context), Arc::clone(&permit), self.server.grace));
+        if !context.is_authenticated() {
+            tokio::select! {
+                biased;
+                () = context.connection.authenticated() => {}
+                () = ticket.evicted() => return,
+                () = tokio::time::sleep(AUTHENTICATION_TIMEOUT) => return,
+                () = &mut serving => return,
+            }
+        }
+        let Ok(acquired) = Arc::clone(&self.permits).acquire_owned().await else { return };
+        permit.get_or_init(|| acquired);
+        self.admission.expect(peer.ip());
+        drop(ticket);
+        serving.await;
+    }
+}
+
+/// An accepted connection, before any TLS handshake.
+enum Accepted {
+    Plain(Box<dyn Io>, Caller),
+    Tls(TlsClient),
+}
+
+struct TlsClient {
+    stream: tokio::net::TcpStream,
+    peer: SocketAddr,
+    acceptor: tokio_rustls::TlsAcceptor,
+    verifies_clients: bool,
+}
+
+async fn accept(listener: &ApiListener) -> io::Result<Accepted> {
+    let (stream, _) = match &listener.socket {
+        Socket::Unix { listener, .. } => listener.accept().await?,
+        Socket::Activated(listener) => listener.accept().await?,
+        &Socket::Tls { ref listener, ref acceptor, verifies_clients } => {
+            let (stream, peer) = listener.accept().await?;
+            stream.set_nodelay(true)?;
+            SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
+            return Ok(Accepted::Tls(TlsClient {
+                stream,
+                peer,
+                acceptor: acceptor.clone(),
+                verifies_clients,
+            }));
+        }
+    };
+    let caller = Caller::Local(stream.peer_cred()?.uid());
+    Ok(Accepted::Plain(Box::new(stream), caller))
+}
+
+async fn handshake(client: TlsClient) -> Result<(Box<dyn Io>, Caller), String> {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, client.acceptor.accept(client.stream)).await {
+        Ok(Ok(stream)) => {
+            let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+            let caller = Caller::of_certificate(certificate, client.verifies_clients);
+            Ok((Box::new(stream), caller))
+        }
+        Ok(Err(error)) => Err(tls::handshake_error(&error)),
+        Err(_) => Err("timed out".to_owned()),
+    }
+}
+
+async fn connection(stream: Box<dyn Io>, context: Arc<Context>, permit: ConnectionPermit, grace: Duration) {
+    let (connection, stop) = (Arc::clone(&context.connection), context.stop.clone());
+    let mut builder = http1::Builder::new();
+    if context.access == Access::ReadOnly {
+        builder.max_buf_size(read_only::BUFFER_BYTES_MAX);
+    }
+    let stream = WriteTimeout::new(stream, None);
+    let write_timeout = Arc::clone(&stream.timeout);
+    let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+        request.extensions_mut().insert(Arc::clone(&permit));
+        request.extensions_mut().insert(Arc::clone(&context));
+        let write_timeout = Arc::clone(&write_timeout);
+        let service = context.routers.api.clone().map_response(move |response: hyper::Response<Body>| {
+            *write_timeout.lock() = response.extensions().get::<WriteLimit>().map(|limit| limit.0);
+            response
+        });
+        let (response, stop) = (service.oneshot(request.map(Body::new)), context.stop.clone());
+        async move { response.await.map(|response| shutdown::close_if_stopping(response, &stop)) }
+    });
+    let serving = builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_header_size(HEADER_BYTES_MAX)
+        .max_headers(HEADERS_MAX)
+        .preserve_header_case(true)
+        .serve_connection(TokioIo::new(stream), service)
+        .with_upgrades();
+    let serving = pin!(serving);
+    let ended = tokio::select! {
+        biased;
+        () = connection.revoked() => Ok(()),
+        ended = shutdown::serve_until_stopped(serving, |it| it.graceful_shutdown(), stop, grace) => ended,
+    };
+    if let Err(error) = ended {
+        tracing::debug!(%error, "API connection failed");
+    }
+}
