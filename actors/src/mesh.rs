@@ -26,7 +26,7 @@ use shoal_net::dns::{self, DnsServer, DnsStats};
 use shoal_net::mesh::{Addresses, Leader, MeshStats, Proxy};
 pub use shoal_net::overlay::SourcePorts;
 use shoal_net::overlay::{self, LocalNetworksCallback, Overlay, OverlayStats};
-use shoal_net::{CallError, Endpoint, FrameReceiver, FrameSender, Kind, Peer};
+use shoal_net::{Endpoint, FrameReceiver, FrameSender, Kind, Peer};
 use shoal_wire::codec;
 use shoal_wire::v1::{WakeRequest, WakeResponse};
 
@@ -189,8 +189,6 @@ impl Leader for Managers {
                         codec::decode(&response).map_err(|error| error.to_string())?;
                     Ok((response.hold_ms > 0).then(|| Duration::from_millis(response.hold_ms.into())))
                 }
-                // The leader runs an older version without wake requests.
-                Err(CallError::NotAllowed(_)) => Ok(None),
                 Err(error) => Err(error.to_string()),
             }
         })

@@ -105,9 +105,7 @@ impl Files {
     fn known(&self) -> Option<PathBuf> {
         let mut known = self.dir.lock();
         if known.is_none() {
-            // Also check the directory of version 0.1, whose name has no user ID.
-            let parents = candidates().chain([Path::new(SHARED_MEMORY).join(DIR_NAME)]);
-            *known = parents
+            *known = candidates()
                 .filter(|parent| is_ours(parent))
                 .map(|parent| parent.join(self.node.to_string()))
                 .find(|dir| dir.is_dir());

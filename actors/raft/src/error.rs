@@ -4,7 +4,7 @@ use std::io;
 
 use shoal_core::model::NodeId;
 use shoal_core::store::ApplyError;
-use shoal_core::version::ShoalVersion;
+use shoal_core::version::{ShoalVersion, UNSUPPORTED_REMEDY};
 
 use crate::disk::corrupt::RAFT_REMEDY;
 
@@ -55,6 +55,9 @@ pub enum OpenError {
         ShoalVersion::CURRENT
     )]
     TooOld { file: String, needs: ShoalVersion },
+    /// The file is from before [`ShoalVersion::EARLIEST`].
+    #[error("raft/{file} was written by Shoal 0.1 or 0.2; {UNSUPPORTED_REMEDY}")]
+    Unsupported { file: String },
     #[error("the raft directory belongs to node {found}, not to {expected}")]
     OtherNode { found: NodeId, expected: NodeId },
 }
@@ -70,7 +73,9 @@ impl OpenError {
             Self::Version { .. } => {
                 format!("{self}; if no newer version wrote it, it is corrupt; {RAFT_REMEDY}")
             }
-            Self::Io { .. } | Self::Key(_) | Self::TooOld { .. } => self.to_string(),
+            Self::Io { .. } | Self::Key(_) | Self::TooOld { .. } | Self::Unsupported { .. } => {
+                self.to_string()
+            }
         }
     }
 

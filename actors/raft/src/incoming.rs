@@ -54,7 +54,7 @@ impl Consensus {
     }
 
     async fn append(&self, from: NodeId, body: &[u8]) -> Result<Vec<u8>, String> {
-        let (Append::V1(request) | Append::V2(request)) = read(body)?;
+        let Append::V1(request) = read(body)?;
         own_vote(from, &request.vote)?;
         self.can_read(message::needs(&request.entries))?;
         if !request.vote.committed {
@@ -134,7 +134,7 @@ impl Consensus {
     }
 
     async fn chunk(&self, from: NodeId, body: &[u8]) -> Result<Vec<u8>, String> {
-        let (Chunk::V1(request) | Chunk::V2(request)) = read(body)?;
+        let Chunk::V1(request) = read(body)?;
         own_vote(from, &request.vote)?;
         self.can_read(message::snapshot_needs(&request))?;
         self.record_leader(from, &request.vote);

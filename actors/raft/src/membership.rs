@@ -7,7 +7,6 @@ use openraft::ChangeMembers;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::model::{NodeId, Role};
-use shoal_core::version::{self, ShoalVersion};
 use shoal_wire::Kind;
 use shoal_wire::v1::{MembershipRequest, MembershipResponse, Outcome};
 use tokio::time::{Instant, timeout_at};
@@ -182,8 +181,8 @@ impl Consensus {
         if state.node(node).is_some_and(|node| node.spec.role == Role::Worker) {
             return Err(Err(MembershipError::Conflict(format!("node {node} has the desired role worker"))));
         }
-        let name = state.node(node).map_or("", |node| node.name());
-        version::can_manage(&state, name, self.node_version(node).unwrap_or(ShoalVersion::CURRENT))
+        let (name, runs) = (state.node(node).map_or("", |node| node.name()), self.node_version(node));
+        runs.map_or(Ok(()), |runs| state.requirement_for(node).check(name, runs))
             .map_err(|too_old| Err(MembershipError::Conflict(too_old.to_string())))?;
         Ok(())
     }

@@ -16,18 +16,6 @@ use crate::log::snapshot;
 #[derive(Serialize, Deserialize)]
 pub(super) enum Append {
     V1(AppendEntriesRequest<TypeConfig>),
-    /// Contains entries that older Shoal versions cannot read. The earliest versions reject this
-    /// variant as unknown. Later ones check the version that the entries require.
-    V2(AppendEntriesRequest<TypeConfig>),
-}
-
-impl Append {
-    pub(super) fn of(request: AppendEntriesRequest<TypeConfig>) -> Self {
-        match needs(&request.entries) {
-            ShoalVersion::EARLIEST => Self::V1(request),
-            _ => Self::V2(request),
-        }
-    }
 }
 
 /// Returns the minimum Shoal version that can read `entries`.
@@ -61,17 +49,6 @@ pub(super) enum VoteReply {
 #[derive(Serialize, Deserialize)]
 pub(super) enum Chunk {
     V1(InstallSnapshotRequest<TypeConfig>),
-    /// First chunk of a snapshot that older Shoal versions cannot read. See [`Append::V2`].
-    V2(InstallSnapshotRequest<TypeConfig>),
-}
-
-impl Chunk {
-    pub(super) fn of(request: InstallSnapshotRequest<TypeConfig>) -> Self {
-        match snapshot_needs(&request) {
-            ShoalVersion::EARLIEST => Self::V1(request),
-            _ => Self::V2(request),
-        }
-    }
 }
 
 /// Returns the minimum Shoal version that can read the snapshot, or `ShoalVersion::EARLIEST` if

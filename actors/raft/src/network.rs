@@ -212,7 +212,7 @@ impl RaftNetwork<TypeConfig> for Client {
         };
         let (vote, prev) = (rpc.vote, rpc.prev_log_id);
         let sent = self.in_progress(vote, prev).unwrap_or_else(|| {
-            let request = Append::of(rpc);
+            let request = Append::V1(rpc);
             let pending_reply =
                 self.net.call(self.target, &self.addr, Kind::RaftAppend, &request, APPEND_TIMEOUT);
             Inflight { at: Instant::now(), vote, prev, last: Some(last), pending_reply }
@@ -240,7 +240,7 @@ impl RaftNetwork<TypeConfig> for Client {
         rpc: InstallSnapshotRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<InstallSnapshotResponse<NodeId>, RpcError<InstallSnapshotError>> {
-        let request = Chunk::of(rpc);
+        let request = Chunk::V1(rpc);
         let mut rx = self.net.call(self.target, &self.addr, Kind::RaftSnapshot, &request, option.hard_ttl());
         let ChunkReply::V1(reply) = pending_reply(&mut rx).await?;
         reply

@@ -9,15 +9,13 @@ use std::time::Duration;
 
 use actix::prelude::*;
 use shoal_core::dispatcher::{
-    Assignments, Change, Dispatcher, Hello, Message as ToSend, Output, ReportsOverflow, SessionError,
-    SessionId,
+    Change, Dispatcher, Hello, Message as ToSend, Output, ReportsOverflow, SessionError, SessionId,
 };
 use shoal_core::liveness::RESTART_MAX;
 use shoal_core::mesh::Routes;
 use shoal_core::model::limits::{HOST_NAME_BYTES_MAX, LABELS_BYTES_MAX};
 use shoal_core::model::{NodeDescription, NodeId, Timestamp};
 use shoal_core::time_scale::TimeScale;
-use shoal_core::version::Feature;
 use shoal_net::limits::LogLimit;
 use shoal_net::pki::life_proof;
 use shoal_net::runtime::timer_slots;
@@ -149,16 +147,13 @@ impl DispatcherActor {
         let Some(leading) = &mut self.leading else { return SessionReply::Elsewhere(hint) };
         self.counter += 1;
         let session = SessionId(self.counter);
-        let is_current = supports(&self.parts.endpoint, node, Feature::NodeConditions);
-        let hello = Hello { incarnation, description, source: Some(source), reports_engine: is_current };
+        let hello = Hello { incarnation, description, source: Some(source) };
         if let Err(error) = leading.dispatcher.open(&state, node, session, hello, now) {
             if let SessionError::Duplicate { original, .. } = error {
                 if let Some(times) = self.rejected.should_log() {
                     tracing::warn!(%error, %source, times, "rejected a cloned node");
                 }
-                if is_current {
-                    return SessionReply::Duplicate(original);
-                }
+                return SessionReply::Duplicate(original);
             }
             tracing::debug!(%error, "rejected session");
             return SessionReply::Elsewhere(None);
@@ -253,23 +248,8 @@ impl DispatcherActor {
         let Some(leading) = &mut self.leading else { return };
         for output in leading.dispatcher.outputs() {
             match output {
-                // The node is too old for CA rotation, and reconnected after the rotation began.
-                Output::Send(node, ToSend::Renew) if !can_rotate(&self.parts.endpoint, node) => {}
-                Output::Send(node, mut message) => {
-                    if let ToSend::Tasks(
-                        Assignments::Complete { tasks, .. } | Assignments::Incremental { changed: tasks, .. },
-                    ) = &mut message
-                        && self
-                            .parts
-                            .endpoint
-                            .node_version(node)
-                            .is_some_and(|runs| runs < Feature::Images.since())
-                    {
-                        shoal_core::image::downgrade(tasks);
-                    }
-                    if let ToSend::Cluster { view, .. } = &message
-                        && supports(&self.parts.endpoint, node, Feature::NodeKeys)
-                    {
+                Output::Send(node, message) => {
+                    if let ToSend::Cluster { view, .. } = &message {
                         leading.send(node, Outgoing::Other(ToNode::ManagerKeys(view.manager_keys.clone())));
                     }
                     let (challenges, term) = (&self.challenges, leading.generation);
@@ -340,9 +320,7 @@ impl DispatcherActor {
             self.parts.metrics.declared_down.inc();
         }
         for (node, checkpoint) in leading.checkpoints.due(&state, leading.streams.keys().copied()) {
-            if supports(&self.parts.endpoint, node, Feature::Backups) {
-                leading.send(node, Outgoing::Other(ToNode::Checkpoint(checkpoint)));
-            }
+            leading.send(node, Outgoing::Other(ToNode::Checkpoint(checkpoint)));
         }
         leading.next_tick = timer_slots::end_of(leading.dispatcher.next_tick(now));
         let tick = leading.next_tick.saturating_duration_since(Instant::now());
@@ -354,16 +332,6 @@ impl DispatcherActor {
             }
         });
     }
-}
-
-/// Returns whether a node is known to run a version that supports the feature.
-pub(super) fn supports(endpoint: &Endpoint, node: NodeId, feature: Feature) -> bool {
-    endpoint.node_version(node).is_some_and(|runs| runs >= feature.since())
-}
-
-/// Returns whether a node supports CA rotation. An unknown version counts as supporting it.
-fn can_rotate(endpoint: &Endpoint, node: NodeId) -> bool {
-    endpoint.node_version(node).is_none_or(|runs| runs >= Feature::CaRotation.since())
 }
 
 /// Validates a node description before it is stored. The node's address must be checked because the

@@ -13,17 +13,13 @@ use shoal_core::mesh::Routes;
 use shoal_core::model::{NodeDescription, NodeId, NodeTrust, Role, Task};
 use shoal_core::task::{Controller, EngineHealth, Lease};
 use shoal_core::time_scale::TimeScale;
-use shoal_core::version::Feature;
 use shoal_net::runtime::timer_slots;
 use shoal_net::{CallError, Endpoint, FrameReceiver, FrameSender, PacketWatch, Peer};
-use shoal_wire::v1::{
-    Assignments, FromNode, SessionReply, SessionRequest, TaskReport, TaskUpdate, ToNode, UpdateScope,
-};
+use shoal_wire::v1::{FromNode, SessionReply, SessionRequest, TaskReport, TaskUpdate, ToNode, UpdateScope};
 use shoal_wire::{Kind, codec};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::actor::supports;
 use super::leader_search::LeaderSearch;
 use super::network_cleanup::NetworkCleanup;
 use super::probe::{self, ProbeRequest};
@@ -276,11 +272,8 @@ impl Agent {
         if self.reports_trust {
             self.trust.mark_changed();
         }
-        let reports_engine = supports(&self.endpoint, manager, Feature::NodeConditions);
         self.engine.mark_changed();
-        let reports_volumes = supports(&self.endpoint, manager, Feature::Volumes);
         self.volumes.mark_changed();
-        let grants_leases = supports(&self.endpoint, manager, Feature::Leases);
         let mut next_renewal = None;
         // Probes in progress for nodes that the leader cannot reach.
         let mut probes = FuturesUnordered::new();
@@ -337,11 +330,11 @@ impl Agent {
                     self.endpoint.close_unused_for_sessions();
                     send(&mut tx, &FromNode::Beat(heartbeats)).await
                 }
-                number = lease_request(&self.runner, next_renewal), if grants_leases => {
+                number = lease_request(&self.runner, next_renewal) => {
                     next_renewal = Some(Instant::now() + Lease::RENEW_INTERVAL);
                     send(&mut tx, &FromNode::RenewLease(number)).await
                 }
-                Ok(()) = self.volumes.changed(), if reports_volumes => {
+                Ok(()) = self.volumes.changed() => {
                     let volumes = self.volumes.borrow_and_update().clone();
                     match volumes {
                         Some(volumes) => send(&mut tx, &FromNode::Volumes(volumes)).await,
@@ -350,7 +343,7 @@ impl Agent {
                 }
                 // Engine health is sent before task reports, so that the replacements of failed
                 // tasks are not scheduled on this node.
-                Ok(()) = self.engine.changed(), if reports_engine => {
+                Ok(()) = self.engine.changed() => {
                     let health = *self.engine.borrow_and_update();
                     match health {
                         Some(health) => send(&mut tx, &FromNode::Engine(health)).await,
@@ -407,10 +400,6 @@ impl Agent {
         let taken = match message {
             ToNode::Reply(SessionReply::Removed) => return Some(Ended::Removed),
             ToNode::Reply(_) | ToNode::Beat(_) => Ok(()),
-            ToNode::Assignments(Assignments::Complete { tasks, .. }) => self.runner.set_complete(tasks).await,
-            ToNode::Assignments(Assignments::Incremental { changed, removed, .. }) => {
-                self.runner.change(changed, removed).await
-            }
             ToNode::Tasks(TaskUpdate { extent, tasks, removed }) => {
                 if incomplete.len() + tasks.len() > TASKS_MAX {
                     return Some(Ended::Failed(format!("the manager assigned more than {TASKS_MAX} tasks")));

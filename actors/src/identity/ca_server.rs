@@ -12,7 +12,6 @@ use shoal_core::model::{
     Timestamp,
 };
 use shoal_core::store::{ApplyError, Command, Expect, State, Write};
-use shoal_core::version::{self, Feature, ShoalVersion};
 use shoal_net::Caller;
 use shoal_net::limits::RateLimiter;
 use shoal_net::pki::ca::{self, CertificateAuthority};
@@ -119,13 +118,8 @@ impl CaServer {
             return Err(JoinRejection::BadToken);
         };
         fresh.map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
-        version::can_manage(&state, &request.hostname, caller.version).map_err(|too_old| {
-            // Builds from before the first release cannot decode `TooOld`.
-            match caller.version {
-                ShoalVersion::EARLIEST => JoinRejection::Unavailable(too_old.to_string()),
-                _ => JoinRejection::TooOld(too_old),
-            }
-        })?;
+        let requirement = state.requirement_for(request.node_id);
+        requirement.check(&request.hostname, caller.version).map_err(JoinRejection::TooOld)?;
         if !self.joins.lock().allows(from, Instant::now()) {
             let (_, most) = JOINS_MAX;
             let why = format!(
@@ -142,7 +136,7 @@ impl CaServer {
             );
             return Err(JoinRejection::Unavailable(why));
         }
-        let joined = self.sign_and_admit(&request, role, state, caller.version).await?;
+        let joined = self.sign_and_admit(&request, role, state).await?;
         tracing::info!(node = %request.node_id, %role, addr = request.addr, hostname = request.hostname, "node joined");
         Ok(joined)
     }
@@ -155,10 +149,7 @@ impl CaServer {
         request: &JoinRequest,
         role: Role,
         mut state: State,
-        joiner: ShoalVersion,
     ) -> Result<Joined, JoinRejection> {
-        let mut records_key = state.records_node_keys()
-            || joiner >= Feature::NodeKeys.since() && version::is_native(&state, Feature::NodeKeys);
         for _ in 0..ADMISSIONS_MAX {
             let cluster = state
                 .cluster()
@@ -167,14 +158,8 @@ impl CaServer {
                 return Err(JoinRejection::BadToken);
             }
             let joined = sign(&state, cluster, (request.node_id, role), &request.csr_der, (self.clock)())?;
-            let key = Some(issued_key(&joined)?).filter(|_| records_key);
-            match self.admit(request, role, key, cluster.meta.spec_version).await {
-                Ok(true) => return Ok(joined),
-                Ok(false) => {}
-                // A manager is too old to record the key. A later renewal records the key once all
-                // managers are upgraded.
-                Err(JoinRejection::TooOld(_)) if records_key => records_key = false,
-                Err(rejection) => return Err(rejection),
+            if self.admit(request, role, issued_key(&joined)?, cluster.meta.spec_version).await? {
+                return Ok(joined);
             }
             self.raft.read_index().await.map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
             state = self.raft.state();
@@ -188,7 +173,7 @@ impl CaServer {
         &self,
         request: &JoinRequest,
         role: Role,
-        key: Option<KeyDigest>,
+        key: KeyDigest,
         version: u64,
     ) -> Result<bool, JoinRejection> {
         let now = (self.clock)();
@@ -206,8 +191,8 @@ impl CaServer {
             }),
             ..Node::default()
         };
-        let mut writes = vec![Write::NodeCreate(Box::new(node))];
-        writes.extend(key.map(|key| Write::NodeKey { node: id, proven: key, issued: key }));
+        let writes =
+            vec![Write::NodeCreate(Box::new(node)), Write::NodeKey { node: id, proven: key, issued: key }];
         let command = Command {
             at: now,
             expects: vec![
@@ -231,10 +216,9 @@ impl CaServer {
                 let state = self.raft.state();
                 let is_retry =
                     state.node(id).is_some_and(|node| has_never_connected(node) && node.role == role)
-                        && state.node_keys(id).zip(key).is_some_and(|(keys, key)| keys.contains(&key));
+                        && state.node_keys(id).is_some_and(|keys| keys.contains(&key));
                 if is_retry { Ok(true) } else { Err(JoinRejection::IdInUse(id)) }
             }
-            Err(ProposeError::Rejected(ApplyError::TooOld(error))) => Err(JoinRejection::TooOld(error)),
             Err(ProposeError::Rejected(ApplyError::NodeRemoved(id))) => Err(JoinRejection::Removed(id)),
             Err(error) => Err(JoinRejection::Unavailable(error.to_string())),
         }
@@ -277,16 +261,9 @@ impl CaServer {
             command.expects.push(Expect::SpecVersion(ObjectId::Node(id), node.meta.spec_version));
             command.writes.push(Write::NodeRole(id, role));
         }
-        if state.records_node_keys() {
-            command.writes.push(Write::NodeKey { node: id, proven, issued: issued_key(&joined)? });
-        }
-        if !command.writes.is_empty() {
-            self.raft
-                .propose(command)
-                .await
-                .map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
-        }
-        if identity.role == Role::Manager && state.records_node_keys() && self.raft.voters().len() > 1 {
+        command.writes.push(Write::NodeKey { node: id, proven, issued: issued_key(&joined)? });
+        self.raft.propose(command).await.map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
+        if identity.role == Role::Manager && self.raft.voters().len() > 1 {
             tokio::time::sleep(KEY_PROPAGATION_TIME).await;
         }
         tracing::info!(node = %id, %role, "certificate renewed");

@@ -11,7 +11,6 @@ use shoal_core::doctor::{
     self, Finding, MemberFacts, Membership, NodeFacts, NodeReport, PeerFacts, Port, Reachability, Status,
 };
 use shoal_core::model::{NodeId, Timestamp};
-use shoal_core::version::ShoalVersion;
 use shoal_net::{CallError, Peer};
 use shoal_wire::{Kind, codec};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -31,8 +30,6 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(25);
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(45);
 /// Number of nodes that are checked at once.
 const CONCURRENT_REPORTS: usize = 32;
-/// First Shoal version that serves [`Kind::Clock`] and [`Kind::Diagnose`].
-const SERVED_SINCE: ShoalVersion = ShoalVersion::new(0, 2);
 
 /// Another member of the cluster.
 struct Target {
@@ -187,10 +184,6 @@ impl Member {
         targets
     }
 
-    fn is_too_old(&self, node: NodeId) -> bool {
-        self.node.0.endpoint.node_version(node).is_some_and(|version| version < SERVED_SINCE)
-    }
-
     async fn probe(&self, target: &Target, addr: SocketAddr) -> PeerFacts {
         let reachability = self.reachability(target.id, addr).await;
         // Read the MTU afterwards, because the probe may have caused an ICMP error that lowers it.
@@ -207,16 +200,11 @@ impl Member {
                 response => response,
             }
         };
-        // Every version responds to this request, if only with a rejection. It also opens the
-        // connection, so that the handshake is not part of the measured round trip.
-        let started = Instant::now();
+        // Open the connection first, so that the handshake is not part of the measured round trip.
         if let Err(error) = call(Kind::Probe, 0).await
             && !matches!(error, CallError::Rejected(_))
         {
             return Reachability::Unreachable(error.to_string());
-        }
-        if self.is_too_old(node) {
-            return Reachability::Reachable { round_trip: started.elapsed(), clock_offset_ms: None };
         }
         let (started, sent_at) = (Instant::now(), (self.node.0.clock)());
         let time = match call(Kind::Clock, 0).await {
@@ -256,9 +244,6 @@ impl Member {
                 Ok(findings) if !findings.is_empty() => doctor::limit(findings),
                 _ => doctor::unchecked(Status::Error, "its response is invalid"),
             },
-            Ok(Err(_)) if self.is_too_old(id) => {
-                doctor::unchecked(Status::Warning, "it runs an older version")
-            }
             Ok(Err(error)) => doctor::unchecked(Status::Error, &error.to_string()),
             Err(_) => doctor::unchecked(Status::Warning, "the time for checking the cluster ran out"),
         };

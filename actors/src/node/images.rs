@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use shoal_core::image::{self, HOLDERS_MAX, ImageOffer, ImageRequest, TransferLimits};
 use shoal_core::model::{
     ContainerId, ContainerSpec, EngineImage, NodeId, NodeState, Reference, ResolvedImage, TaskId,
@@ -21,8 +20,6 @@ use crate::api::{ApiError, NodeApi as _};
 use crate::engine::InspectedImage;
 
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Marker byte that precedes the archive in a response to a version 0.1 node.
-const LEGACY_FOUND: u8 = 1;
 
 impl Member {
     /// Looks up an image name in the engine of `node`.
@@ -85,18 +82,6 @@ impl Member {
             timeout(TransferLimits::IDLE, rx.read()).await.ok()?.ok()??;
         }
         self.relay_image(holder, &id.to_string(), size, tx.into_raw().1).await;
-        Some(())
-    }
-
-    /// Serves [`Kind::Image`] for version 0.1 nodes. These nodes load the archive without verifying
-    /// it, so the archive is taken only from a manager's engine, which is trusted.
-    pub(super) async fn serve_legacy_image(&self, from: NodeId, body: &[u8], tx: FrameSender) -> Option<()> {
-        let _permit = self.image_permits.acquire(from).await?;
-        let name = &self.container_on(from, codec::decode(body).ok()?).await?.image;
-        let found = self.find_on_managers(name).await?;
-        let mut tx = tx.into_raw().1;
-        tx.write(Bytes::from_static(&[LEGACY_FOUND])).await.ok()?;
-        self.relay_image(found.node, &Reference::parse(name).exact(), Some(found.size), tx).await;
         Some(())
     }
 

@@ -3,16 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::labels::FOUNDED;
 use shoal_core::model::{
     Cluster, ClusterId, JoinTokens, ManagerStatus, Node as NodeObject, NodeId, NodeSpec, NodeState,
     NodeStatus, ObjectId, Role,
 };
 use shoal_core::store::{Command, Expect, Write};
-use shoal_core::version::ShoalVersion;
 use shoal_net::Identity;
 use shoal_net::pki::ca::{CertificateAuthority, JoinToken, ROOT_VALIDITY};
-use shoal_net::pki::identity::{Credentials, NodeKey};
+use shoal_net::pki::identity::{Credentials, NodeKey, key_digest};
 use shoal_raft::RaftHandle;
 use shoal_wire::v1::ManagerAddr;
 
@@ -50,15 +48,15 @@ impl Node {
         let csr = key.csr().map_err(internal)?;
         let until = now.plus(options.spec.ca.node_cert_expiry);
         let cert = ca.sign(&csr, &identity, now, until).map_err(internal)?;
+        let digest =
+            key_digest(&cert).ok_or_else(|| internal("the certificate has an invalid public key"))?;
         let credentials = Credentials::new(key, cert, root_ca.cert_der.clone()).map_err(internal)?;
         let tokens = JoinTokens {
             worker: JoinToken::generate(&root_ca.cert_der).map_err(internal)?.to_string(),
             manager: JoinToken::generate(&root_ca.cert_der).map_err(internal)?.to_string(),
         };
-        let mut spec = options.spec;
-        // A cluster created by this version will not be downgraded to an older one.
-        spec.labels.insert(FOUNDED.key.into(), ShoalVersion::CURRENT.numbers());
-        let cluster = Cluster { meta: Default::default(), id: cluster_id, spec, root_ca, tokens };
+        let cluster =
+            Cluster { meta: Default::default(), id: cluster_id, spec: options.spec, root_ca, tokens };
         let node = NodeObject {
             id: node_id,
             spec: NodeSpec { role: Role::Manager, availability: options.availability, ..NodeSpec::default() },
@@ -79,7 +77,11 @@ impl Node {
         raft.bootstrap().await.map_err(internal)?;
         let manager = self.start_manager(&member, raft);
         wait_for_leadership(&manager.raft).await?;
-        let mut writes = vec![Write::Cluster(Box::new(cluster)), Write::NodeCreate(Box::new(node))];
+        let mut writes = vec![
+            Write::Cluster(Box::new(cluster)),
+            Write::NodeCreate(Box::new(node)),
+            Write::NodeKey { node: node_id, proven: digest, issued: digest },
+        ];
         writes.extend(options.unlock_key.map(|key| Write::UnlockKey(Some(key))));
         let expects = vec![Expect::Absent(ObjectId::Cluster)];
         let command = Command { at: now, expects, writes, ..Command::default() };
@@ -129,7 +131,7 @@ impl Node {
         let mut writes =
             vec![Write::NodeManager(id, Some(ManagerStatus { addr: member.addr().to_string() }))];
         writes.extend(state.demotions(id));
-        writes.extend(state.records_node_keys().then_some(Write::NodeKeysReset));
+        writes.push(Write::NodeKeysReset);
         let command = Command { at: now, writes, ..Command::default() };
         manager.raft.propose(command).await.map(|_| ()).map_err(propose_error)
     }

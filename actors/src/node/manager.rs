@@ -243,7 +243,6 @@ impl Manager {
                 return Outcome::Unavailable(error.to_string());
             }
         }
-        // Nodes of version 0.1 cannot decode this error.
         Outcome::Conflict(ApplyError::ConcurrentChange.to_string())
     }
 
@@ -423,15 +422,9 @@ async fn reconcile_voters(raft: RaftHandle, clock: Clock, addresses: PeerAddress
         if !writes.is_empty() {
             // A removed voter still has the root CA key, so mark the key as exposed.
             let exposes = writes.iter().any(|write| matches!(write, Write::NodeManager(_, None)));
-            let term = Some(leadership.term);
-            let command = |writes| Command { term, at: clock(), expects: Vec::new(), writes };
-            let more = exposes.then(|| [&writes[..], &[Write::RootKeyExposed]].concat());
-            let written = match raft.propose(command(more.unwrap_or_else(|| writes.clone()))).await {
-                // Some node is too old to read `RootKeyExposed`, so retry without it.
-                Err(ProposeError::Rejected(ApplyError::TooOld(_))) => raft.propose(command(writes)).await,
-                written => written,
-            };
-            if let Err(error) = written {
+            writes.extend(exposes.then_some(Write::RootKeyExposed));
+            let command = Command { term: Some(leadership.term), at: clock(), expects: Vec::new(), writes };
+            if let Err(error) = raft.propose(command).await {
                 tracing::debug!(%error, "failed to record raft voters");
             }
         }

@@ -334,12 +334,6 @@ impl Handler for Router {
                 }
                 return;
             }
-            if kind == Kind::Image {
-                if let Some(member) = member {
-                    member.serve_legacy_image(identity.node_id, &body, tx).await;
-                }
-                return;
-            }
             if kind == Kind::ImageContent {
                 if let Some(member) = member {
                     member.serve_image(identity.node_id, &body, tx, rx).await;

@@ -9,10 +9,9 @@ use futures_util::stream::FuturesUnordered;
 use shoal_core::mesh::{PROBE_ROUND, PeerMonitor};
 use shoal_core::model::NodeId;
 use shoal_core::time_scale::TimeScale;
-use shoal_core::version::ShoalVersion;
 use shoal_net::gossip::Membership;
 use shoal_net::runtime::timer_slots;
-use shoal_net::{CallError, Endpoint, Peer};
+use shoal_net::{Endpoint, Peer};
 use shoal_wire::v1::PeerStatus;
 use shoal_wire::{Kind, codec};
 use tokio::sync::watch;
@@ -26,9 +25,6 @@ use crate::task_runner::TaskRunnerHandle;
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Interval between rounds while no peer needs probing.
 const IDLE_ROUND: Duration = Duration::from_secs(1);
-/// First Shoal version that returns a [`PeerStatus`]. Older versions reject the request, but the
-/// rejection still proves that the peer is alive.
-const STATUS_SINCE: ShoalVersion = ShoalVersion::new(0, 2);
 
 pub(crate) struct Prober {
     pub(crate) node: NodeId,
@@ -91,13 +87,7 @@ impl Prober {
 
 async fn probe(endpoint: &Endpoint, node: NodeId, addr: &str, timeout: Duration) -> Option<PeerStatus> {
     let peer = Peer { node_id: Some(node), addr: addr.parse().ok()? };
-    match endpoint.call(&peer, Kind::Probe, Vec::new(), timeout).await {
-        Ok(body) => decode(&body),
-        Err(CallError::Rejected(_)) if endpoint.node_version(node)? < STATUS_SINCE => {
-            Some(PeerStatus::default())
-        }
-        Err(_) => None,
-    }
+    decode(&endpoint.call(&peer, Kind::Probe, Vec::new(), timeout).await.ok()?)
 }
 
 fn decode(body: &[u8]) -> Option<PeerStatus> {

@@ -25,7 +25,6 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
-use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::header::CONTENT_TYPE;
 use hyper::{HeaderMap, Method, Request};
@@ -35,7 +34,7 @@ use shoal_api_types::ServiceUpdated;
 use shoal_api_types::v1::ErrorResponse;
 pub use shoal_core::auth::{HIDDEN, Permission, Role, User};
 pub use shoal_core::labels::{STACK_LABEL, stack_of};
-use shoal_core::model::{Node, Service, ServiceSpec, Timestamp};
+use shoal_core::model::{Node, Service, ServiceSpec};
 use shoal_core::store::State;
 use tower::ServiceExt as _;
 
@@ -119,17 +118,6 @@ impl Context {
     /// 503 if this node is not a manager.
     pub async fn read_state(&self) -> Result<State, HttpError> {
         Ok(self.read().await?.state)
-    }
-
-    /// Starts recording cluster events, if this node is a manager and does not record them yet.
-    pub fn record_events(&self) {
-        self.journal.attach(&self.api);
-    }
-
-    /// Returns the time and the Docker-format JSON of each event that was recorded since `since`.
-    pub fn events_since(&self, since: Timestamp) -> Vec<(Timestamp, Bytes)> {
-        let (entries, _) = self.journal.read(Some(since));
-        entries.iter().map(|entry| (entry.at, entry.line.clone())).collect()
     }
 
     /// Applies `edit` to a service's spec in Docker's JSON format, and submits the result like

@@ -174,7 +174,6 @@ async fn read_form(body: Body, bytes_max: usize) -> Result<Query, HttpError> {
 
 /// Renders the page at the request's path.
 async fn page(Extension(context): Extension<Arc<Context>>, uri: Uri) -> Result<Response, HttpError> {
-    context.record_events();
     let state = context.api.state()?;
     let visit = Visit::new(context, state, url_of(&uri))?;
     let page = routes::show(&visit).await?;

@@ -245,7 +245,7 @@ fn keep_unmanaged_fields(spec: &mut Value, before: &ServiceSpec, specifies_repli
     if let Some(forced) = before.force_update() {
         put(spec, "TaskTemplate/ForceUpdate", forced);
     }
-    // Shoal 0.1 did not normalize image names. Keep the deployed spelling, because changing it
+    // Other clients may not normalize image names. Keep the deployed spelling, because changing it
     // would restart the tasks.
     if familiar_image(before.image()) == text(spec, IMAGE) {
         put(spec, &IMAGE[1..], before.image());

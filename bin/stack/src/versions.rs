@@ -132,7 +132,7 @@ fn origin(version: &Content) -> Option<&str> {
 }
 
 /// Returns whether an object is definitely a version of `base`. Without the `ROTATED_BY` label,
-/// `NAME.2` is either an unrelated object or a version that Shoal 0.1 created.
+/// `NAME.2` may be an unrelated object.
 fn is_version(object: &Content, base: &str) -> bool {
     object.name() == base || origin(object).is_some()
 }
@@ -150,8 +150,8 @@ pub async fn current(api: &dyn Transport, noun: &str, base: &str) -> Result<Vers
     if current != newest {
         let (one, name) = (noun.trim_end_matches('s'), &newest.name);
         api.warn(format!(
-            "using {one} {}, because {name} is not marked as a version of it. If Shoal 0.1 created \
-             {name}, repeat `shoal {one} update {base} FILE` with its data",
+            "using {one} {}, because {name} is not marked as a version of it. To use \
+             {name}, run `shoal {one} update {base} FILE` with its data",
             current.name
         ));
     }

@@ -391,9 +391,8 @@ fn is_same_key(one: &[u8], other: &[u8]) -> bool {
     })
 }
 
-/// Returns the time of issue by undoing the backdating. Older certificates were only backdated by
-/// an hour, so undoing the current, longer backdating can give a time past their expiry. In that
-/// case, returns `not_before`.
+/// Returns the time of issue by undoing the backdating. Returns `not_before` for a certificate that
+/// is too short-lived to have been backdated.
 fn issued_at(not_before: Timestamp, not_after: Timestamp) -> Timestamp {
     let made = not_before.plus(CLOCK_SKEW);
     if made < not_after { made } else { not_before }

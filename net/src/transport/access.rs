@@ -38,7 +38,6 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         | Kind::Discovery
         | Kind::Feed
         | Kind::Input
-        | Kind::Image
         | Kind::ImageContent
         | Kind::Stopping
         | Kind::Metrics
@@ -116,7 +115,7 @@ pub const fn calls_max(kind: Kind) -> Option<usize> {
         Kind::Restore => Some(40),
         // Sent once per connection, and the number of connections is limited too.
         Kind::Reauthenticate => Some(500),
-        Kind::Session | Kind::Attach | Kind::Image | Kind::ImageContent => Some(200),
+        Kind::Session | Kind::Attach | Kind::ImageContent => Some(200),
         // A report takes two calls, and managers limit the resulting writes separately.
         Kind::ContainerRecords => Some(1_000),
         // Sent once per second for each service that is scaled to zero and has waiting clients.

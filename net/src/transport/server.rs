@@ -122,6 +122,8 @@ pub trait Handler: Send + Sync + 'static {
 pub(crate) const LEFT: &str = "left the cluster";
 
 const REMOVED: &str = "the node was removed from the cluster";
+const UNSUPPORTED_CALLER: &str = "nodes of Shoal 0.1 and 0.2 are not supported: install version 0.3 or \
+    later on the connecting node, and join with an empty data directory";
 
 /// Rate limits for logging rejections.
 #[derive(Debug, Default)]
@@ -139,7 +141,6 @@ pub(crate) const fn is_stream(kind: Kind) -> bool {
         | Kind::Connect
         | Kind::Packets
         | Kind::Engine
-        | Kind::Image
         | Kind::ImageContent
         | Kind::ContainerCall
         | Kind::Restore
@@ -386,9 +387,7 @@ async fn admit(
         }
     }
     let hello = tokio::time::timeout(HELLO_TIMEOUT, exchange_hello(inner, connection)).await;
-    let hello = hello
-        .map_err(|_| not_allowed("timed out waiting for hello"))?
-        .map_err(|_| not_allowed("malformed hello"))?;
+    let hello = hello.unwrap_or(Err("timed out waiting for hello")).map_err(not_allowed)?;
     if hello.node_id != caller.identity.as_ref().map(|i| i.node_id) {
         return Err(not_allowed("the node ID in the hello does not match the certificate"));
     }
@@ -399,13 +398,21 @@ async fn admit(
     Ok(())
 }
 
-async fn exchange_hello(inner: &EndpointState, connection: &dyn Connection) -> Result<Hello, ()> {
-    let (mut tx, rx) = connection.accept().await.map_err(|_| ())?;
+/// Reads the caller's hello and responds to it. On failure, returns the reason to close with.
+async fn exchange_hello(inner: &EndpointState, connection: &dyn Connection) -> Result<Hello, &'static str> {
+    const MALFORMED: &str = "malformed hello";
+    let (mut tx, rx) = connection.accept().await.map_err(|_| MALFORMED)?;
     let mut rx = FrameReceiver::bounded(rx, HELLO_BYTES_MAX);
-    let frame = rx.recv().await.ok().flatten().filter(|f| f.kind == Kind::Hello).ok_or(())?;
-    let hello: Hello = codec::decode(&frame.body).map_err(|_| ())?;
+    let frame = rx.recv().await.ok().flatten().filter(|f| f.kind == Kind::Hello).ok_or(MALFORMED)?;
+    let hello: Hello = codec::decode(&frame.body).map_err(|_| MALFORMED)?;
+    if ShoalVersion::from_number(hello.version) < ShoalVersion::EARLIEST {
+        // Close before the stream is dropped, so that the caller reports this reason. The code must
+        // not be `REMOVED`, which would make the caller delete its data.
+        connection.close(close::NOT_ALLOWED, UNSUPPORTED_CALLER);
+        return Err(UNSUPPORTED_CALLER);
+    }
     let ours = Hello { node_id: inner.node_id(), version: ShoalVersion::CURRENT.number() };
-    respond(&mut *tx, response::DONE, codec::encode(&ours).map_err(|_| ())?).await;
+    respond(&mut *tx, response::DONE, codec::encode(&ours).map_err(|_| MALFORMED)?).await;
     Ok(hello)
 }
 

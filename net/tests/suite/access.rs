@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::model::{ClusterId, NodeId, Role, Timestamp};
+use shoal_core::version::ShoalVersion;
 use shoal_net::pki::identity::Credentials;
 use shoal_net::pki::next_root::next_root;
 use shoal_net::runtime::task_scope::Scope;
@@ -24,7 +25,6 @@ async fn send(endpoint: &Endpoint, to: &Peer, kind: Kind) -> Result<(), CallErro
             | Kind::Connect
             | Kind::Packets
             | Kind::Engine
-            | Kind::Image
             | Kind::ImageContent
             | Kind::ContainerCall
             | Kind::Restore
@@ -65,7 +65,6 @@ fn may(role: Role, kind: Kind) -> bool {
         | Kind::Discovery
         | Kind::Feed
         | Kind::Input
-        | Kind::Image
         | Kind::ImageContent
         | Kind::Stopping
         | Kind::Restarting
@@ -425,7 +424,11 @@ pub async fn connection_is_rejected_if_node_id_changes_before_hello(test_net: Ar
     let world = World::new(&test_net);
     let (manager, to) = world.node(1, Role::Manager);
     let us = world.credentials(2, Role::Manager);
-    let hello = codec::encode(&Hello { node_id: Some(us.identity().node_id), version: 0 }).unwrap();
+    let hello = codec::encode(&Hello {
+        node_id: Some(us.identity().node_id),
+        version: ShoalVersion::CURRENT.number(),
+    })
+    .unwrap();
     let transport = world.transport(Scope::new(), Some(&us));
     for leaves in [false, true] {
         let (expected, proof) = (ExpectedPeer::Role(Role::Manager), Proof::Certificate(us.clone()));

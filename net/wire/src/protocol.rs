@@ -46,7 +46,8 @@ impl Protocol {
             Self::Gossip => &["shoal-gossip/1"],
             Self::Mesh => &["shoal-mesh/1"],
             Self::Overlay => &["shoal-overlay/1"],
-            Self::Peer => &["shoal-peer/1"],
+            // Peers exchange no `Hello`, so this name is what keeps version 0.2 out.
+            Self::Peer => &["shoal-peer/2"],
         }
     }
 
@@ -134,9 +135,6 @@ kinds! {
     /// `v1::InputRequest` → `v1::InputResponse`. Fetches inputs, such as secrets and configs, for
     /// one of the caller's tasks. Served by any manager.
     Input = 54 in Dispatch,
-    /// A stream that transfers a task's image. The caller sends the task ID, and the manager
-    /// responds with its image archive, if any. Used only by version 0.1.
-    Image = 55 in Dispatch,
     /// `v1::NodeMetrics` → `()`. Reports a node's metrics to each manager.
     Metrics = 56 in Dispatch,
     /// `v1::WakeRequest` → `v1::WakeResponse`. Wakes a service that is scaled to zero. Served only
@@ -157,8 +155,8 @@ kinds! {
     Feed = 63 in Dispatch,
     /// A stream or datagram that carries a message of the `chitchat` gossip library.
     Gossip = 64 in Gossip,
-    /// `v1::LivenessChallenge` → `v1::NodeSignature`. Checks that a node is alive. Since version
-    /// 0.2, an empty request returns `v1::PeerStatus`.
+    /// `v1::LivenessChallenge` → `v1::NodeSignature`. Checks that a node is alive. An empty request
+    /// returns `v1::PeerStatus`.
     Probe = 65 in Gossip,
     /// `()` → `v1::Instance`. Identifies the daemon process, to detect two hosts with the same node
     /// ID.

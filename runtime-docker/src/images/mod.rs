@@ -202,8 +202,7 @@ impl Images {
         let _permit = self.transfers.acquire().await;
         let mut request = ImageRequest { task, skip: Vec::new() };
         let (mut first_error, mut interrupted) = (None, Vec::new());
-        // If the spec has no resolved image, the managers may run version 0.1 and would never
-        // respond, so do not retry.
+        // If the spec has no resolved image, no other node is known to have it, so do not retry.
         let no_offer = |reason| match container.options.image {
             Some(_) => ControllerError::Unavailable(format!("failed to request the image: {reason}")).into(),
             None => TransferError::Peer(reason),

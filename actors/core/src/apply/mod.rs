@@ -206,7 +206,7 @@ impl Applying<'_> {
             Write::NodeSpec(id, spec) => {
                 if spec.availability != Availability::Drain {
                     self.state.drains.remove(&id);
-                } else if self.state.records_changes() {
+                } else {
                     self.state.drains.entry(id).or_insert(self.at);
                 }
                 self.node_change(id, EventKind::SpecChanged, |node| node.spec = spec)
@@ -429,7 +429,7 @@ impl Applying<'_> {
             _ => None,
         };
         self.node_change(id, EventKind::StatusChanged, |node| node.status = status)?;
-        if let Some(description) = description.filter(|_| self.state.records_changes()) {
+        if let Some(description) = description {
             self.audit_entry(ObjectId::Node(id), AuditEntry::by_cluster(description));
         }
         Ok(())

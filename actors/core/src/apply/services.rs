@@ -14,25 +14,20 @@ use crate::store::EventKind;
 /// Returns the rollback target after the spec changes from `before` to `now`. `former` is the
 /// current target. During a rollout, a change that does not affect the tasks is not a new revision,
 /// and an unpromoted revision never becomes the target.
-///
-/// Managers of version 0.1 carry over only the replica count to the target. All managers must
-/// compute the same state, so `carries_changes` may only be set once the cluster requires version
-/// 0.2.
 fn rollback_target(
     rollout: Option<&Rollout>,
     former: Option<ServiceSpec>,
     before: ServiceSpec,
     now: &ServiceSpec,
-    carries_changes: bool,
 ) -> Option<ServiceSpec> {
     let is_same = |a: &ServiceSpec, b: &ServiceSpec| {
         a.task == b.task && a.endpoint.host_ports() == b.endpoint.host_ports()
     };
     let Some((rollout, former)) = rollout.zip(former) else { return Some(before) };
-    if is_same(&before, now) && carries_changes {
+    if is_same(&before, now) {
         return Some(with_changes(former, &before, now));
     }
-    if is_same(&before, now) || rollout.keeps_old() && !is_same(&former, now) {
+    if rollout.keeps_old() && !is_same(&former, now) {
         // Keep the current replica count.
         return Some(ServiceSpec { mode: now.mode.clone(), ..former });
     }
@@ -151,13 +146,7 @@ impl Applying<'_> {
         object.previous_spec = if keeps_previous {
             former.map(|former| with_changes(former, &before, &object.spec))
         } else {
-            rollback_target(
-                self.state.rollouts.get(&id),
-                former,
-                before,
-                &object.spec,
-                self.state.records_changes(),
-            )
+            rollback_target(self.state.rollouts.get(&id), former, before, &object.spec)
         };
         self.touch(&mut object.meta, true);
         self.state.services.insert(id, service);

@@ -20,14 +20,14 @@ pub struct Autoscaler {
 }
 
 /// Converts a decision into writes. Returns `None` if the replica count is unchanged.
-fn scale(state: &State, service: &Service, decision: &Decision, now: Timestamp) -> Option<Action> {
+fn scale(service: &Service, decision: &Decision, now: Timestamp) -> Option<Action> {
     let to = decision.replicas?;
     let status = ScaleStatus { at: now, from: decision.from, to, why: decision.reason.to_string() };
     let object = ObjectId::Service(service.id);
     let audit_entry = AuditEntry::by_cluster(format!("Replicas {decision}"));
-    let audit_entry = state.records_changes().then(|| Write::AuditEntry(object, Box::new(audit_entry)));
+    let audit_entry = Write::AuditEntry(object, Box::new(audit_entry));
     let expects = vec![Expect::SpecVersion(object, service.meta.spec_version)];
-    let writes = [Write::Scale(service.id, status)].into_iter().chain(audit_entry).collect();
+    let writes = vec![Write::Scale(service.id, status), audit_entry];
     Some(Action { step: Step { expects, writes }, log_message: format!("{}: {decision}", service.spec.name) })
 }
 
@@ -72,7 +72,7 @@ impl Autoscaler {
             manually_scaled_at: state.manually_scaled_at(service.id),
         };
         let decision = scaler.decide(&options, &load, now);
-        match scale(state, service, &decision, now) {
+        match scale(service, &decision, now) {
             Some(action) => WakeOutcome::ScalingUp(options.hold, Box::new(action)),
             None => WakeOutcome::Rejected,
         }
@@ -102,7 +102,7 @@ impl Autoscaler {
             let tasks = measured.tasks(state, service);
             let load = measured.load(state, service, &tasks, external);
             let decision = self.scaler(state, service).decide(&options, &load, now);
-            actions.extend(scale(state, service, &decision, now));
+            actions.extend(scale(service, &decision, now));
         }
         actions
     }

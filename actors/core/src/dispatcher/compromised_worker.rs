@@ -10,7 +10,6 @@ use crate::model::{
 };
 use crate::store::{Command, State, Write};
 use crate::time_scale::TimeScale;
-use crate::version::ShoalVersion;
 
 const COMPROMISED: NodeId = NodeId::from_u128(1);
 /// Number of nodes. Node and task IDs start at 1.
@@ -57,7 +56,7 @@ fn cluster() -> State {
         apply(&mut state, Command { writes: vec![write], ..Command::default() })
             .expect("the write should be valid");
     }
-    state.needing(ShoalVersion::CURRENT)
+    state
 }
 
 fn apply(state: &mut State, command: Command) -> Result<(), crate::store::ApplyError> {

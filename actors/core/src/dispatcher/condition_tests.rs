@@ -54,7 +54,7 @@ impl Cluster {
 
     fn open(&mut self, host: u8, source: u8, incarnation: u64) -> Result<(), SessionError> {
         let source = Some(([10, 0, 0, source], 2377).into());
-        let mut hello = Hello { incarnation, source, reports_engine: true, ..Hello::default() };
+        let mut hello = Hello { incarnation, source, ..Hello::default() };
         hello.description.engine.version = "1".into();
         self.dispatcher.open(&self.state, id(host), SessionId(incarnation), hello, self.now)
     }

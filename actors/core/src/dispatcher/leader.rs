@@ -175,7 +175,7 @@ impl Dispatcher {
         }
         let member = state.node(node).ok_or(SessionError::Unknown(node))?;
         self.check_duplicate(node, &hello, now)?;
-        let Hello { incarnation, description, source, reports_engine } = hello;
+        let Hello { incarnation, description, source } = hello;
         let newer = self.sessions.get(&node).filter(|open| open.incarnation > incarnation);
         if let Some(newer) = newer.filter(|_| !is_injected(Bug::StaleSessionTakesOver)) {
             return Err(SessionError::Stale { node, known: newer.incarnation, offered: incarnation });
@@ -187,11 +187,7 @@ impl Dispatcher {
         let known = self.status(state, node).unwrap_or(&member.status);
         let conditions = known.conditions();
         let has_responded = !description.engine.version.is_empty();
-        let engine = if reports_engine {
-            recorded_health(&conditions).or_else(|| has_responded.then_some(EngineHealth::Healthy))
-        } else {
-            Some(EngineHealth::Healthy)
-        };
+        let engine = recorded_health(&conditions).or_else(|| has_responded.then_some(EngineHealth::Healthy));
         let is_reachable =
             (known.state != NodeState::Unknown).then(|| !conditions.contains(&NodeCondition::Unreachable));
         let opened = Session {

@@ -21,8 +21,6 @@ pub struct Hello {
     pub description: NodeDescription,
     /// Source address of the connection.
     pub source: Option<SocketAddr>,
-    /// Whether the node's version reports engine health.
-    pub reports_engine: bool,
 }
 
 /// Reason for rejecting a session.

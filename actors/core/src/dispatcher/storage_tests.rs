@@ -3,15 +3,10 @@
 use std::time::Duration;
 
 use super::*;
-use crate::labels::FOUNDED;
 use crate::model::VolumeScope::{Local, Shared};
-use crate::model::{
-    Cluster, ClusterId, ClusterSpec, JoinTokens, Meta, Node, NodeId, NodeState, NodeStatus, RootCa,
-    Timestamp, VolumeScope,
-};
+use crate::model::{Node, NodeId, NodeState, NodeStatus, Timestamp, VolumeScope};
 use crate::store::{Command, State, Write};
 use crate::time_scale::TimeScale;
-use crate::version::Feature;
 
 const NODE: NodeId = NodeId::from_u128(1);
 const OTHER: NodeId = NodeId::from_u128(2);
@@ -33,11 +28,6 @@ impl Leader {
         }
         leader.begin_term(false);
         leader
-    }
-
-    fn recording() -> Self {
-        let leader = Self::new();
-        Self { state: leader.state.needing(Feature::Volumes.since()), ..leader }
     }
 
     fn begin_term(&mut self, is_cold: bool) {
@@ -127,7 +117,7 @@ fn down(since: Timestamp) -> NodeStatus {
 
 #[test]
 fn volume_report_writes_only_changed_volumes() {
-    let mut leader = Leader::recording();
+    let mut leader = Leader::new();
     leader.report(&[]);
     assert_eq!(leader.commit(), [Write::NodeVolumes { node: NODE, added: vec![], removed: vec![] }]);
     leader.report(&[("a", Local), ("b", Local), ("c", Local)]);
@@ -142,47 +132,8 @@ fn volume_report_writes_only_changed_volumes() {
 }
 
 #[test]
-fn volume_report_is_held_until_volume_tracking_is_enabled() {
-    let mut leader = Leader::new();
-    leader.report(&[("a", Local)]);
-    assert_eq!(leader.commit(), []);
-    leader.state = leader.state.clone().needing(Feature::Volumes.since());
-    leader.commit();
-    assert_eq!(leader.volumes(), [("a", Local)]);
-}
-
-#[test]
-fn new_cluster_starts_tracking_volumes_with_its_first_volume() {
-    let founded = || {
-        let mut leader = Leader::new();
-        let labels = [(FOUNDED.key.into(), Feature::Volumes.since().numbers())].into();
-        leader.write(Write::Cluster(Box::new(Cluster {
-            meta: Meta::default(),
-            id: ClusterId::from_u128(1),
-            spec: ClusterSpec { labels, ..ClusterSpec::default() },
-            root_ca: RootCa::default(),
-            tokens: JoinTokens::default(),
-        })));
-        leader.open(NODE, 2);
-        leader.report(&[]);
-        leader.commit();
-        assert!(!leader.state.records_volumes());
-        leader.report(&[("a", Local)]);
-        leader
-    };
-    let mut leader = founded();
-    leader.commit();
-    assert_eq!(leader.volumes(), [("a", Local)]);
-
-    let mut with_old_manager = founded();
-    with_old_manager.fail();
-    with_old_manager.now = with_old_manager.now.plus(Duration::from_secs(5));
-    assert_eq!(with_old_manager.commit(), []);
-}
-
-#[test]
 fn stored_volumes_match_latest_report_despite_failed_or_late_commits() {
-    let mut leader = Leader::recording();
+    let mut leader = Leader::new();
     leader.report(&[("a", Local)]);
     let late = leader.fail();
     assert_eq!(leader.commit(), [], "expected no immediate retry after a failed commit");
@@ -198,7 +149,7 @@ fn stored_volumes_match_latest_report_despite_failed_or_late_commits() {
 
 #[test]
 fn volume_report_drops_invalid_names_and_is_truncated() {
-    let mut leader = Leader::recording();
+    let mut leader = Leader::new();
     leader.report(&[
         ("", Local),
         ("a b", Local),
@@ -216,7 +167,7 @@ fn volume_report_drops_invalid_names_and_is_truncated() {
 #[test]
 fn large_volume_reports_are_written_less_often_than_small_ones() {
     let writes_in_ten_seconds = |names: u32| {
-        let mut leader = Leader::recording();
+        let mut leader = Leader::new();
         let mut writes = 0;
         for round in 0..200 {
             leader.now = leader.now.plus(Duration::from_millis(50));
@@ -327,7 +278,7 @@ fn each_cluster_restart_resets_grace_period_of_down_node() {
 
 #[test]
 fn truncated_volume_report_keeps_pinned_volumes() {
-    let mut leader = Leader::recording();
+    let mut leader = Leader::new();
     let mut volumes = VolumeList::from([("zz".to_owned(), Local)]);
     leader.receive(Incoming::Volumes(volumes.clone()));
     leader.commit();

@@ -236,7 +236,9 @@ mod sessions {
     const SECOND: SessionId = SessionId(2);
 
     fn hello(incarnation: u64) -> Hello {
-        Hello { incarnation, description: NodeDescription::default(), ..Hello::default() }
+        let mut description = NodeDescription::default();
+        description.engine.version = "1".into();
+        Hello { incarnation, description, ..Hello::default() }
     }
 
     fn dispatcher(state: &State) -> Dispatcher {

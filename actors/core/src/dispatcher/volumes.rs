@@ -7,7 +7,6 @@ use std::time::Duration;
 use crate::model::{NodeId, Timestamp, VolumeCopy, VolumeScope};
 use crate::storage::creators;
 use crate::store::{State, Write};
-use crate::version::{Feature, is_native};
 
 const NAME_BYTES_MAX: usize = 255;
 /// Maximum size of one node's volume list, in bytes. Each entry counts as its name's length plus
@@ -64,7 +63,6 @@ pub(super) struct Inventories {
     nodes: BTreeMap<NodeId, Inventory>,
     /// The nodes whose list may differ from the state.
     dirty: BTreeSet<NodeId>,
-    has_tried_to_start: bool,
 }
 
 impl Inventories {
@@ -81,8 +79,7 @@ impl Inventories {
         }
     }
 
-    /// Schedules a retry of a failed write. The retry is delayed because writes keep failing while
-    /// any manager runs an old version.
+    /// Schedules a retry of a failed write. The retry is delayed, because the cause may persist.
     pub(super) fn retry(&mut self, node: NodeId) {
         if let Some(inventory) = self.nodes.get_mut(&node) {
             inventory.paid_at = inventory.paid_at.plus(FAILURE_COST);
@@ -96,9 +93,6 @@ impl Inventories {
 
     /// Returns the writes that may be proposed now, at most one per node.
     pub(super) fn due(&mut self, state: &State, now: Timestamp) -> Vec<(NodeId, Write)> {
-        if self.dirty.is_empty() || !(state.records_volumes() || self.should_start_recording(state)) {
-            return Vec::new();
-        }
         let mut writes = Vec::new();
         self.dirty.retain(|&node| {
             let Some(inventory) = self.nodes.get_mut(&node).filter(|_| state.node(node).is_some()) else {
@@ -115,19 +109,6 @@ impl Inventories {
             false
         });
         writes
-    }
-
-    /// Returns whether to start recording volumes in the cluster state now.
-    ///
-    /// Recording raises the cluster's minimum version. A cluster that was created by a version with
-    /// this feature starts recording when its first volume appears, so older nodes can join until
-    /// then. This is tried only once, because an older manager makes the write fail.
-    fn should_start_recording(&mut self, state: &State) -> bool {
-        let begins = !self.has_tried_to_start
-            && is_native(state, Feature::Volumes)
-            && self.nodes.values().any(|inventory| !inventory.volumes.is_empty());
-        self.has_tried_to_start |= begins;
-        begins
     }
 }
 

@@ -195,7 +195,7 @@ fn replace(
     ];
     let mut writes = vec![Write::TaskReplace(task.id, new), Write::AuditEntry(object, Box::new(audit_entry))];
     if stops_first {
-        writes.extend(StopReason::MemoryFull.stop(state, task.id, now));
+        writes.extend(StopReason::MemoryFull.stop(task.id, now));
     }
     Some(Action { step: Step { expects, writes }, log_message: description })
 }

@@ -4,14 +4,13 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::labels::{AT_MOST_ONE, BALANCE, IMAGE_SOURCE, STACK_LABEL};
+use crate::labels::{IMAGE_SOURCE, STACK_LABEL};
 use crate::model::{
     ContainerSpec, Digest, EndpointSpec, EngineImage, ManagerStatus, Node, NodeDescription, NodeId,
-    NodeState, NodeStatus, Service, ServiceId, ServiceMode, ServiceSpec, Slot, Task, TaskId, TaskSpec,
-    TaskState, TaskStatus,
+    NodeState, NodeStatus, Reference, ResolvedImage, Service, ServiceId, ServiceMode, ServiceSpec, Slot,
+    Task, TaskId, TaskSpec, TaskState, TaskStatus,
 };
 use crate::store::{Command, State, Write};
-use crate::version::{self, Feature, ShoalVersion};
 
 const NAME: &str = "registry.example/app:1";
 const REGISTRY: ResolvedImage = ResolvedImage::Registry(Digest([1; 32]));
@@ -228,50 +227,6 @@ fn image_is_fetched_from_source_node_then_managers_then_nodes_running_it() {
     }
     assert_eq!(asked, [2, 1, 3].map(node));
     assert_eq!(offer(&state, &container(NAME, Some(ResolvedImage::Unresolved)), None, node(1), &[]), None);
-}
-
-#[test]
-fn at_most_one_label_requires_lease_feature_even_with_resolved_image() {
-    let mut leased = spec(NAME, Some(REGISTRY));
-    assert_eq!(create(leased.clone()).feature(), Some(Feature::Images));
-    leased.labels.insert(AT_MOST_ONE.key.to_owned(), "true".to_owned());
-    assert_eq!(create(leased).feature(), Some(Feature::Leases));
-    assert_eq!(create(spec(NAME, None)).feature(), None);
-}
-
-#[test]
-fn storing_resolved_image_requires_upgraded_managers_but_not_workers() {
-    let command = Command { writes: vec![create(spec(NAME, Some(REGISTRY)))], ..Command::default() };
-    let check = |old| {
-        version::check(&cluster([]), &command, |id| (id == node(old)).then_some(ShoalVersion::new(0, 1)))
-    };
-    assert!(check(3).is_ok() && check(2).is_err());
-}
-
-#[test]
-fn old_version_worker_blocks_only_updates_that_add_a_new_feature() {
-    let mut balanced = spec(NAME, None);
-    balanced.labels.insert(BALANCE.key.into(), "local".into());
-    let is_allowed = |current: ServiceSpec| {
-        let state = cluster([create(current)]);
-        let id = state.services().next().unwrap().id;
-        let command =
-            Command { writes: vec![Write::ServiceSpec(id, balanced.clone())], ..Command::default() };
-        version::check(&state, &command, |id| (id == node(3)).then_some(ShoalVersion::new(0, 1))).is_ok()
-    };
-    assert!(is_allowed(balanced.clone()) && !is_allowed(spec(NAME, None)));
-}
-
-#[test]
-fn old_version_node_receives_digest_in_image_name() {
-    let spec = spec(NAME, Some(REGISTRY)).task;
-    let task = |id| {
-        Task::new(TaskId::from_u128(id), ServiceId::from_u128(9), "app", Slot::Replica(1), Arc::clone(&spec))
-    };
-    let mut tasks = [1, 2].map(task).map(Arc::new);
-    downgrade(&mut tasks);
-    assert_eq!(tasks[0].spec.container, container(&format!("{NAME}@{}", Digest([1; 32])), None));
-    assert!(Arc::ptr_eq(&tasks[0].spec, &tasks[1].spec));
 }
 
 #[test]

@@ -5,7 +5,6 @@ use std::fmt;
 
 use super::registry::{INTERNAL, REGISTRY};
 use super::values::ValueType;
-use crate::version::{Feature, ShoalVersion};
 
 /// The labels of an object.
 pub type Labels = BTreeMap<String, String>;
@@ -92,7 +91,7 @@ impl<T> Label<T> {
         self.parse(labels.get(self.key).map_or(self.default, String::as_str))
     }
 
-    /// Returns the value on a stored object. An invalid value counts as not set, because an older
+    /// Returns the value on a stored object. An invalid value counts as not set, because another
     /// version may have accepted it.
     #[must_use]
     pub fn stored(&self, labels: &Labels) -> Option<T> {
@@ -147,16 +146,6 @@ impl<T> fmt::Display for Label<T> {
     }
 }
 
-/// The minimum version of a label.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Since {
-    /// The major and minor version that introduced the label. It is always accepted, because older
-    /// versions ignore it safely or never receive it.
-    Version(u8, u8),
-    /// The label is rejected until the cluster supports this feature.
-    Gate(Feature),
-}
-
 /// A row of the [`REGISTRY`].
 #[derive(Debug)]
 pub struct Entry {
@@ -169,11 +158,9 @@ pub struct Entry {
     pub expected: &'static str,
     /// The value that applies if the label is not set, or empty if there is none.
     pub default: &'static str,
-    pub(super) since: Since,
     pub help: &'static str,
     /// Validates a value.
     pub check: fn(&str) -> Result<(), LabelError>,
-    pub(super) is_legacy_syntax: fn(&str) -> bool,
 }
 
 impl Entry {
@@ -188,31 +175,6 @@ impl Entry {
         REGISTRY
             .iter()
             .any(|entry| entry.section == INTERNAL && entry.scopes.contains(&scope) && entry.matches(key))
-    }
-
-    /// Returns the version-gated features that `labels` require in `scope`, in registry order.
-    pub(crate) fn features(scope: Scope, labels: &Labels) -> impl Iterator<Item = Feature> {
-        let present = Self::settable(scope).filter_map(|entry| Some((entry, labels.get(entry.key)?)));
-        present.flat_map(|(entry, text)| entry.features_of(text)).flatten()
-    }
-
-    fn features_of(&self, text: &str) -> [Option<Feature>; 2] {
-        let gate = match self.since {
-            Since::Gate(feature) => Some(feature),
-            Since::Version(..) => None,
-        };
-        let is_new_syntax = self.version() < Feature::UnitSyntax.since()
-            && !(self.is_legacy_syntax)(text)
-            && (self.check)(text).is_ok();
-        [gate, is_new_syntax.then_some(Feature::UnitSyntax)]
-    }
-
-    /// Returns the version that introduced the label.
-    pub(super) fn version(&self) -> ShoalVersion {
-        match self.since {
-            Since::Version(major, minor) => ShoalVersion::new(major, minor),
-            Since::Gate(feature) => feature.since(),
-        }
     }
 
     pub(super) fn matches(&self, key: &str) -> bool {

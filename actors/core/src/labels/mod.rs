@@ -1,8 +1,8 @@
 //! Settings that are stored in `shoal.*` labels, because Docker's specs have no fields for them.
 //!
-//! The [`REGISTRY`] defines every label once. Validation, typo suggestions, the version check and
-//! the [`reference_page`] derive from it. Each label is also a typed constant, such as
-//! [`PRIORITY`]. [`ServiceSettings`] combines the labels of a service.
+//! The [`REGISTRY`] defines every label once. Validation, typo suggestions and the
+//! [`reference_page`] derive from it. Each label is also a typed constant, such as [`PRIORITY`].
+//! [`ServiceSettings`] combines the labels of a service.
 //!
 //! ```
 //! use shoal_core::labels::{Labels, PRIORITY};
@@ -19,7 +19,6 @@ mod heal;
 mod host_access;
 mod job;
 mod label;
-mod legacy;
 mod mounts;
 mod reference;
 mod registry;

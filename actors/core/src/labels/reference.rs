@@ -10,9 +10,8 @@ For autoscaling, schedules, update strategies, priorities and the failure policy
 `shoal service create` and `shoal service update` also have flags.
 
 Durations are written as `90`, `90s`, `1m30s`, `1.5m` or `250ms`, with larger units first. Sizes are
-written as `64m` or `1.5g`, in powers of 1024. Lists are separated by commas. In labels that version
-0.1 introduced, fractions, units below a second and size units such as `MiB` are accepted once all
-nodes run version 0.2. A service with an unknown `shoal.*` label is rejected.
+written as `64m` or `1.5g`, in powers of 1024. Lists are separated by commas. A service with an
+unknown `shoal.*` label is rejected.
 ";
 
 /// Returns the label reference as a Markdown page.
@@ -24,17 +23,16 @@ pub fn reference_page() -> String {
     );
     for section in sections() {
         page += &format!("\n## {}\n\n", section[0].section);
-        page += "| Label | Set on | Description | Value | Default | Since |\n|---|---|---|---|---|---|\n";
+        page += "| Label | Set on | Description | Value | Default |\n|---|---|---|---|---|\n";
         for entry in section {
             let default =
                 if entry.default.is_empty() { String::new() } else { format!("`{}`", entry.default) };
             page += &format!(
-                "| `{}` | {} | {} | {} | {default} | {} |\n",
+                "| `{}` | {} | {} | {} | {default} |\n",
                 key(entry),
                 scopes(entry),
                 entry.help.trim(),
                 entry.expected.replace('*', "\\*"),
-                entry.version().numbers()
             );
         }
     }
@@ -48,8 +46,7 @@ pub fn reference_text() -> String {
     for section in sections() {
         text += &format!("\n{}:\n", section[0].section);
         for entry in section {
-            text +=
-                &format!("  {} (on {}, since {})\n", key(entry), scopes(entry), entry.version().numbers());
+            text += &format!("  {} (on {})\n", key(entry), scopes(entry));
             text += &indent(entry.help);
             text += &indent(&format!("Value: {}", entry.expected));
             if !entry.default.is_empty() {

@@ -9,7 +9,6 @@ use super::{
     validate_node,
 };
 use crate::model::{EndpointSpec, ServiceMode, ServiceSpec};
-use crate::version::Feature;
 
 fn labels(pairs: &[(&str, &str)]) -> Labels {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
@@ -109,32 +108,9 @@ fn priority_label_must_be_integer_in_range() {
 }
 
 #[test]
-fn label_syntax_unknown_to_version_0_1_requires_newer_version() {
-    for (key, text, feature) in [
-        ("shoal.drain", "1m30s", None),
-        ("shoal.drain", "90", None),
-        ("shoal.drain", "1.5m", Some(Feature::UnitSyntax)),
-        ("shoal.drain", "2000ms", Some(Feature::UnitSyntax)),
-        ("shoal.drain", "1.5x", None),
-        ("shoal.update.watch", "5m", Some(Feature::Canaries)),
-        ("shoal.update.watch", "500ms", Some(Feature::UnitSyntax)),
-        ("shoal.update.canary", "1, 25%", Some(Feature::Canaries)),
-        ("shoal.update.canary", "25 %", Some(Feature::UnitSyntax)),
-        ("shoal.failure.delay", "500ms", Some(Feature::FailurePolicy)),
-    ] {
-        assert_eq!(
-            Feature::of_service(&spec(&[(key, text)])),
-            feature,
-            "wrong required feature for {key}={text}"
-        );
-    }
-    for (text, bytes, is_gated) in
-        [("64MB", 64 << 20, false), ("+1kbb", 1024, false), ("1.5g", 3 << 29, true), ("1MiB", 1 << 20, true)]
-    {
-        let mut spec = spec(&[]);
-        Arc::make_mut(&mut spec.task).container.labels.insert(SHM_SIZE.key.into(), text.into());
+fn size_label_accepts_units_and_fractions() {
+    for (text, bytes) in [("64MB", 64 << 20), ("1.5g", 3 << 29), ("1MiB", 1 << 20)] {
         assert_eq!(SHM_SIZE.parse(text), Ok(bytes));
-        assert_eq!(Feature::of_service(&spec), is_gated.then_some(Feature::UnitSyntax), "{text}");
     }
 }
 
@@ -142,7 +118,7 @@ proptest! {
     #[test]
     fn label_value_parsers_never_panic(text in "\\PC*|[0-9.%,+ hmsµkgb]{0,24}") {
         for entry in REGISTRY {
-            let _ = ((entry.check)(&text), (entry.is_legacy_syntax)(&text));
+            let _ = (entry.check)(&text);
         }
     }
 }

@@ -15,7 +15,7 @@ pub fn validate_node(labels: &Labels) -> Result<(), LabelError> {
     validate(Scope::Node, labels)
 }
 
-/// Validates the labels of the cluster that differ from `before`. A value that an older version
+/// Validates the labels of the cluster that differ from `before`. A value that another version
 /// accepted must not block other changes.
 ///
 /// # Errors

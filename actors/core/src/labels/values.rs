@@ -7,9 +7,9 @@ use croner::Cron;
 use ipnet::IpNet;
 use jiff::tz::TimeZone;
 
+use super::FailureDelay;
 use super::job::{self, Overlap};
 use super::rollout::{self, StepSize, StrategyKind};
-use super::{FailureDelay, legacy};
 use crate::grants::Grants;
 use crate::labels::{Device, Gpus, PERMISSIONS, bind_address};
 use crate::model::limits::{DURATION_MAX, EXPRESSIONS_MAX, MEMORY_BYTES_MAX, PLACEMENTS_MAX, REPLICAS_MAX};
@@ -29,8 +29,6 @@ pub(super) struct ValueType<T> {
     /// Description of the valid values, which completes "expected ...".
     pub(super) expected: &'static str,
     parser: Parser<T>,
-    /// Returns whether version 0.1 can parse a valid value.
-    pub(super) is_legacy_syntax: fn(&str) -> bool,
 }
 
 #[derive(Debug)]
@@ -53,15 +51,15 @@ impl<T> ValueType<T> {
 }
 
 const fn simple<T>(noun: &'static str, expected: &'static str, parse: fn(&str) -> Option<T>) -> ValueType<T> {
-    ValueType { expected, parser: Parser::Simple { noun, parse }, is_legacy_syntax: |_| true }
+    ValueType { expected, parser: Parser::Simple { noun, parse } }
 }
 
 const fn detailed<T>(expected: &'static str, parse: fn(&str) -> Result<T, String>) -> ValueType<T> {
-    ValueType { expected, parser: Parser::Detailed(parse), is_legacy_syntax: |_| true }
+    ValueType { expected, parser: Parser::Detailed(parse) }
 }
 
 const fn duration(expected: &'static str, parse: fn(&str) -> Option<Duration>) -> ValueType<Duration> {
-    ValueType { is_legacy_syntax: legacy::is_duration, ..simple("duration", expected, parse) }
+    simple("duration", expected, parse)
 }
 
 /// Accepts any text. `expected` is used only for documentation.
@@ -101,12 +99,9 @@ pub(super) const DELAY: ValueType<FailureDelay> =
         _ => duration_in(text, Duration::ZERO..=DURATION_MAX).map(FailureDelay::After),
     });
 
-pub(super) const SIZE: ValueType<u64> = ValueType {
-    is_legacy_syntax: |text| legacy::size(text).is_some(),
-    ..simple("size", "a size such as 64m or 1.5g", |text| {
-        units::parse_size(legacy::size(text).unwrap_or(text)).filter(|it| (1..=MEMORY_BYTES_MAX).contains(it))
-    })
-};
+pub(super) const SIZE: ValueType<u64> = simple("size", "a size such as 64m or 1.5g", |text| {
+    units::parse_size(text).filter(|it| (1..=MEMORY_BYTES_MAX).contains(it))
+});
 
 pub(super) const UTILIZATION: ValueType<f64> =
     simple("value", "a percentage up to 1000%, such as 70%", |text| fraction_in(text, 1..=1000));
@@ -180,11 +175,9 @@ pub(super) const TIME_ZONE: ValueType<TimeZone> =
         (1..=64).contains(&text.len()).then(|| TimeZone::get(text).ok()).flatten()
     });
 pub(super) const CRON: ValueType<Cron> = detailed(job::CRON_SYNTAX, job::parse_cron);
-pub(super) const STEPS: ValueType<Vec<StepSize>> = ValueType {
-    is_legacy_syntax: legacy::is_steps,
-    ..detailed("up to 20 increasing numbers or percentages of tasks, such as 1,25%,50%", rollout::parse_steps)
-};
-pub(super) const VERSION: ValueType<ShoalVersion> = detailed("a version such as 0.2", str::parse);
+pub(super) const STEPS: ValueType<Vec<StepSize>> =
+    detailed("up to 20 increasing numbers or percentages of tasks, such as 1,25%,50%", rollout::parse_steps);
+pub(super) const VERSION: ValueType<ShoalVersion> = detailed("a version such as 0.3", str::parse);
 pub(super) const ADDRESSES: ValueType<Vec<IpNet>> =
     detailed("up to 16 IP addresses or subnets, such as 10.0.0.0/8,::1", |text| {
         list(text, "addresses", ADDRESSES_MAX, bind_address)

@@ -132,7 +132,7 @@ impl TaskBundle {
     }
 
     /// Strips the notations (records of how the client wrote each spec) before the bundle is sent
-    /// to nodes, which do not need them and may be too old to decode them.
+    /// to nodes, which do not need them.
     #[must_use]
     pub fn without_notations(mut self) -> Self {
         self.specs.iter_mut().for_each(TaskSpec::remove_notation);

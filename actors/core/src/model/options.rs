@@ -138,7 +138,7 @@ pub struct ContainerOptions {
     /// last renewed its lease with the leader. Set by `State::apply` from the service's labels.
     pub lease: Option<Duration>,
     /// The resolved image, recorded by the manager that accepted the revision. `None` if the image
-    /// name contains a digest, or if the revision predates image resolution.
+    /// name contains a digest, or if the manager has no engine to resolve it.
     pub image: Option<ResolvedImage>,
     /// How the client wrote the whole service spec. Stored here so that a rollback restores it.
     pub notation: Notation,

@@ -329,7 +329,7 @@ impl TaskSpec {
         &self.container.options.notation
     }
 
-    /// Removes the [`Notation`], which version 0.1 cannot read.
+    /// Removes the [`Notation`].
     pub fn remove_notation(self: &mut Arc<Self>) {
         if !self.notation().is_empty() {
             Arc::make_mut(self).container.options.notation = Notation::default();

@@ -80,7 +80,6 @@ pub struct Orchestrator {
     /// marks them dirty.
     watched: BTreeSet<ServiceId>,
     history_limit: u64,
-    records_volumes: bool,
     /// When each service last started a rebalancing move.
     moves: BTreeMap<ServiceId, Timestamp>,
     wake_times: BTreeMap<ServiceId, Timestamp>,
@@ -104,7 +103,6 @@ impl Orchestrator {
             nodes: state.nodes().map(|node| node.id).collect(),
             known: state.nodes().map(|node| (node.id, Arc::clone(node))).collect(),
             history_limit: history_limit(state),
-            records_volumes: state.records_volumes(),
             ..Self::default()
         }
     }
@@ -112,10 +110,6 @@ impl Orchestrator {
     /// Marks the services and nodes that `event` may affect as dirty. `state` already includes the
     /// event.
     pub fn observe(&mut self, state: &State, event: &Event) {
-        if !self.records_volumes && state.records_volumes() {
-            self.records_volumes = true;
-            self.services.extend(state.services_with_tasks());
-        }
         match event.object {
             ObjectId::Cluster => {
                 if self.history_limit != history_limit(state) {

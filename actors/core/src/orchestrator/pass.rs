@@ -208,7 +208,7 @@ impl<'a> ReconcilePass<'a> {
 
     pub(super) fn shut_down(&mut self, task: &Task, why: &StopReason) {
         self.log_reason(|| format!("{}: shutting down task {}: {why}", task.slot_name(), task.id));
-        self.stops.add(None, why.stop(self.state, task.id, self.now));
+        self.stops.add(None, why.stop(task.id, self.now));
     }
 
     /// Adds writes that apply only if the task's node and desired state are unchanged.
@@ -295,7 +295,7 @@ impl<'a> ReconcilePass<'a> {
             (new.restarts, new.attempts) = (old.restarts, old.attempts);
         }
         self.log_reason(|| format!("{}: task {} replaces {}: {why}", old.slot_name(), new.id, old.id));
-        let mut writes = why.stop(self.state, old.id, self.now);
+        let mut writes = why.stop(old.id, self.now);
         let node = old.node_id.and_then(|id| self.state.node(id));
         if node.is_none() && old.occupies_node() && !self.may_run(old) {
             writes.push(orphaned(old, self.now, why));
@@ -326,8 +326,7 @@ impl<'a> ReconcilePass<'a> {
         self.log_reason(|| format!("{}: task {} will replace {}: {why}", old.slot_name(), new.id, old.id));
         let expect = Expect::Revision(ObjectId::Task(old.id), old.meta.revision);
         let others = slot.holders().filter(|other| other.id != old.id);
-        let mut writes: Vec<Write> =
-            others.flat_map(|other| why.stop(self.state, other.id, self.now)).collect();
+        let mut writes: Vec<Write> = others.flat_map(|other| why.stop(other.id, self.now)).collect();
         writes.push(self.create_write(new));
         self.moves.add(Some(expect), writes);
     }

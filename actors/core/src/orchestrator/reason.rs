@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::model::constraint::Constraint;
 use crate::model::{StopRecord, TaskId, TaskState, Timestamp};
-use crate::store::{State, Write};
+use crate::store::Write;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StopReason {
@@ -52,8 +52,8 @@ pub(crate) enum Unmet {
 }
 
 impl StopReason {
-    /// Returns the writes that stop a task and, if all managers support it, record this reason.
-    pub(crate) fn stop(&self, state: &State, task: TaskId, now: Timestamp) -> Vec<Write> {
+    /// Returns the writes that stop a task and record this reason.
+    pub(crate) fn stop(&self, task: TaskId, now: Timestamp) -> Vec<Write> {
         let is_routine = matches!(
             self,
             Self::ServiceUpdated
@@ -62,9 +62,8 @@ impl StopReason {
                 | Self::Ended(_)
                 | Self::RunReplaced
         );
-        let record = || Box::new(StopRecord { at: now, reason: self.to_string(), is_routine });
-        let record = state.records_changes().then(|| Write::TaskStopped(task, record()));
-        [Write::TaskDesired(task, TaskState::Shutdown)].into_iter().chain(record).collect()
+        let record = Box::new(StopRecord { at: now, reason: self.to_string(), is_routine });
+        vec![Write::TaskDesired(task, TaskState::Shutdown), Write::TaskStopped(task, record)]
     }
 }
 

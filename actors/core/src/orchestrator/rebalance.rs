@@ -68,12 +68,10 @@ pub(super) fn replicas(
     }
     let description = "rebalancing: moving a task to a node with fewer tasks";
     pass.log_reason(|| format!("{}: {description}", service.spec.name));
-    if pass.state.records_changes() {
-        pass.write_spec(vec![Write::AuditEntry(
-            ObjectId::Service(service.id),
-            Box::new(AuditEntry::by_cluster(description)),
-        )]);
-    }
+    pass.write_spec(vec![Write::AuditEntry(
+        ObjectId::Service(service.id),
+        Box::new(AuditEntry::by_cluster(description)),
+    )]);
     pass.moved_at = Some(pass.now);
     replicas + 1
 }

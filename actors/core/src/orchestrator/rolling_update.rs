@@ -383,9 +383,9 @@ pub(super) fn fail(pass: &mut ReconcilePass<'_>, service: &Service, run: &Run, c
     pass.log_reason(|| format!("{}: {status}", service.spec.name));
     let object = ObjectId::Service(service.id);
     let log_message = AuditEntry::by_cluster(status.log_message(&service.spec, &spec));
-    let audit_entry = pass.state.records_changes().then(|| Write::AuditEntry(object, Box::new(log_message)));
+    let audit_entry = Write::AuditEntry(object, Box::new(log_message));
     let back = [Write::ServiceSpec(service.id, spec), Write::ServiceUpdate(service.id, Some(status))];
-    pass.write_spec(back.into_iter().chain(audit_entry).collect());
+    pass.write_spec(back.into_iter().chain([audit_entry]).collect());
 }
 
 /// Updates the service's status with the task, if any, that the update is waiting to schedule.

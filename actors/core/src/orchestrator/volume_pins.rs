@@ -18,7 +18,7 @@ pub(super) fn adopt(pass: &mut ReconcilePass<'_>, service: &Service, slots: &BTr
     let state = pass.state;
     let mut volumes = service.spec.task.container.mounts.iter().filter(|it| it.kind == MountKind::Volume);
     let may_own = volumes.any(|mount| has_one_writer(&service.spec.mode) || mount.source.contains("{{"));
-    if !may_own || !state.records_volumes() {
+    if !may_own {
         return;
     }
     let mut users: BTreeMap<String, Vec<&Task>> = BTreeMap::new();

@@ -140,11 +140,8 @@ impl Scheduler {
             expects: vec![Expect::Placeable(node.id, node.meta.spec_version)],
             writes: audit_writes.collect(),
         };
-        if state.records_changes() {
-            let record =
-                Box::new(StopRecord { at: pass.now, reason: format!("it {why}"), is_routine: false });
-            step.writes.extend(victims.iter().map(|victim| Write::TaskStopped(*victim, record.clone())));
-        }
+        let record = Box::new(StopRecord { at: pass.now, reason: format!("it {why}"), is_routine: false });
+        step.writes.extend(victims.iter().map(|victim| Write::TaskStopped(*victim, record.clone())));
         step.writes.push(Write::Preempt { task: id, node: node.id, victims });
         outcome.preempting.push(step);
         pass.count_placed(state, id, slot);

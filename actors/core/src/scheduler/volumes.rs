@@ -182,9 +182,7 @@ impl Outcome {
         };
         let pins: Vec<Write> = pass.pins.iter().map(pin).collect();
         *planned = planned.assuming(pins.iter().chain([assignment]).cloned().collect(), pass.now);
-        if state.records_volumes() {
-            self.pins.insert(*id, pins);
-        }
+        self.pins.insert(*id, pins);
     }
 }
 
@@ -206,8 +204,7 @@ fn first_use_time(
     pass: &PlacementPass<'_>,
 ) -> Option<Timestamp> {
     storage.volumes.iter().find(|mount| state.volume_pin(&mount.name, &service.spec.name).is_none())?;
-    let is_report_missing = state.records_volumes()
-        && !pass.pins.is_empty()
+    let is_report_missing = !pass.pins.is_empty()
         && state.nodes().any(|it| it.status.state != NodeState::Down && !state.has_reported_volumes(it.id));
     let reports = task.meta.created_at.pending_until(REPORT_TIMEOUT, pass.now).filter(|_| is_report_missing);
     service.meta.created_at.pending_until(NEW_SERVICE_DELAY, pass.now).or(reports)

@@ -349,7 +349,7 @@ fn is_abandoned(state: &State, name: &str, pin: &VolumePin) -> bool {
 fn previous_node(state: &State, service: &Service, task: &Task, mount: &VolumeMount) -> Option<NodeId> {
     // Skip the search for new per-slot volumes. Scanning all tasks for each of many new slots would
     // take quadratic time.
-    let is_new = state.records_volumes() && state.volume(&mount.name).is_none();
+    let is_new = state.volume(&mount.name).is_none();
     let has_history = if mount.is_per_slot { !is_new } else { has_one_writer(&service.spec.mode) };
     if !has_history {
         return None;

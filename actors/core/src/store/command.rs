@@ -8,20 +8,18 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::ContainerWrite;
-use crate::labels::MIN_VERSION;
 use crate::model::{
     AttachmentId, AuditEntry, Cluster, ClusterVolume, Content, ContentId, KeyDigest, ManagerStatus, Network,
-    NetworkAttachment, NetworkId, NetworkKind, NextRoot, Node, NodeDescription, NodeId, NodeSpec, NodeStatus,
-    NodeTrust, ObjectId, PinChange, PortConfig, Role, Rollout, RootDigest, ScaleStatus, ScheduleStatus,
-    Service, ServiceId, ServiceSpec, Slot, StopRecord, Task, TaskId, TaskState, TaskStatus, Timestamp,
-    UnlockKey, UpdateFailure, UpdateStatus, VolumeCopy,
+    NetworkAttachment, NetworkId, NextRoot, Node, NodeDescription, NodeId, NodeSpec, NodeStatus, NodeTrust,
+    ObjectId, PinChange, PortConfig, Role, Rollout, RootDigest, ScaleStatus, ScheduleStatus, Service,
+    ServiceId, ServiceSpec, Slot, StopRecord, Task, TaskId, TaskState, TaskStatus, Timestamp, UnlockKey,
+    UpdateStatus, VolumeCopy,
 };
 use crate::tables::auth::{AuditRecord, RemoteApi, Sequence, TokenWrite};
 use crate::tables::backup::BackupWrite;
 use crate::tables::catalog::CatalogWrite;
 use crate::tables::kv::KvWrite;
 use crate::tables::peering::PeerWrite;
-use crate::version::{Feature, ShoalVersion};
 
 /// A precondition of a command. If any fails, the whole command is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -258,88 +256,6 @@ pub struct NewTask {
 }
 
 impl Write {
-    /// Returns the feature required to read this write, or `None` if every version can read it. Any
-    /// variant added to `Write`, or to an enum it contains, must map to a `Feature` here.
-    #[must_use]
-    pub fn feature(&self) -> Option<Feature> {
-        match self {
-            Self::ServiceUpdate(_, Some(update)) if update.state.awaits_promotion() => {
-                Some(Feature::Canaries)
-            }
-            Self::ServiceUpdate(_, Some(update))
-                if matches!(update.state.failure(), Some(UpdateFailure::Errors { .. })) =>
-            {
-                Some(Feature::Healing)
-            }
-            Self::Peer(_) | Self::Token(TokenWrite::Create(_)) => Some(Feature::Catalog),
-            Self::Token(_) | Self::RemoteApi(_) | Self::Sequence(_) => Some(Feature::Users),
-            Self::NetworkCreate(network) if network.spec.kind != NetworkKind::default() => {
-                Some(Feature::NetworkOptions)
-            }
-            Self::AttachAt { .. } => Some(Feature::StaticAddresses),
-            Self::Backup(_) => Some(Feature::Backups),
-            Self::Scale(..) => Some(Feature::Autoscaling),
-            Self::JobRerun(_) => Some(Feature::JobReruns),
-            Self::TaskReplace(..) => Some(Feature::Healing),
-            Self::NodeKey { .. } | Self::NodeKeysReset => Some(Feature::NodeKeys),
-            Self::Container(_) | Self::ClusterVolumeCreate(_) | Self::ClusterVolumeRemove(_) => {
-                Some(Feature::Containers)
-            }
-            Self::Kv(_) | Self::Catalog(_) => Some(Feature::Catalog),
-            Self::AuditEntry(..) | Self::Audit(_) | Self::TaskStopped(..) => Some(Feature::Changes),
-            Self::VolumeMove(_) => Some(Feature::VolumeMoves),
-            Self::NodeVolumes { .. } | Self::VolumePin(_) => Some(Feature::Volumes),
-            Self::Rollout(..) | Self::TaskLike(..) | Self::TaskOfPrevious(_) => Some(Feature::Canaries),
-            Self::Cluster(cluster) => Feature::of_node_or_cluster_labels(&cluster.spec.labels),
-            Self::NodeSpec(_, spec) => Feature::of_node_or_cluster_labels(&spec.labels),
-            Self::NodeCreate(_)
-            | Self::NodeDescription(..)
-            | Self::NodeStatus(..)
-            | Self::NodeRole(..)
-            | Self::NodeManager(..)
-            | Self::NodeRemove(_)
-            | Self::ServiceUpdate(..)
-            | Self::ServiceRemove(_)
-            | Self::TaskCreate(_)
-            | Self::TaskAssign { .. }
-            | Self::TaskDesired(..)
-            | Self::TaskStatus(..)
-            | Self::TaskRemove(_)
-            | Self::NetworkCreate(_)
-            | Self::NetworkRemove(_)
-            | Self::Attach { .. }
-            | Self::AttachmentContainer { .. }
-            | Self::Detach { .. }
-            | Self::TaskOfService(_)
-            | Self::NetworkCleared { .. }
-            | Self::ContentCreate(_)
-            | Self::ContentLabels(..)
-            | Self::ContentRemove(_) => None,
-            // Check labels when they are written, rather than when they first take effect.
-            Self::ServiceCreate(service) => Feature::of_service(&service.spec),
-            Self::ServiceSpec(_, spec) => Feature::of_service(spec),
-            Self::Schedule { .. } | Self::TaskOfRun(..) => Some(Feature::Schedules),
-            Self::Preempt { .. } => Some(Feature::Priorities),
-            Self::UnlockKey(_) => Some(Feature::Autolock),
-            Self::RootRotate(_)
-            | Self::NodeTrust(..)
-            | Self::RootReplace(_)
-            | Self::RootRotationEnd
-            | Self::RootKeyExposed => Some(Feature::CaRotation),
-        }
-    }
-
-    /// Returns the oldest version that can read this write, or the minimum version that it sets for
-    /// the cluster if that is higher.
-    #[must_use]
-    pub fn needs(&self) -> ShoalVersion {
-        let needs = self.feature().map_or(ShoalVersion::EARLIEST, Feature::since);
-        match self {
-            Self::Cluster(cluster) => MIN_VERSION.stored(&cluster.spec.labels).unwrap_or_default().max(needs),
-            _ => needs,
-        }
-    }
-
     /// Returns an upper bound on the encoded size in bytes, or `None` for writes that carry a whole
     /// object of user-defined size.
     #[must_use]
@@ -427,12 +343,4 @@ pub struct Command {
     pub at: Timestamp,
     pub expects: Vec<Expect>,
     pub writes: Vec<Write>,
-}
-
-impl Command {
-    /// Returns the oldest version that can read this command.
-    #[must_use]
-    pub fn needs(&self) -> ShoalVersion {
-        self.writes.iter().map(Write::needs).max().unwrap_or_default()
-    }
 }

@@ -14,6 +14,7 @@ mod snapshot;
 mod state;
 #[cfg(test)]
 pub(crate) mod tests;
+mod version_gate;
 
 pub use addresses::NoAddress;
 pub use command::{Command, Expect, NewTask, RootChange, Write};
@@ -23,3 +24,4 @@ pub use node_keys::PeerError;
 pub use ports::DYNAMIC_PORTS;
 pub use snapshot::{Extra, StateV1};
 pub use state::{Applied, Event, EventKind, State};
+pub use version_gate::{Readers, Requirement};

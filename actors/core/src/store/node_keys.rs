@@ -2,7 +2,6 @@
 
 use super::{ApplyError, State};
 use crate::model::{KeyDigest, NodeId, NodeKeys, ObjectId, Role};
-use crate::version::Feature;
 
 /// Why a peer with a valid certificate is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -19,16 +18,9 @@ pub enum PeerError {
 }
 
 impl State {
-    /// Returns whether certificate renewals record node keys. They do only once the managers can no
-    /// longer be downgraded to a version without this feature.
-    #[must_use]
-    pub fn records_node_keys(&self) -> bool {
-        self.needs >= Feature::NodeKeys.since()
-    }
-
     /// Returns a node's recorded keys, or `None` if it has none yet. A key is recorded when the
-    /// node joins, if the versions involved support it, and on each certificate renewal once
-    /// [`Self::records_node_keys`] is true. `Write::NodeKeysReset` clears the keys of all nodes.
+    /// node joins and on each certificate renewal. `Write::NodeKeysReset` clears the keys of all
+    /// nodes.
     #[must_use]
     pub fn node_keys(&self, node: NodeId) -> Option<&NodeKeys> {
         self.node_keys.get(&node)
@@ -36,7 +28,7 @@ impl State {
 
     /// Returns the nodes that must renew their certificate to get a recorded key.
     pub fn nodes_without_keys(&self) -> impl Iterator<Item = NodeId> {
-        let has_any = self.records_node_keys() && self.node_keys.len() < self.nodes.len();
+        let has_any = self.node_keys.len() < self.nodes.len();
         let nodes = self.nodes.keys().copied().take_while(move |_| has_any);
         nodes.filter(|node| !self.node_keys.contains_key(node))
     }
@@ -92,7 +84,7 @@ mod tests {
     fn node_with_wrong_key_is_rejected_until_keys_are_reset() {
         let mut state = state_of(2);
         let verify = |state: &State, key| state.verify_peer(NODE, &[key; 32], Role::Worker);
-        assert_eq!((verify(&state, 9), state.nodes_without_keys().count()), (Ok(()), 0));
+        assert_eq!((verify(&state, 9), state.nodes_without_keys().count()), (Ok(()), 2));
         apply(&mut state, renewal(1, 2)).unwrap();
         assert_eq!(
             [1, 2, 9].map(|key| verify(&state, key)),

@@ -10,7 +10,6 @@ use crate::model::{
     Service, ServiceId, ServiceSpec, StopRecord, Task, TaskId, TaskState, Timestamp, UnlockKey, Volume,
     VolumeMove, VolumePin,
 };
-use crate::version::Feature;
 
 impl State {
     /// Returns the Raft index of the last applied entry.
@@ -39,14 +38,6 @@ impl State {
     /// Returns all nodes, ordered by ID.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = &Arc<Node>> {
         self.nodes.values()
-    }
-
-    /// Returns whether change history is recorded, which requires that every manager can read it. A
-    /// new cluster starts recording with its first change. An upgraded cluster starts when it first
-    /// uses a feature that the old version cannot read.
-    #[must_use]
-    pub fn records_changes(&self) -> bool {
-        self.needs >= Feature::Changes.since()
     }
 
     /// Returns an object's recent changes, oldest first. The cluster's history includes removed
@@ -129,13 +120,6 @@ impl State {
     #[must_use]
     pub fn has_reported_volumes(&self, node: NodeId) -> bool {
         self.node_volumes.contains_key(&node)
-    }
-
-    /// Returns whether volume locations are recorded. This starts together with the change history;
-    /// see [`Self::records_changes`].
-    #[must_use]
-    pub fn records_volumes(&self) -> bool {
-        self.needs >= Feature::Volumes.since()
     }
 
     /// Returns whether a task of the named service may have run on the node.

@@ -15,15 +15,12 @@ pub(crate) const BATCH_BYTES: usize = 256 << 10;
 /// Maximum number of commands in a batch.
 pub(crate) const BATCH_COMMANDS: usize = 1024;
 
-const VERSION: u8 = 1;
-/// Batch format that also records the oldest Shoal version that can read the batch. It is used only
-/// if some versions cannot.
-const FORMAT_WITH_MIN_VERSION: u8 = 2;
+const FORMAT: u8 = 2;
 
 /// A batch of encoded commands. Integers are little-endian. The layout is:
 ///
 /// - the format version (u8)
-/// - in format 2, the oldest Shoal version that can read the batch (u16)
+/// - the oldest Shoal version that can read the batch (u16)
 /// - for each proposal, its ID (u128), the command's length (u32) and the command
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -32,12 +29,8 @@ pub(crate) struct Batch(Bytes);
 impl Batch {
     pub(crate) fn of<'a>(needs: ShoalVersion, proposals: impl IntoIterator<Item = (u128, &'a [u8])>) -> Self {
         let mut bytes = BytesMut::new();
-        if needs == ShoalVersion::EARLIEST {
-            bytes.put_u8(VERSION);
-        } else {
-            bytes.put_u8(FORMAT_WITH_MIN_VERSION);
-            bytes.put_u16_le(needs.number());
-        }
+        bytes.put_u8(FORMAT);
+        bytes.put_u16_le(needs.number());
         for (id, command) in proposals {
             bytes.put_u128_le(id);
             // The length fits, because it was checked against `COMMAND_BYTES_MAX` when proposed.
@@ -58,17 +51,21 @@ impl Batch {
     /// Returns the oldest Shoal version that can read the batch.
     pub(crate) fn needs(&self) -> ShoalVersion {
         match *self.0 {
-            [FORMAT_WITH_MIN_VERSION, low, high, ..] => {
-                ShoalVersion::from_number(u16::from_le_bytes([low, high]))
-            }
+            [FORMAT, low, high, ..] => ShoalVersion::from_number(u16::from_le_bytes([low, high])),
             _ => ShoalVersion::EARLIEST,
         }
     }
 
     /// Decodes the proposals. The result, including any error, is the same on every manager.
     pub(crate) fn proposals(&self) -> Result<Vec<(u128, Command)>, String> {
+        let decode = |(id, command)| Ok((id, codec::decode(command).map_err(|error| error.to_string())?));
+        self.encoded()?.into_iter().map(decode).collect()
+    }
+
+    /// Splits the batch into its proposal IDs and encoded commands.
+    pub(crate) fn encoded(&self) -> Result<Vec<(u128, &[u8])>, String> {
         let mut rest = match &*self.0 {
-            [VERSION, rest @ ..] | [FORMAT_WITH_MIN_VERSION, _, _, rest @ ..] => rest,
+            [FORMAT, _, _, rest @ ..] => rest,
             other => return Err(format!("unknown batch version: {:?}", other.first())),
         };
         let mut proposals = Vec::new();
@@ -78,7 +75,6 @@ impl Batch {
             let (len, tail) = tail.split_first_chunk::<4>().ok_or("truncated batch: incomplete length")?;
             let len = u32::from_le_bytes(*len) as usize;
             let (command, tail) = tail.split_at_checked(len).ok_or("truncated batch: incomplete command")?;
-            let command = codec::decode(command).map_err(|error| error.to_string())?;
             proposals.push((u128::from_le_bytes(*id), command));
             rest = tail;
         }
@@ -110,12 +106,10 @@ mod tests {
     fn batch_round_trips() {
         let commands = vec![Command::default(), Command { term: Some(3), ..Command::default() }];
         let bytes: Vec<_> = commands.iter().map(|c| codec::encode(c).unwrap()).collect();
-        for (needs, first) in
-            [(ShoalVersion::EARLIEST, VERSION), (ShoalVersion::new(1, 2), FORMAT_WITH_MIN_VERSION)]
-        {
+        for needs in [ShoalVersion::EARLIEST, ShoalVersion::new(1, 2)] {
             let batch = Batch::of(needs, (1..).zip(bytes.iter().map(Vec::as_slice)));
             let again: Batch = codec::decode(&codec::encode(&batch).unwrap()).unwrap();
-            assert_eq!((again.needs(), again.bytes()[0]), (needs, first));
+            assert_eq!((again.needs(), again.bytes()[0]), (needs, FORMAT));
             assert_eq!(again.proposals().unwrap(), (1..).zip(commands.clone()).collect::<Vec<_>>());
         }
     }
@@ -124,7 +118,8 @@ mod tests {
     fn truncated_batch_is_rejected() {
         let bytes = codec::encode(&Command::default()).unwrap();
         let Batch(whole) = Batch::of(ShoalVersion::EARLIEST, [(1, bytes.as_slice())]);
-        for end in 2..whole.len() {
+        // The first three bytes are a batch without commands.
+        for end in (0..whole.len()).filter(|end| *end != 3) {
             assert!(Batch(whole.slice(..end)).proposals().is_err(), "{end}");
         }
     }

@@ -7,7 +7,7 @@ use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::kv::Results;
 use shoal_core::model::NodeId;
 use shoal_core::store::{ApplyError, Command};
-use shoal_core::version::{self, ShoalVersion};
+use shoal_core::version::ShoalVersion;
 use shoal_wire::v1::{Outcome, ProposeRequest, ProposeResponse};
 use shoal_wire::{Kind, codec};
 use tokio::time::{Instant, timeout_at};
@@ -108,7 +108,7 @@ impl Consensus {
     /// some nodes' versions, but the leader knows all of them.
     fn check_readable(&self, command: &Command) -> Result<(), ApplyError> {
         let state = self.view.state();
-        version::check(&state, command, |node| self.node_version(node)).map_err(ApplyError::TooOld)
+        Ok(state.check_versions(command.requirements(&state), |node| self.node_version(node))?)
     }
 
     /// Returns a node's Shoal version, if it has been in contact since this daemon started.

@@ -8,7 +8,7 @@
 //!
 //! Sizes are in bytes and numbers are little-endian. The file header has 64 bytes. The 32-byte
 //! frame header is authenticated. The minimum version is the oldest Shoal version that can read the
-//! file. Format 1 has none, because every version can read it.
+//! file.
 //!
 //! A frame is written only after the previous one is durable. An unreadable frame that is followed
 //! by a valid one is therefore corruption. An unreadable last frame is a torn (partial) write that
@@ -19,17 +19,14 @@ use std::sync::Arc;
 use ring::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
 use ring::rand::{SecureRandom, SystemRandom};
 use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::version::{Feature, ShoalVersion};
+use shoal_core::version::ShoalVersion;
 
 use crate::error::{KeyError, OpenError};
 use crate::log::key::{DataKey, KeyId};
 
 const FILE_MAGIC: &[u8; 8] = b"SHOALRF1";
 const FRAME_MAGIC: &[u8; 4] = b"\xF7sF1";
-const VERSION: u16 = 1;
-/// File format that records the minimum Shoal version. Builds from before the first release support
-/// only format 1 and reject this one with a version error.
-const FORMAT_WITH_MIN_VERSION: u16 = 2;
+const FORMAT: u16 = 2;
 const TAG: usize = 16;
 pub(crate) const FILE_HEADER: usize = 64;
 const FRAME_HEADER: usize = 32;
@@ -54,9 +51,10 @@ pub(crate) fn needs(name: &str, header: &[u8]) -> Result<ShoalVersion, OpenError
     let word = |at: usize| header.get(at..at + 2).map_or(0, |word| u16::from_le_bytes([word[0], word[1]]));
     let (version, needs) = (word(8), ShoalVersion::from_number(word(10)));
     match version {
-        VERSION => Ok(ShoalVersion::EARLIEST),
-        FORMAT_WITH_MIN_VERSION if needs <= ShoalVersion::CURRENT => Ok(needs),
-        FORMAT_WITH_MIN_VERSION => Err(OpenError::TooOld { file: name.to_owned(), needs }),
+        // Format 1 has zeros in place of the minimum version.
+        1 | FORMAT if needs < ShoalVersion::EARLIEST => Err(OpenError::Unsupported { file: name.to_owned() }),
+        FORMAT if needs <= ShoalVersion::CURRENT => Ok(needs),
+        FORMAT => Err(OpenError::TooOld { file: name.to_owned(), needs }),
         _ => Err(OpenError::Version { file: name.to_owned(), version }),
     }
 }
@@ -128,9 +126,8 @@ impl Sealer {
         let file_key = key.for_file(&salt).ok_or(KeyError::Random)?;
         let mut header = Vec::with_capacity(FILE_HEADER);
         header.extend_from_slice(FILE_MAGIC);
-        let version = if needs == ShoalVersion::EARLIEST { VERSION } else { FORMAT_WITH_MIN_VERSION };
         let under = key.id();
-        header.extend_from_slice(&version.to_le_bytes());
+        header.extend_from_slice(&FORMAT.to_le_bytes());
         header.extend_from_slice(&needs.number().to_le_bytes());
         header.extend_from_slice(&[0; 4]);
         header.extend_from_slice(&under);
@@ -284,7 +281,7 @@ pub fn encryption_key_id(bytes: &[u8]) -> Option<KeyId> {
 
 /// Encrypts `content` as a single-frame file.
 pub(crate) fn seal_file(key: &DataKey, kind: Kind, content: &[u8]) -> Result<Vec<u8>, KeyError> {
-    let (mut bytes, mut sealer) = Sealer::new(key, 0, Feature::Autolock.since())?;
+    let (mut bytes, mut sealer) = Sealer::new(key, 0, ShoalVersion::EARLIEST)?;
     bytes.extend(sealer.seal(kind, 0, content)?);
     Ok(bytes)
 }

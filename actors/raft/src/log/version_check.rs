@@ -13,7 +13,8 @@ use crate::log::snapshot;
 /// problems are detected when the directory is opened.
 ///
 /// # Errors
-/// Returns an error naming the file that requires a newer version.
+/// Returns an error naming the file that requires a newer version, or that an unsupported version
+/// wrote.
 pub fn check_version(dir: &Path) -> Result<(), OpenError> {
     // Workers have no Raft directory.
     let Ok(files) = std::fs::read_dir(dir) else { return Ok(()) };
@@ -23,7 +24,8 @@ pub fn check_version(dir: &Path) -> Result<(), OpenError> {
         let is_raft_file = segment_number(&name).is_some() || name == snapshot::FILE;
         if is_raft_file
             && File::open(file.path()).and_then(|mut file| file.read_exact(&mut header)).is_ok()
-            && let Err(error @ OpenError::TooOld { .. }) = frame::needs(&name, &header)
+            && let Err(error @ (OpenError::TooOld { .. } | OpenError::Unsupported { .. })) =
+                frame::needs(&name, &header)
         {
             return Err(error);
         }
@@ -38,6 +40,18 @@ mod tests {
     use super::*;
     use crate::log::frame::Sealer;
     use crate::log::key::DataKey;
+
+    #[test]
+    fn files_of_unsupported_versions_are_reported() {
+        let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/releases/unsupported");
+        for manager in ["0.1-manager", "0.2-manager"] {
+            let error = check_version(&fixtures.join(manager).join("raft")).unwrap_err().with_remedy();
+            assert!(
+                error.starts_with("raft/snapshot was written by Shoal 0.1 or 0.2; there is no"),
+                "{error}"
+            );
+        }
+    }
 
     #[test]
     fn file_from_newer_version_is_reported() {

@@ -334,18 +334,17 @@ async fn new_format_entries_use_segments_that_old_versions_reject() {
     let disk = MemDisk::default();
     let oldest = written(&disk).await;
     let mut log = open(&disk).await.unwrap();
-    let payload = EntryPayload::Normal(Batch::of(ShoalVersion::CURRENT, [(1, &[7][..])]));
+    let later = ShoalVersion::new(250, 0);
+    let payload = EntryPayload::Normal(Batch::of(later, [(1, &[7][..])]));
     let newer = Entry { log_id: LogId::new(LeaderId::new(2, me()), 6), payload };
     log.write_entries(vec![newer]).await.unwrap();
-    let versions: Vec<u8> = segments(&disk).values().map(|bytes| bytes[8]).collect();
-    assert_eq!(versions, [1, 1, 2], "the entry starts a new segment");
+    let needs = |bytes: &Vec<u8>| ShoalVersion::from_number(u16::from_le_bytes([bytes[10], bytes[11]]));
+    let versions: Vec<_> = segments(&disk).values().map(needs).collect();
+    let earliest = ShoalVersion::EARLIEST;
+    assert_eq!(versions, [earliest, earliest, later], "the entry starts a new segment");
     drop(log);
-    open(&disk).await.unwrap();
-    let last = segments(&disk).pop_last().unwrap();
-    assert_eq!(last.1[8], 2, "the format version survives a restart");
 
-    let later = ShoalVersion::new(250, 0);
-    disk.files.lock().get_mut(&last.0).unwrap()[10..12].copy_from_slice(&later.number().to_le_bytes());
+    let last = segments(&disk).pop_last().unwrap();
     let before = disk.files.lock().clone();
     let error = open(&disk).await.err().unwrap();
     let named = matches!(&error, OpenError::TooOld { file, needs } if *file == last.0 && *needs == later);

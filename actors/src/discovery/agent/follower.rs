@@ -8,7 +8,6 @@ use std::time::Duration;
 use shoal_core::feed::View;
 use shoal_core::model::{Backoff, NodeId};
 use shoal_core::time_scale::TimeScale;
-use shoal_core::version::ShoalVersion;
 use shoal_net::{Endpoint, Peer};
 use shoal_wire::v1::{FeedRequest, FeedUpdate};
 use shoal_wire::{Kind, codec};
@@ -21,8 +20,6 @@ use crate::dispatcher::AgentStatus;
 use crate::mesh::Mesh;
 use crate::peer_addresses::PeerAddresses;
 
-/// First Shoal version that serves the feed.
-const FEED_SINCE: ShoalVersion = ShoalVersion::new(0, 2);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial and maximum delay between two attempts to open the feed.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(4));
@@ -88,10 +85,7 @@ impl Follower {
 
     fn choose_manager(&self, leader: Option<NodeId>, attempt: usize) -> Option<(NodeId, SocketAddr)> {
         let mut managers = self.addresses.candidates();
-        managers.retain(|(id, _)| {
-            leader.is_none_or(|leader| leader == *id)
-                && self.endpoint.node_version(*id).is_none_or(|version| version >= FEED_SINCE)
-        });
+        managers.retain(|(id, _)| leader.is_none_or(|leader| leader == *id));
         let connected = leader.and_then(|id| Some((id, self.addresses.proven_addr(id)?)));
         let connected = connected.filter(|_| !managers.is_empty());
         connected.or_else(|| managers.get(attempt.checked_rem(managers.len())?).copied())

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use shoal_core::containers::{ContainerCopy, REPORTS_MAX, differences};
 use shoal_core::model::Backoff;
-use shoal_core::version::Feature;
 use shoal_wire::v1::RecordsRequest;
 use shoal_wire::{Kind, codec};
 
@@ -96,12 +95,7 @@ impl Member {
         if let Some(manager) = self.manager() {
             return outcome_result(manager.container_records(self.node_id(), request).await);
         }
-        // Skip managers whose version predates cluster containers, because they would not respond.
-        let mut peers = self.peers();
-        peers.retain(|peer| {
-            let version = peer.node_id.and_then(|id| self.node.0.endpoint.node_version(id));
-            version.is_none_or(|version| version >= Feature::Containers.since())
-        });
-        self.call_managers(peers, Kind::ContainerRecords, codec::encode(request).map_err(internal)?).await
+        self.call_managers(self.peers(), Kind::ContainerRecords, codec::encode(request).map_err(internal)?)
+            .await
     }
 }

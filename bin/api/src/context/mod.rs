@@ -23,9 +23,8 @@ use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng as _};
 use shoal_actors::api::{ApiError, Freshness, NodeApi};
 use shoal_core::auth::{AuditKind, Sequence};
-use shoal_core::model::{Backoff, ObjectId, TaskSpec};
+use shoal_core::model::{Backoff, ObjectId};
 use shoal_core::store::{ApplyError, Command, Expect, State, Write};
-use shoal_core::version::{Feature, is_enabled};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tower::util::BoxCloneSyncService;
@@ -202,27 +201,9 @@ impl Context {
     ) -> Result<u64, HttpError> {
         if let Ok(state) = self.api.state() {
             permissions::check(&state, &writes)?;
-            if !is_enabled(&state, Feature::Notation) {
-                writes.iter_mut().filter_map(task_spec).for_each(TaskSpec::remove_notation);
-            }
         }
-        let audit_entries = self.audit_entries(&writes).await;
-        // During an upgrade, older managers cannot read audit entries, resolved images or the
-        // client's original spec formatting (`Notation`), so prepare a fallback without them.
-        let mut plain = writes.clone();
-        let mut is_reduced = !audit_entries.is_empty();
-        for spec in plain.iter_mut().filter_map(task_spec) {
-            is_reduced |= !spec.notation().is_empty() || spec.container.options.image.is_some();
-            spec.remove_notation();
-            Arc::make_mut(spec).container.options.image = None;
-        }
-        if is_reduced {
-            match self.commit(expects.clone(), [writes, audit_entries].concat()).await? {
-                Err(ApiError::Rejected(ApplyError::TooOld(_))) => {}
-                done => return Ok(done?),
-            }
-        }
-        Ok(self.commit(expects, plain).await??)
+        writes.extend(self.audit_entries(&writes).await);
+        Ok(self.commit(expects, writes).await??)
     }
 
     /// Commits `write` with an audit entry that has the given description.
@@ -363,11 +344,9 @@ impl Context {
             let name = object.map(|object| audit::object_name(object, &state, &state)).unwrap_or_default();
             let record = author.await.record(kind, name, description);
             audit::log(&record);
-            if is_enabled(&state, Feature::Changes) {
-                let command =
-                    Command { at: record.at, writes: audit::writes(object, record), ..Command::default() };
-                let _ = tokio::time::timeout(WRITE_TIMEOUT, api.propose(command)).await;
-            }
+            let command =
+                Command { at: record.at, writes: audit::writes(object, record), ..Command::default() };
+            let _ = tokio::time::timeout(WRITE_TIMEOUT, api.propose(command)).await;
         })
     }
 
@@ -388,15 +367,7 @@ impl Context {
     /// Returns the state and the author of changes, or `None` if this request's are not audited.
     async fn author(&self) -> Option<(State, audit::Client)> {
         let state = self.api.state().ok().filter(|_| self.plan_seed.is_none())?;
-        if is_enabled(&state, Feature::Changes) { Some((state, self.client().await)) } else { None }
-    }
-}
-
-fn task_spec(write: &mut Write) -> Option<&mut Arc<TaskSpec>> {
-    match write {
-        Write::ServiceCreate(service) => Some(&mut service.spec.task),
-        Write::ServiceSpec(_, spec) => Some(&mut spec.task),
-        _ => None,
+        Some((state, self.client().await))
     }
 }
 

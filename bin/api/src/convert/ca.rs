@@ -175,13 +175,6 @@ pub(crate) fn root_warnings(state: &State) -> Vec<String> {
         ));
     }
     let runs = state.root_rotation().is_some_and(|rotation| rotation.stage() != RotationStage::Finished);
-    if runs && !state.records_node_keys() {
-        warnings.push(
-            "node keys are not recorded yet, so the old CA key can be used to obtain new certificates \
-             during the rotation: run shoal swarm update --min-version 0.2, then rotate again"
-                .into(),
-        );
-    }
     let is_automatic =
         state.cluster().is_some_and(|cluster| ROTATE_CA.stored_or_default(&cluster.spec.labels));
     if let Some(since) = state.root_key_exposed().filter(|_| !runs && !is_automatic) {

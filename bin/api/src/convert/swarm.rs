@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn update_keeps_internal_labels_and_keeps_settings_unless_labels_are_sent() {
-        let keys = ["a", "shoal.consul-api", "shoal.founded", "shoal.ingress-removed"];
+        let keys = ["a", "shoal.consul-api", "shoal.data-path-port", "shoal.ingress-removed"];
         let labels = keys.map(|key| (key.to_owned(), "true".to_owned())).into();
         let base = ClusterSpec { labels, ..ClusterSpec::default() };
         for (json, kept) in [("{}", 1), (r#"{"Labels":null}"#, 1), (r#"{"Labels":{}}"#, 2)] {

@@ -11,7 +11,6 @@ use shoal_core::image::{self, LookupError, Refresh, Resolution, Source};
 use shoal_core::labels::IMAGE_SOURCE;
 use shoal_core::model::{ContainerSpec, EngineImage, NodeState, Reference, ResolvedImage, ServiceSpec};
 use shoal_core::store::State;
-use shoal_core::version::{self, Feature};
 
 use crate::context::Context;
 use crate::context::lookups::{Key, Lookup};
@@ -51,9 +50,7 @@ pub(crate) async fn resolve(
     refresh: Refresh,
 ) -> Result<Option<String>, HttpError> {
     let state = context.api.state()?;
-    let is_enabled =
-        version::is_enabled(&state, Feature::Images) || spec.labels.contains_key(IMAGE_SOURCE.key);
-    if !context.engine.is_configured() || !is_enabled || !image::needs_resolution(old, spec, refresh) {
+    if !context.engine.is_configured() || !image::needs_resolution(old, spec, refresh) {
         return Ok(None);
     }
     let container = &spec.task.container;

@@ -126,7 +126,6 @@ pub(crate) async fn remove(context: &Context, name: &str) -> Result<HttpResponse
 }
 
 async fn commit(context: &Context, write: PeerWrite, description: String) -> Result<(), HttpError> {
-    // Even a rejected write would prevent a downgrade of the cluster.
     let state = context.read().await?.state;
     state.peers().check(&write, catalog::datacenter(&state), clock::now())?;
     context.propose_described(Write::Peer(Box::new(write)), ObjectId::Cluster, description).await

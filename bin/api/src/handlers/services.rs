@@ -16,7 +16,6 @@ use shoal_core::model::{
 };
 use shoal_core::orchestrator::promote;
 use shoal_core::store::{Expect, State, Write};
-use shoal_core::version::{Feature, is_enabled};
 use shoal_core::{attach, catalog};
 
 use super::schedules;
@@ -328,8 +327,7 @@ pub(crate) async fn update(
         confinement::restrict(context, &snapshot.state, Some(&service.spec), &mut spec);
         check_strategy_removal(&service, &spec)?;
     }
-    let is_rewritten = is_enabled(&snapshot.state, Feature::Notation)
-        && spec.task.notation().overrides != service.spec.task.notation().overrides;
+    let is_rewritten = spec.task.notation().overrides != service.spec.task.notation().overrides;
     let mut expects = granted(&spec);
     expects.push(Expect::SpecVersion(ObjectId::Service(service.id), version));
     let warnings = warnings(
@@ -346,7 +344,7 @@ pub(crate) async fn update(
             rollout_label_warning(&spec),
         ],
     );
-    let reruns = spec.settings().reruns_on_update() && is_enabled(&snapshot.state, Feature::JobReruns);
+    let reruns = spec.settings().reruns_on_update();
     if !rollback && spec == service.spec && !is_rewritten && !reruns {
         // Rewriting an identical spec would make it the rollback target. Instead, only resume a
         // paused update and clear any rollback status, which clients would report as their own

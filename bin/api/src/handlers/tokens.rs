@@ -67,7 +67,6 @@ pub(crate) async fn create(context: &Context, bytes: &[u8]) -> Result<HttpRespon
 
 /// `DELETE /shoal/v1/tokens/{name}`
 pub(crate) async fn remove(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
-    // Even a rejected write would prevent a downgrade of the cluster.
     find(&context.read().await?.state, name)?;
     let write = Write::Token(TokenWrite::Remove(name.to_owned()));
     context.propose_described(write, ObjectId::Cluster, format!("removed token {name}")).await?;

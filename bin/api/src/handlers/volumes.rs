@@ -65,12 +65,6 @@ async fn try_pin(
     let node = request.node.as_deref().filter(|node| !node.is_empty());
     let node = node.ok_or_else(|| HttpError::field("Node", "missing value: expected a node ID or name"))?;
     let state = context.read().await?.state;
-    if !state.records_volumes() {
-        return Err(HttpError::conflict(
-            "this cluster does not record volume locations yet: upgrade all nodes, then run \
-             `shoal swarm update --min-version 0.2`",
-        ));
-    }
     let node = nodes::resolve(context, &state, node)?;
     // A volume pin outlives its service, so a name that matches no service is used unchanged.
     let service = request.service.as_deref().filter(|name| !name.is_empty()).map(|name| {

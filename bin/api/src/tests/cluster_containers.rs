@@ -75,7 +75,7 @@ pub(super) struct Fixture {
 
 impl Fixture {
     pub(super) async fn new() -> Self {
-        let (fake, dir) = (Fake::native_manager(), tempfile::tempdir().unwrap());
+        let (fake, dir) = (Fake::manager(), tempfile::tempdir().unwrap());
         let sockets = ["own", "worker"].map(|name| dir.path().join(name));
         let [own, worker] = sockets.each_ref().map(|socket| Engine::start(socket));
         fake.add_node(WORKER, "host2", Role::Worker, NodeState::Ready);

@@ -62,7 +62,7 @@ struct Cluster {
 impl Cluster {
     /// Starts a manager, a worker, and a third node with the given role.
     async fn start(role: Role) -> Self {
-        let (fake, sockets) = (Fake::native_manager(), tempfile::tempdir().unwrap());
+        let (fake, sockets) = (Fake::manager(), tempfile::tempdir().unwrap());
         fake.add_node(WORKER, "host2", Role::Worker, NodeState::Ready);
         fake.add_node(THIRD, "host3", role, NodeState::Ready);
         let [own, worker, third] = [OWN, WORKER, THIRD].map(|node| {

@@ -7,7 +7,6 @@ use shoal_core::model::{
     AuditEntry, NodeId, NodeState, NodeStatus, ObjectId, Role, StopRecord, TaskId, TaskState, TaskStatus,
 };
 use shoal_core::store::Write;
-use shoal_core::version::Feature;
 
 use super::fake::{Fake, OWN};
 use super::harness::{Reply, Server};
@@ -90,17 +89,12 @@ async fn invalid_failure_policy_labels_are_rejected_by_name() {
 }
 
 #[tokio::test]
-async fn failure_policy_labels_raise_required_shoal_version() {
-    let (fake, server) = cluster().await;
-    assert!(fake.now().needs() < Feature::FailurePolicy.since());
+async fn valid_failure_policy_labels_are_accepted() {
+    let (_fake, server) = cluster().await;
     let labels = json!({"shoal.drain.deadline": "5m", "shoal.heal.disk": "90%", "shoal.zone": "a"});
     assert_eq!(update(&server, "/nodes/host2", |spec| spec["Labels"] = labels).await.status, 200);
-    assert_eq!(fake.now().needs(), Feature::FailurePolicy.since());
-
-    let (fake, server) = cluster().await;
     let labels = json!({"shoal.failure.delay": "never"});
     assert_eq!(update(&server, "/swarm", |spec| spec["Labels"] = labels).await.status, 200);
-    assert_eq!(fake.now().needs(), Feature::FailurePolicy.since());
 }
 
 #[tokio::test]

@@ -14,7 +14,6 @@ use shoal_actors::api::{
 };
 use shoal_actors::engine::EngineConnection;
 use shoal_core::attach::{self, AttachError, AttachRequest};
-use shoal_core::labels::FOUNDED;
 use shoal_core::metrics::{Plot, Point, Sample};
 use shoal_core::metrics_cache::{MetricsCache, NodeMetrics};
 use shoal_core::model::*;
@@ -22,7 +21,6 @@ use shoal_core::model::{EngineImage, Metric, ServiceId};
 use shoal_core::root_rotation::next_step;
 use shoal_core::scheduler::Scheduler;
 use shoal_core::store::{Command, ContainerChange, Event, State, Write};
-use shoal_core::version::ShoalVersion;
 use shoal_net::mesh::{MeshStats, PortStats};
 use shoal_net::pki::ca::{CertificateAuthority, ROOT_VALIDITY};
 use tokio::sync::{Barrier, broadcast};
@@ -107,20 +105,6 @@ impl Fake {
             unlock_key: None,
         });
         fake
-    }
-
-    /// Creates the manager of a cluster that was initialized by this version of Shoal.
-    pub(super) fn native_manager() -> Arc<Self> {
-        let fake = Self::manager();
-        fake.set_founded(ShoalVersion::CURRENT.numbers());
-        fake
-    }
-
-    /// Records the version of Shoal that initialized the cluster, which 0.1 did not do.
-    pub(super) fn set_founded(&self, version: String) {
-        let mut cluster = Cluster::clone(self.now().cluster().unwrap());
-        cluster.spec.labels.insert(FOUNDED.key.into(), version);
-        self.apply(vec![Write::Cluster(Box::new(cluster))]);
     }
 
     fn begin(&self, options: &InitOptions) {

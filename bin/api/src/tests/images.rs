@@ -4,9 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use shoal_core::labels::FOUNDED;
 use shoal_core::model::{Digest, EngineImage, NodeId, NodeState, Role};
-use shoal_core::store::Write;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixListener;
 
@@ -59,9 +57,6 @@ async fn serve_lookups(listener: UnixListener, registry: Arc<Mutex<Registry>>) {
 impl Setup {
     async fn new(latest: Option<u8>) -> Self {
         let fake = Fake::manager();
-        let mut cluster = Box::new(shoal_core::model::Cluster::clone(fake.now().cluster().unwrap()));
-        cluster.spec.labels.insert(FOUNDED.key.to_owned(), "0.2".to_owned());
-        fake.apply(vec![Write::Cluster(cluster)]);
         fake.add_node(WORKER, "builder", Role::Worker, NodeState::Ready);
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("engine.sock");

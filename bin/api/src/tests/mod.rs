@@ -26,7 +26,7 @@ mod plans;
 mod proxying;
 mod read_back;
 mod read_only;
-mod releases;
+mod recorded_session;
 mod remote;
 mod rollouts;
 mod routing;

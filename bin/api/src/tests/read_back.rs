@@ -3,7 +3,6 @@
 use serde_json::{Value, json};
 use shoal_core::model::{Timestamp, UpdateFailure, UpdateState, UpdateStatus};
 use shoal_core::store::Write;
-use shoal_core::version::Feature;
 
 use super::fake::Fake;
 use super::harness::Server;
@@ -38,7 +37,7 @@ fn constrained(constraints: &[&str]) -> Value {
 
 #[tokio::test]
 async fn inspected_specs_match_recorded_swarm_responses() {
-    let server = Server::start(&Fake::native_manager(), None).await;
+    let server = Server::start(&Fake::manager(), None).await;
     let content = json!({"Name": "given", "Data": "eA=="});
     let recorded = RECORDED
         .replace("$secret", &create(&server, "secrets", &content).await)
@@ -73,7 +72,7 @@ async fn inspected_specs_match_recorded_swarm_responses() {
 
 #[tokio::test]
 async fn whitespace_only_update_keeps_tasks_and_can_be_rolled_back() {
-    let fake = Fake::native_manager();
+    let fake = Fake::manager();
     let server = Server::start(&fake, None).await;
     create(&server, "services", &constrained(&["node.role==manager"])).await;
     let revision = || fake.now().service_named("db").unwrap().task_spec_version;
@@ -88,7 +87,7 @@ async fn whitespace_only_update_keeps_tasks_and_can_be_rolled_back() {
 
 #[tokio::test]
 async fn misplaced_shoal_label_causes_error_or_warning() {
-    let server = Server::start(&Fake::native_manager(), None).await;
+    let server = Server::start(&Fake::manager(), None).await;
     let mut spec = constrained(&[]);
     spec["Labels"] = json!({"shoal.socket": "engine"});
     assert!(
@@ -106,7 +105,7 @@ async fn misplaced_shoal_label_causes_error_or_warning() {
 
 #[tokio::test]
 async fn unchanged_spec_keeps_the_rollback_target() {
-    let fake = Fake::native_manager();
+    let fake = Fake::manager();
     let server = Server::start(&fake, None).await;
     create(&server, "services", &constrained(&[])).await;
     let (first, spec) = (inspect(&server, "db").await, constrained(&["node.role==manager"]));
@@ -125,14 +124,13 @@ async fn unchanged_spec_keeps_the_rollback_target() {
 }
 
 #[tokio::test]
-async fn upgraded_cluster_normalizes_specs_and_rejects_constraint_conflict() {
+async fn constraint_conflict_is_rejected_for_spec_without_notation() {
     let fake = Fake::manager();
     let server = Server::start(&fake, None).await;
-    let spec = constrained(&["node.hostname == a"]);
-    create(&server, "services", &spec).await;
-    let before = inspect(&server, "db").await;
-    assert_eq!(update(&server, "db", "", &spec).await.unwrap(), before);
-    assert!(fake.now().needs() < Feature::Notation.since());
+    create(&server, "services", &constrained(&["node.hostname == a"])).await;
+    let mut service = shoal_core::model::Service::clone(fake.now().service_named("db").unwrap());
+    service.spec.task.remove_notation();
+    fake.apply(vec![Write::ServiceSpec(service.id, service.spec)]);
 
     let both = constrained(&["node.hostname==a", "node.hostname == b"]);
     assert!(
@@ -142,7 +140,7 @@ async fn upgraded_cluster_normalizes_specs_and_rejects_constraint_conflict() {
 
 #[tokio::test]
 async fn assigned_port_is_kept_when_port_is_prepended() {
-    let server = Server::start(&Fake::native_manager(), None).await;
+    let server = Server::start(&Fake::manager(), None).await;
     let mut spec = constrained(&[]);
     spec["EndpointSpec"] = json!({"Ports": [{"TargetPort": 80}]});
     create(&server, "services", &spec).await;
@@ -153,7 +151,7 @@ async fn assigned_port_is_kept_when_port_is_prepended() {
 
 #[tokio::test]
 async fn settings_that_swarm_ignores_cause_warnings_and_read_back() {
-    let fake = Fake::native_manager();
+    let fake = Fake::manager();
     let server = Server::start(&fake, None).await;
     let mut spec = json!({
         "Name": "agent",
@@ -186,7 +184,7 @@ async fn settings_that_swarm_ignores_cause_warnings_and_read_back() {
 
 #[tokio::test]
 async fn unchanged_job_runs_again_unless_it_is_scheduled_or_opts_out() {
-    let server = Server::start(&Fake::native_manager(), None).await;
+    let server = Server::start(&Fake::manager(), None).await;
     for (name, labels, reruns) in [
         ("plain", json!({}), true),
         ("once", json!({"shoal.job.rerun": "on-change"}), false),

@@ -51,7 +51,7 @@ struct Cluster {
 impl Cluster {
     /// Starts a cluster with a network, a secret and a config, all named `shared`.
     async fn start() -> Self {
-        let fake = Fake::native_manager();
+        let fake = Fake::manager();
         let cluster = Self { server: Server::start(&fake, None).await, fake };
         cluster.shoal(&["network", "create", "shared"]).await.unwrap();
         cluster.content("secret", "create", "shared", "first").await;

@@ -11,7 +11,7 @@ const PATH: &str = "/shoal/v1/tokens";
 
 #[tokio::test]
 async fn secret_is_returned_once_and_stored_as_a_digest() {
-    let fake = Fake::native_manager();
+    let fake = Fake::manager();
     let server = Server::start(&fake, None).await;
     let body = json!({"Name": "app", "Grants": ["key:app/*:write"], "ExpiresIn": "30d"}).to_string();
     let secret = server.call("POST", PATH, &body).await.json()["Secret"].as_str().unwrap().to_owned();

@@ -120,10 +120,8 @@ async fn pin_stops_tasks_on_other_nodes_and_appears_in_history() {
 }
 
 #[tokio::test]
-async fn volume_api_requires_manager_and_pin_requires_upgrade() {
+async fn volume_api_requires_manager() {
     let (fake, server) = cluster().await;
-    let reply = pin(&server, "data", json!({"Node": "host2"})).await;
-    assert!(reply.status == 409 && reply.message().contains("--min-version 0.2"), "{}", reply.message());
     fake.faults(|faults| faults.stale = true);
     assert!(server.call("GET", "/shoal/v1/volumes", "").await.header("shoal-stale").is_some());
     fake.local(|local| local.is_manager = false);

@@ -150,9 +150,9 @@ pub struct SwarmUpdate {
     /// comma-separated list of privileged, devices, gpus, ipc, pid and local-urls.
     #[arg(long, value_name = "WORDS")]
     pub allow: Option<String>,
-    /// Finalize an upgrade to this version, such as 0.1. Older nodes can no longer join or be
+    /// Finalize an upgrade to this version, such as 0.4. Older nodes can no longer join or be
     /// managers. This cannot be undone.
-    #[arg(long, alias = "release", value_name = "VERSION")]
+    #[arg(long, value_name = "VERSION")]
     pub min_version: Option<String>,
     /// Whether to rotate the root CA and join tokens automatically after a manager is demoted or
     /// removed, since it had access to both.

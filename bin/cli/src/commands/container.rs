@@ -41,7 +41,7 @@ pub(crate) async fn list(client: &Client, node: Option<&str>) -> Outcome<Vec<Wit
 /// Warns about the cluster containers of a node that is being drained. The node is looked up by
 /// `id` and shown as `name`.
 pub(crate) async fn warn_of_staying(client: &Client, id: &str, name: &str) {
-    // A failure must not fail the drain. Older managers do not have this endpoint.
+    // A failure must not fail the drain.
     let containers = list(client, Some(id)).await.map(without_json).unwrap_or_default();
     if let Some(warning) = staying(name, &containers) {
         print_status!("warning: {warning}");

@@ -31,7 +31,7 @@ pub(crate) async fn run(client: &Client, args: &DoctorArgs) -> Outcome {
             _ => match client.get_as(&format!("/shoal/v1/doctor?local={}", args.local)).await {
                 Err(CliError::Client(error)) if error.is_not_found() => {
                     return Err(CliError::Failed(format!(
-                        "{} has no checks: expected a Shoal node of version 0.2 or later",
+                        "{} has no checks: expected a Shoal node",
                         client.host()
                     )));
                 }

@@ -106,11 +106,7 @@ async fn list_tasks(client: &Client, mut nodes: Vec<String>, ps: &PsArgs) -> Out
     for node in nodes {
         let node = find(client, &node).await?;
         if has_containers {
-            match container::list(client, Some(node.id())).await {
-                // Older managers do not have this endpoint.
-                Err(CliError::Client(error)) if error.is_not_found() => {}
-                listed => containers.extend(without_json(listed?)),
-            }
+            containers.extend(without_json(container::list(client, Some(node.id())).await?));
         }
         found.extend(get_list(client, &format!("/tasks?{}", filters(&[("node", &[node.id()])]))).await?);
     }

@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 
-use serde_json::Value;
 use shoal_api::extension::{Permission, now};
 use shoal_api::status::node_name;
 use shoal_core::model::{Change, ObjectId, Timestamp};
@@ -16,7 +15,7 @@ use crate::visit::Visit;
 
 const DAY_MS: u64 = 86_400_000;
 
-#[derive(Default, Hash)]
+#[derive(Hash)]
 struct Event {
     at: Timestamp,
     /// Distinguishes events that are otherwise equal.
@@ -32,12 +31,7 @@ pub(crate) fn show(visit: &Visit) -> Page {
     let since = Timestamp(now().0.saturating_sub(DAY_MS));
     // The change history is preferred to this node's Docker events, because it names the author of
     // a change and survives restarts.
-    let mut events: Vec<Event> = if visit.state.records_changes() {
-        changes(visit, since)
-    } else {
-        let recorded = visit.context.events_since(since);
-        recorded.iter().enumerate().map(|(position, (at, line))| docker_event(*at, position, line)).collect()
-    };
+    let mut events = changes(visit, since);
     events.sort_by_key(|event| Reverse((event.at, event.position)));
     let object = |event: &Event| match &event.url {
         Some(url) => Cell::link(&event.name, url.clone()),
@@ -89,24 +83,6 @@ fn changes(visit: &Visit, since: Timestamp) -> Vec<Event> {
 pub(crate) fn description(change: &Change) -> String {
     let revision = change.revision.map(|revision| format!("revision {revision}: ")).unwrap_or_default();
     format!("{revision}{}", change.audit_entry.description)
-}
-
-/// Parses an event in Docker's JSON format.
-fn docker_event(at: Timestamp, position: usize, line: &[u8]) -> Event {
-    let event: Value = serde_json::from_slice(line).unwrap_or_default();
-    let field = |pointer: &str| event.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
-    let mut text = field("/Action").to_owned();
-    let attributes = event.pointer("/Actor/Attributes").and_then(Value::as_object);
-    for (key, value) in attributes.into_iter().flatten() {
-        if let (Some(name), Some(new)) = (key.strip_suffix(".new"), value.as_str()) {
-            text += &match field(&format!("/Actor/Attributes/{name}.old")) {
-                "" => format!(", {name} {new}"),
-                old => format!(", {name} {new} (was {old})"),
-            };
-        }
-    }
-    let (kind, name) = (field("/Type").to_owned(), field("/Actor/Attributes/name").to_owned());
-    Event { at, position, kind, name, text, ..Event::default() }
 }
 
 /// Returns a table of an object's changes, newest first.

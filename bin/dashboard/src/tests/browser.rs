@@ -54,7 +54,7 @@ impl Document {
 
 impl Browser {
     pub(super) async fn start() -> Self {
-        let fake = Fake::native_manager();
+        let fake = Fake::manager();
         Self { server: super::start(&fake, None).await, fake, authorization: String::new() }
     }
 

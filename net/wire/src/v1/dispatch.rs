@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use shoal_core::model::{
-    NetworkId, NodeDescription, NodeId, NodeKeys, NodeTrust, Role, Task, TaskBundle, TaskId, TaskStatus,
+    NetworkId, NodeDescription, NodeId, NodeKeys, NodeTrust, Role, TaskBundle, TaskId, TaskStatus,
     VolumeScope,
 };
 use shoal_core::task::EngineHealth;
@@ -43,7 +42,7 @@ pub enum SessionReply {
     Elsewhere(Option<ManagerAddr>),
     /// The node was removed from the cluster.
     Removed,
-    /// Another host with the same node ID is running at this address. Since version 0.2.
+    /// Another host with the same node ID is running at this address.
     Duplicate(SocketAddr),
 }
 
@@ -55,21 +54,6 @@ pub struct Instance {
     pub id: u64,
     /// Whether the daemon has a session with a leader.
     pub has_session: bool,
-}
-
-/// Task assignments for a node.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Assignments {
-    /// The full set of tasks. The node removes any task that is not listed.
-    Complete { sequence: u64, tasks: Vec<Arc<Task>> },
-    /// Changes since message `sequence - 1`.
-    Incremental {
-        sequence: u64,
-        /// New and changed tasks.
-        changed: Vec<Arc<Task>>,
-        /// Tasks to remove.
-        removed: Vec<TaskId>,
-    },
 }
 
 /// How a `TaskUpdate` affects the tasks that it does not list.
@@ -114,7 +98,6 @@ pub enum ToNode {
     Reply(SessionReply),
     /// Heartbeat acknowledgement.
     Beat(u64),
-    Assignments(Assignments),
     /// The current managers and the node's desired role. The node renews its certificate if that
     /// has a different role.
     Cluster {
@@ -129,7 +112,7 @@ pub enum ToNode {
     /// The leader is stepping down or stopping. The node should reconnect to the given manager, or
     /// to any.
     Closed(Option<ManagerAddr>),
-    /// Task assignments. Supersedes `Assignments`, which repeats specs and cannot be split.
+    /// Task assignments.
     Tasks(TaskUpdate),
     /// Removed networks. Their subnets are not reused until the node has sent `NetworksCleared`.
     NetworksRemoved(Vec<NetworkId>),
@@ -148,12 +131,11 @@ pub enum ToNode {
     /// Requests an immediate certificate renewal for a CA rotation. The node then reports its state
     /// with `Trust`.
     Renew,
-    /// Grants the `FromNode::RenewLease` request with this number. Since version 0.2.
+    /// Grants the `FromNode::RenewLease` request with this number.
     LeaseGranted(u64),
-    /// The recorded public keys of the managers. Sent before each `Cluster` message. Since version
-    /// 0.2.
+    /// The recorded public keys of the managers. Sent before each `Cluster` message.
     ManagerKeys(Vec<(NodeId, NodeKeys)>),
-    /// The node's encrypted checkpoint, which it keeps for a restore from a backup. Since version 0.2.
+    /// The node's encrypted checkpoint, which it keeps for a restore from a backup.
     Checkpoint(Vec<u8>),
 }
 
@@ -190,17 +172,14 @@ pub enum FromNode {
         proof: Option<NodeSignature>,
     },
     /// The node's certificate issuer and trusted root CAs. First sent in response to
-    /// `ToNode::Renew`, and then after each change. It is never sent unprompted, because older
-    /// leaders cannot decode it.
+    /// `ToNode::Renew`, and then after each change.
     Trust(NodeTrust),
     /// Health of the node's container engine. Sent when the session opens and after each change.
-    /// Since version 0.2.
     Engine(EngineHealth),
-    /// All named volumes. Sent when the session opens and after each change. Since version 0.2.
+    /// All named volumes. Sent when the session opens and after each change.
     Volumes(BTreeMap<String, VolumeScope>),
     /// Requests a lease renewal. Sent every second while the node runs tasks that must never have
-    /// two running copies (at-most-one execution). The number is opaque to the leader. Since
-    /// version 0.2.
+    /// two running copies (at-most-one execution). The number is opaque to the leader.
     RenewLease(u64),
 }
 

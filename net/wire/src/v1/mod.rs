@@ -22,8 +22,8 @@ pub use control::{
 };
 pub use discovery::{DiscoveryCall, DiscoveryReply};
 pub use dispatch::{
-    Assignments, FromNode, Instance, LivenessChallenge, ManagerAddr, NodeSignature, SessionReply,
-    SessionRequest, TaskReport, TaskUpdate, ToNode, UpdateScope,
+    FromNode, Instance, LivenessChallenge, ManagerAddr, NodeSignature, SessionReply, SessionRequest,
+    TaskReport, TaskUpdate, ToNode, UpdateScope,
 };
 pub use feed::{FeedRequest, FeedUpdate};
 pub use input::{InputRequest, InputResponse};

@@ -1,6 +1,5 @@
-//! Golden-byte tests for the version 1 wire and storage formats. A model change that alters these
-//! bytes breaks running clusters. Instead of changing the bytes, keep a copy of the old struct in
-//! `v1` and convert between the two.
+//! Golden-byte tests for the version 1 wire and storage formats. Once a layout is released, its
+//! bytes must not change. `docs/internals/formats.md` describes how to extend it.
 //!
 //! After adding a message, regenerate the file with `UPDATE_GOLDEN=1 cargo test -p shoal-wire
 //! --test golden`.
@@ -28,7 +27,7 @@ use shoal_core::model::*;
 use shoal_core::model::{AlertKind, Balance, Metric, NetworkRequest, ObjectId};
 use shoal_core::store::{ApplyError, Command, Expect, Extra, NewTask, RootChange, State, StateV1, Write};
 use shoal_core::task::{CreateFailure, EngineCreated, Input};
-use shoal_core::version::{self, ShoalVersion, TooOld};
+use shoal_core::version::{ShoalVersion, TooOld};
 use shoal_wire::codec;
 use shoal_wire::v1::*;
 

@@ -89,8 +89,8 @@ pub(crate) fn unlock_keys() -> Command {
 }
 
 pub(crate) fn too_old() -> TooOld {
-    let state = State::default().needing(ShoalVersion::new(0, 1));
-    version::can_manage(&state, "h2", ShoalVersion::EARLIEST).unwrap_err()
+    let state = State::default().needing(ShoalVersion::new(1, 1));
+    state.requirement_for(node(2)).check("h2", ShoalVersion::EARLIEST).unwrap_err()
 }
 
 pub(crate) fn node_signature() -> NodeSignature {

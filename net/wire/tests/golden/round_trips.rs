@@ -24,14 +24,12 @@ fn explicit_default_drain_timeout_survives_encoding() {
 }
 
 #[test]
-fn network_kinds_survive_encoding_and_need_version_0_2() {
+fn network_kinds_survive_encoding() {
     for network in networks_of_new_kinds() {
         assert_eq!(codec::decode::<Network>(&codec::encode(&network).unwrap()).unwrap(), network);
         let info = network.info();
         assert_eq!(codec::decode::<NetworkInfo>(&codec::encode(&info).unwrap()).unwrap(), info);
-        assert_eq!(Write::NetworkCreate(Box::new(network)).needs().numbers(), "0.2");
     }
-    assert_eq!(Write::NetworkCreate(Box::new(network())).feature(), None);
 }
 
 #[test]

@@ -35,9 +35,6 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         reports: vec![TaskReport { task_id: TaskId::from_u128(5), status: task().status }],
     };
     let cluster = ToNode::Cluster { managers: managers.clone(), role: Role::Manager, removed: vec![node(9)] };
-    let complete = Assignments::Complete { sequence: 1, tasks: vec![Arc::new(task())] };
-    let incremental =
-        Assignments::Incremental { sequence: 2, changed: vec![], removed: vec![TaskId::from_u128(5)] };
     let tasks = [Arc::new(task())];
     let update = TaskUpdate {
         extent: UpdateScope::LastPart,
@@ -72,8 +69,6 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("session request", bytes(&SessionRequest { description: description(), incarnation: 3 })),
         ("session open", bytes(&ToNode::Reply(SessionReply::Open { session: 1, heartbeat_ms: 300 }))),
         ("beat answered", bytes(&ToNode::Beat(8))),
-        ("assignments complete", bytes(&ToNode::Assignments(complete))),
-        ("assignments incremental", bytes(&ToNode::Assignments(incremental))),
         ("cluster", bytes(&cluster)),
         ("acknowledged", bytes(&ToNode::Acknowledged(4))),
         ("closed", bytes(&ToNode::Closed(managers.first().cloned()))),

@@ -171,7 +171,6 @@ fn canary_rollback_stops_only_canary_tasks() {
 #[test]
 fn canary_rollback_keeps_changes_made_after_the_update() {
     let mut world = running(4, &[STEPS[0], ("obsolete", "yes"), ("version", "a")], UpdateConfig::default());
-    world.state = world.state.clone().needing(crate::version::ShoalVersion::CURRENT);
     let mut expected = world.state.service(S).unwrap().spec.clone();
     world.change(S, |spec| {
         Arc::make_mut(&mut spec.task).container.image = "b".into();

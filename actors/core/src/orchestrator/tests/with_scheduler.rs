@@ -56,7 +56,7 @@ impl World {
     pub(super) fn create_volumes(&mut self, node: NodeId, task: &Task) {
         for mount in Storage::of(task, &BTreeMap::new()).volumes {
             let exists = self.state.volumes_of_node(node).any(|name| name == mount.name);
-            if !exists && self.state.records_volumes() {
+            if !exists {
                 self.report_volume(node, &mount.name, VolumeScope::Local);
             }
         }

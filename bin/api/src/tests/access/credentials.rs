@@ -36,7 +36,7 @@ fn text(value: &Value) -> String {
 
 #[tokio::test]
 async fn tls_api_accepts_only_the_certificates_of_current_users() {
-    let fake = Fake::native_manager();
+    let fake = Fake::manager();
     let options = ServeOptions { remote_ip: Some(Ipv4Addr::LOCALHOST.into()), ..ServeOptions::default() };
     let server = Server::with(&fake, None, options).await;
     let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -306,7 +306,7 @@ async fn change_that_succeeds_only_after_a_concurrent_one_is_audited() {
 async fn idle_connections_without_credentials_do_not_lock_out_users_and_are_closed() {
     let ip = Some(Ipv4Addr::LOCALHOST.into());
     let options = ServeOptions { remote_ip: ip, connections_max: 4, ..ServeOptions::default() };
-    let server = Server::with(&Fake::native_manager(), None, options).await;
+    let server = Server::with(&Fake::manager(), None, options).await;
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let enabled = server.call("POST", "/shoal/v1/remote", &json!({"Port": port}).to_string()).await.json();
     let (ca, user) =

@@ -32,7 +32,7 @@ const ROOT: &Token = &String::new();
 
 impl Team {
     async fn new() -> Self {
-        let (fake, engine) = (Fake::native_manager(), MockEngine::start());
+        let (fake, engine) = (Fake::manager(), MockEngine::start());
         fake.set_engine(OWN, &engine.socket());
         let server = Server::start(&fake, None).await;
         assert_eq!(server.call("POST", "/shoal/v1/remote", "{}").await.status, 200);

@@ -210,10 +210,8 @@ async fn summary(layout: &Layout, record: &ClusterRecord, flags: &UpArgs) -> Out
     match engine::client(&record.engine) {
         Some(_) => {
             lines.push(("Docker", format!("docker -H {host} service ls")));
-            // Nodes that an older version started have no cluster endpoint.
-            if let Some(socket) = Some(layout.cluster_socket(0)).filter(|socket| socket.exists()) {
-                lines.push(("One host", format!("export DOCKER_HOST=unix://{}", socket.display())));
-            }
+            let socket = layout.cluster_socket(0);
+            lines.push(("One host", format!("export DOCKER_HOST=unix://{}", socket.display())));
             lines.push((
                 "Containers",
                 format!("docker -H {} ps --filter label=com.docker.swarm.task", record.engine),

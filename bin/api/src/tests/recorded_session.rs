@@ -1,17 +1,15 @@
-//! Replays Docker client sessions that `tests/record-release` recorded against earlier Shoal
-//! versions. Each request must return the same status and at least the same response fields.
+//! Replays a Docker client session that `tests/record-release` recorded. Each request must return
+//! the same status and at least the same response fields.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use serde_json::Value;
-use shoal_core::labels::FOUNDED;
 
 use super::fake::Fake;
 use super::harness::Server;
 use crate::http::decode::is_neutral;
 
-const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/releases");
+const SESSION: &str = include_str!("golden/docker_session.json");
 /// Fields that are not compared, because they come from a real host or a running leader.
 const IGNORED_FIELDS: [&str; 3] = ["Description", "Status.Message", "UpdateStatus"];
 
@@ -83,36 +81,22 @@ impl IdMap {
 }
 
 #[tokio::test]
-async fn recorded_sessions_of_earlier_versions_still_work() {
-    let mut sessions = 0;
-    for version_dir in std::fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path()) {
-        let (fake, session) = (Fake::inactive(), session(&version_dir));
-        let founded = session.iter().find_map(|it| it["answer"]["Spec"]["Labels"][FOUNDED.key].as_str());
-        let server = Server::start(&fake, None).await;
-        let mut now = IdMap::default();
-        let mut wrong = Vec::new();
-        for exchange in &session {
-            let request = exchange["request"].as_str().unwrap();
-            let (method, path) = request.split_once(' ').unwrap();
-            let body = if exchange["body"].is_null() { String::new() } else { exchange["body"].to_string() };
-            let reply = server.call(method, &now.translate(path), &now.translate(&body)).await;
-            if exchange["status"] != reply.status {
-                wrong
-                    .push(format!("{request}: got status {}, expected {}", reply.status, exchange["status"]));
-                continue;
-            }
-            if let Some(version) = founded.filter(|_| path.ends_with("/swarm/init")) {
-                fake.set_founded(version.to_owned());
-            }
-            let response = serde_json::from_slice(&reply.body).unwrap_or_default();
-            wrong.extend(now.learn(request, &exchange["answer"], &response));
+async fn recorded_session_still_works() {
+    let session: Vec<Value> = serde_json::from_str(SESSION).unwrap();
+    let server = Server::start(&Fake::inactive(), None).await;
+    let mut now = IdMap::default();
+    let mut wrong = Vec::new();
+    for exchange in &session {
+        let request = exchange["request"].as_str().unwrap();
+        let (method, path) = request.split_once(' ').unwrap();
+        let body = if exchange["body"].is_null() { String::new() } else { exchange["body"].to_string() };
+        let reply = server.call(method, &now.translate(path), &now.translate(&body)).await;
+        if exchange["status"] != reply.status {
+            wrong.push(format!("{request}: got status {}, expected {}", reply.status, exchange["status"]));
+            continue;
         }
-        assert!(wrong.is_empty(), "{}:\n{}", version_dir.display(), wrong.join("\n"));
-        sessions += 1;
+        let response = serde_json::from_slice(&reply.body).unwrap_or_default();
+        wrong.extend(now.learn(request, &exchange["answer"], &response));
     }
-    assert!(sessions > 0);
-}
-
-fn session(version_dir: &Path) -> Vec<Value> {
-    serde_json::from_str(&std::fs::read_to_string(version_dir.join("session.json")).unwrap()).unwrap()
+    assert!(!session.is_empty() && wrong.is_empty(), "{}", wrong.join("\n"));
 }
