@@ -162,9 +162,11 @@ fn pass_on_sockets(data_dir: &Path) {
 
 /// Performs the startup steps that need disk space, waiting while the disk is full.
 async fn start(config: &NodeConfig) -> anyhow::Result<(DataDir, Node, Vec<ApiListener>)> {
-    let open = || std::future::ready(DataDir::open(&config.data_dir));
+    // Both version checks precede any change to the directory, including its mode and its lock.
+    check_version(&config.data_dir.join("raft"))
+        .with_context(|| format!("failed to use the data directory {}", config.data_dir.display()))?;
+    let open = || std::future::ready(DataDir::open_for_node(&config.data_dir));
     let dir = retry_while_disk_full(&config.data_dir, |_| {}, open).await?;
-    check_version(&config.data_dir.join("raft"))?;
     // Do not raise the open file limit for the process runtime, whose tasks would inherit it.
     if config.engine != Engine::Process {
         shoal_net::limits::open_files::raise_limit();

@@ -5,6 +5,8 @@ use std::io::{Read as _, Seek as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use crate::data_version::{self, DataVersionError};
+
 const LOCK_FILE: &str = "node.lock";
 
 /// Error opening the data directory.
@@ -26,6 +28,9 @@ pub enum DataDirError {
     },
     #[error("{} is not a directory: choose another --data-dir", .0.display())]
     NotDirectory(PathBuf),
+    /// The directory was left unchanged.
+    #[error("failed to use the data directory {}: {reason}", .path.display())]
+    Version { path: PathBuf, reason: DataVersionError },
     #[error("failed to {step} {}: {source}", .path.display())]
     Io {
         /// The operation that failed, for the error message.
@@ -57,6 +62,18 @@ impl DataDir {
         make_private(path)?;
         let lock = lock(path)?;
         Ok(Self { path: path.to_owned(), _lock: lock })
+    }
+
+    /// Like [`Self::open`], for the directory of a node, whose version it checks and records.
+    ///
+    /// # Errors
+    /// Also returns an error, before it changes anything, if this version cannot read the directory.
+    pub fn open_for_node(path: &Path) -> Result<Self, DataDirError> {
+        data_version::check(path)
+            .map_err(|reason| DataDirError::Version { path: path.to_owned(), reason })?;
+        let dir = Self::open(path)?;
+        data_version::record(path).map_err(io("record the version of the data directory", path))?;
+        Ok(dir)
     }
 
     #[must_use]

@@ -16,6 +16,7 @@
 #![forbid(unsafe_code)]
 
 mod data_dir;
+mod data_version;
 mod disk;
 mod env;
 mod error;
@@ -28,6 +29,7 @@ mod redact;
 mod values;
 
 pub use data_dir::{DataDir, DataDirError};
+pub use data_version::DataVersionError;
 pub use disk::{disk_space, disks};
 pub use error::ConfigError;
 pub use flags::command;

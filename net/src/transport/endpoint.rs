@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quinn::AsyncUdpSocket;
 use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::model::{NodeId, Role, Timestamp};
-use shoal_core::version::ShoalVersion;
+use shoal_core::version::{ShoalVersion, UNSUPPORTED_REMEDY};
 use shoal_wire::v1::Hello;
 use shoal_wire::{Kind, Protocol, codec};
 use tokio::runtime::Handle;
@@ -405,10 +405,18 @@ impl EndpointState {
             other => CallError::Unreachable(other.to_string()),
         })?;
         let theirs: Hello = codec::decode(&theirs).map_err(|e| unreachable(&e))?;
+        let version = ShoalVersion::from_number(theirs.version);
+        if version < ShoalVersion::EARLIEST {
+            connection.close(close::NOT_ALLOWED, "unsupported version");
+            return Err(CallError::NotAllowed(format!(
+                "the node at {addr} runs Shoal {}; {UNSUPPORTED_REMEDY}",
+                version.numbers()
+            )));
+        }
         self.tracked.add(identity.map(|i| i.node_id), &connection, Opened::Locally);
         if let Some(identity) = identity {
             self.proven.add(identity.node_id, &connection);
-            self.runs(identity.node_id, ShoalVersion::from_number(theirs.version));
+            self.runs(identity.node_id, version);
             self.admission.expect(addr.ip());
         }
         if us.is_some() && self.node_id() != us {

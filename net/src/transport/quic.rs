@@ -75,6 +75,8 @@ const SMALL_STREAM_BYTES: u32 = 32 << 10;
 const BINDING: &[u8] = b"EXPORTER-shoal-connection";
 /// The TLS `unknown_ca` alert code.
 const UNKNOWN_CA: u8 = 48;
+/// The TLS alert of a server that supports none of the offered ALPN names.
+const NO_APPLICATION_PROTOCOL: u8 = 120;
 /// Maximum number of chunks per read.
 const CHUNKS_MAX: usize = 64;
 
@@ -241,6 +243,15 @@ impl Quic {
                 if error.code == TransportErrorCode::crypto(UNKNOWN_CA) =>
             {
                 CallError::UnknownCa(dial.addr)
+            }
+            ConnectionError::ConnectionClosed(close)
+                if close.error_code == TransportErrorCode::crypto(NO_APPLICATION_PROTOCOL) =>
+            {
+                CallError::Unreachable(format!(
+                    "the node at {} does not support the protocol {}: install Shoal 0.3 or later there",
+                    dial.addr,
+                    dial.protocol.alpn().join(" or ")
+                ))
             }
             error => CallError::Unreachable(closed(error).to_string()),
         })?;

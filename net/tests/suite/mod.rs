@@ -5,6 +5,7 @@ pub mod access;
 pub mod connections;
 pub mod intruder;
 pub mod members;
+pub mod versions;
 
 /// Generates a `#[test]` for each case. `$run` supplies the transport under test.
 macro_rules! cases {
@@ -54,7 +55,10 @@ macro_rules! cases {
                 gossip_spreads_joins_role_changes_and_failures,
                 gossip_continues_after_a_probe,
                 restarted_member_rejoins_with_new_incarnation,
-                member_of_another_cluster_is_ignored
+                member_of_another_cluster_is_ignored;
+            versions:
+                caller_of_unsupported_version_is_told_why_it_is_rejected,
+                server_of_unsupported_version_is_rejected
         }
     };
     (@ $run:path, $($module:ident: $($case:ident),+);+) => {

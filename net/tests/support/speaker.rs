@@ -21,7 +21,7 @@ const BLOCKED_AFTER: Duration = Duration::from_millis(300);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// Encodes a frame header that declares `length`, followed by `body`, which may be shorter.
-fn frame(kind: Kind, length: usize, body: &[u8]) -> Bytes {
+pub fn frame(kind: Kind, length: usize, body: &[u8]) -> Bytes {
     let length = u32::try_from(length).unwrap().to_be_bytes();
     [&length[..], &(kind as u16).to_be_bytes(), body].concat().into()
 }

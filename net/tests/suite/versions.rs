@@ -1,0 +1,73 @@
+//! Tests the version check of the handshake. The other end is a bare transport that sends the hello
+//! of version 0.1 or 0.2, whose layout is the current one.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use shoal_core::model::{NodeId, Role};
+use shoal_core::version::{ShoalVersion, UNSUPPORTED_REMEDY};
+use shoal_net::CallError;
+use shoal_net::limits::admission::Admission;
+use shoal_net::pki::Proof;
+use shoal_net::runtime::task_scope::Scope;
+use shoal_net::transport::{Closed, Dial, ExpectedPeer};
+use shoal_wire::v1::Hello;
+use shoal_wire::{Kind, Protocol, codec};
+
+use crate::support::speaker::frame;
+use crate::support::{TestNetwork, WAIT, World};
+
+const UNSUPPORTED: [ShoalVersion; 2] = [ShoalVersion::new(0, 1), ShoalVersion::new(0, 2)];
+/// The close code of a caller that is not allowed.
+const NOT_ALLOWED: u32 = 2;
+
+fn hello(node_id: Option<NodeId>, version: ShoalVersion) -> Vec<u8> {
+    codec::encode(&Hello { node_id, version: version.number() }).unwrap()
+}
+
+pub async fn caller_of_unsupported_version_is_told_why_it_is_rejected(net: Arc<dyn TestNetwork>) {
+    let world = World::new(&net);
+    let (manager, to) = world.node(1, Role::Manager);
+    let (old, id) = (world.credentials(2, Role::Manager), NodeId::from_u128(2));
+    let transport = world.transport(Scope::new(), Some(&old));
+    for version in UNSUPPORTED {
+        for protocol in [Protocol::Join, Protocol::Dispatch, Protocol::Gossip, Protocol::Raft] {
+            let (proof, node_id) = match protocol {
+                Protocol::Join => (Proof::Pinned(world.pin()), None),
+                _ => (Proof::Certificate(Arc::clone(&old)), Some(id)),
+            };
+            let dial = Dial { addr: to.addr, protocol, expected: ExpectedPeer::Role(Role::Manager), proof };
+            let connection = transport.dial(dial).await.unwrap();
+            let (mut tx, mut rx) = connection.open().await.unwrap();
+            let hello = hello(node_id, version);
+            tx.write(frame(Kind::Hello, hello.len(), &hello)).await.unwrap();
+            tx.finish().unwrap();
+            assert!(rx.read().await.is_err(), "{protocol:?}: the hello should get no response");
+            let Some(Closed::ByPeer { code, why }) = connection.closed() else { panic!("not closed") };
+            assert!(why.contains("0.1 and 0.2 are not supported: install version 0.3"), "{why}");
+            assert_eq!(code, NOT_ALLOWED, "the code for a removed node would make it delete its data");
+        }
+    }
+    assert_eq!(manager.node_version(id), None);
+}
+
+pub async fn server_of_unsupported_version_is_rejected(net: Arc<dyn TestNetwork>) {
+    let world = World::new(&net);
+    let transport = world.transport(Scope::new(), Some(&world.credentials(1, Role::Manager)));
+    let (addr, admission) = (transport.local_addr().unwrap(), Admission::default());
+    let (joining, _) = world.endpoint(None);
+    for version in UNSUPPORTED {
+        let serve = async {
+            let connection = transport.accept(&admission).await.unwrap().handshake.await.unwrap();
+            let (mut tx, _rx) = connection.accept().await.unwrap();
+            let response = [vec![0], hello(Some(NodeId::from_u128(1)), version)].concat();
+            tx.write(Bytes::from(response)).await.unwrap();
+            tx.finish().unwrap();
+            assert!(connection.accept().await.is_err(), "the join token should not be sent");
+        };
+        let call = joining.join_call(addr, world.pin(), Kind::Join, b"token".to_vec(), WAIT);
+        let (result, ()) = tokio::join!(call, serve);
+        let Err(CallError::NotAllowed(why)) = result else { panic!("expected a rejection: {result:?}") };
+        assert!(why.contains(&format!("runs Shoal {}; {UNSUPPORTED_REMEDY}", version.numbers())), "{why}");
+    }
+}
