@@ -9,12 +9,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use ring::rand::{SecureRandom as _, SystemRandom};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_core::model::NodeId;
 use shoal_core::node_address::NodeAddress;
 use shoal_net::RESET_KEY_BYTES;
 use shoal_net::pki::identity::{CA_FILE, CERT_FILE, Credentials, IdentityError, KEY_FILE};
-use shoal_wire::codec;
+use shoal_wire::codec::{self, CodecError};
 use shoal_wire::v1::ManagerAddr;
 
 use crate::discovery::agent::{CATALOG_FILE, CatalogCache};
@@ -45,6 +46,20 @@ const CA_REMEDY: &str = "to recover, copy identity/ca.crt from another node of t
 pub(super) struct Files {
     root: PathBuf,
     disk: Arc<dyn Disk>,
+}
+
+/// The content of a file, with its format.
+#[derive(Serialize, Deserialize)]
+enum Stored<T> {
+    V1(T),
+}
+
+fn encode(value: impl Serialize) -> io::Result<Vec<u8>> {
+    codec::encode(&Stored::V1(value)).map_err(io::Error::other)
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+    codec::decode(bytes).map(|Stored::V1(value)| value)
 }
 
 /// Node state that is persisted across restarts.
@@ -193,11 +208,11 @@ impl Files {
     pub(super) async fn load(&self) -> io::Result<Saved> {
         let Some(bytes) = self.read(NODE).await? else { return Ok(Saved::default()) };
         let malformed = |error| self.corrupt(NODE, &error, IDENTITY_REMEDY);
-        codec::decode(&bytes).map_err(malformed)
+        decode(&bytes).map_err(malformed)
     }
 
     pub(super) async fn save(&self, saved: &Saved) -> io::Result<()> {
-        self.write(NODE, codec::encode(saved).map_err(io::Error::other)?).await
+        self.write(NODE, encode(saved)?).await
     }
 
     /// Returns the listen address. An address given at init or join overrides the configured
@@ -205,23 +220,23 @@ impl Files {
     pub(super) async fn listen(&self, at_start: SocketAddr) -> io::Result<SocketAddr> {
         let Some(bytes) = self.read(LISTEN).await? else { return Ok(at_start) };
         let malformed = |error| self.corrupt(LISTEN, &error, LISTEN_REMEDY);
-        let (before, moved): (SocketAddr, SocketAddr) = codec::decode(&bytes).map_err(malformed)?;
+        let (before, moved): (SocketAddr, SocketAddr) = decode(&bytes).map_err(malformed)?;
         Ok(if before == at_start { moved } else { at_start })
     }
 
     /// Records that the listen address was changed from the configured `at_start` to `moved`.
     pub(super) async fn save_listen(&self, at_start: SocketAddr, moved: SocketAddr) -> io::Result<()> {
-        self.write(LISTEN, codec::encode(&(at_start, moved)).map_err(io::Error::other)?).await
+        self.write(LISTEN, encode((at_start, moved))?).await
     }
 
     /// Returns the node's last confirmed address, or `None` if the address file is missing or
     /// corrupt. In that case the file is rewritten after startup.
     pub(super) async fn address(&self) -> Option<NodeAddress> {
-        codec::decode(&self.read(ADDRESS).await.ok()??).ok()
+        decode(&self.read(ADDRESS).await.ok()??).ok()
     }
 
     pub(super) async fn save_address(&self, address: &NodeAddress) -> io::Result<()> {
-        self.write(ADDRESS, codec::encode(address).map_err(io::Error::other)?).await
+        self.write(ADDRESS, encode(address)?).await
     }
 
     /// Loads the node's certificate and key, if it has them.

@@ -5,8 +5,7 @@
 //! - `v1` defines the messages.
 //!
 //! `v1` serializes the structs of `shoal_core::model` directly. The tests in `tests/golden` fail
-//! if their encoding changes. `v1` must then keep a copy of the old struct and convert between the
-//! two.
+//! if their encoding changes. `docs/internals/formats.md` describes how to extend them.
 //!
 //! # Example
 //!

@@ -7,6 +7,7 @@ mod faults;
 mod locked;
 mod log;
 mod membership;
+mod next_version;
 mod releases;
 mod simulated;
 mod snapshots;
