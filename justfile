@@ -42,7 +42,7 @@ sim *ARGS:
 package *ARGS:
     packaging/build {{ARGS}}
 
-# Test an upgrade from COMMIT (default: newest tag), as root: `just upgrade-test v0.1.0`.
+# Test an upgrade to the next minor version, or from COMMIT to the working tree, as root.
 upgrade-test *COMMIT:
     cargo build --workspace --bin node --bin shoal --locked
     tests/upgrade-test {{COMMIT}}

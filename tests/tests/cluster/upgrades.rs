@@ -1,5 +1,5 @@
-//! Upgrades nodes from an earlier version one by one under load. `SHOAL_EARLIER` is the path of
-//! that version's `node` binary, which `tests/upgrade-test` builds. Without it, the scenario is
+//! Upgrades nodes one by one under load. `SHOAL_EARLIER` and `SHOAL_LATER` are the paths of the two
+//! versions' `node` binaries, which `tests/upgrade-test` builds. Without them, the scenario is
 //! omitted.
 
 use std::path::PathBuf;
@@ -26,6 +26,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 fn upgrade(lab: &mut Lab, peer: Peer) -> Result<()> {
     const PORT: u16 = 8080;
     let earlier = PathBuf::from(std::env::var_os(EARLIER).context("SHOAL_EARLIER is not set")?);
+    let later = PathBuf::from(std::env::var_os("SHOAL_LATER").context("SHOAL_LATER is not set")?);
     for host in 1..=5 {
         lab.host_mut(host).use_node(Some(earlier.clone()));
     }
@@ -49,7 +50,7 @@ fn upgrade(lab: &mut Lab, peer: Peer) -> Result<()> {
             .collect::<Result<Vec<_>>>()?;
         thread::sleep(Duration::from_millis(500));
         cluster.lab.host_mut(host).stop_node()?;
-        cluster.lab.host_mut(host).use_node(None);
+        cluster.lab.host_mut(host).use_node(Some(later.clone()));
         cluster.restart(host)?;
         cluster.await_ready(host % 3 + 1, 5)?;
         thread::sleep(Duration::from_secs(2));
