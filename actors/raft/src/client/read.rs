@@ -41,9 +41,14 @@ impl Consensus {
         self.wait_applied(index, deadline).await
     }
 
-    /// Serves a follower's queue of reads.
+    /// Serves a follower's queue of reads until Raft stops. The queue never closes by itself, because
+    /// `self` owns its sender.
     pub(crate) async fn forward_reads(self: Arc<Self>, queue: ReadQueue) {
-        queue.run(|| self.remote_read_index()).await;
+        tokio::select! {
+            biased;
+            () = self.health.stopped() => {}
+            () = queue.run(|| self.remote_read_index()) => {}
+        }
     }
 
     async fn remote_read_index(&self) -> Attempt<ProposeError> {
