@@ -55,6 +55,7 @@ mod rejections;
 mod remote;
 mod replacement;
 mod restarts;
+mod role_cycles;
 mod roles;
 mod rolling_updates;
 mod rollouts;
@@ -98,6 +99,7 @@ fn main() -> ExitCode {
         proxies::SCENARIOS,
         rolling_updates::SCENARIOS,
         roles::SCENARIOS,
+        role_cycles::SCENARIOS,
         rollouts::SCENARIOS,
         scaling::SCENARIOS,
         replacement::SCENARIOS,
