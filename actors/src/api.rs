@@ -17,13 +17,15 @@ use shoal_core::model::{
     EngineImage, NodeDescription, NodeId, ServiceId, UnlockKey,
 };
 use shoal_core::storage::VolumeStore;
-use shoal_core::store::{ApplyError, Command, Event, State};
+use shoal_core::store::{Command, Event, State};
 use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
-use tokio::sync::broadcast;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{broadcast, watch};
 
 use crate::backup::{Backup, BackupFile, BackupStatus};
 use crate::engine::EngineConnection;
+pub use crate::error::ApiError;
 use crate::peering::PeerStatus;
 
 /// This node's cluster membership state, using Docker's terms.
@@ -99,53 +101,6 @@ pub enum Freshness {
     Stale(String),
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ApiError {
-    #[error(
-        "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect this node to swarm and try again."
-    )]
-    NotInCluster,
-    #[error(
-        "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. Please run this command on a manager node or promote the current node to a manager."
-    )]
-    NotManager,
-    #[error(
-        "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one."
-    )]
-    AlreadyMember,
-    #[error(
-        "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" to unlock it."
-    )]
-    Locked,
-    #[error("swarm is not locked")]
-    NotLocked,
-    #[error(
-        "swarm could not be unlocked: invalid key provided; if this manager was down when the key \
-         was rotated, use the previous key"
-    )]
-    WrongUnlockKey,
-    #[error("too many unlock attempts: try again in 10 seconds")]
-    TooManyAttempts,
-    /// There is no leader because the managers have no quorum.
-    #[error("the cluster has no leader: {0}")]
-    NoLeader(String),
-    /// The state machine rejected the command.
-    #[error(transparent)]
-    Rejected(#[from] ApplyError),
-    #[error("{0}")]
-    Invalid(String),
-    /// The request conflicts with the cluster's state, for example by breaking the quorum or
-    /// removing the last manager.
-    #[error("{0}")]
-    Conflict(String),
-    /// This node cannot handle the request at the moment.
-    #[error("{0}")]
-    NotReady(String),
-    /// The request was valid, but the node failed to process it.
-    #[error("{0}")]
-    Internal(String),
-}
-
 /// A cluster container that an engine has created.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CreatedContainer {
@@ -168,8 +123,38 @@ pub enum CreateError {
     Engine { status: u16, message: String },
 }
 
-/// A stream of committed state changes.
-pub type EventStream = broadcast::Receiver<Arc<[Event]>>;
+/// A stream of committed state changes. It ends when the node stops being a manager, and does not
+/// resume if the node becomes one again.
+pub struct EventStream {
+    events: broadcast::Receiver<Arc<[Event]>>,
+    role: watch::Receiver<()>,
+}
+
+impl EventStream {
+    /// Creates a stream that ends when the sender of `role` is dropped.
+    #[must_use]
+    pub fn new(events: broadcast::Receiver<Arc<[Event]>>, role: watch::Receiver<()>) -> Self {
+        Self { events, role }
+    }
+
+    /// Returns the next batch of events. An empty batch means that a snapshot replaced the state.
+    ///
+    /// # Errors
+    /// `Lagged` if batches were missed, after which the state must be read again. `Closed` at the
+    /// end of the stream.
+    pub async fn recv(&mut self) -> Result<Arc<[Event]>, RecvError> {
+        tokio::select! {
+            biased;
+            Err(_) = self.role.changed() => Err(RecvError::Closed),
+            received = self.events.recv() => received,
+        }
+    }
+
+    /// Discards the batches that are waiting.
+    pub fn skip_waiting(&mut self) {
+        self.events = self.events.resubscribe();
+    }
+}
 
 /// The operations that a node provides to its API servers.
 #[async_trait]
@@ -224,8 +209,7 @@ pub trait NodeApi: Send + Sync + 'static {
     async fn sync_containers(&self, _node: NodeId) -> Result<(), ApiError> {
         Err(ApiError::NotManager)
     }
-    /// Subscribes to future state changes. A receiver that lags gets a channel error and must read
-    /// the state again.
+    /// Subscribes to future state changes, for as long as this node stays a manager.
     fn events(&self) -> Result<EventStream, ApiError>;
     /// Connects to a node's container engine. Only managers can connect to other nodes' engines.
     async fn engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError>;

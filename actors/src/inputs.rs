@@ -9,9 +9,10 @@ use std::time::Duration;
 use shoal_core::model::{
     ContainerSpec, Grant, MountKind, NodeDescription, NodeId, RegistryAuth, Task, TaskSpec,
 };
-use shoal_core::task::{ControllerError, Input, InputRequest};
+use shoal_core::task::{ControllerError, Input, InputRequest, input};
 use shoal_core::template::{Expansion, NodeAttributes, TaskFile, templates};
 use shoal_net::{Endpoint, Peer};
+use shoal_raft::RaftHandle;
 use shoal_wire::v1::{InputResponse, Outcome};
 use shoal_wire::{Kind, codec};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -204,4 +205,20 @@ impl Inputs {
 
 fn unexpected_response() -> ControllerError {
     ControllerError::Unavailable("unexpected response type from manager".to_owned())
+}
+
+/// Handles a node's request for a task's inputs on a manager.
+pub(crate) async fn serve_input(raft: &RaftHandle, node: NodeId, request: InputRequest) -> InputResponse {
+    // Secrets and configs are immutable, so a successful lookup is valid even if the local
+    // cluster state is stale. Catch up with the leader only if the lookup fails.
+    if let Ok(input) = input(&raft.state(), node, request) {
+        return Outcome::Done(input);
+    }
+    if let Err(error) = raft.read_index().await {
+        return Outcome::Unavailable(error.to_string());
+    }
+    match input(&raft.state(), node, request) {
+        Ok(input) => Outcome::Done(input),
+        Err(rejected) => Outcome::Conflict(rejected.to_string()),
+    }
 }

@@ -4,8 +4,8 @@
 //! # Actors
 //!
 //! - [`RaftActor`](shoal_raft::RaftActor) replicates the cluster state between the managers.
-//! - [`OrchestratorActor`](orchestrator::OrchestratorActor) creates and stops tasks on the leader.
-//! - [`SchedulerActor`](scheduler::SchedulerActor) assigns those tasks to nodes.
+//! - [`OrchestratorActor`](leader::orchestrator::OrchestratorActor) creates and stops tasks on the leader.
+//! - [`SchedulerActor`](leader::scheduler::SchedulerActor) assigns those tasks to nodes.
 //! - [`DispatcherActor`](dispatcher::DispatcherActor) holds the leader's session with each node.
 //! - [`TaskRunnerActor`](task_runner::TaskRunnerActor) runs the assigned tasks on every node.
 //!
@@ -13,11 +13,12 @@
 //!
 //! - [`node`] assembles the actors into a [`Node`](node::Node) and manages its cluster membership.
 //! - [`api`] defines the [`NodeApi`](api::NodeApi) trait that the HTTP API is built on.
-//! - [`leader`] is the control loop that the orchestrator and the scheduler share.
-//! - [`autoscaler`] and [`healer`] are the leader's metrics-driven loops.
+//! - [`leader`] has everything that runs only on the leader, such as the autoscaler.
 //! - [`identity`] issues and renews certificates.
 //! - [`mesh`] and [`routing`] serve published ports and overlay networks.
 //! - [`peering`] connects to other datacenters.
+//! - `containers`, `attachments`, `volumes`, `images`, [`backup`] and `doctor` have the components
+//!   of one feature each. A component holds only the handles that it uses, and never the node.
 //! - [`metrics`] collects resource metrics and stores their history.
 //!
 //! # Example
@@ -41,26 +42,31 @@
 
 #![forbid(unsafe_code)]
 
+mod agent_status;
 pub mod api;
-pub mod autoscaler;
+mod attachments;
 pub mod backup;
 mod cache_file;
 pub mod clock;
+mod containers;
 pub mod discovery;
 pub mod dispatcher;
+mod doctor;
 pub mod engine;
-pub mod healer;
+mod error;
+mod files;
 pub mod identity;
 mod images;
 mod inputs;
 pub mod leader;
+mod manager_client;
 pub mod mesh;
 pub mod metrics;
 pub mod node;
-pub mod orchestrator;
 pub mod peer_addresses;
 pub mod peering;
+mod role;
 pub mod routing;
-pub mod scheduler;
 mod socket_mounts;
 pub mod task_runner;
+mod volumes;

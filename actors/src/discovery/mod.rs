@@ -2,6 +2,7 @@
 //! forwards them to a manager.
 
 pub(crate) mod agent;
+mod client;
 mod forward;
 mod metrics;
 pub(crate) mod mux;
@@ -12,6 +13,7 @@ mod watches;
 mod write;
 
 pub use agent::ProbeCheck;
+pub(crate) use client::DiscoveryClient;
 pub(crate) use forward::Forwarder;
 pub(crate) use metrics::DiscoveryMetrics;
 pub(crate) use server::{Server, ServerParts};

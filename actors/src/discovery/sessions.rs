@@ -1,4 +1,4 @@
-//! Runs the timers of sessions and lock delays on the leader, and renews sessions from any manager.
+//! Holds the leader's timers of sessions and lock delays, and renews sessions from any manager.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,21 +7,15 @@ use parking_lot::Mutex;
 use shoal_core::auth::Principal;
 use shoal_core::discovery::RequestError;
 use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::kv::{Session, SessionId, Timers};
-use shoal_core::store::{Command, Write};
+use shoal_core::kv::{KvWrite, Session, SessionId, Timers};
 use shoal_core::time_scale::TimeScale;
-use shoal_net::runtime::task_scope::Scope;
 use shoal_raft::RaftHandle;
 use shoal_wire::Kind;
 use shoal_wire::v1::{Outcome, SessionRenewRequest, SessionRenewResponse};
 use tokio::time::{Instant, sleep};
 
-use crate::clock::Clock;
-
-/// Interval at which the leader checks its timers while there are any.
-const TICK: Duration = Duration::from_millis(50);
-/// Maximum number of sessions and lock delays that one command ends.
-const WRITES_MAX: usize = 1024;
+/// Delay before a renewal is retried.
+const RENEW_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for a renewal, including retries.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -36,11 +30,8 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
-    pub(crate) fn start(raft: RaftHandle, clock: Clock, time_scale: TimeScale, scope: &Scope) -> Arc<Self> {
-        let sessions =
-            Arc::new(Self { raft, time_scale, started_at: Instant::now(), timers: Mutex::default() });
-        scope.spawn(Arc::clone(&sessions).run(clock));
-        sessions
+    pub(crate) fn new(raft: RaftHandle, time_scale: TimeScale) -> Self {
+        Self { raft, time_scale, started_at: Instant::now(), timers: Mutex::default() }
     }
 
     /// Renews a session through the leader. Returns `None` if the session does not exist or belongs
@@ -72,7 +63,7 @@ impl Sessions {
             if Instant::now() >= deadline {
                 return Err(RequestError::Unavailable(format!("failed to renew the session: {reason}")));
             }
-            sleep(self.time_scale.of(TICK)).await;
+            sleep(self.time_scale.of(RENEW_RETRY_DELAY)).await;
         }
     }
 
@@ -106,23 +97,8 @@ impl Sessions {
         (timers.0 == term).then(|| action(&mut timers.1, self.started_at.elapsed()))
     }
 
-    async fn run(self: Arc<Self>, clock: Clock) {
-        let (mut leadership, mut applied) = (self.raft.leadership(), self.raft.applied());
-        loop {
-            let Ok(term) = leadership.wait_for(|now| now.is_me).await.map(|now| now.term) else { return };
-            applied.mark_unchanged();
-            let due = self.with_timers(term, |timers, now| timers.due(&self.raft.state(), now));
-            let writes: Vec<_> = due.into_iter().flatten().take(WRITES_MAX).map(Write::Kv).collect();
-            if !writes.is_empty() {
-                let command = Command { term: Some(term), at: clock(), writes, ..Command::default() };
-                if let Err(error) = self.raft.propose(command).await {
-                    tracing::debug!(%error, "failed to end expired sessions; retrying");
-                }
-            }
-            sleep(self.time_scale.of(TICK)).await;
-            if !Timers::are_needed(self.raft.state().kv()) && applied.changed().await.is_err() {
-                return;
-            }
-        }
+    /// Returns the writes that end the sessions and lock delays that have expired in `term`.
+    pub(crate) fn due(&self, term: u64) -> Vec<KvWrite> {
+        self.with_timers(term, |timers, now| timers.due(&self.raft.state(), now)).unwrap_or_default()
     }
 }

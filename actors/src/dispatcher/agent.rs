@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use super::leader_search::LeaderSearch;
 use super::network_cleanup::NetworkCleanup;
 use super::probe::{self, ProbeRequest};
+use crate::agent_status::AgentStatus;
 use crate::peer_addresses::PeerAddresses;
 use crate::routing::Routing;
 use crate::task_runner::TaskRunnerHandle;
@@ -83,21 +84,6 @@ pub struct Agent {
     pub time_scale: TimeScale,
     /// Used to clean up removed networks on this host.
     pub controller: Arc<dyn Controller>,
-}
-
-/// The agent's connection status.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AgentStatus {
-    /// The leader, while a session is open.
-    pub leader: Option<NodeId>,
-    /// Number of sessions opened so far.
-    pub sessions: u64,
-    /// When the last session ended.
-    pub closed_at: Option<Instant>,
-    /// The error of the last failed attempt. Cleared when a session opens.
-    pub error: String,
-    /// Whether a manager has presented a certificate from an unknown CA since the last session.
-    pub is_outdated: bool,
 }
 
 #[derive(Clone)]

@@ -13,6 +13,7 @@ mod parts;
 mod probe;
 mod session;
 
+pub use crate::agent_status::AgentStatus;
 pub use actor::{DispatcherActor, DispatcherParts, NodeStopping};
-pub use agent::{Agent, AgentHandle, AgentStatus, ClusterUpdate};
+pub use agent::{Agent, AgentHandle, ClusterUpdate};
 pub use session::serve_session;

@@ -7,6 +7,7 @@ pub mod definitions;
 mod disk_watch;
 pub mod history;
 mod meter;
+mod reader;
 mod recorder;
 mod sampler;
 mod traffic;
@@ -25,6 +26,7 @@ use crate::metrics::history::History;
 
 pub use meter::MetricsCallback;
 pub(crate) use meter::{HostReader, MetricsReader};
+pub(crate) use reader::HistoryReader;
 pub(crate) use recorder::{Recorder, until_next};
 
 /// Maximum number of time series stored on a node's disk. There is one series for the node, one per

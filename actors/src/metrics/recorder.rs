@@ -10,6 +10,7 @@ use shoal_core::metrics_cache::NodeMetrics;
 use shoal_core::model::{AlertKind, Metric, NodeId, ServiceId, TaskId, Timestamp};
 use shoal_core::store::State;
 use shoal_net::{Endpoint, Peer};
+use shoal_raft::RaftHandle;
 use shoal_wire::{Kind, codec};
 
 use super::Metrics;
@@ -17,6 +18,7 @@ use super::alert_watch::{AlertWatch, Watched};
 use super::meter::MetricsReader;
 use crate::clock::Clock;
 use crate::peer_addresses::PeerAddresses;
+use crate::role::WhileManager;
 use crate::task_runner::{RunningTask, TaskRunnerHandle};
 
 /// Timeout for sending metrics to a manager. There is no retry, because the next sample replaces
@@ -37,8 +39,7 @@ pub(crate) struct Recorder {
     pub(crate) endpoint: Endpoint,
     pub(crate) addresses: PeerAddresses,
     pub(crate) clock: Clock,
-    /// Returns the cluster state if this node is a manager.
-    pub(crate) state: Box<dyn Fn() -> Option<State> + Send + Sync>,
+    pub(crate) raft: WhileManager<RaftHandle>,
 }
 
 /// Returns the time until the middle of the next reporting interval. Near a boundary, a late timer
@@ -112,7 +113,7 @@ impl Recorder {
         all.extend(limited.map(|task| {
             watched(Subject::Task(task.id), AlertKind::Memory, &task.name, task.memory_max as f64)
         }));
-        for service in (self.state)().iter().flat_map(State::services) {
+        for service in self.raft.get().map(|raft| raft.state()).iter().flat_map(State::services) {
             let (subject, name) = (Subject::Service(service.id), &service.spec.name);
             all.extend(
                 [AlertKind::Restarts, AlertKind::Refused].map(|kind| watched(subject, kind, name, 0.0)),
@@ -136,7 +137,7 @@ impl Recorder {
 
     /// Returns per-service metrics aggregated over all nodes. Empty on workers.
     fn services(&self, own: &NodeMetrics, now: Timestamp) -> Vec<(ServiceId, Sample)> {
-        let Some(state) = (self.state)() else { return Vec::new() };
+        let Some(state) = self.raft.get().map(|raft| raft.state()) else { return Vec::new() };
         let mut cache = self.node_metrics.cache.lock();
         cache.take(self.node, own.clone(), now);
         cache.forget(now);

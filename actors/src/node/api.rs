@@ -24,13 +24,14 @@ use shoal_net::transport::Window;
 use shoal_raft::disk::offloaded;
 
 use super::relocation::resolve_all;
-use super::{Node, internal, propose_error};
+use super::{Node, propose_error};
 use crate::api::{
     ApiError, CreateError, CreatedContainer, EventStream, Freshness, InitOptions, JoinOptions, Local, NodeApi,
 };
-use crate::autoscaler::{self, Destinations};
 use crate::backup::{Backup, BackupFile, BackupStatus};
+use crate::doctor::Doctor;
 use crate::engine::EngineConnection;
+use crate::leader::autoscaler::{self, Destinations};
 use crate::peering::PeerStatus;
 
 const READ_FRESH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -109,7 +110,7 @@ impl NodeApi for Node {
     }
 
     async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
-        self.require_member()?.attach(request).await
+        self.require_member()?.components.attachments.attach(request).await
     }
 
     async fn attach_on(
@@ -117,7 +118,10 @@ impl NodeApi for Node {
         node: NodeId,
         request: AttachRequest,
     ) -> Result<Vec<Arc<Attachment>>, ApiError> {
-        self.require_member()?.attach_on(node, request).await
+        if node == self.require_member()?.node_id() {
+            return self.attach(request).await;
+        }
+        self.require_manager()?.containers.attach_on(node, request).await
     }
 
     async fn create_container(
@@ -126,30 +130,33 @@ impl NodeApi for Node {
         volumes: Vec<ClusterVolume>,
         request: CreateRequest,
     ) -> Result<CreatedContainer, CreateError> {
-        self.require_member()?.create_container(container, volumes, request).await
+        let containers = Arc::clone(&self.require_manager()?.containers);
+        containers.create(container, volumes, request).await
     }
 
     async fn sync_containers(&self, node: NodeId) -> Result<(), ApiError> {
-        self.require_member()?.sync_containers(node).await
+        self.require_manager()?.containers.sync(node).await
     }
 
     fn events(&self) -> Result<EventStream, ApiError> {
-        Ok(self.require_manager()?.raft.events())
+        Ok(self.require_manager()?.events())
     }
 
     async fn engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
-        self.open_engine(node, Window::Large).await
+        self.require_member()?.components.engines.open(node, Window::Large).await
     }
 
     async fn log_engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
-        self.open_engine(node, Window::Small).await
+        self.require_member()?.components.engines.open(node, Window::Small).await
     }
 
     async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError> {
         let member = self.require_member()?;
         match node {
-            Some(node) => Ok(member.inspect_image(node, name).await?.map(|found| found.image)),
-            None => Ok(member.find_on_managers(name).await),
+            Some(node) => {
+                Ok(member.components.images.inspect_image(node, name).await?.map(|found| found.image))
+            }
+            None => Ok(member.components.images.find_on_managers(name).await),
         }
     }
 
@@ -159,7 +166,7 @@ impl NodeApi for Node {
     }
 
     fn volume_store(&self) -> Result<Arc<dyn VolumeStore>, ApiError> {
-        let store = self.require_member()?.controller.volume_store();
+        let store = self.require_member()?.runtime.controller.volume_store();
         store.ok_or_else(|| ApiError::Conflict("this node's runtime has no volumes".into()))
     }
 
@@ -168,16 +175,17 @@ impl NodeApi for Node {
     }
 
     async fn diagnose(&self, is_local: bool) -> Vec<NodeReport> {
-        self.reports(is_local).await
+        self.doctor().reports(is_local).await
     }
 
     async fn backups(&self) -> Result<BackupStatus, ApiError> {
-        self.require_member()?.backup_status().await
+        self.require_manager()?.backups.status().await
     }
 
     async fn create_backup(&self) -> Result<(BackupFile, Freshness), ApiError> {
-        let (member, (_, freshness)) = (self.require_member()?, self.read().await?);
-        Ok((self.on_actor_thread(async move { member.back_up(false).await }).await?, freshness))
+        let (_, freshness) = self.read().await?;
+        let backups = Arc::clone(&self.require_manager()?.backups);
+        Ok((self.on_actor_thread(async move { backups.back_up(false).await }).await?, freshness))
     }
 
     async fn read_backup(&self, name: BackupName) -> Result<Option<Vec<u8>>, ApiError> {
@@ -195,7 +203,7 @@ impl NodeApi for Node {
     }
 
     fn recovery_problems(&self) -> BTreeMap<NodeId, String> {
-        self.member().map(|member| member.recovery.problems.lock().clone()).unwrap_or_default()
+        self.manager().map(|manager| manager.recovery.problems.lock().clone()).unwrap_or_default()
     }
 
     fn leader(&self) -> Option<NodeId> {
@@ -208,7 +216,9 @@ impl NodeApi for Node {
 
     fn node_metrics(&self) -> MetricsCache {
         let now = (self.0.clock)();
-        self.member().and_then(|member| Some(member.node_metrics.as_ref()?.cache(now))).unwrap_or_default()
+        self.member()
+            .and_then(|member| Some(member.components.metrics.node_metrics.as_ref()?.cache(now)))
+            .unwrap_or_default()
     }
 
     async fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64> {
@@ -220,7 +230,8 @@ impl NodeApi for Node {
     }
 
     async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {
-        self.require_member()?.history(plot).await
+        let state = self.state()?;
+        self.require_member()?.components.metrics.history(&state, plot).await
     }
 
     fn reachable_managers(&self) -> Vec<NodeId> {
@@ -244,6 +255,20 @@ impl NodeApi for Node {
 }
 
 impl Node {
+    /// Returns the doctor for this node's current status.
+    pub(super) fn doctor(&self) -> Doctor {
+        let listen = *self.0.listen.lock();
+        Doctor {
+            hostname: self.0.hostname.clone(),
+            data_dir: self.0.data.root().to_owned(),
+            listen,
+            clock: self.0.clock.clone(),
+            inspect_host: self.0.inspect_host.clone(),
+            local: self.local(),
+            member: self.member().map(|member| Arc::clone(&member.components.doctor)),
+        }
+    }
+
     /// Runs a membership change on the actor thread. It runs to completion even if the caller is
     /// cancelled.
     pub(super) async fn on_actor_thread<T: Send + 'static>(

@@ -5,19 +5,19 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use shoal_core::doctor::HostFacts;
-use shoal_core::model::{BoxFuture, NodeId};
+use shoal_core::model::NodeId;
 use shoal_core::task::Controller;
 use shoal_core::time_scale::TimeScale;
 use shoal_net::gossip::{GossipConfig, Membership};
 use shoal_raft::disk::Disk;
 
-use crate::autoscaler::FetchMetric;
 use crate::backup::BackupConfig;
 use crate::clock::Clock;
 use crate::discovery::ProbeCheck;
+use crate::doctor::InspectHost;
 use crate::engine::EngineConnector;
-use crate::healer::SendWebhook;
+use crate::leader::autoscaler::FetchMetric;
+use crate::leader::healer::SendWebhook;
 use crate::mesh::MeshFactory;
 use crate::metrics::MetricsCallback;
 use crate::socket_mounts::ApiSockets;
@@ -28,9 +28,6 @@ pub type ControllerFactory = Arc<dyn Fn(NodeId) -> Arc<dyn Controller> + Send + 
 
 /// Creates a node's gossip membership once it is in a cluster.
 pub type MembershipFactory = Arc<dyn Fn(GossipConfig) -> Arc<dyn Membership> + Send + Sync>;
-
-/// Gathers facts about the host for `shoal doctor`. The argument is whether the node uses IPv6.
-pub type InspectHost = Arc<dyn Fn(bool) -> BoxFuture<'static, Result<HostFacts, String>> + Send + Sync>;
 
 /// Configuration of a node.
 pub struct NodeConfig {

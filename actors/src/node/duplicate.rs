@@ -19,10 +19,10 @@ use shoal_wire::{Kind, codec};
 use tokio::time::sleep;
 
 use super::address::is_local;
-use super::files::Saved;
 use super::relocation::Location;
 use super::{Member, Node, internal};
 use crate::api::{ApiError, LocalState};
+use crate::files::Saved;
 use crate::task_runner::TaskStore;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -96,9 +96,9 @@ impl Member {
             node.take_member();
             node.0.endpoint.set_credentials(None);
             self.stop().await;
-            let saved = self.saved.lock().clone();
+            let saved = self.stored.saved.lock().clone();
             if let Err(error) =
-                node.disable_duplicate(self.node_id(), original, saved, self.store.clone()).await
+                node.disable_duplicate(self.node_id(), original, saved, self.runtime.store.clone()).await
             {
                 tracing::error!(%error, "failed to record the duplicate node ID");
             }

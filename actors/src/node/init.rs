@@ -14,11 +14,11 @@ use shoal_net::pki::identity::{Credentials, NodeKey, key_digest};
 use shoal_raft::RaftHandle;
 use shoal_wire::v1::ManagerAddr;
 
-use super::files::{FORCED, Saved};
 use super::join::FIRST_SESSION_TIMEOUT;
 use super::lifecycle_loop::SETTLE;
 use super::{Member, Node, internal, propose_error};
 use crate::api::{ApiError, InitOptions, LocalState};
+use crate::files::{FORCED, Saved};
 
 impl Node {
     pub(super) async fn init_inner(&self, options: InitOptions) -> Result<NodeId, ApiError> {
@@ -113,9 +113,7 @@ impl Node {
         let member = self.member().ok_or_else(|| {
             ApiError::Invalid("ForceNewCluster: this node is not a member of a cluster".into())
         })?;
-        let manager = self.require_manager()?;
-        member.set_manager(None);
-        manager.stop().await;
+        member.take_role().ok_or(ApiError::NotManager)?.stop().await;
         let raft = self.open_raft(&member, true).await.map_err(internal)?;
         self.start_manager(&member, raft);
         self.forget_other_managers(&member).await?;

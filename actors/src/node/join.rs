@@ -10,9 +10,9 @@ use shoal_raft::RaftHandle;
 use tokio::time::sleep;
 
 use super::address::{PORT_DEFAULT, choose as choose_address, resolve as resolve_address};
-use super::files::Saved;
 use super::{Member, Node, address, internal};
 use crate::api::{ApiError, JoinOptions, LocalState};
+use crate::files::Saved;
 use crate::identity::{JoinError, JoinParams};
 
 /// Timeout for a joining manager to become a voter.

@@ -32,7 +32,7 @@ impl Node {
             may.inspect_err(|_| member.lifecycle_inputs.set_leaving(false))?;
         }
         if let Some(member) = self.take_member() {
-            let _ = member.runner.leave().await;
+            let _ = member.runtime.runner.leave().await;
             tokio::select! {
                 biased;
                 () = self.wait_for_stop() => {}
@@ -80,8 +80,8 @@ impl Node {
         // Set the status first, because stopping the tasks may take their whole grace period.
         self.set_status(LocalState::Error, why);
         if let Some(member) = self.take_member() {
-            let _ = member.runner.leave().await;
-            member.remember(|saved| saved.error = Some(why.to_owned())).await;
+            let _ = member.runtime.runner.leave().await;
+            member.stored.remember(|saved| saved.error = Some(why.to_owned())).await;
             member.wait_for_tasks_removed().await;
             member.leave_host().await;
             member.stop().await;
@@ -110,18 +110,18 @@ impl Member {
     /// Removes the cluster's networks from this host. Called when the node leaves, after its tasks
     /// have been removed.
     async fn leave_host(&self) {
-        if let Err(error) = self.controller.leave_networks().await {
+        if let Err(error) = self.runtime.controller.leave_networks().await {
             tracing::warn!(%error, "failed to remove cluster networks from the container engine; they will be removed \
                  when this node next joins a cluster");
         }
-        if let Some(mesh) = &self.mesh {
+        if let Some(mesh) = &self.data_plane.mesh {
             mesh.leave().await;
         }
     }
 
     /// Waits up to a minute for the stopping tasks to be removed.
     async fn wait_for_tasks_removed(&self) {
-        wait_for_tasks_removed(&self.runner).await;
+        wait_for_tasks_removed(&self.runtime.runner).await;
     }
 }
 

@@ -97,7 +97,7 @@ impl Node {
     async fn take(&self, step: Step, member: &Arc<Member>) -> Result<(), ApiError> {
         match step {
             Step::Idle => Ok(()),
-            Step::Renew => member.renew().await.map_err(internal),
+            Step::Renew => member.renewal.renew().await.map_err(internal),
             Step::RequestVoterRole => {
                 let asked = member.request_voter_role(member.node_id(), &member.addr().to_string()).await;
                 asked.map_err(ApiError::NoLeader)
@@ -137,9 +137,9 @@ impl Node {
             return Ok(());
         }
         member.lifecycle_inputs.set_keeps_log(true);
-        if let Some(manager) = member.take_manager() {
+        if let Some(role) = member.take_role() {
             tracing::info!("node demoted to worker; stopping raft");
-            manager.stop().await;
+            role.stop().await;
         }
         self.delete_raft_log(member).await.map_err(internal)?;
         member.lifecycle_inputs.set_keeps_log(false);

@@ -1,54 +1,42 @@
 //! A node: everything that runs on one host, from the network endpoint to the actors, whether or
 //! not it is in a cluster.
 //!
-//! This file defines the shared state: a [`Node`] has a `Member` while it is in a cluster, and a
-//! member has a `Manager` while it has that role. Each submodule implements one operation on them.
+//! This module has only the lifecycle and the wiring. A [`Node`] has a `Member` while it is in a
+//! cluster, and a member has a `ManagerRole` while it has that role. `member_wiring` and
+//! `manager_wiring` construct their components, which are defined in the crate's other modules.
+//! `api`, `discovery`, `router` and `prometheus` pass requests on to these components.
 
 mod actor_thread;
 mod address;
 mod api;
-mod attached;
-mod autolock;
-mod backups;
-mod certificate;
 mod config;
-mod containers;
 mod discovery;
-mod doctor;
 mod duplicate;
-mod engine_relay;
-mod engine_watch;
-mod files;
-mod history;
-mod image_cleanup;
-mod images;
+mod fence;
 mod init;
 mod join;
 mod leave;
 mod lifecycle_loop;
 mod locked_start;
 mod manager;
+mod manager_wiring;
 mod member;
-mod peer_check;
-mod persistence;
+mod member_wiring;
 mod prometheus;
 mod promotion;
-mod recovery;
 mod relocation;
-mod resolvers;
 mod restore;
 mod resume;
 mod router;
 mod start;
 mod state;
-mod volume_moves;
-mod volume_watch;
+#[cfg(test)]
+mod tests;
 
 pub use address::{PORT_DEFAULT, choose as choose_address, resolve as resolve_address};
-pub use config::{
-    ControllerFactory, InspectHost, MembershipFactory, MetricsConfig, MetricsSource, NodeConfig, Storage,
-};
+pub use config::{ControllerFactory, MembershipFactory, MetricsConfig, MetricsSource, NodeConfig, Storage};
 
+pub use crate::doctor::InspectHost;
 pub use crate::socket_mounts::ApiSockets;
 
 use std::collections::BTreeMap;
@@ -60,41 +48,36 @@ use actix::Addr;
 use parking_lot::Mutex;
 use rand::RngCore;
 use rand_chacha::ChaCha12Rng;
-use shoal_core::model::{NodeDescription, NodeId, NodeTrust};
-use shoal_core::task::{Controller, EngineHealth};
+use shoal_core::model::{NodeDescription, NodeId};
 use shoal_core::time_scale::TimeScale;
 use shoal_net::dns::DnsStats;
 use shoal_net::gossip::{Membership, View};
 use shoal_net::limits::RateLimiter;
 use shoal_net::mesh::MeshStats;
 use shoal_net::overlay::OverlayStats;
-use shoal_net::pki::identity::Credentials;
 use shoal_net::runtime::task_scope::Scope;
-use shoal_net::{Endpoint, Identity, Peer};
-use shoal_raft::{ProposeError, RaftActor, RaftHandle};
-use tokio::sync::{Notify, watch};
+use shoal_net::{Endpoint, Identity};
+use shoal_raft::{RaftActor, RaftHandle};
+use tokio::sync::watch;
+use tokio::time::Instant;
 
 use self::actor_thread::ActorThread;
-use self::files::{Files, Saved};
-use self::manager::Manager;
-use self::state::{
-    Attached, DataDirLock, ImagePermits, Installed, LifecycleInputs, LocalContainers, LocalRecovery,
-    LockedStart, Resumption, VolumeTransfers,
-};
+use self::manager::{Manager, ManagerRole};
+use self::state::{Components, DataPlane, LifecycleInputs, LockedStart, Resumption, Runtime};
 use crate::api::{ApiError, LocalState};
 use crate::backup::Backups;
 use crate::clock::Clock;
-use crate::discovery::agent::Checks;
-use crate::discovery::{AgentInfo, Forwarder, ProbeCheck};
+use crate::discovery::{AgentInfo, ProbeCheck};
 use crate::dispatcher::AgentHandle;
 use crate::engine::EngineConnector;
-use crate::images::TransferStats;
-use crate::mesh::{Mesh, MeshFactory};
-use crate::metrics::Metrics;
+use crate::error::{internal, propose_error};
+use crate::files::Files;
+use crate::identity::{Renewal, StoredMember};
+use crate::mesh::MeshFactory;
 use crate::metrics::definitions::ActorMetrics;
 use crate::peer_addresses::PeerAddresses;
-use crate::routing::Routing;
-use crate::task_runner::{Limits, TaskRunnerHandle, TaskStore};
+use crate::role::RoleSlot;
+use crate::task_runner::{Limits, TaskRunnerHandle};
 
 /// Handle to a running node. Cheap to clone.
 #[derive(Clone)]
@@ -112,7 +95,7 @@ struct NodeParts {
     controller: ControllerFactory,
     clock: Clock,
     storage: Storage,
-    backups: Backups,
+    backups: Arc<Backups>,
     limits: Limits,
     membership: Option<MembershipFactory>,
     mesh: Option<MeshFactory>,
@@ -164,25 +147,25 @@ impl Node {
     /// Returns the task runner if this node is in a cluster.
     #[must_use]
     pub fn task_runner(&self) -> Option<TaskRunnerHandle> {
-        self.member().map(|m| m.runner.clone())
+        self.member().map(|m| m.runtime.runner.clone())
     }
 
     /// Returns routing mesh statistics if this node is in a cluster and has a mesh.
     #[must_use]
     pub fn mesh_stats(&self) -> Option<MeshStats> {
-        self.member()?.mesh.as_ref().map(|mesh| mesh.stats())
+        self.member()?.data_plane.mesh.as_ref().map(|mesh| mesh.stats())
     }
 
     /// Returns overlay network statistics if this node is in a cluster and has a mesh.
     #[must_use]
     pub fn overlay_stats(&self) -> Option<OverlayStats> {
-        self.member()?.mesh.as_ref().map(|mesh| mesh.overlay())
+        self.member()?.data_plane.mesh.as_ref().map(|mesh| mesh.overlay())
     }
 
     /// Returns DNS server statistics if this node is in a cluster and has a mesh.
     #[must_use]
     pub fn dns_stats(&self) -> Option<DnsStats> {
-        self.member()?.mesh.as_ref().map(|mesh| mesh.names())
+        self.member()?.data_plane.mesh.as_ref().map(|mesh| mesh.names())
     }
 
     /// Returns the gossip membership view, which is empty outside a cluster.
@@ -236,57 +219,31 @@ impl Node {
     }
 }
 
-/// The components that run while a node is in a cluster.
+/// A node's membership in a cluster, and the owner of everything that runs during it.
 struct Member {
     node: Node,
-    credentials: Mutex<Arc<Credentials>>,
-    /// Serializes renewals, so that an older certificate never replaces a newer one.
-    renewing: tokio::sync::Mutex<()>,
-    /// Notified when the leader requests a renewal.
-    renewal_requested: Arc<Notify>,
-    installed: Mutex<Installed>,
-    /// The certificate issuer and trusted roots to report to the leader.
-    trust: watch::Sender<Option<NodeTrust>>,
-    saved: Mutex<Saved>,
     /// See [`shoal_wire::v1::Instance`].
     instance: u64,
+    started_at: Instant,
     addr: SocketAddr,
+    stored: Arc<StoredMember>,
+    renewal: Arc<Renewal>,
     addresses: PeerAddresses,
     membership: Arc<dyn Membership>,
-    runner: TaskRunnerHandle,
-    mesh: Option<Arc<dyn Mesh>>,
-    routing: Option<Arc<Routing>>,
-    attached: Attached,
-    containers: LocalContainers,
-    recovery: LocalRecovery,
-    /// Sends catalog and key-value requests to a manager while this node is a worker.
-    forwarder: Forwarder,
-    checks: Arc<Checks>,
-    image_permits: ImagePermits,
-    image_transfers: Arc<TransferStats>,
-    volume_transfers: VolumeTransfers,
-    /// The metrics history and cache, or `None` if metrics are disabled.
-    node_metrics: Option<Arc<Metrics>>,
-    controller: Arc<dyn Controller>,
     agent: AgentHandle,
-    engine: watch::Receiver<Option<EngineHealth>>,
-    store: Arc<dyn TaskStore>,
-    description: watch::Receiver<NodeDescription>,
-    manager: Mutex<Option<Arc<Manager>>>,
+    data_plane: DataPlane,
+    runtime: Runtime,
+    components: Components,
+    role: RoleSlot<ManagerRole>,
     /// Inputs of the lifecycle loop, such as the desired role.
     lifecycle_inputs: Arc<LifecycleInputs>,
-    lock: DataDirLock,
-    /// Held from the start of a disk write until the in-memory state matches what was written.
-    writing: tokio::sync::Mutex<()>,
-    /// Notified when a disk write fails.
-    unwritten: Arc<Notify>,
     stop: watch::Sender<bool>,
     scope: Scope,
 }
 
 impl Member {
     fn identity(&self) -> Identity {
-        *self.credentials.lock().identity()
+        self.stored.identity()
     }
 
     fn node_id(&self) -> NodeId {
@@ -298,7 +255,7 @@ impl Member {
     }
 
     fn description(&self) -> NodeDescription {
-        self.description.borrow().clone()
+        self.runtime.description.borrow().clone()
     }
 
     /// Returns whether the managers use a CA that this node does not trust.
@@ -307,17 +264,18 @@ impl Member {
     }
 
     fn manager(&self) -> Option<Arc<Manager>> {
-        self.manager.lock().clone()
+        self.role.with(|role| Arc::clone(&role.manager))
     }
 
-    fn take_manager(&self) -> Option<Arc<Manager>> {
+    /// Ends the manager role for all other code. Dropping the result stops its components.
+    fn take_role(&self) -> Option<ManagerRole> {
         self.publish_role(false);
-        self.manager.lock().take()
+        self.role.replace(None)
     }
 
-    fn set_manager(&self, manager: Option<Arc<Manager>>) {
-        self.publish_role(manager.is_some());
-        *self.manager.lock() = manager;
+    fn set_role(&self, role: ManagerRole) {
+        self.publish_role(true);
+        self.role.replace(Some(role));
     }
 
     fn publish_role(&self, is_manager: bool) {
@@ -333,11 +291,6 @@ impl Member {
     fn stopped(&self) -> watch::Receiver<bool> {
         self.stop.subscribe()
     }
-
-    /// Returns the managers, starting with the leader.
-    fn peers(&self) -> Vec<Peer> {
-        self.addresses.candidates().into_iter().map(|(id, addr)| Peer { node_id: Some(id), addr }).collect()
-    }
 }
 
 /// The member that handles incoming messages. The reference is weak to avoid a reference cycle: the
@@ -352,20 +305,5 @@ impl RoutedMember {
 
     fn get(&self) -> Option<Arc<Member>> {
         self.0.lock().upgrade()
-    }
-}
-
-fn internal(error: impl std::fmt::Display) -> ApiError {
-    ApiError::Internal(error.to_string())
-}
-
-fn propose_error(error: ProposeError) -> ApiError {
-    match error {
-        ProposeError::Rejected(rejected) => ApiError::Rejected(rejected),
-        ProposeError::NoLeader(why) => ApiError::NoLeader(why),
-        ProposeError::TooLarge { .. } => ApiError::Invalid(error.to_string()),
-        ProposeError::Overloaded(_) | ProposeError::Stopped(_) => ApiError::NotReady(error.to_string()),
-        // The command may still have been committed.
-        other => ApiError::NoLeader(other.to_string()),
     }
 }

@@ -516,7 +516,8 @@ fn tasks(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
 fn gossip(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
     let view = node.gossip();
     let alive = view.iter().filter(|m| m.alive).count();
-    let unreachable = node.member().and_then(|member| Some(member.routing.as_ref()?.unreachable_peers()));
+    let unreachable =
+        node.member().and_then(|member| Some(member.data_plane.routing.as_ref()?.unreachable_peers()));
     let help = "Number of nodes that host backends and do not respond to this node's probes";
     out.gauge("shoal_gossip_unreachable_peers", help, unreachable.unwrap_or(0) as u64)?;
     out.gauge("shoal_gossip_members", "Number of known gossip members", view.len() as u64)?;
@@ -593,7 +594,7 @@ fn discovery(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
 
 fn engine(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
     let Some(member) = node.member() else { return Ok(()) };
-    let is_up = *member.engine.borrow() == Some(EngineHealth::Healthy);
+    let is_up = *member.runtime.health.borrow() == Some(EngineHealth::Healthy);
     out.gauge("shoal_node_engine_up", "Whether this node's container engine is available", is_up.into())
 }
 
@@ -604,9 +605,14 @@ fn host(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
     out.gauge(
         "shoal_node_disk_used_percent",
         "Usage of the fullest disk that the daemon or its engine writes to, or 0 if it is unknown",
-        member.node_metrics.as_ref().map_or(0, |metrics| metrics.disk_used_percent().into()),
+        member
+            .components
+            .metrics
+            .node_metrics
+            .as_ref()
+            .map_or(0, |metrics| metrics.disk_used_percent().into()),
     )?;
-    let credentials = member.credentials.lock().clone();
+    let credentials = member.stored.credentials.lock().clone();
     out.gauge(
         "shoal_node_certificate_renewal_timestamp_seconds",
         "Time at which this node's certificate is due for renewal",
@@ -621,7 +627,7 @@ fn host(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
 
 fn images(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
     let Some(member) = node.member() else { return Ok(()) };
-    let stats = &member.image_transfers;
+    let stats = &member.runtime.image_transfers;
     for (name, help, count) in [
         ("shoal_image_transfers", "Number of image transfers to this node that were started", &stats.started),
         (

@@ -10,11 +10,9 @@ use shoal_raft::{RaftConfig, RaftHandle, Start, StartError, Timing};
 use shoal_wire::v1::{MembershipRequest, MembershipResponse, Outcome};
 use shoal_wire::{Kind, codec};
 
-use super::manager::{Manager, ManagerParts};
+use super::manager::Manager;
 use super::router::RaftOverEndpoint;
-use super::{Member, Node};
-use crate::autoscaler::{self, Waker};
-use crate::healer;
+use super::{Member, Node, manager_wiring};
 
 const VOTER_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -32,7 +30,7 @@ impl Node {
             config.timing = config.timing.with_keep_alive();
         }
         config.force_new_cluster = force_new_cluster;
-        config.unlock_key = member.lock.unlock_key();
+        config.unlock_key = member.stored.lock.unlock_key();
         config.disk.clone_from(&self.0.storage.raft);
         config.tasks = self.0.scope.child();
         config.seed = Some(self.random(|rng| rng.next_u64()));
@@ -41,52 +39,10 @@ impl Node {
     }
 
     pub(super) fn start_manager(&self, member: &Arc<Member>, raft: RaftHandle) -> Arc<Manager> {
-        member.lock.set_keys(raft.keys());
-        let locking = Member::run_autolock_loop(Arc::downgrade(member), raft.clone());
-        let measures = member.node_metrics.as_ref().zip(self.0.measures.as_ref());
-        let (waker, waiting) = Waker::new();
-        let loops = measures.map(|(node_metrics, measures)| {
-            let scaling = autoscaler::run(
-                raft.clone(),
-                Arc::clone(node_metrics),
-                self.0.clock.clone(),
-                Arc::clone(&measures.query),
-                waiting,
-            );
-            let healing = healer::run(
-                raft.clone(),
-                member.node_id(),
-                Arc::clone(node_metrics),
-                self.0.clock.clone(),
-                Arc::clone(&measures.send_webhook),
-                self.random(|rng| rng.next_u64()),
-            );
-            (scaling, healing)
-        });
-        let manager = Manager::start(ManagerParts {
-            node_id: member.node_id(),
-            raft,
-            consensus: self.0.consensus.clone(),
-            endpoint: self.0.endpoint.clone(),
-            addresses: member.addresses.clone(),
-            clock: self.0.clock.clone(),
-            metrics: self.0.metrics.clone(),
-            seed: self.random(|rng| rng.next_u64()),
-            scope: self.0.scope.child(),
-            time_scale: self.0.time_scale,
-            waker,
-            has_known_leader: Arc::clone(&self.0.has_known_leader),
-        });
-        manager.spawn(locking);
-        manager.spawn(Member::run_backups(Arc::downgrade(member), manager.raft.clone()));
-        manager.spawn(Member::run_recovery(Arc::downgrade(member), manager.raft.clone()));
-        manager.spawn(Member::run_container_jobs(Arc::downgrade(member), manager.raft.clone()));
-        manager.spawn(Member::run_volume_moves(Arc::downgrade(member), manager.raft.clone()));
-        if let Some((scaling, healing)) = loops {
-            manager.spawn(scaling);
-            manager.spawn(healing);
-        }
-        member.set_manager(Some(manager.clone()));
+        member.stored.lock.set_keys(raft.keys());
+        let role = manager_wiring::start(member, raft);
+        let manager = Arc::clone(&role.manager);
+        member.set_role(role);
         manager
     }
 
@@ -94,12 +50,12 @@ impl Node {
     /// voter again.
     pub(super) async fn delete_raft_log(&self, member: &Member) -> std::io::Result<()> {
         let (dir, disk, unlock_key) =
-            (self.0.data.raft(), self.0.storage.raft.as_ref(), member.lock.unlock_key());
+            (self.0.data.raft(), self.0.storage.raft.as_ref(), member.stored.lock.unlock_key());
         shoal_raft::retain_vote(&dir, disk, member.node_id(), unlock_key.as_ref()).await?;
         // Retain the vote before decrypting the node's private key. Once that key is in plaintext,
         // the node starts as a worker, without the unlock key, and could no longer read the
         // encrypted vote.
-        member.unseal_identity().await?;
+        member.stored.unseal_identity().await?;
         shoal_raft::forget(&dir, disk).await
     }
 }

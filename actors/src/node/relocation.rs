@@ -11,10 +11,10 @@ use shoal_net::runtime::timer_slots;
 use shoal_wire::v1::ManagerAddr;
 
 use super::address::{PORT_DEFAULT, choose, is_local, resolve, route_source};
-use super::files::Saved;
 use super::locked_start::Found;
 use super::{Member, Node, internal};
 use crate::api::{ApiError, LocalState};
+use crate::files::Saved;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -81,7 +81,9 @@ impl Node {
             if !location.may_be_outdated() {
                 continue;
             }
-            let Some(saved) = member.upgrade().map(|member| member.saved.lock().clone()) else { return };
+            let Some(saved) = member.upgrade().map(|member| member.stored.saved.lock().clone()) else {
+                return;
+            };
             // Run on a blocking thread, because resolving a configured host name needs a blocking
             // DNS lookup.
             let node = self.clone();
@@ -115,8 +117,8 @@ impl Node {
         self.take_member();
         member.stop().await;
         self.0.endpoint.set_credentials(None);
-        let saved = member.saved.lock().clone();
-        let (tasks, unlock_key) = (member.store.clone(), member.lock.unlock_key());
+        let saved = member.stored.saved.lock().clone();
+        let (tasks, unlock_key) = (member.runtime.store.clone(), member.stored.lock.unlock_key());
         drop(member);
         let Found::Opened(opened) = self.find_identity(unlock_key.as_ref()).await? else {
             return Err(internal("the node identity is missing or locked"));
@@ -150,9 +152,9 @@ impl Member {
             self.membership.contact(*addr);
         }
         self.addresses.set_managers(&managers);
-        self.saved.lock().managers = self.addresses.managers();
-        let _writing = self.writing.lock().await;
-        self.save().await.map_err(internal)?;
+        self.stored.saved.lock().managers = self.addresses.managers();
+        let _writing = self.stored.writing.lock().await;
+        self.stored.save().await.map_err(internal)?;
         Ok(found)
     }
 }

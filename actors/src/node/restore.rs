@@ -19,12 +19,12 @@ use shoal_raft::disk::{Disk, FileDisk};
 use shoal_wire::v1::ManagerAddr;
 
 use super::duplicate::instance_at;
-use super::files::{RESTORING, Saved};
 use super::init::wait_for_leadership;
 use super::locked_start::Found;
 use super::{Member, Node, internal, propose_error};
 use crate::api::{ApiError, LocalState};
 use crate::backup::Backup;
+use crate::files::{RESTORING, Saved};
 
 /// Everything that a restore writes to disk.
 struct Prepared {
@@ -60,7 +60,7 @@ impl Node {
 
         // Keep the worker from storing its old certificate again.
         let writing = match &worker {
-            Some(worker) => Some((worker.renewing.lock().await, worker.writing.lock().await)),
+            Some(worker) => Some((worker.renewal.renewing.lock().await, worker.stored.writing.lock().await)),
             None => None,
         };
         if let Err(error) = self.write_restored(raft, &prepared).await {
@@ -109,7 +109,7 @@ impl Node {
             return Err(ApiError::Conflict("the backup is from the future: set this host's clock".into()));
         }
         let (node, addr, mut saved) = match worker {
-            Some(worker) => (worker.node_id(), worker.addr(), worker.saved.lock().clone()),
+            Some(worker) => (worker.node_id(), worker.addr(), worker.stored.saved.lock().clone()),
             None => {
                 let addr = self.advertise(advertise.as_deref(), managers(old).next().map(|it| it.1))?;
                 let node = self.former_id(old, addr).await?;
@@ -127,7 +127,7 @@ impl Node {
         if let Some(worker) = worker {
             // Keep the roots, which may be newer, so that only the key file has to change.
             credentials =
-                credentials.trusting(worker.credentials.lock().root().to_vec()).map_err(internal)?;
+                credentials.trusting(worker.stored.credentials.lock().root().to_vec()).map_err(internal)?;
             if !credentials.is_signed_by_root() {
                 let why = "the CA was rotated after this backup: use one that was taken after the rotation";
                 return Err(ApiError::Conflict(why.into()));
@@ -216,10 +216,10 @@ impl Node {
             None => self.0.data.remove_key().await?,
             Some(worker) => {
                 // The retry loop rewrites the worker's other files once there is space.
-                worker.unwritten.notify_one();
+                worker.stored.unwritten.notify_one();
                 if !self.find_identity(None).await.is_ok_and(|found| is_worker(&found)) {
-                    let credentials = worker.credentials.lock().clone();
-                    worker.store_identity(&credentials).await?;
+                    let credentials = worker.stored.credentials.lock().clone();
+                    worker.stored.store_identity(&credentials).await?;
                 }
             }
         }
@@ -250,7 +250,7 @@ impl Node {
         self.end_interrupted_restore(&found).await.map_err(internal)?;
         let Found::Opened(opened) = found else { return Err(internal("the node identity is missing")) };
         let tasks = match worker {
-            Some(worker) => Arc::clone(&worker.store),
+            Some(worker) => Arc::clone(&worker.runtime.store),
             None => self.open_tasks().map_err(internal)?,
         };
         let location = self.locate(&saved, self.0.data.address().await)?;

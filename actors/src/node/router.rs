@@ -23,9 +23,11 @@ use shoal_wire::v1::{
 use shoal_wire::{Kind, Protocol, codec};
 use tokio::time::Instant;
 
-use super::manager::{Manager, SUSPENDED};
+use super::manager::Manager;
 use super::{Member, RoutedMember};
-use crate::dispatcher::serve_session;
+use crate::dispatcher::{NodeStopping, serve_session};
+use crate::inputs::serve_input;
+use crate::manager_client::SUSPENDED;
 use crate::peer_addresses::PeerAddresses;
 use crate::peering::Evaluate;
 use crate::routing::peer_status;
@@ -200,9 +202,12 @@ impl Handler for Router {
                 }
                 (Kind::Probe, _) if body.is_empty() => {
                     let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
-                    let routing =
-                        member.routing.as_ref().ok_or_else(|| reject("this node has no data plane"))?;
-                    let status = peer_status(routing, &member.runner).await;
+                    let routing = member
+                        .data_plane
+                        .routing
+                        .as_ref()
+                        .ok_or_else(|| reject("this node has no data plane"))?;
+                    let status = peer_status(routing, &member.runtime.runner).await;
                     codec::encode(&status).map_err(|error| reject(error.to_string()))
                 }
                 (Kind::Probe, _) => {
@@ -223,7 +228,7 @@ impl Handler for Router {
                 }
                 (Kind::Diagnose, _) => {
                     let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
-                    let findings = Box::pin(member.node.findings()).await;
+                    let findings = Box::pin(member.node.doctor().findings()).await;
                     codec::encode(&findings).map_err(|error| reject(error.to_string()))
                 }
                 (Kind::ImagesInUse, _) => {
@@ -235,24 +240,30 @@ impl Handler for Router {
                 }
                 (Kind::Restarting, _) => {
                     if let Some((member, caller)) = member.zip(from.identity) {
-                        member.mesh.iter().for_each(|mesh| mesh.peer_restarting(caller.node_id));
-                        member.routing.iter().for_each(|routing| routing.peer_restarting(caller.node_id));
+                        member.data_plane.mesh.iter().for_each(|mesh| mesh.peer_restarting(caller.node_id));
+                        member
+                            .data_plane
+                            .routing
+                            .iter()
+                            .for_each(|routing| routing.peer_restarting(caller.node_id));
                     }
                     Ok(Vec::new())
                 }
                 (Kind::Stopping, _) => {
                     let (manager, identity) = require_manager_caller(manager, &from)?;
-                    manager.stops(identity.node_id);
+                    manager.dispatcher.do_send(NodeStopping(identity.node_id));
                     Ok(Vec::new())
                 }
                 (Kind::Metrics, _) => {
-                    let (manager, identity) = require_manager_caller(manager, &from)?;
+                    let (_, identity) = require_manager_caller(manager, &from)?;
                     // Ignore trailing fields that other versions may append, so that their metrics
                     // are still accepted during an upgrade.
                     let node_metrics = codec::decode_prefix::<NodeMetrics>(&body);
                     let node_metrics = node_metrics.map_err(|error| reject(error.to_string()))?;
-                    if let Some(known) = member.as_ref().and_then(|member| member.node_metrics.as_ref()) {
-                        known.take(identity.node_id, node_metrics, manager.now());
+                    if let Some(member) = member
+                        && let Some(known) = &member.components.metrics.node_metrics
+                    {
+                        known.take(identity.node_id, node_metrics, (member.node.0.clock)());
                     }
                     Ok(Vec::new())
                 }
@@ -267,8 +278,12 @@ impl Handler for Router {
                 (Kind::History, _) => {
                     let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
                     let plot = codec::decode::<Plot>(&body).map_err(|error| reject(error.to_string()))?;
-                    let points =
-                        member.local_history(plot).await.map_err(|error| reject(error.to_string()))?;
+                    let points = member
+                        .components
+                        .metrics
+                        .local_history(plot)
+                        .await
+                        .map_err(|error| reject(error.to_string()))?;
                     codec::encode(&points).map_err(|error| reject(error.to_string()))
                 }
                 (Kind::Attach, _) => {
@@ -278,7 +293,7 @@ impl Handler for Router {
                     let response = match (ask.check_size(), attach_requests.take(identity.node_id)) {
                         (Err(error), _) => Outcome::Conflict(error.to_string()),
                         (Ok(()), None) => Outcome::Unavailable("too many concurrent attach requests".into()),
-                        (Ok(()), Some(_permit)) => manager.attach(identity.node_id, &ask).await,
+                        (Ok(()), Some(_permit)) => manager.attachments.attach(identity.node_id, &ask).await,
                     };
                     codec::encode(&response).map_err(|error| reject(error.to_string()))
                 }
@@ -286,14 +301,14 @@ impl Handler for Router {
                     let (manager, identity) = require_manager_caller(manager, &from)?;
                     let request =
                         codec::decode::<RecordsRequest>(&body).map_err(|error| reject(error.to_string()))?;
-                    let response = manager.container_records(identity.node_id, &request).await;
+                    let response = manager.records.serve(identity.node_id, &request).await;
                     codec::encode(&response).map_err(|error| reject(error.to_string()))
                 }
                 (Kind::Input, _) => {
                     let (manager, identity) = require_manager_caller(manager, &from)?;
                     let request =
                         codec::decode::<InputRequest>(&body).map_err(|error| reject(error.to_string()))?;
-                    let response = manager.input(identity.node_id, request).await;
+                    let response = serve_input(&manager.raft, identity.node_id, request).await;
                     codec::encode(&response).map_err(|error| reject(error.to_string()))
                 }
                 (Kind::SessionRenew, _) => {
@@ -327,66 +342,37 @@ impl Handler for Router {
             {
                 return tracing::debug!(error, ?kind, "stream rejected");
             }
-            if matches!(kind, Kind::Connect | Kind::Packets) {
-                let mesh = member.and_then(|member| member.mesh.clone());
-                if let Some(mesh) = mesh {
-                    mesh.serve(identity.node_id, kind, body, tx, rx).await;
+            let node = identity.node_id;
+            if kind == Kind::Session {
+                let dispatcher = member.and_then(|member| Some(member.manager()?.dispatcher.clone()));
+                return serve_session(dispatcher, node, from.addr, body, tx, rx).await;
+            }
+            let Some(member) = member else { return };
+            // The large futures are boxed. Otherwise they would enlarge the enclosing future, which
+            // is also created for every mesh connection.
+            let components = &member.components;
+            match kind {
+                Kind::Connect | Kind::Packets => {
+                    let Some(mesh) = member.data_plane.mesh.clone() else { return };
+                    drop(member);
+                    mesh.serve(node, kind, body, tx, rx).await;
                 }
-                return;
-            }
-            if kind == Kind::ImageContent {
-                if let Some(member) = member {
-                    member.serve_image(identity.node_id, &body, tx, rx).await;
+                Kind::ImageContent => _ = components.images.serve_image(node, &body, tx, rx).await,
+                Kind::Engine => components.engines.serve(node, tx, rx).await,
+                Kind::ContainerCall => _ = Box::pin(components.containers.serve(node, tx, rx)).await,
+                Kind::VolumeCall => _ = Box::pin(components.volumes.serve_call(node, &body, tx, rx)).await,
+                Kind::VolumeData => _ = Box::pin(components.volumes.serve_data(node, &body, tx, rx)).await,
+                Kind::Restore => Box::pin(member.serve_restore(identity, from.has_old_root, &body, tx)).await,
+                Kind::Discovery | Kind::Feed => {
+                    let Some(manager) = member.manager() else { return };
+                    drop(member);
+                    if kind == Kind::Discovery {
+                        Box::pin(manager.serve_discovery(node, tx, rx)).await;
+                    } else {
+                        Box::pin(manager.feed.serve(node, &body, tx, rx)).await;
+                    }
                 }
-                return;
-            }
-            if kind == Kind::Engine {
-                if let Some(member) = member {
-                    member.serve_engine(identity.node_id, tx, rx).await;
-                }
-                return;
-            }
-            if kind == Kind::ContainerCall {
-                if let Some(member) = member {
-                    // Box this future. Otherwise it would enlarge the enclosing future, which is
-                    // also created for every mesh connection.
-                    Box::pin(member.serve_container_call(identity.node_id, tx, rx)).await;
-                }
-                return;
-            }
-            if matches!(kind, Kind::VolumeCall | Kind::VolumeData) {
-                let Some(member) = member else { return };
-                if kind == Kind::VolumeCall {
-                    Box::pin(member.serve_volume_call(identity.node_id, &body, tx, rx)).await;
-                } else {
-                    Box::pin(member.serve_volume_data(identity.node_id, &body, tx, rx)).await;
-                }
-                return;
-            }
-            if kind == Kind::Restore {
-                if let Some(member) = member {
-                    Box::pin(member.serve_restore(identity, from.has_old_root, &body, tx)).await;
-                }
-                return;
-            }
-            if kind == Kind::Discovery {
-                if let Some(manager) = member.and_then(|member| member.manager()) {
-                    Box::pin(manager.serve_discovery(identity.node_id, tx, rx)).await;
-                }
-                return;
-            }
-            if kind == Kind::Feed {
-                if let Some(manager) = member.and_then(|member| member.manager()) {
-                    Box::pin(manager.feed.serve(identity.node_id, &body, tx, rx)).await;
-                }
-                return;
-            }
-            if kind != Kind::Session {
-                return;
-            }
-            match member.and_then(|m| m.manager()) {
-                Some(manager) => manager.serve(identity.node_id, from.addr, body, tx, rx).await,
-                None => serve_session(None, identity.node_id, from.addr, body, tx, rx).await,
+                _ => {}
             }
         })
     }

@@ -14,7 +14,6 @@ use tokio::sync::watch;
 
 use super::actor_thread::ActorThread;
 use super::config::NodeConfig;
-use super::files::Files;
 use super::locked_start::{Found, TRIES};
 use super::prometheus::NodeCollector;
 use super::router::Router;
@@ -22,6 +21,7 @@ use super::state::{LockedStart, Resumption};
 use super::{Node, NodeParts, RoutedMember, internal};
 use crate::api::{ApiError, LocalState};
 use crate::backup::Backups;
+use crate::files::Files;
 use crate::metrics::definitions::ActorMetrics;
 
 impl Node {
@@ -57,7 +57,7 @@ impl Node {
             controller: config.controller,
             clock: config.clock,
             storage: config.storage,
-            backups: Backups::new(config.backups, &dir),
+            backups: Arc::new(Backups::new(config.backups, &dir)),
             limits: config.limits,
             membership: config.membership,
             mesh: config.mesh,

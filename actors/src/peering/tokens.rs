@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 
 use super::Peering;
 use super::client::first_reachable;
-use crate::api::ApiError;
+use crate::error::ApiError;
 
 const REDEEM_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Routing;
-use crate::dispatcher::AgentStatus;
+use crate::agent_status::AgentStatus;
 use crate::task_runner::TaskRunnerHandle;
 
 /// Probe timeout, long enough for a handshake on a slow link. A peer may be excluded sooner.

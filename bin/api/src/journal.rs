@@ -100,8 +100,8 @@ impl Default for Journal {
 }
 
 impl Journal {
-    /// Starts recording cluster events. Does nothing if already recording or if this node is not a
-    /// manager.
+    /// Records cluster events until this node stops being a manager. Does nothing if already
+    /// recording or if this node is not a manager.
     pub(super) fn attach(self: &Arc<Self>, api: &Arc<dyn NodeApi>) {
         let mut is_attached = self.is_attached.lock();
         if *is_attached {
@@ -113,6 +113,8 @@ impl Journal {
         tokio::spawn(async move {
             let mut writer = Writer::new(state);
             journal.follow(events, &api, &mut writer).await;
+            // The node may next be in another cluster, or replay the log of this one.
+            journal.entries.lock().clear();
             *journal.is_attached.lock() = false;
         });
     }

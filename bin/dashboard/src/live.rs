@@ -55,7 +55,7 @@ impl LivePage {
     async fn follow(mut self, mut events: EventStream, messages: mpsc::Sender<Bytes>) {
         loop {
             await_cooldown().await;
-            while events.try_recv().is_ok() {}
+            events.skip_waiting();
             let started = Instant::now();
             let rendered = self.render().await;
             extend_cooldown(started);

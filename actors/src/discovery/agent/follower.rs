@@ -15,8 +15,8 @@ use tokio::sync::watch;
 
 use super::cache::Received;
 use super::{CatalogCache, Checks};
+use crate::agent_status::AgentStatus;
 use crate::discovery::{AgentInfo, ApiNetwork};
-use crate::dispatcher::AgentStatus;
 use crate::mesh::Mesh;
 use crate::peer_addresses::PeerAddresses;
 

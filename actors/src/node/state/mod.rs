@@ -1,20 +1,10 @@
 //! The field types of `Node` and `Member`. These types do not depend on `Node` or `Member`, so the
-//! modules that implement the node's behavior can all depend on them.
+//! modules that implement the node's lifecycle can all depend on them.
 
-mod attached;
-mod containers;
-mod image_permits;
-mod keys;
+mod components;
 mod lifecycle_inputs;
-mod recovery;
 mod startup;
-mod volume_transfers;
 
-pub(super) use attached::{Attached, Held};
-pub(super) use containers::LocalContainers;
-pub(super) use image_permits::ImagePermits;
-pub(super) use keys::{DataDirLock, Installed};
+pub(super) use components::{Components, DataPlane, Runtime};
 pub(super) use lifecycle_inputs::LifecycleInputs;
-pub(super) use recovery::LocalRecovery;
 pub(super) use startup::{LockedStart, Resumption};
-pub(super) use volume_transfers::{VolumeGrant, VolumeTransfers};

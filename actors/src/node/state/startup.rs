@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::api::ApiError;
-use crate::node::files::Saved;
+use crate::files::Saved;
 
 /// Startup parameters kept while waiting for the unlock key.
 #[derive(Debug, Clone)]

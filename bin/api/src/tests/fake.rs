@@ -23,7 +23,7 @@ use shoal_core::scheduler::Scheduler;
 use shoal_core::store::{Command, ContainerChange, Event, State, Write};
 use shoal_net::mesh::{MeshStats, PortStats};
 use shoal_net::pki::ca::{CertificateAuthority, ROOT_VALIDITY};
-use tokio::sync::{Barrier, broadcast};
+use tokio::sync::{Barrier, broadcast, watch};
 
 /// Faults that tests can inject.
 #[derive(Debug, Clone, Default)]
@@ -55,6 +55,8 @@ struct Inner {
     images: BTreeMap<(NodeId, String), EngineImage>,
     /// While locked, the unlock key and the local state to restore.
     locked: Option<(UnlockKey, Local)>,
+    /// Replaced when the node leaves, which ends the event streams.
+    role: watch::Sender<()>,
 }
 
 pub(super) struct Fake {
@@ -89,6 +91,7 @@ impl Fake {
             engines: BTreeMap::new(),
             images: BTreeMap::new(),
             locked: None,
+            role: watch::Sender::default(),
         };
         Arc::new(Self { inner: Mutex::new(inner), events: broadcast::channel(64).0 })
     }
@@ -308,6 +311,7 @@ impl NodeApi for Fake {
         let mut inner = self.inner.lock();
         inner.local = Local { description: inner.local.description.clone(), ..Local::default() };
         inner.state = State::default();
+        inner.role = watch::Sender::default();
         Ok(())
     }
 
@@ -415,7 +419,7 @@ impl NodeApi for Fake {
 
     fn events(&self) -> Result<EventStream, ApiError> {
         self.state()?;
-        Ok(self.events.subscribe())
+        Ok(EventStream::new(self.events.subscribe(), self.inner.lock().role.subscribe()))
     }
 
     async fn engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {

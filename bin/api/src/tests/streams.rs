@@ -130,6 +130,20 @@ async fn since_parameter_replays_past_events_first() {
 }
 
 #[tokio::test]
+async fn node_that_becomes_a_manager_again_emits_only_the_events_of_its_new_cluster() {
+    let server = Server::start(&Fake::manager(), None).await;
+    let mut first = watch(&server, "").await;
+    create(&server, "old").await;
+    assert_eq!(event(&mut first).await["Actor"]["Attributes"]["name"], "old");
+    assert_eq!(server.call("POST", "/swarm/leave?force=1", "").await.status, 200);
+    assert_eq!(server.call("POST", "/swarm/init", "{}").await.status, 200);
+    let query = format!("?since=0&filters={}", filters(r#"{"type":["service"]}"#));
+    let mut second = watch(&server, &query).await;
+    create(&server, "new").await;
+    assert_eq!(event(&mut second).await["Actor"]["Attributes"]["name"], "new");
+}
+
+#[tokio::test]
 async fn far_future_until_parameter_keeps_event_stream_open() {
     let server = Server::start(&Fake::manager(), None).await;
     let mut events = watch(&server, "?until=18446744073709551").await;

@@ -1,0 +1,68 @@
+//! Commits the attachment requests of nodes on a manager.
+
+use shoal_core::attach::{self, AttachError};
+use shoal_core::auth::Sequence;
+use shoal_core::model::NodeId;
+use shoal_core::store::{ApplyError, Command, Write};
+use shoal_raft::{ProposeError, RaftHandle};
+use shoal_wire::v1::{AttachRequest, AttachResponse, Outcome};
+
+use crate::clock::Clock;
+use crate::manager_client::SUSPENDED;
+
+/// Maximum number of attempts to commit an attachment while deployers make concurrent changes.
+const ATTACH_ATTEMPTS: u32 = 4;
+
+#[derive(Clone)]
+pub(crate) struct AttachmentServer {
+    pub(crate) raft: RaftHandle,
+    pub(crate) clock: Clock,
+}
+
+impl AttachmentServer {
+    /// Handles a node's attachment request for its standalone containers.
+    pub(crate) async fn attach(&self, node: NodeId, request: &AttachRequest) -> AttachResponse {
+        for _ in 0..ATTACH_ATTEMPTS {
+            match self.try_attach(node, request).await {
+                Outcome::Rejected(ApplyError::ConcurrentChange) => {}
+                response => return response,
+            }
+            let writes = vec![Write::Sequence(Sequence::Priority)];
+            if let Err(error) =
+                self.raft.propose(Command { at: (self.clock)(), writes, ..Command::default() }).await
+            {
+                return Outcome::Unavailable(error.to_string());
+            }
+        }
+        Outcome::Conflict(ApplyError::ConcurrentChange.to_string())
+    }
+
+    async fn try_attach(&self, node: NodeId, request: &AttachRequest) -> AttachResponse {
+        // Another manager may have handled the node's previous request. Catch up with the leader
+        // first, so that the local state includes that request's result.
+        if let Err(error) = self.raft.read_index().await {
+            return Outcome::Unavailable(error.to_string());
+        }
+        if self.raft.state().is_suspended(node) {
+            return Outcome::Unavailable(SUSPENDED.into());
+        }
+        let mut plan = match attach::plan(&self.raft.state(), node, request) {
+            Ok(plan) => plan,
+            Err(AttachError::Rejected(rejected)) => return Outcome::Rejected(rejected),
+            Err(error) => return Outcome::Conflict(error.to_string()),
+        };
+        if !plan.writes.is_empty() {
+            let command = Command {
+                at: (self.clock)(),
+                writes: std::mem::take(&mut plan.writes),
+                ..Command::default()
+            };
+            match self.raft.propose(command).await {
+                Ok(_) => {}
+                Err(ProposeError::Rejected(rejected)) => return Outcome::Rejected(rejected),
+                Err(error) => return Outcome::Unavailable(error.to_string()),
+            }
+        }
+        Outcome::Done(plan.response(&self.raft.state()))
+    }
+}

@@ -1,0 +1,60 @@
+//! Serves the records of a node's cluster containers on a manager, and commits the node's reports.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use shoal_core::containers::{ContainerCopy, accept_reports};
+use shoal_core::model::NodeId;
+use shoal_core::store::Command;
+use shoal_net::limits::RateLimiter;
+use shoal_raft::RaftHandle;
+use shoal_wire::v1::{Outcome, RecordsRequest, RecordsResponse};
+
+use crate::clock::Clock;
+use crate::manager_client::SUSPENDED;
+
+/// Rate limit for container reports: each node may cause `REPORT_WRITES_MAX` writes per
+/// `REPORT_WINDOW`. Each commit counts as `COMMIT_COST` additional writes.
+const REPORT_WINDOW: Duration = Duration::from_secs(10);
+const REPORT_WRITES_MAX: usize = 1000;
+const COMMIT_COST: usize = 4;
+
+pub(crate) struct RecordServer {
+    raft: RaftHandle,
+    clock: Clock,
+    report_writes: Mutex<RateLimiter<NodeId>>,
+}
+
+impl RecordServer {
+    pub(crate) fn new(raft: RaftHandle, clock: Clock) -> Self {
+        let report_writes = Mutex::new(RateLimiter::new(REPORT_WINDOW, (usize::MAX, REPORT_WRITES_MAX)));
+        Self { raft, clock, report_writes }
+    }
+
+    /// Handles a node's request about its cluster containers.
+    pub(crate) async fn serve(&self, node: NodeId, request: &RecordsRequest) -> RecordsResponse {
+        if let Err(error) = self.raft.read_index().await {
+            return Outcome::Unavailable(error.to_string());
+        }
+        if self.raft.state().is_suspended(node) {
+            return Outcome::Unavailable(SUSPENDED.into());
+        }
+        let RecordsRequest::Report(reports) = request else {
+            return Outcome::Done(
+                self.raft.state().containers_of_node(node).map(|it| ContainerCopy::from(&**it)).collect(),
+            );
+        };
+        let writes = accept_reports(&self.raft.state(), node, reports);
+        if writes.is_empty() {
+            return Outcome::Done(Vec::new());
+        }
+        let now = tokio::time::Instant::now();
+        if !(0..writes.len() + COMMIT_COST).all(|_| self.report_writes.lock().allows(node, now)) {
+            return Outcome::Conflict("too many container reports: try again later".into());
+        }
+        match self.raft.propose(Command { at: (self.clock)(), writes, ..Command::default() }).await {
+            Ok(_) => Outcome::Done(Vec::new()),
+            Err(error) => Outcome::Unavailable(error.to_string()),
+        }
+    }
+}

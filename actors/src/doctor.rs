@@ -1,0 +1,291 @@
+//! Gathers the facts for `shoal doctor`, probes the other nodes, and collects their reports. Nothing
+//! here waits for a leader.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use shoal_core::doctor::{Finding, HostFacts, MemberFacts, Membership, NodeFacts, NodeReport, PeerFacts, Port, Reachability, Status, self};
+use shoal_core::model::{BoxFuture, NodeId, Timestamp};
+use shoal_net::{CallError, Endpoint, Peer, gossip};
+use shoal_raft::RaftHandle;
+use shoal_wire::{Kind, codec};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::agent_status::AgentStatus;
+use crate::api::{Local, LocalState};
+use crate::backup::schedule::ManagerBackups;
+use crate::clock::Clock;
+use crate::identity::StoredMember;
+use crate::mesh::Mesh;
+use crate::peer_addresses::PeerAddresses;
+use crate::role::WhileManager;
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Size of the second probe. It fills several packets, so it fails on a path whose MTU is too small.
+const PADDING_BYTES: usize = 8 << 10;
+/// Maximum number of nodes that one node probes, all at once.
+const PEERS_MAX: usize = 80;
+const HOST_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for another node's report, which takes the longer of its probes and its host inspection.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(25);
+/// Time after which the remaining nodes are left unchecked, so that the CLI gets a response.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(45);
+/// Number of nodes that are checked at once.
+const CONCURRENT_REPORTS: usize = 32;
+
+/// Another member of the cluster.
+struct Target {
+    id: NodeId,
+    name: String,
+    addr: Option<SocketAddr>,
+}
+
+/// Gathers facts about the host for `shoal doctor`. The argument is whether the node uses IPv6.
+pub type InspectHost = Arc<dyn Fn(bool) -> BoxFuture<'static, Result<HostFacts, String>> + Send + Sync>;
+
+/// Checks this node, whether or not it is in a cluster.
+pub(crate) struct Doctor {
+    pub(crate) hostname: String,
+    pub(crate) data_dir: PathBuf,
+    pub(crate) listen: SocketAddr,
+    pub(crate) clock: Clock,
+    /// `None` if the node does not run on a real host.
+    pub(crate) inspect_host: Option<InspectHost>,
+    pub(crate) local: Local,
+    /// `None` outside a cluster.
+    pub(crate) member: Option<Arc<MemberDoctor>>,
+}
+
+impl Doctor {
+    /// Returns this node's report, followed by those of the other nodes if this is a manager and
+    /// `is_local` is false.
+    pub(crate) async fn reports(&self, is_local: bool) -> Vec<NodeReport> {
+        let others = async {
+            match self.member.as_ref().filter(|member| !is_local && member.raft.get().is_some()) {
+                Some(member) => member.reports_of_others().await,
+                None => Vec::new(),
+            }
+        };
+        let (findings, others) = tokio::join!(biased; Box::pin(self.findings()), Box::pin(others));
+        [NodeReport { name: self.hostname.clone(), findings }].into_iter().chain(others).collect()
+    }
+
+    /// Runs every check on this node.
+    pub(crate) async fn findings(&self) -> Vec<Finding> {
+        let (local, listen) = (&self.local, self.listen);
+        let host = async {
+            let inspect = self.inspect_host.as_ref().ok_or("this node has no host to inspect")?;
+            let inspected = timeout(HOST_TIMEOUT, inspect(local.addr.unwrap_or(listen).is_ipv6())).await;
+            inspected.map_err(|_| format!("no result within {} s", HOST_TIMEOUT.as_secs()))?
+        };
+        let membership = async {
+            match (local.state, &self.member) {
+                (LocalState::Inactive, _) => Membership::Inactive,
+                (LocalState::Locked, _) => Membership::Locked,
+                (LocalState::Error, _) => Membership::Invalid(local.error.clone()),
+                (LocalState::Active, Some(member)) => {
+                    Membership::Member(Box::new(member.facts(&local.error).await))
+                }
+                (LocalState::Active | LocalState::Pending, _) => Membership::Pending(local.error.clone()),
+            }
+        };
+        let (host, membership) = tokio::join!(biased; host, membership);
+        let corrupt = shoal_raft::disk::corrupt::list(&self.data_dir);
+        doctor::evaluate(&NodeFacts {
+            now: (self.clock)(),
+            node_port: listen.port(),
+            membership,
+            host,
+            corrupt_files: corrupt.map(|path| path.display().to_string()).collect(),
+        })
+    }
+}
+
+/// Checks this node's membership and its connections to the other nodes.
+pub(crate) struct MemberDoctor {
+    pub(crate) node: NodeId,
+    pub(crate) hostname: String,
+    /// Whether the node runs on a real host, whose routes can be inspected.
+    pub(crate) has_host: bool,
+    pub(crate) clock: Clock,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) addresses: PeerAddresses,
+    pub(crate) membership: Arc<dyn gossip::Membership>,
+    pub(crate) session: watch::Receiver<AgentStatus>,
+    pub(crate) stored: Arc<StoredMember>,
+    pub(crate) mesh: Option<Arc<dyn Mesh>>,
+    pub(crate) raft: WhileManager<RaftHandle>,
+    pub(crate) backups: WhileManager<Arc<ManagerBackups>>,
+}
+
+impl MemberDoctor {
+    /// `error` is the node's own status message, which explains a missing session best.
+    async fn facts(&self, error: &str) -> MemberFacts {
+        let targets = self.other_nodes();
+        let probes = targets.iter().filter_map(|target| Some(self.probe(target, target.addr?)));
+        let probes: Vec<_> = probes.take(PEERS_MAX).collect();
+        let peers = futures_util::future::join_all(probes).await;
+        let session = self.session.borrow().clone();
+        let name = |id: NodeId| match targets.iter().find(|target| target.id == id) {
+            Some(target) => target.name.clone(),
+            None if id == self.node => self.hostname.clone(),
+            None => id.to_string(),
+        };
+        let (raft, mesh) = (self.raft.get(), self.mesh.as_ref());
+        let credentials = Arc::clone(&self.stored.credentials.lock());
+        let ports = mesh.map(|mesh| mesh.stats().ports).unwrap_or_default().into_iter().map(|port| Port {
+            is_external: port.here.iter().any(|ip| !ip.is_loopback()),
+            service: port.service,
+            protocol: port.protocol,
+            number: port.published,
+            error: port.error,
+        });
+        let dns = mesh.map(|mesh| mesh.names()).into_iter().flat_map(|stats| stats.addresses);
+        let dns =
+            dns.filter(|it| !it.error.is_empty()).map(|it| format!("DNS on {}: {}", it.address, it.error));
+        let overlay = mesh.map(|mesh| mesh.overlay().error).filter(|error| !error.is_empty());
+        MemberFacts {
+            is_manager: raft.is_some(),
+            leader: match session.leader {
+                Some(leader) => Ok(name(leader)),
+                None if error.is_empty() => Err(session.error),
+                None => Err(error.to_owned()),
+            },
+            nodes: targets.iter().map(|target| target.id).chain([self.node]).collect(),
+            managers: raft
+                .as_ref()
+                .map_or_else(|| self.addresses.managers().len(), |raft| raft.voters().len()),
+            is_raft_blocked: raft.is_some_and(|raft| raft.metrics().disk_full.is_some()),
+            certificate_expiry: credentials.not_after(),
+            certificate_renewal: credentials.renew_at(),
+            root_expiry: credentials.root_expiry(),
+            ports: ports.collect(),
+            network_errors: overlay.into_iter().chain(dns).collect(),
+            peers,
+            backups: self.backup_facts().await,
+        }
+    }
+
+    /// Returns `None` on a worker.
+    async fn backup_facts(&self) -> Option<doctor::BackupFacts> {
+        let backups = self.backups.get()?;
+        // The directory may be on a network file system that hangs.
+        let status = timeout(PROBE_TIMEOUT, backups.status()).await;
+        let status = status.map_err(|_| "the backup directory does not respond".to_owned());
+        Some(match status.and_then(|status| status.map_err(|error| error.to_string())) {
+            Ok(status) => doctor::BackupFacts {
+                directory: status.directory.display().to_string(),
+                has_key: status.has_key,
+                interval: Some(status.interval).filter(|interval| !interval.is_zero()),
+                last_success: status.last.success.map(|file| file.name.created_at),
+                last_error: status.last.error,
+            },
+            Err(error) => doctor::BackupFacts {
+                directory: "the backup directory".to_owned(),
+                has_key: true,
+                last_error: Some(error),
+                ..doctor::BackupFacts::default()
+            },
+        })
+    }
+
+    /// Returns the other nodes, managers first. A worker knows only the managers and its gossip
+    /// neighbors, and not their names.
+    fn other_nodes(&self) -> Vec<Target> {
+        let mut names: BTreeMap<NodeId, (String, Option<SocketAddr>)> = BTreeMap::new();
+        let managers = self.addresses.managers();
+        if let Some(raft) = self.raft.get() {
+            for node in raft.state().nodes() {
+                let addr = node.description.as_ref().and_then(|description| description.addr.parse().ok());
+                names.insert(node.id, (node.name().to_owned(), addr));
+            }
+        } else {
+            let view = self.membership.view();
+            let neighbors = view.iter().filter(|member| !member.forgotten).map(|member| member.node_id);
+            let known = neighbors.chain(managers.iter().map(|manager| manager.node_id));
+            names.extend(
+                known.filter(|id| !self.endpoint.is_banned(*id)).map(|id| (id, (String::new(), None))),
+            );
+        }
+        names.remove(&self.node);
+        let target = |(id, (name, addr)): (NodeId, (String, Option<SocketAddr>))| Target {
+            id,
+            name: if name.is_empty() { format!("node {id}") } else { name },
+            addr: self.addresses.addr_of(id).or(addr),
+        };
+        let mut targets: Vec<_> = names.into_iter().map(target).collect();
+        targets.sort_by_key(|target| !managers.iter().any(|manager| manager.node_id == target.id));
+        targets
+    }
+
+    async fn probe(&self, target: &Target, addr: SocketAddr) -> PeerFacts {
+        let reachability = self.reachability(target.id, addr).await;
+        // Read the MTU afterwards, because the probe may have caused an ICMP error that lowers it.
+        let route_mtu = self.has_host.then(|| shoal_net::inspect::route_mtu(addr)).flatten();
+        PeerFacts { name: target.name.clone(), addr, route_mtu, reachability }
+    }
+
+    async fn reachability(&self, node: NodeId, addr: SocketAddr) -> Reachability {
+        let (endpoint, peer) = (&self.endpoint, &Peer { node_id: Some(node), addr });
+        let call = |kind, bytes: usize| async move {
+            match endpoint.call(peer, kind, vec![0; bytes], PROBE_TIMEOUT).await {
+                // A node that has restarted resets the connections to its previous process.
+                Err(CallError::Lost(_)) => endpoint.call(peer, kind, vec![0; bytes], PROBE_TIMEOUT).await,
+                response => response,
+            }
+        };
+        // Open the connection first, so that the handshake is not part of the measured round trip.
+        if let Err(error) = call(Kind::Probe, 0).await
+            && !matches!(error, CallError::Rejected(_))
+        {
+            return Reachability::Unreachable(error.to_string());
+        }
+        let (started, sent_at) = (Instant::now(), (self.clock)());
+        let time = match call(Kind::Clock, 0).await {
+            Ok(body) => codec::decode::<Timestamp>(&body).ok(),
+            Err(error) => return Reachability::Unreachable(error.to_string()),
+        };
+        let round_trip = started.elapsed();
+        if call(Kind::Clock, PADDING_BYTES).await.is_err() {
+            return Reachability::SmallPacketsOnly;
+        }
+        let clock_offset_ms =
+            time.and_then(|time| time.0.checked_signed_diff(sent_at.plus(round_trip / 2).0));
+        Reachability::Reachable { round_trip, clock_offset_ms }
+    }
+
+    async fn reports_of_others(&self) -> Vec<NodeReport> {
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
+        let reports: Vec<_> =
+            self.other_nodes().into_iter().map(|target| self.report_of(target, deadline)).collect();
+        let mut reports: Vec<_> = stream::iter(reports).buffer_unordered(CONCURRENT_REPORTS).collect().await;
+        reports.sort_by(|a, b| a.name.cmp(&b.name));
+        reports
+    }
+
+    async fn report_of(&self, Target { id, name, addr }: Target, deadline: Instant) -> NodeReport {
+        let request = async {
+            let addr = addr.ok_or_else(|| CallError::Unreachable("its address is unknown".to_owned()))?;
+            let peer = Peer { node_id: Some(id), addr };
+            let call = || self.endpoint.call(&peer, Kind::Diagnose, Vec::new(), REPORT_TIMEOUT);
+            match call().await {
+                Err(CallError::Lost(_)) => call().await,
+                response => response,
+            }
+        };
+        let findings = match timeout_at(deadline, Box::pin(request)).await {
+            Ok(Ok(body)) => match codec::decode::<Vec<Finding>>(&body) {
+                Ok(findings) if !findings.is_empty() => doctor::limit(findings),
+                _ => doctor::unchecked(Status::Error, "its response is invalid"),
+            },
+            Ok(Err(error)) => doctor::unchecked(Status::Error, &error.to_string()),
+            Err(_) => doctor::unchecked(Status::Warning, "the time for checking the cluster ran out"),
+        };
+        NodeReport { name, findings }
+    }
+}

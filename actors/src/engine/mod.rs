@@ -1,0 +1,53 @@
+//! Access to container engines. Managers connect to any node's engine to read logs, run commands in
+//! containers, and transfer images to nodes that lack them.
+
+mod relay;
+pub(crate) mod watch;
+
+pub(crate) use relay::Engines;
+
+use std::io;
+
+use shoal_core::image::ImageArchive;
+use shoal_core::model::{BoxFuture, EngineImage, NodeId};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+/// A bidirectional byte stream.
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+
+/// A connection to an engine's HTTP API.
+pub type EngineConnection = Box<dyn ByteStream>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct InspectedImage {
+    pub image: EngineImage,
+    /// Creation time in seconds since the Unix epoch, or 0 if it is unknown.
+    pub created: i64,
+}
+
+/// Connects to this node's engine, and runs image requests on a connection to any engine.
+pub trait EngineConnector: Send + Sync + 'static {
+    fn open(&self) -> BoxFuture<'_, io::Result<EngineConnection>>;
+
+    /// Looks up an image on `engine`, which is a connection to the engine of `node`.
+    fn inspect_image<'a>(
+        &'a self,
+        engine: EngineConnection,
+        node: NodeId,
+        name: &'a str,
+    ) -> BoxFuture<'a, io::Result<Option<InspectedImage>>>;
+
+    /// Exports an image from `engine`. Fails if the engine does not have it.
+    fn save_image<'a>(
+        &'a self,
+        engine: EngineConnection,
+        name: &'a str,
+    ) -> BoxFuture<'a, io::Result<Box<dyn ImageArchive>>>;
+
+    /// Returns the engine's data directory, or `None` if it has none.
+    fn data_root(&self) -> BoxFuture<'_, io::Result<Option<std::path::PathBuf>>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+}

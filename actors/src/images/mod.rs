@@ -1,0 +1,11 @@
+//! Distributes images between the engines of the cluster. The decision logic is in
+//! [`shoal_core::image`].
+
+mod cleanup;
+mod permits;
+mod receive;
+mod server;
+
+pub(crate) use cleanup::remove_unused_images;
+pub(crate) use receive::{ClusterImages, TransferStats};
+pub(crate) use server::Images;

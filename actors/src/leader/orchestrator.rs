@@ -1,0 +1,48 @@
+//! The orchestrator actor, which creates and stops tasks to match the service specifications.
+//!
+//! [`Orchestrator`] makes the decisions, and [`LeaderActor`] proposes them to Raft.
+//! [`ContainerReconciler`] is its counterpart for cluster containers.
+
+use rand::RngCore;
+use shoal_core::containers::ContainerReconciler;
+use shoal_core::model::Timestamp;
+use shoal_core::orchestrator::Orchestrator;
+use shoal_core::plan::Plan;
+use shoal_core::store::{Event, State};
+
+use super::actor::{LeaderActor, Reconciler};
+
+/// Creates and stops tasks. It is idle unless this manager is the leader.
+pub type OrchestratorActor = LeaderActor<Orchestrator>;
+
+impl Reconciler for Orchestrator {
+    const NAME: &'static str = "orchestrator";
+
+    fn from_state(state: &State, since: Timestamp) -> Self {
+        Self::new(state, since)
+    }
+
+    fn observe(&mut self, state: &State, event: &Event) {
+        Self::observe(self, state, event);
+    }
+
+    fn decide(&mut self, state: &State, now: Timestamp, rng: &mut dyn RngCore) -> Plan {
+        Self::decide(self, state, now, rng)
+    }
+}
+
+impl Reconciler for ContainerReconciler {
+    const NAME: &'static str = "container_reconciler";
+
+    fn from_state(state: &State, since: Timestamp) -> Self {
+        Self::new(state, since)
+    }
+
+    fn observe(&mut self, state: &State, event: &Event) {
+        Self::observe(self, state, event);
+    }
+
+    fn decide(&mut self, state: &State, now: Timestamp, _: &mut dyn RngCore) -> Plan {
+        Self::decide(self, state, now)
+    }
+}

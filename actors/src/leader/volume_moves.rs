@@ -1,0 +1,309 @@
+//! Drives the volume moves on the leader.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use rand::RngCore as _;
+use rand_chacha::ChaCha12Rng;
+use shoal_core::model::{ContainerSpec, MoveId, MoveWrite, NodeId, VolumeMove};
+use shoal_core::storage::{CopyPass, VolumeError, images_of_move};
+use shoal_core::store::{Command, Write};
+use shoal_core::volume_moves::{MoveAction, MoveJob, finish_job, next_action};
+use shoal_net::{Endpoint, Peer};
+use shoal_raft::RaftHandle;
+use shoal_wire::v1::{VolumeCall, VolumeReply, VolumeTicket};
+use shoal_wire::{Kind, codec};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::term::while_leading;
+use crate::clock::Clock;
+use crate::peer_addresses::PeerAddresses;
+use crate::volumes::{OPEN_TIMEOUT, REPLY_INTERVAL, REPLY_TIMEOUT, VolumeTransfers, unavailable};
+
+/// Delay between a commit and the next decision, so that one decision covers many commits.
+const BATCH_DELAY: Duration = Duration::from_millis(10);
+const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(200);
+const JOB_RETRY_DELAY: Duration = Duration::from_secs(3);
+/// Interval at which the number of copied bytes is committed.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of passes while the tasks run. Each copies the changes made during the last one.
+const LIVE_PASSES_MAX: usize = 4;
+/// A pass that is this short leaves so few changes that the tasks can be stopped.
+const SHORT_PASS: Duration = Duration::from_secs(2);
+/// Number of times that a live pass is repeated if a node is unreachable.
+const RETRIES_MAX: usize = 3;
+/// Maximum duration of the final pass, during which the tasks are stopped.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const REPLY_BYTES_MAX: usize = 16 << 10;
+
+/// Drives all unfinished moves while this manager is the leader.
+pub(crate) struct VolumeMover {
+    pub(crate) node: NodeId,
+    pub(crate) raft: RaftHandle,
+    pub(crate) clock: Clock,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) addresses: PeerAddresses,
+    /// Executes the calls to this node.
+    pub(crate) local: Arc<VolumeTransfers>,
+    /// The source of tickets.
+    pub(crate) rng: Mutex<ChaCha12Rng>,
+}
+
+impl VolumeMover {
+    pub(crate) async fn run(self) {
+        while_leading(&self.raft, |term| run_term(&self, term)).await;
+    }
+}
+
+async fn run_term(mover: &VolumeMover, term: u64) {
+    let raft = &mover.raft;
+    let (mut applied, mut driven, mut drivers) = (raft.applied(), BTreeSet::new(), FuturesUnordered::new());
+    loop {
+        applied.borrow_and_update();
+        let state = raft.state();
+        let unfinished = state.volume_moves().filter(|it| !it.phase.is_finished());
+        for id in unfinished.map(|it| it.id).collect::<Vec<_>>() {
+            if driven.insert(id) {
+                let driver = Driver { mover, raft, term, id, bytes: AtomicU64::new(0) };
+                drivers.push(Box::pin(async move {
+                    driver.run().await;
+                    id
+                }));
+            }
+        }
+        drop(state);
+        let committed = async {
+            applied.changed().await.ok()?;
+            sleep(BATCH_DELAY).await;
+            Some(())
+        };
+        tokio::select! {
+            biased;
+            Some(id) = drivers.next() => drop(driven.remove(&id)),
+            committed = committed => if committed.is_none() {
+                return;
+            }
+        }
+    }
+}
+
+/// Drives one move.
+struct Driver<'a> {
+    mover: &'a VolumeMover,
+    raft: &'a RaftHandle,
+    term: u64,
+    id: MoveId,
+    /// Copied bytes that have not been committed yet.
+    bytes: AtomicU64,
+}
+
+impl Driver<'_> {
+    async fn run(&self) {
+        while let Some((moving, action)) = self.next() {
+            match &action {
+                MoveAction::Wait => self.until_changed(&action).await,
+                MoveAction::Commit(writes) => self.commit(writes.clone()).await,
+                MoveAction::Run(job) => {
+                    let result = tokio::select! {
+                        biased;
+                        () = self.until_changed(&action) => continue,
+                        result = Box::pin(self.run_job(&moving, *job)) => result,
+                        () = self.report_progress() => continue,
+                    };
+                    let error = result.as_ref().err().map(ToString::to_string);
+                    tracing::info!(id = %self.id, volumes = ?moving.volumes, ?job, error, "volume move job ended");
+                    let now = (self.mover.clock)();
+                    let write = finish_job(&self.raft.state(), &moving, *job, result, now);
+                    match write {
+                        Some(write) => {
+                            self.commit(self.progress().into_iter().chain([write]).collect()).await
+                        }
+                        None => sleep(JOB_RETRY_DELAY).await,
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the move and its next action, or `None` if it has finished.
+    fn next(&self) -> Option<(Arc<VolumeMove>, MoveAction)> {
+        let state = self.raft.state();
+        let moving = state.volume_move(self.id).filter(|it| !it.phase.is_finished())?;
+        Some((Arc::clone(moving), next_action(&state, moving, (self.mover.clock)())))
+    }
+
+    async fn until_changed(&self, action: &MoveAction) {
+        let mut applied = self.raft.applied();
+        loop {
+            applied.borrow_and_update();
+            if self.next().is_none_or(|(_, next)| next != *action) {
+                return;
+            }
+            if applied.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+            sleep(BATCH_DELAY).await;
+        }
+    }
+
+    async fn commit(&self, writes: Vec<Write>) {
+        let at = (self.mover.clock)();
+        let command = Command { term: Some(self.term), at, expects: Vec::new(), writes };
+        if let Err(error) = self.raft.propose(command).await {
+            tracing::debug!(id = %self.id, %error, "failed to commit a step of a volume move");
+            sleep(COMMIT_RETRY_DELAY).await;
+        }
+    }
+
+    fn progress(&self) -> Option<Write> {
+        let bytes = self.bytes.swap(0, Ordering::Relaxed);
+        (bytes > 0).then(|| Write::VolumeMove(Box::new(MoveWrite::Copied { id: self.id, bytes })))
+    }
+
+    /// Never returns.
+    async fn report_progress(&self) {
+        loop {
+            sleep(PROGRESS_INTERVAL).await;
+            if let Some(write) = self.progress() {
+                self.commit(vec![write]).await;
+            }
+        }
+    }
+
+    async fn run_job(&self, moving: &VolumeMove, job: MoveJob) -> Result<(), VolumeError> {
+        // A former leader with an outdated state must not act on the nodes.
+        if !self.raft.confirm_leadership(self.term).await {
+            return Err(unavailable("the managers have lost their quorum"));
+        }
+        match job {
+            MoveJob::Copy => return self.copy_live(moving).await,
+            MoveJob::Sync => {
+                let late = |_| unavailable("timed out copying the last changes");
+                timeout(SYNC_TIMEOUT, self.copy(moving, true)).await.map_err(late)??;
+            }
+            MoveJob::Retire | MoveJob::Discard => {}
+        }
+        let mut result = Ok(());
+        for volume in moving.volumes.iter().cloned() {
+            let (node, call) = match job {
+                MoveJob::Retire => {
+                    (moving.source, VolumeCall::Retire { new_name: moving.retired_name(&volume), volume })
+                }
+                MoveJob::Discard => (moving.target, VolumeCall::Discard { id: self.id, volume }),
+                MoveJob::Copy | MoveJob::Sync => (moving.target, VolumeCall::Publish { id: self.id, volume }),
+            };
+            match self.call(node, call).await {
+                // An earlier error must not hide this one, which makes the leader repeat the job.
+                Err(error @ VolumeError::Unavailable(_)) => return Err(error),
+                Err(error) if job == MoveJob::Sync => return Err(error),
+                other => result = result.and(other),
+            }
+        }
+        result
+    }
+
+    async fn copy_live(&self, moving: &VolumeMove) -> Result<(), VolumeError> {
+        let (mut passes, mut retries, mut fetched) = (0, 0, Vec::new());
+        while passes < LIVE_PASSES_MAX {
+            let started_at = Instant::now();
+            let pass = async {
+                self.fetch_images(moving, &mut fetched).await?;
+                self.copy(moving, false).await
+            };
+            match pass.await {
+                Ok(()) if started_at.elapsed() < SHORT_PASS => break,
+                Ok(()) => passes += 1,
+                Err(VolumeError::Unavailable(_)) if retries < RETRIES_MAX => {
+                    retries += 1;
+                    sleep(JOB_RETRY_DELAY).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Has the target fetch the images that are not in `fetched`, so that the tasks are stopped only
+    /// once it can start them. A service can be updated between two passes.
+    async fn fetch_images(
+        &self,
+        moving: &VolumeMove,
+        fetched: &mut Vec<ContainerSpec>,
+    ) -> Result<(), VolumeError> {
+        let images = images_of_move(&self.raft.state(), moving);
+        for (task, image) in images {
+            if !fetched.contains(&image) {
+                let container = Box::new(image.clone());
+                self.call(moving.target, VolumeCall::FetchImage { task, container }).await?;
+                fetched.push(image);
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs one pass of each volume.
+    async fn copy(&self, moving: &VolumeMove, is_final: bool) -> Result<(), VolumeError> {
+        let VolumeMove { id, source, target, .. } = *moving;
+        for volume in &moving.volumes {
+            let pass = CopyPass { id, volume: volume.clone(), is_final };
+            let mut random = [0; 16];
+            self.mover.rng.lock().fill_bytes(&mut random);
+            let (ticket, addr) =
+                (VolumeTicket(u128::from_le_bytes(random)), self.addr_of(source)?.to_string());
+            self.call(source, VolumeCall::Allow { pass: pass.clone(), target, ticket }).await?;
+            self.call(target, VolumeCall::Receive { pass, source, addr, ticket }).await?;
+        }
+        Ok(())
+    }
+
+    fn addr_of(&self, node: NodeId) -> Result<SocketAddr, VolumeError> {
+        let described = || self.raft.state().node(node)?.description.as_ref()?.addr.parse().ok();
+        let known = (node != self.mover.node).then(|| self.mover.addresses.addr_of(node)).flatten();
+        known.or_else(described).ok_or_else(|| unavailable(format!("the address of node {node} is unknown")))
+    }
+
+    /// Sends a call to a node, and adds the node's name to an error.
+    async fn call(&self, node: NodeId, call: VolumeCall) -> Result<(), VolumeError> {
+        let mut result = if node == self.mover.node {
+            Box::pin(self.mover.local.handle_call(call, &self.bytes)).await
+        } else {
+            self.call_remote(node, &call).await
+        };
+        if let Err(error) = &mut result {
+            let name = self.raft.state().node(node).map(|it| it.name().to_owned()).unwrap_or_default();
+            error.add_context(&format!("on node {name}"));
+        }
+        result
+    }
+
+    async fn call_remote(&self, node: NodeId, call: &VolumeCall) -> Result<(), VolumeError> {
+        let peer = Peer { node_id: Some(node), addr: self.addr_of(node)? };
+        let body = codec::encode(call).map_err(unavailable)?;
+        let opened = self.mover.endpoint.open(&peer, Kind::VolumeCall, body, OPEN_TIMEOUT).await;
+        // Dropping the sender cancels the call.
+        let (_tx, mut rx) = opened.map_err(unavailable)?;
+        rx.set_limit(REPLY_BYTES_MAX);
+        let (started_at, mut replies, mut counted) = (Instant::now(), 0, 0);
+        loop {
+            let frame = timeout(REPLY_TIMEOUT, rx.recv()).await.map_err(|_| unavailable("no response"))?;
+            let frame =
+                frame.map_err(unavailable)?.ok_or_else(|| unavailable("the node closed the stream"))?;
+            let VolumeReply { bytes, result } = codec::decode(&frame.body).map_err(unavailable)?;
+            self.bytes.fetch_add(bytes.saturating_sub(counted), Ordering::Relaxed);
+            counted = counted.max(bytes);
+            if let Some(result) = result {
+                return result;
+            }
+            replies += 1;
+            if REPLY_INTERVAL * replies > started_at.elapsed() * 2 + REPLY_TIMEOUT {
+                return Err(VolumeError::Invalid("the node sent too many progress messages".into()));
+            }
+        }
+    }
+}

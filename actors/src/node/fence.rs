@@ -1,0 +1,128 @@
+//! Makes a node of a lost cluster follow the one that was restored from its backup. A former manager
+//! steps down. See [`shoal_core::backup`].
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_core::backup;
+use shoal_core::model::Role;
+use shoal_core::node_lifecycle::DesiredMembership;
+use shoal_net::{FrameSender, Identity};
+use shoal_wire::codec;
+use shoal_wire::v1::RestoreNotice;
+
+use super::{Member, Node};
+use crate::backup::report::{self, Response};
+use crate::cache_file;
+use crate::error::{ApiError, internal};
+use crate::files::EPOCH;
+
+impl Member {
+    /// Returns whether this node's manager certificate is from a cluster that has since been restored.
+    pub(super) fn is_fenced(&self) -> bool {
+        let identity = self.identity();
+        identity.role == Role::Manager && identity.as_of < self.node.0.endpoint.epoch()
+    }
+
+    /// Responds to a [`RestoreNotice`].
+    pub(super) async fn serve_restore(
+        self: Arc<Self>,
+        caller: Identity,
+        has_old_root: bool,
+        body: &[u8],
+        tx: FrameSender,
+    ) {
+        let Ok(notice) = codec::decode(body) else { return };
+        // A node trusts its own notice, but never sends it over the network.
+        if caller.node_id != self.node_id() {
+            report::send(tx, self.report_to(caller, has_old_root, notice).await).await;
+        }
+    }
+
+    /// Follows the restored cluster and returns this node's report for it.
+    pub(super) async fn report_to(
+        self: &Arc<Self>,
+        caller: Identity,
+        has_old_root: bool,
+        notice: RestoreNotice,
+    ) -> Result<Response, ApiError> {
+        let member = Arc::clone(self);
+        let follow = async move { Box::pin(member.follow_restore(caller, has_old_root, notice)).await };
+        self.node.on_actor_thread(follow).await?;
+        self.components.recovery.report().await
+    }
+
+    /// Switches to the managers of a restored cluster for good.
+    async fn follow_restore(
+        &self,
+        caller: Identity,
+        has_old_root: bool,
+        notice: RestoreNotice,
+    ) -> Result<(), ApiError> {
+        let RestoreNotice { epoch, managers } = notice;
+        let _guard = self.node.0.lifecycle.lock().await;
+        let (own, endpoint) = (self.identity(), &self.node.0.endpoint);
+        let refuse = |why: &str| Err(ApiError::Conflict(why.into()));
+        // The epoch of a node that has never followed a restore is 0.
+        let is_known = epoch != 0 && epoch == endpoint.epoch() || caller == own;
+        if self.is_stopped() {
+            return refuse("the node is stopping");
+        }
+        if caller.as_of < epoch || !is_known && epoch <= own.as_of.max(endpoint.epoch()) {
+            return refuse("the node follows a cluster that is newer than this restore");
+        }
+        let uptime = self.started_at.elapsed();
+        let status = self.agent.status.borrow().clone();
+        let leaderless = match status.leader {
+            Some(_) => Duration::ZERO,
+            None => status.closed_at.map_or(uptime, |at| at.elapsed()),
+        };
+        let manager = self.manager();
+        let state = manager.as_ref().map(|manager| manager.raft.state());
+        if (!is_known || has_old_root)
+            && !backup::follows_restored_cluster(leaderless, uptime, state.as_ref(), has_old_root)
+        {
+            return refuse(match has_old_root {
+                true => "a CA rotation began after the backup: the node follows after 60 s without a leader",
+                false => "the node has a leader in the old cluster: stop the old managers",
+            });
+        }
+        if epoch == endpoint.epoch() && status.leader.is_some() && !self.is_fenced() {
+            return Ok(());
+        }
+        // Once the epoch is stored, the Raft log is deleted, also after a crash.
+        if let Some(manager) = manager.filter(|_| own.as_of < epoch) {
+            manager.backups.take_last_backup().await?;
+        }
+        // The addresses come first, so that a crash cannot leave the node with only fenced managers.
+        self.stored.remember(|saved| saved.managers.clone_from(&managers)).await;
+        cache_file::save(&*self.node.0.data.disk(), EPOCH, epoch).await.map_err(internal)?;
+        tracing::warn!(manager = %caller.node_id, epoch, "following a cluster that was restored from a backup");
+        let before = self.addresses.managers();
+        endpoint.set_epoch(epoch);
+        self.addresses.replace_managers(&managers);
+        // End a session with an old leader that has come back.
+        let old = before.iter().map(|it| it.node_id).chain(status.leader);
+        old.filter(|id| *id != caller.node_id).for_each(|id| endpoint.close_peer(id));
+        managers.iter().filter_map(|it| it.addr.parse().ok()).for_each(|addr| self.membership.contact(addr));
+        if self.is_fenced() {
+            self.node.step_down(self).await.map_err(internal)?;
+        }
+        Ok(())
+    }
+}
+
+impl Node {
+    /// Ends the manager role of a [fenced](Member::is_fenced) node. The lifecycle loop then requests
+    /// a worker certificate. The caller must hold the lifecycle lock.
+    pub(super) async fn step_down(&self, member: &Member) -> io::Result<()> {
+        member.lifecycle_inputs.set_keeps_log(true);
+        member.lifecycle_inputs.set(DesiredMembership::Member(Role::Worker));
+        if let Some(role) = member.take_role() {
+            tracing::warn!("the cluster was restored from a backup; this node is no longer a manager");
+            role.stop().await;
+        }
+        self.delete_raft_log(member).await
+    }
+}

@@ -1,0 +1,303 @@
+//! Constructs the components of a manager, and gives each the handles that it uses.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use actix::{Actor as _, Addr, Recipient};
+use parking_lot::Mutex;
+use rand::{RngCore as _, SeedableRng as _};
+use rand_chacha::ChaCha12Rng;
+use shoal_core::containers::ContainerReconciler;
+use shoal_core::model::{Node, NodeId};
+use shoal_core::orchestrator::Orchestrator;
+use shoal_core::scheduler::Scheduler;
+use shoal_net::Endpoint;
+use shoal_net::limits::ConcurrencyLimit;
+use shoal_net::runtime::task_scope::Scope;
+use shoal_raft::RaftHandle;
+use shoal_wire::v1::RestoreNotice;
+use tokio::sync::{Semaphore, watch};
+
+use super::manager::{Manager, ManagerRole};
+use super::{Member, NodeParts};
+use crate::attachments::AttachmentServer;
+use crate::backup::schedule::ManagerBackups;
+use crate::clock::LeaderClock;
+use crate::containers::{CREATES_MAX, ClusterContainers, RecordServer};
+use crate::discovery::agent::Feed;
+use crate::discovery::sessions::Sessions;
+use crate::discovery::{Server, ServerParts};
+use crate::dispatcher::{DispatcherActor, DispatcherParts};
+use crate::error::internal;
+use crate::identity::{CaServer, PeerCheck};
+use crate::leader::announce::Announcer;
+use crate::leader::autoscaler::{self, Waker};
+use crate::leader::healer::HealerLoop;
+use crate::leader::recovery::{OwnReport, ReportCollector};
+use crate::leader::volume_moves::VolumeMover;
+use crate::leader::{LeaderActor, Reconciler, StopActor, container_jobs, feed, session_timers, voters};
+use crate::metrics::definitions::LeaderMetrics;
+use crate::peering::Peering;
+
+/// Maximum number of streams with forwarded requests, as (total, per node). A node needs one, but
+/// the stream of a restarted daemon stays open until it times out.
+const DISCOVERY_STREAMS_MAX: (usize, usize) = (usize::MAX, 4);
+
+/// The users of a manager's random numbers. Each has its own generator.
+#[derive(Clone, Copy)]
+enum Purpose {
+    Scheduler = 1,
+    Orchestrator,
+    Challenges,
+    Containers,
+    SessionIds,
+    VolumeTickets,
+    Healer,
+}
+
+/// The handles from which a manager's components are constructed. Their tasks run in `scope`.
+struct Wiring<'a> {
+    parts: &'a NodeParts,
+    member: &'a Arc<Member>,
+    node: NodeId,
+    raft: RaftHandle,
+    seed: u64,
+    scope: Scope,
+}
+
+/// Starts the manager's components. Those of the leader are idle until this manager leads.
+pub(super) fn start(member: &Arc<Member>, raft: RaftHandle) -> ManagerRole {
+    let parts = &*member.node.0;
+    let seed = member.node.random(|rng| rng.next_u64());
+    Wiring { parts, member, node: member.node_id(), raft, seed, scope: parts.scope.child() }.start()
+}
+
+impl Wiring<'_> {
+    fn rng(&self, purpose: Purpose) -> ChaCha12Rng {
+        ChaCha12Rng::seed_from_u64(self.seed ^ ((purpose as u64) << 56))
+    }
+
+    fn start(self) -> ManagerRole {
+        let Self { parts, member, raft, scope, .. } = &self;
+        let NodeParts { clock, endpoint, time_scale, .. } = parts;
+        let peering = Peering::start(raft.clone(), endpoint.clone(), clock.clone(), *time_scale, scope);
+        let sessions = Arc::new(Sessions::new(raft.clone(), *time_scale));
+        scope.spawn(session_timers::run(raft.clone(), Arc::clone(&sessions), clock.clone(), *time_scale));
+        let (dispatcher, actors) = self.start_actors();
+        scope.spawn(watch_members(raft.clone(), endpoint.clone()));
+        let peers = Arc::new(PeerCheck::new(raft.clone()));
+        scope.spawn(Arc::clone(&peers).run(*time_scale));
+        let discovery = ServerParts {
+            raft: raft.clone(),
+            clock: clock.clone(),
+            sessions: Arc::clone(&sessions),
+            peering: peering.clone(),
+            metrics: parts.metrics.discovery.clone(),
+            rng: Mutex::new(self.rng(Purpose::SessionIds)),
+            time_scale: *time_scale,
+        };
+        let (alive, role) = watch::channel(());
+        let manager = Arc::new(Manager {
+            raft: raft.clone(),
+            ca: CaServer::new(raft.clone(), clock.clone()),
+            discovery: Arc::new(Server::start(discovery, scope)),
+            discovery_streams: Arc::new(ConcurrencyLimit::new(DISCOVERY_STREAMS_MAX)),
+            feed: Feed::start(raft.clone(), peering.imports(), scope),
+            attachments: AttachmentServer { raft: raft.clone(), clock: clock.clone() },
+            records: Arc::new(RecordServer::new(raft.clone(), clock.clone())),
+            backups: self.start_backups(),
+            recovery: self.start_recovery(),
+            containers: self.start_containers(),
+            waker: self.start_metrics_loops(),
+            dispatcher,
+            peers,
+            peering,
+            sessions,
+            role,
+        });
+        self.start_volume_moves();
+        scope.spawn(Arc::clone(&member.stored).run_autolock_loop(raft.clone()));
+        ManagerRole {
+            manager,
+            actors,
+            consensus: parts.consensus.clone(),
+            scope: scope.clone(),
+            _alive: alive,
+        }
+    }
+
+    /// Starts the leader's actors and the loop for the voters, which share the leader's clock.
+    fn start_actors(&self) -> (Addr<DispatcherActor>, [Recipient<StopActor>; 4]) {
+        let Self { parts, member, raft, scope, .. } = self;
+        let (clock, metrics) = (LeaderClock::new(parts.clock.clone()), &parts.metrics);
+        let scheduler = self.start_reconciler::<Scheduler>(&clock, Purpose::Scheduler, &metrics.scheduler);
+        let orchestrator =
+            self.start_reconciler::<Orchestrator>(&clock, Purpose::Orchestrator, &metrics.orchestrator);
+        let containers = self.start_reconciler::<ContainerReconciler>(
+            &clock,
+            Purpose::Containers,
+            &metrics.container_reconciler,
+        );
+        let mut secret = [0; 32];
+        self.rng(Purpose::Challenges).fill_bytes(&mut secret);
+        let dispatcher = DispatcherActor::new(DispatcherParts {
+            raft: raft.clone(),
+            clock: clock.reading(),
+            addresses: member.addresses.clone(),
+            node_id: self.node,
+            endpoint: parts.endpoint.clone(),
+            secret,
+            metrics: metrics.dispatcher.clone(),
+            time_scale: parts.time_scale,
+            has_known_leader: Arc::clone(&parts.has_known_leader),
+        })
+        .start();
+        scope.spawn(feed(raft.events(), dispatcher.clone()));
+        scope.spawn(voters::run(raft.clone(), clock.reading(), member.addresses.clone(), parts.time_scale));
+        let announcer = Announcer {
+            raft: raft.clone(),
+            clock,
+            addresses: member.addresses.clone(),
+            has_known_leader: Arc::clone(&parts.has_known_leader),
+            dispatcher: dispatcher.clone().recipient(),
+            reconcilers: [
+                orchestrator.clone().recipient(),
+                scheduler.clone().recipient(),
+                containers.clone().recipient(),
+            ],
+        };
+        scope.spawn(announcer.run());
+        let actors = [
+            scheduler.recipient(),
+            orchestrator.recipient(),
+            containers.recipient(),
+            dispatcher.clone().recipient(),
+        ];
+        (dispatcher, actors)
+    }
+
+    fn start_reconciler<D: Reconciler>(
+        &self,
+        clock: &LeaderClock,
+        purpose: Purpose,
+        metrics: &LeaderMetrics,
+    ) -> Addr<LeaderActor<D>> {
+        let actor =
+            LeaderActor::new(self.raft.clone(), clock.reading(), self.rng(purpose), metrics.clone()).start();
+        self.scope.spawn(feed(self.raft.events(), actor.clone()));
+        actor
+    }
+
+    fn start_backups(&self) -> Arc<ManagerBackups> {
+        let backups = Arc::new(ManagerBackups {
+            node: self.node,
+            raft: self.raft.clone(),
+            clock: self.parts.clock.clone(),
+            backups: Arc::clone(&self.parts.backups),
+            data: self.parts.data.clone(),
+            last_backup: Mutex::default(),
+        });
+        self.scope.spawn(Arc::clone(&backups).run());
+        backups
+    }
+
+    fn start_recovery(&self) -> Arc<ReportCollector> {
+        let member = Arc::downgrade(self.member);
+        let own_report: OwnReport = Box::new(move |notice: RestoreNotice| {
+            let member = member.upgrade();
+            Box::pin(async move {
+                let member = member.ok_or_else(|| internal("the node is stopping"))?;
+                member.report_to(member.identity(), false, notice).await
+            })
+        });
+        let collector = Arc::new(ReportCollector {
+            node: self.node,
+            addr: self.member.addr(),
+            raft: self.raft.clone(),
+            clock: self.parts.clock.clone(),
+            endpoint: self.parts.endpoint.clone(),
+            membership: self.member.membership.clone(),
+            own_report,
+            hints: Mutex::default(),
+            problems: Mutex::default(),
+        });
+        self.scope.spawn(Arc::clone(&collector).run());
+        collector
+    }
+
+    fn start_containers(&self) -> Arc<ClusterContainers> {
+        let containers = Arc::new(ClusterContainers {
+            node: self.node,
+            raft: self.raft.clone(),
+            clock: self.parts.clock.clone(),
+            endpoint: self.parts.endpoint.clone(),
+            addresses: self.member.addresses.clone(),
+            local: Arc::clone(&self.member.components.containers),
+            metrics: self.parts.metrics.containers.clone(),
+            creates: Arc::new(Semaphore::new(CREATES_MAX)),
+            scope: self.scope.clone(),
+        });
+        self.scope.spawn(container_jobs::run(Arc::clone(&containers)));
+        containers
+    }
+
+    fn start_volume_moves(&self) {
+        let mover = VolumeMover {
+            node: self.node,
+            raft: self.raft.clone(),
+            clock: self.parts.clock.clone(),
+            endpoint: self.parts.endpoint.clone(),
+            addresses: self.member.addresses.clone(),
+            local: Arc::clone(&self.member.components.volumes),
+            rng: Mutex::new(self.rng(Purpose::VolumeTickets)),
+        };
+        self.scope.spawn(mover.run());
+    }
+
+    /// Starts the autoscaler and the healer, unless metrics are disabled.
+    fn start_metrics_loops(&self) -> Waker {
+        let Self { parts, member, raft, scope, .. } = self;
+        let waker = Waker::default();
+        if let (Some(node_metrics), Some(measures)) =
+            (&member.components.metrics.node_metrics, &parts.measures)
+        {
+            let (clock, query) = (parts.clock.clone(), Arc::clone(&measures.query));
+            scope.spawn(autoscaler::run(raft.clone(), Arc::clone(node_metrics), clock, query, waker.clone()));
+            let healer = HealerLoop {
+                node: self.node,
+                raft: raft.clone(),
+                clock: parts.clock.clone(),
+                node_metrics: Arc::clone(node_metrics),
+                send_webhook: Arc::clone(&measures.send_webhook),
+                scope: scope.clone(),
+            };
+            scope.spawn(healer.run(self.rng(Purpose::Healer)));
+        }
+        waker
+    }
+}
+
+/// Keeps the endpoint's peer lists in line with the cluster state. Removed nodes are banned and
+/// disconnected. Members' addresses are registered, so that members can connect even during a flood
+/// of unauthenticated peers.
+async fn watch_members(raft: RaftHandle, endpoint: Endpoint) {
+    let mut applied = raft.applied();
+    let (mut removed, mut members) = (usize::MAX, usize::MAX);
+    let address = |node: &Arc<Node>| node.description.as_ref()?.addr.parse::<SocketAddr>().ok();
+    loop {
+        applied.borrow_and_update();
+        let state = raft.state();
+        if state.removed_nodes().len() != removed {
+            removed = state.removed_nodes().len();
+            endpoint.set_banned(state.removed_nodes().map(|(id, _)| id).collect::<BTreeSet<_>>());
+        }
+        if state.nodes().len() != members {
+            members = state.nodes().len();
+            endpoint.set_member_hosts(state.nodes().filter_map(address).map(|address| address.ip()));
+        }
+        if applied.changed().await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! The components that run on every member.
+
+use std::sync::Arc;
+
+use shoal_core::dispatcher::VolumeList;
+use shoal_core::model::NodeDescription;
+use shoal_core::task::{Controller, EngineHealth};
+use tokio::sync::watch;
+
+use crate::attachments::Attachments;
+use crate::backup::report::LocalRecovery;
+use crate::containers::LocalContainers;
+use crate::discovery::DiscoveryClient;
+use crate::doctor::MemberDoctor;
+use crate::engine::Engines;
+use crate::images::{Images, TransferStats};
+use crate::mesh::Mesh;
+use crate::metrics::HistoryReader;
+use crate::routing::Routing;
+use crate::task_runner::{TaskRunnerHandle, TaskStore};
+use crate::volumes::VolumeTransfers;
+
+/// The routing mesh and its source of routes. Both are `None` if the node carries no traffic.
+#[derive(Default)]
+pub(crate) struct DataPlane {
+    pub(crate) mesh: Option<Arc<dyn Mesh>>,
+    pub(crate) routing: Option<Arc<Routing>>,
+}
+
+/// The container runtime, the task runner, and the latest observations of the engine.
+pub(crate) struct Runtime {
+    pub(crate) controller: Arc<dyn Controller>,
+    pub(crate) runner: TaskRunnerHandle,
+    pub(crate) store: Arc<dyn TaskStore>,
+    pub(crate) health: watch::Receiver<Option<EngineHealth>>,
+    pub(crate) description: watch::Receiver<NodeDescription>,
+    pub(crate) volumes: watch::Receiver<Option<VolumeList>>,
+    pub(crate) image_transfers: Arc<TransferStats>,
+}
+
+/// The components to which a member passes the requests of the API and of other nodes.
+pub(crate) struct Components {
+    pub(crate) attachments: Arc<Attachments>,
+    pub(crate) containers: Arc<LocalContainers>,
+    pub(crate) volumes: Arc<VolumeTransfers>,
+    pub(crate) engines: Arc<Engines>,
+    pub(crate) images: Images,
+    pub(crate) recovery: LocalRecovery,
+    pub(crate) discovery: Arc<DiscoveryClient>,
+    pub(crate) metrics: HistoryReader,
+    pub(crate) doctor: Arc<MemberDoctor>,
+}
