@@ -1,4 +1,4 @@
-//! The interface that a node exposes to its API servers. The HTTP API depends only on this trait.
+//! The interface that a node exposes to its API servers. The HTTP API depends only on these traits.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -110,7 +110,7 @@ pub struct CreatedContainer {
     pub warnings: Vec<String>,
 }
 
-/// Error returned by [`NodeApi::create_container`].
+/// Error returned by [`ContainerApi::create_container`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CreateError {
     #[error(transparent)]
@@ -156,9 +156,10 @@ impl EventStream {
     }
 }
 
-/// The operations that a node provides to its API servers.
+/// The operations that a node provides to its API servers. This trait has the node's lifecycle and
+/// the cluster state, and each supertrait has one feature.
 #[async_trait]
-pub trait NodeApi: Send + Sync + 'static {
+pub trait NodeApi: ContainerApi + EngineApi + PeeringApi + BackupApi + MonitoringApi + 'static {
     /// Returns this node's own status.
     fn local(&self) -> Local;
     async fn init(&self, options: InitOptions) -> Result<NodeId, ApiError>;
@@ -177,6 +178,17 @@ pub trait NodeApi: Send + Sync + 'static {
     /// Commits a command through the leader and returns its index once it is applied locally. Times
     /// out after 4.5 s by default.
     async fn propose(&self, command: Command) -> Result<u64, ApiError>;
+    /// Subscribes to future state changes, for as long as this node stays a manager.
+    fn events(&self) -> Result<EventStream, ApiError>;
+
+    fn leader(&self) -> Option<NodeId>;
+    /// Returns the managers that the leader (or this node) reached recently, for `node ls`.
+    fn reachable_managers(&self) -> Vec<NodeId>;
+}
+
+/// Operations on cluster containers, and on the network attachments of standalone containers.
+#[async_trait]
+pub trait ContainerApi: Send + Sync {
     /// Requests network attachment changes for this node's standalone containers. Also available on
     /// workers. On return, host networking is set up for granted attachments and removed for ended
     /// ones.
@@ -209,8 +221,11 @@ pub trait NodeApi: Send + Sync + 'static {
     async fn sync_containers(&self, _node: NodeId) -> Result<(), ApiError> {
         Err(ApiError::NotManager)
     }
-    /// Subscribes to future state changes, for as long as this node stays a manager.
-    fn events(&self) -> Result<EventStream, ApiError>;
+}
+
+/// Access to the container engines of the cluster.
+#[async_trait]
+pub trait EngineApi: Send + Sync {
     /// Connects to a node's container engine. Only managers can connect to other nodes' engines.
     async fn engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError>;
     /// Like [`Self::engine_of`], but with small buffers, because the logs of many tasks are read at
@@ -225,7 +240,11 @@ pub trait NodeApi: Send + Sync + 'static {
     /// Looks up an image name in the engine of `node`, or in the managers' engines if `node` is
     /// `None`.
     async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError>;
+}
 
+/// Operations on peer datacenters.
+#[async_trait]
+pub trait PeeringApi: Send + Sync {
     /// Redeems a peering token at its issuer and adds the issuer as a peer with these exports.
     /// `None` keeps the exports of an existing peer.
     async fn add_peer(&self, _token: PeerToken, _exports: Option<Arc<Grants>>) -> Result<(), ApiError> {
@@ -235,13 +254,11 @@ pub trait NodeApi: Send + Sync + 'static {
     fn peer_statuses(&self) -> Vec<PeerStatus> {
         Vec::new()
     }
+}
 
-    /// Runs the checks of `shoal doctor` on this node. Unless `is_local` is set, a manager also runs
-    /// them on all other nodes. Needs no leader.
-    async fn diagnose(&self, _is_local: bool) -> Vec<NodeReport> {
-        Vec::new()
-    }
-
+/// Backups and restores.
+#[async_trait]
+pub trait BackupApi: Send + Sync {
     /// Returns this manager's backups and the result of its last attempt. Needs no quorum.
     async fn backups(&self) -> Result<BackupStatus, ApiError> {
         Err(ApiError::NotManager)
@@ -267,8 +284,16 @@ pub trait NodeApi: Send + Sync + 'static {
     fn recovery_problems(&self) -> BTreeMap<NodeId, String> {
         BTreeMap::new()
     }
+}
 
-    fn leader(&self) -> Option<NodeId>;
+/// Diagnostics, statistics and metrics.
+#[async_trait]
+pub trait MonitoringApi: Send + Sync {
+    /// Runs the checks of `shoal doctor` on this node. Unless `is_local` is set, a manager also runs
+    /// them on all other nodes. Needs no leader.
+    async fn diagnose(&self, _is_local: bool) -> Vec<NodeReport> {
+        Vec::new()
+    }
     /// Returns this node's routing mesh ports and their traffic statistics.
     fn mesh(&self) -> MeshStats;
     /// Returns this manager's cache of the latest metrics from all nodes.
@@ -279,6 +304,4 @@ pub trait NodeApi: Send + Sync + 'static {
     /// Returns up to a month of metrics history for a service, node or task. The history is read
     /// from the node that stores it, which may be another node.
     async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError>;
-    /// Returns the managers that the leader (or this node) reached recently, for `node ls`.
-    fn reachable_managers(&self) -> Vec<NodeId>;
 }

@@ -9,21 +9,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use ring::rand::{SecureRandom as _, SystemRandom};
-use serde::{Deserialize, Serialize};
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use shoal_core::model::NodeId;
 use shoal_core::node_address::NodeAddress;
 use shoal_net::RESET_KEY_BYTES;
 use shoal_net::pki::identity::{CA_FILE, CERT_FILE, Credentials, IdentityError, KEY_FILE};
-use shoal_wire::codec::{CodecError, self};
+use shoal_wire::codec::{self, CodecError};
 use shoal_wire::v1::ManagerAddr;
 
 use crate::discovery::agent::{CATALOG_FILE, CatalogCache};
 use crate::routing::{ROUTES_FILE, RouteCache};
 use crate::task_runner::RedbTaskStore;
-use shoal_raft::{KeyId, KeyRing, encryption_key_id};
+use shoal_raft::disk::corrupt::{self, IDENTITY_REMEDY};
 use shoal_raft::disk::{Disk, FileDisk};
-use shoal_raft::disk::corrupt::{IDENTITY_REMEDY, self};
+use shoal_raft::{KeyId, KeyRing, encryption_key_id};
 
 /// Subdirectory for the certificate and key.
 const IDENTITY: &str = "identity";

@@ -32,7 +32,7 @@ const CLEANUP_WAIT: Duration = Duration::from_secs(2);
 type Failed = (CreateError, ContainerChange);
 
 impl ClusterContainers {
-    /// See [`NodeApi::create_container`](crate::api::NodeApi::create_container).
+    /// See [`ContainerApi::create_container`](crate::api::ContainerApi::create_container).
     pub(crate) async fn create(
         self: Arc<Self>,
         container: ClusterContainer,

@@ -26,7 +26,8 @@ use shoal_raft::disk::offloaded;
 use super::relocation::resolve_all;
 use super::{Node, propose_error};
 use crate::api::{
-    ApiError, CreateError, CreatedContainer, EventStream, Freshness, InitOptions, JoinOptions, Local, NodeApi,
+    ApiError, BackupApi, ContainerApi, CreateError, CreatedContainer, EngineApi, EventStream, Freshness,
+    InitOptions, JoinOptions, Local, MonitoringApi, NodeApi, PeeringApi,
 };
 use crate::backup::{Backup, BackupFile, BackupStatus};
 use crate::doctor::Doctor;
@@ -109,6 +110,36 @@ impl NodeApi for Node {
         raft.propose(command).await.map_err(propose_error)
     }
 
+    fn events(&self) -> Result<EventStream, ApiError> {
+        Ok(self.require_manager()?.events())
+    }
+
+    fn leader(&self) -> Option<NodeId> {
+        self.manager().and_then(|m| m.raft.leadership().borrow().leader)
+    }
+
+    fn reachable_managers(&self) -> Vec<NodeId> {
+        let Some(member) = self.member() else { return Vec::new() };
+        let Some(manager) = member.manager() else { return Vec::new() };
+        let by_raft = manager.raft.reachable();
+        if manager.raft.leadership().borrow().is_me {
+            return by_raft.into_iter().collect();
+        }
+        let voters = manager.raft.voters();
+        // Use the leader's view of which nodes are up. Without a leader, fall back to gossip.
+        if manager.raft.leadership().borrow().leader.is_some() {
+            let state = manager.raft.state();
+            let is_up = |id: &NodeId| state.node(*id).is_some_and(|node| node.status.is_connected());
+            return voters.into_keys().filter(is_up).collect();
+        }
+        let view = member.membership.view();
+        let alive = view.iter().filter(|m| m.alive).map(|m| m.node_id);
+        alive.chain([member.node_id()]).filter(|id| voters.contains_key(id)).collect()
+    }
+}
+
+#[async_trait]
+impl ContainerApi for Node {
     async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
         self.require_member()?.components.attachments.attach(request).await
     }
@@ -137,11 +168,10 @@ impl NodeApi for Node {
     async fn sync_containers(&self, node: NodeId) -> Result<(), ApiError> {
         self.require_manager()?.containers.sync(node).await
     }
+}
 
-    fn events(&self) -> Result<EventStream, ApiError> {
-        Ok(self.require_manager()?.events())
-    }
-
+#[async_trait]
+impl EngineApi for Node {
     async fn engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
         self.require_member()?.components.engines.open(node, Window::Large).await
     }
@@ -160,24 +190,26 @@ impl NodeApi for Node {
         }
     }
 
+    fn volume_store(&self) -> Result<Arc<dyn VolumeStore>, ApiError> {
+        let store = self.require_member()?.runtime.controller.volume_store();
+        store.ok_or_else(|| ApiError::Conflict("this node's runtime has no volumes".into()))
+    }
+}
+
+#[async_trait]
+impl PeeringApi for Node {
     async fn add_peer(&self, token: PeerToken, exports: Option<Arc<Grants>>) -> Result<(), ApiError> {
         let peering = self.require_manager()?.peering.clone();
         self.on_actor_thread(async move { peering.add(token, exports).await }).await
     }
 
-    fn volume_store(&self) -> Result<Arc<dyn VolumeStore>, ApiError> {
-        let store = self.require_member()?.runtime.controller.volume_store();
-        store.ok_or_else(|| ApiError::Conflict("this node's runtime has no volumes".into()))
-    }
-
     fn peer_statuses(&self) -> Vec<PeerStatus> {
         self.manager().map(|manager| manager.peering.statuses()).unwrap_or_default()
     }
+}
 
-    async fn diagnose(&self, is_local: bool) -> Vec<NodeReport> {
-        self.doctor().reports(is_local).await
-    }
-
+#[async_trait]
+impl BackupApi for Node {
     async fn backups(&self) -> Result<BackupStatus, ApiError> {
         self.require_manager()?.backups.status().await
     }
@@ -205,9 +237,12 @@ impl NodeApi for Node {
     fn recovery_problems(&self) -> BTreeMap<NodeId, String> {
         self.manager().map(|manager| manager.recovery.problems.lock().clone()).unwrap_or_default()
     }
+}
 
-    fn leader(&self) -> Option<NodeId> {
-        self.manager().and_then(|m| m.raft.leadership().borrow().leader)
+#[async_trait]
+impl MonitoringApi for Node {
+    async fn diagnose(&self, is_local: bool) -> Vec<NodeReport> {
+        self.doctor().reports(is_local).await
     }
 
     fn mesh(&self) -> MeshStats {
@@ -232,25 +267,6 @@ impl NodeApi for Node {
     async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {
         let state = self.state()?;
         self.require_member()?.components.metrics.history(&state, plot).await
-    }
-
-    fn reachable_managers(&self) -> Vec<NodeId> {
-        let Some(member) = self.member() else { return Vec::new() };
-        let Some(manager) = member.manager() else { return Vec::new() };
-        let by_raft = manager.raft.reachable();
-        if manager.raft.leadership().borrow().is_me {
-            return by_raft.into_iter().collect();
-        }
-        let voters = manager.raft.voters();
-        // Use the leader's view of which nodes are up. Without a leader, fall back to gossip.
-        if manager.raft.leadership().borrow().leader.is_some() {
-            let state = manager.raft.state();
-            let is_up = |id: &NodeId| state.node(*id).is_some_and(|node| node.status.is_connected());
-            return voters.into_keys().filter(is_up).collect();
-        }
-        let view = member.membership.view();
-        let alive = view.iter().filter(|m| m.alive).map(|m| m.node_id);
-        alive.chain([member.node_id()]).filter(|id| voters.contains_key(id)).collect()
     }
 }
 

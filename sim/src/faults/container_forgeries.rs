@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_actors::api::NodeApi as _;
+use shoal_actors::api::{ContainerApi as _, NodeApi as _};
 use shoal_core::containers::ContainerReport;
 use shoal_core::model::{ClusterContainer, ContainerHealth, ContainerState, Expression, ExpressionKind};
 use shoal_core::store::State;

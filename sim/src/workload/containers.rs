@@ -8,7 +8,7 @@ use std::time::Duration;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
-use shoal_actors::api::{ApiError, CreateError, NodeApi as _};
+use shoal_actors::api::{ApiError, ContainerApi as _, CreateError, NodeApi as _};
 use shoal_actors::node::Node;
 use shoal_core::model::{
     ClusterContainer, ClusterContainerSpec, ContainerId, ContainerState, NodeId, PortConfig, PortMode,

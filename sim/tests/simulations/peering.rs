@@ -5,7 +5,7 @@ mod hostile;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_actors::api::{InitOptions, NodeApi as _};
+use shoal_actors::api::{InitOptions, NodeApi as _, PeeringApi as _};
 use shoal_actors::discovery::Discovery as _;
 use shoal_actors::node::Node;
 use shoal_core::auth::Credential;

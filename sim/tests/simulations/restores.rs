@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_actors::api::{ApiError, InitOptions, LocalState, NodeApi as _};
+use shoal_actors::api::{ApiError, BackupApi as _, InitOptions, LocalState, NodeApi as _};
 use shoal_actors::backup::Backup;
 use shoal_actors::node::Node;
 use shoal_core::backup::{BackupKey, BackupWrite};

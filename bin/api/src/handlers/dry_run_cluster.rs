@@ -8,7 +8,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use shoal_actors::api::{ApiError, EventStream, Freshness, InitOptions, JoinOptions, Local, NodeApi};
+use shoal_actors::api::{
+    ApiError, BackupApi, ContainerApi, EngineApi, EventStream, Freshness, InitOptions, JoinOptions, Local,
+    MonitoringApi, NodeApi, PeeringApi,
+};
 use shoal_actors::engine::EngineConnection;
 use shoal_core::attach::AttachRequest;
 use shoal_core::dry_run::object_of;
@@ -100,14 +103,28 @@ impl NodeApi for PlannedCluster {
         self.write(command)
     }
 
-    async fn attach(&self, _: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
-        not_planned()
-    }
-
     fn events(&self) -> Result<EventStream, ApiError> {
         not_planned()
     }
 
+    fn leader(&self) -> Option<NodeId> {
+        self.real.leader()
+    }
+
+    fn reachable_managers(&self) -> Vec<NodeId> {
+        self.real.reachable_managers()
+    }
+}
+
+#[async_trait]
+impl ContainerApi for PlannedCluster {
+    async fn attach(&self, _: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
+        not_planned()
+    }
+}
+
+#[async_trait]
+impl EngineApi for PlannedCluster {
     async fn engine_of(&self, _: NodeId) -> Result<EngineConnection, ApiError> {
         not_planned()
     }
@@ -115,11 +132,14 @@ impl NodeApi for PlannedCluster {
     async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError> {
         self.real.find_image(name, node).await
     }
+}
 
-    fn leader(&self) -> Option<NodeId> {
-        self.real.leader()
-    }
+impl PeeringApi for PlannedCluster {}
 
+impl BackupApi for PlannedCluster {}
+
+#[async_trait]
+impl MonitoringApi for PlannedCluster {
     fn mesh(&self) -> MeshStats {
         self.real.mesh()
     }
@@ -134,9 +154,5 @@ impl NodeApi for PlannedCluster {
 
     async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {
         self.real.history(plot).await
-    }
-
-    fn reachable_managers(&self) -> Vec<NodeId> {
-        self.real.reachable_managers()
     }
 }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use shoal_actors::api::{
-    ApiError, CreateError, CreatedContainer, EventStream, Freshness, InitOptions, JoinOptions, Local,
-    LocalState, NodeApi,
+    ApiError, BackupApi, ContainerApi, CreateError, CreatedContainer, EngineApi, EventStream, Freshness,
+    InitOptions, JoinOptions, Local, LocalState, MonitoringApi, NodeApi, PeeringApi,
 };
 use shoal_actors::engine::EngineConnection;
 use shoal_core::attach::{self, AttachError, AttachRequest};
@@ -367,6 +367,24 @@ impl NodeApi for Fake {
         self.commit(command)
     }
 
+    fn events(&self) -> Result<EventStream, ApiError> {
+        self.state()?;
+        Ok(EventStream::new(self.events.subscribe(), self.inner.lock().role.subscribe()))
+    }
+
+    fn leader(&self) -> Option<NodeId> {
+        Some(OWN)
+    }
+
+    fn reachable_managers(&self) -> Vec<NodeId> {
+        let inner = self.inner.lock();
+        let reached = |id: &NodeId| !inner.faults.unreachable.contains(id);
+        inner.state.nodes().filter(|n| n.manager.is_some()).map(|n| n.id).filter(reached).collect()
+    }
+}
+
+#[async_trait]
+impl ContainerApi for Fake {
     async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
         self.attach_on(OWN, request).await
     }
@@ -416,12 +434,10 @@ impl NodeApi for Fake {
         }
         Ok(plan.response(&self.now()))
     }
+}
 
-    fn events(&self) -> Result<EventStream, ApiError> {
-        self.state()?;
-        Ok(EventStream::new(self.events.subscribe(), self.inner.lock().role.subscribe()))
-    }
-
+#[async_trait]
+impl EngineApi for Fake {
     async fn engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
         let socket = self.inner.lock().engines.get(&node).cloned();
         let socket = socket.ok_or_else(|| ApiError::NotReady(format!("node {node} cannot be reached")))?;
@@ -432,11 +448,14 @@ impl NodeApi for Fake {
     async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError> {
         Ok(self.inner.lock().images.get(&(node.unwrap_or(OWN), name.to_owned())).copied())
     }
+}
 
-    fn leader(&self) -> Option<NodeId> {
-        Some(OWN)
-    }
+impl PeeringApi for Fake {}
 
+impl BackupApi for Fake {}
+
+#[async_trait]
+impl MonitoringApi for Fake {
     fn node_metrics(&self) -> MetricsCache {
         let mut cache = MetricsCache::default();
         let disk = if self.inner.lock().faults.is_disk_full { 0.99 } else { 0.4 };
@@ -476,11 +495,5 @@ impl NodeApi for Fake {
             })
         });
         MeshStats { ports: ports.collect(), ..MeshStats::default() }
-    }
-
-    fn reachable_managers(&self) -> Vec<NodeId> {
-        let inner = self.inner.lock();
-        let reached = |id: &NodeId| !inner.faults.unreachable.contains(id);
-        inner.state.nodes().filter(|n| n.manager.is_some()).map(|n| n.id).filter(reached).collect()
     }
 }
