@@ -3,6 +3,7 @@
 //!
 //! - `model` and `store`: cluster objects and the replicated `State`.
 //! - `labels` and `units`: the settings in `shoal.*` labels, and the syntax of their values.
+//! - `admission`: decides on requests to create and change services.
 //! - `orchestrator` and `scheduler`: create tasks for services and assign them to nodes.
 //! - `dispatcher`, `liveness` and `task`: node sessions, failure detection and the task lifecycle.
 //! - `mesh`, `overlay` and `dns`: routing mesh, overlay networks and service discovery.
@@ -29,6 +30,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod admission;
 pub mod alerts;
 pub mod apply;
 pub mod attach;

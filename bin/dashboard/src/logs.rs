@@ -17,7 +17,6 @@ use hyper::header::{CONTENT_DISPOSITION, HeaderValue};
 use hyper::{Request, StatusCode};
 use serde::Serialize;
 use shoal_api::extension::{Context, HttpError, Query, escape, resolve_service, resolve_task};
-use shoal_api::status::runs_processes;
 use shoal_api_types::frames;
 use shoal_core::store::State;
 use tokio::sync::mpsc;
@@ -216,7 +215,7 @@ impl LogReader {
         let lines = if is_following && search.is_empty() { VIEWER_LINES } else { SEARCH_LINES };
         let tail = (lines / task_count.max(1)).max(TASK_LINES_MIN);
         // The logs of plain processes have no timestamps.
-        let has_times = !state.nodes().all(|node| runs_processes(node));
+        let has_times = !state.nodes().all(|node| node.runs_processes());
         let options = format!("timestamps={has_times}&follow={is_following}&tail={tail}");
         let url = format!("{path}/logs?stdout=1&stderr=1&details=1&{options}");
         let request =

@@ -200,6 +200,12 @@ impl Node {
         self.status.state == NodeState::Down
     }
 
+    /// Returns whether the node reports that it runs tasks as plain processes (`--engine process`).
+    #[must_use]
+    pub fn runs_processes(&self) -> bool {
+        self.description.as_ref().is_some_and(|it| it.engine.version == "process")
+    }
+
     /// Returns whether new tasks may be placed on the node.
     #[must_use]
     pub fn is_schedulable(&self) -> bool {

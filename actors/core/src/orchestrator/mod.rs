@@ -9,6 +9,7 @@
 //! tracks which services need reconciling (are *dirty*) and when. None of that has to survive a
 //! leader change, because a new leader starts by reconciling every service.
 
+mod counts;
 mod drain;
 mod global;
 mod job_run;
@@ -46,6 +47,7 @@ use crate::model::{Node, NodeId, ObjectId, ServiceId, Task, TaskId, TaskState, T
 use crate::plan::Plan;
 use crate::store::{Event, EventKind, State};
 
+pub use counts::{TaskCounts, task_counts};
 pub use node_loss::hold_reason;
 pub use outdated::{has_outdated_spec, outdated};
 pub use pass::STOP_LIMIT;

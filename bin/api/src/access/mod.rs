@@ -20,6 +20,7 @@ pub(crate) mod writes;
 
 use std::sync::Arc;
 
+use shoal_core::admission::confinement::is_granted;
 use shoal_core::auth::{Permission, Role, User};
 use shoal_core::labels::stack_of;
 use shoal_core::model::Task;
@@ -82,7 +83,7 @@ impl Context {
             (Some(role), Some(stack)) if role.allows(Permission::Deploy(Some(stack))) => {
                 let scope = specs::Scope { state, role, stack };
                 let checked = scope.check_isolation().and_then(|()| scope.check_task(&task.spec));
-                let checked = checked.and_then(|()| match confinement::is_granted(state, &task.spec) {
+                let checked = checked.and_then(|()| match is_granted(state, &task.spec) {
                     true => Err(
                         "the task does not drop NET_RAW by name (replace it with `service update --force`)"
                             .into(),

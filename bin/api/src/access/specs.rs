@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_core::admission::confinement::{self, has_process_nodes};
 use shoal_core::auth::Role;
 use shoal_core::auth::dns_names::{self, SLOT_TEMPLATE};
 use shoal_core::auth::stacks::{
@@ -21,8 +22,7 @@ use shoal_core::model::{
 use shoal_core::store::{DYNAMIC_PORTS, State};
 use shoal_net::{dns, overlay};
 
-use super::{confinement, ports};
-use crate::status::runs_processes;
+use super::ports;
 
 /// The service labels that affect only the service itself. The others send requests from managers,
 /// preempt other tasks, or select host addresses and other nodes' images.
@@ -154,11 +154,6 @@ fn active_revisions<'a>(state: &'a State, service: &'a Service) -> Vec<&'a TaskS
     let mut tasks: Vec<_> = target.chain([&service.spec]).map(|it| &it.task).chain(running).collect();
     tasks.dedup();
     tasks.into_iter().map(Arc::as_ref).collect()
-}
-
-/// Returns whether any node uses the `process` engine, which has no capabilities or networks.
-pub(super) fn has_process_nodes(state: &State) -> bool {
-    state.nodes().any(|node| runs_processes(node))
 }
 
 /// Rejects the first service of a stack such as `shop_pay` if a deployer of `shop` already has objects
@@ -417,8 +412,8 @@ impl Scope<'_> {
     /// Requires that no task can end up as a plain process next to nodes that run containers. A
     /// cluster without any Docker engine is a demo, and has no isolation to protect.
     pub(super) fn check_isolation(&self) -> Checked {
-        let has_engine = |node: &Node| node.description.is_some() && !runs_processes(node);
-        let mut processes = self.state.nodes().filter(|node| runs_processes(node));
+        let has_engine = |node: &Node| node.description.is_some() && !node.runs_processes();
+        let mut processes = self.state.nodes().filter(|node| node.runs_processes());
         match processes.next().filter(|_| self.state.nodes().any(|node| has_engine(node))) {
             Some(node) => {
                 Err(format!("node {} runs tasks as plain processes, with access to its host", node.name()))

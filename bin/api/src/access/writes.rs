@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use shoal_core::admission;
 use shoal_core::auth::stacks::assigned_stack;
 use shoal_core::auth::{Permission, Role, Sequence, dns_names};
 use shoal_core::labels::{CONSUL_API, Labels, SAVED_BY, STACK_LABEL, stack_of};
@@ -155,13 +156,21 @@ pub(crate) fn check_new_ids(state: &State, writes: &[Write]) -> Result<(), HttpE
     }
 }
 
+impl admission::Caller for Context {
+    fn is_administrator(&self) -> bool {
+        self.allows(Permission::Administer)
+    }
+
+    fn authorize(&self, state: &State, old: Option<&Service>, spec: &ServiceSpec) -> Result<(), String> {
+        authorize_service(self, state, old, spec).map_err(|denial| denial.message)
+    }
+}
+
 /// Requires that the client may create `spec`, or update `old` to it.
-///
-/// Handlers call this before they resolve the image, which sends the registry credentials.
 ///
 /// # Errors
 /// 403 with the missing permission, and the field if one is the cause.
-pub(crate) fn authorize_service(
+fn authorize_service(
     context: &Context,
     state: &State,
     old: Option<&Service>,

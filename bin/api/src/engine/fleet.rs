@@ -92,8 +92,7 @@ pub(crate) struct Fleet<'a> {
 impl<'a> Fleet<'a> {
     pub(crate) async fn of(context: &'a Context, state: &State) -> Self {
         let own = context.api.local().node_id;
-        let mut nodes: Vec<_> =
-            state.nodes().filter(|node| engine_version(node) != "process").cloned().collect();
+        let mut nodes: Vec<_> = state.nodes().filter(|node| !node.runs_processes()).cloned().collect();
         join_all(nodes.iter().map(|node| refresh(context, node))).await;
         context.engine_facts.entries.lock().retain(|id, _| state.node(*id).is_some());
         nodes.sort_by_key(|node| (Some(node.id) != own, node.is_down(), !is_manager(node)));

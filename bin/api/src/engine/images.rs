@@ -7,9 +7,10 @@ use futures_util::future::join_all;
 use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, StatusCode};
 use serde_json::Value;
-use shoal_core::image::{self, LookupError, Refresh, Resolution, Source};
+use shoal_core::admission::{ImageFact, ImageLookup};
+use shoal_core::image::{self, LookupError, Refresh, Source};
 use shoal_core::labels::IMAGE_SOURCE;
-use shoal_core::model::{ContainerSpec, EngineImage, NodeState, Reference, ResolvedImage, ServiceSpec};
+use shoal_core::model::{ContainerSpec, EngineImage, NodeState, Reference, ResolvedImage};
 use shoal_core::store::State;
 
 use crate::context::Context;
@@ -37,24 +38,18 @@ pub(crate) fn refresh(query: &Query) -> Result<Refresh, HttpError> {
     }
 }
 
-/// Resolves the image and records it in `spec`, if this revision needs it. Returns a warning if the
-/// chosen image may not be the intended one.
+/// Looks up the image of a spec in its registry or on a node.
 ///
 /// # Errors
 /// Fails if the service's image source label names a node that is unknown (400), is unreachable
 /// (503), or does not have the image (400).
-pub(crate) async fn resolve(
-    context: &Context,
-    old: Option<&ServiceSpec>,
-    spec: &mut ServiceSpec,
-    refresh: Refresh,
-) -> Result<Option<String>, HttpError> {
-    let state = context.api.state()?;
-    if !context.engine.is_configured() || !image::needs_resolution(old, spec, refresh) {
-        return Ok(None);
+pub(crate) async fn resolve(context: &Context, lookup: &ImageLookup) -> Result<ImageFact, HttpError> {
+    if !context.engine.is_configured() {
+        return Ok(ImageFact::Skipped);
     }
+    let (state, old, spec) = (context.api.state()?, lookup.base.as_ref(), &lookup.spec);
     let container = &spec.task.container;
-    let Resolution { image, warning } = match Source::from_labels(&spec.labels) {
+    Ok(ImageFact::Resolved(match Source::from_labels(&spec.labels) {
         Source::EachNode => ResolvedImage::Unresolved.into(),
         Source::Node(node) => {
             // Read the resolved image from `old`, because `spec` does not inherit it if the image
@@ -63,7 +58,7 @@ pub(crate) async fn resolve(
             let current = old.and_then(|old| old.task.container.options.image);
             on_node(context, &state, node, &container.image, current).await?.into()
         }
-        Source::Default if context.is_validating => return Ok(None),
+        Source::Default if context.is_validating => return Ok(ImageFact::Skipped),
         Source::Default => match look_up(context, container).await {
             Ok(digest) => ResolvedImage::Registry(digest).into(),
             Err(error) => {
@@ -79,9 +74,7 @@ pub(crate) async fn resolve(
                 resolution
             }
         },
-    };
-    image::record(spec, image);
-    Ok(warning)
+    }))
 }
 
 /// Returns a warning if another manager has a different image with this name, since the user may

@@ -28,12 +28,6 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
     Ok(snapshot.mark(body::json(StatusCode::OK, &found.collect::<Vec<_>>())))
 }
 
-/// Returns the local time of the service's next scheduled run, if any.
-pub(super) fn next(service: &Service, status: Option<&ScheduleStatus>, now: Timestamp) -> Option<String> {
-    let schedule = service.spec.settings().job().ok()?.schedule?;
-    next_run(&schedule, status, now)
-}
-
 fn next_run(schedule: &Schedule, status: Option<&ScheduleStatus>, now: Timestamp) -> Option<String> {
     let decided = status.filter(|status| status.schedule == schedule.text).map(|status| status.decided);
     schedule.next_after(now.max(decided.unwrap_or_default())).map(|at| schedule.local_time(at))

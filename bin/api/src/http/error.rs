@@ -3,6 +3,7 @@
 use axum::response::{IntoResponse, Response};
 use hyper::StatusCode;
 use shoal_actors::api::ApiError;
+use shoal_core::admission::AdmissionError;
 use shoal_core::labels::LabelError;
 use shoal_core::model::ObjectId;
 use shoal_core::store::ApplyError;
@@ -85,11 +86,6 @@ impl HttpError {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
     }
 
-    /// 501: the feature is not implemented.
-    pub(crate) fn unsupported(message: impl Into<String>) -> Self {
-        Self::new(StatusCode::NOT_IMPLEMENTED, message)
-    }
-
     /// 502: an engine or another node sent an unusable response.
     pub(crate) fn bad_gateway(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_GATEWAY, message)
@@ -102,7 +98,7 @@ impl HttpError {
 
     /// 409: the client tried to update a stale version of an object.
     pub(crate) fn out_of_sequence() -> Self {
-        Self::conflict("rpc error: code = Unknown desc = update out of sequence")
+        AdmissionError::OutOfSequence.into()
     }
 }
 
@@ -191,5 +187,26 @@ impl From<ApiError> for HttpError {
             ApiError::Conflict(message) => Self::conflict(message),
             ApiError::Internal(message) => Self::internal(message),
         }
+    }
+}
+
+impl From<AdmissionError> for HttpError {
+    fn from(error: AdmissionError) -> Self {
+        let status = match error {
+            AdmissionError::NoPreviousSpec(_)
+            | AdmissionError::Contradiction(_)
+            | AdmissionError::ScriptCheck(_)
+            | AdmissionError::ContentRemoved { .. }
+            | AdmissionError::Label(_) => StatusCode::BAD_REQUEST,
+            AdmissionError::Denied(_) => StatusCode::FORBIDDEN,
+            AdmissionError::NotFound(_) => StatusCode::NOT_FOUND,
+            AdmissionError::OutOfSequence
+            | AdmissionError::NameShadowed(_)
+            | AdmissionError::AwaitsPromotion(_)
+            | AdmissionError::Promotion(_) => StatusCode::CONFLICT,
+            AdmissionError::NeedsImage(_) => StatusCode::INTERNAL_SERVER_ERROR,
+            AdmissionError::Renamed | AdmissionError::ModeChanged => StatusCode::NOT_IMPLEMENTED,
+        };
+        Self::new(status, error.to_string())
     }
 }

@@ -5,24 +5,14 @@ mod containers;
 mod problems;
 
 use shoal_core::metrics_cache::MetricsCache;
-
-use std::sync::Arc;
-
-use shoal_api_types::ServiceStatus;
-use shoal_core::model::has_latest_spec;
 use shoal_core::model::{Availability, Metric, Node, NodeState, Role, Service, ServiceMode, Task, TaskState};
+use shoal_core::orchestrator::{TaskCounts, task_counts};
 use shoal_core::store::State;
 use shoal_core::units;
 
 pub use self::containers::describe_container;
 pub(crate) use self::containers::describe_containers;
 pub use self::problems::{About, PROBLEMS_MAX, Problem, Severity, node_name, problems, task_message};
-
-/// Returns whether a node reports that it runs tasks as plain processes (`--engine process`).
-#[must_use]
-pub fn runs_processes(node: &Node) -> bool {
-    node.description.as_ref().is_some_and(|it| it.engine.version == "process")
-}
 
 /// Returns a one-word task status, such as `running`, `starting`, `waiting` or `failed`.
 pub fn task_status(state: &State, task: &Task) -> &'static str {
@@ -42,9 +32,7 @@ pub fn task_status(state: &State, task: &Task) -> &'static str {
 
 /// Returns the task count, such as `3/5` or `2 done`, and whether tasks are missing.
 pub fn count(state: &State, service: &Service) -> (String, bool) {
-    let status = status(state, service);
-    let [running, desired, done] =
-        [status.running_tasks, status.desired_tasks, status.completed_tasks].map(Option::unwrap_or_default);
+    let TaskCounts { running, desired, completed: done } = task_counts(state, service);
     match service.spec.mode {
         ServiceMode::ReplicatedJob { completions, .. } => (format!("{done}/{completions} done"), false),
         ServiceMode::GlobalJob => (format!("{done} done"), false),
@@ -151,32 +139,5 @@ pub fn role_label(node: &Node, is_leader: bool) -> &'static str {
         _ if is_leader => "leader",
         Role::Manager => "manager",
         Role::Worker => "worker",
-    }
-}
-
-/// Counts a service's running, desired and completed tasks.
-pub(crate) fn status(state: &State, service: &Service) -> ServiceStatus {
-    let live = || state.tasks_of_service(service.id).filter(|task| task.desired <= TaskState::Running);
-    let reachable = || live().filter(|task| !state.is_on_down_node(task));
-    // Do not count tasks that a rollout keeps without traffic, such as the standby set of a
-    // blue-green update. They exist in addition to the replicas.
-    let is_serving =
-        |task: &&Arc<Task>| state.rollout(service.id).is_none_or(|rollout| !rollout.withholds(task));
-    let running =
-        reachable().filter(|task| task.status.state == TaskState::Running).filter(is_serving).count() as u64;
-    let desired = match service.spec.mode {
-        ServiceMode::Replicated { replicas } => replicas,
-        ServiceMode::ReplicatedJob { concurrent, .. } => concurrent,
-        ServiceMode::Global | ServiceMode::GlobalJob => {
-            reachable().filter(|task| !task.status.state.is_terminal()).count() as u64
-        }
-    };
-    let is_done =
-        |task: &&Arc<Task>| task.status.state == TaskState::Complete && has_latest_spec(service, task);
-    let completed = if service.spec.mode.is_job() { live().filter(is_done).count() as u64 } else { 0 };
-    ServiceStatus {
-        running_tasks: Some(running),
-        desired_tasks: Some(desired),
-        completed_tasks: Some(completed),
     }
 }

@@ -6,10 +6,9 @@ use shoal_core::metrics_cache::{MetricsCache, is_silenced};
 use shoal_core::model::{
     Metric, Node, NodeId, NodeState, Role, RollbackCause, Service, Task, TaskState, UpdateState,
 };
-use shoal_core::orchestrator::hold_reason;
+use shoal_core::orchestrator::{TaskCounts, hold_reason, task_counts};
 use shoal_core::store::State;
 
-use super::status;
 use crate::convert::join_reasons;
 
 /// Maximum number of problems shown.
@@ -181,10 +180,7 @@ fn service_problem(state: &State, service: &Service) -> Option<(Severity, String
             return Some((Severity::Notice, update.to_string()));
         }
     }
-    let status = status(state, service);
-    let (running, desired) =
-        (status.running_tasks.unwrap_or_default(), status.desired_tasks.unwrap_or_default());
-    let done = status.completed_tasks.unwrap_or_default();
+    let TaskCounts { running, desired, completed: done } = task_counts(state, service);
     if service.spec.mode.is_job() {
         let failed = state
             .tasks_of_service(service.id)

@@ -154,7 +154,7 @@ impl Client {
         for service in &without_image {
             let mut spec = service.spec.clone();
             Arc::make_mut(&mut spec.task).container.image = "image:1".into();
-            self.put(node, service, spec, service.update.is_some().then_some(None)).await;
+            self.put(node, &state, service, spec).await;
         }
         let inactive: Vec<_> =
             state.nodes().filter(|node| node.spec.availability != Availability::Active).cloned().collect();

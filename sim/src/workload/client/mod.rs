@@ -211,13 +211,8 @@ impl Client {
             }
             Ok(Err(_)) | Err(_) => Outcome::Unknown,
         };
-        let mut memory = self.memory.borrow_mut();
-        memory.tally[match outcome {
-            Outcome::Done(_) => 0,
-            Outcome::Rejected | Outcome::OutOfSequence => 1,
-            Outcome::Unknown => 2,
-        }] += 1;
         if let Outcome::Done(index) = outcome {
+            let mut memory = self.memory.borrow_mut();
             if index <= before {
                 memory.broken.push(format!(
                     "{text}: committed at index {index}, but index {before} was observed before the request was sent"
@@ -225,9 +220,20 @@ impl Client {
             }
             memory.seen = memory.seen.max(index);
         }
+        self.record(node, text, outcome);
+        outcome
+    }
+
+    /// Counts and traces the outcome of an operation.
+    fn record(&self, node: &Node, text: &str, outcome: Outcome) {
+        let mut memory = self.memory.borrow_mut();
+        memory.tally[match outcome {
+            Outcome::Done(_) => 0,
+            Outcome::Rejected | Outcome::OutOfSequence => 1,
+            Outcome::Unknown => 2,
+        }] += 1;
         let answer = outcome.status().to_owned();
         self.trace.event(EventKind::Operation { host: host_of(node), text: text.to_owned(), answer });
-        outcome
     }
 
     /// Reads the state. If the read is marked as fresh, checks that its log index is at least the

@@ -5,12 +5,11 @@ use std::sync::Arc;
 
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
+use shoal_core::admission::{Administrator, Admitted, Facts, ImageFact, ServiceRequest, Target, admit};
 use shoal_core::model::{
     Availability, Content, ContentId, ContentKind, ContentSpec, EndpointMode, FailureAction, Grant, Meta,
-    ObjectId, Promote, RollbackCause, Secret, Service, ServiceId, ServiceMode, ServiceSpec, TaskState,
-    TaskStatus, UpdateState, UpdateStatus,
+    ObjectId, Promote, Secret, Service, ServiceId, ServiceMode, ServiceSpec, TaskState, TaskStatus,
 };
-use shoal_core::orchestrator::promote;
 use shoal_core::store::{Expect, State, Write};
 
 use super::expectation::{Expectation, Outcome, ServiceSummary};
@@ -38,6 +37,11 @@ pub(super) fn grant(content: ContentId, name: &str) -> Grant {
     Grant { kind, content, name: name.to_owned(), target, uid: 0, gid: 0, mode: 0o400 }
 }
 
+/// The clients read a manager's local state, and have no registry.
+fn facts() -> Facts {
+    Facts { now: clock()(), is_fresh: false, image: ImageFact::Skipped }
+}
+
 impl Client {
     pub(super) fn next_name(&self) -> Named {
         let mut memory = self.memory.borrow_mut();
@@ -57,21 +61,29 @@ impl Client {
         let id = ServiceId::random(&mut *self.rng.borrow_mut());
         let mut spec = spec(&name, number, self.capped(shape, replicas), shape, rollout);
         self.join_networks(state, number, &mut spec);
-        let (mut expects, mut writes) = (vec![Expect::Absent(ObjectId::Service(id))], Vec::new());
+        let mut own_secret = None;
         let grants = &mut Arc::make_mut(&mut spec.task).container.options.grants;
         if let Some(secret) = secret {
             let name = state.content(secret).map(|content| content.spec.name.clone()).unwrap_or_default();
-            expects.push(Expect::Exists(ObjectId::Content(secret)));
             grants.push(grant(secret, &name));
         } else if number % SECRET_EVERY == 0 {
             let key = format!("s{number}-key");
             let (secret, create) = self.content(&key);
             grants.push(grant(secret, &key));
-            writes.push(create);
+            own_secret = Some((secret, create));
         }
         let now = Some(summary(&spec));
         let text = format!("create {name}: {shape:?} of {replicas}");
-        let service = Service::new(id, spec);
+        let Some(Admitted { mut expects, mut writes, .. }) =
+            self.admit(node, state, &text, ServiceRequest::Create { id, spec })
+        else {
+            return;
+        };
+        if let Some((secret, create)) = own_secret {
+            // As in a saved plan, one command creates the secret and the service.
+            expects.retain(|expect| *expect != Expect::Exists(ObjectId::Content(secret)));
+            writes.insert(0, create);
+        }
         // Record the service before proposing its creation, because the service may appear in the
         // state before the response arrives.
         let rolls_back_update = matches!(rollout, Rollout::Monitored { rolls_back: true, .. });
@@ -79,7 +91,6 @@ impl Client {
         let expectation =
             Expectation { name: name.clone(), kept: (0, None), uncertain: vec![(0, now.clone())], was };
         self.remember(id, expectation, shape);
-        writes.push(Write::ServiceCreate(Box::new(service)));
         let outcome = self.propose(node, &text, expects, writes).await;
         self.learn(id, 0, outcome, &now);
     }
@@ -185,38 +196,41 @@ impl Client {
             let kind = if kind == ABSENT.trim_end_matches(':') { "image" } else { kind };
             *image = format!("{kind}:{version}");
         }
-        self.put(node, service, spec, service.update.is_some().then_some(None)).await;
+        self.put(node, state, service, spec).await;
     }
 
-    /// Replaces the spec of a service, and its update status if `update` is `Some`.
-    pub(super) async fn put(
-        &self,
-        node: &Node,
-        service: &Service,
-        spec: ServiceSpec,
-        update: Option<Option<UpdateStatus>>,
-    ) {
-        self.put_with_preconditions(node, service, spec, update, Vec::new()).await;
+    /// Replaces the spec of a service.
+    pub(super) async fn put(&self, node: &Node, state: &State, service: &Service, spec: ServiceSpec) {
+        let request = ServiceRequest::Update { target: Target::of(service), update: spec.into() };
+        self.submit(node, state, service, request).await;
     }
 
-    /// Like `put`, with the additional preconditions in `expects`.
-    pub(super) async fn put_with_preconditions(
-        &self,
-        node: &Node,
-        service: &Service,
-        spec: ServiceSpec,
-        update: Option<Option<UpdateStatus>>,
-        mut expects: Vec<Expect>,
-    ) {
-        let new = Some(summary(&spec));
-        let text = format!("change {} to {}", spec.name, summary_text(&new));
+    /// Admits and proposes a change to `service`.
+    async fn submit(&self, node: &Node, state: &State, service: &Service, request: ServiceRequest) {
+        let text = format!("change {}", service.spec.name);
+        let Some(Admitted { expects, writes, .. }) = self.admit(node, state, &text, request) else { return };
+        let new = writes.iter().find_map(|write| match write {
+            Write::ServiceSpec(_, spec) => Some(summary(spec)),
+            _ => None,
+        });
+        if new.is_none() {
+            // The spec version stays the same, so earlier changes can still be applied.
+            self.propose(node, &format!("{text} to the same spec"), expects, writes).await;
+            return;
+        }
         let base = service.meta.spec_version;
-        let mut writes = vec![Write::ServiceSpec(service.id, spec)];
-        writes.extend(update.map(|update| Write::ServiceUpdate(service.id, update)));
         self.expect(service.id, base, &new);
-        expects.push(Expect::SpecVersion(ObjectId::Service(service.id), base));
-        let outcome = self.propose(node, &text, expects, writes).await;
+        let outcome = self.propose(node, &format!("{text} to {}", summary_text(&new)), expects, writes).await;
         self.learn(service.id, base, outcome, &new);
+    }
+
+    /// Returns the change for a request, or records that it was rejected.
+    fn admit(&self, node: &Node, state: &State, text: &str, request: ServiceRequest) -> Option<Admitted> {
+        let admitted = admit(state, &Administrator, request, &facts()).ok();
+        if admitted.is_none() {
+            self.record(node, text, Outcome::Rejected);
+        }
+        admitted
     }
 
     /// Changes a service's label, placement or networks, sets a nonexistent image, or rolls it
@@ -225,12 +239,13 @@ impl Client {
         let services: Vec<_> = state.services().cloned().collect();
         let Some(service) = pick(&services, number) else { return };
         let mut spec = service.spec.clone();
-        let mut update = service.update.is_some().then_some(None);
+        let target = Target::of(service);
+        let promotion =
+            || ServiceRequest::Promote { target, update: service.spec.clone().into(), how: Promote::Next };
         if what == Revision::Label
-            && let Ok(writes) = promote(state, service, Promote::Next)
+            && let Ok(Admitted { expects, writes, .. }) = admit(state, &Administrator, promotion(), &facts())
         {
             // If a rollout is waiting for promotion, promote it instead of changing the label.
-            let expects = vec![Expect::SpecVersion(ObjectId::Service(service.id), service.meta.spec_version)];
             self.propose(node, &format!("promote {}", spec.name), expects, writes).await;
             return;
         }
@@ -246,12 +261,10 @@ impl Client {
                 task.placement.constraints = format!("node.hostname!=h{host}").parse().into_iter().collect();
             }
             Revision::Rollback => {
-                let Some(previous) = service.previous_spec.clone().filter(|spec| !is_absent(spec)) else {
-                    return;
-                };
-                spec = ServiceSpec { name: spec.name, ..previous };
-                let state = UpdateState::RollbackStarted(RollbackCause::User);
-                update = Some(Some(UpdateStatus::new(state, clock()())));
+                if service.previous_spec.as_ref().is_some_and(|previous| !is_absent(previous)) {
+                    self.submit(node, state, service, ServiceRequest::Rollback { target }).await;
+                }
+                return;
             }
             Revision::Network(number) => {
                 if spec.task.networks.is_empty() {
@@ -273,7 +286,7 @@ impl Client {
                 *image = format!("{ABSENT}{version}");
             }
         }
-        self.put(node, service, spec, update).await;
+        self.put(node, state, service, spec).await;
     }
 
     pub(super) async fn remove(&self, node: &Node, state: &State, number: u64) {
@@ -292,7 +305,8 @@ impl Client {
         self.learn(service.id, base, outcome, &None);
     }
 
-    /// Attempts an update based on a stale spec version, which must be rejected.
+    /// Attempts an update based on a stale spec version, which the state machine must reject. It
+    /// bypasses admission, like a request that another one overtakes before its commit.
     pub(super) async fn overwrite(&self, node: &Node, state: &State, number: u64) {
         let services: Vec<_> = state.services().filter(|s| s.previous_spec.is_some()).cloned().collect();
         let Some(service) = pick(&services, number) else { return };

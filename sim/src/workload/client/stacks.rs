@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
-use shoal_core::model::{ContentId, ContentKind, ObjectId};
-use shoal_core::store::{Expect, State, Write};
+use shoal_core::model::{ContentId, ContentKind};
+use shoal_core::store::{State, Write};
 
 use super::Client;
 use super::services::Named;
@@ -78,9 +78,7 @@ impl Client {
         if spec == service.spec {
             return true;
         }
-        let expects = vec![Expect::Exists(ObjectId::Content(secret))];
-        self.put_with_preconditions(node, &service, spec, service.update.is_some().then_some(None), expects)
-            .await;
+        self.put(node, state, &service, spec).await;
         false
     }
 
