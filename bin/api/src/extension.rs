@@ -57,6 +57,7 @@ pub use crate::http::error::HttpError;
 use crate::http::listen::Access;
 pub use crate::http::path::RequestPath;
 pub use crate::http::query::{Query, escape, unescape};
+pub use crate::http::unread::UnreadBudget;
 pub use crate::http::write_timeout::{WriteLimit, WriteTimeout};
 use crate::route::authorize::InProcess;
 

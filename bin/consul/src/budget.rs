@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use hyper::StatusCode;
 use parking_lot::Mutex;
 use shoal_actors::discovery::ClientKey;
+use shoal_api::extension::UnreadBudget;
 use shoal_core::discovery::Source;
 use shoal_net::limits::rate::RateLimiter;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -23,42 +23,19 @@ const LARGE_BODIES_MAX: usize = 64;
 const ADDRESS_BODIES_MAX: usize = 8;
 /// Size of the responses that clients have not read yet, as (total, per client), at which further
 /// large responses are rejected.
-const UNSENT_BYTES_MAX: (usize, usize) = (256 << 20, 128 << 20);
+const UNREAD_BYTES_MAX: (usize, usize) = (256 << 20, 128 << 20);
 /// The time that a client's filters can use at once. The thread also serves the Docker API.
 const FILTER_TIME_MAX: Duration = Duration::from_secs(1);
 /// Filter time is restored after this multiple of it, so a client can occupy a fifth of the thread.
 const FILTER_TIME_FACTOR: u32 = 5;
-
-type Unsent = Arc<Mutex<BTreeMap<ClientKey, usize>>>;
 
 pub(crate) struct Budgets {
     /// The host has its own permits, so that slow clients elsewhere cannot block local programs.
     host_bodies: Arc<Semaphore>,
     other_bodies: Arc<Semaphore>,
     address_bodies: Mutex<BTreeMap<IpAddr, Weak<Semaphore>>>,
-    unsent: Unsent,
+    pub(crate) unread: UnreadBudget<ClientKey>,
     filter_time: Mutex<RateLimiter<ClientKey>>,
-}
-
-/// A response that counts for its client until it is dropped.
-struct Held {
-    bytes: Vec<u8>,
-    client: ClientKey,
-    unsent: Unsent,
-}
-
-impl AsRef<[u8]> for Held {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
-impl Drop for Held {
-    fn drop(&mut self) {
-        let mut unsent = self.unsent.lock();
-        let remaining = unsent.remove(&self.client).unwrap_or(0).saturating_sub(self.bytes.len());
-        unsent.extend((remaining > 0).then_some((self.client, remaining)));
-    }
 }
 
 impl Budgets {
@@ -67,7 +44,7 @@ impl Budgets {
             host_bodies: Arc::new(Semaphore::new(LARGE_BODIES_MAX)),
             other_bodies: Arc::new(Semaphore::new(LARGE_BODIES_MAX)),
             address_bodies: Mutex::default(),
-            unsent: Unsent::default(),
+            unread: UnreadBudget::new(UNREAD_BYTES_MAX),
             filter_time: Mutex::default(),
         }
     }
@@ -96,17 +73,6 @@ impl Budgets {
         let created = Arc::new(Semaphore::new(ADDRESS_BODIES_MAX));
         all.insert(address, Arc::downgrade(&created));
         created
-    }
-
-    /// Counts a response until it has been sent. Returns `None` if too many bytes are unsent.
-    pub(crate) fn hold(&self, client: ClientKey, bytes: Vec<u8>) -> Option<Bytes> {
-        let mut unsent = self.unsent.lock();
-        let own = unsent.get(&client).copied().unwrap_or(0);
-        if unsent.values().sum::<usize>() >= UNSENT_BYTES_MAX.0 || own >= UNSENT_BYTES_MAX.1 {
-            return None;
-        }
-        unsent.insert(client, own + bytes.len());
-        Some(Bytes::from_owner(Held { bytes, client, unsent: Arc::clone(&self.unsent) }))
     }
 
     /// Returns the elements that satisfy `keep`.
@@ -140,7 +106,7 @@ impl Budgets {
 mod tests {
     use super::*;
 
-    const CLIENTS: [ClientKey; 3] = [ClientKey::Token([0; 32]), ClientKey::Token([1; 32]), ClientKey::Node];
+    const CLIENTS: [ClientKey; 2] = [ClientKey::Token([0; 32]), ClientKey::Token([1; 32])];
 
     #[tokio::test]
     async fn slow_bodies_from_one_address_do_not_block_another() {
@@ -155,16 +121,6 @@ mod tests {
         }
         assert_eq!(held.len(), ADDRESS_BODIES_MAX);
         assert!(try_take(2).await.is_some());
-    }
-
-    #[test]
-    fn unread_responses_are_limited_per_client_and_in_total() {
-        let budgets = Budgets::new();
-        let hold = |client: usize| budgets.hold(CLIENTS[client], vec![0; UNSENT_BYTES_MAX.1]);
-        let held = [0, 0, 1, 2].map(hold);
-        assert_eq!(held.each_ref().map(Option::is_some), [true, false, true, false]);
-        drop(held);
-        assert!(budgets.unsent.lock().is_empty());
     }
 
     #[test]

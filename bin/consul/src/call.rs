@@ -190,7 +190,7 @@ impl Call<'_> {
         // A write has taken effect by now, which only status 500 allows.
         let is_read = self.method == Method::GET;
         let status = if is_read { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::INTERNAL_SERVER_ERROR };
-        let held = self.api.budgets.hold(ClientKey::of(&self.credential, self.source), bytes);
+        let held = self.api.budgets.unread.hold(ClientKey::of(&self.credential, self.source), bytes.into());
         held.ok_or_else(|| {
             Error::new(status, "failed to send the result: too many large responses are unread")
         })

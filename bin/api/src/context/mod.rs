@@ -8,6 +8,7 @@ pub(crate) mod execs;
 pub(crate) mod extract;
 pub(crate) mod lookups;
 mod sessions;
+mod unread;
 mod user_queues;
 
 use parking_lot::Mutex;
@@ -36,6 +37,7 @@ use self::connection::Connection;
 use self::engine_facts::FactsCache;
 use self::execs::Execs;
 use self::lookups::LookupCache;
+use self::unread::UnreadResponses;
 use self::user_queues::{PlanQueue, UserQueues};
 use crate::access::writes::{Attempt, authorize, can_conflict, check_new_ids};
 use crate::http::body::HttpResponse;
@@ -71,6 +73,7 @@ pub struct Context {
     pub(crate) execs: Arc<Execs>,
     pub(crate) lookups: Arc<LookupCache>,
     pub(crate) engine_facts: Arc<FactsCache>,
+    pub(crate) unread: Arc<UnreadResponses>,
     pub(crate) plan_queue: Arc<PlanQueue>,
     pub(crate) change_queues: Arc<UserQueues>,
     /// Random seed of the dry run that this request belongs to, if any.

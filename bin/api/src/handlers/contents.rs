@@ -53,13 +53,17 @@ pub(crate) async fn list(
         rotated.contains_key(base) && (name == base || !names.contains(name))
     };
     let listed = snapshot.state.contents(kind).filter(|it| fits(&filters, it) && !is_replaced(it));
-    let mut all: Vec<_> = listed.map(|content| visible_json(context, content)).collect();
-    for (name, newest) in rotated.iter().filter(|(_, it)| filters.labels("label", &it.spec.labels)) {
-        let mut json = visible_json(context, newest);
-        json.spec.get_or_insert_default().name = Some((*name).to_owned());
-        all.push(json);
-    }
-    Ok(snapshot.mark(body::json(StatusCode::OK, &all)))
+    let renamed = rotated.iter().filter(|(_, it)| filters.labels("label", &it.spec.labels));
+    let renamed = renamed.map(|(name, newest)| (Arc::clone(*newest), Some((*name).to_owned())));
+    let all: Vec<_> = listed.map(|content| (Arc::clone(content), None)).chain(renamed).collect();
+    let context = context.clone();
+    Ok(snapshot.mark(body::list(all.into_iter().map(move |(content, name)| {
+        let mut json = visible_json(&context, &content);
+        if name.is_some() {
+            json.spec.get_or_insert_default().name = name;
+        }
+        json
+    }))))
 }
 
 fn visible_json(context: &Context, content: &Content) -> shoal_api_types::Content {
@@ -71,8 +75,8 @@ fn rotated<'a>(
     state: &'a State,
     kind: ContentKind,
     names: &BTreeSet<&str>,
-) -> BTreeMap<&'a str, &'a Content> {
-    let mut versions: Vec<_> = state.contents(kind).map(|it| (it.spec.version(), &**it)).collect();
+) -> BTreeMap<&'a str, &'a Arc<Content>> {
+    let mut versions: Vec<_> = state.contents(kind).map(|it| (it.spec.version(), it)).collect();
     versions.retain(|((name, number), _)| *number > 1 && names.contains(name));
     versions.sort_by_key(|(version, _)| *version);
     versions.into_iter().map(|((name, _), content)| (name, content)).collect()

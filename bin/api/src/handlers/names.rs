@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use hyper::StatusCode;
 use shoal_api_types::v1;
 use shoal_core::mesh::{Route, RouteNetwork};
 use shoal_core::model::{PortMode, Service, Task, TaskState};
@@ -25,8 +24,8 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
         Some(name) => vec![services::resolve(state, name)?],
         None => state.services().cloned().collect(),
     };
-    let names: Vec<_> = wanted.iter().filter_map(|service| name(state, service)).collect();
-    Ok(snapshot.mark(body::json(StatusCode::OK, &names)))
+    let state = state.clone();
+    Ok(snapshot.mark(body::list(wanted.into_iter().filter_map(move |service| name(&state, &service)))))
 }
 
 fn name(state: &State, service: &Service) -> Option<v1::ServiceAddresses> {

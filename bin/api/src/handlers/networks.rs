@@ -196,19 +196,14 @@ pub(crate) async fn list(context: &Context, path: &str, query: &Query) -> Result
     // Hide the networks of a Docker Swarm, or clients would take them for those of this cluster.
     networks.retain(|network| network["Labels"].get(BRIDGE_LABEL).is_none() && network["Scope"] != SCOPE);
     let Some(snapshot) = snapshot else { return Ok(body::json(StatusCode::OK, &networks)) };
-    if matches_ingress(&filters, &snapshot.state) {
-        networks.push(json(ingress_json())?);
-    }
-    for network in snapshot.state.networks().filter(|network| fits(&filters, &snapshot.state, network)) {
-        let mut network = network_json(network);
-        network.containers = Some(Default::default());
-        networks.push(json(network)?);
-    }
-    Ok(snapshot.mark(body::json(StatusCode::OK, &networks)))
-}
-
-fn json(network: types::Network) -> Result<Value, HttpError> {
-    serde_json::to_value(network).map_err(|error| HttpError::internal(error.to_string()))
+    let ingress = matches_ingress(&filters, &snapshot.state).then(ingress_json);
+    let own: Vec<_> =
+        snapshot.state.networks().filter(|it| fits(&filters, &snapshot.state, it)).cloned().collect();
+    let own = own
+        .into_iter()
+        .map(|it| types::Network { containers: Some(Default::default()), ..network_json(&it) });
+    let of_cluster = ingress.into_iter().chain(own).map(serde_json::to_value);
+    Ok(snapshot.mark(body::try_list(networks.into_iter().map(Ok).chain(of_cluster))))
 }
 
 /// Returns whether the predefined `ingress` network is listed and matches `filters`.

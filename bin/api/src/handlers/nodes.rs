@@ -103,9 +103,9 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
                 && filters.any("role", |role| node.spec.role.to_string() == role)
                 && filters.any("membership", |membership| membership == "accepted")
         })
-        .map(|node| views.json(node))
+        .cloned()
         .collect();
-    Ok(snapshot.mark(body::json(StatusCode::OK, &nodes)))
+    Ok(snapshot.mark(body::list(nodes.into_iter().map(move |node| views.json(&node)))))
 }
 
 /// `GET /nodes/{id}`

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use hyper::StatusCode;
 use shoal_api_types::v1;
 use shoal_core::labels::Schedule;
 use shoal_core::model::{ScheduleStatus, ScheduledRun, Service, SkippedRuns, Slot, TaskState, Timestamp};
@@ -19,13 +18,13 @@ use crate::http::query::Query;
 pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpResponse, HttpError> {
     let snapshot = context.read().await?;
     let state = &snapshot.state;
-    let requested = query.get("service").map(|name| services::resolve(state, name)).transpose()?;
-    let wanted = state
-        .services()
-        .filter(|service| requested.as_ref().is_none_or(|requested| requested.id == service.id));
-    let now = clock::now();
-    let found = wanted.filter_map(|service| schedule(state, service, now));
-    Ok(snapshot.mark(body::json(StatusCode::OK, &found.collect::<Vec<_>>())))
+    let wanted = match query.get("service") {
+        Some(name) => vec![services::resolve(state, name)?],
+        None => state.services().cloned().collect(),
+    };
+    let (state, now) = (state.clone(), clock::now());
+    Ok(snapshot
+        .mark(body::list(wanted.into_iter().filter_map(move |service| schedule(&state, &service, now)))))
 }
 
 fn next_run(schedule: &Schedule, status: Option<&ScheduleStatus>, now: Timestamp) -> Option<String> {

@@ -61,12 +61,13 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
                 && filters.labels("label", &redact::visible_labels(context, service))
                 && filters.any("runtime", |runtime| runtime == "container")
         })
-        .map(|service| {
-            let status = query.flag("status").then(|| status(&snapshot.state, service));
-            redact::service(context, service_json(service, &snapshot.state, status))
-        })
+        .cloned()
         .collect();
-    Ok(snapshot.mark(body::json(StatusCode::OK, &services)))
+    let (context, state, has_status) = (context.clone(), snapshot.state.clone(), query.flag("status"));
+    Ok(snapshot.mark(body::list(services.into_iter().map(move |service| {
+        let status = has_status.then(|| status(&state, &service));
+        redact::service(&context, service_json(&service, &state, status))
+    }))))
 }
 
 fn mode_name(mode: &ServiceMode) -> &'static str {

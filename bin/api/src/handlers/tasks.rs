@@ -40,9 +40,10 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
     tasks.retain(|task| wanted.fits(context, &snapshot.state, task));
     tasks.sort_by_key(|task| task.service_id);
     let (state, specs, context) = (snapshot.state.clone(), SpecCache::default(), context.clone());
-    Ok(snapshot.mark(body::list(tasks, move |task| {
-        specs.task_json(task, &state, redact::is_task_hidden(&context, &state, task))
-    })))
+    let tasks = tasks
+        .into_iter()
+        .map(move |task| specs.task_json(&task, &state, redact::is_task_hidden(&context, &state, &task)));
+    Ok(snapshot.mark(body::try_list(tasks)))
 }
 
 /// `GET /tasks/{id}`

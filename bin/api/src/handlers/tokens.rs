@@ -34,9 +34,8 @@ impl From<TokenError> for HttpError {
 pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
     let snapshot = context.read().await?;
     let tokens = snapshot.state.tokens();
-    let tokens: Vec<_> =
-        tokens.iter().filter(|it| tokens.user(&it.digest).is_none()).map(|it| token_json(it)).collect();
-    Ok(snapshot.mark(body::json(StatusCode::OK, &tokens)))
+    let tokens: Vec<_> = tokens.iter().filter(|it| tokens.user(&it.digest).is_none()).cloned().collect();
+    Ok(snapshot.mark(body::list(tokens.into_iter().map(|token| token_json(&token)))))
 }
 
 /// `GET /shoal/v1/tokens/{name}`

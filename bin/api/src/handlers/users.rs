@@ -34,8 +34,8 @@ pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
     let snapshot = context.read().await?;
     let tokens = snapshot.state.tokens();
     let users: Vec<_> =
-        tokens.iter().filter_map(|it| Some(user_json(tokens.user(&it.digest)?, it))).collect();
-    Ok(snapshot.mark(body::json(StatusCode::OK, &users)))
+        tokens.iter().filter_map(|it| Some((tokens.user(&it.digest).cloned()?, it.clone()))).collect();
+    Ok(snapshot.mark(body::list(users.into_iter().map(|(user, token)| user_json(&user, &token)))))
 }
 
 /// `GET /shoal/v1/users/{name}`
@@ -125,14 +125,15 @@ pub(crate) async fn audit(context: &Context, query: &Query) -> Result<HttpRespon
     let since = query.get("since").map(|text| parse_time("since", text, clock::now())).transpose()?;
     let limit = query.get("limit").map_or(Ok(DEFAULT_AUDIT_LIMIT), parse_limit)?;
     let snapshot = context.read().await?;
-    let mut records: Vec<_> = snapshot.state.audit_log().iter().collect();
+    let mut records: Vec<_> = snapshot.state.audit_log().iter().cloned().collect();
     records.retain(|it| {
         user.is_none_or(|user| it.user == user)
             && kind.is_none_or(|kind| it.kind == kind)
             && Some(it.at) >= since
     });
     records.sort_by_key(|record| record.at);
-    let newest = records.iter().skip(records.len().saturating_sub(limit)).map(|record| v1::AuditRecord {
+    let older = records.len().saturating_sub(limit);
+    let newest = records.into_iter().skip(older).map(|record| v1::AuditRecord {
         time: clock::text(record.at),
         user: record.user.clone(),
         node: record.node.clone(),
@@ -140,7 +141,7 @@ pub(crate) async fn audit(context: &Context, query: &Query) -> Result<HttpRespon
         object: record.object.clone(),
         description: record.description.clone(),
     });
-    Ok(snapshot.mark(body::json(StatusCode::OK, &newest.collect::<Vec<_>>())))
+    Ok(snapshot.mark(body::list(newest)))
 }
 
 fn parse_kind(text: &str) -> Result<AuditKind, HttpError> {

@@ -55,10 +55,10 @@ impl From<VolumeError> for HttpError {
 /// `GET /shoal/v1/volume-moves`
 pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
     let snapshot = context.read().await?;
-    let mut moves: Vec<_> = snapshot.state.volume_moves().collect();
+    let mut moves: Vec<_> = snapshot.state.volume_moves().cloned().collect();
     moves.sort_by_key(|it| it.index);
-    let moves: Vec<_> = moves.into_iter().map(|it| move_json(&snapshot.state, it)).collect();
-    Ok(snapshot.mark(body::json(StatusCode::OK, &moves)))
+    let state = snapshot.state.clone();
+    Ok(snapshot.mark(body::list(moves.into_iter().map(move |it| move_json(&state, &it)))))
 }
 
 /// `POST /shoal/v1/volume-moves`

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
+use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::body::{Body as HttpBody, Frame};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
@@ -23,7 +24,7 @@ pub(crate) const BODY_BYTES_MAX: usize = 1 << 20;
 pub(crate) const CONTENT_BYTES_MAX: usize = 3 << 19;
 /// Maximum size of an engine response that is read into memory.
 pub(crate) const ENGINE_BYTES_MAX: usize = 4 << 20;
-/// Size at which a chunk of a streamed list is sent.
+/// Size at which a chunk of a streamed list is sent. Smaller responses fit into a socket's buffer.
 const FRAME_BYTES: usize = 64 << 10;
 /// Timeout for reading a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,62 +38,99 @@ pub(crate) fn full(bytes: impl Into<Bytes>) -> Body {
 
 /// Creates a streaming body that ends when the sender is dropped.
 pub fn queued(parts: mpsc::Receiver<Bytes>) -> Body {
-    let frames = futures_util::stream::unfold(parts, |mut parts| async {
+    let frames = stream::unfold(parts, |mut parts| async {
         let part = parts.recv().await?;
         Some((Ok::<_, BoxError>(Frame::data(part)), parts))
     });
     Body::new(StreamBody::new(frames))
 }
 
+/// A response extension that marks a large body which is held in memory.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Buffered;
+
+/// Encodes a response in memory. Use [`list`] for lists of the state's objects.
 pub(crate) fn json<T: Serialize>(status: StatusCode, value: &T) -> HttpResponse {
     match serde_json::to_vec(value) {
         Ok(mut bytes) => {
             bytes.push(b'\n');
-            let mut response = Response::new(full(bytes));
-            *response.status_mut() = status;
-            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+            let is_large = bytes.len() >= FRAME_BYTES;
+            bytes.shrink_to_fit();
+            let mut response = json_response(status, full(bytes));
+            if is_large {
+                response.extensions_mut().insert(Buffered);
+            }
             response
         }
-        Err(error) => self::error(&HttpError::internal(format!("failed to encode the response: {error}"))),
+        Err(cause) => encoding_error(&cause),
     }
 }
 
-/// Streams a JSON array, serializing the items as the client reads. Each task repeats its
-/// specification, so the response can be far larger than the state.
-pub(crate) fn list<T, J>(
-    items: Vec<T>,
-    json: impl Fn(&T) -> Result<J, serde_json::Error> + Send + 'static,
-) -> HttpResponse
-where
-    T: Send + 'static,
-    J: Serialize,
-{
-    let started = (items.into_iter().peekable(), Some(&b"["[..]));
-    let frames =
-        futures_util::stream::try_unfold((started, json), |((mut items, opening), json)| async move {
-            // Let other tasks on this thread run between chunks.
-            tokio::task::yield_now().await;
-            let Some(opening) = opening else { return Ok(None) };
-            // Leave space for the last item to exceed `FRAME_BYTES`.
-            let mut bytes = Vec::with_capacity(FRAME_BYTES * 2);
-            bytes.extend_from_slice(opening);
-            while bytes.len() < FRAME_BYTES
-                && let Some(item) = items.next()
-            {
-                serde_json::to_writer(&mut bytes, &json(&item)?)?;
-                if items.peek().is_some() {
-                    bytes.push(b',');
-                }
-            }
-            let rest = items.peek().is_some().then_some(&b""[..]);
-            if rest.is_none() {
+/// Streams a JSON array, taking the next items as the client reads. An unread response holds only
+/// the connection's buffer and one item, provided that `items` converts shared objects lazily.
+pub(crate) fn list<J: Serialize + 'static>(items: impl Iterator<Item = J> + Send + 'static) -> HttpResponse {
+    try_list(items.map(Ok))
+}
+
+/// Like [`list`], for items whose conversion can fail. An error after the first chunk aborts the
+/// response.
+pub(crate) fn try_list<J: Serialize + 'static>(
+    items: impl Iterator<Item = serde_json::Result<J>> + Send + 'static,
+) -> HttpResponse {
+    let mut chunks = ArrayChunks { items: Some(items), is_started: false };
+    let body = match chunks.next_chunk() {
+        Err(cause) => return encoding_error(&cause),
+        Ok(first) if chunks.items.is_none() => full(first),
+        Ok(first) => {
+            let rest = stream::unfold(chunks, |mut chunks| async move {
+                // Let other tasks on this thread run between chunks.
+                tokio::task::yield_now().await;
+                let chunk = chunks.items.is_some().then(|| chunks.next_chunk())?;
+                Some((chunk, chunks))
+            });
+            Body::from_stream(stream::iter([Ok(first)]).chain(rest))
+        }
+    };
+    json_response(StatusCode::OK, body)
+}
+
+/// Encodes a JSON array in chunks.
+struct ArrayChunks<I> {
+    /// `None` after the last chunk or an error.
+    items: Option<I>,
+    /// Whether an item has been written.
+    is_started: bool,
+}
+
+impl<J: Serialize, I: Iterator<Item = serde_json::Result<J>>> ArrayChunks<I> {
+    fn next_chunk(&mut self) -> serde_json::Result<Vec<u8>> {
+        let Some(mut items) = self.items.take() else { return Ok(Vec::new()) };
+        // Leave space for the last item to exceed `FRAME_BYTES`. Most lists need only a short chunk.
+        let mut bytes = if self.is_started { Vec::with_capacity(FRAME_BYTES * 2) } else { vec![b'['] };
+        while bytes.len() < FRAME_BYTES {
+            let Some(item) = items.next() else {
                 bytes.extend_from_slice(b"]\n");
+                return Ok(bytes);
+            };
+            if std::mem::replace(&mut self.is_started, true) {
+                bytes.push(b',');
             }
-            Ok::<_, BoxError>(Some((Frame::data(Bytes::from(bytes)), ((items, rest), json))))
-        });
-    let mut response = Response::new(Body::new(StreamBody::new(frames)));
+            serde_json::to_writer(&mut bytes, &item?)?;
+        }
+        self.items = Some(items);
+        Ok(bytes)
+    }
+}
+
+fn json_response(status: StatusCode, body: Body) -> HttpResponse {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
+}
+
+fn encoding_error(cause: &serde_json::Error) -> HttpResponse {
+    error(&HttpError::internal(format!("failed to encode the response: {cause}")))
 }
 
 /// Builds a response with an empty body.
@@ -106,10 +144,7 @@ pub(crate) fn empty(status: StatusCode) -> HttpResponse {
 pub(crate) fn error(error: &HttpError) -> HttpResponse {
     let mut bytes = serde_json::json!({ "message": error.message }).to_string().into_bytes();
     bytes.push(b'\n');
-    let mut response = Response::new(full(bytes));
-    *response.status_mut() = error.status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    response
+    json_response(error.status, full(bytes))
 }
 
 /// Reads a whole request body of at most `BODY_BYTES_MAX` bytes.

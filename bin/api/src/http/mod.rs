@@ -15,4 +15,5 @@ pub(crate) mod routes;
 pub mod shutdown;
 pub(crate) mod stale;
 pub(crate) mod tls;
+pub(crate) mod unread;
 pub(crate) mod write_timeout;

@@ -133,7 +133,11 @@ async fn respond(
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     audit(&context, rule, &method, &segments, response.status());
-    response
+    // A change has taken effect by now, so its response cannot be replaced with an error.
+    if rules::is_change(method.as_str(), &segments) {
+        return response;
+    }
+    context.limit_unread(response).await.into_response()
 }
 
 /// Enforces the listener's [`Access`] level, which limits every caller.

@@ -126,6 +126,7 @@ pub async fn serve(
         execs: Arc::default(),
         lookups: Arc::default(),
         engine_facts: Arc::default(),
+        unread: Arc::default(),
         plan_queue: Arc::default(),
         change_queues: Arc::default(),
         plan_seed: None,

@@ -4,6 +4,7 @@ mod credentials;
 mod deployer;
 mod races;
 mod routes;
+mod unread;
 mod viewer;
 
 use std::sync::Arc;
