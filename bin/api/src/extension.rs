@@ -54,7 +54,6 @@ pub use crate::http::body::{discard as discard_body, queued as streaming_body, r
 pub use crate::http::cross_site::{is_cross_site_call, is_same_origin_form};
 pub use crate::http::decode::{decode, is_neutral};
 pub use crate::http::error::HttpError;
-use crate::http::listen::Access;
 pub use crate::http::path::RequestPath;
 pub use crate::http::query::{Query, escape, unescape};
 pub use crate::http::unread::UnreadBudget;
@@ -68,9 +67,9 @@ impl Context {
     /// Sends a request to the node endpoint's API as this client. It is authorized, redacted and
     /// audited like a request from the network.
     pub async fn send(&self, mut request: Request<Body>) -> Response {
-        request.extensions_mut().insert(Arc::new(Self { access: Access::Full, ..self.clone() }));
+        request.extensions_mut().insert(Arc::new(self.with_full_access()));
         request.extensions_mut().insert(InProcess);
-        let Ok(response) = self.routers.api.clone().oneshot(request).await;
+        let Ok(response) = self.server.routers.api.clone().oneshot(request).await;
         response
     }
 

@@ -10,6 +10,20 @@
 //!
 //! [`serve`] runs the server on a set of [`ApiListener`]s, and [`serve_metrics`] serves Prometheus
 //! metrics. The dashboard is a separate package that builds on [`extension`] and [`status`].
+//!
+//! # Layout
+//!
+//! Each module imports only those in earlier rows, or in its own row.
+//!
+//! | Modules | Contents |
+//! |---|---|
+//! | `http` | Listeners, bodies, paths, queries, errors and the local engine's client |
+//! | `convert`, `audit`, `status` | Conversions between the model and JSON or text |
+//! | `context` | The server's state, and the identity of a request's client |
+//! | `engine` | Requests to the engines of this node and of other nodes |
+//! | `access`, `commit` | Route rules, redaction, and the authorization and proposal of changes |
+//! | `handlers`, `cluster` | The node endpoint and the cluster endpoint |
+//! | `route`, `server` | Route tables, middleware and accept loops |
 
 // The tests count allocations with a custom allocator.
 #![cfg_attr(not(test), forbid(unsafe_code))]
@@ -23,6 +37,7 @@ mod access;
 mod audit;
 mod clock;
 mod cluster;
+mod commit;
 mod context;
 mod convert;
 mod engine;

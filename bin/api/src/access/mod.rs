@@ -49,7 +49,7 @@ impl Context {
         let role = Role::Deployer { stacks: [stack.to_owned()].into(), networks };
         let user = User { name: String::new(), role, token: [0; 32], certificate: [0; 32] };
         let caller = Caller::User(Arc::new(user));
-        self.allows(Permission::Administer).then(|| Self { caller, is_probe: true, ..self.clone() })
+        self.allows(Permission::Administer).then(|| self.for_probe(caller))
     }
 
     /// Returns whether the client may run commands in a task's container. Unlike
@@ -78,7 +78,7 @@ impl Context {
     /// have given that task access to the host.
     fn check_exec<'a>(&self, state: &'a State, task: &Task) -> Result<(), (Permission<'a>, String)> {
         let (stack, action) = (stack_of_task(state, task), format!("exec in {}", task.slot_name()));
-        match (self.caller.role(), stack) {
+        match (self.identity.caller.role(), stack) {
             (Some(Role::Administrator), _) => Ok(()),
             (Some(role), Some(stack)) if role.allows(Permission::Deploy(Some(stack))) => {
                 let scope = specs::Scope { state, role, stack };

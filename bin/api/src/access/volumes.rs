@@ -42,7 +42,7 @@ pub(super) async fn check(
     subject: &str,
 ) -> Result<(), HttpError> {
     // A dry run has no access to the engines, so that it cannot change them. This only reads.
-    let context = &Context { api: Arc::clone(context.node()), ..context.clone() };
+    let context = &Context { api: Arc::clone(&context.server.node), ..context.clone() };
     let check = Check::new(context, state, stack, subject);
     check.copies(check.recorded_copies(task)).await?;
     check.unrecorded(task, state.nodes()).await

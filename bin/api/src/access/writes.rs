@@ -243,7 +243,7 @@ async fn check(context: &Context, state: &State, write: &Write, attempt: Attempt
     }
     // Scaling needs this check too, because the volume may have appeared since the last one. The
     // exception is a spec that only an administrator can have written.
-    match (context.caller.role(), stack_of(&spec.labels)) {
+    match (context.identity.caller.role(), stack_of(&spec.labels)) {
         (Some(role), Some(stack)) if (Scope { state, role, stack }).check_task(&spec.task).is_ok() => {
             volumes::check(context, state, stack, &spec.task, "Spec.TaskTemplate.ContainerSpec.Mounts").await
         }
@@ -305,7 +305,7 @@ fn in_stack(
     check: impl FnOnce(&Scope<'_>) -> Checked,
 ) -> Result<(), HttpError> {
     let stack = stack_of(old.unwrap_or(new));
-    let scope = match (context.caller.role(), stack) {
+    let scope = match (context.identity.caller.role(), stack) {
         (Some(Role::Administrator), _) => return Ok(()),
         (Some(role), Some(stack)) if role.allows(Permission::Deploy(Some(stack))) => {
             Scope { state, role, stack }

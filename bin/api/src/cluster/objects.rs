@@ -146,6 +146,6 @@ async fn as_node(
 ) -> Result<HttpResponse, HttpError> {
     let original = std::mem::replace(request.uri_mut(), path.routing_uri()?);
     request.extensions_mut().insert(axum::extract::OriginalUri(original));
-    let Ok(response) = context.routers.node.clone().oneshot(request).await;
+    let Ok(response) = context.server.routers.node.clone().oneshot(request).await;
     Ok(response)
 }

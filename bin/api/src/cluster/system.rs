@@ -38,14 +38,14 @@ const COUNTS: [&str; 4] = ["Containers", "ContainersRunning", "ContainersPaused"
 async fn api_version(context: &Context, own: Option<&str>) -> Result<Option<ApiVersion>, HttpError> {
     let Some(own) = own.and_then(ApiVersion::parse) else { return Ok(None) };
     let fleet = Fleet::current(context).await?;
-    let facts = || fleet.nodes.iter().map(|node| (node, context.engine_facts.get(node.id)));
+    let facts = || fleet.nodes.iter().map(|node| (node, context.server.engine_facts.get(node.id)));
     let lowest = facts().filter_map(|(_, facts)| facts.api_max).min().unwrap_or(own);
     // Stay at or above every manager's minimum version. Engine 29 rejects old API versions, so a
     // worker that claims a low version could otherwise lock clients out of a manager.
     let floor = facts().filter_map(|(node, facts)| facts.api_min.filter(|_| is_manager(node))).max();
     let version = lowest.max(floor.unwrap_or(API_FLOOR)).max(API_FLOOR).min(own);
     if version < own {
-        context.engine_facts.lower_to(version);
+        context.server.engine_facts.lower_to(version);
     }
     Ok(Some(version))
 }

@@ -97,10 +97,11 @@ impl Authenticator {
         headers: &mut HeaderMap,
         accepts_session: bool,
     ) -> Result<Caller, HttpError> {
-        let is_open =
-            |id: &_| self.sessions.lock().token(id, context.connection.host(), Instant::now()).is_some();
+        let is_open = |id: &_| {
+            self.sessions.lock().token(id, context.identity.connection.host(), Instant::now()).is_some()
+        };
         let session = accepts_session.then(|| session_in(headers)).flatten().filter(is_open);
-        let credential = match (take_token(headers), session, &context.caller) {
+        let credential = match (take_token(headers), session, &context.identity.caller) {
             (Some(token), ..) => Credential::Token(token),
             (_, Some(session), _) => Credential::Session(session),
             (.., Caller::Unverified(Some(certificate))) => Credential::Certificate(*certificate),
@@ -112,7 +113,7 @@ impl Authenticator {
             (.., caller) => return Ok(caller.clone()),
         };
         let user = self.verify(context, credential).await?;
-        context.connection.bind(context, credential, &user)?;
+        context.identity.connection.bind(context, credential, &user)?;
         Ok(Caller::User(user))
     }
 
@@ -122,7 +123,7 @@ impl Authenticator {
         context: &Context,
         credential: Credential,
     ) -> Result<Arc<User>, HttpError> {
-        let (api, host) = (&context.api, context.connection.host());
+        let (api, host) = (&context.api, context.identity.connection.host());
         let find = || self.find(api, credential, host);
         // An unknown user may have just been created through another manager.
         let needs_read = match find()? {
@@ -143,7 +144,8 @@ impl Authenticator {
                 (Caller::Unverified(None), "the credentials are unknown or were revoked".to_owned())
             }
         };
-        let description = format!("authentication from {} failed: {problem}", context.connection.origin());
+        let description =
+            format!("authentication from {} failed: {problem}", context.identity.connection.origin());
         if self.failures.lock().allows(host, Instant::now()) {
             context.for_request(caller, String::new()).record_denial(description);
         }
@@ -224,11 +226,11 @@ impl Context {
     /// # Errors
     /// 401 if the user was removed, and 503 without a majority.
     pub async fn confirm_user(&self) -> Result<(), HttpError> {
-        let Some(user) = self.user().filter(|_| !self.is_probe) else { return Ok(()) };
-        if !self.authenticator.confirm(&self.api).await {
+        let Some(user) = self.user().filter(|_| !self.identity.is_probe) else { return Ok(()) };
+        if !self.server.authenticator.confirm(&self.api).await {
             return Err(no_majority());
         }
-        self.authenticator.verify(self, Credential::Token(user.token)).await.map(drop)
+        self.server.authenticator.verify(self, Credential::Token(user.token)).await.map(drop)
     }
 }
 

@@ -68,7 +68,7 @@ impl Context {
     /// `--api-ca`, and before login.
     #[must_use]
     pub fn user(&self) -> Option<&User> {
-        if let Caller::User(user) = &self.caller { Some(user) } else { None }
+        if let Caller::User(user) = &self.identity.caller { Some(user) } else { None }
     }
 
     /// Returns the client's user if it is a viewer or a deployer.
@@ -78,12 +78,12 @@ impl Context {
 
     #[must_use]
     pub fn is_authenticated(&self) -> bool {
-        self.caller.role().is_some()
+        self.identity.caller.role().is_some()
     }
 
     #[must_use]
     pub fn allows(&self, permission: Permission<'_>) -> bool {
-        self.caller.role().is_some_and(|role| role.allows(permission))
+        self.identity.caller.role().is_some_and(|role| role.allows(permission))
     }
 
     /// Requires a permission.
@@ -91,7 +91,7 @@ impl Context {
     /// # Errors
     /// 403 with the name of the permission. The denial is recorded in the audit log.
     pub fn require(&self, permission: Permission<'_>) -> Result<(), HttpError> {
-        if self.allows(permission) { Ok(()) } else { Err(self.deny(permission, &self.request_line)) }
+        if self.allows(permission) { Ok(()) } else { Err(self.deny(permission, &self.identity.request_line)) }
     }
 
     /// Records a denial and returns its error. `reason` must not contain confidential values.
@@ -103,7 +103,7 @@ impl Context {
     pub(crate) fn forbidden(&self, permission: Permission<'_>, reason: impl Display) -> HttpError {
         let problem = format!("{reason}: missing permission {permission}");
         HttpError::forbidden(match self.user() {
-            Some(_) if self.is_probe => format!("{problem} (checked with a deployer's rights)"),
+            Some(_) if self.identity.is_probe => format!("{problem} (checked with a deployer's rights)"),
             Some(user) => format!("{problem} (user {} has the role {})", user.name, user.role),
             None => problem,
         })
@@ -111,15 +111,15 @@ impl Context {
 
     /// Adds a denial to the audit log. If a user causes too many, only the daemon's log has them.
     pub(crate) fn record_denial(&self, description: String) {
-        if self.is_probe {
+        if self.identity.is_probe {
             return;
         }
         let user = self.user();
-        if self.authenticator.allows_record(user) {
+        if self.server.authenticator.allows_record(user) {
             self.spawn_record(AuditKind::Denial, None, description);
         } else if let Some(user) = user {
             tracing::info!(user = user.name, kind = AuditKind::Denial.as_str(), description, "audit");
-            if self.authenticator.is_first_omission(user) {
+            if self.server.authenticator.is_first_omission(user) {
                 let notice = "too many denials: for up to a minute, only this manager's log has them";
                 self.spawn_record(AuditKind::Denial, None, notice.to_owned());
             }

@@ -76,14 +76,14 @@ impl Connection {
         if bound.as_ref().is_some_and(|(current, _)| *current == credential) {
             return Ok(());
         }
-        let permit = context.authenticator.connections.take(user.token).ok_or_else(|| {
+        let permit = context.server.authenticator.connections.take(user.token).ok_or_else(|| {
             HttpError::too_many(format!("user {} has too many open connections: close some", user.name))
         })?;
         if bound.replace((credential, permit)).is_none() {
             self.authenticated.notify_one();
             tokio::spawn(monitor(
                 Arc::downgrade(self),
-                Arc::clone(&context.authenticator),
+                Arc::clone(&context.server.authenticator),
                 Arc::clone(&context.api),
             ));
         }

@@ -58,7 +58,7 @@ impl<S: Sync> FromRequest<S> for Call {
         let query = Query::parse(parts.uri.query())?;
         let limit = match path.segment(0) {
             // The request that contains the dry run has already been read within its own limit.
-            _ if context.plan_seed.is_some() => usize::MAX,
+            _ if context.dry_run.is_some() => usize::MAX,
             "secrets" | "configs" => CONTENT_BYTES_MAX,
             _ => BODY_BYTES_MAX,
         };

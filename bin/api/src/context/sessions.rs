@@ -108,14 +108,14 @@ impl Context {
     /// 401 if the token is not valid, 429 after too many failures, and 503 if this node cannot
     /// verify credentials.
     pub async fn log_in(&self, token: &str) -> Result<HeaderValue, HttpError> {
-        let (sessions, host) = (&self.authenticator.sessions, self.connection.host());
+        let (sessions, host) = (&self.server.authenticator.sessions, self.identity.connection.host());
         let too_many =
             || HttpError::too_many("too many failed logins from this address: try again in a minute");
         if sessions.lock().is_locked_out(host, Instant::now()) {
             return Err(too_many());
         }
         let credential = Credential::Token(sha256(token.trim().as_bytes()));
-        let user = match self.authenticator.verify(self, credential).await {
+        let user = match self.server.authenticator.verify(self, credential).await {
             Err(error) if error.status == hyper::StatusCode::UNAUTHORIZED => {
                 let is_within_limit = sessions.lock().fail(host, Instant::now());
                 return Err(if is_within_limit { error } else { too_many() });
@@ -124,8 +124,8 @@ impl Context {
         };
         let id = self.random_engine_id();
         sessions.lock().start(sha256(id.as_bytes()), user.token, host, Instant::now());
-        if self.authenticator.allows_record(Some(&user)) {
-            let description = format!("logged in from {}", self.connection.origin());
+        if self.server.authenticator.allows_record(Some(&user)) {
+            let description = format!("logged in from {}", self.identity.connection.origin());
             let context = self.for_request(Caller::User(user), String::new());
             context.spawn_record(AuditKind::Login, None, description);
         }
@@ -135,14 +135,14 @@ impl Context {
     /// Returns whether the user has logged in, as opposed to sending a certificate or a token.
     #[must_use]
     pub fn has_session(&self) -> bool {
-        self.connection.uses_session()
+        self.identity.connection.uses_session()
     }
 
     /// Ends the request's session. Returns the `Set-Cookie` header that removes the cookie.
     #[must_use]
     pub fn log_out(&self, headers: &HeaderMap) -> HeaderValue {
         if let Some(id) = session_in(headers) {
-            self.authenticator.sessions.lock().open.remove(&id);
+            self.server.authenticator.sessions.lock().open.remove(&id);
         }
         cookie("", Duration::ZERO)
     }

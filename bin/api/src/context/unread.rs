@@ -43,12 +43,12 @@ impl Context {
         }
         let reader = match self.user() {
             Some(user) => Reader::User(user.token),
-            None if self.access == Access::ReadOnly => Reader::ReadOnlySocket,
+            None if self.identity.access == Access::ReadOnly => Reader::ReadOnlySocket,
             None => Reader::Administrator,
         };
         let (head, body) = response.into_parts();
         let bytes = body.collect().await.map_err(|error| HttpError::internal(error.to_string()))?.to_bytes();
-        let held = self.unread.0.hold(reader, bytes).ok_or_else(|| {
+        let held = self.server.unread.0.hold(reader, bytes).ok_or_else(|| {
             HttpError::too_many(
                 "failed to send the response: too many large responses are unread: read them, or close \
                  their connections",

@@ -46,7 +46,7 @@ fn engine_version(node: &Node) -> &str {
 async fn refresh(context: &Context, node: &Node) {
     let version = engine_version(node);
     let is_current = |entry: &Entry| entry.version == version && entry.expires_at > Instant::now();
-    if node.is_down() || context.engine_facts.entries.lock().get(&node.id).is_some_and(is_current) {
+    if node.is_down() || context.server.engine_facts.entries.lock().get(&node.id).is_some_and(is_current) {
         return;
     }
     let get = async |target| parse::<Value>(call(context, node.id, Method::GET, target, LIST_TIMEOUT).await);
@@ -58,15 +58,15 @@ async fn refresh(context: &Context, node: &Node) {
             let fingerprint = info["ID"].is_string().then(|| digest.as_ref().to_vec());
             (Facts { fingerprint, api_max: api("ApiVersion"), api_min: api("MinAPIVersion") }, FACTS_TTL)
         }
-        _ => (context.engine_facts.get(node.id), RETRY_DELAY),
+        _ => (context.server.engine_facts.get(node.id), RETRY_DELAY),
     };
     let entry = Entry { facts, version: version.to_owned(), expires_at: Instant::now() + ttl };
-    context.engine_facts.entries.lock().insert(node.id, entry);
+    context.server.engine_facts.entries.lock().insert(node.id, entry);
 }
 
 /// Returns whether two nodes are known to use the same engine.
 pub(crate) fn shares_engine(context: &Context, a: NodeId, b: NodeId) -> bool {
-    let entries = context.engine_facts.entries.lock();
+    let entries = context.server.engine_facts.entries.lock();
     let fingerprint = |node| entries.get(&node)?.facts.fingerprint.as_ref();
     a == b || fingerprint(a).is_some_and(|first| Some(first) == fingerprint(b))
 }
@@ -94,10 +94,12 @@ impl<'a> Fleet<'a> {
         let own = context.api.local().node_id;
         let mut nodes: Vec<_> = state.nodes().filter(|node| !node.runs_processes()).cloned().collect();
         join_all(nodes.iter().map(|node| refresh(context, node))).await;
-        context.engine_facts.entries.lock().retain(|id, _| state.node(*id).is_some());
+        context.server.engine_facts.entries.lock().retain(|id, _| state.node(*id).is_some());
         nodes.sort_by_key(|node| (Some(node.id) != own, node.is_down(), !is_manager(node)));
         let mut seen = BTreeSet::new();
-        nodes.retain(|node| context.engine_facts.get(node.id).fingerprint.is_none_or(|it| seen.insert(it)));
+        nodes.retain(|node| {
+            context.server.engine_facts.get(node.id).fingerprint.is_none_or(|it| seen.insert(it))
+        });
         Self { context, state: state.clone(), nodes }
     }
 

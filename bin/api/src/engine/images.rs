@@ -44,7 +44,7 @@ pub(crate) fn refresh(query: &Query) -> Result<Refresh, HttpError> {
 /// Fails if the service's image source label names a node that is unknown (400), is unreachable
 /// (503), or does not have the image (400).
 pub(crate) async fn resolve(context: &Context, lookup: &ImageLookup) -> Result<ImageFact, HttpError> {
-    if !context.engine.is_configured() {
+    if !context.server.engine.is_configured() {
         return Ok(ImageFact::Skipped);
     }
     let (state, old, spec) = (context.api.state()?, lookup.base.as_ref(), &lookup.spec);
@@ -58,7 +58,9 @@ pub(crate) async fn resolve(context: &Context, lookup: &ImageLookup) -> Result<I
             let current = old.and_then(|old| old.task.container.options.image);
             on_node(context, &state, node, &container.image, current).await?.into()
         }
-        Source::Default if context.is_validating => return Ok(ImageFact::Skipped),
+        Source::Default if context.dry_run.as_ref().is_some_and(|it| it.is_validating) => {
+            return Ok(ImageFact::Skipped);
+        }
         Source::Default => match look_up(context, container).await {
             Ok(digest) => ResolvedImage::Registry(digest).into(),
             Err(error) => {
@@ -120,8 +122,8 @@ async fn look_up(context: &Context, container: &ContainerSpec) -> Lookup {
         return Err(LookupError::Rejected("the name is an image ID".to_owned()));
     }
     let registry = Key::Registry(reference.registry().map(str::to_owned));
-    let planned = context.plan_seed.map(|seed| Key::Planned(seed, container.image.clone()));
-    if let Some(known) = planned.iter().chain([&registry]).find_map(|key| context.lookups.get(key)) {
+    let planned = context.dry_run.as_ref().map(|it| Key::Planned(it.seed, container.image.clone()));
+    if let Some(known) = planned.iter().chain([&registry]).find_map(|key| context.server.lookups.get(key)) {
         return known;
     }
     let lookup =
@@ -130,11 +132,11 @@ async fn look_up(context: &Context, container: &ContainerSpec) -> Lookup {
                 "request timed out after {} s",
                 LOOKUP_TIMEOUT.as_secs()
             )));
-            context.lookups.insert(registry, error.clone());
+            context.server.lookups.insert(registry, error.clone());
             error
         });
     if let Some(key) = planned {
-        context.lookups.insert(key, lookup.clone());
+        context.server.lookups.insert(key, lookup.clone());
     }
     lookup
 }
@@ -150,7 +152,7 @@ async fn request_digest(context: &Context, container: &ContainerSpec) -> Lookup 
     }
     let request = request.body(body::full(Bytes::new())).map_err(|error| failed(&error))?;
     let (head, body) =
-        context.engine.send(request).await.map_err(|error| failed(&error.message))?.into_parts();
+        context.server.engine.send(request).await.map_err(|error| failed(&error.message))?.into_parts();
     let body = body::collect(body, RESPONSE_BYTES_MAX).await.map_err(|error| failed(&error.message))?;
     let json: Value = serde_json::from_slice(&body).unwrap_or_default();
     if head.status == StatusCode::OK {

@@ -52,7 +52,7 @@ pub async fn send_to(
     mut request: Request<Body>,
 ) -> Result<Response<Incoming>, HttpError> {
     let (node, connection) = match engine {
-        EngineOf::ThisNode => return context.engine.send(request).await,
+        EngineOf::ThisNode => return context.server.engine.send(request).await,
         EngineOf::Node(node) => (node, context.api.engine_of(node).await?),
         EngineOf::LogsOf(node) => (node, context.api.log_engine_of(node).await?),
     };
@@ -211,7 +211,7 @@ async fn splice(
         Ok((client, engine)) => {
             tokio::select! {
                 biased;
-                () = context.connection.revoked() => {}
+                () = context.identity.connection.revoked() => {}
                 () = pipe(TokioIo::new(client), TokioIo::new(engine)) => {}
                 () = context.stopped() => {}
             }

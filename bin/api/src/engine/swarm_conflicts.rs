@@ -19,10 +19,10 @@ use crate::lookup;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 async fn list<T: DeserializeOwned>(context: &Context, path: &str) -> Vec<T> {
-    if !context.checks_swarm {
+    if !context.server.checks_swarm {
         return Vec::new();
     }
-    match tokio::time::timeout(TIMEOUT, context.engine.fetch(path)).await {
+    match tokio::time::timeout(TIMEOUT, context.server.engine.fetch(path)).await {
         Ok(Ok((StatusCode::OK, _, bytes))) => serde_json::from_slice(&bytes).unwrap_or_default(),
         _ => Vec::new(),
     }

@@ -43,7 +43,7 @@ impl Host {
     pub(crate) const LOCAL: Self = Self { engine: EngineOf::ThisNode, attachment: None };
 
     fn has_engine(self, context: &Context) -> bool {
-        self.engine != EngineOf::ThisNode || context.engine.is_configured()
+        self.engine != EngineOf::ThisNode || context.server.engine.is_configured()
     }
 
     async fn attach(
@@ -59,7 +59,9 @@ impl Host {
 
     async fn get(self, context: &Context, path: &str) -> Result<(StatusCode, Bytes), HttpError> {
         match self.engine {
-            EngineOf::ThisNode => context.engine.fetch(path).await.map(|(status, _, bytes)| (status, bytes)),
+            EngineOf::ThisNode => {
+                context.server.engine.fetch(path).await.map(|(status, _, bytes)| (status, bytes))
+            }
             EngineOf::Node(node) | EngineOf::LogsOf(node) => {
                 let request = engines::request(Method::GET, path, Bytes::new())?;
                 engines::fetch_within(context, node, request, INSPECT_TIMEOUT, body::BODY_BYTES_MAX).await
@@ -222,7 +224,7 @@ async fn remove(context: &Context, id: &str) -> bool {
         .header(hyper::header::HOST, "docker")
         .body(body::full(Bytes::new()));
     let Ok(request) = request else { return false };
-    match context.engine.send(request).await {
+    match context.server.engine.send(request).await {
         Ok(response) => response.status().is_success() || response.status() == StatusCode::NOT_FOUND,
         Err(error) => {
             tracing::warn!(id, %error, "failed to remove container after its network attachment failed");

@@ -43,9 +43,9 @@ pub(crate) async fn stream(
     let until = query.get("until").map(|text| parse_time("until", text, now)).transpose()?;
     let since = query.get("since").map(|text| parse_time("since", text, now)).transpose()?;
     // Subscribe before calling the engine, so that events in between are buffered in the channel.
-    context.journal.attach(&context.api);
-    let own = context.api.state().is_ok().then(|| context.journal.read(since));
-    let engine = if context.engine.is_configured() {
+    context.server.journal.attach(&context.api);
+    let own = context.api.state().is_ok().then(|| context.server.journal.read(since));
+    let engine = if context.server.engine.is_configured() {
         *request.uri_mut() = engine_uri(request.uri().path(), &query, now)?;
         match proxy::forward(context, request).await {
             Ok(response) if response.status() == StatusCode::OK && own.is_some() => {

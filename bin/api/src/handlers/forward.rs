@@ -179,7 +179,7 @@ async fn is_shadowed(
     if is_id && is_local || wanted.ends_with(&task_id) {
         return Ok(false);
     }
-    let local = context.engine.fetch(&format!("/containers/{}/json", escape(wanted))).await;
+    let local = context.server.engine.fetch(&format!("/containers/{}/json", escape(wanted))).await;
     let Ok((StatusCode::OK, _, local)) = local else { return Ok(false) };
     let local: Value = serde_json::from_slice(&local).unwrap_or_default();
     // Several nodes may share one engine, and then both see the task's container.
@@ -201,7 +201,10 @@ async fn register_exec(
         return Err(remote::invalid("malformed exec ID"));
     }
     let (id, owner) = (context.random_engine_id(), context.user().map(|user| user.token));
-    context.execs.remember(&id, RemoteExec { node, id: remote_id, container: container.to_owned(), owner });
+    context
+        .server
+        .execs
+        .remember(&id, RemoteExec { node, id: remote_id, container: container.to_owned(), owner });
     Ok(body::json(StatusCode::CREATED, &json!({ "Id": id })))
 }
 
@@ -237,7 +240,7 @@ pub(crate) async fn exec(
     mut request: Request<Body>,
     id: &str,
 ) -> Result<HttpResponse, HttpError> {
-    let Some(exec) = context.execs.get(id) else { return proxy::forward(context, request).await };
+    let Some(exec) = context.server.execs.get(id) else { return proxy::forward(context, request).await };
     *request.uri_mut() = renamed(request.uri(), &exec.id)?;
     proxy::forward_to(context, EngineOf::Node(exec.node), request).await
 }

@@ -57,7 +57,8 @@ pub(crate) async fn named(
 
 /// Inspects an engine network by name or ID. Returns `None` if the lookup fails.
 pub(super) async fn inspect_engine_network(context: &Context, wanted: &str) -> Option<Value> {
-    let (status, _, bytes) = context.engine.fetch(&format!("/networks/{}", escape(wanted))).await.ok()?;
+    let (status, _, bytes) =
+        context.server.engine.fetch(&format!("/networks/{}", escape(wanted))).await.ok()?;
     if status == StatusCode::OK { serde_json::from_slice(&bytes).ok() } else { None }
 }
 
@@ -109,7 +110,7 @@ async fn check_name_on_engine(context: &Context, spec: &NetworkSpec) -> Result<(
     };
     if network["Scope"] == SCOPE {
         // `shoal migrate` validates its networks in a dry run, while the Swarm still has them.
-        let is_migrating = context.plan_seed.is_some() && MIGRATE_RUN.is_set(&spec.labels);
+        let is_migrating = context.dry_run.is_some() && MIGRATE_RUN.is_set(&spec.labels);
         return if is_migrating { Ok(()) } else { Err(swarm_conflicts::network_name_error(name)) };
     }
     let text = |field: &str| network[field].as_str().unwrap_or_default().to_owned();
@@ -223,7 +224,7 @@ pub(super) async fn query_engine(
     context: &Context,
     path: &str,
 ) -> Result<Result<Vec<Value>, HttpResponse>, HttpError> {
-    let (status, headers, bytes) = context.engine.fetch(path).await?;
+    let (status, headers, bytes) = context.server.engine.fetch(path).await?;
     if status == StatusCode::OK {
         let list = serde_json::from_slice::<Option<Vec<Value>>>(&bytes);
         let invalid =

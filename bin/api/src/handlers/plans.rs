@@ -69,7 +69,7 @@ pub(crate) async fn make(context: &Context, request: Request<Body>) -> Result<Ht
 
 /// Waits until a deployer's request may be read. Returns `None` for an administrator.
 async fn deployer_turn(context: &Context) -> Option<impl Sized> {
-    context.plan_queue.enter(context.restricted_user()?).await
+    context.server.plan_queue.enter(context.restricted_user()?).await
 }
 
 /// Reads a plan or apply request.
@@ -100,7 +100,7 @@ async fn run(context: &Context, request: Request<Body>) -> Result<HttpResponse, 
     let cluster = Arc::new(PlannedCluster::new(Arc::clone(&context.api), state.clone()));
     let seed = wanted.seed.unwrap_or_else(|| context.with_rng(|rng| rng.next_u64()));
     let is_validating = query.flag("validate") && !query.flag("forecast");
-    let planning = Context { is_validating, ..context.planning(cluster.clone(), seed) };
+    let planning = context.planning(cluster.clone(), seed, is_validating);
     if let Some(plan) = &wanted.plan {
         let Content { command, names } = plan_file::open(state, plan)?;
         check_unchanged(state, &command.expects, &names)?;
@@ -310,6 +310,6 @@ fn service_json(write: &Write, state: &State) -> Option<v1::AppliedService> {
 async fn send_planned(context: &Context, head: Parts, bytes: Bytes) -> HttpResponse {
     let mut request = Request::from_parts(head, bytes.into());
     request.extensions_mut().insert(Arc::new(context.clone()));
-    let Ok(response) = context.routers.dry_run.clone().oneshot(request).await;
+    let Ok(response) = context.server.routers.dry_run.clone().oneshot(request).await;
     response
 }

@@ -99,8 +99,11 @@ async fn engine_networks(
     for network in found {
         let Some((id, name)) = filter.select_network(&network) else { continue };
         // The engine rejects this if a container has connected in the meantime.
-        let (status, _, _) =
-            context.engine.send_bodyless(&Method::DELETE, &format!("/networks/{}", escape(id))).await?;
+        let (status, _, _) = context
+            .server
+            .engine
+            .send_bodyless(&Method::DELETE, &format!("/networks/{}", escape(id)))
+            .await?;
         if status.is_success() {
             deleted.push(name.to_owned());
         }

@@ -103,9 +103,10 @@ fn check_free(context: &Context, state: &State, field: &str, port: u16) -> Resul
     let is_same = |it: &PortConfig| it.published_port == port && it.protocol == Default::default();
     let cause = match state.services().find(|service| service.spec.endpoint.ports.iter().any(is_same)) {
         Some(service) => Some(format!("service {} publishes it", service.spec.name)),
-        None => {
-            context.remote_ip.and_then(|ip| Some(std::net::TcpListener::bind((ip, port)).err()?.to_string()))
-        }
+        None => context
+            .server
+            .remote_ip
+            .and_then(|ip| Some(std::net::TcpListener::bind((ip, port)).err()?.to_string())),
     };
     let error = |cause| {
         HttpError::conflict(format!("{field}: failed to use port {port}: {cause}; choose another port"))

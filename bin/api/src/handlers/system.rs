@@ -40,9 +40,9 @@ const ENGINE_PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// `GET|HEAD /_ping`
 pub(crate) async fn ping(context: &Context, method: &Method) -> HttpResponse {
     let mut headers = HeaderMap::new();
-    if context.engine.is_configured()
+    if context.server.engine.is_configured()
         && let Ok(Ok((_, query_engine, _))) =
-            tokio::time::timeout(ENGINE_PING_TIMEOUT, context.engine.fetch("/_ping")).await
+            tokio::time::timeout(ENGINE_PING_TIMEOUT, context.server.engine.fetch("/_ping")).await
     {
         headers = query_engine;
         for name in [CONTENT_LENGTH, TRANSFER_ENCODING, hyper::header::CONNECTION, hyper::header::DATE] {
@@ -55,7 +55,7 @@ pub(crate) async fn ping(context: &Context, method: &Method) -> HttpResponse {
         }
     };
     let local = context.api.local();
-    set("api-version", api_version(context.engine.api_version().as_deref()).to_string());
+    set("api-version", api_version(context.server.engine.api_version().as_deref()).to_string());
     set(
         "swarm",
         match (local.state, local.is_manager) {
@@ -85,10 +85,10 @@ async fn query_engine(
     context: &Context,
     path: &str,
 ) -> Option<Result<serde_json::Map<String, Value>, HttpResponse>> {
-    if !context.engine.is_configured() {
+    if !context.server.engine.is_configured() {
         return None;
     }
-    let (status, _, bytes) = context.engine.fetch(path).await.ok()?;
+    let (status, _, bytes) = context.server.engine.fetch(path).await.ok()?;
     if status != StatusCode::OK {
         // Pass the engine's error through, for example if the client's API version is too new.
         let mut response = Response::new(full(bytes));
@@ -161,7 +161,7 @@ pub(crate) async fn info(context: &Context, path: &str) -> Result<HttpResponse, 
 /// Builds the `/info` response for a node whose engine is missing or unavailable.
 fn fallback_info(context: &Context, local: &Local) -> serde_json::Map<String, Value> {
     let description = local.description.clone().unwrap_or_default();
-    let warnings: Vec<&str> = if context.engine.is_configured() {
+    let warnings: Vec<&str> = if context.server.engine.is_configured() {
         vec!["WARNING: the local Docker engine is not responding"]
     } else {
         vec!["WARNING: there is no Docker engine on this node: tasks run as plain processes"]

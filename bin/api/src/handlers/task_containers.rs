@@ -36,7 +36,7 @@ const EXEC_FIELDS: [&str; 10] = [
 
 /// Returns whether the user has created the exec instance `id`.
 pub(crate) fn owns_exec(context: &Context, id: &str) -> bool {
-    let owner = context.execs.get(id).and_then(|exec| exec.owner);
+    let owner = context.server.execs.get(id).and_then(|exec| exec.owner);
     context.user().is_some_and(|user| owner == Some(user.token))
 }
 

@@ -50,13 +50,16 @@ pub(crate) async fn authorize(
     let is_dashboard = path.segment(0) == "ui";
     let caller = match request.extensions().get::<InProcess>() {
         Some(_) if !connected.is_authenticated() => Err(HttpError::unauthorized("authentication required")),
-        None if connected.access != Access::ReadOnly => {
-            connected.authenticator.authenticate(&connected, request.headers_mut(), is_dashboard).await
+        None if connected.identity.access != Access::ReadOnly => {
+            connected.server.authenticator.authenticate(&connected, request.headers_mut(), is_dashboard).await
         }
-        _ => Ok(connected.caller.clone()),
+        _ => Ok(connected.identity.caller.clone()),
     };
     let is_root = method == Method::GET && matches!(segments[..], [] | [""]);
-    if is_root && (connected.access == Access::Page || matches!(connected.caller, Caller::Unverified(_))) {
+    if is_root
+        && (connected.identity.access == Access::Page
+            || matches!(connected.identity.caller, Caller::Unverified(_)))
+    {
         return Redirect::to("/ui/").into_response();
     }
     let line = format!("{method} {:.200}", request.uri().path());
@@ -82,7 +85,7 @@ async fn outlive_disconnect(
         tokio::select! {
             response = response => drop(sender.send(response)),
             () = abandoned => if !context.is_recorded() {
-                let description = format!("{}: the client disconnected, result unknown", context.request_line);
+                let description = format!("{}: the client disconnected, result unknown", context.identity.request_line);
                 context.spawn_record(AuditKind::Change, None, description);
             }
         }
@@ -142,7 +145,7 @@ async fn respond(
 
 /// Enforces the listener's [`Access`] level, which limits every caller.
 fn check_listener(context: &Context, request: &Request, segments: &[&str]) -> Result<(), HttpError> {
-    match (context.access, segments) {
+    match (context.identity.access, segments) {
         (Access::Full | Access::Cluster, _) | (Access::Page, ["ui", ..]) => Ok(()),
         (Access::Page, [] | [""]) if request.method() == Method::GET => Ok(()),
         (Access::Page, _) => {
@@ -241,7 +244,7 @@ fn login_prompt(rejection: HttpResponse, uri: &Uri) -> HttpResponse {
 }
 
 fn is_audited(context: &Context) -> bool {
-    matches!(context.caller, Caller::User(_) | Caller::Certificate(_))
+    matches!(context.identity.caller, Caller::User(_) | Caller::Certificate(_))
 }
 
 /// Returns whether a request can change something. Every user can send Consul requests, where even
@@ -262,7 +265,7 @@ fn audit(context: &Context, rule: Option<Rule>, method: &Method, segments: &[&st
     if !is_audited(context) || context.is_recorded() {
         return;
     }
-    let line = || context.request_line.to_string();
+    let line = || context.identity.request_line.to_string();
     if status == StatusCode::FORBIDDEN && matches!(segments, ["shoal", "v1", "consul", ..]) {
         context.record_denial(format!("{}: missing grant", line()));
     } else if status.is_success() && rule == Some(Rule::Confidential) {

@@ -22,7 +22,7 @@ pub(super) async fn count_rejections(context: Ctx, request: Request, next: Next)
     let (method, uri) = (request.method().clone(), request.uri().clone());
     let response = next.run(request).await;
     if let Some(error) = response.extensions().get::<HttpError>() {
-        context.rejections.count(error.status);
+        context.server.rejections.count(error.status);
     }
     tracing::debug!(%method, path = uri.path(), status = response.status().as_u16(), "answered");
     response

@@ -63,7 +63,7 @@ async fn select_endpoint(
         LazyLock::new(|| finish(cluster::routes::all().router.layer(from_fn(middleware::reject_cross_site))));
     let first = path.segment(0);
     let is_shared = matches!(first, "swarm" | "shoal" | "ui") || table::OBJECTS.contains(&first);
-    if context.access != Access::Cluster || is_shared {
+    if context.identity.access != Access::Cluster || is_shared {
         return Ok(next.run(request).await);
     }
     if let Err(error) = context.api.state() {

@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 use tower::ServiceExt as _;
 
 use crate::access::read_only;
-use crate::context::{Caller, Context};
+use crate::context::{Caller, Context, ServerState};
 use crate::http::client::{Engine, EngineProxy};
 use crate::http::listen::{Access, ApiListener, ConnectionPermit, Socket};
 use crate::http::rejections::Rejections;
@@ -118,34 +118,25 @@ pub async fn serve(
     options: ServeOptions,
     stop: watch::Receiver<bool>,
 ) {
-    let context = Arc::new(Context {
-        api,
-        real_api: None,
-        engine: Arc::new(Engine::new(engine)),
-        rejections: options.rejections,
-        execs: Arc::default(),
-        lookups: Arc::default(),
-        engine_facts: Arc::default(),
-        unread: Arc::default(),
-        plan_queue: Arc::default(),
-        change_queues: Arc::default(),
-        plan_seed: None,
-        is_validating: false,
-        checks_swarm: options.checks_swarm,
-        journal: Arc::default(),
-        rng: Arc::new(Mutex::new(StdRng::from_os_rng())),
+    let state = ServerState {
+        node: api,
+        engine: Engine::new(engine),
         routers: route::routers(options.extensions),
+        rejections: options.rejections,
+        checks_swarm: options.checks_swarm,
         remote_ip: options.remote_ip,
         authenticator: Arc::default(),
-        connection: Arc::default(),
-        caller: Caller::Unverified(None),
-        request_line: Arc::default(),
-        is_recorded: Arc::default(),
-        is_probe: false,
-        access: Access::Full,
-        stop,
-    });
-    let keeping = tokio::spawn(Arc::clone(&context.journal).keep(Arc::clone(&context.api)));
+        journal: Arc::default(),
+        execs: Default::default(),
+        lookups: Default::default(),
+        engine_facts: Default::default(),
+        unread: Default::default(),
+        plan_queue: Default::default(),
+        change_queues: Default::default(),
+        rng: Mutex::new(StdRng::from_os_rng()),
+    };
+    let context = Arc::new(Context::new(state, stop));
+    let keeping = tokio::spawn(Arc::clone(&context.server.journal).keep(Arc::clone(&context.api)));
     let server = Server { context, connections_max: options.connections_max, grace: options.grace };
     let mut loops: JoinSet<()> =
         listeners.into_iter().map(|listener| server.clone().listen(listener)).collect();
@@ -268,7 +259,7 @@ impl AcceptLoop {
         if !context.is_authenticated() {
             tokio::select! {
                 biased;
-                () = context.connection.authenticated() => {}
+                () = context.identity.connection.authenticated() => {}
                 () = ticket.evicted() => return,
                 () = tokio::time::sleep(AUTHENTICATION_TIMEOUT) => return,
                 () = &mut serving => return,
@@ -328,9 +319,9 @@ async fn handshake(client: TlsClient) -> Result<(Box<dyn Io>, Caller), String> {
 }
 
 async fn connection(stream: Box<dyn Io>, context: Arc<Context>, permit: ConnectionPermit, grace: Duration) {
-    let (connection, stop) = (Arc::clone(&context.connection), context.stop.clone());
+    let (connection, stop) = (Arc::clone(&context.identity.connection), context.stop.clone());
     let mut builder = http1::Builder::new();
-    if context.access == Access::ReadOnly {
+    if context.identity.access == Access::ReadOnly {
         builder.max_buf_size(read_only::BUFFER_BYTES_MAX);
     }
     let stream = WriteTimeout::new(stream, None);
@@ -339,10 +330,11 @@ async fn connection(stream: Box<dyn Io>, context: Arc<Context>, permit: Connecti
         request.extensions_mut().insert(Arc::clone(&permit));
         request.extensions_mut().insert(Arc::clone(&context));
         let write_timeout = Arc::clone(&write_timeout);
-        let service = context.routers.api.clone().map_response(move |response: hyper::Response<Body>| {
-            *write_timeout.lock() = response.extensions().get::<WriteLimit>().map(|limit| limit.0);
-            response
-        });
+        let service =
+            context.server.routers.api.clone().map_response(move |response: hyper::Response<Body>| {
+                *write_timeout.lock() = response.extensions().get::<WriteLimit>().map(|limit| limit.0);
+                response
+            });
         let (response, stop) = (service.oneshot(request.map(Body::new)), context.stop.clone());
         async move { response.await.map(|response| shutdown::close_if_stopping(response, &stop)) }
     });

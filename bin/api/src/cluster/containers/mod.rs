@@ -144,7 +144,9 @@ pub(super) async fn exec(
     path: &RequestPath,
     request: Request,
 ) -> Result<HttpResponse, HttpError> {
-    let Some(exec) = context.execs.get(path.id()) else { return proxy::forward(context, request).await };
+    let Some(exec) = context.server.execs.get(path.id()) else {
+        return proxy::forward(context, request).await;
+    };
     engines::engine_of(context, exec.node)?;
     let response = forward::exec(context, request, path.id()).await?;
     if path.segment(2) != "json" || response.status() != StatusCode::OK {

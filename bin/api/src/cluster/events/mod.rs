@@ -49,8 +49,8 @@ pub(super) async fn stream(context: &Arc<Context>, target: &Target) -> Result<Ht
     let (query, filters, now) = (target.query()?, Arc::new(target.filters()?), clock::now());
     let until = query.get("until").map(|text| parse_time("until", text, now)).transpose()?;
     let since = query.get("since").map(|text| parse_time("since", text, now)).transpose()?;
-    context.journal.attach(&context.api);
-    let (past, journal) = context.journal.read(since);
+    context.server.journal.attach(&context.api);
+    let (past, journal) = context.server.journal.read(since);
     let fleet = Fleet::current(context).await?;
     // Engines know neither the image names of cluster containers nor the IDs of cluster networks.
     let engine_filters = filters.encode_without(&["image", "network", "node"]);

@@ -198,7 +198,7 @@ async fn transfer(context: &Context, own: NodeId, offer: ImageOffer) -> Result<S
     let failed = |cause: &str| {
         HttpError::bad_gateway(format!("failed to copy image {id} from node {holder}: {cause}"))
     };
-    let socket = context.engine.socket().ok_or_else(|| failed("this manager has no Docker engine"))?;
+    let socket = context.server.engine.socket().ok_or_else(|| failed("this manager has no Docker engine"))?;
     let request = engines::request(Method::GET, &format!("/images/{id}/get"), Bytes::new())?;
     let export = proxy::send_to(context, engines::engine_of(context, holder)?, request);
     let export = tokio::time::timeout(TransferLimits::for_size(size).total, export).await;

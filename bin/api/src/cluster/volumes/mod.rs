@@ -227,7 +227,7 @@ async fn validate(context: &Context, state: &State, volume: &ClusterVolume) -> R
             plugins.any(|(_, it)| it.trim_end_matches(":latest") == driver.trim_end_matches(":latest"));
         // A node's description does not list a plugin that was just installed.
         let target = format!("/plugins/{}/json", escape(driver));
-        if is_reported || matches!(context.engine.fetch(&target).await, Ok((StatusCode::OK, ..))) {
+        if is_reported || matches!(context.server.engine.fetch(&target).await, Ok((StatusCode::OK, ..))) {
             return Ok(());
         }
         return Err(HttpError::not_found(format!(

@@ -169,7 +169,7 @@ pub(in crate::cluster) async fn prune(context: &Context, target: &Target) -> Res
     }
     // One old or compromised node must not turn a routine prune into the loss of all named volumes.
     let is_old_client = target.version().is_some_and(|version| version < ANONYMOUS_ONLY_SINCE)
-        && !context.engine_facts.was_lowered_below(ANONYMOUS_ONLY_SINCE);
+        && !context.server.engine_facts.was_lowered_below(ANONYMOUS_ONLY_SINCE);
     let includes_named = is_old_client || filters.values("all").any(|value| matches!(value, "true" | "1"));
     let fleet = Fleet::of(context, &context.read().await?.state).await.only(|node| !node.is_down());
     let selection =
