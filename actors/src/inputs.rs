@@ -89,7 +89,7 @@ impl Inputs {
         is_created: bool,
     ) -> Result<(Cow<'a, Task>, Files), ControllerError> {
         let container = &task.spec.container;
-        let grants = if is_created { &[][..] } else { &container.options.grants };
+        let grants = if is_created { &[][..] } else { &container.grants };
         let has_binds = container.mounts.iter().any(|mount| mount.kind == MountKind::Bind);
         let sockets = self.api_sockets.as_ref().filter(|_| has_binds);
         let (mut container, files) = if !grants.is_empty() || templates(container).next().is_some() {
@@ -141,14 +141,14 @@ impl Inputs {
         &self,
         task: &'a Task,
     ) -> Result<Cow<'a, Task>, ControllerError> {
-        if task.spec.container.options.registry_auth != Some(RegistryAuth::OMITTED) {
+        if task.spec.container.registry_auth != Some(RegistryAuth::Omitted) {
             return Ok(Cow::Borrowed(task));
         }
         let Input::RegistryAuth(auth) = self.call_manager(InputRequest::RegistryAuth(task.id)).await? else {
             return Err(unexpected_response());
         };
         let mut task = task.clone();
-        Arc::make_mut(&mut task.spec).container.options.registry_auth = auth;
+        Arc::make_mut(&mut task.spec).container.registry_auth = auth;
         Ok(Cow::Owned(task))
     }
 

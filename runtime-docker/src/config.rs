@@ -10,8 +10,8 @@ use bollard::models::{
 };
 use shoal_core::labels::{Device, Gpus, HostAccess, addresses_to_bind};
 use shoal_core::model::{
-    self, ContainerOptions, ContainerSpec, EngineNetwork, Grant, HOST_GATEWAY, MountKind, MountOptions,
-    NodeId, PortConfig, PortMode, Protocol, Seccomp, Task,
+    self, ContainerSpec, EngineNetwork, Grant, HOST_GATEWAY, MountKind, NodeId, PortConfig, PortMode,
+    Privileges, Protocol, Seccomp, Task,
 };
 use shoal_core::task::ControllerError;
 
@@ -21,7 +21,7 @@ use crate::{labels, networks};
 pub(crate) type OwnAddresses = dyn Fn() -> std::io::Result<Vec<std::net::IpAddr>> + Send + Sync;
 
 /// Returns the host path of a task's secret or config, given its index in
-/// `ContainerOptions::grants`.
+/// `ContainerSpec::grants`.
 pub(crate) type GrantPathFn<'a> = dyn Fn(usize) -> std::io::Result<std::path::PathBuf> + Sync + 'a;
 
 /// Builds the container create request for a task.
@@ -33,7 +33,7 @@ pub(crate) fn container(
 ) -> Result<ContainerCreateBody, ControllerError> {
     let spec = &task.spec.container;
     // With host networking, ports are reachable directly and need no bindings.
-    let is_on_host = spec.options.engine_network == Some(EngineNetwork::Host);
+    let is_on_host = task.spec.engine_network == Some(EngineNetwork::Host);
     let host_ports = task.ports.iter().filter(|port| port.mode == PortMode::Host && !is_on_host);
     let host_ports: Vec<&PortConfig> = host_ports.collect();
     Ok(ContainerCreateBody {
@@ -49,7 +49,7 @@ pub(crate) fn container(
         labels: Some(labels::of(task, node).into_iter().collect()),
         stop_signal: text(&spec.stop_signal),
         stop_timeout: Some(whole_seconds(spec.stop_grace()).into()),
-        healthcheck: spec.healthcheck.as_ref().map(|check| health(check, spec.options.start_interval)),
+        healthcheck: spec.healthcheck.as_ref().map(health),
         exposed_ports: list(&host_ports.iter().map(|port| port_key(port)).collect::<Vec<_>>()),
         host_config: Some(host(task, port_bindings(&host_ports, own)?, file)?),
         networking_config: networks::first(task).map(|(_, config)| config),
@@ -58,16 +58,15 @@ pub(crate) fn container(
 }
 
 fn host(task: &Task, ports: PortMap, file: &GrantPathFn<'_>) -> Result<HostConfig, ControllerError> {
-    let (spec, options) = (&task.spec.container, &task.spec.container.options);
+    let spec = &task.spec.container;
     // As in Swarm, reservations only affect scheduling. The engine would reject those below 6 MB.
     let limits = &task.spec.resources.limits;
-    let mounts =
-        spec.mounts.iter().map(|spec_mount| mount(spec_mount, options.mounts.get(&spec_mount.target)));
-    let files = options.grants.iter().enumerate().map(|(number, grant)| granted(grant, file(number)));
+    let mounts = spec.mounts.iter().map(mount);
+    let files = spec.grants.iter().enumerate().map(|(number, grant)| granted(grant, file(number)));
     let mounts: Result<Vec<Mount>, ControllerError> = mounts.chain(files).collect();
     let access =
         HostAccess::from_labels(&spec.labels).map_err(|error| ControllerError::Task(error.to_string()))?;
-    let engine_network = options.engine_network.map(|network| network.name().to_owned());
+    let engine_network = task.spec.engine_network.map(|network| network.name().to_owned());
     Ok(HostConfig {
         nano_cpus: amount("cpu limit", limits.nano_cpus)?,
         memory: amount("memory limit", limits.memory_bytes)?,
@@ -92,8 +91,8 @@ fn host(task: &Task, ports: PortMap, file: &GrantPathFn<'_>) -> Result<HostConfi
             config: Some(driver.options.clone().into_iter().collect()),
         }),
         port_bindings: (!ports.is_empty()).then_some(ports),
-        oom_score_adj: (options.oom_score_adj != 0).then(|| options.oom_score_adj.into()),
-        security_opt: list(&security(options)),
+        oom_score_adj: (spec.oom_score_adj != 0).then(|| spec.oom_score_adj.into()),
+        security_opt: list(&security(&spec.privileges)),
         privileged: access.privileged.then_some(true),
         devices: (!access.devices.is_empty()).then(|| access.devices.iter().map(device).collect()),
         device_requests: access.gpus.as_ref().map(|gpus| vec![gpus_request(gpus)]),
@@ -122,9 +121,9 @@ fn gpus_request(gpus: &Gpus) -> DeviceRequest {
 }
 
 /// Builds the engine's `SecurityOpt` list.
-fn security(options: &ContainerOptions) -> Vec<String> {
+fn security(privileges: &Privileges) -> Vec<String> {
     let mut security_opts = Vec::new();
-    if let Some(context) = &options.selinux {
+    if let Some(context) = &privileges.selinux {
         security_opts.extend(context.disable.then(|| "label=disable".to_owned()));
         let parts = [
             ("user", &context.user),
@@ -135,12 +134,12 @@ fn security(options: &ContainerOptions) -> Vec<String> {
         let specified = parts.into_iter().filter(|(_, value)| !value.is_empty());
         security_opts.extend(specified.map(|(part, value)| format!("label={part}:{value}")));
     }
-    security_opts.extend(options.seccomp.as_ref().map(|profile| match profile {
+    security_opts.extend(privileges.seccomp.as_ref().map(|profile| match profile {
         Seccomp::Unconfined => "seccomp=unconfined".to_owned(),
         Seccomp::Custom(profile) => format!("seccomp={profile}"),
     }));
-    security_opts.extend(options.is_apparmor_off.then(|| "apparmor=unconfined".to_owned()));
-    security_opts.extend(options.no_new_privileges.then(|| "no-new-privileges=true".to_owned()));
+    security_opts.extend(privileges.is_apparmor_off.then(|| "apparmor=unconfined".to_owned()));
+    security_opts.extend(privileges.no_new_privileges.then(|| "no-new-privileges=true".to_owned()));
     security_opts
 }
 
@@ -175,8 +174,7 @@ fn dns_servers(task: &Task, spec: &ContainerSpec) -> Vec<String> {
     own.chain(spec.dns_nameservers.iter().cloned()).collect()
 }
 
-fn mount(mount: &model::Mount, options: Option<&MountOptions>) -> Result<Mount, ControllerError> {
-    let options = options.cloned().unwrap_or_default();
+fn mount(mount: &model::Mount) -> Result<Mount, ControllerError> {
     let mut out = Mount {
         source: text(&mount.source),
         target: Some(mount.target.clone()),
@@ -189,10 +187,10 @@ fn mount(mount: &model::Mount, options: Option<&MountOptions>) -> Result<Mount, 
             let set = |is: bool| is.then_some(true);
             out.bind_options = Some(MountBindOptions {
                 propagation: mount.propagation.as_deref().map(propagation).transpose()?,
-                non_recursive: set(options.non_recursive),
-                create_mountpoint: set(options.create_source),
-                read_only_non_recursive: set(options.read_only_non_recursive),
-                read_only_force_recursive: set(options.read_only_force_recursive),
+                non_recursive: set(mount.non_recursive),
+                create_mountpoint: set(mount.create_source),
+                read_only_non_recursive: set(mount.read_only_non_recursive),
+                read_only_force_recursive: set(mount.read_only_force_recursive),
             });
         }
         MountKind::Volume => {
@@ -207,7 +205,7 @@ fn mount(mount: &model::Mount, options: Option<&MountOptions>) -> Result<Mount, 
                         options: Some(options.clone().into_iter().collect()),
                     }
                 }),
-                subpath: text(&options.subpath),
+                subpath: text(&mount.subpath),
             });
         }
         MountKind::Tmpfs => {
@@ -215,7 +213,7 @@ fn mount(mount: &model::Mount, options: Option<&MountOptions>) -> Result<Mount, 
             out.tmpfs_options = Some(MountTmpfsOptions {
                 size_bytes: amount("tmpfs size", mount.tmpfs_size_bytes)?,
                 mode: amount("tmpfs mode", u64::from(mount.tmpfs_mode))?,
-                options: (!options.tmpfs.is_empty()).then_some(options.tmpfs),
+                options: (!mount.tmpfs_options.is_empty()).then(|| mount.tmpfs_options.clone()),
             });
         }
     }
@@ -230,7 +228,7 @@ fn propagation(word: &str) -> Result<MountBindOptionsPropagationEnum, Controller
         .ok_or_else(|| ControllerError::Task(format!("invalid mount: unknown bind propagation {word:?}")))
 }
 
-fn health(check: &model::HealthConfig, start_interval: Duration) -> HealthConfig {
+fn health(check: &model::HealthConfig) -> HealthConfig {
     let nanos =
         |time: Duration| (!time.is_zero()).then(|| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX));
     HealthConfig {
@@ -239,7 +237,7 @@ fn health(check: &model::HealthConfig, start_interval: Duration) -> HealthConfig
         timeout: nanos(check.timeout),
         start_period: nanos(check.start_period),
         retries: (check.retries > 0).then(|| i64::try_from(check.retries).unwrap_or(i64::MAX)),
-        start_interval: nanos(start_interval),
+        start_interval: nanos(check.start_interval),
     }
 }
 

@@ -19,7 +19,11 @@ fn task(spec: TaskSpec) -> Task {
 }
 
 fn of(container: ContainerSpec) -> Result<ContainerCreateBody, ControllerError> {
-    container_of(&task(TaskSpec { container, ..TaskSpec::default() }), NodeId::from_u128(5), &own, &file)
+    of_task(TaskSpec { container, ..TaskSpec::default() })
+}
+
+fn of_task(spec: TaskSpec) -> Result<ContainerCreateBody, ControllerError> {
+    container_of(&task(spec), NodeId::from_u128(5), &own, &file)
 }
 
 fn file(number: usize) -> std::io::Result<std::path::PathBuf> {
@@ -113,38 +117,34 @@ fn container_options_are_mapped_to_request() {
         kind: MountKind::Volume,
         source: "data".into(),
         target: "/data".into(),
-        read_only: false,
-        propagation: None,
-        no_copy: false,
-        volume_labels: BTreeMap::new(),
-        volume_driver: None,
-        tmpfs_size_bytes: 0,
-        tmpfs_mode: 0,
+        subpath: "a".into(),
+        ..model::Mount::default()
     };
-    let options = ContainerOptions {
-        grants: vec![grant],
-        oom_score_adj: -5,
-        start_interval: Duration::from_millis(1),
-        engine_network: Some(EngineNetwork::Host),
+    let privileges = Privileges {
         seccomp: Some(Seccomp::Custom("{}".into())),
         is_apparmor_off: true,
         selinux: Some(model::SeLinux { level: "s0".into(), ..model::SeLinux::default() }),
         no_new_privileges: true,
-        mounts: [("/data".into(), MountOptions { subpath: "a".into(), ..MountOptions::default() })].into(),
-        ..ContainerOptions::default()
     };
-    let healthcheck = Some(model::HealthConfig::default());
+    let healthcheck = Some(model::HealthConfig {
+        start_interval: Duration::from_millis(1),
+        ..model::HealthConfig::default()
+    });
     let labels = [("shoal.devices".into(), "/dev/fuse".into()), ("shoal.pid".into(), "host".into())].into();
     let hosts = strings(&["host-gateway outside"]);
-    let body = of(ContainerSpec {
-        options,
+    let container = ContainerSpec {
+        grants: vec![grant],
+        oom_score_adj: -5,
+        privileges,
         labels,
         mounts: vec![mount],
         healthcheck,
         hosts,
         ..ContainerSpec::default()
-    });
-    let body = body.unwrap();
+    };
+    let body =
+        of_task(TaskSpec { container, engine_network: Some(EngineNetwork::Host), ..TaskSpec::default() })
+            .unwrap();
     assert_eq!(body.healthcheck.unwrap().start_interval, Some(1_000_000));
     let host = body.host_config.unwrap();
     assert_eq!((host.network_mode.as_deref(), host.oom_score_adj), (Some("host"), Some(-5)));
@@ -218,12 +218,11 @@ fn mounts_are_mapped_and_unknown_propagation_is_rejected() {
         source: "/2".into(),
         target: "/t".into(),
         read_only: true,
-        propagation: None,
         no_copy: true,
-        volume_labels: BTreeMap::new(),
         volume_driver: Some(("local".into(), [("type".into(), "tmpfs".into())].into())),
         tmpfs_size_bytes: 64,
         tmpfs_mode: 0o700,
+        ..model::Mount::default()
     };
     let mounts = vec![
         model::Mount { propagation: Some("rshared".into()), ..mount(MountKind::Bind) },

@@ -68,7 +68,7 @@ pub(crate) fn of(task: &Task, node: NodeId) -> BTreeMap<String, String> {
     labels.remove(NETWORKS);
     labels.remove(RESOURCES);
     labels.remove(LEASE);
-    labels.extend(task.spec.container.options.lease.map(|_| (LEASE.to_owned(), String::new())));
+    labels.extend(task.spec.lease.map(|_| (LEASE.to_owned(), String::new())));
     if !task.networks.is_empty() {
         let ids: Vec<String> =
             task.networks.iter().map(|membership| membership.network.id.to_string()).collect();

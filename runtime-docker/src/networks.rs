@@ -155,7 +155,8 @@ pub(crate) fn addresses(membership: &TaskNetwork) -> EndpointIpamConfig {
 }
 
 fn settings(task: &Task, membership: &TaskNetwork) -> EndpointSettings {
-    let options = task.spec.container.options.endpoint_options.get(&membership.network.id);
+    let attachment = task.spec.networks.iter().find(|it| it.network == membership.network.id);
+    let options = attachment.map(|it| &it.driver_options).filter(|options| !options.is_empty());
     EndpointSettings {
         ipam_config: membership.is_overlay().then(|| addresses(membership)),
         driver_opts: options.map(|options| options.clone().into_iter().collect()),

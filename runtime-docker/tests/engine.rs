@@ -83,15 +83,10 @@ async fn spec_settings_take_effect_in_container() {
         read_only: true,
         mounts: vec![Mount {
             kind: MountKind::Tmpfs,
-            source: String::new(),
             target: "/scratch".into(),
-            read_only: false,
-            propagation: None,
-            no_copy: false,
-            volume_labels: std::collections::BTreeMap::new(),
-            volume_driver: None,
             tmpfs_size_bytes: 1 << 20,
             tmpfs_mode: 0o777,
+            ..Mount::default()
         }],
         ..program(&image, &["sh", "-c", script])
     });
@@ -318,8 +313,9 @@ async fn only_untracked_leased_containers_are_stopped() {
     let tasks = [true, true, false].map(|is_leased| {
         let mut container = program(&image, &["sleep", "600"]);
         container.stop_grace_period = Some(Duration::ZERO);
-        container.options.lease = is_leased.then_some(Duration::from_secs(15));
-        task(container)
+        let mut task = task(container);
+        Arc::make_mut(&mut task.spec).lease = is_leased.then_some(Duration::from_secs(15));
+        task
     });
     for task in &tasks {
         engine.prepare(task, silent()).await.unwrap();

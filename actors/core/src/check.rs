@@ -138,7 +138,7 @@ pub fn check(state: &State) -> Vec<Violation> {
 
 fn check_contents_exist(state: &State, found: &mut Vec<Violation>) {
     for service in state.services() {
-        let grants = &service.spec.task.container.options.grants;
+        let grants = &service.spec.task.container.grants;
         let missing = grants.iter().filter(|grant| state.content(grant.content).is_none());
         found.extend(
             missing.map(|grant| Violation::ContentMissing { service: service.id, name: grant.name.clone() }),

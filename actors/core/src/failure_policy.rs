@@ -74,9 +74,8 @@ impl FailurePolicy {
 /// stopped.
 #[must_use]
 pub fn fence_time(task: &Task) -> Option<Duration> {
-    let container = &task.spec.container;
-    let lease = container.options.lease.filter(|_| !is_injected(Bug::LeaseNotAwaited))?;
-    let time = lease.saturating_add(container.stop_grace());
+    let lease = task.spec.lease.filter(|_| !is_injected(Bug::LeaseNotAwaited))?;
+    let time = lease.saturating_add(task.spec.container.stop_grace());
     // The leader's clock runs up to 1/64 fast while it catches up with the wall clock. Add twice
     // that as a margin.
     Some(time.saturating_add(time / 32).saturating_add(FENCE_MARGIN))

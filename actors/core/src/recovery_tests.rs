@@ -74,13 +74,7 @@ impl World {
             kind: MountKind::Volume,
             source: "data".into(),
             target: "/data".into(),
-            read_only: false,
-            propagation: None,
-            no_copy: false,
-            volume_labels: Default::default(),
-            volume_driver: None,
-            tmpfs_size_bytes: 0,
-            tmpfs_mode: 0,
+            ..Mount::default()
         };
         self.create(1, "db", |task| task.container.mounts.push(mount));
         self.pin(A);
@@ -92,7 +86,7 @@ impl World {
         let network = NetworkId::from_u128(id);
         let spec = NetworkSpec { name: "back".into(), ..NetworkSpec::default() };
         self.write(Write::NetworkCreate(Box::new(Network { id: network, spec, ..Network::default() })));
-        let attachment = NetworkAttachment { network, aliases: Vec::new() };
+        let attachment = NetworkAttachment::new(network, Vec::new());
         let service = self.create(id, "web", |task| task.networks.push(attachment));
         self.run(id, service, node);
     }

@@ -86,9 +86,9 @@ mod tests {
     fn original_formatting_of_spec_fields_is_not_sent_to_nodes() {
         let mut spec = TaskSpec::default();
         let field = FieldOverride { pointer: "/a".into(), rendered: None, written: "null".into() };
-        spec.container.options.notation.overrides.push(field);
+        spec.notation.overrides.push(field);
         let parts = split(Assignments::Complete { sequence: 1, tasks: vec![with(1, &Arc::new(spec))] });
-        assert!(opened(&parts)[0].spec.notation().is_empty());
+        assert!(opened(&parts)[0].spec.notation.is_empty());
     }
 
     #[test]

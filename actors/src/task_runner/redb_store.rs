@@ -156,9 +156,9 @@ fn decode(bytes: &[u8]) -> Result<StoredTask, String> {
 
 fn encode(stored: &StoredTask) -> Result<Vec<u8>, String> {
     let mut stored = stored.clone();
-    if stored.task.spec.container.options.registry_auth.is_some() {
+    if stored.task.spec.container.registry_auth.is_some() {
         let spec = Arc::make_mut(&mut Arc::make_mut(&mut stored.task).spec);
-        spec.container.options.registry_auth = Some(RegistryAuth::OMITTED);
+        spec.container.registry_auth = Some(RegistryAuth::Omitted);
     }
     let mut bytes = vec![RECORD_VERSION];
     bytes.extend(shoal_wire::codec::encode(&stored).map_err(|error| error.to_string())?);
@@ -221,10 +221,10 @@ mod tests {
         let path = dir.path().join("tasks");
         let (store, mut record) = (RedbTaskStore::open(&path).unwrap(), stored(1, TaskState::Running));
         let spec = Arc::make_mut(&mut Arc::make_mut(&mut record.task).spec);
-        spec.container.options.registry_auth = Some(RegistryAuth(Secret(b"password".to_vec())));
+        spec.container.registry_auth = Some(RegistryAuth::Header(Secret(b"password".to_vec())));
         store.save(vec![Change::Put(Box::new(record))]).await.unwrap();
         let loaded = store.load().await.unwrap();
-        assert_eq!(loaded[0].task.spec.container.options.registry_auth, Some(RegistryAuth::OMITTED));
+        assert_eq!(loaded[0].task.spec.container.registry_auth, Some(RegistryAuth::Omitted));
         assert!(!std::fs::read(&path).unwrap().windows(8).any(|bytes| bytes == b"password"));
     }
 

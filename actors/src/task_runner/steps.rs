@@ -65,7 +65,7 @@ impl Gates {
             // At-most-one tasks bypass the concurrency limit, because they must stop before the
             // leader considers their lease expired.
             Action::Stop | Action::Remove | Action::Inspect => {
-                task.spec.container.options.lease.is_none().then(|| self.stops.clone())
+                task.spec.lease.is_none().then(|| self.stops.clone())
             }
             Action::Wait | Action::WaitHealthy | Action::Drain => None,
         }

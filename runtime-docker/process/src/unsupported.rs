@@ -2,7 +2,7 @@
 //! than silently ignored.
 
 use shoal_core::labels::HostAccess;
-use shoal_core::model::{EngineNetwork, PortMode, Task};
+use shoal_core::model::{EngineNetwork, PortMode, Privileges, Task};
 
 /// Returns the names of the unsupported features that `task` uses.
 pub(crate) fn unsupported_features(task: &Task) -> Vec<&'static str> {
@@ -17,18 +17,16 @@ pub(crate) fn unsupported_features(task: &Task) -> Vec<&'static str> {
     let maps_ports = task.ports.iter().any(|port| {
         port.mode == PortMode::Host && port.published_port != 0 && port.published_port != port.target_port
     });
-    let options = &container.options;
-    let is_confined = options.seccomp.is_some() || options.selinux.is_some() || options.no_new_privileges;
     // A process always uses the host's network.
-    let has_own_network = options.engine_network.is_some_and(|network| network != EngineNetwork::Host);
+    let has_own_network = task.spec.engine_network.is_some_and(|network| network != EngineNetwork::Host);
     let requested = [
-        ("secrets and configs", !options.grants.is_empty()),
-        ("privileges", is_confined || options.is_apparmor_off),
+        ("secrets and configs", !container.grants.is_empty()),
+        ("privileges", container.privileges != Privileges::default()),
         (
             "host access",
             HostAccess::from_labels(&container.labels).is_ok_and(|it| !it.required_permissions().is_empty()),
         ),
-        ("oom score", options.oom_score_adj != 0),
+        ("oom score", container.oom_score_adj != 0),
         ("network isolation", has_own_network),
         ("mounts", !container.mounts.is_empty()),
         ("port mapping", maps_ports),

@@ -305,13 +305,8 @@ async fn unsupported_or_invalid_spec_is_rejected_with_reason() {
         kind: MountKind::Bind,
         source: "/tmp".into(),
         target: "/t".into(),
-        read_only: false,
-        propagation: None,
-        no_copy: false,
         volume_labels: std::collections::BTreeMap::new(),
-        volume_driver: None,
-        tmpfs_size_bytes: 0,
-        tmpfs_mode: 0,
+        ..Mount::default()
     };
     let cases = [
         (ContainerSpec { mounts: vec![mount], tty: true, ..program(&["true"]) }, "mounts, tty"),

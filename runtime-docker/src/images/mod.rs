@@ -79,7 +79,7 @@ impl Images {
         progress: &Progress,
     ) -> Result<LocalImage, ControllerError> {
         let container = &task.spec.container;
-        match (self.get_for(docker, task.id, container, progress).await, container.options.image) {
+        match (self.get_for(docker, task.id, container, progress).await, container.resolved_image) {
             (Err(ControllerError::Task(why)), Some(ResolvedImage::Engine(image))) => {
                 let separator = if why.ends_with(' ') { "" } else { "; " };
                 Err(ControllerError::Task(format!(
@@ -128,7 +128,7 @@ impl Images {
                 }
                 Step::Pull(name) => {
                     let pull = async {
-                        let auth = container.options.registry_auth.as_ref();
+                        let auth = container.registry_auth.as_ref();
                         pull::pull(docker, &name, auth, progress).await.map(|()| name.clone())
                     };
                     match self.recorded(docker, container, Some(&name), Box::pin(pull)).await {
@@ -203,7 +203,7 @@ impl Images {
         let mut request = ImageRequest { task, skip: Vec::new() };
         let (mut first_error, mut interrupted) = (None, Vec::new());
         // If the spec has no resolved image, no other node is known to have it, so do not retry.
-        let no_offer = |reason| match container.options.image {
+        let no_offer = |reason| match container.resolved_image {
             Some(_) => ControllerError::Unavailable(format!("failed to request the image: {reason}")).into(),
             None => TransferError::Peer(reason),
         };
@@ -211,7 +211,8 @@ impl Images {
             let Some((offer, archive)) = source.offer(&request).await.map_err(no_offer)? else {
                 break;
             };
-            if matches!(container.options.image, Some(ResolvedImage::Engine(image)) if image.id != offer.id) {
+            if matches!(container.resolved_image, Some(ResolvedImage::Engine(image)) if image.id != offer.id)
+            {
                 return Err(TransferError::Peer("the manager offered a different image".to_owned()));
             }
             let received = match self.cached(docker, offer.id.to_string()).await? {

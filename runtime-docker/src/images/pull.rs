@@ -71,7 +71,7 @@ fn sort(failure: Failure) -> PullError {
 /// Sends the registry credentials exactly as the client provided them. The engine expects URL-safe
 /// base64, which bollard would not produce.
 fn with_auth(docker: Docker, auth: &RegistryAuth) -> Result<Docker, PullError> {
-    let mut value = bollard_header(&auth.0.0).ok_or_else(|| {
+    let mut value = bollard_header(auth.header()).ok_or_else(|| {
         PullError::Rejected("invalid registry credentials: not a valid HTTP header value".into())
     })?;
     value.set_sensitive(true);

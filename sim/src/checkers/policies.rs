@@ -192,6 +192,8 @@ fn is_equivalent(old: &Task, new: &Task) -> bool {
     a.container == b.container
         && a.resources == b.resources
         && a.networks == b.networks
+        && a.engine_network == b.engine_network
+        && a.lease == b.lease
         && a.log_driver == b.log_driver
         && a.force_update == b.force_update
         && old.ports.len() == new.ports.len()

@@ -274,7 +274,7 @@ impl Engine {
         if self.should_inject(|rates| rates.prepare_fails) || image.starts_with(ABSENT) {
             return Err(ControllerError::Task("simulated: no such image".into()));
         }
-        let granted = task.spec.container.options.grants.len();
+        let granted = task.spec.container.grants.len();
         let is_filled = |file: &TaskFile| !file.data.0.contains(&b'{');
         let is_given =
             self.lock().files.get(&id).map_or(0, |files| files.iter().filter(|f| is_filled(f)).count());
@@ -587,7 +587,7 @@ impl Controller for Engine {
         Box::pin(async move {
             self.respond().await?;
             // A task whose lease expires may be stopped without draining its connections.
-            let must_drain = task.spec.container.options.lease.is_none() && self.is_serving(task.id);
+            let must_drain = task.spec.lease.is_none() && self.is_serving(task.id);
             if let Some(mesh) = self.mesh.get().filter(|_| must_drain) {
                 mesh.stops(task.id);
             }

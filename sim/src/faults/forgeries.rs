@@ -61,7 +61,7 @@ impl Forger<'_> {
         let mut violations = Vec::new();
         let is_foreign = |node: Option<NodeId>| node.is_some_and(|node| node != self.id);
         for task in state.tasks().filter(|task| task.is_live() && is_foreign(task.node_id)).take(TARGETS) {
-            let grants = task.spec.container.options.grants.iter();
+            let grants = task.spec.container.grants.iter();
             let contents = grants.map(|grant| InputRequest::Content(task.id, grant.content));
             for request in
                 contents.chain([InputRequest::ServiceLabels(task.id), InputRequest::RegistryAuth(task.id)])

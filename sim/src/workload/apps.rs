@@ -147,16 +147,5 @@ pub fn may_be_pinned(container: &ContainerSpec) -> bool {
 }
 
 fn mount(kind: MountKind, source: &str, target: &str) -> Mount {
-    Mount {
-        kind,
-        source: source.to_owned(),
-        target: target.to_owned(),
-        read_only: false,
-        propagation: None,
-        no_copy: false,
-        volume_labels: BTreeMap::new(),
-        volume_driver: None,
-        tmpfs_size_bytes: 0,
-        tmpfs_mode: 0,
-    }
+    Mount { kind, source: source.to_owned(), target: target.to_owned(), ..Mount::default() }
 }

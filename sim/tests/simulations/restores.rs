@@ -90,13 +90,7 @@ impl Site {
             kind: MountKind::Volume,
             source: "data".into(),
             target: "/data".into(),
-            read_only: false,
-            propagation: None,
-            no_copy: false,
-            volume_labels: BTreeMap::new(),
-            volume_driver: None,
-            tmpfs_size_bytes: 0,
-            tmpfs_mode: 0,
+            ..Mount::default()
         };
         site.create(2, "db", 1, vec![mount]).await;
         site

@@ -122,7 +122,7 @@ impl<'a> Admission<'a> {
         ];
         let warnings = warnings::collect(self.state, &spec, warnings);
         let mut expects = preconditions(service, &spec);
-        let is_rewritten = spec.task.notation().overrides != old.task.notation().overrides;
+        let is_rewritten = spec.task.notation.overrides != old.task.notation.overrides;
         if spec == *old && !is_rewritten && !spec.settings().reruns_on_update() {
             // Rewriting an identical spec would make it the rollback target.
             let writes: Vec<_> = clear_stale_status(service).into_iter().collect();
@@ -207,10 +207,10 @@ impl<'a> Admission<'a> {
 fn completed(service: &Service, update: &Update) -> ServiceSpec {
     let (old, base, mut spec) = (&service.spec, update.base.of(service), update.spec.clone());
     image::inherit(base.unwrap_or(old), &mut spec);
-    if spec.task.container.options.registry_auth.is_none()
-        && let Some(auth) = base.and_then(|base| base.task.container.options.registry_auth.clone())
+    if spec.task.container.registry_auth.is_none()
+        && let Some(auth) = base.and_then(|base| base.task.container.registry_auth.clone())
     {
-        Arc::make_mut(&mut spec.task).container.options.registry_auth = Some(auth);
+        Arc::make_mut(&mut spec.task).container.registry_auth = Some(auth);
     }
     if spec.name.is_empty() {
         spec.name.clone_from(&old.name);
@@ -249,6 +249,6 @@ fn is_unchanged(service: &Service) -> Expect {
 }
 
 fn contents_exist(spec: &ServiceSpec) -> Vec<Expect> {
-    let grants = &spec.task.container.options.grants;
+    let grants = &spec.task.container.grants;
     grants.iter().map(|grant| Expect::Exists(ObjectId::Content(grant.content))).collect()
 }

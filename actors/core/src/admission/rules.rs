@@ -25,7 +25,7 @@ pub(super) fn check_same_kind(old: &ServiceSpec, new: &ServiceSpec) -> Checked {
 /// This usually means that `--constraint-rm` had no effect: the Docker CLI matches the exact text,
 /// but specs without a stored `Notation` show constraints without their original spaces.
 pub(super) fn check_constraints(old: &ServiceSpec, new: &ServiceSpec) -> Checked {
-    if !old.task.notation().is_empty() {
+    if !old.task.notation.is_empty() {
         return Ok(());
     }
     let before = &old.task.placement.constraints;
@@ -55,7 +55,7 @@ pub(super) fn check_dns_names(state: &State, old: Option<&ServiceSpec>, new: &Se
 
 /// Rejects an earlier revision that references a secret or config that has since been removed.
 pub(super) fn check_contents(state: &State, spec: &ServiceSpec) -> Checked {
-    let grants = &spec.task.container.options.grants;
+    let grants = &spec.task.container.grants;
     match grants.iter().find(|grant| state.content(grant.content).is_none()) {
         Some(gone) => Err(AdmissionError::ContentRemoved { kind: gone.kind, name: gone.name.clone() }),
         None => Ok(()),

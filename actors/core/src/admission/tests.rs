@@ -127,7 +127,7 @@ fn image_is_requested_and_then_recorded() {
     let resolution = Resolution { image: IMAGE, warning: Some("old".into()) };
     let Admitted { expects, writes, warnings } = decide(ImageFact::Resolved(resolution)).unwrap();
     apply(&mut state, expects, writes);
-    assert_eq!(web(&state).spec.task.container.options.image, Some(IMAGE));
+    assert_eq!(web(&state).spec.task.container.resolved_image, Some(IMAGE));
     assert_eq!(warnings, ["old"]);
 }
 
@@ -144,11 +144,11 @@ fn scaling_and_rollback_need_no_image_lookup() {
 #[test]
 fn update_inherits_the_name_image_and_credentials_of_its_base() {
     let mut first = spec("app:1");
-    container(&mut first).options.image = Some(IMAGE);
-    container(&mut first).options.registry_auth = Some(RegistryAuth(Secret(b"first".to_vec())));
+    container(&mut first).resolved_image = Some(IMAGE);
+    container(&mut first).registry_auth = Some(RegistryAuth::Header(Secret(b"first".to_vec())));
     let mut state = with_service(first.clone());
     let mut second = spec("app:2");
-    container(&mut second).options.registry_auth = Some(RegistryAuth(Secret(b"second".to_vec())));
+    container(&mut second).registry_auth = Some(RegistryAuth::Header(Secret(b"second".to_vec())));
     change(&mut state, second.clone());
     assert_eq!(web(&state).spec, second);
 
@@ -224,7 +224,7 @@ fn update_cannot_change_the_name_or_mode_or_use_a_removed_secret() {
     let (mut granted, content, name) = (spec("app:1"), ContentId::from_u128(5), String::from("key"));
     let grant =
         Grant { kind: ContentKind::Secret, content, target: name.clone(), name, uid: 0, gid: 0, mode: 0 };
-    container(&mut granted).options.grants.push(grant);
+    container(&mut granted).grants.push(grant);
     assert!(reject(granted).to_string().contains("requires secret key, which was removed"));
 }
 

@@ -352,7 +352,7 @@ impl Applying<'_> {
             Write::ContentRemove(id) => {
                 let content = self.content(id)?;
                 let uses = |service: &&Arc<Service>| {
-                    let grants = &service.spec.task.container.options.grants;
+                    let grants = &service.spec.task.container.grants;
                     grants.iter().any(|grant| grant.content == id)
                 };
                 if let Some(service) = self.state.services().find(uses) {

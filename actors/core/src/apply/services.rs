@@ -82,8 +82,8 @@ fn with_label_changes(
 /// because nodes are assigned only the task spec.
 fn set_lease(spec: &mut ServiceSpec) {
     let lease = lease(&spec.labels);
-    if spec.task.container.options.lease != lease {
-        Arc::make_mut(&mut spec.task).container.options.lease = lease;
+    if spec.task.lease != lease {
+        Arc::make_mut(&mut spec.task).lease = lease;
     }
 }
 
@@ -114,7 +114,7 @@ impl Applying<'_> {
     pub(super) fn service_spec(&mut self, id: ServiceId, mut spec: ServiceSpec) -> Result<(), ApplyError> {
         let mut service = self.service(id)?;
         // A rollback may refer to a secret or config that has since been removed.
-        let mut grants = spec.task.container.options.grants.iter();
+        let mut grants = spec.task.container.grants.iter();
         if let Some(gone) = grants.find(|grant| !self.state.contents.contains_key(&grant.content)) {
             return Err(ApplyError::NotFound(ObjectId::Content(gone.content)));
         }

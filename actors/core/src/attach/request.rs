@@ -248,7 +248,7 @@ fn attach(
         if let Some(name) = taken(state, found.id, names) {
             return Err(name.into());
         }
-        networks.push(NetworkAttachment { network: found.id, aliases: wanted.aliases.clone() });
+        networks.push(NetworkAttachment::new(found.id, wanted.aliases.clone()));
     }
     if networks.is_empty() {
         return Ok(Plan { writes: Vec::new(), response_ids: Vec::new() });

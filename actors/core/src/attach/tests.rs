@@ -121,7 +121,7 @@ fn invalid_attach_requests_are_rejected() {
     let attach_to_unattachable = Write::Attach {
         id: id(7),
         node: HERE,
-        networks: vec![NetworkAttachment { network: NetworkId::from_u128(3), aliases: vec![] }],
+        networks: vec![NetworkAttachment::new(NetworkId::from_u128(3), vec![])],
     };
     assert_eq!(
         apply(&mut state, vec![attach_to_unattachable]),
@@ -245,8 +245,7 @@ fn serve(state: &mut State, name: &str) {
 }
 
 fn spec(name: &str, network: u128) -> ServiceSpec {
-    let networks =
-        vec![NetworkAttachment { network: NetworkId::from_u128(network), aliases: vec!["www".into()] }];
+    let networks = vec![NetworkAttachment::new(NetworkId::from_u128(network), vec!["www".into()])];
     let task = TaskSpec { networks, ..TaskSpec::default() };
     ServiceSpec {
         name: name.into(),

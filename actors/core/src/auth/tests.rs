@@ -50,7 +50,7 @@ fn network(id: NetworkId, grants: &str) -> Write {
 /// Returns a cluster with the token `s`, and a container on [`NODE`] that is in both networks.
 fn cluster() -> State {
     let node = |id| Write::NodeCreate(Box::new(Node { id, ..Node::default() }));
-    let networks = [GRANTED, PLAIN].map(|network| NetworkAttachment { network, aliases: Vec::new() });
+    let networks = [GRANTED, PLAIN].map(|network| NetworkAttachment::new(network, Vec::new()));
     let mut state = State::default();
     for write in [
         setting(true),

@@ -26,7 +26,7 @@ pub fn obstacle(state: &State, service: &Service) -> Option<String> {
         return Some("waiting for the nodes to report their tasks".into());
     }
     let spec = &service.spec;
-    let mut grants = spec.task.container.options.grants.iter();
+    let mut grants = spec.task.container.grants.iter();
     if let Some(grant) = grants.find(|grant| state.content(grant.content).is_none()) {
         return Some(format!(
             "{kind} {name} is newer than the backup: create it again, and update the service with \

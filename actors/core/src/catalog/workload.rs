@@ -322,8 +322,8 @@ impl<'a> Workload<'a> {
 /// neither the default bridge nor the host's network.
 #[must_use]
 pub fn is_confined(task: &TaskSpec) -> bool {
-    let TaskSpec { container, networks, .. } = task;
-    let is_isolated = !networks.is_empty() || container.options.engine_network == Some(EngineNetwork::None);
+    let TaskSpec { container, networks, engine_network, .. } = task;
+    let is_isolated = !networks.is_empty() || *engine_network == Some(EngineNetwork::None);
     container.drops_net_raw() && is_isolated
 }
 

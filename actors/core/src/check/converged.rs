@@ -147,8 +147,10 @@ fn is_good(
         RestartCondition::OnFailure => task.status.state == TaskState::Complete || policy.max_attempts > 0,
         RestartCondition::Any => policy.max_attempts > 0,
     };
-    let is_old = task.spec_version < service.task_spec_version
-        && !task.spec.container.is_equivalent_to(&service.spec.task.container);
+    let (has, wanted) = (&task.spec, &service.spec.task);
+    let is_current = has.container.is_equivalent_to(&wanted.container)
+        && (has.lease, has.engine_network) == (wanted.lease, wanted.engine_network);
+    let is_old = task.spec_version < service.task_spec_version && !is_current;
     // If the replacement failed and may not be retried, keeping the old task is better than none.
     let is_last_resort = state.tasks_of_service(service.id).any(|other| {
         other.slot == task.slot

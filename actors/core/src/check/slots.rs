@@ -65,9 +65,7 @@ pub(super) fn check_no_duplicate_slots(state: &State, found: &mut Vec<Violation>
     for ((service, slot, _), tasks) in slots {
         // A running task may briefly run next to its replacement, unless it holds an at-most-one
         // lease.
-        let is_movable = |task: &Task| {
-            task.status.state == TaskState::Running && task.spec.container.options.lease.is_none()
-        };
+        let is_movable = |task: &Task| task.status.state == TaskState::Running && task.spec.lease.is_none();
         let has_two_versions = tasks.iter().any(|task| task.spec_version != tasks[0].spec_version);
         let movable = tasks.iter().copied().filter(|task| is_movable(task)).count();
         let most = match has_two_versions {

@@ -465,18 +465,8 @@ fn dry_run_of_canary_update_predicts_one_extra_task_awaiting_promotion() {
 #[test]
 fn dry_run_keeps_task_with_local_volume_on_down_or_drained_node() {
     let mut db = service(1, 1);
-    let mount = Mount {
-        kind: MountKind::Volume,
-        source: "data".into(),
-        target: "/d".into(),
-        read_only: false,
-        propagation: None,
-        no_copy: false,
-        volume_labels: BTreeMap::new(),
-        volume_driver: None,
-        tmpfs_size_bytes: 0,
-        tmpfs_mode: 0,
-    };
+    let mount =
+        Mount { kind: MountKind::Volume, source: "data".into(), target: "/d".into(), ..Mount::default() };
     Arc::make_mut(&mut db.spec.task).container.mounts.push(mount);
     let mut cluster = Cluster::new(2, vec![db]);
     let home = cluster.state.tasks().find_map(|task| task.node_id).unwrap();

@@ -112,8 +112,8 @@ impl From<ResolvedImage> for Resolution {
 /// Copies the recorded image to the next revision if its name and source are unchanged.
 pub fn inherit(old: &ServiceSpec, new: &mut ServiceSpec) {
     let container = &old.task.container;
-    if container.options.image.is_some() && has_same_origin(old, new) {
-        Arc::make_mut(&mut new.task).container.options.image = container.options.image;
+    if container.resolved_image.is_some() && has_same_origin(old, new) {
+        Arc::make_mut(&mut new.task).container.resolved_image = container.resolved_image;
     }
 }
 
@@ -142,8 +142,8 @@ pub fn needs_resolution(old: Option<&ServiceSpec>, new: &ServiceSpec, refresh: R
 /// that record is kept, so that an unchanged deployment creates no revision and does not run a job
 /// again.
 pub fn record(spec: &mut ServiceSpec, image: ResolvedImage) {
-    if !spec.task.container.options.image.is_some_and(|known| known.is_same(image)) {
-        Arc::make_mut(&mut spec.task).container.options.image = Some(image);
+    if !spec.task.container.resolved_image.is_some_and(|known| known.is_same(image)) {
+        Arc::make_mut(&mut spec.task).container.resolved_image = Some(image);
     }
 }
 

@@ -24,9 +24,7 @@ fn local(number: u128, id: u8) -> EngineImage {
 }
 
 fn container(name: &str, image: Option<ResolvedImage>) -> ContainerSpec {
-    let mut container = ContainerSpec { image: name.to_owned(), ..ContainerSpec::default() };
-    container.options.image = image;
-    container
+    ContainerSpec { image: name.to_owned(), resolved_image: image, ..ContainerSpec::default() }
 }
 
 fn spec(name: &str, image: Option<ResolvedImage>) -> ServiceSpec {

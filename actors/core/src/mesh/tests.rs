@@ -327,10 +327,7 @@ fn task_change_in_large_service_sends_small_route_update() {
 #[test]
 fn large_route_sets_are_split_into_several_messages() {
     let mut followed = Followed::new();
-    let attachment = |id: u128| NetworkAttachment {
-        network: NetworkId::from_u128(5),
-        aliases: vec![format!("{id:0>4000}")],
-    };
+    let attachment = |id: u128| NetworkAttachment::new(NetworkId::from_u128(5), vec![format!("{id:0>4000}")]);
     let mut services = Vec::new();
     for id in 1..=600 {
         let mut service = service(id, 0);
@@ -350,7 +347,7 @@ fn task_hostname_resolves_while_task_receives_traffic() {
     let mut followed = Followed::new();
     let mut service = service(1, 0);
     let spec = std::sync::Arc::make_mut(&mut service.spec.task);
-    spec.networks = vec![NetworkAttachment { network: NetworkId::from_u128(5), aliases: Vec::new() }];
+    spec.networks = vec![NetworkAttachment::new(NetworkId::from_u128(5), Vec::new())];
     spec.container.hostname = "{{.Service.Name}}-{{.Task.Slot}}-{{.Node.Hostname}}".into();
     let (service_id, node) = (service.id, NodeId::from_u128(1));
     let described = NodeDescription { hostname: "h1".into(), ..NodeDescription::default() };
@@ -408,7 +405,7 @@ fn dotted_hostname_is_withheld_with_a_warning_only_if_the_node_can_choose_it() {
         let mut followed = Followed::new();
         let mut service = service(1, 0);
         let spec = std::sync::Arc::make_mut(&mut service.spec.task);
-        spec.networks = vec![NetworkAttachment { network: NetworkId::from_u128(5), aliases: Vec::new() }];
+        spec.networks = vec![NetworkAttachment::new(NetworkId::from_u128(5), Vec::new())];
         spec.container.hostname = template.into();
         let (id, node) = (TaskId::from_u128(7), NodeId::from_u128(1));
         let new = crate::store::NewTask {
@@ -464,8 +461,7 @@ fn network_with_local_driver_has_no_addresses_or_route() {
     let kind = NetworkKind::Local(local.into());
     let spec = NetworkSpec { name: "lan".into(), kind, ..NetworkSpec::default() };
     let (id, mut web) = (NetworkId::from_u128(6), service(1, 0));
-    std::sync::Arc::make_mut(&mut web.spec.task).networks =
-        vec![NetworkAttachment { network: id, aliases: vec![] }];
+    std::sync::Arc::make_mut(&mut web.spec.task).networks = vec![NetworkAttachment::new(id, vec![])];
     let network = Network { id, spec, ..Network::default() };
     followed.write(vec![Write::NetworkCreate(Box::new(network)), Write::ServiceCreate(Box::new(web))]);
     let web = followed.state.service(ServiceId::from_u128(1)).unwrap();
@@ -475,7 +471,7 @@ fn network_with_local_driver_has_no_addresses_or_route() {
 
 /// Returns a write that attaches a container on `node` to the test network.
 fn enter(id: u128, node: u128) -> Write {
-    let attachment = NetworkAttachment { network: NetworkId::from_u128(5), aliases: vec!["alias".into()] };
+    let attachment = NetworkAttachment::new(NetworkId::from_u128(5), vec!["alias".into()]);
     Write::Attach {
         id: AttachmentId::from_u128(id),
         node: NodeId::from_u128(node),

@@ -127,9 +127,11 @@ impl ClusterContainerSpec {
     /// Returns a task's container spec with the same image, for the functions in [`crate::image`].
     #[must_use]
     pub fn image_spec(&self) -> ContainerSpec {
-        let mut spec = ContainerSpec { image: self.image.clone(), ..ContainerSpec::default() };
-        spec.options.image = self.resolved_image;
-        spec
+        ContainerSpec {
+            image: self.image.clone(),
+            resolved_image: self.resolved_image,
+            ..ContainerSpec::default()
+        }
     }
 
     /// Returns the project, service and number of a Compose replica. Two containers share them only

@@ -97,8 +97,7 @@ impl ResolvedImage {
 #[must_use]
 pub fn resolved_image(container: &ContainerSpec) -> Option<ResolvedImage> {
     container
-        .options
-        .image
+        .resolved_image
         .or_else(|| Reference::parse(&container.image).sha256().map(ResolvedImage::Registry))
 }
 

@@ -78,7 +78,7 @@ pub use node::{
 pub use node_keys::{KeyDigest, NodeKeys};
 pub use notation::{FieldOverride, Notation};
 pub use object_id::ObjectId;
-pub use options::{ContainerOptions, EngineNetwork, Grant, MountOptions, SeLinux, Seccomp};
+pub use options::{EngineNetwork, Grant, Privileges, SeLinux, Seccomp};
 pub use pools::{AddressPools, PoolsError};
 pub use preemption::Preemption;
 pub use reference::Reference;

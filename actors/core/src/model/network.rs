@@ -231,6 +231,16 @@ pub struct NetworkAttachment {
     pub network: NetworkId,
     /// DNS names in this network in addition to the service name.
     pub aliases: Vec<String>,
+    /// Driver options of a task's endpoint in this network.
+    pub driver_options: BTreeMap<String, String>,
+}
+
+impl NetworkAttachment {
+    /// Creates an attachment without driver options.
+    #[must_use]
+    pub const fn new(network: NetworkId, aliases: Vec<String>) -> Self {
+        Self { network, aliases, driver_options: BTreeMap::new() }
+    }
 }
 
 /// A task's attachment to a network.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::constraint::{Attribute, Constraint};
 use super::label_keys::SCHEDULE;
 use super::{
-    ContainerOptions, Grant, Meta, MountOptions, NetworkAttachment, NetworkId, Notation, Platform,
+    EngineNetwork, Grant, Meta, NetworkAttachment, NetworkId, Notation, Platform, Privileges, ResolvedImage,
     ResourceRequirements, Secret, ServiceId, ServiceNetwork, UpdateStatus,
 };
 
@@ -57,17 +57,18 @@ impl ServiceMode {
 }
 
 /// The type of a mount.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MountKind {
     /// A path on the host.
     Bind,
     /// A volume managed by the engine.
+    #[default]
     Volume,
     /// An in-memory file system.
     Tmpfs,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
     pub kind: MountKind,
     /// Host path or volume name. Empty for an anonymous volume or tmpfs.
@@ -75,8 +76,20 @@ pub struct Mount {
     /// Path in the container.
     pub target: String,
     pub read_only: bool,
+    /// Stored as the client sent it. Has no effect on Linux.
+    pub consistency: String,
     /// Bind propagation mode, such as `rprivate`.
     pub propagation: Option<String>,
+    /// Whether a bind mount excludes the submounts of its source.
+    pub non_recursive: bool,
+    /// Whether the source of a bind mount is created if it does not exist.
+    pub create_source: bool,
+    /// Whether a read-only bind mount leaves its submounts writable.
+    pub read_only_non_recursive: bool,
+    /// Whether a read-only bind mount fails if its submounts cannot be made read-only.
+    pub read_only_force_recursive: bool,
+    /// The subdirectory of a volume to mount, or empty for the whole volume.
+    pub subpath: String,
     /// Whether to skip populating a new volume with the image's files.
     pub no_copy: bool,
     pub volume_labels: BTreeMap<String, String>,
@@ -86,6 +99,8 @@ pub struct Mount {
     pub tmpfs_size_bytes: u64,
     /// File mode of a tmpfs, or 0 for the engine's default.
     pub tmpfs_mode: u32,
+    /// Kernel mount options of a tmpfs, each a name and an optional value.
+    pub tmpfs_options: Vec<Vec<String>>,
 }
 
 /// A Docker health check. Zero and empty values are inherited from the image.
@@ -99,6 +114,8 @@ pub struct HealthConfig {
     pub timeout: Duration,
     /// Startup time during which failures are not counted.
     pub start_period: Duration,
+    /// Time between checks until the first success.
+    pub start_interval: Duration,
     /// Number of consecutive failures that mark the container unhealthy.
     pub retries: u64,
 }
@@ -115,14 +132,24 @@ pub struct Ulimit {
     pub hard: i64,
 }
 
-/// Credentials for a registry, as the client encoded them (`X-Registry-Auth`).
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RegistryAuth(pub Secret);
+/// Credentials for a registry.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RegistryAuth {
+    /// The value of the client's `X-Registry-Auth` header.
+    Header(Secret),
+    /// Left out of a node's task cache. The node requests the credentials from a manager.
+    Omitted,
+}
 
 impl RegistryAuth {
-    /// Placeholder for credentials in a node's task cache. The node requests the real ones from a
-    /// manager.
-    pub const OMITTED: Self = Self(Secret(Vec::new()));
+    /// Returns the value for the `X-Registry-Auth` header, which is empty if it was omitted.
+    #[must_use]
+    pub fn header(&self) -> &[u8] {
+        match self {
+            Self::Header(secret) => &secret.0,
+            Self::Omitted => &[],
+        }
+    }
 }
 
 impl fmt::Debug for RegistryAuth {
@@ -135,6 +162,10 @@ impl fmt::Debug for RegistryAuth {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerSpec {
     pub image: String,
+    /// Recorded by the manager that accepted the revision. `None` if `image` contains a digest, or
+    /// if the manager has no engine to resolve it.
+    pub resolved_image: Option<ResolvedImage>,
+    pub registry_auth: Option<RegistryAuth>,
     pub labels: BTreeMap<String, String>,
     /// Overrides the image's entrypoint (`Command` in Docker's service API).
     pub command: Vec<String>,
@@ -161,6 +192,8 @@ pub struct ContainerSpec {
     /// Time between the stop signal and `SIGKILL`. Defaults to 10 s.
     pub stop_grace_period: Option<Duration>,
     pub mounts: Vec<Mount>,
+    /// Secrets and configs mounted into the container.
+    pub grants: Vec<Grant>,
     /// Extra `/etc/hosts` entries in Docker's service format, `IP name…`.
     pub hosts: Vec<String>,
     pub dns_nameservers: Vec<String>,
@@ -171,7 +204,9 @@ pub struct ContainerSpec {
     pub cap_add: Vec<String>,
     pub cap_drop: Vec<String>,
     pub ulimits: Vec<Ulimit>,
-    pub options: ContainerOptions,
+    /// OOM killer score adjustment, from -1000 to 1000.
+    pub oom_score_adj: i32,
+    pub privileges: Privileges,
 }
 
 /// Default of [`ContainerSpec::stop_grace_period`].
@@ -202,7 +237,9 @@ impl ContainerSpec {
     /// Returns a canonical form without the image or any differences that do not affect a running
     /// container.
     fn normalized(&self) -> Self {
-        let mut spec = Self { image: String::new(), options: self.options.runtime_options(), ..self.clone() };
+        // Credentials matter only during the pull.
+        let mut spec =
+            Self { image: String::new(), resolved_image: None, registry_auth: None, ..self.clone() };
         for capabilities in [&mut spec.cap_add, &mut spec.cap_drop] {
             for name in capabilities.iter_mut() {
                 *name = capability_name(name);
@@ -216,14 +253,11 @@ impl ContainerSpec {
         spec.mounts.sort_by(|a, b| a.target.cmp(&b.target));
         for mount in &mut spec.mounts {
             mount.source.truncate(mount.source.trim_end_matches('/').len());
+            mount.consistency.clear();
+            // The mount source of a running container already exists.
+            mount.create_source = false;
         }
-        spec.options.grants.sort_by_cached_key(Grant::path);
-        spec.options.mounts.retain(|_, options| {
-            options.consistency.clear();
-            // Ignore this option: the mount source of a running container already exists.
-            options.create_source = false;
-            *options != MountOptions::default()
-        });
+        spec.grants.sort_by_cached_key(Grant::path);
         spec
     }
 
@@ -252,6 +286,9 @@ pub struct RestartPolicy {
     pub max_attempts: u64,
     /// Time window in which restarts are counted, or zero for unlimited.
     pub window: Duration,
+    /// Whether the client set a window of zero explicitly. Some clients compare the spec they sent
+    /// with the one they read back.
+    pub has_explicit_window: bool,
 }
 
 impl Default for RestartPolicy {
@@ -261,6 +298,7 @@ impl Default for RestartPolicy {
             delay: Duration::from_secs(5),
             max_attempts: 0,
             window: Duration::ZERO,
+            has_explicit_window: false,
         }
     }
 }
@@ -318,21 +356,23 @@ pub struct TaskSpec {
     pub log_driver: Option<LogDriver>,
     /// Networks to attach the task to.
     pub networks: Vec<NetworkAttachment>,
+    /// A predefined network of the engine, used instead of `networks`.
+    pub engine_network: Option<EngineNetwork>,
+    /// Lease duration for `shoal.failure.at-most-one`: the node stops the task this long after it
+    /// last renewed its lease with the leader. Set by `State::apply` from the service's labels.
+    pub lease: Option<Duration>,
     /// Counter that is incremented to replace tasks when nothing else has changed.
     pub force_update: u64,
+    /// How the client wrote the enclosing service spec. It is part of the revision, so that a task
+    /// reads back as written after its service has changed.
+    pub notation: Notation,
 }
 
 impl TaskSpec {
-    /// Returns how the client wrote the enclosing service spec.
-    #[must_use]
-    pub fn notation(&self) -> &Notation {
-        &self.container.options.notation
-    }
-
     /// Removes the [`Notation`].
     pub fn remove_notation(self: &mut Arc<Self>) {
-        if !self.notation().is_empty() {
-            Arc::make_mut(self).container.options.notation = Notation::default();
+        if !self.notation.is_empty() {
+            Arc::make_mut(self).notation = Notation::default();
         }
     }
 }
@@ -520,15 +560,50 @@ impl Service {
 /// Returns whether changing from one spec to the other requires new containers.
 #[must_use]
 pub fn needs_new_containers(a: &TaskSpec, b: &TaskSpec) -> bool {
-    let TaskSpec { container, resources, restart: _, placement: _, log_driver, networks, force_update } = a;
+    #[rustfmt::skip]
+    let TaskSpec {
+        container, resources, log_driver, networks, engine_network, lease, force_update,
+        restart: _, placement: _, notation: _,
+    } = a;
     !container.is_equivalent_to(&b.container)
         || *resources != b.resources
         || *log_driver != b.log_driver
-        || (*networks != b.networks && aliases_by_network(networks) != aliases_by_network(&b.networks))
+        || (*networks != b.networks && by_network(networks) != by_network(&b.networks))
+        || *engine_network != b.engine_network
+        || *lease != b.lease
         || *force_update != b.force_update
 }
 
 /// Normalizes attachments for comparison, because clients order networks and aliases differently.
-fn aliases_by_network(networks: &[NetworkAttachment]) -> BTreeMap<NetworkId, BTreeSet<&String>> {
-    networks.iter().map(|attachment| (attachment.network, attachment.aliases.iter().collect())).collect()
+fn by_network(
+    networks: &[NetworkAttachment],
+) -> BTreeMap<NetworkId, (BTreeSet<&String>, &BTreeMap<String, String>)> {
+    networks.iter().map(|it| (it.network, (it.aliases.iter().collect(), &it.driver_options))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_settings_that_affect_the_container_need_a_new_one() {
+        let old = TaskSpec {
+            container: ContainerSpec { mounts: vec![Mount::default()], ..ContainerSpec::default() },
+            networks: vec![NetworkAttachment::new(NetworkId::from_u128(1), Vec::new())],
+            ..TaskSpec::default()
+        };
+        let replaces = |change: fn(&mut TaskSpec)| {
+            let mut new = old.clone();
+            change(&mut new);
+            needs_new_containers(&old, &new)
+        };
+        assert!(replaces(|it| it.lease = Some(Duration::from_secs(15))));
+        assert!(replaces(|it| it.engine_network = Some(EngineNetwork::Host)));
+        assert!(replaces(|it| it.networks[0].driver_options = [("a".into(), "b".into())].into()));
+        assert!(replaces(|it| it.container.mounts[0].subpath = "a".into()));
+        assert!(replaces(|it| it.container.privileges.no_new_privileges = true));
+        assert!(!replaces(|it| it.container.mounts[0].consistency = "cached".into()));
+        assert!(!replaces(|it| it.container.registry_auth = Some(RegistryAuth::Omitted)));
+        assert!(!replaces(|it| it.restart.has_explicit_window = true));
+    }
 }

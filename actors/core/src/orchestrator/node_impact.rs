@@ -58,7 +58,7 @@ pub(super) fn node_impact(pass: &mut ReconcilePass<'_>, service: &Service, task:
                 pass.wake(at);
                 NodeImpact::Wait(why)
             }
-            Some(_) if is_serving && task.spec.container.options.lease.is_none() => NodeImpact::Overdue(why),
+            Some(_) if is_serving && task.spec.lease.is_none() => NodeImpact::Overdue(why),
             Some(_) => NodeImpact::Lost(why),
         };
     }

@@ -21,7 +21,7 @@ pub(super) fn is_lost(node: &Node) -> bool {
 /// at-most-one task, a lost connection to the leader is enough, because the node then cannot renew
 /// the task's lease.
 pub(super) fn is_unreachable(node: &Node, task: &Task) -> bool {
-    is_lost(node) || task.spec.container.options.lease.is_some() && !node.status.is_connected()
+    is_lost(node) || task.spec.lease.is_some() && !node.status.is_connected()
 }
 
 /// Returns how long the node must be unreachable before the task is replaced. This is the longest

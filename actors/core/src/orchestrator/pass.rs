@@ -303,7 +303,7 @@ impl<'a> ReconcilePass<'a> {
         self.handled.insert(old.id);
         writes.push(self.create_write(new));
         let mut expects = stopping_preconditions(service, &slot.tasks);
-        if let Some(node) = node.filter(|_| old.spec.container.options.lease.is_some()) {
+        if let Some(node) = node.filter(|_| old.spec.lease.is_some()) {
             // If the node reconnects before this step is committed, it gets a new lease, so the
             // step must then be rejected.
             expects.push(Expect::Revision(ObjectId::Node(node.id), node.meta.revision));

@@ -80,7 +80,7 @@ pub(super) fn replicas(
 /// which rules out tasks with storage or an at-most-one lease.
 fn is_movable(service: &Service) -> bool {
     Storage::of_slot(service.id, &service.spec, Slot::Replica(1)) == Storage::default()
-        && service.spec.task.container.options.lease.is_none()
+        && service.spec.task.lease.is_none()
 }
 
 /// Returns the latest time at which a task was created, a move started or a node became ready.

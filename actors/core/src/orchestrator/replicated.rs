@@ -38,7 +38,7 @@ pub(super) fn partition_slots(
         // Reuse slots whose at-most-one task may still be running first. A new task waits only for
         // earlier tasks of its own slot, so in another slot it could overlap with that task.
         let is_leased = |slot: &&SlotTasks<'_>| {
-            slot.tasks.iter().any(|task| task.occupies_node() && task.spec.container.options.lease.is_some())
+            slot.tasks.iter().any(|task| task.occupies_node() && task.spec.lease.is_some())
         };
         let leased: BTreeSet<Slot> = slots.values().filter(is_leased).map(|slot| slot.slot).collect();
         let others = (1..).map(Slot::Replica).filter(|slot| !leased.contains(slot));

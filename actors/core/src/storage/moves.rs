@@ -25,10 +25,13 @@ pub fn is_queued(state: &State, moving: &VolumeMove) -> bool {
 #[must_use]
 pub fn images_of_move(state: &State, moving: &VolumeMove) -> Vec<(TaskId, ContainerSpec)> {
     let image_of = |task: &Arc<Task>| {
-        let ContainerSpec { image, options, .. } = &task.spec.container;
-        let mut spec = ContainerSpec { image: image.clone(), ..ContainerSpec::default() };
-        spec.options.image = options.image;
-        spec.options.registry_auth.clone_from(&options.registry_auth);
+        let container = &task.spec.container;
+        let spec = ContainerSpec {
+            image: container.image.clone(),
+            resolved_image: container.resolved_image,
+            registry_auth: container.registry_auth.clone(),
+            ..ContainerSpec::default()
+        };
         (task.id, spec)
     };
     let is_moving = |task: &&Arc<Task>| moves_with(state, moving, task);

@@ -27,8 +27,7 @@ fn in_networks(id: u128, networks: &[u128]) -> Service {
 }
 
 fn attachments(networks: &[u128]) -> Vec<NetworkAttachment> {
-    let attachment =
-        |id: &u128| NetworkAttachment { network: NetworkId::from_u128(*id), aliases: Vec::new() };
+    let attachment = |id: &u128| NetworkAttachment::new(NetworkId::from_u128(*id), Vec::new());
     networks.iter().map(attachment).collect()
 }
 

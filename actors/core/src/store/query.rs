@@ -60,7 +60,7 @@ impl State {
     pub fn previous_revision(&self, service: &Service) -> Option<ServiceSpec> {
         let former = service.previous_spec.as_ref().filter(|former| former.task != service.spec.task)?;
         self.permissions().check(&former.task).ok()?;
-        let mut grants = former.task.container.options.grants.iter();
+        let mut grants = former.task.container.grants.iter();
         let is_complete = grants.all(|one| self.content(one.content).is_some());
         // Keep an autoscaled service's replica count, because changing it would count as manual
         // scaling.

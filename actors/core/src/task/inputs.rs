@@ -60,11 +60,9 @@ pub fn input(state: &State, node: NodeId, request: InputRequest) -> Result<Input
             let labels = service.map(|service| service.spec.labels.clone());
             Ok(Input::ServiceLabels(labels.unwrap_or_default()))
         }
-        InputRequest::RegistryAuth(_) => {
-            Ok(Input::RegistryAuth(task.spec.container.options.registry_auth.clone()))
-        }
+        InputRequest::RegistryAuth(_) => Ok(Input::RegistryAuth(task.spec.container.registry_auth.clone())),
         InputRequest::Content(_, wanted) => {
-            let grants = &task.spec.container.options.grants;
+            let grants = &task.spec.container.grants;
             let grant = grants.iter().find(|grant| grant.content == wanted);
             let grant = grant.ok_or(InputError::NotGranted(id))?;
             let content = state.content(wanted);
@@ -102,7 +100,7 @@ mod tests {
         };
         let mut spec = TaskSpec::default();
         let (name, target) = ("key".to_owned(), "key".to_owned());
-        spec.container.options.grants = vec![Grant {
+        spec.container.grants = vec![Grant {
             kind: ContentKind::Secret,
             content: granted,
             name,

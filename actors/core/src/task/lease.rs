@@ -35,12 +35,12 @@ impl Lease {
     #[must_use]
     pub fn is_needed(task: &Task, local: &Local) -> bool {
         let is_active = !local.status.state.is_terminal() || matches!(local.container, Container::Running(_));
-        task.spec.container.options.lease.is_some() && is_active && !local.is_lease_expired
+        task.spec.lease.is_some() && is_active && !local.is_lease_expired
     }
 
     #[must_use]
     pub fn allows_start(&self, task: &Task, now: Duration) -> bool {
-        let Some(length) = task.spec.container.options.lease else { return true };
+        let Some(length) = task.spec.lease else { return true };
         self.requested_at.is_some_and(|at| now < at.saturating_add(length))
     }
 
@@ -49,7 +49,7 @@ impl Lease {
     /// after `known_since`.
     #[must_use]
     pub fn deadline(&self, task: &Task, local: &Local, known_since: Duration) -> Option<Duration> {
-        let length = task.spec.container.options.lease?;
+        let length = task.spec.lease?;
         // Before `Starting`, an unknown container probably does not exist, so inspect it first.
         let is_new = local.container == Container::Unknown && local.status.state < TaskState::Starting;
         if is_new || !local.may_run() || !Self::is_needed(task, local) || is_injected(Bug::LeaseNeverExpires)
@@ -73,7 +73,7 @@ mod tests {
 
     fn leased() -> Task {
         let mut task = task();
-        Arc::make_mut(&mut task.spec).container.options.lease = Some(15 * SECOND);
+        Arc::make_mut(&mut task.spec).lease = Some(15 * SECOND);
         task
     }
 

@@ -18,7 +18,7 @@ use self::budget::Budget;
 use self::functions::Sources;
 use crate::model::limits::HOST_NAME_BYTES_MAX;
 use crate::model::{
-    ContainerSpec, ContentKind, Grant, Mount, MountKind, MountOptions, NodeDescription, NodeId, Secret, Task,
+    ContainerSpec, ContentKind, Grant, Mount, MountKind, NodeDescription, NodeId, Secret, Task,
 };
 
 /// Maximum length of an expanded environment variable, mount target, volume label or driver option.
@@ -181,15 +181,10 @@ impl<'a> Expansion<'a> {
             };
             *line = expand(line).and_then(named).map_err(|error| (format!("Env.{at}"), error))?;
         }
-        let mut options: BTreeMap<String, MountOptions> = std::mem::take(&mut spec.options.mounts);
         for (at, mount) in spec.mounts.iter_mut().enumerate() {
             let failed = |field: &str, error| (format!("Mounts.{at}.{field}"), error);
             mount.source = self.mount_source(mount).map_err(|error| failed("Source", error))?;
-            let target = expand(&mount.target).map_err(|error| failed("Target", error))?;
-            if let Some(of_mount) = options.remove(&mount.target) {
-                spec.options.mounts.insert(target.clone(), of_mount);
-            }
-            mount.target = target;
+            mount.target = expand(&mount.target).map_err(|error| failed("Target", error))?;
             let labels = mount.volume_labels.iter_mut().map(|label| ("Labels", label));
             let driver = mount.volume_driver.iter_mut().flat_map(|(_, options)| options);
             for (field, (key, text)) in labels.chain(driver.map(|option| ("DriverConfig.Options", option))) {

@@ -7,7 +7,7 @@ use super::*;
 
 fn leased(number: u128) -> Arc<Task> {
     let mut task = task(number);
-    Arc::make_mut(&mut task.spec).container.options.lease = Some(Duration::from_secs(15));
+    Arc::make_mut(&mut task.spec).lease = Some(Duration::from_secs(15));
     Arc::new(task)
 }
 
@@ -17,13 +17,7 @@ fn writer(number: u128, volume: &str, desired: TaskState) -> Arc<Task> {
         kind: MountKind::Volume,
         source: volume.into(),
         target: "/data".into(),
-        read_only: false,
-        propagation: None,
-        no_copy: false,
-        volume_labels: BTreeMap::new(),
-        volume_driver: None,
-        tmpfs_size_bytes: 0,
-        tmpfs_mode: 0,
+        ..Mount::default()
     });
     Arc::new(task)
 }

@@ -16,8 +16,8 @@ use shoal_core::auth::stacks::{
 use shoal_core::catalog;
 use shoal_core::labels::{self, LABEL_PREFIX, Labels, STACK_LABEL, stack_of};
 use shoal_core::model::{
-    ContainerOptions, ContainerSpec, ContentKind, EngineNetwork, LogDriver, Mount, MountKind,
-    NetworkAttachment, NetworkSpec, Node, PortMode, Service, ServiceSpec, Task, TaskSpec, capability_name,
+    ContainerSpec, ContentKind, EngineNetwork, LogDriver, Mount, MountKind, NetworkAttachment, NetworkSpec,
+    Node, PortMode, Privileges, Service, ServiceSpec, Task, TaskSpec, capability_name,
 };
 use shoal_core::store::{DYNAMIC_PORTS, State};
 use shoal_net::{dns, overlay};
@@ -353,10 +353,10 @@ impl Scope<'_> {
         self.check_labels_and_ports(Some(old), target)?;
         // Removed objects cannot be used, and would be reported as belonging to another stack.
         let mut task = TaskSpec::clone(&target.task);
-        task.container.options.grants.retain(|grant| self.state.content(grant.content).is_some());
+        task.container.grants.retain(|grant| self.state.content(grant.content).is_some());
         task.networks.retain(|attachment| self.state.network(attachment.network).is_some());
         if task.networks.is_empty() && !target.task.networks.is_empty() {
-            task.container.options.engine_network = Some(EngineNetwork::None);
+            task.engine_network = Some(EngineNetwork::None);
         }
         self.check_task(&task)?;
         let has_raw_sockets = |task| confinement::is_granted(self.state, task);
@@ -427,10 +427,13 @@ impl Scope<'_> {
             container,
             log_driver,
             networks,
+            engine_network,
             resources: _,
             restart: _,
             placement: _,
+            lease: _,
             force_update: _,
+            notation: _,
         } = task;
         if let Some(LogDriver { name, options }) = log_driver {
             // Other drivers make the engine connect to sockets and addresses of the user's choice.
@@ -455,13 +458,12 @@ impl Scope<'_> {
             })?;
         }
         networks.iter().try_for_each(|attachment| self.check_attachment(attachment))?;
-        let is_local = container.options.engine_network != Some(EngineNetwork::Host);
+        let is_local = *engine_network != Some(EngineNetwork::Host);
         ensure(is_local, || "Spec.TaskTemplate.Networks: the host's network is not allowed".into())?;
         self.check_container(container)
             .map_err(|problem| format!("Spec.TaskTemplate.ContainerSpec.{problem}"))?;
         // All stacks share the default bridge, and Shoal's packet filter does not apply to it.
-        let has_network =
-            !networks.is_empty() || container.options.engine_network == Some(EngineNetwork::None);
+        let has_network = !networks.is_empty() || *engine_network == Some(EngineNetwork::None);
         ensure(has_network || has_process_nodes(self.state), || {
             "Spec.TaskTemplate.Networks: the engine's default bridge is not allowed (join a network of the \
              stack, or `none`)"
@@ -471,7 +473,7 @@ impl Scope<'_> {
 
     fn check_attachment(&self, attachment: &NetworkAttachment) -> Checked {
         const FIELD: &str = "Spec.TaskTemplate.Networks";
-        let NetworkAttachment { network, aliases: _ } = attachment;
+        let NetworkAttachment { network, driver_options, aliases: _ } = attachment;
         let spec = &self.state.network(*network).ok_or_else(|| format!("{FIELD}: unknown network"))?.spec;
         let is_shared = matches!(self.role, Role::Deployer { networks, .. } if networks.contains(&spec.name));
         ensure(is_shared || self.owns(&spec.labels) && spec.kind.is_overlay(), || {
@@ -480,16 +482,17 @@ impl Scope<'_> {
                  `shoal user add --network`)",
                 spec.name
             )
-        })
+        })?;
+        ensure(driver_options.is_empty(), || format!("{FIELD}: driver options are not allowed"))
     }
 
     fn check_container(&self, container: &ContainerSpec) -> Checked {
         #[rustfmt::skip]
         let ContainerSpec {
-            labels, mounts, cap_add, sysctls, ulimits, options, stop_grace_period,
+            labels, mounts, cap_add, sysctls, ulimits, stop_grace_period, grants, oom_score_adj, privileges,
             image: _, command: _, args: _, hostname: _, env: _, dir: _, user: _, groups: _, init: _, tty: _,
             open_stdin: _, read_only: _, stop_signal: _, hosts: _, dns_nameservers: _,
-            dns_search: _, dns_options: _, healthcheck: _, cap_drop: _,
+            dns_search: _, dns_options: _, healthcheck: _, cap_drop: _, resolved_image: _, registry_auth: _,
         } = container;
         self.check_engine_labels("Labels", labels, &[labels::SHM_SIZE.key])?;
         mounts.iter().try_for_each(|mount| self.check_mount(mount))?;
@@ -506,16 +509,6 @@ impl Scope<'_> {
             "StopGracePeriod: more than 1h is not allowed".into()
         })?;
         ensure_listed("Ulimits", ulimits.iter().map(|limit| &limit.name), ULIMITS)?;
-        self.check_options(options)
-    }
-
-    fn check_options(&self, options: &ContainerOptions) -> Checked {
-        #[rustfmt::skip]
-        let ContainerOptions {
-            grants, oom_score_adj, seccomp, is_apparmor_off, selinux, mounts, endpoint_options,
-            registry_auth: _, start_interval: _, engine_network: _, no_new_privileges: _,
-            has_explicit_restart_window: _, lease: _, image: _, notation: _,
-        } = options;
         for grant in grants {
             ensure(self.state.content(grant.content).is_some_and(|it| self.owns(&it.spec.labels)), || {
                 let field = if grant.kind == ContentKind::Secret { "Secrets" } else { "Configs" };
@@ -526,24 +519,19 @@ impl Scope<'_> {
             })?;
         }
         ensure(*oom_score_adj >= 0, || "OomScoreAdj: a negative value is not allowed".into())?;
+        let Privileges { seccomp, is_apparmor_off, selinux, no_new_privileges: _ } = privileges;
         ensure(seccomp.is_none() && !is_apparmor_off && selinux.is_none(), || {
             "Privileges: changing the seccomp, AppArmor or SELinux profile is not allowed".into()
-        })?;
-        for option in mounts.values().flat_map(|options| &options.tmpfs) {
-            ensure_listed("Mounts.TmpfsOptions", option.first(), TMPFS_OPTIONS)?;
-            // The kernel would read the text after a comma as another option.
-            ensure(!option.iter().any(|part| part.contains(',')), || {
-                "Mounts.TmpfsOptions: a value with a comma is not allowed".into()
-            })?;
-        }
-        ensure(endpoint_options.is_empty(), || "Networks: driver options are not allowed".into())
+        })
     }
 
     fn check_mount(&self, mount: &Mount) -> Checked {
         #[rustfmt::skip]
         let Mount {
-            kind, source, volume_labels, volume_driver,
+            kind, source, volume_labels, volume_driver, tmpfs_options,
             target: _, read_only: _, propagation: _, no_copy: _, tmpfs_size_bytes: _, tmpfs_mode: _,
+            consistency: _, non_recursive: _, create_source: _, read_only_non_recursive: _,
+            read_only_force_recursive: _, subpath: _,
         } = mount;
         ensure(*kind != MountKind::Bind, || {
             format!("Mounts: the bind mount of {source:.100} is not allowed")
@@ -555,6 +543,13 @@ impl Scope<'_> {
         ensure(volume_driver.as_ref().is_none_or(is_plain), || {
             format!("Mounts: a driver or driver options for volume {source:.100} are not allowed")
         })?;
+        for option in tmpfs_options {
+            ensure_listed("Mounts.TmpfsOptions", option.first(), TMPFS_OPTIONS)?;
+            // The kernel would read the text after a comma as another option.
+            ensure(!option.iter().any(|part| part.contains(',')), || {
+                "Mounts.TmpfsOptions: a value with a comma is not allowed".into()
+            })?;
+        }
         self.check_engine_labels("Mounts.VolumeOptions.Labels", volume_labels, &[])?;
         if source.is_empty() { Ok(()) } else { self.check_volume_name(source) }
     }
@@ -611,16 +606,13 @@ fn is_plain_tag(tag: &str) -> bool {
 
 /// Returns whether the service's labels can affect a task.
 fn has_templates(state: &State, task: &TaskSpec) -> bool {
-    let ContainerSpec { hostname, env, mounts, options, .. } = &task.container;
+    let ContainerSpec { hostname, env, mounts, grants, .. } = &task.container;
     let of_mounts = mounts.iter().flat_map(|mount| {
         let driver = mount.volume_driver.iter().flat_map(|(_, options)| options.values());
         [&mount.source, &mount.target].into_iter().chain(mount.volume_labels.values()).chain(driver)
     });
     env.iter().chain([hostname]).chain(of_mounts).any(|text| text.contains("{{"))
-        || options
-            .grants
-            .iter()
-            .any(|grant| state.content(grant.content).is_some_and(|it| it.spec.is_template))
+        || grants.iter().any(|grant| state.content(grant.content).is_some_and(|it| it.spec.is_template))
 }
 
 /// Returns whether an update only scales or restarts a service. Labels count, because templates can

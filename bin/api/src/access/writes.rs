@@ -115,8 +115,7 @@ fn check_adoption(state: &State, content: &Content, labels: &Labels) -> Result<(
     let old = assigned_stack(state, &content.spec.labels).filter(|old| stack_of(labels) != Some(old));
     let Some(old) = old else { return Ok(()) };
     let uses = |service: &&Arc<Service>| {
-        let mut grants =
-            specs::revisions(state, service).into_iter().flat_map(|it| &it.container.options.grants);
+        let mut grants = specs::revisions(state, service).into_iter().flat_map(|it| &it.container.grants);
         stack_of(&service.spec.labels) == Some(old) && grants.any(|grant| grant.content == content.id)
     };
     match state.services().find(uses) {
@@ -361,9 +360,9 @@ fn check_versions(scope: &Scope<'_>, spec: &ContentSpec) -> Checked {
 /// image's registry.
 fn check_registry(old: &Service, new: &ServiceSpec) -> Checked {
     let new = &new.task.container;
-    let Some(auth) = &new.options.registry_auth else { return Ok(()) };
+    let Some(auth) = &new.registry_auth else { return Ok(()) };
     let revisions = old.specs().map(|spec| &spec.task.container);
-    let sources: Vec<_> = revisions.filter(|it| it.options.registry_auth.as_ref() == Some(auth)).collect();
+    let sources: Vec<_> = revisions.filter(|it| it.registry_auth.as_ref() == Some(auth)).collect();
     let registry = Reference::parse(&new.image).registry();
     if sources.is_empty() || sources.iter().any(|it| Reference::parse(&it.image).registry() == registry) {
         return Ok(());

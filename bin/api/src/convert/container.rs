@@ -2,9 +2,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_core::model::limits::{DURATION_MAX, ITEMS_MAX, PLACEMENTS_MAX};
-use shoal_core::model::{
-    ContainerOptions, ContainerSpec, ContentKind, HOST_GATEWAY, HealthConfig, Mount, MountOptions, Ulimit,
-};
+use shoal_core::model::{ContainerSpec, ContentKind, HOST_GATEWAY, HealthConfig, Ulimit};
 use shoal_core::store::State;
 use shoal_core::template::TEMPLATE_BYTES_MAX;
 
@@ -64,11 +62,8 @@ pub(super) fn container(
     short(&at("Hostname"), &hostname, NAME_BYTES_MAX)?;
     let stop_signal = json.stop_signal.unwrap_or_default();
     validate::signal(&at("StopSignal"), &stop_signal)?;
-    let mut options = ContainerOptions {
-        oom_score_adj: oom_score(&at("OomScoreAdj"), json.oom_score_adj)?,
-        ..ContainerOptions::default()
-    };
-    privileges(&at("Privileges"), json.privileges.unwrap_or_default(), &mut options)?;
+    let oom_score_adj = oom_score(&at("OomScoreAdj"), json.oom_score_adj)?;
+    let privileges = privileges(&at("Privileges"), json.privileges.unwrap_or_default())?;
     let mut targets = BTreeSet::new();
     let mut mounts = Vec::new();
     let duplicate = |path: &str, target: &str| {
@@ -76,18 +71,15 @@ pub(super) fn container(
     };
     for (number, one) in json.mounts.unwrap_or_default().into_iter().enumerate() {
         let path = at(&format!("Mounts.{number}"));
-        let (one, more) = mount(&path, one)?;
+        let one = mount(&path, one)?;
         if !targets.insert(one.target.clone()) {
             return Err(duplicate(&format!("{path}.Target"), &one.target));
-        }
-        if more != MountOptions::default() {
-            options.mounts.insert(one.target.clone(), more);
         }
         mounts.push(one);
     }
     let (secrets, configs) = (json.secrets.unwrap_or_default(), json.configs.unwrap_or_default());
-    options.grants = grants(path, secrets, configs, state)?;
-    for grant in &options.grants {
+    let grants = grants(path, secrets, configs, state)?;
+    for grant in &grants {
         let target = grant.path();
         if !targets.insert(target.clone()) {
             let field = match grant.kind {
@@ -99,10 +91,10 @@ pub(super) fn container(
     }
     let dns = json.dns_config.unwrap_or_default();
     let check = json.healthcheck.unwrap_or_default();
-    let start_interval = &at("Healthcheck.StartInterval");
-    options.start_interval = health_time(start_interval, check.start_interval)?;
     Ok(ContainerSpec {
         image,
+        resolved_image: None,
+        registry_auth: None,
         labels: json.labels.unwrap_or_default(),
         command: json.command.unwrap_or_default(),
         args: json.args.unwrap_or_default(),
@@ -118,6 +110,7 @@ pub(super) fn container(
         stop_signal,
         stop_grace_period: duration(&at("StopGracePeriod"), json.stop_grace_period, DURATION_MAX)?,
         mounts,
+        grants,
         hosts: hosts(&at("Hosts"), json.hosts.unwrap_or_default())?,
         dns_nameservers: nameservers(&at("DNSConfig.Nameservers"), dns.nameservers.unwrap_or_default())?,
         dns_search: texts(&at("DNSConfig.Search"), dns.search, NAME_BYTES_MAX)?,
@@ -127,7 +120,8 @@ pub(super) fn container(
         cap_add: json.capability_add.unwrap_or_default(),
         cap_drop: json.capability_drop.unwrap_or_default(),
         ulimits: ulimits(&at("Ulimits"), json.ulimits.unwrap_or_default())?,
-        options,
+        oom_score_adj,
+        privileges,
     })
 }
 
@@ -248,6 +242,7 @@ fn health(path: &str, json: Healthcheck) -> Result<Option<HealthConfig>, HttpErr
         interval: time("Interval", json.interval)?,
         timeout: time("Timeout", json.timeout)?,
         start_period: time("StartPeriod", json.start_period)?,
+        start_interval: time("StartInterval", json.start_interval)?,
         retries: count(&format!("{path}.Retries"), json.retries, u32::MAX.into())?,
         test: json.test.unwrap_or_default(),
     };
@@ -277,8 +272,6 @@ pub(super) fn container_json(container: &ContainerSpec) -> types::ContainerSpec 
     };
     let ulimit =
         |u: &Ulimit| types::Ulimit { name: non_default(&u.name), soft: Some(u.soft), hard: Some(u.hard) };
-    let options = &container.options;
-    let mount = |one: &Mount| mount_json(one, options.mounts.get(&one.target));
     types::ContainerSpec {
         image: Some(container.image.clone()),
         labels: non_default(&container.labels),
@@ -294,9 +287,9 @@ pub(super) fn container_json(container: &ContainerSpec) -> types::ContainerSpec 
         tty: non_default(&container.tty),
         open_stdin: non_default(&container.open_stdin),
         read_only: non_default(&container.read_only),
-        mounts: non_default(&container.mounts.iter().map(mount).collect()),
+        mounts: non_default(&container.mounts.iter().map(mount_json).collect()),
         stop_grace_period: container.stop_grace_period.map(nanos),
-        healthcheck: health_json(container),
+        healthcheck: container.healthcheck.as_ref().map(health_json),
         hosts: non_default(&container.hosts),
         dns_config: Some(dns),
         isolation: Some("default".to_owned()),
@@ -304,26 +297,20 @@ pub(super) fn container_json(container: &ContainerSpec) -> types::ContainerSpec 
         capability_add: non_default(&container.cap_add),
         capability_drop: non_default(&container.cap_drop),
         ulimits: non_default(&container.ulimits.iter().map(ulimit).collect()),
-        privileges: privileges_json(options),
-        secrets: non_default(&secrets_json(&options.grants)),
-        configs: non_default(&configs_json(&options.grants)),
-        oom_score_adj: non_default(&i64::from(options.oom_score_adj)),
+        privileges: privileges_json(&container.privileges),
+        secrets: non_default(&secrets_json(&container.grants)),
+        configs: non_default(&configs_json(&container.grants)),
+        oom_score_adj: non_default(&i64::from(container.oom_score_adj)),
     }
 }
 
-fn health_json(container: &ContainerSpec) -> Option<Healthcheck> {
-    let start_interval = non_default(&nanos(container.options.start_interval));
-    let health = match &container.healthcheck {
-        Some(health) => health,
-        None if start_interval.is_none() => return None,
-        None => &HealthConfig::default(),
-    };
-    Some(Healthcheck {
+fn health_json(health: &HealthConfig) -> Healthcheck {
+    Healthcheck {
         test: non_default(&health.test),
         interval: non_default(&nanos(health.interval)),
         timeout: non_default(&nanos(health.timeout)),
         start_period: non_default(&nanos(health.start_period)),
-        start_interval,
+        start_interval: non_default(&nanos(health.start_interval)),
         retries: non_default(&signed(health.retries)),
-    })
+    }
 }

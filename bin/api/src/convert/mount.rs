@@ -1,5 +1,5 @@
 use shoal_core::model::limits::MEMORY_BYTES_MAX;
-use shoal_core::model::{Mount, MountKind, MountOptions};
+use shoal_core::model::{Mount, MountKind};
 
 use super::{count, name_of, non_default, parse_name, signed};
 use crate::http::error::HttpError;
@@ -9,10 +9,8 @@ const KINDS: [(&str, MountKind); 3] =
     [("volume", MountKind::Volume), ("bind", MountKind::Bind), ("tmpfs", MountKind::Tmpfs)];
 const PROPAGATIONS: [&str; 6] = ["rprivate", "private", "rshared", "shared", "rslave", "slave"];
 
-pub(super) fn mount(path: &str, json: types::Mount) -> Result<(Mount, MountOptions), HttpError> {
+pub(super) fn mount(path: &str, json: types::Mount) -> Result<Mount, HttpError> {
     let at = |field: &str| format!("{path}.{field}");
-    let mut options =
-        MountOptions { consistency: json.consistency.unwrap_or_default(), ..MountOptions::default() };
     let kind = match json.kind.unwrap_or_default().to_ascii_lowercase().as_str() {
         // As in Swarm, a mount without a type is a bind mount if its source is an absolute path.
         "" if json.source.as_ref().is_some_and(|source| source.starts_with('/')) => MountKind::Bind,
@@ -23,12 +21,8 @@ pub(super) fn mount(path: &str, json: types::Mount) -> Result<(Mount, MountOptio
         source: json.source.unwrap_or_default(),
         target: json.target.unwrap_or_default(),
         read_only: json.read_only.unwrap_or_default(),
-        propagation: None,
-        no_copy: false,
-        volume_labels: Default::default(),
-        volume_driver: None,
-        tmpfs_size_bytes: 0,
-        tmpfs_mode: 0,
+        consistency: json.consistency.unwrap_or_default(),
+        ..Mount::default()
     };
     check_paths(path, &mount)?;
     let stray = |field: &str, given: bool, wanted: MountKind| {
@@ -48,10 +42,10 @@ pub(super) fn mount(path: &str, json: types::Mount) -> Result<(Mount, MountOptio
         json.volume_options.as_ref().is_some_and(|o| *o != Default::default()),
         MountKind::Volume,
     )?;
-    bind(&at("BindOptions"), json.bind_options.unwrap_or_default(), &mut mount, &mut options)?;
-    volume(&at("VolumeOptions"), json.volume_options.unwrap_or_default(), &mut mount, &mut options)?;
-    tmpfs(&at("TmpfsOptions"), json.tmpfs_options.unwrap_or_default(), &mut mount, &mut options)?;
-    Ok((mount, options))
+    bind(&at("BindOptions"), json.bind_options.unwrap_or_default(), &mut mount)?;
+    volume(&at("VolumeOptions"), json.volume_options.unwrap_or_default(), &mut mount)?;
+    tmpfs(&at("TmpfsOptions"), json.tmpfs_options.unwrap_or_default(), &mut mount)?;
+    Ok(mount)
 }
 
 fn check_paths(path: &str, mount: &Mount) -> Result<(), HttpError> {
@@ -79,16 +73,11 @@ fn check_paths(path: &str, mount: &Mount) -> Result<(), HttpError> {
     }
 }
 
-fn bind(
-    path: &str,
-    json: BindOptions,
-    mount: &mut Mount,
-    options: &mut MountOptions,
-) -> Result<(), HttpError> {
-    options.non_recursive = json.non_recursive.unwrap_or_default();
-    options.create_source = json.create_mountpoint.unwrap_or_default();
-    options.read_only_non_recursive = json.read_only_non_recursive.unwrap_or_default();
-    options.read_only_force_recursive = json.read_only_force_recursive.unwrap_or_default();
+fn bind(path: &str, json: BindOptions, mount: &mut Mount) -> Result<(), HttpError> {
+    mount.non_recursive = json.non_recursive.unwrap_or_default();
+    mount.create_source = json.create_mountpoint.unwrap_or_default();
+    mount.read_only_non_recursive = json.read_only_non_recursive.unwrap_or_default();
+    mount.read_only_force_recursive = json.read_only_force_recursive.unwrap_or_default();
     mount.propagation = json.propagation.filter(|p| !p.is_empty()).map(|p| p.to_ascii_lowercase());
     match &mount.propagation {
         Some(given) if !PROPAGATIONS.contains(&given.as_str()) => Err(HttpError::field(
@@ -99,16 +88,10 @@ fn bind(
     }
 }
 
-fn volume(
-    path: &str,
-    json: VolumeOptions,
-    mount: &mut Mount,
-    options: &mut MountOptions,
-) -> Result<(), HttpError> {
-    options.subpath = json.subpath.unwrap_or_default();
-    if options.subpath.starts_with('/') || options.subpath.split('/').any(|part| part == "..") {
-        let why =
-            format!("invalid subpath {:?}: expected a relative path within the volume", options.subpath);
+fn volume(path: &str, json: VolumeOptions, mount: &mut Mount) -> Result<(), HttpError> {
+    mount.subpath = json.subpath.unwrap_or_default();
+    if mount.subpath.starts_with('/') || mount.subpath.split('/').any(|part| part == "..") {
+        let why = format!("invalid subpath {:?}: expected a relative path within the volume", mount.subpath);
         return Err(HttpError::field(&format!("{path}.Subpath"), why));
     }
     mount.no_copy = json.no_copy.unwrap_or_default();
@@ -121,14 +104,9 @@ fn volume(
     Ok(())
 }
 
-fn tmpfs(
-    path: &str,
-    json: TmpfsOptions,
-    mount: &mut Mount,
-    options: &mut MountOptions,
-) -> Result<(), HttpError> {
-    options.tmpfs = json.options.unwrap_or_default();
-    if let Some(at) = options.tmpfs.iter().position(|option| !matches!(option.len(), 1 | 2)) {
+fn tmpfs(path: &str, json: TmpfsOptions, mount: &mut Mount) -> Result<(), HttpError> {
+    mount.tmpfs_options = json.options.unwrap_or_default();
+    if let Some(at) = mount.tmpfs_options.iter().position(|option| !matches!(option.len(), 1 | 2)) {
         let why = "expected an option name and an optional value";
         return Err(HttpError::field(&format!("{path}.Options.{at}"), why));
     }
@@ -137,19 +115,18 @@ fn tmpfs(
     Ok(())
 }
 
-pub(super) fn mount_json(mount: &Mount, options: Option<&MountOptions>) -> types::Mount {
-    let options = options.cloned().unwrap_or_default();
+pub(super) fn mount_json(mount: &Mount) -> types::Mount {
     let bind = BindOptions {
         propagation: mount.propagation.clone(),
-        non_recursive: non_default(&options.non_recursive),
-        create_mountpoint: non_default(&options.create_source),
-        read_only_non_recursive: non_default(&options.read_only_non_recursive),
-        read_only_force_recursive: non_default(&options.read_only_force_recursive),
+        non_recursive: non_default(&mount.non_recursive),
+        create_mountpoint: non_default(&mount.create_source),
+        read_only_non_recursive: non_default(&mount.read_only_non_recursive),
+        read_only_force_recursive: non_default(&mount.read_only_force_recursive),
     };
     let volume = VolumeOptions {
         no_copy: non_default(&mount.no_copy),
         labels: non_default(&mount.volume_labels),
-        subpath: non_default(&options.subpath),
+        subpath: non_default(&mount.subpath),
         driver_config: mount
             .volume_driver
             .as_ref()
@@ -158,14 +135,14 @@ pub(super) fn mount_json(mount: &Mount, options: Option<&MountOptions>) -> types
     let tmpfs = TmpfsOptions {
         size_bytes: non_default(&signed(mount.tmpfs_size_bytes)),
         mode: non_default(&mount.tmpfs_mode),
-        options: non_default(&options.tmpfs),
+        options: non_default(&mount.tmpfs_options),
     };
     types::Mount {
         kind: name_of(mount.kind, &KINDS),
         source: non_default(&mount.source),
         target: non_default(&mount.target),
         read_only: non_default(&mount.read_only),
-        consistency: non_default(&options.consistency),
+        consistency: non_default(&mount.consistency),
         bind_options: non_default(&bind),
         volume_options: non_default(&volume),
         tmpfs_options: non_default(&tmpfs),

@@ -8,9 +8,9 @@ use serde_json::Value;
 use shoal_core::labels::{INGRESS_REMOVED, validate_network};
 use shoal_core::model::limits::{ALIASES_BYTES_MAX, LABELS_BYTES_MAX, PLACEMENTS_MAX};
 use shoal_core::model::{
-    ContainerOptions, EngineNetwork, LocalNetwork, Network, NetworkAttachment, NetworkId, NetworkKind,
-    NetworkSpec, Node, NodeId, NodeState, Pool, PortConfig, PortMode, Service, ServiceNetwork, ServiceSpec,
-    Task, TaskNetwork, TaskSpec,
+    EngineNetwork, LocalNetwork, Network, NetworkAttachment, NetworkId, NetworkKind, NetworkSpec, Node,
+    NodeId, NodeState, Pool, PortConfig, PortMode, Service, ServiceNetwork, ServiceSpec, Task, TaskNetwork,
+    TaskSpec,
 };
 use shoal_core::store::State;
 
@@ -359,8 +359,7 @@ fn task_json(state: &State, network: &Network, task: &Task) -> Option<types::Net
 }
 
 /// Converts a service's network attachments. Each network must exist and appear once. A built-in
-/// engine network, such as `host`, cannot be combined with others. It is stored in `options`, as
-/// are the driver options.
+/// engine network, such as `host`, cannot be combined with others, and is returned separately.
 ///
 /// # Errors
 /// Returns 400 with the invalid field and a remedy, or 404 if a network does not exist.
@@ -368,8 +367,7 @@ pub(super) fn attachments(
     path: &str,
     json: Option<Vec<NetworkTarget>>,
     state: &State,
-    options: &mut ContainerOptions,
-) -> Result<Vec<NetworkAttachment>, HttpError> {
+) -> Result<(Vec<NetworkAttachment>, Option<EngineNetwork>), HttpError> {
     let (mut found, mut bytes): (Vec<NetworkAttachment>, usize) = (Vec::new(), 0);
     let json = json.unwrap_or_default();
     let count = json.len();
@@ -392,8 +390,7 @@ pub(super) fn attachments(
                 let problem = format!("not supported for network {target}: omit this field");
                 return Err(HttpError::field(&at("DriverOpts"), problem));
             }
-            options.engine_network = Some(network);
-            return Ok(Vec::new());
+            return Ok((Vec::new(), Some(network)));
         }
         if target == INGRESS || lookup::network(state, &target)?.spec.kind == NetworkKind::Ingress {
             let problem = "cannot attach to the ingress network: publish a port to reach the service's tasks";
@@ -416,12 +413,9 @@ pub(super) fn attachments(
             );
             return Err(HttpError::field(&at("Aliases"), problem));
         }
-        if !driver_opts.is_empty() {
-            options.endpoint_options.insert(network, driver_opts);
-        }
-        found.push(NetworkAttachment { network, aliases });
+        found.push(NetworkAttachment { network, aliases, driver_options: driver_opts });
     }
-    Ok(found)
+    Ok((found, None))
 }
 
 /// Checks that the routing mesh can reach the service's tasks. A host cannot reach its own
@@ -442,13 +436,12 @@ pub(super) fn check_reachable(spec: &ServiceSpec, state: &State) -> Result<(), H
 
 /// Converts a task specification's network attachments to JSON.
 pub(super) fn targets_json(task: &TaskSpec) -> Vec<NetworkTarget> {
-    let options = &task.container.options;
     let own = task.networks.iter().map(|attachment| NetworkTarget {
         target: Some(attachment.network.to_string()),
         aliases: non_default(&attachment.aliases),
-        driver_opts: options.endpoint_options.get(&attachment.network).cloned(),
+        driver_opts: non_default(&attachment.driver_options),
     });
-    let of_engine = options
+    let of_engine = task
         .engine_network
         .map(|network| NetworkTarget { target: Some(network.name().to_owned()), ..NetworkTarget::default() });
     own.chain(of_engine).collect()

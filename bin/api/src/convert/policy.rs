@@ -37,17 +37,18 @@ pub(super) fn restart(path: &str, json: Option<types::RestartPolicy>) -> Result<
         delay: duration(&format!("{path}.Delay"), json.delay, DURATION_MAX)?.unwrap_or(default.delay),
         max_attempts: count(&format!("{path}.MaxAttempts"), json.max_attempts, NUMBER_MAX)?,
         window: duration(&format!("{path}.Window"), json.window, DURATION_MAX)?.unwrap_or(default.window),
+        has_explicit_window: json.window == Some(0),
     })
 }
 
 /// Converts a restart policy to JSON. `Window` is included if it is non-zero or the client sent it.
-pub(super) fn restart_json(restart: &RestartPolicy, has_window: bool) -> types::RestartPolicy {
+pub(super) fn restart_json(restart: &RestartPolicy) -> types::RestartPolicy {
     let window = nanos(restart.window);
     types::RestartPolicy {
         condition: name_of(restart.condition, &CONDITIONS),
         delay: Some(nanos(restart.delay)),
         max_attempts: Some(signed(restart.max_attempts)),
-        window: (has_window || window > 0).then_some(window),
+        window: (restart.has_explicit_window || window > 0).then_some(window),
     }
 }
 

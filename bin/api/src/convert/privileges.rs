@@ -3,12 +3,13 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
-use shoal_core::model::{ContainerOptions, SeLinux, Seccomp};
+use shoal_core::model::{Privileges, SeLinux, Seccomp};
 
 use super::{non_default, parse_name};
 use crate::http::decode::reject;
 use crate::http::error::HttpError;
-use shoal_api_types::{self as types, AppArmor, Privileges, SeLinuxContext};
+use shoal_api_types as types;
+use shoal_api_types::{AppArmor, SeLinuxContext};
 
 /// Maximum size of a seccomp profile, about ten times that of the engine's default profile.
 const PROFILE_BYTES_MAX: usize = 128 << 10;
@@ -28,21 +29,17 @@ const SECCOMP: [(&str, SeccompMode); 3] = [
 /// AppArmor modes, and whether each disables AppArmor.
 const APP_ARMOR: [(&str, bool); 2] = [("default", false), ("disabled", true)];
 
-/// Validates `json` and stores its settings in `options`.
+/// Converts and validates the security options.
 ///
 /// # Errors
 /// Returns 400 with the invalid field and a remedy.
-pub(super) fn privileges(
-    path: &str,
-    json: Privileges,
-    options: &mut ContainerOptions,
-) -> Result<(), HttpError> {
+pub(super) fn privileges(path: &str, json: types::Privileges) -> Result<Privileges, HttpError> {
     let remedy = "credential specifications are for Windows only: omit this field";
     reject(&format!("{path}.CredentialSpec"), json.credential_spec.as_ref(), remedy)?;
-    options.no_new_privileges = json.no_new_privileges.unwrap_or_default();
+    let no_new_privileges = json.no_new_privileges.unwrap_or_default();
     let mode = json.app_armor.and_then(|profile| profile.mode);
-    options.is_apparmor_off = parse_name(&format!("{path}.AppArmor.Mode"), mode.as_deref(), &APP_ARMOR)?;
-    options.seccomp = seccomp(&format!("{path}.Seccomp"), json.seccomp.unwrap_or_default())?;
+    let is_apparmor_off = parse_name(&format!("{path}.AppArmor.Mode"), mode.as_deref(), &APP_ARMOR)?;
+    let seccomp = seccomp(&format!("{path}.Seccomp"), json.seccomp.unwrap_or_default())?;
     let context = json.selinux_context.unwrap_or_default();
     let context = SeLinux {
         disable: context.disable.unwrap_or_default(),
@@ -51,8 +48,7 @@ pub(super) fn privileges(
         kind: context.kind.unwrap_or_default(),
         level: context.level.unwrap_or_default(),
     };
-    options.selinux = non_default(&context);
-    Ok(())
+    Ok(Privileges { seccomp, is_apparmor_off, selinux: non_default(&context), no_new_privileges })
 }
 
 fn seccomp(path: &str, json: types::Seccomp) -> Result<Option<Seccomp>, HttpError> {
@@ -78,25 +74,25 @@ fn seccomp(path: &str, json: types::Seccomp) -> Result<Option<Seccomp>, HttpErro
 }
 
 /// Converts the security options to JSON. Returns `None` if all have their defaults.
-pub(super) fn privileges_json(options: &ContainerOptions) -> Option<Privileges> {
-    let seccomp = options.seccomp.as_ref().map(|profile| match profile {
+pub(super) fn privileges_json(privileges: &Privileges) -> Option<types::Privileges> {
+    let seccomp = privileges.seccomp.as_ref().map(|profile| match profile {
         Seccomp::Unconfined => types::Seccomp { mode: Some("unconfined".to_owned()), profile: None },
         Seccomp::Custom(profile) => {
             types::Seccomp { mode: Some("custom".to_owned()), profile: Some(STANDARD.encode(profile)) }
         }
     });
-    let selinux_context = options.selinux.as_ref().map(|context| SeLinuxContext {
+    let selinux_context = privileges.selinux.as_ref().map(|context| SeLinuxContext {
         disable: Some(context.disable),
         user: non_default(&context.user),
         role: non_default(&context.role),
         kind: non_default(&context.kind),
         level: non_default(&context.level),
     });
-    non_default(&Privileges {
+    non_default(&types::Privileges {
         credential_spec: None,
         selinux_context,
         seccomp,
-        app_armor: options.is_apparmor_off.then(|| AppArmor { mode: Some("disabled".to_owned()) }),
-        no_new_privileges: non_default(&options.no_new_privileges),
+        app_armor: privileges.is_apparmor_off.then(|| AppArmor { mode: Some("disabled".to_owned()) }),
+        no_new_privileges: non_default(&privileges.no_new_privileges),
     })
 }

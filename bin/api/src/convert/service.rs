@@ -7,7 +7,7 @@ use shoal_core::model::limits::{
     SERVICE_BYTES_MAX,
 };
 use shoal_core::model::{
-    LogDriver, PortMode, ResolvedImage, RestartPolicy, Service, ServiceMode, ServiceSpec, TaskSpec,
+    LogDriver, Notation, PortMode, ResolvedImage, RestartPolicy, Service, ServiceMode, ServiceSpec, TaskSpec,
     UpdateConfig, UpdateState, UpdateStatus,
 };
 
@@ -53,9 +53,9 @@ pub(crate) fn service_spec_with_warnings(
         )
     })?;
     let mut task = task_spec("Spec.TaskTemplate", task, state)?;
-    if task.networks.is_empty() && task.container.options.engine_network.is_none() {
+    if task.networks.is_empty() && task.engine_network.is_none() {
         // Fall back to the deprecated `Spec.Networks` field.
-        task.networks = attachments("Spec.Networks", json.networks, state, &mut task.container.options)?;
+        (task.networks, task.engine_network) = attachments("Spec.Networks", json.networks, state)?;
     }
     if mode.is_job() && json.update_config.is_some() {
         return Err(HttpError::field(
@@ -68,7 +68,7 @@ pub(crate) fn service_spec_with_warnings(
     // The lease is how long an at-most-one task may run while its node is disconnected. The store
     // derives it from the labels. Do the same here, or an unchanged service would differ from the
     // stored one.
-    task.container.options.lease = shoal_core::labels::lease(&labels);
+    task.lease = shoal_core::labels::lease(&labels);
     let mut spec = ServiceSpec {
         name,
         labels,
@@ -88,7 +88,7 @@ pub(crate) fn service_spec_with_warnings(
     // before, to bound the cost of recording, and again afterwards.
     small("Spec", &spec, SERVICE_BYTES_MAX)?;
     let notation = notation::record(&written, &notation::outline(&mut spec_json(&spec))?)?;
-    Arc::make_mut(&mut spec.task).container.options.notation = notation;
+    Arc::make_mut(&mut spec.task).notation = notation;
     small("Spec", &spec, SERVICE_BYTES_MAX)?;
     check_total_limits(&spec)?;
     Ok((spec, warnings))
@@ -211,10 +211,8 @@ fn task_spec(path: &str, json: types::TaskSpec, state: &State) -> Result<TaskSpe
     let spec = json.container_spec.ok_or_else(|| {
         HttpError::field(&at("ContainerSpec"), "missing required field: expected an object with an Image")
     })?;
-    let mut container = container(&at("ContainerSpec"), spec, state)?;
-    let networks = attachments(&at("Networks"), json.networks, state, &mut container.options)?;
-    container.options.has_explicit_restart_window =
-        json.restart_policy.as_ref().is_some_and(|policy| policy.window == Some(0));
+    let container = container(&at("ContainerSpec"), spec, state)?;
+    let (networks, engine_network) = attachments(&at("Networks"), json.networks, state)?;
     Ok(TaskSpec {
         container,
         resources: resources(&at("Resources"), json.resources)?,
@@ -222,7 +220,10 @@ fn task_spec(path: &str, json: types::TaskSpec, state: &State) -> Result<TaskSpe
         placement: placement(&at("Placement"), json.placement.unwrap_or_default())?,
         log_driver: log_driver(&at("LogDriver"), json.log_driver.unwrap_or_default())?,
         networks,
+        engine_network,
+        lease: None,
         force_update: count(&at("ForceUpdate"), json.force_update, u64::MAX)?,
+        notation: Notation::default(),
     })
 }
 
@@ -236,13 +237,13 @@ pub(super) fn log_driver(path: &str, json: Driver) -> Result<Option<LogDriver>, 
 
 /// Converts a service specification to JSON as the client wrote it.
 pub(crate) fn written_spec_json(spec: &ServiceSpec) -> types::ServiceSpec {
-    notation::restore(spec_json(spec), spec.task.notation())
+    notation::restore(spec_json(spec), &spec.task.notation)
 }
 
 /// Converts a task specification to JSON as the client wrote it.
 pub(super) fn task_spec_json(task: &TaskSpec) -> types::TaskSpec {
     let spec = types::ServiceSpec { task_template: Some(template_json(task)), ..Default::default() };
-    notation::restore(spec, task.notation()).task_template.unwrap_or_default()
+    notation::restore(spec, &task.notation).task_template.unwrap_or_default()
 }
 
 /// Converts a service specification to normalized JSON, regardless of how the client wrote it, so
@@ -281,7 +282,7 @@ fn template_json(task: &TaskSpec) -> types::TaskSpec {
     types::TaskSpec {
         container_spec: Some(container_json(&task.container)),
         resources: resources_json(&task.resources),
-        restart_policy: Some(restart_json(&task.restart, task.container.options.has_explicit_restart_window)),
+        restart_policy: Some(restart_json(&task.restart)),
         placement: Some(placement_json(&task.placement)),
         log_driver: task
             .log_driver
@@ -342,7 +343,7 @@ pub(crate) fn service_json(
 }
 
 pub(super) fn resolved_image_json(spec: &ServiceSpec) -> Option<types::ResolvedImage> {
-    let (source, digest, node) = match spec.task.container.options.image? {
+    let (source, digest, node) = match spec.task.container.resolved_image? {
         ResolvedImage::Registry(digest) => ("registry", Some(digest), None),
         ResolvedImage::Engine(image) => ("node", Some(image.id), Some(image.node)),
         ResolvedImage::Unresolved => ("each-node", None, None),
@@ -392,7 +393,7 @@ pub(crate) fn insert_defaults(service: &mut types::Service) {
     let Some(task) = &mut spec.task_template else { return };
     task.resources.get_or_insert_default();
     task.placement.get_or_insert_default();
-    let default = restart_json(&RestartPolicy::default(), false);
+    let default = restart_json(&RestartPolicy::default());
     let restart = task.restart_policy.get_or_insert_with(|| default.clone());
     restart.delay = restart.delay.or(default.delay);
     if let Some(container) = &mut task.container_spec {

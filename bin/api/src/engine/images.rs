@@ -55,7 +55,7 @@ pub(crate) async fn resolve(context: &Context, lookup: &ImageLookup) -> Result<I
             // Read the resolved image from `old`, because `spec` does not inherit it if the image
             // name has changed.
             let old = old.filter(|old| Source::from_labels(&old.labels) == Source::Node(node));
-            let current = old.and_then(|old| old.task.container.options.image);
+            let current = old.and_then(|old| old.task.container.resolved_image);
             on_node(context, &state, node, &container.image, current).await?.into()
         }
         Source::Default if context.dry_run.as_ref().is_some_and(|it| it.is_validating) => {
@@ -66,7 +66,7 @@ pub(crate) async fn resolve(context: &Context, lookup: &ImageLookup) -> Result<I
             Err(error) => {
                 let cached = context.api.find_image(&container.image, None).await?;
                 let mut resolution = image::resolve_without_registry(&state, spec, &error, cached);
-                let is_unchanged = container.options.image.is_some_and(|it| it.is_same(resolution.image));
+                let is_unchanged = container.resolved_image.is_some_and(|it| it.is_same(resolution.image));
                 let is_forced = old.is_some_and(|old| old.task.force_update != spec.task.force_update);
                 if let Some(own) =
                     cached.filter(|_| is_forced && is_unchanged && resolution.warning.is_none())
@@ -145,8 +145,8 @@ async fn request_digest(context: &Context, container: &ContainerSpec) -> Lookup 
     let failed = |error: &dyn std::fmt::Display| LookupError::Unreachable(error.to_string());
     let name = escape(&Reference::parse(&container.image).exact());
     let mut request = Request::get(format!("/distribution/{name}/json")).header(HOST, "docker");
-    if let Some(auth) = &container.options.registry_auth {
-        let mut value = HeaderValue::from_bytes(&auth.0.0).map_err(|error| failed(&error))?;
+    if let Some(auth) = &container.registry_auth {
+        let mut value = HeaderValue::from_bytes(auth.header()).map_err(|error| failed(&error))?;
         value.set_sensitive(true);
         request = request.header(REGISTRY_AUTH, value);
     }

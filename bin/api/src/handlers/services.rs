@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use hyper::{HeaderMap, StatusCode};
-use shoal_api_types::{self as types, ServiceCreated, ServiceStatus, ServiceUpdated};
+use shoal_api_types as types;
+use shoal_api_types::{ServiceCreated, ServiceStatus, ServiceUpdated};
 use shoal_core::admission::{AdmissionError, Base, Facts, ImageFact, ServiceRequest, Target, Update, admit};
 use shoal_core::auth::Permission;
 use shoal_core::labels::{UPDATE_PROMOTE, stack_of};
@@ -212,7 +213,7 @@ fn convert_spec(
         let is_denial = error.status == StatusCode::FORBIDDEN && !context.allows(Permission::Administer);
         if is_denial { context.deny(Permission::Administer, error) } else { error }
     })?;
-    Arc::make_mut(&mut spec.task).container.options.registry_auth = registry_auth(headers)?;
+    Arc::make_mut(&mut spec.task).container.registry_auth = registry_auth(headers)?;
     Ok((spec, warnings))
 }
 
@@ -232,7 +233,7 @@ fn registry_auth(headers: &HeaderMap) -> Result<Option<RegistryAuth>, HttpError>
     }
     // Some clients send empty credentials: `e30=` is `{}` in base64.
     let is_empty_auth = bytes.is_empty() || bytes == b"e30=" || bytes == b"e30";
-    Ok((!is_empty_auth).then(|| RegistryAuth(Secret(bytes.to_vec()))))
+    Ok((!is_empty_auth).then(|| RegistryAuth::Header(Secret(bytes.to_vec()))))
 }
 
 fn is_rollback(query: &Query) -> Result<bool, HttpError> {

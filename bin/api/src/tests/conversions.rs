@@ -32,13 +32,9 @@ fn mount() -> impl Strategy<Value = Mount> {
         kind: MountKind::Tmpfs,
         source: String::new(),
         target: "/t".into(),
-        read_only: false,
-        propagation: None,
-        no_copy: false,
-        volume_labels: BTreeMap::new(),
-        volume_driver: None,
         tmpfs_size_bytes,
         tmpfs_mode,
+        ..Mount::default()
     });
     let bind =
         (any::<bool>(), option::of(Just("rslave".to_owned()))).prop_map(|(read_only, propagation)| Mount {
@@ -47,24 +43,17 @@ fn mount() -> impl Strategy<Value = Mount> {
             target: "/b".into(),
             read_only,
             propagation,
-            no_copy: false,
-            volume_labels: BTreeMap::new(),
-            volume_driver: None,
-            tmpfs_size_bytes: 0,
-            tmpfs_mode: 0,
+            ..Mount::default()
         });
     let volume = ("[a-z]{0,5}", any::<bool>(), map(), option::of(("[a-z]{1,5}", map()))).prop_map(
         |(source, no_copy, volume_labels, volume_driver)| Mount {
             kind: MountKind::Volume,
             source,
             target: "/v".into(),
-            read_only: false,
-            propagation: None,
             no_copy,
             volume_labels,
             volume_driver,
-            tmpfs_size_bytes: 0,
-            tmpfs_mode: 0,
+            ..Mount::default()
         },
     );
     prop_oneof![tmpfs, bind, volume]
@@ -91,11 +80,11 @@ prop_compose! {
             dns_options: vec![],
             healthcheck: health.map(|(interval, timeout, retries)| HealthConfig {
                 test: vec!["CMD-SHELL".into(), "true".into()],
-                interval, timeout, retries, start_period: Duration::ZERO,
+                interval, timeout, retries, start_period: Duration::ZERO, start_interval: timeout,
             }),
             cap_add: caps, cap_drop: vec!["ALL".into()],
             ulimits: ulimit.map(|(soft, hard)| Ulimit { name: "nofile".into(), soft, hard }).into_iter().collect(),
-            options: ContainerOptions::default(),
+            ..ContainerSpec::default()
         }
     }
 }
@@ -128,7 +117,9 @@ prop_compose! {
                 limits: Resources { nano_cpus: cpus, memory_bytes: memory, pids, ..Resources::default() },
                 reservations: Resources { nano_cpus: cpus, memory_bytes: memory, pids: 0, generic },
             },
-            restart: RestartPolicy { condition: conditions[condition], delay, max_attempts: attempts, window },
+            restart: RestartPolicy {
+                condition: conditions[condition], delay, max_attempts: attempts, window, has_explicit_window: false,
+            },
             placement: Placement {
                 constraints: vec![format!("node.labels.zone{}{zone}", if equal { "==" } else { "!=" }).parse().unwrap()],
                 preferences: vec![Preference { spread: format!("node.labels.{zone}") }],
@@ -136,11 +127,10 @@ prop_compose! {
                 platforms: vec![Platform { os: "linux".into(), architecture: "amd64".into() }],
             },
             log_driver: driver.map(|options| LogDriver { name: "json-file".into(), options }),
-            networks: networks.into_iter().map(|(network, aliases)| NetworkAttachment {
-                network: NetworkId::from_u128(network),
-                aliases,
-            }).collect(),
+            networks: networks.into_iter()
+                .map(|(network, aliases)| NetworkAttachment::new(NetworkId::from_u128(network), aliases)).collect(),
             force_update: force,
+            ..TaskSpec::default()
         }
     }
 }

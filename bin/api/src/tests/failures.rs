@@ -103,7 +103,7 @@ async fn redeploying_an_at_most_one_service_changes_nothing() {
     let labels = json!({"shoal.failure.at-most-one": "true", "shoal.failure.delay": "20s"});
     assert_eq!(create(&server, &spec("db", &labels)).await.status, 201);
     let before = fake.now();
-    assert!(before.service_named("db").unwrap().spec.task.container.options.lease.is_some());
+    assert!(before.service_named("db").unwrap().spec.task.lease.is_some());
     assert_eq!(update(&server, "/services/db", |_| {}).await.status, 200);
     assert!(fake.now() == before, "an unchanged spec caused a write");
 }

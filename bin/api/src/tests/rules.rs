@@ -290,15 +290,15 @@ async fn unnamed_service_gets_name_and_keeps_credentials_hidden() {
     let state = fake.now();
     let service = state.services().next().unwrap();
     assert!(service.spec.name.contains('_'), "{}", service.spec.name);
-    let auth = service.spec.task.container.options.registry_auth.clone().unwrap();
-    assert_eq!(auth.0.0, b"c2VjcmV0");
+    let auth = service.spec.task.container.registry_auth.clone().unwrap();
+    assert_eq!(auth.header(), b"c2VjcmV0");
     let shown = server.call("GET", "/services", "").await;
     assert!(!String::from_utf8_lossy(&shown.body).contains("c2VjcmV0"));
     // An update without credentials keeps them.
     let json = &shown.json()[0];
     let path = format!("/services/{}/update?version={}", service.id, json["Version"]["Index"]);
     assert_eq!(server.call("POST", &path, &json["Spec"].to_string()).await.status, 200);
-    let kept = fake.now().services().next().unwrap().spec.task.container.options.registry_auth.clone();
+    let kept = fake.now().services().next().unwrap().spec.task.container.registry_auth.clone();
     assert_eq!(kept, Some(auth));
 }
 

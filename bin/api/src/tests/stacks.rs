@@ -108,7 +108,7 @@ impl Cluster {
     fn granted(&self) -> (String, u64) {
         let state = self.fake.now();
         let service = state.service_named("app_web").unwrap();
-        let content = state.content(service.spec.task.container.options.grants[0].content).unwrap();
+        let content = state.content(service.spec.task.container.grants[0].content).unwrap();
         (String::from_utf8(content.spec.data.0.clone()).unwrap(), service.task_spec_version)
     }
 }

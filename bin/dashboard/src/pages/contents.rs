@@ -51,7 +51,7 @@ impl Item<'_> {
 fn users(state: &State) -> BTreeMap<ContentId, Vec<&String>> {
     let mut users: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for service in state.services() {
-        for grant in &service.spec.task.container.options.grants {
+        for grant in &service.spec.task.container.grants {
             users.entry(grant.content).or_default().push(&service.spec.name);
         }
     }

@@ -298,7 +298,7 @@ async fn rotation_skips_a_matching_name_in_another_stack() {
     browser.post(path, &[("do", "update"), ("base", &base), ("data", "new")]).await.expect(303, &[]);
     for (service, secret) in [("shop_web", "shop_admin_key.2"), ("shop_admin_web", "shop_admin_key.4")] {
         let state = browser.fake.now();
-        assert_eq!(state.service_named(service).unwrap().spec.task.container.options.grants[0].name, secret);
+        assert_eq!(state.service_named(service).unwrap().spec.task.container.grants[0].name, secret);
     }
 }
 

@@ -71,7 +71,7 @@ pub(crate) fn static_addresses() -> Vec<u8> {
         networks: vec![NetworkRequest { network: "back".into(), aliases: Vec::new() }],
         addresses: addresses.clone(),
     };
-    let networks = vec![NetworkAttachment { network: NetworkId::from_u128(9), aliases: Vec::new() }];
+    let networks = vec![NetworkAttachment::new(NetworkId::from_u128(9), Vec::new())];
     bytes(&(request, Write::AttachAt { id, node: node(2), networks, addresses }))
 }
 

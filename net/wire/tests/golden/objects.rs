@@ -43,6 +43,13 @@ pub(crate) fn task_spec() -> TaskSpec {
                 volume_driver: Some(("local".into(), labels())),
                 tmpfs_size_bytes: 4096,
                 tmpfs_mode: 0o700,
+                consistency: "cached".into(),
+                non_recursive: true,
+                create_source: false,
+                read_only_non_recursive: true,
+                read_only_force_recursive: false,
+                subpath: "a".into(),
+                tmpfs_options: vec![vec!["noexec".into()]],
             }],
             hosts: vec!["10.0.0.9 db".into()],
             dns_nameservers: vec!["10.0.0.53".into()],
@@ -53,16 +60,15 @@ pub(crate) fn task_spec() -> TaskSpec {
                 interval: Duration::from_secs(5),
                 timeout: Duration::from_secs(1),
                 start_period: Duration::from_secs(2),
+                start_interval: Duration::from_secs(4),
                 retries: 3,
             }),
             sysctls: labels(),
             cap_add: vec!["NET_ADMIN".into()],
             cap_drop: vec!["ALL".into()],
             ulimits: vec![Ulimit { name: "nofile".into(), soft: 1, hard: 2 }],
-            options: ContainerOptions {
-                registry_auth: Some(RegistryAuth(Secret(vec![1, 2, 3]))),
-                ..ContainerOptions::default()
-            },
+            registry_auth: Some(RegistryAuth::Header(Secret(vec![1, 2, 3]))),
+            ..ContainerSpec::default()
         },
         resources: ResourceRequirements { limits: resources(10), reservations: resources(20) },
         restart: RestartPolicy {
@@ -70,6 +76,7 @@ pub(crate) fn task_spec() -> TaskSpec {
             delay: Duration::from_secs(1),
             max_attempts: 4,
             window: Duration::from_secs(60),
+            has_explicit_window: false,
         },
         placement: Placement {
             constraints: vec!["node.labels.zone!=us".parse().unwrap()],
@@ -78,8 +85,13 @@ pub(crate) fn task_spec() -> TaskSpec {
             platforms: vec![Platform { os: "linux".into(), architecture: "amd64".into() }],
         },
         log_driver: Some(LogDriver { name: "json-file".into(), options: labels() }),
-        networks: vec![NetworkAttachment { network: NetworkId::from_u128(9), aliases: vec!["www".into()] }],
+        networks: vec![NetworkAttachment {
+            network: NetworkId::from_u128(9),
+            aliases: vec!["www".into()],
+            driver_options: labels(),
+        }],
         force_update: 7,
+        ..TaskSpec::default()
     }
 }
 
@@ -262,11 +274,6 @@ pub(crate) fn contents() -> Command {
     Command { expects: vec![Expect::Absent(ObjectId::Content(id))], writes, ..Command::default() }
 }
 
-pub(crate) fn with_endpoint_options() -> ContainerOptions {
-    let endpoint_options = [(NetworkId::from_u128(9), labels())].into();
-    ContainerOptions { endpoint_options, ..ContainerOptions::default() }
-}
-
 pub(crate) fn create_task_command() -> Command {
     let task = NewTask {
         id: TaskId::from_u128(7),
@@ -324,19 +331,9 @@ pub(crate) fn scale() -> Command {
     Command { writes: vec![Write::Scale(ServiceId::from_u128(6), status)], ..Command::default() }
 }
 
-pub(crate) fn leased() -> ContainerOptions {
-    ContainerOptions { lease: Some(Duration::from_secs(15)), ..ContainerOptions::default() }
-}
-
-pub(crate) fn with_images() -> [ContainerOptions; 3] {
+pub(crate) fn resolved_images() -> [ResolvedImage; 3] {
     let local = EngineImage { node: node(1), id: Digest([1; 32]), digest: Some(Digest([2; 32])), size: 9 };
     [ResolvedImage::Registry(Digest([2; 32])), ResolvedImage::Engine(local), ResolvedImage::Unresolved]
-        .map(|image| ContainerOptions { image: Some(image), ..ContainerOptions::default() })
-}
-
-pub(crate) fn with_notation() -> ContainerOptions {
-    let field = FieldOverride { pointer: "/a".into(), rendered: Some("{}".into()), written: "null".into() };
-    ContainerOptions { notation: Notation { overrides: vec![field] }, ..ContainerOptions::default() }
 }
 
 /// Builds a command with each canary and blue-green rollout stage and each pending promotion.
@@ -366,7 +363,8 @@ pub(crate) fn with_port() -> ContainerStatus {
     ContainerStatus { container_id: "c1".into(), ports, ..ContainerStatus::default() }
 }
 
-pub(crate) fn options() -> ContainerOptions {
+/// Extends `task_spec()` with the options that refer to other objects or that the cluster sets.
+pub(crate) fn full_task_spec() -> TaskSpec {
     let grant = Grant {
         kind: ContentKind::Secret,
         content: ContentId::from_u128(11),
@@ -376,32 +374,26 @@ pub(crate) fn options() -> ContainerOptions {
         gid: 998,
         mode: 0o400,
     };
-    let mount = MountOptions {
-        consistency: "cached".into(),
-        non_recursive: true,
-        create_source: true,
-        read_only_non_recursive: true,
-        read_only_force_recursive: true,
-        subpath: "a".into(),
-        tmpfs: vec![vec!["noexec".into()]],
-    };
     let selinux =
         SeLinux { disable: true, user: "u".into(), role: "r".into(), kind: "t".into(), level: "l".into() };
-    ContainerOptions {
-        lease: None,
-        image: None,
-        notation: Notation::default(),
-        endpoint_options: BTreeMap::new(),
-        registry_auth: Some(RegistryAuth(Secret(vec![1, 2, 3]))),
-        grants: vec![grant],
-        oom_score_adj: -5,
-        start_interval: Duration::from_secs(1),
-        engine_network: Some(EngineNetwork::Host),
+    let privileges = Privileges {
         seccomp: Some(Seccomp::Custom("{}".into())),
         is_apparmor_off: true,
         selinux: Some(selinux),
         no_new_privileges: true,
-        mounts: [("/data".into(), mount)].into(),
-        has_explicit_restart_window: true,
+    };
+    let field = FieldOverride { pointer: "/a".into(), rendered: Some("{}".into()), written: "null".into() };
+    TaskSpec {
+        container: ContainerSpec {
+            resolved_image: Some(ResolvedImage::Unresolved),
+            grants: vec![grant],
+            oom_score_adj: -5,
+            privileges,
+            ..task_spec().container
+        },
+        engine_network: Some(EngineNetwork::Host),
+        lease: Some(Duration::from_secs(15)),
+        notation: Notation { overrides: vec![field] },
+        ..task_spec()
     }
 }

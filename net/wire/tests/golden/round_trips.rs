@@ -40,42 +40,18 @@ fn catalog_round_trips_through_the_snapshot_encoding() {
 }
 
 #[test]
-fn container_options_round_trip_and_keep_legacy_encoding() {
-    assert_eq!(codec::decode::<ContainerOptions>(&bytes(&options())).unwrap(), options());
-    assert_eq!(codec::decode::<ContainerOptions>(&bytes(&leased())).unwrap(), leased());
-    assert_eq!(codec::decode::<[ContainerOptions; 3]>(&bytes(&with_images())).unwrap(), with_images());
-    let read = codec::decode::<ContainerOptions>(&bytes(&with_notation())).unwrap();
-    assert_eq!(read.notation.overrides, with_notation().notation.overrides);
+fn task_spec_and_container_status_round_trip() {
+    let read = codec::decode::<TaskSpec>(&bytes(&full_task_spec())).unwrap();
+    assert_eq!(read, full_task_spec());
+    assert_eq!(read.notation.overrides, full_task_spec().notation.overrides);
+    assert_eq!(codec::decode::<[ResolvedImage; 3]>(&bytes(&resolved_images())).unwrap(), resolved_images());
     assert_eq!(codec::decode::<ContainerStatus>(&bytes(&with_port())).unwrap(), with_port());
-    for registry_auth in [None, Some(RegistryAuth(Secret(vec![1, 2, 3])))] {
-        let alone = ContainerOptions { registry_auth: registry_auth.clone(), ..ContainerOptions::default() };
-        assert_eq!(bytes(&alone), bytes(&registry_auth));
-        assert_eq!(codec::decode::<ContainerOptions>(&bytes(&alone)).unwrap(), alone);
-    }
 }
 
 #[test]
 fn state_round_trips() {
     let state = state();
     assert_eq!(codec::decode_record::<State>(&bytes(&state)).unwrap(), state);
-}
-
-#[test]
-fn legacy_snapshot_without_shared_specs_is_decoded() {
-    let hex = include_str!("state-v1.txt").trim();
-    let bytes: Vec<u8> =
-        (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
-    let StateV1(old) = codec::decode_record(&bytes).unwrap();
-    let now = state();
-    assert!(old.nodes().eq(now.nodes()) && old.services().eq(now.services()) && old.tasks().eq(now.tasks()));
-    assert!(old.networks().eq(now.networks()) && old.attachments().eq(now.attachments()));
-    assert_eq!((old.applied(), old.cluster()), (now.applied(), now.cluster()));
-    let task = old.task(TaskId::from_u128(5)).unwrap();
-    assert!(Arc::ptr_eq(&task.spec, &old.service(task.service_id).unwrap().spec.task));
-    assert!(
-        old.may_have_bridge(NetworkId::from_u128(9), node(2)),
-        "a node with tasks in the network may have its bridge"
-    );
 }
 
 /// Checks that `bytes_max`, which estimates a write's size before encoding, is an upper bound.

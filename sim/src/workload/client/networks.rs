@@ -46,7 +46,7 @@ impl Client {
         }
         let wanted =
             networks.iter().cycle().skip(number as usize % networks.len()).take(1 + number as usize % 2);
-        let attach = |network: &&Arc<Network>| NetworkAttachment { network: network.id, aliases: Vec::new() };
+        let attach = |network: &&Arc<Network>| NetworkAttachment::new(network.id, Vec::new());
         Arc::make_mut(&mut spec.task).networks = wanted.map(attach).collect();
         if number.is_multiple_of(2) {
             spec.endpoint.mode = EndpointMode::Dnsrr;

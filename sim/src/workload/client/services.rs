@@ -62,7 +62,7 @@ impl Client {
         let mut spec = spec(&name, number, self.capped(shape, replicas), shape, rollout);
         self.join_networks(state, number, &mut spec);
         let mut own_secret = None;
-        let grants = &mut Arc::make_mut(&mut spec.task).container.options.grants;
+        let grants = &mut Arc::make_mut(&mut spec.task).container.grants;
         if let Some(secret) = secret {
             let name = state.content(secret).map(|content| content.spec.name.clone()).unwrap_or_default();
             grants.push(grant(secret, &name));

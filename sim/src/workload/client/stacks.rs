@@ -73,7 +73,7 @@ impl Client {
         };
         let mut spec = service.spec.clone();
         let container = &mut Arc::make_mut(&mut spec.task).container;
-        container.options.grants = vec![super::services::grant(secret, key)];
+        container.grants = vec![super::services::grant(secret, key)];
         container.image = image;
         if spec == service.spec {
             return true;

@@ -89,13 +89,7 @@ async fn database() -> World {
         kind: MountKind::Volume,
         source: VOLUME.into(),
         target: "/data".into(),
-        read_only: false,
-        propagation: None,
-        no_copy: false,
-        volume_labels: BTreeMap::new(),
-        volume_driver: None,
-        tmpfs_size_bytes: 0,
-        tmpfs_mode: 0,
+        ..Mount::default()
     });
     let spec = ServiceSpec {
         name: "db".into(),

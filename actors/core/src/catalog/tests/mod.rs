@@ -52,7 +52,7 @@ pub(crate) fn strings(items: &[&str]) -> Vec<String> {
 }
 
 fn overlay() -> Vec<NetworkAttachment> {
-    vec![NetworkAttachment { network: NETWORK, aliases: Vec::new() }]
+    vec![NetworkAttachment::new(NETWORK, Vec::new())]
 }
 
 pub(crate) fn service(id: u128, name: &str, ports: Vec<PortConfig>, env: &[&str]) -> Service {

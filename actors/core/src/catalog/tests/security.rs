@@ -349,7 +349,7 @@ fn check_of_an_untrusted_task_does_not_probe_its_host() {
         service.spec.labels.insert(STACK_LABEL.into(), "shop".into());
         let task = Arc::make_mut(&mut service.spec.task);
         task.container.cap_drop.extend((!has_deployer).then(|| "CAP_NET_RAW".to_owned()));
-        task.container.options.engine_network = engine_network;
+        task.engine_network = engine_network;
         task.networks.retain(|_| has_overlay);
         let mut writes = new_task(1, 1, 1);
         if let Write::TaskAssign { ports, .. } = &mut writes[1] {

@@ -148,6 +148,7 @@ fn restart_policy(kind: u8) -> RestartPolicy {
         max_attempts,
         delay: Duration::from_secs(if matches!(kind, 0 | 2) { 0 } else { 3 }),
         window: Duration::from_secs(if kind == 2 { 30 } else { 0 }),
+        ..RestartPolicy::default()
     }
 }
 

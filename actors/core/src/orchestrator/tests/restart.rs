@@ -9,6 +9,7 @@ fn policy(condition: RestartCondition, delay: u64, max_attempts: u64, window: u6
             delay: Duration::from_secs(delay),
             max_attempts,
             window: Duration::from_secs(window),
+            ..RestartPolicy::default()
         },
         ..spec("a")
     }

@@ -106,7 +106,7 @@ fn registry_credential_change_replaces_no_task() {
     let mut world = running(3, UpdateConfig::default());
     let before: Vec<_> = world.live().iter().map(|task| task.id).collect();
     world.change_task(S, |task| {
-        task.container.options.registry_auth = Some(RegistryAuth(Secret(b"e30=".to_vec())));
+        task.container.registry_auth = Some(RegistryAuth::Header(Secret(b"e30=".to_vec())));
     });
     world.settle();
     assert_eq!(world.live().iter().map(|task| task.id).collect::<Vec<_>>(), before);
@@ -120,8 +120,13 @@ fn equivalent_container_spec_replaces_no_task() {
     let mut tasks_after = |capabilities: &[&str], env: &[&str], create_source| {
         world.change_task(S, |task| {
             (task.container.cap_add, task.container.env) = (texts(capabilities), texts(env));
-            let options = crate::model::MountOptions { create_source, ..Default::default() };
-            task.container.options.mounts = [("/data".to_owned(), options)].into();
+            task.container.mounts = vec![crate::model::Mount {
+                kind: crate::model::MountKind::Bind,
+                source: "/srv".into(),
+                target: "/data".into(),
+                create_source,
+                ..Default::default()
+            }];
         });
         world.settle();
         world.assert_converged();

@@ -106,17 +106,6 @@ impl World {
 impl Mount {
     /// Returns a writable mount at `/data`.
     pub(crate) fn at_data(kind: MountKind, source: &str) -> Self {
-        Self {
-            kind,
-            source: source.into(),
-            target: "/data".into(),
-            read_only: false,
-            propagation: None,
-            no_copy: false,
-            volume_labels: BTreeMap::new(),
-            volume_driver: None,
-            tmpfs_size_bytes: 0,
-            tmpfs_mode: 0,
-        }
+        Self { kind, source: source.into(), target: "/data".into(), ..Self::default() }
     }
 }

@@ -71,7 +71,7 @@ pub(super) fn needed(state: &State) -> Vec<(&str, Option<ResolvedImage>)> {
         state.services().flat_map(|service| std::iter::once(&service.spec).chain(&service.previous_spec));
     let tasks = state.tasks().filter(|task| task.is_live()).map(|task| &task.spec);
     let tasks = specs.map(|spec| &spec.task).chain(tasks);
-    let tasks = tasks.map(|task| (task.container.image.as_str(), task.container.options.image));
+    let tasks = tasks.map(|task| (task.container.image.as_str(), task.container.resolved_image));
     let containers = state.containers().map(|it| (it.spec.image.as_str(), it.spec.resolved_image));
     let key = |resolved: Option<ResolvedImage>| match resolved {
         Some(ResolvedImage::Engine(image)) => Some(image.id),

@@ -36,7 +36,7 @@ fn check_unused(state: &State, name: &str, image: &Image, force: bool) -> Result
     });
     let service = state.services().find(|service| {
         let container = &service.spec.task.container;
-        image.provides(&container.image, container.options.image)
+        image.provides(&container.image, container.resolved_image)
     });
     let user = user.or_else(|| Some((format!("service {}", service?.spec.name), false)));
     let Some((user, is_running)) = user else { return Ok(()) };

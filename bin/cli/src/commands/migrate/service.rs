@@ -224,12 +224,8 @@ fn storage(spec: &Value, slot: u64) -> Storage {
             source: text(mount, "/Source").to_owned(),
             target: text(mount, "/Target").to_owned(),
             read_only: mount["ReadOnly"] == true,
-            propagation: None,
-            no_copy: false,
-            volume_labels: BTreeMap::new(),
             volume_driver: Some((text(driver, "/Name").to_owned(), options)),
-            tmpfs_size_bytes: 0,
-            tmpfs_mode: 0,
+            ..Mount::default()
         }
     };
     let mut task = TaskSpec::default();
