@@ -27,19 +27,16 @@ pub(crate) fn from_info(info: SystemInfo) -> NodeDescription {
         let (key, value) = label.split_once('=').unwrap_or((label, ""));
         (key.to_string(), value.to_string())
     });
-    let version = info.server_version.unwrap_or_default();
-    let mut engine = EngineInfo { version, labels: labels.collect(), plugins: named };
-    for (key, value) in [
-        ("storagedriver", info.driver),
-        ("kernelversion", info.kernel_version),
-        ("operatingsystem", info.operating_system),
-    ] {
-        value.into_iter().for_each(|value| engine.add_property(key, value));
-    }
     let resources = info.generic_resources.unwrap_or_default();
-    for (kind, name) in generic::names(&resources).into_iter().take(RESOURCE_NAMES_MAX) {
-        engine.add_named_resource(&kind, name);
-    }
+    let engine = EngineInfo {
+        version: info.server_version.unwrap_or_default(),
+        labels: labels.collect(),
+        plugins: named,
+        storage_driver: info.driver.unwrap_or_default(),
+        kernel_version: info.kernel_version.unwrap_or_default(),
+        operating_system: info.operating_system.unwrap_or_default(),
+        named_resources: generic::names(&resources).into_iter().take(RESOURCE_NAMES_MAX).collect(),
+    };
     NodeDescription {
         platform: Platform {
             os: info.os_type.unwrap_or_default(),

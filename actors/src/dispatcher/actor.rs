@@ -344,7 +344,8 @@ pub(super) fn check_description(description: &NodeDescription) -> Result<(), &'s
         return Err("hostname is longer than 253 bytes");
     }
     let (engine, generic) = (&description.engine, &description.resources.generic);
-    if engine.labels.len() + engine.plugins.len() + generic.len() > DESCRIPTION_ITEMS_MAX {
+    let items = engine.labels.len() + engine.plugins.len() + engine.named_resources.len() + generic.len();
+    if items > DESCRIPTION_ITEMS_MAX {
         return Err("more than 512 engine labels, plugins and generic resources");
     }
     let is_short = codec::encode(description).is_ok_and(|bytes| bytes.len() <= LABELS_BYTES_MAX);

@@ -21,12 +21,6 @@ use crate::traffic::{is_chosen_by_node, published_hostname, receives_traffic};
 /// can take another 2 s to apply a change (`providersThrottleDuration`).
 const TRAEFIK_DELAY: Duration = Duration::from_secs(20);
 const DRAIN_DIRECT_DEFAULT: Duration = Duration::from_secs(10);
-/// Bit of [`EncodedOptions::flags`] that is set if a label sets the drain timeout to its default
-/// value.
-const EXPLICIT_DRAIN: u32 = 1 << 8;
-/// Position of the drain delay in [`EncodedOptions::flags`], in seconds.
-const DELAY_SHIFT: u32 = 9;
-const BALANCE_MASK: u32 = EXPLICIT_DRAIN - 1;
 
 /// A route's membership in a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +34,6 @@ pub struct RouteNetwork {
 
 /// A service's traffic settings, parsed from its labels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "EncodedOptions", into = "EncodedOptions")]
 pub struct Options {
     /// How long open connections may continue when their task is stopped.
     pub drain: Duration,
@@ -52,38 +45,6 @@ pub struct Options {
     /// Whether each connection begins with a PROXY protocol v2 header.
     pub proxy_header: bool,
     pub balance: Balance,
-}
-
-/// The wire layout of version 0.1. All nodes receive the same bytes, so newer options are stored in
-/// `flags`, which old nodes decode as the nanoseconds of the `drain` duration.
-#[derive(Serialize, Deserialize)]
-struct EncodedOptions {
-    drain_seconds: u64,
-    /// The [`Balance`], combined with [`EXPLICIT_DRAIN`] and the drain delay.
-    flags: u32,
-    proxy_header: bool,
-}
-
-impl From<Options> for EncodedOptions {
-    fn from(Options { drain, is_drain_set, drain_delay, proxy_header, balance }: Options) -> Self {
-        let explicit = if is_drain_set && drain == DRAIN.default_value() { EXPLICIT_DRAIN } else { 0 };
-        let delay = u32::from(u16::try_from(drain_delay.as_secs()).unwrap_or(u16::MAX)) << DELAY_SHIFT;
-        Self { drain_seconds: drain.as_secs(), flags: balance as u32 | explicit | delay, proxy_header }
-    }
-}
-
-impl From<EncodedOptions> for Options {
-    fn from(EncodedOptions { drain_seconds, flags, proxy_header }: EncodedOptions) -> Self {
-        let drain = Duration::from_secs(drain_seconds);
-        let mut modes = Balance::NAMES.into_iter().map(|(_, mode)| mode);
-        Self {
-            drain,
-            is_drain_set: flags & EXPLICIT_DRAIN != 0 || drain != DRAIN.default_value(),
-            drain_delay: Duration::from_secs((flags >> DELAY_SHIFT).into()),
-            proxy_header,
-            balance: modes.find(|mode| *mode as u32 == flags & BALANCE_MASK).unwrap_or_default(),
-        }
-    }
 }
 
 impl Default for Options {

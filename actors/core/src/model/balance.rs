@@ -8,15 +8,15 @@ use serde::{Deserialize, Serialize};
 pub enum Balance {
     /// Each new connection goes to the next task.
     #[default]
-    RoundRobin = 0,
+    RoundRobin,
     /// Round robin, with HTTP/1 keep-alive connections also moving to the next task after each
     /// response.
-    PerRequest = 1,
+    PerRequest,
     /// The task with the fewest connections from the node that accepted the client.
-    LeastConnections = 2,
+    LeastConnections,
     /// Round robin over the tasks on the node that accepted the client. Falls back to other nodes
     /// if no local task accepts connections.
-    Local = 3,
+    Local,
 }
 
 impl Balance {

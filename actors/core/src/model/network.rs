@@ -69,36 +69,8 @@ pub struct LocalNetwork {
     pub options: BTreeMap<String, String>,
 }
 
-/// The stored form of a network's `attachable` and `kind`. The first two variants encode like the
-/// `bool` of version 0.1, so a plain overlay network keeps its encoding.
-#[derive(Serialize, Deserialize)]
-enum StoredKind {
-    Overlay,
-    AttachableOverlay,
-    Other { attachable: bool, kind: NetworkKind },
-}
-
-impl StoredKind {
-    fn new(attachable: bool, kind: NetworkKind) -> Self {
-        match kind {
-            NetworkKind::Overlay { mtu: None } if attachable => Self::AttachableOverlay,
-            NetworkKind::Overlay { mtu: None } => Self::Overlay,
-            kind => Self::Other { attachable, kind },
-        }
-    }
-
-    fn into_parts(self) -> (bool, NetworkKind) {
-        match self {
-            Self::Overlay => (false, NetworkKind::default()),
-            Self::AttachableOverlay => (true, NetworkKind::default()),
-            Self::Other { attachable, kind } => (attachable, kind),
-        }
-    }
-}
-
 /// The user-defined configuration of a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredSpec", into = "StoredSpec")]
 pub struct NetworkSpec {
     /// Name, unique among networks.
     pub name: String,
@@ -117,31 +89,6 @@ pub struct NetworkSpec {
     pub kind: NetworkKind,
 }
 
-#[derive(Serialize, Deserialize)]
-struct StoredSpec {
-    name: String,
-    labels: BTreeMap<String, String>,
-    options: BTreeMap<String, String>,
-    internal: bool,
-    kind: StoredKind,
-    ipv6: bool,
-    pools: Vec<Pool>,
-}
-
-impl From<NetworkSpec> for StoredSpec {
-    fn from(spec: NetworkSpec) -> Self {
-        let NetworkSpec { name, labels, options, internal, attachable, ipv6, pools, kind } = spec;
-        Self { name, labels, options, internal, kind: StoredKind::new(attachable, kind), ipv6, pools }
-    }
-}
-
-impl From<StoredSpec> for NetworkSpec {
-    fn from(StoredSpec { name, labels, options, internal, kind, ipv6, pools }: StoredSpec) -> Self {
-        let (attachable, kind) = kind.into_parts();
-        Self { name, labels, options, internal, attachable, ipv6, pools, kind }
-    }
-}
-
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network {
     pub meta: Meta,
@@ -155,7 +102,6 @@ pub struct Network {
 
 /// The network data that nodes need.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredInfo", into = "StoredInfo")]
 pub struct NetworkInfo {
     pub id: NetworkId,
     pub name: Arc<str>,
@@ -165,28 +111,6 @@ pub struct NetworkInfo {
     pub attachable: bool,
     pub pools: Vec<Pool>,
     pub kind: NetworkKind,
-}
-
-#[derive(Serialize, Deserialize)]
-struct StoredInfo {
-    id: NetworkId,
-    name: Arc<str>,
-    internal: bool,
-    kind: StoredKind,
-    pools: Vec<Pool>,
-}
-
-impl From<NetworkInfo> for StoredInfo {
-    fn from(NetworkInfo { id, name, internal, attachable, pools, kind }: NetworkInfo) -> Self {
-        Self { id, name, internal, kind: StoredKind::new(attachable, kind), pools }
-    }
-}
-
-impl From<StoredInfo> for NetworkInfo {
-    fn from(StoredInfo { id, name, internal, kind, pools }: StoredInfo) -> Self {
-        let (attachable, kind) = kind.into_parts();
-        Self { id, name, internal, attachable, pools, kind }
-    }
 }
 
 impl Network {

@@ -77,45 +77,28 @@ pub struct EngineInfo {
     pub version: String,
     /// Engine labels, matched by `engine.labels.*` constraints.
     pub labels: BTreeMap<String, String>,
-    /// Plugins as (type, name) pairs. Also holds the [properties](Self::property), because the
-    /// stored format has no field for them.
+    /// Plugins as (type, name) pairs.
     pub plugins: Vec<(String, String)>,
+    /// Storage driver, such as `overlay2`. Empty if unknown, like the next two fields.
+    pub storage_driver: String,
+    pub kernel_version: String,
+    /// Name of the host's distribution, such as `Debian GNU/Linux 12 (bookworm)`.
+    pub operating_system: String,
+    /// Generic resources as (kind, name) pairs, such as the IDs of GPUs. Only their count in
+    /// [`Resources::generic`] affects scheduling.
+    pub named_resources: Vec<(String, String)>,
 }
 
-/// Entries of [`EngineInfo::plugins`] whose type has this prefix are properties, not plugins.
-const PROPERTY_PREFIX: &str = "property:";
-/// Prefix of the properties that hold the names of generic resources. The kind follows it.
-const RESOURCE_PREFIX: &str = "resource:";
-
 impl EngineInfo {
-    /// Returns a property that constraint expressions can match, such as `storagedriver`.
+    /// Returns the property that a constraint expression calls `key`, such as `storagedriver`.
     #[must_use]
     pub fn property(&self, key: &str) -> Option<&str> {
-        let found = self.plugins.iter().find(|(kind, _)| kind.strip_prefix(PROPERTY_PREFIX) == Some(key));
-        found.map(|(_, value)| value.as_str())
-    }
-
-    pub fn add_property(&mut self, key: &str, value: String) {
-        self.plugins.push((format!("{PROPERTY_PREFIX}{key}"), value));
-    }
-
-    /// Records the name of one generic resource, such as a GPU's ID. Only its count in
-    /// [`Resources::generic`] affects scheduling.
-    pub fn add_named_resource(&mut self, kind: &str, name: String) {
-        self.add_property(&format!("{RESOURCE_PREFIX}{kind}"), name);
-    }
-
-    /// Returns the names of the generic resources of one kind.
-    pub fn named_resources<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = &'a str> {
-        self.plugins.iter().filter_map(move |(key, name)| {
-            let found = key.strip_prefix(PROPERTY_PREFIX)?.strip_prefix(RESOURCE_PREFIX)?;
-            (found == kind).then_some(name.as_str())
-        })
-    }
-
-    /// Returns the plugins without the properties.
-    pub fn real_plugins(&self) -> impl Iterator<Item = &(String, String)> {
-        self.plugins.iter().filter(|(kind, _)| !kind.starts_with(PROPERTY_PREFIX))
+        match key {
+            "storagedriver" => Some(&self.storage_driver),
+            "kernelversion" => Some(&self.kernel_version),
+            "operatingsystem" => Some(&self.operating_system),
+            _ => None,
+        }
     }
 }
 

@@ -133,7 +133,6 @@ pub struct ChosenPort {
 
 /// The status of a task's container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredContainer", into = "StoredContainer")]
 pub struct ContainerStatus {
     /// The engine's container ID, or the runtime's name for the container.
     pub container_id: String,
@@ -144,51 +143,6 @@ pub struct ContainerStatus {
     pub fault: ContainerFault,
     /// Host ports that the engine picked.
     pub ports: Vec<ChosenPort>,
-}
-
-/// The stored form of `ContainerStatus`. The first format version has no ports field, so ports are
-/// stored in an additional `StoredFault` variant. A status without ports keeps its original
-/// encoding.
-#[derive(Serialize, Deserialize)]
-struct StoredContainer {
-    container_id: String,
-    pid: Option<u32>,
-    exit_code: Option<i64>,
-    fault: StoredFault,
-}
-
-#[derive(Serialize, Deserialize)]
-enum StoredFault {
-    None,
-    OutOfMemory,
-    Unhealthy,
-    WithPorts(ContainerFault, Vec<ChosenPort>),
-}
-
-impl From<ContainerStatus> for StoredContainer {
-    fn from(status: ContainerStatus) -> Self {
-        let ContainerStatus { container_id, pid, exit_code, fault, ports } = status;
-        let fault = match fault {
-            fault if !ports.is_empty() => StoredFault::WithPorts(fault, ports),
-            ContainerFault::None => StoredFault::None,
-            ContainerFault::OutOfMemory => StoredFault::OutOfMemory,
-            ContainerFault::Unhealthy => StoredFault::Unhealthy,
-        };
-        Self { container_id, pid, exit_code, fault }
-    }
-}
-
-impl From<StoredContainer> for ContainerStatus {
-    fn from(stored: StoredContainer) -> Self {
-        let StoredContainer { container_id, pid, exit_code, fault } = stored;
-        let (fault, ports) = match fault {
-            StoredFault::None => (ContainerFault::None, Vec::new()),
-            StoredFault::OutOfMemory => (ContainerFault::OutOfMemory, Vec::new()),
-            StoredFault::Unhealthy => (ContainerFault::Unhealthy, Vec::new()),
-            StoredFault::WithPorts(fault, ports) => (fault, ports),
-        };
-        Self { container_id, pid, exit_code, fault, ports }
-    }
 }
 
 /// The observed state of a task.
@@ -254,12 +208,10 @@ pub struct Task {
     /// Number of consecutive short-lived tasks before this one in the slot, which drives the
     /// restart backoff. Reset once this task [is stable](Self::is_stable). Tracked only by
     /// managers.
-    #[serde(skip)]
     pub restarts: u32,
     /// Number of earlier tasks in the slot that exited on their own since the spec changed, within
     /// the restart policy's `window` if it has one. Compared with `max_attempts`. Tracked only by
     /// managers.
-    #[serde(skip)]
     pub attempts: u32,
     pub status: TaskStatus,
 }

@@ -125,7 +125,7 @@ fn description_json(description: &NodeDescription, tls: &TlsInfo) -> types::Node
         engine: Some(EngineDescription {
             engine_version: Some(engine.version.clone()),
             labels: non_default(&engine.labels),
-            plugins: non_default(&engine.real_plugins().map(plugin).collect()),
+            plugins: non_default(&engine.plugins.iter().map(plugin).collect()),
         }),
         tls_info: Some(tls.clone()),
     }

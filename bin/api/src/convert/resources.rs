@@ -107,7 +107,8 @@ pub(super) fn generic_json(
 ) -> Option<Vec<GenericResource>> {
     let mut list = Vec::new();
     for (kind, number) in generic {
-        let names: Vec<_> = engine.named_resources(kind).collect();
+        let names: Vec<_> =
+            engine.named_resources.iter().filter(|(of, _)| of == kind).map(|(_, name)| name).collect();
         let unnamed = number.saturating_sub(names.len() as u64);
         list.extend(names.iter().map(|name| GenericResource {
             named_resource_spec: Some(json!({"Kind": kind, "Value": name})),

@@ -180,6 +180,10 @@ pub(crate) fn description() -> NodeDescription {
             version: "20.10".into(),
             labels: labels(),
             plugins: vec![("Volume".into(), "local".into())],
+            storage_driver: "overlay2".into(),
+            kernel_version: "6.1".into(),
+            operating_system: "Debian".into(),
+            named_resources: vec![("gpu".into(), "GPU-1".into())],
         },
         addr: "10.0.0.2:2377".into(),
     }

@@ -228,7 +228,7 @@ fn random_strategy_fills_all_nodes_in_irregular_order() {
 fn constraints_match_names_labels_and_engine_properties() {
     let mut lab = Lab::with(3, |number, node| match number {
         1 => description(node).engine.labels = labels(&[("storage", "ssd"), ("zone", "a")]),
-        2 => description(node).engine.add_property("storagedriver", "zfs".into()),
+        2 => description(node).engine.storage_driver = "zfs".into(),
         _ => {
             node.spec.labels = labels(&[("zone", "b")]);
             description(node).engine.labels = labels(&[("zone", "a")]);
