@@ -93,11 +93,8 @@ async fn cluster(dir: &Path, network: &MemoryNetwork) -> Result<Vec<RaftHandle>>
 }
 
 fn command(n: u64) -> Command {
-    let status = NodeStatus {
-        state: NodeState::Ready,
-        message: format!("heartbeat number {n} of a benchmark that simulates a node"),
-        since: Timestamp(n),
-    };
+    let reason = format!("heartbeat number {n} of a benchmark that simulates a node");
+    let status = NodeStatus::new(NodeState::Ready, reason, Timestamp(n));
     let id = NodeId::from_u128(u128::from(n % NODES + 1));
     Command { at: Timestamp(n), writes: vec![Write::NodeStatus(id, status)], ..Command::default() }
 }

@@ -181,7 +181,7 @@ impl CaServer {
         let node = Node {
             id,
             spec: NodeSpec { role, availability: request.availability, ..NodeSpec::default() },
-            status: NodeStatus { state: NodeState::Unknown, message: "joined".into(), since: now },
+            status: NodeStatus::new(NodeState::Unknown, "joined", now),
             role,
             // Lets users identify the host even if it never opens a session.
             description: Some(NodeDescription {

@@ -60,11 +60,7 @@ impl Node {
         let node = NodeObject {
             id: node_id,
             spec: NodeSpec { role: Role::Manager, availability: options.availability, ..NodeSpec::default() },
-            status: NodeStatus {
-                state: NodeState::Unknown,
-                message: "created the cluster".into(),
-                since: now,
-            },
+            status: NodeStatus::new(NodeState::Unknown, "created the cluster", now),
             role: Role::Manager,
             manager: Some(ManagerStatus { addr: addr.to_string() }),
             ..NodeObject::default()

@@ -651,7 +651,7 @@ fn conditions(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
     let (name, help) = ("shoal_store_node_conditions", "Number of nodes with each condition");
     let mut encoder = out.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
     for condition in NodeCondition::ALL {
-        let nodes = state.nodes().filter(|node| node.status.conditions().contains(&condition)).count();
+        let nodes = state.nodes().filter(|node| node.status.conditions.contains(&condition)).count();
         ConstGauge::new(nodes as i64).encode(encoder.encode_family(&[("condition", condition.name())])?)?;
     }
     Ok(())

@@ -330,10 +330,10 @@ fn node_attributes(old: Option<&Node>, new: Option<&Node>) -> Attributes {
     let availability = |node: &Node| docker_names::availability(node.spec.availability);
     differ(&mut attributes, "state", old.map(state), state(new));
     let conditions =
-        |node: &Node| node.status.conditions().iter().map(|it| it.name()).collect::<Vec<_>>().join(",");
+        |node: &Node| node.status.conditions.iter().map(|it| it.name()).collect::<Vec<_>>().join(",");
     differ(&mut attributes, "conditions", old.map(conditions), conditions(new));
     if attributes.contains_key("conditions.new") && new.status.is_degraded() {
-        attributes.insert("message".to_owned(), new.status.message.clone());
+        attributes.insert("message".to_owned(), new.status.message());
     }
     differ(&mut attributes, "availability", old.map(availability), availability(new));
     differ(&mut attributes, "role", old.map(|n| n.role.to_string()), new.role.to_string());

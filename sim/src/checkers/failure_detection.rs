@@ -76,7 +76,7 @@ impl FailureDetectionChecker {
                         && history.linked(*witness, leader, reached)
                 })
             {
-                let why = &node.status.message;
+                let why = &node.status.message();
                 found.push(format!(
                     "h{host} was marked down by h{leader}, but h{witness} can reach it: {why}"
                 ));

@@ -53,7 +53,7 @@ pub fn healed(hosts: &[Host]) -> Option<String> {
         return Some(format!("the cluster has {} nodes, expected {}", state.nodes().len(), hosts.len()));
     }
     if let Some(node) = state.nodes().find(|node| node.status.state != NodeState::Ready) {
-        return Some(format!("{} is {:?}: {}", node.hostname(), node.status.state, node.status.message));
+        return Some(format!("{} is {:?}: {}", node.hostname(), node.status.state, node.status.message()));
     }
     if let Some(problem) = trust::unsettled(hosts, state) {
         return Some(problem);

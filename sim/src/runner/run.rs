@@ -358,7 +358,7 @@ fn members(world: &World) -> String {
             node.id,
             node.spec.role,
             node.status.state,
-            node.status.message
+            node.status.message()
         )
     });
     nodes.collect::<Vec<_>>().join(", ")

@@ -170,7 +170,7 @@ async fn enrol(leader: &Node, nodes: &[(usize, NodeId)]) -> anyhow::Result<()> {
                 Write::NodeCreate(Box::new(NodeObject {
                     id: *id,
                     spec: NodeSpec { role: Role::Worker, ..NodeSpec::default() },
-                    status: NodeStatus { state: NodeState::Unknown, message: "joined".into(), since: at },
+                    status: NodeStatus::new(NodeState::Unknown, "joined", at),
                     role: Role::Worker,
                     description: Some(description(*number)),
                     ..NodeObject::default()

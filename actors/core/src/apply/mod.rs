@@ -420,12 +420,12 @@ impl Applying<'_> {
         let before = self.state.nodes.get(&id).map(|node| node.status.state);
         let was_degraded = self.state.nodes.get(&id).is_some_and(|node| node.status.is_degraded());
         let description = match (before, status.state) {
-            _ if status.is_degraded() => Some(format!("is not ready: {}", status.message)),
+            _ if status.is_degraded() => Some(format!("is not ready: {}", status.message())),
             (_, NodeState::Ready) if was_degraded => Some("is ready again".to_owned()),
             (Some(NodeState::Down), NodeState::Ready) => Some("is back".to_owned()),
             (Some(NodeState::Down) | None, _) => None,
-            (_, NodeState::Down) if status.message.is_empty() => Some("is down".to_owned()),
-            (_, NodeState::Down) => Some(format!("is down: {}", status.message)),
+            (_, NodeState::Down) if status.message().is_empty() => Some("is down".to_owned()),
+            (_, NodeState::Down) => Some(format!("is down: {}", status.message())),
             _ => None,
         };
         self.node_change(id, EventKind::StatusChanged, |node| node.status = status)?;

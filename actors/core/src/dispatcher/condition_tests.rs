@@ -107,7 +107,7 @@ fn hung_engine_condition_is_kept_after_leader_change() {
     cluster.receive(id(WORKER), Incoming::Engine(EngineHealth::Hung));
     cluster.run(1);
     cluster.change_leader();
-    assert_eq!(cluster.status().conditions(), [NodeCondition::EngineHung].into());
+    assert_eq!(cluster.status().conditions, [NodeCondition::EngineHung].into());
     cluster.receive(id(WORKER), Incoming::Engine(EngineHealth::Healthy));
     cluster.run(1);
     assert_eq!(cluster.history, [Ready, Disconnected, Ready]);
@@ -128,7 +128,7 @@ fn flapping_engine_reports_are_rate_limited() {
 fn node_behind_nat_is_not_ready_until_it_is_reachable() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.change_leader();
-    assert_eq!(cluster.status().conditions(), [NodeCondition::Unreachable].into());
+    assert_eq!(cluster.status().conditions, [NodeCondition::Unreachable].into());
     cluster.blocked.clear();
     cluster.run(11);
     assert_eq!(cluster.history, [Disconnected, Ready]);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::Dispatcher;
 use crate::injected_bugs::{Bug, is_injected};
-use crate::model::{NodeCondition, NodeId, NodeState, NodeStatus, Timestamp};
+use crate::model::{NodeCondition, NodeId, NodeState, NodeStatus, StatusReason, Timestamp};
 use crate::store::{State, Write};
 use crate::task::EngineHealth;
 
@@ -41,22 +41,22 @@ impl Dispatcher {
             .filter(|_| !is_injected(Bug::EngineHealthIgnored));
         let network = (is_reachable == Some(false)).then_some(NodeCondition::Unreachable);
         let conditions: BTreeSet<_> = engine.into_iter().chain(network).collect();
-        let (wanted, reason) = if !conditions.is_empty() {
-            (NodeState::Disconnected, "")
+        let status = if !conditions.is_empty() {
+            NodeStatus::degraded(conditions, now)
         } else if is_reachable.is_none() {
-            (NodeState::Unknown, "")
+            NodeStatus::new(NodeState::Unknown, StatusReason::None, now)
         } else if session.engine.is_none() && known.state != NodeState::Ready {
-            (NodeState::Disconnected, AWAITING_ENGINE)
+            NodeStatus::new(NodeState::Disconnected, AWAITING_ENGINE, now)
         } else {
-            (NodeState::Ready, "session open")
+            NodeStatus::new(NodeState::Ready, "session open", now)
         };
-        self.set_status(state, node, NodeStatus::with_conditions(wanted, reason, &conditions, now));
+        self.set_status(state, node, status);
     }
 
     /// Queues a status write unless the node's state and conditions are unchanged. Returns whether
     /// it was queued.
     pub(super) fn set_status(&mut self, state: &State, node: NodeId, status: NodeStatus) -> bool {
-        let key = |status: &NodeStatus| (status.state, status.is_degraded(), status.conditions());
+        let key = |status: &NodeStatus| (status.state, status.is_degraded(), status.conditions.clone());
         if self.status(state, node).is_none_or(|known| key(known) == key(&status)) {
             return false;
         }

@@ -185,7 +185,7 @@ impl Dispatcher {
         // Node conditions persist across sessions and leader changes. Only a new health report or
         // probe result clears them.
         let known = self.status(state, node).unwrap_or(&member.status);
-        let conditions = known.conditions();
+        let conditions = known.conditions.clone();
         let has_responded = !description.engine.version.is_empty();
         let engine = recorded_health(&conditions).or_else(|| has_responded.then_some(EngineHealth::Healthy));
         let is_reachable =

@@ -58,11 +58,11 @@ impl Dispatcher {
             if wanted == NodeState::Down {
                 self.end(node);
             }
-            let conditions = self.status(state, node).map(NodeStatus::conditions).unwrap_or_default();
+            let conditions = self.status(state, node).map(|it| it.conditions.clone()).unwrap_or_default();
             let status = if wanted == NodeState::Down && self.cold_start.missing.contains(&node) {
                 NodeStatus::missing_after_cold_start(&conditions, now)
             } else {
-                NodeStatus::with_conditions(wanted, &reason.to_string(), &conditions, now)
+                NodeStatus { conditions, ..NodeStatus::new(wanted, reason.to_string(), now) }
             };
             let is_new = self.set_status(state, node, status);
             if is_new && known.status.state != wanted {

@@ -112,7 +112,7 @@ impl Leader {
 }
 
 fn down(since: Timestamp) -> NodeStatus {
-    NodeStatus { state: NodeState::Down, message: String::new(), since }
+    NodeStatus { state: NodeState::Down, since, ..NodeStatus::default() }
 }
 
 #[test]

@@ -35,8 +35,7 @@ use world::World;
 /// Returns the write that marks a node as down, to simulate its loss.
 #[must_use]
 pub fn mark_node_down(node: NodeId, now: Timestamp) -> Write {
-    let message = "simulated node failure".to_owned();
-    Write::NodeStatus(node, NodeStatus { state: NodeState::Down, message, since: now })
+    Write::NodeStatus(node, NodeStatus::new(NodeState::Down, "simulated node failure", now))
 }
 
 /// Predicts the effects of committing `writes` atomically at `now`.

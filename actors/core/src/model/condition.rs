@@ -1,19 +1,50 @@
 //! Node conditions: reasons why a connected node cannot run tasks or receive traffic.
-//!
-//! Conditions are stored in [`NodeStatus::message`] as `Name: text` items. Managers of version 0.1
-//! can therefore replicate and display them. Only the leader writes that message.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 use super::{NodeState, NodeStatus, Timestamp};
 
-const SEPARATOR: &str = "; ";
-/// Status message of a node that has not reconnected since a cold start (a restart of the whole
-/// cluster). It is stored and parsed, so it must never change.
-const COLD_START: &str = "not connected since the cluster restarted";
+/// Why a node is in its state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StatusReason {
+    #[default]
+    None,
+    /// The node sends heartbeats, and only its conditions keep it from being ready.
+    Conditions,
+    /// The node has not reconnected since a cold start (a restart of the whole cluster).
+    ColdStart,
+    /// A reason that is only displayed.
+    Other(String),
+}
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+impl StatusReason {
+    /// Returns the text that precedes the conditions in [`NodeStatus::message`]. May be empty.
+    #[must_use]
+    pub fn text(&self) -> &str {
+        match self {
+            Self::None | Self::Conditions => "",
+            Self::ColdStart => "not connected since the cluster restarted",
+            Self::Other(text) => text,
+        }
+    }
+}
+
+impl From<&str> for StatusReason {
+    fn from(text: &str) -> Self {
+        Self::Other(text.to_owned())
+    }
+}
+
+impl From<String> for StatusReason {
+    fn from(text: String) -> Self {
+        Self::Other(text)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum NodeCondition {
     EngineDown,
     EngineHung,
@@ -23,7 +54,7 @@ pub enum NodeCondition {
 impl NodeCondition {
     pub const ALL: [Self; 3] = [Self::EngineDown, Self::EngineHung, Self::Unreachable];
 
-    /// Returns the name used in the API, metrics and the stored status. It must never change.
+    /// Returns the name used in the API and in metrics.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -55,11 +86,6 @@ impl NodeCondition {
             }
         }
     }
-
-    fn parse(item: &str) -> Option<Self> {
-        let (name, _) = item.split_once(':')?;
-        Self::ALL.into_iter().find(|condition| condition.name() == name)
-    }
 }
 
 impl fmt::Display for NodeCondition {
@@ -69,43 +95,48 @@ impl fmt::Display for NodeCondition {
 }
 
 impl NodeStatus {
-    /// Creates a status whose message consists of `reason`, if any, and the conditions.
+    /// Creates a status without conditions.
     #[must_use]
-    pub fn with_conditions(
-        state: NodeState,
-        reason: &str,
-        conditions: &BTreeSet<NodeCondition>,
-        since: Timestamp,
-    ) -> Self {
-        let reason = (!reason.is_empty()).then(|| reason.to_owned());
-        let conditions = conditions.iter().map(|condition| format!("{}: {condition}", condition.name()));
-        let items: Vec<String> = reason.into_iter().chain(conditions).collect();
-        Self { state, message: items.join(SEPARATOR), since }
+    pub fn new(state: NodeState, reason: impl Into<StatusReason>, since: Timestamp) -> Self {
+        Self { state, reason: reason.into(), conditions: BTreeSet::new(), since }
     }
 
-    /// Returns the last known conditions. They are kept while the node is down.
+    /// Creates the status of a connected node that has `conditions`.
     #[must_use]
-    pub fn conditions(&self) -> BTreeSet<NodeCondition> {
-        self.message.split(SEPARATOR).filter_map(NodeCondition::parse).collect()
+    pub const fn degraded(conditions: BTreeSet<NodeCondition>, since: Timestamp) -> Self {
+        Self { state: NodeState::Disconnected, reason: StatusReason::Conditions, conditions, since }
+    }
+
+    /// Formats the reason, followed by each condition as `Name: problem. Remedy`. May be empty.
+    #[must_use]
+    pub fn message(&self) -> String {
+        let reason = Some(self.reason.text().to_owned()).filter(|text| !text.is_empty());
+        let conditions = self.conditions.iter().map(|condition| format!("{}: {condition}", condition.name()));
+        reason.into_iter().chain(conditions).collect::<Vec<_>>().join("; ")
     }
 
     /// Creates the status of a node that has not connected to the first leader after a cold start.
     #[must_use]
     pub fn missing_after_cold_start(conditions: &BTreeSet<NodeCondition>, since: Timestamp) -> Self {
-        Self::with_conditions(NodeState::Down, COLD_START, conditions, since)
+        Self {
+            state: NodeState::Down,
+            reason: StatusReason::ColdStart,
+            conditions: conditions.clone(),
+            since,
+        }
     }
 
     /// Returns whether the node has not reconnected since a cold start. Its tasks then get a grace
     /// period before they are replaced.
     #[must_use]
     pub fn is_missing_after_cold_start(&self) -> bool {
-        self.state == NodeState::Down && self.message.starts_with(COLD_START)
+        self.state == NodeState::Down && self.reason == StatusReason::ColdStart
     }
 
     /// Returns whether the node sends heartbeats and only its conditions keep it from being ready.
     #[must_use]
     pub fn is_degraded(&self) -> bool {
-        self.state == NodeState::Disconnected && NodeCondition::parse(&self.message).is_some()
+        self.state == NodeState::Disconnected && self.reason == StatusReason::Conditions
     }
 
     /// Returns whether the node sends heartbeats, with or without conditions.
@@ -117,22 +148,25 @@ impl NodeStatus {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-    use proptest::sample::subsequence;
-
     use super::*;
 
-    proptest! {
-        #[test]
-        fn conditions_round_trip_through_node_status_text(
-            conditions in subsequence(NodeCondition::ALL.to_vec(), 0..=3),
-            silent: bool,
-        ) {
-            let conditions = conditions.into_iter().collect();
-            let reason = if silent { "stopped: tasks stay" } else { "" };
-            let status = NodeStatus::with_conditions(NodeState::Disconnected, reason, &conditions, Timestamp(1));
-            prop_assert_eq!(status.is_connected(), !silent && !conditions.is_empty());
-            prop_assert_eq!(status.conditions(), conditions);
+    #[test]
+    fn message_lists_the_reason_and_the_conditions() {
+        let degraded = NodeStatus::degraded([NodeCondition::EngineDown].into(), Timestamp(1));
+        let condition = "EngineDown: the container engine is not running. Start Docker on the node \
+                         (systemctl start docker)";
+        assert_eq!(degraded.message(), condition);
+        let silent = NodeStatus { reason: "stopped: tasks stay".into(), ..degraded };
+        assert_eq!(silent.message(), format!("stopped: tasks stay; {condition}"));
+        assert_eq!(NodeStatus::default().message(), "");
+    }
+
+    #[test]
+    fn disconnected_node_sends_heartbeats_only_if_conditions_are_the_reason() {
+        let degraded = NodeStatus::degraded(NodeCondition::ALL.into(), Timestamp(1));
+        assert!(degraded.is_connected());
+        for reason in [StatusReason::None, StatusReason::ColdStart, degraded.message().into()] {
+            assert!(!NodeStatus { reason, ..degraded.clone() }.is_connected());
         }
     }
 }

@@ -56,7 +56,7 @@ pub use cluster_container::{
     ClusterContainer, ClusterContainerSpec, ClusterVolume, ContainerHealth, ContainerState, CreateRequest,
     NodeRestriction, Restore, RestrictionCause, SHORT_ID_LEN, is_engine_id,
 };
-pub use condition::NodeCondition;
+pub use condition::{NodeCondition, StatusReason};
 pub use content::{Content, ContentKind, ContentSpec};
 pub use expression::{Expression, ExpressionError, ExpressionKind, Pattern};
 pub use future::BoxFuture;

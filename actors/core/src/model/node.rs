@@ -1,11 +1,11 @@
 //! Nodes: the hosts that run the Shoal daemon.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Meta, NodeId, Resources, Timestamp};
+use super::{Meta, NodeCondition, NodeId, Resources, StatusReason, Timestamp};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Role {
@@ -46,7 +46,7 @@ pub enum NodeState {
     Down,
     /// The node's session is alive, and it can run tasks and receive traffic.
     Ready,
-    /// The node is cut off from the leader or has a [condition](super::NodeCondition). Its tasks
+    /// The node is cut off from the leader or has a [condition](NodeCondition). Its tasks
     /// are kept.
     Disconnected,
 }
@@ -137,7 +137,9 @@ impl NodeDescription {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
     pub state: NodeState,
-    pub message: String,
+    pub reason: StatusReason,
+    /// The last known conditions. They are kept while the node is down.
+    pub conditions: BTreeSet<NodeCondition>,
     pub since: Timestamp,
 }
 

@@ -180,7 +180,7 @@ impl NodeTable {
 
 fn not_ready(node: &Node) -> Option<String> {
     if node.status.is_degraded() {
-        return Some(format!("is not ready: {}", node.status.message));
+        return Some(format!("is not ready: {}", node.status.message()));
     }
     let state = match node.status.state {
         NodeState::Unknown => Some("has not connected yet"),

@@ -303,7 +303,7 @@ impl Write {
                 FIXED + status.message.len() + status.error.len() + container
             }
             Self::NodeTrust(_, trust) => FIXED + size_of_val(&*trust.roots),
-            Self::NodeStatus(_, status) => FIXED + status.message.len(),
+            Self::NodeStatus(_, status) => FIXED + status.reason.text().len(),
             Self::NodeManager(_, manager) => FIXED + manager.as_ref().map_or(0, |manager| manager.addr.len()),
             Self::ServiceUpdate(_, update) => FIXED + update.as_ref().map_or(0, UpdateStatus::text_bytes),
             Self::AttachmentContainer { container, name, .. } => FIXED + container.len() + name.len(),

@@ -307,8 +307,7 @@ fn audit_log_records_node_outages_and_keeps_entries_of_removed_service() {
         let index = state.applied() + 1;
         state.apply(index, 1, Command { writes, ..Command::default() }).unwrap();
     };
-    let status =
-        |state, message: &str| NodeStatus { state, message: message.into(), ..NodeStatus::default() };
+    let status = |state, message: &str| NodeStatus { state, reason: message.into(), ..NodeStatus::default() };
     let node =
         Node { id, spec: NodeSpec { name: Some("h1".into()), ..NodeSpec::default() }, ..Node::default() };
     write(&mut state, vec![Write::NodeCreate(Box::new(node))]);

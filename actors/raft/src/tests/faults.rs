@@ -107,7 +107,7 @@ async fn wrong_or_missing_data_key_fails_startup() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn oversized_proposal_is_rejected() {
     let cluster = Cluster::of(1).await;
-    let status = NodeStatus { message: "x".repeat(2 << 20), ..NodeStatus::default() };
+    let status = NodeStatus { reason: "x".repeat(2 << 20).into(), ..NodeStatus::default() };
     let command = Command { writes: vec![Write::NodeStatus(id(1), status)], ..Command::default() };
     let error = cluster.nodes[&1].propose(command).await.unwrap_err();
     assert!(matches!(error, ProposeError::TooLarge { limit: 1_048_576, .. }), "{error}");
@@ -119,7 +119,7 @@ async fn large_changes_reach_all_managers() {
     let cluster = Cluster::of(3).await;
     for n in 0..20 {
         let mut command = marker(n);
-        let status = NodeStatus { message: "x".repeat(900_000), ..NodeStatus::default() };
+        let status = NodeStatus { reason: "x".repeat(900_000).into(), ..NodeStatus::default() };
         let Write::NodeCreate(node) = &command.writes[0] else { panic!() };
         let status = Write::NodeStatus(node.id, status);
         command.writes.push(status);

@@ -69,8 +69,8 @@ pub(crate) fn state_name(state: NodeState) -> &'static str {
 pub(crate) fn node_json(node: &Node, view: &NodeView) -> types::Node {
     let addr = node.description.as_ref().map(|d| host(&d.addr)).unwrap_or_default();
     let rotation_warning = view.blocks_rotation.then_some(BLOCKS_ROTATION);
-    let message =
-        [node.status.message.as_str()].into_iter().filter(|part| !part.is_empty()).chain(rotation_warning);
+    let message = node.status.message();
+    let message = [message.as_str()].into_iter().filter(|part| !part.is_empty()).chain(rotation_warning);
     types::Node {
         id: Some(node.id.to_string()),
         version: version(node.meta.spec_version),
@@ -84,7 +84,7 @@ pub(crate) fn node_json(node: &Node, view: &NodeView) -> types::Node {
             state: Some(state_name(node.status.state).to_owned()),
             message: non_default(&message.collect::<Vec<_>>().join("; ")),
             addr: Some(addr),
-            conditions: non_default(&node.status.conditions().into_iter().map(condition_json).collect()),
+            conditions: non_default(&node.status.conditions.iter().copied().map(condition_json).collect()),
         }),
         manager_status: node.manager.as_ref().map(|manager| ManagerStatus {
             leader: non_default(&view.is_leader),

@@ -212,7 +212,7 @@ fn swarm_info(context: &Context, local: &Local) -> SwarmInfo {
         let degraded = state.nodes().filter(|node| node.status.is_degraded());
         let mut warnings = root_warnings(&state);
         warnings.extend(
-            degraded.map(|node| format!("node {} is not ready: {}", node.name(), node.status.message)),
+            degraded.map(|node| format!("node {} is not ready: {}", node.name(), node.status.message())),
         );
         info.warnings = Some(warnings).filter(|warnings| !warnings.is_empty());
     }

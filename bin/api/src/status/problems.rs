@@ -130,7 +130,7 @@ pub fn node_name(node: &Node) -> String {
 fn node_problem(state: &State, node: &Node) -> Option<String> {
     match node.status.state {
         NodeState::Ready => None,
-        _ if node.status.is_degraded() => Some(format!("is not ready: {}", node.status.message)),
+        _ if node.status.is_degraded() => Some(format!("is not ready: {}", node.status.message())),
         NodeState::Unknown => Some("has not reported its status yet".to_owned()),
         NodeState::Disconnected => Some(
             "is unreachable from the leader but reachable from other nodes: its tasks are not \

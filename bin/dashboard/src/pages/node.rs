@@ -23,8 +23,8 @@ pub(crate) fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
     if context.allows(Permission::Administer) {
         add_buttons(&mut page, &node);
     }
-    if node.status.state != NodeState::Ready && !node.status.message.is_empty() {
-        page.block("message", alert(Tone::Bad, capitalized(&node.status.message)));
+    if node.status.state != NodeState::Ready && !node.status.message().is_empty() {
+        page.block("message", alert(Tone::Bad, capitalized(&node.status.message())));
     }
     let containers = counted(state.containers_of_node(node.id).count(), "cluster container");
     let load = Card::new("Tasks", nodes::task_count(state, &node).to_string()).note(containers);

@@ -458,7 +458,7 @@ async fn dashboard_reports_full_disk_even_if_engine_is_down() {
     let server = start(&fake, None).await;
     fake.faults(|faults| faults.is_disk_full = true);
     let conditions = [NodeCondition::EngineDown].into();
-    let status = NodeStatus::with_conditions(NodeState::Disconnected, "", &conditions, Timestamp(0));
+    let status = NodeStatus::degraded(conditions, Timestamp(0));
     fake.apply(vec![Write::NodeStatus(OWN, status)]);
     let page = text(&server.call("GET", "/ui/", "").await);
     assert!(page.contains("engine is not running") && page.contains("99% full"), "{page}");

@@ -217,7 +217,10 @@ pub(crate) fn command() -> Command {
             Write::NodeDescription(node(2), description()),
             Write::NodeStatus(
                 node(2),
-                NodeStatus { state: NodeState::Ready, message: "m".into(), since: Timestamp(4) },
+                NodeStatus {
+                    conditions: [NodeCondition::EngineHung].into(),
+                    ..NodeStatus::new(NodeState::Ready, "m", Timestamp(4))
+                },
             ),
             Write::NodeRole(node(2), Role::Manager),
             Write::NodeManager(node(2), Some(ManagerStatus { addr: "10.0.0.2:2377".into() })),
