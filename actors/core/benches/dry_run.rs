@@ -57,18 +57,21 @@ fn cluster(services: u64, replicas: u64) -> State {
         for slot in 1..=replicas {
             let position = number * replicas + slot;
             let (name, spec) = (service.spec.name.as_str(), Arc::clone(&service.spec.task));
-            writes.push(Write::TaskCreate(Arc::new(Task {
-                node_id: Some(node_id(position % NODES)),
-                spec_version: 2,
-                status: TaskStatus { state: TaskState::Running, ..TaskStatus::default() },
-                ..Task::new(
-                    TaskId::from_u128(pseudo_random_id(3, position)),
-                    service.id,
-                    name,
-                    Slot::Replica(slot),
-                    spec,
-                )
-            })));
+            writes.push(Write::TaskCreate(
+                Task {
+                    node_id: Some(node_id(position % NODES)),
+                    spec_version: 2,
+                    status: TaskStatus { state: TaskState::Running, ..TaskStatus::default() },
+                    ..Task::new(
+                        TaskId::from_u128(pseudo_random_id(3, position)),
+                        service.id,
+                        name,
+                        Slot::Replica(slot),
+                        spec,
+                    )
+                }
+                .into(),
+            ));
         }
         writes.insert(0, Write::ServiceCreate(Box::new(service)));
     }

@@ -59,22 +59,25 @@ fn cluster(tasks: u32) -> State {
     let spec = Arc::new(TaskSpec::default());
     let tasks = (1..=tasks).map(|number| {
         let network = Arc::clone(&network_info);
-        Write::TaskCreate(Arc::new(Task {
-            node_id: Some(NodeId::from_u128((number % NODES + 1).into())),
-            networks: vec![TaskNetwork {
-                network,
-                aliases: Vec::new(),
-                addresses: vec![address(number + 2)],
-            }],
-            status: TaskStatus { state: TaskState::Running, ..TaskStatus::default() },
-            ..Task::new(
-                TaskId::from_u128(number.into()),
-                ServiceId::from_u128(1),
-                "web",
-                Slot::Replica(number.into()),
-                Arc::clone(&spec),
-            )
-        }))
+        Write::TaskCreate(
+            Task {
+                node_id: Some(NodeId::from_u128((number % NODES + 1).into())),
+                networks: vec![TaskNetwork {
+                    network,
+                    aliases: Vec::new(),
+                    addresses: vec![address(number + 2)],
+                }],
+                status: TaskStatus { state: TaskState::Running, ..TaskStatus::default() },
+                ..Task::new(
+                    TaskId::from_u128(number.into()),
+                    ServiceId::from_u128(1),
+                    "web",
+                    Slot::Replica(number.into()),
+                    Arc::clone(&spec),
+                )
+            }
+            .into(),
+        )
     });
     let first = [Write::NetworkCreate(Box::new(network)), Write::ServiceCreate(Box::new(service))];
     let mut state = State::default();

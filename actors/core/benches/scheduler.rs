@@ -116,7 +116,7 @@ fn with_tasks(mut state: State, services: &[(Service, u64)]) -> State {
         writes.push(Write::ServiceCreate(Box::new(service.clone())));
         for slot in 1..=*replicas {
             next += 1;
-            writes.push(Write::TaskCreate(Arc::new(new_task(next, service, slot))));
+            writes.push(Write::TaskCreate(new_task(next, service, slot).into()));
         }
     }
     state.apply(2, 0, Command { writes, ..Command::default() }).expect("the tasks should be valid");

@@ -305,7 +305,7 @@ mod tests {
             let slot = Slot::Replica(number as u64);
             let task = Task::new(TaskId::from_u128(number), WEB, "web", slot, Arc::new(TaskSpec::default()));
             let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
-            writes.push(Write::TaskCreate(Arc::new(Task { node_id: Some(node(number)), status, ..task })));
+            writes.push(Write::TaskCreate(Task { node_id: Some(node(number)), status, ..task }.into()));
         }
         let mut state = State::default();
         state.apply(1, 1, Command { at: Timestamp(0), writes, ..Command::default() }).unwrap();

@@ -97,7 +97,7 @@ impl World {
 
     fn run(&mut self, id: u128, service: ServiceId, node: NodeId) {
         let id = TaskId::from_u128(id);
-        self.write(Write::TaskOfService(new_task(id, service)));
+        self.write(Write::TaskCreate(new_task(id, service)));
         self.write(Write::TaskAssign { id, node, ports: Vec::new(), message: String::new(), at: NOW });
         self.write(Write::TaskStatus(id, TaskStatus { state: TaskState::Running, ..TaskStatus::default() }));
     }
@@ -148,22 +148,13 @@ impl World {
         let is_live = |id: &TaskId| self.0.task(*id).is_some_and(|task| task.is_live());
         plan.steps.iter().flat_map(|step| &step.writes).any(|write| match write {
             Write::TaskDesired(id, _) => is_live(id),
-            write => matches!(write, Write::TaskOfService(_)),
+            write => matches!(write, Write::TaskCreate(_)),
         })
     }
 }
 
 fn new_task(id: TaskId, service: ServiceId) -> NewTask {
-    NewTask {
-        id,
-        service,
-        slot: Slot::Replica(1),
-        desired: TaskState::Running,
-        start_after: None,
-        restarts: 0,
-        attempts: 0,
-        message: String::new(),
-    }
+    NewTask::new(id, service, Slot::Replica(1))
 }
 
 #[test]
@@ -214,7 +205,7 @@ fn database_is_held_until_its_new_node_reports() {
     world.report_with(A, None, BTreeSet::new());
     world.finish();
     assert!(world.0.is_held(DB) && world.running_on(A).is_empty() && !world.changes_tasks());
-    let create = vec![Write::TaskOfService(new_task(TaskId::from_u128(7), DB))];
+    let create = vec![Write::TaskCreate(new_task(TaskId::from_u128(7), DB))];
     assert!(world.0.clone().apply(u64::MAX, 1, Command { writes: create, ..Command::default() }).is_err());
     let mut resumed = world.clone();
     resumed.backup(BackupWrite::Release(DB));

@@ -74,7 +74,7 @@ impl Attachments {
     /// Sends an attachment request to the managers and updates host networking to match the
     /// response.
     pub(crate) async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
-        if matches!(request, AttachRequest::Attach { .. } | AttachRequest::AttachAt { .. }) {
+        if matches!(request, AttachRequest::Attach { .. }) {
             // Poll more often, so that unused attachments are found and released. The managers may
             // grant the request after the caller has given up, or the container may never be
             // created.
@@ -83,7 +83,7 @@ impl Attachments {
         let updated = self.request(&request).await?;
         match &request {
             AttachRequest::List => {}
-            AttachRequest::Attach { container, .. } | AttachRequest::AttachAt { container, .. } => {
+            AttachRequest::Attach { container, .. } => {
                 for attachment in &updated {
                     if let Err(why) = self.hold(attachment).await {
                         if container.0.is_empty() {

@@ -213,7 +213,12 @@ impl LocalContainers {
         if networks.is_empty() {
             return Ok(None);
         }
-        let request = AttachRequest::Attach { id, container: (String::new(), name.to_owned()), networks };
+        let request = AttachRequest::Attach {
+            id,
+            container: (String::new(), name.to_owned()),
+            networks,
+            addresses: Vec::new(),
+        };
         let is_transient = |error: &_| matches!(error, ApiError::NoLeader(_));
         match with_retries(|| self.attachments.attach(request.clone()), is_transient).await {
             Ok(mut attachments) => Ok(attachments.pop()),

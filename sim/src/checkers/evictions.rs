@@ -110,7 +110,6 @@ impl EvictionChecker {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
 
     use shoal_core::model::{NodeId, TaskStatus};
     use shoal_core::store::{Command, Write};
@@ -137,7 +136,7 @@ mod tests {
             state.clone()
         };
         apply(Write::NodeCreate(Box::new(node)));
-        let held = apply(Write::TaskCreate(Arc::new(task)));
+        let held = apply(Write::TaskCreate(task.into()));
         let gone = apply(Write::TaskDesired(TaskId::from_u128(1), TaskState::Shutdown));
         let mut evictions = EvictionChecker::default();
         assert!(evictions.observe(1, 1, &held).is_empty());

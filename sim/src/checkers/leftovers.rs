@@ -165,12 +165,15 @@ mod tests {
         };
         let service = Service::new(id, spec);
         let task = |number| {
-            Write::TaskCreate(Arc::new(Task {
-                spec_version: 0,
-                desired: TaskState::Shutdown,
-                status: TaskStatus { state: TaskState::Failed, ..TaskStatus::default() },
-                ..Task::new(TaskId::from_u128(number), id, "s", Slot::Replica(1), Arc::default())
-            }))
+            Write::TaskCreate(
+                Task {
+                    spec_version: 0,
+                    desired: TaskState::Shutdown,
+                    status: TaskStatus { state: TaskState::Failed, ..TaskStatus::default() },
+                    ..Task::new(TaskId::from_u128(number), id, "s", Slot::Replica(1), Arc::default())
+                }
+                .into(),
+            )
         };
         let mut state = State::default();
         let mut writes = vec![Write::ServiceCreate(Box::new(service))];

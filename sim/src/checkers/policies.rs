@@ -253,14 +253,17 @@ mod tests {
 
     fn task(state: &State, number: u128, start_after: Option<Timestamp>) -> Write {
         let service = state.service(S).expect("the service should exist");
-        Write::TaskCreate(Arc::new(Task {
-            service_id: S,
-            spec: Arc::clone(&service.spec.task),
-            spec_version: service.meta.spec_version,
-            start_after,
-            status: TaskStatus { state: TaskState::Failed, ..TaskStatus::default() },
-            ..sample::task(number)
-        }))
+        Write::TaskCreate(
+            Task {
+                service_id: S,
+                spec: Arc::clone(&service.spec.task),
+                spec_version: service.meta.spec_version,
+                start_after,
+                status: TaskStatus { state: TaskState::Failed, ..TaskStatus::default() },
+                ..sample::task(number)
+            }
+            .into(),
+        )
     }
 
     /// Returns a state with a service and one failed task, a checker that has observed that state,

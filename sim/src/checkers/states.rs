@@ -111,11 +111,14 @@ mod tests {
     }
 
     fn task(state: TaskState) -> Write {
-        Write::TaskCreate(std::sync::Arc::new(Task {
-            desired: TaskState::Shutdown,
-            status: TaskStatus { state, ..TaskStatus::default() },
-            ..sample::task(1)
-        }))
+        Write::TaskCreate(
+            Task {
+                desired: TaskState::Shutdown,
+                status: TaskStatus { state, ..TaskStatus::default() },
+                ..sample::task(1)
+            }
+            .into(),
+        )
     }
 
     #[test]

@@ -142,7 +142,7 @@ mod tests {
             state.clone()
         };
         apply(Write::ServiceCreate(Box::new(service)));
-        let nowhere = apply(Write::TaskCreate(Arc::new(task)));
+        let nowhere = apply(Write::TaskCreate(task.into()));
         let mut ready = Node { id: node, ..Node::default() };
         ready.status.state = NodeState::Ready;
         let somewhere = apply(Write::NodeCreate(Box::new(ready)));

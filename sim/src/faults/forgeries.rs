@@ -89,8 +89,12 @@ impl Forger<'_> {
         }
         let networks =
             vec![NetworkRequest { network: "forged".into(), aliases: vec![String::new(); 10_000] }];
-        let flood =
-            AttachRequest::Attach { id: AttachmentId::from_u128(1), container: container(), networks };
+        let flood = AttachRequest::Attach {
+            id: AttachmentId::from_u128(1),
+            container: container(),
+            networks,
+            addresses: Vec::new(),
+        };
         if matches!(self.call::<AttachResponse>(Kind::Attach, &flood).await, Some(Outcome::Done(_))) {
             violations.push("an attach request with 10,000 aliases was accepted".into());
         }

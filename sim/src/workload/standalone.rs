@@ -36,7 +36,8 @@ impl Workload {
             .map(|network| NetworkRequest { network: network.clone(), aliases: Vec::new() })
             .collect();
         let killed = rng.random_range(0..KILLED);
-        let request = AttachRequest::Attach { id, container: Default::default(), networks };
+        let request =
+            AttachRequest::Attach { id, container: Default::default(), networks, addresses: Vec::new() };
         let attachments = timeout(CALL_TIMEOUT, node.attach(request)).await;
         let answer = match &attachments {
             Ok(Ok(attachments)) if attachments.is_empty() => "rejected: no such network".to_owned(),

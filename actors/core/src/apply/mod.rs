@@ -268,8 +268,6 @@ impl Applying<'_> {
                 Ok(())
             }
             Write::TaskCreate(task) => self.task_create(task),
-            Write::TaskOfService(task) => self.task_of_service(task, None),
-            Write::TaskOfRun(task, run) => self.task_of_service(task, Some(run)),
             Write::Preempt { task, node, victims } => {
                 self.preempt(task, node, &victims);
                 Ok(())
@@ -290,15 +288,6 @@ impl Applying<'_> {
                 }
                 Ok(())
             }
-            Write::TaskLike(id, task) => self.task_like(id, task),
-            Write::TaskReplace(old, task) => {
-                if !self.state.tasks.contains_key(&old) {
-                    return Err(ApplyError::NotFound(ObjectId::Task(old)));
-                }
-                self.state.replacements.insert(old, task.id);
-                self.task_of_service(task, None)
-            }
-            Write::TaskOfPrevious(task) => self.task_of_previous(task),
             Write::Rollout(id, rollout) => self.rollout(id, rollout),
             Write::TaskAssign { id, node, ports, message, at } => {
                 self.task_assign(id, node, ports, message, at)
@@ -322,8 +311,7 @@ impl Applying<'_> {
             }
             Write::NetworkCreate(network) => self.network_create(*network),
             Write::NetworkRemove(id) => self.network_remove(id),
-            Write::Attach { id, node, networks } => self.attach(id, node, &networks, Vec::new()),
-            Write::AttachAt { id, node, networks, addresses } => self.attach(id, node, &networks, addresses),
+            Write::Attach { id, node, networks, addresses } => self.attach(id, node, &networks, addresses),
             Write::AttachmentContainer { id, container, name } => {
                 let mut attachment = self.attachment(id)?;
                 let object = Arc::make_mut(&mut attachment);

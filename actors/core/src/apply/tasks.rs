@@ -5,11 +5,12 @@ use std::sync::Arc;
 use super::{ApplyError, Applying};
 use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{
-    NodeId, ObjectId, PortConfig, Preemption, Slot, Task, TaskId, TaskSpec, TaskState, TaskStatus, Timestamp,
+    NodeId, ObjectId, PortConfig, Preemption, ServiceId, ServiceSpec, Slot, Task, TaskId, TaskState,
+    TaskStatus, Timestamp,
 };
 use crate::storage::is_task_held;
 use crate::store::addresses::{addresses_of, holds};
-use crate::store::{EventKind, NewTask};
+use crate::store::{EventKind, InlineTask, NewTask, SpecSource};
 
 impl Applying<'_> {
     pub(super) fn preempt(&mut self, id: TaskId, node: NodeId, victims: &[TaskId]) {
@@ -23,58 +24,83 @@ impl Applying<'_> {
         self.put_task(task, EventKind::StatusChanged);
     }
 
-    pub(super) fn task_of_service(&mut self, new: NewTask, run: Option<u64>) -> Result<(), ApplyError> {
-        let service = self.service(new.service)?;
-        let (version, ports) = (run.unwrap_or(service.meta.spec_version), service.spec.endpoint.host_ports());
-        self.task_of_revision(new, version, ports, Arc::clone(&service.spec.task))
-    }
-
-    pub(super) fn task_like(&mut self, like: TaskId, new: NewTask) -> Result<(), ApplyError> {
-        let like = self.state.tasks.get(&like).cloned().ok_or(ApplyError::NotFound(ObjectId::Task(like)))?;
-        self.task_of_revision(new, like.spec_version, like.ports.clone(), Arc::clone(&like.spec))
-    }
-
-    pub(super) fn task_of_previous(&mut self, new: NewTask) -> Result<(), ApplyError> {
-        let service = self.service(new.service)?;
-        let rollout = self.state.rollouts.get(&service.id);
-        let (rollout, former) = rollout
-            .zip(service.previous_spec.as_ref())
-            .ok_or(ApplyError::NotFound(ObjectId::Service(service.id)))?;
-        let (version, ports) = (rollout.old_until.saturating_sub(1), former.endpoint.host_ports());
-        self.task_of_revision(new, version, ports, Arc::clone(&former.task))
-    }
-
-    fn task_of_revision(
-        &mut self,
-        new: NewTask,
-        spec_version: u64,
-        ports: Vec<PortConfig>,
-        spec: Arc<TaskSpec>,
-    ) -> Result<(), ApplyError> {
-        let service = self.service(new.service)?;
-        let node_id = match new.slot {
-            Slot::Replica(_) => None,
-            Slot::Node(id) => Some(id),
-        };
-        self.task_create(Arc::new(Task {
+    pub(super) fn task_create(&mut self, new: NewTask) -> Result<(), ApplyError> {
+        let NewTask {
+            id,
+            service,
+            slot,
+            source,
+            replaces,
+            desired,
+            start_after,
+            restarts,
+            attempts,
+            message,
+        } = new;
+        if let Some(old) = replaces {
+            self.task(old)?;
+            self.state.replacements.insert(old, id);
+        }
+        let InlineTask { service_name, node_id, spec, spec_version, ports, networks, status } =
+            self.resolve_source(source, service, slot)?;
+        self.insert_task(Arc::new(Task {
+            meta: self.fresh(),
+            id,
+            service_id: service,
+            service_name,
+            slot,
             node_id,
+            spec,
             spec_version,
             ports,
-            desired: new.desired,
-            start_after: new.start_after,
-            restarts: new.restarts,
-            attempts: new.attempts,
-            status: TaskStatus {
-                state: TaskState::Pending,
-                at: self.at,
-                message: new.message,
-                ..TaskStatus::default()
-            },
-            ..Task::new(new.id, service.id, service.spec.name.as_str(), new.slot, spec)
+            networks,
+            desired,
+            start_after,
+            restarts,
+            attempts,
+            status: TaskStatus { message, ..status },
         }))
     }
 
-    pub(super) fn task_create(&mut self, mut task: Arc<Task>) -> Result<(), ApplyError> {
+    fn task(&self, id: TaskId) -> Result<&Arc<Task>, ApplyError> {
+        self.state.tasks.get(&id).ok_or(ApplyError::NotFound(ObjectId::Task(id)))
+    }
+
+    fn resolve_source(
+        &self,
+        source: SpecSource,
+        id: ServiceId,
+        slot: Slot,
+    ) -> Result<InlineTask, ApplyError> {
+        let of = |spec: &ServiceSpec, version| (Arc::clone(&spec.task), version, spec.endpoint.host_ports());
+        let service = self.service(id);
+        let (spec, spec_version, ports) = match source {
+            SpecSource::Inline(task) => return Ok(*task),
+            SpecSource::Service => service.map(|service| of(&service.spec, service.meta.spec_version))?,
+            SpecSource::Run(first) => of(&service?.spec, first),
+            SpecSource::SameAs(other) => {
+                let other = self.task(other)?;
+                (Arc::clone(&other.spec), other.spec_version, other.ports.clone())
+            }
+            SpecSource::Previous => {
+                let service = service?;
+                let found = self.state.rollouts.get(&id).zip(service.previous_spec.as_ref());
+                let (rollout, previous) = found.ok_or(ApplyError::NotFound(ObjectId::Service(id)))?;
+                of(previous, rollout.old_until.saturating_sub(1))
+            }
+        };
+        Ok(InlineTask {
+            service_name: self.service(id)?.spec.name.as_str().into(),
+            node_id: if let Slot::Node(node) = slot { Some(node) } else { None },
+            spec,
+            spec_version,
+            ports,
+            networks: Vec::new(),
+            status: TaskStatus { state: TaskState::Pending, at: self.at, ..TaskStatus::default() },
+        })
+    }
+
+    fn insert_task(&mut self, mut task: Arc<Task>) -> Result<(), ApplyError> {
         let id = task.id;
         if self.state.tasks.contains_key(&id) {
             return Err(ApplyError::Exists(ObjectId::Task(id)));
@@ -83,8 +109,7 @@ impl Applying<'_> {
             return Err(ApplyError::OutOfSequence(ObjectId::Service(task.service_id)));
         }
         let object = Arc::make_mut(&mut task);
-        object.meta = self.fresh();
-        // Older logs store a copy of the spec in each task. Share the service's copy instead.
+        // Tasks share an equal spec with their service, as they do after a snapshot is loaded.
         if let Some(service) = self.state.services.get(&object.service_id)
             && !Arc::ptr_eq(&service.spec.task, &object.spec)
             && *service.spec.task == *object.spec

@@ -47,6 +47,8 @@ pub enum AttachRequest {
         /// engine will choose it.
         container: (String, String),
         networks: Vec<NetworkRequest>,
+        /// Static addresses. Each applies to the network that contains it, or else is ignored.
+        addresses: Vec<IpAddr>,
     },
     /// Reports that the container was created or renamed.
     Created {
@@ -60,14 +62,6 @@ pub enum AttachRequest {
         /// The network to leave, or `None` for all networks.
         network: Option<NetworkId>,
     },
-    /// Like [`AttachRequest::Attach`], with static addresses. Each applies to the network that
-    /// contains it, and the others are ignored.
-    AttachAt {
-        id: AttachmentId,
-        container: (String, String),
-        networks: Vec<NetworkRequest>,
-        addresses: Vec<IpAddr>,
-    },
 }
 
 impl AttachRequest {
@@ -76,8 +70,8 @@ impl AttachRequest {
     /// # Errors
     /// Returns an error if the request has too many networks, aliases or addresses.
     pub fn check_size(&self) -> Result<(), AttachError> {
-        let (Self::Attach { networks, .. } | Self::AttachAt { networks, .. }) = self else { return Ok(()) };
-        if matches!(self, Self::AttachAt { addresses, .. } if addresses.len() > ADDRESSES_MAX) {
+        let Self::Attach { networks, addresses, .. } = self else { return Ok(()) };
+        if addresses.len() > ADDRESSES_MAX {
             let reason = format!("too many static addresses: expected at most {ADDRESSES_MAX}");
             return Err(AttachError::LimitExceeded(reason));
         }
@@ -147,10 +141,7 @@ pub fn plan(state: &State, node: NodeId, request: &AttachRequest) -> Result<Plan
             let all = state.attachments_of_node(node);
             Ok(Plan { writes: Vec::new(), response_ids: all.map(|attachment| attachment.id).collect() })
         }
-        AttachRequest::Attach { id, container, networks } => {
-            check_not_claimed(state, &container.1, attach(state, node, *id, container, networks, &[])?)
-        }
-        AttachRequest::AttachAt { id, container, networks, addresses } => {
+        AttachRequest::Attach { id, container, networks, addresses } => {
             check_not_claimed(state, &container.1, attach(state, node, *id, container, networks, addresses)?)
         }
         AttachRequest::Created { id, container } => {
@@ -288,10 +279,7 @@ fn attach(
                     .into(),
             ));
         }
-        writes.push(match addresses {
-            [] => Write::Attach { id, node, networks },
-            _ => Write::AttachAt { id, node, networks, addresses: addresses.to_vec() },
-        });
+        writes.push(Write::Attach { id, node, networks, addresses: addresses.to_vec() });
     }
     if !container.0.is_empty() {
         writes.extend(set_container(id, known, container)?);

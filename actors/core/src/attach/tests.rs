@@ -54,6 +54,7 @@ fn enter(number: u128, container: &str, networks: &[&str]) -> AttachRequest {
         id: id(number),
         container: names(container, container),
         networks: networks.iter().map(wanted).collect(),
+        addresses: Vec::new(),
     }
 }
 
@@ -93,6 +94,7 @@ fn attach_assigns_stable_address_per_network() {
         id: id(8),
         container: names("c0ffee", "box"),
         networks: vec![NetworkRequest { network: NetworkId::from_u128(2).to_string(), aliases: vec![] }],
+        addresses: Vec::new(),
     };
     let response = submit(&mut state, HERE, &more).unwrap();
     assert_eq!(
@@ -122,6 +124,7 @@ fn invalid_attach_requests_are_rejected() {
         id: id(7),
         node: HERE,
         networks: vec![NetworkAttachment::new(NetworkId::from_u128(3), vec![])],
+        addresses: Vec::new(),
     };
     assert_eq!(
         apply(&mut state, vec![attach_to_unattachable]),
@@ -175,7 +178,7 @@ fn attached_container_blocks_network_removal_until_its_node_is_removed() {
     assert!(kept.starts_with("network 'open' is in use by container 'box' on node"), "{kept}");
     apply(&mut state, vec![Write::NodeRemove(HERE)]).unwrap();
     assert_eq!(state.attachments().len(), 0);
-    let late = vec![Write::Attach { id: id(8), node: HERE, networks: Vec::new() }];
+    let late = vec![Write::Attach { id: id(8), node: HERE, networks: Vec::new(), addresses: Vec::new() }];
     assert_eq!(apply(&mut state, late), Err(ApplyError::NodeRemoved(HERE)));
     apply(&mut state, remove()).unwrap();
 }
@@ -266,6 +269,7 @@ fn container_name_conflicting_with_service_is_rejected() {
         id: id(7),
         container: names(container, name),
         networks: vec![NetworkRequest { network: network.into(), aliases: vec![alias.into()] }],
+        addresses: Vec::new(),
     };
     for (name, alias) in
         [("web", ""), ("WEB", ""), ("WWW", "box"), ("box", "www"), ("tasks.web", ""), ("web.open", "")]
@@ -328,8 +332,7 @@ proptest! {
         let enter = AttachRequest::Attach {
             id: id(7),
             container: names("c0ffee", &name),
-            networks: vec![NetworkRequest { network: "open".into(), aliases: vec![alias] }],
-        };
+            networks: vec![NetworkRequest { network: "open".into(), aliases: vec![alias] }], addresses: Vec::new() };
         let rejected = submit(&mut first, HERE, &enter).is_err();
         let mut second = state();
         submit(&mut second, HERE, &enter).unwrap();
@@ -376,6 +379,7 @@ fn dotted_alias_is_rejected_and_dotted_container_name_gets_no_dns_entry() {
         id: id(number),
         container: names("github.com", "api.example.com"),
         networks: vec![NetworkRequest { network: "open".into(), aliases: vec![alias.into()] }],
+        addresses: Vec::new(),
     };
     let rejected = submit(&mut state, HERE, &with_alias(1, "api.example.com")).unwrap_err();
     assert!(rejected.to_string().contains("shoal.domain-aliases=allow"), "{rejected}");
@@ -411,6 +415,7 @@ fn total_alias_size_per_node_is_limited() {
         id: id(number),
         container: names("", ""),
         networks: vec![NetworkRequest { network: "large".into(), aliases: vec!["a".repeat(60); aliases] }],
+        addresses: Vec::new(),
     };
     assert!(request(1, 100_000).check_size().is_err());
     let error = (1..300).find_map(|number| submit(&mut state, HERE, &request(number, 64)).err());
@@ -421,7 +426,7 @@ fn total_alias_size_per_node_is_limited() {
 #[test]
 fn static_address_is_granted_only_while_it_is_free() {
     let mut state = state();
-    let at = |number, address: &str| AttachRequest::AttachAt {
+    let at = |number, address: &str| AttachRequest::Attach {
         id: id(number),
         container: names("", ""),
         networks: ["open", "more"]

@@ -58,7 +58,12 @@ fn cluster() -> State {
         node(OTHER_NODE),
         network(GRANTED, "key:network:write"),
         network(PLAIN, ""),
-        Write::Attach { id: AttachmentId::from_u128(7), node: NODE, networks: networks.into() },
+        Write::Attach {
+            id: AttachmentId::from_u128(7),
+            node: NODE,
+            networks: networks.into(),
+            addresses: Vec::new(),
+        },
         create_token("app", "s"),
     ] {
         apply(&mut state, write).unwrap();

@@ -281,7 +281,7 @@ mod tests {
                         let task = Task::new(id, WEB, "web", slot, Arc::new(TaskSpec::default()));
                         let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
                         let node_id = Some(self.nodes[number as usize % self.nodes.len()]);
-                        Some(Write::TaskCreate(Arc::new(Task { node_id, status, ..task })))
+                        Some(Write::TaskCreate(Task { node_id, status, ..task }.into()))
                     }
                     _ => None,
                 }

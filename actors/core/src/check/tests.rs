@@ -52,7 +52,7 @@ fn task(state: &State, number: u128, slot: u64) -> Task {
 }
 
 fn create(state: &State, task: Task) -> State {
-    with(state, Write::TaskCreate(Arc::new(task)))
+    with(state, Write::TaskCreate(task.into()))
 }
 
 fn assign(state: &State, number: u128, ports: Vec<PortConfig>) -> State {

@@ -79,6 +79,7 @@ impl World {
             id: WEB.as_attachment(),
             container: Default::default(),
             networks: back(),
+            addresses: Vec::new(),
         };
         let writes = attach::plan(&self.state, node, &request)?.writes;
         Ok(self.apply(Command { writes, ..Command::default() })?)
@@ -169,7 +170,7 @@ fn node_cannot_report_the_id_of_a_task_for_a_new_container() {
         status: TaskStatus { state: TaskState::Running, container, ..TaskStatus::default() },
         ..Task::new(TaskId::from_u128(1), ServiceId::default(), "db", Slot::Replica(1), Arc::default())
     };
-    world.write(Write::TaskCreate(Arc::new(task))).unwrap();
+    world.write(Write::TaskCreate(task.into())).unwrap();
     world.change([create(WEB, "web", movable()), Assign(HERE)]);
     for forged in [engine_id('a'), "a".repeat(12) + &"b".repeat(52)] {
         assert_eq!(world.try_change(WEB, Created(forged)), Err(ApplyError::InvalidContainerId));

@@ -46,7 +46,7 @@ fn cluster() -> State {
         let (id, node) = (TaskId::from_u128(number), NodeId::from_u128(number % NODES + 1));
         let running = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
         [
-            Write::TaskCreate(Arc::new(task(number))),
+            Write::TaskCreate(task(number).into()),
             Write::TaskAssign { id, node, ports: Vec::new(), message: String::new(), at: Timestamp(1) },
             Write::TaskStatus(id, running),
         ]

@@ -38,7 +38,7 @@ fn state() -> State {
 }
 
 fn place(state: &mut State, number: u128, node: NodeId) {
-    apply(state, Write::TaskCreate(task(number)));
+    apply(state, Write::TaskCreate(task(number).into()));
     let write = Write::TaskAssign {
         id: id(number),
         node,
@@ -84,7 +84,7 @@ mod assignments {
         let mut state = state();
         place(&mut state, 1, NODE);
         place(&mut state, 2, OTHER);
-        apply(&mut state, Write::TaskCreate(task(3)));
+        apply(&mut state, Write::TaskCreate(task(3).into()));
         let Some(Assignments::Complete { tasks, .. }) = AssignmentSet::new(NODE).next(&state) else {
             panic!("expected complete assignments")
         };
@@ -419,7 +419,7 @@ mod reports {
     fn reports_for_unknown_or_other_nodes_tasks_are_rejected() {
         let mut state = state();
         place(&mut state, 1, OTHER);
-        apply(&mut state, Write::TaskCreate(task(2)));
+        apply(&mut state, Write::TaskCreate(task(2).into()));
         let mut reports = Reports::new();
         for number in [1, 2] {
             let rejected = reports.take(&state, NODE, id(number), status(TaskState::Running));

@@ -179,21 +179,16 @@ fn replace(
         return None;
     }
     let new = NewTask {
-        id: TaskId::random(rng),
-        service: service.id,
-        slot: task.slot,
+        replaces: Some(task.id),
         desired: if stops_first { TaskState::Ready } else { TaskState::Running },
-        start_after: None,
-        restarts: 0,
-        attempts: 0,
-        message: "pending task scheduling".into(),
+        ..NewTask::new(TaskId::random(rng), service.id, task.slot)
     };
     let audit_entry = AuditEntry { by: Author::Rule(Rule::Memory), description: description.clone() };
     let expects = vec![
         Expect::SpecVersion(object, service.meta.spec_version),
         Expect::Revision(ObjectId::Task(task.id), task.meta.revision),
     ];
-    let mut writes = vec![Write::TaskReplace(task.id, new), Write::AuditEntry(object, Box::new(audit_entry))];
+    let mut writes = vec![Write::TaskCreate(new), Write::AuditEntry(object, Box::new(audit_entry))];
     if stops_first {
         writes.extend(StopReason::MemoryFull.stop(task.id, now));
     }

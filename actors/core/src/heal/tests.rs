@@ -68,12 +68,9 @@ impl Cluster {
             Write::AuditEntry(ObjectId::Service(WEB), Box::new(AuditEntry::by_cluster("created"))),
         ]);
         let spec_version = cluster.state.applied();
-        cluster.write(vec![Write::TaskCreate(Arc::new(Task {
-            node_id: Some(NODE),
-            status,
-            spec_version,
-            ..task
-        }))]);
+        cluster.write(vec![Write::TaskCreate(
+            Task { node_id: Some(NODE), status, spec_version, ..task }.into(),
+        )]);
         cluster
     }
 
@@ -132,7 +129,7 @@ impl Cluster {
             let task = Task::new(id, WEB, "web", Slot::Replica(number), Arc::clone(&service.spec.task));
             let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
             let task = Task { node_id: Some(node), status, spec_version: service.task_spec_version, ..task };
-            self.write(vec![Write::TaskCreate(Arc::new(task))]);
+            self.write(vec![Write::TaskCreate(task.into())]);
             let sample = Sample::default().with(Metric::Responses, *responses as f32);
             let tasks = vec![(id, sample.with(Metric::Errors, *errors as f32))];
             cache.take(node, NodeMetrics { tasks, ..NodeMetrics::default() }, self.now);
@@ -217,7 +214,7 @@ fn fast_leaking_task_is_replaced_until_retry_limit() {
         let next = Task::clone(cluster.state.replacement_task(old).unwrap());
         let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
         cluster.write(vec![Write::TaskRemove(old), Write::TaskRemove(next.id)]);
-        cluster.write(vec![Write::TaskCreate(Arc::new(Task { node_id: Some(NODE), status, ..next }))]);
+        cluster.write(vec![Write::TaskCreate(Task { node_id: Some(NODE), status, ..next }.into())]);
         Some(log_message.contains("replacements stop"))
     };
     assert_eq!([(); 5].map(|()| life(&mut cluster)), [Some(false), Some(false), Some(true), None, None]);

@@ -215,7 +215,7 @@ fn image_is_fetched_from_source_node_then_managers_then_nodes_running_it() {
             spec(NAME, image).task,
         );
         let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
-        Write::TaskCreate(Arc::new(Task { node_id: Some(node(number)), status, ..task }))
+        Write::TaskCreate(Task { node_id: Some(node(number)), status, ..task }.into())
     };
     let state = cluster([running(3, image), running(4, Some(REGISTRY)), running(5, image)]);
     let mut asked = Vec::new();

@@ -353,19 +353,10 @@ fn task_hostname_resolves_while_task_receives_traffic() {
     let described = NodeDescription { hostname: "h1".into(), ..NodeDescription::default() };
     followed.write(vec![Write::NodeDescription(node, described), Write::ServiceCreate(Box::new(service))]);
     let id = TaskId::from_u128(7);
-    let new = crate::store::NewTask {
-        id,
-        service: service_id,
-        slot: Slot::Replica(2),
-        desired: TaskState::Running,
-        start_after: None,
-        restarts: 0,
-        attempts: 0,
-        message: String::new(),
-    };
+    let new = crate::store::NewTask::new(id, service_id, Slot::Replica(2));
     let assign =
         Write::TaskAssign { id, node, ports: Vec::new(), message: String::new(), at: Timestamp::default() };
-    followed.write(vec![Write::TaskOfService(new), assign]);
+    followed.write(vec![Write::TaskCreate(new), assign]);
     let answer = |followed: &Followed| {
         let routes = followed.table.routes().map(|route| (route.owner, route.clone()));
         NameTable::new(&routes.collect()).answer(&Scope::All, "s1-2-h1", QueryKind::A, 0)
@@ -408,16 +399,7 @@ fn dotted_hostname_is_withheld_with_a_warning_only_if_the_node_can_choose_it() {
         spec.networks = vec![NetworkAttachment::new(NetworkId::from_u128(5), Vec::new())];
         spec.container.hostname = template.into();
         let (id, node) = (TaskId::from_u128(7), NodeId::from_u128(1));
-        let new = crate::store::NewTask {
-            id,
-            service: service.id,
-            slot: Slot::Replica(1),
-            desired: TaskState::Running,
-            start_after: None,
-            restarts: 0,
-            attempts: 0,
-            message: String::new(),
-        };
+        let new = crate::store::NewTask::new(id, service.id, Slot::Replica(1));
         let described = NodeDescription { hostname: host.into(), ..NodeDescription::default() };
         let create = Write::ServiceCreate(Box::new(service.clone()));
         followed.write(vec![Write::NodeDescription(node, described), create]);
@@ -428,7 +410,7 @@ fn dotted_hostname_is_withheld_with_a_warning_only_if_the_node_can_choose_it() {
             message: String::new(),
             at: Timestamp::default(),
         };
-        followed.write(vec![Write::TaskOfService(new), assign]);
+        followed.write(vec![Write::TaskCreate(new), assign]);
         assert_eq!(Route::for_hostname(&followed.state, id).is_some(), resolves, "{template} on {host}");
         assert_eq!(
             hostname_warning(&followed.state, &service.spec).is_none(),
@@ -476,6 +458,7 @@ fn enter(id: u128, node: u128) -> Write {
         id: AttachmentId::from_u128(id),
         node: NodeId::from_u128(node),
         networks: vec![attachment],
+        addresses: Vec::new(),
     }
 }
 

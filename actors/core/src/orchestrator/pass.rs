@@ -12,7 +12,7 @@ use crate::batch::{Batch, WRITES_PER_STEP};
 use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{ObjectId, PortMode, Service, Slot, Task, TaskId, TaskState, TaskStatus, Timestamp};
 use crate::plan::Plan;
-use crate::store::{Expect, NewTask, State, Write};
+use crate::store::{Expect, NewTask, SpecSource, State, Write};
 
 use super::restart::{Attempt, describe_exit};
 use super::slot::SlotTasks;
@@ -46,16 +46,6 @@ pub(super) struct ReplaceOptions {
     pub(super) contended: bool,
 }
 
-/// The revision that new tasks are created from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NewTasks {
-    Newest,
-    /// The same revision as this task.
-    SameAs(TaskId),
-    /// The revision that a rollback would restore.
-    Previous,
-}
-
 /// How long a replacement waits for an old task that may still be running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StopWait {
@@ -84,7 +74,7 @@ pub(super) struct ReconcilePass<'a> {
     rng: &'a mut dyn RngCore,
     created: usize,
     handled: BTreeSet<TaskId>,
-    release: NewTasks,
+    source: SpecSource,
     stops: Batch,
     lost: Batch,
     fills: Batch,
@@ -94,8 +84,6 @@ pub(super) struct ReconcilePass<'a> {
     unconditional: Batch,
     reasons: Vec<String>,
     wake_at: Option<Timestamp>,
-    /// The run of a scheduled job that new tasks belong to.
-    pub(super) run: Option<u64>,
     /// Whether the service is waiting for a task to start running.
     pub(super) awaits_running: bool,
     /// When this leader last started a rebalancing move for the service.
@@ -121,7 +109,7 @@ impl<'a> ReconcilePass<'a> {
             rng,
             created: 0,
             handled: BTreeSet::new(),
-            release: NewTasks::Newest,
+            source: SpecSource::Service,
             stops: batch(WRITES_PER_STEP),
             lost: batch(WRITES_PER_STEP),
             fills: batch(WRITES_PER_STEP),
@@ -131,7 +119,6 @@ impl<'a> ReconcilePass<'a> {
             unconditional: batch(WRITES_PER_STEP),
             reasons: Vec::new(),
             wake_at: None,
-            run: None,
             awaits_running: false,
             moved_at: None,
             drain_budget: None,
@@ -181,8 +168,8 @@ impl<'a> ReconcilePass<'a> {
     }
 
     /// Selects the revision for tasks that are created from now on.
-    pub(super) fn create(&mut self, release: NewTasks) {
-        self.release = release;
+    pub(super) fn create(&mut self, source: SpecSource) {
+        self.source = source;
     }
 
     /// Adds a write that does not depend on the service's spec version.
@@ -261,7 +248,7 @@ impl<'a> ReconcilePass<'a> {
         self.log_reason(|| {
             format!("{}: creating task {} for an empty slot", slot.of(&service.spec.name), task.id)
         });
-        let create_write = vec![self.create_write(task)];
+        let create_write = vec![Write::TaskCreate(task)];
         let stopping_preconditions = stopping_preconditions(service, tasks);
         let batch = if stopping_preconditions.is_empty() { &mut self.fills } else { &mut self.moves };
         batch.add(stopping_preconditions, create_write);
@@ -301,7 +288,7 @@ impl<'a> ReconcilePass<'a> {
             writes.push(orphaned(old, self.now, why));
         }
         self.handled.insert(old.id);
-        writes.push(self.create_write(new));
+        writes.push(Write::TaskCreate(new));
         let mut expects = stopping_preconditions(service, &slot.tasks);
         if let Some(node) = node.filter(|_| old.spec.lease.is_some()) {
             // If the node reconnects before this step is committed, it gets a new lease, so the
@@ -327,7 +314,7 @@ impl<'a> ReconcilePass<'a> {
         let expect = Expect::Revision(ObjectId::Task(old.id), old.meta.revision);
         let others = slot.holders().filter(|other| other.id != old.id);
         let mut writes: Vec<Write> = others.flat_map(|other| why.stop(other.id, self.now)).collect();
-        writes.push(self.create_write(new));
+        writes.push(Write::TaskCreate(new));
         self.moves.add(Some(expect), writes);
     }
 
@@ -368,26 +355,12 @@ impl<'a> ReconcilePass<'a> {
         }
     }
 
-    fn create_write(&self, task: NewTask) -> Write {
-        match (self.release, self.run) {
-            (NewTasks::SameAs(other), _) => Write::TaskLike(other, task),
-            (NewTasks::Previous, _) => Write::TaskOfPrevious(task),
-            (NewTasks::Newest, None) => Write::TaskOfService(task),
-            (NewTasks::Newest, Some(run)) => Write::TaskOfRun(task, run),
-        }
-    }
-
     fn make(&mut self, service: &Service, slot: Slot, held_back: bool) -> NewTask {
         self.created += 1;
         NewTask {
-            id: TaskId::random(self.rng),
-            service: service.id,
-            slot,
+            source: self.source.clone(),
             desired: if held_back { TaskState::Ready } else { TaskState::Running },
-            start_after: None,
-            restarts: 0,
-            attempts: 0,
-            message: "pending task scheduling".into(),
+            ..NewTask::new(TaskId::random(self.rng), service.id, slot)
         }
     }
 }

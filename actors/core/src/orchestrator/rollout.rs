@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use super::node_impact::{NodeImpact, node_impact};
 use super::outdated::{is_other_revision, outdated};
-use super::pass::{NewTasks, ReconcilePass};
+use super::pass::ReconcilePass;
 use super::reason::StopReason;
 use super::rolling_update::{
     Progress, Run, cause, complete, exceeds_failure_ratio, fail, failure, is_status_current, late, report,
@@ -31,7 +31,7 @@ use crate::model::{
     FailureAction, Promotion, Rollout, RolloutStage, Service, Slot, Task, Timestamp, UpdateState,
     UpdateStatus, has_latest_spec,
 };
-use crate::store::Write;
+use crate::store::{SpecSource, Write};
 
 /// A slot's tasks, split into those of the old and the new revision.
 struct SlotRevisions<'a> {
@@ -272,8 +272,8 @@ fn work(
 fn keep_old(pass: &mut ReconcilePass<'_>, service: &Service, sides: &[SlotRevisions<'_>]) -> bool {
     let any = sides.iter().find_map(|sides| sides.old.holders().next());
     let known = match (any, &service.previous_spec) {
-        (Some(any), _) => (NewTasks::SameAs(any.id), &any.spec),
-        (None, Some(former)) => (NewTasks::Previous, &former.task),
+        (Some(any), _) => (SpecSource::SameAs(any.id), &any.spec),
+        (None, Some(former)) => (SpecSource::Previous, &former.task),
         (None, None) => return false,
     };
     // Reconcile against a copy of the service with `task_spec_version` 0, so that no old task
@@ -281,7 +281,7 @@ fn keep_old(pass: &mut ReconcilePass<'_>, service: &Service, sides: &[SlotRevisi
     let mut before = Service { task_spec_version: 0, ..service.clone() };
     for SlotRevisions { old, .. } in sides {
         let holder = old.holders().last();
-        let (revision, spec) = holder.map_or(known, |task| (NewTasks::SameAs(task.id), &task.spec));
+        let (revision, spec) = holder.map_or(known.clone(), |task| (SpecSource::SameAs(task.id), &task.spec));
         before.spec.task = Arc::clone(spec);
         pass.create(revision);
         if holder.is_some() {
@@ -290,7 +290,7 @@ fn keep_old(pass: &mut ReconcilePass<'_>, service: &Service, sides: &[SlotRevisi
             pass.fill(&before, old.slot, &old.tasks);
         }
     }
-    pass.create(NewTasks::Newest);
+    pass.create(SpecSource::Service);
     true
 }
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 use crate::model::{
     RUNS_MAX, ScheduleStatus, ScheduledRun, Service, SkipReason, Slot, Task, TaskState, Timestamp,
 };
-use crate::store::Write;
+use crate::store::{SpecSource, Write};
 
 use super::job_run::{self, Previous};
-use super::pass::{NewTasks, ReconcilePass};
+use super::pass::ReconcilePass;
 use super::slot::SlotTasks;
 use crate::labels::{JobOptions, Overlap, Schedule};
 
@@ -107,18 +107,16 @@ fn work(
         }
         // Give the job logic a view of the service in which this run is the current one.
         let view = Service { task_spec_version: run.first, ..service.clone() };
-        pass.run = Some(run.first);
         // Spec changes made since the run started apply only to the next run.
         let first = mine.values().flat_map(|slot| &slot.tasks).find(|task| run.has(task.spec_version));
-        pass.create(first.map_or(NewTasks::Newest, |task| NewTasks::SameAs(task.id)));
+        pass.create(first.map_or(SpecSource::Run(run.first), |task| SpecSource::SameAs(task.id)));
         run.is_over = job_run::work(pass, &view, options.deadline, Previous::Keep, &mine);
         let is_placed = |task: &&Arc<Task>| task.status.state >= TaskState::Assigned;
         if !run.is_over && !mine.values().flat_map(|slot| &slot.tasks).any(is_placed) {
             idle.push(run.due);
         }
     }
-    pass.run = None;
-    pass.create(NewTasks::Newest);
+    pass.create(SpecSource::Service);
     status.runs.retain(|run| !run.is_over || newest == Some(run.first));
     idle
 }

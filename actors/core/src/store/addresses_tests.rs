@@ -40,7 +40,7 @@ fn place(state: &mut State, id: u128, service: u128) -> Result<Vec<IpAddr>, Appl
     let (id, node) = (new.id, NodeId::from_u128(1));
     let assign =
         Write::TaskAssign { id, node, ports: vec![], message: String::new(), at: Timestamp::default() };
-    apply(state, vec![Write::TaskCreate(new), assign])?;
+    apply(state, vec![Write::TaskCreate(new.into()), assign])?;
     Ok(state.task(id).unwrap().networks.iter().flat_map(|n| n.addresses.clone()).collect())
 }
 
@@ -394,7 +394,7 @@ proptest! {
                 Op::Enter(id, networks) => {
                     let id = AttachmentId::from_u128(id);
                     let networks = attachments(&networks);
-                    apply(&mut state, vec![Write::Attach { id, node: NodeId::from_u128(1), networks }])
+                    apply(&mut state, vec![Write::Attach { id, node: NodeId::from_u128(1), networks, addresses: Vec::new() }])
                 }
                 Op::Leave(id, network) => {
                     let id = AttachmentId::from_u128(id);

@@ -3,17 +3,16 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::ContainerWrite;
+use super::{ContainerWrite, NewTask};
 use crate::model::{
     AttachmentId, AuditEntry, Cluster, ClusterVolume, Content, ContentId, KeyDigest, ManagerStatus, Network,
     NetworkAttachment, NetworkId, NextRoot, Node, NodeDescription, NodeId, NodeSpec, NodeStatus, NodeTrust,
     ObjectId, PinChange, PortConfig, Role, Rollout, RootDigest, ScaleStatus, ScheduleStatus, Service,
-    ServiceId, ServiceSpec, Slot, StopRecord, Task, TaskId, TaskState, TaskStatus, Timestamp, UnlockKey,
-    UpdateStatus, VolumeCopy,
+    ServiceId, ServiceSpec, StopRecord, TaskId, TaskState, TaskStatus, Timestamp, UnlockKey, UpdateStatus,
+    VolumeCopy,
 };
 use crate::tables::auth::{AuditRecord, RemoteApi, Sequence, TokenWrite};
 use crate::tables::backup::BackupWrite;
@@ -64,7 +63,9 @@ pub enum Write {
     ServiceUpdate(ServiceId, Option<UpdateStatus>),
     /// Removes a service. The orchestrator removes its tasks afterwards.
     ServiceRemove(ServiceId),
-    TaskCreate(Arc<Task>),
+    /// Creates a task. Rejected if the ID exists, or if the source of its spec or the task that it
+    /// replaces was removed.
+    TaskCreate(NewTask),
     /// Assigns a task to a node. Ignored unless the task is pending and should still run.
     TaskAssign {
         id: TaskId,
@@ -91,6 +92,8 @@ pub enum Write {
         /// The node that runs the container.
         node: NodeId,
         networks: Vec<NetworkAttachment>,
+        /// Static addresses, each for the network that contains it. Rejected if one is in use.
+        addresses: Vec<IpAddr>,
     },
     /// Records which engine container an attachment belongs to.
     AttachmentContainer {
@@ -106,8 +109,6 @@ pub enum Write {
         /// The network to leave, or `None` for all.
         network: Option<NetworkId>,
     },
-    /// Creates a task from its service's current spec. Rejected if the service was removed.
-    TaskOfService(NewTask),
     /// Records that a node has cleaned up a removed network. The subnets can be reused once all
     /// nodes have.
     NetworkCleared {
@@ -127,9 +128,6 @@ pub enum Write {
         since: u64,
         status: Option<Box<ScheduleStatus>>,
     },
-    /// Creates a task from its service's current spec, for the run of a scheduled job whose first
-    /// spec version is given.
-    TaskOfRun(NewTask, u64),
     /// Stops lower-priority tasks on a node to free capacity for `task`. Ignored if `task` is no
     /// longer pending.
     Preempt {
@@ -142,9 +140,6 @@ pub enum Write {
     UnlockKey(Option<UnlockKey>),
     /// Sets the progress of a rollout, or clears it once only one revision remains.
     Rollout(ServiceId, Option<Rollout>),
-    /// Creates a task with the same revision as another task, even if the service has a newer one.
-    /// Rejected if that task was removed.
-    TaskLike(TaskId, NewTask),
     /// Starts a root CA rotation, or cancels one and returns to the current root.
     RootRotate(Box<RootChange>),
     /// Records a node's reported certificate issuer and trusted roots. Ignored if the root has
@@ -157,17 +152,11 @@ pub enum Write {
     RootRotationEnd,
     /// Records that a manager was demoted or removed, so that a former manager has the root CA key.
     RootKeyExposed,
-    /// Creates a task from the service's rollback target during a rollout. Rejected if there is
-    /// none.
-    TaskOfPrevious(NewTask),
     /// Sets a replicated service's replica count on behalf of the autoscaler.
     Scale(ServiceId, ScaleStatus),
     /// Adds an audit entry that describes the command's preceding writes and their author. Entries
     /// for removed objects go to the cluster's history.
     AuditEntry(ObjectId, Box<AuditEntry>),
-    /// Creates a replacement for the given task from the service's current spec. The old task is
-    /// stopped once the new one is running.
-    TaskReplace(TaskId, NewTask),
     /// Records the named volumes that were added to or removed from a node. An empty first report
     /// records that the node has none.
     NodeVolumes {
@@ -202,14 +191,6 @@ pub enum Write {
     Token(TokenWrite),
     /// Changes the registered entries of the catalog.
     Catalog(CatalogWrite),
-    /// Like [`Write::Attach`], but uses each of `addresses` in the network that contains it.
-    /// Rejected if one is in use.
-    AttachAt {
-        id: AttachmentId,
-        node: NodeId,
-        networks: Vec<NetworkAttachment>,
-        addresses: Vec<IpAddr>,
-    },
     /// Starts a new run of a job, even if its task spec is unchanged.
     JobRerun(ServiceId),
     /// Starts or advances a volume move.
@@ -234,25 +215,6 @@ pub struct RootChange {
     pub next: Option<NextRoot>,
     /// See [`crate::model::RootRotation::forced`].
     pub forced: u64,
-}
-
-/// Compact log form of a new task. It refers to the service's spec instead of copying it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewTask {
-    pub id: TaskId,
-    /// The service that owns the task and provides its spec.
-    pub service: ServiceId,
-    pub slot: Slot,
-    /// `Running`, or `Ready` if the start is held back.
-    pub desired: TaskState,
-    /// See [`Task::start_after`].
-    pub start_after: Option<Timestamp>,
-    /// See [`Task::restarts`].
-    pub restarts: u32,
-    /// See [`Task::attempts`].
-    pub attempts: u32,
-    /// Initial status message, which explains what the task is waiting for.
-    pub message: String,
 }
 
 impl Write {
@@ -282,11 +244,7 @@ impl Write {
             | Self::Sequence(_)
             | Self::Detach { .. }
             | Self::Rollout(..) => FIXED,
-            Self::TaskOfService(task)
-            | Self::TaskOfRun(task, _)
-            | Self::TaskLike(_, task)
-            | Self::TaskReplace(_, task)
-            | Self::TaskOfPrevious(task) => FIXED + task.message.len(),
+            Self::TaskCreate(task) => FIXED + task.text_bytes()?,
             Self::Scale(_, status) => FIXED + status.why.len(),
             Self::AuditEntry(_, audit_entry) => FIXED + audit_entry.bytes(),
             Self::Audit(record) => FIXED + record.bytes(),
@@ -320,10 +278,8 @@ impl Write {
             | Self::NodeDescription(..)
             | Self::ServiceCreate(_)
             | Self::ServiceSpec(..)
-            | Self::TaskCreate(_)
             | Self::NetworkCreate(_)
             | Self::Attach { .. }
-            | Self::AttachAt { .. }
             | Self::ContentCreate(_)
             | Self::ContentLabels(..)
             | Self::NodeVolumes { .. }

@@ -147,7 +147,7 @@ fn removed_node_id_cannot_be_reused() {
 
 #[test]
 fn observed_task_state_never_moves_backwards() {
-    let mut state = with(vec![Write::TaskCreate(task(1, 1))]);
+    let mut state = with(vec![Write::TaskCreate(task(1, 1).into())]);
     let id = TaskId::from_u128(1);
     let report = |state| Write::TaskStatus(id, TaskStatus { state, ..TaskStatus::default() });
     for (index, wanted) in
@@ -160,8 +160,11 @@ fn observed_task_state_never_moves_backwards() {
 
 #[test]
 fn task_is_assigned_only_once() {
-    let mut state =
-        with(vec![Write::NodeCreate(node(1)), Write::NodeCreate(node(2)), Write::TaskCreate(task(1, 1))]);
+    let mut state = with(vec![
+        Write::NodeCreate(node(1)),
+        Write::NodeCreate(node(2)),
+        Write::TaskCreate(task(1, 1).into()),
+    ]);
     let id = TaskId::from_u128(1);
     let assign = |node| Write::TaskAssign {
         id,
@@ -196,7 +199,7 @@ fn checker_detects_task_missing_from_index() {
     let state = with(vec![
         Write::NodeCreate(node(1)),
         Write::ServiceCreate(Box::new(service(1, "web"))),
-        Write::TaskCreate(placed),
+        Write::TaskCreate(placed.into()),
     ]);
     let found = |corrupt: fn(&mut State)| {
         let mut corrupted = state.clone();
@@ -232,7 +235,7 @@ fn any_write() -> impl Strategy<Value = Write> {
         (services.clone(), "[ab]")
             .prop_map(|(id, name)| Write::ServiceSpec(ServiceId::from_u128(id), service(id, &name).spec)),
         services.clone().prop_map(|id| Write::ServiceRemove(ServiceId::from_u128(id))),
-        (tasks.clone(), services).prop_map(|(id, service)| Write::TaskCreate(task(id, service))),
+        (tasks.clone(), services).prop_map(|(id, service)| Write::TaskCreate(task(id, service).into())),
         (tasks.clone(), nodes).prop_map(|(id, node)| Write::TaskAssign {
             id: TaskId::from_u128(id),
             node: NodeId::from_u128(node),

@@ -124,7 +124,7 @@ mod tests {
             Write::NodeCreate(Box::new(member)),
             content(granted, "key"),
             content(another, "other"),
-            Write::TaskCreate(Arc::new(task)),
+            Write::TaskCreate(task.into()),
         ];
         let now = apply(create);
         let request = |state: &State, node, content| input(state, node, InputRequest::Content(id, content));

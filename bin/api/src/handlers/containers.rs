@@ -100,15 +100,16 @@ async fn enter(
     }
     let id = host.attachment.unwrap_or_else(|| context.with_rng(|rng| AttachmentId::random(rng)));
     let names: Vec<String> = networks.iter().map(|wanted| wanted.network.clone()).collect();
-    // A static address in an engine network must not depend on the managers or on their version.
-    let request = if addresses.is_empty()
+    // A static address in an engine network must not depend on the managers.
+    let addresses = if addresses.is_empty()
         || host.engine == EngineOf::ThisNode && are_engine_networks(context, &names).await
     {
-        AttachRequest::Attach { id, container, networks }
+        Vec::new()
     } else {
         release_removed_holders(context, host, &addresses).await;
-        AttachRequest::AttachAt { id, container, networks, addresses }
+        addresses
     };
+    let request = AttachRequest::Attach { id, container, networks, addresses };
     let error = match host.attach(context, request).await {
         Ok(attachments) => return Ok(attachments.into_iter().next()),
         Err(error) => error,

@@ -274,7 +274,7 @@ mod tests {
         let task =
             Task { status, ..Task::new(id, service, "web", Slot::Replica(1), Arc::new(TaskSpec::default())) };
         let name = task.name();
-        let writes = vec![Write::TaskCreate(Arc::new(task))];
+        let writes = vec![Write::TaskCreate(task.into())];
         state.apply(1, 1, Command { writes, ..Command::default() }).unwrap();
         let found = |wanted: &str| find(&state, wanted).unwrap().is_some();
         assert!(

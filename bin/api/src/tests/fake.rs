@@ -264,10 +264,13 @@ fn reconcile(inner: &mut Inner, service: &Service) -> Vec<Write> {
         inner.next_id += 1;
         let node = if let Slot::Node(node) = slot { node } else { OWN };
         let id = TaskId::from_u128(inner.next_id);
-        writes.push(Write::TaskCreate(Arc::new(Task {
-            spec_version: service.meta.spec_version,
-            ..Task::new(id, service.id, service.spec.name.as_str(), slot, Arc::clone(&service.spec.task))
-        })));
+        writes.push(Write::TaskCreate(
+            Task {
+                spec_version: service.meta.spec_version,
+                ..Task::new(id, service.id, service.spec.name.as_str(), slot, Arc::clone(&service.spec.task))
+            }
+            .into(),
+        ));
         let ports = service.spec.endpoint.ports.clone();
         writes.push(Write::TaskAssign { id, node, ports, message: String::new(), at: Timestamp(0) });
         let container = ContainerStatus { container_id: "c0ffee".into(), ..Default::default() };

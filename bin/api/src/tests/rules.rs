@@ -467,7 +467,7 @@ async fn restart_policy_change_does_not_mark_tasks_outdated() {
     fake.disable_reconciling();
     let state = fake.now();
     fake.apply(state.tasks().map(|t| Write::TaskRemove(t.id)).collect());
-    fake.apply(vec![Write::TaskCreate(old)]);
+    fake.apply(vec![Write::TaskCreate(old.into())]);
     let path = format!("/tasks?filters={}", filters(r#"{"_up-to-date":["true"]}"#));
     assert_eq!(server.call("GET", &path, "").await.json().as_array().unwrap().len(), 1);
 }

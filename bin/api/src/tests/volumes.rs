@@ -75,7 +75,7 @@ async fn pinning_volume_resolves_conflict_between_copies() {
     let id: ServiceId = create(&server, &database()).await.json()["ID"].as_str().unwrap().parse().unwrap();
     let task_spec = Arc::clone(&fake.now().service(id).unwrap().spec.task);
     let task = Arc::new(Task::new(TaskId::from_u128(7), id, "db", Slot::Replica(1), task_spec));
-    fake.apply(vec![Write::TaskCreate(Arc::clone(&task))]);
+    fake.apply(vec![Write::TaskCreate(Arc::clone(&task).into())]);
     let volume = inspect(&server).await;
     assert_eq!(volume["Status"], "conflict");
     assert!(volume["Message"].as_str().unwrap().contains("shoal volume pin data NODE"), "{volume}");

@@ -154,7 +154,7 @@ async fn page_sizes_are_bounded_in_large_cluster() {
                 Task::new(id, service.id, service.spec.name.as_str(), slot, Arc::clone(&service.spec.task));
             let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
             let node = NodeId::from_u128((at as u128 * 100 + number) % 500 + 1);
-            Write::TaskCreate(Arc::new(Task { node_id: Some(node), status, ..task }))
+            Write::TaskCreate(Task { node_id: Some(node), status, ..task }.into())
         })
     });
     fake.apply(tasks.collect());
@@ -412,7 +412,7 @@ async fn lost_task_is_shown_only_on_old_node_page_after_host_rejoins() {
     let task = Task::new(TaskId::from_u128(7), web.id, "web", Slot::Replica(1), Arc::clone(&web.spec.task));
     let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
     let task = Task { node_id: Some(lost), status, desired: TaskState::Shutdown, ..task };
-    fake.apply(vec![Write::TaskCreate(Arc::new(task))]);
+    fake.apply(vec![Write::TaskCreate(task.into())]);
     let map = text(&server.call("GET", "/ui/map", "").await);
     assert!(!map.contains("web.1"), "{map}");
     let overview = text(&server.call("GET", "/ui/", "").await);
@@ -511,7 +511,7 @@ async fn replacement_of_crashed_task_is_shown_as_restarting() {
     let web = Arc::clone(fake.now().service_named("web").unwrap());
     let task = Task::new(TaskId::from_u128(7), web.id, "web", Slot::Replica(1), Arc::clone(&web.spec.task));
     let start_after = Some(Timestamp(shoal_api::extension::now().0 + 3_600_000));
-    fake.apply(vec![Write::TaskCreate(Arc::new(Task { start_after, ..task }))]);
+    fake.apply(vec![Write::TaskCreate(Task { start_after, ..task }.into())]);
     for path in ["/ui/map", "/ui/services/web"] {
         let page = text(&server.call("GET", path, "").await).to_lowercase();
         assert!(page.contains(">restarting<") && !page.contains("waiting for a node"), "{page}");

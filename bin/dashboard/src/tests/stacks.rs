@@ -386,7 +386,7 @@ async fn stack_page_resolves_a_waiting_update_and_links_to_the_failed_task() {
     let canary =
         Task::new(TaskId::from_u128(1 << 64), web.id, "shop_web", old.slot, Arc::clone(&web.spec.task));
     let (id, page) = (canary.id, "/ui/stacks/shop");
-    browser.fake.apply(vec![Write::TaskCreate(Arc::new(canary))]);
+    browser.fake.apply(vec![Write::TaskCreate(canary.into())]);
     browser.set_update("shop_web", UpdateState::AwaitsPromotion(Promotion::Step { step: 1, steps: 1 }));
     let waiting =
         browser.get(page).await.expect(200, &[">Promote<", ">Roll back<", " of 1 tasks up to date"]);

@@ -25,7 +25,7 @@ use shoal_core::mesh::{Backend, Options, Route, RouteNetwork, RouteOwner, Routes
 use shoal_core::metrics::{Sample, Subject};
 use shoal_core::model::*;
 use shoal_core::model::{AlertKind, Balance, Metric, NetworkRequest, ObjectId};
-use shoal_core::store::{ApplyError, Command, Expect, Extra, NewTask, RootChange, State, Write};
+use shoal_core::store::{ApplyError, Command, Expect, Extra, NewTask, RootChange, SpecSource, State, Write};
 use shoal_core::task::{CreateFailure, EngineCreated, Input};
 use shoal_core::version::{ShoalVersion, TooOld};
 use shoal_wire::codec;

@@ -65,14 +65,14 @@ pub(crate) fn networks_of_new_kinds() -> [Network; 3] {
 
 pub(crate) fn static_addresses() -> Vec<u8> {
     let (id, addresses) = (AttachmentId::from_u128(10), vec![std::net::IpAddr::from([10, 128, 0, 9])]);
-    let request = AttachRequest::AttachAt {
+    let request = AttachRequest::Attach {
         id,
         container: ("c0ffee".into(), "box".into()),
         networks: vec![NetworkRequest { network: "back".into(), aliases: Vec::new() }],
         addresses: addresses.clone(),
     };
     let networks = vec![NetworkAttachment::new(NetworkId::from_u128(9), Vec::new())];
-    bytes(&(request, Write::AttachAt { id, node: node(2), networks, addresses }))
+    bytes(&(request, Write::Attach { id, node: node(2), networks, addresses }))
 }
 
 pub(crate) fn attachment() -> Attachment {
@@ -91,6 +91,7 @@ pub(crate) fn attach_request() -> AttachRequest {
         id: AttachmentId::from_u128(10),
         container: (String::new(), "box".into()),
         networks: vec![NetworkRequest { network: "back".into(), aliases: vec!["www".into()] }],
+        addresses: Vec::new(),
     }
 }
 
@@ -112,7 +113,7 @@ pub(crate) fn attachments() -> Command {
     let id = AttachmentId::from_u128(10);
     Command {
         writes: vec![
-            Write::Attach { id, node: node(2), networks: task_spec().networks },
+            Write::Attach { id, node: node(2), networks: task_spec().networks, addresses: Vec::new() },
             Write::AttachmentContainer { id, container: "c0ffee".into(), name: "box".into() },
             Write::Detach { id, network: None },
         ],

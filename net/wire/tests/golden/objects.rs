@@ -227,7 +227,7 @@ pub(crate) fn command() -> Command {
             Write::ServiceCreate(Box::new(service())),
             Write::ServiceSpec(ServiceId::from_u128(6), service().spec),
             Write::ServiceUpdate(ServiceId::from_u128(6), None),
-            Write::TaskCreate(Arc::new(task())),
+            Write::TaskCreate(task().into()),
             Write::TaskAssign {
                 id: TaskId::from_u128(5),
                 node: node(2),
@@ -286,6 +286,8 @@ pub(crate) fn create_task_command() -> Command {
         id: TaskId::from_u128(7),
         service: ServiceId::from_u128(6),
         slot: Slot::Replica(4),
+        source: SpecSource::Service,
+        replaces: None,
         desired: TaskState::Ready,
         start_after: Some(Timestamp(79)),
         restarts: 2,
@@ -293,12 +295,12 @@ pub(crate) fn create_task_command() -> Command {
         message: "m".into(),
     };
     let cleared = Write::NetworkCleared { network: NetworkId::from_u128(9), node: node(2) };
-    Command { writes: vec![Write::TaskOfService(task), cleared], ..Command::default() }
+    Command { writes: vec![Write::TaskCreate(task), cleared], ..Command::default() }
 }
 
 pub(crate) fn previous_revision_task_command() -> Command {
     let writes = create_task_command().writes.into_iter().filter_map(|write| match write {
-        Write::TaskOfService(task) => Some(Write::TaskOfPrevious(task)),
+        Write::TaskCreate(task) => Some(Write::TaskCreate(NewTask { source: SpecSource::Previous, ..task })),
         _ => None,
     });
     Command { writes: writes.collect(), ..Command::default() }
@@ -315,13 +317,15 @@ pub(crate) fn audited_command() -> Command {
         id: TaskId::from_u128(7),
         service: ServiceId::from_u128(6),
         slot: Slot::Replica(1),
+        source: SpecSource::Run(8),
+        replaces: Some(TaskId::from_u128(5)),
         desired: TaskState::Running,
         start_after: None,
         restarts: 0,
         attempts: 0,
         message: "waits".into(),
     };
-    let replace = Write::TaskReplace(TaskId::from_u128(5), replacement_task);
+    let replace = Write::TaskCreate(replacement_task);
     Command { writes: authors.into_iter().map(audit_entry).chain([replace]).collect(), ..Command::default() }
 }
 
@@ -358,7 +362,9 @@ pub(crate) fn rollouts() -> Command {
         Write::ServiceUpdate(id, Some(UpdateStatus::new(UpdateState::AwaitsPromotion(promotion), since)))
     });
     let copied_tasks = create_task_command().writes.into_iter().filter_map(|write| match write {
-        Write::TaskOfService(task) => Some(Write::TaskLike(TaskId::from_u128(5), task)),
+        Write::TaskCreate(task) => {
+            Some(Write::TaskCreate(NewTask { source: SpecSource::SameAs(TaskId::from_u128(5)), ..task }))
+        }
         _ => None,
     });
     let writes = stages.into_iter().map(rollout).chain(awaits).chain(copied_tasks).collect();

@@ -69,19 +69,10 @@ pub(crate) fn task_status(id: u128, state: TaskState) -> Write {
 
 /// Returns the writes that create a task and assign it.
 fn new_task(id: u128, service: u128, node: u128) -> Vec<Write> {
-    let task = NewTask {
-        id: TaskId::from_u128(id),
-        service: ServiceId::from_u128(service),
-        slot: Slot::Replica(id as u64),
-        desired: TaskState::Running,
-        start_after: None,
-        restarts: 0,
-        attempts: 0,
-        message: String::new(),
-    };
+    let task = NewTask::new(TaskId::from_u128(id), ServiceId::from_u128(service), Slot::Replica(id as u64));
     let (id, node, at) = (task.id, node_id(node), Timestamp(0));
     vec![
-        Write::TaskOfService(task),
+        Write::TaskCreate(task),
         Write::TaskAssign { id, node, ports: Vec::new(), message: String::new(), at },
     ]
 }
@@ -108,7 +99,12 @@ fn new_container(id: u128, node: u128, image: &str, ports: Vec<PortConfig>, env:
     vec![
         container_write(id, ContainerChange::Create(Box::new(container))),
         container_write(id, ContainerChange::Assign(node_id(node))),
-        Write::Attach { id: AttachmentId::from_u128(id), node: node_id(node), networks: overlay() },
+        Write::Attach {
+            id: AttachmentId::from_u128(id),
+            node: node_id(node),
+            networks: overlay(),
+            addresses: Vec::new(),
+        },
         container_write(id, ContainerChange::Created(format!("{id:04x}").repeat(16))),
         container_state(id, ContainerState::Running),
     ]

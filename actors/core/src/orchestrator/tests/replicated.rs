@@ -247,7 +247,7 @@ fn large_service_keeps_fewer_terminated_tasks_per_slot() {
         if number <= 12_500 {
             (new.desired, new.status.state) = (TaskState::Shutdown, TaskState::Failed);
         }
-        Write::TaskCreate(task)
+        Write::TaskCreate(task.into())
     });
     apply(&mut state, tasks.collect());
     let plan = Orchestrator::new(&state, Timestamp(1)).decide(&state, Timestamp(1), &mut rng);

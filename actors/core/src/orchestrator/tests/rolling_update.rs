@@ -596,7 +596,7 @@ fn old_task_failure_does_not_block_later_update() {
 fn partly_committed_update_leaves_at_most_two_live_tasks_in_slot() {
     let mut world = mid_update(RestartCondition::Any);
     update_to(&mut world, "c");
-    let makes = |write: &Write| matches!(write, Write::TaskOfService(_));
+    let makes = |write: &Write| matches!(write, Write::TaskCreate(_));
     let plan = world.decide();
     let step = plan.steps.into_iter().find(|step| step.writes.iter().any(makes)).unwrap();
     world.try_commit(step.expects, step.writes).unwrap();

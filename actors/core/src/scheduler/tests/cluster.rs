@@ -249,7 +249,7 @@ pub(super) fn any_cluster() -> impl Strategy<Value = State> {
         writes.extend(nodes.into_iter().map(|node| Write::NodeCreate(Box::new(node))));
         writes.extend(services.iter().map(|service| Write::ServiceCreate(Box::new(service.clone()))));
         for (number, task_params) in (1..).zip(all_task_params) {
-            writes.push(Write::TaskCreate(Arc::new(build_task(number, &services, task_params))));
+            writes.push(Write::TaskCreate(build_task(number, &services, task_params).into()));
         }
         apply(&mut state, writes);
         state

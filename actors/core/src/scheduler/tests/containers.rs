@@ -122,8 +122,7 @@ impl Lab {
         spec.container.labels = labels(&[("tier", "back")]);
         let mut service = service(number, spec, None);
         service.spec.labels = labels(pairs);
-        let tasks =
-            (1..=replicas).map(|slot| Write::TaskCreate(Arc::new(task(number * 100 + slot, &service))));
+        let tasks = (1..=replicas).map(|slot| Write::TaskCreate(task(number * 100 + slot, &service).into()));
         self.write([Write::ServiceCreate(Box::new(service.clone()))].into_iter().chain(tasks).collect());
     }
 
@@ -402,7 +401,7 @@ fn tasks_cannot_take_memory_or_ports_reserved_by_containers() {
     lab.write(vec![Write::ServiceCreate(Box::new(urgent.clone()))]);
     let verdict = lab.scheduler.explain(&lab.state, &urgent, NOW).remove(0);
     assert_eq!(verdict.rejections[0].why, "port 80/tcp is in use by c1");
-    lab.write([1, 2].map(|number| Write::TaskCreate(Arc::new(task(number, &urgent)))).into());
+    lab.write([1, 2].map(|number| Write::TaskCreate(task(number, &urgent).into())).into());
     lab.decide();
     assert_eq!(lab.nodes_of(2), [0, 2]);
     assert!(lab.state.tasks().all(|task| lab.state.preemption(task).is_none()));

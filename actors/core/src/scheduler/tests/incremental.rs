@@ -81,7 +81,7 @@ fn writes(state: &State, services: &[Arc<Service>], fresh: &mut u128, change: &C
         Change::TaskCreate(task_params) => {
             *fresh += 1;
             let services: Vec<Service> = services.iter().map(|service| Service::clone(service)).collect();
-            vec![Write::TaskCreate(Arc::new(build_task(*fresh, &services, *task_params)))]
+            vec![Write::TaskCreate(build_task(*fresh, &services, *task_params).into())]
         }
         Change::TaskStatus(id, to) if !failed(state, *id) => {
             let status = TaskStatus { state: *to, at: NOW, ..TaskStatus::default() };

@@ -38,7 +38,7 @@ fn tasks_wait_until_their_host_access_is_allowed() {
     let (mut state, web) = with_host_pid();
     let node = NodeId::from_u128(1);
     let global = Task { slot: Slot::Node(node), node_id: Some(node), ..task(2, &web) };
-    apply(&mut state, [task(1, &web), global].map(|task| Write::TaskCreate(Arc::new(task))).into());
+    apply(&mut state, [task(1, &web), global].map(|task| Write::TaskCreate(task.into())).into());
     let mut scheduler = Scheduler::new(&state);
     for (permissions, expected) in [("ipc", TaskState::Pending), ("ipc,pid", TaskState::Assigned)] {
         apply(&mut state, vec![allow(permissions)]);

@@ -145,7 +145,7 @@ proptest! {
                 apply(&mut next, vec![Write::TaskRemove(task.id)]);
             }
             let waiting = Task { spec_version: service.meta.spec_version, ..waiting };
-            apply(&mut next, vec![Write::TaskCreate(Arc::new(waiting))]);
+            apply(&mut next, vec![Write::TaskCreate(waiting.into())]);
             let explained = Scheduler::new(&next).explain_waiting(&next, service, NOW);
             let first = explained[0].nodes.iter().find(|node| node.score.as_ref().is_some_and(|score| score.rank == 1));
             let plan = Scheduler::new(&next).decide(&next, NOW);
@@ -166,7 +166,7 @@ fn state_of(nodes: Vec<crate::model::Node>, services: &[crate::model::Service], 
     let mut state = State::default();
     let mut writes: Vec<Write> = nodes.into_iter().map(|node| Write::NodeCreate(Box::new(node))).collect();
     writes.extend(services.iter().map(|service| Write::ServiceCreate(Box::new(service.clone()))));
-    writes.extend(tasks.into_iter().map(|task| Write::TaskCreate(Arc::new(task))));
+    writes.extend(tasks.into_iter().map(|task| Write::TaskCreate(task.into())));
     apply(&mut state, writes);
     state
 }

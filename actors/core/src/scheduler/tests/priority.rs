@@ -1,7 +1,5 @@
 //! Tests of service priorities and preemption.
 
-use std::sync::Arc;
-
 use super::cluster::{CPU, NOW, apply, node, placed, service, task};
 use crate::model::{
     NodeId, PortConfig, PortMode, Service, Slot, Task, TaskId, TaskSpec, TaskState, TaskStatus,
@@ -33,13 +31,13 @@ fn full() -> (State, Service, Service) {
     for number in 1..=8 {
         let (of, on) = if number <= 4 { (&low, 1) } else { (&middle, 2) };
         let task = placed(task(number, of), of, on, TaskState::Running);
-        apply(&mut state, vec![Write::TaskCreate(Arc::new(task))]);
+        apply(&mut state, vec![Write::TaskCreate(task.into())]);
     }
     (state, low, high)
 }
 
 fn create(state: &mut State, task: Task) {
-    apply(state, vec![Write::TaskCreate(Arc::new(task))]);
+    apply(state, vec![Write::TaskCreate(task.into())]);
 }
 
 fn decide(state: &mut State) {

@@ -1,6 +1,5 @@
 //! Tests of the reasons reported for pending tasks.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::cluster::{CPU, NOW, apply, node, placed, service, task};
@@ -32,7 +31,7 @@ fn explain_reports_rejection_details_per_node() {
         placed(task(1, &other), &other, 1, TaskState::Running),
         placed(task(2, &web), &web, 2, TaskState::Running),
     ];
-    writes.extend(tasks.into_iter().map(|task| Write::TaskCreate(Arc::new(task))));
+    writes.extend(tasks.into_iter().map(|task| Write::TaskCreate(task.into())));
     let mut state = State::default();
     apply(&mut state, writes);
 
@@ -65,7 +64,7 @@ fn status_message_updates_of_pending_task_are_rate_limited() {
     let web = service(1, spec, None);
     let mut state = State::default();
     let mut writes = vec![Write::NodeCreate(Box::new(node(1))), Write::ServiceCreate(Box::new(web.clone()))];
-    writes.push(Write::TaskCreate(Arc::new(task(1, &web))));
+    writes.push(Write::TaskCreate(task(1, &web).into()));
     apply(&mut state, writes);
     let mut scheduler = Scheduler::new(&state);
     let messages = |scheduler: &mut Scheduler, state: &mut State, now| -> Vec<String> {

@@ -68,7 +68,11 @@ async fn deployer_cannot_take_the_name_of_a_container_that_is_being_attached() {
     team.create(ROOT, "networks", &with(network("shop", "default"), json!({"Attachable": true}))).await;
     let networks = vec![NetworkRequest { network: "shop_default".into(), aliases: Vec::new() }];
     let (id, container) = (AttachmentId::from_u128(1), ("1".to_owned(), "wiki".to_owned()));
-    let plan = attach::plan(&team.fake.now(), OWN, &AttachRequest::Attach { id, container, networks });
+    let plan = attach::plan(
+        &team.fake.now(),
+        OWN,
+        &AttachRequest::Attach { id, container, networks, addresses: Vec::new() },
+    );
     team.create(&team.deployer, "services", &spy("shop_default", "wiki")).await;
     let command = Command { writes: plan.unwrap().writes, ..Command::default() };
     assert_eq!(team.fake.now().apply(u64::MAX, 1, command), Err(ApplyError::ConcurrentChange));

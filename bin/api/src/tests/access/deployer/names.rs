@@ -35,8 +35,12 @@ async fn standalone_containers_are_protected_like_services() {
     let attach = |id: u128, name: &str, networks: &[&str]| {
         let network = |name: &&str| NetworkRequest { network: (*name).to_owned(), aliases: Vec::new() };
         let (id, container) = (AttachmentId::from_u128(id), (id.to_string(), name.to_owned()));
-        let request =
-            AttachRequest::Attach { id, container, networks: networks.iter().map(network).collect() };
+        let request = AttachRequest::Attach {
+            id,
+            container,
+            networks: networks.iter().map(network).collect(),
+            addresses: Vec::new(),
+        };
         attach::plan(&team.fake.now(), OWN, &request).map(|plan| team.fake.apply(plan.writes))
     };
     let database = task(json!({"Networks": [{"Target": "private", "Aliases": ["pg", "cache"]}]}));
