@@ -45,6 +45,7 @@
 mod agent_status;
 pub mod api;
 mod attachments;
+pub mod audit;
 pub mod backup;
 mod cache_file;
 pub mod clock;

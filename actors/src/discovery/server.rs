@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rand_chacha::ChaCha12Rng;
-use shoal_core::auth::{AuditKind, Caller, Claim, Credential, Denied, Sender};
+use shoal_core::auth::{Caller, Claim, Credential, Denied, Sender};
 use shoal_core::catalog;
 use shoal_core::discovery::{
     self, Blocking, Consistency, Operation, Query, QueryResult, Request, RequestError, Response, Source,
     Sources, Topic,
 };
-use shoal_core::model::NodeId;
+use shoal_core::model::{AuditKind, NodeId};
 use shoal_core::store::State;
 use shoal_core::time_scale::TimeScale;
 use shoal_net::limits::RateLimiter;

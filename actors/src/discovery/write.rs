@@ -3,16 +3,18 @@
 use std::time::Duration;
 
 use rand::Rng as _;
-use shoal_core::auth::{AuditKind, AuditRecord, Caller, Claim};
+use shoal_core::auth::{Caller, Claim};
 use shoal_core::catalog;
 use shoal_core::discovery::{self, Body, Mutation, RequestError};
 use shoal_core::kv::{Kv, KvWrite, Op, SessionId, SessionSpec, Verb};
+use shoal_core::model::{AuditKind, AuditRecord};
 use shoal_core::store::{ApplyError, Command, Write};
 use shoal_raft::ProposeError;
 use tokio::time::Instant;
 
 use super::quota::{CATALOG_WRITE_COST, write_cost};
 use super::server::Server;
+use crate::audit::log;
 
 /// The cost of creating or ending a session, as a number of writes to keys.
 const SESSION_OPERATIONS: usize = 8;
@@ -133,7 +135,7 @@ impl Server {
     /// Returns the command for `writes`, and the audit record that it includes if a user sent them.
     fn command(&self, claim: &Claim, mut writes: Vec<Write>) -> (Command, Option<AuditRecord>) {
         let record = self.record(claim, AuditKind::Change, || discovery::describe_writes(&writes));
-        writes.extend(record.clone().map(|record| Write::Audit(Box::new(record.truncated()))));
+        writes.extend(record.clone().map(|record| Write::audit(None, record)));
         (Command { at: (self.parts.clock)(), writes, ..Command::default() }, record)
     }
 
@@ -143,7 +145,7 @@ impl Server {
         kind: AuditKind,
         describe: impl FnOnce() -> String,
     ) -> Option<AuditRecord> {
-        discovery::audit_record(&self.state(), claim, kind, (self.parts.clock)(), describe)
+        discovery::audit_record(&self.state(), claim, kind, describe)
     }
 
     /// Records a user's request that has not committed anything in this cluster. If the user causes
@@ -151,23 +153,19 @@ impl Server {
     pub(super) async fn audit(&self, claim: &Claim, kind: AuditKind, describe: impl FnOnce() -> String) {
         let Some(record) = self.record(claim, kind, describe) else { return };
         log(&record);
-        if self.records.lock().allows((record.user.clone(), kind), Instant::now())
+        let (user, _) = record.client().unwrap_or_default();
+        if self.records.lock().allows((user.to_owned(), kind), Instant::now())
             && let Ok(_permit) = self.quotas.proposal().await
         {
             let command = Command {
-                at: record.at,
-                writes: vec![Write::Audit(Box::new(record.truncated()))],
+                at: (self.parts.clock)(),
+                writes: vec![Write::audit(None, record)],
                 ..Command::default()
             };
             // The request's own result is more useful to the client than this error.
             let _ = self.parts.raft.propose(command).await;
         }
     }
-}
-
-fn log(record: &AuditRecord) {
-    let AuditRecord { user, kind, object, description, .. } = record;
-    tracing::info!(user, kind = kind.as_str(), object, description, "audit");
 }
 
 fn cost_of(ops: &[Op]) -> Duration {

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_api_types::v1::{self, FieldChange};
-use shoal_core::auth::{AuditKind, AuditRecord};
-use shoal_core::model::{AuditEntry, Author, MoveWrite, ObjectId, PinChange, ServiceId, UpdateState};
+use shoal_core::model::{
+    AuditKind, AuditRecord, Author, MoveWrite, ObjectId, PinChange, ServiceId, UpdateState,
+};
 use shoal_core::store::{Command, EventKind, State, Write};
 use shoal_core::units;
 
@@ -26,8 +27,8 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn record(&self, kind: AuditKind, object: String, description: String) -> AuditRecord {
-        let (user, node) = (self.name.clone(), self.node.clone());
-        AuditRecord { at: crate::clock::now(), user, node, kind, object, description }.truncated()
+        let by = Author::Client { name: self.name.clone(), node: self.node.clone() };
+        AuditRecord { kind, object, ..AuditRecord::new(by, description) }.truncated()
     }
 }
 
@@ -41,23 +42,6 @@ pub(super) fn object_name(object: ObjectId, before: &State, after: &State) -> St
     }
 }
 
-/// Writes a record to the daemon's log, from which it can be shipped and kept for longer.
-pub(super) fn log(record: &AuditRecord) {
-    let AuditRecord { user, kind, object, description, .. } = record;
-    tracing::info!(user, kind = kind.as_str(), object, description, "audit");
-}
-
-/// Returns the writes that add `record` to the audit log and to the history of `object`.
-pub(super) fn writes(object: Option<ObjectId>, record: AuditRecord) -> Vec<Write> {
-    let by = Author::Client { name: record.user.clone(), node: record.node.clone() };
-    let entry = Box::new(AuditEntry { by, description: record.description.clone() }.cut());
-    object
-        .map(|object| Write::AuditEntry(object, entry))
-        .into_iter()
-        .chain([Write::Audit(Box::new(record))])
-        .collect()
-}
-
 /// Returns audit entries that describe `writes`, to be committed in the same command. Tasks are not
 /// audited.
 ///
@@ -68,7 +52,7 @@ pub(super) fn audit_entries(state: &State, writes: &[Write], by: &Client, reques
     let command = Command { writes: writes.to_vec(), ..Command::default() };
     let Ok(applied) = after.apply(state.applied() + 1, 0, command) else {
         let created = writes.iter().filter_map(created_name).collect::<Vec<_>>().join(", ");
-        return self::writes(None, by.record(AuditKind::Change, created, request_line.to_owned()));
+        return vec![Write::audit(None, by.record(AuditKind::Change, created, request_line.to_owned()))];
     };
     let mut objects: BTreeMap<ObjectId, EventKind> = BTreeMap::new();
     for event in applied.events.iter().filter(|event| event.kind != EventKind::StatusChanged) {
@@ -97,9 +81,9 @@ pub(super) fn audit_entries(state: &State, writes: &[Write], by: &Client, reques
             Write::VolumeMove(write) => move_changed(state, write),
             _ => None,
         }))
-        .flat_map(|(object, description)| {
-            self::writes(
-                Some(object),
+        .map(|(object, description)| {
+            Write::audit(
+                object,
                 by.record(AuditKind::Change, object_name(object, state, &after), description),
             )
         })
@@ -278,7 +262,7 @@ mod tests {
         let by = Client { name: "eva".into(), node: "h1".into() };
         let audit_entries = audit_entries(state, &writes, &by, "");
         let text = |write: &Write| match write {
-            Write::Audit(record) => Some(record.description.clone()),
+            Write::Audit(_, record) => Some(record.description.clone()),
             _ => None,
         };
         let audit_log = audit_entries.iter().filter_map(text).collect();
@@ -311,7 +295,7 @@ mod tests {
         );
         let changes = state.changes(ObjectId::Service(WEB));
         assert_eq!(changes.iter().map(|change| change.revision).collect::<Vec<_>>(), [Some(1), Some(2)]);
-        assert_eq!(changes[1].audit_entry.by.to_string(), "eva on h1");
+        assert_eq!(changes[1].by.to_string(), "eva on h1");
         assert_eq!(audit_log(&mut state, vec![Write::ServiceRemove(WEB)]), ["removed service web"]);
         assert_eq!(
             (state.changes(ObjectId::Service(WEB)).len(), state.changes(ObjectId::Cluster).len()),
@@ -319,7 +303,9 @@ mod tests {
         );
         let by = Client { name: String::new(), node: String::new() };
         let rejected = audit_entries(&state, &[Write::ServiceRemove(WEB)], &by, "DELETE /services/web");
-        assert!(matches!(&rejected[..], [Write::Audit(it)] if it.description == "DELETE /services/web"));
+        assert!(
+            matches!(&rejected[..], [Write::Audit(None, it)] if it.description == "DELETE /services/web")
+        );
     }
 
     #[test]

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use shoal_actors::api::ApiError;
-use shoal_core::auth::{AuditKind, Sequence};
-use shoal_core::model::{Backoff, ObjectId};
+use shoal_core::auth::Sequence;
+use shoal_core::model::{AuditKind, Backoff, ObjectId};
 use shoal_core::store::{ApplyError, Command, Expect, State, Write};
 use tokio::time::Instant;
 
@@ -60,7 +60,7 @@ impl Context {
         if let Some((state, author)) = self.author().await {
             let record =
                 author.record(AuditKind::Change, audit::object_name(object, &state, &state), description);
-            writes.extend(audit::writes(Some(object), record));
+            writes.push(Write::audit(object, record));
         }
         self.commit(expects, writes).await??;
         Ok(())
@@ -127,14 +127,14 @@ impl Context {
             check_new_ids(&state, &writes)?;
         }
         let record =
-            |write: &Write| if let Write::Audit(record) = write { Some(record.clone()) } else { None };
+            |write: &Write| if let Write::Audit(_, record) = write { Some(record.clone()) } else { None };
         let records: Vec<_> = writes.iter().filter_map(record).collect();
         let command = Command { term: None, at: clock::now(), expects, writes };
         match tokio::time::timeout(WRITE_TIMEOUT, self.api.propose(command)).await {
             Ok(done) => {
                 for record in records.iter().filter(|_| done.is_ok()) {
                     self.set_recorded();
-                    audit::log(record);
+                    shoal_actors::audit::log(record);
                 }
                 Ok(done)
             }

@@ -7,7 +7,7 @@ use askama::Template;
 use shoal_api::extension::{self, Context, HttpError, Query, history_object, history_subject};
 use shoal_api::time_text;
 use shoal_core::metrics::{Plot, Point, format, step};
-use shoal_core::model::{Change, Metric, Timestamp};
+use shoal_core::model::{AuditRecord, Metric, Timestamp};
 use shoal_core::units;
 
 use crate::pages::events;
@@ -135,11 +135,11 @@ fn paths(points: &[Point], x: impl Fn(Timestamp) -> f64, y: impl Fn(f32) -> f64)
 /// Returns the markers, newest first. Of revisions that are close together, only the newest has a
 /// label.
 fn markers<'a>(
-    changes: impl DoubleEndedIterator<Item = &'a Change>,
+    changes: impl DoubleEndedIterator<Item = &'a AuditRecord>,
     x: impl Fn(Timestamp) -> f64,
 ) -> Vec<Marker> {
     let mut labeled_at = f64::INFINITY;
-    let marker = |change: &Change| {
+    let marker = |change: &AuditRecord| {
         let at = x(change.at);
         let labeled = change.revision.filter(|_| labeled_at - at >= LABEL_DISTANCE_MIN);
         if labeled.is_some() {
@@ -149,7 +149,7 @@ fn markers<'a>(
             x: format!("{at:.1}"),
             is_revision: change.revision.is_some(),
             label: labeled.map(|revision| format!("r{revision}")).unwrap_or_default(),
-            description: format!("{} ({})", events::description(change), change.audit_entry.by),
+            description: format!("{} ({})", events::description(change), change.by),
         }
     };
     changes.rev().map(marker).collect()
@@ -158,7 +158,7 @@ fn markers<'a>(
 fn chart(
     (metric, name, unit): (Metric, &'static str, &'static str),
     points: &[Point],
-    changes: &[Change],
+    changes: &[AuditRecord],
     (from, now): (Timestamp, Timestamp),
 ) -> Option<Chart> {
     let last = points.last()?;
@@ -240,8 +240,6 @@ pub(crate) async fn show(context: &Context, query: &Query) -> Result<Html, HttpE
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::AuditEntry;
-
     use super::*;
 
     fn point(at: u64, mean: f32) -> Point {
@@ -251,8 +249,12 @@ mod tests {
     #[test]
     fn chart_shows_gaps_markers_and_summary() {
         let points = [point(0, 1.0), point(15, 2.0), point(30, 1.0), point(300, 0.5), point(315, 0.25)];
-        let audit_entry = AuditEntry::by_cluster("Image a -> b");
-        let change = Change { at: Timestamp(165_000), version: 1, audit_entry, revision: Some(2) };
+        let change = AuditRecord {
+            at: Timestamp(165_000),
+            version: 1,
+            revision: Some(2),
+            ..AuditRecord::by_cluster("Image a -> b")
+        };
         let chart = chart(CHARTS[0], &points, &[change], (Timestamp(0), Timestamp(330_000))).unwrap();
         assert_eq!([&chart.markers[0].x, &chart.markers[0].label], ["50.0", "r2"]);
         assert_eq!(chart.line.matches('M').count(), 2, "{}", chart.line);
@@ -263,11 +265,11 @@ mod tests {
 
     #[test]
     fn only_the_newest_of_close_revisions_is_labeled() {
-        let changes = [(10, 3), (50, 4), (53, 5)].map(|(at, revision)| Change {
+        let changes = [(10, 3), (50, 4), (53, 5)].map(|(at, revision)| AuditRecord {
             at: Timestamp(at),
             version: at,
-            audit_entry: AuditEntry::by_cluster(""),
             revision: Some(revision),
+            ..AuditRecord::by_cluster("")
         });
         let markers = markers(changes.iter(), |at| at.0 as f64);
         assert_eq!(markers.iter().map(|it| it.label.as_str()).collect::<Vec<_>>(), ["r5", "", "r3"]);

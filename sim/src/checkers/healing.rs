@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use shoal_core::heal::Message;
-use shoal_core::model::{Author, Change, ObjectId, Timestamp};
+use shoal_core::model::{AuditRecord, Author, ObjectId, Timestamp};
 use shoal_core::store::State;
 
 use crate::workload::load::{
@@ -19,7 +19,7 @@ const DUE: Duration = Duration::from_mins(15);
 /// Returns the violations in `state` at `elapsed` after the workload started.
 #[must_use]
 pub fn healing(state: &State, now: Timestamp, elapsed: Duration) -> Vec<String> {
-    let by_rule = |change: &&Change| matches!(change.audit_entry.by, Author::Rule(_));
+    let by_rule = |change: &&AuditRecord| matches!(change.by, Author::Rule(_));
     let actions = |object| state.changes(object).iter().filter(by_rule).count();
     let mut found = Vec::new();
     for service in state.services() {

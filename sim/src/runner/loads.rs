@@ -12,7 +12,7 @@ use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::NodeApi as _;
 use shoal_core::labels::HEAL_DISK;
 use shoal_core::model::{
-    AuditEntry, Author, EndpointSpec, ObjectId, PortConfig, Service, ServiceId, ServiceMode, ServiceSpec,
+    AuditRecord, Author, EndpointSpec, ObjectId, PortConfig, Service, ServiceId, ServiceMode, ServiceSpec,
     TaskSpec,
 };
 use shoal_core::store::{Command, Expect, State, Write};
@@ -118,14 +118,10 @@ async fn deploy_revision(nodes: &Nodes, state: &State) {
     for service in services.filter(|service| service.previous_spec.is_none()) {
         let (object, mut spec) = (ObjectId::Service(service.id), service.spec.clone());
         Arc::make_mut(&mut spec.task).container.image = load::NEW_IMAGE.into();
-        let audit_entry = AuditEntry {
-            by: Author::Client { name: "eva".into(), node: "h1".into() },
-            description: load::NEW_IMAGE.into(),
-        };
+        let audit_entry =
+            AuditRecord::new(Author::Client { name: "eva".into(), node: "h1".into() }, load::NEW_IMAGE);
         command.expects.push(Expect::SpecVersion(object, service.meta.spec_version));
-        command
-            .writes
-            .extend([Write::ServiceSpec(service.id, spec), Write::AuditEntry(object, Box::new(audit_entry))]);
+        command.writes.extend([Write::ServiceSpec(service.id, spec), Write::audit(object, audit_entry)]);
     }
     let manager = nodes.borrow().values().find(|node| node.raft().is_some()).cloned();
     if let Some(manager) = manager.filter(|_| !command.writes.is_empty()) {

@@ -145,7 +145,8 @@ fn changes_and_denials_of_a_user_are_audited() {
         sleep(SECOND).await;
         let state = managers.state();
         let records = state.audit_log().iter();
-        let records: Vec<_> = records.map(|it| format!("{} {}", it.user, it.description)).collect();
+        let records: Vec<_> =
+            records.map(|it| format!("{} {}", it.client().unwrap().0, it.description)).collect();
         let [change, denial] = &records[..] else { panic!("{records:?}") };
         assert_eq!(change, "vera changed key \"app/a\"");
         assert!(denial.starts_with("vera Permission denied") && denial.contains("other"), "{denial}");

@@ -12,7 +12,7 @@ use super::restore::{renew_version, skip_addresses};
 use super::{ApplyError, Applying};
 use crate::backup::{Awaited, BackupWrite, Record, Recovery, Report, ServiceRecord};
 use crate::model::{
-    Attachment, AuditEntry, ClusterContainer, Meta, Network, Node, NodeId, NodeSpec, NodeState, NodeStatus,
+    Attachment, AuditRecord, ClusterContainer, Meta, Network, Node, NodeId, NodeSpec, NodeState, NodeStatus,
     ObjectId, Role, Service, ServiceId, Slot, Task, TaskNetwork, TaskState, TaskStatus, VolumePin,
 };
 use crate::store::addresses::{addresses_of, attachment_addresses, holds, overlap, vips_of};
@@ -372,8 +372,8 @@ impl Applying<'_> {
         self.change_recovery(|recovery| _ = recovery.versions.remove(&object));
         match object {
             ObjectId::Service(id) if self.state.service(id).is_some() => {
-                let entry = AuditEntry::by_cluster("removed after the restore: a newer object replaced it");
-                self.audit_entry(object, entry);
+                let entry = AuditRecord::by_cluster("removed after the restore: a newer object replaced it");
+                self.audit(Some(object), entry);
                 let _ = self.write(Write::ServiceRemove(id));
             }
             ObjectId::Task(id) => _ = self.write(Write::TaskRemove(id)),

@@ -18,7 +18,7 @@ use crate::catalog::datacenter;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::kv::Results;
 use crate::model::{
-    AuditEntry, Availability, CHANGES_MAX, CLUSTER_CHANGES_MAX, Content, ContentId, ContentSpec, Meta, Node,
+    AuditRecord, Availability, CHANGES_MAX, CLUSTER_CHANGES_MAX, Content, ContentId, ContentSpec, Meta, Node,
     NodeId, NodeState, NodeStatus, ObjectId, Service, ServiceId, Slot, Timestamp,
 };
 use crate::store::addresses::vips_of;
@@ -194,8 +194,8 @@ impl Applying<'_> {
                 self.touch_cluster();
                 Ok(())
             }
-            Write::Audit(record) => {
-                self.state.audit_log.add(Arc::new(record.truncated()));
+            Write::Audit(object, record) => {
+                self.audit(object, *record);
                 Ok(())
             }
             Write::Peer(write) => {
@@ -275,10 +275,6 @@ impl Applying<'_> {
             Write::Schedule { service, since, status } => self.schedule(service, since, status),
             Write::JobRerun(id) => self.job_rerun(id),
             Write::Scale(id, status) => self.scale(id, status),
-            Write::AuditEntry(object, audit_entry) => {
-                self.audit_entry(object, *audit_entry);
-                Ok(())
-            }
             Write::NodeVolumes { node, added, removed } => self.node_volumes(node, added, &removed),
             Write::VolumeMove(write) => self.volume_move(*write),
             Write::VolumePin(change) => self.volume_pin(*change),
@@ -418,7 +414,7 @@ impl Applying<'_> {
         };
         self.node_change(id, EventKind::StatusChanged, |node| node.status = status)?;
         if let Some(description) = description {
-            self.audit_entry(ObjectId::Node(id), AuditEntry::by_cluster(description));
+            self.audit(Some(ObjectId::Node(id)), AuditRecord::by_cluster(description));
         }
         Ok(())
     }
@@ -430,9 +426,12 @@ impl Applying<'_> {
         cluster_history.inherit(&log, name, CLUSTER_CHANGES_MAX);
     }
 
-    /// Appends an audit entry to an object's history. Containers share one history. Entries for
+    /// Stores a record under both retention rules. Containers share one history. Records of
     /// anything else but an existing service or node go to the cluster's, so this never fails.
-    fn audit_entry(&mut self, object: ObjectId, audit_entry: AuditEntry) {
+    fn audit(&mut self, object: Option<ObjectId>, record: AuditRecord) {
+        let record = AuditRecord { at: self.at, version: self.index, revision: None, ..record.truncated() };
+        self.state.audit_log.add(Arc::new(record.clone()));
+        let Some(object) = object else { return };
         let kept = match object {
             ObjectId::Service(id) if self.state.services.contains_key(&id) => object,
             ObjectId::Node(id) if self.state.nodes.contains_key(&id) => object,
@@ -452,7 +451,7 @@ impl Applying<'_> {
             CHANGES_MAX
         };
         let log = Arc::make_mut(self.state.changes.entry(kept).or_default());
-        log.add(self.at, self.index, audit_entry, starts_revision, most);
+        log.add(record, starts_revision, most);
     }
 
     /// Bumps the cluster's spec version, so that commands based on its old root, tokens or TLS API

@@ -7,7 +7,7 @@ use imbl::OrdMap;
 
 use crate::backup::{Awaited, Recovery};
 use crate::model::{
-    AuditEntry, Cluster, JoinTokens, KeyDigest, ManagerStatus, Meta, Network, Node, NodeDescription, NodeId,
+    AuditRecord, Cluster, JoinTokens, KeyDigest, ManagerStatus, Meta, Network, Node, NodeDescription, NodeId,
     NodeSpec, ObjectId, Role, TaskState, Timestamp,
 };
 use crate::store::{ApplyError, Command, State, Write};
@@ -80,8 +80,8 @@ impl State {
         // The lost cluster has probably scheduled these.
         let unscheduled = self.tasks().filter(|task| task.status.state < TaskState::Assigned);
         writes.extend(unscheduled.map(|task| Write::TaskRemove(task.id)));
-        let entry = AuditEntry::by_cluster(format!("restored from the backup of index {}", self.applied));
-        writes.push(Write::AuditEntry(ObjectId::Cluster, Box::new(entry)));
+        let entry = AuditRecord::by_cluster(format!("restored from the backup of index {}", self.applied));
+        writes.push(Write::audit(ObjectId::Cluster, entry));
         state.apply(epoch, 0, Command { at: now, writes, ..Command::default() })?;
 
         let renew = |meta: &mut Meta| renew_version(meta, epoch);

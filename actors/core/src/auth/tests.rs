@@ -9,7 +9,8 @@ use crate::discovery::Source;
 use crate::grants::{Access, Grants};
 use crate::labels::{CONSUL_HOST, GRANTS, validate_network};
 use crate::model::{
-    AttachmentId, Network, NetworkAttachment, NetworkId, NetworkSpec, Node, NodeId, Secret, TaskId, Timestamp,
+    AttachmentId, AuditKind, AuditRecord, Author, Network, NetworkAttachment, NetworkId, NetworkSpec, Node,
+    NodeId, ObjectId, Secret, TaskId, Timestamp,
 };
 use crate::store::{ApplyError, Command, State, Write};
 
@@ -262,17 +263,30 @@ fn worker_cannot_use_a_token_digest_as_a_credential() {
 }
 
 #[test]
-fn audit_flood_displaces_only_its_own_records() {
-    let record = |user: &str, kind, at| {
-        let (node, object, description) = Default::default();
-        let record = AuditRecord { at: Timestamp(at), user: user.into(), node, kind, object, description };
-        Write::Audit(Box::new(record))
-    };
+fn record_is_kept_by_its_object_and_by_its_user() {
+    let eva = || Author::Client { name: "eva".into(), node: "h1".into() };
     let mut state = State::default();
-    apply(&mut state, record("alice", AuditKind::Denial, 0)).unwrap();
-    apply(&mut state, record("mallory", AuditKind::Change, 0)).unwrap();
+    apply(&mut state, Write::audit(ObjectId::Cluster, AuditRecord::new(eva(), "both"))).unwrap();
+    apply(&mut state, Write::audit(None, AuditRecord::new(eva(), "user"))).unwrap();
+    apply(&mut state, Write::audit(ObjectId::Cluster, AuditRecord::by_cluster("object"))).unwrap();
+    let history = state.changes(ObjectId::Cluster).iter().map(|it| (it.version, it.description.as_str()));
+    assert_eq!(history.collect::<Vec<_>>(), [(1, "both"), (3, "object")]);
+    let log = state.audit_log().iter().map(|it| (it.version, it.description.as_str()));
+    assert_eq!(log.collect::<Vec<_>>(), [(1, "both"), (2, "user")]);
+}
+
+#[test]
+fn audit_flood_displaces_only_its_own_records() {
+    let mut state = State::default();
+    let mut record = |user: &str, kind, at| {
+        let by = Author::Client { name: user.into(), node: String::new() };
+        let writes = vec![Write::audit(None, AuditRecord { kind, ..AuditRecord::new(by, "") })];
+        state.apply(at, 1, Command { at: Timestamp(at), writes, ..Command::default() }).unwrap();
+    };
+    record("alice", AuditKind::Denial, 0);
+    record("mallory", AuditKind::Change, 0);
     for at in 1..=AUDIT_RECORDS_MAX as u64 {
-        apply(&mut state, record("mallory", AuditKind::Denial, at)).unwrap();
+        record("mallory", AuditKind::Denial, at);
     }
     let times: Vec<_> = state.audit_log().iter().map(|record| record.at.0).collect();
     assert_eq!((times.len(), &times[..3]), (AUDIT_RECORDS_MAX, &[0, 0, 3][..]));

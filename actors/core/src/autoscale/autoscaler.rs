@@ -8,7 +8,7 @@ use crate::labels::{SCALE, ScaleOptions, is_published};
 use crate::metrics::Sample;
 use crate::metrics_cache::{MetricsCache, with_traffic};
 use crate::model::{
-    AuditEntry, ObjectId, Role, ScaleStatus, Service, ServiceId, ServiceMode, TaskId, Timestamp,
+    AuditRecord, ObjectId, Role, ScaleStatus, Service, ServiceId, ServiceMode, TaskId, Timestamp,
 };
 use crate::plan::{Action, Step};
 use crate::store::{Expect, State, Write};
@@ -24,8 +24,8 @@ fn scale(service: &Service, decision: &Decision, now: Timestamp) -> Option<Actio
     let to = decision.replicas?;
     let status = ScaleStatus { at: now, from: decision.from, to, why: decision.reason.to_string() };
     let object = ObjectId::Service(service.id);
-    let audit_entry = AuditEntry::by_cluster(format!("Replicas {decision}"));
-    let audit_entry = Write::AuditEntry(object, Box::new(audit_entry));
+    let audit_entry = AuditRecord::by_cluster(format!("Replicas {decision}"));
+    let audit_entry = Write::audit(object, audit_entry);
     let expects = vec![Expect::SpecVersion(object, service.meta.spec_version)];
     let writes = vec![Write::Scale(service.id, status), audit_entry];
     Some(Action { step: Step { expects, writes }, log_message: format!("{}: {decision}", service.spec.name) })
@@ -252,13 +252,11 @@ mod tests {
             let mut spec = self.state.service(WEB).unwrap().spec.clone();
             change(&mut spec);
             self.now = self.now.plus(STEP);
-            let audit_entry = AuditEntry {
-                by: Author::Client { name: "eva".into(), node: "h1".into() },
-                description: "changed".into(),
-            };
+            let audit_entry =
+                AuditRecord::new(Author::Client { name: "eva".into(), node: "h1".into() }, "changed");
             self.write(vec![
                 Write::ServiceSpec(WEB, spec),
-                Write::AuditEntry(ObjectId::Service(WEB), Box::new(audit_entry)),
+                Write::audit(ObjectId::Service(WEB), audit_entry),
             ]);
         }
 

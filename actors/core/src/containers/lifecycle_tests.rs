@@ -249,10 +249,7 @@ fn container_is_rescheduled_after_its_failure_delay() {
         assert_eq!((world.web().generation, world.web().node), (1, None));
         assert!(world.web().restore.as_ref().unwrap().start);
         let log = world.state.changes(ObjectId::CONTAINERS);
-        assert!(
-            log.iter().any(|change| change.audit_entry.description.contains("web: rescheduled")),
-            "{log:?}"
-        );
+        assert!(log.iter().any(|change| change.description.contains("web: rescheduled")), "{log:?}");
         world.run(100);
         assert_eq!(world.web().generation, 1, "a rescheduled container should not expire");
     }
@@ -274,7 +271,7 @@ fn audit_entries_of_containers_do_not_displace_those_of_the_cluster() {
     let mut world = World::new();
     let containers = (1..=2 * CLUSTER_CHANGES_MAX).map(|id| ContainerId::from_u128(id as u128));
     for object in [ObjectId::Cluster].into_iter().chain(containers.map(ObjectId::Container)) {
-        world.write(Write::AuditEntry(object, Box::new(AuditEntry::by_cluster("changed")))).unwrap();
+        world.write(Write::audit(object, AuditRecord::by_cluster("changed"))).unwrap();
     }
     let lengths = [ObjectId::Cluster, ObjectId::CONTAINERS].map(|log| world.state.changes(log).len());
     assert_eq!(lengths, [1, CLUSTER_CHANGES_MAX]);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::failure_policy::{COLD_START_GRACE, FailurePolicy};
 use crate::model::{
-    AuditEntry, ClusterContainer, ContainerId, ExpressionKind, Node, NodeId, ObjectId, RestrictionCause,
+    AuditRecord, ClusterContainer, ContainerId, ExpressionKind, Node, NodeId, ObjectId, RestrictionCause,
     Timestamp,
 };
 use crate::plan::{Plan, Step};
@@ -205,7 +205,7 @@ fn reschedule(containers: &[&ClusterContainer], cause: &str, expect: &Expect, pl
 }
 
 fn audit(container: &ClusterContainer, description: &str) -> Write {
-    Write::AuditEntry(ObjectId::Container(container.id), Box::new(AuditEntry::by_cluster(description).cut()))
+    Write::audit(ObjectId::Container(container.id), AuditRecord::by_cluster(description))
 }
 
 /// Returns why the container can only run on `node`, or `None` if it can move. Rescheduling such a

@@ -1,10 +1,10 @@
 //! Audit records for Consul API requests that are authenticated with a user's token. Requests
 //! through the Docker API are audited separately.
 
-use crate::auth::{AuditKind, AuditRecord, Claim};
+use crate::auth::Claim;
 use crate::catalog::CatalogWrite;
 use crate::kv::{KvWrite, Op, Verb};
-use crate::model::Timestamp;
+use crate::model::{AuditKind, AuditRecord, Author};
 use crate::store::{State, Write};
 
 /// Returns the record of a request, or `None` if the client has not presented a user's token. Its
@@ -13,13 +13,12 @@ pub fn audit_record(
     state: &State,
     claim: &Claim,
     kind: AuditKind,
-    at: Timestamp,
     description: impl FnOnce() -> String,
 ) -> Option<AuditRecord> {
     let (user, node) = claim.presented_user(state)?;
     let node = state.node(node).map(|node| node.name().to_owned()).unwrap_or_default();
-    let (user, object) = (user.name.clone(), "Consul API".to_owned());
-    Some(AuditRecord { at, user, node, kind, object, description: description() })
+    let by = Author::Client { name: user.name.clone(), node };
+    Some(AuditRecord { kind, object: "Consul API".to_owned(), ..AuditRecord::new(by, description()) })
 }
 
 /// Describes writes to the key-value store and the catalog by their names, without any values.

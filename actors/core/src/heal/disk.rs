@@ -2,7 +2,7 @@
 
 use crate::labels::{HEAL_DISK, PAUSED};
 use crate::metrics_cache::MetricsCache;
-use crate::model::{AuditEntry, Author, Availability, Metric, Node, NodeSpec, ObjectId, Rule};
+use crate::model::{AuditRecord, Author, Availability, Metric, Node, NodeSpec, ObjectId, Rule};
 use crate::plan::{Action, Step};
 use crate::store::{Expect, State, Write};
 
@@ -52,8 +52,8 @@ fn resume(node: &Node, description: &str) -> Action {
 
 fn change(node: &Node, spec: NodeSpec, description: &str) -> Action {
     let object = ObjectId::Node(node.id);
-    let audit_entry = AuditEntry { by: Author::Rule(Rule::Disk), description: description.to_owned() };
+    let audit_entry = AuditRecord::new(Author::Rule(Rule::Disk), description);
     let expects = vec![Expect::SpecVersion(object, node.meta.spec_version)];
-    let writes = vec![Write::NodeSpec(node.id, spec), Write::AuditEntry(object, Box::new(audit_entry))];
+    let writes = vec![Write::NodeSpec(node.id, spec), Write::audit(object, audit_entry)];
     Action { step: Step { expects, writes }, log_message: format!("{} {description}", node.name()) }
 }

@@ -7,7 +7,7 @@ use crate::injected_bugs::{Bug, is_injected};
 use crate::metrics::{REPORT_INTERVAL, is_current};
 use crate::metrics_cache::MetricsCache;
 use crate::model::{
-    AuditEntry, Author, Metric, NodeId, ObjectId, Role, RollbackCause, Rule, Service, ServiceId, Timestamp,
+    AuditRecord, Author, Metric, NodeId, ObjectId, Role, RollbackCause, Rule, Service, ServiceId, Timestamp,
     UpdateFailure, UpdateState, UpdateStatus,
 };
 use crate::orchestrator::has_outdated_spec;
@@ -140,11 +140,11 @@ fn roll_back(state: &State, service: &Service, before: f64, share: f64, now: Tim
     let status = UpdateStatus::new(UpdateState::RollbackStarted(RollbackCause::Failure(cause)), now);
     let object = ObjectId::Service(service.id);
     let description = status.log_message(&service.spec, &spec);
-    let audit_entry = AuditEntry { by: Author::Rule(Rule::Errors), description: description.clone() };
+    let audit_entry = AuditRecord::new(Author::Rule(Rule::Errors), description.clone());
     let writes = vec![
         Write::ServiceSpec(service.id, spec),
         Write::ServiceUpdate(service.id, Some(status)),
-        Write::AuditEntry(object, Box::new(audit_entry)),
+        Write::audit(object, audit_entry),
     ];
     let expects = vec![Expect::SpecVersion(object, service.meta.spec_version)];
     Some(Action {

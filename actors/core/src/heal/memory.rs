@@ -8,8 +8,7 @@ use rand::RngCore;
 use crate::labels::{Storage, has_one_writer, overlap_conflict, starts_first};
 use crate::metrics_cache::MetricsCache;
 use crate::model::{
-    AuditEntry, Author, Change, Metric, ObjectId, Rule, Service, ServiceId, Task, TaskId, TaskState,
-    Timestamp,
+    AuditRecord, Author, Metric, ObjectId, Rule, Service, ServiceId, Task, TaskId, TaskState, Timestamp,
 };
 use crate::orchestrator::reason::StopReason;
 use crate::plan::{Action, Step};
@@ -144,7 +143,7 @@ fn replace(
 ) -> Option<Action> {
     let object = ObjectId::Service(service.id);
     let changes = || state.changes(object).iter().rev();
-    let is_own = |change: &&Change| change.audit_entry.by == Author::Rule(Rule::Memory);
+    let is_own = |change: &&AuditRecord| change.by == Author::Rule(Rule::Memory);
     let rest = if full.is_near_oom(now) { GROWTH_DURATION_MIN } else { COOLDOWN };
     if changes().find(is_own).is_some_and(|change| change.at.pending_until(rest, now).is_some()) {
         return None;
@@ -156,8 +155,7 @@ fn replace(
         units::format_duration(age)
     );
     if age < AGE_MIN {
-        let unattended =
-            changes().take_while(|change| !matches!(change.audit_entry.by, Author::Client { .. }));
+        let unattended = changes().take_while(|change| !matches!(change.by, Author::Client { .. }));
         let tries = unattended.filter(is_own).count();
         // A young task may simply need this much memory, so replace it only to prevent an OOM kill,
         // and only a limited number of times.
@@ -183,12 +181,12 @@ fn replace(
         desired: if stops_first { TaskState::Ready } else { TaskState::Running },
         ..NewTask::new(TaskId::random(rng), service.id, task.slot)
     };
-    let audit_entry = AuditEntry { by: Author::Rule(Rule::Memory), description: description.clone() };
+    let audit_entry = AuditRecord::new(Author::Rule(Rule::Memory), description.clone());
     let expects = vec![
         Expect::SpecVersion(object, service.meta.spec_version),
         Expect::Revision(ObjectId::Task(task.id), task.meta.revision),
     ];
-    let mut writes = vec![Write::TaskCreate(new), Write::AuditEntry(object, Box::new(audit_entry))];
+    let mut writes = vec![Write::TaskCreate(new), Write::audit(object, audit_entry)];
     if stops_first {
         writes.extend(StopReason::MemoryFull.stop(task.id, now));
     }

@@ -10,8 +10,8 @@ use crate::labels::{HEAL_DISK, ServiceSettings};
 use crate::metrics::Sample;
 use crate::metrics_cache::NodeMetrics;
 use crate::model::{
-    AuditEntry, Availability, EndpointSpec, Metric, Node, NodeId, ObjectId, PortConfig, Service, ServiceMode,
-    ServiceSpec, Slot, Task, TaskId, TaskSpec, TaskState, TaskStatus, UpdateState,
+    AuditRecord, Availability, EndpointSpec, Metric, Node, NodeId, ObjectId, PortConfig, Service,
+    ServiceMode, ServiceSpec, Slot, Task, TaskId, TaskSpec, TaskState, TaskStatus, UpdateState,
 };
 use crate::orchestrator::Orchestrator;
 use crate::plan::Step;
@@ -65,7 +65,7 @@ impl Cluster {
         cluster.write(vec![
             Write::NodeCreate(Box::new(node)),
             Write::ServiceCreate(Box::new(service)),
-            Write::AuditEntry(ObjectId::Service(WEB), Box::new(AuditEntry::by_cluster("created"))),
+            Write::audit(ObjectId::Service(WEB), AuditRecord::by_cluster("created")),
         ]);
         let spec_version = cluster.state.applied();
         cluster.write(vec![Write::TaskCreate(
@@ -145,10 +145,10 @@ impl Cluster {
     }
 
     fn deploy_revision(&mut self, labels: &[(&str, &str)], image: &str) {
-        let audit_entry = AuditEntry::by_cluster("released");
+        let audit_entry = AuditRecord::by_cluster("released");
         self.write(vec![
             Write::ServiceSpec(WEB, spec(labels, image)),
-            Write::AuditEntry(ObjectId::Service(WEB), Box::new(audit_entry)),
+            Write::audit(ObjectId::Service(WEB), audit_entry),
         ]);
     }
 }
@@ -219,10 +219,7 @@ fn fast_leaking_task_is_replaced_until_retry_limit() {
     };
     assert_eq!([(); 5].map(|()| life(&mut cluster)), [Some(false), Some(false), Some(true), None, None]);
     let by = crate::model::Author::Client { name: "eva".into(), node: "h1".into() };
-    cluster.write(vec![Write::AuditEntry(
-        ObjectId::Service(WEB),
-        Box::new(AuditEntry { by, description: "Limits".into() }),
-    )]);
+    cluster.write(vec![Write::audit(ObjectId::Service(WEB), AuditRecord::new(by, "Limits"))]);
     assert_eq!(life(&mut cluster), Some(false));
 }
 
@@ -313,7 +310,7 @@ fn automatic_rollback_does_not_count_as_manual_scaling() {
     let (mode, deployed_at) = (ServiceMode::Replicated { replicas: 4 }, cluster.now);
     cluster.write(vec![
         Write::ServiceSpec(WEB, ServiceSpec { mode: mode.clone(), ..spec(&labels, "web:2") }),
-        Write::AuditEntry(ObjectId::Service(WEB), Box::new(AuditEntry::by_cluster("released"))),
+        Write::audit(ObjectId::Service(WEB), AuditRecord::by_cluster("released")),
     ]);
     cluster.now = cluster.now.plus(Duration::from_mins(10));
     assert_eq!(cluster.compare((1e5, 0.0), (1e5, 1e4)).len(), 1);

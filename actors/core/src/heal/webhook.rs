@@ -51,9 +51,9 @@ impl WebhookNotifier {
             let is_new =
                 |version: u64, at: Timestamp| known.map_or(at >= self.since, |known| version > known);
             let own = changes.filter(|change| {
-                !matches!(change.audit_entry.by, Author::Client { .. }) && is_new(change.version, change.at)
+                !matches!(change.by, Author::Client { .. }) && is_new(change.version, change.at)
             });
-            let mut texts: Vec<String> = own.map(|change| change.audit_entry.description.clone()).collect();
+            let mut texts: Vec<String> = own.map(|change| change.description.clone()).collect();
             let starting_at = alerts
                 .iter()
                 .filter(|(id, _)| id.subject.service(state) == Some(service.id) && !self.alerts.contains(id));
@@ -84,7 +84,7 @@ mod tests {
 
     use super::*;
     use crate::metrics::Subject;
-    use crate::model::{AlertKind, AuditEntry, Service, ServiceMode, ServiceSpec};
+    use crate::model::{AlertKind, AuditRecord, Service, ServiceMode, ServiceSpec};
     use crate::store::{Command, Write};
 
     const WEB: ServiceId = ServiceId::from_u128(1);
@@ -106,10 +106,7 @@ mod tests {
             state.apply(state.applied() + 1, 1, command).unwrap();
         };
         let audit_entry = |by: Author, description: &str| {
-            Write::AuditEntry(
-                ObjectId::Service(WEB),
-                Box::new(AuditEntry { by, description: description.into() }),
-            )
+            Write::audit(ObjectId::Service(WEB), AuditRecord::new(by, description))
         };
         let eva = || Author::Client { name: "eva".into(), node: "h1".into() };
         write(

@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// How published ports distribute traffic over tasks. The discriminants are part of the wire
-/// format.
+/// How published ports distribute traffic over tasks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Balance {
     /// Each new connection goes to the next task.

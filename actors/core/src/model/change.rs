@@ -1,4 +1,8 @@
-//! The audit log: a history of changes to cluster objects.
+//! Audit records, and the change history that keeps them for each object.
+//!
+//! A record has two retention rules. The history of its object keeps it until newer changes of that
+//! object displace it. If a client is its author, the cluster's audit log also keeps it until newer
+//! actions of the most active user displace it.
 
 use std::fmt;
 
@@ -7,13 +11,15 @@ use serde::{Deserialize, Serialize};
 use super::Timestamp;
 use super::label_keys::{HEAL_DISK, HEAL_ERRORS, HEAL_MEMORY};
 
-/// Maximum number of audit entries per object.
+/// Maximum number of records in the history of a service or node.
 pub const CHANGES_MAX: usize = 20;
-/// Maximum number of entries in the cluster-wide audit log, which also covers removed objects, and
-/// in the log that all containers share.
+/// Maximum number of records in the cluster's history, which also covers removed objects, and in
+/// the history that all containers share.
 pub const CLUSTER_CHANGES_MAX: usize = 300;
-/// Maximum length of an entry's description, in bytes.
-pub const AUDIT_ENTRY_BYTES_MAX: usize = 400;
+/// Maximum length of a record's description, in bytes.
+const DESCRIPTION_BYTES_MAX: usize = 400;
+/// Maximum length of a name in a record, in bytes.
+const NAME_BYTES_MAX: usize = 128;
 
 /// A self-healing rule, enabled by a label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,58 +70,105 @@ impl fmt::Display for Author {
     }
 }
 
-/// The author and description of a change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AuditEntry {
-    pub by: Author,
-    /// Human-readable description of the change or its reason.
-    pub description: String,
+/// The category of a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum AuditKind {
+    Change,
+    /// A command or shell in a container.
+    Exec,
+    /// Other access to confidential data, such as copying files from a container.
+    Access,
+    /// A login to the dashboard.
+    Login,
+    Denial,
 }
 
-impl AuditEntry {
-    /// Creates an entry authored by the cluster itself.
+impl AuditKind {
+    pub const ALL: [Self; 5] = [Self::Change, Self::Exec, Self::Access, Self::Login, Self::Denial];
+
     #[must_use]
-    pub fn by_cluster(description: impl Into<String>) -> Self {
-        Self { by: Author::Cluster, description: description.into() }
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Change => "change",
+            Self::Exec => "exec",
+            Self::Access => "access",
+            Self::Login => "login",
+            Self::Denial => "denial",
+        }
+    }
+}
+
+/// An action of a client or of the cluster itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AuditRecord {
+    pub by: Author,
+    pub kind: AuditKind,
+    /// The object of a client's action, such as `service web`. May be empty.
+    pub object: String,
+    /// Human-readable description of the action or its reason.
+    pub description: String,
+    /// Proposal time of the command. Set only by `State::apply`, like the following fields.
+    pub at: Timestamp,
+    /// Raft index of the command.
+    pub version: u64,
+    /// In the history of a service, the number of the revision that this change created, starting
+    /// at 1. `None` if the task spec did not change.
+    pub revision: Option<u32>,
+}
+
+impl AuditRecord {
+    /// Creates the record of a change.
+    #[must_use]
+    pub fn new(by: Author, description: impl Into<String>) -> Self {
+        Self {
+            by,
+            kind: AuditKind::Change,
+            object: String::new(),
+            description: description.into(),
+            at: Timestamp::default(),
+            version: 0,
+            revision: None,
+        }
     }
 
+    /// Creates the record of a change that the cluster itself made.
+    #[must_use]
+    pub fn by_cluster(description: impl Into<String>) -> Self {
+        Self::new(Author::Cluster, description)
+    }
+
+    /// Returns the name of the user and of the node that received the request, if the author is a
+    /// client.
+    #[must_use]
+    pub fn client(&self) -> Option<(&str, &str)> {
+        match &self.by {
+            Author::Client { name, node } => Some((name, node)),
+            Author::Cluster | Author::Rule(_) => None,
+        }
+    }
+
+    /// Returns the total length of the texts in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        let author = match &self.by {
-            Author::Cluster | Author::Rule(_) => 0,
-            Author::Client { name, node } => name.len() + node.len(),
-        };
-        author + self.description.len()
+        let (name, node) = self.client().unwrap_or_default();
+        name.len() + node.len() + self.object.len() + self.description.len()
     }
 
     /// Truncates all texts to their storage limits.
     #[must_use]
-    pub fn cut(mut self) -> Self {
-        let most = |text: &mut String, bytes| text.truncate(text.floor_char_boundary(bytes));
-        most(&mut self.description, AUDIT_ENTRY_BYTES_MAX);
+    pub fn truncated(mut self) -> Self {
+        let limit = |text: &mut String, bytes| text.truncate(text.floor_char_boundary(bytes));
+        limit(&mut self.description, DESCRIPTION_BYTES_MAX);
+        limit(&mut self.object, NAME_BYTES_MAX);
         if let Author::Client { name, node } = &mut self.by {
-            most(name, 64);
-            most(node, 64);
+            limit(name, NAME_BYTES_MAX);
+            limit(node, NAME_BYTES_MAX);
         }
         self
     }
-}
 
-/// An entry in the audit log.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
-    pub at: Timestamp,
-    /// Raft index of the command that made the change.
-    pub version: u64,
-    pub audit_entry: AuditEntry,
-    /// Number of the service revision that this change created, starting at 1. `None` if the task
-    /// spec did not change.
-    pub revision: Option<u32>,
-}
-
-impl Change {
-    /// Returns the entry's eviction category. A full log evicts from its largest category.
-    const fn kind(&self) -> usize {
-        match self.audit_entry.by {
+    /// Returns the record's eviction category. A full history evicts from its largest category.
+    const fn category(&self) -> usize {
+        match self.by {
             _ if self.revision.is_some() => 0,
             Author::Client { .. } => 1,
             Author::Rule(_) => 2,
@@ -124,50 +177,43 @@ impl Change {
     }
 }
 
-/// The audit log of one object.
+/// The change history of one object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeLog {
-    /// The most recent entries, oldest first.
-    pub changes: Vec<Change>,
+    /// The most recent records, oldest first.
+    pub changes: Vec<AuditRecord>,
     /// Number of revisions the service has had.
     pub rollouts: u32,
 }
 
 impl ChangeLog {
-    /// Merges in the log of a removed object, prefixing each entry with `name`. Keeps the newest
-    /// `most` entries.
+    /// Merges in the log of a removed object, prefixing each record with `name`. Keeps the newest
+    /// `most` records.
     pub(crate) fn inherit(&mut self, of: &Self, name: &str, most: usize) {
         self.changes.extend(of.changes.iter().cloned().map(|mut change| {
-            change.audit_entry.description = format!("{name}: {}", change.audit_entry.description);
-            Change { audit_entry: change.audit_entry.cut(), ..change }
+            change.description = format!("{name}: {}", change.description);
+            change.truncated()
         }));
         self.changes.sort_by_key(|change| change.version);
         self.changes.drain(..self.changes.len().saturating_sub(most));
     }
 
-    /// Adds an entry. Only the first entry of a command can start a revision.
+    /// Adds a record. Only the first record of a command can start a revision.
     ///
-    /// If the log exceeds `most` entries, evicts the oldest entry of the largest category, so that
+    /// If the log exceeds `most` records, evicts the oldest one of the largest category, so that
     /// frequent autoscaling does not push out revisions or the actions of users and rules.
-    pub(crate) fn add(
-        &mut self,
-        at: Timestamp,
-        version: u64,
-        audit_entry: AuditEntry,
-        starts_revision: bool,
-        most: usize,
-    ) {
-        let is_first = self.changes.last().is_none_or(|last| last.version != version);
+    pub(crate) fn add(&mut self, record: AuditRecord, starts_revision: bool, most: usize) {
+        let is_first = self.changes.last().is_none_or(|last| last.version != record.version);
         let revision = (starts_revision && is_first).then(|| {
             self.rollouts = self.rollouts.saturating_add(1);
             self.rollouts
         });
-        self.changes.push(Change { at, version, audit_entry: audit_entry.cut(), revision });
+        self.changes.push(AuditRecord { revision, ..record.truncated() });
         while self.changes.len() > most {
             let mut counts = [0usize; 4];
-            self.changes.iter().for_each(|change| counts[change.kind()] += 1);
+            self.changes.iter().for_each(|change| counts[change.category()] += 1);
             let largest = counts.into_iter().max().unwrap_or_default();
-            let oldest = self.changes.iter().position(|change| counts[change.kind()] == largest);
+            let oldest = self.changes.iter().position(|change| counts[change.category()] == largest);
             self.changes.remove(oldest.unwrap_or_default());
         }
     }
@@ -180,13 +226,10 @@ mod tests {
     #[test]
     fn change_log_keeps_revisions_and_user_changes_despite_frequent_scaling() {
         let mut log = ChangeLog::default();
-        let eva = AuditEntry {
-            by: Author::Client { name: "eva".into(), node: "h1".into() },
-            description: String::new(),
-        };
+        let eva = Author::Client { name: "eva".into(), node: "h1".into() };
         for version in 1..=500 {
-            let audit_entry = if version <= 6 { eva.clone() } else { AuditEntry::by_cluster("Replicas") };
-            log.add(Timestamp(version), version, audit_entry, version <= 4, CHANGES_MAX);
+            let by = if version <= 6 { eva.clone() } else { Author::Cluster };
+            log.add(AuditRecord { version, ..AuditRecord::new(by, "Replicas") }, version <= 4, CHANGES_MAX);
         }
         assert!(log.changes.iter().map(|change| change.version).eq((1..=6).chain(487..=500)));
     }
@@ -194,13 +237,14 @@ mod tests {
     #[test]
     fn revision_numbers_continue_after_change_log_drops_old_entries() {
         let mut log = ChangeLog::default();
-        let audit_entry = || AuditEntry::by_cluster("é".repeat(AUDIT_ENTRY_BYTES_MAX));
+        let record =
+            |version| AuditRecord { version, ..AuditRecord::by_cluster("é".repeat(DESCRIPTION_BYTES_MAX)) };
         for version in 1..=10 {
-            log.add(Timestamp(version), version, audit_entry(), version % 2 == 1, 3);
-            log.add(Timestamp(version), version, audit_entry(), true, 3);
+            log.add(record(version), version % 2 == 1, 3);
+            log.add(record(version), true, 3);
         }
         let rollouts: Vec<_> = log.changes.iter().map(|change| (change.version, change.revision)).collect();
         assert_eq!((log.rollouts, &rollouts[..]), (5, &[(9, Some(5)), (10, None), (10, None)][..]));
-        assert!(log.changes[0].audit_entry.description.len() <= AUDIT_ENTRY_BYTES_MAX);
+        assert!(log.changes[0].description.len() <= DESCRIPTION_BYTES_MAX);
     }
 }

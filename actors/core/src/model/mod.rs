@@ -48,9 +48,7 @@ pub use attachment::{Attachment, NetworkRequest};
 pub use backoff::Backoff;
 pub use balance::Balance;
 pub use bundle::{BundleBuilder, BundleError, TaskBundle};
-pub use change::{
-    AUDIT_ENTRY_BYTES_MAX, AuditEntry, Author, CHANGES_MAX, CLUSTER_CHANGES_MAX, Change, ChangeLog, Rule,
-};
+pub use change::{AuditKind, AuditRecord, Author, CHANGES_MAX, CLUSTER_CHANGES_MAX, ChangeLog, Rule};
 pub use cluster::{CaSpec, Cluster, ClusterSpec, DispatcherSpec, JoinTokens, RaftSpec, RootCa, Secret};
 pub use cluster_container::{
     ClusterContainer, ClusterContainerSpec, ClusterVolume, ContainerHealth, ContainerState, CreateRequest,

@@ -18,7 +18,7 @@ pub enum ObjectId {
 }
 
 impl ObjectId {
-    /// The owner of the audit log that all containers share. It is separate from the cluster's, so
+    /// The owner of the history that all containers share. It is separate from the cluster's, so
     /// that short-lived containers do not displace other entries.
     pub const CONTAINERS: Self = Self::Container(ContainerId::from_u128(0));
 }

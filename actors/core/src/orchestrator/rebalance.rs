@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::labels::Storage;
-use crate::model::{AuditEntry, NodeId, ObjectId, Service, Slot, Task, TaskState, Timestamp};
+use crate::model::{AuditRecord, NodeId, ObjectId, Service, Slot, Task, TaskState, Timestamp};
 use crate::scheduler::{NodeVerdict, Scheduler};
 use crate::store::Write;
 
@@ -68,10 +68,7 @@ pub(super) fn replicas(
     }
     let description = "rebalancing: moving a task to a node with fewer tasks";
     pass.log_reason(|| format!("{}: {description}", service.spec.name));
-    pass.write_spec(vec![Write::AuditEntry(
-        ObjectId::Service(service.id),
-        Box::new(AuditEntry::by_cluster(description)),
-    )]);
+    pass.write_spec(vec![Write::audit(ObjectId::Service(service.id), AuditRecord::by_cluster(description))]);
     pass.moved_at = Some(pass.now);
     replicas + 1
 }

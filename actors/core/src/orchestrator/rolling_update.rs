@@ -14,7 +14,7 @@ use super::reason::StopReason;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::labels::overlap_conflict;
 use crate::model::{
-    AuditEntry, FailureAction, ObjectId, PortMode, RestartCondition, RollbackCause, Service, Slot, Task,
+    AuditRecord, FailureAction, ObjectId, PortMode, RestartCondition, RollbackCause, Service, Slot, Task,
     TaskState, Timestamp, UpdateConfig, UpdateFailure, UpdateOrder, UpdateState, UpdateStatus,
 };
 use crate::store::Write;
@@ -382,8 +382,8 @@ pub(super) fn fail(pass: &mut ReconcilePass<'_>, service: &Service, run: &Run, c
     let status = UpdateStatus::new(state, pass.now);
     pass.log_reason(|| format!("{}: {status}", service.spec.name));
     let object = ObjectId::Service(service.id);
-    let log_message = AuditEntry::by_cluster(status.log_message(&service.spec, &spec));
-    let audit_entry = Write::AuditEntry(object, Box::new(log_message));
+    let log_message = AuditRecord::by_cluster(status.log_message(&service.spec, &spec));
+    let audit_entry = Write::audit(object, log_message);
     let back = [Write::ServiceSpec(service.id, spec), Write::ServiceUpdate(service.id, Some(status))];
     pass.write_spec(back.into_iter().chain([audit_entry]).collect());
 }

@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{ContainerWrite, NewTask};
 use crate::model::{
-    AttachmentId, AuditEntry, Cluster, ClusterVolume, Content, ContentId, KeyDigest, ManagerStatus, Network,
+    AttachmentId, AuditRecord, Cluster, ClusterVolume, Content, ContentId, KeyDigest, ManagerStatus, Network,
     NetworkAttachment, NetworkId, NextRoot, Node, NodeDescription, NodeId, NodeSpec, NodeStatus, NodeTrust,
     ObjectId, PinChange, PortConfig, Role, Rollout, RootDigest, ScaleStatus, ScheduleStatus, Service,
     ServiceId, ServiceSpec, StopRecord, TaskId, TaskState, TaskStatus, Timestamp, UnlockKey, UpdateStatus,
     VolumeCopy,
 };
-use crate::tables::auth::{AuditRecord, RemoteApi, Sequence, TokenWrite};
+use crate::tables::auth::{RemoteApi, Sequence, TokenWrite};
 use crate::tables::backup::BackupWrite;
 use crate::tables::catalog::CatalogWrite;
 use crate::tables::kv::KvWrite;
@@ -154,9 +154,6 @@ pub enum Write {
     RootKeyExposed,
     /// Sets a replicated service's replica count on behalf of the autoscaler.
     Scale(ServiceId, ScaleStatus),
-    /// Adds an audit entry that describes the command's preceding writes and their author. Entries
-    /// for removed objects go to the cluster's history.
-    AuditEntry(ObjectId, Box<AuditEntry>),
     /// Records the named volumes that were added to or removed from a node. An empty first report
     /// records that the node has none.
     NodeVolumes {
@@ -199,8 +196,10 @@ pub enum Write {
     Backup(Box<BackupWrite>),
     /// Replaces the settings of the TLS API. Counts as a change of the cluster's spec.
     RemoteApi(Box<RemoteApi>),
-    /// Adds a record to the log of users' actions.
-    Audit(Box<AuditRecord>),
+    /// Adds a record to the history of an object, if one is given, and to the audit log if its
+    /// author is a client. It follows the writes that it describes. Records of removed objects go
+    /// to the cluster's history.
+    Audit(Option<ObjectId>, Box<AuditRecord>),
     /// Counts the command as a change that was checked against other stacks. Rejected if a
     /// conflicting change was committed after that check.
     Sequence(Sequence),
@@ -218,6 +217,12 @@ pub struct RootChange {
 }
 
 impl Write {
+    /// Returns the [`Write::Audit`] for `record`, whose texts are truncated to their limits.
+    #[must_use]
+    pub fn audit(object: impl Into<Option<ObjectId>>, record: AuditRecord) -> Self {
+        Self::Audit(object.into(), Box::new(record.truncated()))
+    }
+
     /// Returns an upper bound on the encoded size in bytes, or `None` for writes that carry a whole
     /// object of user-defined size.
     #[must_use]
@@ -246,8 +251,7 @@ impl Write {
             | Self::Rollout(..) => FIXED,
             Self::TaskCreate(task) => FIXED + task.text_bytes()?,
             Self::Scale(_, status) => FIXED + status.why.len(),
-            Self::AuditEntry(_, audit_entry) => FIXED + audit_entry.bytes(),
-            Self::Audit(record) => FIXED + record.bytes(),
+            Self::Audit(_, record) => FIXED + record.bytes(),
             Self::TaskStopped(_, record) => FIXED + record.reason.len(),
             Self::VolumePin(change) => FIXED + change.volume.len() + change.service.len(),
             Self::Preempt { victims, .. } => FIXED + victims.len() * 20,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::State;
 use crate::labels::{Permissions, SCALE};
 use crate::model::{
-    Attachment, AttachmentId, Change, Cluster, Content, ContentId, ContentKind, Meta, MoveId, MovePhase,
+    Attachment, AttachmentId, AuditRecord, Cluster, Content, ContentId, ContentKind, Meta, MoveId, MovePhase,
     Network, NetworkId, Node, NodeId, NodeState, ObjectId, Preemption, Rollout, ScaleStatus, ScheduleStatus,
     Service, ServiceId, ServiceSpec, StopRecord, Task, TaskId, TaskState, Timestamp, UnlockKey, Volume,
     VolumeMove, VolumePin,
@@ -43,7 +43,7 @@ impl State {
     /// Returns an object's recent changes, oldest first. The cluster's history includes removed
     /// objects.
     #[must_use]
-    pub fn changes(&self, object: ObjectId) -> &[Change] {
+    pub fn changes(&self, object: ObjectId) -> &[AuditRecord] {
         self.changes.get(&object).map_or(&[], |log| &log.changes)
     }
 
@@ -152,7 +152,7 @@ impl State {
     }
 
     /// Returns the recent changes of all objects.
-    pub fn all_changes(&self) -> impl Iterator<Item = (ObjectId, &[Change])> {
+    pub fn all_changes(&self) -> impl Iterator<Item = (ObjectId, &[AuditRecord])> {
         self.changes.iter().map(|(object, log)| (*object, &log.changes[..]))
     }
 

@@ -11,12 +11,12 @@ use super::State;
 use super::addresses::{attachment_addresses, vips_of};
 use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{
-    Attachment, BundleError, ChangeLog, Cluster, ClusterContainer, ClusterVolume, Content, Network,
-    NetworkId, NetworkInfo, Node, NodeId, NodeKeys, NodeTrust, ObjectId, Preemption, Rollout, RootRotation,
-    ScaleStatus, ScheduleStatus, Service, ServiceId, Slot, StopRecord, Task, TaskBundle, TaskId, TaskSpec,
-    Timestamp, UnlockKey, Volume, VolumeMove,
+    Attachment, AuditRecord, BundleError, ChangeLog, Cluster, ClusterContainer, ClusterVolume, Content,
+    Network, NetworkId, NetworkInfo, Node, NodeId, NodeKeys, NodeTrust, ObjectId, Preemption, Rollout,
+    RootRotation, ScaleStatus, ScheduleStatus, Service, ServiceId, Slot, StopRecord, Task, TaskBundle,
+    TaskId, TaskSpec, Timestamp, UnlockKey, Volume, VolumeMove,
 };
-use crate::tables::auth::{AuditRecord, ChangeCounts, RemoteApi, Token, User};
+use crate::tables::auth::{ChangeCounts, RemoteApi, Token, User};
 use crate::tables::backup::{BackupKey, Recovery};
 use crate::tables::catalog::CatalogRecord;
 use crate::tables::kv;

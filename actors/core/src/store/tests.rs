@@ -300,7 +300,7 @@ proptest! {
 
 /// Returns the messages in an object's change history.
 fn audit_log(state: &State, object: ObjectId) -> Vec<String> {
-    state.changes(object).iter().map(|change| change.audit_entry.description.clone()).collect()
+    state.changes(object).iter().map(|change| change.description.clone()).collect()
 }
 
 #[test]
@@ -315,9 +315,8 @@ fn audit_log_records_node_outages_and_keeps_entries_of_removed_service() {
         Node { id, spec: NodeSpec { name: Some("h1".into()), ..NodeSpec::default() }, ..Node::default() };
     write(&mut state, vec![Write::NodeCreate(Box::new(node))]);
     write(&mut state, vec![Write::NodeStatus(id, status(NodeState::Down, "before history is recorded"))]);
-    let audit_entry = |description: &str| {
-        Write::AuditEntry(ObjectId::Service(web), Box::new(AuditEntry::by_cluster(description)))
-    };
+    let audit_entry =
+        |description: &str| Write::audit(ObjectId::Service(web), AuditRecord::by_cluster(description));
     let created = Write::ServiceCreate(Box::new(service(2, "web")));
     write(&mut state, vec![created, audit_entry("made")]);
     write(&mut state, vec![Write::NodeStatus(id, status(NodeState::Ready, ""))]);

@@ -25,7 +25,7 @@ pub(crate) enum Attempt {
 }
 
 fn is_change(write: &Write) -> bool {
-    !matches!(write, Write::AuditEntry(..) | Write::Audit(_))
+    !matches!(write, Write::Audit(..))
 }
 
 /// Returns whether the authorization of `write` can affect that of another user's write, or depend on

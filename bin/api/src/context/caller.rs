@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use nix::unistd::Uid;
 use rustls::pki_types::CertificateDer;
-use shoal_core::auth::{AuditKind, Permission, Role, User};
+use shoal_core::auth::{Permission, Role, User};
+use shoal_core::model::{AuditKind, AuditRecord, Author};
 use shoal_net::pki::sha256;
 use x509_parser::x509::X509Name;
 
@@ -118,7 +119,11 @@ impl Context {
         if self.server.authenticator.allows_record(user) {
             self.spawn_record(AuditKind::Denial, None, description);
         } else if let Some(user) = user {
-            tracing::info!(user = user.name, kind = AuditKind::Denial.as_str(), description, "audit");
+            let by = Author::Client { name: user.name.clone(), node: String::new() };
+            shoal_actors::audit::log(&AuditRecord {
+                kind: AuditKind::Denial,
+                ..AuditRecord::new(by, description)
+            });
             if self.server.authenticator.is_first_omission(user) {
                 let notice = "too many denials: for up to a minute, only this manager's log has them";
                 self.spawn_record(AuditKind::Denial, None, notice.to_owned());

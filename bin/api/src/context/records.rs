@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use shoal_core::auth::AuditKind;
-use shoal_core::model::ObjectId;
-use shoal_core::store::Command;
+use shoal_core::model::{AuditKind, ObjectId};
+use shoal_core::store::{Command, Write};
 use tokio::task::JoinHandle;
 
 use super::{Context, WRITE_TIMEOUT};
-use crate::audit;
+use crate::{audit, clock};
 
 impl Context {
     /// Records an action on `object` that no write of this request describes, such as opening a shell.
@@ -33,9 +32,12 @@ impl Context {
             let state = api.state().unwrap_or_default();
             let name = object.map(|object| audit::object_name(object, &state, &state)).unwrap_or_default();
             let record = author.await.record(kind, name, description);
-            audit::log(&record);
-            let command =
-                Command { at: record.at, writes: audit::writes(object, record), ..Command::default() };
+            shoal_actors::audit::log(&record);
+            let command = Command {
+                at: clock::now(),
+                writes: vec![Write::audit(object, record)],
+                ..Command::default()
+            };
             let _ = tokio::time::timeout(WRITE_TIMEOUT, api.propose(command)).await;
         })
     }

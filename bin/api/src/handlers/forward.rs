@@ -7,8 +7,7 @@ use axum::body::Body;
 use hyper::http::uri::PathAndQuery;
 use hyper::{Request, Response, StatusCode, Uri};
 use serde_json::{Value, json};
-use shoal_core::auth::AuditKind;
-use shoal_core::model::{NodeId, ObjectId, Task, TaskId};
+use shoal_core::model::{AuditKind, NodeId, ObjectId, Task, TaskId};
 use shoal_core::store::State;
 
 use crate::context::Context;

@@ -8,7 +8,7 @@ use hyper::StatusCode;
 use shoal_api_types::v1;
 use shoal_core::auth::Permission;
 use shoal_core::metrics::{Plot, Point, Subject};
-use shoal_core::model::{AuditEntry, Change, Metric, ObjectId, StopRecord, Task, Timestamp};
+use shoal_core::model::{AuditRecord, Metric, ObjectId, StopRecord, Task, Timestamp};
 use shoal_core::store::State;
 
 use super::{nodes, services, tasks};
@@ -121,7 +121,7 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
     };
     let changes = object(state, subject).map(|object| state.changes(object)).unwrap_or_default();
     let changes = changes.iter().filter(|change| (from..=to).contains(&change.at));
-    let mut changes: Vec<&Change> = changes.chain(stops.iter().map(|(stop, _)| stop)).collect();
+    let mut changes: Vec<&AuditRecord> = changes.chain(stops.iter().map(|(stop, _)| stop)).collect();
     changes.sort_by_key(|change| (change.at, change.version));
     let changes = changes.into_iter().map(change).collect();
     let found = v1::History { name: Some(name), metrics, metrics_error, changes };
@@ -135,12 +135,12 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
 fn removed_service(state: &State, name: &str, from: Timestamp, to: Timestamp) -> Option<v1::History> {
     let log = state.changes(ObjectId::Cluster);
     let (prefix, removal) = (format!("{name}: "), format!("removed service {name}"));
-    let is_removal = |entry: &Change| entry.audit_entry.description == removal;
+    let is_removal = |entry: &AuditRecord| entry.description == removal;
     if state.service_named(name).is_some() || !log.iter().any(is_removal) {
         return None;
     }
     let changes = log.iter().filter(|entry| (from..=to).contains(&entry.at)).filter_map(|entry| {
-        let text = entry.audit_entry.description.as_str();
+        let text = entry.description.as_str();
         let description = if is_removal(entry) { text } else { text.strip_prefix(prefix.as_str())? };
         Some(v1::Change { description: description.to_owned(), ..change(entry) })
     });
@@ -154,11 +154,11 @@ fn removed_service(state: &State, name: &str, from: Timestamp, to: Timestamp) ->
 
 /// Returns the entries that mention a container, or `None` if `name` is a service or is unknown.
 fn container(state: &State, name: &str, from: Timestamp, to: Timestamp) -> Option<v1::History> {
-    let mentions = |entry: &&Change| {
-        let words: Vec<&str> = entry.audit_entry.description.split([' ', ':']).collect();
+    let mentions = |entry: &&AuditRecord| {
+        let words: Vec<&str> = entry.description.split([' ', ':']).collect();
         words.windows(2).any(|pair| pair == ["container", name])
     };
-    let entries: Vec<&Change> = state.changes(ObjectId::CONTAINERS).iter().filter(mentions).collect();
+    let entries: Vec<&AuditRecord> = state.changes(ObjectId::CONTAINERS).iter().filter(mentions).collect();
     if services::resolve(state, name).is_ok() || entries.is_empty() && state.container_named(name).is_none() {
         return None;
     }
@@ -177,7 +177,7 @@ fn stops<'a>(
     tasks: impl Iterator<Item = &'a Arc<Task>>,
     from: Timestamp,
     to: Timestamp,
-) -> Vec<(Change, &'a Arc<Task>)> {
+) -> Vec<(AuditRecord, &'a Arc<Task>)> {
     let records = tasks.filter_map(|task| Some((state.stop_record(task.id)?, task)));
     let mut records: Vec<_> = records.filter(|(record, _)| (from..=to).contains(&record.at)).collect();
     records.sort_by_key(|(record, task)| (record.is_routine, Reverse(record.at), task.slot));
@@ -186,15 +186,7 @@ fn stops<'a>(
         let description =
             format!("stopped {}{}: {}", task.slot_name(), node.unwrap_or_default(), record.reason);
         let version = task.meta.spec_version;
-        (
-            Change {
-                at: record.at,
-                version,
-                audit_entry: AuditEntry::by_cluster(description),
-                revision: None,
-            },
-            task,
-        )
+        (AuditRecord { at: record.at, version, ..AuditRecord::by_cluster(description) }, task)
     };
     records.into_iter().take(STOPS_MAX).map(as_change).collect()
 }
@@ -218,12 +210,12 @@ fn all_changes(context: &Context, state: &State, from: Timestamp, to: Timestamp)
     changes.into_iter().map(|(entry, object)| v1::Change { object: Some(object), ..change(entry) }).collect()
 }
 
-fn change(change: &Change) -> v1::Change {
+fn change(change: &AuditRecord) -> v1::Change {
     v1::Change {
         time: clock::text(change.at),
         object: None,
-        author: change.audit_entry.by.to_string(),
-        description: change.audit_entry.description.clone(),
+        author: change.by.to_string(),
+        description: change.description.clone(),
         revision: change.revision,
         version: change.version,
     }

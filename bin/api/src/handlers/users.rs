@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use hyper::StatusCode;
 use shoal_api_types::v1;
-use shoal_core::auth::{self, AUDIT_RECORDS_MAX, AuditKind, Permission, Role, Token, TokenWrite, User};
+use shoal_core::auth::{self, AUDIT_RECORDS_MAX, Permission, Role, Token, TokenWrite, User};
 use shoal_core::grants::Grants;
-use shoal_core::model::ObjectId;
+use shoal_core::model::{AuditKind, ObjectId};
 use shoal_core::store::{State, Write};
 use shoal_net::pki::sha256;
 
@@ -16,8 +16,7 @@ use super::remote::remote_json;
 use super::tokens::{LIFETIME_DAYS_MAX, grants_json, parse_lifetime};
 use crate::access::confinement;
 use crate::clock;
-use crate::context::Context;
-use crate::context::TOKEN_PREFIX;
+use crate::context::{Context, TOKEN_PREFIX};
 use crate::http::body::{self, HttpResponse};
 use crate::http::certificates;
 use crate::http::decode::decode;
@@ -127,19 +126,22 @@ pub(crate) async fn audit(context: &Context, query: &Query) -> Result<HttpRespon
     let snapshot = context.read().await?;
     let mut records: Vec<_> = snapshot.state.audit_log().iter().cloned().collect();
     records.retain(|it| {
-        user.is_none_or(|user| it.user == user)
+        user.is_none_or(|user| it.client().is_some_and(|(name, _)| name == user))
             && kind.is_none_or(|kind| it.kind == kind)
             && Some(it.at) >= since
     });
-    records.sort_by_key(|record| record.at);
+    records.sort_by_key(|record| (record.at, record.version));
     let older = records.len().saturating_sub(limit);
-    let newest = records.into_iter().skip(older).map(|record| v1::AuditRecord {
-        time: clock::text(record.at),
-        user: record.user.clone(),
-        node: record.node.clone(),
-        kind: record.kind.as_str().to_owned(),
-        object: record.object.clone(),
-        description: record.description.clone(),
+    let newest = records.into_iter().skip(older).map(|record| {
+        let (user, node) = record.client().unwrap_or_default();
+        v1::AuditRecord {
+            time: clock::text(record.at),
+            user: user.to_owned(),
+            node: node.to_owned(),
+            kind: record.kind.as_str().to_owned(),
+            object: record.object.clone(),
+            description: record.description.clone(),
+        }
     });
     Ok(snapshot.mark(body::list(newest)))
 }

@@ -11,8 +11,9 @@ use hyper::header::{
     CACHE_CONTROL, CONNECTION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE,
 };
 use hyper::{Method, StatusCode, Uri};
-use shoal_core::auth::{AuditKind, Permission};
+use shoal_core::auth::Permission;
 use shoal_core::grants;
+use shoal_core::model::AuditKind;
 use tokio::sync::oneshot;
 
 use crate::access::rules::{self, Rule};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use shoal_core::model::{
-    AuditEntry, NodeId, NodeState, NodeStatus, ObjectId, Role, StopRecord, TaskId, TaskState, TaskStatus,
+    AuditRecord, NodeId, NodeState, NodeStatus, ObjectId, Role, StopRecord, TaskId, TaskState, TaskStatus,
 };
 use shoal_core::store::Write;
 
@@ -161,7 +161,7 @@ async fn stop_reasons_appear_in_tasks_and_history() {
 async fn history_finds_a_removed_service_by_name() {
     let (fake, server) = cluster().await;
     // The first entry enables the audit log.
-    fake.apply(vec![Write::AuditEntry(ObjectId::Cluster, Box::new(AuditEntry::by_cluster("upgraded")))]);
+    fake.apply(vec![Write::audit(ObjectId::Cluster, AuditRecord::by_cluster("upgraded"))]);
     for name in ["web", "web2"] {
         assert_eq!(create(&server, &spec(name, &json!({}))).await.status, 201);
         assert_eq!(server.call("DELETE", &format!("/services/{name}"), "").await.status, 200);

@@ -117,10 +117,7 @@ async fn worker_cannot_hijack_local_exec_id() {
 async fn exec_archive_and_export_are_recorded_in_the_history() {
     let (server, _here, mut there, fake) = two_nodes().await;
     let task = fake.now().tasks_of_node(OTHER).next().unwrap().clone();
-    fake.apply(vec![Write::AuditEntry(
-        ObjectId::Cluster,
-        Box::new(shoal_core::model::AuditEntry::by_cluster("upgraded")),
-    )]);
+    fake.apply(vec![Write::audit(ObjectId::Cluster, shoal_core::model::AuditRecord::by_cluster("upgraded"))]);
     for (method, action, expected) in [
         ("POST", "exec", "ran a command in NAME"),
         ("GET", "%61rchive?path=/run/secrets", r#"copied files from NAME: "/run/secrets""#),
@@ -132,6 +129,6 @@ async fn exec_archive_and_export_are_recorded_in_the_history() {
         tokio::join!(server.call(method, &path, ""), there.respond(&response));
         let state = fake.now();
         let last = state.changes(ObjectId::Service(task.service_id)).last().unwrap();
-        assert_eq!(last.audit_entry.description, expected.replace("NAME", &task.slot_name()));
+        assert_eq!(last.description, expected.replace("NAME", &task.slot_name()));
     }
 }

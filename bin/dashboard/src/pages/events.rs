@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use shoal_api::extension::{Permission, now};
 use shoal_api::status::node_name;
-use shoal_core::model::{Change, ObjectId, Timestamp};
+use shoal_core::model::{AuditRecord, ObjectId, Timestamp};
 use shoal_core::store::State;
 
 use super::services;
@@ -65,14 +65,14 @@ fn changes(visit: &Visit, since: Timestamp) -> Vec<Event> {
             _ => ("cluster", None),
         };
         let (name, url) = target.unzip();
-        let event = |(position, change): (usize, &Change)| Event {
+        let event = |(position, change): (usize, &AuditRecord)| Event {
             at: change.at,
             position,
             kind: kind.to_owned(),
             name: name.clone().unwrap_or_default(),
             url: url.clone(),
             text: description(change),
-            author: change.audit_entry.by.to_string(),
+            author: change.by.to_string(),
         };
         events.extend(changes.iter().enumerate().filter(|(_, change)| change.at >= since).map(event));
     }
@@ -80,20 +80,20 @@ fn changes(visit: &Visit, since: Timestamp) -> Vec<Event> {
 }
 
 /// Describes a change, for example `revision 3: Image a -> b`.
-pub(crate) fn description(change: &Change) -> String {
+pub(crate) fn description(change: &AuditRecord) -> String {
     let revision = change.revision.map(|revision| format!("revision {revision}: ")).unwrap_or_default();
-    format!("{revision}{}", change.audit_entry.description)
+    format!("{revision}{}", change.description)
 }
 
 /// Returns a table of an object's changes, newest first.
-pub(super) fn history(state: &State, object: ObjectId) -> Table<'_, (usize, &Change)> {
+pub(super) fn history(state: &State, object: ObjectId) -> Table<'_, (usize, &AuditRecord)> {
     // Changes made by one Raft command have the same version, so the key includes the position.
     let changes = state.changes(object).iter().enumerate().rev();
     Table::new("changes", changes, |(at, change)| format!("{}-{at}", change.version))
         .title("Change history")
         .column("Time", |(_, change)| Cell::time(change.at))
         .column("Change", |(_, change)| Cell::text(description(change)))
-        .column("By", |(_, change)| Cell::text(change.audit_entry.by.to_string()))
+        .column("By", |(_, change)| Cell::text(change.by.to_string()))
         .wide_only()
         .empty("No changes", "Changes are listed here with their author.")
 }

@@ -104,7 +104,7 @@ pub(crate) fn tokens_and_requests() -> Vec<u8> {
 }
 
 pub(crate) fn users_and_audit_records() -> Vec<u8> {
-    use shoal_core::auth::{self, AuditKind, AuditRecord, Credential, RemoteApi, Token, TokenWrite, User};
+    use shoal_core::auth::{self, Credential, RemoteApi, Token, TokenWrite, User};
     let deployer = auth::Role::Deployer { stacks: ["shop".into()].into(), networks: ["proxy".into()].into() };
     let (name, grants) = ("ci".to_owned(), Arc::new(deployer.grants()));
     let token =
@@ -112,13 +112,18 @@ pub(crate) fn users_and_audit_records() -> Vec<u8> {
     let user = User { name, role: deployer, token: [1; 32], certificate: [3; 32] };
     let ca = RootCa { cert_der: vec![4], key_der: Secret(vec![5]) };
     let remote = RemoteApi { is_enabled: true, port: 6, cluster_port: Some(7), names: vec!["a".into()], ca };
-    let [user_name, node, object, description] = ["ci", "h1", "service web", "created"].map(str::to_owned);
-    let record =
-        AuditRecord { at: Timestamp(8), user: user_name, node, kind: AuditKind::Change, object, description };
+    let by = Author::Client { name: "ci".into(), node: "h1".into() };
+    let record = AuditRecord {
+        object: "service web".into(),
+        at: Timestamp(8),
+        version: 9,
+        revision: Some(1),
+        ..AuditRecord::new(by, "created")
+    };
     let writes = [
         Write::Token(TokenWrite::CreateUser(Box::new(token), Box::new(user.clone()))),
         Write::RemoteApi(Box::new(remote.clone())),
-        Write::Audit(Box::new(record.clone())),
+        Write::audit(None, record.clone()),
     ];
     let extras = [Extra::User(user.into()), Extra::RemoteApi(remote.into()), Extra::Audit(record.into())];
     let roles = [auth::Role::Viewer, auth::Role::Administrator];

@@ -311,8 +311,7 @@ pub(crate) fn audited_command() -> Command {
     let service = ObjectId::Service(ServiceId::from_u128(6));
     let client = Author::Client { name: "eva".into(), node: "h1".into() };
     let authors = [Author::Cluster, Author::Rule(Rule::Memory), Author::Rule(Rule::Errors), client];
-    let audit_entry =
-        |by| Write::AuditEntry(service, Box::new(AuditEntry { by, description: "replicas 1 -> 2".into() }));
+    let audit_entry = |by| Write::audit(service, AuditRecord::new(by, "replicas 1 -> 2"));
     let replacement_task = NewTask {
         id: TaskId::from_u128(7),
         service: ServiceId::from_u128(6),
@@ -332,7 +331,7 @@ pub(crate) fn audited_command() -> Command {
 pub(crate) fn audited_state() -> State {
     let mut state = State::default();
     let writes =
-        audited_command().writes.into_iter().filter(|write| matches!(write, Write::AuditEntry(..))).collect();
+        audited_command().writes.into_iter().filter(|write| matches!(write, Write::Audit(..))).collect();
     state.apply(1, 1, Command { at: Timestamp(9), writes, ..Command::default() }).unwrap();
     state
 }

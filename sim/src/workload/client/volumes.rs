@@ -7,7 +7,7 @@ use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
 use shoal_core::labels::{DRAIN_DEADLINE, FAILURE_DELAY};
 use shoal_core::model::{
-    AuditEntry, Availability, Node as NodeObject, NodeSpec, NodeState, ObjectId, TaskState,
+    AuditRecord, Availability, Node as NodeObject, NodeSpec, NodeState, ObjectId, TaskState,
 };
 use shoal_core::storage::{self, PinRequest};
 use shoal_core::store::{Expect, State, Write};
@@ -40,8 +40,7 @@ impl Client {
     /// which delay applied to each decision.
     pub async fn configure_cluster(&self, node: &Node) {
         let Ok(state) = node.state() else { return };
-        let mut writes =
-            vec![Write::AuditEntry(ObjectId::Cluster, Box::new(AuditEntry::by_cluster("configured")))];
+        let mut writes = vec![Write::audit(ObjectId::Cluster, AuditRecord::by_cluster("configured"))];
         if let Some(cluster) = state.cluster().filter(|_| self.number().is_multiple_of(OVERRIDE_EVERY)) {
             let mut cluster = (**cluster).clone();
             cluster.spec.labels.insert(FAILURE_DELAY.key.to_owned(), "6s".to_owned());

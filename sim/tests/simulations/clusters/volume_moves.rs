@@ -80,8 +80,8 @@ async fn database() -> World {
     world.form().await.unwrap();
     world.hosts.iter().for_each(|host| host.engine.set_failure_rates(Default::default()));
     until("the volume should be reported", &world.nodes, |state| state.nodes().len() == 5).await;
-    let entry = Box::new(shoal_core::model::AuditEntry::by_cluster("configured"));
-    assert!(propose(&world, vec![Write::AuditEntry(shoal_core::model::ObjectId::Cluster, entry)]).await);
+    let entry = shoal_core::model::AuditRecord::by_cluster("configured");
+    assert!(propose(&world, vec![Write::audit(shoal_core::model::ObjectId::Cluster, entry)]).await);
     until("the volume should be reported", &world.nodes, |state| state.volume(VOLUME).is_some()).await;
     let mut task = TaskSpec::default();
     task.container.image = "db".into();

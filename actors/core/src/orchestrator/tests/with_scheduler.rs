@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::labels::Storage;
-use crate::model::{AuditEntry, Mount, MountKind, UpdateOrder, VolumeCopy, VolumeScope};
+use crate::model::{AuditRecord, Mount, MountKind, UpdateOrder, VolumeCopy, VolumeScope};
 use crate::scheduler::Scheduler;
 use crate::storage::creators;
 
@@ -36,7 +36,7 @@ impl World {
     }
 
     pub(super) fn finish_upgrade(&mut self) {
-        self.write(Write::AuditEntry(ObjectId::Cluster, Box::new(AuditEntry::by_cluster("upgraded"))));
+        self.write(Write::audit(ObjectId::Cluster, AuditRecord::by_cluster("upgraded")));
         for node in self.state.nodes().map(|node| node.id).collect::<Vec<_>>() {
             self.write(Write::NodeVolumes { node, added: Vec::new(), removed: Vec::new() });
         }

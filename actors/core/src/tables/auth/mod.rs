@@ -7,7 +7,7 @@ mod roles;
 mod sequence;
 mod tokens;
 
-pub use audit::{AUDIT_RECORDS_MAX, AuditKind, AuditLog, AuditRecord};
+pub use audit::{AUDIT_RECORDS_MAX, AuditLog};
 pub use model::{Caller, Credential, Denied, Principal, Token};
 pub use remote::RemoteApi;
 pub use roles::{HIDDEN, Permission, Role, User};

@@ -10,8 +10,7 @@ use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::{Method, Request, Response, StatusCode};
 use serde_json::Value;
-use shoal_core::auth::AuditKind;
-use shoal_core::model::{ClusterContainer, ClusterContainerSpec, ObjectId};
+use shoal_core::model::{AuditKind, ClusterContainer, ClusterContainerSpec, ObjectId};
 use shoal_core::store::{ApplyError, ContainerChange, State};
 
 use super::filter::Selection;

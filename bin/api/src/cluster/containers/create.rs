@@ -9,8 +9,7 @@ use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use shoal_actors::api::{ApiError, CreateError, CreatedContainer};
 use shoal_api_types::v1;
-use shoal_core::auth::AuditKind;
-use shoal_core::model::{ClusterContainer, NodeId, ObjectId, is_engine_id};
+use shoal_core::model::{AuditKind, ClusterContainer, NodeId, ObjectId, is_engine_id};
 use shoal_core::scheduler::{Explanation, Scheduler};
 use shoal_core::store::{ApplyError, Command, ContainerChange, State};
 

@@ -18,8 +18,7 @@ use std::time::Duration;
 use axum::extract::{FromRequest as _, Request};
 use hyper::{StatusCode, Uri};
 use serde_json::json;
-use shoal_core::auth::AuditKind;
-use shoal_core::model::{ClusterContainerSpec, ContainerState, NodeId, TaskId};
+use shoal_core::model::{AuditKind, ClusterContainerSpec, ContainerState, NodeId, TaskId};
 use shoal_core::store::{ContainerChange, State};
 
 pub(crate) use self::create::{explain_existing, explain_request};

@@ -14,7 +14,7 @@ use shoal_api::extension::{Context, HttpError, Permission};
 use shoal_api_types::{Network, Service};
 use shoal_core::auth::stacks::assigned_stacks;
 use shoal_core::labels::{SAVED_BY, STACK_LABEL, stack_of};
-use shoal_core::model::{self, Author, Change, Content, ContentKind, ObjectId};
+use shoal_core::model::{self, AuditRecord, Author, Content, ContentKind, ObjectId};
 use shoal_core::store::State;
 use shoal_stack::api::{Request, WithJson, get_list};
 use shoal_stack::changes::Changes;
@@ -63,9 +63,9 @@ pub(super) fn revision(state: &State, stack: &str) -> String {
 }
 
 /// Returns the last change to a service's spec. For a scheduled job, only clients count.
-fn last_change<'a>(state: &'a State, service: &model::Service) -> Option<&'a Change> {
+fn last_change<'a>(state: &'a State, service: &model::Service) -> Option<&'a AuditRecord> {
     state.changes(ObjectId::Service(service.id)).iter().rfind(|change| {
-        let is_by_client = matches!(change.audit_entry.by, Author::Client { .. });
+        let is_by_client = matches!(change.by, Author::Client { .. });
         change.version <= service.meta.spec_version && (is_by_client || !service.spec.is_scheduled())
     })
 }
@@ -76,11 +76,10 @@ pub(super) fn last_author<'a>(state: &'a State, stack: &str) -> Option<&'a Autho
     let (saved, removal) =
         (find(state, stack).map(|it| it.meta.spec_version), format!("removed service {stack}_"));
     let others = state.changes(ObjectId::Cluster).iter();
-    let others =
-        others.filter(|it| Some(it.version) == saved || it.audit_entry.description.contains(&removal));
+    let others = others.filter(|it| Some(it.version) == saved || it.description.contains(&removal));
     let services = Stack::named(state, stack).services;
     let changes = services.iter().filter_map(|service| last_change(state, service)).chain(others);
-    changes.max_by_key(|change| change.version).map(|change| &change.audit_entry.by)
+    changes.max_by_key(|change| change.version).map(|change| &change.by)
 }
 
 pub(super) async fn read(visit: &Visit, source: &Content) -> Result<String, HttpError> {
