@@ -169,14 +169,6 @@ impl Entry {
         REGISTRY.iter().filter(move |entry| entry.scopes.contains(&scope) && entry.section != INTERNAL)
     }
 
-    /// Returns whether only Shoal sets the label `key`.
-    #[must_use]
-    pub fn is_internal(scope: Scope, key: &str) -> bool {
-        REGISTRY
-            .iter()
-            .any(|entry| entry.section == INTERNAL && entry.scopes.contains(&scope) && entry.matches(key))
-    }
-
     pub(super) fn matches(&self, key: &str) -> bool {
         key == self.key || self.key.ends_with('.') && key.starts_with(self.key)
     }

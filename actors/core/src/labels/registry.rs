@@ -294,12 +294,6 @@ registry! {
             Service, text("a constraint");
     }
     INTERNAL => {
-        /// Records that the predefined `ingress` network was removed.
-        INGRESS_REMOVED: String = "shoal.ingress-removed",
-            Cluster, text("any value");
-        /// Records the `--data-path-port` of `swarm init`, which has no effect on traffic.
-        DATA_PATH_PORT: String = "shoal.data-path-port",
-            Cluster, text("a port");
         /// Marks a node that was paused for its disk usage. If a user reactivates the node, it is
         /// not paused again.
         PAUSED: String = "shoal.paused",

@@ -53,6 +53,10 @@ pub struct ClusterSpec {
     pub ca: CaSpec,
     /// Default address pools for networks created without a subnet.
     pub address_pools: AddressPools,
+    /// The `--data-path-port` of `swarm init`. It is reported, but has no effect on traffic.
+    pub data_path_port: Option<u16>,
+    /// Whether the predefined `ingress` network, which is not a stored object, was removed.
+    pub is_ingress_removed: bool,
 }
 
 impl Default for ClusterSpec {
@@ -69,6 +73,8 @@ impl Default for ClusterSpec {
             dispatcher: DispatcherSpec { heartbeat_period: Duration::from_millis(150) },
             ca: CaSpec { node_cert_expiry: Duration::from_secs(90 * 24 * 3600) },
             address_pools: AddressPools::default(),
+            data_path_port: None,
+            is_ingress_removed: false,
         }
     }
 }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use serde_json::Value;
-use shoal_core::labels::{INGRESS_REMOVED, validate_network};
+use shoal_core::labels::validate_network;
 use shoal_core::model::limits::{ALIASES_BYTES_MAX, LABELS_BYTES_MAX, PLACEMENTS_MAX};
 use shoal_core::model::{
     EngineNetwork, LocalNetwork, Network, NetworkAttachment, NetworkId, NetworkKind, NetworkSpec, Node,
@@ -175,7 +175,7 @@ pub(crate) fn custom_ingress(state: &State) -> Option<&Arc<Network>> {
 
 /// Returns whether the predefined `ingress` network has been neither removed nor replaced.
 pub(crate) fn has_predefined_ingress(state: &State) -> bool {
-    let is_removed = state.cluster().is_some_and(|cluster| INGRESS_REMOVED.is_set(&cluster.spec.labels));
+    let is_removed = state.cluster().is_some_and(|cluster| cluster.spec.is_ingress_removed);
     !is_removed && custom_ingress(state).is_none()
 }
 

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use shoal_core::labels::{DATA_PATH_PORT, Entry, LABEL_PREFIX, Labels, Scope, validate_cluster};
+use shoal_core::labels::{LABEL_PREFIX, Labels, validate_cluster};
 use shoal_core::model::limits::{LABELS_BYTES_MAX, TASK_HISTORY_MAX};
 use shoal_core::model::{AddressPools, Cluster, ClusterSpec, PoolsError};
 use shoal_core::store::State;
@@ -75,15 +75,14 @@ pub(crate) fn swarm_spec(json: SwarmSpec, base: &ClusterSpec) -> Result<ClusterS
     Ok(spec)
 }
 
-/// Returns the cluster's new labels. As in Swarm, they replace the old ones. Those that Shoal sets
-/// always stay, and its settings stay if the client sends no labels at all.
+/// Returns the cluster's new labels. As in Swarm, they replace the old ones, but Shoal's settings
+/// stay if the client sends no labels at all.
 fn labels(given: Option<Labels>, before: &Labels) -> Labels {
-    let keeps_settings = given.is_none();
-    let stays = |key: &str| {
-        Entry::is_internal(Scope::Cluster, key) || keeps_settings && key.starts_with(LABEL_PREFIX)
-    };
-    let kept = before.iter().filter(|(key, _)| stays(key)).map(|(key, value)| (key.clone(), value.clone()));
-    kept.chain(given.unwrap_or_default()).collect()
+    given.unwrap_or_else(|| {
+        let mut settings = before.clone();
+        settings.retain(|key, _| key.starts_with(LABEL_PREFIX));
+        settings
+    })
 }
 
 /// Validates a data path port like Swarm, and records it in `spec` so that it can be reported.
@@ -96,18 +95,18 @@ pub(crate) fn set_data_path_port(spec: &mut ClusterSpec, port: Option<i64>) -> R
         let problem = format!("invalid port {port}: expected a number from 1024 to 49151");
         return Err(HttpError::field("DataPathPort", problem));
     }
-    spec.labels.insert(DATA_PATH_PORT.key.to_owned(), port.to_string());
+    spec.data_path_port = u16::try_from(port).ok();
     Ok(())
 }
 
 fn data_path_port(spec: &ClusterSpec) -> u32 {
-    DATA_PATH_PORT.stored(&spec.labels).and_then(|port| port.parse().ok()).unwrap_or(DATA_PATH_PORT_DEFAULT)
+    spec.data_path_port.map_or(DATA_PATH_PORT_DEFAULT, u32::from)
 }
 
 /// Returns a warning for each cluster setting without effect. They are for `docker info`, because
 /// the Docker CLI prints no warnings when it creates a swarm or a network.
 pub(crate) fn ignored_settings(state: &State) -> Vec<String> {
-    let port = state.cluster().and_then(|cluster| DATA_PATH_PORT.stored(&cluster.spec.labels)).map(|port| {
+    let port = state.cluster().and_then(|cluster| cluster.spec.data_path_port).map(|port| {
         format!(
             "data path port {port} has no effect: overlay traffic uses the UDP port of each node's \
              advertise address, so allow that port in the firewall"
@@ -269,12 +268,18 @@ mod tests {
     }
 
     #[test]
-    fn update_keeps_internal_labels_and_keeps_settings_unless_labels_are_sent() {
-        let keys = ["a", "shoal.consul-api", "shoal.data-path-port", "shoal.ingress-removed"];
+    fn update_keeps_internal_fields_and_keeps_settings_unless_labels_are_sent() {
+        let keys = ["a", "shoal.consul-api"];
         let labels = keys.map(|key| (key.to_owned(), "true".to_owned())).into();
-        let base = ClusterSpec { labels, ..ClusterSpec::default() };
+        let base = ClusterSpec {
+            labels,
+            data_path_port: Some(7777),
+            is_ingress_removed: true,
+            ..ClusterSpec::default()
+        };
         for (json, kept) in [("{}", 1), (r#"{"Labels":null}"#, 1), (r#"{"Labels":{}}"#, 2)] {
             let spec = swarm_spec(serde_json::from_str(json).unwrap(), &base).unwrap();
+            assert_eq!((spec.data_path_port, spec.is_ingress_removed), (Some(7777), true));
             assert_eq!(spec.labels.into_keys().collect::<Vec<_>>(), keys[kept..], "{json}");
         }
     }

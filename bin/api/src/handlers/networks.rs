@@ -7,7 +7,7 @@ use hyper::{Request, Response, StatusCode};
 use serde::Deserialize as _;
 use serde_json::Value;
 use shoal_actors::api::ApiError;
-use shoal_core::labels::{INGRESS_REMOVED, MIGRATE_RUN};
+use shoal_core::labels::MIGRATE_RUN;
 use shoal_core::model::{Cluster, EngineNetwork, Network, NetworkId, NetworkKind, NetworkSpec, ObjectId};
 use shoal_core::store::{Expect, State, Write};
 use shoal_runtime_docker::BRIDGE_LABEL;
@@ -355,6 +355,6 @@ fn check_predefined_ingress(state: &State) -> Result<(), HttpError> {
 fn predefined_ingress_removal(state: &State) -> Result<(Vec<Expect>, Vec<Write>), HttpError> {
     let mut cluster = Cluster::clone(state.cluster().ok_or(ApiError::NotInCluster)?);
     let unchanged = Expect::SpecVersion(ObjectId::Cluster, cluster.meta.spec_version);
-    cluster.spec.labels.insert(INGRESS_REMOVED.key.to_owned(), "true".to_owned());
+    cluster.spec.is_ingress_removed = true;
     Ok((vec![unchanged], vec![Write::Cluster(Box::new(cluster))]))
 }
