@@ -243,7 +243,7 @@ impl MemberDoctor {
             }
         };
         // Open the connection first, so that the handshake is not part of the measured round trip.
-        if let Err(error) = call(Kind::Probe, 0).await
+        if let Err(error) = call(Kind::PeerStatus, 0).await
             && !matches!(error, CallError::Rejected(_))
         {
             return Reachability::Unreachable(error.to_string());

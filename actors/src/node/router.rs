@@ -200,7 +200,7 @@ impl Handler for Router {
                     };
                     codec::encode(&response).map_err(|error| reject(error.to_string()))
                 }
-                (Kind::Probe, _) if body.is_empty() => {
+                (Kind::PeerStatus, _) => {
                     let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
                     let routing = member
                         .data_plane

@@ -87,7 +87,7 @@ impl Prober {
 
 async fn probe(endpoint: &Endpoint, node: NodeId, addr: &str, timeout: Duration) -> Option<PeerStatus> {
     let peer = Peer { node_id: Some(node), addr: addr.parse().ok()? };
-    decode(&endpoint.call(&peer, Kind::Probe, Vec::new(), timeout).await.ok()?)
+    decode(&endpoint.call(&peer, Kind::PeerStatus, Vec::new(), timeout).await.ok()?)
 }
 
 fn decode(body: &[u8]) -> Option<PeerStatus> {

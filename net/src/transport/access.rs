@@ -44,6 +44,7 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         | Kind::Wake
         | Kind::Gossip
         | Kind::Probe
+        | Kind::PeerStatus
         | Kind::Instance
         | Kind::Clock
         | Kind::ImagesInUse

@@ -172,6 +172,7 @@ pub(crate) const fn is_stream(kind: Kind) -> bool {
         | Kind::ContainerRecords
         | Kind::Gossip
         | Kind::Probe
+        | Kind::PeerStatus
         | Kind::Instance
         | Kind::Clock
         | Kind::Diagnose

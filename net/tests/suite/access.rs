@@ -71,6 +71,7 @@ fn may(role: Role, kind: Kind) -> bool {
         | Kind::Metrics
         | Kind::Wake
         | Kind::Probe
+        | Kind::PeerStatus
         | Kind::Instance
         | Kind::Clock
         | Kind::ImagesInUse
@@ -185,6 +186,7 @@ pub async fn worker_cannot_serve_requests_meant_for_managers(test_net: Arc<dyn T
                     kind,
                     Kind::Gossip
                         | Kind::Probe
+                        | Kind::PeerStatus
                         | Kind::Instance
                         | Kind::Clock
                         | Kind::Diagnose

@@ -155,9 +155,10 @@ kinds! {
     Feed = 63 in Dispatch,
     /// A stream or datagram that carries a message of the `chitchat` gossip library.
     Gossip = 64 in Gossip,
-    /// `v1::LivenessChallenge` → `v1::NodeSignature`. Checks that a node is alive. An empty request
-    /// returns `v1::PeerStatus`.
+    /// `v1::LivenessChallenge` → `v1::NodeSignature`. Checks that a node is alive.
     Probe = 65 in Gossip,
+    /// `()` → `v1::PeerStatus`. Fetches what a node knows about failures while there is no leader.
+    PeerStatus = 66 in Gossip,
     /// `()` → `v1::Instance`. Identifies the daemon process, to detect two hosts with the same node
     /// ID.
     Instance = 70 in Gossip,

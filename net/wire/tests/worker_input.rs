@@ -103,7 +103,7 @@ fn every_field_from_a_worker_is_listed_in_worker_input_doc() {
         ("Metrics", names::<Alert>()),
         ("History", names::<shoal_core::metrics::Point>()),
         ("Wake", names::<v1::WakeRequest>()),
-        ("Probe", names::<v1::PeerStatus>()),
+        ("PeerStatus", names::<v1::PeerStatus>()),
         ("Instance", names::<v1::Instance>()),
         ("Diagnose", names::<v1::Finding>()),
         ("Restore", names::<v1::RestoreReply>()),

@@ -26,7 +26,7 @@ pub const FORGED: TaskId = TaskId::from_u128(0xbad);
 const SESSION: Duration = Duration::from_secs(5);
 
 /// The calls that workers serve. The imposter responds to them with [`OVERSIZED_BYTES`] bytes.
-const WORKER_CALLS: [Kind; 3] = [Kind::History, Kind::Probe, Kind::Instance];
+const WORKER_CALLS: [Kind; 4] = [Kind::History, Kind::Probe, Kind::PeerStatus, Kind::Instance];
 const OVERSIZED_BYTES: usize = 100_000;
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 

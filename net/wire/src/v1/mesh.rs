@@ -31,7 +31,7 @@ pub struct WakeResponse {
     pub hold_ms: u32,
 }
 
-/// Response to a `Kind::Probe` request with an empty body.
+/// Response to a `Kind::PeerStatus` request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
     /// Nodes that the sender cannot reach. The receiver confirms this with its own probes.
