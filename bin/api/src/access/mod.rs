@@ -23,7 +23,7 @@ use std::sync::Arc;
 use shoal_core::admission::confinement::is_granted;
 use shoal_core::auth::{Permission, Role, User};
 use shoal_core::labels::stack_of;
-use shoal_core::model::{AuditRecord, Author, Task};
+use shoal_core::model::Task;
 use shoal_core::store::State;
 
 use crate::context::{Caller, Context};
