@@ -392,6 +392,7 @@ impl Handler<StopActor> for DispatcherActor {
     type Result = ();
 
     fn handle(&mut self, _: StopActor, ctx: &mut Context<Self>) {
+        self.parts.metrics.sessions.set(0);
         self.leading = None;
         ctx.stop();
     }
