@@ -4,7 +4,7 @@ use serde::de::DeserializeOwned;
 use shoal_wire::codec;
 
 use super::message::{Append, AppendReply, Chunk, ChunkReply, VoteMessage, VoteReply};
-use crate::client::batch::Batch;
+use crate::batch::Batch;
 use crate::log::replay::Entries;
 use crate::log::snapshot;
 

@@ -11,7 +11,7 @@ use shoal_wire::{Kind, codec};
 
 use super::error::ProposeError;
 use super::message::{self, Append, AppendReply, Chunk, ChunkReply, VoteMessage, VoteReply};
-use super::types::{TypeConfig, Vote};
+use super::types::{self, TypeConfig, Vote};
 use crate::consensus::Consensus;
 use crate::election::pre_vote::{last_log_to_compare, would_grant_pre_vote};
 
@@ -56,7 +56,7 @@ impl Consensus {
     async fn append(&self, from: NodeId, body: &[u8]) -> Result<Vec<u8>, String> {
         let Append::V1(request) = read(body)?;
         own_vote(from, &request.vote)?;
-        self.can_read(message::needs(&request.entries))?;
+        self.can_read(types::needs(&request.entries))?;
         if !request.vote.committed {
             return Err("received entries from a node that is not the leader".into());
         }

@@ -21,6 +21,17 @@
 //! - **Full disk**: writes are retried until there is space. Meanwhile the node does not
 //!   acknowledge entries, lead or vote.
 //!
+//! # Layers
+//!
+//! A module imports only from its own layer, without cycles, and from the layers before it:
+//!
+//! 1. `disk`, `error`, `config`, `transport`, `runtime`, `health`, `stats`, `batch` and `types`.
+//! 2. `log` stores entries, votes and snapshots.
+//! 3. `message`, `reachability`, `network` and `queues` are the other parts of a running instance,
+//!    and `consensus` holds them all.
+//! 4. `client`, `election`, `compaction`, `membership` and `incoming` act on that instance.
+//! 5. `start`, `handle`, `actor` and `memory` start it and expose it.
+//!
 //! # Example
 //!
 //! Create a cluster with one manager and commit a command:
@@ -47,7 +58,9 @@
 #![forbid(unsafe_code)]
 
 mod actor;
+mod batch;
 mod client;
+mod compaction;
 mod config;
 mod consensus;
 pub mod disk;
@@ -63,6 +76,8 @@ mod membership;
 mod memory;
 mod message;
 mod network;
+mod queues;
+mod reachability;
 mod runtime;
 mod start;
 mod stats;
@@ -75,7 +90,6 @@ mod tests;
 pub use actor::{RaftActor, Start, Stop};
 pub use config::{RaftConfig, Timing};
 pub use consensus::Leadership;
-pub use election::retained_vote::{forget, retain_vote};
 pub use error::{KeyError, MembershipError, OpenError, ProposeError, StartError};
 pub use handle::RaftHandle;
 pub use log::backup;
@@ -83,6 +97,7 @@ pub use log::frame::encryption_key_id;
 pub use log::inspect;
 pub use log::key::{DataKey, KeyId};
 pub use log::key_ring::KeyRing;
+pub use log::retained_vote::{forget, retain_vote};
 pub use log::version_check::check_version;
 pub use memory::MemoryNetwork;
 pub use stats::{Histogram, RaftStats};

@@ -13,10 +13,10 @@ use tokio::time::{Instant, timeout_at};
 
 use super::error::{MembershipError, ProposeError};
 use super::types::RaftNode;
-use crate::client::attempt::Retryable;
 use crate::client::propose;
 use crate::consensus::Consensus;
-use crate::election::reachability::REACHABLE_WITHIN;
+use crate::queues::attempt::Retryable;
+use crate::reachability::REACHABLE_WITHIN;
 
 /// Maximum number of managers in a cluster.
 const MANAGERS_MAX: usize = 7;

@@ -1,6 +1,5 @@
 //! Wire format of openraft's messages. Each message is wrapped in a versioned enum.
 
-use openraft::EntryPayload;
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
@@ -10,21 +9,12 @@ use serde::{Deserialize, Serialize};
 use shoal_core::model::NodeId;
 use shoal_core::version::ShoalVersion;
 
-use super::types::{Entry, LogId, TypeConfig};
+use super::types::{LogId, TypeConfig};
 use crate::log::snapshot;
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Append {
     V1(AppendEntriesRequest<TypeConfig>),
-}
-
-/// Returns the minimum Shoal version that can read `entries`.
-pub(super) fn needs(entries: &[Entry]) -> ShoalVersion {
-    let batches = entries.iter().map(|entry| match &entry.payload {
-        EntryPayload::Normal(batch) => batch.needs(),
-        EntryPayload::Blank | EntryPayload::Membership(_) => ShoalVersion::EARLIEST,
-    });
-    batches.max().unwrap_or_default()
 }
 
 #[derive(Serialize, Deserialize)]

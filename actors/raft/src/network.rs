@@ -29,7 +29,7 @@ use super::runtime::Scope;
 use super::stats::Counters;
 use super::transport::{RaftTransport, TransportError};
 use super::types::{LogId, RaftNode, TypeConfig, Vote};
-use crate::election::reachability::PeerReachability;
+use crate::reachability::PeerReachability;
 
 /// Timeout for a follower to receive and persist entries.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(3);

@@ -2,12 +2,14 @@
 
 use std::io::Cursor;
 
+use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 use shoal_core::model::NodeId;
 use shoal_core::store::ApplyError;
+use shoal_core::version::ShoalVersion;
 
 use super::runtime::Runtime;
-use crate::client::batch::Batch;
+use crate::batch::Batch;
 
 /// A manager's entry in the Raft membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,3 +49,12 @@ pub(super) type StorageError = openraft::StorageError<NodeId>;
 pub(super) type StorageIoError = openraft::StorageIOError<NodeId>;
 pub(super) type StoredMembership = openraft::StoredMembership<NodeId, RaftNode>;
 pub(super) type SnapshotMeta = openraft::SnapshotMeta<NodeId, RaftNode>;
+
+/// Returns the minimum Shoal version that can read `entries`.
+pub(super) fn needs(entries: &[Entry]) -> ShoalVersion {
+    let batches = entries.iter().map(|entry| match &entry.payload {
+        EntryPayload::Normal(batch) => batch.needs(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => ShoalVersion::EARLIEST,
+    });
+    batches.max().unwrap_or_default()
+}

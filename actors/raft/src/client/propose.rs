@@ -12,11 +12,11 @@ use shoal_wire::v1::{Outcome, ProposeRequest, ProposeResponse};
 use shoal_wire::{Kind, codec};
 use tokio::time::{Instant, timeout_at};
 
-use crate::client::attempt::{Attempt, Retryable};
-use crate::client::batch::COMMAND_BYTES_MAX;
-use crate::client::proposer::Failure;
+use crate::batch::COMMAND_BYTES_MAX;
 use crate::consensus::Consensus;
 use crate::error::ProposeError;
+use crate::queues::attempt::{Attempt, Retryable};
+use crate::queues::proposer::Failure;
 use crate::transport::TransportError;
 
 /// Timeout for a proposal, including retries.

@@ -7,10 +7,10 @@ use shoal_wire::Kind;
 use shoal_wire::v1::Outcome;
 use tokio::time::{Instant, timeout_at};
 
-use crate::client::attempt::{Attempt, Retryable};
-use crate::client::read_queue::ReadQueue;
 use crate::consensus::Consensus;
 use crate::error::ProposeError;
+use crate::queues::attempt::{Attempt, Retryable};
+use crate::queues::read_queue::ReadQueue;
 
 const READ_TIMEOUT: Duration = Duration::from_millis(1_500);
 

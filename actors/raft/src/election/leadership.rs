@@ -9,7 +9,7 @@ use shoal_core::model::NodeId;
 use tokio::time::Instant;
 
 use crate::consensus::{Consensus, Leadership};
-use crate::election::reachability::REACHABLE_WITHIN;
+use crate::reachability::REACHABLE_WITHIN;
 
 /// Polling interval when nothing changes.
 const TICK: Duration = Duration::from_millis(260);
@@ -78,7 +78,7 @@ impl Consensus {
     /// Returns whether `predicate` holds for a majority of the voters.
     pub(crate) fn is_majority(&self, predicate: impl Fn(NodeId) -> bool) -> bool {
         let membership = Arc::clone(&self.raft.metrics().borrow().membership_config);
-        crate::election::reachability::majority(membership.membership().get_joint_config(), predicate)
+        crate::reachability::majority(membership.membership().get_joint_config(), predicate)
     }
 
     /// Returns whether a manager responded to a call sent within `within`. Incoming messages do not

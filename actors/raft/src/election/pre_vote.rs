@@ -11,8 +11,8 @@ use shoal_core::model::NodeId;
 use shoal_wire::Kind;
 
 use crate::consensus::Consensus;
-use crate::election::reachability::majority;
 use crate::message::{VoteMessage, VoteReply};
+use crate::reachability::majority;
 use crate::types::{LogId, RaftNode};
 
 /// Timeout for a pre-vote response, which involves no disk I/O.

@@ -1,7 +1,6 @@
 //! Raft storage: the log, the vote, snapshots, their encryption keys, and the state machine.
 
 pub mod backup;
-pub(crate) mod compaction;
 pub(crate) mod dedup;
 pub(crate) mod frame;
 pub(crate) mod index;
@@ -10,6 +9,7 @@ pub(crate) mod key;
 pub(crate) mod key_ring;
 pub(crate) mod outputs;
 pub(crate) mod replay;
+pub(crate) mod retained_vote;
 pub(crate) mod snapshot;
 pub(crate) mod state_machine;
 pub(crate) mod store;

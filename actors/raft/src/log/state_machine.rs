@@ -13,7 +13,7 @@ use shoal_core::model::Timestamp;
 use shoal_core::store::{Event, State};
 use tokio::sync::{broadcast, watch};
 
-use crate::client::batch::Batch;
+use crate::batch::Batch;
 use crate::log::outputs::Outputs;
 use crate::log::snapshot::{self, Replicated, SnapshotError, SnapshotStore};
 use crate::stats::Counters;

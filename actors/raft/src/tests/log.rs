@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage;
-use openraft::{LeaderId, RaftLogReader};
+use openraft::{EntryPayload, LeaderId, RaftLogReader};
 use proptest::prelude::*;
 use shoal_core::model::NodeId;
 use shoal_core::version::ShoalVersion;
 
 use super::disks::MemDisk;
-use crate::client::batch::Batch;
+use crate::batch::Batch;
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::log::inspect::{COMMITTED, EntryId, Record, Segment};

@@ -20,7 +20,7 @@ use shoal_wire::v1::ProposeResponse;
 use shoal_wire::{Kind, codec};
 
 use super::cluster::{Cluster, id};
-use crate::client::batch::Batch;
+use crate::batch::Batch;
 use crate::disk::{Disk, FileDisk};
 use crate::log::store::LogStore;
 use crate::message::Append;

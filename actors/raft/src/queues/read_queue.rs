@@ -4,8 +4,8 @@ use openraft::error::{CheckIsLeaderError, RaftError};
 use shoal_core::injected_bugs::{Bug, is_injected};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::client::attempt::{Attempt, Retryable};
 use crate::error::ProposeError;
+use crate::queues::attempt::{Attempt, Retryable};
 use crate::runtime::Scope;
 use crate::types::Raft;
 

@@ -16,7 +16,7 @@ impl Retryable {
     }
 
     /// Creates a failure for an attempt that may have taken effect.
-    pub(super) fn unknown_outcome(reason: impl Into<String>) -> Self {
+    pub(crate) fn unknown_outcome(reason: impl Into<String>) -> Self {
         Self { reason: reason.into(), unknown_outcome: true }
     }
 }

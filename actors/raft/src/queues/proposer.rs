@@ -16,7 +16,7 @@ use shoal_core::version::ShoalVersion;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::client::batch::{BATCH_BYTES, BATCH_COMMANDS, Batch};
+use crate::batch::{BATCH_BYTES, BATCH_COMMANDS, Batch};
 use crate::runtime::Scope;
 use crate::stats::Counters;
 use crate::types::{Raft, Reply};
