@@ -13,8 +13,8 @@ use bollard::query_parameters::{
     RemoveContainerOptionsBuilder, StartContainerOptions, StopContainerOptionsBuilder,
 };
 use bollard::{API_DEFAULT_VERSION, Docker};
-use shoal_core::image::ImageSource;
 use shoal_core::image::cleanup::CleanupThreshold;
+use shoal_core::image::{ImageArchive, ImageOffer, ImageSource};
 use shoal_core::model::{
     BoxFuture, ContainerSpec, ContainerStatus, NetworkId, NodeDescription, NodeId, PortMode, Task, TaskId,
     VolumeScope,
@@ -30,7 +30,7 @@ use crate::bridges::Bridges;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 use crate::files::Files;
 use crate::generic::Reservations;
-use crate::images::{Cleanup, Images, MeasureDisk};
+use crate::images::{self, Cleanup, Images, MeasureDisk};
 use crate::probe::Prober;
 use crate::processes::Processes;
 use crate::volume_data::VolumeData;
@@ -76,7 +76,7 @@ pub struct DockerController {
     /// Per-task locks, held while the container is created or removed.
     creating: Mutex<BTreeMap<TaskId, Arc<tokio::sync::Mutex<()>>>>,
     pub(crate) images: Images,
-    pub(crate) promised: Reservations,
+    promised: Reservations,
     files: Files,
     /// Unfinished tasks whose secret and config files were written by this daemon process. Their
     /// files are kept even if no container exists yet.
@@ -226,7 +226,7 @@ impl DockerController {
         let docker = self.docker()?;
         let image = Box::pin(self.images.get(docker, task, progress)).await?;
         body.image = Some(image.reference);
-        let _promise = self.assign_generic(task, &mut body).await?;
+        let _promise = self.promised.assign(docker, task, &mut body).await?;
         let bridges = self.bridges.create_for_task(docker, &task.networks).await?;
         networks::rename(&mut body, task, &bridges.names);
         let name = task.name();
@@ -466,6 +466,20 @@ impl DockerController {
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// Verifies an untrusted archive against the offered ID, and loads the image without tags.
+    /// Returns its ID in this engine.
+    ///
+    /// # Errors
+    /// Returns the cause if the archive is invalid, too large or too slow, or the engine rejects it.
+    pub async fn receive_image(
+        &self,
+        offer: ImageOffer,
+        archive: Box<dyn ImageArchive>,
+    ) -> Result<String, String> {
+        let docker = self.docker().map_err(|error| error.to_string())?;
+        images::receive(docker, offer, archive).await.map_err(|error| error.to_string())
     }
 }
 

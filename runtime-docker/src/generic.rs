@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bollard::Docker;
 use bollard::models::{ContainerCreateBody, GenericResources};
 use bollard::query_parameters::ListContainersOptionsBuilder;
 use parking_lot::Mutex;
@@ -11,7 +12,6 @@ use shoal_core::model::{Task, TaskId};
 use shoal_core::task::ControllerError;
 
 use crate::call::{INSPECT_TIMEOUT, within};
-use crate::controller::DockerController;
 use crate::labels;
 
 /// Prefix of the environment variable for each resource kind, as in Docker.
@@ -94,11 +94,12 @@ impl Drop for Reservation<'_> {
     }
 }
 
-impl DockerController {
+impl Reservations {
     /// Assigns the task's reserved generic resources and adds them to the request's environment and
     /// labels.
-    pub(crate) async fn assign_generic(
+    pub(crate) async fn assign(
         &self,
+        docker: &Docker,
         task: &Task,
         body: &mut ContainerCreateBody,
     ) -> Result<Option<Reservation<'_>>, ControllerError> {
@@ -106,15 +107,14 @@ impl DockerController {
         if wanted.is_empty() {
             return Ok(None);
         }
-        let _choosing = self.promised.assign_lock.lock().await;
-        let docker = self.docker()?;
+        let _choosing = self.assign_lock.lock().await;
         let info = within(INSPECT_TIMEOUT, docker.info()).await.map_err(crate::call::Failure::unavailable)?;
         let live = ["created", "restarting", "running", "paused"].map(str::to_owned).to_vec();
         let filters =
             [("label".to_owned(), vec![labels::RESOURCES.to_owned()]), ("status".to_owned(), live)].into();
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
         let listed = within(INSPECT_TIMEOUT, docker.list_containers(Some(options))).await;
-        let mut taken: Names = self.promised.to.lock().values().flatten().cloned().collect();
+        let mut taken: Names = self.to.lock().values().flatten().cloned().collect();
         for container in listed.map_err(crate::call::Failure::unavailable)? {
             taken.extend(read(container.labels.unwrap_or_default().get(labels::RESOURCES).map_or("", |l| l)));
         }
@@ -124,8 +124,8 @@ impl DockerController {
         if !chosen.is_empty() {
             body.labels.get_or_insert_default().insert(labels::RESOURCES.to_owned(), written(&chosen));
         }
-        self.promised.to.lock().insert(task.id, chosen);
-        Ok(Some(Reservation(&self.promised, task.id)))
+        self.to.lock().insert(task.id, chosen);
+        Ok(Some(Reservation(self, task.id)))
     }
 }
 

@@ -7,6 +7,16 @@
 //! Several nodes may share an engine, because each node only touches containers labeled with its
 //! ID. Labels follow Docker's swarm mode, so tools that read them keep working.
 //!
+//! # Layers
+//!
+//! A module imports only from its own layer, without cycles, and from the layers before it:
+//!
+//! 1. `call` and `labels` are shared by all engine requests.
+//! 2. Most other modules handle one concern, such as `images`, `networks` or `volumes`. They take
+//!    an engine client, and do not know the controller.
+//! 3. `controller` combines them.
+//! 4. `standalone` and `cluster` extend the controller to containers that are not tasks.
+//!
 //! # Example
 //!
 //! List the containers of one node:

@@ -25,6 +25,7 @@ pub(crate) use self::cleanup::Cleanup;
 pub use self::cleanup::MeasureDisk;
 use self::pull::PullError;
 use self::transfer::TransferError;
+pub(crate) use self::transfer::receive;
 use crate::call::{Failure, INSPECT_TIMEOUT, within};
 
 /// Maximum number of images that are received at once.
@@ -218,13 +219,7 @@ impl Images {
             let received = match self.cached(docker, offer.id.to_string()).await? {
                 Some(id) => Ok(id),
                 None => {
-                    self.recorded(
-                        docker,
-                        container,
-                        None,
-                        Box::pin(transfer::receive(docker, offer, archive)),
-                    )
-                    .await
+                    self.recorded(docker, container, None, Box::pin(receive(docker, offer, archive))).await
                 }
             };
             match received {

@@ -24,7 +24,7 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(300);
 const LOADED: &str = "Loaded image ID: ";
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum TransferError {
+pub(crate) enum TransferError {
     #[error(transparent)]
     Archive(#[from] ArchiveError),
     #[error("{0}")]
@@ -38,24 +38,8 @@ pub(super) enum TransferError {
     Unavailable(#[from] ControllerError),
 }
 
-impl crate::DockerController {
-    /// Verifies an untrusted archive against the offered ID, and loads the image without tags.
-    /// Returns its ID in this engine.
-    ///
-    /// # Errors
-    /// Returns the cause if the archive is invalid, too large or too slow, or the engine rejects it.
-    pub async fn receive_image(
-        &self,
-        offer: ImageOffer,
-        archive: Box<dyn ImageArchive>,
-    ) -> Result<String, String> {
-        let docker = self.docker().map_err(|error| error.to_string())?;
-        receive(docker, offer, archive).await.map_err(|error| error.to_string())
-    }
-}
-
 /// Receives and verifies the offered image. Returns its ID in the local engine.
-pub(super) async fn receive(
+pub(crate) async fn receive(
     docker: &Docker,
     offer: ImageOffer,
     archive: Box<dyn ImageArchive>,
