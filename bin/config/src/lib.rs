@@ -2,6 +2,14 @@
 //! TOML file and the defaults. It is validated once, and other code does not depend on a setting's
 //! source. [`NodeConfig::load`] is the entry point.
 //!
+//! # Layers
+//!
+//! A module imports only from its own layer, without cycles, and from the layers before it:
+//!
+//! 1. `keys`, `values`, `layers`, `error` and `redact` describe the settings.
+//! 2. `file`, `env` and `flags` read one source each, and `sources` merges them.
+//! 3. `node_config` validates the result. `data_dir` and `disk` are independent of it.
+//!
 //! # Example
 //!
 //! ```
@@ -26,6 +34,7 @@ mod keys;
 mod layers;
 mod node_config;
 mod redact;
+mod sources;
 mod values;
 
 pub use data_dir::{DataDir, DataDirError};

@@ -14,7 +14,8 @@ use super::ConfigError;
 use super::error::Source;
 #[cfg(test)]
 use super::keys;
-use super::layers::{self, Entry, Layer};
+use super::layers::{Entry, Layer};
+use super::sources;
 use super::values::{self, ApiListen, Engine, InvalidValue, JoinTarget, invalid};
 
 /// File name of the default API socket.
@@ -159,7 +160,7 @@ impl NodeConfig {
     /// # Errors
     /// Returns the first problem with its source and remedy, or clap's request to print help.
     pub fn load(args: &[OsString], environment: &BTreeMap<String, String>) -> Result<Self, ConfigError> {
-        Self::from_layer(&layers::read(args, environment)?)
+        Self::from_layer(&sources::read(args, environment)?)
     }
 
     /// Returns the default Unix socket of the cluster endpoint, or `None` if `cluster_api` already
