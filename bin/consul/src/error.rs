@@ -5,7 +5,7 @@ use shoal_api::extension::HttpError;
 use shoal_core::discovery::RequestError;
 use shoal_core::kv::KvError;
 
-use crate::call::{Reply, TEXT, reply};
+use crate::reply::{Reply, TEXT, reply};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Error {

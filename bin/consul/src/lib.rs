@@ -5,9 +5,19 @@
 //! and JSON are those of Consul 1.7.3. Unsupported features cause an error that names them.
 //!
 //! [`serve`] runs the API's own listeners, and [`ConsulApi::router`] mounts it in the Docker API.
+//!
+//! # Layers
+//!
+//! A module imports only from its own layer, without cycles, and from the layers before it:
+//!
+//! 1. `reply` and `error` build responses.
+//! 2. `params`, `input`, `registration`, `filter` and `json` convert requests and results.
+//! 3. `api` holds the shared state, with its `cache` and `budget`, and `call` is one request.
+//! 4. `routes` has the handlers, and `server` the listeners.
 
 #![forbid(unsafe_code)]
 
+mod api;
 mod budget;
 mod cache;
 mod call;
@@ -17,6 +27,7 @@ mod input;
 mod json;
 mod params;
 mod registration;
+mod reply;
 mod routes;
 mod server;
 
@@ -30,43 +41,14 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use axum::routing::any;
 use axum::{Extension, Router};
-use shoal_actors::discovery::{AgentInfo, Discovery};
 use shoal_api::extension::{Context, Permission, RequestPath, WriteLimit};
-use tokio::sync::watch;
 
-use self::budget::Budgets;
-use self::cache::BodyCache;
+pub use self::api::ConsulApi;
 use self::call::Client;
 use self::error::Error;
 pub use self::server::{HostListener, serve};
 
-/// The state that all listeners share.
-pub struct ConsulApi {
-    discovery: Arc<dyn Discovery>,
-    agent: watch::Receiver<AgentInfo>,
-    cache: BodyCache,
-    budgets: Budgets,
-    /// Set when the daemon stops, which ends blocking queries and closes connections.
-    stopping: watch::Sender<bool>,
-}
-
 impl ConsulApi {
-    #[must_use]
-    pub fn new(discovery: Arc<dyn Discovery>) -> Arc<Self> {
-        Arc::new(Self {
-            agent: discovery.agent(),
-            discovery,
-            cache: BodyCache::default(),
-            budgets: Budgets::new(),
-            stopping: watch::Sender::default(),
-        })
-    }
-
-    /// Resolves when the daemon stops.
-    async fn stopped(&self) {
-        let _ = self.stopping.subscribe().wait_for(|stopping| *stopping).await;
-    }
-
     /// Returns the routes for [`shoal_api::ServeOptions::extensions`]. They serve `/v1/kv/KEY` as
     /// `/shoal/v1/consul/v1/kv/KEY`, and so on, with the rights of the API's client. They work only
     /// on managers, and also while the Consul API is turned off.

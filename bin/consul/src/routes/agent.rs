@@ -10,10 +10,11 @@ use shoal_core::catalog::{Check, CheckKind, CheckStatus, Health, Instance, Origi
 use shoal_core::discovery::{Blocking, Body, Consistency, Mutation, Query, RequestError};
 use tokio::time::Instant;
 
-use crate::call::{Call, Outcome, TEXT, empty, reply, set_text};
+use crate::call::{Call, Outcome};
 use crate::error::Error;
 use crate::params::parse_bool;
 use crate::registration::{CheckInput, ServiceInput, parse_health};
+use crate::reply::{TEXT, empty, reply, set_text};
 use crate::{input, json};
 
 #[derive(Clone, Copy)]

@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 use shoal_core::catalog::{CatalogNode, Check, Health, Registration, ServiceEntry};
 use shoal_core::discovery::{Body, Consistency, Mutation, Query, RequestError};
 
-use crate::call::{Call, Outcome, boolean, set};
+use crate::call::{Call, Outcome};
 use crate::error::Error;
 use crate::registration::{CatalogCheckInput, ServiceInput};
+use crate::reply::{boolean, set};
 use crate::{input, json};
 
 #[derive(Clone, Copy)]

@@ -6,9 +6,10 @@ use shoal_core::kv::{KvError, Op, SessionId, Value, Verb};
 use shoal_core::model::Secret;
 
 use super::session::{UNKNOWN, parse_id};
-use crate::call::{Call, Outcome, TEXT, boolean, empty, reply, with_index};
+use crate::call::{Call, Outcome};
 use crate::error::Error;
 use crate::json;
+use crate::reply::{TEXT, boolean, empty, reply, with_index};
 
 pub(super) async fn handle(call: &Call<'_>) -> Outcome {
     let op = match call.method {

@@ -27,9 +27,10 @@ use shoal_core::model::NetworkId;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::ConsulApi;
-use crate::call::{Call, Client, Outcome, Reply, TEXT, empty, reply, set_text};
+use crate::call::{Call, Client, Outcome};
 use crate::error::Error;
 use crate::params::Params;
+use crate::reply::{Reply, TEXT, empty, reply, set_text};
 
 /// Size above which a request body needs a permit.
 const SMALL_BODY_BYTES: u64 = 16 << 10;

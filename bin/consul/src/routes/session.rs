@@ -10,10 +10,11 @@ use shoal_core::discovery::{Body, Mutation, Query};
 use shoal_core::kv::{Behavior, SessionId, SessionSpec};
 use shoal_core::units::parse_duration;
 
-use crate::call::{Call, JSON, Outcome, boolean, reply};
+use crate::call::{Call, Outcome};
 use crate::error::Error;
 use crate::input::{self, GoDuration};
 use crate::json;
+use crate::reply::{JSON, boolean, reply};
 
 const LOCK_DELAY_DEFAULT: Duration = Duration::from_secs(15);
 /// Stands for a text that cannot be the ID of any session.

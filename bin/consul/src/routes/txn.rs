@@ -12,8 +12,9 @@ use shoal_core::model::Secret;
 
 use super::kv::holder;
 use super::session::parse_id;
-use crate::call::{Call, Outcome, with_leader};
+use crate::call::{Call, Outcome};
 use crate::error::Error;
+use crate::reply::with_leader;
 use crate::{input, json};
 
 const WRITE_VERBS: [&str; 7] = ["set", "cas", "lock", "unlock", "delete", "delete-tree", "delete-cas"];
