@@ -10,7 +10,7 @@ use shoal_core::metrics::{Plot, Point, format, step};
 use shoal_core::model::{AuditRecord, Metric, Timestamp};
 use shoal_core::units;
 
-use crate::pages::events;
+use crate::revisions;
 use crate::ui::{Html, Tone, alert, empty_state, markup};
 
 const HOURS_DEFAULT: u64 = 24;
@@ -149,7 +149,7 @@ fn markers<'a>(
             x: format!("{at:.1}"),
             is_revision: change.revision.is_some(),
             label: labeled.map(|revision| format!("r{revision}")).unwrap_or_default(),
-            description: format!("{} ({})", events::description(change), change.by),
+            description: format!("{} ({})", revisions::description(change), change.by),
         }
     };
     changes.rev().map(marker).collect()

@@ -10,6 +10,16 @@
 //!
 //! The daemon mounts [`router`] in the API server, and runs [`emulate_terminal`] in a child process
 //! for each container shell.
+//!
+//! # Layers
+//!
+//! A module imports only from its own layer, without cycles, and from the layers before it:
+//!
+//! 1. `visit` is one request, and `api`, `input`, `links` and `sse` are helpers.
+//! 2. `ui` has the components, and `terminal` and `emulator` render a shell.
+//! 3. `revisions`, `charts`, `logs` and `shell` are features that pages embed.
+//! 4. `pages` and `login`.
+//! 5. `routes`, `live` and `streams` serve the pages and their updates.
 
 // The tests count allocations with a custom allocator.
 #![cfg_attr(not(test), forbid(unsafe_code))]
@@ -25,9 +35,10 @@ mod live;
 mod login;
 mod logs;
 mod pages;
-mod parts;
+mod revisions;
 mod routes;
 mod shell;
+mod sse;
 mod streams;
 mod terminal;
 mod ui;
@@ -36,7 +47,7 @@ mod visit;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -52,37 +63,18 @@ use hyper::{Method, StatusCode, Uri};
 use shoal_api::extension::{Context, HttpError, Query, is_same_origin_form, read_body};
 
 pub use self::emulator::{EMULATE_TERMINAL, emulate_terminal};
-use self::ui::{Html, Page, Tone, alert, capitalized, document, link_button, plain_document};
-use self::visit::{Outcome, Visit};
+use self::pages::Outcome;
+use self::streams::Registry;
+use self::ui::{
+    ASSETS, Html, Page, Tone, alert, assets_version, capitalized, document, link_button, plain_document,
+};
+use self::visit::Visit;
 
 /// Maximum size of a form body, large enough for a percent-encoded stack file.
 const FORM_BYTES_MAX: usize = 2 << 20;
 const HTML: &str = "text/html; charset=utf-8";
 /// Content Security Policy: forbids external resources, framing and cross-origin form targets.
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
-
-/// Static assets as (name, content type, contents).
-const ASSETS: [(&str, &str, &str); 5] = [
-    ("dashboard.css", "text/css; charset=utf-8", include_str!("../assets/dashboard.css")),
-    ("dashboard.js", "text/javascript; charset=utf-8", include_str!("../assets/dashboard.js")),
-    ("streams.js", "text/javascript; charset=utf-8", include_str!("../assets/streams.js")),
-    ("editor.js", "text/javascript; charset=utf-8", include_str!("../assets/editor.js")),
-    ("icon.svg", "image/svg+xml", include_str!("../assets/icon.svg")),
-];
-
-/// Returns a hash of the static assets. It is the query string of their URLs, so browsers can cache
-/// them without revalidating.
-fn assets_version() -> &'static str {
-    static VERSION: LazyLock<String> = LazyLock::new(|| format!("{:x}", parts::hash(&ASSETS)));
-    &VERSION
-}
-
-/// The open connections that later requests refer to by ID.
-#[derive(Debug, Default)]
-struct Registry {
-    shells: shell::Shells,
-    channels: streams::Channels,
-}
 
 /// Returns an unguessable ID for an entry of the [`Registry`].
 fn random_id(context: &Context) -> String {

@@ -12,9 +12,9 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use crate::parts::Shown;
 use crate::routes;
-use crate::streams::{KEEP_ALIVE, event, produce};
+use crate::sse::{KEEP_ALIVE, event, produce};
+use crate::ui::Shown;
 use crate::visit::Visit;
 
 /// Delay for batching a burst of commits into one update.

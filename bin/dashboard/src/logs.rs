@@ -22,11 +22,10 @@ use shoal_core::store::State;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::pages::tasks;
-use crate::secure_response;
-use crate::streams::{event, produce};
+use crate::sse::{event, produce};
 use crate::ui::{Html, empty_state, markup};
 use crate::visit::Visit;
+use crate::{revisions, secure_response};
 
 /// Maximum frame size, large enough for any log line.
 const FRAME_BYTES_MAX: usize = 1 << 20;
@@ -173,7 +172,7 @@ impl LogLine {
             return;
         };
         self.task = task.slot_name();
-        self.origin = format!("{short_id} {}", tasks::release(state, task).1).trim_end().to_owned();
+        self.origin = format!("{short_id} {}", revisions::release(state, task).1).trim_end().to_owned();
     }
 
     fn label(&self) -> String {

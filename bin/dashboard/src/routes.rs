@@ -8,11 +8,11 @@ use shoal_api::extension::HttpError;
 use shoal_core::model::ContentKind::{Config, Secret};
 
 use crate::pages::{
-    audit, backups, catalog, containers, contents, events, jobs, keys, map, networks, node, nodes, overview,
-    peers, service, services, stacks, task, users, volumes,
+    Outcome, audit, backups, catalog, containers, contents, events, jobs, keys, map, networks, node, nodes,
+    overview, peers, service, services, stacks, task, users, volumes,
 };
 use crate::ui::Page;
-use crate::visit::{Outcome, Visit};
+use crate::visit::Visit;
 
 /// Renders the page at the visit's path. For an open page, this runs again after each commit.
 ///

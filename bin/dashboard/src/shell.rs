@@ -29,9 +29,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::emulator::Emulator;
-use super::streams::event;
+use super::sse::event;
 use super::terminal::Size;
-use super::{Registry, owner, random_id};
+use super::{owner, random_id};
 
 /// Maximum number of concurrent shells.
 const SHELLS_MAX: usize = 32;
@@ -76,8 +76,8 @@ const KILL_SCRIPT: &str = r#"for signal in HUP KILL; do
 done"#;
 
 /// The open shells, by shell ID.
-#[derive(Debug, Default)]
-pub(crate) struct Shells(Mutex<BTreeMap<String, Input>>);
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Shells(Arc<Mutex<BTreeMap<String, Input>>>);
 
 #[derive(Debug, Clone)]
 struct Input {
@@ -89,13 +89,13 @@ struct Input {
 /// Guard that unregisters a shell when dropped.
 struct Registration {
     context: Arc<Context>,
-    registry: Arc<Registry>,
+    shells: Shells,
     id: String,
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.registry.shells.0.lock().remove(&self.id);
+        self.shells.0.lock().remove(&self.id);
     }
 }
 
@@ -103,12 +103,12 @@ impl Drop for Registration {
 /// shell.
 pub(super) async fn keys(
     Extension(context): Extension<Arc<Context>>,
-    State(registry): State<Arc<Registry>>,
+    State(shells): State<Shells>,
     query: Query,
     body: Body,
 ) -> Result<StatusCode, HttpError> {
     let keys = read_body(body, KEYS_BYTES_MAX).await?;
-    let shell = registry.shells.0.lock().get(query.get("id").unwrap_or_default()).cloned();
+    let shell = shells.0.lock().get(query.get("id").unwrap_or_default()).cloned();
     let shell = shell.filter(|shell| shell.owner == owner(&context));
     let shell = shell.ok_or_else(|| HttpError::not_found("the shell session has ended"))?;
     let busy = |_| HttpError::unavailable("the container is not accepting input");
@@ -120,7 +120,7 @@ pub(super) async fn keys(
 /// that ID starts the shell. The GET alone runs nothing in the container.
 pub(super) async fn open(
     context: Arc<Context>,
-    registry: &Arc<Registry>,
+    shells: &Shells,
     query: &Query,
 ) -> Result<mpsc::Receiver<Bytes>, HttpError> {
     let state = context.api.state()?;
@@ -137,7 +137,7 @@ pub(super) async fn open(
     let (typed, keys) = mpsc::channel(QUEUE);
     let id = random_id(&context);
     let registration = {
-        let mut open = registry.shells.0.lock();
+        let mut open = shells.0.lock();
         let owner = owner(&context);
         let own = open.values().filter(|shell| shell.owner.is_some() && shell.owner == owner).count();
         if open.len() >= SHELLS_MAX || own >= SHELLS_PER_USER {
@@ -146,7 +146,7 @@ pub(super) async fn open(
             )));
         }
         open.insert(id.clone(), Input { owner, keys: typed });
-        Registration { context, registry: Arc::clone(registry), id }
+        Registration { context, shells: shells.clone(), id }
     };
     // Buffer only one message, since a screen update can exceed a megabyte.
     let (messages, queue) = mpsc::channel(1);

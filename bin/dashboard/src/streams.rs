@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Extension;
-use axum::extract::State;
+use axum::extract::{FromRef, State};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE};
@@ -20,44 +20,31 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
-use crate::{Registry, live, logs, owner, random_id, shell, url_of};
+use crate::shell::Shells;
+use crate::sse::{KEEP_ALIVE, event, produce};
+use crate::{live, logs, owner, random_id, shell, url_of};
 
-/// Maximum number of messages buffered for a slow browser.
-const QUEUE: usize = 4;
 /// Maximum number of subscriptions in all channels of one user.
 const SUBSCRIPTIONS_MAX: usize = 128;
-/// An empty comment, which keeps browsers and proxies from closing an idle stream.
-pub(crate) const KEEP_ALIVE: Bytes = Bytes::from_static(b":\n\n");
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Encodes a server-sent event. Compact JSON has no line breaks, so one `data:` line suffices.
-pub(crate) fn event(name: &str, data: &(impl serde::Serialize + ?Sized)) -> Bytes {
-    let data = serde_json::to_string(data).unwrap_or_default();
-    format!("event: {name}\ndata: {data}\n\n").into()
+/// The open connections that later requests refer to by ID.
+#[derive(Debug, Default)]
+pub(crate) struct Registry {
+    shells: Shells,
+    channels: Channels,
 }
 
-/// Runs `producer` until it returns, the receiver is dropped or the node stops.
-pub(crate) fn produce<F: Future<Output = ()> + Send + 'static>(
-    context: Arc<Context>,
-    producer: impl FnOnce(mpsc::Sender<Bytes>) -> F,
-) -> mpsc::Receiver<Bytes> {
-    let (messages, queue) = mpsc::channel(QUEUE);
-    let producer = producer(messages.clone());
-    tokio::spawn(async move {
-        tokio::select! {
-            biased;
-            () = context.stopped() => {}
-            () = messages.closed() => {}
-            () = producer => {}
-        }
-    });
-    queue
+impl FromRef<Arc<Registry>> for Shells {
+    fn from_ref(registry: &Arc<Registry>) -> Self {
+        registry.shells.clone()
+    }
 }
 
 /// Opens the stream at `url`. Each message is one complete event.
 async fn open(
     context: Arc<Context>,
-    registry: &Arc<Registry>,
+    registry: &Registry,
     url: &str,
 ) -> Result<mpsc::Receiver<Bytes>, HttpError> {
     let (path, query) = url.split_once('?').unwrap_or((url, ""));
@@ -66,7 +53,7 @@ async fn open(
     match path.segments()[..] {
         ["ui", "live"] => live::open(context, &query),
         ["ui", "logs"] => logs::open(context, &query).await,
-        ["ui", "shell"] => shell::open(context, registry, &query).await,
+        ["ui", "shell"] => shell::open(context, &registry.shells, &query).await,
         _ => Err(HttpError::no_route()),
     }
 }
@@ -94,7 +81,7 @@ pub(crate) async fn single(
 
 /// The open channels, by ID.
 #[derive(Debug, Default)]
-pub(crate) struct Channels(Mutex<BTreeMap<String, Channel>>);
+struct Channels(Mutex<BTreeMap<String, Channel>>);
 
 #[derive(Debug)]
 struct Channel {

@@ -5,8 +5,6 @@ use std::sync::Arc;
 use shoal_api::extension::{Context, HttpError, Query, RequestPath, escape, unescape};
 use shoal_core::store::State;
 
-use crate::ui::Page;
-
 pub(crate) struct Visit {
     /// Acts as the requesting user.
     pub(crate) context: Arc<Context>,
@@ -20,17 +18,6 @@ pub(crate) struct Visit {
     pub(crate) error: Option<HttpError>,
     path: RequestPath,
     query_text: String,
-}
-
-/// The result of a successful action.
-pub(crate) enum Outcome {
-    /// Loads the current page again.
-    Reload,
-    Redirect(String),
-    /// Shows the current page with these warnings. Without warnings, this is the same as `Reload`.
-    Warnings(Vec<String>),
-    /// Shows a page that only exists as this response, such as a preview. It gets no live updates.
-    Show(Box<Page>),
 }
 
 impl Visit {

@@ -4,8 +4,7 @@ use shoal_api::extension::{HttpError, Permission, escape};
 use shoal_api_types::v1::AuditRecord;
 
 use super::cells;
-use crate::parts::hash;
-use crate::ui::{Cell, Html, Page, Table, Tone, badge, link_button, markup};
+use crate::ui::{Cell, Html, Page, Table, Tone, badge, hash, link_button, markup};
 use crate::visit::Visit;
 
 const RECORDS_MAX: usize = 1_000;

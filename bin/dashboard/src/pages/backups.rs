@@ -14,9 +14,10 @@ use shoal_core::units::format_duration;
 
 use super::{bytes_text, cells};
 use crate::api::send;
+use crate::pages::Outcome;
 use crate::secure_response;
 use crate::ui::{Button, Cell, Details, Page, Table, Tone, alert, code, link_button, pre};
-use crate::visit::{Outcome, Visit};
+use crate::visit::Visit;
 
 const PATH: &str = "/shoal/v1/backups";
 

@@ -7,8 +7,7 @@ use shoal_api::extension::{HttpError, escape};
 use shoal_core::labels::CONSUL_API;
 
 use super::cells;
-use crate::parts::hash;
-use crate::ui::{Cell, Page, Table, Tone, alert, code, markup};
+use crate::ui::{Cell, Page, Table, Tone, alert, code, hash, markup};
 use crate::visit::Visit;
 
 const PATH: &str = "/shoal/v1/consul/v1";

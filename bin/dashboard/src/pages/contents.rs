@@ -18,8 +18,9 @@ use super::{cells, stacks};
 use crate::api::{Client, http_error};
 use crate::input::{BASE, editable};
 use crate::links;
+use crate::pages::Outcome;
 use crate::ui::{Button, Cell, Field, Form, Html, Page, Table, empty_state, link, markup, pre};
-use crate::visit::{Outcome, Visit};
+use crate::visit::Visit;
 
 /// A secret or config with all of its versions.
 pub(super) struct Item<'a> {

@@ -9,8 +9,8 @@ use shoal_core::store::State;
 
 use super::services;
 use crate::links;
-use crate::parts::hash;
-use crate::ui::{Cell, Page, Table};
+use crate::revisions::description;
+use crate::ui::{Cell, Page, Table, hash};
 use crate::visit::Visit;
 
 const DAY_MS: u64 = 86_400_000;
@@ -77,12 +77,6 @@ fn changes(visit: &Visit, since: Timestamp) -> Vec<Event> {
         events.extend(changes.iter().enumerate().filter(|(_, change)| change.at >= since).map(event));
     }
     events
-}
-
-/// Describes a change, for example `revision 3: Image a -> b`.
-pub(crate) fn description(change: &AuditRecord) -> String {
-    let revision = change.revision.map(|revision| format!("revision {revision}: ")).unwrap_or_default();
-    format!("{revision}{}", change.description)
 }
 
 /// Returns a table of an object's changes, newest first.

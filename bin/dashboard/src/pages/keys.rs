@@ -9,9 +9,9 @@ use shoal_api::extension::{HttpError, Permission, escape, read_body};
 
 use crate::api::send;
 use crate::input::{BASE, editable};
-use crate::parts::hash;
-use crate::ui::{Button, Cell, Field, Form, Page, Table, Tone, alert, code, empty_state, markup, pre};
-use crate::visit::{Outcome, Visit};
+use crate::pages::Outcome;
+use crate::ui::{Button, Cell, Field, Form, Page, Table, Tone, alert, code, empty_state, hash, markup, pre};
+use crate::visit::Visit;
 
 const CRUMBS_MAX: usize = 16;
 /// Maximum size of the response to a write, which is `true` or `false`.

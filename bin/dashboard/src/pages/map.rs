@@ -11,8 +11,7 @@ use shoal_core::store::State;
 
 use super::tasks;
 use crate::links;
-use crate::parts::{List, Part};
-use crate::ui::{Html, Page, link, markup, natural_order, status};
+use crate::ui::{Html, List, Page, Part, link, markup, natural_order, status};
 use crate::visit::Visit;
 
 /// Up to this many tasks, each task is an animated DOM element. With more, each node's tasks are

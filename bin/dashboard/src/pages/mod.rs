@@ -29,10 +29,21 @@ use shoal_core::store::State;
 use shoal_core::units;
 
 use crate::links;
-use crate::ui::Cell;
+use crate::ui::{Cell, Page};
 
 /// Maximum displayed length of an image name.
 const IMAGE_CHARS_MAX: usize = 40;
+
+/// The result of a successful action.
+pub(crate) enum Outcome {
+    /// Loads the current page again.
+    Reload,
+    Redirect(String),
+    /// Shows the current page with these warnings. Without warnings, this is the same as `Reload`.
+    Warnings(Vec<String>),
+    /// Shows a page that only exists as this response, such as a preview. It gets no live updates.
+    Show(Box<Page>),
+}
 
 /// Returns the image name without its digest. Long names are truncated from the left.
 fn image_name(image: &str) -> String {

@@ -5,10 +5,11 @@ use shoal_api::status::{Gauge, gauges, node_name, node_status_label, role_label}
 use shoal_core::model::{Availability, Node, NodeState, ObjectId};
 
 use super::{bytes_text, containers, counted, events, nodes, tasks};
+use crate::pages::Outcome;
 use crate::ui::{
     Button, Card, Details, Html, Page, Tone, alert, badge, capitalized, code, meter, status, time,
 };
-use crate::visit::{Outcome, Visit};
+use crate::visit::Visit;
 use crate::{charts, links};
 
 pub(crate) fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {

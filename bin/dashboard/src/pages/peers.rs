@@ -4,10 +4,11 @@ use shoal_api::extension::{HttpError, escape};
 use shoal_api_types::v1::{AddPeerRequest, PeerDatacenter, PeerTokenRequest, PeerTokenResponse};
 
 use super::cells;
+use crate::pages::Outcome;
 use crate::ui::{
     Button, Cell, Field, Form, Html, Page, Table, Tone, alert, badge, link_button, markup, muted, pre,
 };
-use crate::visit::{Outcome, Visit};
+use crate::visit::Visit;
 
 const PATH: &str = "/shoal/v1/peers";
 

@@ -7,7 +7,7 @@ use shoal_core::model::{Task, TaskState};
 use super::{services, tasks};
 use crate::ui::{Card, Details, Html, Page, Tone, alert, capitalized, code, link, markup, status, time};
 use crate::visit::Visit;
-use crate::{charts, links, logs};
+use crate::{charts, links, logs, revisions};
 
 pub(crate) fn show(visit: &Visit, id: &str) -> Result<Page, HttpError> {
     let (context, state) = (&visit.context, &visit.state);
@@ -48,7 +48,7 @@ fn cards(visit: &Visit, task: &Task) -> [Card; 4] {
         Some(node) => Card::new("Node", node_name(node)).link(&links::node(node.id)),
         None => Card::new("Node", "–").note("Not assigned"),
     };
-    let (release, _) = tasks::release(&visit.state, task);
+    let (release, _) = revisions::release(&visit.state, task);
     let release = Card::new("Release", if release.is_empty() { "–".into() } else { release });
     let exit = match exit_code(task) {
         Some(exit_code) => Card::new("Exit code", exit_code.to_string()).note(time(task.status.at)),

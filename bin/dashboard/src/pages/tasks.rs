@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use shoal_api::extension::now;
 use shoal_api::status::{task_message, task_status};
-use shoal_core::model::{ObjectId, RolloutRole, Slot, Task, TaskState};
+use shoal_core::model::{Slot, Task, TaskState};
 use shoal_core::store::State;
 
 use super::{image_name, node_cell};
 use crate::links;
-use crate::ui::{Cell, Html, Table, Tone, badge, muted};
+use crate::revisions::release;
+use crate::ui::{Cell, Table, muted};
 use crate::visit::Visit;
 
 /// Returns a status word. The replacement of a crashed task is `restarting` during its delay.
@@ -28,28 +29,6 @@ pub(super) fn name(task: &Task) -> String {
         Slot::Replica(number) => format!("{}.{number}", task.service_name),
         Slot::Node(_) => task.service_name.to_string(),
     }
-}
-
-/// Returns the number of the service revision with this spec version, if the history includes it.
-pub(super) fn revision(state: &State, service: ObjectId, spec_version: u64) -> Option<u32> {
-    let earlier = state.changes(service).iter().filter(|change| change.version <= spec_version);
-    earlier.rev().find_map(|change| change.revision)
-}
-
-/// Returns a task's revision and its role in a rollout, as markup and as text.
-pub(crate) fn release(state: &State, task: &Task) -> (Html, String) {
-    // A crashed canary keeps its role, but stopped tasks of earlier revisions have none.
-    let rollout =
-        state.rollout(task.service_id).filter(|it| task.is_live() || task.spec_version >= it.revision);
-    let role = rollout.and_then(|rollout| rollout.role_of(task));
-    let number = revision(state, ObjectId::Service(task.service_id), task.spec_version);
-    let number = number.map(|number| format!("r{number}"));
-    let role_badge = role.map(|role| match role {
-        RolloutRole::Canary | RolloutRole::Green => badge(Tone::Info, role.as_str()),
-        RolloutRole::Stable | RolloutRole::Blue => badge(Tone::Neutral, role.as_str()),
-    });
-    let text = format!("{} {}", role.map_or("", RolloutRole::as_str), number.as_deref().unwrap_or_default());
-    (Html::join(number.map(Html::from).into_iter().chain(role_badge), " "), text.trim().to_owned())
 }
 
 /// Returns a table of the tasks that should be running, by slot, followed by the stopped tasks,

@@ -4,10 +4,11 @@ use shoal_api::extension::{HttpError, escape};
 use shoal_api_types::v1::{CreateUserRequest, CreateUserResponse, RemoteAccess, User};
 
 use super::cells;
+use crate::pages::Outcome;
 use crate::ui::{
     Button, Cell, Details, Field, Form, Html, Page, Table, Tone, alert, code, link_button, markup, pre,
 };
-use crate::visit::{Outcome, Visit};
+use crate::visit::Visit;
 
 const PATH: &str = "/shoal/v1/users";
 

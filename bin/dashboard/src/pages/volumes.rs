@@ -8,9 +8,9 @@ use shoal_api_types::v1::{
 };
 
 use super::{bytes_text, cells};
-use crate::parts::hash;
-use crate::ui::{Button, Cell, Field, Form, Html, Page, Table, Tone, alert, badge};
-use crate::visit::{Outcome, Visit};
+use crate::pages::Outcome;
+use crate::ui::{Button, Cell, Field, Form, Html, Page, Table, Tone, alert, badge, hash};
+use crate::visit::Visit;
 
 pub(super) const PATH: &str = "/shoal/v1/volumes";
 const MOVES_PATH: &str = "/shoal/v1/volume-moves";

@@ -215,7 +215,7 @@ async fn first_page_with_assets_fits_in_150_kb() {
         create(&server, &format!("service-{number}"), 2).await;
     }
     let page = server.call("GET", "/ui/", "").await.body.len();
-    let total = page + crate::ASSETS.iter().map(|(.., text)| text.len()).sum::<usize>();
+    let total = page + crate::ui::ASSETS.iter().map(|(.., text)| text.len()).sum::<usize>();
     println!("first page with assets: {total} bytes");
     assert!(total <= 150_000, "{total} bytes");
 }

@@ -5,7 +5,7 @@ use askama::Template;
 
 use super::blocks::alert;
 use super::html::{Html, Tone};
-use crate::parts::hash;
+use super::parts::hash;
 use crate::visit::Visit;
 
 /// A button that performs an action, optionally after a confirmation.

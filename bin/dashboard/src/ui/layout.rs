@@ -3,11 +3,11 @@
 use askama::Template;
 use shoal_api::extension::{Context, Permission, escape};
 
+use super::assets::assets_version;
 use super::blocks::alert;
 use super::html::{Html, Tone};
 use super::page::Page;
-use crate::assets_version;
-use crate::parts::List;
+use super::parts::List;
 use crate::visit::Visit;
 
 /// A navigation entry.

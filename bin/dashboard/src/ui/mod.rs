@@ -31,14 +31,17 @@
 //! [`markup!`] or an askama template with [`Html::of`]. The Content Security Policy forbids inline
 //! styles and scripts, so add a class to `assets/dashboard.css` instead.
 
+mod assets;
 mod blocks;
 mod diff;
 mod form;
 mod html;
 mod layout;
 mod page;
+mod parts;
 mod table;
 
+pub(crate) use self::assets::{ASSETS, assets_version};
 pub(crate) use self::blocks::{Card, Details, alert, empty_state, meter};
 pub(crate) use self::diff::{diff, flatten};
 pub(crate) use self::form::{Button, Field, Form};
@@ -47,4 +50,5 @@ pub(crate) use self::html::{
 };
 pub(crate) use self::layout::{document, plain_document};
 pub(crate) use self::page::Page;
+pub(crate) use self::parts::{List, Part, Shown, hash};
 pub(crate) use self::table::{Cell, Table, natural_order};

@@ -7,8 +7,8 @@ use askama::Template;
 use super::blocks::Card;
 use super::form::Form;
 use super::html::{Html, link, markup};
+use super::parts::{List, Part};
 use super::table::Table;
-use crate::parts::{List, Part};
 use crate::visit::Visit;
 
 /// Default interval for rendering an open page again without a commit.

@@ -6,7 +6,7 @@ use shoal_core::model::Timestamp;
 
 use super::blocks::empty_state;
 use super::html::{Html, link, markup, status, time};
-use crate::parts::{List, Part};
+use super::parts::{List, Part};
 use crate::visit::Visit;
 
 /// Default number of rows per page.

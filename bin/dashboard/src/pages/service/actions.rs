@@ -6,9 +6,9 @@ use shoal_api::extension::{HttpError, Permission, resolve_service};
 use shoal_core::labels::{UPDATE_PROMOTE, stack_of};
 use shoal_core::model::{Service, ServiceMode};
 
-use crate::pages::{image_name, jobs};
+use crate::pages::{Outcome, image_name, jobs};
 use crate::ui::{Button, Field, Form, Page, markup};
-use crate::visit::{Outcome, Visit};
+use crate::visit::Visit;
 
 pub(in crate::pages) fn can_deploy(visit: &Visit, service: &Service) -> bool {
     visit.context.allows(Permission::Deploy(stack_of(&service.spec.labels)))

@@ -26,7 +26,7 @@ use crate::ui::{
     muted, status, time,
 };
 use crate::visit::Visit;
-use crate::{charts, links, logs};
+use crate::{charts, links, logs, revisions};
 
 /// Maximum number of nodes in the list that explains why pending tasks cannot be scheduled.
 const REASONS_MAX: usize = 20;
@@ -129,7 +129,7 @@ pub(super) fn update_meter(state: &State, service: &Service) -> Html {
 
 fn cards(visit: &Visit, service: &Service) -> Vec<Card> {
     let state = &visit.state;
-    let revision = tasks::revision(state, ObjectId::Service(service.id), u64::MAX);
+    let revision = revisions::revision(state, ObjectId::Service(service.id), u64::MAX);
     let revision =
         Card::new("Revision", revision.map_or_else(|| "–".to_owned(), |number| number.to_string()));
     let last_change = state.changes(ObjectId::Service(service.id)).last();

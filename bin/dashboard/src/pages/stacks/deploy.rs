@@ -17,8 +17,8 @@ use super::plan::Preview;
 use super::{NEW, editor, source};
 use crate::api::{Client, http_error};
 use crate::links;
-use crate::pages::contents;
-use crate::visit::{Outcome, Visit};
+use crate::pages::{Outcome, contents};
+use crate::visit::Visit;
 
 const PREVIEW_TIMEOUT: Duration = Duration::from_secs(45);
 

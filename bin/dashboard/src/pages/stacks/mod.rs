@@ -82,7 +82,7 @@ pub(crate) fn list(visit: &Visit) -> Page {
     };
     let state = &visit.state;
     let table =
-        Table::new("stacks", Stack::all(state), |stack| format!("{:x}", crate::parts::hash(&stack.name)))
+        Table::new("stacks", Stack::all(state), |stack| format!("{:x}", crate::ui::hash(&stack.name)))
             .column("Name", |stack| Cell::link(stack.name, links::stack(stack.name)))
             .column("Status", |stack| Cell::status(stack.health(state)))
             .column("Services", |stack| cells::services(stack.services.iter().map(|it| &it.spec.name)))

@@ -25,7 +25,7 @@ use tokio::sync::Semaphore;
 use super::Stack;
 use crate::api::{Client, http_error};
 use crate::pages::contents::config_data;
-use crate::parts::hash;
+use crate::ui::hash;
 use crate::visit::Visit;
 
 const SUFFIX: &str = "_shoal.source";

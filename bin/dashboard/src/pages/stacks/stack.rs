@@ -15,9 +15,9 @@ use shoal_stack::objects::Object;
 use super::{Stack, source};
 use crate::api::{Client, http_error};
 use crate::links;
-use crate::pages::{cells, contents, service, services, tasks, volumes, without_cli_advice};
+use crate::pages::{Outcome, cells, contents, service, services, tasks, volumes, without_cli_advice};
 use crate::ui::{Button, Card, Cell, Html, Page, Table, link, link_button, markup, muted, status, time};
-use crate::visit::{Outcome, Visit};
+use crate::visit::Visit;
 
 const TABS: [&str; 6] = ["Services", "Tasks", "Networks", "Secrets", "Configs", "Volumes"];
 

@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 
 use serde::Serialize;
 
-use crate::ui::Html;
+use super::html::Html;
 
 /// A rendered HTML element that the browser can replace by its unique ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl List {
 
 /// The changes that a browser must apply to its page.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
-pub(super) struct Patch<'a> {
+pub(crate) struct Patch<'a> {
     /// HTML of new and changed elements, by ID.
     parts: BTreeMap<&'a str, &'a str>,
     /// The new child order of each list whose order changed, by list ID.
@@ -61,14 +61,14 @@ pub(super) struct Patch<'a> {
 }
 
 impl Patch<'_> {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.parts.is_empty() && self.lists.is_empty()
     }
 }
 
 /// Hashes of the content that a browser currently shows, used to compute patches.
 #[derive(Debug, Default)]
-pub(super) struct Shown {
+pub(crate) struct Shown {
     parts: BTreeMap<String, u64>,
     lists: BTreeMap<&'static str, u64>,
 }
@@ -81,7 +81,7 @@ pub(crate) fn hash(value: &impl Hash) -> u64 {
 
 impl Shown {
     /// Returns the patch from the previous rendering to `lists`, and records `lists` as shown.
-    pub(super) fn diff<'a>(&mut self, lists: &'a [List]) -> Patch<'a> {
+    pub(crate) fn diff<'a>(&mut self, lists: &'a [List]) -> Patch<'a> {
         let mut patch = Patch::default();
         let mut parts = BTreeMap::new();
         for list in lists {
