@@ -351,4 +351,10 @@ impl SystemVersion {
         let component = self.components.iter().flatten().find(|it| it.name.as_deref() == Some(name))?;
         Some(component.version.as_deref().unwrap_or_default())
     }
+
+    /// Returns whether the response is from a Shoal node rather than a plain Docker engine.
+    #[must_use]
+    pub fn is_shoal(&self) -> bool {
+        self.component("Shoal").is_some()
+    }
 }

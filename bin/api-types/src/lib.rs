@@ -6,6 +6,9 @@
 //!
 //! The [`v1`] module has the types of Shoal's own endpoints.
 //!
+//! Each module imports only from those before it in this order: `container`, `network`, `service`,
+//! `node`, `swarm`, and then the others.
+//!
 //! Accessor methods read nested fields, and return an empty value if a field is absent. Unknown
 //! fields in a response are ignored:
 //!
@@ -51,12 +54,12 @@ pub use network::{
     SwarmNetworkSpec, VirtualIp,
 };
 pub use node::{
-    EngineDescription, ManagerStatus, Node, NodeCondition, NodeDescription, NodeSpec, NodeStatus, Platform,
-    Plugin, TlsInfo,
+    EngineDescription, ManagerStatus, Node, NodeCondition, NodeDescription, NodeSpec, NodeStatus, Plugin,
+    TlsInfo,
 };
 pub use service::{
-    Endpoint, EndpointSpec, GenericResource, GenericResourceSpec, JobStatus, Limits, Placement, Port,
-    Preference, Replicated, ReplicatedJob, Reservations, ResolvedImage, Resources, RestartPolicy,
+    Endpoint, EndpointSpec, GenericResource, GenericResourceSpec, JobStatus, Limits, Placement, Platform,
+    Port, Preference, Replicated, ReplicatedJob, Reservations, ResolvedImage, Resources, RestartPolicy,
     ScaleStatus, Service, ServiceCreated, ServiceMode, ServiceSpec, ServiceStatus, ServiceUpdated,
     SpreadOver, TaskSpec, UpdateConfig, UpdateStatus,
 };

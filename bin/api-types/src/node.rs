@@ -1,4 +1,4 @@
-use super::{Limits, Map, Version, object};
+use super::{Limits, Map, Platform, Version, object};
 
 object! {
     Node {
@@ -33,15 +33,6 @@ object! {
         engine: EngineDescription,
         #[serde(rename = "TLSInfo")]
         tls_info: TlsInfo,
-    }
-}
-
-object! {
-    /// Operating system and CPU architecture.
-    Platform {
-        architecture: String,
-        #[serde(rename = "OS")]
-        os: String,
     }
 }
 

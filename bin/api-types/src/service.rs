@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{ContainerSpec, Driver, Empty, Map, NetworkTarget, Platform, Version, VirtualIp, object};
+use super::{ContainerSpec, Driver, Empty, Map, NetworkTarget, Version, VirtualIp, object};
 
 object! {
     /// The desired state of a service.
@@ -130,6 +130,15 @@ object! {
         preferences: Vec<Preference>,
         max_replicas: i64,
         platforms: Vec<Platform>,
+    }
+}
+
+object! {
+    /// Operating system and CPU architecture.
+    Platform {
+        architecture: String,
+        #[serde(rename = "OS")]
+        os: String,
     }
 }
 

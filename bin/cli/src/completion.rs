@@ -9,10 +9,9 @@ use serde::de::DeserializeOwned;
 use shoal_api_types::v1::{ApiToken, Container, PeerDatacenter, User, Volume};
 use shoal_api_types::{Network, Node, Service};
 
-use crate::args::ConnectionArgs;
 use crate::client::Client;
 use crate::compose::STACK_LABEL;
-use crate::connection::{Scope, connect};
+use crate::connection::{ConnectionArgs, Scope, connect};
 use crate::error::{CliError, Outcome};
 use crate::host::Host;
 use crate::objects::get_list;

@@ -1,6 +1,8 @@
 //! CLI errors and their exit codes.
 
-use crate::client::ClientError;
+use hyper::StatusCode;
+use serde_json::Value;
+use shoal_stack::api::plain;
 
 /// Error returned by a CLI command.
 #[derive(Debug, thiserror::Error)]
@@ -47,3 +49,41 @@ impl CliError {
 
 /// Result type of all commands.
 pub type Outcome<T = ()> = Result<T, CliError>;
+
+/// Error returned by a failed API request.
+#[derive(Debug, thiserror::Error)]
+pub enum ClientError {
+    #[error("cannot reach the node at {host}: {why}\n{hint}")]
+    Unreachable { host: String, why: String, hint: String },
+    /// The node returned an error status.
+    #[error("{message}")]
+    Rejected {
+        /// HTTP status.
+        status: u16,
+        message: String,
+    },
+    #[error("unexpected response from the node at {host}: {why}")]
+    InvalidResponse { host: String, why: String },
+}
+
+impl ClientError {
+    /// Returns whether the status was 404.
+    pub(crate) fn is_not_found(&self) -> bool {
+        matches!(self, Self::Rejected { status: 404, .. })
+    }
+
+    pub(crate) fn is_unreachable(&self) -> bool {
+        matches!(self, Self::Unreachable { .. })
+    }
+}
+
+pub(crate) fn rejected(status: StatusCode, body: &[u8]) -> ClientError {
+    let message =
+        serde_json::from_slice::<Value>(body).ok().and_then(|v| v["message"].as_str().map(str::to_owned));
+    let message = message.unwrap_or_else(|| {
+        let text = String::from_utf8_lossy(body);
+        let text: String = text.trim().chars().take(400).collect();
+        if text.is_empty() { format!("the node returned {status}") } else { text }
+    });
+    ClientError::Rejected { status: status.as_u16(), message: plain(&message).to_owned() }
+}

@@ -5,8 +5,6 @@ use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use crate::connection::ssh::SshHost;
-
 /// Maximum number of hosts between which a command fails over.
 const HOSTS_MAX: usize = 32;
 
@@ -109,6 +107,58 @@ fn authority(text: &str) -> Result<String, String> {
     match split_port(text) {
         Some((_, Some(_))) => Ok(text.to_owned()),
         _ => Err(format!("invalid address {text:?}: expected HOST:PORT")),
+    }
+}
+
+/// An address of the form `[USER@]HOST[:PORT][/SOCKET]`.
+///
+/// No part can contain a character that is special to a shell, or start with a dash. This also
+/// protects a `ProxyCommand`, into which ssh inserts the user and the host without quoting.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SshHost {
+    pub(crate) user: Option<String>,
+    pub(crate) host: String,
+    pub(crate) port: Option<u16>,
+    pub(crate) socket: Option<String>,
+}
+
+impl SshHost {
+    /// Parses the part of a URL that follows `ssh://`.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (authority, path) = text.split_at(text.find('/').unwrap_or(text.len()));
+        let (user, address) = authority.rsplit_once('@').map_or((None, authority), |(a, b)| (Some(a), b));
+        let (host, port) = split_port(address)?;
+        let socket = Some(path).filter(|path| path.len() > 1);
+        let is_plain = |part: &str, extra: &str| {
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c) || extra.contains(c);
+            !part.is_empty() && !part.starts_with('-') && part.chars().all(is_allowed)
+        };
+        let is_valid = is_plain(host, ":")
+            && user.is_none_or(|user| is_plain(user, "@+"))
+            && socket.is_none_or(|socket| is_plain(socket, "/@+:="));
+        is_valid.then(|| Self {
+            user: user.map(str::to_owned),
+            host: host.to_owned(),
+            port,
+            socket: socket.map(str::to_owned),
+        })
+    }
+}
+
+impl fmt::Display for SshHost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(user) = &self.user {
+            write!(f, "{user}@")?;
+        }
+        if self.host.contains(':') {
+            write!(f, "[{}]", self.host)?
+        } else {
+            f.write_str(&self.host)?
+        }
+        if let Some(port) = self.port {
+            write!(f, ":{port}")?;
+        }
+        f.write_str(self.socket.as_deref().unwrap_or_default())
     }
 }
 

@@ -5,6 +5,17 @@
 //! types in `shoal-api-types`. `connection` selects and reaches the nodes, `shoal-stack` loads stack
 //! files, `spec` converts flags to service specs, and `progress` displays a rollout.
 //!
+//! # Layers
+//!
+//! A module imports only from its own layer, without cycles, and from the layers before it:
+//!
+//! 1. `error`, `output`, `clock`, `host` and `local_dir` are basic types and helpers.
+//! 2. `connection` and `registry` read the settings and reach the nodes.
+//! 3. `client`, `objects`, `transport` and `completion` send requests.
+//! 4. `args` defines the command line.
+//! 5. `spec`, `progress` and `tasks` are shared by several commands.
+//! 6. `commands` has one module for each command.
+//!
 //! # Example
 //!
 //! ```
@@ -29,13 +40,12 @@ mod commands;
 mod completion;
 mod connection;
 mod demo;
-mod drain;
 mod error;
 mod frames;
 mod host;
+mod local_dir;
 mod objects;
 mod output;
-mod planning;
 mod progress;
 mod registry;
 mod spec;
@@ -61,11 +71,12 @@ use self::commands::{
     node, peer, plan, port, remote, service, stack, swarm, system, token, top, ui, up, user, volume,
 };
 use args::{BackupCommand, Cli, CliCommand, StackCommand, SwarmCommand, VolumeCommand};
-pub use client::{Client, ClientError};
+pub use client::Client;
 use connection::Scope;
-pub use error::{CliError, Outcome};
+pub use error::{CliError, ClientError, Outcome};
 pub use host::Host;
 pub use output::print;
+use shoal_api_types::SystemVersion;
 
 /// Top-level `docker` commands and their Shoal equivalents, suggested after an unknown subcommand.
 const DOCKER_EQUIVALENTS: [(&str, &str); 6] = [
@@ -146,10 +157,12 @@ async fn explain_rejection(client: &Client, status: u16, message: String) -> Str
         }
         // A plain Docker engine also rejects cluster requests with 503, but its error message would
         // mislead a Shoal user.
-        (503, _) if client.get_as("/version").await.is_ok_and(|it| !system::is_shoal(&it)) => format!(
-            "{host} is a container engine, not a Shoal node ({message}): specify a node's socket with \
+        (503, _) if client.get_as::<SystemVersion>("/version").await.is_ok_and(|it| !it.is_shoal()) => {
+            format!(
+                "{host} is a container engine, not a Shoal node ({message}): specify a node's socket with \
              --host or SHOAL_HOST"
-        ),
+            )
+        }
         _ => message,
     }
 }

@@ -2,10 +2,10 @@
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use shoal_api_types::{Map, Task};
+use shoal_api_types::{Map, Node, SystemInfo, Task};
 pub(crate) use shoal_stack::api::{WithJson, without_json};
 
-use crate::client::{Client, filters};
+use crate::client::{Client, encode, filters};
 use crate::error::Outcome;
 
 /// Decodes a response body or a specification.
@@ -21,6 +21,17 @@ pub(crate) async fn get_list<T: DeserializeOwned>(client: &Client, path: &str) -
 /// Fetches the tasks that match the filters.
 pub(crate) async fn get_tasks(client: &Client, filter: &[(&str, &[&str])]) -> Outcome<Vec<Task>> {
     get_list(client, &format!("/tasks?{}", filters(filter))).await
+}
+
+/// Fetches a node by ID, name or `self`. The API does not accept `self`, so it is resolved through
+/// `/info`.
+pub(crate) async fn find_node(client: &Client, node: &str) -> Outcome<WithJson<Node>> {
+    let own = match node {
+        "self" => client.get_as::<SystemInfo>("/info").await?.node_id().to_owned(),
+        _ => String::new(),
+    };
+    let node = if own.is_empty() { node } else { &own };
+    client.get_as(&format!("/nodes/{}", encode(node))).await
 }
 
 /// Converts `KEY=VALUE` flags to a request field, which is omitted if there are none.

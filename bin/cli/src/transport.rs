@@ -6,8 +6,8 @@ use serde_json::Value;
 use shoal_stack::api::{Request, Transport};
 use shoal_stack::{Cause, Error};
 
-use crate::client::{Client, ClientError};
-use crate::error::CliError;
+use crate::client::Client;
+use crate::error::{CliError, ClientError};
 
 #[async_trait]
 impl Transport for Client {

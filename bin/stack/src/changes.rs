@@ -14,8 +14,8 @@ use crate::compose::{
 };
 use crate::json::{edit_list, number, put, text};
 use crate::objects::list_in_stack;
-use crate::versions::{self, Origin, Step, Version};
-use crate::{Cause, Error, Result, placement};
+use crate::versions::{Origin, Step, Version};
+use crate::{Cause, Error, Result, placement, references, versions};
 
 const IMAGE: &str = "/TaskTemplate/ContainerSpec/Image";
 /// One base64-encoded byte, sent instead of secret or config data in dry runs.
@@ -105,7 +105,7 @@ impl Changes {
                 let version = versions.get(&(kind, grant.key.clone()))?;
                 Some(versions::grant(kind.noun(), &content.name, version, &grant.file))
             });
-            edit_list(&mut spec, versions::names(kind.noun()).list, |list| list.extend(grants));
+            edit_list(&mut spec, references::names(kind.noun()).list, |list| list.extend(grants));
         }
         let path = match before {
             None => "/services/create".to_owned(),

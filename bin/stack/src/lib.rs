@@ -3,6 +3,15 @@
 //! [`compose`] converts a file into a project, and [`changes`] compares the project with the cluster.
 //! Requests go through an [`api::Transport`], which the caller implements. Nothing here prints.
 //!
+//! # Layers
+//!
+//! A module imports only from its own layer, without cycles, and from the layers before it:
+//!
+//! 1. `json`, `parse`, `placement`, `ports` and `references` edit specifications.
+//! 2. `compose` loads stack files.
+//! 3. `error` and `api` send requests, which `objects` and `versions` use.
+//! 4. `changes` plans a deployment.
+//!
 //! # Example
 //!
 //! ```
@@ -25,6 +34,7 @@ pub mod objects;
 pub mod parse;
 pub mod placement;
 pub mod ports;
+pub mod references;
 pub mod versions;
 
 pub use error::{Cause, Error, Result};

@@ -11,6 +11,7 @@ use shoal_core::labels::ROTATED_BY;
 use crate::api::{Request, Transport, WithJson, decode, dry_run, encode, filters, get_list, warnings};
 use crate::compose::STACK_LABEL;
 use crate::json::put;
+use crate::references::{Names, names};
 use crate::{Error, Result};
 
 /// The command that creates a version of a secret or config.
@@ -78,22 +79,6 @@ impl Step {
 pub(crate) fn created(request: &Request, response: &Value) -> Result<Version> {
     let name = decode::<ContentSpec>(&request.body)?.name.unwrap_or_default();
     Ok(Version { id: decode::<ContentCreated>(response)?.id, name })
-}
-
-/// Field names for secret or config references in a service specification.
-pub struct Names {
-    /// Path of the list of references.
-    pub list: &'static str,
-    pub id: &'static str,
-    pub name: &'static str,
-}
-
-/// Returns the field names for `noun`, which is `secrets` or `configs`.
-pub fn names(noun: &str) -> Names {
-    match noun {
-        "secrets" => Names { list: "TaskTemplate/ContainerSpec/Secrets", id: "SecretID", name: "SecretName" },
-        _ => Names { list: "TaskTemplate/ContainerSpec/Configs", id: "ConfigID", name: "ConfigName" },
-    }
 }
 
 /// Returns the version number in `name`: 1 for `base` itself, and N for `base.N`.

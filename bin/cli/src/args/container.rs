@@ -7,8 +7,8 @@ use clap_complete::ArgValueCandidates;
 use serde_json::Value;
 
 use super::ListArgs;
+use crate::args::values;
 use crate::output::Format;
-use crate::spec::values;
 use crate::{completion, parse};
 
 /// Subcommands of `container`.

@@ -6,9 +6,9 @@ use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 
 use super::{ConvergeArgs, CreateArgs, PlanContainerCommand, StackDeploy, UpdateArgs};
+use crate::args::values;
 use crate::completion;
 use crate::output::Format;
-use crate::spec::values;
 
 /// Flags of `plan`.
 #[derive(Debug, Args)]

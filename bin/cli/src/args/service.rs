@@ -5,10 +5,9 @@ use clap_complete::ArgValueCandidates;
 use serde_json::Value;
 
 use super::{ListArgs, PsArgs, SettingsArgs, SharedArgs};
-use crate::completion;
+use crate::args::values;
 use crate::output::Format;
-use crate::parse;
-use crate::spec::values;
+use crate::{completion, parse};
 
 /// Subcommands of `service`.
 #[derive(Debug, Subcommand)]

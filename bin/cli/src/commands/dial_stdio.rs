@@ -5,7 +5,7 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
-use super::up::default_socket;
+use crate::connection::default_socket;
 use crate::error::{CliError, Outcome};
 
 pub(crate) fn run(socket: Option<PathBuf>) -> Outcome {

@@ -10,10 +10,10 @@ use shoal_api_types::v1::{Diagnosis, Finding, NodeDiagnosis};
 use shoal_config::{ConfigError, Engine, NodeConfig};
 use shoal_core::doctor::{self, DaemonFacts, EngineDetails, Status, Unit};
 
-use super::up::SYSTEM_SOCKET;
 use crate::args::DoctorArgs;
-use crate::client::{Client, ClientError};
-use crate::error::{CliError, Outcome};
+use crate::client::Client;
+use crate::connection::SYSTEM_SOCKET;
+use crate::error::{CliError, ClientError, Outcome};
 use crate::host::Host;
 use crate::output::{self, Format, counted, sanitize};
 

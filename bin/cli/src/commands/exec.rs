@@ -13,8 +13,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use crate::args::ExecArgs;
-use crate::client::{Client, ClientError, encode};
-use crate::error::{CliError, Outcome};
+use crate::client::{Client, encode};
+use crate::error::{CliError, ClientError, Outcome};
 use crate::frames::{self, Stream};
 use crate::objects::{decode, get_tasks};
 use crate::output::terminal_size;

@@ -8,6 +8,7 @@ pub(crate) mod content;
 pub(crate) mod dial_stdio;
 pub(crate) mod discovery;
 pub(crate) mod doctor;
+mod drain;
 pub(crate) mod exec;
 pub(crate) mod explain;
 pub(crate) mod history;

@@ -7,11 +7,12 @@ use shoal_api_types::{Node, NodeCondition, SystemInfo};
 use super::{container, volume_move};
 use crate::args::{Availability, ListArgs, NodeCommand, NodeUpdate, PsArgs};
 use crate::client::{Client, encode, filters};
+use crate::commands::drain;
 use crate::error::{CliError, Outcome};
-use crate::objects::{WithJson, get_list, without_json};
+use crate::objects::{WithJson, find_node, get_list, without_json};
 use crate::output::{self, Format};
 use crate::spec::json::{edit_map, put};
-use crate::{drain, tasks};
+use crate::tasks;
 
 pub(crate) async fn run(client: &Client, subcommand: NodeCommand) -> Outcome {
     match subcommand {
@@ -20,7 +21,7 @@ pub(crate) async fn run(client: &Client, subcommand: NodeCommand) -> Outcome {
         NodeCommand::Inspect { nodes, pretty, .. } => inspect(client, &nodes, pretty).await,
         NodeCommand::Update(flags) => update(client, &flags).await,
         NodeCommand::Drain { node, with_volumes, converge } => {
-            let id = find(client, &node).await?.id().to_owned();
+            let id = find_node(client, &node).await?.id().to_owned();
             // Move first, because a drained node could not restart the tasks of a failed move.
             if with_volumes {
                 let request = MoveRequest { from: Some(id.clone()), ..MoveRequest::default() };
@@ -84,17 +85,6 @@ fn status(node: &Node) -> String {
     if names.is_empty() { state.to_owned() } else { format!("{state} ({})", names.join(", ")) }
 }
 
-/// Fetches a node by ID, name or `self`. The API does not accept `self`, so it is resolved through
-/// `/info`.
-pub(crate) async fn find(client: &Client, node: &str) -> Outcome<WithJson<Node>> {
-    let own = match node {
-        "self" => client.get_as::<SystemInfo>("/info").await?.node_id().to_owned(),
-        _ => String::new(),
-    };
-    let node = if own.is_empty() { node } else { &own };
-    client.get_as(&format!("/nodes/{}", encode(node))).await
-}
-
 async fn list_tasks(client: &Client, mut nodes: Vec<String>, ps: &PsArgs) -> Outcome {
     if nodes.is_empty() {
         nodes.push("self".into());
@@ -104,7 +94,7 @@ async fn list_tasks(client: &Client, mut nodes: Vec<String>, ps: &PsArgs) -> Out
     let has_containers = ps.filter.is_empty() && !ps.list.quiet && ps.list.format == Format::Table;
     let (mut found, mut containers) = (Vec::new(), Vec::new());
     for node in nodes {
-        let node = find(client, &node).await?;
+        let node = find_node(client, &node).await?;
         if has_containers {
             containers.extend(without_json(container::list(client, Some(node.id())).await?));
         }
@@ -120,7 +110,7 @@ async fn list_tasks(client: &Client, mut nodes: Vec<String>, ps: &PsArgs) -> Out
 async fn inspect(client: &Client, nodes: &[String], pretty: bool) -> Outcome {
     let mut found = Vec::new();
     for node in nodes {
-        found.push(find(client, node).await?);
+        found.push(find_node(client, node).await?);
     }
     if pretty {
         found.iter().for_each(|node| output::print(&describe(node)));
@@ -197,7 +187,7 @@ async fn set_role(client: &Client, nodes: &[String], role: &str) -> Outcome {
 
 /// Fetches a node's specification, edits it and writes it back. Returns `false` if nothing changed.
 async fn change(client: &Client, node: &str, edit: impl Fn(&mut Value)) -> Outcome<bool> {
-    let found = find(client, node).await?;
+    let found = find_node(client, node).await?;
     let mut spec = found.spec_json().clone();
     edit(&mut spec);
     if spec == *found.spec_json() {

@@ -37,17 +37,6 @@ async fn ls(client: &Client, service: Option<&str>, list: ListArgs) -> Outcome {
     Ok(())
 }
 
-/// Returns the errors of a service's published ports on the connected node. Empty if the request
-/// fails.
-pub(crate) async fn port_errors(client: &Client, service: &str) -> Vec<String> {
-    let path = format!("/shoal/v1/ports?service={}", encode(service));
-    let PublishedPorts { ports, .. } = client.get_as(&path).await.unwrap_or_default();
-    let failed = ports.iter().filter(|port| !port.error.is_empty());
-    failed
-        .map(|port| format!("port {} is unavailable on this node: {}", published(port), port.error))
-        .collect()
-}
-
 fn published(port: &PublishedPort) -> String {
     format!("{}/{}", port.published_port, port.protocol)
 }

@@ -10,18 +10,18 @@ use shoal_core::labels::{
     FAILURE_DELAY, HEAL_WEBHOOK, JOB_DEADLINE, PLACEMENT_STRATEGY, PRIORITY, SCALE, SCHEDULE, UPDATE_PROMOTE,
     UPDATE_STRATEGY,
 };
+use shoal_stack::references;
 use tokio::time::{Instant, sleep};
 
 use crate::args::{ConvergeArgs, CreateArgs, ListArgs, PsArgs, ServiceCommand, UpdateArgs};
-use crate::client::{Client, ClientError, encode, filters};
+use crate::client::{Client, encode, filters};
 use crate::commands::{explain, logs, network};
-use crate::error::{CliError, Outcome};
+use crate::error::{CliError, ClientError, Outcome};
 use crate::objects::{WithJson, decode, get_list, get_tasks, without_json};
 use crate::output::{self, Format, counted, text};
 use crate::progress::{Goal, Watch, is_scheduled};
 use crate::spec::json::{edit_list, put};
-use crate::versions;
-use crate::{registry, spec, tasks};
+use crate::{registry, spec, tasks, versions};
 
 pub(crate) async fn run(client: &Client, subcommand: ServiceCommand) -> Outcome {
     match subcommand {
@@ -77,7 +77,7 @@ async fn create(client: &Client, flags: &CreateArgs) -> Outcome {
 /// Adds and removes secrets or configs in a specification. Added names resolve to their latest
 /// version.
 async fn grants(client: &Client, spec: &mut Value, noun: &str, add: &[Value], remove: &[String]) -> Outcome {
-    let names = versions::names(noun);
+    let names = references::names(noun);
     let mut added = Vec::new();
     for wanted in add {
         let current = versions::current(client, noun, text(wanted, "/Source")).await?;

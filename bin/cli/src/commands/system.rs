@@ -46,11 +46,6 @@ fn describe(info: &SystemInfo) -> String {
     output::fields(&lines)
 }
 
-/// Returns whether a `/version` response is from a Shoal node rather than a plain Docker engine.
-pub(crate) fn is_shoal(version: &SystemVersion) -> bool {
-    version.component("Shoal").is_some()
-}
-
 pub(crate) async fn version(client: &Client, format: Format) -> Outcome {
     let own = env!("CARGO_PKG_VERSION");
     let server = client.get_as::<WithJson<SystemVersion>>("/version").await;

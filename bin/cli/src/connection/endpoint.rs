@@ -21,9 +21,9 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::ssh::{self, SshHost};
+use super::ssh;
 use super::tls::Credentials;
-use crate::host::{Host, split_port};
+use crate::host::{Host, SshHost, split_port};
 
 /// Maximum size of a response body that is read into memory.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;

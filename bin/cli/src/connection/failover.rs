@@ -9,14 +9,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use hyper::{Request, Response, StatusCode};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::endpoint::{Endpoint, Failure, ResponseBody, get};
 use super::tls::Credentials;
-use crate::client::{ClientError, RequestBody, STALE, rejected};
+use crate::error::{ClientError, rejected};
 use crate::host::Host;
+
+pub(crate) trait RequestBody:
+    Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static
+{
+}
+impl<T: Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static> RequestBody for T {}
+
+/// Response header that marks possibly stale data. Its value is the reason.
+pub(crate) const STALE: &str = "shoal-stale";
 
 /// A small read that every role may send, and that only a manager with a quorum can serve.
 pub(crate) const MANAGER_PROBE: &str = "/nodes?filters=%7B%22role%22%3A%5B%22manager%22%5D%7D";

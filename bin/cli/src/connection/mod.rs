@@ -4,9 +4,11 @@
 //! The resulting [`Connection`] sends each request to one of its endpoints, and fails over between
 //! them. An endpoint is one host, which is reached over a Unix socket, TCP, TLS or SSH.
 
+mod args;
 pub(crate) mod context;
 mod endpoint;
 mod failover;
+mod local;
 mod select;
 pub(crate) mod ssh;
 pub(crate) mod tls;
@@ -14,6 +16,8 @@ pub(crate) mod tls;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use args::ConnectionArgs;
 pub(crate) use endpoint::handshake;
-pub(crate) use failover::{Connection, MANAGER_PROBE};
+pub(crate) use failover::{Connection, MANAGER_PROBE, RequestBody, STALE};
+pub(crate) use local::{SYSTEM_SOCKET, default_socket};
 pub(crate) use select::{Scope, connect, docker_config_dir};

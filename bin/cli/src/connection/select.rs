@@ -12,12 +12,11 @@ use std::time::Duration;
 use shoal_api_types::SystemVersion;
 
 use super::Connection;
+use super::args::ConnectionArgs;
 use super::context::DockerContext;
 use super::endpoint::get;
+use super::local::default_socket;
 use super::tls::{Credentials, Pem, TlsFiles, read_limited};
-use crate::args::ConnectionArgs;
-use crate::commands::system::is_shoal;
-use crate::commands::up::default_socket;
 use crate::error::{CliError, Outcome};
 use crate::host::{Host, HostList, with_default_port};
 use crate::output::text;
@@ -191,5 +190,5 @@ impl Selector<'_> {
 async fn is_node(connection: &Connection) -> Option<bool> {
     let response = connection.fetch(get("/version"), IDENTIFY_TIMEOUT).await.ok()?;
     let version: SystemVersion = serde_json::from_slice(response.body()).ok()?;
-    response.status().is_success().then(|| is_shoal(&version))
+    response.status().is_success().then(|| version.is_shoal())
 }

@@ -1,6 +1,5 @@
 //! Reaches a node's socket through the system's `ssh`, which runs `shoal dial-stdio` on the host.
 
-use std::fmt;
 use std::fs::DirBuilder;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -16,8 +15,8 @@ use tokio::process::{ChildStdout, Command};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::commands::up::SYSTEM_SOCKET;
-use crate::host::split_port;
+use super::local::SYSTEM_SOCKET;
+use crate::host::SshHost;
 
 /// Number of bytes at the end of ssh's error output that are kept.
 const STDERR_BYTES_MAX: usize = 2048;
@@ -27,40 +26,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 const OPTIONS: [&str; 4] =
     ["ServerAliveInterval=5", "ServerAliveCountMax=3", "ClearAllForwardings=yes", "RemoteCommand=none"];
 
-/// An address of the form `[USER@]HOST[:PORT][/SOCKET]`.
-///
-/// No part can contain a character that is special to a shell, or start with a dash. This also
-/// protects a `ProxyCommand`, into which ssh inserts the user and the host without quoting.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SshHost {
-    user: Option<String>,
-    host: String,
-    port: Option<u16>,
-    socket: Option<String>,
-}
-
 impl SshHost {
-    /// Parses the part of a URL that follows `ssh://`.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
-        let (authority, path) = text.split_at(text.find('/').unwrap_or(text.len()));
-        let (user, address) = authority.rsplit_once('@').map_or((None, authority), |(a, b)| (Some(a), b));
-        let (host, port) = split_port(address)?;
-        let socket = Some(path).filter(|path| path.len() > 1);
-        let is_plain = |part: &str, extra: &str| {
-            let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c) || extra.contains(c);
-            !part.is_empty() && !part.starts_with('-') && part.chars().all(is_allowed)
-        };
-        let is_valid = is_plain(host, ":")
-            && user.is_none_or(|user| is_plain(user, "@+"))
-            && socket.is_none_or(|socket| is_plain(socket, "/@+:="));
-        is_valid.then(|| Self {
-            user: user.map(str::to_owned),
-            host: host.to_owned(),
-            port,
-            socket: socket.map(str::to_owned),
-        })
-    }
-
     /// Returns ssh's arguments up to and including the host.
     fn destination(&self) -> Vec<String> {
         let user = self.user.iter().flat_map(|user| ["-l".to_owned(), user.clone()]);
@@ -133,23 +99,6 @@ impl SshHost {
             let _ = child.wait().await;
         });
         Ok((tokio::io::join(output, UnixStream::from_std(input)?), Process { task, stderr }))
-    }
-}
-
-impl fmt::Display for SshHost {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(user) = &self.user {
-            write!(f, "{user}@")?;
-        }
-        if self.host.contains(':') {
-            write!(f, "[{}]", self.host)?
-        } else {
-            f.write_str(&self.host)?
-        }
-        if let Some(port) = self.port {
-            write!(f, ":{port}")?;
-        }
-        f.write_str(self.socket.as_deref().unwrap_or_default())
     }
 }
 

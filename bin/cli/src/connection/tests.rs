@@ -19,9 +19,8 @@ use super::context::DockerContext;
 use super::select::Selector;
 use super::tls::{Pem, TlsFiles};
 use super::{Connection, Scope};
-use crate::args::ConnectionArgs;
-use crate::client::STALE;
 use crate::client_tests::new_ca;
+use crate::connection::{ConnectionArgs, STALE};
 use crate::{Client, Host, Outcome};
 
 #[derive(Clone, Copy)]

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use shoal_api_types::Service;
+use shoal_api_types::v1::PublishedPorts;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::draw::{ProgressDisplay, ProgressOutput};
 use super::view::{Stage, View, leftovers, view};
 use crate::args::ConvergeArgs;
-use crate::client::{Client, ClientError, encode};
-use crate::commands::port;
-use crate::error::{CliError, Outcome};
+use crate::client::{Client, encode};
+use crate::error::{CliError, ClientError, Outcome};
 use crate::objects::{get_list, get_tasks};
 
 /// Initial polling interval. It grows to `POLL_MAX`.
@@ -164,7 +164,7 @@ impl<'a> Watch<'a> {
                         self.give_up(&view)?;
                     } else if self.is_stable(goal, &mut converged_at).await {
                         if matches!(goal, Goal::Stable | Goal::Reached) {
-                            for problem in port::port_errors(self.client, self.name).await {
+                            for problem in port_errors(self.client, self.name).await {
                                 self.draw.print_above(&format!("warning: {}: {problem}", self.name));
                             }
                         }
@@ -356,6 +356,22 @@ pub(crate) fn is_transient(error: &ClientError) -> bool {
         ClientError::Rejected { status, .. } => *status >= 500,
         ClientError::InvalidResponse { .. } => false,
     }
+}
+
+/// Returns the errors of a service's published ports on the connected node. Empty if the request
+/// fails.
+async fn port_errors(client: &Client, service: &str) -> Vec<String> {
+    let path = format!("/shoal/v1/ports?service={}", encode(service));
+    let PublishedPorts { ports, .. } = client.get_as(&path).await.unwrap_or_default();
+    let failed = ports.iter().filter(|port| !port.error.is_empty());
+    failed
+        .map(|port| {
+            format!(
+                "port {}/{} is unavailable on this node: {}",
+                port.published_port, port.protocol, port.error
+            )
+        })
+        .collect()
 }
 
 #[cfg(test)]

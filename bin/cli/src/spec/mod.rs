@@ -4,7 +4,6 @@ mod create;
 mod settings;
 mod shared;
 mod update;
-pub(crate) mod values;
 
 pub(crate) use create::create;
 pub(crate) use shared::environment;

@@ -7,6 +7,7 @@ use super::json::put;
 use super::{create, environment, update};
 use crate::args::{
     Cli, CliCommand, CreateArgs, NetworkCommand, NodeCommand, ServiceCommand, SwarmCommand, UpdateArgs,
+    values,
 };
 
 fn subcommand(line: &str) -> CliCommand {
@@ -266,7 +267,7 @@ fn malformed_network_error_shows_expected_format() {
     for text in
         ["", "alias=db", "name=,alias=db", "name=back,alias=", "name=back,driver-opt=a", "name=back,db"]
     {
-        let error = super::values::network(text).expect_err(text);
+        let error = values::network(text).expect_err(text);
         assert!(error.contains("name=NAME"), "{text}: {error}");
     }
 }
@@ -311,7 +312,7 @@ fn malformed_mount_error_names_field() {
         ("type=tmpfs,target=/x,volume-nocopy", "volume"),
         ("target=/x,readonly=maybe", "readonly"),
     ] {
-        let error = super::values::mount(text).expect_err(text);
+        let error = values::mount(text).expect_err(text);
         assert!(error.contains(named), "{text}: {error}");
     }
 }

@@ -11,7 +11,7 @@ use super::service::IMAGE_LABEL;
 use super::tree::{Data, Entry, Node};
 use super::{load_untrusted, write};
 use crate::json::{edit_list, items, object, put, text};
-use crate::versions;
+use crate::references;
 
 /// A Compose key, the API field that it comes from, and the conversion.
 type Field = (&'static str, &'static str, fn(&Value) -> Value);
@@ -220,7 +220,7 @@ impl File<'_> {
         let mounts = items(&task["ContainerSpec"]["Mounts"]).iter().map(|mount| self.mount(mount));
         edit_list(&mut service, "volumes", |list| list.extend(mounts));
         for kind in [Kind::Secret, Kind::Config] {
-            let names = versions::names(kind.noun());
+            let names = references::names(kind.noun());
             let grants = spec.pointer(&format!("/{}", names.list)).map(items).unwrap_or_default();
             let grants = grants.iter().map(|grant| {
                 let name = grant[names.name].as_str().unwrap_or_default();

@@ -18,6 +18,7 @@ use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use serde_json::Value;
+use shoal_api_types::SystemVersion;
 use shoal_core::labels::MIGRATE_RUN;
 use shoal_stack::api::{Request, dry_run, warnings};
 
@@ -26,9 +27,8 @@ use self::plan::{Group, Plan, join};
 pub(crate) use self::secrets::reader;
 use self::state::{Clusters, Side, Snapshot, id};
 use crate::args::MigrateArgs;
-use crate::client::{Client, ClientError};
-use crate::commands::system::is_shoal;
-use crate::error::{CliError, Outcome};
+use crate::client::Client;
+use crate::error::{CliError, ClientError, Outcome};
 use crate::host::Host;
 use crate::output::{self, counted, number};
 use crate::spec::json::object;
@@ -41,7 +41,7 @@ pub(crate) async fn run(shoal: &Client, args: &MigrateArgs) -> Outcome {
         timeout: Duration::from_nanos(args.timeout.unsigned_abs()),
         with_registry_auth: args.with_registry_auth,
     };
-    if !is_shoal(&shoal.get_as("/version").await?) {
+    if !shoal.get_as::<SystemVersion>("/version").await?.is_shoal() {
         return Err(CliError::Usage(format!(
             "{} is not a Shoal node: specify a manager with --host or SHOAL_HOST",
             shoal.host()
@@ -134,7 +134,7 @@ async fn connect_swarm(host: &Host) -> Outcome<Client> {
         Err(ClientError::Unreachable { why, .. }) => return Err(invalid(&why)),
         info => info?,
     };
-    if is_shoal(&client.get_as("/version").await?) {
+    if client.get_as::<SystemVersion>("/version").await?.is_shoal() {
         return Err(invalid("this is a Shoal node"));
     }
     if info["Swarm"]["ControlAvailable"] != true {

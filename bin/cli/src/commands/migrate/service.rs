@@ -8,6 +8,7 @@ use shoal_core::labels::{LABEL_PREFIX, MIGRATE_CONSTRAINT, MIGRATE_RUN, MIGRATE_
 use shoal_core::model::{
     EndpointSpec, Mount, MountKind, Pool, ServiceId, ServiceMode, ServiceSpec, Slot, TaskSpec,
 };
+use shoal_stack::references;
 
 use super::plan::Findings;
 use super::standby::{CONSTRAINTS, Definition, Facts, NETWORKS, NO_NODE, is_standby, is_unschedulable, take};
@@ -17,7 +18,6 @@ use super::state::{
 use crate::objects::decode;
 use crate::output::{items, number, text};
 use crate::spec::json::{edit_list, object, put};
-use crate::versions;
 
 pub(super) const NOUNS: [&str; 2] = ["secrets", "configs"];
 const IMAGE: &str = "TaskTemplate/ContainerSpec/Image";
@@ -262,7 +262,7 @@ pub(super) fn volume_names(spec: &Value) -> BTreeSet<String> {
 
 /// Returns the IDs of the secrets or configs that a spec refers to.
 pub(super) fn content_ids<'a>(spec: &'a Value, noun: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-    let names = versions::names(noun);
+    let names = references::names(noun);
     let references = spec.pointer(&format!("/{}", names.list)).map_or(&[][..], items);
     references.iter().filter_map(move |reference| reference[names.id].as_str())
 }
@@ -274,7 +274,7 @@ pub(super) fn translate(snapshot: &Snapshot, definition: &Definition, findings: 
     let (mut translated, service) = (definition.clone(), text(&definition.spec, "/Name"));
     let spec = &mut translated.spec;
     for noun in NOUNS {
-        let names = versions::names(noun);
+        let names = references::names(noun);
         edit_list(spec, names.list, |references| {
             references.retain_mut(|reference| {
                 let original = source.contents(noun).iter().find(|it| it["ID"] == reference[names.id]);

@@ -5,8 +5,8 @@ use std::fmt;
 use serde_json::Value;
 use shoal_api_types::v1::{Engine, Volume, VolumeMove};
 
-use crate::client::{Client, ClientError};
-use crate::error::Outcome;
+use crate::client::Client;
+use crate::error::{ClientError, Outcome};
 use crate::objects::get_list;
 use crate::output::text;
 

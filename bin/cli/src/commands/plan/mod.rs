@@ -18,11 +18,10 @@ use crate::args::{
     StackCommand,
 };
 use crate::client::Client;
-use crate::commands::{container, node, service, stack};
-use crate::drain;
+use crate::client::planning::Planning;
+use crate::commands::{container, drain, node, service, stack};
 use crate::error::{CliError, Outcome};
 use crate::output::{self, Format};
-use crate::planning::Planning;
 use crate::progress::{Goal, is_scheduled, watch_all};
 
 /// Maximum size of a plan file, matching the node's limit.

@@ -7,9 +7,10 @@ use shoal_core::model::Backoff;
 use tokio::time::{Instant, sleep};
 
 use super::daemon::{is_running, log_tail};
-use super::layout::{ClusterRecord, Layout, NODES};
+use super::layout::{ClusterRecord, Layout};
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
+use crate::local_dir::{self, NODES};
 use crate::output::{items, text};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,7 +36,7 @@ pub(crate) async fn wait_for_api(layout: &Layout, record: &ClusterRecord, index:
         let Err(why) = client.get("/info").await else { return Ok(()) };
         let ended = record.nodes[index].process.is_none_or(|process| !is_running(process));
         if ended || started.elapsed() > START_TIMEOUT {
-            let (name, log) = (Layout::name(index), layout.log(index));
+            let (name, log) = (local_dir::node_name(index), layout.log(index));
             let what = if ended { "exited".to_owned() } else { format!("is not responding ({why})") };
             return Err(CliError::Failed(format!(
                 "{name} {what}; last lines of {}:\n{}",
@@ -92,7 +93,7 @@ async fn wait_active(layout: &Layout, client: &Client, index: usize) -> Outcome<
         if state == "active" && !id.is_empty() {
             return Ok(id);
         }
-        let name = Layout::name(index);
+        let name = local_dir::node_name(index);
         if state == "locked" {
             return Err(CliError::Failed(format!(
                 "{name} is locked because autolock is on: unlock it with `shoal --host {} swarm \

@@ -7,12 +7,13 @@ use serde_json::Value;
 use shoal_core::labels::CLUSTER_CONTAINER_NODE;
 
 use super::cluster::wait_for_api;
-use super::layout::{ClusterRecord, Layout, NODES, ProcessId};
+use super::layout::{ClusterRecord, Layout, ProcessId};
 use super::{daemon, demo, engine, start};
 use crate::args::{ConvergeArgs, DownArgs};
 use crate::client::{Client, encode, filters};
 use crate::compose::STACK_LABEL;
 use crate::error::{CliError, Outcome};
+use crate::local_dir::{self, NODES};
 use crate::output::{self, items, text};
 use crate::progress::{Goal, Watch};
 
@@ -28,7 +29,7 @@ const TASK_GRACE: Duration = Duration::from_secs(3);
 
 /// Stops and removes everything that `up` created.
 pub(crate) async fn down(flags: &DownArgs) -> Outcome {
-    let path = Layout::path(flags.dir.dir.as_deref())?;
+    let path = local_dir::path(flags.dir.dir.as_deref())?;
     if !path.exists() {
         output::print(&format!("Nothing to stop: no cluster found in {}.", path.display()));
         return Ok(());
@@ -91,7 +92,7 @@ async fn leave(layout: &Layout, record: &ClusterRecord) -> bool {
             continue;
         }
         if let Err(error) = client.post("/swarm/leave?force=true", &Value::Null).await {
-            print_status!("{} failed to leave the cluster: {error}", Layout::name(index));
+            print_status!("{} failed to leave the cluster: {error}", local_dir::node_name(index));
             all = false;
         }
     }

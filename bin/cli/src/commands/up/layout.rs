@@ -9,10 +9,9 @@ use crate::args::UpArgs;
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
 use crate::host::Host;
+use crate::local_dir::{self, NODES};
 use shoal_config::{DataDir, DataDirError};
 
-/// Number of nodes in the local cluster.
-pub(crate) const NODES: u8 = 3;
 const RECORD: &str = "cluster.json";
 const RECORD_VERSION: u32 = 1;
 const RECORD_BYTES_MAX: u64 = 1 << 20;
@@ -68,16 +67,6 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// Returns the absolute path of `--dir`, or of the user's state directory by default.
-    pub(crate) fn path(requested: Option<&Path>) -> Outcome<PathBuf> {
-        let path = match requested {
-            Some(path) => path.to_owned(),
-            None => default_path(|name| std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from))?,
-        };
-        std::path::absolute(&path)
-            .map_err(|e| CliError::Usage(format!("invalid --dir {}: {e}", path.display())))
-    }
-
     /// Locks the directory, creating it if necessary.
     pub(crate) fn open(path: &Path) -> Outcome<Self> {
         let longest = path.join("node1/shoal.sock.ro");
@@ -104,22 +93,12 @@ impl Layout {
         self.dir.path()
     }
 
-    /// Returns a node's name: `node1`, `node2` or `node3`.
-    pub(crate) fn name(index: usize) -> String {
-        format!("node{}", index + 1)
-    }
-
     pub(crate) fn node_dir(&self, index: usize) -> PathBuf {
-        self.dir.join(&Self::name(index))
+        self.dir.join(&local_dir::node_name(index))
     }
 
     pub(crate) fn socket(&self, index: usize) -> PathBuf {
-        Self::socket_in(self.root(), index)
-    }
-
-    /// Returns a node's API socket in the cluster directory `root`, without locking it.
-    pub(crate) fn socket_in(root: &Path, index: usize) -> PathBuf {
-        root.join(Self::name(index)).join("shoal.sock")
+        local_dir::socket(self.root(), index)
     }
 
     /// Returns the socket of a node's cluster endpoint, which the daemon creates by default.
@@ -199,15 +178,6 @@ impl Layout {
     }
 }
 
-fn default_path(env: impl Fn(&str) -> Option<PathBuf>) -> Outcome<PathBuf> {
-    env("XDG_STATE_HOME")
-        .map(|state| state.join("shoal"))
-        .or_else(|| env("HOME").map(|home| home.join(".local/state/shoal")))
-        .ok_or_else(|| {
-            CliError::Usage("neither HOME nor XDG_STATE_HOME is set: specify a directory with --dir".into())
-        })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -216,21 +186,6 @@ mod tests {
         let mut nodes = vec![NodeRecord::default(); 3];
         nodes[1].process = Some(ProcessId { pid: 7, start_ticks: 9 });
         ClusterRecord { version: 1, port: 2377, metrics_port: 9421, engine: "process".into(), nodes }
-    }
-
-    #[test]
-    fn default_path_is_user_state_directory() {
-        let home = |name: &str| (name == "HOME").then(|| PathBuf::from("/home/u"));
-        assert_eq!(
-            default_path(home).expect("HOME should determine the path"),
-            Path::new("/home/u/.local/state/shoal")
-        );
-        let state = |name: &str| Some(PathBuf::from(if name == "HOME" { "/home/u" } else { "/state" }));
-        assert_eq!(
-            default_path(state).expect("the state directory should determine the path"),
-            Path::new("/state/shoal")
-        );
-        assert_eq!(default_path(|_| None).expect_err("the lookup should fail without variables").code(), 2);
     }
 
     #[test]

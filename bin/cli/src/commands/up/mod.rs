@@ -5,13 +5,11 @@
 mod cluster;
 mod daemon;
 mod demo;
-mod discovery;
 mod down;
 pub(super) mod engine;
 pub(super) mod image;
 mod layout;
 mod start;
 
-pub(crate) use discovery::{SYSTEM_SOCKET, default_socket};
 pub(crate) use down::{down, volumes};
 pub(crate) use start::up;

@@ -4,12 +4,13 @@ use std::net::{TcpListener, UdpSocket};
 
 use super::cluster::{addr, form, ip, wait_for_api};
 use super::engine::{Choice, PROCESS};
-use super::layout::{ClusterRecord, Layout, NODES};
+use super::layout::{ClusterRecord, Layout};
 use super::{daemon, demo, engine, image};
-use crate::args::{ConnectionArgs, UpArgs};
-use crate::connection::{Connection, Scope, connect};
+use crate::args::UpArgs;
+use crate::connection::{Connection, ConnectionArgs, Scope, connect};
 use crate::error::{CliError, Outcome};
 use crate::host::Host;
+use crate::local_dir::{self, NODES};
 use crate::output;
 
 const CONSUL_HTTP_PORT: u16 = 8500;
@@ -29,7 +30,7 @@ pub(crate) async fn up(flags: &UpArgs) -> Outcome {
 
 async fn start_all(flags: &UpArgs) -> Outcome {
     let node = daemon::node_binary()?;
-    let layout = Layout::open(&Layout::path(flags.dir.dir.as_deref())?)?;
+    let layout = Layout::open(&local_dir::path(flags.dir.dir.as_deref())?)?;
     let mut record = match layout.load()? {
         Some(record) => record,
         None => new_record(flags, &layout).await?,
@@ -139,7 +140,7 @@ fn node_flags(layout: &Layout, record: &ClusterRecord, index: usize) -> Vec<Stri
         ("--publish-address", ip(index)),
         ("--consul-listen", addr(index, CONSUL_HTTP_PORT)),
         ("--consul-dns", addr(index, CONSUL_DNS_PORT)),
-        ("--name", Layout::name(index)),
+        ("--name", local_dir::node_name(index)),
     ]
     .into_iter()
     .flat_map(|(flag, value)| [flag.to_owned(), value])

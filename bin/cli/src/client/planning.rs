@@ -8,7 +8,8 @@ use shoal_api_types::v1::{CallResponse, Plan, PlanRequest, PlanResponse, Planned
 use shoal_stack::api::PLAN_PATH;
 use tokio::sync::Mutex;
 
-use crate::client::{ApiResponse, Client, ClientError, rejected};
+use crate::client::{ApiResponse, Client};
+use crate::error::{ClientError, rejected};
 
 /// Path prefixes whose reads can be affected by planned changes. Other reads bypass the dry run.
 const PLANNED_PATH_PREFIXES: [&str; 6] =

@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use super::layout::{Layout, NODES};
+use crate::local_dir::{self, NODES};
 
 /// The default API socket of the daemon.
 pub(crate) const SYSTEM_SOCKET: &str = "/run/shoal/shoal.sock";
@@ -16,7 +16,7 @@ const STICKY: u32 = 0o1000;
 /// `shoal up` cluster.
 pub(crate) fn default_socket() -> PathBuf {
     let requested = std::env::var_os("SHOAL_DIR").map(PathBuf::from);
-    let cluster = Layout::path(requested.as_deref()).ok();
+    let cluster = local_dir::path(requested.as_deref()).ok();
     let user = nix::unistd::geteuid().as_raw();
     select(Path::new(SYSTEM_SOCKET), cluster.as_deref(), user)
 }
@@ -37,7 +37,7 @@ fn local_socket(root: &Path, user: u32) -> Option<PathBuf> {
     if !is_trusted {
         return None;
     }
-    (0..usize::from(NODES)).map(|index| Layout::socket_in(&root, index)).find(|path| {
+    (0..usize::from(NODES)).map(|index| local_dir::socket(&root, index)).find(|path| {
         check(path, |socket| socket.file_type().is_socket() && socket.uid() == user)
             && UnixStream::connect(path).is_ok()
     })
@@ -79,7 +79,7 @@ mod tests {
             chmod(parent.path(), 0o755);
             chmod(&root, 0o700);
             Self {
-                _listener: UnixListener::bind(Layout::socket_in(&root, 1)).expect("the socket should bind"),
+                _listener: UnixListener::bind(local_dir::socket(&root, 1)).expect("the socket should bind"),
                 system_socket: parent.path().join("system.sock"),
                 user: nix::unistd::geteuid().as_raw(),
                 root,
@@ -99,7 +99,7 @@ mod tests {
     #[test]
     fn local_cluster_is_used_only_without_system_socket() {
         let fixture = Fixture::new();
-        assert_eq!(fixture.select(), Layout::socket_in(&fixture.root, 1));
+        assert_eq!(fixture.select(), local_dir::socket(&fixture.root, 1));
         fs::write(&fixture.system_socket, "").expect("the file should be written");
         assert_eq!(fixture.select(), fixture.system_socket);
     }
@@ -109,9 +109,9 @@ mod tests {
         let fixture = Fixture::new();
         fs::create_dir(fixture.root.join("node1")).expect("the directory should be created");
         // Like a stale socket, a datagram socket rejects the connection.
-        let _socket = std::os::unix::net::UnixDatagram::bind(Layout::socket_in(&fixture.root, 0))
+        let _socket = std::os::unix::net::UnixDatagram::bind(local_dir::socket(&fixture.root, 0))
             .expect("the socket should bind");
-        assert_eq!(fixture.select(), Layout::socket_in(&fixture.root, 1));
+        assert_eq!(fixture.select(), local_dir::socket(&fixture.root, 1));
     }
 
     #[test]
@@ -127,7 +127,7 @@ mod tests {
         chmod(fixture.parent.path(), 0o777);
         assert_eq!(fixture.select(), fixture.system_socket);
         chmod(fixture.parent.path(), 0o1777);
-        assert_eq!(fixture.select(), Layout::socket_in(&fixture.root, 1));
+        assert_eq!(fixture.select(), local_dir::socket(&fixture.root, 1));
         chmod(&fixture.root, 0o770);
         assert_eq!(fixture.select(), fixture.system_socket);
     }

@@ -1,9 +1,9 @@
 //! Parsers for structured service flags, such as mounts, ports and placement preferences.
 
 use serde_json::{Map, Value, json};
+use shoal_stack::json::put;
 pub(crate) use shoal_stack::ports::{ports, target_port};
 
-use super::json::put;
 use crate::parse;
 
 /// Parses `SERVICE=REPLICAS`.
@@ -169,7 +169,7 @@ fn mount_field(mount: &mut Value, key: &str, value: Option<&str>) -> Result<(), 
 
 fn put_pair(mount: &mut Value, path: &[&str], text: &str) {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
-    let map: &mut Map<String, Value> = super::json::object(mount, &path.join("/"));
+    let map: &mut Map<String, Value> = shoal_stack::json::object(mount, &path.join("/"));
     map.insert(key.to_owned(), Value::from(value));
 }
 

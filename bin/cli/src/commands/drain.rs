@@ -9,9 +9,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::args::ConvergeArgs;
 use crate::client::Client;
-use crate::commands::{container, node};
+use crate::commands::container;
 use crate::error::{CliError, Outcome};
-use crate::objects::{WithJson, get_list, get_tasks};
+use crate::objects::{WithJson, find_node, get_list, get_tasks};
 use crate::output::counted;
 use crate::progress::{BLOCKED_TIMEOUT, POLL_MAX, ProgressOutput, UNAVAILABLE_TIMEOUT, is_transient};
 use crate::tasks::{Services, services_by_id, task_name};
@@ -132,7 +132,7 @@ impl Drain<'_> {
     }
 
     async fn poll(&mut self) -> Outcome<(WithJson<Node>, Progress)> {
-        let node = node::find(self.client, self.id).await?;
+        let node = find_node(self.client, self.id).await?;
         if node.availability() != "drain" {
             return Err(CliError::Failed(format!("the drain of {} was cancelled", self.name)));
         }

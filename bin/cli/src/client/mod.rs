@@ -1,68 +1,33 @@
 //! API client: encodes requests, decodes responses and errors, and implements dry runs.
 
+pub(crate) mod planning;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited};
-use hyper::body::{Body, Incoming};
+use hyper::body::Incoming;
 use hyper::{Method, Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use shoal_stack::api::plain;
 pub(crate) use shoal_stack::api::{encode, filters};
 use tokio::time::timeout;
 
-use crate::connection::Connection;
-use crate::error::CliError;
-use crate::error::Outcome;
+use self::planning::Planning;
+use crate::connection::{Connection, RequestBody, STALE};
+use crate::error::{CliError, ClientError, Outcome, rejected};
 use crate::host::Host;
-use crate::planning::Planning;
 
-/// Response header that marks possibly stale data. Its value is the reason.
-pub(crate) const STALE: &str = "shoal-stale";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of an error that is returned instead of a stream.
 const ERROR_BYTES_MAX: usize = 1 << 20;
-
-/// Error returned by a failed API request.
-#[derive(Debug, thiserror::Error)]
-pub enum ClientError {
-    #[error("cannot reach the node at {host}: {why}\n{hint}")]
-    Unreachable { host: String, why: String, hint: String },
-    /// The node returned an error status.
-    #[error("{message}")]
-    Rejected {
-        /// HTTP status.
-        status: u16,
-        message: String,
-    },
-    #[error("unexpected response from the node at {host}: {why}")]
-    InvalidResponse { host: String, why: String },
-}
-
-impl ClientError {
-    /// Returns whether the status was 404.
-    pub(crate) fn is_not_found(&self) -> bool {
-        matches!(self, Self::Rejected { status: 404, .. })
-    }
-
-    pub(crate) fn is_unreachable(&self) -> bool {
-        matches!(self, Self::Unreachable { .. })
-    }
-}
 
 #[derive(Debug)]
 pub(crate) struct ApiResponse {
     pub(crate) body: Bytes,
 }
-
-pub(crate) trait RequestBody:
-    Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static
-{
-}
-impl<T: Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static> RequestBody for T {}
 
 /// Client for a node's API. Also works with a Docker engine's API.
 #[derive(Clone)]
@@ -286,15 +251,4 @@ impl Client {
 
 fn is_error(status: StatusCode) -> bool {
     status.is_client_error() || status.is_server_error()
-}
-
-pub(crate) fn rejected(status: StatusCode, body: &[u8]) -> ClientError {
-    let message =
-        serde_json::from_slice::<Value>(body).ok().and_then(|v| v["message"].as_str().map(str::to_owned));
-    let message = message.unwrap_or_else(|| {
-        let text = String::from_utf8_lossy(body);
-        let text: String = text.trim().chars().take(400).collect();
-        if text.is_empty() { format!("the node returned {status}") } else { text }
-    });
-    ClientError::Rejected { status: status.as_u16(), message: plain(&message).to_owned() }
 }
