@@ -8,6 +8,15 @@
 //!   hosts, and `dns` resolves service names.
 //! - [`handover`] keeps their sockets open while the daemon restarts.
 //!
+//! # Layers
+//!
+//! A module imports only from its own layer, without cycles, and from the layers before it:
+//!
+//! 1. `host`, `runtime`, `limits` and `handover` do not know about the cluster.
+//! 2. `pki` works on certificates and keys, without connections.
+//! 3. `transport` connects nodes.
+//! 4. `gossip`, `mesh`, `overlay` and `dns` are the services of a node.
+//!
 //! # Example
 //!
 //! Create a CA and issue the credentials that a node presents to its peers:
@@ -50,13 +59,13 @@ pub use host::addresses::{address_of_interface, own_addresses};
 pub use host::bind::{bind_tcp, bind_with_retry};
 pub use host::inspect;
 pub use pki::identity::Identity;
-pub use pki::manager_keys::KeyCheck;
 pub use runtime::threads::{EventThread, Threads};
 pub use shoal_wire::Kind;
 pub use transport::endpoint::{
     BindError, CallError, Endpoint, EndpointConfig, Peer, RESET_KEY_BYTES, WallClock, Wire, bind_udp,
 };
 pub use transport::frame::{Frame, FrameError, FrameReceiver, FrameSender};
+pub use transport::manager_keys::KeyCheck;
 pub use transport::pool::PacketWatch;
 pub use transport::server::{Caller, Handler, Rejection};
 pub use transport::stats::Stats;

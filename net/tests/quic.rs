@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use shoal_core::model::{BoxFuture, KeyDigest, NodeId, Role, Timestamp};
 use shoal_net::limits::admission::Admission;
+use shoal_net::pki::Proof;
 use shoal_net::pki::identity::{Credentials, key_digest};
 use shoal_net::pki::next_root::next_root;
 use shoal_net::runtime::task_scope::Scope;
-use shoal_net::transport::{Connection, Dial, ExpectedPeer, Proof, Window};
+use shoal_net::transport::{Connection, Dial, ExpectedPeer, Window};
 use shoal_net::{Caller, Endpoint, FrameReceiver, FrameSender, Handler, KeyCheck, Peer, Rejection};
 use shoal_wire::{Kind, Protocol};
 use support::speaker::Speaker;

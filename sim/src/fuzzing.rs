@@ -13,12 +13,14 @@ use shoal_net::runtime::task_scope::Scope;
 use shoal_net::{Kind, Peer};
 use tokio::time::timeout;
 
-use crate::faults::any_message;
+use crate::address::address;
+use crate::attackers::any_message;
+use crate::hooks;
+use crate::hooks::clock;
 use crate::report::trace::Trace;
-use crate::runner::hooks;
-use crate::runner::host::{Host, address, clock};
-use crate::runner::stub_nodes::{ProbeResponder, endpoint};
 use crate::transport::fabric::{Depth, Fabric};
+use crate::world::host::Host;
+use crate::world::stub_nodes::{ProbeResponder, endpoint};
 
 /// Timeout for reading the cluster state from the manager under test.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);

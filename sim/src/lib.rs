@@ -2,10 +2,19 @@
 //! in virtual time, with simulated networks, disks and engines that can fail. The seed fully
 //! determines a run.
 //!
-//! - [`runner`] sets up and drives a run, and [`workload`] generates client operations.
-//! - [`transport`], [`storage`] and [`engine`] simulate the network, disks and containers.
-//! - [`faults`] schedules failures and attacks, and [`checkers`] verifies invariants.
-//! - [`report`] records the event trace and renders it as HTML.
+//! # Layers
+//!
+//! A module imports only from its own layer, without cycles, and from the layers before it:
+//!
+//! 1. [`hooks`] makes time and randomness deterministic, and [`address`] numbers the hosts.
+//!    [`report`] records the event trace and renders it as HTML.
+//! 2. [`transport`], [`storage`] and [`engine`] simulate the network, disks and containers.
+//! 3. [`options`] configures a run, and [`faults`] schedules its failures.
+//! 4. [`world`] runs the hosts and injects the faults.
+//! 5. [`workload`] generates client operations, including those of [`attackers`]. Its key-value
+//!    clients report to [`kv_history`].
+//! 6. [`checkers`] verifies invariants.
+//! 7. [`runner`] sets up and drives a run.
 //!
 //! # Example
 //!
@@ -14,10 +23,11 @@
 //! ```no_run
 //! use std::time::Duration;
 //!
+//! use shoal_sim::hooks;
+//! use shoal_sim::options::{Options, Profile};
 //! use shoal_sim::report::trace::Trace;
-//! use shoal_sim::runner::options::{Options, Profile};
+//! use shoal_sim::runner::plan::Plan;
 //! use shoal_sim::runner::run::{Verdict, run};
-//! use shoal_sim::runner::{hooks, plan::Plan};
 //! use shoal_sim::transport::fabric::Depth;
 //!
 //! let seed = 7;
@@ -31,13 +41,20 @@
 //! # anyhow::Ok(())
 //! ```
 
+pub mod address;
+pub mod attackers;
 pub mod checkers;
 pub mod engine;
 pub mod faults;
 #[cfg(fuzzing)]
 pub mod fuzzing;
+pub mod hooks;
+pub mod kv_history;
+pub mod options;
 pub mod report;
 pub mod runner;
+mod sample;
 pub mod storage;
 pub mod transport;
 pub mod workload;
+pub mod world;

@@ -18,15 +18,14 @@ use bytes::Bytes;
 use shoal_core::model::NodeId;
 use shoal_wire::Protocol;
 use tokio::sync::mpsc;
-use tokio::sync::mpsc::error::TrySendError;
 use tokio::time::Instant;
 
 use super::message::MESSAGE_BYTES_MAX;
 use crate::host::addresses::canonical;
 use crate::limits::RateLimiter;
-use crate::transport::Connection;
 use crate::transport::endpoint::{Endpoint, EndpointState, Peer};
-use crate::transport::server::{close, identity_of};
+use crate::transport::inbox::Inbound;
+use crate::transport::server::identity_of;
 use crate::transport::stats::count;
 
 /// Maximum number of messages queued during a dial. The oldest are dropped, as newer gossip
@@ -41,13 +40,6 @@ const CONCURRENT_STREAMS_MAX: usize = 16;
 /// a few per round.
 const MESSAGE_RATE_MAX: (usize, usize) = (usize::MAX, 200);
 const SECOND: Duration = Duration::from_secs(1);
-
-/// An accepted gossip connection.
-pub(crate) struct Inbound {
-    connection: quinn::Connection,
-    from: NodeId,
-    addr: SocketAddr,
-}
 
 /// A received message.
 #[derive(Debug)]
@@ -70,21 +62,6 @@ pub(super) struct Hub {
     links: Mutex<BTreeMap<SocketAddr, Link>>,
     received: mpsc::Sender<ReceivedMessage>,
     rate: Mutex<RateLimiter<NodeId>>,
-}
-
-impl EndpointState {
-    /// Passes an accepted gossip connection to the hub, if gossip is running.
-    pub(crate) fn gossip_accepted(&self, connection: &dyn Connection, addr: SocketAddr) {
-        let (Some(quic), Some(identity)) = (connection.quic().cloned(), identity_of(connection)) else {
-            return;
-        };
-        let inbox = self.inbox.lock().clone();
-        let inbound = Inbound { connection: quic, from: identity.node_id, addr };
-        if let Some(Err(TrySendError::Full(_))) = inbox.map(|inbox| inbox.try_send(inbound)) {
-            // The peer would otherwise keep sending on a connection that is never read.
-            connection.close(close::STALE, "reconnect required");
-        }
-    }
 }
 
 impl Hub {

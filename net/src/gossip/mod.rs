@@ -26,14 +26,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use shoal_core::model::{BoxFuture, NodeId, Role};
-use tokio::sync::mpsc;
 
 use crate::pki::identity::Credentials;
-
-pub(crate) use hub::Inbound;
-
-/// The channel through which the endpoint delivers accepted gossip connections.
-pub(crate) type Inbox = mpsc::Sender<Inbound>;
 
 /// A cluster member, as described by its own signed gossip entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,12 +3,26 @@
 pub mod ca;
 pub mod identity;
 pub mod life_proof;
-pub(crate) mod manager_keys;
 pub mod next_root;
 pub mod peer;
-pub(crate) mod reauthentication;
 pub(crate) mod signature;
 pub(crate) mod tls;
+
+use std::sync::Arc;
+
+use crate::pki::identity::Credentials;
+
+/// How the client authenticates itself and verifies the server.
+#[derive(Debug, Clone)]
+pub enum Proof {
+    /// Presents this certificate and verifies the server against the same roots.
+    Certificate(Arc<Credentials>),
+    /// Presents no certificate and requires the server's root certificate to have this digest.
+    Pinned([u8; 32]),
+    /// Presents no certificate and verifies the server against only these roots of a peer cluster,
+    /// in DER format.
+    PeerRoots(Vec<Vec<u8>>),
+}
 
 /// Returns the SHA-256 digest of `bytes`, such as a root certificate or the secret of a token.
 #[must_use]

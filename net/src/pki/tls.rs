@@ -17,8 +17,7 @@ use shoal_core::model::Timestamp;
 use shoal_wire::Protocol;
 
 use crate::pki::identity::Credentials;
-use crate::pki::sha256;
-use crate::transport::Proof;
+use crate::pki::{Proof, sha256};
 
 /// A function that returns the current wall-clock time.
 pub(crate) type Clock = Arc<dyn Fn() -> Timestamp + Send + Sync>;

@@ -19,21 +19,22 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::gossip::Inbox;
 use crate::limits::admission::Admission;
 use crate::limits::{ConcurrencyLimit, RateLimiter};
+use crate::pki::Proof;
 use crate::pki::identity::{Credentials, Identity};
-use crate::pki::manager_keys::{Account, Attempts};
 use crate::runtime::task_scope::Scope;
 use crate::runtime::threads::Threads;
 use crate::transport::access::{self, CALL_RATE_WINDOW};
 use crate::transport::frame::{self, FrameReceiver, FrameSender};
+use crate::transport::inbox::Inbox;
+use crate::transport::manager_keys::{Account, Attempts};
 use crate::transport::pool::{Key, Opened, PacketWatch, Pool, Proven, Slot, Tracked};
 use crate::transport::quic::{KEEP_ALIVE, Quic};
 use crate::transport::server::{self, Handler, close, response};
 use crate::transport::socket::Socket;
 use crate::transport::stats::{Counters, Stats, count};
-use crate::transport::{Closed, Connection, Dial, ExpectedPeer, Proof, Rx, Transport, Tx, Window};
+use crate::transport::{Closed, Connection, Dial, ExpectedPeer, Rx, Transport, Tx, Window};
 
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Maximum number of dials for one connection. A dial is repeated if this node's certificate was

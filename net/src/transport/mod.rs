@@ -5,9 +5,12 @@ pub mod access;
 pub(crate) mod arrivals;
 pub(crate) mod endpoint;
 pub(crate) mod frame;
+pub(crate) mod inbox;
+pub(crate) mod manager_keys;
 pub mod peer;
 pub(crate) mod pool;
 pub(crate) mod quic;
+mod reauthentication;
 pub mod relay;
 pub(crate) mod server;
 pub(crate) mod socket;
@@ -25,7 +28,7 @@ use tokio::time::Instant;
 
 use crate::limits::admission::Admission;
 use crate::pki::identity::{ANY_NODE, Credentials, Identity, node_name, role_name};
-use crate::pki::tls;
+use crate::pki::{Proof, tls};
 use crate::transport::access::ConnectionLimits;
 use crate::transport::endpoint::{BindError, CallError};
 
@@ -50,18 +53,6 @@ impl ExpectedPeer {
             Self::Any => ANY_NODE.to_owned(),
         }
     }
-}
-
-/// How the client authenticates itself and verifies the server.
-#[derive(Debug, Clone)]
-pub enum Proof {
-    /// Presents this certificate and verifies the server against the same roots.
-    Certificate(Arc<Credentials>),
-    /// Presents no certificate and requires the server's root certificate to have this digest.
-    Pinned([u8; 32]),
-    /// Presents no certificate and verifies the server against only these roots of a peer cluster,
-    /// in DER format.
-    PeerRoots(Vec<Vec<u8>>),
 }
 
 /// Maximum number of open streams per side of a connection. Further opens wait. The mesh uses one

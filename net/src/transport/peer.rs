@@ -21,12 +21,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::pki::identity::{Credentials, split};
 use crate::pki::peer::PeerCertificate;
-use crate::pki::signature;
+use crate::pki::{Proof, signature};
 use crate::transport::access::{self, PEER_LIMITS};
 use crate::transport::endpoint::{CallError, Endpoint};
 use crate::transport::frame::{self, Frame, FrameReceiver};
 use crate::transport::server::{RESPONSE_TIMEOUT, close};
-use crate::transport::{Connection, Dial, ExpectedPeer, Proof, Rx, Tx};
+use crate::transport::{Connection, Dial, ExpectedPeer, Rx, Tx};
 
 const CONTEXT: &[u8] = b"shoal: a manager of a peer cluster dialed this connection";
 /// Timeout for receiving the request of a new stream.

@@ -23,6 +23,7 @@ use tokio::time::Instant;
 
 use crate::host::addresses::canonical;
 use crate::limits::admission::Admission;
+use crate::pki::Proof;
 use crate::pki::identity::{Credentials, Identity};
 use crate::pki::tls::{self, Clock};
 use crate::runtime::task_scope::{Scope, ScopedRuntime};
@@ -30,8 +31,8 @@ use crate::runtime::threads::Threads;
 use crate::transport::arrivals::{Arrival, ArrivalSocket, Arrivals};
 use crate::transport::endpoint::{BindError, CallError, RESET_KEY_BYTES, udp_socket};
 use crate::transport::{
-    Closed, Connection, Dial, ExpectedPeer, IncomingConnection, PresentedCertificate, Proof, Rx, Stream,
-    Transport, Tx, Window, access,
+    Closed, Connection, Dial, ExpectedPeer, IncomingConnection, PresentedCertificate, Rx, Stream, Transport,
+    Tx, Window, access,
 };
 
 const INITIAL_RTT: Duration = Duration::from_millis(50);

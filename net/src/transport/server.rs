@@ -17,9 +17,9 @@ use tokio::runtime::Handle;
 
 use crate::limits::{ConcurrencyLimit, LogLimit};
 use crate::pki::identity::{Credentials, Identity, key_digest};
-use crate::pki::manager_keys::KeyCheck;
 use crate::transport::endpoint::EndpointState;
 use crate::transport::frame::{Frame, FrameReceiver, FrameSender};
+use crate::transport::manager_keys::KeyCheck;
 use crate::transport::peer::PeerConnection;
 use crate::transport::pool::Opened;
 use crate::transport::stats::count;

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use shoal_core::model::{ClusterId, NodeId, Role, Timestamp};
 use shoal_core::version::ShoalVersion;
+use shoal_net::pki::Proof;
 use shoal_net::pki::identity::Credentials;
 use shoal_net::pki::next_root::next_root;
 use shoal_net::runtime::task_scope::Scope;
-use shoal_net::transport::{Connection, Dial, ExpectedPeer, Proof};
+use shoal_net::transport::{Connection, Dial, ExpectedPeer};
 use shoal_net::*;
 use shoal_wire::v1::Hello;
 use shoal_wire::{Kind, Protocol, codec};

@@ -8,10 +8,11 @@ use std::time::Duration;
 use shoal_core::model::Role;
 use shoal_net::CallError;
 use shoal_net::limits::admission::Admission;
+use shoal_net::pki::Proof;
 use shoal_net::pki::identity::Credentials;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::transport::{
-    Closed, Connection, Dial, ExpectedPeer, PresentedCertificate, Proof, Rx, STREAMS_MAX, Stream, Transport,
+    Closed, Connection, Dial, ExpectedPeer, PresentedCertificate, Rx, STREAMS_MAX, Stream, Transport,
 };
 use shoal_wire::Protocol;
 use tokio::time::{sleep, timeout};

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::world_history::WorldSnapshot;
 use crate::engine::activity::{Activity, Instance};
-use crate::faults::schedule::Fault;
+use crate::faults::Fault;
 use crate::workload::apps::AT_MOST_ONE_ENV;
 
 /// Time that a recovered host has to stop a container whose lease has expired.

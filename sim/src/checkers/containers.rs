@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use shoal_core::model::{ClusterContainer, ContainerState, NodeId, PortMode};
 use shoal_core::store::State;
 
-use super::world_history::{WorldSnapshot, host_number};
+use super::world_history::WorldSnapshot;
+use crate::address::host_number;
 use crate::engine::containers::MEMORY_BYTES;
 use crate::engine::copies::ContainerCopy;
-use crate::faults::schedule::Fault;
+use crate::faults::Fault;
 use crate::workload::containers::{Promise, Promises};
 
 /// The memory that containers may reserve on a host, with the default overcommit of 5%.
@@ -162,7 +163,7 @@ mod tests {
     use shoal_core::store::{Command, Write};
 
     use super::*;
-    use crate::workload::containers::NewContainer;
+    use crate::engine::new_container::NewContainer;
 
     fn node(host: usize) -> NodeId {
         NodeId::from_u128(host as u128)

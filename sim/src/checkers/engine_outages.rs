@@ -10,7 +10,7 @@ use shoal_core::store::State;
 use tokio::time::Instant;
 
 use super::world_history::{WorldHistory, WorldSnapshot, track};
-use crate::faults::schedule::Fault;
+use crate::faults::Fault;
 
 const DEAD_WITHIN: Duration = Duration::from_secs(5);
 const HUNG_WITHIN: Duration = Duration::from_secs(30);

@@ -115,7 +115,7 @@ mod tests {
     use shoal_core::store::{Command, Write};
 
     use super::*;
-    use crate::runner::sample;
+    use crate::sample;
 
     #[tokio::test(start_paused = true)]
     async fn task_left_on_drained_node_is_reported() {

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::world_history::WorldSnapshot;
 use crate::engine::activity::{Activity, Instance};
-use crate::faults::schedule::Fault;
+use crate::faults::Fault;
 use crate::workload::apps::{AT_MOST_ONE_ENV, BIND_PATH, DATA_PATH, mounts_at};
 use crate::workload::client::Pins;
 

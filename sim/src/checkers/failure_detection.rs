@@ -9,7 +9,8 @@ use shoal_core::time_scale::TimeScale;
 
 use tokio::time::Instant;
 
-use super::world_history::{WorldHistory, host_number};
+use super::world_history::WorldHistory;
+use crate::address::host_number;
 
 /// A node must not be marked down if the leader has been able to reach that node through another
 /// host for this long.

@@ -11,7 +11,7 @@ use shoal_core::store::State;
 use shoal_raft::RaftHandle;
 
 use super::{containers, leftovers, trust};
-use crate::runner::host::Host;
+use crate::world::host::Host;
 
 /// Returns the first remaining problem, or `None` if the cluster has recovered.
 #[must_use]

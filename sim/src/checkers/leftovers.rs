@@ -10,8 +10,8 @@ use shoal_core::store::State;
 use shoal_raft::encryption_key_id;
 use shoal_raft::inspect::{KEY, data_keys};
 
-use crate::runner::host::Host;
 use crate::storage::disk::Files;
+use crate::world::host::Host;
 
 pub(super) fn node_on<'a>(host: &Host, state: &'a State) -> Option<&'a Arc<Node>> {
     let name = format!("h{}", host.number);

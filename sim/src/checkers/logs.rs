@@ -7,12 +7,14 @@ use std::time::Duration;
 use shoal_core::model::NodeId;
 use shoal_core::time_scale::TimeScale;
 use shoal_raft::DataKey;
-use shoal_raft::inspect::{COMMITTED, EntryId, KEY, LeaderTerm, Record, SNAPSHOT, Segment, Written};
-use shoal_raft::inspect::{committed, data_keys, snapshot_index};
+use shoal_raft::inspect::{
+    COMMITTED, EntryId, KEY, LeaderTerm, Record, SNAPSHOT, Segment, Written, committed, data_keys,
+    snapshot_index,
+};
 use tokio::time::Instant;
 
-use crate::runner::world::UnlockKeys;
 use crate::storage::disk::{Files, SimDisk};
+use crate::world::host::UnlockKeys;
 
 /// Interval between reads of the logs. The logs are also read whenever a node goes down.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

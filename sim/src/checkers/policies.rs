@@ -241,7 +241,7 @@ mod tests {
     use shoal_core::store::{Command, Write};
 
     use super::*;
-    use crate::runner::sample;
+    use crate::sample;
 
     const S: ServiceId = ServiceId::from_u128(1);
 

@@ -94,7 +94,7 @@ mod tests {
     use shoal_core::store::{Command, Write};
 
     use super::*;
-    use crate::runner::sample;
+    use crate::sample;
 
     fn applied(writes: impl IntoIterator<Item = Write>) -> State {
         let mut state = State::default();

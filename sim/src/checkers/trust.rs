@@ -14,7 +14,7 @@ use shoal_net::pki::identity::Credentials;
 use shoal_net::transport::verify_client;
 use tokio::time::Instant;
 
-use crate::runner::host::Host;
+use crate::world::host::Host;
 
 /// Maximum time for which one member may reject another's certificate. Some time is allowed because
 /// a removed member learns of its removal late, and the checker counts that node as a member until

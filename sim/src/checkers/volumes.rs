@@ -9,7 +9,7 @@ use shoal_core::model::Timestamp;
 
 use crate::engine::activity::{Activity, Instance};
 use crate::engine::volumes::{DataId, MountedVolume};
-use crate::faults::schedule::Fault;
+use crate::faults::Fault;
 use crate::workload::apps::{DATA_PATH, START_FIRST_ENV};
 use crate::workload::client::Pins;
 
@@ -102,7 +102,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::runner::sample;
+    use crate::sample;
 
     fn data(host: usize) -> DataId {
         DataId { host, number: 1 }

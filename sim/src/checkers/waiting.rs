@@ -115,7 +115,7 @@ mod tests {
     use shoal_core::store::{Command, Write};
 
     use super::*;
-    use crate::runner::sample;
+    use crate::sample;
 
     #[tokio::test(start_paused = true)]
     async fn schedulable_task_left_pending_is_reported() {

@@ -9,7 +9,8 @@ use shoal_core::store::State;
 use shoal_core::time_scale::TimeScale;
 use tokio::time::Instant;
 
-use crate::faults::schedule::{Fault, MembershipChurn};
+use crate::address::host_number;
+use crate::faults::{Fault, MembershipChurn};
 
 /// The simulated cluster at one moment.
 pub struct WorldSnapshot<'a> {
@@ -202,12 +203,6 @@ impl WorldHistory {
     pub(super) fn healthy_link(&self, a: usize, b: usize, time: Duration) -> bool {
         self.healthy(a, time) && self.healthy(b, time) && self.linked(a, b, time)
     }
-}
-
-/// Parses the host number from a hostname such as `h3`.
-#[must_use]
-pub fn host_number(name: &str) -> Option<usize> {
-    name.strip_prefix('h')?.parse().ok()
 }
 
 /// One manager's view of the voters, as host numbers.

@@ -2,13 +2,15 @@
 //! keeps unused bridges until they are removed explicitly.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use shoal_core::model::{NetworkId, NetworkInfo, NodeId, TaskNetwork};
 use shoal_core::task::ControllerError;
 
-use crate::workload::client::NAMED_RANGES;
+/// Address range from which clients choose explicit subnets.
+pub(crate) const NAMED_RANGES: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 9, 0, 0), 16);
 
 #[derive(Default)]
 pub struct Bridges {

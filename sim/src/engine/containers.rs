@@ -23,15 +23,18 @@ use tokio::sync::{oneshot, watch};
 use crate::engine::activity::{Activity, Instance};
 use crate::engine::bridges::Bridges;
 use crate::engine::daemon::Daemon;
+use crate::engine::mesh::Slot;
 use crate::engine::standalone::StandaloneEngine;
 use crate::engine::volumes::Volumes;
 use crate::report::event::EventKind;
 use crate::report::trace::Trace;
-use crate::transport::mesh::Slot;
-use crate::workload::operations::CRASHES;
 
 /// Prefix of images that do not exist.
 pub const ABSENT: &str = "absent:";
+
+/// Image prefix of containers that fail shortly after starting.
+pub const CRASHES: &str = "crash:";
+
 /// Prefix of images whose containers ignore their stop signal.
 pub const DEAF: &str = "deaf:";
 /// Prefix of images whose containers exit on their own. The exit code follows, as in `ends:3`.
@@ -664,7 +667,7 @@ mod tests {
     use shoal_core::task::conformance::{Programs, check};
 
     use super::*;
-    use crate::runner::sample;
+    use crate::sample;
 
     fn engine(seed: u64) -> Engine {
         Engine::new(1, seed, Slot::default(), Trace::new(false))

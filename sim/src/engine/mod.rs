@@ -1,10 +1,12 @@
-//! The simulated container engine of a host, with its containers, bridges and volumes.
+//! The simulated container engine of a host, with its containers, bridges, volumes and mesh.
 
 pub mod activity;
 pub mod bridges;
 pub mod containers;
 pub mod copies;
 mod daemon;
+pub mod mesh;
+pub mod new_container;
 pub mod standalone;
 mod volume_store;
 pub mod volumes;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use crate::address::number;
 use crate::report::event::{Event, EventKind};
-use crate::runner::host::number;
 
 /// Maximum number of stored events. The oldest are dropped first.
 const EVENTS_MAX: usize = 2_000_000;
@@ -110,7 +110,7 @@ impl TraceState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runner::host::ip;
+    use crate::address::ip;
 
     #[tokio::test(start_paused = true)]
     async fn hash_depends_on_events_but_not_on_whether_they_are_stored() {

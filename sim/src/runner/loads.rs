@@ -19,13 +19,13 @@ use shoal_core::store::{Command, Expect, State, Write};
 use tokio::time::{Instant, sleep};
 
 use crate::checkers::{Scaling, calls, healing};
-use crate::faults::schedule::{Fault, ScheduledFault};
+use crate::faults::{Fault, ScheduledFault};
+use crate::hooks::clock;
+use crate::options::{Options, Profile};
 use crate::report::trace::Trace;
-use crate::runner::host::clock;
-use crate::runner::options::{Options, Profile};
-use crate::runner::world::{Nodes, World};
 use crate::transport::fabric::Depth;
 use crate::workload::load::{self, LoadProfile, Loads};
+use crate::world::{Nodes, World};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Autoscaling target in requests per second per task.

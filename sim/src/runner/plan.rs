@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
-use crate::faults::schedule::{self, ScheduledFault};
-use crate::runner::options::Options;
+use crate::faults::{self, ScheduledFault};
+use crate::options::Options;
 use crate::workload::operations::{self, Operation};
 
 /// Maximum size of a plan file in bytes.
@@ -25,7 +25,7 @@ impl Plan {
     /// Generates a plan from the seed in `options`.
     #[must_use]
     pub fn generated(options: Options) -> Self {
-        let (faults, operations) = (schedule::generated(&options), operations::generated(&options));
+        let (faults, operations) = (faults::generated(&options), operations::generated(&options));
         Self { options, faults, operations }
     }
 
@@ -111,21 +111,31 @@ impl Plan {
         serde_json::from_slice(&std::fs::read(path).with_context(name)?).with_context(name)
     }
 
-    /// Writes the plan to a JSON file.
+    /// Writes the plan to a JSON file, with one line for each fault and operation.
     ///
     /// # Errors
     /// Returns an error if the file cannot be written.
     pub fn write(&self, path: &Path) -> anyhow::Result<()> {
-        let text = serde_json::to_string_pretty(self)?;
-        std::fs::write(path, text + "\n")
-            .with_context(|| format!("failed to write plan file {}", path.display()))
+        let Self { options, faults, operations } = self;
+        let (options, faults, operations) =
+            (serde_json::to_string(options)?, json_lines(faults)?, json_lines(operations)?);
+        let text = format!(
+            "{{\n  \"options\": {options},\n  \"faults\": {faults},\n  \"operations\": {operations}\n}}\n"
+        );
+        std::fs::write(path, text).with_context(|| format!("failed to write plan file {}", path.display()))
     }
+}
+
+/// Formats a JSON array with each event on its own line.
+fn json_lines(events: &[impl Serialize]) -> serde_json::Result<String> {
+    let lines = events.iter().map(|event| Ok(format!("\n    {}", serde_json::to_string(event)?)));
+    Ok(format!("[{}\n  ]", lines.collect::<serde_json::Result<Vec<_>>>()?.join(",")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runner::options::Profile;
+    use crate::options::Profile;
     use crate::transport::fabric::Depth;
 
     fn plan(seed: u64) -> Plan {
@@ -142,6 +152,8 @@ mod tests {
             assert!(!generated.faults.is_empty() && !generated.operations.is_empty());
             generated.write(&file).unwrap();
             assert_eq!(Plan::read(&file).unwrap(), generated);
+            let text = std::fs::read_to_string(&file).unwrap();
+            assert_eq!(text.lines().filter(|line| line.starts_with("    {")).count(), generated.len());
         }
     }
 

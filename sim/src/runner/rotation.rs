@@ -9,12 +9,11 @@ use shoal_core::store::{Command, Write};
 use shoal_net::pki::next_root::next_root;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::hooks::{clock, real_elapsed};
+use crate::options::{Options, Profile};
 use crate::report::trace::Trace;
-use crate::runner::hooks::real_elapsed;
-use crate::runner::host::clock;
-use crate::runner::options::{Options, Profile};
-use crate::runner::world::World;
 use crate::transport::fabric::Depth;
+use crate::world::World;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const TIMEOUT: Duration = Duration::from_secs(600);

@@ -11,27 +11,27 @@ use shoal_core::model::Availability;
 use shoal_core::store::State;
 use tokio::time::{Instant, sleep};
 
-use crate::checkers::kv::unexpired_session;
+use crate::attackers::imposter::FORGED;
 use crate::checkers::{
     AtMostOne, Bounded, Containers, Engines, FailureDelays, FalseDownChecker, Leaders, Logs, States, Trust,
     VolumeData, Watch, WorldSnapshot, broken_promises, healed,
 };
 use crate::engine::activity::Activity;
 use crate::engine::containers::Engine;
-use crate::faults::imposter::FORGED;
-use crate::faults::schedule::Fault;
+use crate::engine::mesh::{Clients, Ingress};
+use crate::faults::Fault;
+use crate::kv_history::unexpired_session;
+use crate::options::Profile;
 use crate::report::event::EventKind;
 use crate::report::trace::Trace;
-use crate::runner::host::Broken;
-use crate::runner::options::Profile;
 use crate::runner::plan::Plan;
-use crate::runner::world::{Nodes, World};
 use crate::storage::disk::SimDisk;
-use crate::transport::mesh::{Clients, Ingress};
 use crate::workload::apps::{LEGACY_VOLUME, TWIN_VOLUME};
 use crate::workload::client::{Client, is_absent};
 use crate::workload::clients::{Workload, any_manager, run_operations};
 use crate::workload::malicious_worker::accepted_forgeries;
+use crate::world::host::Broken;
+use crate::world::{Nodes, World};
 
 /// Interval between two runs of the invariant checkers.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -251,7 +251,7 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
         let life = async {
             let (result, ()) = tokio::join!(
                 world.run_scenario(&plan.faults, formed, &broken),
-                run_operations(plan, &workload, formed, &broken)
+                run_operations(&plan.operations, &workload, formed, &broken)
             );
             let verdict = match &result {
                 Ok(()) => heal(&workload, &mut world, &broken).await,

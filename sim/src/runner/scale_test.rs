@@ -19,12 +19,12 @@ use shoal_core::time_scale::TimeScale;
 use shoal_net::pki::ca::CertificateAuthority;
 use tokio::time::{sleep, timeout};
 
+use crate::hooks::{clock, real_elapsed};
 use crate::report::trace::Trace;
-use crate::runner::hooks::real_elapsed;
-use crate::runner::host::{Host, clock};
-use crate::runner::stub_nodes::{StubConfig, StubNode, description};
-use crate::runner::world::joining;
 use crate::transport::fabric::{Depth, Fabric};
+use crate::world::host::Host;
+use crate::world::joining;
+use crate::world::stub_nodes::{StubConfig, StubNode, description};
 
 const MANAGERS: usize = 3;
 /// Session heartbeat interval. Matches Docker Swarm's default.

@@ -98,7 +98,7 @@ mod tests {
     use shoal_core::model::{TaskId, TaskStatus};
 
     use super::*;
-    use crate::runner::sample;
+    use crate::sample;
 
     fn put(number: u128) -> Change {
         Change::Put(Box::new(StoredTask {

@@ -311,8 +311,8 @@ mod tests {
     use shoal_net::pki::identity::NodeKey;
 
     use super::*;
+    use crate::address::{address, ip};
     use crate::report::trace::Trace;
-    use crate::runner::host::{address, ip};
 
     struct World {
         links: Links,

@@ -4,6 +4,5 @@ pub mod fabric;
 pub mod in_flight;
 pub mod links;
 pub mod members;
-pub mod mesh;
 pub mod network_faults;
 pub mod udp;

@@ -163,7 +163,7 @@ impl NetworkFaults {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runner::host::ip;
+    use crate::address::ip;
 
     #[test]
     fn faults_cut_only_the_affected_paths() {

@@ -13,20 +13,19 @@ use shoal_actors::node::Node;
 use shoal_core::model::{ContainerId, Node as NodeObject, Role};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::checkers::kv::KvHistory;
+use crate::attackers::intruder::Intruder;
 use crate::engine::containers::Engine;
-use crate::faults::intruder::Intruder;
+use crate::kv_history::KvHistory;
+use crate::options::Options;
 use crate::report::event::EventKind;
 use crate::report::trace::Trace;
-use crate::runner::host::Host;
-use crate::runner::options::Options;
-use crate::runner::plan::Plan;
-use crate::runner::world::{Newcomers, Nodes, Scopes, World, joining};
 use crate::transport::fabric::Fabric;
 use crate::workload::client::{Client, host_of, pick};
 use crate::workload::containers::Promises;
 use crate::workload::operations::{Action, Operation};
 use crate::workload::reader::Reader;
+use crate::world::host::Host;
+use crate::world::{Newcomers, Nodes, Scopes, World, joining};
 
 /// Maximum number of concurrent operations. An operation that is due while this many are running is
 /// skipped.
@@ -43,10 +42,15 @@ pub fn any_manager(nodes: &Nodes, number: u64) -> Option<Node> {
     pick(&managers, number).cloned()
 }
 
-/// Runs each operation of a plan at its scheduled time and waits for all to finish.
-pub async fn run_operations(plan: &Plan, workload: &Workload, formed: Instant, broken: &Cell<bool>) {
+/// Runs each operation at its scheduled time and waits for all to finish.
+pub async fn run_operations(
+    operations: &[Operation],
+    workload: &Workload,
+    formed: Instant,
+    broken: &Cell<bool>,
+) {
     let open = Rc::new(Cell::new(0));
-    for operation in &plan.operations {
+    for operation in operations {
         sleep_until(formed + operation.at).await;
         if broken.get() {
             break;

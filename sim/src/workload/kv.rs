@@ -17,7 +17,7 @@ use shoal_core::kv::{Behavior, Entry, KvError, Op, SessionId, SessionSpec, Value
 use shoal_core::model::Secret;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::checkers::kv::Version;
+use crate::kv_history::Version;
 use crate::report::event::EventKind;
 use crate::workload::clients::Workload;
 

@@ -15,12 +15,12 @@ use shoal_wire::v1::{FromNode, SessionReply, SessionRequest, TaskReport, ToNode}
 use shoal_wire::{Kind, Protocol, codec};
 use tokio::time::{sleep, timeout};
 
-use crate::faults::any_message;
-use crate::faults::imposter::Imposter;
-use crate::runner::world::Nodes;
+use crate::attackers::any_message;
+use crate::attackers::imposter::Imposter;
 use crate::workload::apps::{DB_VOLUME, LEGACY_VOLUME, TWIN_VOLUME};
 use crate::workload::client::{host_of, pick};
 use crate::workload::clients::{Workload, any_manager};
+use crate::world::Nodes;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of attempts to take over a session.

@@ -10,16 +10,14 @@ use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use shoal_core::model::{Availability, Role};
 
-use crate::runner::options::{Options, Profile};
+use crate::engine::new_container::NewContainer;
+use crate::options::{Options, Profile};
 use crate::workload::apps::App;
-use crate::workload::containers::{ContainerAction, NETWORK_PICK, NewContainer};
+use crate::workload::containers::{ContainerAction, NETWORK_PICK};
 use crate::workload::kv::KvAction;
 
 /// Maximum number of replicas per service.
 pub(crate) const REPLICAS_MAX: u64 = 6;
-
-/// Image prefix of containers that fail shortly after starting.
-pub const CRASHES: &str = "crash:";
 
 /// Mean interval between [`Action::ScaleWhilePausingNodes`] operations, as a multiple of
 /// `change_every`.

@@ -11,8 +11,8 @@ use shoal_core::store::Command;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::runner::host::clock;
-use crate::runner::world::Nodes;
+use crate::hooks::clock;
+use crate::world::Nodes;
 
 /// Request timeout. It is short so that reads closely follow a write.
 const CALL_TIMEOUT: Duration = Duration::from_millis(300);

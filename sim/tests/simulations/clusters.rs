@@ -13,18 +13,18 @@ use shoal_core::model::{
 };
 use shoal_core::store::{Command, State, Write};
 use shoal_net::pki::next_root::next_root;
+use shoal_sim::attackers::imposter::Imposter;
 use shoal_sim::checkers::healed;
-use shoal_sim::faults::imposter::Imposter;
-use shoal_sim::faults::schedule::{Fault, ScheduledFault};
+use shoal_sim::faults::{Fault, ScheduledFault};
+use shoal_sim::hooks;
+use shoal_sim::hooks::clock;
+use shoal_sim::options::{Options, Profile};
 use shoal_sim::report::trace::Trace;
-use shoal_sim::runner::hooks;
-use shoal_sim::runner::host::clock;
-use shoal_sim::runner::options::{Options, Profile};
 use shoal_sim::runner::scale_test::{self, Size};
-use shoal_sim::runner::world::World;
 use shoal_sim::transport::fabric::Depth;
 use shoal_sim::workload::client::Client;
 use shoal_sim::workload::operations::Action;
+use shoal_sim::world::World;
 use tokio::time::{Instant, sleep};
 
 const HOUR_MS: i64 = 3_600_000;

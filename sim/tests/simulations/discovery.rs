@@ -10,9 +10,11 @@ use shoal_core::discovery::{
 use shoal_core::model::{Secret, Timestamp};
 use shoal_core::store::Write;
 use shoal_net::pki::sha256;
-use shoal_sim::runner::host::{Host, clock, ip};
-use shoal_sim::runner::world::{World, joining};
+use shoal_sim::address::ip;
+use shoal_sim::hooks::clock;
 use shoal_sim::transport::fabric::Depth;
+use shoal_sim::world::host::Host;
+use shoal_sim::world::{World, joining};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 use shoal_actors::api::{Freshness, InitOptions, NodeApi as _};
 use shoal_core::model::{Availability, ClusterSpec};
 use shoal_core::time_scale::TimeScale;
+use shoal_sim::hooks;
 use shoal_sim::report::trace::Trace;
-use shoal_sim::runner::hooks;
-use shoal_sim::runner::host::Host;
 use shoal_sim::storage::disk::SimDisk;
 use shoal_sim::transport::fabric::{Depth, Fabric};
+use shoal_sim::world::host::Host;
 use tokio::time::sleep;
 
 const MINUTE: Duration = Duration::from_secs(60);

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use shoal_sim::runner::{hooks, loads};
+use shoal_sim::hooks;
+use shoal_sim::runner::loads;
 
 #[test]
 #[ignore = "long simulation"]

@@ -21,12 +21,14 @@ use shoal_core::peering::{Invitation, PeerWrite, Profile};
 use shoal_core::store::{Command, State, Write};
 use shoal_net::pki::next_root::next_root;
 use shoal_net::pki::peer::{PeerToken, secret_digest};
+use shoal_sim::address::ip;
+use shoal_sim::hooks;
+use shoal_sim::hooks::clock;
+use shoal_sim::options::{self, Options};
 use shoal_sim::report::trace::Trace;
-use shoal_sim::runner::hooks;
-use shoal_sim::runner::host::{Host, clock, ip};
-use shoal_sim::runner::options::{self, Options};
-use shoal_sim::runner::world::{World, joining};
 use shoal_sim::transport::fabric::Depth;
+use shoal_sim::world::host::Host;
+use shoal_sim::world::{World, joining};
 use tokio::time::{Instant, sleep};
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);

@@ -15,12 +15,13 @@ use shoal_core::model::{
 use shoal_core::store::{Command, State, Write};
 use shoal_core::time_scale::TimeScale;
 use shoal_net::pki::next_root::next_root;
+use shoal_sim::hooks;
+use shoal_sim::hooks::clock;
 use shoal_sim::report::trace::Trace;
-use shoal_sim::runner::hooks;
-use shoal_sim::runner::host::{Host, clock};
-use shoal_sim::runner::world::joining;
 use shoal_sim::storage::disk::SimDisk;
 use shoal_sim::transport::fabric::{Depth, Fabric};
+use shoal_sim::world::host::Host;
+use shoal_sim::world::joining;
 use tokio::time::sleep;
 
 use crate::peering::{SECOND, until};

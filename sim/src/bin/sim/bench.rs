@@ -6,15 +6,14 @@ use std::time::Duration;
 use anyhow::Context as _;
 use shoal_core::time_scale::TimeScale;
 use shoal_raft::Timing;
-use shoal_sim::runner::hooks;
-use shoal_sim::runner::options::{Options, Profile};
+use shoal_sim::hooks;
+use shoal_sim::options::{Options, Profile};
 use shoal_sim::runner::plan::Plan;
 use shoal_sim::runner::rotation;
 use shoal_sim::runner::scale_test::{self, Measurements, Size};
 use shoal_sim::transport::fabric::Depth;
 
-use crate::cli;
-use crate::jobs;
+use crate::{cli, jobs};
 
 /// Time scales to benchmark at fast depth: the default, the scale that matches Swarm's 1 s leader
 /// heartbeat, and a slower scale.

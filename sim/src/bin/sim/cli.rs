@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use shoal_core::time_scale::TimeScale;
-use shoal_sim::runner::options::{Options, Profile};
+use shoal_sim::options::{Options, Profile};
 use shoal_sim::runner::plan::Plan;
 use shoal_sim::transport::fabric::Depth;
 

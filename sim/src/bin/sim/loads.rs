@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-use shoal_sim::runner::{hooks, loads};
+use shoal_sim::hooks;
+use shoal_sim::runner::loads;
 
 use super::cli::Loads;
 use super::one::log;

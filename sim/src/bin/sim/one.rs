@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use shoal_sim::hooks;
 use shoal_sim::report::event::Event;
 use shoal_sim::report::timeline::{self, Window};
 use shoal_sim::report::trace::Trace;
 use shoal_sim::runner::plan::Plan;
+use shoal_sim::runner::run;
 use shoal_sim::runner::run::{Report, Verdict};
-use shoal_sim::runner::{hooks, run};
 use tracing_subscriber::Layer as _;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use shoal_net::CallError;
+use shoal_net::pki::Proof;
 use shoal_net::pki::identity::Credentials;
-use shoal_net::transport::{Closed, ExpectedPeer, PresentedCertificate, Proof, verify_client, verify_server};
+use shoal_net::transport::{Closed, ExpectedPeer, PresentedCertificate, verify_client, verify_server};
 use shoal_wire::Kind;
 use tokio::time::Instant;
 

@@ -17,8 +17,8 @@ use shoal_net::pki::sha256;
 use super::expectation::Outcome;
 use super::spec::is_absent;
 use super::{Client, MANAGERS_MAX, MANAGERS_MIN, pick};
-use crate::checkers::host_number;
-use crate::runner::host::clock;
+use crate::address::host_number;
+use crate::hooks::clock;
 use crate::workload::kv::TOKEN;
 
 impl Client {

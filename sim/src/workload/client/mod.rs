@@ -10,11 +10,9 @@ mod volumes;
 
 use std::cell::{Ref, RefCell};
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ipnet::Ipv4Net;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::{ApiError, Freshness, NodeApi as _};
@@ -26,17 +24,15 @@ use self::expectation::{Expectation, Outcome};
 pub use self::spec::is_absent;
 use self::spec::summary_text;
 pub use self::volumes::Pins;
+use crate::hooks::clock;
+use crate::options::Options;
 use crate::report::event::EventKind;
 use crate::report::trace::Trace;
-use crate::runner::host::clock;
-use crate::runner::options::Options;
-use crate::runner::world::UnlockKeys;
 use crate::workload::operations::{Action, Shape};
+use crate::world::host::UnlockKeys;
 
 /// Timeout for API calls, so that a call to a node that has since died does not hang.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Address range from which clients choose explicit subnets.
-pub(crate) const NAMED_RANGES: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 9, 0, 0), 16);
 /// Number of distinct network names that clients use. Each pair of names shares a subnet.
 pub(crate) const NETWORKS: u64 = 4;
 /// Maximum number of services, excluding those in stacks.
@@ -90,7 +86,7 @@ pub(crate) fn pick<T>(from: &[T], number: u64) -> Option<&T> {
 }
 
 pub(crate) fn host_of(node: &Node) -> usize {
-    node.local().addr.map_or(0, |addr| crate::runner::host::number(addr.ip()))
+    node.local().addr.map_or(0, |addr| crate::address::number(addr.ip()))
 }
 
 impl Client {

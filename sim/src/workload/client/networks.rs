@@ -8,7 +8,8 @@ use shoal_core::model::{
 };
 use shoal_core::store::{State, Write};
 
-use super::{Client, NAMED_RANGES, NETWORKS, pick};
+use super::{Client, NETWORKS, pick};
+use crate::engine::bridges::NAMED_RANGES;
 
 impl Client {
     /// Creates a network. Names and subnets come from a small set, so that some requests conflict.

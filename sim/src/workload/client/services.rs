@@ -16,7 +16,7 @@ use super::expectation::{Expectation, Outcome, ServiceSummary};
 use super::spec::{is_absent, is_bounded, spec, summary_text};
 use super::{Client, Memory, pick, summary};
 use crate::engine::containers::ABSENT;
-use crate::runner::host::clock;
+use crate::hooks::clock;
 use crate::workload::apps::{App, may_be_pinned};
 use crate::workload::operations::{REPLICAS_MAX, Revision, Rollout, Shape};
 

@@ -11,9 +11,9 @@ use shoal_core::model::{
 
 use super::expectation::ServiceSummary;
 use super::{HEAVY_NANO_CPUS, HOST_PORT_FIRST};
-use crate::engine::containers::{ABSENT, DEAF, ENDS};
+use crate::engine::containers::{ABSENT, CRASHES, DEAF, ENDS};
 use crate::workload::apps::{App, START_FIRST_ENV};
-use crate::workload::operations::{CRASHES, Rollout, Shape};
+use crate::workload::operations::{Rollout, Shape};
 
 /// Every n-th service has a priority label.
 const PRIORITY_EVERY: u64 = 4;

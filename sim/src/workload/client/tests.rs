@@ -6,7 +6,7 @@ use shoal_core::model::Service;
 use super::expectation::ServiceSummary;
 use super::spec::spec;
 use super::*;
-use crate::runner::options::Profile;
+use crate::options::Profile;
 use crate::transport::fabric::Depth;
 use crate::workload::operations::{self, Rollout};
 

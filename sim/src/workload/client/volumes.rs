@@ -14,9 +14,9 @@ use shoal_core::store::{Expect, State, Write};
 
 use super::services::Named;
 use super::{Client, pick};
-use crate::checkers::host_number;
+use crate::address::host_number;
 use crate::engine::containers::Engine;
-use crate::runner::host::clock;
+use crate::hooks::clock;
 use crate::workload::apps::App;
 use crate::workload::operations::{Rollout, Shape};
 

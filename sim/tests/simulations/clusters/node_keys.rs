@@ -12,8 +12,9 @@ use shoal_net::runtime::task_scope::Scope;
 use shoal_net::{
     Caller, Endpoint, EndpointConfig, FrameReceiver, FrameSender, Handler, Identity, Kind, Peer, Rejection,
 };
-use shoal_sim::runner::host::{address, clock};
-use shoal_sim::runner::world::World;
+use shoal_sim::address::address;
+use shoal_sim::hooks::clock;
+use shoal_sim::world::World;
 use shoal_wire::codec;
 use shoal_wire::v1::{JoinRejection, JoinRequest, JoinResponse, MembershipRequest, RenewRequest};
 use tokio::time::sleep;

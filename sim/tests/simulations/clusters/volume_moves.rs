@@ -8,10 +8,10 @@ use shoal_core::model::{Mount, MountKind, MoveId, MovePhase, MoveWrite, NodeId};
 use shoal_core::storage::CopyPass;
 use shoal_core::volume_moves::{MoveRequest, cancel_moves, plan_moves};
 use shoal_net::Peer;
+use shoal_sim::address::address;
 use shoal_sim::checkers::VolumeRows;
 use shoal_sim::engine::containers::Engine;
-use shoal_sim::runner::host::address;
-use shoal_sim::runner::world::Nodes;
+use shoal_sim::world::Nodes;
 use shoal_wire::v1::{VolumeCall, VolumeTicket};
 use shoal_wire::{Kind, codec};
 

@@ -9,15 +9,15 @@ use shoal_core::catalog::{Indexes, Instance, Origin, ServiceEntry};
 use shoal_core::kv::{Entry, SessionId, SessionSpec};
 use shoal_core::model::{BoxFuture, ClusterId, NodeId};
 use shoal_core::peering::{ExportUpdate, ProfileManager, RemoteError};
+use shoal_net::pki::Proof;
 use shoal_net::pki::ca::CertificateAuthority;
 use shoal_net::pki::identity::{Credentials, NodeKey};
 use shoal_net::runtime::task_scope::Scope;
-use shoal_net::transport::Proof;
 use shoal_net::transport::peer::{Budget, PeerConnection};
 use shoal_net::{
     Caller, Endpoint, EndpointConfig, FrameReceiver, FrameSender, Handler, Identity, Kind, Peer, Rejection,
 };
-use shoal_sim::runner::host::address;
+use shoal_sim::address::address;
 use shoal_wire::v1::{PeerHeartbeat, PeerResponse, RedeemRequest, RedeemResponse};
 use shoal_wire::{Protocol, codec};
 

@@ -16,9 +16,11 @@ use shoal_net::{Caller, Endpoint, FrameReceiver, FrameSender, Handler, Kind, Pee
 use shoal_wire::codec;
 use shoal_wire::v1::{SessionReply, TaskUpdate, ToNode, UpdateScope};
 
-use crate::runner::host::{address, clock};
-use crate::runner::{sample, stub_nodes};
+use crate::address::address;
+use crate::hooks::clock;
+use crate::sample;
 use crate::transport::fabric::Fabric;
+use crate::world::stub_nodes;
 
 /// ID of the forged task.
 pub const FORGED: TaskId = TaskId::from_u128(0xbad);

@@ -5,7 +5,11 @@
 //! even before `main`.
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::time::Duration;
+
+use shoal_actors::clock::Clock;
+use shoal_core::model::Timestamp;
 
 thread_local! {
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };
@@ -111,6 +115,12 @@ pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, ts: *mut libc::ti
 pub fn wall_ms() -> u64 {
     let elapsed = STARTED_AT.with(Cell::get).map_or(Duration::ZERO, |started_at| started_at.elapsed());
     (WALL_START_S as u64) * 1000 + elapsed.as_millis() as u64
+}
+
+/// Returns a clock that reads the virtual wall-clock time.
+#[must_use]
+pub fn clock() -> Clock {
+    Arc::new(|| Timestamp(wall_ms()))
 }
 
 /// Returns the real monotonic time, even on a pinned thread.

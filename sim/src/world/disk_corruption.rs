@@ -2,8 +2,7 @@
 
 use anyhow::bail;
 
-use crate::runner::host::Host;
-use crate::runner::world::UnlockKeys;
+use crate::world::host::{Host, UnlockKeys};
 
 /// Corrupts the log of a stopped host, checks that its manager does not start, and restores the
 /// log.

@@ -9,8 +9,8 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 
-use crate::runner::host::ip;
-use crate::runner::options::Options;
+use crate::address::ip;
+use crate::options::Options;
 use crate::transport::network_faults::NetworkConditions;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -335,7 +335,7 @@ pub fn addresses(hosts: &BTreeSet<usize>) -> BTreeSet<std::net::IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runner::options::Profile;
+    use crate::options::Profile;
     use crate::transport::fabric::Depth;
 
     #[test]

@@ -16,14 +16,15 @@ use shoal_wire::codec;
 use shoal_wire::v1::SessionRequest;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::forgeries::Forger;
-use crate::checkers::host_number;
+use crate::address::{address, host_number};
+use crate::attackers::forgeries::Forger;
 use crate::engine::containers::Engine;
+use crate::hooks::clock;
 use crate::report::trace::Trace;
-use crate::runner::host::{Host, address, clock};
-use crate::runner::world::Nodes;
 use crate::storage::disk::Files;
 use crate::transport::fabric::Fabric;
+use crate::world::Nodes;
+use crate::world::host::Host;
 
 /// Timeout for joins and proposals.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -53,7 +54,7 @@ impl Intruder {
     #[must_use]
     pub fn new(
         (number, seed): (usize, u64),
-        options: &crate::runner::options::Options,
+        options: &crate::options::Options,
         fabric: &Fabric,
         trace: &Trace,
     ) -> Self {

@@ -1,5 +1,10 @@
 //! The simulated cluster: its hosts, their network and fault injection.
 
+pub mod disk_corruption;
+pub mod host;
+pub mod membership_churn;
+pub mod stub_nodes;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -8,21 +13,21 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use shoal_actors::api::{InitOptions, JoinOptions, NodeApi as _};
 use shoal_actors::node::Node;
-use shoal_core::model::{Availability, ClusterSpec, Role, UnlockKey};
+use shoal_core::model::{Availability, ClusterSpec, Role};
 use shoal_net::runtime::task_scope::Scope;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::address::{address, ip};
 use crate::engine::containers::FailureRates;
-use crate::faults::disk_corruption;
-use crate::faults::membership_churn::{LinkControl, Roles, membership_churn};
-use crate::faults::schedule::{DEMOTE_AFTER, FLAP_INTERVAL, Fault, STARVE, ScheduledFault, addresses};
+use crate::faults::{DEMOTE_AFTER, FLAP_INTERVAL, Fault, STARVE, ScheduledFault, addresses};
+use crate::options::Options;
 use crate::report::event::EventKind;
 use crate::report::trace::Trace;
-use crate::runner::host::{Host, address, ip};
-use crate::runner::options::Options;
 use crate::transport::fabric::Fabric;
 use crate::transport::network_faults::NetworkConditions;
+use crate::world::host::{Host, UnlockKeys};
+use crate::world::membership_churn::{LinkControl, Roles, membership_churn};
 
 /// Timeout for each init or join while forming a cluster.
 const FORM_TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,9 +38,6 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(90);
 const ROLLING_RESTART_INTERVAL: Duration = Duration::from_millis(1_500);
 /// Minimum number of voters required before a node may be lost permanently.
 pub(crate) const VOTERS_MIN: usize = 3;
-
-/// All unlock keys that clients have proposed, oldest first.
-pub type UnlockKeys = Rc<RefCell<Vec<UnlockKey>>>;
 
 /// The running nodes, by host number.
 pub type Nodes = Rc<RefCell<BTreeMap<usize, Node>>>;

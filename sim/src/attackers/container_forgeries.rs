@@ -12,12 +12,11 @@ use shoal_wire::codec;
 use shoal_wire::v1::{ContainerCall, Outcome, RecordsRequest, RecordsResponse};
 use tokio::time::timeout;
 
-use super::forgeries::{CALL_TIMEOUT, Forger, TARGETS};
-use crate::checkers::host_number;
+use crate::address::{address, host_number};
+use crate::attackers::forgeries::{CALL_TIMEOUT, Forger, TARGETS};
 use crate::engine::containers::Engine;
 use crate::engine::copies::create_request;
-use crate::runner::host::address;
-use crate::workload::containers::NewContainer;
+use crate::engine::new_container::NewContainer;
 
 const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -10,11 +10,12 @@ use shoal_core::store::{Command, Expect, Write};
 use shoal_core::time_scale::TimeScale;
 use tokio::time::{sleep, timeout};
 
-use crate::faults::schedule::MembershipChurn;
+use crate::address::ip;
+use crate::faults::MembershipChurn;
+use crate::hooks::clock;
 use crate::report::trace::Trace;
-use crate::runner::host::{clock, ip};
-use crate::runner::world::{Nodes, VOTERS_MIN};
 use crate::transport::fabric::Fabric;
+use crate::world::{Nodes, VOTERS_MIN};
 
 /// Proposal timeout. A slower call is assumed to have gone to a node that has since died.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -24,7 +24,8 @@ use shoal_wire::codec;
 use shoal_wire::v1::{FromNode, SessionReply, SessionRequest, TaskReport, TaskUpdate, ToNode, UpdateScope};
 use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
 
-use crate::runner::host::{address, clock};
+use crate::address::address;
+use crate::hooks::clock;
 use crate::transport::links::Links;
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);

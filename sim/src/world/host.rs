@@ -1,6 +1,7 @@
 //! A simulated host: its address, disks, container engine and, while it is up, its node.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::cell::RefCell;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
@@ -11,24 +12,23 @@ use shoal_actors::backup::BackupConfig;
 use shoal_actors::clock::Clock;
 use shoal_actors::node::{MetricsConfig, Node, NodeConfig, Storage};
 use shoal_actors::task_runner::Limits;
-use shoal_core::model::Timestamp;
+use shoal_core::model::{Timestamp, UnlockKey};
 use shoal_core::task::Controller;
 use shoal_net::EndpointConfig;
 use shoal_net::runtime::task_scope::Scope;
 use tokio::task::LocalSet;
 use tokio::time::timeout;
 
+use crate::address::address;
 use crate::engine::containers::Engine;
+use crate::engine::mesh::Slot;
+use crate::hooks;
 use crate::report::event::EventKind;
 use crate::report::trace::Trace;
-use crate::runner::hooks;
-use crate::runner::world::UnlockKeys;
 use crate::storage::disk::SimDisk;
 use crate::storage::task_records::Records;
 use crate::transport::fabric::Fabric;
-use crate::transport::mesh::Slot;
 
-const PORT: u16 = 2377;
 /// Placeholder data directory. It is never written, because nodes use simulated disks.
 const PLACEHOLDER_DIR: &str = "/nonexistent/simulated";
 /// Timeout for starting or unlocking a node.
@@ -39,6 +39,9 @@ const LOCKED_MS_MAX: u64 = 2_000;
 const UNLOCK_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Timeout for a graceful shutdown, the same as the daemon's.
 const STOP_MAX: Duration = Duration::from_secs(20);
+
+/// All unlock keys that clients have proposed, oldest first.
+pub type UnlockKeys = Rc<RefCell<Vec<UnlockKey>>>;
 
 struct Life {
     node: Node,
@@ -80,12 +83,6 @@ pub struct Host {
     seed: u64,
     starts: u64,
     life: Option<Life>,
-}
-
-/// Returns a clock that reads the virtual wall-clock time.
-#[must_use]
-pub fn clock() -> Clock {
-    Arc::new(|| Timestamp(hooks::wall_ms()))
 }
 
 /// Offset and drift of a host's clock relative to the true virtual time.
@@ -138,26 +135,6 @@ impl std::fmt::Display for Broken {
 }
 
 impl std::error::Error for Broken {}
-
-#[must_use]
-pub fn ip(number: usize) -> IpAddr {
-    let [.., high, low] = number.to_be_bytes();
-    IpAddr::V4(Ipv4Addr::new(10, 0, high, low))
-}
-
-/// Returns the host number encoded in `ip`, or 0 for an IPv6 address.
-#[must_use]
-pub fn number(ip: IpAddr) -> usize {
-    match ip {
-        IpAddr::V4(ip) => usize::from(u16::from_be_bytes([ip.octets()[2], ip.octets()[3]])),
-        IpAddr::V6(_) => 0,
-    }
-}
-
-#[must_use]
-pub fn address(number: usize) -> SocketAddr {
-    SocketAddr::new(ip(number), PORT)
-}
 
 impl Host {
     /// Creates a host whose node is not running yet.

@@ -1,0 +1,7 @@
+//! Simulated attackers: outsiders, and workers that have been compromised.
+
+pub mod any_message;
+mod container_forgeries;
+mod forgeries;
+pub mod imposter;
+pub mod intruder;
