@@ -41,6 +41,8 @@ mod members;
 mod mesh;
 mod metrics;
 mod migration;
+mod network_attachments;
+mod network_dns;
 mod network_options;
 mod networks;
 mod one_host;
@@ -110,6 +112,8 @@ fn main() -> ExitCode {
         leaders::SCENARIOS,
         loss::SCENARIOS,
         networks::SCENARIOS,
+        network_dns::SCENARIOS,
+        network_attachments::SCENARIOS,
         network_options::SCENARIOS,
         engines::SCENARIOS,
         images::SCENARIOS,

@@ -24,22 +24,17 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("internal_network_reaches_only_its_members", internal_network),
     ours("invalid_network_requests_are_rejected", rejections),
     ours("prune_removes_only_unused_networks", prune_networks),
-    ours("dns_records_follow_task_changes", dns_records),
-    ours("rollouts_lose_no_requests_sent_to_dns_name", rolling_updates).long(),
     ours("running_service_can_add_and_remove_networks", add_and_remove_network).long(),
     ours("network_survives_rule_flush_and_daemon_crash", rule_flush_and_daemon_crash).long(),
     ours("exhausted_subnet_is_reported_on_pending_tasks", exhausted_subnet).long(),
     ours("nat_randomizes_only_the_source_ports_of_untrusted_tasks", source_ports),
     ours("dual_stack_network_carries_ipv6", dual_stack),
-    ours("standalone_containers_share_network_with_tasks", standalone_containers),
-    ours("container_connected_later_resolves_cluster_names", connected_later).light().long(),
-    ours("removed_containers_release_their_addresses", address_released).long(),
     ours("subnets_come_from_default_address_pools", address_pools),
 ];
 
-const POLL: Duration = Duration::from_millis(100);
+pub(super) const POLL: Duration = Duration::from_millis(100);
 /// Timeout for a task change to reach every node and its kernel rules.
-const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Forms a cluster whose hosts drop forwarded packets by default.
 pub(super) fn form(lab: &mut Lab, peer: Peer, managers: usize, workers: usize) -> Result<Cluster<'_>> {
@@ -140,7 +135,7 @@ fn addresses(cluster: &Cluster<'_>, service: &str) -> Result<Vec<String>> {
 }
 
 /// Like `addresses`, but queries the given manager.
-fn addresses_at(cluster: &Cluster<'_>, manager: usize, service: &str) -> Result<Vec<String>> {
+pub(super) fn addresses_at(cluster: &Cluster<'_>, manager: usize, service: &str) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for task in cluster.tasks(manager, service)? {
         if task["Status"]["State"] == "running" && task["DesiredState"] == "running" {
@@ -582,138 +577,6 @@ pub(super) fn lookup(
     Ok(found)
 }
 
-/// Waits until `tasks.web`, resolved from a container on each of `hosts`, matches the running tasks
-/// according to manager `at`.
-fn await_dns_matches_tasks(
-    cluster: &Cluster<'_>,
-    (at, hosts): (usize, &[usize]),
-    what: &str,
-    limit: Duration,
-) -> Result<()> {
-    wait::until(what, limit, POLL, || {
-        let mut expected = addresses_at(cluster, at, "web")?;
-        expected.sort();
-        let mut wrong = Vec::new();
-        for &host in hosts {
-            let found = lookup(cluster, (host, &container(cluster, host, "asks")?), "tasks.web")?;
-            if found != expected {
-                wrong.push(format!("h{host} resolves {found:?}, expected {expected:?}"));
-            }
-        }
-        wait::seen(wrong.is_empty(), || wrong.join("; "))
-    })
-    .map(drop)
-}
-
-/// Checks that DNS is promptly correct on every host after each kind of service change.
-fn dns_records(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let mut cluster = form(lab, peer, 3, 1)?;
-    cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
-    create(&cluster, "asks", 4, &["--network", "back"])?;
-    create(&cluster, "web", 3, &["--network", "name=back,alias=www"])?;
-    let all = [1, 2, 3, 4];
-    await_dns_matches_tasks(&cluster, (1, &all), "DNS records of a new service", PROPAGATION_TIMEOUT)?;
-    let requester = container(&cluster, 4, "asks")?;
-    let address = cluster.virtual_address("web")?;
-    for name in ["web", "www", "web.back", "WEB"] {
-        ensure!(
-            lookup(&cluster, (4, &requester), name)? == [address.clone()],
-            "{name} does not resolve to {address}"
-        );
-    }
-    ensure!(
-        lookup(&cluster, (4, &requester), "web.1")?.len() == 1,
-        "the task name web.1 does not resolve to one address"
-    );
-    let output = cluster.shoal(1, &["network", "names", "web"])?;
-    ensure_contains(&output, &format!("back {address}"))?;
-    ensure!(
-        output.lines().filter(|line| line.contains("healthy") && line.contains("yes")).count() == 3,
-        "expected three healthy tasks in `network names`: {output}"
-    );
-    cluster.docker(1, &["service", "scale", "--detach", "web=5"])?;
-    cluster.await_running("web", 5, &[], START_MAX)?;
-    await_dns_matches_tasks(&cluster, (1, &all), "DNS records after scaling up", PROPAGATION_TIMEOUT)?;
-    cluster.update(1, "web", &["--env-add", "A=1"])?;
-    await_dns_matches_tasks(&cluster, (1, &all), "DNS records after an update", PROPAGATION_TIMEOUT)?;
-    check_dns_after_leader_changes(&mut cluster, &all)?;
-    cluster.docker(1, &["service", "rm", "web"])?;
-    wait::until("the name to stop resolving", START_MAX, POLL, || {
-        let found = lookup(&cluster, (4, &requester), "web")?;
-        wait::seen(found.is_empty(), || format!("{found:?}"))
-    })?;
-    Ok(())
-}
-
-/// Checks DNS after the leader is killed, after it returns, and after a leader restart too brief to
-/// be detected.
-fn check_dns_after_leader_changes(cluster: &mut Cluster<'_>, all: &[usize]) -> Result<()> {
-    let lost = cluster.leader(1)?;
-    let at = lost % 3 + 1;
-    let others: Vec<_> = all.iter().copied().filter(|host| *host != lost).collect();
-    cluster.kill(lost)?;
-    cluster.docker(at, &["service", "scale", "--detach", "web=2"])?;
-    cluster.await_running("web", 2, &[lost], START_MAX)?;
-    ensure!(cluster.leader(at)? != lost, "h{at} still reports h{lost} as leader");
-    await_dns_matches_tasks(cluster, (at, &others), "DNS records after a leader failure", START_MAX)?;
-
-    cluster.restart(lost)?;
-    cluster.await_ready(at, all.len())?;
-    // The restarted node's tasks may have moved elsewhere, so scale up to give it new ones.
-    cluster.docker(lost, &["service", "scale", "--detach", "asks=8", "web=5"])?;
-    cluster.await_running("asks", 8, &[], START_MAX)?;
-    cluster.await_running("web", 5, &[], START_MAX)?;
-    await_dns_matches_tasks(cluster, (lost, all), "DNS records after the leader's return", START_MAX)?;
-
-    let brief = cluster.leader(at)?;
-    cluster.kill(brief)?;
-    cluster.restart(brief)?;
-    cluster.await_ready(at, all.len())?;
-    cluster.docker(brief, &["service", "scale", "--detach", "web=3"])?;
-    cluster.await_running("web", 3, &[], START_MAX)?;
-    await_dns_matches_tasks(cluster, (brief, all), "DNS records after a brief leader outage", START_MAX)
-}
-
-fn rolling_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let cluster = form(lab, peer, 1, 2)?;
-    cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
-    create(&cluster, "asks", 3, &["--network", "back"])?;
-    // A container starts before its server listens. The health check holds back traffic until the
-    // server is ready.
-    let check = ["--health-cmd", "/traffic ask http://127.0.0.1:80/", "--health-interval", "300ms"];
-    let update = ["--network", "back", "--update-delay", "0s", "--update-monitor", "500ms"];
-    create(&cluster, "web", 3, &[&update[..], &check].concat())?;
-    let requester = container(&cluster, 3, "asks")?;
-    await_response(&cluster, (3, &requester), "http://web:80/")?;
-    let steps: [(&str, &[&str]); 3] = [
-        ("a rolling update", &["service", "update", "--no-resolve-image", "--env-add", "A=1", "web"]),
-        ("a scale-down", &["service", "scale", "web=1"]),
-        (
-            "a start-first update",
-            &[
-                "service",
-                "update",
-                "--no-resolve-image",
-                "--update-order",
-                "start-first",
-                "--env-add",
-                "A=2",
-                "web",
-            ],
-        ),
-    ];
-    for (what, args) in steps {
-        let asking = request(&cluster, (3, &requester), "http://web:80/slow/500", &["clients=6"])?;
-        std::thread::sleep(Duration::from_secs(1));
-        cluster.change(1, "web", args).with_context(|| what.to_owned())?;
-        std::thread::sleep(Duration::from_secs(2));
-        let stats = asking.end()?;
-        println!("{what}, by name: {stats}");
-        ensure!(lost(&stats) == 0, "requests to the service name were lost during {what}: {stats}");
-    }
-    Ok(())
-}
-
 fn add_and_remove_network(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 1)?;
     for network in ["one", "two"] {
@@ -820,201 +683,6 @@ fn dual_stack(lab: &mut Lab, peer: Peer) -> Result<()> {
     let output = sh::run(&mut cluster.lab.host(1).inside().command(args), LOAD_TIMEOUT)?;
     ensure!(rejected(&cluster, "foreign")? > before, "forged packets were not dropped: {}", output.text());
     Ok(())
-}
-
-/// Checks that standalone containers on a manager and a worker communicate with tasks and each
-/// other.
-fn standalone_containers(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let mut cluster = form(lab, peer, 1, 2)?;
-    cluster.docker(1, &["network", "create", "--driver", "overlay", "--attachable", "--ipv6", "back"])?;
-    cluster.docker(1, &["network", "create", "--driver", "overlay", "shut"])?;
-    create(&cluster, "web", 3, &["--network", "back"])?;
-    mesh::run(&cluster, 1, "one", &["--network", "back"])?;
-    mesh::run(&cluster, 3, "two", &["--network", "back", "--network-alias", "deux"])?;
-    for name in ["web", "two", "deux", "two.back"] {
-        await_response(&cluster, (1, "one"), &format!("http://{name}:80/"))?;
-    }
-    for name in ["web", "one", "web.1"] {
-        await_response(&cluster, (3, "two"), &format!("http://{name}:80/"))?;
-    }
-    let task = container(&cluster, 2, "web")?;
-    for name in ["one", "two"] {
-        await_response(&cluster, (2, &task), &format!("http://{name}:80/"))?;
-        let found = lookup(&cluster, (2, &task), name)?;
-        ensure!(found.len() == 2, "{name} lacks an IPv4 or IPv6 address: {found:?}");
-        await_response(&cluster, (2, &task), &format!("http://[{}]:80/", found[1]))?;
-    }
-    let found = lookup(&cluster, (3, "two"), "tasks.web")?;
-    ensure!(found.len() == 6, "expected three IPv4 and three IPv6 addresses for tasks.web: {found:?}");
-    ensure_contains(&cluster.docker(1, &["network", "inspect", "back"])?, "\"one\"")?;
-
-    let rejected = |host: usize, flags: &[&str], expected: &str| -> Result<()> {
-        let args = [&["run", "--rm"], flags, &["busybox:latest", "true"]].concat();
-        ensure_contains(&cluster.docker_fails(host, &args)?, expected)
-    };
-    for host in [1, 3] {
-        rejected(host, &["--network", "shut"], "network 'shut' is not manually attachable")?;
-        rejected(host, &["--network", "back", "--ip", "10.7.0.9"], "IPAMConfig.IPv4Address")?;
-        rejected(host, &["--network", "nowhere"], "network nowhere not found")?;
-    }
-    ensure_contains(&cluster.docker_fails(1, &["network", "rm", "back"])?, "in use by service 'web'")?;
-
-    // A container must not shadow a service by name, alias, hostname or rename, and a service must
-    // not take a container's name.
-    for host in [1, 3] {
-        let expected = "conflicts with service 'web' in network 'back'";
-        rejected(host, &["--network", "back", "--name", "web"], expected)?;
-        rejected(host, &["--network", "back", "--network-alias", "WEB"], expected)?;
-        rejected(host, &["--network", "back", "--hostname", "web"], expected)?;
-        let name = if host == 1 { "one" } else { "two" };
-        ensure_contains(&cluster.docker_fails(host, &["rename", name, "web"])?, expected)?;
-        await_response(&cluster, (host, name), "http://web:80/")?;
-    }
-    let service = [
-        "service",
-        "create",
-        "--detach",
-        "--name",
-        "deux",
-        "--network",
-        "back",
-        "busybox:latest",
-        "sleep",
-        "1d",
-    ];
-    ensure_contains(
-        &cluster.docker_fails(1, &service)?,
-        "container 'two' on node h3 already uses the name 'deux'",
-    )?;
-
-    // Connect an existing container to the network, then disconnect it.
-    mesh::run(&cluster, 2, "late", &["--dns", "10.128.0.1"])?;
-    cluster.docker(2, &["network", "connect", "--alias", "tard", "back", "late"])?;
-    for name in ["late", "tard"] {
-        await_response(&cluster, (1, "one"), &format!("http://{name}:80/"))?;
-    }
-    await_response(&cluster, (2, "late"), "http://two:80/")?;
-    cluster.docker(2, &["rename", "late", "later"])?;
-    await_response(&cluster, (1, "one"), "http://later:80/")?;
-    cluster.docker(2, &["network", "disconnect", "back", "later"])?;
-    wait::until("the name to stop resolving", PROPAGATION_TIMEOUT, POLL, || {
-        let found = lookup(&cluster, (1, "one"), "later")?;
-        wait::seen(found.is_empty(), || format!("{found:?}"))
-    })?;
-
-    // A restarted daemon keeps the existing attachments.
-    cluster.kill(3)?;
-    cluster.restart(3)?;
-    cluster.await_ready(1, 3)?;
-    await_response(&cluster, (3, "two"), "http://one:80/")?;
-    await_response(&cluster, (1, "one"), "http://two:80/")?;
-
-    cluster.docker(1, &["service", "rm", "web"])?;
-    cluster.docker(3, &["rm", "--force", "two"])?;
-    wait::until("the network removal to be blocked by the container", STOP_MAX, POLL, || {
-        let output = cluster.docker_fails(1, &["network", "rm", "back"])?;
-        wait::seen(output.contains("in use by container 'one' on node h1"), || output.clone())
-    })?;
-    cluster.docker(1, &["rm", "--force", "one"])?;
-    wait::until("the network's removal", STOP_MAX, POLL, || {
-        let output = cluster.try_docker(1, &["network", "rm", "back"])?;
-        wait::seen(output.ok(), || output.text())
-    })?;
-    Ok(())
-}
-
-/// Checks DNS in a container that was created without an overlay network.
-fn connected_later(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let mut cluster = form(lab, peer, 1, 1)?;
-    for network in ["front", "back"] {
-        cluster.docker(1, &["network", "create", "--driver", "overlay", "--attachable", network])?;
-    }
-    cluster.docker(1, &["network", "create", "--driver", "bridge", "local"])?;
-    mesh::run(&cluster, 1, "proxy", &["--network", "local"])?;
-    mesh::run(&cluster, 1, "neighbor", &["--network", "local"])?;
-    mesh::run(&cluster, 1, "near", &["--network", "front", "--network-alias", "web"])?;
-    mesh::run(&cluster, 2, "far", &["--network", "front", "--network-alias", "web"])?;
-    mesh::run(&cluster, 2, "db", &["--network", "back"])?;
-    let resolves = |cluster: &Cluster<'_>, expected: &[(&str, usize)]| {
-        expected.iter().try_for_each(|(name, count)| {
-            wait::until(&format!("{count} addresses for {name}"), PROPAGATION_TIMEOUT, POLL, || {
-                let found = lookup(cluster, (1, "proxy"), name)?;
-                wait::seen(found.len() == *count, || format!("{found:?}"))
-            })
-            .map(drop)
-        })
-    };
-    cluster.docker(1, &["network", "connect", "front", "proxy"])?;
-    resolves(&cluster, &[("far", 1), ("web", 2), ("neighbor", 1), ("db", 0)])?;
-    cluster.docker(1, &["network", "connect", "--link", "db:database", "back", "proxy"])?;
-    await_response(&cluster, (1, "proxy"), "http://database:80/")?;
-    cluster.docker(1, &["network", "disconnect", "front", "proxy"])?;
-    cluster.docker(1, &["restart", "-t", "0", "proxy"])?;
-    resolves(&cluster, &[("db", 1), ("far", 0)])?;
-
-    // The engine's resolver takes over while the daemon is down.
-    cluster.kill(1)?;
-    resolves(&cluster, &[("neighbor", 1)])?;
-    cluster.restart(1)?;
-    cluster.await_ready(1, 2)?;
-    resolves(&cluster, &[("database", 1)])
-}
-
-/// Checks that a container's address is released however the container is removed.
-fn address_released(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let mut cluster = form(lab, peer, 1, 1)?;
-    let create =
-        ["network", "create", "--driver", "overlay", "--attachable", "--subnet", "10.9.9.0/29", "small"];
-    cluster.docker(1, &create)?;
-    let run = |cluster: &Cluster<'_>, name: &str, flags: &[&str]| {
-        let args = [&["run", "--detach", "--network", "small", "--name", name], flags, &["busybox:latest"]];
-        cluster.try_docker(2, &[&args.concat()[..], &["sleep", "1d"]].concat())
-    };
-    let full = |cluster: &Cluster<'_>| -> Result<()> {
-        let output = run(cluster, "none", &[])?;
-        ensure!(!output.ok(), "the network allocated more addresses than its subnet has");
-        ensure_contains(&output.text(), "no free address in network 'small'")
-    };
-    let has_capacity = |cluster: &Cluster<'_>, name: &str, flags: &[&str]| {
-        wait::until(&format!("an address for {name}"), START_MAX, POLL, || {
-            let output = run(cluster, name, flags)?;
-            wait::seen(output.ok(), || output.text())
-        })
-        .map(drop)
-    };
-    // Use up all addresses except the gateway's.
-    for name in ["box-a", "box-b", "box-c", "box-d", "box-e"] {
-        has_capacity(&cluster, name, &[])?;
-    }
-    full(&cluster)?;
-    // Remove one container through Shoal's API and one directly through the engine.
-    cluster.docker(2, &["rm", "--force", "box-a"])?;
-    has_capacity(&cluster, "box-f", &["--rm"])?;
-    full(&cluster)?;
-    cluster.lab.docker(2, &["rm", "--force", "box-b"])?;
-    has_capacity(&cluster, "box-g", &[])?;
-    full(&cluster)?;
-    // This container has `--rm`, so the engine removes it.
-    cluster.docker(2, &["kill", "box-f"])?;
-    has_capacity(&cluster, "box-h", &[])?;
-    full(&cluster)?;
-    // Remove a container while the node is down.
-    cluster.kill(2)?;
-    cluster.lab.docker(2, &["rm", "--force", "box-c"])?;
-    cluster.restart(2)?;
-    cluster.await_ready(1, 2)?;
-    has_capacity(&cluster, "box-i", &[])?;
-    full(&cluster)?;
-    // A stopped container keeps its address and can start again.
-    cluster.docker(2, &["kill", "box-d"])?;
-    full(&cluster)?;
-    cluster.docker(2, &["start", "box-d"])?;
-    let output = cluster.docker_fails(1, &["network", "rm", "small"])?;
-    ensure_contains(&output, "network 'small' is in use by container")?;
-    // Removing a node releases all its attachments.
-    cluster.kill(2)?;
-    cluster.docker(1, &["node", "rm", "--force", "h2"])?;
-    cluster.docker(1, &["network", "rm", "small"]).map(drop)
 }
 
 /// Checks that subnets and addresses come from the pools set by `swarm init` or by the daemon's
