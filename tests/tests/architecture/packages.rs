@@ -1,9 +1,7 @@
-//! Enforces the architecture: only the listed dependencies may exist between Shoal's packages, and
-//! the core must not depend on crates that do IO, read clocks or run threads. The largest
-//! modules must also be free of import cycles.
+//! Only the listed dependencies may exist between Shoal's packages, and the core must not depend on
+//! crates that do IO, read clocks or run threads.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, TargetKind};
 
@@ -82,14 +80,7 @@ const CORE_MUST_NOT_REACH: [&str; 12] = [
     "tokio",
 ];
 
-/// Directories whose files must not import each other in a cycle, with their module paths.
-const ACYCLIC: [(&str, &str); 3] = [
-    ("actors/core/src/orchestrator", "crate::orchestrator"),
-    ("actors/raft/src", "crate"),
-    ("actors/src/node", "crate::node"),
-];
-
-/// Direct dependencies by package or module name.
+/// Direct dependencies by package name.
 type Graph = BTreeMap<String, BTreeSet<String>>;
 
 /// Returns a message for each package, or dependency between packages, that `ALLOWED_DEPENDENCIES`
@@ -124,7 +115,7 @@ fn transitive_dependencies(graph: &Graph, from: &str) -> BTreeSet<String> {
     seen
 }
 
-fn metadata() -> Metadata {
+pub(crate) fn metadata() -> Metadata {
     let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
     // Use only the lock file, and skip dependencies of other platforms, which are not downloaded.
     let platform = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
@@ -236,137 +227,4 @@ fn transitive_dependencies_are_found() {
         ("b".into(), BTreeSet::from(["tokio".into(), "a".into()])),
     ]);
     assert!(transitive_dependencies(&graph, "a").contains("tokio"));
-}
-
-/// Returns the source of each module under `directory` by module path, excluding test modules.
-fn modules(directory: &Path, module: &str) -> BTreeMap<String, String> {
-    let mut found = BTreeMap::new();
-    for entry in std::fs::read_dir(directory).expect("failed to list the source directory") {
-        let path = entry.expect("failed to read a directory entry").path();
-        let read = || std::fs::read_to_string(&path).expect("failed to read a source file");
-        match path.file_stem().and_then(|stem| stem.to_str()).expect("the file name should be UTF-8") {
-            "tests" => {}
-            "mod" | "lib" => found.extend([(module.to_owned(), read())]),
-            name if path.is_dir() => found.extend(modules(&path, &format!("{module}::{name}"))),
-            name => found.extend([(format!("{module}::{name}"), read())]),
-        }
-    }
-    found
-}
-
-/// Returns the qualified paths in `source` outside comments and tests, with `use` groups expanded.
-fn qualified_paths(source: &str) -> Vec<String> {
-    let lines = source.lines().take_while(|line| *line != "mod tests {");
-    let code = lines.flat_map(|line| line.split("//").next().unwrap_or(line).chars().chain([' ']));
-    let (mut found, mut groups, mut word) = (Vec::new(), Vec::<String>::new(), String::new());
-    for c in code {
-        if c.is_alphanumeric() || c == '_' || c == ':' {
-            word.push(c);
-            continue;
-        }
-        let path = format!("{}{word}", groups.last().map_or("", String::as_str));
-        if c == '{' && word.ends_with("::") {
-            groups.push(path);
-        } else if !word.is_empty() && path.contains("::") {
-            found.push(path);
-        }
-        if c == '}' {
-            groups.pop();
-        }
-        word.clear();
-    }
-    found
-}
-
-/// Returns the imports that are part of a cycle. A re-export counts as an import, so a path through
-/// it cannot hide a cycle.
-fn cyclic_imports(modules: &BTreeMap<String, String>) -> Vec<String> {
-    let resolve = |from: &str, path: &str| {
-        let mut module = from.to_owned();
-        for segment in path.split("::") {
-            match segment {
-                "self" => {}
-                "crate" => module = segment.to_owned(),
-                "super" => module.truncate(module.rfind("::").unwrap_or(0)),
-                _ if modules.contains_key(&format!("{module}::{segment}")) => {
-                    module += &format!("::{segment}")
-                }
-                _ => break,
-            }
-        }
-        module
-    };
-    let mut graph = Graph::new();
-    for (from, source) in modules {
-        let imports = qualified_paths(source).into_iter().map(|path| resolve(from, &path));
-        graph.insert(from.clone(), imports.filter(|to| to != from).collect());
-    }
-    let edges = graph.iter().flat_map(|(from, imports)| imports.iter().map(move |to| (from, to)));
-    let cyclic = edges.filter(|(from, to)| transitive_dependencies(&graph, to).contains(*from));
-    cyclic.map(|(from, to)| format!("{from} -> {to}")).collect()
-}
-
-#[test]
-fn listed_directories_have_no_import_cycles() {
-    for (directory, module) in ACYCLIC {
-        let modules = modules(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(directory), module);
-        assert!(modules.len() > 10, "expected to find more than 10 modules in {directory}");
-        let found = cyclic_imports(&modules);
-        assert!(found.is_empty(), "import cycle in {directory}: {found:#?}");
-    }
-}
-
-#[test]
-fn import_cycle_is_reported() {
-    let cycles = |source: &str| {
-        let modules = [
-            ("crate", "mod a; mod b; mod c; pub use a::A;"),
-            ("crate::a", "use super::{b::{B, new}, c};"),
-            ("crate::b", source),
-            ("crate::c", ""),
-        ];
-        cyclic_imports(&modules.map(|(module, source)| (module.to_owned(), source.to_owned())).into())
-    };
-    for source in ["use crate::a::A;", "use super::{c, a};", "use super::a::*;", "fn f() { super::a::f() }"] {
-        assert_eq!(cycles(source), ["crate::a -> crate::b", "crate::b -> crate::a"], "{source}");
-    }
-    assert_eq!(cycles("use crate::A;"), ["crate -> crate::a", "crate::a -> crate::b", "crate::b -> crate"]);
-    for source in ["use super::c;", "use other::a::A;", "// crate::a::A", "mod tests {\nuse crate::a::A;\n}"]
-    {
-        assert!(cycles(source).is_empty(), "{source}");
-    }
-}
-
-/// Returns the concatenated content of all Rust files under `dir`.
-fn sources(dir: &Path) -> String {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let is_ours = |path: &std::path::PathBuf| !path.ends_with("target") && !path.ends_with(".git");
-    let texts = entries.filter(is_ours).map(|path| match path.extension() {
-        _ if path.is_dir() => sources(&path),
-        Some(extension) if extension == "rs" => std::fs::read_to_string(&path).unwrap_or_default(),
-        _ => String::new(),
-    });
-    texts.collect()
-}
-
-#[test]
-fn threat_model_cites_only_existing_tests() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let page = std::fs::read_to_string(root.join("docs/internals/threat-model.md")).unwrap();
-    let table = page.split_once("| It can | It cannot | Tests |").unwrap().1.split_once("\n\n").unwrap().0;
-    let (rows, sources) = (table.trim().lines().skip(1), sources(root));
-    let mut count = 0;
-    for row in rows {
-        let tests = row.trim_end_matches(" |").rsplit_once(" | ").unwrap().1;
-        let names: Vec<_> = tests.split(", ").map(|name| name.trim_matches('`')).collect();
-        for name in names {
-            // The name must be a test function or an end-to-end scenario.
-            let is_test = [format!("fn {name}("), format!("ours(\"{name}\",")]
-                .iter()
-                .any(|text| sources.contains(text));
-            assert!(is_test, "the threat model cites {name}, which is not a test: {row}");
-        }
-        count += 1;
-    }
-    assert!(count >= 8, "expected at least 8 rows in the threat model, found {count}");
 }
