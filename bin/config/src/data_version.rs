@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_of_unsupported_versions_are_rejected_and_left_untouched() {
+    fn manager_directories_of_unsupported_versions_are_rejected_and_left_untouched() {
         for name in ["0.1-manager", "0.2-manager"] {
             let parent = tempfile::tempdir().unwrap();
             let source = Path::new(UNSUPPORTED).join(name);
@@ -106,6 +106,17 @@ mod tests {
             let error = rejection(&parent.path().join(name));
             assert!(error.contains("Shoal 0.1 or 0.2") && error.contains(UNSUPPORTED_REMEDY), "{error}");
         }
+    }
+
+    #[test]
+    fn worker_directory_of_unsupported_versions_is_rejected_and_left_untouched() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("identity")).unwrap();
+        // A worker's files have no version, so only their names identify them.
+        for name in ["node.bin", "reset.key", "tasks.redb", "identity/node.key", "identity/ca.crt"] {
+            std::fs::write(dir.path().join(name), name).unwrap();
+        }
+        assert!(rejection(dir.path()).contains("was written by Shoal 0.1 or 0.2"));
     }
 
     #[test]

@@ -57,7 +57,8 @@ impl Requirement {
 
 impl Write {
     /// Returns the version that this write requires, or `None` if every supported version can read
-    /// it. A variant that is added to `Write`, or to an enum within it, must be listed here.
+    /// it. The match has no wildcard, so that a new variant does not compile without a decision. A
+    /// new variant of an enum within a write needs its own arm too.
     fn requirement(&self) -> Option<Requirement> {
         match self {
             Self::Cluster(cluster) => MIN_VERSION.stored(&cluster.spec.labels).map(|since| Requirement {
@@ -65,7 +66,59 @@ impl Write {
                 since,
                 readers: Readers::Nodes,
             }),
-            _ => None,
+            Self::NodeCreate(..)
+            | Self::NodeSpec(..)
+            | Self::NodeDescription(..)
+            | Self::NodeStatus(..)
+            | Self::NodeRole(..)
+            | Self::NodeManager(..)
+            | Self::NodeRemove(..)
+            | Self::ServiceCreate(..)
+            | Self::ServiceSpec(..)
+            | Self::ServiceUpdate(..)
+            | Self::ServiceRemove(..)
+            | Self::TaskCreate(..)
+            | Self::TaskAssign { .. }
+            | Self::TaskDesired(..)
+            | Self::TaskStatus(..)
+            | Self::TaskRemove(..)
+            | Self::NetworkCreate(..)
+            | Self::NetworkRemove(..)
+            | Self::Attach { .. }
+            | Self::AttachmentContainer { .. }
+            | Self::Detach { .. }
+            | Self::NetworkCleared { .. }
+            | Self::ContentCreate(..)
+            | Self::ContentLabels(..)
+            | Self::ContentRemove(..)
+            | Self::Schedule { .. }
+            | Self::Preempt { .. }
+            | Self::UnlockKey(..)
+            | Self::Rollout(..)
+            | Self::RootRotate(..)
+            | Self::NodeTrust(..)
+            | Self::RootReplace(..)
+            | Self::RootRotationEnd
+            | Self::RootKeyExposed
+            | Self::Scale(..)
+            | Self::NodeVolumes { .. }
+            | Self::VolumePin(..)
+            | Self::TaskStopped(..)
+            | Self::NodeKey { .. }
+            | Self::NodeKeysReset
+            | Self::Container(..)
+            | Self::ClusterVolumeCreate(..)
+            | Self::ClusterVolumeRemove(..)
+            | Self::Kv(..)
+            | Self::Peer(..)
+            | Self::Token(..)
+            | Self::Catalog(..)
+            | Self::JobRerun(..)
+            | Self::VolumeMove(..)
+            | Self::Backup(..)
+            | Self::RemoteApi(..)
+            | Self::Audit(..)
+            | Self::Sequence(..) => None,
         }
     }
 }
