@@ -76,13 +76,22 @@ mod tests {
         state.apply(state.applied() + 1, 1, Command { writes, ..Command::default() }).unwrap();
     }
 
+    /// Records a key for each node, so that only a rotation makes it renew.
+    fn with_keys(mut state: State) -> State {
+        let keys =
+            state.nodes().map(|node| Write::NodeKey { node: node.id, proven: [1; 32], issued: [1; 32] });
+        let keys = keys.collect();
+        apply(&mut state, keys);
+        state
+    }
+
     fn wanted(state: &State) -> NodeTrust {
         state.root_rotation().unwrap().wanted()
     }
 
     #[test]
     fn certificate_renewals_are_batched_and_not_blocked_by_unresponsive_nodes() {
-        let mut state = state_of(50);
+        let mut state = with_keys(state_of(50));
         let mut renewals = Renewals::default();
         assert!(renewals.due(&state, |_| true, Timestamp(0)).is_empty());
         apply(&mut state, vec![change(1, Some(2))]);
@@ -137,7 +146,7 @@ mod tests {
 
     #[test]
     fn ca_rotation_skips_disconnected_nodes_and_redundant_trust_reports() {
-        let mut state = state_of(3);
+        let mut state = with_keys(state_of(3));
         apply(&mut state, vec![change(1, Some(2))]);
         let mut renewals = Renewals::default();
         let away = NodeId::from_u128(2);

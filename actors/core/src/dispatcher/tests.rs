@@ -33,6 +33,7 @@ fn state() -> State {
     let mut state = State::default();
     for node in [NODE, OTHER] {
         apply(&mut state, Write::NodeCreate(Box::new(Node { id: node, ..Node::default() })));
+        apply(&mut state, Write::NodeKey { node, proven: [1; 32], issued: [1; 32] });
     }
     state
 }

@@ -12,16 +12,13 @@ use crate::storage::{PinError, PinRequest, pin, unpin};
 const ONE: ServiceMode = ServiceMode::Replicated { replicas: 1 };
 
 /// Runs a database on node 3, which the scheduler would choose last.
-fn database_in(mut world: World) -> World {
+fn database() -> World {
+    let mut world = World::scheduled(3);
     (1..=2).for_each(|node| world.availability(n(node), Availability::Pause));
     world.replicated(1, with_volume("data"));
     world.settle();
     (1..=2).for_each(|node| world.availability(n(node), Availability::Active));
     world
-}
-
-fn database() -> World {
-    database_in(World::scheduled(3))
 }
 
 fn on_host(host: &str) -> TaskSpec {
@@ -387,17 +384,6 @@ fn task_with_writable_bind_mount_is_replaced_on_the_same_node() {
     world.report(world.live_in(1).id, TaskState::Failed);
     world.settle();
     assert_eq!(world.placement(S), [2]);
-}
-
-#[test]
-fn task_keeps_its_node_during_upgrade_and_its_volume_is_pinned_afterwards() {
-    let mut world = database_in(World::upgraded(3));
-    world.force_update();
-    world.settle();
-    assert_eq!((world.placement(S), world.state.volume("data")), (vec![3], None));
-    world.finish_upgrade();
-    world.settle();
-    assert_eq!(world.state.volume_pin("data", "s900").unwrap().node, n(3));
 }
 
 #[test]

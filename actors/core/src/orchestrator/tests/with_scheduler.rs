@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::labels::Storage;
-use crate::model::{AuditRecord, Mount, MountKind, UpdateOrder, VolumeCopy, VolumeScope};
+use crate::model::{Mount, MountKind, UpdateOrder, VolumeCopy, VolumeScope};
 use crate::scheduler::Scheduler;
 use crate::storage::creators;
 
@@ -23,23 +23,13 @@ pub(super) fn with_volume(name: &str) -> TaskSpec {
 }
 
 impl World {
-    /// Creates a just-upgraded cluster that uses the real scheduler and does not record volumes or
-    /// stop reasons yet.
-    pub(super) fn upgraded(nodes: u128) -> Self {
-        Self { uses_scheduler: true, ..Self::new(nodes) }
-    }
-
+    /// Creates a cluster that uses the real scheduler, and whose nodes have reported no volumes.
     pub(super) fn scheduled(nodes: u128) -> Self {
-        let mut world = Self::upgraded(nodes);
-        world.finish_upgrade();
-        world
-    }
-
-    pub(super) fn finish_upgrade(&mut self) {
-        self.write(Write::audit(ObjectId::Cluster, AuditRecord::by_cluster("upgraded")));
-        for node in self.state.nodes().map(|node| node.id).collect::<Vec<_>>() {
-            self.write(Write::NodeVolumes { node, added: Vec::new(), removed: Vec::new() });
+        let mut world = Self { uses_scheduler: true, ..Self::new(nodes) };
+        for node in world.state.nodes().map(|node| node.id).collect::<Vec<_>>() {
+            world.write(Write::NodeVolumes { node, added: Vec::new(), removed: Vec::new() });
         }
+        world
     }
 
     pub(super) fn run_scheduler(&mut self) -> bool {
