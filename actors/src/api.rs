@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use shoal_core::attach::AttachRequest;
 use shoal_core::backup::{BackupKey, BackupName};
 use shoal_core::doctor::NodeReport;
@@ -23,7 +22,7 @@ use shoal_net::pki::peer::PeerToken;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
 
-use crate::backup::{Backup, BackupFile, BackupStatus};
+use crate::backup::{Backup, BackupFile, BackupStatus, FileStream};
 use crate::engine::EngineConnection;
 pub use crate::error::ApiError;
 use crate::peering::PeerStatus;
@@ -267,12 +266,12 @@ pub trait BackupApi: Send + Sync {
     async fn create_backup(&self) -> Result<(BackupFile, Freshness), ApiError> {
         Err(ApiError::NotManager)
     }
-    /// Returns the encrypted content of one of this manager's backups, or `None` if it does not exist.
-    async fn read_backup(&self, _name: BackupName) -> Result<Option<Vec<u8>>, ApiError> {
+    /// Returns the size and encrypted content of one of this manager's backups, if it exists.
+    async fn read_backup(&self, _name: BackupName) -> Result<Option<(u64, FileStream)>, ApiError> {
         Err(ApiError::NotManager)
     }
     /// Decrypts and verifies a backup. Available on every node, also outside a cluster.
-    async fn open_backup(&self, _file: Bytes, _key: BackupKey) -> Result<Backup, ApiError> {
+    async fn open_backup(&self, _file: FileStream, _key: BackupKey) -> Result<Backup, ApiError> {
         Err(ApiError::NotManager)
     }
     /// Makes this node the only manager of the cluster in `backup`. The node must be one of its

@@ -41,6 +41,7 @@ mod batch;
 pub mod catalog;
 pub mod check;
 pub mod containers;
+mod difference;
 pub mod dirty_set;
 pub mod discovery;
 pub mod dispatcher;

@@ -120,7 +120,7 @@ impl World {
             tokens: JoinTokens { worker: "w".into(), manager: "m".into() },
             next_tokens: None,
         };
-        Self(self.0.restored(restoration).unwrap())
+        Self(self.0.clone().restored(restoration).unwrap())
     }
 
     /// Applies the report of a node whose checkpoint and containers are those of `lost`.
@@ -171,7 +171,7 @@ fn restored_state_has_one_manager_and_higher_indexes() {
     assert!(NODES.iter().all(|node| restored.is_suspended(*node)) && restored.is_held(DB));
     assert_eq!(restored.cluster().unwrap().tokens.worker, "w");
     assert!(epoch(&restored, Timestamp(1)) > first, "a slow clock should not lower the index");
-    let copy = State::default().with_extras(restored.extras());
+    let copy = State::from_records(restored.records()).unwrap();
     assert_eq!((copy.recovery(), copy.backup_key()), (restored.recovery(), restored.backup_key()));
 }
 
@@ -362,7 +362,7 @@ fn backup_key_is_exposed_from_a_demotion_until_it_is_replaced() {
     world.write(Write::RootKeyExposed);
     world.write(change(1, Some(2)));
     world.backup(BackupWrite::Key { key: BackupKey([2; 32]), replaces: false });
-    assert!(State::default().with_extras(world.0.extras()).backup_key_exposed().is_some());
+    assert!(State::from_records(world.0.records()).unwrap().backup_key_exposed().is_some());
     world.backup(BackupWrite::Key { key: BackupKey([2; 32]), replaces: true });
     assert_eq!(world.0.backup_key_exposed(), None);
 }

@@ -139,7 +139,7 @@ pub(crate) mod tests {
         }
         assert_eq!(state.root_rotation().unwrap().stage(), RotationStage::Finished);
         assert_eq!((next_step(&state), awaited(&state).count()), (None, 0));
-        let kept = State::default().with_extras(state.extras());
+        let kept = State::from_records(state.records()).unwrap();
         assert_eq!(kept.root_rotation(), state.root_rotation());
     }
 

@@ -13,6 +13,11 @@ const TICK: Duration = Duration::from_millis(200);
 const IDLE_TICK: Duration = Duration::from_secs(1);
 /// Log size that triggers a snapshot regardless of the number of entries.
 const LOG_BYTES_MAX: usize = 64 << 20;
+/// Log size up to which compaction waits for a follower that is receiving a large snapshot. It needs
+/// the entries after that snapshot, and would otherwise have to start again with the next one.
+const HELD_LOG_BYTES_MAX: usize = 4 * LOG_BYTES_MAX;
+/// Time after a chunk for which the transfer of a snapshot counts as active.
+const TRANSFER_HOLD: Duration = Duration::from_secs(60);
 
 /// Runs the compaction loop until Raft stops.
 pub(crate) async fn compact(consensus: Arc<Consensus>) {
@@ -29,7 +34,11 @@ pub(crate) async fn compact(consensus: Arc<Consensus>) {
         let key = consensus.keys.newest_id();
         let is_outdated = !consensus.snapshots.is_encrypted_with(key);
         let large = bytes > LOG_BYTES_MAX || is_outdated || !consensus.log.is_encrypted_with(key);
-        let due = applied >= snapshot + interval || (large && applied > snapshot) || is_outdated;
+        let is_held = bytes < HELD_LOG_BYTES_MAX
+            && consensus.log.is_encrypted_with(key)
+            && consensus.net.last_chunk_at.lock().is_some_and(|at| at.elapsed() < TRANSFER_HOLD);
+        let due =
+            !is_held && (applied >= snapshot + interval || (large && applied > snapshot)) || is_outdated;
         // openraft builds one snapshot at a time, and a second request for the same state would
         // only repeat it.
         if due && requested_at != Some((applied, key)) {
@@ -40,12 +49,13 @@ pub(crate) async fn compact(consensus: Arc<Consensus>) {
         }
         let keep = if large { 0 } else { keep };
         let excess = (entries as u64).saturating_sub(keep + applied.saturating_sub(snapshot));
-        if snapshot > keep && (excess > keep / 4 + 16 || (large && excess > 0)) {
+        if !is_held && snapshot > keep && (excess > keep / 4 + 16 || (large && excess > 0)) {
             let known = consensus.raft.metrics().borrow().snapshot.map_or(0, |last| last.index);
             if known >= snapshot && consensus.raft.trigger().purge_log(snapshot - keep).await.is_err() {
                 return;
             }
         }
+        consensus.incoming_snapshot.drop_abandoned();
         let is_joint = consensus.is_joint();
         tick = if applied == seen && !is_joint { IDLE_TICK } else { TICK };
         seen = applied;

@@ -133,10 +133,8 @@ impl RaftConfig {
             // timeout of vote requests.
             election_timeout_min: millis(self.timing.lease).saturating_sub(1),
             election_timeout_max: millis(self.timing.lease),
-            install_snapshot_timeout: 30_000,
             max_payload_entries: 256,
             snapshot_policy: SnapshotPolicy::Never,
-            snapshot_max_chunk_size: 1 << 20,
             max_in_snapshot_log_to_keep: u64::MAX / 2,
             enable_elect: false,
             ..Config::default()

@@ -9,6 +9,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::config::Timing;
 use crate::health::Health;
+use crate::incoming_snapshot::IncomingSnapshot;
 use crate::log::key_ring::KeyRing;
 use crate::log::retained_vote::RetainedVote;
 use crate::log::snapshot::SnapshotStore;
@@ -50,6 +51,7 @@ pub(super) struct Consensus {
     pub(super) keys: Arc<KeyRing>,
     pub(super) log: Arc<LogShared>,
     pub(super) snapshots: Arc<SnapshotStore>,
+    pub(super) incoming_snapshot: IncomingSnapshot,
     pub(super) retained_vote: RetainedVote,
     pub(super) net: Arc<Net>,
     pub(super) reachability: Arc<PeerReachability>,

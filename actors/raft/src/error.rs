@@ -5,6 +5,7 @@ use std::io;
 use shoal_core::model::NodeId;
 use shoal_core::store::ApplyError;
 use shoal_core::version::{ShoalVersion, UNSUPPORTED_REMEDY};
+use shoal_wire::codec::RECORD_BYTES_MAX;
 
 use crate::disk::corrupt::RAFT_REMEDY;
 
@@ -32,6 +33,8 @@ pub enum KeyError {
     Missing,
     #[error("failed to generate a random key")]
     Random,
+    #[error("failed to encrypt a record of {0} bytes: expected at most {RECORD_BYTES_MAX}")]
+    TooLarge(usize),
 }
 
 /// Error returned when the Raft files cannot be used. They are left unchanged.

@@ -5,8 +5,8 @@ use shoal_wire::codec;
 
 use super::message::{Append, AppendReply, Chunk, ChunkReply, VoteMessage, VoteReply};
 use crate::batch::Batch;
+use crate::log::image::Decoder;
 use crate::log::replay::Entries;
-use crate::log::snapshot;
 
 fn read<T: DeserializeOwned>(bytes: &[u8]) {
     let _ = codec::decode::<T>(bytes);
@@ -29,5 +29,6 @@ pub fn message(data: &[u8]) {
 /// Decodes a decrypted log record or snapshot.
 pub fn record(data: &[u8]) {
     let _ = codec::decode_record::<Entries>(data);
-    let _ = snapshot::decode(data);
+    let mut decoder = Decoder::sharing(shoal_core::store::State::default());
+    let _ = decoder.push(data).and_then(|()| decoder.finish());
 }

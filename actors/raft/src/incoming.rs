@@ -1,6 +1,5 @@
 //! Handles incoming Raft messages from other managers.
 
-use openraft::error::RaftError;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -10,7 +9,7 @@ use shoal_wire::v1::{Outcome, ReadIndexResponse};
 use shoal_wire::{Kind, codec};
 
 use super::error::ProposeError;
-use super::message::{self, Append, AppendReply, Chunk, ChunkReply, VoteMessage, VoteReply};
+use super::message::{Append, AppendReply, Chunk, ChunkReply, VoteMessage, VoteReply};
 use super::types::{self, TypeConfig, Vote};
 use crate::consensus::Consensus;
 use crate::election::pre_vote::{last_log_to_compare, would_grant_pre_vote};
@@ -134,16 +133,12 @@ impl Consensus {
     }
 
     async fn chunk(&self, from: NodeId, body: &[u8]) -> Result<Vec<u8>, String> {
-        let Chunk::V1(request) = read(body)?;
-        own_vote(from, &request.vote)?;
-        self.can_read(message::snapshot_needs(&request))?;
-        self.record_leader(from, &request.vote);
-        let reply = match self.raft.install_snapshot(request).await {
-            Ok(reply) => Ok(reply),
-            Err(RaftError::APIError(error)) => Err(error),
-            Err(RaftError::Fatal(fatal)) => return Err(fatal.to_string()),
-        };
-        write(&ChunkReply::V1(reply))
+        let Chunk::V1(chunk) = read(body)?;
+        own_vote(from, &chunk.vote)?;
+        self.can_read(chunk.needs)?;
+        self.record_leader(from, &chunk.vote);
+        let vote = Box::pin(self.incoming_snapshot.receive(&self.raft, self.view.state(), chunk)).await?;
+        write(&ChunkReply::V1(vote))
     }
 
     async fn handle_read_index(&self) -> ReadIndexResponse {

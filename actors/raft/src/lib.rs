@@ -71,6 +71,7 @@ pub mod fuzzing;
 mod handle;
 mod health;
 mod incoming;
+mod incoming_snapshot;
 mod log;
 mod membership;
 mod memory;

@@ -1,16 +1,12 @@
 //! Wire format of openraft's messages. Each message is wrapped in a versioned enum.
 
-use openraft::error::InstallSnapshotError;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    VoteRequest, VoteResponse,
-};
+use bytes::Bytes;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use serde::{Deserialize, Serialize};
 use shoal_core::model::NodeId;
 use shoal_core::version::ShoalVersion;
 
-use super::types::{LogId, TypeConfig};
-use crate::log::snapshot;
+use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Append {
@@ -38,16 +34,25 @@ pub(super) enum VoteReply {
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Chunk {
-    V1(InstallSnapshotRequest<TypeConfig>),
+    V1(SnapshotChunk),
 }
 
-/// Returns the minimum Shoal version that can read the snapshot, or `ShoalVersion::EARLIEST` if
-/// this is not the first chunk.
-pub(super) fn snapshot_needs(request: &InstallSnapshotRequest<TypeConfig>) -> ShoalVersion {
-    if request.offset == 0 { snapshot::needs(&request.data) } else { ShoalVersion::EARLIEST }
+/// A part of a snapshot's content. See [`crate::log::image`].
+#[derive(Serialize, Deserialize)]
+pub(super) struct SnapshotChunk {
+    pub(super) vote: Vote,
+    pub(super) meta: SnapshotMeta,
+    /// The oldest Shoal version that can read the snapshot.
+    pub(super) needs: ShoalVersion,
+    /// Identifies the sender's file, so that chunks of different files are never combined.
+    pub(super) file_id: u64,
+    pub(super) offset: u64,
+    pub(super) data: Bytes,
+    pub(super) is_last: bool,
 }
 
+/// The receiver's vote.
 #[derive(Serialize, Deserialize)]
 pub(super) enum ChunkReply {
-    V1(Result<InstallSnapshotResponse<NodeId>, InstallSnapshotError>),
+    V1(Vote),
 }

@@ -5,16 +5,18 @@
 //! heartbeats keep the follower from starting an election. A large batch on a slow link or a slow
 //! follower disk therefore causes neither an election nor endless retries.
 
+mod snapshot;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable};
+use openraft::error::{RPCError, RaftError, ReplicationClosed, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{RaftNetwork, RaftNetworkFactory};
+use openraft::{RaftNetwork, RaftNetworkFactory, Snapshot};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shoal_core::injected_bugs::{Bug, is_injected};
@@ -24,7 +26,8 @@ use shoal_wire::{Kind, codec};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::message::{Append, AppendReply, Chunk, ChunkReply, VoteMessage, VoteReply};
+use self::snapshot::{SendError, send};
+use super::message::{Append, AppendReply, VoteMessage, VoteReply};
 use super::runtime::Scope;
 use super::stats::Counters;
 use super::transport::{RaftTransport, TransportError};
@@ -44,6 +47,8 @@ pub(super) struct Net {
     pub(super) scope: Scope,
     pub(super) counters: Arc<Counters>,
     pub(super) time_scale: TimeScale,
+    /// When a follower last accepted a chunk, other than the first, of a snapshot.
+    pub(super) last_chunk_at: Mutex<Option<Instant>>,
 }
 
 impl Net {
@@ -136,14 +141,14 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
     }
 }
 
-type RpcError<E = openraft::error::Infallible> = RPCError<NodeId, RaftNode, RaftError<NodeId, E>>;
+type RpcError = RPCError<NodeId, RaftNode, RaftError<NodeId>>;
 
-fn unreachable<E: std::error::Error>(error: &TransportError) -> RpcError<E> {
+fn unreachable(error: &TransportError) -> RpcError {
     // Report every failure as `Unreachable`: openraft retries other errors without backoff.
     RPCError::Unreachable(Unreachable::new(error))
 }
 
-async fn pending_reply<T, E: std::error::Error>(rx: &mut ReplyReceiver<T>) -> Result<T, RpcError<E>> {
+async fn pending_reply<T>(rx: &mut ReplyReceiver<T>) -> Result<T, RpcError> {
     match rx.await {
         Ok(pending_reply) => pending_reply.map_err(|error| unreachable(&error)),
         Err(_) => Err(unreachable(&TransportError::Failed("the request was cancelled".into()))),
@@ -235,16 +240,18 @@ impl RaftNetwork<TypeConfig> for Client {
         })
     }
 
-    async fn install_snapshot(
+    async fn full_snapshot(
         &mut self,
-        rpc: InstallSnapshotRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<InstallSnapshotResponse<NodeId>, RpcError<InstallSnapshotError>> {
-        let request = Chunk::V1(rpc);
-        let mut rx = self.net.call(self.target, &self.addr, Kind::RaftSnapshot, &request, option.hard_ttl());
-        let ChunkReply::V1(reply) = pending_reply(&mut rx).await?;
-        reply
-            .map_err(|error| RPCError::RemoteError(RemoteError::new(self.target, RaftError::APIError(error))))
+        vote: Vote,
+        snapshot: Snapshot<TypeConfig>,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<NodeId>, SendError> {
+        tokio::select! {
+            biased;
+            closed = cancel => Err(closed.into()),
+            sent = send(&self.net, (self.target, &self.addr), vote, snapshot) => sent.map(SnapshotResponse::new),
+        }
     }
 
     async fn vote(

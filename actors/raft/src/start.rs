@@ -13,6 +13,7 @@ use crate::disk::{Disk, FileDisk};
 use crate::election::{election_timeout, leadership, slow_disk_heartbeat};
 use crate::error::{OpenError, StartError};
 use crate::health::Health;
+use crate::incoming_snapshot::IncomingSnapshot;
 use crate::log::key_ring::KeyRing;
 use crate::log::replay::is_fresh;
 use crate::log::retained_vote::RetainedVote;
@@ -60,6 +61,7 @@ impl Consensus {
             scope: scope.clone(),
             counters: Arc::clone(&counters),
             time_scale: config.timing.time_scale,
+            last_chunk_at: parking_lot::Mutex::default(),
         });
         let raft = scope
             .enter(Raft::new(config.node_id, settings, Factory(Arc::clone(&net)), log, machine))
@@ -83,6 +85,7 @@ impl Consensus {
             keys,
             log: log_shared,
             snapshots,
+            incoming_snapshot: IncomingSnapshot::default(),
             retained_vote,
             net,
             reachability,

@@ -1,7 +1,5 @@
 //! Type configuration for openraft.
 
-use std::io::Cursor;
-
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 use shoal_core::model::NodeId;
@@ -10,6 +8,7 @@ use shoal_core::version::ShoalVersion;
 
 use super::runtime::Runtime;
 use crate::batch::Batch;
+use crate::log::snapshot::SnapshotData;
 
 /// A manager's entry in the Raft membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +36,7 @@ openraft::declare_raft_types!(
         R = Reply,
         NodeId = NodeId,
         Node = RaftNode,
-        SnapshotData = Cursor<Vec<u8>>,
+        SnapshotData = SnapshotData,
         AsyncRuntime = Runtime,
 );
 

@@ -14,7 +14,8 @@ use shoal_core::backup::{BackupName, expired};
 use shoal_core::model::{NodeId, Timestamp};
 use shoal_core::store::State;
 pub use shoal_raft::backup::Backup;
-use shoal_raft::disk::{Disk, FileDisk, offloaded};
+pub use shoal_raft::disk::FileStream;
+use shoal_raft::disk::{Disk, FileDisk};
 
 use crate::error::ApiError;
 
@@ -143,8 +144,18 @@ impl Backups {
         })
     }
 
-    pub(crate) async fn read(&self, state: &State, name: BackupName) -> Result<Option<Vec<u8>>, ApiError> {
-        match async { self.open(state).await?.read(&name.to_string()).await }.await {
+    /// Returns the size and the content of a backup, or `None` if it does not exist.
+    pub(crate) async fn read(
+        &self,
+        state: &State,
+        name: BackupName,
+    ) -> Result<Option<(u64, FileStream)>, ApiError> {
+        let opened = async {
+            let (disk, name) = (self.open(state).await?, name.to_string());
+            let size = disk.size(&name).await?;
+            io::Result::Ok((size, disk.stream(&name).await?))
+        };
+        match opened.await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             read => read.map(Some).map_err(|error| self.failed(state, "read the backup", &error)),
         }
@@ -153,9 +164,9 @@ impl Backups {
     /// Finds the newest backup of `node` after a start. Returns it if the current key can open it.
     pub(crate) async fn resume(&self, state: &State, node: NodeId) -> Option<Backup> {
         let file = self.files(state).await.ok()?.into_iter().find(|file| file.name.node == node)?;
-        let (key, disk) = (state.backup_key()?.clone(), self.open(state).await.ok()?);
-        let bytes = disk.read(&file.name.to_string()).await.ok()?;
-        let backup = offloaded(&*disk, move || Backup::open(&bytes, &key)).await.ok()?.ok()?;
+        let (key, disk) = (state.backup_key()?, self.open(state).await.ok()?);
+        let content = disk.stream(&file.name.to_string()).await.ok()?;
+        let backup = Backup::read(content, key, state.clone()).await.ok()?;
         self.last.lock().success.get_or_insert(file);
         Some(backup)
     }
@@ -214,15 +225,7 @@ pub(crate) async fn write_verified(
     let key = backup.state.backup_key().cloned().ok_or_else(|| io::Error::other(NO_KEY))?;
     let name =
         BackupName { index: backup.state.applied(), created_at: backup.created_at, node, is_automatic };
-    let (file, sealing_key) = (name.to_string(), key.clone());
-    let bytes = offloaded(disk, move || backup.seal(&sealing_key)).await??;
-    let size = bytes.len() as u64;
-    disk.replace(&file, bytes).await?;
-    let stored = disk.read(&file).await?;
-    if let Err(error) = offloaded(disk, move || Backup::open(&stored, &key).map(drop)).await? {
-        disk.remove(&file).await?;
-        return Err(io::Error::other(format!("verification failed: {error}")));
-    }
+    let size = Box::pin(backup.write(disk, &name.to_string(), &key)).await?;
     Ok(BackupFile { name, size })
 }
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use shoal_core::attach::AttachRequest;
 use shoal_core::backup::{BackupKey, BackupName};
 use shoal_core::doctor::NodeReport;
@@ -21,7 +20,6 @@ use shoal_core::store::{Command, State};
 use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
 use shoal_net::transport::Window;
-use shoal_raft::disk::offloaded;
 
 use super::relocation::resolve_all;
 use super::{Node, propose_error};
@@ -29,7 +27,7 @@ use crate::api::{
     ApiError, BackupApi, ContainerApi, CreateError, CreatedContainer, EngineApi, EventStream, Freshness,
     InitOptions, JoinOptions, Local, MonitoringApi, NodeApi, PeeringApi,
 };
-use crate::backup::{Backup, BackupFile, BackupStatus};
+use crate::backup::{Backup, BackupFile, BackupStatus, FileStream};
 use crate::doctor::Doctor;
 use crate::engine::EngineConnection;
 use crate::leader::autoscaler::{self, Destinations};
@@ -220,13 +218,13 @@ impl BackupApi for Node {
         Ok((self.on_actor_thread(async move { backups.back_up(false).await }).await?, freshness))
     }
 
-    async fn read_backup(&self, name: BackupName) -> Result<Option<Vec<u8>>, ApiError> {
+    async fn read_backup(&self, name: BackupName) -> Result<Option<(u64, FileStream)>, ApiError> {
         self.0.backups.read(&self.state()?, name).await
     }
 
-    async fn open_backup(&self, file: Bytes, key: BackupKey) -> Result<Backup, ApiError> {
-        let opened = offloaded(&*self.0.data.disk(), move || Backup::open(&file, &key)).await;
-        opened.map_err(internal)?.map_err(|error| ApiError::Invalid(error.to_string()))
+    async fn open_backup(&self, file: FileStream, key: BackupKey) -> Result<Backup, ApiError> {
+        let opened = Backup::read(file, &key, self.state().unwrap_or_default()).await;
+        opened.map_err(|error| ApiError::Invalid(error.to_string()))
     }
 
     async fn restore(&self, backup: Backup, advertise: Option<String>) -> Result<NodeId, ApiError> {

@@ -48,8 +48,9 @@ impl Node {
             Some(worker) => check_worker(worker, &backup.state, advertise.as_deref())?,
             None => self.check_can_join()?,
         }
-        let prepared = self.prepare(&backup, worker.as_deref(), advertise).await?;
-        self.check_managers_are_lost(&backup.state, &prepared, worker.is_some()).await?;
+        let (index, old_managers) = (backup.state.applied(), managers(&backup.state).collect());
+        let prepared = self.prepare(backup, worker.as_deref(), advertise).await?;
+        self.check_managers_are_lost(old_managers, &prepared, worker.is_some()).await?;
         let raft = self.raft_disk().map_err(internal)?;
         if has_state(&*raft).await.map_err(internal)? {
             return Err(ApiError::Conflict(format!(
@@ -71,7 +72,7 @@ impl Node {
             return Err(ApiError::Internal(format!("failed to restore the backup in {dir}: {error}")));
         }
         let id = prepared.credentials.identity().node_id;
-        tracing::warn!(node = %id, index = backup.state.applied(), "restored the cluster from a backup");
+        tracing::warn!(node = %id, index, "restored the cluster from a backup");
         self.set_status(LocalState::Pending, "");
         if let Some(worker) = self.take_member() {
             worker.stop().await;
@@ -100,7 +101,7 @@ impl Node {
     /// Computes the restored state and this node's new certificate. Changes nothing.
     async fn prepare(
         &self,
-        backup: &Backup,
+        backup: Backup,
         worker: Option<&Member>,
         advertise: Option<String>,
     ) -> Result<Prepared, ApiError> {
@@ -134,7 +135,7 @@ impl Node {
             }
         }
         let next = old.root_rotation().and_then(|rotation| rotation.next.as_ref());
-        let state = old.restored(Restoration {
+        let restoration = Restoration {
             epoch,
             backup_at: backup.created_at,
             now,
@@ -144,7 +145,8 @@ impl Node {
             key: key_digest(credentials.certificate()).ok_or_else(|| internal("invalid certificate"))?,
             tokens: join_tokens(&cluster.root_ca)?,
             next_tokens: next.map(|next| join_tokens(&next.ca)).transpose()?,
-        })?;
+        };
+        let state = backup.state.restored(restoration)?;
         // No cluster holds an election every millisecond.
         let term = now.0.max(backup.term.saturating_add(1));
         Ok(Prepared { state, term, addr, credentials: Arc::new(credentials), saved })
@@ -173,7 +175,7 @@ impl Node {
     /// Fails if a manager of the backup still has a leader.
     async fn check_managers_are_lost(
         &self,
-        old: &State,
+        old_managers: Vec<(NodeId, SocketAddr)>,
         prepared: &Prepared,
         is_member: bool,
     ) -> Result<(), ApiError> {
@@ -181,9 +183,11 @@ impl Node {
         if !is_member {
             endpoint.set_client_credentials(Arc::clone(&prepared.credentials));
         }
-        let probes = managers(old).filter(|(_, addr)| *addr != prepared.addr).map(|(id, addr)| async move {
-            instance_at(endpoint, id, addr).await.filter(|instance| instance.has_session).map(|_| addr)
-        });
+        let probes = old_managers.into_iter().filter(|(_, addr)| *addr != prepared.addr).map(
+            |(id, addr)| async move {
+                instance_at(endpoint, id, addr).await.filter(|instance| instance.has_session).map(|_| addr)
+            },
+        );
         let alive = join_all(probes).await.into_iter().flatten().next();
         if !is_member {
             endpoint.set_credentials(None);
@@ -247,6 +251,8 @@ impl Node {
         let Prepared { state, mut saved, credentials, .. } = prepared;
         self.0.endpoint.set_credentials(None);
         let found = self.find_identity(state.unlock_key()).await?;
+        // Raft loads its own copy from the disk.
+        drop(state);
         self.end_interrupted_restore(&found).await.map_err(internal)?;
         let Found::Opened(opened) = found else { return Err(internal("the node identity is missing")) };
         let tasks = match worker {

@@ -1,12 +1,13 @@
 //! The codec for all messages and stored data: bincode 2 via serde, little endian, with
 //! variable-length integers and a size limit on every decode.
 
+use bincode::enc::write::SizeWriter;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// Maximum size of a message.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
-/// Maximum size of a snapshot or persisted record.
+/// Maximum size of a persisted record. A snapshot has any number of them.
 pub const RECORD_BYTES_MAX: usize = 1 << 30;
 
 /// Failure to encode or decode a value.
@@ -34,6 +35,14 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
         .map_err(|source| CodecError::Encode { what: std::any::type_name::<T>(), source })
 }
 
+/// Encodes a persisted record that [`decode_record`] accepts.
+///
+/// # Errors
+/// Returns an error if the record is too large, or if its `Serialize` implementation fails.
+pub fn encode_record<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
+    write::<T, RECORD_BYTES_MAX>(value)
+}
+
 /// Decodes a message of at most [`MESSAGE_BYTES_MAX`] bytes.
 ///
 /// # Errors
@@ -42,7 +51,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     read::<T, MESSAGE_BYTES_MAX>(bytes)
 }
 
-/// Decodes a persisted record or snapshot of at most [`RECORD_BYTES_MAX`] bytes.
+/// Decodes a persisted record of at most [`RECORD_BYTES_MAX`] bytes.
 ///
 /// # Errors
 /// Same as [`decode`].
@@ -62,6 +71,22 @@ pub fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError>
         .map_err(|source| CodecError::Decode { what: std::any::type_name::<T>(), source })
 }
 
+fn write<T: Serialize, const LIMIT: usize>(value: &T) -> Result<Vec<u8>, CodecError> {
+    let (what, config) = (std::any::type_name::<T>(), bincode::config::standard());
+    let failed = |source| CodecError::Encode { what, source };
+    let bytes = bincode::serde::encode_to_vec(value, config).map_err(failed)?;
+    // The decoder counts each integer at its full width, which is up to 16 times its encoded size.
+    let mut counted = SizeWriter::default();
+    if bytes.len() > LIMIT / size_of::<u128>() {
+        bincode::serde::encode_into_writer(value, &mut counted, config.with_fixed_int_encoding())
+            .map_err(failed)?;
+    }
+    if bytes.len().max(counted.bytes_written) > LIMIT {
+        return Err(CodecError::TooLarge { what, most: LIMIT, unit: "bytes" });
+    }
+    Ok(bytes)
+}
+
 fn read<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T, CodecError> {
     let what = std::any::type_name::<T>();
     let config = bincode::config::standard().with_limit::<LIMIT>();
@@ -76,7 +101,7 @@ fn read<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T, Code
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use shoal_core::store::{Command, State};
+    use shoal_core::store::{Command, Record};
 
     use super::*;
 
@@ -84,7 +109,16 @@ mod tests {
         #[test]
         fn arbitrary_bytes_never_panic(bytes: Vec<u8>) {
             let _ = decode::<Command>(&bytes);
-            let _ = decode::<State>(&bytes);
+            let _ = decode::<Record>(&bytes);
+        }
+
+        #[test]
+        fn encoder_accepts_exactly_what_the_decoder_accepts(
+            value in prop::collection::vec((0..200u64, prop::option::of(0..200u128), "[a-z]{0,9}"), 0..16),
+        ) {
+            let bytes = encode(&value).unwrap();
+            let decoded = read::<Vec<(u64, Option<u128>, String)>, 256>(&bytes);
+            prop_assert_eq!(write::<_, 256>(&value).is_ok(), decoded.is_ok());
         }
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use shoal_raft::disk::{Disk, DiskFuture};
+use shoal_raft::disk::{Disk, DiskFuture, FileStream, stream_of};
 use tokio::time::Instant;
 
 /// Number of bytes that the disk writes atomically.
@@ -371,6 +371,35 @@ impl SimDisk {
     pub fn durable(&self) -> io::Result<Duration> {
         self.lock().durable()
     }
+
+    /// Replaces a file after the time of `syncs` durable writes.
+    fn replace_after(&self, syncs: u32, name: String, bytes: Vec<u8>) -> DiskFuture<()> {
+        let disk = self.clone();
+        Box::pin(async move {
+            let (epoch, takes) = {
+                let mut inner = disk.lock();
+                let takes = (0..syncs).map(|_| inner.durable()).sum::<io::Result<Duration>>()?;
+                inner.number += 1;
+                let number = inner.number;
+                if let Some(cuts) = &mut inner.power_cuts {
+                    cuts.forget(&name);
+                    cuts.replacing.insert(number, (name.clone(), bytes.clone()));
+                }
+                (inner.epoch, takes)
+            };
+            wait(takes).await;
+            let mut inner = disk.lock();
+            if inner.epoch != epoch {
+                return Err(io::Error::other("the machine went down"));
+            }
+            if let Some(cuts) = &mut inner.power_cuts {
+                cuts.forget(&name);
+            }
+            inner.version += 1;
+            inner.files.insert(name, bytes);
+            Ok(())
+        })
+    }
 }
 
 impl Disk for SimDisk {
@@ -387,6 +416,10 @@ impl Disk for SimDisk {
         let range = usize::try_from(offset).ok().and_then(|at| Some(at..at.checked_add(len)?));
         let found = range.and_then(|range| inner.files.get(name)?.get(range).map(<[u8]>::to_vec));
         done(found.ok_or_else(not_found))
+    }
+
+    fn stream(&self, name: &str) -> DiskFuture<FileStream> {
+        done(self.lock().files.get(name).cloned().map(stream_of).ok_or_else(not_found))
     }
 
     fn write(&self, name: &str, offset: u64, bytes: Vec<u8>) -> DiskFuture<()> {
@@ -419,32 +452,35 @@ impl Disk for SimDisk {
     }
 
     fn replace(&self, name: &str, bytes: Vec<u8>) -> DiskFuture<()> {
-        let disk = self.clone();
-        let name = name.to_owned();
+        // One sync for the file and one for its directory.
+        self.replace_after(2, name.to_owned(), bytes)
+    }
+
+    fn append(&self, name: &str, bytes: Vec<u8>) -> DiskFuture<()> {
+        let (disk, name) = (self.clone(), name.to_owned());
         Box::pin(async move {
             let (epoch, takes) = {
                 let mut inner = disk.lock();
-                // One sync for the file and one for its directory.
-                let takes = inner.durable()? + inner.durable()?;
-                inner.number += 1;
-                let number = inner.number;
-                if let Some(cuts) = &mut inner.power_cuts {
-                    cuts.forget(&name);
-                    cuts.replacing.insert(number, (name.clone(), bytes.clone()));
-                }
-                (inner.epoch, takes)
+                (inner.epoch, inner.durable()?)
             };
             wait(takes).await;
             let mut inner = disk.lock();
             if inner.epoch != epoch {
                 return Err(io::Error::other("the machine went down"));
             }
-            if let Some(cuts) = &mut inner.power_cuts {
-                cuts.forget(&name);
-            }
             inner.version += 1;
-            inner.files.insert(name, bytes);
+            inner.files.entry(name).or_default().extend(bytes);
             Ok(())
+        })
+    }
+
+    fn rename(&self, from: &str, to: &str) -> DiskFuture<()> {
+        let (disk, from, to) = (self.clone(), from.to_owned(), to.to_owned());
+        Box::pin(async move {
+            let bytes = disk.read(&from).await?;
+            // Only the directory is synced.
+            disk.replace_after(1, to, bytes).await?;
+            disk.remove(&from).await
         })
     }
 

@@ -179,7 +179,7 @@ impl Site {
     async fn back_up(&self) -> Backup {
         let node = self.node(self.at);
         let (file, _) = node.create_backup().await.unwrap();
-        node.open_backup(node.read_backup(file.name).await.unwrap().unwrap().into(), KEY).await.unwrap()
+        node.open_backup(node.read_backup(file.name).await.unwrap().unwrap().1, KEY).await.unwrap()
     }
 
     /// Kills all managers, and returns their last state and term.
@@ -255,10 +255,13 @@ fn restore_keeps_newer_tasks_and_fences_the_old_managers() {
                 assert!(site.hosts[&number].disk.copy().keys().eq(["former"]), "h{number} has a Raft log");
                 let host = &site.hosts[&number];
                 let files = if number == 2 { host.files.copy() } else { host.backups.copy() };
-                let mut last = files.iter().filter(|(name, _)| name.ends_with("-manual.backup"));
-                let has_late =
-                    |file: &[u8]| Backup::open(file, &KEY).unwrap().state.service_named("late").is_some();
-                assert!(last.any(|(_, file)| has_late(file)), "h{number} has no last backup");
+                let mut has_late = false;
+                for (_, file) in files.into_iter().filter(|(name, _)| name.ends_with("-manual.backup")) {
+                    let backup =
+                        Backup::read(shoal_raft::disk::stream_of(file), &KEY, State::default()).await;
+                    has_late |= backup.unwrap().state.service_named("late").is_some();
+                }
+                assert!(has_late, "h{number} has no last backup");
             }
             assert_eq!(site.running(), before);
 
@@ -319,8 +322,8 @@ fn ca_rotation_starts_a_backup_and_makes_earlier_ones_unusable() {
         let early = site.back_up().await;
         site.rotate_root().await;
         let newest = site.node(1).backups().await.unwrap().files[0].name;
-        let file = site.node(1).read_backup(newest).await.unwrap().unwrap();
-        let (automatic, before) = (Backup::open(&file, &KEY).unwrap(), site.running());
+        let (_, file) = site.node(1).read_backup(newest).await.unwrap().unwrap();
+        let (automatic, before) = (site.node(1).open_backup(file, KEY).await.unwrap(), site.running());
         assert_eq!(automatic.state.root_rotation().unwrap().stage(), RotationStage::Finished);
         site.lose_managers().await;
         site.restore(SPARE, &early).await.unwrap();

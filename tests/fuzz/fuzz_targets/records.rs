@@ -3,17 +3,18 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use shoal_core::store::{Command, State};
+use shoal_core::store::{Command, Record, State};
 use shoal_wire::codec;
 
 fuzz_target!(|data: &[u8]| {
     let Some((split, rest)) = data.split_first() else { return };
     let at = usize::from(*split).min(rest.len());
     let (state, command) = rest.split_at(at);
-    let mut state = codec::decode::<State>(state).unwrap_or_default();
+    let load = |bytes: &[u8]| State::from_records(codec::decode::<Vec<Record>>(bytes).ok()?).ok();
+    let mut state = load(state).unwrap_or_default();
     if let Ok(command) = codec::decode::<Command>(command) {
         let _ = state.apply(state.applied().saturating_add(1), 1, command);
-        let bytes = codec::encode(&state).expect("failed to encode the state");
-        assert_eq!(codec::decode::<State>(&bytes).expect("failed to decode the encoded state"), state);
+        let bytes = codec::encode(&state.records().collect::<Vec<_>>()).expect("failed to encode the state");
+        assert_eq!(load(&bytes).expect("failed to decode the encoded state"), state);
     }
 });

@@ -44,11 +44,15 @@ impl State {
     ///
     /// # Errors
     /// Returns an error if the backup has no cluster, or the new manager was removed from it.
-    pub fn restored(&self, restoration: Restoration) -> Result<Self, ApplyError> {
+    pub fn restored(mut self, restoration: Restoration) -> Result<Self, ApplyError> {
         let Restoration { epoch, backup_at, now, node, hostname, addr, key, tokens, next_tokens } =
             restoration;
-        let cluster = self.cluster().ok_or(ApplyError::NotFound(ObjectId::Cluster))?;
         let mut state = self.clone();
+        // Without a second reference, the largest objects are changed in place instead of copied.
+        self.contents.clear();
+        self.kv = Default::default();
+        self.catalog = Arc::default();
+        let cluster = self.cluster().ok_or(ApplyError::NotFound(ObjectId::Cluster))?;
         state.discovery_changes = epoch - 1;
         state.kv.restart_at(epoch);
         Arc::make_mut(&mut state.catalog).restart_at(epoch);
@@ -124,10 +128,9 @@ impl State {
 }
 
 fn change_all<K: Ord + Clone, V: Clone>(objects: &mut OrdMap<K, Arc<V>>, change: impl Fn(&mut V)) {
-    let changed = objects.iter().map(|(id, object)| {
-        let mut object = V::clone(object);
-        change(&mut object);
-        (id.clone(), Arc::new(object))
+    let changed = std::mem::take(objects).into_iter().map(|(id, mut object)| {
+        change(Arc::make_mut(&mut object));
+        (id, object)
     });
     *objects = changed.collect();
 }

@@ -205,7 +205,7 @@ fn tokens_are_unique_and_survive_a_snapshot() {
     let mut state = cluster();
     assert_eq!(apply(&mut state, create_token("app", "t")), Err(TokenError::NameTaken("app".into()).into()));
     assert_eq!(apply(&mut state, create_token("other", "s")), Err(TokenError::SecretTaken.into()));
-    assert_eq!(State::default().with_extras(state.extras()).tokens(), state.tokens());
+    assert_eq!(State::from_records(state.records()).unwrap().tokens(), state.tokens());
 }
 
 fn deployer(stack: &str) -> Role {
@@ -245,7 +245,7 @@ fn user_survives_a_snapshot_and_ends_with_its_token() {
     let mut state = cluster();
     assert!(apply(&mut state, create_user("app", "u")).is_err(), "the name belongs to a token");
     apply(&mut state, create_user("ci", "u")).unwrap();
-    let loaded = State::default().with_extras(state.extras());
+    let loaded = State::from_records(state.records()).unwrap();
     assert_eq!(loaded.tokens().user_with_certificate(&[9; 32]).unwrap().name, "ci");
     apply(&mut state, Write::Token(TokenWrite::Remove("ci".into()))).unwrap();
     assert_eq!(state.tokens(), cluster().tokens());
@@ -290,7 +290,7 @@ fn audit_flood_displaces_only_its_own_records() {
     }
     let times: Vec<_> = state.audit_log().iter().map(|record| record.at.0).collect();
     assert_eq!((times.len(), &times[..3]), (AUDIT_RECORDS_MAX, &[0, 0, 3][..]));
-    assert_eq!(State::default().with_extras(state.extras()).audit_log(), state.audit_log());
+    assert_eq!(State::from_records(state.records()).unwrap().audit_log(), state.audit_log());
 }
 
 proptest! {

@@ -221,7 +221,7 @@ fn snapshot_restores_containers_copies_volumes_and_indexes() {
     let writes = changes.map(|(id, change)| Write::Container(ContainerWrite { id, generation: 0, change }));
     state.apply(0, 1, Command { writes: writes.into(), ..Command::default() }).unwrap();
     assert_eq!((state.obsolete_containers().len(), state.unfinished_containers().count()), (1, 1));
-    assert_eq!(State::default().with_extras(state.extras()).needing(state.needs()), state);
+    assert_eq!(State::from_records(state.records()).unwrap(), state);
 }
 
 #[test]

@@ -13,12 +13,12 @@ use super::{
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskBundle {
     specs: Vec<Arc<TaskSpec>>,
-    tasks: Vec<Record>,
+    tasks: Vec<TaskRecord>,
 }
 
-/// A serialized task. `spec` is an index into the bundle's specs.
+/// A serialized task. `spec` is an index into a list of specs that is stored with it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Record {
+pub struct TaskRecord {
     meta: Meta,
     id: TaskId,
     service_id: ServiceId,
@@ -34,6 +34,75 @@ struct Record {
     restarts: u32,
     attempts: u32,
     status: TaskStatus,
+}
+
+impl TaskRecord {
+    pub(crate) fn of(task: &Task, spec: u32) -> Self {
+        let Task {
+            meta,
+            id,
+            service_id,
+            service_name,
+            slot,
+            node_id,
+            spec: _,
+            spec_version,
+            ports,
+            networks,
+            desired,
+            start_after,
+            restarts,
+            attempts,
+            status,
+        } = task;
+        Self {
+            meta: *meta,
+            id: *id,
+            service_id: *service_id,
+            service_name: Arc::clone(service_name),
+            slot: *slot,
+            node_id: *node_id,
+            spec,
+            spec_version: *spec_version,
+            ports: ports.clone(),
+            networks: networks.clone(),
+            desired: *desired,
+            start_after: *start_after,
+            restarts: *restarts,
+            attempts: *attempts,
+            status: status.clone(),
+        }
+    }
+
+    /// Returns the task's service and spec version.
+    pub(crate) const fn spec_key(&self) -> (ServiceId, u64) {
+        (self.service_id, self.spec_version)
+    }
+
+    pub(crate) fn is_terminal(&self) -> bool {
+        self.status.state.is_terminal()
+    }
+
+    pub(crate) fn open(self, specs: &[Arc<TaskSpec>]) -> Result<Task, BundleError> {
+        let spec = specs.get(self.spec as usize).ok_or(BundleError(self.id))?;
+        Ok(Task {
+            meta: self.meta,
+            id: self.id,
+            service_id: self.service_id,
+            service_name: self.service_name,
+            slot: self.slot,
+            node_id: self.node_id,
+            spec: Arc::clone(spec),
+            spec_version: self.spec_version,
+            ports: self.ports,
+            networks: self.networks,
+            desired: self.desired,
+            start_after: self.start_after,
+            restarts: self.restarts,
+            attempts: self.attempts,
+            status: self.status,
+        })
+    }
 }
 
 /// Error returned when a task refers to a spec that is missing from its bundle.
@@ -61,45 +130,12 @@ impl BundleBuilder {
     }
 
     pub fn add(&mut self, task: &Task) {
-        let Task {
-            meta,
-            id,
-            service_id,
-            service_name,
-            slot,
-            node_id,
-            spec,
-            spec_version,
-            ports,
-            networks,
-            desired,
-            start_after,
-            restarts,
-            attempts,
-            status,
-        } = task;
         let specs = &mut self.bundle.specs;
-        let spec = *self.positions.entry(address(spec)).or_insert_with(|| {
-            specs.push(Arc::clone(spec));
+        let spec = *self.positions.entry(address(&task.spec)).or_insert_with(|| {
+            specs.push(Arc::clone(&task.spec));
             u32::try_from(specs.len() - 1).unwrap_or(u32::MAX)
         });
-        self.bundle.tasks.push(Record {
-            meta: *meta,
-            id: *id,
-            service_id: *service_id,
-            service_name: Arc::clone(service_name),
-            slot: *slot,
-            node_id: *node_id,
-            spec,
-            spec_version: *spec_version,
-            ports: ports.clone(),
-            networks: networks.clone(),
-            desired: *desired,
-            start_after: *start_after,
-            restarts: *restarts,
-            attempts: *attempts,
-            status: status.clone(),
-        });
+        self.bundle.tasks.push(TaskRecord::of(task, spec));
     }
 
     #[must_use]
@@ -117,20 +153,6 @@ impl<'a> FromIterator<&'a Arc<Task>> for TaskBundle {
 }
 
 impl TaskBundle {
-    /// Replaces each spec with its service's `Arc` if they are equal, so that both share one
-    /// allocation.
-    pub fn share<'a>(&mut self, spec_of: impl Fn(ServiceId) -> Option<&'a Arc<TaskSpec>>) {
-        let mut visited = vec![false; self.specs.len()];
-        for task in &self.tasks {
-            let position = task.spec as usize;
-            let Some(visited) = visited.get_mut(position).filter(|visited| !**visited) else { continue };
-            *visited = true;
-            if let Some(spec) = spec_of(task.service_id).filter(|spec| **spec == self.specs[position]) {
-                self.specs[position] = Arc::clone(spec);
-            }
-        }
-    }
-
     /// Strips the notations (records of how the client wrote each spec) before the bundle is sent
     /// to nodes, which do not need them.
     #[must_use]
@@ -155,26 +177,6 @@ impl TaskBundle {
     /// Returns an error if a task refers to a missing spec.
     pub fn open(self) -> Result<Vec<Task>, BundleError> {
         let Self { specs, tasks } = self;
-        let open = |record: Record| {
-            let spec = specs.get(record.spec as usize).ok_or(BundleError(record.id))?;
-            Ok(Task {
-                meta: record.meta,
-                id: record.id,
-                service_id: record.service_id,
-                service_name: record.service_name,
-                slot: record.slot,
-                node_id: record.node_id,
-                spec: Arc::clone(spec),
-                spec_version: record.spec_version,
-                ports: record.ports,
-                networks: record.networks,
-                desired: record.desired,
-                start_after: record.start_after,
-                restarts: record.restarts,
-                attempts: record.attempts,
-                status: record.status,
-            })
-        };
-        tasks.into_iter().map(open).collect()
+        tasks.into_iter().map(|record| record.open(&specs)).collect()
     }
 }

@@ -47,7 +47,7 @@ pub mod strategy;
 pub use attachment::{Attachment, NetworkRequest};
 pub use backoff::Backoff;
 pub use balance::Balance;
-pub use bundle::{BundleBuilder, BundleError, TaskBundle};
+pub use bundle::{BundleBuilder, BundleError, TaskBundle, TaskRecord};
 pub use change::{AuditKind, AuditRecord, Author, CHANGES_MAX, CLUSTER_CHANGES_MAX, ChangeLog, Rule};
 pub use cluster::{CaSpec, Cluster, ClusterSpec, DispatcherSpec, JoinTokens, RaftSpec, RootCa, Secret};
 pub use cluster_container::{

@@ -69,7 +69,7 @@ fn token_works_once_for_its_datacenter_until_it_expires() {
     assert_eq!(state.peers().get("west").unwrap().exports, grants("service:web:read"));
     assert_eq!(write(&mut state, redeem("west", 1, profile(7, 2, 9))), invalid);
     write(&mut state, invite("north", 3, None)).unwrap();
-    assert_eq!(State::default().with_extras(state.extras()).peers(), state.peers());
+    assert_eq!(State::from_records(state.records()).unwrap().peers(), state.peers());
 }
 
 #[test]

@@ -6,6 +6,7 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use super::State;
+use crate::difference::{Difference, shared};
 use crate::model::{
     ClusterContainer, ClusterContainerSpec, ClusterVolume, ContainerHealth, ContainerId, ContainerState,
     NodeId,
@@ -93,7 +94,38 @@ pub(crate) struct Containers {
     by_node: OrdMap<NodeId, OrdSet<ContainerId>>,
 }
 
+/// A cluster container or volume in a snapshot. New variants must be appended.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum ContainerRecord {
+    Current(Arc<ClusterContainer>),
+    Obsolete(Arc<ClusterContainer>),
+    Volume(Arc<ClusterVolume>),
+}
+
 impl Containers {
+    /// Returns the records that are missing or different in `other`.
+    pub(crate) fn records_not_in<'a>(&'a self, other: &'a Self) -> Difference<'a, ContainerRecord> {
+        let Self { current, obsolete, volumes, unfinished: _, by_name: _, by_engine_id: _, by_node: _ } =
+            self;
+        let mut list = Difference::new();
+        list.map(current, &other.current, |_, it| ContainerRecord::Current(it.clone()));
+        list.map(obsolete, &other.obsolete, |_, it| ContainerRecord::Obsolete(it.clone()));
+        list.map(volumes, &other.volumes, |_, it| ContainerRecord::Volume(it.clone()));
+        list
+    }
+
+    /// Adds a record from a snapshot. Shares it with `known` if it is unchanged.
+    pub(crate) fn restore(&mut self, record: ContainerRecord, known: &Self) {
+        match record {
+            ContainerRecord::Current(container) => {
+                let known = known.current.get(&container.id);
+                self.put(shared(container, known));
+            }
+            ContainerRecord::Obsolete(copy) => _ = self.obsolete.insert((copy.id, copy.generation), copy),
+            ContainerRecord::Volume(volume) => _ = self.volumes.insert(volume.name.clone(), volume),
+        }
+    }
+
     /// Inserts or replaces a container.
     pub(crate) fn put(&mut self, container: Arc<ClusterContainer>) {
         self.remove(container.id);

@@ -2,6 +2,7 @@
 
 pub(crate) mod addresses;
 mod bridges;
+mod builder;
 mod command;
 pub(crate) mod containers;
 mod error;
@@ -13,17 +14,19 @@ mod recovery;
 mod roots;
 mod snapshot;
 mod state;
+pub(crate) mod task_specs;
 #[cfg(test)]
 pub(crate) mod tests;
 mod version_gate;
 
 pub use addresses::NoAddress;
+pub use builder::{RecordError, StateBuilder};
 pub use command::{Command, Expect, RootChange, Write};
-pub use containers::{ContainerChange, ContainerWrite};
+pub use containers::{ContainerChange, ContainerRecord, ContainerWrite};
 pub use error::ApplyError;
 pub use new_task::{InlineTask, NewTask, SpecSource};
 pub use node_keys::PeerError;
 pub use ports::DYNAMIC_PORTS;
-pub use snapshot::{Extra, StateV1};
+pub use snapshot::Record;
 pub use state::{Applied, Event, EventKind, State};
 pub use version_gate::{Readers, Requirement};

@@ -92,7 +92,7 @@ mod tests {
         );
         assert!(state.nodes_without_keys().eq([NodeId::from_u128(2)]));
         assert!(apply(&mut state, renewal(9, 8)).is_err());
-        assert_eq!(State::default().with_extras(state.extras()).node_keys(NODE), state.node_keys(NODE));
+        assert_eq!(State::from_records(state.records()).unwrap().node_keys(NODE), state.node_keys(NODE));
         apply(&mut state, Write::NodeKeysReset).unwrap();
         assert_eq!((verify(&state, 9), state.nodes_without_keys().count()), (Ok(()), 2));
     }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::addresses::{addresses_of, holds};
 use super::containers::Containers;
+use super::task_specs::{self, TaskSpecs};
 use crate::labels::CONSUL_API;
 use crate::model::{
     Attachment, AttachmentId, ChangeLog, Cluster, Content, ContentId, ContentKind, MoveId, Network,
@@ -87,6 +88,7 @@ pub struct State {
     /// The most recent restore from a backup.
     pub(crate) recovery: Option<Arc<Recovery>>,
     // This field and the following ones are derived indexes, which are rebuilt on load.
+    pub(crate) task_specs: TaskSpecs,
     pub(crate) contents_by_name: OrdMap<(ContentKind, String), ContentId>,
     pub(crate) services_by_name: OrdMap<String, ServiceId>,
     pub(crate) tasks_by_service: OrdMap<ServiceId, OrdSet<TaskId>>,
@@ -179,6 +181,7 @@ impl State {
     }
 
     pub(crate) fn index_task(&mut self, task: &Task) {
+        task_specs::add(&mut self.task_specs, task);
         self.tasks_by_service.entry(task.service_id).or_default().insert(task.id);
         if let Some(node) = task.node_id {
             self.tasks_by_node.entry(node).or_default().insert(task.id);
@@ -189,6 +192,7 @@ impl State {
     }
 
     pub(crate) fn unindex_task(&mut self, task: &Task) {
+        task_specs::remove(&mut self.task_specs, task);
         if holds(task) {
             self.release(addresses_of(task));
         }

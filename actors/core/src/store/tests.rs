@@ -78,7 +78,7 @@ fn secret_and_config_names_are_unique_per_kind() {
     ]);
     let taken = state.apply(2, 1, command(vec![Write::ContentCreate(content(3, Secret, "kEY"))]));
     assert_eq!(taken, Err(ApplyError::ContentNameTaken { kind: Secret, name: "kEY".into() }));
-    let again = State::default().with_extras(state.extras());
+    let again = State::from_records(state.records()).unwrap();
     assert_eq!((&again.contents, &again.contents_by_name), (&state.contents, &state.contents_by_name));
 
     let labels = [("a".to_owned(), "b".to_owned())].into();
@@ -277,7 +277,7 @@ proptest! {
                     prop_assert!(state.tasks_of_node(node).any(|t| t.id == task.id));
                 }
             }
-            let loaded = State::default().with_extras(state.extras());
+            let loaded = State::from_records(state.records()).unwrap();
             prop_assert_eq!(&loaded.contents_by_name, &state.contents_by_name);
             for service in state.services() {
                 prop_assert_eq!(state.service_named(&service.spec.name).map(|s| s.id), Some(service.id));

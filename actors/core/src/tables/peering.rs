@@ -6,6 +6,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
+use crate::difference::Difference;
 use crate::grants::Grants;
 use crate::model::{ClusterId, NodeId, NodeKeys, Timestamp};
 
@@ -102,6 +103,13 @@ pub struct Peers {
     invitations: OrdMap<String, Arc<Invitation>>,
 }
 
+/// A peer or an unused token in a snapshot. New variants must be appended.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum PeerRecord {
+    Peer(Arc<Peer>),
+    Invitation(Arc<Invitation>),
+}
+
 impl Peers {
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Arc<Peer>> {
@@ -148,12 +156,21 @@ impl Peers {
         self.invitations.clear();
     }
 
-    pub(crate) fn restore_peer(&mut self, peer: Arc<Peer>) {
-        self.peers.insert(peer.name.clone(), peer);
+    /// Returns the records that are missing or different in `other`.
+    pub(crate) fn records_not_in<'a>(&'a self, other: &'a Self) -> Difference<'a, PeerRecord> {
+        let Self { peers, invitations } = self;
+        let mut list = Difference::new();
+        list.map(peers, &other.peers, |_, it| PeerRecord::Peer(it.clone()));
+        list.map(invitations, &other.invitations, |_, it| PeerRecord::Invitation(it.clone()));
+        list
     }
 
-    pub(crate) fn restore_invitation(&mut self, invitation: Arc<Invitation>) {
-        self.invitations.insert(invitation.name.clone(), invitation);
+    /// Inserts or replaces a record, without any checks.
+    pub(crate) fn restore(&mut self, record: PeerRecord) {
+        match record {
+            PeerRecord::Peer(peer) => _ = self.peers.insert(peer.name.clone(), peer),
+            PeerRecord::Invitation(it) => _ = self.invitations.insert(it.name.clone(), it),
+        }
     }
 
     /// Checks that `write` would succeed at the time `at`, in the cluster named `datacenter`.
@@ -202,7 +219,7 @@ impl Peers {
             PeerWrite::Profile { previous, profile } => {
                 let peer = self.iter().find(|peer| peer.profile == previous).cloned();
                 if let Some(peer) = peer.filter(|_| profile.supersedes(&previous)) {
-                    self.restore_peer(Arc::new(Peer { profile, ..Peer::clone(&peer) }));
+                    self.restore(PeerRecord::Peer(Arc::new(Peer { profile, ..Peer::clone(&peer) })));
                 }
                 Ok(())
             }
@@ -221,7 +238,7 @@ impl Peers {
     fn invite(&mut self, invitation: Invitation, at: Timestamp) -> Result<(), PeeringError> {
         let unexpired = self.invitations().filter(|known| at < known.expires_at);
         self.invitations = unexpired.map(|known| (known.name.clone(), Arc::clone(known))).collect();
-        self.restore_invitation(Arc::new(invitation));
+        self.restore(PeerRecord::Invitation(Arc::new(invitation)));
         if self.invitations.len() > PEERS_MAX { Err(PeeringError::TooMany) } else { Ok(()) }
     }
 
@@ -244,7 +261,7 @@ impl Peers {
         let exports = exports.or_else(|| known.map(|peer| Arc::clone(&peer.exports))).unwrap_or_default();
         let created_at = known.map_or(at, |peer| peer.created_at);
         self.invitations.remove(&name);
-        self.restore_peer(Arc::new(Peer { name, profile, exports, token, created_at }));
+        self.restore(PeerRecord::Peer(Arc::new(Peer { name, profile, exports, token, created_at })));
         if self.peers.len() > PEERS_MAX { Err(PeeringError::TooMany) } else { Ok(()) }
     }
 }

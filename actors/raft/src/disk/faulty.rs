@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::interface::{Disk, DiskFuture};
+use super::interface::{Disk, DiskFuture, FileStream};
 
 /// Disk wrapper that can simulate a full disk, a slow disk or a killed process.
 pub struct FaultyDisk {
@@ -67,12 +67,24 @@ impl Disk for FaultyDisk {
         self.disk.read_at(name, offset, len)
     }
 
+    fn stream(&self, name: &str) -> DiskFuture<FileStream> {
+        self.disk.stream(name)
+    }
+
     fn write(&self, name: &str, offset: u64, bytes: Vec<u8>) -> DiskFuture<()> {
         self.faulty(|| self.disk.write(name, offset, bytes))
     }
 
     fn replace(&self, name: &str, bytes: Vec<u8>) -> DiskFuture<()> {
         self.faulty(|| self.disk.replace(name, bytes))
+    }
+
+    fn append(&self, name: &str, bytes: Vec<u8>) -> DiskFuture<()> {
+        self.faulty(|| self.disk.append(name, bytes))
+    }
+
+    fn rename(&self, from: &str, to: &str) -> DiskFuture<()> {
+        self.faulty(|| self.disk.rename(from, to))
     }
 
     fn lazy_write(&self, name: &str, bytes: Vec<u8>) {
@@ -84,9 +96,5 @@ impl Disk for FaultyDisk {
 
     fn remove(&self, name: &str) -> DiskFuture<()> {
         self.begin(|| self.disk.remove(name))
-    }
-
-    fn offload(&self, job: Box<dyn FnOnce() + Send>) {
-        self.disk.offload(job);
     }
 }

@@ -2,15 +2,17 @@
 
 use parking_lot::Mutex;
 use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{self, Write};
+use std::io::{self, Read as _, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
 
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use tokio::sync::oneshot;
 
-use super::interface::{Disk, DiskFuture};
+use super::interface::{BLOCK_BYTES, Disk, DiskFuture, FileStream};
 
 /// Files are padded with zeros to a multiple of this size. Overwriting padding does not change the
 /// file size, which makes the sync about twice as fast.
@@ -21,6 +23,7 @@ type Job = Box<dyn FnOnce(&mut Worker) + Send>;
 type Note = Option<(String, Vec<u8>)>;
 
 /// A directory on the local file system.
+#[derive(Clone)]
 pub struct FileDisk {
     jobs: Sender<Job>,
     lazy_write: Arc<Mutex<Note>>,
@@ -99,6 +102,19 @@ impl Disk for FileDisk {
         })
     }
 
+    fn stream(&self, name: &str) -> DiskFuture<FileStream> {
+        let (name, disk) = (name.to_owned(), self.clone());
+        let next_block = move |file: File| {
+            disk.run(move |_| {
+                let mut block = Vec::with_capacity(file.metadata()?.len().min(BLOCK_BYTES as u64) as usize);
+                (&file).take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
+                Ok((!block.is_empty()).then(|| (Bytes::from(block), file)))
+            })
+        };
+        let opened = self.run(move |worker| File::open(worker.dir.join(name)));
+        Box::pin(async move { Ok(stream::try_unfold(opened.await?, next_block).fuse().boxed()) })
+    }
+
     fn size(&self, name: &str) -> DiskFuture<u64> {
         let name = name.to_owned();
         self.run(move |worker| Ok(fs::metadata(worker.dir.join(name))?.len()))
@@ -112,6 +128,27 @@ impl Disk for FileDisk {
     fn replace(&self, name: &str, bytes: Vec<u8>) -> DiskFuture<()> {
         let name = name.to_owned();
         self.run(move |worker| worker.replace(&name, &bytes))
+    }
+
+    fn append(&self, name: &str, bytes: Vec<u8>) -> DiskFuture<()> {
+        let name = name.to_owned();
+        self.run(move |worker| {
+            let mut file =
+                OpenOptions::new().create(true).append(true).mode(0o600).open(worker.dir.join(name))?;
+            file.write_all(&bytes)?;
+            // One sync for a whole large file would delay the writes of the log.
+            file.sync_data()
+        })
+    }
+
+    fn rename(&self, from: &str, to: &str) -> DiskFuture<()> {
+        let (from, to) = (from.to_owned(), to.to_owned());
+        self.run(move |worker| {
+            worker.open.take_if(|open| open.name == from || open.name == to);
+            File::open(worker.dir.join(&from))?.sync_all()?;
+            fs::rename(worker.dir.join(from), worker.dir.join(&to))?;
+            worker.sync_parent_dir(&to)
+        })
     }
 
     fn lazy_write(&self, name: &str, bytes: Vec<u8>) {
@@ -140,20 +177,6 @@ impl Disk for FileDisk {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(error),
         })
-    }
-
-    fn offload(&self, job: Box<dyn FnOnce() + Send>) {
-        let waiting = Arc::new(Mutex::new(Some(job)));
-        let take = Arc::clone(&waiting);
-        let run = move |slot: &Mutex<Option<Box<dyn FnOnce() + Send>>>| {
-            if let Some(job) = slot.lock().take() {
-                job();
-            }
-        };
-        let started = std::thread::Builder::new().name("raft-snapshot".into()).spawn(move || run(&take));
-        if started.is_err() {
-            run(&waiting);
-        }
     }
 }
 

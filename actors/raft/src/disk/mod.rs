@@ -9,4 +9,5 @@ mod interface;
 pub use faulty::FaultyDisk;
 pub use file::FileDisk;
 pub use free_space::{is_full, retry_while_disk_full};
-pub use interface::{Disk, DiskFuture, offloaded};
+pub(crate) use interface::BLOCK_BYTES;
+pub use interface::{Disk, DiskFuture, FileStream, stream_of};

@@ -1,14 +1,13 @@
 //! Backup files, encrypted checkpoints, and the Raft directory of a restored manager.
 //!
-//! Both use the format of the other files (see `frame`) with one frame, and the backup key as the
-//! data key. The frame repeats the file header, so that every byte is authenticated.
+//! Both are encrypted with the backup key. A backup has the format of a snapshot (see `sealed` and
+//! `image`). A checkpoint has one frame, which repeats the file header so that every byte is
+//! authenticated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_core::backup::{BackupKey, Checkpoint};
 use shoal_core::model::{NodeId, Timestamp};
@@ -16,12 +15,14 @@ use shoal_core::store::State;
 use shoal_core::version::ShoalVersion;
 use shoal_wire::codec;
 
-use crate::disk::{Disk, offloaded};
+use crate::disk::{Disk, FileStream};
 use crate::error::{KeyError, OpenError};
 use crate::log::frame::{self, FILE_HEADER, Kind, Scan, Sealer};
+use crate::log::image::{self, Decoder, Replicated};
 use crate::log::key::DataKey;
 use crate::log::key_ring::KeyRing;
 use crate::log::replay::{Head, is_fresh, segment_name};
+use crate::log::sealed::{Header, Reader};
 use crate::log::snapshot;
 use crate::types::{LogId, RaftNode, SnapshotMeta, StoredMembership, Vote};
 
@@ -39,6 +40,26 @@ pub enum BackupError {
     Damaged,
     #[error("the backup requires {0}, but this is {current}: upgrade this node", current = ShoalVersion::CURRENT)]
     TooNew(ShoalVersion),
+    #[error(
+        "the backup was written by Shoal 0.1 or 0.2, which this version cannot read: restore it with \
+         the version that wrote it, or create a new cluster"
+    )]
+    Unsupported,
+    #[error("failed to read the backup: {0}")]
+    Io(String),
+}
+
+impl From<OpenError> for BackupError {
+    fn from(error: OpenError) -> Self {
+        match error {
+            OpenError::Io { source, .. } => Self::Io(source.to_string()),
+            OpenError::Corrupt { offset: 0, .. } => Self::NotBackup,
+            OpenError::WrongKey { .. } => Self::WrongKey,
+            OpenError::TooOld { needs, .. } => Self::TooNew(needs),
+            OpenError::Unsupported { .. } => Self::Unsupported,
+            _ => Self::Damaged,
+        }
+    }
 }
 
 /// The decrypted content of a backup file.
@@ -50,9 +71,10 @@ pub struct Backup {
     pub state: State,
 }
 
+/// The head of a backup file.
 #[derive(Serialize, Deserialize)]
-enum StoredBackup {
-    V1 { created_at: Timestamp, term: u64, image: Bytes },
+enum BackupHead {
+    V1 { created_at: Timestamp, term: u64 },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -61,24 +83,28 @@ enum StoredCheckpoint<T> {
 }
 
 impl Backup {
-    /// Returns the content of the backup file.
+    /// Writes the file `name` atomically and durably, and returns its size in bytes. The file gets
+    /// its name only after it has been read back and decoded.
     ///
     /// # Errors
-    /// Returns an error if the state cannot be encoded or encrypted.
-    pub fn seal(self, key: &BackupKey) -> io::Result<Vec<u8>> {
-        let Self { created_at, term, state } = self;
-        let needs = state.needs();
-        let image = snapshot::image_of(state).map_err(io::Error::other)?.into();
-        seal(key, Kind::Backup, needs, &StoredBackup::V1 { created_at, term, image })
+    /// Returns an error if the file cannot be written or fails the verification.
+    pub async fn write(&self, disk: &dyn Disk, name: &str, key: &BackupKey) -> io::Result<u64> {
+        let (key, needs) = (DataKey::new(key.0), self.state.needs());
+        let header = Header { key: &key, kind: Kind::Backup, number: 0, needs };
+        let head = BackupHead::V1 { created_at: self.created_at, term: self.term };
+        let replicated = Box::new(Replicated { state: self.state.clone(), ..Replicated::default() });
+        Ok(image::save(disk, name, &header, &head, &replicated).await?)
     }
 
-    /// Decrypts, authenticates and decodes a backup file.
+    /// Decrypts, authenticates and decodes a backup file. To save memory, the result shares its
+    /// unchanged objects with `known`.
     ///
     /// # Errors
     /// Returns an error if the key is wrong, or if any byte of the file has changed.
-    pub fn open(file: &[u8], key: &BackupKey) -> Result<Self, BackupError> {
-        let StoredBackup::V1 { created_at, term, image } = open(key, Kind::Backup, file)?;
-        let state = snapshot::decode(&image).map_err(|_| BackupError::Damaged)?.state;
+    pub async fn read(file: FileStream, key: &BackupKey, known: State) -> Result<Self, BackupError> {
+        let (BackupHead::V1 { created_at, term }, mut reader) =
+            Reader::open("backup", file, &[DataKey::new(key.0)], Kind::Backup).await?;
+        let state = Box::pin(Decoder::sharing(known).read(&mut reader)).await?.state;
         Ok(Self { created_at, term, state })
     }
 }
@@ -88,40 +114,30 @@ impl Backup {
 /// # Errors
 /// Returns an error if it cannot be encoded or encrypted.
 pub fn seal_checkpoint(checkpoint: &Checkpoint, key: &BackupKey) -> io::Result<Vec<u8>> {
-    seal(key, Kind::Checkpoint, ShoalVersion::EARLIEST, &StoredCheckpoint::V1(checkpoint))
+    let sealer = Sealer::new(&DataKey::new(key.0), 0, ShoalVersion::EARLIEST);
+    let (mut file, mut sealer) = sealer.map_err(io::Error::other)?;
+    let encoded = codec::encode_record(&StoredCheckpoint::V1(checkpoint)).map_err(io::Error::other)?;
+    let content = [&file[..], &encoded].concat();
+    file.extend(sealer.seal(Kind::Checkpoint, 0, &content).map_err(io::Error::other)?);
+    Ok(file)
 }
 
 /// Decrypts and authenticates a checkpoint that a node has returned.
 ///
 /// # Errors
 /// Returns an error unless a manager encrypted exactly these bytes with `key`.
-pub fn open_checkpoint(bytes: &[u8], key: &BackupKey) -> Result<Checkpoint, BackupError> {
-    open(key, Kind::Checkpoint, bytes).map(|StoredCheckpoint::V1(checkpoint)| checkpoint)
-}
-
-fn seal(key: &BackupKey, kind: Kind, needs: ShoalVersion, value: &impl Serialize) -> io::Result<Vec<u8>> {
-    let (mut file, mut sealer) = Sealer::new(&DataKey::new(key.0), 0, needs).map_err(io::Error::other)?;
-    let content = [&file[..], &codec::encode(value).map_err(io::Error::other)?].concat();
-    file.extend(sealer.seal(kind, 0, &content).map_err(io::Error::other)?);
-    Ok(file)
-}
-
-fn open<T: DeserializeOwned>(key: &BackupKey, kind: Kind, file: &[u8]) -> Result<T, BackupError> {
-    frame::encryption_key_id(file).ok_or(BackupError::NotBackup)?;
-    let scan = Scan::new("backup", file, &[DataKey::new(key.0)]).map_err(|error| match error {
-        OpenError::WrongKey { .. } => BackupError::WrongKey,
-        OpenError::TooOld { needs, .. } => BackupError::TooNew(needs),
-        _ => BackupError::Damaged,
-    })?;
+pub fn open_checkpoint(file: &[u8], key: &BackupKey) -> Result<Checkpoint, BackupError> {
+    let scan = Scan::new("checkpoint", file, &[DataKey::new(key.0)])?;
     let (header, rest) = file.split_at_checked(FILE_HEADER).ok_or(BackupError::NotBackup)?;
+    if frame::peek(rest).is_some_and(|(kind, _)| kind != Kind::Checkpoint) {
+        return Err(BackupError::NotBackup);
+    }
     // `Scan::next_frame` would search a damaged file for later frames, which is slow on hostile input.
     let frame = frame::open(&scan.key(), rest, 0).filter(|frame| frame.len == rest.len());
     let frame = frame.ok_or(BackupError::Damaged)?;
-    if frame.kind != kind {
-        return Err(BackupError::NotBackup);
-    }
     let content = frame.content.strip_prefix(header).ok_or(BackupError::Damaged)?;
-    codec::decode_record(content).map_err(|_| BackupError::Damaged)
+    let StoredCheckpoint::V1(checkpoint) = codec::decode_record(content).map_err(|_| BackupError::Damaged)?;
+    Ok(checkpoint)
 }
 
 /// Returns whether a Raft directory has a log or a snapshot.
@@ -167,9 +183,7 @@ pub async fn install(
         last_membership: StoredMembership::new(last, membership),
         snapshot_id: format!("restored-{}", state.applied()),
     };
-    let file = offloaded(&*disk, move || snapshot::file_of(&key, meta, state).map_err(io::Error::other));
-    let file = file.await??;
-    disk.replace(snapshot::FILE, file).await?;
+    Box::pin(snapshot::write(disk, key, meta, Replicated { state, ..Replicated::default() })).await?;
     Ok(keys)
 }
 
@@ -180,7 +194,8 @@ mod tests {
     use shoal_core::store::{Command, Write};
 
     use super::*;
-    use crate::disk::FileDisk;
+    use crate::disk::{FileDisk, stream_of};
+    use crate::tests::disks::MemDisk;
     use crate::{MemoryNetwork, RaftConfig, RaftHandle};
 
     const KEY: BackupKey = BackupKey([7; 32]);
@@ -197,33 +212,66 @@ mod tests {
         Backup { created_at: Timestamp(5), term: 3, state }
     }
 
-    #[test]
-    fn backup_round_trips_and_hides_its_content() {
-        let file = backup(1).seal(&KEY).unwrap();
-        assert_eq!(Backup::open(&file, &KEY), Ok(backup(1)));
-        assert_eq!(Backup::open(&file, &BackupKey([8; 32])), Err(BackupError::WrongKey));
+    async fn sealed() -> Vec<u8> {
+        let disk = MemDisk::default();
+        let size = backup(1).write(&disk, "file", &KEY).await.unwrap();
+        assert_eq!(
+            (disk.list().await.unwrap(), disk.size("file").await.unwrap()),
+            (vec!["file".to_owned()], size)
+        );
+        disk.read("file").await.unwrap()
+    }
+
+    async fn open(file: &[u8], key: &BackupKey) -> Result<Backup, BackupError> {
+        Backup::read(stream_of(file.to_vec()), key, State::default()).await
+    }
+
+    #[tokio::test]
+    async fn endless_input_is_rejected() {
+        let start = [stream_of(Vec::new()), stream_of(sealed().await)];
+        for (start, error) in start.into_iter().zip([BackupError::NotBackup, BackupError::Damaged]) {
+            let zeros = futures_util::stream::repeat_with(|| Ok(bytes::Bytes::from_static(&[0; 100])));
+            let file = Box::pin(futures_util::StreamExt::chain(start, zeros));
+            assert_eq!(Backup::read(file, &KEY, State::default()).await, Err(error));
+        }
+    }
+
+    #[tokio::test]
+    async fn backup_that_cannot_be_read_back_leaves_no_file() {
+        let disk = MemDisk::default();
+        disk.corrupts.store(true, std::sync::atomic::Ordering::SeqCst);
+        let error = backup(1).write(&disk, "file", &KEY).await.unwrap_err();
+        assert!(error.to_string().starts_with("verification failed"), "{error}");
+        assert!(disk.list().await.unwrap().is_empty());
+    }
+
+    #[tokio::test]
+    async fn backup_round_trips_and_hides_its_content() {
+        let file = sealed().await;
+        assert_eq!(open(&file, &KEY).await, Ok(backup(1)));
+        assert_eq!(open(&file, &BackupKey([8; 32])).await, Err(BackupError::WrongKey));
         assert!(!file.windows(32).any(|bytes| bytes == [7; 32] || bytes == [9; 32]));
     }
 
-    #[test]
-    fn any_change_to_a_backup_is_detected() {
-        let file = backup(1).seal(&KEY).unwrap();
+    #[tokio::test]
+    async fn any_change_to_a_backup_is_detected() {
+        let file = sealed().await;
         for offset in 0..file.len() {
             let mut flipped = file.clone();
             flipped[offset] ^= 1;
-            assert!(Backup::open(&flipped, &KEY).is_err(), "byte {offset}");
-            assert!(Backup::open(&file[..offset], &KEY).is_err(), "length {offset}");
+            assert!(open(&flipped, &KEY).await.is_err(), "byte {offset}");
+            assert!(open(&file[..offset], &KEY).await.is_err(), "length {offset}");
         }
-        assert_eq!(Backup::open(&[&file[..], &[0]].concat(), &KEY), Err(BackupError::Damaged));
+        assert_eq!(open(&[&file[..], &[0]].concat(), &KEY).await, Err(BackupError::Damaged));
     }
 
-    #[test]
-    fn checkpoint_and_backup_are_not_interchangeable() {
+    #[tokio::test]
+    async fn checkpoint_and_backup_are_not_interchangeable() {
         let checkpoint = Checkpoint::of(&backup(1).state, NODE).unwrap();
-        let sealed = seal_checkpoint(&checkpoint, &KEY).unwrap();
-        assert_eq!(open_checkpoint(&sealed, &KEY), Ok(checkpoint));
-        assert_eq!(Backup::open(&sealed, &KEY), Err(BackupError::NotBackup));
-        assert_eq!(open_checkpoint(&backup(1).seal(&KEY).unwrap(), &KEY), Err(BackupError::NotBackup));
+        let file = seal_checkpoint(&checkpoint, &KEY).unwrap();
+        assert_eq!(open_checkpoint(&file, &KEY), Ok(checkpoint));
+        assert_eq!(open(&file, &KEY).await, Err(BackupError::NotBackup));
+        assert_eq!(open_checkpoint(&sealed().await, &KEY), Err(BackupError::NotBackup));
     }
 
     #[tokio::test]

@@ -5,14 +5,14 @@
 //! replicated state, so it is identical on all managers and included in snapshots.
 
 use imbl::{OrdMap, Vector};
-use serde::{Deserialize, Deserializer, Serialize};
 use shoal_core::store::ApplyError;
 
 /// Number of proposals retained. Even at 60,000 per second, this covers the 250 ms within which a
 /// proposal is retried once there is a new leader.
 const CAPACITY: usize = 16_384;
 
-type Outcome = (u64, Result<(), ApplyError>);
+/// The log index at which a proposal was applied, and its result.
+pub(crate) type Outcome = (u64, Result<(), ApplyError>);
 
 /// Results of the most recent proposals. It uses persistent collections so that clones are cheap:
 /// each snapshot clones the table, and no entries are applied during that time.
@@ -32,16 +32,6 @@ pub(crate) struct DedupTable {
 fn digest(id: u128, (index, outcome): &Outcome) -> u64 {
     let words = [id as u64, (id >> 64) as u64, *index, u64::from(outcome.is_ok())];
     words.into_iter().fold(0, |sum, word| (sum ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29))
-}
-
-/// The table as it is stored in a snapshot, oldest entry first.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Image(#[serde(deserialize_with = "read_list")] Vector<(u128, Outcome)>);
-
-/// Deserializes through `Vec`, because `Vector` would preallocate whatever length the snapshot
-/// claims.
-fn read_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vector<(u128, Outcome)>, D::Error> {
-    Vec::deserialize(deserializer).map(Vector::from)
 }
 
 impl DedupTable {
@@ -83,30 +73,15 @@ impl DedupTable {
         self.digest
     }
 
-    pub(crate) fn image(&self) -> Image {
-        Image(self.outcomes.clone())
-    }
-}
-
-impl From<Image> for DedupTable {
-    fn from(Image(outcomes): Image) -> Self {
-        let positions = (0u64..).zip(&outcomes).map(|(position, (id, _))| (*id, position)).collect();
-        let digest = outcomes.iter().fold(0, |sum, (id, outcome)| sum ^ digest(*id, outcome));
-        Self { outcomes, positions, first: 0, digest }
+    /// Returns the entries, oldest first. Inserting them in this order restores the table.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &(u128, Outcome)> + Send {
+        self.outcomes.iter()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use shoal_wire::codec;
-
     use super::*;
-
-    #[test]
-    fn oversized_length_prefix_is_rejected() {
-        let claim = [&[253][..], &u64::MAX.to_le_bytes()].concat();
-        assert!(codec::decode_record::<Image>(&claim).is_err());
-    }
 
     #[test]
     fn oldest_entries_are_evicted_and_table_survives_snapshot() {
@@ -114,7 +89,8 @@ mod tests {
         for id in 0..20_000u32 {
             dedup.insert(id.into(), (id.into(), Ok(())));
         }
-        let again = DedupTable::from(dedup.image());
+        let mut again = DedupTable::default();
+        dedup.iter().for_each(|(id, outcome)| again.insert(*id, outcome.clone()));
         assert!(again.get(20_000 - CAPACITY as u128 - 1).is_none());
         assert_eq!(again.get(19_999), Some(&(19_999, Ok(()))));
         assert_eq!(again.digest(), dedup.digest());

@@ -20,6 +20,7 @@ use ring::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
 use ring::rand::{SecureRandom, SystemRandom};
 use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::version::ShoalVersion;
+use shoal_wire::codec::RECORD_BYTES_MAX;
 
 use crate::error::{KeyError, OpenError};
 use crate::log::key::{DataKey, KeyId};
@@ -29,9 +30,7 @@ const FRAME_MAGIC: &[u8; 4] = b"\xF7sF1";
 const FORMAT: u16 = 2;
 const TAG: usize = 16;
 pub(crate) const FILE_HEADER: usize = 64;
-const FRAME_HEADER: usize = 32;
-/// Maximum size of a frame's encrypted content.
-const FRAME_MAX: usize = 1 << 30;
+pub(crate) const FRAME_HEADER: usize = 32;
 
 /// Returns the first 8 bytes of a file header's random salt as a number.
 pub(crate) fn salt_number(header: &[u8]) -> u64 {
@@ -144,8 +143,9 @@ impl Sealer {
     /// never written.
     pub(crate) fn seal(&mut self, kind: Kind, index: u64, content: &[u8]) -> Result<Vec<u8>, KeyError> {
         self.counter += 1;
-        let mut frame = Vec::with_capacity(FRAME_HEADER + content.len() + TAG);
-        let sealed = u32::try_from(content.len() + TAG).map_err(|_| KeyError::Random)?;
+        let sealed = u32::try_from(content.len() + TAG).ok().filter(|_| content.len() <= RECORD_BYTES_MAX);
+        let sealed = sealed.ok_or(KeyError::TooLarge(content.len()))?;
+        let mut frame = Vec::with_capacity(len_of(content.len()));
         frame.extend_from_slice(FRAME_MAGIC);
         frame.extend_from_slice(&[kind as u8, 0, 0, 0]);
         frame.extend_from_slice(&sealed.to_le_bytes());
@@ -175,23 +175,29 @@ pub(crate) struct Frame {
     pub(crate) counter: u64,
 }
 
+/// Returns the size of a frame with this many bytes of content.
+pub(crate) const fn len_of(content: usize) -> usize {
+    FRAME_HEADER + content + TAG
+}
+
+/// Returns the kind and size of the frame that `bytes` starts with. They are not authenticated yet.
+pub(crate) fn peek(bytes: &[u8]) -> Option<(Kind, usize)> {
+    let header = bytes.get(..FRAME_HEADER).filter(|header| header.starts_with(FRAME_MAGIC))?;
+    let sealed = u32::from_le_bytes(header[8..12].try_into().ok()?) as usize;
+    let content = sealed.checked_sub(TAG).filter(|content| *content <= RECORD_BYTES_MAX)?;
+    Some((Kind::from_tag(header[4])?, len_of(content)))
+}
+
 /// Decrypts the frame at the start of `bytes`. Returns `None` if there is no valid frame.
 pub(crate) fn open(key: &LessSafeKey, bytes: &[u8], offset: u64) -> Option<Frame> {
-    let (header, rest) = bytes.split_at_checked(FRAME_HEADER)?;
-    if &header[..4] != FRAME_MAGIC {
-        return None;
-    }
-    let kind = Kind::from_tag(header[4])?;
-    let sealed = u32::from_le_bytes(header[8..12].try_into().ok()?) as usize;
+    let (kind, size) = peek(bytes)?;
+    let (header, sealed) = bytes.get(..size)?.split_at(FRAME_HEADER);
     let counter = u64::from_le_bytes(header[16..24].try_into().ok()?);
     let index = u64::from_le_bytes(header[24..32].try_into().ok()?);
-    if !(TAG..=FRAME_MAX).contains(&sealed) || rest.len() < sealed {
-        return None;
-    }
-    let mut content = rest[..sealed].to_vec();
+    let mut content = sealed.to_vec();
     let len = key.open_in_place(nonce(counter), Aad::from(header), &mut content).ok()?.len();
     content.truncate(len);
-    Some(Frame { kind, index, offset, len: FRAME_HEADER + sealed, content, counter })
+    Some(Frame { kind, index, offset, len: size, content, counter })
 }
 
 /// Reads a file's frames in order.

@@ -3,6 +3,7 @@
 pub mod backup;
 pub(crate) mod dedup;
 pub(crate) mod frame;
+pub(crate) mod image;
 pub(crate) mod index;
 pub mod inspect;
 pub(crate) mod key;
@@ -10,6 +11,7 @@ pub(crate) mod key_ring;
 pub(crate) mod outputs;
 pub(crate) mod replay;
 pub(crate) mod retained_vote;
+pub(crate) mod sealed;
 pub(crate) mod snapshot;
 pub(crate) mod state_machine;
 pub(crate) mod store;

@@ -16,11 +16,9 @@ use shoal_wire::codec;
 
 use crate::disk::Disk;
 use crate::error::{KeyError, OpenError};
-use crate::health::Health;
 use crate::log::key_ring::{KeyRing, open_dir};
 use crate::log::replay::{is_fresh, replay};
-use crate::log::snapshot::SnapshotStore;
-use crate::stats::Counters;
+use crate::log::snapshot;
 use crate::types::{LogId, Vote};
 
 const NAME: &str = "former";
@@ -138,11 +136,10 @@ async fn promised(
     node: NodeId,
     unlock_key: Option<&UnlockKey>,
 ) -> Result<RetainedVote, OpenError> {
-    let keys = Arc::new(KeyRing::open(Arc::clone(disk), unlock_key, false).await?);
+    let keys = KeyRing::open(Arc::clone(disk), unlock_key, false).await?;
     let log = replay(disk, &keys.all(), node).await?;
-    let (health, counters) = (Arc::<Health>::default(), Arc::<Counters>::default());
-    let (snapshots, _) = SnapshotStore::open(Arc::clone(disk), keys, health, counters).await?;
-    Ok(RetainedVote { vote: log.vote, last: log.index.last().max(snapshots.newest()), unknown: false })
+    let snapshot = snapshot::last_included(&**disk, &keys).await?;
+    Ok(RetainedVote { vote: log.vote, last: log.index.last().max(snapshot), unknown: false })
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! The Raft state machine: applies committed entries and publishes the resulting state.
 
 use parking_lot::{Mutex, RwLock};
-use std::io::Cursor;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,8 +13,9 @@ use shoal_core::store::{Event, State};
 use tokio::sync::{broadcast, watch};
 
 use crate::batch::Batch;
+use crate::log::image::Replicated;
 use crate::log::outputs::Outputs;
-use crate::log::snapshot::{self, Replicated, SnapshotError, SnapshotStore};
+use crate::log::snapshot::{SnapshotData, SnapshotError, SnapshotStore};
 use crate::stats::Counters;
 use crate::types::{
     Entry, LogId, Reply, SnapshotMeta, StorageError, StorageIoError, StoredMembership, TypeConfig,
@@ -203,25 +203,24 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> Builder {
         Builder {
             snapshots: Arc::clone(&self.snapshots),
-            counters: Arc::clone(&self.counters),
             replicated: self.replicated.clone(),
             last: self.last,
             membership: self.membership.clone(),
         }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError> {
-        Ok(Box::default())
+    async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotData>, StorageError> {
+        Ok(Box::new(SnapshotData::Decoded(Box::default())))
     }
 
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,
-        received: Box<Cursor<Vec<u8>>>,
+        received: Box<SnapshotData>,
     ) -> Result<(), StorageError> {
-        let image = received.into_inner();
-        let replicated = snapshot::decode(&image).map_err(|error| failed(&error))?;
-        self.snapshots.save(meta.clone(), image).await.map_err(|error| failed(&error))?;
+        let decoded = received.decode(self.replicated.state.clone()).await;
+        let replicated = decoded.map_err(|error| failed(&error.into()))?;
+        self.snapshots.install(meta, &replicated).await.map_err(|error| failed(&error))?;
         self.replicated = replicated;
         self.last = meta.last_log_id;
         self.membership = meta.last_membership.clone();
@@ -233,17 +232,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
-        let found = self.snapshots.load().await.map_err(|error| {
+        let found = self.snapshots.read().await.map_err(|error| {
             StorageError::from(StorageIoError::read_snapshot(None, AnyError::error(&error)))
         })?;
-        Ok(found.map(|(meta, image)| Snapshot { meta, snapshot: Box::new(Cursor::new(image)) }))
+        Ok(found
+            .map(|(meta, reader)| Snapshot { meta, snapshot: Box::new(SnapshotData::Stored(reader.into())) }))
     }
 }
 
 /// Builds a snapshot of the state as of the builder's creation.
 pub(crate) struct Builder {
     snapshots: Arc<SnapshotStore>,
-    counters: Arc<Counters>,
     replicated: Replicated,
     last: Option<LogId>,
     membership: StoredMembership,
@@ -260,10 +259,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             last_membership,
             snapshot_id: self.last.map_or_else(|| "empty".to_owned(), |last| last.to_string()),
         };
-        let encoded = snapshot::encode(self.snapshots.disk(), self.replicated.clone()).await;
-        let image = encoded.map_err(|error| failed(&error))?;
-        let image = self.snapshots.save(meta.clone(), image).await.map_err(|error| failed(&error))?;
-        Counters::add(&self.counters.snapshots_built, 1);
-        Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(image)) })
+        let meta = self.snapshots.build(meta, &self.replicated).await.map_err(|error| failed(&error))?;
+        // openraft uses only the description, and asks for the current snapshot when it sends one.
+        Ok(Snapshot { meta, snapshot: Box::new(SnapshotData::Decoded(self.replicated.clone().into())) })
     }
 }

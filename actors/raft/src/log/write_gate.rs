@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
-use crate::disk::{Disk, DiskFuture};
+use crate::disk::{Disk, DiskFuture, FileStream};
 
 /// Maximum number of concurrent write operations. Further operations wait.
 const CHANGES_MAX: u32 = 64;
@@ -56,6 +56,10 @@ impl Disk for WriteGate {
         self.disk.read_at(name, offset, len)
     }
 
+    fn stream(&self, name: &str) -> DiskFuture<FileStream> {
+        self.disk.stream(name)
+    }
+
     fn write(&self, name: &str, offset: u64, bytes: Vec<u8>) -> DiskFuture<()> {
         let name = name.to_owned();
         self.change(move |disk| disk.write(&name, offset, bytes))
@@ -64,6 +68,16 @@ impl Disk for WriteGate {
     fn replace(&self, name: &str, bytes: Vec<u8>) -> DiskFuture<()> {
         let name = name.to_owned();
         self.change(move |disk| disk.replace(&name, bytes))
+    }
+
+    fn append(&self, name: &str, bytes: Vec<u8>) -> DiskFuture<()> {
+        let name = name.to_owned();
+        self.change(move |disk| disk.append(&name, bytes))
+    }
+
+    fn rename(&self, from: &str, to: &str) -> DiskFuture<()> {
+        let (from, to) = (from.to_owned(), to.to_owned());
+        self.change(move |disk| disk.rename(&from, &to))
     }
 
     fn lazy_write(&self, name: &str, bytes: Vec<u8>) {
@@ -75,10 +89,6 @@ impl Disk for WriteGate {
     fn remove(&self, name: &str) -> DiskFuture<()> {
         let name = name.to_owned();
         self.change(move |disk| disk.remove(&name))
-    }
-
-    fn offload(&self, job: Box<dyn FnOnce() + Send>) {
-        self.disk.offload(job);
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(super) use crate::disk::FaultyDisk;
-use crate::disk::{Disk, DiskFuture};
+use crate::disk::{Disk, DiskFuture, FileStream, stream_of};
 
 /// In-memory disk.
 #[derive(Clone, Default)]
@@ -16,6 +16,8 @@ pub(crate) struct MemDisk {
     /// If set, the next write stores only this many bytes and then fails, as in a power loss.
     pub(super) tear: Arc<Mutex<Option<usize>>>,
     pub(crate) full: Arc<AtomicBool>,
+    /// Whether appended data is stored with a flipped bit.
+    pub(crate) corrupts: Arc<AtomicBool>,
 }
 
 fn not_found() -> io::Error {
@@ -49,6 +51,10 @@ impl Disk for MemDisk {
         )
     }
 
+    fn stream(&self, name: &str) -> DiskFuture<FileStream> {
+        Self::done(self.files.lock().get(name).cloned().map(stream_of).ok_or_else(not_found))
+    }
+
     fn write(&self, name: &str, offset: u64, bytes: Vec<u8>) -> DiskFuture<()> {
         let mut files = self.files.lock();
         let Some(file) = files.get_mut(name) else { return Self::done(Err(not_found())) };
@@ -70,6 +76,24 @@ impl Disk for MemDisk {
             return Self::done(Err(io::ErrorKind::StorageFull.into()));
         }
         self.files.lock().insert(name.to_owned(), bytes);
+        Self::done(Ok(()))
+    }
+
+    fn append(&self, name: &str, mut bytes: Vec<u8>) -> DiskFuture<()> {
+        if self.is_full() {
+            return Self::done(Err(io::ErrorKind::StorageFull.into()));
+        }
+        if let Some(last) = bytes.last_mut() {
+            *last ^= u8::from(self.corrupts.load(Ordering::SeqCst));
+        }
+        self.files.lock().entry(name.to_owned()).or_default().extend(bytes);
+        Self::done(Ok(()))
+    }
+
+    fn rename(&self, from: &str, to: &str) -> DiskFuture<()> {
+        let mut files = self.files.lock();
+        let Some(file) = files.remove(from) else { return Self::done(Err(not_found())) };
+        files.insert(to.to_owned(), file);
         Self::done(Ok(()))
     }
 

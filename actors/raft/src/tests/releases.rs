@@ -1,8 +1,10 @@
 //! Checks that backups of unsupported versions are rejected.
 
 use shoal_core::backup::BackupKey;
+use shoal_core::store::State;
 
-use crate::backup::Backup;
+use crate::backup::{Backup, BackupError};
+use crate::disk::stream_of;
 
 const BACKUP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/golden/v1.backup");
 const BACKUP_KEY: BackupKey = BackupKey([
@@ -10,7 +12,10 @@ const BACKUP_KEY: BackupKey = BackupKey([
     206, 168, 21, 239, 218, 178, 39, 169, 114,
 ]);
 
-#[test]
-fn backup_of_unsupported_version_is_rejected() {
-    assert!(Backup::open(&std::fs::read(BACKUP).unwrap(), &BACKUP_KEY).is_err());
+#[tokio::test]
+async fn backup_of_unsupported_version_is_rejected() {
+    let file = stream_of(std::fs::read(BACKUP).unwrap());
+    let error = Backup::read(file, &BACKUP_KEY, State::default()).await.unwrap_err();
+    assert_eq!(error, BackupError::Unsupported);
+    assert!(error.to_string().starts_with("the backup was written by Shoal 0.1 or 0.2"), "{error}");
 }

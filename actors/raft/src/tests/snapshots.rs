@@ -1,11 +1,105 @@
 //! Tests for building, installing and loading snapshots.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
+use openraft::LeaderId;
+use shoal_core::model::{Content, ContentId, ContentKind, ContentSpec, Meta, Secret};
+use shoal_core::store::{Command, State, Write};
+use shoal_wire::codec::MESSAGE_BYTES_MAX;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, id, marker};
+use super::disks::MemDisk;
 use crate::RaftHandle;
+use crate::disk::{Disk, FileDisk};
+use crate::log::image::Replicated;
+use crate::log::key::DataKey;
+use crate::log::key_ring::KeyRing;
+use crate::log::snapshot::{SnapshotData, SnapshotStore};
+use crate::types::{LogId, SnapshotMeta};
+
+/// Creates a config of 1 MB, which is many times the size of a frame.
+fn large_config(n: u128) -> Command {
+    let spec = ContentSpec {
+        kind: ContentKind::Config,
+        name: format!("config-{n}"),
+        labels: [("text".into(), format!("{n:10}").repeat(100_000))].into(),
+        is_template: false,
+        data: Secret(vec![1]),
+    };
+    let content = Content { meta: Meta::default(), id: ContentId::from_u128(n), spec };
+    Command { writes: vec![Write::ContentCreate(Box::new(content))], ..Command::default() }
+}
+
+async fn store(disk: Arc<dyn Disk>) -> (SnapshotStore, Option<(SnapshotMeta, Replicated)>) {
+    let keys = KeyRing::of(Arc::clone(&disk), DataKey::new([7; 32]));
+    SnapshotStore::open(disk, keys, Arc::default(), Arc::default()).await.unwrap()
+}
+
+/// Returns a snapshot with `index` large configs.
+fn snapshot(index: u64) -> (SnapshotMeta, Replicated) {
+    let mut replicated = Replicated::default();
+    for n in 1..=index {
+        replicated.state.apply(n, 1, large_config(n.into())).unwrap();
+        replicated.dedup.insert(n.into(), (n, Ok(())));
+    }
+    let last_log_id = Some(LogId::new(LeaderId::new(1, id(1)), index));
+    (SnapshotMeta { last_log_id, ..SnapshotMeta::default() }, replicated)
+}
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_that_cannot_be_read_back_does_not_replace_the_previous_one() {
+    let (disk, old, new) = (MemDisk::default(), snapshot(1), snapshot(2));
+    let (snapshots, _) = store(Arc::new(disk.clone())).await;
+    snapshots.build(old.0.clone(), &old.1).await.unwrap();
+    disk.corrupts.store(true, SeqCst);
+    assert_eq!(snapshots.build(new.0.clone(), &new.1).await.unwrap(), old.0);
+    assert!(snapshots.install(&new.0, &new.1).await.is_err());
+    assert_eq!(snapshots.newest(), old.0.last_log_id);
+    assert_eq!(disk.list().await.unwrap(), ["snapshot"]);
+    let (meta, loaded) = store(Arc::new(disk)).await.1.unwrap();
+    assert!(meta == old.0 && loaded.state == old.1.state && loaded.dedup.digest() == old.1.dedup.digest());
+}
+
+#[tokio::test]
+async fn open_snapshot_stays_readable_after_it_is_replaced() {
+    let (dir, old, new) = (tempfile::tempdir().unwrap(), snapshot(3), snapshot(4));
+    let (snapshots, _) = store(Arc::new(FileDisk::open(dir.path()).unwrap())).await;
+    snapshots.build(old.0.clone(), &old.1).await.unwrap();
+    let (meta, reader) = snapshots.read().await.unwrap().unwrap();
+    snapshots.build(new.0, &new.1).await.unwrap();
+    let loaded = SnapshotData::Stored(reader.into()).decode(State::default()).await.unwrap();
+    assert!(meta == old.0 && loaded.state == old.1.state);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn state_larger_than_any_frame_or_message_is_sent_and_loaded() {
+    let mut cluster = small(1).await;
+    for n in 0..20 {
+        cluster.nodes[&1].propose(large_config(n)).await.unwrap();
+    }
+    for n in 0..200 {
+        cluster.write_at(1, n).await;
+    }
+    compacted(1, &cluster).await;
+    cluster.start(2).await;
+    cluster.nodes[&1].add_voter(id(2), "node-2".into()).await.unwrap();
+    assert!(cluster.nodes[&2].metrics().snapshots_installed >= 1);
+    let before = cluster.nodes[&1].state();
+    for n in 1..=2 {
+        cluster.kill(n).await;
+        let size = std::fs::metadata(cluster.dir.path().join(format!("{n}/snapshot"))).unwrap().len();
+        assert!(size > MESSAGE_BYTES_MAX as u64, "{size}");
+        cluster.start(n).await;
+        cluster.wait_for_markers(n, 0..200).await;
+        assert!(
+            cluster.nodes[&n].state().contents(ContentKind::Config).eq(before.contents(ContentKind::Config))
+        );
+    }
+    cluster.stop().await;
+}
 
 async fn compacted(n: u64, cluster: &Cluster) {
     let started_at = Instant::now();

@@ -5,8 +5,6 @@ use crate::object;
 
 /// The request header with the key of an uploaded backup.
 pub const BACKUP_KEY_HEADER: &str = "x-shoal-backup-key";
-/// Maximum size of an uploaded backup, which is that of a snapshot.
-pub const BACKUP_BYTES_MAX: usize = 1 << 30;
 
 responses! {
     /// A backup file on a manager.

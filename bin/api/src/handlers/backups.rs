@@ -1,11 +1,12 @@
 //! `/shoal/v1/backups`, `/shoal/v1/backup-key` and `/shoal/v1/restore`.
 
+use axum::body::Body;
 use axum::extract::Request;
 use hyper::StatusCode;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use shoal_actors::api::Freshness;
 use shoal_actors::backup::{Backup, BackupFile};
-use shoal_api_types::v1::{self, BACKUP_BYTES_MAX, BACKUP_KEY_HEADER};
+use shoal_api_types::v1::{self, BACKUP_KEY_HEADER};
 use shoal_core::backup::{self, Awaited, BackupKey, BackupWrite};
 use shoal_core::model::{NodeId, ObjectId};
 use shoal_core::store::{State, Write};
@@ -48,9 +49,10 @@ pub(crate) async fn create(context: &Context) -> Result<HttpResponse, HttpError>
 /// `GET /shoal/v1/backups/{name}`
 pub(crate) async fn download(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
     let file = context.api.read_backup(name.parse().map_err(HttpError::not_found)?).await?;
-    let file =
+    let (size, content) =
         file.ok_or_else(|| HttpError::not_found(format!("backup {name} not found on this manager")))?;
-    let mut response = hyper::Response::new(body::full(file));
+    let mut response = hyper::Response::new(Body::from_stream(content));
+    response.headers_mut().insert(CONTENT_LENGTH, size.into());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     Ok(response)
 }
@@ -145,7 +147,7 @@ pub(crate) async fn resume(context: &Context, bytes: &[u8]) -> Result<HttpRespon
 /// Reads, decrypts and verifies the backup in a request.
 async fn upload(context: &Context, request: Request) -> Result<Backup, HttpError> {
     let (parts, body) = request.into_parts();
-    let file = body::read_within(body, BACKUP_BYTES_MAX).await?;
+    let file = body::streamed(body);
     let key = parts.headers.get(BACKUP_KEY_HEADER).and_then(|key| key.to_str().ok());
     Ok(context.api.open_backup(file, backup_key(key.unwrap_or_default())?).await?)
 }

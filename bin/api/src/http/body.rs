@@ -1,10 +1,12 @@
 //! Reads HTTP bodies within limits and builds responses.
 
+use std::io;
 use std::time::Duration;
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
-use futures_util::{StreamExt as _, stream};
+use futures_util::StreamExt as _;
+use futures_util::stream::{self, BoxStream};
 use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::body::{Body as HttpBody, Frame};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
@@ -171,6 +173,35 @@ pub async fn read_within(body: Body, most: usize) -> Result<Bytes, HttpError> {
         Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => Err(HttpError::too_large(most)),
         Ok(Err(error)) => Err(HttpError::invalid(format!("failed to read the request body: {error}"))),
     }
+}
+
+/// Returns a request body of any size as a stream, which fails after 30 s without data.
+///
+/// If the stream is dropped early, the rest is discarded for up to 30 s. A client that is still
+/// sending would otherwise see a broken connection instead of the response.
+pub(crate) fn streamed(body: Body) -> BoxStream<'static, io::Result<Bytes>> {
+    let (parts, mut queue) = mpsc::channel(1);
+    tokio::spawn(async move {
+        let mut body = body.into_data_stream();
+        loop {
+            let part = match tokio::time::timeout(BODY_TIMEOUT, body.next()).await {
+                Ok(None) => return,
+                Ok(Some(part)) => part.map_err(io::Error::other),
+                Err(_) => Err(io::ErrorKind::TimedOut.into()),
+            };
+            let has_failed = part.is_err();
+            let is_dropped = parts.send(part).await.is_err();
+            if has_failed {
+                return;
+            }
+            if is_dropped {
+                break;
+            }
+        }
+        let drain = async { while let Some(Ok(_)) = body.next().await {} };
+        let _ = tokio::time::timeout(BODY_TIMEOUT, drain).await;
+    });
+    stream::poll_fn(move |context| queue.poll_recv(context)).boxed()
 }
 
 /// Reads and drops a request body, up to 1 MiB and 30 s.

@@ -2,27 +2,30 @@
 
 pub(crate) mod planning;
 
+use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Limited};
-use hyper::body::Incoming;
+use http_body_util::{BodyExt as _, Limited, StreamBody};
+use hyper::body::{Frame, Incoming};
 use hyper::{Method, Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 pub(crate) use shoal_stack::api::{encode, filters};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use self::planning::Planning;
-use crate::connection::{Connection, RequestBody, STALE};
+use crate::connection::{Connection, STALE};
 use crate::error::{CliError, ClientError, Outcome, rejected};
 use crate::host::Host;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of an error that is returned instead of a stream.
 const ERROR_BYTES_MAX: usize = 1 << 20;
+const UPLOAD_CHUNK_BYTES: u64 = 256 << 10;
 
 #[derive(Debug)]
 pub(crate) struct ApiResponse {
@@ -191,11 +194,31 @@ impl Client {
         Ok(response)
     }
 
-    /// Sends a PUT request with a streamed body. There is no timeout, because the body can be of any
-    /// size.
-    pub(crate) async fn upload(&self, path: &str, body: impl RequestBody) -> Result<(), ClientError> {
-        let request = self.request(Method::PUT, path, &[], body)?;
-        self.accept(self.connection.upload(request).await?).map(drop)
+    /// Sends a request whose body is read from `input`. There is no timeout, because the body can be
+    /// of any size.
+    pub(crate) async fn upload(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&str, String)],
+        mut input: impl Read + Send + 'static,
+    ) -> Result<ApiResponse, ClientError> {
+        let (chunks, mut queue) = mpsc::channel(4);
+        // The runtime would wait for a blocking task, which never ends if the input stalls.
+        std::thread::spawn(move || {
+            loop {
+                let mut chunk = Vec::new();
+                let frame = match (&mut input).take(UPLOAD_CHUNK_BYTES).read_to_end(&mut chunk) {
+                    Ok(0) => return,
+                    read => read.map(|_| Frame::data(Bytes::from(chunk))),
+                };
+                if chunks.blocking_send(frame).is_err() {
+                    return;
+                }
+            }
+        });
+        let body = StreamBody::new(futures_util::stream::poll_fn(move |context| queue.poll_recv(context)));
+        self.accept(self.connection.upload(self.request(method, path, headers, body)?).await?)
     }
 
     /// Forwards a request and returns the node's response, even if it has an error status.

@@ -6,23 +6,28 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
 use hyper::Method;
 use shoal_api_types::Empty;
 use shoal_api_types::v1::{
-    BACKUP_BYTES_MAX, BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList,
-    RestoreStatus, ResumeRequest, Unrecovered,
+    BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, RestoreStatus,
+    ResumeRequest, Unrecovered,
 };
 use shoal_core::units::format_size;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::args::{BackupCommand, BackupFile, ListArgs};
 use crate::client::{Client, encode};
+use crate::connection::RequestBody;
 use crate::error::{CliError, Outcome};
 use crate::output::{self, Format};
 
 const BACKUPS: &str = "/shoal/v1/backups";
 const RESTORE: &str = "/shoal/v1/restore";
 const KEY_BYTES_MAX: u64 = 1024;
+/// How long a download may receive no data.
+const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long `restore` waits for the nodes' reports, and how often it checks.
 const REPORTS_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -118,34 +123,33 @@ fn ls(status: &BackupList, list: &ListArgs) {
 
 async fn download(client: &Client, name: &str, path: &Path) -> Outcome {
     let response =
-        client.send(Method::GET, &format!("{BACKUPS}/{}", encode(name)), &[], Default::default()).await?;
-    write_new(path, &response.body)
-        .map_err(|error| CliError::failed(format!("failed to write {}: {error}", path.display())))
+        client.open(Method::GET, &format!("{BACKUPS}/{}", encode(name)), &[], Bytes::new()).await?;
+    write_new(path, response.into_body()).await.map_err(|error| {
+        CliError::failed(format!("failed to download the backup to {}: {error}", path.display()))
+    })
 }
 
 /// Creates a private file. It never replaces an earlier backup, and is removed if it is incomplete.
-fn write_new(path: &Path, content: &[u8]) -> io::Result<()> {
+async fn write_new(path: &Path, mut content: impl RequestBody + Unpin) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    file.write_all(content).and_then(|()| file.sync_all()).inspect_err(|_| drop(std::fs::remove_file(path)))
+    let written = async {
+        while let Some(frame) = timeout(DOWNLOAD_IDLE_TIMEOUT, content.frame()).await? {
+            if let Some(data) = frame.map_err(|error| io::Error::other(error.to_string()))?.data_ref() {
+                file.write_all(data)?;
+            }
+        }
+        file.sync_all()
+    };
+    written.await.inspect_err(|_| drop(std::fs::remove_file(path)))
 }
 
 async fn upload(client: &Client, path: &str, backup: &BackupFile) -> Outcome<BackupContents> {
     let unreadable =
         |path: &Path, error| CliError::failed(format!("failed to read {}: {error}", path.display()));
     let key = read_key(&backup.key_file).map_err(|error| unreadable(&backup.key_file, error))?;
-    let file = read_backup(&backup.file, BACKUP_BYTES_MAX as u64)
-        .map_err(|error| unreadable(&backup.file, error))?;
+    let file = File::open(&backup.file).map_err(|error| unreadable(&backup.file, error))?;
     let headers = [("content-type", "application/octet-stream".to_owned()), (BACKUP_KEY_HEADER, key)];
-    Ok(client.json(&client.send(Method::POST, path, &headers, file.into()).await?)?)
-}
-
-/// Reads a file, pipe or device of at most `limit` bytes.
-fn read_backup(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
-    let (file, mut bytes) = (File::open(path)?, Vec::new());
-    if file.metadata()?.len() > limit || file.take(limit + 1).read_to_end(&mut bytes)? as u64 > limit {
-        return Err(io::Error::other(format!("expected a backup of at most {}", format_size(limit as f64))));
-    }
-    Ok(bytes)
+    Ok(client.json(&client.upload(Method::POST, path, &headers, file).await?)?)
 }
 
 fn read_key(path: &Path) -> io::Result<String> {
@@ -216,21 +220,22 @@ fn status_text(status: &RestoreStatus) -> String {
 mod tests {
     use super::*;
 
-    #[test]
-    fn download_never_replaces_a_file() {
+    #[tokio::test]
+    async fn download_never_replaces_a_file() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("backup");
-        write_new(&path, b"first").unwrap();
-        assert_eq!(write_new(&path, b"second").unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        let (path, body) = (dir.path().join("backup"), http_body_util::Full::<Bytes>::from);
+        write_new(&path, body("first")).await.unwrap();
+        assert_eq!(write_new(&path, body("second")).await.unwrap_err().kind(), io::ErrorKind::AlreadyExists);
         assert_eq!(std::fs::read(&path).unwrap(), b"first");
     }
 
-    #[test]
-    fn oversized_or_endless_backup_is_rejected() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, b"12345").unwrap();
-        assert_eq!(read_backup(file.path(), 5).unwrap(), b"12345");
-        assert!(read_backup(file.path(), 4).is_err() && read_backup(Path::new("/dev/zero"), 4).is_err());
+    #[tokio::test]
+    async fn interrupted_download_leaves_no_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let frames = [Ok(hyper::body::Frame::data(Bytes::from("start"))), Err(io::Error::other("reset"))];
+        let body = http_body_util::StreamBody::new(futures_util::stream::iter(frames));
+        assert!(write_new(&dir.path().join("backup"), body).await.is_err());
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
     #[test]

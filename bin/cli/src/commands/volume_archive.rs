@@ -6,18 +6,15 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, StreamBody};
+use http_body_util::BodyExt as _;
 use hyper::Method;
-use hyper::body::{Frame, Incoming};
+use hyper::body::Incoming;
 use shoal_api_types::SystemInfo;
 use shoal_api_types::v1::{Volume, VolumePin};
-use tokio::sync::mpsc;
 
 use crate::client::{Client, encode};
 use crate::error::{CliError, Outcome};
 use crate::output;
-
-const CHUNK_BYTES: u64 = 256 << 10;
 
 fn path_of(volume: &str) -> String {
     format!("/shoal/v1/volumes/{}/archive", encode(volume))
@@ -58,7 +55,7 @@ async fn download(mut archive: Incoming, out: &mut impl Write) -> Outcome {
 }
 
 pub(super) async fn import(client: &Client, volume: &str, file: Option<&Path>) -> Outcome {
-    let mut input: Box<dyn Read + Send> = match file {
+    let input: Box<dyn Read + Send> = match file {
         Some(file) => Box::new(
             File::open(file)
                 .map_err(|error| CliError::failed(format!("failed to open {}: {error}", file.display())))?,
@@ -68,22 +65,7 @@ pub(super) async fn import(client: &Client, volume: &str, file: Option<&Path>) -
         }
         None => Box::new(io::stdin()),
     };
-    let (chunks, mut queue) = mpsc::channel(4);
-    // The runtime would wait for a blocking task, which never ends if the input stalls.
-    std::thread::spawn(move || {
-        loop {
-            let mut chunk = Vec::new();
-            let frame = match (&mut input).take(CHUNK_BYTES).read_to_end(&mut chunk) {
-                Ok(0) => return,
-                read => read.map(|_| Frame::data(Bytes::from(chunk))),
-            };
-            if chunks.blocking_send(frame).is_err() {
-                return;
-            }
-        }
-    });
-    let body = StreamBody::new(futures_util::stream::poll_fn(move |context| queue.poll_recv(context)));
-    client.upload(&path_of(volume), body).await?;
+    client.upload(Method::PUT, &path_of(volume), &[], input).await?;
     output::print(volume);
     // Only managers know the pins, and the import has succeeded in any case.
     for VolumePin { service, node, .. } in pins_elsewhere(client, volume).await.unwrap_or_default() {

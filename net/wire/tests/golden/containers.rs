@@ -141,20 +141,20 @@ pub(crate) fn volume_moves() -> Vec<u8> {
     let reply = VolumeReply { bytes: 9, result: Some(Err(VolumeError::Unavailable("down".into()))) };
     bytes(&(
         writes.map(|it| Write::VolumeMove(Box::new(it))),
-        Extra::VolumeMove(Arc::new(moving)),
+        Record::VolumeMove(Arc::new(moving)),
         calls,
         reply,
     ))
 }
 
-pub(crate) fn volume_extras() -> Vec<Extra> {
+pub(crate) fn volume_records() -> Vec<Record> {
     let copy = VolumeCopy { scope: VolumeScope::Local, created_by: None };
     let pin = VolumePin { node: node(2), hostname: "h2".into(), is_provisional: true, is_deleted: false };
     let volume = Volume { copies: [(node(2), copy)].into(), pins: [("db".into(), pin)].into() };
     vec![
-        Extra::Volume("data".into(), Arc::new(volume)),
-        Extra::VolumesReported(node(2)),
-        Extra::StopRecord(TaskId::from_u128(5), Arc::new(stop_record())),
-        Extra::Drain(node(2), Timestamp(9)),
+        Record::Volume("data".into(), Arc::new(volume)),
+        Record::VolumesReported(node(2)),
+        Record::StopRecord(TaskId::from_u128(5), Arc::new(stop_record())),
+        Record::Drain(node(2), Timestamp(9)),
     ]
 }

@@ -72,7 +72,7 @@ pub(crate) fn peering() -> Vec<u8> {
         RedeemRequest { secret: Secret(vec![7]), datacenter: name(), profile, proof: node_signature() };
     let update = ExportUpdate { services: vec![("web".into(), Vec::new())], is_complete: true };
     let failed: PeerResponse = Err(RemoteError::Conditions(vec![(1, "stale".into())]));
-    bytes(&(command, state.extras(), heartbeat, redeem, update, failed))
+    bytes(&(command, records(&state), heartbeat, redeem, update, failed))
 }
 
 pub(crate) fn tokens_and_requests() -> Vec<u8> {
@@ -100,7 +100,12 @@ pub(crate) fn tokens_and_requests() -> Vec<u8> {
     };
     let calls = [DiscoveryCall::Request(9, Box::new(request)), DiscoveryCall::Cancel(9), DiscoveryCall::Ping];
     let replies = [DiscoveryReply::Response(9, Err(Denied::InvalidToken.into())), DiscoveryReply::Pong];
-    bytes(&(writes.map(Write::Token), Extra::Token(Arc::new(token)), calls, replies))
+    bytes(&(
+        writes.map(Write::Token),
+        Record::Token(shoal_core::auth::TokenRecord::Token(Arc::new(token))),
+        calls,
+        replies,
+    ))
 }
 
 pub(crate) fn users_and_audit_records() -> Vec<u8> {
@@ -125,9 +130,13 @@ pub(crate) fn users_and_audit_records() -> Vec<u8> {
         Write::RemoteApi(Box::new(remote.clone())),
         Write::audit(None, record.clone()),
     ];
-    let extras = [Extra::User(user.into()), Extra::RemoteApi(remote.into()), Extra::Audit(record.into())];
+    let stored = [
+        Record::Token(auth::TokenRecord::User(user.into())),
+        Record::RemoteApi(remote.into()),
+        Record::Audit(record.into()),
+    ];
     let roles = [auth::Role::Viewer, auth::Role::Administrator];
-    bytes(&(writes, extras, roles, AuditKind::ALL, Credential::User([9; 32])))
+    bytes(&(writes, stored, roles, AuditKind::ALL, Credential::User([9; 32])))
 }
 
 /// Also checks that a snapshot restores the counts.
@@ -138,8 +147,8 @@ pub(crate) fn change_sequences() -> Vec<u8> {
             .map(Write::Sequence);
     let mut state = State::default();
     state.apply(0, 1, Command { writes: writes.to_vec(), ..Command::default() }).unwrap();
-    assert_eq!(State::default().needing(state.needs()).with_extras(state.extras()), state);
-    bytes(&(writes, state.extras(), ApplyError::ConcurrentChange))
+    assert_eq!(State::from_records(state.records()).unwrap(), state);
+    bytes(&(writes, records(&state), ApplyError::ConcurrentChange))
 }
 
 /// Encodes the writes, snapshot records and messages of the key-value store. Also checks that the
@@ -185,11 +194,11 @@ pub(crate) fn key_value_store() -> Vec<u8> {
     let command = Command { writes: writes.map(Write::Kv).into(), ..Command::default() };
     let mut state = catalog_state();
     state.apply(2, 1, command.clone()).unwrap();
-    let mut extras = state.extras();
-    extras.retain(|extra| matches!(extra, Extra::Kv(_)));
-    assert_eq!(State::default().with_extras(codec::decode(&bytes(&extras)).unwrap()).kv(), state.kv());
+    let mut stored = records(&state);
+    stored.retain(|extra| matches!(extra, Record::Kv(_)));
+    assert_eq!(decoded(&stored).kv(), state.kv());
     let renewed: SessionRenewResponse = Outcome::Done(state.kv().session(id).cloned());
-    bytes(&(command, extras, SessionRenewRequest { id, by: owner() }, renewed))
+    bytes(&(command, stored, SessionRenewRequest { id, by: owner() }, renewed))
 }
 
 pub(crate) fn feed() -> Vec<u8> {

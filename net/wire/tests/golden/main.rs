@@ -25,7 +25,7 @@ use shoal_core::mesh::{Backend, Options, Route, RouteNetwork, RouteOwner, Routes
 use shoal_core::metrics::{Sample, Subject};
 use shoal_core::model::*;
 use shoal_core::model::{AlertKind, Balance, Metric, NetworkRequest, ObjectId};
-use shoal_core::store::{ApplyError, Command, Expect, Extra, NewTask, RootChange, SpecSource, State, Write};
+use shoal_core::store::{ApplyError, Command, Expect, NewTask, Record, RootChange, SpecSource, State, Write};
 use shoal_core::task::{CreateFailure, EngineCreated, Input};
 use shoal_core::version::{ShoalVersion, TooOld};
 use shoal_wire::codec;
@@ -39,6 +39,15 @@ use crate::operations::*;
 use crate::samples::*;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/v1.txt");
+
+fn records(state: &State) -> Vec<Record> {
+    state.records().collect()
+}
+
+/// Returns the state that results from encoding and decoding each record.
+fn decoded(records: &[Record]) -> State {
+    State::from_records(records.iter().map(|record| codec::decode_record(&bytes(record)).unwrap())).unwrap()
+}
 
 fn bytes<T: serde::Serialize>(value: &T) -> Vec<u8> {
     codec::encode(value).unwrap()

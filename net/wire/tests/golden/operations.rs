@@ -12,7 +12,7 @@ pub(crate) fn backups() -> Vec<u8> {
     let mut writes = report_writes(&state, node(2), None, running.clone());
     writes.push(BackupWrite::Key { key: BackupKey([1; 32]), replaces: true });
     let writes: Vec<_> = writes.into_iter().map(|write| Write::Backup(Box::new(write))).collect();
-    let recovery = Extra::Recovery(Arc::new(Recovery::default()));
+    let recovery = Record::Recovery(Arc::new(Recovery::default()));
     let notice = RestoreNotice { epoch: 7, managers: Vec::new() };
     let reply = RestoreReply::Accepted { running, peers: Vec::new() };
     bytes(&(checkpoints, writes, recovery, notice, reply, ToNode::Checkpoint(vec![1])))

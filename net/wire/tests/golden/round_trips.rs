@@ -32,7 +32,7 @@ fn network_kinds_survive_encoding() {
 #[test]
 fn catalog_round_trips_through_the_snapshot_encoding() {
     let state = catalog_state();
-    let restored = State::default().with_extras(codec::decode(&bytes(&state.extras())).unwrap());
+    let restored = decoded(&records(&state));
     assert_eq!((restored.catalog(), restored.catalog().counts()), (state.catalog(), (1, 1, 1)));
 }
 
@@ -48,7 +48,7 @@ fn task_spec_and_container_status_round_trip() {
 #[test]
 fn state_round_trips() {
     let state = state();
-    assert_eq!(codec::decode_record::<State>(&bytes(&state)).unwrap(), state);
+    assert_eq!(decoded(&records(&state)), state);
 }
 
 /// Checks that `bytes_max`, which estimates a write's size before encoding, is an upper bound.

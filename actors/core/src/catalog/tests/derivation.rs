@@ -224,8 +224,8 @@ fn pruned_tombstones_never_lower_an_index() {
     }
     assert!(catalog.topics.tombstones.len() <= indexes::TOMBSTONES_MAX);
     assert!((1..=count).all(|number| catalog.index(&CatalogTopic::node(&number.to_string())) > 2 * number));
-    let mut restored = Catalog::default();
-    catalog.records().for_each(|record| restored.restore(record));
+    let (mut restored, empty) = (Catalog::default(), Catalog::default());
+    catalog.records_not_in(&empty).into_iter().for_each(|record| restored.restore(record, &empty));
     assert_eq!(restored, catalog);
 }
 
@@ -235,8 +235,8 @@ fn checker_reports_a_catalog_that_differs_from_the_cluster() {
     lab.deploy(service(1, "web", vec![port(8080, 80)], &[]));
     let before = lab.state.clone();
     lab.apply(vec![node_status(1, NodeState::Down), task_status(1, TaskState::Failed)]);
-    let outdated = before.catalog().records().map(crate::store::Extra::Catalog).collect();
-    let corrupt = lab.state.clone().with_extras(outdated);
+    let outdated = before.records().filter(|record| matches!(record, crate::store::Record::Catalog(_)));
+    let corrupt = State::from_records(lab.state.records().chain(outdated)).unwrap();
     let mut found = crate::check::check(&corrupt);
     found.extend(crate::check::check_transition(&lab.state, &corrupt));
     for text in ["has outlived its task", "serfHealth is not Critical", "the index of Checks"] {

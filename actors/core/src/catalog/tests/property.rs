@@ -141,7 +141,7 @@ proptest! {
     #[test]
     fn catalog_round_trips_through_a_snapshot(commands in steps()) {
         run(commands, |_, state| {
-            let restored = State::default().with_extras(state.extras());
+            let restored = State::from_records(state.records()).unwrap();
             assert_eq!(restored.catalog(), state.catalog());
             assert_eq!(restored.discovery_index(), state.discovery_index());
         });

@@ -46,8 +46,12 @@ fn client_can_fill_only_its_part_of_the_catalog() {
     assert!(error.contains("a client can register at most 32 MiB"), "{error}");
     lab.allow(&other(), &large(count));
     assert_eq!(plan(&lab.state, &other(), &large(0)), Ok(Vec::new()));
-    let mut restored = Catalog::default();
-    lab.state.catalog().records().for_each(|record| restored.restore(record));
+    let (mut restored, empty) = (Catalog::default(), Catalog::default());
+    lab.state
+        .catalog()
+        .records_not_in(&empty)
+        .into_iter()
+        .for_each(|record| restored.restore(record, &empty));
     assert!(restored == *lab.state.catalog());
     lab.allow(&operator(1), &deregister("ext0", "", ""));
     lab.allow(&operator(1), &large(count + 1));

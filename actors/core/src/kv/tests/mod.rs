@@ -72,6 +72,6 @@ fn seconds(count: u64) -> Duration {
 
 #[track_caller]
 fn assert_survives_snapshot(state: &State) {
-    let restored = State::default().with_extras(state.extras());
+    let restored = State::from_records(state.records()).unwrap();
     assert_eq!((restored.kv(), restored.discovery_index()), (state.kv(), state.discovery_index()));
 }

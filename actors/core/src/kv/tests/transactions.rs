@@ -13,7 +13,11 @@ fn fill(state: &mut State, prefix: &str, count: usize) {
 fn unused_store_adds_nothing_to_a_snapshot() {
     let mut state = State::default();
     run(&mut state, "absent", Verb::Delete).unwrap();
-    assert!(state.extras().is_empty());
+    assert!(
+        state
+            .records()
+            .all(|it| matches!(it, crate::store::Record::Applied(_) | crate::store::Record::Needs(_)))
+    );
     assert_eq!(
         (state.discovery_index(), state.kv().key_index("a"), state.kv().tree_index("", |_| true)),
         (1, 1, 1)

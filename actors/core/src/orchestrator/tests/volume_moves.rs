@@ -275,6 +275,6 @@ fn drain_skips_pinned_volume_that_has_become_shared() {
 #[test]
 fn move_survives_snapshot() {
     let (world, id) = copied();
-    let restored = State::default().with_extras(world.state.extras());
+    let restored = State::from_records(world.state.records()).unwrap();
     assert_eq!(restored.volume_move(id), world.state.volume_move(id));
 }

@@ -392,7 +392,7 @@ fn snapshot_restores_volumes_stop_reasons_and_drain_start_times() {
     world.force_update();
     world.settle();
     world.availability(n(1), Availability::Drain);
-    let restored = State::default().with_extras(world.state.extras());
+    let restored = State::from_records(world.state.records()).unwrap();
     let node = world.state.node(n(1)).unwrap();
     assert!(restored.volumes().eq(world.state.volumes()) && restored.has_reported_volumes(n(1)));
     assert!(restored.volumes_of_node(n(3)).eq(["data"]));

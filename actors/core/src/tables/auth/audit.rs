@@ -5,6 +5,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, Vector};
 
 use crate::model::{AuditKind, AuditRecord, Author};
+use crate::difference::Difference;
 
 /// Maximum number of records in the log.
 pub const AUDIT_RECORDS_MAX: usize = 5_000;
@@ -20,6 +21,14 @@ impl AuditLog {
     /// Returns all records. They are in order only within one user and kind.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<AuditRecord>> {
         self.groups.values().flatten()
+    }
+
+    /// Returns the records of the groups that are missing or different in `other`.
+    pub(crate) fn records_not_in<'a>(&'a self, other: &'a Self) -> Difference<'a, Arc<AuditRecord>> {
+        let Self { groups, len: _ } = self;
+        let mut list = Difference::new();
+        list.flat_map(groups, &other.groups, |_, records| records.iter().cloned());
+        list
     }
 
     /// Adds a record if its author is a client. A full log drops the oldest record of its largest

@@ -12,6 +12,6 @@ pub use model::{Caller, Credential, Denied, Principal, Token};
 pub use remote::RemoteApi;
 pub use roles::{HIDDEN, Permission, Role, User};
 pub use sequence::{ChangeCounts, Sequence};
-pub use tokens::{TokenError, TokenWrite, Tokens, check_token_name};
+pub use tokens::{TokenError, TokenRecord, TokenWrite, Tokens, check_token_name};
 
 pub(crate) use sequence::ConcurrentChange;

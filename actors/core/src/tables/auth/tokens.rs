@@ -6,6 +6,7 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Token, User};
+use crate::difference::Difference;
 
 /// Maximum number of tokens in a cluster.
 const TOKENS_MAX: usize = 1024;
@@ -44,7 +45,31 @@ pub struct Tokens {
     by_certificate: OrdMap<[u8; 32], [u8; 32]>,
 }
 
+/// A token or user in a snapshot. New variants must be appended.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum TokenRecord {
+    Token(Arc<Token>),
+    User(Arc<User>),
+}
+
 impl Tokens {
+    /// Returns the records that are missing or different in `other`.
+    pub(crate) fn records_not_in<'a>(&'a self, other: &'a Self) -> Difference<'a, TokenRecord> {
+        let Self { by_digest, users, by_certificate: _ } = self;
+        let mut list = Difference::new();
+        list.map(by_digest, &other.by_digest, |_, it| TokenRecord::Token(it.clone()));
+        list.map(users, &other.users, |_, it| TokenRecord::User(it.clone()));
+        list
+    }
+
+    /// Adds a record from a snapshot.
+    pub(crate) fn restore(&mut self, record: TokenRecord) {
+        match record {
+            TokenRecord::Token(token) => self.insert(token),
+            TokenRecord::User(user) => self.insert_user(user),
+        }
+    }
+
     /// Returns the tokens, sorted by name.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Token>> {
         let mut tokens: Vec<_> = self.by_digest.values().collect();

@@ -7,7 +7,7 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
-use super::{Catalog, CatalogNode, CatalogRecord, Check, Indexes, Instance};
+use super::{Catalog, CatalogNode, Check, Indexes, Instance};
 
 /// Maximum number of removed nodes and services whose index is kept.
 pub(crate) const TOMBSTONES_MAX: usize = 1024;
@@ -49,14 +49,6 @@ pub(crate) struct TopicIndexes {
 }
 
 impl TopicIndexes {
-    pub(crate) fn records(&self) -> impl Iterator<Item = CatalogRecord> {
-        (self.live.iter().map(|(topic, index)| CatalogRecord::Index(topic.clone(), *index)))
-            .chain(
-                self.tombstones.iter().map(|(topic, index)| CatalogRecord::Tombstone(topic.clone(), *index)),
-            )
-            .chain((self.floor > 0).then_some(CatalogRecord::Floor(self.floor)))
-    }
-
     fn set(&mut self, topic: CatalogTopic, index: u64, exists: bool) {
         let (to, from) = if exists {
             (&mut self.live, &mut self.tombstones)

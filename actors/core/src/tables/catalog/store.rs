@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::indexes::TopicIndexes;
 use super::{CatalogNode, CatalogTopic, Check, Instance, ServiceEntry};
+use crate::difference::{Difference, shared};
 use crate::model::{NodeId, TaskId};
 use crate::tables::auth::Principal;
 
@@ -302,20 +303,45 @@ impl Catalog {
         }
     }
 
-    /// Returns the catalog in its snapshot form.
-    pub(crate) fn records(&self) -> impl Iterator<Item = CatalogRecord> {
-        (self.nodes().cloned().map(CatalogRecord::Node))
-            .chain(self.instances().cloned().map(CatalogRecord::Instance))
-            .chain(self.checks().cloned().map(CatalogRecord::Check))
-            .chain(self.topics.records())
+    /// Returns the records that are missing or different in `other`.
+    pub(crate) fn records_not_in<'a>(&'a self, other: &'a Self) -> Difference<'a, CatalogRecord> {
+        let Self {
+            nodes,
+            instances,
+            checks,
+            topics: TopicIndexes { live, tombstones, floor },
+            members: _,
+            by_service: _,
+            by_workload: _,
+            checks_by_instance: _,
+            tags: _,
+            bytes: _,
+            bytes_by_owner: _,
+        } = self;
+        let mut list = Difference::new();
+        list.map(nodes, &other.nodes, |_, it| CatalogRecord::Node(it.clone()));
+        list.map(instances, &other.instances, |_, it| CatalogRecord::Instance(it.clone()));
+        list.map(checks, &other.checks, |_, it| CatalogRecord::Check(it.clone()));
+        list.map(live, &other.topics.live, |topic, at| CatalogRecord::Index(topic.clone(), *at));
+        list.map(tombstones, &other.topics.tombstones, |topic, at| {
+            CatalogRecord::Tombstone(topic.clone(), *at)
+        });
+        list.value(floor, &other.topics.floor, CatalogRecord::Floor);
+        list
     }
 
-    /// Adds one of the values that [`Self::records`] has returned.
-    pub(crate) fn restore(&mut self, record: CatalogRecord) {
+    /// Adds a record from a snapshot. Shares it with `known` if it is unchanged.
+    pub(crate) fn restore(&mut self, record: CatalogRecord, known: &Self) {
         match record {
             CatalogRecord::Node(node) => self.insert_node(node),
-            CatalogRecord::Instance(instance) => self.insert_instance(instance),
-            CatalogRecord::Check(check) => self.insert_check(check),
+            CatalogRecord::Instance(instance) => {
+                let known = known.instances.get(&instance.key());
+                self.insert_instance(shared(instance, known));
+            }
+            CatalogRecord::Check(check) => {
+                let known = known.check(&check.node, &check.spec.id);
+                self.insert_check(shared(check, known));
+            }
             CatalogRecord::Index(topic, index) => drop(self.topics.live.insert(topic, index)),
             CatalogRecord::Tombstone(topic, index) => drop(self.topics.tombstones.insert(topic, index)),
             CatalogRecord::Floor(index) => self.topics.floor = index,

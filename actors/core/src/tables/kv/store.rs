@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::quota::{OWNER_MAX, TOTAL_MAX};
 use super::sessions::{LockDelay, Tie};
 use super::{Entry, KvError, Session, SessionId, Usage};
+use crate::difference::{Difference, shared};
 use crate::tables::auth::Principal;
 
 /// Maximum number of tombstones. At least half of them are pruned when it is exceeded.
@@ -49,7 +50,8 @@ pub struct Record(Part);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 enum Part {
-    Indexes { floor: u64, sessions: u64 },
+    Floor(u64),
+    SessionsIndex(u64),
     Entry(Stored),
     Tombstone(String, u64),
     Session(Arc<Session>),
@@ -160,23 +162,41 @@ impl Kv {
         (self.floor, self.sessions_index) = (index, index);
     }
 
-    /// Returns the store's snapshot records. A store that was never used has none.
-    pub(crate) fn records(&self) -> impl Iterator<Item = Record> {
-        let (floor, sessions) = (self.floor, self.sessions_index);
-        (floor > 0 || sessions > 0)
-            .then_some(Part::Indexes { floor, sessions })
-            .into_iter()
-            .chain(self.entries.values().cloned().map(Part::Entry))
-            .chain(self.tombstones.iter().map(|(key, index)| Part::Tombstone(key.to_string(), *index)))
-            .chain(self.sessions.values().cloned().map(Part::Session))
-            .chain(self.delays.iter().map(|(id, delay)| Part::LockDelay(*id, Arc::clone(delay))))
-            .map(Record)
+    /// Returns the records that are missing or different in `other`.
+    pub(crate) fn records_not_in<'a>(&'a self, other: &'a Self) -> Difference<'a, Record> {
+        let Self {
+            entries,
+            tombstones,
+            floor,
+            sessions,
+            sessions_index,
+            delays,
+            locks: _,
+            delayed_keys: _,
+            ties: _,
+            total: _,
+            delayed: _,
+            owners: _,
+        } = self;
+        let mut list = Difference::new();
+        list.value(floor, &other.floor, |index| Record(Part::Floor(index)));
+        list.value(sessions_index, &other.sessions_index, |index| Record(Part::SessionsIndex(index)));
+        list.map(entries, &other.entries, |_, it| Record(Part::Entry(it.clone())));
+        list.map(tombstones, &other.tombstones, |key, at| Record(Part::Tombstone(key.to_string(), *at)));
+        list.map(sessions, &other.sessions, |_, it| Record(Part::Session(it.clone())));
+        list.map(delays, &other.delays, |id, it| Record(Part::LockDelay(*id, it.clone())));
+        list
     }
 
-    pub(crate) fn restore(&mut self, Record(part): Record) {
+    /// Adds a record from a snapshot. Shares it with `known` if it is unchanged.
+    pub(crate) fn restore(&mut self, Record(part): Record, known: &Self) {
         match part {
-            Part::Indexes { floor, sessions } => (self.floor, self.sessions_index) = (floor, sessions),
-            Part::Entry(Stored { entry, owner }) => self.put(entry, &owner),
+            Part::Floor(index) => self.floor = index,
+            Part::SessionsIndex(index) => self.sessions_index = index,
+            Part::Entry(Stored { entry, owner }) => {
+                let known = known.entries.get(entry.key.as_str()).map(|stored| &stored.entry);
+                self.put(shared(entry, known), &owner);
+            }
             Part::Tombstone(key, index) => drop(self.tombstones.insert(key.into(), index)),
             Part::Session(session) => self.put_session(session),
             Part::LockDelay(id, delay) => self.start_lock_delay(id, delay),
