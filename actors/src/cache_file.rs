@@ -35,7 +35,7 @@ pub(crate) async fn load<T: DeserializeOwned>(disk: &dyn Disk, file: &str) -> Op
 
 /// Replaces the file and returns the size of its content in bytes.
 pub(crate) async fn save(disk: &dyn Disk, file: &str, content: impl Serialize) -> io::Result<usize> {
-    let content = codec::encode(&content).map_err(io::Error::other)?;
+    let content = codec::encode_record(&content).map_err(io::Error::other)?;
     disk.replace(file, [digest(&SHA256, &content).as_ref(), &content].concat()).await?;
     Ok(content.len())
 }

@@ -10,6 +10,9 @@ use shoal_wire::codec;
 
 /// Maximum encoded size of one command.
 pub(crate) const COMMAND_BYTES_MAX: usize = 1 << 20;
+// Every manager can decode a committed command, although the decoder counts an integer of one byte
+// as up to 16.
+const _: () = assert!(COMMAND_BYTES_MAX * size_of::<u128>() <= codec::MESSAGE_BYTES_MAX);
 /// Maximum total size of a batch's commands. A larger command gets a batch of its own.
 pub(crate) const BATCH_BYTES: usize = 256 << 10;
 /// Maximum number of commands in a batch.

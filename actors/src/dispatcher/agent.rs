@@ -466,6 +466,6 @@ async fn receive(rx: &mut FrameReceiver) -> Option<Incoming> {
 }
 
 async fn send(tx: &mut FrameSender, message: &FromNode) -> Result<(), String> {
-    let body = codec::encode(message).map_err(|error| error.to_string())?;
+    let body = message.encode().map_err(|error| error.to_string())?;
     tx.send(Kind::FromNode, body).await.map_err(|error| error.to_string())
 }

@@ -52,16 +52,9 @@ pub(super) fn outgoing(
 /// routes.
 pub(super) fn routes(routes: &Routes) -> Option<Outgoing> {
     match codec::encode(routes) {
-        Ok(body) if body.len() > codec::MESSAGE_BYTES_MAX => {
-            tracing::error!(
-                bytes = body.len(),
-                "failed to send routes: the service has too many task addresses"
-            );
-            None
-        }
         Ok(body) => Some(Outgoing::Routes(body.into())),
         Err(error) => {
-            tracing::error!(%error, "failed to encode routes");
+            tracing::error!(%error, "failed to send routes: the service has too many task addresses");
             None
         }
     }

@@ -1,5 +1,5 @@
 //! The codec for all messages and stored data: bincode 2 via serde, little endian, with
-//! variable-length integers and a size limit on every decode.
+//! variable-length integers and a size limit. Each encoder has the same limit as its decoder.
 
 use bincode::enc::write::SizeWriter;
 use serde::Serialize;
@@ -26,13 +26,12 @@ pub enum CodecError {
     Encode { what: &'static str, source: bincode::error::EncodeError },
 }
 
-/// Encodes a value.
+/// Encodes a message that [`decode`] accepts.
 ///
 /// # Errors
-/// Returns an error if the value's `Serialize` implementation fails.
+/// Returns an error if the message is too large, or if its `Serialize` implementation fails.
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-    bincode::serde::encode_to_vec(value, bincode::config::standard())
-        .map_err(|source| CodecError::Encode { what: std::any::type_name::<T>(), source })
+    write::<T, MESSAGE_BYTES_MAX>(value)
 }
 
 /// Encodes a persisted record that [`decode_record`] accepts.
@@ -120,6 +119,14 @@ mod tests {
             let decoded = read::<Vec<(u64, Option<u128>, String)>, 256>(&bytes);
             prop_assert_eq!(write::<_, 256>(&value).is_ok(), decoded.is_ok());
         }
+    }
+
+    #[test]
+    fn message_that_cannot_be_decoded_is_not_encoded() {
+        let numbers = vec![0u128; MESSAGE_BYTES_MAX / 16];
+        let bytes = encode_record(&numbers).unwrap();
+        assert!(bytes.len() < MESSAGE_BYTES_MAX / 8 && decode::<Vec<u128>>(&bytes).is_err());
+        assert!(matches!(encode(&numbers), Err(CodecError::TooLarge { .. })));
     }
 
     #[test]

@@ -41,7 +41,7 @@ impl Consensus {
     async fn propose_as(&self, id: u128, command: Command) -> Result<u64, ProposeError> {
         let deadline = Instant::now() + self.timing.time_scale.of(TIMEOUT);
         let bytes: Bytes =
-            codec::encode(&command).map_err(|e| ProposeError::Unavailable(e.to_string()))?.into();
+            codec::encode_record(&command).map_err(|e| ProposeError::Unavailable(e.to_string()))?.into();
         if bytes.len() > COMMAND_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes: bytes.len(), limit: COMMAND_BYTES_MAX });
         }

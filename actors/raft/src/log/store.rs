@@ -344,7 +344,7 @@ impl LogStore {
             (self.needs, self.closed) = (needs, true);
         }
         let record = Entries::V1(entries);
-        let location = self.write(Kind::Entries, first, &codec::encode(&record)?).await?;
+        let location = self.write(Kind::Entries, first, &codec::encode_record(&record)?).await?;
         let Entries::V1(entries) = record;
         self.shared.index().append(entries, location);
         Ok(())

@@ -106,14 +106,14 @@ fn memory_of(request: &Request, frame_bytes: usize) -> usize {
 async fn send(mut tx: FrameSender, mut queued: mpsc::Receiver<DiscoveryReply>) -> Option<()> {
     loop {
         let reply = queued.recv().await?;
-        let mut body = codec::encode(&reply).ok()?;
-        if body.len() > codec::MESSAGE_BYTES_MAX
-            && let DiscoveryReply::Response(id, _) = reply
-        {
-            let message = "the result is too large for a worker: send the request to a manager";
-            body = codec::encode(&DiscoveryReply::Response(id, Err(RequestError::TooLarge(message.into()))))
-                .ok()?;
-        }
+        let body = match (codec::encode(&reply), reply) {
+            (Err(_), DiscoveryReply::Response(id, _)) => {
+                let message = "the result is too large for a worker: send the request to a manager";
+                codec::encode(&DiscoveryReply::Response(id, Err(RequestError::TooLarge(message.into()))))
+            }
+            (body, _) => body,
+        };
+        let body = body.ok()?;
         tokio::time::timeout(SEND_TIMEOUT, tx.send(Kind::Discovery, body)).await.ok()?.ok()?;
     }
 }

@@ -55,7 +55,7 @@ pub use overview::{Gauge, NodeOverview, Overview, Problem, ServiceOverview, Task
 pub use peers::{AddPeerRequest, PeerDatacenter, PeerExportsRequest, PeerTokenRequest, PeerTokenResponse};
 pub use plan::{
     AppliedService, ApplyResponse, Batch, CallResponse, DrainedNode, FieldChange, Forecast, ObjectChange,
-    Plan, PlanRequest, PlanResponse, PlannedCall, QuorumLoss, RunningCounts, ScalingDecision,
+    PLAN_BYTES_MAX, Plan, PlanRequest, PlanResponse, PlannedCall, QuorumLoss, RunningCounts, ScalingDecision,
     ServiceForecast, TaskChange, TaskCounts,
 };
 pub use ports::{PublishedPort, PublishedPorts};

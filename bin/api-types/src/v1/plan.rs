@@ -5,6 +5,9 @@ use serde_json::Value;
 use super::responses;
 use crate::object;
 
+/// Maximum size of a plan file, and of the body of a plan or apply request.
+pub const PLAN_BYTES_MAX: usize = 4 << 20;
+
 object! {
     /// A request for a dry run.
     #[cfg_attr(test, derive(utoipa::ToSchema))]

@@ -20,6 +20,8 @@ use shoal_api_types::v1::Plan;
 
 const FORMAT: &str = "shoal-plan/1";
 const SALT_BYTES: usize = 32;
+/// Upper bound on the size of a plan file without its encrypted content.
+const OTHER_FIELDS_BYTES: usize = 1 << 10;
 
 /// The encrypted contents of a plan.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -74,7 +76,11 @@ pub(crate) fn seal(
     let mut bytes = codec::encode(content).map_err(|error| HttpError::internal(error.to_string()))?;
     let done = key(cluster, &salt)?.seal_in_place_append_tag(nonce(), readable(&plan), &mut bytes);
     done.map_err(|_| HttpError::internal("failed to encrypt the plan"))?;
-    plan.sealed = Some(STANDARD.encode([&salt[..], &bytes].concat()));
+    let sealed = STANDARD.encode([&salt[..], &bytes].concat());
+    if sealed.len() + OTHER_FIELDS_BYTES > shoal_api_types::v1::PLAN_BYTES_MAX {
+        return Err(HttpError::invalid("the plan is too large to be applied: split it into smaller plans"));
+    }
+    plan.sealed = Some(sealed);
     Ok(plan)
 }
 

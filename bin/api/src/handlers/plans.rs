@@ -38,8 +38,6 @@ use crate::http::error::HttpError;
 use crate::http::query::Query;
 use crate::status::node_name;
 
-/// Maximum body size of a plan or apply request.
-const PLAN_BYTES_MAX: usize = 4 << 20;
 const CALLS_MAX: usize = 1_000;
 const LOST_MAX: usize = 1_000;
 /// Maximum encoded size of an atomic change, slightly below the Raft log's limit per command.
@@ -74,7 +72,7 @@ async fn deployer_turn(context: &Context) -> Option<impl Sized> {
 
 /// Reads a plan or apply request.
 async fn read<T: DeserializeOwned>(context: &Context, incoming: Body) -> Result<T, HttpError> {
-    let bytes = body::read_within(incoming, PLAN_BYTES_MAX).await?;
+    let bytes = body::read_within(incoming, v1::PLAN_BYTES_MAX).await?;
     if !context.allows(Permission::Administer) && remote::has_more_values(&bytes, VALUES_MAX) {
         return Err(HttpError::invalid(format!("invalid plan: expected at most {VALUES_MAX} JSON values")));
     }
@@ -228,7 +226,7 @@ fn keep(
     let names = expects.iter().map(object_of);
     let names = names.map(|object| (object, name_of(object, state, &prediction.planned))).collect();
     let command = Command { expects, writes: changes.writes, ..Command::default() };
-    let bytes = codec::encode(&command).map_err(|error| HttpError::internal(error.to_string()))?.len();
+    let bytes = codec::encode_record(&command).map_err(|error| HttpError::internal(error.to_string()))?.len();
     if bytes > CHANGE_BYTES_MAX {
         return Err(HttpError::invalid(format!(
             "the change is {bytes} bytes, which exceeds the limit of {CHANGE_BYTES_MAX}: split it \

@@ -25,8 +25,9 @@ use super::ssh;
 use super::tls::Credentials;
 use crate::host::{Host, SshHost, split_port};
 
-/// Maximum size of a response body that is read into memory.
-const RESPONSE_BYTES_MAX: usize = 256 << 20;
+/// Maximum size of a response that is not streamed. It holds the list of configs, in base64, of a
+/// state with four times the default budget.
+const RESPONSE_BYTES_MAX: usize = 1536 << 20;
 /// Time after which an unused connection is closed, because a NAT device may have dropped it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for an SSH login, which may wait for a password. It matches sshd's default.

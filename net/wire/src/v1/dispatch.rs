@@ -189,6 +189,16 @@ impl FromNode {
     /// Maximum encoded size of any message other than `Reports`.
     pub const BYTES_MAX: usize = 192 << 10;
 
+    /// Encodes a message that [`Self::decode`] accepts.
+    ///
+    /// # Errors
+    /// Returns an error if the message exceeds [`Self::REPORTS_MAX`] or [`Self::BYTES_MAX`].
+    pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
+        let bytes = codec::encode(self)?;
+        Self::check_size(&bytes)?;
+        Ok(bytes)
+    }
+
     /// Decodes a message after checking its size. A list of tiny items takes up to 30 times its
     /// encoded size in memory, so the frame size limit alone does not bound memory use.
     ///
@@ -196,6 +206,11 @@ impl FromNode {
     /// Returns an error if the message is malformed or exceeds [`Self::REPORTS_MAX`] or
     /// [`Self::BYTES_MAX`].
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        Self::check_size(bytes)?;
+        codec::decode(bytes)
+    }
+
+    fn check_size(bytes: &[u8]) -> Result<(), CodecError> {
         /// The start of an encoded [`FromNode::Reports`].
         #[derive(Deserialize)]
         enum Prefix {
@@ -209,7 +224,7 @@ impl FromNode {
         if size > most {
             return Err(CodecError::TooLarge { what: "session message", most, unit });
         }
-        codec::decode(bytes)
+        Ok(())
     }
 }
 
@@ -230,6 +245,7 @@ mod tests {
             assert_eq!(decode(&message).unwrap(), message);
         }
         for message in [reports(FromNode::REPORTS_MAX + 1, 0), cleared(FromNode::BYTES_MAX)] {
+            assert!(matches!(message.encode(), Err(CodecError::TooLarge { .. })));
             assert!(matches!(decode(&message), Err(CodecError::TooLarge { .. })));
         }
     }

@@ -24,9 +24,6 @@ use crate::error::{CliError, Outcome};
 use crate::output::{self, Format};
 use crate::progress::{Goal, is_scheduled, watch_all};
 
-/// Maximum size of a plan file, matching the node's limit.
-const PLAN_BYTES_MAX: u64 = 4 << 20;
-
 /// Runs `shoal plan`, which previews a change.
 pub(crate) async fn run(client: &Client, args: PlanArgs) -> Outcome {
     match run_plan(client, args.subcommand, &args.flags).await {
@@ -169,7 +166,8 @@ fn keep(file: &Path, plan: &Plan) -> std::io::Result<()> {
 fn read(file: &Path) -> Outcome<Plan> {
     let failed = |why: String| CliError::Failed(format!("{}: {why}", file.display()));
     let mut bytes = Vec::new();
-    let read = File::open(file).and_then(|open| open.take(PLAN_BYTES_MAX).read_to_end(&mut bytes));
+    let read = File::open(file)
+        .and_then(|open| open.take(shoal_api_types::v1::PLAN_BYTES_MAX as u64).read_to_end(&mut bytes));
     read.map_err(|error| failed(error.to_string()))?;
     let plan: Plan = serde_json::from_slice(&bytes).map_err(|error| {
         failed(format!("invalid plan: expected a file written by `shoal plan --out`: {error}"))
