@@ -148,6 +148,23 @@ tests:
           - {labels: '{alertname="ShoalCorruptFiles", job="shoal", instance="h1"}', value: 1}
           - {labels: '{alertname="ShoalBackupFailed", job="shoal", instance="h1"}', value: 1}
           - {labels: '{alertname="ShoalRaftElections", job="shoal"}', value: 1}
+  - name: the state reaches 80% of its budget
+    interval: 1m
+    input_series:
+      - series: 'shoal_raft_is_leader{job="shoal", instance="h1"}'
+        values: 1x30
+      - series: 'shoal_store_size_bytes{job="shoal", instance="h1"}'
+        values: 79x10 81x20
+      - series: 'shoal_store_budget_bytes{job="shoal", instance="h1"}'
+        values: 100x30
+    promql_expr_test:
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="ShoalStateNearlyFull", job="shoal"}', value: 1}
   - name: a renewal and the backups are overdue
     interval: 1m
     input_series:

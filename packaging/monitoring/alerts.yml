@@ -89,6 +89,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has found a corrupt cache"
           description: "Check the disk, then delete the .corrupt files in the data directory."
+      - alert: ShoalStateNearlyFull
+        expr: max by (job) (shoal_store_size_bytes / shoal_store_budget_bytes and on (job, instance) shoal_raft_is_leader == 1) >= 0.8
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The cluster state uses {{ $value | humanizePercentage }} of its budget"
+          description: "Remove unused objects, or run `shoal swarm update --state-budget SIZE`."
       - alert: ShoalBackupFailed
         expr: shoal_backup_last_failed == 1
         for: 5m

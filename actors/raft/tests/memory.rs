@@ -56,7 +56,7 @@ fn large_state() -> anyhow::Result<State> {
     let spec = Arc::default();
     let tasks = (0..20_000).map(|n| {
         let (id, service) = (TaskId::from_u128(n), ServiceId::from_u128(1));
-        Write::TaskCreate(Arc::new(Task::new(id, service, "web", Slot::Replica(1), Arc::clone(&spec))))
+        Write::TaskCreate(Task::new(id, service, "web", Slot::Replica(1), Arc::clone(&spec)).into())
     });
     let mut state = State::default();
     state.apply(1, 1, Command { writes: configs.chain(tasks).collect(), ..Command::default() })?;

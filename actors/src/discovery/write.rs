@@ -184,6 +184,7 @@ fn request_error(error: ProposeError) -> RequestError {
     match error {
         ProposeError::Rejected(ApplyError::Kv(error)) => error.into(),
         ProposeError::Rejected(ApplyError::Catalog(error)) => error.into(),
+        ProposeError::Rejected(error @ ApplyError::OverBudget(_)) => RequestError::Quota(error.to_string()),
         ProposeError::Rejected(error) => RequestError::Invalid(error.to_string()),
         ProposeError::TooLarge { .. } => RequestError::TooLarge(error.to_string()),
         ProposeError::Overloaded(_) => RequestError::Quota(error.to_string()),

@@ -686,6 +686,9 @@ fn store(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
     out.gauge("shoal_store_nodes_down", "Number of nodes that are down", nodes(NodeState::Down))?;
     conditions(out, state)?;
     containers(out, state)?;
+    let usage = state.usage();
+    out.gauge("shoal_store_size_bytes", "Estimated size of the cluster state", usage.size)?;
+    out.gauge("shoal_store_budget_bytes", "Size up to which the cluster state may grow", usage.budget)?;
     out.gauge("shoal_store_services", "Services", state.services().len() as u64)?;
     out.gauge(
         "shoal_store_tasks",

@@ -18,6 +18,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("damaged_backup_changes_nothing_and_wiped_manager_keeps_its_containers", restore_in_place).light(),
     ours("held_cron_job_is_resumed_with_a_warning", resume).light().long(),
     ours("container_of_wiped_node_blocks_its_volume_until_removed", wiped_node_rejoins).light().long(),
+    ours("full_state_rejects_growth_and_survives_restart_and_restore", full_state).light().long(),
 ];
 
 const DATA: [&str; 2] = ["--mount", "source=data,target=/data"];
@@ -189,4 +190,59 @@ fn wiped_node_rejoins(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure_contains(&cluster.try_shoal(1, &["doctor"])?.text(), "manages these task containers: db.1.")?;
     ensure!(cluster.lab.docker(2, &["rm", "--force", &old.id])?.ok(), "failed to remove the old container");
     cluster.await_running("db", 1, &[], START_MAX).map(drop)
+}
+
+fn full_state(lab: &mut Lab, peer: Peer) -> Result<()> {
+    const OVER_BUDGET: &str = "would exceed its budget of 24 MiB";
+    let mut cluster = Cluster::form(lab, peer, 1, 0)?;
+    cluster.shoal(1, &["swarm", "update", "--state-budget", "24m", "--snapshot-interval", "100"])?;
+    cluster.create(1, "web", 1, &[])?;
+    let file = cluster.lab.dir().join("large-config");
+    fs::write(&file, vec![b'x'; 990_000])?;
+    let file = file.display().to_string();
+    let create = |cluster: &Cluster<'_>, name: &str| cluster.try_shoal(1, &["config", "create", name, &file]);
+    for n in 0..25 {
+        let created = create(&cluster, &format!("config-{n}"))?;
+        ensure!(created.ok(), "config {n} was rejected: {}", created.text());
+    }
+    ensure_contains(&create(&cluster, "extra")?.text(), OVER_BUDGET)?;
+    ensure_contains(&cluster.docker_fails(1, &["service", "scale", "--detach", "web=5000"])?, OVER_BUDGET)?;
+    ensure_contains(&cluster.shoal(1, &["top", "--once"])?, "of its state budget")?;
+
+    // Further log entries start a snapshot that is larger than any single message.
+    let snapshot = cluster.lab.host(1).node_data().join("raft/snapshot");
+    for n in 0..110 {
+        cluster.shoal(1, &["swarm", "update", "--task-history-limit", &(1 + n % 2).to_string()])?;
+    }
+    eventually("a large snapshot", || {
+        let size = fs::metadata(&snapshot)?.len();
+        ensure!(size > 24_000_000, "the snapshot has {size} bytes");
+        Ok(())
+    })?;
+    let backup = Backup::take(&cluster)?;
+    let has_all_configs = |cluster: &Cluster<'_>| {
+        eventually("the configs", || {
+            let count = cluster.shoal(1, &["config", "ls", "--quiet"])?.lines().count();
+            ensure!(count == 25, "found {count} configs");
+            Ok(())
+        })?;
+        let metrics = Page::parse(&cluster.lab.host(1).metrics()?.text());
+        ensure!(metrics.sum("shoal_store_size_bytes") > Some(24e6), "the size is missing from the metrics");
+        ensure_contains(&create(cluster, "extra")?.text(), OVER_BUDGET)
+    };
+    cluster.kill(1)?;
+    cluster.restart(1)?;
+    has_all_configs(&cluster).context("after a restart")?;
+
+    cluster.kill(1)?;
+    fs::remove_dir_all(cluster.lab.host(1).node_data())?;
+    cluster.start(1)?;
+    cluster.shoal(1, &backup.args("restore"))?;
+    has_all_configs(&cluster).context("after a restore")?;
+
+    cluster.shoal(1, &["config", "rm", "config-0"])?;
+    ensure!(create(&cluster, "extra")?.ok(), "a removal did not make room");
+    cluster.shoal(1, &["swarm", "update", "--state-budget", "default"])?;
+    ensure!(create(&cluster, "another")?.ok(), "raising the budget did not make room");
+    Ok(())
 }

@@ -7,7 +7,6 @@ use crate::model::{NodeId, NodeState, ObjectId};
 use crate::store::{EventKind, State};
 
 impl Applying<'_> {
-    /// Applies a write. A rejected write leaves the state unchanged, which `State::apply` relies on.
     pub(super) fn kv(&mut self, write: KvWrite) -> Result<(), ApplyError> {
         let index = self.next_discovery_index;
         let has_changed = match write {

@@ -1,6 +1,8 @@
 //! `apply`, the only way to change the state. It gives the same result on every manager.
 
 mod backup;
+#[cfg(test)]
+mod budget_tests;
 mod catalog;
 mod containers;
 mod kv;
@@ -55,24 +57,17 @@ impl State {
         for expect in &command.expects {
             self.check(expect)?;
         }
-        // A key-value write is atomic by itself. A clone would make each one copy a path of the map.
-        if matches!(command.writes[..], [Write::Kv(_)]) {
-            return self.apply_writes(index, command, None);
-        }
+        let rule = self.budget_rule(&command);
         // Write to a cheap, structurally shared clone, and keep it only if all writes succeed.
         let mut next = self.clone();
-        let applied = next.apply_writes(index, command, Some(self))?;
+        let applied = next.apply_writes(index, command, self)?;
+        next.account(self, rule)?;
         *self = next;
         Ok(applied)
     }
 
-    /// `before` is a copy of the state. Only a command with key-value writes can do without it.
-    fn apply_writes(
-        &mut self,
-        index: u64,
-        command: Command,
-        before: Option<&Self>,
-    ) -> Result<Applied, ApplyError> {
+    /// `before` is a copy of the state.
+    fn apply_writes(&mut self, index: u64, command: Command, before: &Self) -> Result<Applied, ApplyError> {
         let only_kv = command.writes.iter().all(|write| matches!(write, Write::Kv(_)));
         let mut applying = Applying {
             next_discovery_index: self.discovery_index() + 1,
@@ -86,7 +81,7 @@ impl State {
         for write in command.writes {
             applying.write(write)?;
         }
-        if let Some(before) = before.filter(|_| !only_kv) {
+        if !only_kv {
             applying.update_catalog(before);
             applying.end_invalid_sessions(before);
         }

@@ -114,6 +114,7 @@ impl State {
             versions,
             ..Recovery::default()
         }));
+        state.measure();
         Ok(state)
     }
 

@@ -275,6 +275,10 @@ registry! {
         /// The shortest TTL that a session of the key-value store may have.
         SESSION_TTL_MIN: Duration = "shoal.session-ttl-min",
             Cluster, values::SESSION_TTL, default "10s";
+        /// The size up to which the cluster state may grow. Set by `shoal swarm update
+        /// --state-budget`.
+        STATE_BUDGET: u64 = "shoal.state-budget",
+            Cluster, values::BUDGET, default "256m";
         /// Minimum Shoal version of nodes. Raising it finalizes an upgrade and cannot be undone.
         /// Set by `shoal swarm update --min-version`.
         MIN_VERSION: ShoalVersion = "shoal.release",

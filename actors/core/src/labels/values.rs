@@ -103,6 +103,10 @@ pub(super) const SIZE: ValueType<u64> = simple("size", "a size such as 64m or 1.
     units::parse_size(text).filter(|it| (1..=MEMORY_BYTES_MAX).contains(it))
 });
 
+pub(super) const BUDGET: ValueType<u64> = simple("size", "a size from 1m to 1t, such as 512m", |text| {
+    units::parse_size(text).filter(|bytes| (1 << 20..=1 << 40).contains(bytes))
+});
+
 pub(super) const UTILIZATION: ValueType<f64> =
     simple("value", "a percentage up to 1000%, such as 70%", |text| fraction_in(text, 1..=1000));
 pub(super) const THRESHOLD: ValueType<f64> =

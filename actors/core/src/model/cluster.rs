@@ -10,7 +10,12 @@ use super::{AddressPools, ClusterId, Meta};
 
 /// Sensitive bytes, redacted in `Debug` output.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Secret(pub Vec<u8>);
+pub struct Secret(#[serde(serialize_with = "serialize_bytes")] pub Vec<u8>);
+
+/// Has the same encoding as a list of bytes, but does not visit each of them.
+fn serialize_bytes<S: serde::Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(bytes)
+}
 
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -159,7 +159,8 @@ impl StateBuilder {
     }
 
     #[must_use]
-    pub fn finish(self) -> State {
+    pub fn finish(mut self) -> State {
+        self.state.measure();
         self.state
     }
 }
@@ -189,7 +190,7 @@ mod tests {
             let spec = Arc::new(TaskSpec { force_update, ..TaskSpec::default() });
             let task =
                 Task::new(TaskId::from_u128(id), ServiceId::from_u128(1), "web", Slot::Replica(1), spec);
-            Write::TaskCreate(Arc::new(task))
+            Write::TaskCreate(task.into())
         };
         let writes = vec![Write::ServiceCreate(Box::new(service(1))), task(3, 7), task(2, 0), task(1, 0)];
         let mut state = State::default();

@@ -7,6 +7,7 @@ use crate::tables::auth::{ConcurrentChange, TokenError};
 use crate::tables::catalog::CatalogError;
 use crate::tables::kv::KvError;
 use crate::tables::peering::PeeringError;
+use crate::units::format_size_floor;
 use crate::version::TooOld;
 
 /// The reason a command was rejected. None of its writes were applied.
@@ -89,6 +90,13 @@ pub enum ApplyError {
     /// The command must be checked again. See [`crate::auth::Sequence`].
     #[error("too many concurrent changes by other users: nothing was changed, try again")]
     ConcurrentChange,
+    /// Holds the budget in bytes. See [`State::usage`](super::State::usage).
+    #[error(
+        "the cluster state would exceed its budget of {}: remove unused services, secrets, configs or \
+         keys, or raise the budget with `shoal swarm update --state-budget SIZE`",
+        format_size_floor(*.0)
+    )]
+    OverBudget(u64),
 }
 
 impl From<ConcurrentChange> for ApplyError {

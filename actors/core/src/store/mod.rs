@@ -2,6 +2,7 @@
 
 pub(crate) mod addresses;
 mod bridges;
+mod budget;
 mod builder;
 mod command;
 pub(crate) mod containers;
@@ -18,8 +19,10 @@ pub(crate) mod task_specs;
 #[cfg(test)]
 pub(crate) mod tests;
 mod version_gate;
+mod weight;
 
 pub use addresses::NoAddress;
+pub use budget::StateUsage;
 pub use builder::{RecordError, StateBuilder};
 pub use command::{Command, Expect, RootChange, Write};
 pub use containers::{ContainerChange, ContainerRecord, ContainerWrite};

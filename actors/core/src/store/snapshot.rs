@@ -140,6 +140,7 @@ impl State {
             backup_key_exposed,
             recovery,
             task_specs,
+            size: _,
             contents_by_name: _,
             services_by_name: _,
             tasks_by_service: _,

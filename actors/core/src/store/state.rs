@@ -88,6 +88,8 @@ pub struct State {
     /// The most recent restore from a backup.
     pub(crate) recovery: Option<Arc<Recovery>>,
     // This field and the following ones are derived indexes, which are rebuilt on load.
+    /// See [`Self::usage`].
+    pub(crate) size: u64,
     pub(crate) task_specs: TaskSpecs,
     pub(crate) contents_by_name: OrdMap<(ContentKind, String), ContentId>,
     pub(crate) services_by_name: OrdMap<String, ServiceId>,

@@ -278,7 +278,7 @@ proptest! {
                 }
             }
             let loaded = State::from_records(state.records()).unwrap();
-            prop_assert_eq!(&loaded.contents_by_name, &state.contents_by_name);
+            prop_assert_eq!(&loaded, &state);
             for service in state.services() {
                 prop_assert_eq!(state.service_named(&service.spec.name).map(|s| s.id), Some(service.id));
             }

@@ -145,6 +145,7 @@ impl From<ApplyError> for HttpError {
             ApplyError::Peering(error) => error.into(),
             ApplyError::Token(error) => error.into(),
             ApplyError::NoSuchNetwork(_) => Self::not_found(error.to_string()),
+            ApplyError::OverBudget(_) => Self::new(StatusCode::INSUFFICIENT_STORAGE, error.to_string()),
             ApplyError::InvalidContainerId => Self::bad_gateway(error.to_string()),
             ApplyError::NetworkNameTaken(_)
             | ApplyError::ContainerNameTaken { .. }

@@ -7,7 +7,8 @@ use shoal_core::model::{
     Metric, Node, NodeId, NodeState, Role, RollbackCause, Service, Task, TaskState, UpdateState,
 };
 use shoal_core::orchestrator::{TaskCounts, hold_reason, task_counts};
-use shoal_core::store::State;
+use shoal_core::store::{State, StateUsage};
+use shoal_core::units::format_size_floor;
 
 use crate::convert::join_reasons;
 
@@ -73,6 +74,9 @@ pub fn problems(
             "has no leader: tasks keep running, but changes are not possible and this data may be stale";
         add_problem(Severity::Critical, About::Cluster, "leader".to_owned(), text.to_owned());
     }
+    if let Some((severity, text)) = budget_problem(state.usage()) {
+        add_problem(severity, About::Cluster, "state-budget".to_owned(), text);
+    }
     for node in state.nodes() {
         if let Some(text) = node_problem(state, node) {
             let is_critical = node.role == Role::Manager || node.status.is_degraded();
@@ -125,6 +129,16 @@ pub fn problems(
 /// Returns the node's name, or its ID if it has not reported a name yet.
 pub fn node_name(node: &Node) -> String {
     if node.name().is_empty() { node.id.to_string() } else { node.name().to_owned() }
+}
+
+fn budget_problem(usage: StateUsage) -> Option<(Severity, String)> {
+    let (percent, budget) = (usage.percent(), format_size_floor(usage.budget));
+    let severity = if percent >= 100 { Severity::Critical } else { Severity::Warning };
+    let text = format!(
+        "uses {percent}% of its state budget of {budget}: remove unused objects, or run `shoal swarm \
+         update --state-budget SIZE`"
+    );
+    usage.is_nearly_full().then_some((severity, text))
 }
 
 fn node_problem(state: &State, node: &Node) -> Option<String> {
@@ -229,4 +243,19 @@ pub fn task_message(state: &State, task: &Task) -> String {
     let stop = state.stop_record(task.id).map(|record| record.reason.as_str());
     let reasons = join_reasons([Some(task.status.error.as_str()), stop, hold_reason(state, task).as_deref()]);
     if reasons.is_empty() { task.status.message.clone() } else { reasons }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_is_a_problem_from_80_percent_of_its_budget() {
+        let problem =
+            |mebibytes: u64| budget_problem(StateUsage { size: mebibytes << 20, budget: 100 << 20 });
+        assert_eq!(problem(79), None);
+        let (severity, text) = problem(80).unwrap();
+        assert!(severity == Severity::Warning && text.starts_with("uses 80% of its state budget of 100 MiB"));
+        assert_eq!(problem(100).unwrap().0, Severity::Critical);
+    }
 }

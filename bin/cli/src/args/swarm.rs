@@ -137,6 +137,9 @@ pub struct SwarmUpdate {
     /// Shortest TTL that a session of the key-value store may have: a duration, or default.
     #[arg(long, value_name = "DURATION")]
     pub session_ttl_min: Option<String>,
+    /// Size up to which the cluster state may grow: a size such as 1g, or default.
+    #[arg(long, value_name = "SIZE")]
+    pub state_budget: Option<String>,
     /// Number of stopped tasks to keep per slot.
     #[arg(long, value_name = "N")]
     pub task_history_limit: Option<i64>,

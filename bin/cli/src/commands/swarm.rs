@@ -5,7 +5,7 @@ use shoal_api_types::v1::ManagersRequest;
 use shoal_api_types::{InitRequest, JoinRequest, Peer, Swarm, SwarmSpec, SystemInfo};
 use shoal_core::labels::{
     ALLOW, CONSUL_API, DATACENTER, FAILURE_DELAY, MIN_VERSION, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY,
-    ROTATE_CA, SESSION_TTL_MIN,
+    ROTATE_CA, SESSION_TTL_MIN, STATE_BUDGET,
 };
 
 use crate::args::{InitArgs, JoinArgs, SwarmCommand, SwarmUpdate};
@@ -100,6 +100,7 @@ pub(crate) fn settings(spec: &mut Value, flags: &SwarmUpdate) {
     for (key, value) in [
         (DATACENTER.key, &flags.datacenter),
         (SESSION_TTL_MIN.key, &flags.session_ttl_min),
+        (STATE_BUDGET.key, &flags.state_budget),
         (FAILURE_DELAY.key, &flags.failure_delay),
         (PLACEMENT_STRATEGY.key, &flags.placement_strategy),
         (PLACEMENT_OVERCOMMIT.key, &flags.placement_overcommit),

@@ -74,4 +74,5 @@ fn seconds(count: u64) -> Duration {
 fn assert_survives_snapshot(state: &State) {
     let restored = State::from_records(state.records()).unwrap();
     assert_eq!((restored.kv(), restored.discovery_index()), (state.kv(), state.discovery_index()));
+    assert_eq!(restored.usage(), state.usage());
 }

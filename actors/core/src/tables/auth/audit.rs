@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, Vector};
 
-use crate::model::{AuditKind, AuditRecord, Author};
 use crate::difference::Difference;
+use crate::model::{AuditKind, AuditRecord, Author};
 
 /// Maximum number of records in the log.
 pub const AUDIT_RECORDS_MAX: usize = 5_000;
@@ -17,17 +17,32 @@ pub struct AuditLog {
     len: usize,
 }
 
+/// Returns how many records at the end of `older` are also the start of `newer`, if it is the same
+/// group after a few additions. Measuring a command then need not visit thousands of records.
+fn overlap(older: &Vector<Arc<AuditRecord>>, newer: &Vector<Arc<AuditRecord>>) -> Option<usize> {
+    const DROPPED_MAX: usize = 16;
+    let first = newer.front()?;
+    let shared = older.len() - older.iter().take(DROPPED_MAX).position(|it| Arc::ptr_eq(it, first))?;
+    Arc::ptr_eq(older.back()?, newer.get(shared - 1)?).then_some(shared)
+}
+
 impl AuditLog {
     /// Returns all records. They are in order only within one user and kind.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<AuditRecord>> {
         self.groups.values().flatten()
     }
 
-    /// Returns the records of the groups that are missing or different in `other`.
+    /// Returns the records that are missing in `other`.
     pub(crate) fn records_not_in<'a>(&'a self, other: &'a Self) -> Difference<'a, Arc<AuditRecord>> {
         let Self { groups, len: _ } = self;
         let mut list = Difference::new();
-        list.flat_map(groups, &other.groups, |_, records| records.iter().cloned());
+        list.flat_map(groups, &other.groups, |key, ours| {
+            let missing = other.groups.get(key).and_then(|theirs| {
+                let newer = overlap(theirs, ours).map(|shared| shared..ours.len());
+                newer.or_else(|| overlap(ours, theirs).map(|shared| 0..ours.len() - shared))
+            });
+            missing.unwrap_or(0..ours.len()).filter_map(move |at| ours.get(at).cloned())
+        });
         list
     }
 
