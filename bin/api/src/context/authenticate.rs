@@ -54,7 +54,8 @@ enum Lookup {
 #[derive(Debug, Default)]
 struct Confirmation {
     tried_at: Option<Instant>,
-    confirmed_at: Option<Instant>,
+    /// The time, and the log index of the confirmed state.
+    confirmed: Option<(Instant, u64)>,
 }
 
 /// The authentication state that all listeners share.
@@ -193,19 +194,21 @@ impl Authenticator {
             let (this, api) = (Arc::clone(self), Arc::clone(api));
             tokio::spawn(async move { this.confirm(&api).await });
         }
-        confirmation.confirmed_at.is_some_and(|at| at.elapsed() < STALE_MAX)
+        // A node that becomes a manager again replays the log, and passes through older states.
+        confirmation.confirmed.is_some_and(|(at, index)| {
+            at.elapsed() < STALE_MAX && api.state().is_ok_and(|state| state.applied() >= index)
+        })
     }
 
     /// Returns whether a majority has confirmed the local state.
     async fn confirm(&self, api: &Arc<dyn NodeApi>) -> bool {
         let started_at = Instant::now();
-        let is_fresh =
-            matches!(tokio::time::timeout(STALE_MAX, api.read()).await, Ok(Ok((_, Freshness::Fresh))));
-        if is_fresh {
-            let confirmed_at = &mut self.confirmation.lock().confirmed_at;
-            *confirmed_at = Some(started_at).max(*confirmed_at);
-        }
-        is_fresh
+        let Ok(Ok((state, Freshness::Fresh))) = tokio::time::timeout(STALE_MAX, api.read()).await else {
+            return false;
+        };
+        let confirmed = &mut self.confirmation.lock().confirmed;
+        *confirmed = Some((started_at, state.applied())).max(*confirmed);
+        true
     }
 
     /// Returns whether this is the first record in a minute that is omitted for `user`.
