@@ -9,6 +9,7 @@
 //! - `mesh`, `overlay` and `dns`: routing mesh, overlay networks and service discovery.
 //! - `metrics`, `alerts`, `autoscale` and `heal`: metrics, alerts, autoscaling and self-healing.
 //! - `dry_run` and `check`: dry runs and the invariant checker.
+//! - `fixture`: the cluster builder for tests.
 //!
 //! # Example
 //!
@@ -50,6 +51,7 @@ pub mod doctor;
 pub mod dry_run;
 pub mod failure_policy;
 pub mod feed;
+pub mod fixture;
 pub mod grants;
 pub mod heal;
 pub mod image;

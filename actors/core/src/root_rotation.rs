@@ -58,31 +58,15 @@ pub fn is_due(state: &State, now: Timestamp) -> bool {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
 
     use super::*;
-    use crate::model::{
-        Cluster, ClusterId, ClusterSpec, JoinTokens, Meta, NextRoot, NodeId, NodeTrust, RootCa, RootDigest,
-    };
-    use crate::store::{Command, RootChange};
-
-    /// Builds a cluster of `nodes` nodes whose root has digest 1.
-    pub(crate) fn state_of(nodes: u128) -> State {
-        let cluster = Cluster {
-            meta: Meta::default(),
-            id: ClusterId::from_u128(1),
-            spec: ClusterSpec::default(),
-            root_ca: RootCa { cert_der: vec![1], ..RootCa::default() },
-            tokens: JoinTokens { worker: "1".into(), manager: "1".into() },
-        };
-        let mut state = State::default();
-        apply(&mut state, Write::Cluster(Box::new(cluster)));
-        (1..=nodes).for_each(|id| join(&mut state, id));
-        state
-    }
+    use crate::fixture::{root_change, state_with_root};
+    use crate::model::{Cluster, NodeId, NodeTrust, RootDigest};
+    use crate::store::Command;
 
     fn join(state: &mut State, id: u128) {
         let node = Node { id: NodeId::from_u128(id), ..Node::default() };
@@ -98,23 +82,11 @@ pub(crate) mod tests {
         state.apply(index, 1, Command { at, writes: vec![write], ..Command::default() }).unwrap();
     }
 
-    fn next(root: u8) -> NextRoot {
-        let ca = RootCa { cert_der: vec![root], ..RootCa::default() };
-        let tokens = JoinTokens { worker: root.to_string(), manager: root.to_string() };
-        NextRoot { digest: [root; 32], ca, cross_signed: vec![], tokens }
-    }
-
-    /// Builds a write that starts a rotation from root `present` to root `to`, or cancels the
-    /// rotation if `to` is `None`.
-    pub(crate) fn change(present: u8, to: Option<u8>) -> Write {
-        Write::RootRotate(Box::new(RootChange { present: [present; 32], next: to.map(next), forced: 0 }))
-    }
-
     #[test]
     fn ca_rotation_advances_only_after_all_nodes_complete_current_stage() {
-        let mut state = state_of(2);
+        let mut state = state_with_root(2);
         assert_eq!((next_step(&state), awaited(&state).count()), (None, 0));
-        apply(&mut state, change(1, Some(2)));
+        apply(&mut state, root_change(1, Some(2)));
         assert_eq!((next_step(&state), awaited(&state).count()), (None, 2));
         let early = state.clone();
         apply(&mut state, Write::RootReplace([2; 32]));
@@ -145,7 +117,7 @@ pub(crate) mod tests {
 
     #[test]
     fn automatic_ca_rotations_are_batched_and_at_least_an_hour_apart() {
-        let mut state = state_of(5);
+        let mut state = state_with_root(5);
         let mut cluster = Cluster::clone(state.cluster().unwrap());
         cluster.spec.labels.insert(ROTATE_CA.key.into(), "auto".into());
         apply(&mut state, Write::Cluster(Box::new(cluster)));
@@ -155,7 +127,7 @@ pub(crate) mod tests {
             apply_at(&mut state, Write::RootKeyExposed, minute(left));
         }
         assert!(!is_due(&state, minute(109)) && is_due(&state, minute(110)));
-        apply_at(&mut state, change(1, Some(2)), minute(110));
+        apply_at(&mut state, root_change(1, Some(2)), minute(110));
         assert_eq!(state.root_key_exposed(), None);
         apply_at(&mut state, Write::RootKeyExposed, minute(111));
         assert!(!is_due(&state, minute(300)), "expected no second rotation while the first is in progress");
@@ -226,16 +198,16 @@ pub(crate) mod tests {
         fn nodes_trust_each_other_throughout_ca_rotation_and_end_with_one_root(
             history in prop::collection::vec(apply_op(), 0..200)
         ) {
-            let mut state = state_of(4);
+            let mut state = state_with_root(4);
             let mut has: BTreeMap<NodeId, NodeCerts> = state.nodes().map(|node| (node.id, signed(&state))).collect();
             let mut joined = 4;
             let nth = |has: &BTreeMap<NodeId, NodeCerts>, at: u8| has.keys().nth(usize::from(at) % has.len()).copied();
             for event in history {
                 let present = state.root_rotation().map_or(1, |rotation| rotation.present[0]);
                 match event {
-                    Op::Rotate(to) if to != present => apply(&mut state, change(present, Some(to))),
+                    Op::Rotate(to) if to != present => apply(&mut state, root_change(present, Some(to))),
                     Op::Rotate(_) => {}
-                    Op::Cancel => apply(&mut state, change(present, None)),
+                    Op::Cancel => apply(&mut state, root_change(present, None)),
                     Op::Renew(at) => drop(nth(&has, at).map(|node| has.insert(node, signed(&state)))),
                     Op::Report(at) => {
                         let node = nth(&has, at).unwrap();

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::*;
-use crate::catalog::tests::setting;
 use crate::discovery::Source;
+use crate::fixture::catalog::setting;
 use crate::grants::{Access, Grants};
 use crate::labels::{CONSUL_HOST, GRANTS, validate_network};
 use crate::model::{

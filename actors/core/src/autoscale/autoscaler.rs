@@ -187,74 +187,61 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::fixture::{Cluster, create_node, deref_to_cluster, service};
     use crate::labels::SCALE;
     use crate::metrics::REPORT_INTERVAL;
     use crate::metrics_cache::NodeMetrics;
     use crate::model::{
-        Author, EndpointSpec, Metric, Node, NodeId, PortConfig, ServiceMode, ServiceSpec, Slot, Task,
-        TaskSpec, TaskState, TaskStatus,
+        Author, Metric, Node, NodeId, PortConfig, ServiceMode, ServiceSpec, Slot, Task, TaskSpec, TaskState,
+        TaskStatus,
     };
-    use crate::store::Command;
 
     const WEB: ServiceId = ServiceId::from_u128(9);
     const NODE: NodeId = NodeId::from_u128(1);
     const OTHER: NodeId = NodeId::from_u128(2);
     const STEP: Duration = Duration::from_secs(15);
 
-    /// A test cluster whose tasks share the load evenly.
-    struct Cluster {
-        state: State,
+    /// Runs the autoscaler for a service whose tasks share the load evenly.
+    struct Scaling {
+        cluster: Cluster,
         autoscaler: Autoscaler,
-        now: Timestamp,
         log_message: Vec<String>,
         cache: MetricsCache,
         /// Nodes that tasks are placed on, round-robin.
         nodes: Vec<NodeId>,
     }
 
-    impl Cluster {
+    deref_to_cluster!(Scaling, ());
+
+    impl Scaling {
         fn new(labels: &[(&str, &str)], replicas: u64) -> Self {
-            let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-            let mode = ServiceMode::Replicated { replicas };
-            let spec = ServiceSpec {
-                name: "web".into(),
-                labels,
-                mode,
-                task: Arc::new(TaskSpec::default()),
-                update: None,
-                rollback: None,
-                endpoint: EndpointSpec { ports: vec![PortConfig::default()], ..EndpointSpec::default() },
-            };
-            let writes = vec![
-                Write::NodeCreate(Box::new(Node { id: NODE, ..Node::default() })),
-                Write::NodeCreate(Box::new(Node { id: OTHER, ..Node::default() })),
-                Write::ServiceCreate(Box::new(Service::new(WEB, spec))),
-            ];
-            let mut cluster = Self {
-                state: State::default(),
-                autoscaler: Autoscaler::default(),
-                now: Timestamp(1_000_000),
-                log_message: Vec::new(),
-                cache: MetricsCache::default(),
-                nodes: vec![NODE],
-            };
-            cluster.write(writes);
-            cluster
+            let mut web = service(WEB.as_u128(), "web");
+            web.spec.labels =
+                labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+            web.spec.mode = ServiceMode::Replicated { replicas };
+            web.spec.endpoint.ports.push(PortConfig::default());
+            let mut cluster = Cluster::at(Timestamp(1_000_000));
+            cluster.write_all(vec![
+                create_node(Node { id: NODE, ..Node::default() }),
+                create_node(Node { id: OTHER, ..Node::default() }),
+                Write::ServiceCreate(Box::new(web)),
+            ]);
+            let (autoscaler, cache) = (Autoscaler::default(), MetricsCache::default());
+            Self { cluster, autoscaler, log_message: Vec::new(), cache, nodes: vec![NODE] }
         }
 
-        fn write(&mut self, writes: Vec<Write>) {
-            let index = self.state.applied() + 1;
-            self.state.apply(index, 1, Command { at: self.now, writes, ..Command::default() }).unwrap();
+        fn wake(&mut self, service: ServiceId) -> WakeOutcome {
+            self.autoscaler.wake(&self.cluster.state, service, self.cluster.now)
         }
 
         /// Advances the clock by one step and applies `change` to the service as a user's update.
-        fn change(&mut self, change: impl FnOnce(&mut ServiceSpec)) {
+        fn update(&mut self, change: impl FnOnce(&mut ServiceSpec)) {
             let mut spec = self.state.service(WEB).unwrap().spec.clone();
             change(&mut spec);
-            self.now = self.now.plus(STEP);
+            self.pass(STEP);
             let audit_entry =
                 AuditRecord::new(Author::Client { name: "eva".into(), node: "h1".into() }, "changed");
-            self.write(vec![
+            self.write_all(vec![
                 Write::ServiceSpec(WEB, spec),
                 Write::audit(ObjectId::Service(WEB), audit_entry),
             ]);
@@ -285,33 +272,35 @@ mod tests {
                 }
             });
             let writes: Vec<Write> = writes.collect();
-            self.write(writes);
+            self.write_all(writes);
         }
 
         /// Serves `clients` requests per second for `steps` steps.
         fn serve(&mut self, clients: f32, steps: usize) {
             for _ in 0..steps {
                 self.run_tasks();
-                self.now = self.now.plus(STEP);
+                self.pass(STEP);
                 let share = clients / self.replicas().max(1) as f32;
-                self.report(NODE, requests(share).with(Metric::Connections, 1.0));
+                self.report_metrics(NODE, requests(share).with(Metric::Connections, 1.0));
                 self.decide();
             }
         }
 
         /// Makes `node` report `sample` for every task in the cluster and as its own traffic.
-        fn report(&mut self, node: NodeId, sample: Sample) {
+        fn report_metrics(&mut self, node: NodeId, sample: Sample) {
             let tasks = self.state.tasks().map(|task| (task.id, sample)).collect();
             let report =
                 NodeMetrics { tasks, traffic: vec![("web".into(), sample)], ..NodeMetrics::default() };
-            assert!(self.cache.take(node, report, self.now));
+            assert!(self.cache.take(node, report, self.cluster.now));
         }
 
         fn decide(&mut self) {
-            self.cache.forget(self.now);
-            for scaling in self.autoscaler.decide(&self.state, &self.cache, &BTreeMap::new(), self.now) {
-                self.log_message.push(scaling.log_message);
-                self.write(scaling.step.writes);
+            self.cache.forget(self.cluster.now);
+            for action in
+                self.autoscaler.decide(&self.cluster.state, &self.cache, &BTreeMap::new(), self.cluster.now)
+            {
+                self.log_message.push(action.log_message);
+                self.write_all(action.step.writes);
             }
         }
 
@@ -320,8 +309,8 @@ mod tests {
         fn run(&mut self, intervals: usize, reports: &[(NodeId, Sample)]) {
             for _ in 0..intervals {
                 self.run_tasks();
-                self.now = self.now.plus(REPORT_INTERVAL);
-                reports.iter().for_each(|(node, sample)| self.report(*node, *sample));
+                self.pass(REPORT_INTERVAL);
+                reports.iter().for_each(|(node, sample)| self.report_metrics(*node, *sample));
                 self.decide();
             }
         }
@@ -336,11 +325,11 @@ mod tests {
     #[test]
     fn metrics_from_worker_without_a_task_do_not_affect_scaling() {
         for lie in [vec![(OTHER, requests(1e6))], vec![(OTHER, requests(0.0))], Vec::new()] {
-            let mut cluster = Cluster::new(&SCALE_TO_ZERO, 1);
-            cluster.run(40, &[&[(NODE, requests(50.0))], &lie[..]].concat());
-            assert_eq!(cluster.log_message, [""; 0]);
-            cluster.run(80, &[&[(NODE, requests(0.0))], &lie[..]].concat());
-            assert_eq!(cluster.log_message, ["web: 1 -> 0: idle for 90 s"]);
+            let mut scaling = Scaling::new(&SCALE_TO_ZERO, 1);
+            scaling.run(40, &[&[(NODE, requests(50.0))], &lie[..]].concat());
+            assert_eq!(scaling.log_message, [""; 0]);
+            scaling.run(80, &[&[(NODE, requests(0.0))], &lie[..]].concat());
+            assert_eq!(scaling.log_message, ["web: 1 -> 0: idle for 90 s"]);
         }
     }
 
@@ -350,97 +339,93 @@ mod tests {
         let honest = requests(10.0).with(Metric::Latency, 0.1);
         let labels =
             [("shoal.scale", "2..9"), ("shoal.scale.requests", "100"), ("shoal.scale.latency", "250ms")];
-        let mut cluster = Cluster::new(&labels, 2);
-        cluster.nodes = vec![NODE, OTHER];
-        cluster.run(200, &[(NODE, honest), (OTHER, lie)]);
-        assert_eq!(cluster.log_message, [""; 0]);
-        cluster.run(1, &[(NODE, requests(200.0)), (OTHER, requests(400.0))]);
-        assert_eq!(cluster.replicas(), 6, "expected a scale-up for the combined load of both nodes");
+        let mut scaling = Scaling::new(&labels, 2);
+        scaling.nodes = vec![NODE, OTHER];
+        scaling.run(200, &[(NODE, honest), (OTHER, lie)]);
+        assert_eq!(scaling.log_message, [""; 0]);
+        scaling.run(1, &[(NODE, requests(200.0)), (OTHER, requests(400.0))]);
+        assert_eq!(scaling.replicas(), 6, "expected a scale-up for the combined load of both nodes");
     }
 
     #[test]
     fn missing_metrics_delay_scale_to_zero_without_resetting_idle_timer() {
-        let (mut cluster, idle) = (Cluster::new(&SCALE_TO_ZERO, 1), [(NODE, requests(0.0))]);
-        cluster.run(28, &idle);
-        cluster.run(10, &[]);
-        assert_eq!(cluster.replicas(), 1, "expected no scale-down to zero while metrics are missing");
-        cluster.run(4, &idle);
-        assert_eq!(cluster.replicas(), 0);
+        let (mut scaling, idle) = (Scaling::new(&SCALE_TO_ZERO, 1), [(NODE, requests(0.0))]);
+        scaling.run(28, &idle);
+        scaling.run(10, &[]);
+        assert_eq!(scaling.replicas(), 1, "expected no scale-down to zero while metrics are missing");
+        scaling.run(4, &idle);
+        assert_eq!(scaling.replicas(), 0);
     }
 
     #[test]
     fn traffic_between_autoscaler_evaluations_prevents_scale_to_zero() {
-        let (mut cluster, idle) = (Cluster::new(&SCALE_TO_ZERO, 1), [(NODE, requests(0.0))]);
+        let (mut scaling, idle) = (Scaling::new(&SCALE_TO_ZERO, 1), [(NODE, requests(0.0))]);
         // Evaluations happen in intervals 1, 5, 9 and so on.
         for _ in 0..10 {
-            cluster.run(19, &idle);
-            cluster.run(1, &[(NODE, requests(0.3))]);
+            scaling.run(19, &idle);
+            scaling.run(1, &[(NODE, requests(0.3))]);
         }
-        assert_eq!(cluster.log_message, [""; 0]);
+        assert_eq!(scaling.log_message, [""; 0]);
     }
 
     #[test]
     fn wake_request_is_rejected_for_service_without_published_ports() {
         let labels = [("shoal.scale", "0..9"), ("shoal.scale.url", "http://q"), ("shoal.scale.value", "10")];
-        let mut cluster = Cluster::new(&labels, 0);
-        cluster.change(|spec| spec.endpoint.ports.clear());
-        assert_eq!(cluster.autoscaler.wake(&cluster.state, WEB, cluster.now), WakeOutcome::Rejected);
+        let mut scaling = Scaling::new(&labels, 0);
+        scaling.update(|spec| spec.endpoint.ports.clear());
+        assert_eq!(scaling.wake(WEB), WakeOutcome::Rejected);
     }
 
     #[test]
     fn service_scales_up_within_two_samples_and_down_after_load_drops() {
-        let mut cluster = Cluster::new(&[("shoal.scale", "2..10"), ("shoal.scale.requests", "100")], 2);
-        cluster.serve(200.0, 40);
-        assert_eq!((cluster.replicas(), cluster.log_message.len()), (2, 0), "{:?}", cluster.log_message);
-        cluster.serve(800.0, 2);
-        assert_eq!(cluster.replicas(), 8, "{:?}", cluster.log_message);
-        cluster.serve(200.0, 60);
-        assert_eq!(cluster.replicas(), 2, "{:?}", cluster.log_message);
-        assert!(cluster.log_message[0].starts_with("web: 2 -> "), "{:?}", cluster.log_message);
+        let mut scaling = Scaling::new(&[("shoal.scale", "2..10"), ("shoal.scale.requests", "100")], 2);
+        scaling.serve(200.0, 40);
+        assert_eq!((scaling.replicas(), scaling.log_message.len()), (2, 0), "{:?}", scaling.log_message);
+        scaling.serve(800.0, 2);
+        assert_eq!(scaling.replicas(), 8, "{:?}", scaling.log_message);
+        scaling.serve(200.0, 60);
+        assert_eq!(scaling.replicas(), 2, "{:?}", scaling.log_message);
+        assert!(scaling.log_message[0].starts_with("web: 2 -> "), "{:?}", scaling.log_message);
     }
 
     #[test]
     fn first_client_scales_service_up_from_zero() {
         let labels = [("shoal.scale", "0..3"), ("shoal.scale.requests", "100"), ("shoal.scale.hold", "20s")];
-        let mut cluster = Cluster::new(&labels, 0);
+        let mut scaling = Scaling::new(&labels, 0);
         let hold = Duration::from_secs(20);
-        let wake = |cluster: &mut Cluster| cluster.autoscaler.wake(&cluster.state, WEB, cluster.now);
-        let WakeOutcome::ScalingUp(held, scaling) = wake(&mut cluster) else { panic!("expected a scale-up") };
-        assert_eq!((held, scaling.log_message.as_str()), (hold, "web: 0 -> 1: a client is waiting"));
-        cluster.write(scaling.step.writes);
+        let WakeOutcome::ScalingUp(held, action) = scaling.wake(WEB) else { panic!("expected a scale-up") };
+        assert_eq!((held, action.log_message.as_str()), (hold, "web: 0 -> 1: a client is waiting"));
+        scaling.write_all(action.step.writes);
         assert_eq!(
-            (cluster.replicas(), wake(&mut cluster)),
+            (scaling.replicas(), scaling.wake(WEB)),
             (1, WakeOutcome::Held(hold)),
             "expected no second scale-up while a task is starting"
         );
         // An open connection prevents scaling to zero even without requests.
-        cluster.serve(0.0, 20);
-        cluster.write(vec![Write::TaskRemove(TaskId::from_u128(1))]);
-        assert_eq!(cluster.replicas(), 1, "expected the service to keep one replica");
+        scaling.serve(0.0, 20);
+        scaling.write_all(vec![Write::TaskRemove(TaskId::from_u128(1))]);
+        assert_eq!(scaling.replicas(), 1, "expected the service to keep one replica");
         // After a manual scale to zero, a client still scales the service up.
-        cluster.change(|spec| spec.mode = ServiceMode::Replicated { replicas: 0 });
-        assert!(matches!(wake(&mut cluster), WakeOutcome::ScalingUp(..)));
+        scaling.update(|spec| spec.mode = ServiceMode::Replicated { replicas: 0 });
+        assert!(matches!(scaling.wake(WEB), WakeOutcome::ScalingUp(..)));
     }
 
     #[test]
     fn failing_service_scales_back_to_zero_after_clients_leave() {
-        let mut cluster = Cluster::new(&[("shoal.scale", "0..3"), ("shoal.scale.requests", "100")], 0);
-        let WakeOutcome::ScalingUp(_, action) = cluster.autoscaler.wake(&cluster.state, WEB, cluster.now)
-        else {
-            panic!("expected a scale-up")
-        };
-        cluster.write(action.step.writes);
+        let mut scaling = Scaling::new(&[("shoal.scale", "0..3"), ("shoal.scale.requests", "100")], 0);
+        let WakeOutcome::ScalingUp(_, action) = scaling.wake(WEB) else { panic!("expected a scale-up") };
+        scaling.write_all(action.step.writes);
         let mut replicas = Vec::new();
         for step in 0..12 {
-            cluster.now = cluster.now.plus(STEP);
-            let (state, now) = (cluster.state.clone(), cluster.now);
+            scaling.pass(STEP);
+            let (state, now) = (scaling.state.clone(), scaling.now);
             if step < 4 {
-                assert!(matches!(cluster.autoscaler.wake(&state, WEB, now), WakeOutcome::Held(_)));
+                assert!(matches!(scaling.wake(WEB), WakeOutcome::Held(_)));
             }
-            for action in cluster.autoscaler.decide(&state, &MetricsCache::default(), &BTreeMap::new(), now) {
-                cluster.write(action.step.writes);
+            for action in scaling.autoscaler.decide(&state, &MetricsCache::default(), &BTreeMap::new(), now) {
+                scaling.write_all(action.step.writes);
             }
-            replicas.push(cluster.replicas());
+            replicas.push(scaling.replicas());
         }
         // The last client waits at 60 s, and the service scales to zero 90 s later.
         assert_eq!(replicas, [1, 1, 1, 1, 1, 1, 1, 1, 1, 0, 0, 0]);
@@ -448,41 +433,40 @@ mod tests {
 
     #[test]
     fn manual_scaling_still_pauses_autoscaler_after_leader_change() {
-        let mut cluster = Cluster::new(&[("shoal.scale", "2..10"), ("shoal.scale.requests", "100")], 2);
-        cluster.change(|spec| spec.mode = ServiceMode::Replicated { replicas: 3 });
-        cluster.autoscaler = Autoscaler::default();
-        cluster.serve(2000.0, 15);
-        assert_eq!(cluster.replicas(), 3, "{:?}", cluster.log_message);
-        cluster.serve(2000.0, 10);
-        assert!(cluster.replicas() > 3);
+        let mut scaling = Scaling::new(&[("shoal.scale", "2..10"), ("shoal.scale.requests", "100")], 2);
+        scaling.update(|spec| spec.mode = ServiceMode::Replicated { replicas: 3 });
+        scaling.autoscaler = Autoscaler::default();
+        scaling.serve(2000.0, 15);
+        assert_eq!(scaling.replicas(), 3, "{:?}", scaling.log_message);
+        scaling.serve(2000.0, 10);
+        assert!(scaling.replicas() > 3);
     }
 
     #[test]
     fn wake_request_is_rejected_for_service_that_cannot_scale_to_zero() {
         for labels in [&[][..], &[("shoal.scale", "1..3"), ("shoal.scale.requests", "100")]] {
-            let mut cluster = Cluster::new(labels, 0);
-            let (state, now) = (&cluster.state, cluster.now);
-            assert_eq!(cluster.autoscaler.wake(state, WEB, now), WakeOutcome::Rejected);
-            assert_eq!(cluster.autoscaler.wake(state, ServiceId::from_u128(1), now), WakeOutcome::Rejected);
+            let mut scaling = Scaling::new(labels, 0);
+            assert_eq!(scaling.wake(WEB), WakeOutcome::Rejected);
+            assert_eq!(scaling.wake(ServiceId::from_u128(1)), WakeOutcome::Rejected);
         }
     }
 
     #[test]
     fn services_without_scale_label_are_not_scaled() {
-        let mut cluster = Cluster::new(&[], 3);
-        cluster.serve(1e6, 20);
-        assert_eq!((cluster.replicas(), cluster.log_message.len()), (3, 0));
+        let mut scaling = Scaling::new(&[], 3);
+        scaling.serve(1e6, 20);
+        assert_eq!((scaling.replicas(), scaling.log_message.len()), (3, 0));
     }
 
     #[test]
     fn autoscaling_also_updates_replica_count_of_rollback_spec() {
-        let mut cluster = Cluster::new(&[("shoal.scale", "2..10"), ("shoal.scale.requests", "100")], 2);
-        let former = cluster.state.service(WEB).unwrap().spec.clone();
+        let mut scaling = Scaling::new(&[("shoal.scale", "2..10"), ("shoal.scale.requests", "100")], 2);
+        let former = scaling.state.service(WEB).unwrap().spec.clone();
         let mut next = former.clone();
         Arc::make_mut(&mut next.task).container.image = "b".into();
-        cluster.write(vec![Write::ServiceSpec(WEB, next)]);
-        cluster.serve(800.0, 4);
-        let web = cluster.state.service(WEB).unwrap();
+        scaling.write_all(vec![Write::ServiceSpec(WEB, next)]);
+        scaling.serve(800.0, 4);
+        let web = scaling.state.service(WEB).unwrap();
         let previous = web.previous_spec.as_ref().unwrap();
         assert_eq!(
             (&previous.task, &previous.mode),
@@ -492,27 +476,27 @@ mod tests {
 
     #[test]
     fn autoscaler_acts_immediately_after_scale_label_is_added() {
-        let mut cluster = Cluster::new(&[("shoal.scale.requests", "100")], 2);
-        cluster.change(|spec| drop(spec.labels.insert(SCALE.key.into(), "2..10".into())));
-        cluster.serve(800.0, 2);
-        assert_eq!(cluster.replicas(), 8, "{:?}", cluster.log_message);
+        let mut scaling = Scaling::new(&[("shoal.scale.requests", "100")], 2);
+        scaling.update(|spec| drop(spec.labels.insert(SCALE.key.into(), "2..10".into())));
+        scaling.serve(800.0, 2);
+        assert_eq!(scaling.replicas(), 8, "{:?}", scaling.log_message);
     }
 
     #[test]
     fn scaling_preview_shows_next_replica_count_and_reason() {
         let labels = [("shoal.scale", "1..9"), ("shoal.scale.url", "http://q"), ("shoal.scale.value", "10")];
-        let mut cluster = Cluster::new(&labels, 4);
-        cluster.run_tasks();
-        let preview_of = |cluster: &Cluster, value| {
-            let services = cluster.state.services().map(|service| &**service);
-            preview(&cluster.state, &MetricsCache::default(), &[(WEB, value)].into(), services, cluster.now)
+        let mut scaling = Scaling::new(&labels, 4);
+        scaling.run_tasks();
+        let preview_of = |scaling: &Scaling, value| {
+            let services = scaling.state.services().map(|service| &**service);
+            preview(&scaling.state, &MetricsCache::default(), &[(WEB, value)].into(), services, scaling.now)
                 [0]
             .1
             .to_string()
         };
-        assert_eq!(preview_of(&cluster, 60.0), "4 -> 6: value is at 150% of target");
-        assert_eq!(preview_of(&cluster, 15.0), "4 -> 2: if the load stays this low for several minutes");
-        cluster.change(|spec| spec.mode = ServiceMode::Replicated { replicas: 3 });
-        assert_eq!(preview_of(&cluster, 60.0), "stays at 3: scaled manually less than 5 min ago");
+        assert_eq!(preview_of(&scaling, 60.0), "4 -> 6: value is at 150% of target");
+        assert_eq!(preview_of(&scaling, 15.0), "4 -> 2: if the load stays this low for several minutes");
+        scaling.update(|spec| spec.mode = ServiceMode::Replicated { replicas: 3 });
+        assert_eq!(preview_of(&scaling, 60.0), "stays at 3: scaled manually less than 5 min ago");
     }
 }

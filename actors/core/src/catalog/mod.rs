@@ -10,7 +10,7 @@ mod read;
 mod rules;
 mod settings;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod validate;
 mod workload;
 

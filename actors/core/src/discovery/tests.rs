@@ -115,7 +115,7 @@ fn other_datacenter_needs_the_local_grant_too() {
 #[test]
 fn service_without_instances_fails_over_to_the_first_live_peer() {
     // The catalog ignores the case of names.
-    let mut service = crate::store::tests::service(1, "Web");
+    let mut service = crate::fixture::service(1, "Web");
     service.spec.labels.insert(FAILOVER.key.into(), "dc2,dc3".into());
     let mut state = State::default();
     apply(&mut state, Write::ServiceCreate(Box::new(service)));
@@ -149,7 +149,7 @@ fn service_without_instances_fails_over_to_the_first_live_peer() {
 
 #[test]
 fn index_of_a_service_without_instances_follows_its_failover() {
-    let mut service = crate::store::tests::service(1, "web");
+    let mut service = crate::fixture::service(1, "web");
     let mut state = State::default();
     apply(&mut state, Write::ServiceCreate(Box::new(service.clone())));
     service.spec.labels.insert(FAILOVER.key.into(), "dc2".into());

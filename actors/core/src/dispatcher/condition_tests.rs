@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use super::*;
+use crate::fixture::{Cluster, create_node};
 use crate::model::NodeState::{Disconnected, Ready};
 use crate::model::{ManagerStatus, Node, NodeCondition, NodeId, NodeState, NodeStatus, Timestamp};
-use crate::store::{Command, State, Write};
+use crate::store::Write;
 use crate::task::EngineHealth;
 use crate::time_scale::TimeScale;
 
@@ -16,11 +17,10 @@ fn id(host: u8) -> NodeId {
     NodeId::from_u128(host.into())
 }
 
-/// Test cluster with three managers (hosts 1 to 3) and two workers.
-struct Cluster {
-    state: State,
+/// The leader of a cluster with three managers (hosts 1 to 3) and two workers.
+struct Leader {
+    cluster: Cluster,
     dispatcher: Dispatcher,
-    now: Timestamp,
     /// Managers that cannot connect to `WORKER`.
     blocked: Vec<NodeId>,
     /// Whether `WORKER` sends packets but no session messages.
@@ -29,25 +29,24 @@ struct Cluster {
     history: Vec<NodeState>,
 }
 
-impl Cluster {
+impl Leader {
     fn new(blocked: &[u8]) -> Self {
         let node = |host| Node {
             id: id(host),
             manager: (host < WORKER).then(ManagerStatus::default),
             ..Node::default()
         };
-        let writes = (1..=5).map(|host| Write::NodeCreate(Box::new(node(host)))).collect();
-        let (mut state, now) = (State::default(), Timestamp(1_000));
-        state.apply(1, 1, Command { writes, ..Command::default() }).unwrap();
-        let dispatcher = Dispatcher::new(&state, 1, now, TimeScale::DEFAULT);
+        let mut cluster = Cluster::at(Timestamp(1_000));
+        cluster.write_all((1..=5).map(|host| create_node(node(host))).collect());
+        let dispatcher = Dispatcher::new(&cluster.state, 1, cluster.now, TimeScale::DEFAULT);
         let blocked = blocked.iter().copied().map(id).collect();
-        let mut cluster = Self { state, dispatcher, now, blocked, is_silent: false, history: Vec::new() };
-        cluster.change_leader();
-        cluster
+        let mut leader = Self { cluster, dispatcher, blocked, is_silent: false, history: Vec::new() };
+        leader.change_leader();
+        leader
     }
 
     fn change_leader(&mut self) {
-        self.dispatcher = Dispatcher::new(&self.state, 1, self.now, TimeScale::DEFAULT);
+        self.dispatcher = Dispatcher::new(&self.cluster.state, 1, self.cluster.now, TimeScale::DEFAULT);
         (1..=5).for_each(|host| self.open(host, host, 1).unwrap());
         self.run(5);
     }
@@ -56,23 +55,28 @@ impl Cluster {
         let source = Some(([10, 0, 0, source], 2377).into());
         let mut hello = Hello { incarnation, source, ..Hello::default() };
         hello.description.engine.version = "1".into();
-        self.dispatcher.open(&self.state, id(host), SessionId(incarnation), hello, self.now)
+        self.dispatcher.open(&self.cluster.state, id(host), SessionId(incarnation), hello, self.cluster.now)
     }
 
     fn receive(&mut self, from: NodeId, incoming: Incoming) {
-        self.dispatcher.receive(&self.state, from, incoming, self.now).unwrap();
+        self.dispatcher.receive(&self.cluster.state, from, incoming, self.cluster.now).unwrap();
     }
 
     fn run(&mut self, seconds: u32) {
         for _ in 0..seconds * 10 {
-            self.now = self.now.plus(Duration::from_millis(100));
+            self.cluster.pass(Duration::from_millis(100));
             for host in 1..=5 {
-                self.dispatcher.record_packets(&self.state, id(host), self.now, self.now);
+                self.dispatcher.record_packets(
+                    &self.cluster.state,
+                    id(host),
+                    self.cluster.now,
+                    self.cluster.now,
+                );
                 if host != WORKER || !self.is_silent {
                     self.receive(id(host), Incoming::Heartbeat(1));
                 }
             }
-            self.dispatcher.tick(&self.state, self.now, Duration::ZERO, |_| true);
+            self.dispatcher.tick(&self.cluster.state, self.cluster.now, Duration::ZERO, |_| true);
             for output in self.dispatcher.outputs() {
                 let Output::Send(prober, Message::Probe { number, node, .. }) = output else { continue };
                 let is_reachable = node != id(WORKER) || !self.blocked.contains(&prober);
@@ -85,85 +89,85 @@ impl Cluster {
     }
 
     fn commit(&mut self) {
-        let Some(batch) = self.dispatcher.next_batch(&self.state, self.now) else { return };
+        let Some(batch) = self.dispatcher.next_batch(&self.cluster.state, self.cluster.now) else { return };
         for command in &batch.commands {
             self.history.extend(command.writes.iter().filter_map(|write| match write {
                 Write::NodeStatus(node, status) if *node == id(WORKER) => Some(status.state),
                 _ => None,
             }));
-            self.state.apply(self.state.applied() + 1, 1, command.clone()).unwrap();
+            self.cluster.apply(command.clone()).unwrap();
         }
-        self.dispatcher.committed(&self.state, &batch, true);
+        self.dispatcher.committed(&self.cluster.state, &batch, true);
     }
 
     fn status(&self) -> &NodeStatus {
-        &self.state.node(id(WORKER)).unwrap().status
+        &self.cluster.state.node(id(WORKER)).unwrap().status
     }
 }
 
 #[test]
 fn hung_engine_condition_is_kept_after_leader_change() {
-    let mut cluster = Cluster::new(&[]);
-    cluster.receive(id(WORKER), Incoming::Engine(EngineHealth::Hung));
-    cluster.run(1);
-    cluster.change_leader();
-    assert_eq!(cluster.status().conditions, [NodeCondition::EngineHung].into());
-    cluster.receive(id(WORKER), Incoming::Engine(EngineHealth::Healthy));
-    cluster.run(1);
-    assert_eq!(cluster.history, [Ready, Disconnected, Ready]);
+    let mut leader = Leader::new(&[]);
+    leader.receive(id(WORKER), Incoming::Engine(EngineHealth::Hung));
+    leader.run(1);
+    leader.change_leader();
+    assert_eq!(leader.status().conditions, [NodeCondition::EngineHung].into());
+    leader.receive(id(WORKER), Incoming::Engine(EngineHealth::Healthy));
+    leader.run(1);
+    assert_eq!(leader.history, [Ready, Disconnected, Ready]);
 }
 
 #[test]
 fn flapping_engine_reports_are_rate_limited() {
-    let mut cluster = Cluster::new(&[]);
+    let mut leader = Leader::new(&[]);
     for health in [EngineHealth::Down, EngineHealth::Healthy].repeat(100) {
-        cluster.receive(id(WORKER), Incoming::Engine(health));
-        cluster.commit();
+        leader.receive(id(WORKER), Incoming::Engine(health));
+        leader.commit();
     }
-    cluster.run(2);
-    assert_eq!(cluster.history, [Ready, Disconnected, Ready]);
+    leader.run(2);
+    assert_eq!(leader.history, [Ready, Disconnected, Ready]);
 }
 
 #[test]
 fn node_behind_nat_is_not_ready_until_it_is_reachable() {
-    let mut cluster = Cluster::new(&[1, 2, 3]);
-    cluster.change_leader();
-    assert_eq!(cluster.status().conditions, [NodeCondition::Unreachable].into());
-    cluster.blocked.clear();
-    cluster.run(11);
-    assert_eq!(cluster.history, [Disconnected, Ready]);
+    let mut leader = Leader::new(&[1, 2, 3]);
+    leader.change_leader();
+    assert_eq!(leader.status().conditions, [NodeCondition::Unreachable].into());
+    leader.blocked.clear();
+    leader.run(11);
+    assert_eq!(leader.history, [Disconnected, Ready]);
 }
 
 #[test]
 fn node_is_disconnected_only_if_most_managers_cannot_reach_it() {
-    let mut cluster = Cluster::new(&[1]);
-    cluster.run(60);
-    assert_eq!(cluster.history, [Ready]);
-    cluster.blocked.push(id(2));
-    cluster.run(15);
-    assert_eq!(cluster.history, [Ready, Disconnected]);
+    let mut leader = Leader::new(&[1]);
+    leader.run(60);
+    assert_eq!(leader.history, [Ready]);
+    leader.blocked.push(id(2));
+    leader.run(15);
+    assert_eq!(leader.history, [Ready, Disconnected]);
 }
 
 #[test]
 fn cloned_node_is_rejected_and_original_keeps_its_session() {
-    let mut cluster = Cluster::new(&[]);
+    let mut leader = Leader::new(&[]);
     for _ in 0..3 {
-        assert_eq!(cluster.open(WORKER, 9, 2), Err(SessionError::Contested(id(WORKER))));
-        cluster.run(2);
+        assert_eq!(leader.open(WORKER, 9, 2), Err(SessionError::Contested(id(WORKER))));
+        leader.run(2);
     }
-    assert!(matches!(cluster.open(WORKER, 9, 2), Err(SessionError::Duplicate { .. })));
-    assert!(cluster.dispatcher.is_open(id(WORKER), SessionId(1)));
+    assert!(matches!(leader.open(WORKER, 9, 2), Err(SessionError::Duplicate { .. })));
+    assert!(leader.dispatcher.is_open(id(WORKER), SessionId(1)));
 }
 
 #[test]
 fn restarted_node_is_accepted_once_its_old_session_is_silent() {
-    let mut cluster = Cluster::new(&[]);
-    cluster.open(WORKER, WORKER, 2).unwrap();
-    cluster.is_silent = true;
+    let mut leader = Leader::new(&[]);
+    leader.open(WORKER, WORKER, 2).unwrap();
+    leader.is_silent = true;
     for _ in 0..6 {
-        assert_eq!(cluster.open(WORKER, 9, 3), Err(SessionError::Contested(id(WORKER))));
-        cluster.run(1);
+        assert_eq!(leader.open(WORKER, 9, 3), Err(SessionError::Contested(id(WORKER))));
+        leader.run(1);
     }
-    cluster.open(WORKER, 9, 3).unwrap();
-    assert_eq!(cluster.history, [Ready]);
+    leader.open(WORKER, 9, 3).unwrap();
+    assert_eq!(leader.history, [Ready]);
 }

@@ -68,8 +68,8 @@ impl Renewals {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixture::{root_change, state_with_root};
     use crate::model::{Node, RotationStage};
-    use crate::root_rotation::tests::{change, state_of};
     use crate::store::Command;
 
     fn apply(state: &mut State, writes: Vec<Write>) {
@@ -91,10 +91,10 @@ mod tests {
 
     #[test]
     fn certificate_renewals_are_batched_and_not_blocked_by_unresponsive_nodes() {
-        let mut state = with_keys(state_of(50));
+        let mut state = with_keys(state_with_root(50));
         let mut renewals = Renewals::default();
         assert!(renewals.due(&state, |_| true, Timestamp(0)).is_empty());
-        apply(&mut state, vec![change(1, Some(2))]);
+        apply(&mut state, vec![root_change(1, Some(2))]);
         let stuck: Vec<NodeId> = renewals.due(&state, |_| true, Timestamp(0));
         assert_eq!(stuck.len(), CONCURRENCY_MAX);
         assert!(
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn node_without_recorded_key_is_asked_to_renew_its_certificate() {
-        let (mut state, mut renewals) = (state_of(2), Renewals::default());
+        let (mut state, mut renewals) = (state_with_root(2), Renewals::default());
         let [first, second] = [1, 2].map(NodeId::from_u128);
         let record = |node| vec![Write::NodeKey { node, proven: [1; 32], issued: [2; 32] }];
         apply(&mut state, record(first));
@@ -146,8 +146,8 @@ mod tests {
 
     #[test]
     fn ca_rotation_skips_disconnected_nodes_and_redundant_trust_reports() {
-        let mut state = with_keys(state_of(3));
-        apply(&mut state, vec![change(1, Some(2))]);
+        let mut state = with_keys(state_with_root(3));
+        apply(&mut state, vec![root_change(1, Some(2))]);
         let mut renewals = Renewals::default();
         let away = NodeId::from_u128(2);
         assert_eq!(renewals.due(&state, |node| node != away, Timestamp(0)).len(), 2);

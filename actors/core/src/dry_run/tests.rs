@@ -9,6 +9,7 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
 use super::*;
+use crate::fixture::{self, Cluster, deref_to_cluster, node_id as n};
 use crate::model::{
     Availability, ClusterContainer, ClusterContainerSpec, ContainerId, CreateRequest, Mount, MountKind, Node,
     NodeDescription, ObjectId, PortConfig, Resources, Service, ServiceMode, ServiceSpec, Slot, Task,
@@ -16,14 +17,10 @@ use crate::model::{
 };
 use crate::orchestrator::Orchestrator;
 use crate::scheduler::Scheduler;
-use crate::store::{Command, ContainerChange, Expect};
+use crate::store::ContainerChange;
 
 const START: Timestamp = Timestamp(1_000_000);
 const CPU: u64 = 1_000_000_000;
-
-fn n(number: u128) -> NodeId {
-    NodeId::from_u128(number)
-}
 
 fn node(number: u128) -> Node {
     let mut node = Node { id: n(number), ..Node::default() };
@@ -38,42 +35,29 @@ fn node(number: u128) -> Node {
 }
 
 fn service(number: u128, replicas: u64) -> Service {
-    let spec = ServiceSpec {
-        name: format!("s{number}"),
-        labels: BTreeMap::new(),
-        mode: ServiceMode::Replicated { replicas },
-        task: Arc::default(),
-        update: None,
-        rollback: None,
-        endpoint: Default::default(),
-    };
-    Service::new(ServiceId::from_u128(number), spec)
+    let mut service = fixture::service(number, &format!("s{number}"));
+    service.spec.mode = ServiceMode::Replicated { replicas };
+    service
 }
 
 /// Reference implementation for checking dry runs. It uses a fresh orchestrator and scheduler in
 /// each round, and its nodes report every task state.
-struct Cluster {
-    state: State,
-    now: Timestamp,
+#[derive(Clone)]
+struct Reference {
+    cluster: Cluster,
     rng: ChaCha8Rng,
 }
 
-impl Cluster {
+deref_to_cluster!(Reference, ());
+
+impl Reference {
     fn new(nodes: u128, services: Vec<Service>) -> Self {
-        let mut cluster = Self { state: State::default(), now: START, rng: ChaCha8Rng::seed_from_u64(7) };
-        cluster.write((1..=nodes).map(|number| Write::NodeCreate(Box::new(node(number)))).collect());
-        cluster.write(services.into_iter().map(|service| Write::ServiceCreate(Box::new(service))).collect());
-        cluster.settle();
-        cluster
-    }
-
-    fn commit(&mut self, expects: Vec<Expect>, writes: Vec<Write>) -> Result<(), ApplyError> {
-        let command = Command { term: None, at: self.now, expects, writes };
-        self.state.apply(self.state.applied() + 1, 0, command).map(drop)
-    }
-
-    fn write(&mut self, writes: Vec<Write>) {
-        self.commit(Vec::new(), writes).unwrap();
+        let mut reference = Self { cluster: Cluster::at(START), rng: ChaCha8Rng::seed_from_u64(7) };
+        reference.write_all((1..=nodes).map(|number| Write::NodeCreate(Box::new(node(number)))).collect());
+        reference
+            .write_all(services.into_iter().map(|service| Write::ServiceCreate(Box::new(service))).collect());
+        reference.settle();
+        reference
     }
 
     fn run_node(&mut self, task: &Task) -> bool {
@@ -94,7 +78,7 @@ impl Cluster {
                 _ => break,
             };
             let status = TaskStatus { state, at: self.now, ..TaskStatus::default() };
-            self.write(vec![Write::TaskStatus(task.id, status)]);
+            self.write_all(vec![Write::TaskStatus(task.id, status)]);
             moves = true;
             if state.is_terminal() {
                 break;
@@ -106,18 +90,17 @@ impl Cluster {
     fn settle(&mut self) {
         let started_at = self.now;
         for _ in 0..10_000 {
-            let plan =
-                Orchestrator::new(&self.state, started_at).decide(&self.state, self.now, &mut self.rng);
+            let plan = Orchestrator::new(&self.state, started_at).decide(
+                &self.cluster.state,
+                self.cluster.now,
+                &mut self.rng,
+            );
             let (wake_at, mut moves) = (plan.wake_at, !plan.is_empty());
-            for step in plan.steps {
-                self.commit(step.expects, step.writes).unwrap();
-            }
+            self.commit_steps(plan.steps);
             let plan = Scheduler::new(&self.state).decide(&self.state, self.now);
             let wake_at = wake_at.into_iter().chain(plan.wake_at).min();
             moves |= !plan.is_empty();
-            for step in plan.steps {
-                self.commit(step.expects, step.writes).unwrap();
-            }
+            self.commit_steps(plan.steps);
             for task in self.state.tasks().cloned().collect::<Vec<_>>() {
                 moves |= self.run_node(&task);
             }
@@ -134,14 +117,14 @@ impl Cluster {
         prediction(&self.state, writes, self.now, &mut ChaCha8Rng::seed_from_u64(99))
     }
 
-    fn change(&self, service: u128, change: impl FnOnce(&mut ServiceSpec)) -> Write {
+    fn spec_write(&self, service: u128, change: impl FnOnce(&mut ServiceSpec)) -> Write {
         let service = self.state.service(ServiceId::from_u128(service)).unwrap();
         let mut spec = service.spec.clone();
         change(&mut spec);
         Write::ServiceSpec(service.id, spec)
     }
 
-    fn availability(&self, node: u128, availability: Availability) -> Write {
+    fn availability_write(&self, node: u128, availability: Availability) -> Write {
         let spec = self.state.node(n(node)).unwrap().spec.clone();
         Write::NodeSpec(n(node), crate::model::NodeSpec { availability, ..spec })
     }
@@ -236,23 +219,23 @@ fn any_service(number: u128) -> impl Strategy<Value = Service> {
     )
 }
 
-impl Cluster {
+impl Reference {
     fn writes(&self, change: &Change) -> Write {
         match *change {
             Change::Create(replicas) => Write::ServiceCreate(Box::new(service(9, replicas))),
             Change::Remove(id) => Write::ServiceRemove(ServiceId::from_u128(id)),
-            Change::Scale(id, replicas) => self.change(id, |spec| {
+            Change::Scale(id, replicas) => self.spec_write(id, |spec| {
                 if !spec.mode.is_global() {
                     spec.mode = ServiceMode::Replicated { replicas };
                 }
             }),
-            Change::Image(id) => self.change(id, image("new")),
-            Change::Constrain(id, zone) => self.change(id, |spec| {
+            Change::Image(id) => self.spec_write(id, image("new")),
+            Change::Constrain(id, zone) => self.spec_write(id, |spec| {
                 let constraint = format!("node.labels.zone=={zone}").parse().unwrap();
                 Arc::make_mut(&mut spec.task).placement.constraints.push(constraint);
             }),
             Change::Availability(node, drain) => {
-                self.availability(node, if drain { Availability::Drain } else { Availability::Pause })
+                self.availability_write(node, if drain { Availability::Drain } else { Availability::Pause })
             }
             Change::Lose(node) => mark_node_down(n(node), self.now),
             Change::RemoveNode(node) => Write::NodeRemove(n(node)),
@@ -268,16 +251,16 @@ proptest! {
         services in (1..=3u128).map(any_service).collect::<Vec<_>>(),
         change in any_change(),
     ) {
-        let mut cluster = Cluster::new(5, services);
-        let writes = vec![cluster.writes(&change)];
-        let prediction = cluster.predict(writes.clone()).unwrap();
+        let mut reference = Reference::new(5, services);
+        let writes = vec![reference.writes(&change)];
+        let prediction = reference.predict(writes.clone()).unwrap();
         prop_assert!(prediction.is_complete);
-        let before = cluster.state.clone();
-        cluster.write(writes);
-        cluster.settle();
-        prop_assert_eq!(predicted_placement(&before, &prediction), count(live(&cluster.state)), "{:#?}", prediction.services);
+        let before = reference.state.clone();
+        reference.write_all(writes);
+        reference.settle();
+        prop_assert_eq!(predicted_placement(&before, &prediction), count(live(&reference.state)), "{:#?}", prediction.services);
         // Once the cluster has settled, an empty change predicts nothing.
-        prop_assert!(cluster.predict(Vec::new()).unwrap().is_empty());
+        prop_assert!(reference.predict(Vec::new()).unwrap().is_empty());
     }
 }
 
@@ -288,8 +271,8 @@ fn one(prediction: &Prediction) -> &ServicePrediction {
 
 #[test]
 fn dry_run_of_drain_predicts_moved_tasks_and_minimum_running_count() {
-    let cluster = Cluster::new(3, vec![service(1, 6)]);
-    let prediction = cluster.predict(vec![cluster.availability(3, Availability::Drain)]).unwrap();
+    let reference = Reference::new(3, vec![service(1, 6)]);
+    let prediction = reference.predict(vec![reference.availability_write(3, Availability::Drain)]).unwrap();
     let web = one(&prediction);
     assert_eq!(
         (web.object_change, prediction.objects[&ObjectId::Node(n(3))]),
@@ -313,8 +296,8 @@ fn predicted_update_batches_follow_parallelism_and_delay() {
     for (order, least) in [(UpdateOrder::StopFirst, 3), (UpdateOrder::StartFirst, 5)] {
         let mut web = service(1, 5);
         web.spec.update = Some(rules(order));
-        let cluster = Cluster::new(3, vec![web]);
-        let prediction = cluster.predict(vec![cluster.change(1, image("b"))]).unwrap();
+        let reference = Reference::new(3, vec![web]);
+        let prediction = reference.predict(vec![reference.spec_write(1, image("b"))]).unwrap();
         let web = one(&prediction);
         let waves: Vec<_> = web.waves.iter().map(|wave| (wave.after.as_secs(), wave.slots.len())).collect();
         assert_eq!(waves, [(0, 2), (10, 2), (20, 1)]);
@@ -324,11 +307,11 @@ fn predicted_update_batches_follow_parallelism_and_delay() {
 
 #[test]
 fn dry_run_predicts_paused_update_for_unschedulable_task() {
-    let cluster = Cluster::new(2, vec![service(1, 2)]);
+    let reference = Reference::new(2, vec![service(1, 2)]);
     let huge = |spec: &mut ServiceSpec| {
         Arc::make_mut(&mut spec.task).resources.reservations.nano_cpus = 99 * CPU;
     };
-    let prediction = cluster.predict(vec![cluster.change(1, huge)]).unwrap();
+    let prediction = reference.predict(vec![reference.spec_write(1, huge)]).unwrap();
     let web = one(&prediction);
     assert!(web.update_problem.as_ref().is_some_and(|state| state.is_paused()), "{web:#?}");
     let waits = |change: &TaskChange| matches!(change, TaskChange::Wait { from: Some(_), why } if why.contains("insufficient resources on 2 nodes"));
@@ -337,13 +320,13 @@ fn dry_run_predicts_paused_update_for_unschedulable_task() {
 
 #[test]
 fn dry_run_omits_pending_work_of_other_services() {
-    let mut cluster = Cluster::new(2, vec![service(1, 2), service(2, 1)]);
-    let task = cluster.state.tasks_of_service(ServiceId::from_u128(1)).next().unwrap().id;
+    let mut reference = Reference::new(2, vec![service(1, 2), service(2, 1)]);
+    let task = reference.state.tasks_of_service(ServiceId::from_u128(1)).next().unwrap().id;
     let failed = TaskStatus { state: TaskState::Failed, ..TaskStatus::default() };
-    cluster.write(vec![Write::TaskStatus(task, failed)]);
-    assert!(cluster.predict(Vec::new()).unwrap().is_empty());
+    reference.write_all(vec![Write::TaskStatus(task, failed)]);
+    assert!(reference.predict(Vec::new()).unwrap().is_empty());
     let scaled = |spec: &mut ServiceSpec| spec.mode = ServiceMode::Replicated { replicas: 2 };
-    let prediction = cluster.predict(vec![cluster.change(2, scaled)]).unwrap();
+    let prediction = reference.predict(vec![reference.spec_write(2, scaled)]).unwrap();
     assert_eq!(one(&prediction).name, "s2");
 }
 
@@ -355,34 +338,34 @@ fn dry_run_of_port_conflict_returns_error() {
             vec![PortConfig { published_port: 80, target_port: 80, ..PortConfig::default() }];
         service
     };
-    let cluster = Cluster::new(1, vec![port(1)]);
-    let rejected = cluster.predict(vec![Write::ServiceCreate(Box::new(port(2)))]);
+    let reference = Reference::new(1, vec![port(1)]);
+    let rejected = reference.predict(vec![Write::ServiceCreate(Box::new(port(2)))]);
     assert!(matches!(rejected, Err(ApplyError::PortTaken { published: 80, .. })), "{rejected:?}");
 }
 
 #[test]
 fn dry_run_plan_is_invalidated_only_by_changes_to_nodes_it_uses() {
-    let mut cluster = Cluster::new(4, vec![service(1, 3), service(2, 1)]);
-    let writes = vec![cluster.availability(1, Availability::Drain)];
-    let prediction = cluster.predict(writes.clone()).unwrap();
-    let expects = prediction.relies_on(&cluster.state, []);
+    let mut reference = Reference::new(4, vec![service(1, 3), service(2, 1)]);
+    let writes = vec![reference.availability_write(1, Availability::Drain)];
+    let prediction = reference.predict(writes.clone()).unwrap();
+    let expects = prediction.relies_on(&reference.state, []);
     let TaskChange::Move { to, .. } = one(&prediction).tasks.values().next().unwrap() else {
         panic!("{prediction:#?}")
     };
     let other = [2, 3, 4].into_iter().find(|number| n(*number) != *to).unwrap();
-    cluster.write(vec![cluster.availability(other, Availability::Pause)]);
-    let mut trial = Cluster { state: cluster.state.clone(), now: cluster.now, rng: cluster.rng.clone() };
-    assert_eq!(trial.commit(expects.clone(), writes.clone()), Ok(()));
-    cluster.write(vec![mark_node_down(*to, cluster.now)]);
-    let before = cluster.state.clone();
-    assert_eq!(cluster.commit(expects, writes), Err(ApplyError::OutOfSequence(ObjectId::Node(*to))));
-    assert!(cluster.state.nodes().eq(before.nodes()));
+    reference.cluster.write_all(vec![reference.availability_write(other, Availability::Pause)]);
+    let mut trial = reference.clone();
+    assert_eq!(trial.try_commit(expects.clone(), writes.clone()), Ok(()));
+    reference.cluster.write_all(vec![mark_node_down(*to, reference.now)]);
+    let before = reference.state.clone();
+    assert_eq!(reference.try_commit(expects, writes), Err(ApplyError::OutOfSequence(ObjectId::Node(*to))));
+    assert!(reference.state.nodes().eq(before.nodes()));
 }
 
 #[test]
 fn dry_run_of_large_update_stops_early_and_counts_remaining_tasks() {
-    let cluster = Cluster::new(5, vec![service(1, 1_000)]);
-    let prediction = cluster.predict(vec![cluster.change(1, image("b"))]).unwrap();
+    let reference = Reference::new(5, vec![service(1, 1_000)]);
+    let prediction = reference.predict(vec![reference.spec_write(1, image("b"))]).unwrap();
     let web = one(&prediction);
     assert!(
         !prediction.is_complete && web.tasks.len() > 10 && web.remaining_tasks > 500,
@@ -397,8 +380,8 @@ fn dry_run_of_job_predicts_all_its_tasks() {
     let mut job = service(1, 0);
     job.spec.mode = ServiceMode::ReplicatedJob { completions: 5, concurrent: 2 };
     job.spec.task = Arc::new(TaskSpec::default());
-    let cluster = Cluster::new(2, Vec::new());
-    let prediction = cluster.predict(vec![Write::ServiceCreate(Box::new(job))]).unwrap();
+    let reference = Reference::new(2, Vec::new());
+    let prediction = reference.predict(vec![Write::ServiceCreate(Box::new(job))]).unwrap();
     let job = one(&prediction);
     assert!(job.tasks.values().all(|change| matches!(change, TaskChange::Start { .. })));
     assert_eq!((job.tasks.len(), job.waves.iter().map(|wave| wave.slots.len()).max()), (5, Some(2)));
@@ -411,9 +394,9 @@ fn dry_run_excludes_runs_of_scheduled_jobs() {
     job.spec.labels.insert("shoal.schedule".into(), "* * * * *".into());
     let mut web = service(2, 3);
     web.spec.update = Some(UpdateConfig { delay: Duration::from_secs(600), ..UpdateConfig::default() });
-    let mut cluster = Cluster::new(2, vec![web]);
-    cluster.write(vec![Write::ServiceCreate(Box::new(job))]);
-    let prediction = cluster.predict(vec![cluster.change(2, image("b"))]).unwrap();
+    let mut reference = Reference::new(2, vec![web]);
+    reference.write_all(vec![Write::ServiceCreate(Box::new(job))]);
+    let prediction = reference.predict(vec![reference.spec_write(2, image("b"))]).unwrap();
     assert!(
         prediction.is_complete && prediction.duration == Duration::from_secs(1_200),
         "{:?}",
@@ -427,21 +410,21 @@ fn forced_run_of_scheduled_job_is_predicted() {
     let mut job = service(1, 0);
     job.spec.mode = ServiceMode::ReplicatedJob { completions: 2, concurrent: 2 };
     job.spec.labels.insert("shoal.schedule".into(), "@yearly".into());
-    let cluster = Cluster::new(2, vec![job]);
+    let reference = Reference::new(2, vec![job]);
     let run_now = |spec: &mut ServiceSpec| Arc::make_mut(&mut spec.task).force_update += 1;
-    let prediction = cluster.predict(vec![cluster.change(1, run_now)]).unwrap();
+    let prediction = reference.predict(vec![reference.spec_write(1, run_now)]).unwrap();
     assert_eq!((one(&prediction).name.as_str(), one(&prediction).tasks.len()), ("s1", 2));
 }
 
 #[test]
 fn dry_run_predicts_no_replacement_tasks_after_quorum_loss() {
-    let mut cluster = Cluster::new(5, vec![service(1, 5)]);
+    let mut reference = Reference::new(5, vec![service(1, 5)]);
     let role = |number| Write::NodeRole(n(number), Role::Manager);
-    cluster.write((1..=3).map(role).collect());
+    reference.write_all((1..=3).map(role).collect());
     let predicted = |lost: &[u128]| {
-        let writes = lost.iter().map(|number| mark_node_down(n(*number), cluster.now)).collect();
+        let writes = lost.iter().map(|number| mark_node_down(n(*number), reference.now)).collect();
         let prediction =
-            prediction(&cluster.state, writes, cluster.now, &mut ChaCha8Rng::seed_from_u64(1)).unwrap();
+            prediction(&reference.state, writes, reference.now, &mut ChaCha8Rng::seed_from_u64(1)).unwrap();
         (prediction.minority, prediction.services.is_empty())
     };
     assert_eq!(predicted(&[1, 4]), (None, false));
@@ -452,11 +435,12 @@ fn dry_run_predicts_no_replacement_tasks_after_quorum_loss() {
 fn dry_run_of_canary_update_predicts_one_extra_task_awaiting_promotion() {
     let mut canary = service(1, 4);
     canary.spec.labels.insert("shoal.update.canary".into(), "1".into());
-    let mut cluster = Cluster::new(4, vec![canary]);
-    let mut spec = cluster.state.service(ServiceId::from_u128(1)).unwrap().spec.clone();
+    let mut reference = Reference::new(4, vec![canary]);
+    let mut spec = reference.state.service(ServiceId::from_u128(1)).unwrap().spec.clone();
     Arc::make_mut(&mut spec.task).container.image = "b".into();
     let writes = vec![Write::ServiceSpec(ServiceId::from_u128(1), spec)];
-    let predicted = prediction(&cluster.state, writes, cluster.now, &mut cluster.rng).unwrap();
+    let predicted =
+        prediction(&reference.cluster.state, writes, reference.cluster.now, &mut reference.rng).unwrap();
     let tasks: Vec<_> = predicted.services[0].tasks.values().collect();
     assert!(matches!(tasks[..], [TaskChange::Start { .. }]), "{tasks:?}");
     assert!(predicted.services[0].update_problem.as_ref().is_some_and(|state| state.awaits_promotion()));
@@ -468,8 +452,8 @@ fn dry_run_keeps_task_with_local_volume_on_down_or_drained_node() {
     let mount =
         Mount { kind: MountKind::Volume, source: "data".into(), target: "/d".into(), ..Mount::default() };
     Arc::make_mut(&mut db.spec.task).container.mounts.push(mount);
-    let mut cluster = Cluster::new(2, vec![db]);
-    let home = cluster.state.tasks().find_map(|task| task.node_id).unwrap();
+    let mut reference = Reference::new(2, vec![db]);
+    let home = reference.state.tasks().find_map(|task| task.node_id).unwrap();
     let slot = Slot::Replica(1);
     let stays = |prediction: Prediction, problem: &str| {
         let db = &prediction.services[0];
@@ -477,24 +461,27 @@ fn dry_run_keeps_task_with_local_volume_on_down_or_drained_node() {
         assert!(*on == home && why.contains(problem) && db.volumes[&slot] == ["data"], "{db:?}");
         (db.running.before, db.running.after)
     };
-    assert_eq!(stays(cluster.predict(vec![mark_node_down(home, cluster.now)]).unwrap(), "is down"), (1, 0));
-    let update = cluster.predict(vec![cluster.change(1, image("db:2"))]).unwrap().services.remove(0);
+    assert_eq!(
+        stays(reference.predict(vec![mark_node_down(home, reference.now)]).unwrap(), "is down"),
+        (1, 0)
+    );
+    let update = reference.predict(vec![reference.spec_write(1, image("db:2"))]).unwrap().services.remove(0);
     assert_eq!(update.tasks[&slot], TaskChange::Replace { on: home });
     assert_eq!(update.volumes[&slot], ["data"]);
 
-    let drain = cluster.availability(home.as_u128(), Availability::Drain);
-    assert_eq!(stays(cluster.predict(vec![drain.clone()]).unwrap(), "is drained"), (1, 1));
-    cluster.write(vec![drain]);
-    assert!(cluster.predict(Vec::new()).unwrap().is_empty());
-    stays(cluster.predict(vec![cluster.change(1, image("db:2"))]).unwrap(), "is drained");
+    let drain = reference.availability_write(home.as_u128(), Availability::Drain);
+    assert_eq!(stays(reference.predict(vec![drain.clone()]).unwrap(), "is drained"), (1, 1));
+    reference.write_all(vec![drain]);
+    assert!(reference.predict(Vec::new()).unwrap().is_empty());
+    stays(reference.predict(vec![reference.spec_write(1, image("db:2"))]).unwrap(), "is drained");
 }
 
 #[test]
 fn dry_run_of_node_loss_predicts_pending_task_if_no_other_node_fits() {
     let mut web = service(1, 2);
     Arc::make_mut(&mut web.spec.task).placement.max_replicas = 1;
-    let cluster = Cluster::new(2, vec![web]);
-    let web = cluster.predict(vec![mark_node_down(n(1), cluster.now)]).unwrap().services.remove(0);
+    let reference = Reference::new(2, vec![web]);
+    let web = reference.predict(vec![mark_node_down(n(1), reference.now)]).unwrap().services.remove(0);
     let changes: Vec<&TaskChange> = web.tasks.values().collect();
     assert!(matches!(changes[..], [TaskChange::Wait { from, .. }] if *from == Some(n(1))), "{web:?}");
     assert_eq!((web.running.before, web.running.after), (2, 1));
@@ -502,7 +489,7 @@ fn dry_run_of_node_loss_predicts_pending_task_if_no_other_node_fits() {
 
 #[test]
 fn prediction_accounts_for_cluster_container_reservations() {
-    let mut cluster = Cluster::new(2, Vec::new());
+    let mut reference = Reference::new(2, Vec::new());
     let create = |number: u128, cpus: u64| {
         let resources = Resources { nano_cpus: cpus * CPU, ..Resources::default() };
         let spec = Arc::new(ClusterContainerSpec { resources, ..ClusterContainerSpec::default() });
@@ -510,12 +497,12 @@ fn prediction_accounts_for_cluster_container_reservations() {
         let container = ClusterContainer { id, name, spec, ..ClusterContainer::default() };
         ContainerChange::Create(Box::new(container.clone())).to(&container)
     };
-    cluster.write(vec![create(1, 6)]);
-    cluster.settle();
-    cluster.write((2..30).map(|number| create(number, 99)).collect());
+    reference.write_all(vec![create(1, 6)]);
+    reference.settle();
+    reference.write_all((2..30).map(|number| create(number, 99)).collect());
     let mut web = service(1, 3);
     Arc::make_mut(&mut web.spec.task).resources.reservations.nano_cpus = 4 * CPU;
-    let prediction = cluster.predict(vec![Write::ServiceCreate(Box::new(web))]).unwrap();
+    let prediction = reference.predict(vec![Write::ServiceCreate(Box::new(web))]).unwrap();
     let changes = || prediction.services[0].tasks.values();
     assert_eq!(changes().filter(|change| **change == TaskChange::Start { on: n(2) }).count(), 2);
     assert_eq!(changes().filter(|change| matches!(change, TaskChange::Wait { .. })).count(), 1);
@@ -524,8 +511,8 @@ fn prediction_accounts_for_cluster_container_reservations() {
 
 /// Returns two nodes with 8 CPUs each. The first has the containers `fixed`, which has no
 /// reschedule policy, `pinned`, which has a local volume, and `small` and `large`.
-fn cluster_with_containers() -> Cluster {
-    let mut cluster = Cluster::new(2, Vec::new());
+fn cluster_with_containers() -> Reference {
+    let mut reference = Reference::new(2, Vec::new());
     for (number, (name, cpus)) in (1..).zip([("fixed", 0), ("pinned", 0), ("small", 1), ("large", 6)]) {
         let spec = Arc::new(ClusterContainerSpec {
             resources: Resources { nano_cpus: cpus * CPU, ..Resources::default() },
@@ -540,15 +527,15 @@ fn cluster_with_containers() -> Cluster {
             ContainerChange::Assign(n(1)),
             ContainerChange::Created(number.to_string().repeat(64)),
         ];
-        cluster.write(changes.map(|change| change.to(&container)).into());
+        reference.write_all(changes.map(|change| change.to(&container)).into());
     }
-    cluster
+    reference
 }
 
 #[test]
 fn dry_run_of_node_loss_reschedules_containers_after_the_failure_delay() {
-    let cluster = cluster_with_containers();
-    let prediction = cluster.predict(vec![mark_node_down(n(1), cluster.now)]).unwrap();
+    let reference = cluster_with_containers();
+    let prediction = reference.predict(vec![mark_node_down(n(1), reference.now)]).unwrap();
     let moved = TaskChange::Move { from: n(1), to: n(2) };
     let stays = |why: &str| TaskChange::Stay { on: n(1), why: format!("node h1 is down: {why}") };
     let expected = [
@@ -563,12 +550,12 @@ fn dry_run_of_node_loss_reschedules_containers_after_the_failure_delay() {
 
 #[test]
 fn rescheduled_container_is_predicted_to_wait_if_tasks_hold_the_capacity() {
-    let mut cluster = cluster_with_containers();
+    let mut reference = cluster_with_containers();
     let mut web = service(1, 1);
     Arc::make_mut(&mut web.spec.task).resources.reservations.nano_cpus = 4 * CPU;
-    cluster.write(vec![Write::ServiceCreate(Box::new(web))]);
-    cluster.settle();
-    let containers = cluster.predict(vec![mark_node_down(n(1), cluster.now)]).unwrap().containers;
+    reference.write_all(vec![Write::ServiceCreate(Box::new(web))]);
+    reference.settle();
+    let containers = reference.predict(vec![mark_node_down(n(1), reference.now)]).unwrap().containers;
     assert_eq!(containers["small"], TaskChange::Move { from: n(1), to: n(2) });
     let TaskChange::Wait { from, why } = &containers["large"] else { panic!("{containers:?}") };
     assert!(*from == Some(n(1)) && why.contains("insufficient resources"), "{why}");
@@ -576,9 +563,9 @@ fn rescheduled_container_is_predicted_to_wait_if_tasks_hold_the_capacity() {
 
 #[test]
 fn dry_run_omits_containers_that_the_change_does_not_affect() {
-    let mut cluster = cluster_with_containers();
-    let drain = cluster.predict(vec![cluster.availability(1, Availability::Drain)]).unwrap();
+    let mut reference = cluster_with_containers();
+    let drain = reference.predict(vec![reference.availability_write(1, Availability::Drain)]).unwrap();
     assert_eq!(drain.containers, BTreeMap::new());
-    cluster.write(vec![mark_node_down(n(1), cluster.now)]);
-    assert!(cluster.predict(Vec::new()).unwrap().is_empty());
+    reference.cluster.write_all(vec![mark_node_down(n(1), reference.now)]);
+    assert!(reference.predict(Vec::new()).unwrap().is_empty());
 }

@@ -6,7 +6,7 @@
 mod checks;
 mod publisher;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod view;
 
 pub use checks::{CheckAction, CheckRunner, RunId};

@@ -6,6 +6,7 @@ use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
 
 use super::*;
+use crate::fixture::{Cluster, deref_to_cluster};
 use crate::labels::{HEAL_DISK, ServiceSettings};
 use crate::metrics::Sample;
 use crate::metrics_cache::NodeMetrics;
@@ -14,8 +15,7 @@ use crate::model::{
     ServiceMode, ServiceSpec, Slot, Task, TaskId, TaskSpec, TaskState, TaskStatus, UpdateState,
 };
 use crate::orchestrator::Orchestrator;
-use crate::plan::Step;
-use crate::store::{Command, Write};
+use crate::store::Write;
 
 const WEB: ServiceId = ServiceId::from_u128(9);
 const NODE: NodeId = NodeId::from_u128(1);
@@ -23,12 +23,14 @@ const TASK: TaskId = TaskId::from_u128(1);
 const LIMIT: u64 = 1000;
 const HOUR: Duration = Duration::from_hours(1);
 
-struct Cluster {
-    state: State,
+/// Runs the healer for a service with one running task.
+struct Healing {
+    cluster: Cluster,
     healer: Healer,
-    now: Timestamp,
     rng: ChaCha8Rng,
 }
+
+deref_to_cluster!(Healing, ());
 
 fn spec(labels: &[(&str, &str)], image: &str) -> ServiceSpec {
     let mut task = TaskSpec::default();
@@ -46,12 +48,11 @@ fn spec(labels: &[(&str, &str)], image: &str) -> ServiceSpec {
     }
 }
 
-impl Cluster {
+impl Healing {
     fn new(labels: &[(&str, &str)]) -> Self {
-        let mut cluster = Self {
-            state: State::default(),
+        let mut healing = Self {
+            cluster: Cluster::at(Timestamp(1_000_000_000)),
             healer: Healer::default(),
-            now: Timestamp(1_000_000_000),
             rng: ChaCha8Rng::seed_from_u64(1),
         };
         let service = Service::new(WEB, spec(labels, "web:1"));
@@ -62,21 +63,16 @@ impl Cluster {
             status: crate::model::NodeStatus { state: crate::model::NodeState::Ready, ..Default::default() },
             ..Node::default()
         };
-        cluster.write(vec![
+        healing.write_all(vec![
             Write::NodeCreate(Box::new(node)),
             Write::ServiceCreate(Box::new(service)),
             Write::audit(ObjectId::Service(WEB), AuditRecord::by_cluster("created")),
         ]);
-        let spec_version = cluster.state.applied();
-        cluster.write(vec![Write::TaskCreate(
+        let spec_version = healing.state.applied();
+        healing.write_all(vec![Write::TaskCreate(
             Task { node_id: Some(NODE), status, spec_version, ..task }.into(),
         )]);
-        cluster
-    }
-
-    fn write(&mut self, writes: Vec<Write>) {
-        let index = self.state.applied() + 1;
-        self.state.apply(index, 1, Command { at: self.now, writes, ..Command::default() }).unwrap();
+        healing
     }
 
     /// Reports these metrics every 3 s for `time` and applies the healer's actions. Returns their
@@ -85,7 +81,7 @@ impl Cluster {
         let end = self.now.plus(time);
         let mut log_message = Vec::new();
         while self.now < end {
-            self.now = self.now.plus(Duration::from_secs(3));
+            self.pass(Duration::from_secs(3));
             let mut cache = MetricsCache::default();
             let of = |task: &Arc<Task>| (task.id, Sample::default().with(Metric::Memory, memory(task.id)));
             let tasks = self.state.tasks().map(of).collect();
@@ -102,11 +98,11 @@ impl Cluster {
         responses: &BTreeMap<ServiceId, Comparison>,
         log_message: &mut Vec<String>,
     ) {
-        for action in self.healer.decide(&self.state, cache, responses, self.now, &mut self.rng) {
+        for action in
+            self.healer.decide(&self.cluster.state, cache, responses, self.cluster.now, &mut self.rng)
+        {
             log_message.push(action.log_message);
-            let Step { expects, writes } = action.step;
-            let command = Command { at: self.now, expects, writes, ..Command::default() };
-            self.state.apply(self.state.applied() + 1, 1, command).unwrap();
+            self.commit_steps([action.step]);
         }
     }
 
@@ -118,18 +114,18 @@ impl Cluster {
     /// entry holds the (responses, errors) that its worker reports.
     fn compare_nodes(&mut self, before: (f64, f64), nodes: &[(f64, f64)]) -> Vec<String> {
         self.healer = Healer::default();
-        self.write(self.state.tasks().map(|task| Write::TaskRemove(task.id)).collect());
+        self.cluster.write_all(self.state.tasks().map(|task| Write::TaskRemove(task.id)).collect());
         let service = Arc::clone(self.state.service(WEB).unwrap());
         let mut cache = MetricsCache::default();
         for (number, (responses, errors)) in (1u64..).zip(nodes) {
             let (id, node) = (TaskId::from_u128(number.into()), NodeId::from_u128(number.into()));
             if self.state.node(node).is_none() {
-                self.write(vec![Write::NodeCreate(Box::new(Node { id: node, ..Node::default() }))]);
+                self.write_all(vec![Write::NodeCreate(Box::new(Node { id: node, ..Node::default() }))]);
             }
             let task = Task::new(id, WEB, "web", Slot::Replica(number), Arc::clone(&service.spec.task));
             let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
             let task = Task { node_id: Some(node), status, spec_version: service.task_spec_version, ..task };
-            self.write(vec![Write::TaskCreate(task.into())]);
+            self.write_all(vec![Write::TaskCreate(task.into())]);
             let sample = Sample::default().with(Metric::Responses, *responses as f32);
             let tasks = vec![(id, sample.with(Metric::Errors, *errors as f32))];
             cache.take(node, NodeMetrics { tasks, ..NodeMetrics::default() }, self.now);
@@ -146,7 +142,7 @@ impl Cluster {
 
     fn deploy_revision(&mut self, labels: &[(&str, &str)], image: &str) {
         let audit_entry = AuditRecord::by_cluster("released");
-        self.write(vec![
+        self.write_all(vec![
             Write::ServiceSpec(WEB, spec(labels, image)),
             Write::audit(ObjectId::Service(WEB), audit_entry),
         ]);
@@ -155,48 +151,48 @@ impl Cluster {
 
 #[test]
 fn task_with_memory_leak_is_stopped_once_its_replacement_runs() {
-    let mut cluster = Cluster::new(&[("shoal.heal.memory", "90%")]);
+    let mut healing = Healing::new(&[("shoal.heal.memory", "90%")]);
     let leaks = |task: TaskId| if task == TASK { 950.0 } else { 100.0 };
-    assert_eq!(cluster.run(HOUR, 0.0, |_| 100.0), [] as [String; 0]);
-    let log_message = cluster.run(HOUR, 0.0, leaks);
+    assert_eq!(healing.run(HOUR, 0.0, |_| 100.0), [] as [String; 0]);
+    let log_message = healing.run(HOUR, 0.0, leaks);
     assert_eq!(log_message.len(), 1, "{log_message:?}");
     assert!(
         log_message[0].starts_with("web.1 is being replaced: its memory is nearly full"),
         "{log_message:?}"
     );
-    let replacement_task = cluster.state.replacement_task(TASK).unwrap().id;
-    let decide = |cluster: &mut Cluster| {
-        let mut orchestrator = Orchestrator::new(&cluster.state, Timestamp(0));
-        let plan = orchestrator.decide(&cluster.state, cluster.now, &mut cluster.rng);
+    let replacement_task = healing.state.replacement_task(TASK).unwrap().id;
+    let decide = |healing: &mut Healing| {
+        let mut orchestrator = Orchestrator::new(&healing.state, Timestamp(0));
+        let plan = orchestrator.decide(&healing.cluster.state, healing.cluster.now, &mut healing.rng);
         for step in plan.steps {
-            cluster.write(step.writes);
+            healing.write_all(step.writes);
         }
-        cluster.state.task(TASK).unwrap().desired
+        healing.state.task(TASK).unwrap().desired
     };
-    assert_eq!(decide(&mut cluster), TaskState::Running, "the old task must run until its replacement does");
+    assert_eq!(decide(&mut healing), TaskState::Running, "the old task must run until its replacement does");
     let status = |state| TaskStatus { state, ..TaskStatus::default() };
-    let mut other = cluster.state.clone();
-    cluster.write(vec![Write::TaskStatus(replacement_task, status(TaskState::Running))]);
-    assert_eq!(decide(&mut cluster), TaskState::Shutdown);
+    let mut other = healing.state.clone();
+    healing.write_all(vec![Write::TaskStatus(replacement_task, status(TaskState::Running))]);
+    assert_eq!(decide(&mut healing), TaskState::Shutdown);
     // If the replacement fails instead, the old task keeps running.
-    std::mem::swap(&mut cluster.state, &mut other);
-    cluster.write(vec![Write::TaskStatus(replacement_task, status(TaskState::Failed))]);
-    assert_eq!(decide(&mut cluster), TaskState::Running);
-    assert!(cluster.state.replacement_task(TASK).is_none());
+    std::mem::swap(&mut healing.state, &mut other);
+    healing.write_all(vec![Write::TaskStatus(replacement_task, status(TaskState::Failed))]);
+    assert_eq!(decide(&mut healing), TaskState::Running);
+    assert!(healing.state.replacement_task(TASK).is_none());
 }
 
 #[test]
 fn task_with_high_but_steady_memory_usage_is_not_replaced() {
-    let mut cluster = Cluster::new(&[("shoal.heal.memory", "90%")]);
-    assert_eq!(cluster.run(HOUR * 3, 0.0, |_| 950.0), [] as [String; 0]);
-    cluster.healer = Healer::default();
+    let mut healing = Healing::new(&[("shoal.heal.memory", "90%")]);
+    assert_eq!(healing.run(HOUR * 3, 0.0, |_| 950.0), [] as [String; 0]);
+    healing.healer = Healer::default();
     assert_eq!(
-        cluster.run(HOUR, 0.0, |_| 950.0),
+        healing.run(HOUR, 0.0, |_| 950.0),
         [] as [String; 0],
         "a new leader must not replace the task either"
     );
     assert_eq!(
-        cluster.run(HOUR, 0.0, |_| 960.0).len(),
+        healing.run(HOUR, 0.0, |_| 960.0).len(),
         1,
         "expected the task to be replaced once its memory grows again"
     );
@@ -204,62 +200,62 @@ fn task_with_high_but_steady_memory_usage_is_not_replaced() {
 
 #[test]
 fn fast_leaking_task_is_replaced_until_retry_limit() {
-    let mut cluster = Cluster::new(&[("shoal.heal.memory", "80%")]);
+    let mut healing = Healing::new(&[("shoal.heal.memory", "80%")]);
     // Each task would reach its limit within 100 s.
-    let life = |cluster: &mut Cluster| {
-        let old = cluster.state.tasks().next().unwrap().id;
+    let life = |healing: &mut Healing| {
+        let old = healing.state.tasks().next().unwrap().id;
         let mut steps = (0..LIMIT).step_by(30);
         let log_message =
-            steps.find_map(|used| cluster.run(Duration::from_secs(3), 0.0, |_| used as f32).pop())?;
-        let next = Task::clone(cluster.state.replacement_task(old).unwrap());
+            steps.find_map(|used| healing.run(Duration::from_secs(3), 0.0, |_| used as f32).pop())?;
+        let next = Task::clone(healing.state.replacement_task(old).unwrap());
         let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
-        cluster.write(vec![Write::TaskRemove(old), Write::TaskRemove(next.id)]);
-        cluster.write(vec![Write::TaskCreate(Task { node_id: Some(NODE), status, ..next }.into())]);
+        healing.write_all(vec![Write::TaskRemove(old), Write::TaskRemove(next.id)]);
+        healing.write_all(vec![Write::TaskCreate(Task { node_id: Some(NODE), status, ..next }.into())]);
         Some(log_message.contains("replacements stop"))
     };
-    assert_eq!([(); 5].map(|()| life(&mut cluster)), [Some(false), Some(false), Some(true), None, None]);
+    assert_eq!([(); 5].map(|()| life(&mut healing)), [Some(false), Some(false), Some(true), None, None]);
     let by = crate::model::Author::Client { name: "eva".into(), node: "h1".into() };
-    cluster.write(vec![Write::audit(ObjectId::Service(WEB), AuditRecord::new(by, "Limits"))]);
-    assert_eq!(life(&mut cluster), Some(false));
+    healing.write_all(vec![Write::audit(ObjectId::Service(WEB), AuditRecord::new(by, "Limits"))]);
+    assert_eq!(life(&mut healing), Some(false));
 }
 
 #[test]
 fn revision_with_errors_is_rolled_back_even_after_scaling_or_redeploy() {
     let labels = [("shoal.heal.errors", "2x")];
-    let mut cluster = Cluster::new(&labels);
-    cluster.deploy_revision(&labels, "web:2");
-    cluster.deploy_revision(&labels, "web:2");
+    let mut healing = Healing::new(&labels);
+    healing.deploy_revision(&labels, "web:2");
+    healing.deploy_revision(&labels, "web:2");
     let labels = [labels[0], ("team", "later")];
     let scaled =
         |image, replicas| ServiceSpec { mode: ServiceMode::Replicated { replicas }, ..spec(&labels, image) };
-    cluster.write(vec![Write::ServiceSpec(WEB, scaled("web:2", 4))]);
-    assert_eq!(cluster.compare((1e5, 0.0), (1e5, 1e4)).len(), 1);
-    assert_eq!(cluster.state.service(WEB).unwrap().spec, scaled("web:1", 4));
-    cluster.write(vec![Write::ServiceSpec(WEB, scaled("web:1", 5)), Write::ServiceUpdate(WEB, None)]);
-    assert!(cluster.compare((1e5, 0.0), (1e5, 1e5)).is_empty(), "expected no rollback to the bad revision");
+    healing.write_all(vec![Write::ServiceSpec(WEB, scaled("web:2", 4))]);
+    assert_eq!(healing.compare((1e5, 0.0), (1e5, 1e4)).len(), 1);
+    assert_eq!(healing.state.service(WEB).unwrap().spec, scaled("web:1", 4));
+    healing.write_all(vec![Write::ServiceSpec(WEB, scaled("web:1", 5)), Write::ServiceUpdate(WEB, None)]);
+    assert!(healing.compare((1e5, 0.0), (1e5, 1e5)).is_empty(), "expected no rollback to the bad revision");
 }
 
 #[test]
 fn task_is_not_replaced_for_brief_memory_spike_or_missing_metric() {
-    let mut cluster = Cluster::new(&[("shoal.heal.memory", "90%")]);
-    cluster.now = cluster.now.plus(HOUR);
+    let mut healing = Healing::new(&[("shoal.heal.memory", "90%")]);
+    healing.pass(HOUR);
     for _ in 0..10 {
-        assert!(cluster.run(Duration::from_mins(4), 0.0, |_| 999.0).is_empty());
-        assert!(cluster.run(Duration::from_secs(3), 0.0, |_| f32::NAN).is_empty());
+        assert!(healing.run(Duration::from_mins(4), 0.0, |_| 999.0).is_empty());
+        assert!(healing.run(Duration::from_secs(3), 0.0, |_| f32::NAN).is_empty());
     }
-    let mut without = Cluster::new(&[]);
+    let mut without = Healing::new(&[]);
     assert!(without.run(HOUR, 1.0, |_| 999.0).is_empty());
 }
 
 #[test]
 fn high_error_rate_triggers_one_rollback() {
     let labels = [("shoal.heal.errors", "2x")];
-    let mut cluster = Cluster::new(&labels);
+    let mut healing = Healing::new(&labels);
     assert!(
-        cluster.compare((1e5, 0.0), (1e5, 1e5)).is_empty(),
+        healing.compare((1e5, 0.0), (1e5, 1e5)).is_empty(),
         "expected no rollback for a service without a previous revision"
     );
-    cluster.deploy_revision(&labels, "web:2");
+    healing.deploy_revision(&labels, "web:2");
     for (before, since) in [
         ((1e5, 1e3), (1e5, 1.9e3)),
         // Too few responses or errors to justify a rollback.
@@ -269,97 +265,97 @@ fn high_error_rate_triggers_one_rollback() {
         ((1e5, 0.0), (1e5, 1.9e3)),
     ] {
         assert!(
-            cluster.compare(before, since).is_empty(),
+            healing.compare(before, since).is_empty(),
             "expected no rollback for (responses, errors) of {before:?} before and {since:?} since the update"
         );
     }
-    let log_message = cluster.compare((1e5, 1e3), (1e5, 5e3));
+    let log_message = healing.compare((1e5, 1e3), (1e5, 5e3));
     assert_eq!(
         log_message,
         ["web: rollback started because 5% of responses were errors, compared with 1% before \
              the update: Image web:2 -> web:1"]
     );
-    let web = cluster.state.service(WEB).unwrap();
+    let web = healing.state.service(WEB).unwrap();
     assert_eq!(web.spec.task.container.image, "web:1");
     assert!(matches!(web.update.as_ref().unwrap().state, UpdateState::RollbackStarted(_)));
-    assert!(cluster.compare((1e5, 1e3), (1e5, 5e4)).is_empty(), "a rollback must not be rolled back");
+    assert!(healing.compare((1e5, 1e3), (1e5, 5e4)).is_empty(), "a rollback must not be rolled back");
 }
 
 #[test]
 fn errors_reported_by_only_one_worker_trigger_no_rollback() {
     let labels = [("shoal.heal.errors", "2x")];
-    let mut cluster = Cluster::new(&labels);
-    cluster.deploy_revision(&labels, "web:2");
+    let mut healing = Healing::new(&labels);
+    healing.deploy_revision(&labels, "web:2");
     for nodes in [[(1e3, 0.0), (1e17, 1e17)], [(0.0, 0.0), (1e3, 1e3)], [(1e4, 190.0), (100.0, 100.0)]] {
-        assert_eq!(cluster.compare_nodes((1e5, 0.0), &nodes), [""; 0], "{nodes:?}");
+        assert_eq!(healing.compare_nodes((1e5, 0.0), &nodes), [""; 0], "{nodes:?}");
     }
-    let updating = crate::model::UpdateStatus::new(UpdateState::Updating, cluster.now);
-    cluster.write(vec![Write::ServiceUpdate(WEB, Some(updating))]);
+    let updating = crate::model::UpdateStatus::new(UpdateState::Updating, healing.now);
+    healing.write_all(vec![Write::ServiceUpdate(WEB, Some(updating))]);
     assert_eq!(
-        cluster.compare((1e5, 0.0), (1e3, 1e3)),
+        healing.compare((1e5, 0.0), (1e3, 1e3)),
         [""; 0],
         "expected no rollback for errors from a single node, even during an update"
     );
-    assert_eq!(cluster.compare_nodes((1e5, 0.0), &[(1e3, 100.0), (1e3, 50.0)]).len(), 1);
+    assert_eq!(healing.compare_nodes((1e5, 0.0), &[(1e3, 100.0), (1e3, 50.0)]).len(), 1);
 }
 
 #[test]
 fn automatic_rollback_does_not_count_as_manual_scaling() {
     let labels = [("shoal.heal.errors", "2x"), ("shoal.scale", "1..9"), ("shoal.scale.requests", "10")];
-    let mut cluster = Cluster::new(&labels);
-    let (mode, deployed_at) = (ServiceMode::Replicated { replicas: 4 }, cluster.now);
-    cluster.write(vec![
+    let mut healing = Healing::new(&labels);
+    let (mode, deployed_at) = (ServiceMode::Replicated { replicas: 4 }, healing.now);
+    healing.write_all(vec![
         Write::ServiceSpec(WEB, ServiceSpec { mode: mode.clone(), ..spec(&labels, "web:2") }),
         Write::audit(ObjectId::Service(WEB), AuditRecord::by_cluster("released")),
     ]);
-    cluster.now = cluster.now.plus(Duration::from_mins(10));
-    assert_eq!(cluster.compare((1e5, 0.0), (1e5, 1e4)).len(), 1);
-    assert_eq!(cluster.state.manually_scaled_at(WEB), Some(deployed_at));
-    assert_eq!(cluster.state.service(WEB).unwrap().spec.mode, mode);
+    healing.pass(Duration::from_mins(10));
+    assert_eq!(healing.compare((1e5, 0.0), (1e5, 1e4)).len(), 1);
+    assert_eq!(healing.state.manually_scaled_at(WEB), Some(deployed_at));
+    assert_eq!(healing.state.service(WEB).unwrap().spec.mode, mode);
 }
 
 #[test]
 fn revision_is_not_rolled_back_after_observation_window() {
     let labels = [("shoal.heal.errors", "2x")];
-    let mut cluster = Cluster::new(&labels);
-    cluster.deploy_revision(&labels, "web:2");
-    cluster.now = cluster.now.plus(COMPARISON_WINDOW);
-    assert!(cluster.compare((1e5, 0.0), (1e5, 1e5)).is_empty());
+    let mut healing = Healing::new(&labels);
+    healing.deploy_revision(&labels, "web:2");
+    healing.pass(COMPARISON_WINDOW);
+    assert!(healing.compare((1e5, 0.0), (1e5, 1e5)).is_empty());
 }
 
 #[test]
 fn full_disk_pauses_node_unless_user_overrides() {
-    let mut cluster = Cluster::new(&[]);
+    let mut healing = Healing::new(&[]);
     let minute = Duration::from_mins(1);
-    let label = |cluster: &mut Cluster, availability: Option<Availability>, label: Option<&str>| {
-        let mut spec = cluster.state.node(NODE).unwrap().spec.clone();
+    let label = |healing: &mut Healing, availability: Option<Availability>, label: Option<&str>| {
+        let mut spec = healing.state.node(NODE).unwrap().spec.clone();
         spec.availability = availability.unwrap_or(spec.availability);
         match label {
             Some(limit) => drop(spec.labels.insert(HEAL_DISK.key.into(), limit.into())),
             None => drop(spec.labels.remove(HEAL_DISK.key)),
         }
-        cluster.write(vec![Write::NodeSpec(NODE, spec)]);
+        healing.write_all(vec![Write::NodeSpec(NODE, spec)]);
     };
-    let availability = |cluster: &Cluster| cluster.state.node(NODE).unwrap().spec.availability;
-    label(&mut cluster, None, Some("90%"));
-    assert_eq!(cluster.run(minute, 0.95, |_| 0.0), [" accepts no new tasks: its disk is 95% full"]);
-    assert_eq!(availability(&cluster), Availability::Pause);
+    let availability = |healing: &Healing| healing.state.node(NODE).unwrap().spec.availability;
+    label(&mut healing, None, Some("90%"));
+    assert_eq!(healing.run(minute, 0.95, |_| 0.0), [" accepts no new tasks: its disk is 95% full"]);
+    assert_eq!(availability(&healing), Availability::Pause);
     assert!(
-        cluster.run(minute, 0.87, |_| 0.0).is_empty(),
+        healing.run(minute, 0.87, |_| 0.0).is_empty(),
         "expected no action while disk usage is within the hysteresis range"
     );
-    assert_eq!(cluster.run(minute, 0.8, |_| 0.0).len(), 1);
-    assert_eq!(availability(&cluster), Availability::Active);
-    cluster.run(minute, 0.95, |_| 0.0);
-    label(&mut cluster, Some(Availability::Active), Some("90%"));
+    assert_eq!(healing.run(minute, 0.8, |_| 0.0).len(), 1);
+    assert_eq!(availability(&healing), Availability::Active);
+    healing.run(minute, 0.95, |_| 0.0);
+    label(&mut healing, Some(Availability::Active), Some("90%"));
     assert!(
-        cluster.run(minute, 0.99, |_| 0.0).is_empty(),
+        healing.run(minute, 0.99, |_| 0.0).is_empty(),
         "expected a node that a user reactivated not to be paused again"
     );
-    label(&mut cluster, Some(Availability::Drain), None);
-    assert_eq!(cluster.run(minute, 0.99, |_| 0.0).len(), 1);
-    assert_eq!(availability(&cluster), Availability::Drain);
-    assert!(cluster.run(minute, 0.99, |_| 0.0).is_empty());
+    label(&mut healing, Some(Availability::Drain), None);
+    assert_eq!(healing.run(minute, 0.99, |_| 0.0).len(), 1);
+    assert_eq!(availability(&healing), Availability::Drain);
+    assert!(healing.run(minute, 0.99, |_| 0.0).is_empty());
 }
 
 #[test]

@@ -4,9 +4,10 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
+use crate::fixture::{self, Cluster};
 use crate::labels::{BALANCE, ServiceSettings, bind_address};
 use crate::model::*;
-use crate::store::{Command, State, Write, tests as store};
+use crate::store::{Command, Write};
 
 fn ids(numbers: &[u128]) -> Vec<TaskId> {
     numbers.iter().map(|number| TaskId::from_u128(*number)).collect()
@@ -23,7 +24,7 @@ fn backend(task: u128, node: u128) -> Backend {
 }
 
 fn service(id: u128, published: u16) -> Service {
-    let mut service = store::service(id, &format!("s{id}"));
+    let mut service = fixture::service(id, &format!("s{id}"));
     if published != 0 {
         let port = PortConfig { target_port: 80, published_port: published, ..PortConfig::default() };
         service.spec.endpoint.ports.push(port);
@@ -33,18 +34,18 @@ fn service(id: u128, published: u16) -> Service {
 
 fn task(id: u128, service: u128, node: u128, state: TaskState) -> Task {
     let status = TaskStatus { state, ..TaskStatus::default() };
-    Task { node_id: Some(NodeId::from_u128(node)), status, ..(*store::task(id, service)).clone() }
+    Task { node_id: Some(NodeId::from_u128(node)), status, ..(*fixture::task(id, service)).clone() }
 }
 
-/// A state and a route table that is updated only from its events.
+/// A cluster and a route table that is updated only from its events.
 struct Followed {
-    state: State,
+    cluster: Cluster,
     table: RouteTable,
 }
 
 impl Followed {
     fn new() -> Self {
-        let mut followed = Self { state: State::default(), table: RouteTable::default() };
+        let mut followed = Self { cluster: Cluster::at(Timestamp(0)), table: RouteTable::default() };
         for id in 1..=3 {
             let status = NodeStatus { state: NodeState::Ready, ..NodeStatus::default() };
             let node = Node { id: NodeId::from_u128(id), status, ..Node::default() };
@@ -58,12 +59,12 @@ impl Followed {
 
     fn write(&mut self, writes: Vec<Write>) -> Vec<Routes> {
         let command = Command { writes, ..Command::default() };
-        let applied = self.state.apply(self.state.applied() + 1, 1, command).unwrap_or_default();
+        let applied = self.cluster.apply(command).unwrap_or_default();
         let mut dirty = DirtyRoutes::new();
         for event in &applied.events {
-            self.table.touch(&self.state, event.object, event.kind, &mut dirty);
+            self.table.touch(&self.cluster.state, event.object, event.kind, &mut dirty);
         }
-        self.table.renew(&self.state, &dirty)
+        self.table.renew(&self.cluster.state, &dirty)
     }
 
     fn backends(&self) -> Vec<TaskId> {
@@ -159,7 +160,7 @@ fn running_task_receives_no_traffic_while_its_node_is_down() {
         let status = NodeStatus { state, ..NodeStatus::default() };
         assert_eq!(followed.write(vec![Write::NodeStatus(NodeId::from_u128(1), status)]).len(), 1);
         assert_eq!(followed.backends(), expected);
-        assert_eq!(followed.table.complete(), RouteTable::new(&followed.state).complete());
+        assert_eq!(followed.table.complete(), RouteTable::new(&followed.cluster.state).complete());
     }
 }
 
@@ -255,7 +256,7 @@ fn cluster_container_route_follows_its_current_copy() {
     // and 2.
     let mut after = |write| {
         followed.write(vec![write]);
-        assert!(followed.table.routes().eq(RouteTable::new(&followed.state).routes()));
+        assert!(followed.table.routes().eq(RouteTable::new(&followed.cluster.state).routes()));
         let route = followed.table.routes().next()?;
         let listens = [one, two].map(|node| !route.ports.is_empty() && !route.is_bound_by_engine(node));
         Some((route.ports.len(), route.networks.len(), route.backends.len(), listens))
@@ -291,7 +292,7 @@ fn standalone_container_is_routable_only_while_created_and_its_node_is_up() {
     assert_eq!(changed[0].networks[0].aliases, ["alias", "0123456789ab"]);
     let task = id.as_task();
     assert_eq!(followed.backends(), [task]);
-    assert_eq!(RouteTable::new(&followed.state).routes().count(), 1);
+    assert_eq!(RouteTable::new(&followed.cluster.state).routes().count(), 1);
     let status = |state| Write::NodeStatus(node, NodeStatus { state, ..NodeStatus::default() });
     followed.write(vec![status(NodeState::Down)]);
     assert_eq!(followed.backends(), []);
@@ -364,7 +365,7 @@ fn task_hostname_resolves_while_task_receives_traffic() {
     assert_eq!(answer(&followed), Answer::Empty);
     let status = |state| Write::TaskStatus(id, TaskStatus { state, ..TaskStatus::default() });
     followed.write(vec![status(TaskState::Running)]);
-    let address = followed.state.task(id).unwrap().networks[0].addresses[0];
+    let address = followed.cluster.state.task(id).unwrap().networks[0].addresses[0];
     assert_eq!(answer(&followed), Answer::Addresses(vec![address]));
     for (state, expected) in
         [(NodeState::Down, Answer::Empty), (NodeState::Ready, Answer::Addresses(vec![address]))]
@@ -411,9 +412,13 @@ fn dotted_hostname_is_withheld_with_a_warning_only_if_the_node_can_choose_it() {
             at: Timestamp::default(),
         };
         followed.write(vec![Write::TaskCreate(new), assign]);
-        assert_eq!(Route::for_hostname(&followed.state, id).is_some(), resolves, "{template} on {host}");
         assert_eq!(
-            hostname_warning(&followed.state, &service.spec).is_none(),
+            Route::for_hostname(&followed.cluster.state, id).is_some(),
+            resolves,
+            "{template} on {host}"
+        );
+        assert_eq!(
+            hostname_warning(&followed.cluster.state, &service.spec).is_none(),
             resolves,
             "{template} on {host}"
         );
@@ -446,9 +451,12 @@ fn network_with_local_driver_has_no_addresses_or_route() {
     std::sync::Arc::make_mut(&mut web.spec.task).networks = vec![NetworkAttachment::new(id, vec![])];
     let network = Network { id, spec, ..Network::default() };
     followed.write(vec![Write::NetworkCreate(Box::new(network)), Write::ServiceCreate(Box::new(web))]);
-    let web = followed.state.service(ServiceId::from_u128(1)).unwrap();
+    let web = followed.cluster.state.service(ServiceId::from_u128(1)).unwrap();
     assert_eq!(web.networks, [ServiceNetwork { network: id, addresses: Vec::new() }]);
-    assert_eq!((followed.state.free_addresses(id).0, followed.table.routes().count()), (usize::MAX, 0));
+    assert_eq!(
+        (followed.cluster.state.free_addresses(id).0, followed.table.routes().count()),
+        (usize::MAX, 0)
+    );
 }
 
 /// Returns a write that attaches a container on `node` to the test network.
@@ -522,10 +530,10 @@ proptest! {
             for routes in followed.write(vec![write]) {
                 routes.apply_to(&mut received);
             }
-            let rebuilt = RouteTable::new(&followed.state);
+            let rebuilt = RouteTable::new(&followed.cluster.state);
             prop_assert_eq!(followed.table.complete(), rebuilt.complete());
             prop_assert_eq!(vec![Routes::Complete(received.values().cloned().collect())], rebuilt.complete());
-            let broken = crate::check::check(&followed.state);
+            let broken = crate::check::check(&followed.cluster.state);
             prop_assert!(!broken.iter().any(|v| matches!(v, crate::check::Violation::DuplicatePort { .. })), "{:?}", broken);
         }
     }

@@ -9,6 +9,7 @@ use super::*;
 use crate::auth::Denied;
 use crate::catalog::*;
 use crate::discovery::{Body, Consistency, Mutation, Operation, Query, RequestError, Response};
+use crate::fixture::{root_change, state_with_root};
 use crate::grants::Grants;
 use crate::kv::{Entry, KvError, Op, SessionId, Value, Verb};
 use crate::labels::DATACENTER;
@@ -16,7 +17,6 @@ use crate::model::{
     Cluster, ClusterId, ManagerStatus, Network, NetworkId, NetworkSpec, NodeId, Pool, Secret, TaskId,
     Timestamp,
 };
-use crate::root_rotation::tests::{change, state_of};
 use crate::store::{ApplyError, Command, State, Write};
 
 const EXPIRY: Timestamp = Timestamp(1_000);
@@ -55,7 +55,7 @@ fn redeem(name: &str, digest: u8, profile: Arc<Profile>) -> PeerWrite {
 
 #[test]
 fn token_works_once_for_its_datacenter_until_it_expires() {
-    let mut state = state_of(1);
+    let mut state = state_with_root(1);
     let invalid = Err(PeeringError::InvalidToken.into());
     write(&mut state, invite("west", 1, Some("service:web:read"))).unwrap();
     assert_eq!(write(&mut state, redeem("west", 2, profile(7, 1, 1))), invalid);
@@ -74,7 +74,7 @@ fn token_works_once_for_its_datacenter_until_it_expires() {
 
 #[test]
 fn removal_revokes_the_peer_and_its_unused_token() {
-    let mut state = state_of(1);
+    let mut state = state_with_root(1);
     for change in [invite("west", 1, None), redeem("west", 1, profile(7, 1, 1)), invite("west", 2, None)] {
         write(&mut state, change).unwrap();
     }
@@ -86,7 +86,7 @@ fn removal_revokes_the_peer_and_its_unused_token() {
 
 #[test]
 fn new_token_restores_a_peering_but_cannot_take_over_another_peer() {
-    let mut state = state_of(1);
+    let mut state = state_with_root(1);
     for change in [invite("west", 1, Some("key:a:write")), redeem("west", 1, profile(7, 50, 1))] {
         write(&mut state, change).unwrap();
     }
@@ -106,7 +106,7 @@ fn new_token_restores_a_peering_but_cannot_take_over_another_peer() {
 
 #[test]
 fn only_a_newer_profile_of_the_same_cluster_is_stored() {
-    let mut state = state_of(1);
+    let mut state = state_with_root(1);
     write(&mut state, PeerWrite::Add { name: "west".into(), profile: profile(7, 5, 1), exports: None })
         .unwrap();
     for (sent, stored) in [
@@ -121,7 +121,7 @@ fn only_a_newer_profile_of_the_same_cluster_is_stored() {
 
 #[test]
 fn profile_that_was_sent_before_a_new_token_is_ignored() {
-    let mut state = state_of(1);
+    let mut state = state_with_root(1);
     for change in [
         invite("west", 1, None),
         redeem("west", 1, profile(7, 1, 1)),
@@ -139,7 +139,7 @@ fn peer_cannot_have_the_name_of_this_cluster() {
     let add = PeerWrite::Add { name: "west".into(), profile: profile(7, 1, 1), exports: None };
     let clash = Err(PeeringError::SameName("west".into()));
     for change in [invite("west", 1, None), add] {
-        let mut state = state_of(1);
+        let mut state = state_with_root(1);
         assert_eq!(state.peers().check(&change, "west", Timestamp(0)), clash);
         assert_eq!(state.peers().check(&change, "east", Timestamp(0)), Ok(()));
         write(&mut state, change).unwrap();
@@ -149,13 +149,13 @@ fn peer_cannot_have_the_name_of_this_cluster() {
 
 #[test]
 fn second_of_a_concurrent_rename_and_peering_is_rejected() {
-    let mut cluster = Cluster::clone(state_of(1).cluster().unwrap());
+    let mut cluster = Cluster::clone(state_with_root(1).cluster().unwrap());
     cluster.spec.labels.insert(DATACENTER.key.into(), "west".into());
     let rename = Write::Cluster(Box::new(cluster));
     let add = PeerWrite::Add { name: "west".into(), profile: profile(7, 1, 1), exports: None };
     for peering in [invite("west", 1, None), add].map(|it| Write::Peer(Box::new(it))) {
         for (first, second) in [(&rename, &peering), (&peering, &rename)] {
-            let mut state = state_of(1);
+            let mut state = state_with_root(1);
             apply(&mut state, first.clone());
             let result = apply_at(&mut state, vec![second.clone()], Timestamp(0));
             assert_eq!(result, Err(PeeringError::SameName("west".into()).into()));
@@ -166,7 +166,7 @@ fn second_of_a_concurrent_rename_and_peering_is_rejected() {
 
 #[test]
 fn peers_are_limited() {
-    let mut state = state_of(1);
+    let mut state = state_with_root(1);
     let mut add = |number: usize| {
         let profile = profile(10 + number as u128, 1, 1);
         write(&mut state, PeerWrite::Add { name: format!("peer{number}"), profile, exports: None })
@@ -178,7 +178,7 @@ fn peers_are_limited() {
 
 #[test]
 fn profile_lists_keys_only_while_a_former_manager_may_have_the_root_key() {
-    let (mut state, node) = (state_of(2), NodeId::from_u128(1));
+    let (mut state, node) = (state_with_root(2), NodeId::from_u128(1));
     apply(&mut state, Write::NodeManager(node, Some(ManagerStatus { addr: "192.0.2.1:2377".into() })));
     apply(&mut state, Write::NodeKey { node, proven: [1; 32], issued: [1; 32] });
     let accepts = |state: &State| {
@@ -189,7 +189,7 @@ fn profile_lists_keys_only_while_a_former_manager_may_have_the_root_key() {
     assert_eq!(accepts(&state), (1, true, true));
     apply(&mut state, Write::RootKeyExposed);
     assert_eq!(accepts(&state), (1, true, false));
-    apply(&mut state, change(1, Some(2)));
+    apply(&mut state, root_change(1, Some(2)));
     assert_eq!(accepts(&state), (2, true, false));
 }
 
@@ -254,7 +254,7 @@ proptest! {
     fn importer_has_exactly_the_exported_services(
         steps in prop::collection::vec((0..3u8, 0..4u8, any::<bool>(), 0..3usize), 1..30),
     ) {
-        let (mut state, mut exporter, mut importer) = (state_of(1), Exporter::default(), Importer::default());
+        let (mut state, mut exporter, mut importer) = (state_with_root(1), Exporter::default(), Importer::default());
         apply(&mut state, Write::Catalog(CatalogWrite::PutNode(Box::new(node()))));
         for (service, id, is_added, exports) in steps {
             let (service, id) = (format!("s{service}"), id.to_string());
@@ -276,7 +276,7 @@ proptest! {
 
 #[test]
 fn exported_entries_have_no_probe_secrets_or_overlay_addresses() {
-    let mut state = state_of(1);
+    let mut state = state_with_root(1);
     let pool = Pool { subnet: "10.9.0.0/24".parse().unwrap(), gateway: [10, 9, 0, 1].into(), range: None };
     let spec = NetworkSpec { name: "net".into(), pools: vec![pool], ..NetworkSpec::default() };
     let network = Network { id: NetworkId::from_u128(1), spec, ..Network::default() };

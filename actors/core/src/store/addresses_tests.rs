@@ -1,9 +1,9 @@
 use proptest::prelude::*;
 
-use super::super::tests::{service, task};
 use super::super::{Command, Write};
 use super::*;
 use crate::check::check;
+use crate::fixture::{service, task};
 use crate::model::{
     AttachmentId, Node, NodeState, NodeStatus, ObjectId, ServiceId, TaskId, TaskStatus, Timestamp,
 };

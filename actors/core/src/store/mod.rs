@@ -17,7 +17,7 @@ mod snapshot;
 mod state;
 pub(crate) mod task_specs;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod version_gate;
 mod weight;
 

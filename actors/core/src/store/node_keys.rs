@@ -66,7 +66,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::root_rotation::tests::state_of;
+    use crate::fixture::state_with_root;
     use crate::store::{Command, Write};
 
     const NODE: NodeId = NodeId::from_u128(1);
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn node_with_wrong_key_is_rejected_until_keys_are_reset() {
-        let mut state = state_of(2);
+        let mut state = state_with_root(2);
         let verify = |state: &State, key| state.verify_peer(NODE, &[key; 32], Role::Worker);
         assert_eq!((verify(&state, 9), state.nodes_without_keys().count()), (Ok(()), 2));
         apply(&mut state, renewal(1, 2)).unwrap();
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn peer_verification_rejects_removed_node_and_worker_claiming_manager_role() {
-        let mut state = state_of(1);
+        let mut state = state_with_root(1);
         apply(&mut state, renewal(1, 1)).unwrap();
         assert_eq!(state.verify_peer(NODE, &[1; 32], Role::Manager), Err(PeerError::NotManager(NODE)));
         apply(&mut state, Write::NodeRemove(NODE)).unwrap();

@@ -121,9 +121,9 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::service;
     use super::super::{Command, Write};
     use super::*;
+    use crate::fixture::service;
     use crate::model::limits::PORTS_MAX;
 
     fn port(mode: PortMode, published: u16) -> PortConfig {

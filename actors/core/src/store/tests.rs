@@ -3,36 +3,8 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::*;
+use crate::fixture::{service, task};
 use crate::model::*;
-
-pub(crate) fn service(id: u128, name: &str) -> Service {
-    Service::new(
-        ServiceId::from_u128(id),
-        ServiceSpec {
-            name: name.into(),
-            labels: Default::default(),
-            mode: ServiceMode::Replicated { replicas: 1 },
-            task: Arc::default(),
-            update: None,
-            rollback: None,
-            endpoint: EndpointSpec::default(),
-        },
-    )
-}
-
-pub(crate) fn task(id: u128, service: u128) -> Arc<Task> {
-    Arc::new(Task {
-        ports: vec![],
-        status: TaskStatus::default(),
-        ..Task::new(
-            TaskId::from_u128(id),
-            ServiceId::from_u128(service),
-            "web",
-            Slot::Replica(1),
-            Arc::default(),
-        )
-    })
-}
 
 fn node(id: u128) -> Box<Node> {
     Box::new(Node { id: NodeId::from_u128(id), ..Node::default() })

@@ -191,7 +191,8 @@ fn expanded_hostname_or_volume_name_that_is_too_long_is_rejected() {
     let long = "{{.Task.ID}}".repeat(20);
     let (field, error) = expand_container(|spec| spec.hostname.clone_from(&long)).unwrap_err();
     assert_eq!((field.as_str(), error.problem), ("Hostname", Problem::TooLong(HOST_NAME_BYTES_MAX)));
-    let mount = Mount::at_data(MountKind::Volume, &long);
+    let mount =
+        Mount { kind: MountKind::Volume, source: long.clone(), target: "/data".into(), ..Mount::default() };
     let (field, error) = expand_container(|spec| spec.mounts = vec![mount]).unwrap_err();
     assert_eq!((field.as_str(), error.problem), ("Mounts.0.Source", Problem::TooLong(VOLUME_NAME_BYTES_MAX)));
 }

@@ -49,8 +49,8 @@ fn cluster_writes((kind, a, b, c): Step) -> Vec<Write> {
     vec![write]
 }
 
-fn writes(lab: &Lab, step @ (kind, a, b, c): Step) -> Vec<Write> {
-    let inside = lab.try_inside(if kind % 2 == 0 { 10 + a + 3 * b } else { 100 + a }, "service:*:write");
+fn writes(cluster: &Cluster, step @ (kind, a, b, c): Step) -> Vec<Write> {
+    let inside = cluster.try_inside(if kind % 2 == 0 { 10 + a + 3 * b } else { 100 + a }, "service:*:write");
     let caller = inside.filter(|_| kind < 20).unwrap_or_else(|| operator(a));
     let (address, id) = (caller.addresses[0].to_string(), b.to_string());
     let mutation = match kind {
@@ -62,21 +62,21 @@ fn writes(lab: &Lab, step @ (kind, a, b, c): Step) -> Vec<Write> {
         24 => maintenance(Some(id.as_str()).filter(|_| b > 1), c < 2),
         _ => Mutation::AgentDeregisterService(id),
     };
-    plan(&lab.state, &caller, &mutation).unwrap_or_default()
+    plan(&cluster.state, &caller, &mutation).unwrap_or_default()
 }
 
 /// Applies each group of steps as one command, and calls `check` with the states around it.
 fn run(commands: Vec<Vec<Step>>, mut check: impl FnMut(&State, &State)) {
-    let mut lab = Lab::new();
+    let mut cluster = Cluster::with_consul_api();
     for id in 1..=3 {
         let service = Service::new(ServiceId::from_u128(id), spec(id, 1));
-        lab.apply(vec![Write::ServiceCreate(Box::new(service))]);
+        cluster.write_all(vec![Write::ServiceCreate(Box::new(service))]);
     }
     for command in commands {
-        let before = lab.state.clone();
-        let all = command.into_iter().flat_map(|step| writes(&lab, step)).collect();
-        let _ = lab.try_apply(all);
-        check(&before, &lab.state);
+        let before = cluster.state.clone();
+        let all = command.into_iter().flat_map(|step| writes(&cluster, step)).collect();
+        let _ = cluster.try_commit(Vec::new(), all);
+        check(&before, &cluster.state);
     }
 }
 
@@ -97,9 +97,10 @@ proptest! {
             full.stamp(state.catalog(), u64::MAX);
             assert_eq!(changes(state.catalog(), &full), []);
             if state.has_consul_api() {
-                let mut restarted = Lab { state: state.clone() };
-                restarted.apply(vec![setting(false)]);
-                restarted.apply(vec![setting(true)]);
+                let mut restarted = Cluster::without_consul_api();
+restarted.state = state.clone();
+                restarted.write_all(vec![setting(false)]);
+                restarted.write_all(vec![setting(true)]);
                 // The ID of an instance keeps the former name of a renamed node.
                 let describe = |it: ServiceEntry| {
                     let mut service = it.instance.service.clone();

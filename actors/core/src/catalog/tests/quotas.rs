@@ -10,12 +10,12 @@ fn other() -> Caller {
 
 /// Applies requests without checking the invariants after each, until one exceeds a quota. Returns
 /// the number of accepted requests and the error.
-fn fill(lab: &mut Lab, mutation: impl Fn(usize) -> Mutation) -> (usize, String) {
+fn fill(cluster: &mut Cluster, mutation: impl Fn(usize) -> Mutation) -> (usize, String) {
     for number in 0..10_000 {
-        match plan(&lab.state, &operator(1), &mutation(number)) {
+        match plan(&cluster.state, &operator(1), &mutation(number)) {
             Ok(writes) => {
                 let command = Command { writes, ..Command::default() };
-                lab.state.apply(lab.state.applied() + 1, 1, command).unwrap();
+                cluster.state.apply(cluster.state.applied() + 1, 1, command).unwrap();
             }
             Err(RequestError::Quota(message)) => return (number, message),
             Err(error) => panic!("{error}"),
@@ -37,57 +37,59 @@ fn checks(service_id: &str, notes_bytes: usize) -> Vec<CheckSpec> {
 
 #[test]
 fn client_can_fill_only_its_part_of_the_catalog() {
-    let mut lab = Lab::new();
+    let mut cluster = Cluster::with_consul_api();
     let large = |number: usize| {
         let registration = registration(Some(definition("a", "", "")), checks("a", OUTPUT_BYTES_MAX));
         external(&format!("ext{number}"), "10.9.9.9", registration)
     };
-    let (count, error) = fill(&mut lab, large);
+    let (count, error) = fill(&mut cluster, large);
     assert!(error.contains("a client can register at most 32 MiB"), "{error}");
-    lab.allow(&other(), &large(count));
-    assert_eq!(plan(&lab.state, &other(), &large(0)), Ok(Vec::new()));
+    cluster.allow(&other(), &large(count));
+    assert_eq!(plan(&cluster.state, &other(), &large(0)), Ok(Vec::new()));
     let (mut restored, empty) = (Catalog::default(), Catalog::default());
-    lab.state
+    cluster
+        .state
         .catalog()
         .records_not_in(&empty)
         .into_iter()
         .for_each(|record| restored.restore(record, &empty));
-    assert!(restored == *lab.state.catalog());
-    lab.allow(&operator(1), &deregister("ext0", "", ""));
-    lab.allow(&operator(1), &large(count + 1));
+    assert!(restored == *cluster.state.catalog());
+    cluster.allow(&operator(1), &deregister("ext0", "", ""));
+    cluster.allow(&operator(1), &large(count + 1));
 }
 
 #[test]
 fn client_can_fill_only_its_part_of_a_node() {
-    let mut lab = Lab::new();
+    let mut cluster = Cluster::with_consul_api();
     let probed = |number: usize| agent("a", &number.to_string(), "", vec![ttl(); 32]);
-    assert_eq!(fill(&mut lab, probed).0, 32);
-    lab.allow(&other(), &probed(32));
+    assert_eq!(fill(&mut cluster, probed).0, 32);
+    cluster.allow(&other(), &probed(32));
 
     let passive = |number: usize| {
         let id = number.to_string();
         external("ext", "10.9.9.9", registration(Some(definition("b", &id, "")), checks(&id, 0)))
     };
-    let (count, error) = fill(&mut lab, passive);
+    let (count, error) = fill(&mut cluster, passive);
     assert!(error.contains("of this client on this node"), "{error}");
-    lab.allow(&other(), &passive(count));
+    cluster.allow(&other(), &passive(count));
 }
 
 #[test]
 fn result_that_repeats_large_node_checks_is_rejected() {
-    let mut lab = Lab::new();
-    lab.allow(&operator(1), &external("ext", "10.9.9.9", registration(None, checks("", OUTPUT_BYTES_MAX))));
+    let mut cluster = Cluster::with_consul_api();
+    cluster
+        .allow(&operator(1), &external("ext", "10.9.9.9", registration(None, checks("", OUTPUT_BYTES_MAX))));
     let instance = |number: usize| external_service("ext", "10.9.9.9", "a", &number.to_string());
-    let writes = (0..512).flat_map(|number| plan(&lab.state, &operator(1), &instance(number)).unwrap());
-    lab.apply(writes.collect());
-    let sources = Sources { state: &lab.state, imports: &Default::default(), leader: None };
+    let writes = (0..512).flat_map(|number| plan(&cluster.state, &operator(1), &instance(number)).unwrap());
+    cluster.write_all(writes.collect());
+    let sources = Sources { state: &cluster.state, imports: &Default::default(), leader: None };
     let result = evaluate(sources, &operator(1), &Query::Service("a".into()));
     assert!(matches!(result, Err(RequestError::TooLarge(_))));
 }
 
 #[test]
 fn node_with_large_metadata_does_not_make_the_list_of_checks_too_large() {
-    let mut lab = Lab::new();
+    let mut cluster = Cluster::with_consul_api();
     let pair = |number| (format!("{number:x<128}"), "x".repeat(512));
     let meta = (0..validate::META_MAX).map(pair).collect();
     let node = Box::new(CatalogNode { name: "ext".into(), meta, ..CatalogNode::default() });
@@ -96,8 +98,8 @@ fn node_with_large_metadata_does_not_make_the_list_of_checks_too_large() {
         CatalogWrite::PutCheck(Box::new(Check { node: "ext".into(), spec, ..Check::default() }))
     };
     let writes = [CatalogWrite::PutNode(node)].into_iter().chain((0..2_000).map(check));
-    lab.apply(writes.map(Write::Catalog).collect());
-    let sources = Sources { state: &lab.state, imports: &Default::default(), leader: None };
+    cluster.write_all(writes.map(Write::Catalog).collect());
+    let sources = Sources { state: &cluster.state, imports: &Default::default(), leader: None };
     let bytes = evaluate(sources, &operator(1), &Query::Checks).unwrap().body.bytes();
     assert!((2_000 * 256..2 << 20).contains(&bytes), "{bytes}");
 }
@@ -105,10 +107,10 @@ fn node_with_large_metadata_does_not_make_the_list_of_checks_too_large() {
 /// Only the ties of changed objects are visited, so they must be found under any spelling.
 #[test]
 fn change_ends_exactly_the_sessions_that_are_tied_to_it() {
-    let mut lab = Lab::new();
-    lab.allow(&operator(1), &agent("a", "", "", vec![ttl()]));
-    lab.allow(&operator(1), &update("service:a", Health::Passing));
-    lab.allow(&operator(1), &external_service("Ext", "10.9.9.9", "b", ""));
+    let mut cluster = Cluster::with_consul_api();
+    cluster.allow(&operator(1), &agent("a", "", "", vec![ttl()]));
+    cluster.allow(&operator(1), &update("service:a", Health::Passing));
+    cluster.allow(&operator(1), &external_service("Ext", "10.9.9.9", "b", ""));
     for (id, node, checks) in [(1, "H1", &["service:a"][..]), (2, "eXT", &[]), (3, "h1", &[])] {
         let spec = Box::new(SessionSpec {
             name: String::new(),
@@ -120,12 +122,12 @@ fn change_ends_exactly_the_sessions_that_are_tied_to_it() {
             behavior: Behavior::Release,
         });
         let owner = Principal::Administrator;
-        lab.apply(vec![Write::Kv(KvWrite::SessionCreate { id: SessionId(id), spec, owner })]);
+        cluster.write_all(vec![Write::Kv(KvWrite::SessionCreate { id: SessionId(id), spec, owner })]);
     }
     for (mutation, remaining) in
         [(update("service:a", Health::Critical), &[2, 3][..]), (deregister("ext", "", ""), &[3])]
     {
-        lab.allow(&operator(1), &mutation);
-        assert_eq!(lab.state.kv().sessions().map(|it| it.id.0).collect::<Vec<_>>(), remaining);
+        cluster.allow(&operator(1), &mutation);
+        assert_eq!(cluster.state.kv().sessions().map(|it| it.id.0).collect::<Vec<_>>(), remaining);
     }
 }

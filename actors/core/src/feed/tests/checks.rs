@@ -5,8 +5,8 @@ use crate::discovery::Mutation;
 use crate::feed::checks::WRITES_MAX;
 
 /// A runner on node 1, whose probes return `result` and whose writes go to a real catalog.
-struct Harness {
-    lab: Lab,
+struct Agent {
+    cluster: Cluster,
     runner: CheckRunner,
     now: Duration,
     result: CheckStatus,
@@ -19,10 +19,10 @@ fn status(health: Health, output: &str) -> CheckStatus {
     CheckStatus { health, output: output.into() }
 }
 
-impl Harness {
+impl Agent {
     fn new(kind: CheckKind, deregister_after: Option<Duration>) -> Self {
-        let mut harness = Self {
-            lab: Lab::new(),
+        let mut node = Self {
+            cluster: Cluster::with_consul_api(),
             runner: CheckRunner::default(),
             now: Duration::ZERO,
             result: status(Health::Passing, "ok"),
@@ -31,17 +31,17 @@ impl Harness {
             writes: 0,
         };
         let checks = vec![CheckSpec { kind, deregister_after, ..CheckSpec::default() }];
-        harness.client(&Mutation::AgentRegister(registration(Some(definition("web", "web", "")), checks)));
-        harness
+        node.client(&Mutation::AgentRegister(registration(Some(definition("web", "web", "")), checks)));
+        node
     }
 
     fn client(&mut self, mutation: &Mutation) {
-        self.lab.allow(&operator(1), mutation);
+        self.cluster.allow(&operator(1), mutation);
         self.feed();
     }
 
     fn feed(&mut self) {
-        self.runner.set_checks(view_of(&self.lab, &Imports::new()).checks(node_id(1)), self.now);
+        self.runner.set_checks(view_of(&self.cluster, &Imports::new()).checks(node_id(1)), self.now);
     }
 
     fn pass(&mut self) {
@@ -58,7 +58,7 @@ impl Harness {
             CheckAction::Write(id, mutation) => {
                 self.writes += 1;
                 if self.has_quorum {
-                    self.lab.allow(&runner(1), &mutation);
+                    self.cluster.allow(&runner(1), &mutation);
                 }
                 self.runner.written(&id, self.has_quorum, self.now);
                 self.feed();
@@ -74,7 +74,7 @@ impl Harness {
             self.runner.poll(self.now).into_iter().for_each(|action| self.perform(action));
         }
         self.now = end;
-        self.lab.health("web").pop()
+        self.cluster.health("web").pop()
     }
 }
 
@@ -84,104 +84,104 @@ fn probe() -> CheckKind {
 
 #[test]
 fn only_changed_probe_results_are_written() {
-    let mut harness = Harness::new(probe(), None);
-    assert_eq!((harness.wait(50), harness.probes, harness.writes), (Some(Health::Passing), 11, 1));
-    harness.result = status(Health::Critical, "refused");
-    assert_eq!((harness.wait(5), harness.writes), (Some(Health::Critical), 2));
-    harness.result = status(Health::Critical, "timeout");
-    assert_eq!((harness.wait(59), harness.writes), (Some(Health::Critical), 2));
-    assert_eq!((harness.wait(100), harness.writes), (Some(Health::Critical), 3));
+    let mut node = Agent::new(probe(), None);
+    assert_eq!((node.wait(50), node.probes, node.writes), (Some(Health::Passing), 11, 1));
+    node.result = status(Health::Critical, "refused");
+    assert_eq!((node.wait(5), node.writes), (Some(Health::Critical), 2));
+    node.result = status(Health::Critical, "timeout");
+    assert_eq!((node.wait(59), node.writes), (Some(Health::Critical), 2));
+    assert_eq!((node.wait(100), node.writes), (Some(Health::Critical), 3));
 }
 
 #[test]
 fn failed_write_is_retried_with_backoff() {
-    let mut harness = Harness::new(probe(), None);
-    harness.has_quorum = false;
-    assert_eq!((harness.wait(20), harness.writes), (Some(Health::Critical), 7));
-    harness.has_quorum = true;
-    assert_eq!(harness.wait(4), Some(Health::Passing));
+    let mut node = Agent::new(probe(), None);
+    node.has_quorum = false;
+    assert_eq!((node.wait(20), node.writes), (Some(Health::Critical), 7));
+    node.has_quorum = true;
+    assert_eq!(node.wait(4), Some(Health::Passing));
 }
 
 #[test]
 fn ttl_expires_only_without_refreshes() {
-    let mut harness = Harness::new(ttl(), None);
+    let mut node = Agent::new(ttl(), None);
     for _ in 0..5 {
-        harness.pass();
-        assert_eq!((harness.wait(29), harness.writes), (Some(Health::Passing), 0));
+        node.pass();
+        assert_eq!((node.wait(29), node.writes), (Some(Health::Passing), 0));
     }
-    assert_eq!((harness.wait(1), harness.writes), (Some(Health::Critical), 1));
-    assert_eq!(harness.runner.next_poll_at(), None);
+    assert_eq!((node.wait(1), node.writes), (Some(Health::Critical), 1));
+    assert_eq!(node.runner.next_poll_at(), None);
 }
 
 #[test]
 fn short_ttl_expires_without_delay() {
     let ttl = Duration::from_millis(100);
-    let mut harness = Harness::new(CheckKind::Ttl(ttl), None);
-    harness.pass();
-    harness.now += ttl;
-    assert_eq!(harness.wait(0), Some(Health::Critical));
+    let mut node = Agent::new(CheckKind::Ttl(ttl), None);
+    node.pass();
+    node.now += ttl;
+    assert_eq!(node.wait(0), Some(Health::Critical));
 }
 
 #[test]
 fn refresh_is_restored_after_an_expiry_has_overtaken_it() {
-    let mut harness = Harness::new(ttl(), None);
-    harness.pass();
-    harness.now += Duration::from_secs(30);
-    let expiry = harness.runner.poll(harness.now).remove(0);
-    harness.pass();
-    harness.perform(expiry);
-    assert_eq!([harness.wait(0), harness.wait(1)], [Some(Health::Critical), Some(Health::Passing)]);
+    let mut node = Agent::new(ttl(), None);
+    node.pass();
+    node.now += Duration::from_secs(30);
+    let expiry = node.runner.poll(node.now).remove(0);
+    node.pass();
+    node.perform(expiry);
+    assert_eq!([node.wait(0), node.wait(1)], [Some(Health::Critical), Some(Health::Passing)]);
 }
 
 #[test]
 fn update_is_kept_if_the_feed_shows_it_before_the_refresh() {
     for (seconds, before) in [(1, Health::Passing), (31, Health::Critical)] {
-        let mut harness = Harness::new(ttl(), None);
-        harness.pass();
-        assert_eq!(harness.wait(seconds), Some(before));
-        harness.client(&update("service:web", Health::Warning));
-        assert_eq!([harness.wait(1), harness.wait(30)], [Some(Health::Warning), Some(Health::Critical)]);
+        let mut node = Agent::new(ttl(), None);
+        node.pass();
+        assert_eq!(node.wait(seconds), Some(before));
+        node.client(&update("service:web", Health::Warning));
+        assert_eq!([node.wait(1), node.wait(30)], [Some(Health::Warning), Some(Health::Critical)]);
     }
 }
 
 #[test]
 fn ttl_does_not_expire_while_the_client_retries_without_quorum() {
-    let mut harness = Harness::new(ttl(), None);
-    harness.pass();
+    let mut node = Agent::new(ttl(), None);
+    node.pass();
     for _ in 0..5 {
-        assert_eq!(harness.wait(20), Some(Health::Passing));
-        harness.runner.refresh("service:web", None, harness.now);
+        assert_eq!(node.wait(20), Some(Health::Passing));
+        node.runner.refresh("service:web", None, node.now);
     }
-    assert_eq!(harness.wait(30), Some(Health::Critical));
+    assert_eq!(node.wait(30), Some(Health::Critical));
 }
 
 #[test]
 fn instance_is_removed_after_being_critical_without_interruption() {
-    let mut harness = Harness::new(probe(), Some(Duration::from_secs(60)));
+    let mut node = Agent::new(probe(), Some(Duration::from_secs(60)));
     for (health, seconds) in [(Health::Critical, 50), (Health::Warning, 5), (Health::Critical, 64)] {
-        harness.result = status(health, "");
-        assert_eq!(harness.wait(seconds), Some(health));
+        node.result = status(health, "");
+        assert_eq!(node.wait(seconds), Some(health));
     }
-    assert_eq!(harness.wait(1), None);
+    assert_eq!(node.wait(1), None);
 }
 
 #[test]
 fn result_of_a_replaced_definition_is_ignored() {
-    let mut harness = Harness::new(probe(), None);
-    let outdated = harness.runner.poll(harness.now).remove(0);
-    harness.client(&agent("web", "web", "", vec![http("http://127.0.0.1/new")]));
-    harness.perform(outdated);
-    assert!(matches!(harness.runner.poll(harness.now)[..], [CheckAction::Probe(..)]));
+    let mut node = Agent::new(probe(), None);
+    let outdated = node.runner.poll(node.now).remove(0);
+    node.client(&agent("web", "web", "", vec![http("http://127.0.0.1/new")]));
+    node.perform(outdated);
+    assert!(matches!(node.runner.poll(node.now)[..], [CheckAction::Probe(..)]));
 }
 
 #[test]
 fn concurrent_writes_are_limited() {
-    let mut harness = Harness::new(ttl(), None);
-    harness.client(&agent("db", "db", "", vec![ttl(); 2 * WRITES_MAX]));
-    harness.now += Duration::from_secs(30);
-    let first = harness.runner.poll(harness.now);
-    assert_eq!((first.len(), harness.runner.next_poll_at()), (WRITES_MAX, None));
-    first.into_iter().for_each(|action| harness.perform(action));
-    harness.wait(0);
-    assert_eq!(harness.writes, 2 * WRITES_MAX + 1);
+    let mut node = Agent::new(ttl(), None);
+    node.client(&agent("db", "db", "", vec![ttl(); 2 * WRITES_MAX]));
+    node.now += Duration::from_secs(30);
+    let first = node.runner.poll(node.now);
+    assert_eq!((first.len(), node.runner.next_poll_at()), (WRITES_MAX, None));
+    first.into_iter().for_each(|action| node.perform(action));
+    node.wait(0);
+    assert_eq!(node.writes, 2 * WRITES_MAX + 1);
 }

@@ -16,7 +16,7 @@ fn snapshot(view: &View, node: u128) -> View {
     received
 }
 
-fn change(lab: &mut Lab, imports: &mut Imports, (action, node, number): (u8, u128, u8)) {
+fn change(cluster: &mut Cluster, imports: &mut Imports, (action, node, number): (u8, u128, u8)) {
     let (name, id) = (format!("s{}", number % 2), format!("i{number}"));
     let mutation = match action {
         0 | 1 => agent(&name, &id, "", vec![ttl()]),
@@ -26,19 +26,21 @@ fn change(lab: &mut Lab, imports: &mut Imports, (action, node, number): (u8, u12
         5 => deregister(&format!("e{node}"), "", ""),
         6 => maintenance(None, number < 2),
         7 => {
-            return lab
-                .apply(vec![node_status(node, if number < 2 { NodeState::Down } else { NodeState::Ready })]);
+            return cluster.write_all(vec![node_status(
+                node,
+                if number < 2 { NodeState::Down } else { NodeState::Ready },
+            )]);
         }
-        8 => return lab.apply(vec![setting(number > 0)]),
+        8 => return cluster.write_all(vec![setting(number > 0)]),
         9 => {
             let renamed = description(node, &format!("{}{node}", ["a", "h", "z", "H"][usize::from(number)]));
-            return lab.apply(vec![Write::NodeDescription(node_id(node), renamed)]);
+            return cluster.write_all(vec![Write::NodeDescription(node_id(node), renamed)]);
         }
         10 => return drop(imports.insert(format!("dc{node}"), import(&name, "10.9.0.1", number < 3))),
         _ => return drop(imports.remove(&format!("dc{node}"))),
     };
     // Requests for missing objects fail and change nothing.
-    let _ = lab.request(&operator(node), &mutation);
+    let _ = cluster.request(&operator(node), &mutation);
 }
 
 proptest! {
@@ -48,16 +50,16 @@ proptest! {
     fn snapshot_and_changes_equal_the_full_view(
         steps in prop::collection::vec(((0..12u8, 1..=3u128, 0..4u8), any::<bool>(), any::<bool>()), 1..40),
     ) {
-        let (mut lab, mut imports) = (Lab::new(), Imports::new());
+        let (mut cluster, mut imports) = (Cluster::with_consul_api(), Imports::new());
         let (mut publisher, mut subscriber) = (Publisher::default(), Subscriber::new(node_id(1)));
         let mut received = View::default();
         for (step, is_published, is_sent) in steps {
-            change(&mut lab, &mut imports, step);
+            change(&mut cluster, &mut imports, step);
             if !is_published {
                 continue;
             }
-            let (before, full) = (publisher.view().clone(), view_of(&lab, &imports));
-            let is_changed = publisher.update(lab.state.clone(), Arc::new(imports.clone()));
+            let (before, full) = (publisher.view().clone(), view_of(&cluster, &imports));
+            let is_changed = publisher.update(cluster.state.clone(), Arc::new(imports.clone()));
             prop_assert_eq!(publisher.view(), &full);
             prop_assert!(is_changed || before == full);
             if is_sent {
@@ -70,26 +72,26 @@ proptest! {
 
 #[test]
 fn large_view_is_split_and_completed_by_its_last_frame() {
-    let mut lab = Lab::new();
+    let mut cluster = Cluster::with_consul_api();
     for number in 0..2 * CHANGES_MAX {
-        lab.allow(&operator(1), &agent("web", &format!("web{number}"), "", Vec::new()));
+        cluster.allow(&operator(1), &agent("web", &format!("web{number}"), "", Vec::new()));
     }
-    let (view, mut subscriber) = (view_of(&lab, &Imports::new()), Subscriber::new(node_id(1)));
+    let (view, mut subscriber) = (view_of(&cluster, &Imports::new()), Subscriber::new(node_id(1)));
     let updates = subscriber.updates(&view, 7);
     assert_eq!(updates.iter().map(|it| it.completes).collect::<Vec<_>>(), [None, None, Some(7)]);
     assert!(updates.iter().all(|it| it.changes.len() <= CHANGES_MAX));
     assert_eq!(snapshot(&view, 1).instances(None, "web").count(), 2 * CHANGES_MAX);
     assert_eq!(subscriber.updates(&view, 8), []);
-    lab.allow(&operator(1), &maintenance(Some("web0"), true));
-    let updates = subscriber.updates(&view_of(&lab, &Imports::new()), 9);
+    cluster.allow(&operator(1), &maintenance(Some("web0"), true));
+    let updates = subscriber.updates(&view_of(&cluster, &Imports::new()), 9);
     assert_eq!(updates.iter().map(|it| it.changes.len()).collect::<Vec<_>>(), [1]);
 }
 
 #[test]
 fn node_receives_only_its_own_checks() {
-    let mut lab = Lab::new();
-    lab.allow(&operator(2), &agent("web", "web", "", vec![http("http://127.0.0.1/secret")]));
-    let view = view_of(&lab, &Imports::new());
+    let mut cluster = Cluster::with_consul_api();
+    cluster.allow(&operator(2), &agent("web", "web", "", vec![http("http://127.0.0.1/secret")]));
+    let view = view_of(&cluster, &Imports::new());
     assert_eq!([1, 2, 3].map(|node| snapshot(&view, node).checks(node_id(2)).count()), [0, 1, 0]);
     assert_eq!(snapshot(&view, 2).member_name(node_id(2)), Some("h2"));
     assert_eq!(view.checks(node_id(1)).count(), 0);
@@ -97,6 +99,7 @@ fn node_receives_only_its_own_checks() {
 
 #[test]
 fn feed_is_one_empty_frame_while_the_api_is_off() {
-    let updates = Subscriber::new(node_id(1)).updates(&view_of(&Lab::off(), &Imports::new()), 3);
+    let updates =
+        Subscriber::new(node_id(1)).updates(&view_of(&Cluster::without_consul_api(), &Imports::new()), 3);
     assert_eq!(updates, [Update { changes: Vec::new(), completes: Some(3) }]);
 }

@@ -12,7 +12,9 @@ use crate::model::{
 
 fn service(source: &str, labels: &[(&str, &str)]) -> ServiceSpec {
     let mut task = TaskSpec::default();
-    task.container.mounts.push(Mount::at_data(MountKind::Volume, source));
+    let mount =
+        Mount { kind: MountKind::Volume, source: source.into(), target: "/data".into(), ..Mount::default() };
+    task.container.mounts.push(mount);
     ServiceSpec {
         name: "db".into(),
         labels: labels.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect(),

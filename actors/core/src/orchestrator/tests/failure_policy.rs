@@ -27,7 +27,7 @@ fn replacement_delay(world: &mut World) -> Option<u64> {
 }
 
 fn delay_after_loss(mut world: World) -> Option<u64> {
-    world.node_state(world.live()[0].node_id.unwrap(), NodeState::Down);
+    world.cluster.node_state(world.live()[0].node_id.unwrap(), NodeState::Down);
     replacement_delay(&mut world)
 }
 

@@ -130,7 +130,7 @@ fn job_rollback_clears_update_status() {
     let former = world.state.service(S).unwrap().previous_spec.clone().unwrap();
     world.write(Write::ServiceSpec(S, former));
     let back = UpdateState::RollbackStarted(RollbackCause::User);
-    world.write(Write::ServiceUpdate(S, Some(UpdateStatus::new(back, world.now))));
+    world.cluster.write(Write::ServiceUpdate(S, Some(UpdateStatus::new(back, world.now))));
     world.settle();
     end(&mut world, TaskState::Complete);
     assert_eq!((world.update_state(), done(&world)), (None, 1));
@@ -161,7 +161,8 @@ fn job_task_completing_during_shutdown_is_not_rerun() {
     scale(&mut world, 1);
     // This plan is made before the task completes and committed afterwards.
     let late = world.decide();
-    let mut other = World { state: world.state.clone(), ..World::new(2) };
+    let mut other = World::new(2);
+    other.state = world.state.clone();
     other.report(first.id, TaskState::Complete);
     let rejected = late.steps.into_iter().all(|step| other.try_commit(step.expects, step.writes).is_err());
     assert!(rejected);

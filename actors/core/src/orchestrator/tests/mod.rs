@@ -27,20 +27,17 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
 use super::Orchestrator;
-use crate::check::{Violation, check, check_transition, converged};
+use crate::check::{check_transition, converged};
+use crate::fixture::{Cluster, Observer, data_mount, deref_to_cluster, node_id as n};
 use crate::model::{
-    Availability, Meta, Node, NodeDescription, NodeId, NodeState, NodeStatus, ObjectId, Platform, Resources,
-    RestartCondition, RestartPolicy, Service, ServiceId, ServiceMode, ServiceSpec, Slot, Task, TaskId,
-    TaskSpec, TaskState, TaskStatus, Timestamp, UpdateConfig, UpdateState,
+    Availability, Meta, Node, NodeId, NodeState, NodeStatus, ObjectId, RestartCondition, RestartPolicy,
+    Service, ServiceId, ServiceMode, ServiceSpec, Slot, Task, TaskId, TaskSpec, TaskState, TaskStatus,
+    Timestamp, UpdateConfig, UpdateState,
 };
 use crate::plan::Plan;
-use crate::store::{ApplyError, Command, Expect, State, Write};
+use crate::store::{ApplyError, Command, Event, Expect, State, Write};
 
 const S: ServiceId = ServiceId::from_u128(900);
-
-fn n(number: u128) -> NodeId {
-    NodeId::from_u128(number)
-}
 
 fn spec(image: &str) -> TaskSpec {
     let mut spec = TaskSpec::default();
@@ -48,11 +45,17 @@ fn spec(image: &str) -> TaskSpec {
     spec
 }
 
-/// A simulated cluster with virtual time and no real network.
+impl Observer for Orchestrator {
+    fn follow(&mut self, state: &State, events: &[Event], _: Timestamp) {
+        for event in events {
+            self.observe(state, event);
+        }
+    }
+}
+
+/// Runs the orchestrator of a cluster, and simulates its scheduler and nodes.
 struct World {
-    state: State,
-    orchestrator: Orchestrator,
-    now: Timestamp,
+    cluster: Cluster<Orchestrator>,
     rng: ChaCha8Rng,
     /// Partitioned nodes. They send no reports, but their containers keep running.
     cut_off: BTreeSet<NodeId>,
@@ -63,72 +66,30 @@ struct World {
     /// The containers that are actually running, with their nodes.
     containers: BTreeMap<TaskId, NodeId>,
     wake_at: Option<Timestamp>,
-    reasons: Vec<String>,
     /// Whether the real scheduler places tasks.
     uses_scheduler: bool,
 }
 
+deref_to_cluster!(World, Orchestrator);
+
 impl World {
     fn new(nodes: u128) -> Self {
-        let mut world = Self {
-            state: State::default(),
-            orchestrator: Orchestrator::default(),
-            now: Timestamp(1_000_000),
+        let mut cluster = Cluster::at(Timestamp(1_000_000)).checked();
+        (1..=nodes).for_each(|number| cluster.add_node(number));
+        Self {
+            cluster: cluster.observed_by(Orchestrator::new),
             rng: ChaCha8Rng::seed_from_u64(7),
             cut_off: BTreeSet::new(),
             broken: BTreeSet::new(),
             uncreatable: BTreeSet::new(),
             containers: BTreeMap::new(),
             wake_at: None,
-            reasons: Vec::new(),
             uses_scheduler: false,
-        };
-        for number in 1..=nodes {
-            world.add_node(number);
         }
-        world.orchestrator = Orchestrator::new(&world.state, world.now);
-        world
-    }
-
-    fn add_node(&mut self, number: u128) {
-        let description = NodeDescription {
-            hostname: format!("h{number}"),
-            platform: Platform { os: "linux".into(), architecture: "x86_64".into() },
-            resources: Resources { nano_cpus: 4_000_000_000, memory_bytes: 8 << 30, ..Resources::default() },
-            ..NodeDescription::default()
-        };
-        let node = Node {
-            id: n(number),
-            description: Some(description),
-            status: NodeStatus { state: NodeState::Ready, since: self.now, ..NodeStatus::default() },
-            ..Node::default()
-        };
-        self.write(Write::NodeCreate(Box::new(node)));
-    }
-
-    fn try_commit(&mut self, expects: Vec<Expect>, writes: Vec<Write>) -> Result<(), ApplyError> {
-        let before = self.state.clone();
-        let index = before.applied() + 1;
-        let applied = self.state.apply(index, 1, Command { term: Some(1), at: self.now, expects, writes })?;
-        for event in &applied.events {
-            self.orchestrator.observe(&self.state, event);
-        }
-        let mut violations: Vec<Violation> = check_transition(&before, &self.state);
-        violations.extend(check(&self.state));
-        assert!(
-            violations.is_empty(),
-            "invariants violated: {violations:#?}\nreasons:\n{}",
-            self.reasons.join("\n")
-        );
-        Ok(())
-    }
-
-    fn write(&mut self, write: Write) {
-        self.try_commit(vec![], vec![write]).unwrap();
     }
 
     fn decide(&mut self) -> Plan {
-        let plan = self.orchestrator.decide(&self.state, self.now, &mut self.rng);
+        let plan = self.cluster.observer.decide(&self.cluster.state, self.cluster.now, &mut self.rng);
         self.wake_at = plan.wake_at;
         self.reasons.extend(plan.reasons.iter().cloned());
         for step in &plan.steps {
@@ -146,9 +107,7 @@ impl World {
             if plan.is_empty() {
                 return pass > 0;
             }
-            for step in plan.steps {
-                self.try_commit(step.expects, step.writes).unwrap();
-            }
+            self.commit_steps(plan.steps);
         }
         panic!("the orchestrator never became idle:\n{}", self.reasons.join("\n"));
     }
@@ -197,12 +156,6 @@ impl World {
         }
         self.write(write);
         true
-    }
-
-    fn report(&mut self, id: TaskId, state: TaskState) {
-        let status =
-            TaskStatus { state, at: self.now, message: state.as_str().into(), ..TaskStatus::default() };
-        self.write(Write::TaskStatus(id, status));
     }
 
     /// Advances every task on each connected node by one state.
@@ -286,60 +239,12 @@ impl World {
         assert!(self.decide().is_empty());
     }
 
-    fn pass(&mut self, time: Duration) {
-        self.now = self.now.plus(time);
-    }
-
     fn elect(&mut self) {
-        self.orchestrator = Orchestrator::new(&self.state, self.now);
-    }
-
-    fn create(&mut self, id: ServiceId, mode: ServiceMode, task: TaskSpec) {
-        let spec = ServiceSpec {
-            name: format!("s{}", id.as_u128()),
-            labels: BTreeMap::new(),
-            mode,
-            task: Arc::new(task),
-            update: None,
-            rollback: None,
-            endpoint: Default::default(),
-        };
-        let service = Service::new(id, spec);
-        self.write(Write::ServiceCreate(Box::new(service)));
+        self.cluster.observer = Orchestrator::new(&self.state, self.now);
     }
 
     fn replicated(&mut self, replicas: u64, task: TaskSpec) {
         self.create(S, ServiceMode::Replicated { replicas }, task);
-    }
-
-    fn change(&mut self, id: ServiceId, change: impl FnOnce(&mut ServiceSpec)) {
-        let mut spec = self.state.service(id).unwrap().spec.clone();
-        change(&mut spec);
-        self.write(Write::ServiceSpec(id, spec));
-    }
-
-    fn scale(&mut self, id: ServiceId, count: u64) {
-        self.change(id, |spec| spec.mode = ServiceMode::Replicated { replicas: count });
-    }
-
-    fn change_task(&mut self, id: ServiceId, change: impl FnOnce(&mut TaskSpec)) {
-        self.change(id, |spec| change(Arc::make_mut(&mut spec.task)));
-    }
-
-    fn node_state(&mut self, id: NodeId, state: NodeState) {
-        self.write(Write::NodeStatus(id, NodeStatus { state, since: self.now, ..NodeStatus::default() }));
-    }
-
-    fn availability(&mut self, id: NodeId, availability: Availability) {
-        let mut spec = self.state.node(id).unwrap().spec.clone();
-        spec.availability = availability;
-        self.write(Write::NodeSpec(id, spec));
-    }
-
-    fn label(&mut self, id: NodeId, key: &str, value: &str) {
-        let mut spec = self.state.node(id).unwrap().spec.clone();
-        spec.labels.insert(key.into(), value.into());
-        self.write(Write::NodeSpec(id, spec));
     }
 
     fn tasks(&self) -> Vec<Arc<Task>> {

@@ -333,7 +333,7 @@ impl World {
         self.broken.clear();
         self.cut_off.clear();
         if self.state.nodes().len() == 0 {
-            self.add_node(u128::from(100 + self.state.applied()));
+            self.cluster.add_node(u128::from(100 + self.state.applied()));
         }
         let nodes: Vec<NodeId> = self.state.nodes().map(|node| node.id).collect();
         for id in nodes {
@@ -428,7 +428,7 @@ proptest! {
         old.rng = ChaCha8Rng::seed_from_u64(same);
         new.rng = ChaCha8Rng::seed_from_u64(same);
         // Give both leaders the same term start, because failure delays are measured from it.
-        new.orchestrator = Orchestrator::new(&new.state, old.orchestrator.since);
+        new.observer = Orchestrator::new(&new.state, old.observer.since);
         let (old, new) = (old.decide(), new.decide());
         prop_assert_eq!((old.steps, old.reasons), (new.steps, new.reasons));
         // The old leader's timer may be outdated and fire earlier, but never later.

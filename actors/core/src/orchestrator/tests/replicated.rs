@@ -164,16 +164,16 @@ fn scaling_queues_only_that_service_for_reconciliation() {
         world.create(ServiceId::from_u128(number), ServiceMode::Replicated { replicas: 1 }, spec("a"));
     }
     world.settle();
-    assert!(world.orchestrator.services.is_empty());
+    assert!(world.observer.services.is_empty());
     world.scale(ServiceId::from_u128(3), 2);
-    assert_eq!(world.orchestrator.services.len(), 1);
+    assert_eq!(world.observer.services.len(), 1);
     let waits = world.state.tasks_of_service(ServiceId::from_u128(4)).next().unwrap().id;
     world.settle();
     let message =
         TaskStatus { state: TaskState::Running, message: "healthy".into(), ..TaskStatus::default() };
     world.write(Write::TaskStatus(waits, message));
     assert!(
-        world.orchestrator.services.is_empty(),
+        world.observer.services.is_empty(),
         "expected a new status message not to mark the service dirty"
     );
 }
@@ -184,7 +184,7 @@ fn tasks_of_large_service_are_created_in_bounded_batches() {
     world.replicated(20_000, spec("a"));
     let mut plans = 0;
     loop {
-        let plan = world.orchestrator.decide(&world.state, world.now, &mut world.rng);
+        let plan = world.cluster.observer.decide(&world.cluster.state, world.cluster.now, &mut world.rng);
         if plan.is_empty() {
             break;
         }
@@ -235,12 +235,12 @@ fn large_service_keeps_fewer_terminated_tasks_per_slot() {
     let apply = |state: &mut State, writes| {
         state.apply(state.applied() + 1, 1, Command { writes, ..Command::default() }).unwrap();
     };
-    let mut service = crate::store::tests::service(900, "a");
+    let mut service = crate::fixture::service(900, "a");
     service.spec.mode = ServiceMode::Replicated { replicas: 2_500 };
     apply(&mut state, vec![Write::ServiceCreate(Box::new(service))]);
     // Each slot has five failed tasks and one pending task.
     let tasks = (1..=15_000u128).map(|number| {
-        let mut task = crate::store::tests::task(number, 900);
+        let mut task = crate::fixture::task(number, 900);
         let new = Arc::make_mut(&mut task);
         new.slot = Slot::Replica(u64::try_from(number).unwrap() % 2_500 + 1);
         new.node_id = Some(n(1));

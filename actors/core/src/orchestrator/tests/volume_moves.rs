@@ -21,7 +21,7 @@ fn cluster(replicas: u64, task: TaskSpec) -> World {
 impl World {
     fn start_moves(&mut self, name: Option<&str>, target: Option<u128>) -> Result<Vec<MoveId>, MoveError> {
         let request = MoveRequest { name, source: None, target: target.map(n) };
-        let moves = plan_moves(&self.state, request, self.now, &mut self.rng)?;
+        let moves = plan_moves(&self.cluster.state, request, self.cluster.now, &mut self.rng)?;
         let ids = moves.iter().map(|it| it.id).collect();
         moves.into_iter().for_each(|it| self.write(Write::VolumeMove(Box::new(MoveWrite::Start(it)))));
         Ok(ids)
@@ -50,7 +50,7 @@ impl World {
 
     fn end_job(&mut self, id: MoveId, job: MoveJob, result: Result<(), VolumeError>) {
         assert_eq!(self.next_job(id), Some(job));
-        self.write(finish_job(&self.state, &self.moving(id), job, result, self.now).unwrap());
+        self.cluster.write(finish_job(&self.state, &self.moving(id), job, result, self.now).unwrap());
     }
 }
 
@@ -80,7 +80,7 @@ fn interrupted_move_restarts_task_on_source() {
     let interruptions: [fn(&mut World, MoveId); 3] = [
         |world, id| world.end_job(id, MoveJob::Sync, Err(VolumeError::Disk("full".into()))),
         |world, _| world.node_state(n(1), NodeState::Down),
-        |world, _| world.try_commit(Vec::new(), cancel_moves(&world.state, "s900").unwrap()).unwrap(),
+        |world, _| world.cluster.try_commit(Vec::new(), cancel_moves(&world.state, "s900").unwrap()).unwrap(),
     ];
     for interrupt in interruptions {
         let (mut world, id) = copied();
@@ -115,7 +115,7 @@ fn assignment_to_source_is_rejected_during_final_copy() {
 #[test]
 fn volumes_that_are_mounted_together_move_together() {
     let mut task = with_volume("data");
-    task.container.mounts.push(Mount { target: "/log".into(), ..Mount::at_data(MountKind::Volume, "log") });
+    task.container.mounts.push(Mount { target: "/log".into(), ..data_mount(MountKind::Volume, "log") });
     let mut world = cluster(1, task);
     world.create(OTHER, ServiceMode::Replicated { replicas: 1 }, with_volume("log"));
     world.settle();
@@ -152,7 +152,7 @@ fn impossible_move_is_rejected() {
     assert!(matches!(world.start_moves(Some("data"), Some(2)), Err(MoveError::Unsuitable { .. })));
     world.start_moves(Some("data"), Some(1)).unwrap();
     assert!(matches!(world.start_moves(Some("data"), Some(1)), Err(MoveError::InProgress(_))));
-    world.try_commit(Vec::new(), cancel_moves(&world.state, "data").unwrap()).unwrap();
+    world.cluster.try_commit(Vec::new(), cancel_moves(&world.state, "data").unwrap()).unwrap();
     world.report_volume(n(1), "data", VolumeScope::Local);
     assert!(matches!(world.start_moves(Some("data"), Some(1)), Err(MoveError::Exists { .. })));
     world.create(OTHER, ServiceMode::Global, with_volume("data"));
@@ -176,7 +176,7 @@ fn move_whose_task_fails_on_target_waits_and_fails_if_pinned_back() {
     world.cut_off.insert(n(1));
     world.end_job(id, MoveJob::Sync, Ok(()));
     assert_eq!(world.next_job(id), None);
-    world.report(world.live_in(1).id, TaskState::Failed);
+    world.cluster.report(world.live_in(1).id, TaskState::Failed);
     assert_eq!(next_action(&world.state, &world.moving(id), world.now), MoveAction::Wait);
 
     let step = world.pin_step("data", 3).unwrap();
@@ -217,7 +217,7 @@ fn only_target_may_fetch_image_and_gets_no_other_settings() {
     let may_fetch =
         |world: &World, node| is_moving_to(&world.state, world.state.task(task).unwrap(), n(node));
     assert!(may_fetch(&world, 1) && !may_fetch(&world, 2));
-    world.try_commit(Vec::new(), cancel_moves(&world.state, "data").unwrap()).unwrap();
+    world.cluster.try_commit(Vec::new(), cancel_moves(&world.state, "data").unwrap()).unwrap();
     assert!(!may_fetch(&world, 1));
 }
 
@@ -226,7 +226,7 @@ fn target_needs_the_shared_volumes_of_the_task() {
     let mut world = World::scheduled(3);
     world.report_volume(n(3), "nfs", VolumeScope::Shared);
     let mut task = with_volume("data");
-    task.container.mounts.push(Mount { target: "/nfs".into(), ..Mount::at_data(MountKind::Volume, "nfs") });
+    task.container.mounts.push(Mount { target: "/nfs".into(), ..data_mount(MountKind::Volume, "nfs") });
     world.replicated(1, task);
     world.settle();
     assert!(matches!(world.start_moves(Some("data"), Some(1)), Err(MoveError::Unsuitable { .. })));
@@ -256,7 +256,7 @@ fn pin_of_service_that_no_longer_mounts_volume_does_not_block_move() {
     });
     world.settle();
     let id = world.start_moves(None, None).unwrap()[0];
-    world.try_commit(Vec::new(), cancel_moves(&world.state, "data").unwrap()).unwrap();
+    world.cluster.try_commit(Vec::new(), cancel_moves(&world.state, "data").unwrap()).unwrap();
     world.end_job(id, MoveJob::Discard, Ok(()));
 
     world.change_task(S, |task| task.container.mounts.clear());

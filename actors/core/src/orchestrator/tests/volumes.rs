@@ -381,7 +381,7 @@ fn task_with_writable_bind_mount_is_replaced_on_the_same_node() {
     world.availability(n(1), Availability::Active);
     world.force_update();
     world.settle();
-    world.report(world.live_in(1).id, TaskState::Failed);
+    world.cluster.report(world.live_in(1).id, TaskState::Failed);
     world.settle();
     assert_eq!(world.placement(S), [2]);
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::labels::Storage;
-use crate::model::{Mount, MountKind, UpdateOrder, VolumeCopy, VolumeScope};
+use crate::model::{MountKind, UpdateOrder, VolumeCopy, VolumeScope};
 use crate::scheduler::Scheduler;
 use crate::storage::creators;
 
@@ -14,7 +14,7 @@ pub(super) fn seconds(count: u64) -> Duration {
 
 pub(super) fn with_mount(kind: MountKind, source: &str) -> TaskSpec {
     let mut task = spec("a");
-    task.container.mounts.push(Mount::at_data(kind, source));
+    task.container.mounts.push(data_mount(kind, source));
     task
 }
 
@@ -36,9 +36,7 @@ impl World {
         let plan = Scheduler::new(&self.state).decide(&self.state, self.now);
         self.wake_at = self.wake_at.into_iter().chain(plan.wake_at).min();
         let any = !plan.is_empty();
-        for step in plan.steps {
-            self.try_commit(step.expects, step.writes).unwrap();
-        }
+        self.commit_steps(plan.steps);
         any
     }
 
@@ -90,12 +88,5 @@ impl World {
 
     pub(super) fn stop_reason(&self, task: TaskId) -> &str {
         self.state.stop_record(task).map_or("", |record| &record.reason)
-    }
-}
-
-impl Mount {
-    /// Returns a writable mount at `/data`.
-    pub(crate) fn at_data(kind: MountKind, source: &str) -> Self {
-        Self { kind, source: source.into(), target: "/data".into(), ..Self::default() }
     }
 }

@@ -8,12 +8,12 @@ use proptest::option::weighted;
 use proptest::prelude::*;
 use proptest::sample::select;
 
+use crate::fixture;
 use crate::labels::{PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY};
 use crate::model::{
-    Availability, ClusterContainer, ClusterContainerSpec, ContainerId, EndpointSpec, Expression,
-    ExpressionKind, Node, NodeDescription, NodeId, NodeState, Platform, PortConfig, PortMode, Preference,
-    Resources, Service, ServiceId, ServiceMode, ServiceSpec, Slot, Task, TaskId, TaskSpec, TaskState,
-    TaskStatus, Timestamp,
+    Availability, ClusterContainer, ClusterContainerSpec, ContainerId, Expression, ExpressionKind, Node,
+    NodeId, NodeState, Platform, PortConfig, PortMode, Preference, Resources, Service, Slot, Task, TaskId,
+    TaskSpec, TaskState, TaskStatus, Timestamp,
 };
 use crate::store::{Applied, Command, ContainerChange, State, Write};
 
@@ -28,14 +28,8 @@ pub(super) fn apply(state: &mut State, writes: Vec<Write>) -> Applied {
 
 /// Returns a ready node with 4 CPUs and 4 GiB of memory.
 pub(super) fn node(number: u128) -> Node {
-    let mut node = Node { id: NodeId::from_u128(number), ..Node::default() };
-    node.status.state = NodeState::Ready;
-    node.description = Some(NodeDescription {
-        hostname: format!("h{number}"),
-        platform: Platform { os: "linux".into(), architecture: "x86_64".into() },
-        resources: Resources { nano_cpus: 4 * CPU, memory_bytes: 4 << 30, ..Resources::default() },
-        ..NodeDescription::default()
-    });
+    let mut node = fixture::node(number);
+    node.description.as_mut().unwrap().resources.memory_bytes = 4 << 30;
     node
 }
 
@@ -89,19 +83,10 @@ pub(super) fn any_container() -> impl Strategy<Value = ClusterContainer> {
 }
 
 pub(super) fn service(number: u128, spec: TaskSpec, port: Option<u16>) -> Service {
-    let ports = port.map(host_port).into_iter().collect();
-    Service::new(
-        ServiceId::from_u128(number),
-        ServiceSpec {
-            name: format!("s{number}"),
-            labels: BTreeMap::new(),
-            mode: ServiceMode::Replicated { replicas: 1 },
-            task: Arc::new(spec),
-            update: None,
-            rollback: None,
-            endpoint: EndpointSpec { ports, ..EndpointSpec::default() },
-        },
-    )
+    let mut service = fixture::service(number, &format!("s{number}"));
+    service.spec.task = Arc::new(spec);
+    service.spec.endpoint.ports = port.map(host_port).into_iter().collect();
+    service
 }
 
 /// Returns a new, unassigned task of the service.
