@@ -15,15 +15,16 @@ use crate::log::retained_vote::RetainedVote;
 use crate::log::snapshot::SnapshotStore;
 use crate::log::state_machine::View;
 use crate::log::store::LogShared;
+use crate::log::type_config::Raft;
 use crate::log::write_gate::WriteGate;
-use crate::network::Net;
 use crate::queues::proposal_id::ProposalIds;
 use crate::queues::proposer::Proposer;
 use crate::queues::read_queue::Reads;
 use crate::reachability::PeerReachability;
+use crate::rpc::Net;
 use crate::runtime::Scope;
 use crate::stats::Counters;
-use crate::types::{LogId, Raft};
+use crate::types::LogId;
 
 /// The current leader, as seen by this manager.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -10,9 +10,10 @@ use shoal_wire::{Kind, codec};
 
 use super::error::ProposeError;
 use super::message::{Append, AppendReply, Chunk, ChunkReply, VoteMessage, VoteReply};
-use super::types::{self, TypeConfig, Vote};
+use super::types::Vote;
 use crate::consensus::Consensus;
 use crate::election::pre_vote::{last_log_to_compare, would_grant_pre_vote};
+use crate::log::type_config::{self, TypeConfig};
 
 fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     codec::decode(body).map_err(|error| error.to_string())
@@ -55,7 +56,7 @@ impl Consensus {
     async fn append(&self, from: NodeId, body: &[u8]) -> Result<Vec<u8>, String> {
         let Append::V1(request) = read(body)?;
         own_vote(from, &request.vote)?;
-        self.can_read(types::needs(&request.entries))?;
+        self.can_read(type_config::needs(&request.entries))?;
         if !request.vote.committed {
             return Err("received entries from a node that is not the leader".into());
         }
@@ -160,7 +161,8 @@ mod tests {
     use openraft::{EntryPayload, LeaderId};
 
     use super::*;
-    use crate::types::{Entry, LogId};
+    use crate::log::type_config::Entry;
+    use crate::types::LogId;
 
     #[test]
     fn append_with_index_gap_is_detected() {

@@ -11,8 +11,9 @@ use tokio::time::Instant;
 use crate::log::image::Decoder;
 use crate::log::sealed::CONTENT_BYTES_MAX;
 use crate::log::snapshot::SnapshotData;
+use crate::log::type_config::Raft;
 use crate::message::SnapshotChunk;
-use crate::types::{Raft, SnapshotMeta, Vote};
+use crate::types::{SnapshotMeta, Vote};
 
 /// Time without a chunk after which a follower drops an incomplete snapshot.
 const ABANDONED_AFTER: Duration = Duration::from_secs(120);

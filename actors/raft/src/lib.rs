@@ -27,8 +27,8 @@
 //!
 //! 1. `disk`, `error`, `config`, `transport`, `runtime`, `health`, `stats`, `batch` and `types`.
 //! 2. `log` stores entries, votes and snapshots.
-//! 3. `message`, `reachability`, `network` and `queues` are the other parts of a running instance,
-//!    and `consensus` holds them all.
+//! 3. `message`, `reachability`, `rpc`, `network`, `incoming_snapshot` and `queues` are the other
+//!    parts of a running instance, and `consensus` holds them all.
 //! 4. `client`, `election`, `compaction`, `membership` and `incoming` act on that instance.
 //! 5. `start`, `handle`, `actor` and `memory` start it and expose it.
 //!
@@ -79,6 +79,7 @@ mod message;
 mod network;
 mod queues;
 mod reachability;
+mod rpc;
 mod runtime;
 mod start;
 mod stats;

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use shoal_core::model::NodeId;
 use shoal_core::version::ShoalVersion;
 
-use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
+use super::types::{LogId, SnapshotMeta, Vote};
+use crate::log::type_config::TypeConfig;
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Append {

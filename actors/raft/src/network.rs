@@ -16,82 +16,21 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::{RaftNetwork, RaftNetworkFactory, Snapshot};
-use parking_lot::Mutex;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::model::{Backoff, NodeId};
-use shoal_core::time_scale::TimeScale;
-use shoal_wire::{Kind, codec};
+use shoal_wire::Kind;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use self::snapshot::{SendError, send};
 use super::message::{Append, AppendReply, VoteMessage, VoteReply};
-use super::runtime::Scope;
-use super::stats::Counters;
-use super::transport::{RaftTransport, TransportError};
-use super::types::{LogId, RaftNode, TypeConfig, Vote};
-use crate::reachability::PeerReachability;
+use super::transport::TransportError;
+use super::types::{LogId, RaftNode, Vote};
+use crate::log::type_config::TypeConfig;
+use crate::rpc::{HEARTBEAT_TIMEOUT, Net, ReplyReceiver};
 
 /// Timeout for a follower to receive and persist entries.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for an empty heartbeat.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
-
-type ReplyReceiver<T> = oneshot::Receiver<Result<T, TransportError>>;
-
-pub(super) struct Net {
-    pub(super) transport: Arc<dyn RaftTransport>,
-    pub(super) reachability: Arc<PeerReachability>,
-    pub(super) scope: Scope,
-    pub(super) counters: Arc<Counters>,
-    pub(super) time_scale: TimeScale,
-    /// When a follower last accepted a chunk, other than the first, of a snapshot.
-    pub(super) last_chunk_at: Mutex<Option<Instant>>,
-}
-
-impl Net {
-    /// Runs an RPC in its own task, so that it continues if the caller is cancelled.
-    pub(super) fn call<Q: Serialize, A: DeserializeOwned + Send + 'static>(
-        &self,
-        target: NodeId,
-        addr: &str,
-        kind: Kind,
-        request: &Q,
-        timeout: Duration,
-    ) -> ReplyReceiver<A> {
-        let (tx, rx) = oneshot::channel();
-        let body = match codec::encode(request) {
-            Ok(body) => body,
-            Err(error) => {
-                let _ = tx.send(Err(TransportError::Failed(error.to_string())));
-                return rx;
-            }
-        };
-        let called_at = Instant::now();
-        let call = self.transport.send(target, addr.to_owned(), kind, body, timeout);
-        let (reachability, counters) = (Arc::clone(&self.reachability), Arc::clone(&self.counters));
-        self.scope.spawn(async move {
-            let pending_reply = call.await.and_then(|bytes| {
-                codec::decode(&bytes).map_err(|error| TransportError::Failed(error.to_string()))
-            });
-            match &pending_reply {
-                Ok(_) => reachability.responded(target, called_at),
-                Err(_) => Counters::add(&counters.rpcs_failed, 1),
-            }
-            let _ = tx.send(pending_reply);
-        });
-        rx
-    }
-
-    /// Sends a heartbeat that carries the leader's vote but no log information.
-    pub(super) fn heartbeat(&self, target: NodeId, addr: &str, vote: Vote) -> ReplyReceiver<AppendReply> {
-        let request =
-            AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-        self.call(target, addr, Kind::RaftAppend, &Append::V1(request), HEARTBEAT_TIMEOUT)
-    }
-}
 
 /// Time to wait for a heartbeat response before sending another heartbeat.
 const HEARTBEAT_RESEND_AFTER: Duration = Duration::from_millis(100);

@@ -20,15 +20,17 @@ use crate::log::retained_vote::RetainedVote;
 use crate::log::snapshot::SnapshotStore;
 use crate::log::state_machine::{StateMachine, View};
 use crate::log::store::LogStore;
+use crate::log::type_config::Raft;
 use crate::log::write_gate::WriteGate;
-use crate::network::{Factory, Net};
+use crate::network::Factory;
 use crate::queues::proposal_id::ProposalIds;
 use crate::queues::proposer::Proposer;
 use crate::queues::read_queue::Reads;
 use crate::reachability::PeerReachability;
+use crate::rpc::Net;
 use crate::runtime::Scope;
 use crate::stats::Counters;
-use crate::types::{Raft, RaftNode};
+use crate::types::RaftNode;
 
 /// Maximum number of concurrent proposals.
 const PROPOSALS_MAX: usize = 4096;

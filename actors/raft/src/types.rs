@@ -1,14 +1,8 @@
-//! Type configuration for openraft.
+//! Shoal's instances of the openraft types that do not depend on the format of the log.
 
-use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 use shoal_core::model::NodeId;
 use shoal_core::store::ApplyError;
-use shoal_core::version::ShoalVersion;
-
-use super::runtime::Runtime;
-use crate::batch::Batch;
-use crate::log::snapshot::SnapshotData;
 
 /// A manager's entry in the Raft membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,31 +23,9 @@ pub(super) enum Reply {
     Unreadable(String),
 }
 
-openraft::declare_raft_types!(
-    /// Binds openraft to Shoal's types.
-    pub(super) TypeConfig:
-        D = Batch,
-        R = Reply,
-        NodeId = NodeId,
-        Node = RaftNode,
-        SnapshotData = SnapshotData,
-        AsyncRuntime = Runtime,
-);
-
-pub(super) type Raft = openraft::Raft<TypeConfig>;
-pub(super) type Entry = openraft::Entry<TypeConfig>;
 pub(super) type LogId = openraft::LogId<NodeId>;
 pub(super) type Vote = openraft::Vote<NodeId>;
 pub(super) type StorageError = openraft::StorageError<NodeId>;
 pub(super) type StorageIoError = openraft::StorageIOError<NodeId>;
 pub(super) type StoredMembership = openraft::StoredMembership<NodeId, RaftNode>;
 pub(super) type SnapshotMeta = openraft::SnapshotMeta<NodeId, RaftNode>;
-
-/// Returns the minimum Shoal version that can read `entries`.
-pub(super) fn needs(entries: &[Entry]) -> ShoalVersion {
-    let batches = entries.iter().map(|entry| match &entry.payload {
-        EntryPayload::Normal(batch) => batch.needs(),
-        EntryPayload::Blank | EntryPayload::Membership(_) => ShoalVersion::EARLIEST,
-    });
-    batches.max().unwrap_or_default()
-}

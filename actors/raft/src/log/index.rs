@@ -7,7 +7,8 @@ use openraft::EntryPayload;
 use ring::aead::LessSafeKey;
 
 use crate::log::key::KeyId;
-use crate::types::{Entry, LogId};
+use crate::log::type_config::Entry;
+use crate::types::LogId;
 
 /// Size limit of the entry cache.
 const CACHE_BYTES: usize = 4 << 20;

@@ -14,7 +14,8 @@ use crate::log::frame::{self, FILE_HEADER, Kind, Scan};
 use crate::log::key::DataKey;
 use crate::log::key_ring;
 use crate::log::replay::{self, Entries, Head, Marks};
-use crate::types::{Entry, LogId};
+use crate::log::type_config::Entry;
+use crate::types::LogId;
 
 /// Name of the key ring file.
 pub const KEY: &str = key_ring::FILE;

@@ -15,6 +15,7 @@ pub(crate) mod sealed;
 pub(crate) mod snapshot;
 pub(crate) mod state_machine;
 pub(crate) mod store;
+pub(crate) mod type_config;
 pub(crate) mod version_check;
 mod vote;
 pub(crate) mod write_gate;

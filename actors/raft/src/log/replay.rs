@@ -15,7 +15,8 @@ use crate::log::frame::{Frame, Kind, Scan};
 use crate::log::index::{FrameLocation, Index, Segment};
 use crate::log::key::DataKey;
 use crate::log::snapshot;
-use crate::types::{Entry, LogId, Vote};
+use crate::log::type_config::Entry;
+use crate::types::{LogId, Vote};
 
 const PREFIX: &str = "log-";
 /// Name of the file that stores the [`CommitHint`].

@@ -16,10 +16,9 @@ use crate::batch::Batch;
 use crate::log::image::Replicated;
 use crate::log::outputs::Outputs;
 use crate::log::snapshot::{SnapshotData, SnapshotError, SnapshotStore};
+use crate::log::type_config::{Entry, TypeConfig};
 use crate::stats::Counters;
-use crate::types::{
-    Entry, LogId, Reply, SnapshotMeta, StorageError, StorageIoError, StoredMembership, TypeConfig,
-};
+use crate::types::{LogId, Reply, SnapshotMeta, StorageError, StorageIoError, StoredMembership};
 
 /// Maximum number of event batches that a subscriber may lag behind.
 const EVENT_BACKLOG: usize = 1024;

@@ -25,9 +25,9 @@ use crate::log::key::KeyId;
 use crate::log::key_ring::KeyRing;
 use crate::log::replay::{COMMITTED, CommitHint, Entries, Head, Marks, replay, segment_name};
 use crate::log::snapshot::SnapshotStore;
+use crate::log::type_config::{self, Entry, TypeConfig};
 use crate::stats::Counters;
-use crate::types;
-use crate::types::{Entry, LogId, StorageError, StorageIoError, TypeConfig, Vote};
+use crate::types::{LogId, RaftNode, StorageError, StorageIoError, Vote};
 
 /// Size at which a segment is closed and a new one is started.
 const SEGMENT_BYTES: u64 = 8 << 20;
@@ -338,7 +338,7 @@ impl LogStore {
     /// Appends entries durably.
     pub(crate) async fn write_entries(&mut self, entries: Vec<Entry>) -> Result<(), WriteError> {
         let Some(first) = entries.first().map(|entry| entry.log_id.index) else { return Ok(()) };
-        let needs = types::needs(&entries);
+        let needs = type_config::needs(&entries);
         if needs > self.needs {
             // Start a new segment, whose header prevents older versions from opening it.
             (self.needs, self.closed) = (needs, true);
@@ -370,7 +370,7 @@ impl LogStore {
     /// Appends `membership` to the log in a new term, to force a cluster of only this node.
     pub(crate) async fn force_membership(
         &mut self,
-        membership: openraft::Membership<NodeId, types::RaftNode>,
+        membership: openraft::Membership<NodeId, RaftNode>,
     ) -> Result<(), io::Error> {
         let last = self.last();
         let term =

@@ -8,12 +8,13 @@ use shoal_core::model::NodeId;
 use shoal_wire::Kind;
 use tokio::time::{Instant, sleep};
 
-use super::Net;
 use crate::log::sealed::Reader;
 use crate::log::snapshot::SnapshotData;
+use crate::log::type_config::TypeConfig;
 use crate::message::{Chunk, ChunkReply, SnapshotChunk};
+use crate::rpc::Net;
 use crate::transport::TransportError;
-use crate::types::{StorageError, StorageIoError, TypeConfig, Vote};
+use crate::types::{StorageError, StorageIoError, Vote};
 
 /// Size at which a chunk is sent.
 const CHUNK_BYTES: usize = 1 << 20;

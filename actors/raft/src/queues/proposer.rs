@@ -17,9 +17,10 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::batch::{BATCH_BYTES, BATCH_COMMANDS, Batch};
+use crate::log::type_config::Raft;
 use crate::runtime::Scope;
 use crate::stats::Counters;
-use crate::types::{Raft, Reply};
+use crate::types::Reply;
 
 /// Maximum number of entries in flight, so that the leader can write one while followers write the
 /// previous one.

@@ -5,9 +5,9 @@ use shoal_core::injected_bugs::{Bug, is_injected};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::error::ProposeError;
+use crate::log::type_config::Raft;
 use crate::queues::attempt::{Attempt, Retryable};
 use crate::runtime::Scope;
-use crate::types::Raft;
 
 /// Maximum number of queued reads.
 const QUEUE: usize = 4096;

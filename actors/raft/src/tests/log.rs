@@ -17,7 +17,8 @@ use crate::log::inspect::{COMMITTED, EntryId, Record, Segment};
 use crate::log::key::DataKey;
 use crate::log::key_ring::KeyRing;
 use crate::log::store::LogStore;
-use crate::types::{Entry, LogId, Vote};
+use crate::log::type_config::Entry;
+use crate::types::{LogId, Vote};
 
 const KEY: [u8; 32] = [9; 32];
 

@@ -14,7 +14,8 @@ use crate::log::key_ring::KeyRing;
 use crate::log::snapshot::SnapshotStore;
 use crate::log::state_machine::{StateMachine, View};
 use crate::log::store::LogStore;
-use crate::types::{StorageError, StorageIoError, TypeConfig};
+use crate::log::type_config::TypeConfig;
+use crate::types::{StorageError, StorageIoError};
 
 struct Stores;
 

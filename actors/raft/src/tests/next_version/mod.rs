@@ -23,8 +23,9 @@ use super::cluster::{Cluster, id};
 use crate::batch::Batch;
 use crate::disk::{Disk, FileDisk};
 use crate::log::store::LogStore;
+use crate::log::type_config::Entry;
 use crate::message::Append;
-use crate::types::{Entry, LogId, Vote};
+use crate::types::{LogId, Vote};
 use crate::{KeyRing, RaftHandle};
 
 /// The upgraded manager that the test plays.
