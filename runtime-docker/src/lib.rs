@@ -46,6 +46,7 @@ mod describe;
 mod files;
 mod generic;
 mod images;
+pub mod json;
 mod labels;
 mod networks;
 mod other_writers;

@@ -1,4 +1,6 @@
 //! Attaches standalone containers to overlay networks, with the same engine settings as for tasks.
+//!
+//! The keys of requests and endpoint settings must have been [folded](mod@crate::json).
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -27,25 +29,12 @@ pub const BRIDGE_LABEL: &str = labels::NETWORK_ID;
 const BUILTIN_NETWORKS: [&str; 5] = ["", "default", "bridge", "host", "none"];
 const CONTAINER_MODE_PREFIX: &str = "container:";
 
-/// Returns the object's own spelling of the key `name`. The engine matches keys case-insensitively.
-pub(crate) fn key(object: &Map<String, Value>, name: &str) -> String {
-    let known = object.keys().find(|key| key.eq_ignore_ascii_case(name));
-    known.cloned().unwrap_or_else(|| name.to_owned())
-}
-
-pub(crate) fn field<'a>(value: &'a Value, name: &str) -> Option<&'a Value> {
-    value.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
-}
-
-/// Removes an object-valued field and returns its key and value. A missing or non-object field
-/// yields an empty map.
-pub(crate) fn take(object: &mut Map<String, Value>, name: &str) -> (String, Map<String, Value>) {
-    let key = key(object, name);
-    let taken = match object.remove(&key) {
+/// Removes an object-valued field and returns it. A missing or non-object field yields an empty map.
+pub(crate) fn take(object: &mut Map<String, Value>, name: &str) -> Map<String, Value> {
+    match object.remove(name) {
         Some(Value::Object(fields)) => fields,
         _ => Map::new(),
-    };
-    (key, taken)
+    }
 }
 
 fn texts(value: Option<&Value>) -> Vec<String> {
@@ -57,10 +46,9 @@ fn texts(value: Option<&Value>) -> Vec<String> {
 /// engine's built-in networks.
 #[must_use]
 pub fn wanted(request: &Value) -> Vec<NetworkRequest> {
-    let host = field(request, "HostConfig").and_then(|host| field(host, "NetworkMode"));
-    let endpoints = field(request, "NetworkingConfig").and_then(|config| field(config, "EndpointsConfig"));
-    let endpoints = endpoints.and_then(Value::as_object);
-    let hostname = field(request, "Hostname").and_then(Value::as_str).filter(|name| is_alias(name));
+    let mode = request["HostConfig"]["NetworkMode"].as_str();
+    let endpoints = request["NetworkingConfig"]["EndpointsConfig"].as_object();
+    let hostname = request["Hostname"].as_str().filter(|name| is_alias(name));
     let of = |name: &str| {
         let mut names = endpoints.and_then(|all| all.get(name)).map(aliases).unwrap_or_default();
         names.extend(hostname.filter(|host| !names.iter().any(|name| name == host)).map(ToOwned::to_owned));
@@ -68,7 +56,7 @@ pub fn wanted(request: &Value) -> Vec<NetworkRequest> {
     };
     let others = endpoints.into_iter().flat_map(Map::keys).map(String::as_str);
     let mut names: Vec<&str> = Vec::new();
-    for name in host.and_then(Value::as_str).into_iter().chain(others) {
+    for name in mode.into_iter().chain(others) {
         let is_builtin = BUILTIN_NETWORKS.contains(&name) || name.starts_with(CONTAINER_MODE_PREFIX);
         if !is_builtin && !names.contains(&name) {
             names.push(name);
@@ -83,7 +71,7 @@ const ADDRESS_FIELDS: [&str; 2] = ["IPv4Address", "IPv6Address"];
 /// Returns the aliases in a container's endpoint settings.
 #[must_use]
 pub fn aliases(settings: &Value) -> Vec<String> {
-    texts(field(settings, "Aliases"))
+    texts(settings.get("Aliases"))
 }
 
 /// Returns whether a user-chosen hostname also serves as a network alias, as in Docker. Names that
@@ -96,8 +84,8 @@ fn is_alias(hostname: &str) -> bool {
 /// hostname, a prefix of the container ID, does not.
 #[must_use]
 pub fn hostname(container: &Value) -> Option<String> {
-    let name = field(container, "Config").and_then(|config| field(config, "Hostname"))?.as_str()?;
-    let id = field(container, "Id").and_then(Value::as_str).unwrap_or_default();
+    let name = container["Config"]["Hostname"].as_str()?;
+    let id = container["Id"].as_str().unwrap_or_default();
     (is_alias(name) && !id.starts_with(name)).then(|| name.to_owned())
 }
 
@@ -111,20 +99,15 @@ pub fn is_named(membership: &TaskNetwork, name_or_id: &str) -> bool {
 /// [`enter`] to reject.
 #[must_use]
 pub fn static_addresses(settings: &Value) -> Vec<IpAddr> {
-    let address = |name: &str| field(field(settings, "IPAMConfig")?, name)?.as_str()?.parse().ok();
+    let address = |name: &str| settings["IPAMConfig"][name].as_str()?.parse().ok();
     ADDRESS_FIELDS.into_iter().filter_map(address).collect()
 }
 
 /// Returns the static addresses in all endpoints of a container create request.
 #[must_use]
 pub fn wanted_addresses(request: &Value) -> Vec<IpAddr> {
-    let endpoints = field(request, "NetworkingConfig").and_then(|config| field(config, "EndpointsConfig"));
-    endpoints
-        .and_then(Value::as_object)
-        .into_iter()
-        .flat_map(Map::values)
-        .flat_map(static_addresses)
-        .collect()
+    let endpoints = request["NetworkingConfig"]["EndpointsConfig"].as_object();
+    endpoints.into_iter().flat_map(Map::values).flat_map(static_addresses).collect()
 }
 
 /// Adds the container's allocated addresses to its endpoint settings for one network.
@@ -139,10 +122,9 @@ pub fn enter(settings: Value, membership: &TaskNetwork) -> Result<Value, String>
     if !membership.is_overlay() {
         return Ok(Value::Object(settings));
     }
-    let (key, requested) = take(&mut settings, "IPAMConfig");
-    let (requested, network) = (Value::Object(requested), &membership.network.name);
+    let (requested, network) = (take(&mut settings, "IPAMConfig"), &membership.network.name);
     for name in ADDRESS_FIELDS {
-        let text = field(&requested, name).and_then(Value::as_str).unwrap_or_default();
+        let text = requested.get(name).and_then(Value::as_str).unwrap_or_default();
         if !text.is_empty() && !text.parse().is_ok_and(|it: IpAddr| membership.addresses.contains(&it)) {
             return Err(format!(
                 "IPAMConfig.{name}: invalid address {text:?}: expected an address in a subnet of \
@@ -150,14 +132,14 @@ pub fn enter(settings: Value, membership: &TaskNetwork) -> Result<Value, String>
             ));
         }
     }
-    if !texts(field(&requested, "LinkLocalIPs")).is_empty() {
+    if !texts(requested.get("LinkLocalIPs")).is_empty() {
         return Err(format!(
             "IPAMConfig.LinkLocalIPs: not supported in overlay network '{network}': omit --link-local-ip"
         ));
     }
     let addresses =
         serde_json::to_value(networks::addresses(membership)).map_err(|error| error.to_string())?;
-    settings.insert(key, addresses);
+    settings.insert("IPAMConfig".to_owned(), addresses);
     Ok(Value::Object(settings))
 }
 
@@ -166,43 +148,39 @@ pub fn enter(settings: Value, membership: &TaskNetwork) -> Result<Value, String>
 /// # Errors
 /// Returns an error if the request specifies an address that was not allocated.
 pub fn attach_on_create(request: &mut Map<String, Value>, attachment: &Attachment) -> Result<(), String> {
-    let (config_key, mut config) = take(request, "NetworkingConfig");
-    let (endpoints_key, mut endpoints) = take(&mut config, "EndpointsConfig");
+    let mut config = take(request, "NetworkingConfig");
+    let mut endpoints = take(&mut config, "EndpointsConfig");
     for membership in &attachment.networks {
         let known = endpoints.keys().find(|name| is_named(membership, name)).cloned();
         let settings = known.and_then(|name| endpoints.remove(&name)).unwrap_or_default();
         endpoints.insert(membership.network.name.to_string(), enter(settings, membership)?);
     }
-    config.insert(endpoints_key, Value::Object(endpoints));
-    request.insert(config_key, Value::Object(config));
+    config.insert("EndpointsConfig".to_owned(), Value::Object(endpoints));
+    request.insert("NetworkingConfig".to_owned(), Value::Object(config));
 
-    let (host_key, mut host) = take(request, "HostConfig");
-    let mode = key(&host, "NetworkMode");
-    let requested = host.get(&mode).and_then(Value::as_str).unwrap_or_default();
+    let mut host = take(request, "HostConfig");
+    let requested = host.get("NetworkMode").and_then(Value::as_str).unwrap_or_default();
     if let Some(membership) = attachment.networks.iter().find(|membership| is_named(membership, requested)) {
-        host.insert(mode, json!(*membership.network.name));
+        host.insert("NetworkMode".to_owned(), json!(*membership.network.name));
     }
     // The node's DNS server comes first. It resolves overlay names and forwards other queries.
-    let servers = key(&host, "Dns");
     let own = networks::dns_servers(&attachment.networks).into_iter().map(|ip| ip.to_string());
-    let all: Vec<String> = own.chain(texts(host.get(&servers))).collect();
-    host.insert(servers, json!(all));
-    let options = key(&host, "DnsOptions");
-    let wanted = networks::dns_options(&texts(host.get(&options)));
-    host.insert(options, json!(wanted));
-    request.insert(host_key, Value::Object(host));
+    let all: Vec<String> = own.chain(texts(host.get("Dns"))).collect();
+    host.insert("Dns".to_owned(), json!(all));
+    let wanted = networks::dns_options(&texts(host.get("DnsOptions")));
+    host.insert("DnsOptions".to_owned(), json!(wanted));
+    request.insert("HostConfig".to_owned(), Value::Object(host));
 
-    let (labels_key, mut labels) = take(request, "Labels");
+    let mut labels = take(request, "Labels");
     labels.insert(labels::ATTACHMENT.to_owned(), json!(attachment.id.to_string()));
-    request.insert(labels_key, Value::Object(labels));
+    request.insert("Labels".to_owned(), Value::Object(labels));
     Ok(())
 }
 
 /// Returns whether a container's inspect output belongs to a task.
 #[must_use]
 pub fn is_task(container: &Value) -> bool {
-    let labels = field(container, "Config").and_then(|config| field(config, "Labels"));
-    labels.is_some_and(|labels| labels.get(labels::TASK_ID).is_some())
+    container["Config"]["Labels"].get(labels::TASK_ID).is_some()
 }
 
 fn from_summary(found: ContainerSummary) -> Option<StandaloneContainer> {
@@ -283,7 +261,7 @@ impl StandaloneContainers for DockerController {
     }
 
     fn requested_networks(&self, request: &CreateRequest) -> Vec<NetworkRequest> {
-        wanted(&serde_json::from_slice(&request.body.0).unwrap_or_default())
+        crate::json::parse_request(request).map(|body| wanted(&body.into())).unwrap_or_default()
     }
 
     fn fetch_image<'a>(

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use shoal_core::model::{NetworkId, NetworkInfo, Pool};
 
 use super::*;
+use crate::json::folded;
 
 fn membership(id: u128, name: &str, addresses: &[&str]) -> TaskNetwork {
     let pool = |subnet: &str| Pool::new(subnet.parse().unwrap(), None).unwrap();
@@ -24,7 +25,7 @@ fn attachment(networks: Vec<TaskNetwork>) -> Attachment {
 }
 
 fn fields(value: Value) -> Map<String, Value> {
-    value.as_object().cloned().unwrap()
+    folded(value).as_object().cloned().unwrap()
 }
 
 #[test]
@@ -38,7 +39,7 @@ fn networks_are_read_from_mode_and_endpoints() {
     assert_eq!(names(json!([1])), [""; 0]);
     let request = json!({"hostconfig": {"networkMode": "back"},
         "NetworkingConfig": {"EndpointsConfig": {"back": {"Aliases": ["a", "b"]}, "more": null, "bridge": {}}}});
-    let found = wanted(&request);
+    let found = wanted(&folded(request));
     assert_eq!(found[0], NetworkRequest { network: "back".into(), aliases: vec!["a".into(), "b".into()] });
     assert_eq!(found[1], NetworkRequest { network: "more".into(), aliases: vec![] });
     assert_eq!(found.len(), 2);
@@ -74,8 +75,8 @@ fn create_request_gets_addresses_dns_and_label() {
     let mut request = fields(request);
     attach_on_create(&mut request, &attachment).unwrap();
     let expected = json!({"Image": "x",
-        "labels": {"a": "b", "shoal.attachment": AttachmentId::from_u128(7).to_string()},
-        "HostConfig": {"networkmode": "back", "Dns": ["10.1.0.1", "10.2.0.1", "9.9.9.9"], "DnsOptions": ["timeout:5"]},
+        "Labels": {"a": "b", "shoal.attachment": AttachmentId::from_u128(7).to_string()},
+        "HostConfig": {"NetworkMode": "back", "Dns": ["10.1.0.1", "10.2.0.1", "9.9.9.9"], "DnsOptions": ["timeout:5"]},
         "NetworkingConfig": {"EndpointsConfig": {
             "back": {"Aliases": ["www"], "IPAMConfig": {"IPv4Address": "10.1.0.3", "IPv6Address": "fd00::3"}},
             "more": {"IPAMConfig": {"IPv4Address": "10.2.0.4"}}}}});

@@ -12,13 +12,14 @@ use bollard::query_parameters::{
     InspectContainerOptions, InspectNetworkOptions, RemoveContainerOptionsBuilder, StartContainerOptions,
 };
 use serde_json::{Map, Value, json};
-use shoal_core::model::{ClusterContainer, ClusterVolume};
+use shoal_core::model::{ClusterContainer, ClusterVolume, CreateRequest};
 use shoal_core::task::{ControllerError, CreateFailure, EngineCreated, NewContainer, Progress};
 
 use self::http::{escape, post};
 use self::request::{EngineRequest, Host};
 use crate::call::{CHANGE_TIMEOUT, INSPECT_TIMEOUT, within};
 use crate::controller::DockerController;
+use crate::json::parse_request;
 use crate::standalone::{is_named, wanted};
 use crate::{images, labels};
 
@@ -53,8 +54,7 @@ impl DockerController {
         &self,
         new: NewContainer<'_>,
     ) -> Result<EngineCreated, CreateFailure> {
-        let body: Map<String, Value> = serde_json::from_slice(&new.request.body.0)
-            .map_err(|_| rejected(400, "invalid request body: expected a JSON object"))?;
+        let body = parse_request(new.request)?;
         let missing_networks =
             &self.missing_networks(&body, &new).await.map_err(|error| unavailable(&error))?;
         let host = Host { node: self.node, missing_networks };

@@ -8,7 +8,7 @@ use shoal_core::task::NewContainer;
 
 use crate::config::port_key;
 use crate::labels;
-use crate::standalone::{attach_on_create, field, key, take};
+use crate::standalone::{attach_on_create, take};
 
 type Object = Map<String, Value>;
 
@@ -26,30 +26,30 @@ pub(super) struct Host<'a> {
     pub(super) missing_networks: &'a [String],
 }
 
-/// Builds the engine request for a new container. Fails if the request specifies its own addresses
-/// in an overlay network.
+/// Builds the engine request for a new container from a `body` with folded keys. Fails if the
+/// request specifies its own addresses in an overlay network.
 pub(super) fn adapt(
     mut body: Object,
     new: &NewContainer<'_>,
     host: &Host<'_>,
 ) -> Result<EngineRequest, String> {
     let container = new.container;
-    body.insert(key(&body, "Image"), json!(new.image));
-    let (labels_key, mut own) = take(&mut body, "Labels");
+    body.insert("Image".to_owned(), json!(new.image));
+    let mut own = take(&mut body, "Labels");
     own.insert(labels::CLUSTER_ID.into(), json!(container.id.to_string()));
     own.insert(labels::CLUSTER_GENERATION.into(), json!(container.generation.to_string()));
     own.insert(labels::CLUSTER_NODE.into(), json!(host.node.to_string()));
-    body.insert(labels_key, own.into());
+    body.insert("Labels".to_owned(), own.into());
     if let Some(attachment) = new.attachment {
         attach_on_create(&mut body, attachment)?;
     }
     let mut mode = String::new();
-    for config in fields(&mut body, "HostConfig").filter_map(Value::as_object_mut) {
-        for bindings in fields(config, "PortBindings").filter_map(Value::as_object_mut) {
+    if let Some(Value::Object(config)) = body.get_mut("HostConfig") {
+        if let Some(Value::Object(bindings)) = config.get_mut("PortBindings") {
             publish_ports(bindings, &container.ports);
         }
         replace_sockets(config, new);
-        for value in fields(config, "NetworkMode") {
+        if let Some(value) = config.get_mut("NetworkMode") {
             if host.missing_networks.iter().any(|name| value == name) {
                 let first = new.attachment.and_then(|attachment| attachment.networks.first());
                 *value = json!(first.map_or("none", |membership| &*membership.network.name));
@@ -58,30 +58,24 @@ pub(super) fn adapt(
         }
     }
     let mut connect = Object::new();
-    for config in fields(&mut body, "NetworkingConfig").filter_map(Value::as_object_mut) {
-        for endpoints in fields(config, "EndpointsConfig").filter_map(Value::as_object_mut) {
-            endpoints.retain(|name, _| !host.missing_networks.contains(name));
-            // Engines before API 1.44 accept only one endpoint at creation. Prefer the one that
-            // matches the network mode. A rescheduled container has no fallback, because its other
-            // endpoints were connected after creation and must not replace its primary network.
-            let fallback = endpoints.keys().next().filter(|_| container.restore.is_none());
-            let first = endpoints.keys().find(|name| **name == mode).or(fallback).cloned();
-            connect.append(endpoints);
-            endpoints.extend(first.and_then(|name| connect.remove_entry(&name)));
-        }
+    if let Some(Value::Object(config)) = body.get_mut("NetworkingConfig")
+        && let Some(Value::Object(endpoints)) = config.get_mut("EndpointsConfig")
+    {
+        endpoints.retain(|name, _| !host.missing_networks.contains(name));
+        // Engines before API 1.44 accept only one endpoint at creation. Prefer the one that
+        // matches the network mode. A rescheduled container has no fallback, because its other
+        // endpoints were connected after creation and must not replace its primary network.
+        let fallback = endpoints.keys().next().filter(|_| container.restore.is_none());
+        let first = endpoints.keys().find(|name| **name == mode).or(fallback).cloned();
+        connect.append(endpoints);
+        endpoints.extend(first.and_then(|name| connect.remove_entry(&name)));
     }
     Ok(EngineRequest { body: body.into(), connect })
 }
 
-/// Returns the values of a field in every spelling, because the engine ignores the case of keys.
-fn fields<'a>(object: &'a mut Object, name: &'a str) -> impl Iterator<Item = &'a mut Value> {
-    object.iter_mut().filter(move |(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
-}
-
 /// Fills in the allocated port numbers.
 fn publish_ports(bindings: &mut Object, ports: &[PortConfig]) {
-    let text =
-        |binding: &Value, name| field(binding, name).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let text = |binding: &Value, name: &str| binding[name].as_str().unwrap_or_default().to_owned();
     let mut allocated: Vec<&PortConfig> =
         ports.iter().filter(|port| port.mode == PortMode::Ingress).collect();
     for (target, list) in bindings {
@@ -106,7 +100,7 @@ fn publish_ports(bindings: &mut Object, ports: &[PortConfig]) {
 }
 
 fn replace_sockets(config: &mut Object, new: &NewContainer<'_>) {
-    for bind in fields(config, "Binds").filter_map(Value::as_array_mut).flatten() {
+    for bind in config.get_mut("Binds").and_then(Value::as_array_mut).into_iter().flatten() {
         let Some((source, rest)) = bind.as_str().and_then(|bind| bind.split_once(':')) else { continue };
         let is_read_only =
             rest.split_once(':').is_some_and(|(_, mode)| mode.split(',').any(|option| option == "ro"));
@@ -116,14 +110,12 @@ fn replace_sockets(config: &mut Object, new: &NewContainer<'_>) {
             *bind = json!(format!("{socket}:{rest}"));
         }
     }
-    for mount in fields(config, "Mounts").filter_map(Value::as_array_mut).flatten() {
-        let is_bind = field(mount, "Type").is_some_and(|kind| kind == "bind");
-        let is_read_only = field(mount, "ReadOnly").is_some_and(|flag| *flag == true);
-        let Some(mount) = mount.as_object_mut().filter(|_| is_bind) else { continue };
-        for source in fields(mount, "Source") {
-            if let Some(socket) = source.as_str().and_then(|source| (new.socket_for)(source, is_read_only)) {
-                *source = json!(socket);
-            }
+    for mount in config.get_mut("Mounts").and_then(Value::as_array_mut).into_iter().flatten() {
+        if mount["Type"] == "bind"
+            && let Some(source) = mount["Source"].as_str()
+            && let Some(socket) = (new.socket_for)(source, mount["ReadOnly"] == true)
+        {
+            mount["Source"] = json!(socket);
         }
     }
 }

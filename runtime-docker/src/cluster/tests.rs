@@ -1,4 +1,4 @@
-use shoal_core::model::{CreateRequest, NodeId, PortConfig, PortMode, Restore};
+use shoal_core::model::{NodeId, PortConfig, PortMode, Restore, Secret};
 
 use super::*;
 
@@ -7,7 +7,7 @@ fn adapted(container: &ClusterContainer, body: Value, missing: &[String]) -> Eng
         (source == "/run/docker.sock")
             .then(|| if is_read_only { "/ro.sock" } else { "/cluster.sock" }.to_owned())
     };
-    let request = &CreateRequest::default();
+    let request = &CreateRequest { body: Secret(body.to_string().into_bytes()), ..CreateRequest::default() };
     let new = NewContainer {
         container,
         request,
@@ -17,21 +17,21 @@ fn adapted(container: &ClusterContainer, body: Value, missing: &[String]) -> Eng
         socket_for: &socket_for,
     };
     let host = Host { node: NodeId::from_u128(1), missing_networks: missing };
-    request::adapt(serde_json::from_value(body).unwrap(), &new, &host).unwrap()
+    request::adapt(parse_request(request).unwrap(), &new, &host).unwrap()
 }
 
 #[test]
 fn adapting_a_request_changes_only_image_labels_and_socket_mounts() {
-    let host = |full: &str, read_only: &str| {
+    let host = |full: &str, read_only: &str, source_key: &str| {
         json!({"Future": [1], "Binds": [format!("{full}:/a"), format!("{read_only}:/b:z,ro"), "data:/c"],
-            "Mounts": [{"Type": "bind", "Source": read_only, "ReadOnly": true}, {"Type": "bind", "source": full}]})
+            "Mounts": [{"Type": "bind", "Source": read_only, "ReadOnly": true}, {"Type": "bind", source_key: full}]})
     };
     let body = json!({"image": "web", "Labels": {labels::CLUSTER_GENERATION: "9", "a": "b"},
-        "HostConfig": host("/run/docker.sock", "/run/docker.sock")});
+        "HostConfig": host("/run/docker.sock", "/run/docker.sock", "source")});
     let container = ClusterContainer::default();
     let body = adapted(&container, body, &[]).body;
-    assert_eq!((&body["image"], &body["Labels"]["a"]), (&json!("sha256:1"), &json!("b")));
-    assert_eq!(body["HostConfig"], host("/cluster.sock", "/ro.sock"));
+    assert_eq!((&body["Image"], &body["Labels"]["a"]), (&json!("sha256:1"), &json!("b")));
+    assert_eq!(body["HostConfig"], host("/cluster.sock", "/ro.sock", "Source"));
     assert_eq!(
         labels::owner(&serde_json::from_value(body["Labels"].clone()).unwrap()),
         Some((container.id, 0))

@@ -164,7 +164,8 @@ pub(crate) async fn create(
     let (parts, incoming) = request.into_parts();
     let bytes = body::read(incoming).await?;
     // Leave it to the engine to reject a malformed body.
-    let wanted: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+    let mut wanted: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+    runtime::json::fold_create_request(&mut wanted)?;
     let (networks, addresses) = (runtime::wanted(&wanted), runtime::wanted_addresses(&wanted));
     let name = Query::parse(parts.uri.query())?.get("name").unwrap_or_default().to_owned();
     let (Some(attachment), Value::Object(mut wanted)) =
@@ -255,6 +256,14 @@ async fn inspect(context: &Context, host: Host, name_or_id: &str) -> Result<Opti
     }))
 }
 
+/// Parses a connect or disconnect request. A malformed body has no fields, and is left to the
+/// engine to reject.
+fn connect_request(bytes: &[u8]) -> Result<Map<String, Value>, HttpError> {
+    let mut request = serde_json::from_slice(bytes).unwrap_or_default();
+    runtime::json::fold_connect_request(&mut request)?;
+    Ok(if let Value::Object(fields) = request { fields } else { Map::new() })
+}
+
 /// Inspects the container named in a connect or disconnect request. Returns `None` if it does not
 /// exist.
 async fn container_of(
@@ -262,8 +271,7 @@ async fn container_of(
     host: Host,
     request: &Map<String, Value>,
 ) -> Result<Option<Container>, HttpError> {
-    let named = request.iter().filter(|(key, _)| key.eq_ignore_ascii_case("Container"));
-    match named.filter_map(|(_, value)| value.as_str()).next() {
+    match request.get("Container").and_then(Value::as_str) {
         Some(name_or_id) if host.has_engine(context) => inspect(context, host, name_or_id).await,
         _ => Ok(None),
     }
@@ -315,12 +323,8 @@ pub(crate) async fn connect(
 ) -> Result<HttpResponse, HttpError> {
     let (mut parts, incoming) = request.into_parts();
     let bytes = body::read(incoming).await?;
-    let Ok(Value::Object(mut wanted)) = serde_json::from_slice(&bytes) else {
-        return pass_on(context, host, parts, bytes, network).await;
-    };
-    let config = wanted.keys().find(|key| key.eq_ignore_ascii_case("EndpointConfig")).cloned();
-    let config = config.unwrap_or_else(|| "EndpointConfig".to_owned());
-    let settings = wanted.remove(&config).unwrap_or_default();
+    let mut wanted = connect_request(&bytes)?;
+    let settings = wanted.remove("EndpointConfig").unwrap_or_default();
     let aliases = runtime::aliases(&settings);
     // Unknown containers and non-cluster networks are left to the engine.
     let Some(container) = container_of(context, host, &wanted).await? else {
@@ -348,7 +352,7 @@ pub(crate) async fn connect(
     } else {
         match runtime::enter(settings, membership) {
             Ok(settings) => {
-                wanted.insert(config, settings);
+                wanted.insert("EndpointConfig".to_owned(), settings);
                 renamed(&mut parts, &membership.network.name, "connect")?;
                 proxy::forward_read_to(context, host.engine, parts, Value::Object(wanted).to_string().into())
                     .await
@@ -382,7 +386,7 @@ pub(crate) async fn disconnect(
 ) -> Result<HttpResponse, HttpError> {
     let (mut parts, incoming) = request.into_parts();
     let bytes = body::read(incoming).await?;
-    let wanted: Map<String, Value> = serde_json::from_slice(&bytes).unwrap_or_default();
+    let wanted = connect_request(&bytes)?;
     let attachment = match container_of(context, host, &wanted).await? {
         Some(container) => attachment_of(context, host, &container).await,
         None => None,

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use axum::extract::Request;
 use hyper::Uri;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use shoal_core::auth::Permission;
 use shoal_core::model::Task;
 use shoal_core::store::State;
+use shoal_runtime_docker::json::fold;
 
 use crate::access::stack_of_task;
 use crate::context::Context;
@@ -21,18 +22,8 @@ use crate::http::error::HttpError;
 use crate::http::query::Query;
 
 /// The fields of an exec request that reach the engine.
-const EXEC_FIELDS: [&str; 10] = [
-    "AttachStderr",
-    "AttachStdin",
-    "AttachStdout",
-    "Cmd",
-    "ConsoleSize",
-    "DetachKeys",
-    "Env",
-    "Tty",
-    "User",
-    "WorkingDir",
-];
+const EXEC_FIELDS: &str =
+    "AttachStderr AttachStdin AttachStdout Cmd ConsoleSize DetachKeys Env Tty User WorkingDir";
 
 /// Returns whether the user has created the exec instance `id`.
 pub(crate) fn owns_exec(context: &Context, id: &str) -> bool {
@@ -77,18 +68,17 @@ pub(crate) async fn exec(
     let bytes = body::read(incoming).await?;
     let (state, task) = find_task(context, id, Permission::Administer)?;
     context.require_exec(&state, &task).await?;
-    let fields: Map<String, Value> = serde_json::from_slice(&bytes)
-        .map_err(|_| HttpError::invalid("invalid exec request: expected a JSON object"))?;
-    // The engine matches field names loosely, so only known names are passed on.
-    let mut kept = Map::new();
-    for (name, value) in fields {
-        if name.eq_ignore_ascii_case("Privileged") && value == true {
-            return Err(context.deny(Permission::Administer, "Privileged: a privileged exec"));
-        }
-        let known = EXEC_FIELDS.iter().find(|known| known.eq_ignore_ascii_case(&name));
-        kept.extend(known.map(|known| ((*known).to_owned(), value)));
+    let mut exec = serde_json::from_slice(&bytes).unwrap_or_default();
+    fold(&mut exec, &format!("Privileged {EXEC_FIELDS}"))?;
+    let Value::Object(mut fields) = exec else {
+        return Err(HttpError::invalid("invalid exec request: expected a JSON object"));
+    };
+    if fields.get("Privileged").is_some_and(|value| *value == true) {
+        return Err(context.deny(Permission::Administer, "Privileged: a privileged exec"));
     }
-    relay(context, &task, proxy::with_body(parts, Value::Object(kept).to_string().into()), "exec").await
+    // A newer engine could have other fields that grant privileges.
+    fields.retain(|name, _| EXEC_FIELDS.split(' ').any(|known| known == name));
+    relay(context, &task, proxy::with_body(parts, Value::Object(fields).to_string().into()), "exec").await
 }
 
 /// Finds the task of a container. Any other container needs the permission `otherwise`.

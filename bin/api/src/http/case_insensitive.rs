@@ -21,7 +21,7 @@ impl IntoDeserializer<'_, Error> for Folded {
 
 /// Renames each key to the matching entry of `fields`, unless the object already has that exact
 /// key.
-pub(crate) fn fold(object: Map<String, Value>, fields: &[&str]) -> Map<String, Value> {
+fn fold(object: Map<String, Value>, fields: &[&str]) -> Map<String, Value> {
     let suggestion = |key: &str| {
         let field = fields.iter().find(|field| field.eq_ignore_ascii_case(key))?;
         (!object.contains_key(*field)).then(|| (*field).to_owned())

@@ -7,6 +7,7 @@ use shoal_core::admission::AdmissionError;
 use shoal_core::labels::LabelError;
 use shoal_core::model::ObjectId;
 use shoal_core::store::ApplyError;
+use shoal_runtime_docker::json::AmbiguousKey;
 
 /// An error response: a status code and a `{"message": …}` body.
 ///
@@ -126,6 +127,12 @@ fn object_name(object: ObjectId) -> String {
 impl From<LabelError> for HttpError {
     fn from(error: LabelError) -> Self {
         Self::field(&format!("Spec.Labels.{}", error.label), error.problem)
+    }
+}
+
+impl From<AmbiguousKey> for HttpError {
+    fn from(error: AmbiguousKey) -> Self {
+        Self::invalid(error.to_string())
     }
 }
 

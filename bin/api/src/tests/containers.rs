@@ -167,6 +167,21 @@ async fn create_in_non_cluster_network_is_proxied() {
 }
 
 #[tokio::test]
+async fn field_names_ignore_case_and_ambiguous_ones_are_rejected() {
+    let fixture = Fixture::new().await;
+    let exact = fixture.call("/containers/create", &json!({"HostConfig": {"NetworkMode": "shut"}})).await;
+    let lower = fixture.call("/containers/create", &json!({"hostconfig": {"networkmode": "shut"}})).await;
+    assert_eq!((lower.status, lower.json()), (exact.status, exact.json()));
+    for (path, body) in [
+        ("/containers/create", json!({"HostConfig": {"NetworkMode": "none", "networkmode": "shut"}})),
+        ("/networks/back/connect", json!({"Container": "a", "container": "b"})),
+        ("/networks/back/disconnect", json!({"Container": "a", "container": "b"})),
+    ] {
+        assert_eq!(fixture.call(path, &body).await.status, 400, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn only_engine_networks_work_without_leader() {
     let mut fixture = Fixture::new().await;
     fixture.fake.faults(|faults| faults.no_leader = true);

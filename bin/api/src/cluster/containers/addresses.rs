@@ -17,8 +17,8 @@ use crate::context::Context;
 use crate::handlers::containers;
 use crate::http::error::HttpError;
 
-/// Moves the addresses in an endpoint's settings to `addresses`, where they replace earlier ones
-/// for `network`.
+/// Moves the addresses in an endpoint's folded settings to `addresses`, where they replace earlier
+/// ones for `network`.
 ///
 /// # Errors
 /// 400 if an address is malformed or outside the network's subnets.
@@ -29,9 +29,7 @@ pub(super) fn take(
 ) -> Result<(), HttpError> {
     let info = network.info();
     addresses.retain(|address| !info.contains(*address));
-    json::fold(endpoint, "IPAMConfig")?;
     let Some(config) = endpoint.get_mut("IPAMConfig") else { return Ok(()) };
-    json::fold(config, "IPv4Address IPv6Address")?;
     for (field, is_v4) in [("IPv4Address", true), ("IPv6Address", false)] {
         let Some(value) = config.get_mut(field).map(Value::take).filter(json::is_set) else { continue };
         let address = text(&value).parse::<IpAddr>().ok();

@@ -204,7 +204,7 @@ pub(super) async fn connection(
     action: &str,
 ) -> Result<HttpResponse, HttpError> {
     let (mut parts, incoming) = request.into_parts();
-    let mut wanted = json::object(&body::read(incoming).await?, "Container EndpointConfig")?;
+    let mut wanted = json::connect_request(&body::read(incoming).await?)?;
     let found = find(context, json::text(&wanted["Container"])).await?;
     let (host, state) = (host_of(context, &found)?, context.read().await?.state);
     let overlay = lookup::network(&state, network).ok();
@@ -219,7 +219,6 @@ pub(super) async fn connection(
     wanted["Container"] = json!(found.id);
     // Remove the cluster's network ID, because the engine knows an overlay only by the ID of its
     // local bridge.
-    json::fold_at(&mut wanted, "/EndpointConfig", "NetworkID")?;
     wanted.get_mut("EndpointConfig").and_then(|config| config.as_object_mut()?.remove("NetworkID"));
     parts.uri = uri(path, &format!("/networks/{}/{action}", escape(&network)), None)?;
     if action == "disconnect" {

@@ -225,6 +225,9 @@ async fn exec_is_limited_to_own_tasks_and_own_instances() {
     let (dan, path, command) = (team.deployer.clone(), "/containers/shop_web.1/exec", json!({"Cmd": ["sh"]}));
     assert_denied(&team.call(&dan, "POST", "/containers/blog_web.1/exec", &command).await, &["deploy:blog"]);
     assert_denied(&team.call(&dan, "POST", path, &json!({"privileged": true})).await, &["Privileged"]);
+    for ambiguous in [json!({"Privileged": false, "privileged": true}), json!({"U\u{17f}er": "root"})] {
+        assert_eq!(team.call(&dan, "POST", path, &ambiguous).await.status, 400, "{ambiguous}");
+    }
 
     let (created, body) = (ok(&json!({"Id": "e1"})), json!({"Cmd": ["sh"], "Unknown": true}));
     let (reply, (_, sent)) =
