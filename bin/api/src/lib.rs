@@ -64,7 +64,7 @@ pub use clock::text as time_text;
 pub use http::client::EngineProxy;
 pub use http::listen::{ApiListener, BindError, ListenAddr, ParseListenError, inherit};
 pub use http::rejections::Rejections;
-pub use http::shutdown;
 pub use http::tls::{TlsError, TlsFiles, server_only_acceptor};
+pub use http::{accept, shutdown};
 pub use server::metrics::serve_metrics;
 pub use server::{ServeOptions, serve};

@@ -16,8 +16,9 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use shoal_actors::discovery::AgentInfo;
+use shoal_api::accept::{HandshakeError, accept_tls, accept_until_stopped};
 use shoal_api::extension::WriteTimeout;
-use shoal_api::shutdown::{GRACE, close_if_stopping, handshake_until_stopped, serve_until_stopped};
+use shoal_api::shutdown::{GRACE, close_if_stopping, serve_until_stopped};
 use shoal_core::discovery::Source;
 use shoal_core::model::NetworkId;
 use shoal_net::limits::LogLimit;
@@ -43,9 +44,6 @@ const BUFFER_BYTES_MAX: usize = 16 << 10;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for sending a response.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay after a failed accept, for example when out of file descriptors.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// An address of the host on which to serve the API.
 #[derive(Clone)]
@@ -125,31 +123,16 @@ impl Server {
             () = self.api.stopped() => return,
         };
         tracing::info!(%addr, "Consul API ready");
-        let mut connections = JoinSet::new();
-        loop {
-            let accepted = tokio::select! {
-                biased;
-                () = self.api.stopped() => break,
-                Some(_) = connections.join_next() => continue,
-                accepted = listener.accept() => accepted,
-            };
-            let (stream, peer) = match accepted {
-                Ok((stream, peer)) => (stream, peer.ip()),
-                Err(error) => {
-                    self.log_rejection(addr.ip(), &error.to_string());
-                    tokio::time::sleep(ACCEPT_BACKOFF).await;
-                    continue;
-                }
-            };
+        accept_until_stopped("Consul API", listener, self.api.stopping.subscribe(), |(stream, peer)| {
+            let peer = peer.ip();
             let source = match network {
                 Some(network) => Source::Overlay(network, peer),
                 None if peer.is_loopback() => Source::Host,
                 None => Source::Remote(peer),
             };
-            connections.spawn(Arc::clone(&self).connection(stream, peer, source, tls.clone()));
-        }
-        drop(listener);
-        while connections.join_next().await.is_some() {}
+            Some(Arc::clone(&self).connection(stream, peer, source, tls.clone()))
+        })
+        .await;
     }
 
     fn log_rejection(&self, address: IpAddr, error: &str) {
@@ -173,11 +156,10 @@ impl Server {
         let _ = stream.set_nodelay(true);
         let serving = async {
             let Some(tls) = tls else { return self.http(stream, source).await };
-            let stop = self.api.stopping.subscribe();
-            match Box::pin(handshake_until_stopped(self.handshake(stream, peer, tls), stop)).await {
-                Some(Ok(stream)) => self.http(stream, source).await,
-                Some(Err(error)) => self.log_rejection(peer, &error),
-                None => {}
+            match self.handshake(stream, peer, &tls).await {
+                Ok(stream) => self.http(stream, source).await,
+                Err(HandshakeError::Stopped) => {}
+                Err(error) => self.log_rejection(peer, &error.to_string()),
             }
         };
         tokio::select! {
@@ -191,17 +173,10 @@ impl Server {
         &self,
         stream: TcpStream,
         peer: IpAddr,
-        tls: TlsAcceptor,
-    ) -> Result<Box<tokio_rustls::server::TlsStream<TcpStream>>, String> {
-        const BUSY: &str = "too many TLS handshakes";
-        let mut ticket = self.handshakes.enter(peer).ok_or(BUSY)?;
-        tokio::select! {
-            biased;
-            done = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)) => {
-                done.map_err(|_| "the TLS handshake timed out")?.map(Box::new).map_err(|error| error.to_string())
-            }
-            () = ticket.evicted() => Err(BUSY.to_owned()),
-        }
+        tls: &TlsAcceptor,
+    ) -> Result<Box<tokio_rustls::server::TlsStream<TcpStream>>, HandshakeError> {
+        let mut ticket = self.handshakes.enter(peer).ok_or(HandshakeError::Busy)?;
+        accept_tls(tls, stream, &mut ticket, self.api.stopping.subscribe()).await
     }
 
     /// Serves requests until the client disconnects, which also cancels its blocking query.

@@ -1,5 +1,6 @@
 //! HTTP building blocks: listeners, bodies, paths, queries and errors.
 
+pub mod accept;
 pub(crate) mod body;
 pub(crate) mod case_insensitive;
 pub(crate) mod certificates;

@@ -18,7 +18,7 @@ pub const GRACE: Duration = Duration::from_secs(3);
 
 /// Runs a TLS handshake, or returns `None` if it is unfinished shortly after `stop` has become true.
 /// Otherwise, any client could delay a restart by staying silent.
-pub async fn handshake_until_stopped<T>(
+pub(super) async fn handshake_until_stopped<T>(
     handshake: impl Future<Output = T>,
     mut stop: watch::Receiver<bool>,
 ) -> Option<T> {

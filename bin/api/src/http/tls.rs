@@ -1,6 +1,5 @@
 //! TLS for the TCP listeners.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -155,9 +154,4 @@ pub(crate) fn acceptor_of(
     config.send_tls13_tickets = 0;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(tokio_rustls::TlsAcceptor::from(Arc::new(config)))
-}
-
-/// Formats a handshake error concisely for logging.
-pub(crate) fn handshake_error(error: &io::Error) -> String {
-    error.get_ref().map_or_else(|| error.to_string(), ToString::to_string)
 }

@@ -20,10 +20,9 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use shoal_net::limits::{EvictablePermit, EvictingLimit};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tower::ServiceExt as _;
 
-use super::stopped;
+use crate::http::accept::accept_until_stopped;
 use crate::http::shutdown::{GRACE, close_if_stopping, serve_until_stopped};
 
 /// Content type of the metrics response.
@@ -33,8 +32,6 @@ const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset
 const CONNECTIONS_MAX: usize = 64;
 /// Timeout for reading request headers, which also limits idle time.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(120);
-/// Pause after a failed accept.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Renders the metrics in OpenMetrics text format.
 type Render = Arc<dyn Fn() -> String + Send + Sync>;
@@ -48,33 +45,17 @@ type Render = Arc<dyn Fn() -> String + Send + Sync>;
 pub async fn serve_metrics(
     addr: SocketAddr,
     render: Render,
-    mut stop: watch::Receiver<bool>,
+    stop: watch::Receiver<bool>,
     bound: impl FnOnce(SocketAddr),
 ) -> io::Result<()> {
     let listener = shoal_net::handover::listen(addr)?;
     bound(listener.local_addr()?);
     let routes = routes(render);
     let permits = Arc::new(EvictingLimit::new(CONNECTIONS_MAX));
-    let mut connections = JoinSet::new();
-    loop {
-        let accepted = tokio::select! {
-            biased;
-            () = stopped(&mut stop) => break,
-            Some(_) = connections.join_next() => continue,
-            accepted = listener.accept() => accepted,
-        };
-        match accepted {
-            Ok((stream, _)) => {
-                drop(connections.spawn(connection(stream, routes.clone(), permits.take(), stop.clone())))
-            }
-            Err(error) => {
-                tracing::warn!(%error, "failed to accept metrics connection");
-                tokio::time::sleep(ACCEPT_BACKOFF).await;
-            }
-        }
-    }
-    drop(listener);
-    while connections.join_next().await.is_some() {}
+    accept_until_stopped("metrics", listener, stop.clone(), |(stream, _)| {
+        Some(connection(stream, routes.clone(), permits.take(), stop.clone()))
+    })
+    .await;
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! The API server's accept loops, connection limits and graceful shutdown.
+//! The API server's listeners, connection limits and graceful shutdown.
 
 pub(crate) mod metrics;
 mod remote_api;
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
+use futures_util::future::Either;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -22,17 +23,17 @@ use shoal_net::limits::LogLimit;
 use shoal_net::limits::admission::{Admission, AdmissionPermit};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tower::ServiceExt as _;
 
 use crate::access::read_only;
 use crate::context::{Caller, Context, ServerState};
+use crate::http::accept::{HandshakeError, Listener, accept_tls, accept_until_stopped};
 use crate::http::client::{Engine, EngineProxy};
 use crate::http::listen::{Access, ApiListener, ConnectionPermit, Socket};
 use crate::http::rejections::Rejections;
-use crate::http::shutdown::{self, stopped};
-use crate::http::tls;
+use crate::http::shutdown;
 use crate::http::write_timeout::{WriteLimit, WriteTimeout};
 use crate::route;
 
@@ -43,8 +44,6 @@ const HEADER_BYTES_MAX: usize = 128 << 10;
 const HEADERS_MAX: usize = 128;
 /// Timeout for reading request headers, which also limits idle time between requests.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
-/// Timeout for the TLS handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time from the TLS handshake until a client must have authenticated. It covers the read that
 /// verifies a credential.
 const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -53,8 +52,6 @@ const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(60))
     .with_interval(Duration::from_secs(10))
     .with_retries(6);
-/// Delay after a failed accept, for example when out of file descriptors.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Options for the API server.
 #[derive(Debug, Clone)]
@@ -167,19 +164,32 @@ impl Server {
             Access::ReadOnly => self.connections_max.min(read_only::CONNECTIONS_MAX),
             _ => self.connections_max,
         };
-        let accept = AcceptLoop {
+        let clients = Arc::new(Clients {
             server: self,
             access: listener.access,
             // The limit is per listener, so a flood on the TCP port cannot lock out local users.
             permits: Arc::new(Semaphore::new(connections_max)),
             admission: Admission::for_users(),
             rejected: LogLimit::default(),
-        };
-        Arc::new(accept).run(listener).await;
+        });
+        let listener = LimitedListener { listener, permits: Arc::clone(&clients.permits) };
+        let stop = clients.server.context.stop.clone();
+        accept_until_stopped("API", listener, stop, |accepted| match accepted {
+            Accepted::Plain(stream, caller, permit) => {
+                let context = Arc::new(clients.server.context.for_client(caller, None, clients.access));
+                Some(Either::Left(connection(stream, context, Arc::new(permit.into()), clients.server.grace)))
+            }
+            Accepted::Tls(client) => {
+                let ticket = clients.admission.enter(client.peer.ip())?;
+                Some(Either::Right(Arc::clone(&clients).serve_tls(client, ticket)))
+            }
+        })
+        .await;
     }
 }
 
-struct AcceptLoop {
+/// The state that the connections of one listener share.
+struct Clients {
     server: Server,
     access: Access,
     permits: Arc<Semaphore>,
@@ -189,69 +199,24 @@ struct AcceptLoop {
     rejected: LogLimit,
 }
 
-impl AcceptLoop {
-    async fn run(self: Arc<Self>, listener: ApiListener) {
-        let (mut connections, mut stop) = (JoinSet::new(), self.server.context.stop.clone());
-        loop {
-            let permit = tokio::select! {
-                biased;
-                () = stopped(&mut stop) => break,
-                permit = Arc::clone(&self.permits).acquire_owned() => permit,
-            };
-            let Ok(permit) = permit else { break };
-            let accepted = tokio::select! {
-                biased;
-                () = stopped(&mut stop) => break,
-                Some(_) = connections.join_next() => continue,
-                accepted = accept(&listener) => accepted,
-            };
-            match accepted {
-                Ok(Accepted::Plain(stream, caller)) => {
-                    let context = Arc::new(self.server.context.for_client(caller, None, self.access));
-                    connections.spawn(connection(
-                        stream,
-                        context,
-                        Arc::new(permit.into()),
-                        self.server.grace,
-                    ));
-                }
-                // The permit is released, and acquired again once the client has authenticated.
-                Ok(Accepted::Tls(client)) => {
-                    if let Some(ticket) = self.admission.enter(client.peer.ip()) {
-                        connections.spawn(Arc::clone(&self).serve_tls(client, ticket));
-                    }
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "failed to accept API connection");
-                    tokio::time::sleep(ACCEPT_BACKOFF).await;
-                }
-            }
-        }
-        drop(listener);
-        while connections.join_next().await.is_some() {}
-    }
-
+impl Clients {
     /// Serves a TLS connection. Until the client has authenticated, with a certificate from the
     /// administrators' CA or in a request, it holds `ticket` and can be evicted.
     async fn serve_tls(self: Arc<Self>, client: TlsClient, mut ticket: AdmissionPermit) {
-        let peer = client.peer;
-        let handshake =
-            shutdown::handshake_until_stopped(handshake(client), self.server.context.stop.clone());
-        let handshake = tokio::select! {
-            biased;
-            handshake = handshake => handshake,
-            () = ticket.evicted() => None,
-        };
-        let (stream, caller) = match handshake {
-            Some(Ok(accepted)) => accepted,
-            Some(Err(error)) => {
+        let TlsClient { stream, peer, acceptor, verifies_clients } = client;
+        let stream = match accept_tls(&acceptor, stream, &mut ticket, self.server.context.stop.clone()).await
+        {
+            Ok(stream) => stream,
+            Err(HandshakeError::Busy | HandshakeError::Stopped) => return,
+            Err(error) => {
                 if let Some(times) = self.rejected.should_log() {
-                    tracing::info!(%peer, error, times, "TLS handshake failed");
+                    tracing::info!(%peer, %error, times, "TLS handshake failed");
                 }
                 return;
             }
-            None => return,
         };
+        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let caller = Caller::of_certificate(certificate, verifies_clients);
         let context = Arc::new(self.server.context.for_client(caller, Some(peer.ip()), self.access));
         let permit = ConnectionPermit::default();
         let mut serving =
@@ -275,7 +240,7 @@ impl AcceptLoop {
 
 /// An accepted connection, before any TLS handshake.
 enum Accepted {
-    Plain(Box<dyn Io>, Caller),
+    Plain(Box<dyn Io>, Caller, OwnedSemaphorePermit),
     Tls(TlsClient),
 }
 
@@ -286,35 +251,35 @@ struct TlsClient {
     verifies_clients: bool,
 }
 
-async fn accept(listener: &ApiListener) -> io::Result<Accepted> {
-    let (stream, _) = match &listener.socket {
-        Socket::Unix { listener, .. } => listener.accept().await?,
-        Socket::Activated(listener) => listener.accept().await?,
-        &Socket::Tls { ref listener, ref acceptor, verifies_clients } => {
-            let (stream, peer) = listener.accept().await?;
-            stream.set_nodelay(true)?;
-            SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
-            return Ok(Accepted::Tls(TlsClient {
-                stream,
-                peer,
-                acceptor: acceptor.clone(),
-                verifies_clients,
-            }));
-        }
-    };
-    let caller = Caller::Local(stream.peer_cred()?.uid());
-    Ok(Accepted::Plain(Box::new(stream), caller))
+/// A listener that leaves clients in its backlog while it is at its connection limit.
+struct LimitedListener {
+    listener: ApiListener,
+    permits: Arc<Semaphore>,
 }
 
-async fn handshake(client: TlsClient) -> Result<(Box<dyn Io>, Caller), String> {
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, client.acceptor.accept(client.stream)).await {
-        Ok(Ok(stream)) => {
-            let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-            let caller = Caller::of_certificate(certificate, client.verifies_clients);
-            Ok((Box::new(stream), caller))
-        }
-        Ok(Err(error)) => Err(tls::handshake_error(&error)),
-        Err(_) => Err("timed out".to_owned()),
+impl Listener for LimitedListener {
+    type Connection = Accepted;
+
+    async fn next_connection(&self) -> io::Result<Accepted> {
+        let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(io::Error::other)?;
+        let (stream, _) = match &self.listener.socket {
+            Socket::Unix { listener, .. } => listener.accept().await?,
+            Socket::Activated(listener) => listener.accept().await?,
+            &Socket::Tls { ref listener, ref acceptor, verifies_clients } => {
+                let (stream, peer) = listener.accept().await?;
+                stream.set_nodelay(true)?;
+                SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
+                // The permit is released, and acquired again once the client has authenticated.
+                return Ok(Accepted::Tls(TlsClient {
+                    stream,
+                    peer,
+                    acceptor: acceptor.clone(),
+                    verifies_clients,
+                }));
+            }
+        };
+        let caller = Caller::Local(stream.peer_cred()?.uid());
+        Ok(Accepted::Plain(Box::new(stream), caller, permit))
     }
 }
 
