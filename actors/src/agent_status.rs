@@ -1,6 +1,6 @@
 //! The status of a node's session with the leader. The dispatcher's agent publishes it.
 
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 use tokio::time::Instant;
 
 /// The agent's connection status.

@@ -5,20 +5,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use shoal_core::attach::AttachRequest;
-use shoal_core::backup::{BackupKey, BackupName};
-use shoal_core::doctor::NodeReport;
-use shoal_core::grants::Grants;
-use shoal_core::metrics::{Plot, Point};
-use shoal_core::metrics_cache::MetricsCache;
-use shoal_core::model::{
+use shoal_agent::attach::AttachRequest;
+use shoal_agent::doctor::NodeReport;
+use shoal_agent::metrics::{Plot, Point};
+use shoal_agent::metrics_cache::MetricsCache;
+use shoal_model::grants::Grants;
+use shoal_model::{
     Attachment, Availability, ClusterContainer, ClusterId, ClusterSpec, ClusterVolume, CreateRequest,
     EngineImage, NodeDescription, NodeId, ServiceId, UnlockKey,
 };
-use shoal_core::storage::VolumeStore;
-use shoal_core::store::{Command, Event, State};
 use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
+use shoal_state::backup::{BackupKey, BackupName};
+use shoal_state::storage::VolumeStore;
+use shoal_state::store::{Command, Event, State};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
 

@@ -1,6 +1,6 @@
 //! Writes audit records to the daemon's log.
 
-use shoal_core::model::AuditRecord;
+use shoal_model::AuditRecord;
 
 /// Logs a client's action, so that it can be shipped and kept for longer than the cluster keeps it.
 pub fn log(record: &AuditRecord) {

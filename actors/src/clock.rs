@@ -5,8 +5,8 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::Timestamp;
+use shoal_faults::{Bug, is_injected};
+use shoal_model::Timestamp;
 use tokio::time::Instant;
 
 pub type Clock = Arc<dyn Fn() -> Timestamp + Send + Sync>;

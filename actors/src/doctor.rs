@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use shoal_core::doctor::{
+use shoal_agent::doctor::{
     self, Finding, HostFacts, MemberFacts, Membership, NodeFacts, NodeReport, PeerFacts, Port, Reachability,
     Status,
 };
-use shoal_core::model::{BoxFuture, NodeId, Timestamp};
+use shoal_model::{BoxFuture, NodeId, Timestamp};
 use shoal_net::{CallError, Endpoint, Peer, gossip};
 use shoal_raft::RaftHandle;
 use shoal_wire::{Kind, codec};

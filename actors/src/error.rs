@@ -1,7 +1,7 @@
 //! The error of a node's operations, and the conversions to it.
 
-use shoal_core::store::ApplyError;
 use shoal_raft::ProposeError;
+use shoal_state::store::ApplyError;
 use shoal_wire::v1::Outcome;
 
 /// Error returned by the operations of a node.

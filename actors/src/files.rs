@@ -11,8 +11,8 @@ use std::sync::Arc;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use shoal_core::model::NodeId;
-use shoal_core::node_address::NodeAddress;
+use shoal_model::NodeId;
+use shoal_model::node_address::NodeAddress;
 use shoal_net::RESET_KEY_BYTES;
 use shoal_net::pki::identity::{CA_FILE, CERT_FILE, Credentials, IdentityError, KEY_FILE};
 use shoal_wire::codec::{self, CodecError};
@@ -315,7 +315,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
     use std::time::Duration;
 
-    use shoal_core::model::{ClusterId, NodeId, Role, Timestamp};
+    use shoal_model::{ClusterId, NodeId, Role, Timestamp};
     use shoal_net::pki::ca::CertificateAuthority;
     use shoal_net::pki::identity::{Identity, NodeKey};
 

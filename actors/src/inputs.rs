@@ -6,11 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{
-    ContainerSpec, Grant, MountKind, NodeDescription, NodeId, RegistryAuth, Task, TaskSpec,
-};
-use shoal_core::task::{ControllerError, Input, InputRequest, input};
-use shoal_core::template::{Expansion, NodeAttributes, TaskFile, templates};
+use shoal_agent::task::{ControllerError, Input, InputRequest, input};
+use shoal_model::template::{Expansion, NodeAttributes, TaskFile, templates};
+use shoal_model::{ContainerSpec, Grant, MountKind, NodeDescription, NodeId, RegistryAuth, Task, TaskSpec};
 use shoal_net::{Endpoint, Peer};
 use shoal_raft::RaftHandle;
 use shoal_wire::v1::{InputResponse, Outcome};

@@ -1,5 +1,5 @@
 //! The runtime of a Shoal node: thin actix actors and async tasks that drive the pure decision
-//! logic in [`shoal_core`].
+//! logic in [`shoal_agent`] and [`shoal_control`].
 //!
 //! # Actors
 //!

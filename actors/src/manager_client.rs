@@ -16,7 +16,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Total timeout across all managers.
 pub(crate) const TOTAL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The response to a node for which [`shoal_core::store::State::is_suspended`] is true.
+/// The response to a node for which [`shoal_state::store::State::is_suspended`] is true.
 pub(crate) const SUSPENDED: &str =
     "this node has not recovered from a restore yet: run `shoal backup status`";
 

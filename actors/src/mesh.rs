@@ -9,19 +9,19 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::dns::{ContainerResolver, NameTable};
-use shoal_core::feed::View;
-use shoal_core::image::ImageSource;
-use shoal_core::mesh::{Exclusions, Route, RouteChange, RouteOwner, Routes};
-use shoal_core::model::{
-    AttachmentId, BoxFuture, ContainerSpec, ContainerStatus, NetworkId, NodeDescription, NodeId, ServiceId,
-    Task, TaskId, TaskNetwork, VolumeScope,
-};
-use shoal_core::task::{
+use shoal_agent::dns::{ContainerResolver, NameTable};
+use shoal_agent::feed::View;
+use shoal_agent::image::ImageSource;
+use shoal_agent::mesh::{Exclusions, Route, RouteChange, RouteOwner, Routes};
+use shoal_agent::task::{
     Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
     StandaloneContainers,
 };
-use shoal_core::template::TaskFile;
+use shoal_model::template::TaskFile;
+use shoal_model::{
+    AttachmentId, BoxFuture, ContainerSpec, ContainerStatus, NetworkId, NodeDescription, NodeId, ServiceId,
+    Task, TaskId, TaskNetwork, VolumeScope,
+};
 use shoal_net::dns::{self, DnsServer, DnsStats};
 use shoal_net::mesh::{Addresses, Leader, MeshStats, Proxy};
 pub use shoal_net::overlay::SourcePorts;
@@ -524,7 +524,7 @@ impl Controller for ClusterController {
         self.runtime.leave_networks()
     }
 
-    fn volume_store(&self) -> Option<Arc<dyn shoal_core::storage::VolumeStore>> {
+    fn volume_store(&self) -> Option<Arc<dyn shoal_state::storage::VolumeStore>> {
         self.runtime.volume_store()
     }
 

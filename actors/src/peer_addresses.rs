@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::{KeyDigest, NodeId, NodeKeys, Role};
+use shoal_faults::{Bug, is_injected};
+use shoal_model::{KeyDigest, NodeId, NodeKeys, Role};
 use shoal_net::Endpoint;
 use shoal_net::gossip::{Member, Membership, find};
 use shoal_wire::v1::ManagerAddr;
@@ -185,7 +185,7 @@ impl PeerAddresses {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::BoxFuture;
+    use shoal_model::BoxFuture;
     use shoal_net::gossip::View;
     use shoal_net::pki::identity::Credentials;
 

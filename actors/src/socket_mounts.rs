@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
-use shoal_core::labels::HostAccess;
-use shoal_core::model::{ContainerSpec, MountKind};
+use shoal_model::labels::HostAccess;
+use shoal_model::{ContainerSpec, MountKind};
 
 /// Paths at which tools expect the engine's socket.
 const WELL_KNOWN: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];

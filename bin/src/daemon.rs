@@ -16,10 +16,10 @@ use shoal_actors::node::{
     ApiSockets, ControllerFactory, MetricsConfig, MetricsSource, Node, NodeConfig as ActorsConfig, Storage,
 };
 use shoal_actors::task_runner::Limits;
+use shoal_agent::task::Controller;
 use shoal_consul::{ConsulApi, HostListener};
-use shoal_core::model::{Backoff, ClusterSpec, NodeId};
-use shoal_core::task::Controller;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{Backoff, ClusterSpec, NodeId};
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::runtime::timer_slots;
 use shoal_net::{EndpointConfig, EventThread, handover};

@@ -9,8 +9,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 use shoal_actors::engine::{EngineConnection, EngineConnector, InspectedImage};
-use shoal_core::image::ImageArchive;
-use shoal_core::model::{BoxFuture, NodeId};
+use shoal_agent::image::ImageArchive;
+use shoal_model::{BoxFuture, NodeId};
 use shoal_runtime_docker::raw::Request;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadBuf};
 use tokio::net::UnixStream;

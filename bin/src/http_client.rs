@@ -20,9 +20,9 @@ use rustls::ClientConfig;
 use serde_json::{Value, json};
 use shoal_actors::leader::autoscaler::{Destinations, FetchMetric};
 use shoal_actors::leader::healer::SendWebhook;
-use shoal_core::heal::Message;
-use shoal_core::labels::{LOCAL_URLS, NotAllowed};
-use shoal_core::model::is_local;
+use shoal_control::heal::Message;
+use shoal_model::is_local;
+use shoal_model::labels::{LOCAL_URLS, NotAllowed};
 use shoal_net::limits::LogLimit;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::OnceCell;
@@ -184,7 +184,7 @@ pub(crate) mod tests {
     use tokio::net::TcpListener;
     use tokio_rustls::TlsAcceptor;
 
-    use shoal_core::model::is_local_host;
+    use shoal_model::is_local_host;
 
     use super::*;
 

@@ -20,8 +20,8 @@ use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signat
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 use shoal_actors::discovery::ProbeCheck;
-use shoal_core::catalog::{Check, CheckKind, CheckStatus, Health, HttpCheck};
 use shoal_net::EventThread;
+use shoal_state::catalog::{Check, CheckKind, CheckStatus, Health, HttpCheck};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
 
@@ -212,7 +212,7 @@ impl ServerCertVerifier for AnyCertificate {
 mod tests {
     use std::time::Duration;
 
-    use shoal_core::catalog::CheckSpec;
+    use shoal_state::catalog::CheckSpec;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 

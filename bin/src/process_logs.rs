@@ -17,8 +17,8 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use shoal_actors::engine::{EngineConnection, EngineConnector, InspectedImage};
-use shoal_core::image::ImageArchive;
-use shoal_core::model::{BoxFuture, NodeId, TaskId};
+use shoal_agent::image::ImageArchive;
+use shoal_model::{BoxFuture, NodeId, TaskId};
 use tokio::sync::mpsc;
 
 use shoal_api_types::frames;

@@ -1,7 +1,7 @@
 //! Fuzzing entry points for the decoders of network input.
 
 use rustls::pki_types::CertificateDer;
-use shoal_core::dns::NameTable;
+use shoal_agent::dns::NameTable;
 
 use crate::pki::identity::Identity;
 use crate::transport::frame::Decoder;

@@ -24,7 +24,7 @@
 //! ```
 //! use std::time::Duration;
 //!
-//! use shoal_core::model::{ClusterId, NodeId, Role, Timestamp};
+//! use shoal_model::{ClusterId, NodeId, Role, Timestamp};
 //! use shoal_net::Identity;
 //! use shoal_net::pki::ca::CertificateAuthority;
 //! use shoal_net::pki::identity::{Credentials, NodeKey};

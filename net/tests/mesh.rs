@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use shoal_core::mesh::{Backend, Options, Route, RouteChange, RouteOwner};
-use shoal_core::model::{
+use shoal_agent::mesh::{Backend, Options, Route, RouteChange, RouteOwner};
+use shoal_model::{
     Balance, BoxFuture, NodeId, PortConfig, PortMode, Protocol, Role, ServiceId, Slot, TaskId,
 };
 use shoal_net::mesh::{Addresses, Config, Leader, Proxy};

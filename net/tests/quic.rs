@@ -7,7 +7,7 @@ mod support;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use shoal_core::model::{BoxFuture, KeyDigest, NodeId, Role, Timestamp};
+use shoal_model::{BoxFuture, KeyDigest, NodeId, Role, Timestamp};
 use shoal_net::limits::admission::Admission;
 use shoal_net::pki::Proof;
 use shoal_net::pki::identity::{Credentials, key_digest};

@@ -8,8 +8,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{ContainerSpec, NodeId, ServiceId, Slot, Task, TaskId, TaskSpec, TaskStatus};
-use shoal_core::task::Controller;
+use shoal_agent::task::Controller;
+use shoal_model::{ContainerSpec, NodeId, ServiceId, Slot, Task, TaskId, TaskSpec, TaskStatus};
 use shoal_runtime_docker::DockerController;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;

@@ -17,8 +17,8 @@ use bollard::query_parameters::{
     InspectNetworkOptions, ListContainersOptionsBuilder, ListNetworksOptions, ListNetworksOptionsBuilder,
 };
 use ipnet::IpNet;
-use shoal_core::model::{AttachmentId, NetworkId, NetworkInfo, TaskNetwork};
-use shoal_core::task::ControllerError;
+use shoal_agent::task::ControllerError;
+use shoal_model::{AttachmentId, NetworkId, NetworkInfo, TaskNetwork};
 use tokio::sync::Semaphore;
 
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};

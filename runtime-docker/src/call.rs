@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use bollard::errors::Error;
-use shoal_core::model::TaskId;
-use shoal_core::task::ControllerError;
+use shoal_agent::task::ControllerError;
+use shoal_model::TaskId;
 
 /// Timeout for inspect and list calls.
 pub(crate) const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);

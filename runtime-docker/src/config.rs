@@ -8,12 +8,12 @@ use bollard::models::{
     HostConfigLogConfig, Mount, MountBindOptions, MountBindOptionsPropagationEnum, MountTmpfsOptions,
     MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig, PortBinding, PortMap, ResourcesUlimits,
 };
-use shoal_core::labels::{Device, Gpus, HostAccess, addresses_to_bind};
-use shoal_core::model::{
-    self, ContainerSpec, EngineNetwork, Grant, HOST_GATEWAY, MountKind, NodeId, PortConfig, PortMode,
-    Privileges, Protocol, Seccomp, Task,
+use shoal_agent::task::ControllerError;
+use shoal_model::labels::{Device, Gpus, HostAccess, addresses_to_bind};
+use shoal_model::{
+    ContainerSpec, EngineNetwork, Grant, HOST_GATEWAY, MountKind, NodeId, PortConfig, PortMode, Privileges,
+    Protocol, Seccomp, Task,
 };
-use shoal_core::task::ControllerError;
 
 use crate::{labels, networks};
 
@@ -163,7 +163,7 @@ fn granted(grant: &Grant, source: std::io::Result<std::path::PathBuf>) -> Result
 }
 
 fn dns_options(task: &Task, spec: &ContainerSpec) -> Vec<String> {
-    let has_overlay = task.networks.iter().any(model::TaskNetwork::is_overlay);
+    let has_overlay = task.networks.iter().any(shoal_model::TaskNetwork::is_overlay);
     if has_overlay { networks::dns_options(&spec.dns_options) } else { spec.dns_options.clone() }
 }
 
@@ -174,7 +174,7 @@ fn dns_servers(task: &Task, spec: &ContainerSpec) -> Vec<String> {
     own.chain(spec.dns_nameservers.iter().cloned()).collect()
 }
 
-fn mount(mount: &model::Mount) -> Result<Mount, ControllerError> {
+fn mount(mount: &shoal_model::Mount) -> Result<Mount, ControllerError> {
     let mut out = Mount {
         source: text(&mount.source),
         target: Some(mount.target.clone()),
@@ -228,7 +228,7 @@ fn propagation(word: &str) -> Result<MountBindOptionsPropagationEnum, Controller
         .ok_or_else(|| ControllerError::Task(format!("invalid mount: unknown bind propagation {word:?}")))
 }
 
-fn health(check: &model::HealthConfig) -> HealthConfig {
+fn health(check: &shoal_model::HealthConfig) -> HealthConfig {
     let nanos =
         |time: Duration| (!time.is_zero()).then(|| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX));
     HealthConfig {
@@ -253,7 +253,7 @@ pub(crate) fn check_health_command(container: &ContainerInspectResponse) -> Resu
     }
 }
 
-fn ulimit(limit: &model::Ulimit) -> ResourcesUlimits {
+fn ulimit(limit: &shoal_model::Ulimit) -> ResourcesUlimits {
     ResourcesUlimits { name: text(&limit.name), soft: Some(limit.soft), hard: Some(limit.hard) }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bollard::models::ContainerCreateBody;
-use shoal_core::model::{
+use shoal_model::{
     LogDriver, ResourceRequirements, Resources, ServiceId, Slot, TaskId, TaskSpec, TaskStatus, Ulimit,
 };
 
@@ -59,11 +59,11 @@ fn container_fields_are_mapped_to_request() {
         dns_nameservers: strings(&["9.9.9.9"]),
         dns_search: strings(&["lan"]),
         dns_options: strings(&["ndots:1"]),
-        healthcheck: Some(model::HealthConfig {
+        healthcheck: Some(shoal_model::HealthConfig {
             test: strings(&["CMD", "true"]),
             interval: Duration::from_secs(1),
             retries: 3,
-            ..model::HealthConfig::default()
+            ..shoal_model::HealthConfig::default()
         }),
         sysctls: [("net.core.somaxconn".into(), "9".into())].into(),
         cap_add: strings(&["NET_ADMIN"]),
@@ -105,30 +105,30 @@ fn init_flag_is_passed_unchanged() {
 #[test]
 fn container_options_are_mapped_to_request() {
     let grant = Grant {
-        kind: model::ContentKind::Secret,
-        content: model::ContentId::from_u128(1),
+        kind: shoal_model::ContentKind::Secret,
+        content: shoal_model::ContentId::from_u128(1),
         name: "key".into(),
         target: "tls/key".into(),
         uid: 0,
         gid: 0,
         mode: 0o400,
     };
-    let mount = model::Mount {
+    let mount = shoal_model::Mount {
         kind: MountKind::Volume,
         source: "data".into(),
         target: "/data".into(),
         subpath: "a".into(),
-        ..model::Mount::default()
+        ..shoal_model::Mount::default()
     };
     let privileges = Privileges {
         seccomp: Some(Seccomp::Custom("{}".into())),
         is_apparmor_off: true,
-        selinux: Some(model::SeLinux { level: "s0".into(), ..model::SeLinux::default() }),
+        selinux: Some(shoal_model::SeLinux { level: "s0".into(), ..shoal_model::SeLinux::default() }),
         no_new_privileges: true,
     };
-    let healthcheck = Some(model::HealthConfig {
+    let healthcheck = Some(shoal_model::HealthConfig {
         start_interval: Duration::from_millis(1),
-        ..model::HealthConfig::default()
+        ..shoal_model::HealthConfig::default()
     });
     let labels = [("shoal.devices".into(), "/dev/fuse".into()), ("shoal.pid".into(), "host".into())].into();
     let hosts = strings(&["host-gateway outside"]);
@@ -184,7 +184,7 @@ fn resources_log_driver_and_host_ports_are_mapped() {
         published_port,
         ..PortConfig::default()
     };
-    let at = |text: &str| vec![shoal_core::labels::bind_address(text).unwrap()];
+    let at = |text: &str| vec![shoal_model::labels::bind_address(text).unwrap()];
     let ports = vec![
         port(PortMode::Host, 80, 8080),
         port(PortMode::Host, 81, 0),
@@ -213,7 +213,7 @@ fn resources_log_driver_and_host_ports_are_mapped() {
 
 #[test]
 fn mounts_are_mapped_and_unknown_propagation_is_rejected() {
-    let mount = |kind| model::Mount {
+    let mount = |kind| shoal_model::Mount {
         kind,
         source: "/2".into(),
         target: "/t".into(),
@@ -222,12 +222,12 @@ fn mounts_are_mapped_and_unknown_propagation_is_rejected() {
         volume_driver: Some(("local".into(), [("type".into(), "tmpfs".into())].into())),
         tmpfs_size_bytes: 64,
         tmpfs_mode: 0o700,
-        ..model::Mount::default()
+        ..shoal_model::Mount::default()
     };
     let mounts = vec![
-        model::Mount { propagation: Some("rshared".into()), ..mount(MountKind::Bind) },
+        shoal_model::Mount { propagation: Some("rshared".into()), ..mount(MountKind::Bind) },
         mount(MountKind::Volume),
-        model::Mount { source: String::new(), ..mount(MountKind::Tmpfs) },
+        shoal_model::Mount { source: String::new(), ..mount(MountKind::Tmpfs) },
     ];
     let made = of(ContainerSpec { mounts, ..ContainerSpec::default() }).unwrap();
     let made = made.host_config.unwrap().mounts.unwrap();
@@ -238,7 +238,7 @@ fn mounts_are_mapped_and_unknown_propagation_is_rejected() {
     assert_eq!(volume.driver_config.as_ref().unwrap().name.as_deref(), Some("local"));
     assert_eq!(made[2].tmpfs_options.as_ref().unwrap().mode, Some(0o700));
     assert_eq!((made[2].source.as_ref(), made[2].typ), (None, Some(MountType::TMPFS)));
-    let odd = model::Mount { propagation: Some("sideways".into()), ..mount(MountKind::Bind) };
+    let odd = shoal_model::Mount { propagation: Some("sideways".into()), ..mount(MountKind::Bind) };
     let error = of(ContainerSpec { mounts: vec![odd], ..ContainerSpec::default() }).unwrap_err();
     assert_eq!(error, ControllerError::Task("invalid mount: unknown bind propagation \"sideways\"".into()));
 }

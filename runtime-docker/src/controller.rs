@@ -13,18 +13,18 @@ use bollard::query_parameters::{
     RemoveContainerOptionsBuilder, StartContainerOptions, StopContainerOptionsBuilder,
 };
 use bollard::{API_DEFAULT_VERSION, Docker};
-use shoal_core::image::cleanup::CleanupThreshold;
-use shoal_core::image::{ImageArchive, ImageOffer, ImageSource};
-use shoal_core::model::{
-    BoxFuture, ContainerSpec, ContainerStatus, NetworkId, NodeDescription, NodeId, PortMode, Task, TaskId,
-    VolumeScope,
-};
-use shoal_core::storage::VolumeStore;
-use shoal_core::task::{
+use shoal_agent::image::cleanup::CleanupThreshold;
+use shoal_agent::image::{ImageArchive, ImageOffer, ImageSource};
+use shoal_agent::task::{
     CleanupOutcome, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
     StandaloneContainers,
 };
-use shoal_core::template::TaskFile;
+use shoal_model::template::TaskFile;
+use shoal_model::{
+    BoxFuture, ContainerSpec, ContainerStatus, NetworkId, NodeDescription, NodeId, PortMode, Task, TaskId,
+    VolumeScope,
+};
+use shoal_state::storage::VolumeStore;
 
 use crate::bridges::Bridges;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};

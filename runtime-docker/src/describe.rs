@@ -1,7 +1,7 @@
 //! Builds the node description from the engine's `/info`.
 
 use bollard::models::SystemInfo;
-use shoal_core::model::{EngineInfo, NodeDescription, Platform, Resources};
+use shoal_model::{EngineInfo, NodeDescription, Platform, Resources};
 
 use crate::generic;
 

@@ -9,8 +9,8 @@ use std::os::unix::fs::{
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
-use shoal_core::model::{NodeId, TaskId};
-use shoal_core::template::TaskFile;
+use shoal_model::template::TaskFile;
+use shoal_model::{NodeId, TaskId};
 
 /// `statfs` magic numbers of tmpfs and ramfs.
 const MEMORY_FS_MAGIC: [i64; 2] = [0x0102_1994, 0x8584_58f6];
@@ -176,7 +176,7 @@ fn write(path: &Path, file: &TaskFile) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::{ContentId, ContentKind, Grant, Secret};
+    use shoal_model::{ContentId, ContentKind, Grant, Secret};
 
     use super::*;
 

@@ -8,8 +8,8 @@ use bollard::Docker;
 use bollard::models::{ContainerCreateBody, GenericResources};
 use bollard::query_parameters::ListContainersOptionsBuilder;
 use parking_lot::Mutex;
-use shoal_core::model::{Task, TaskId};
-use shoal_core::task::ControllerError;
+use shoal_agent::task::ControllerError;
+use shoal_model::{Task, TaskId};
 
 use crate::call::{INSPECT_TIMEOUT, within};
 use crate::labels;

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bollard::models::ContainerSummary;
-use shoal_core::labels::{
+use shoal_model::labels::{
     BRIDGE_NETWORK, CLUSTER_CONTAINER_GENERATION, CLUSTER_CONTAINER_ID, CLUSTER_CONTAINER_NODE,
     CONTAINER_ATTACHMENT, CONTAINER_LEASE, CONTAINER_NETWORKS, CONTAINER_RESOURCES,
 };
-use shoal_core::model::{ContainerId, NodeId, Task};
+use shoal_model::{ContainerId, NodeId, Task};
 
 /// Marks every task container. The value is empty, as in Docker.
 pub(crate) const TASK: &str = "com.docker.swarm.task";

@@ -1,6 +1,6 @@
 //! A runtime that runs Shoal tasks as containers on a Docker engine.
 //!
-//! `DockerController` implements the `Controller` trait of `shoal-core` and also manages images,
+//! `DockerController` implements the `Controller` trait of `shoal-agent` and also manages images,
 //! bridge networks, secrets and configs. The exported functions attach standalone containers to
 //! overlay networks.
 //!
@@ -22,11 +22,11 @@
 //! List the containers of one node:
 //!
 //! ```no_run
-//! use shoal_core::model::NodeId;
-//! use shoal_core::task::Controller;
+//! use shoal_model::NodeId;
+//! use shoal_agent::task::Controller;
 //! use shoal_runtime_docker::DockerController;
 //!
-//! # async fn example() -> Result<(), shoal_core::task::ControllerError> {
+//! # async fn example() -> Result<(), shoal_agent::task::ControllerError> {
 //! let controller = DockerController::connect("/var/run/docker.sock", NodeId::from_u128(1));
 //! for container in controller.list().await? {
 //!     println!("{}: {:?}", container.task_id, container.state);

@@ -13,10 +13,10 @@ use bollard::models::{
     NetworkConnectRequest, NetworkCreateRequest, NetworkingConfig, SystemInfo,
 };
 use bollard::query_parameters::InspectNetworkOptions;
-use shoal_core::model::{
+use shoal_agent::task::ControllerError;
+use shoal_model::{
     LocalNetwork, NetworkId, NetworkInfo, NetworkKind, Pool, TUNNEL_DEVICE, Task, TaskNetwork,
 };
-use shoal_core::task::ControllerError;
 
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 use crate::labels;
@@ -237,7 +237,7 @@ pub(crate) fn connected_to(container: &ContainerInspectResponse) -> BTreeSet<Str
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::Network;
+    use shoal_model::Network;
 
     use super::*;
 

@@ -7,9 +7,9 @@ use std::time::SystemTime;
 use bollard::Docker;
 use bollard::models::ContainerSummary;
 use bollard::query_parameters::ListContainersOptionsBuilder;
-use shoal_core::labels::written_volumes;
-use shoal_core::model::{NodeId, Task};
-use shoal_core::task::ControllerError;
+use shoal_agent::task::ControllerError;
+use shoal_model::labels::written_volumes;
+use shoal_model::{NodeId, Task};
 
 use crate::call::{Failure, INSPECT_TIMEOUT, within};
 use crate::labels;

@@ -4,7 +4,7 @@
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use shoal_core::task::EngineProbe;
+use shoal_agent::task::EngineProbe;
 
 use crate::raw::{Error, Request, Response};
 

@@ -2,8 +2,8 @@
 
 use bollard::Docker;
 use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum};
-use shoal_core::dns::ContainerResolver;
-use shoal_core::task::ControllerError;
+use shoal_agent::dns::ContainerResolver;
+use shoal_agent::task::ControllerError;
 
 use crate::call::{INSPECT_TIMEOUT, within};
 

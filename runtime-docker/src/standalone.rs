@@ -11,13 +11,13 @@ use bollard::models::{
 use bollard::query_parameters::{EventsOptionsBuilder, ListContainersOptionsBuilder};
 use futures_util::StreamExt;
 use serde_json::{Map, Value, json};
-use shoal_core::attach::StandaloneContainer;
-use shoal_core::dns::ContainerResolver;
-use shoal_core::model::{
+use shoal_agent::attach::StandaloneContainer;
+use shoal_agent::dns::ContainerResolver;
+use shoal_agent::task::{ControllerError, CreateFailure, EngineCreated, NewContainer, StandaloneContainers};
+use shoal_model::{
     Attachment, AttachmentId, BoxFuture, ClusterContainer, ContainerHealth, ContainerState, CreateRequest,
     NetworkRequest, TaskNetwork,
 };
-use shoal_core::task::{ControllerError, CreateFailure, EngineCreated, NewContainer, StandaloneContainers};
 
 use crate::call::{Failure, INSPECT_TIMEOUT, within};
 use crate::controller::DockerController;

@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_core::model::{NetworkId, NetworkInfo, Pool};
+use shoal_model::{NetworkId, NetworkInfo, Pool};
 
 use super::*;
 use crate::json::folded;
@@ -125,7 +125,7 @@ fn container_summary_is_parsed_and_tasks_are_skipped() {
 
 #[test]
 fn task_with_inherited_owner_labels_is_not_a_cluster_container() {
-    let owner = shoal_core::model::ContainerId::from_u128(7).to_string();
+    let owner = shoal_model::ContainerId::from_u128(7).to_string();
     let labels = json!({labels::TASK_ID: "t1", labels::CLUSTER_ID: owner, labels::CLUSTER_GENERATION: "1"});
     let named = |name| json!({"Id": "c", "Names": [name], "Labels": labels});
     let summary = |name| from_summary(serde_json::from_value(named(name)).unwrap());

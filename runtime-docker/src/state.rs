@@ -1,4 +1,4 @@
-//! Converts the engine's container descriptions to the state types of `shoal-core`.
+//! Converts the engine's container descriptions to the state types of `shoal-agent`.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -6,8 +6,8 @@ use bollard::models::{
     ContainerInspectResponse, ContainerState, ContainerStateStatusEnum, ContainerSummary,
     ContainerSummaryStateEnum, HealthStatusEnum,
 };
-use shoal_core::model::{ChosenPort, ContainerStatus, PortConfig, PortMode, TaskId};
-use shoal_core::task::{ExitStatus, LocalContainer, RunState};
+use shoal_agent::task::{ExitStatus, LocalContainer, RunState};
+use shoal_model::{ChosenPort, ContainerStatus, PortConfig, PortMode, TaskId};
 
 use crate::config::port_key;
 use crate::labels;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bollard::Docker;
 use bollard::query_parameters::ListVolumesOptions;
-use shoal_core::model::VolumeScope;
-use shoal_core::task::ControllerError;
+use shoal_agent::task::ControllerError;
+use shoal_model::VolumeScope;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use common::{EngineProxy, controller, docker, image, program, silent, socket, task};
-use shoal_core::model::{
+use shoal_agent::task::conformance::{Programs, check};
+use shoal_agent::task::{Controller, ControllerError, ExitStatus, RunState};
+use shoal_model::{
     ContainerSpec, HealthConfig, Mount, MountKind, PortConfig, PortMode, ResourceRequirements, Resources,
     Task, TaskSpec, VolumeScope,
 };
-use shoal_core::task::conformance::{Programs, check};
-use shoal_core::task::{Controller, ControllerError, ExitStatus, RunState};
 
 fn inspect(task: &Task, format: &str) -> String {
     let output = docker(&["inspect", "-f", format, &task.name()]).output().unwrap();
@@ -185,7 +185,7 @@ async fn passing_health_check_reports_healthy_and_failing_one_reports_exit() {
 #[tokio::test]
 async fn containers_are_scoped_to_node_and_found_after_restart() {
     let Some(image) = image("containers_are_scoped_to_node_and_found_after_restart") else { return };
-    let node = shoal_core::model::NodeId::from_u128(u128::from(std::process::id()) << 64);
+    let node = shoal_model::NodeId::from_u128(u128::from(std::process::id()) << 64);
     let mine = shoal_runtime_docker::DockerController::connect(&socket(), node);
     let other = controller(&socket());
     let task = task(program(&image, &["sleep", "600"]));

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use shoal_actors::api::{Freshness, InitOptions, NodeApi as _};
-use shoal_core::model::{Availability, ClusterSpec, Node, NodeId, Role};
-use shoal_core::store::{Command, Write};
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{Availability, ClusterSpec, Node, NodeId, Role};
 use shoal_net::pki::ca::CertificateAuthority;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::{Kind, Peer};
+use shoal_state::store::{Command, Write};
 use tokio::time::timeout;
 
 use crate::address::address;
@@ -89,7 +89,7 @@ async fn live(data: Vec<u8>) -> anyhow::Result<()> {
             state.services().count() == 0 && state.tasks().count() == 0,
             "a worker's messages created a service or task"
         );
-        let own = |state: &shoal_core::store::State| state.nodes().find(|node| node.id != id).cloned();
+        let own = |state: &shoal_state::store::State| state.nodes().find(|node| node.id != id).cloned();
         ensure!(own(&state).map(|node| node.spec.clone()) == own(&before).map(|node| node.spec.clone()));
     }
     scope.abort();

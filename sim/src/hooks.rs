@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_actors::clock::Clock;
-use shoal_core::model::Timestamp;
+use shoal_model::Timestamp;
 
 thread_local! {
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };

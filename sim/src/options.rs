@@ -6,7 +6,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
 
 use crate::engine::containers::FailureRates;
 use crate::transport::fabric::Depth;

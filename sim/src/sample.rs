@@ -1,6 +1,6 @@
 //! A sample task whose fields callers override as needed.
 
-use shoal_core::model::{NodeId, ServiceId, Slot, Task, TaskId, TaskStatus};
+use shoal_model::{NodeId, ServiceId, Slot, Task, TaskId, TaskStatus};
 
 /// Returns a task for slot 1 of service 1, assigned to node 1, whose desired state is `Running`.
 pub(crate) fn task(number: u128) -> Task {

@@ -12,8 +12,8 @@ use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use shoal_core::model::{BoxFuture, Timestamp};
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{BoxFuture, Timestamp};
 use shoal_net::Wire;
 use shoal_sim::address::address;
 use shoal_sim::hooks;

@@ -33,9 +33,9 @@ fn is_missing_path(page: &Path, span: &str) -> bool {
         return false;
     };
     let root = repository();
-    // The code map defines `core/` as an abbreviation for the core's source directory.
+    // The code map defines `core/<layer>/` as an abbreviation for that layer's source directory.
     if let Some(rest) = span.strip_prefix("core/") {
-        return !root.join("actors/core/src").join(rest).exists();
+        return !root.join("actors/core").join(rest.replacen('/', "/src/", 1)).exists();
     }
     let mut bases = vec![root.to_owned(), page.with_file_name("")];
     if page.ends_with("simulator.md") {
@@ -117,7 +117,7 @@ fn broken_links_and_paths_are_detected() {
     for span in ["docs/missing", "core/missing", "missing/file.rs"] {
         assert!(is_missing_path(&page, span), "the missing path {span} was not detected");
     }
-    for span in ["docs/guides", "core/lib.rs", "text/plain", "/var/lib/shoal"] {
+    for span in ["docs/guides", "core/model/lib.rs", "text/plain", "/var/lib/shoal"] {
         assert!(!is_missing_path(&page, span), "{span} was wrongly reported as missing");
     }
 }

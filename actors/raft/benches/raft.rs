@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use shoal_core::model::{Node, NodeId, NodeState, NodeStatus, Timestamp};
-use shoal_core::store::{Command, Write};
+use shoal_model::{Node, NodeId, NodeState, NodeStatus, Timestamp};
 use shoal_raft::{MemoryNetwork, RaftConfig, RaftHandle};
+use shoal_state::store::{Command, Write};
 
 const NODES: u64 = 1_000;
 

@@ -4,8 +4,8 @@ use std::fmt;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
-use shoal_core::store::Command;
-use shoal_core::version::ShoalVersion;
+use shoal_model::version::ShoalVersion;
+use shoal_state::store::Command;
 use shoal_wire::codec;
 
 /// Maximum encoded size of one command.

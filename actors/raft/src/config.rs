@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
-use shoal_core::model::{NodeId, UnlockKey};
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{NodeId, UnlockKey};
 use shoal_net::runtime::task_scope::Scope;
 
 use super::error::StartError;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 use shoal_net::limits::LogLimit;
 use tokio::sync::{Semaphore, watch};
 

@@ -2,9 +2,9 @@
 
 use std::io;
 
-use shoal_core::model::NodeId;
-use shoal_core::store::ApplyError;
-use shoal_core::version::{ShoalVersion, UNSUPPORTED_REMEDY};
+use shoal_model::NodeId;
+use shoal_model::version::{ShoalVersion, UNSUPPORTED_REMEDY};
+use shoal_state::store::ApplyError;
 use shoal_wire::codec::RECORD_BYTES_MAX;
 
 use crate::disk::corrupt::RAFT_REMEDY;

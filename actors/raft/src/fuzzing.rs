@@ -29,6 +29,6 @@ pub fn message(data: &[u8]) {
 /// Decodes a decrypted log record or snapshot.
 pub fn record(data: &[u8]) {
     let _ = codec::decode_record::<Entries>(data);
-    let mut decoder = Decoder::sharing(shoal_core::store::State::default());
+    let mut decoder = Decoder::sharing(shoal_state::store::State::default());
     let _ = decoder.push(data).and_then(|()| decoder.finish());
 }

@@ -3,8 +3,8 @@
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use shoal_core::model::NodeId;
-use shoal_core::version::ShoalVersion;
+use shoal_model::NodeId;
+use shoal_model::version::ShoalVersion;
 use shoal_wire::v1::{Outcome, ReadIndexResponse};
 use shoal_wire::{Kind, codec};
 

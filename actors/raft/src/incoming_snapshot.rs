@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use openraft::Snapshot;
-use shoal_core::store::State;
+use shoal_state::store::State;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 

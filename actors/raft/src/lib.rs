@@ -37,8 +37,8 @@
 //! Create a cluster with one manager and commit a command:
 //!
 //! ```no_run
-//! use shoal_core::model::NodeId;
-//! use shoal_core::store::Command;
+//! use shoal_model::NodeId;
+//! use shoal_state::store::Command;
 //! use shoal_raft::{MemoryNetwork, RaftConfig, RaftHandle};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -94,13 +94,12 @@ pub use config::{RaftConfig, Timing};
 pub use consensus::Leadership;
 pub use error::{KeyError, MembershipError, OpenError, ProposeError, StartError};
 pub use handle::RaftHandle;
-pub use log::backup;
 pub use log::frame::encryption_key_id;
-pub use log::inspect;
 pub use log::key::{DataKey, KeyId};
 pub use log::key_ring::KeyRing;
 pub use log::retained_vote::{forget, retain_vote};
 pub use log::version_check::check_version;
+pub use log::{backup, inspect};
 pub use memory::MemoryNetwork;
 pub use stats::{Histogram, RaftStats};
 pub use transport::{RaftTransport, TransportError};

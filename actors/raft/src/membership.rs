@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use openraft::ChangeMembers;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::{NodeId, Role};
+use shoal_faults::{Bug, is_injected};
+use shoal_model::{NodeId, Role};
 use shoal_wire::Kind;
 use shoal_wire::v1::{MembershipRequest, MembershipResponse, Outcome};
 use tokio::time::{Instant, timeout_at};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 use shoal_wire::Kind;
 
 use super::handle::RaftHandle;

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use serde::{Deserialize, Serialize};
-use shoal_core::model::NodeId;
-use shoal_core::version::ShoalVersion;
+use shoal_model::NodeId;
+use shoal_model::version::ShoalVersion;
 
 use super::types::{LogId, SnapshotMeta, Vote};
 use crate::log::type_config::TypeConfig;

@@ -16,8 +16,8 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::{RaftNetwork, RaftNetworkFactory, Snapshot};
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::{Backoff, NodeId};
+use shoal_faults::{Bug, is_injected};
+use shoal_model::{Backoff, NodeId};
 use shoal_wire::Kind;
 use tokio::sync::oneshot;
 use tokio::time::Instant;

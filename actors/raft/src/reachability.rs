@@ -5,8 +5,8 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_core::model::NodeId;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::NodeId;
+use shoal_model::time_scale::TimeScale;
 use tokio::time::Instant;
 
 /// A manager that responded within this time counts as reachable.

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use shoal_core::model::NodeId;
-use shoal_core::version::ShoalVersion;
+use shoal_model::NodeId;
+use shoal_model::version::ShoalVersion;
 use shoal_wire::Kind;
 use tokio::time::Instant;
 

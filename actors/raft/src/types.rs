@@ -1,8 +1,8 @@
 //! Shoal's instances of the openraft types that do not depend on the format of the log.
 
 use serde::{Deserialize, Serialize};
-use shoal_core::model::NodeId;
-use shoal_core::store::ApplyError;
+use shoal_model::NodeId;
+use shoal_state::store::ApplyError;
 
 /// A manager's entry in the Raft membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,15 +5,15 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use shoal_core::backup::BackupKey;
-use shoal_core::model::{
+use shoal_model::{
     Content, ContentId, ContentKind, ContentSpec, Meta, NodeId, Secret, ServiceId, Slot, Task, TaskId,
     Timestamp,
 };
-use shoal_core::store::{Command, State, Write};
 use shoal_raft::backup::{Backup, install};
 use shoal_raft::disk::{Disk as _, FileDisk};
 use shoal_raft::{MemoryNetwork, RaftConfig, RaftHandle};
+use shoal_state::backup::BackupKey;
+use shoal_state::store::{Command, State, Write};
 
 static LIVE: AtomicUsize = AtomicUsize::new(0);
 static PEAK: AtomicUsize = AtomicUsize::new(0);

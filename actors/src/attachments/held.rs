@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use shoal_core::model::AttachmentId;
+use shoal_model::AttachmentId;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

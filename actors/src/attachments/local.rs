@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::attach::{AttachRequest, AttachmentTracker, StandaloneContainer, Step};
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::{Attachment, AttachmentId, NodeId};
-use shoal_core::task::Controller;
+use shoal_agent::attach::{AttachRequest, AttachmentTracker, StandaloneContainer, Step};
+use shoal_agent::task::Controller;
+use shoal_faults::{Bug, is_injected};
+use shoal_model::{Attachment, AttachmentId, NodeId};
 use shoal_net::overlay::SourcePorts;
 use shoal_wire::v1::Outcome;
 use shoal_wire::{Kind, codec};

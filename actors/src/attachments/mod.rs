@@ -1,5 +1,5 @@
 //! Performs I/O for the network attachments of standalone containers. The decision logic is in
-//! [`shoal_core::attach`].
+//! [`shoal_agent::attach`].
 //!
 //! - `local`: a node requests attachments and sets up host networking for them.
 //! - `held` and `resolvers`: the attachments on this host, and their DNS configuration.

@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use shoal_core::model::{AttachmentId, Backoff};
-use shoal_core::task::Controller;
+use shoal_agent::task::Controller;
+use shoal_model::{AttachmentId, Backoff};
 use tokio::sync::Notify;
 
 use crate::mesh::Mesh;

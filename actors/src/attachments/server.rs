@@ -1,10 +1,10 @@
 //! Commits the attachment requests of nodes on a manager.
 
-use shoal_core::attach::{self, AttachError};
-use shoal_core::auth::Sequence;
-use shoal_core::model::NodeId;
-use shoal_core::store::{ApplyError, Command, Write};
+use shoal_agent::attach::{self, AttachError};
+use shoal_model::NodeId;
 use shoal_raft::{ProposeError, RaftHandle};
+use shoal_state::auth::Sequence;
+use shoal_state::store::{ApplyError, Command, Write};
 use shoal_wire::v1::{AttachRequest, AttachResponse, Outcome};
 
 use crate::clock::Clock;

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::backup::{BackupName, expired};
-use shoal_core::model::{NodeId, Timestamp};
-use shoal_core::store::State;
+use shoal_model::{NodeId, Timestamp};
 pub use shoal_raft::backup::Backup;
 pub use shoal_raft::disk::FileStream;
 use shoal_raft::disk::{Disk, FileDisk};
+use shoal_state::backup::{BackupName, expired};
+use shoal_state::store::State;
 
 use crate::error::ApiError;
 

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{NodeId, TaskId};
-use shoal_core::task::{Controller, RunState};
+use shoal_agent::task::{Controller, RunState};
+use shoal_model::{NodeId, TaskId};
 use shoal_net::gossip::Membership;
 use shoal_net::{FrameReceiver, FrameSender};
 use shoal_wire::v1::RestoreReply;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::backup::Credentials;
-use shoal_core::model::{Backoff, NodeId};
+use shoal_model::{Backoff, NodeId};
 use shoal_raft::RaftHandle;
+use shoal_state::backup::Credentials;
 use tokio::time::{sleep, timeout};
 
 use super::{Backup, BackupFile, BackupStatus, Backups, write_verified};

@@ -3,18 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::attach::AttachRequest;
-use shoal_core::containers::{ContainerCopy, sanitize_response};
-use shoal_core::image::TransferLimits;
-use shoal_core::model::{
+use shoal_agent::attach::AttachRequest;
+use shoal_agent::container_reports::ContainerCopy;
+use shoal_agent::image::TransferLimits;
+use shoal_agent::task::{CreateFailure, EngineCreated};
+use shoal_control::containers::sanitize_response;
+use shoal_model::{
     Attachment, AttachmentId, ClusterContainer, ContainerState, CreateRequest, NodeId, NodeState,
     ResolvedImage, sanitize_text,
 };
-use shoal_core::store::State;
-use shoal_core::task::{CreateFailure, EngineCreated};
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::{Endpoint, FrameReceiver, FrameSender, Peer};
 use shoal_raft::RaftHandle;
+use shoal_state::store::State;
 use shoal_wire::v1::{ContainerCall, ContainerReply, CreateCall, Outcome};
 use shoal_wire::{Kind, codec};
 use tokio::sync::Semaphore;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use shoal_core::model::ContainerId;
+use shoal_model::ContainerId;
 use tokio::sync::Semaphore;
 
 /// Maximum number of requests from managers that a node handles at once. Requests that are still

@@ -5,11 +5,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::containers::RENEW_INTERVAL;
-use shoal_core::model::{Backoff, ClusterContainer, ClusterVolume, ContainerState, CreateRequest, ObjectId};
-use shoal_core::store::{ApplyError, Command, ContainerChange, Write};
-use shoal_core::task::CreateFailure;
+use shoal_agent::task::CreateFailure;
+use shoal_control::containers::RENEW_INTERVAL;
+use shoal_model::{Backoff, ClusterContainer, ClusterVolume, ContainerState, CreateRequest, ObjectId};
 use shoal_raft::ProposeError;
+use shoal_state::store::{ApplyError, Command, ContainerChange, Write};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::attach::AttachRequest;
-use shoal_core::containers::ContainerCopy;
-use shoal_core::model::{Attachment, AttachmentId, NetworkRequest, NodeId};
-use shoal_core::store::ApplyError;
-use shoal_core::task::{Controller, CreateFailure, EngineCreated, NewContainer, StandaloneContainers};
+use shoal_agent::attach::AttachRequest;
+use shoal_agent::container_reports::ContainerCopy;
+use shoal_agent::task::{Controller, CreateFailure, EngineCreated, NewContainer, StandaloneContainers};
+use shoal_model::{Attachment, AttachmentId, NetworkRequest, NodeId};
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::{FrameReceiver, FrameSender};
+use shoal_state::store::ApplyError;
 use shoal_wire::v1::{ContainerCall, ContainerReply, CreateCall, Outcome};
 use shoal_wire::{Kind, codec};
 use tokio::sync::Notify;

@@ -1,4 +1,4 @@
-//! Performs I/O for cluster containers. The decision logic is in [`shoal_core::containers`].
+//! Performs I/O for cluster containers. The decision logic is in [`shoal_control::containers`].
 //!
 //! - `create`: a manager handles a client's create request.
 //! - `calls`: the requests that a manager sends to a node.
@@ -23,7 +23,7 @@ pub(crate) use monitor::Monitor;
 pub(crate) use records::RecordServer;
 pub(crate) use reports::Reporter;
 
-use shoal_core::task::CreateFailure;
+use shoal_agent::task::CreateFailure;
 
 pub(crate) fn unavailable(message: impl std::fmt::Display) -> CreateFailure {
     CreateFailure::Rejected { status: 503, message: message.to_string() }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use shoal_core::attach::AttachmentTracker;
-use shoal_core::model::Backoff;
-use shoal_core::task::Controller;
+use shoal_agent::attach::AttachmentTracker;
+use shoal_agent::task::Controller;
+use shoal_model::Backoff;
 use shoal_net::runtime::task_scope::Scope;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};

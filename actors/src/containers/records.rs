@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::containers::{ContainerCopy, accept_reports};
-use shoal_core::model::NodeId;
-use shoal_core::store::Command;
+use shoal_agent::container_reports::{ContainerCopy, accept_reports};
+use shoal_model::NodeId;
 use shoal_net::limits::RateLimiter;
 use shoal_raft::RaftHandle;
+use shoal_state::store::Command;
 use shoal_wire::v1::{Outcome, RecordsRequest, RecordsResponse};
 
 use crate::clock::Clock;

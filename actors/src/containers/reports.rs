@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::attach::StandaloneContainer;
-use shoal_core::containers::{ContainerCopy, REPORTS_MAX, differences};
-use shoal_core::model::NodeId;
+use shoal_agent::attach::StandaloneContainer;
+use shoal_agent::container_reports::{ContainerCopy, REPORTS_MAX, differences};
+use shoal_model::NodeId;
 use shoal_wire::v1::RecordsRequest;
 use shoal_wire::{Kind, codec};
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use shoal_core::auth::Sender;
-use shoal_core::discovery::{Mutation, Operation, Request, RequestError, Response};
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
+use shoal_state::auth::Sender;
+use shoal_state::discovery::{Mutation, Operation, Request, RequestError, Response};
 
 use super::ClientKey;
 use super::agent::Checks;

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::discovery::{Mutation, Operation, Request, RequestError, Response};
-use shoal_core::model::NodeId;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::NodeId;
+use shoal_model::time_scale::TimeScale;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::{Endpoint, Peer};
+use shoal_state::discovery::{Mutation, Operation, Request, RequestError, Response};
 use shoal_wire::Kind;
 use tokio::time::Instant;
 
@@ -132,8 +132,8 @@ fn may_retry<T>(operation: &Operation, attempt: &Result<T, Failure>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::discovery::{Consistency, Query};
-    use shoal_core::kv::{Op, Verb};
+    use shoal_state::discovery::{Consistency, Query};
+    use shoal_state::kv::{Op, Verb};
 
     use super::*;
 

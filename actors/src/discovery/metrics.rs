@@ -3,8 +3,8 @@
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
-use shoal_core::discovery::{RequestError, Response};
-use shoal_core::kv::KvError;
+use shoal_state::discovery::{RequestError, Response};
+use shoal_state::kv::KvError;
 
 use super::quota::Class;
 

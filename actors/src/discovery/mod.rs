@@ -21,10 +21,10 @@ pub(crate) use server::{Server, ServerParts};
 use std::net::IpAddr;
 
 use async_trait::async_trait;
-use shoal_core::auth::Credential;
-use shoal_core::discovery::{Request, RequestError, Response, Source};
-use shoal_core::model::{NetworkId, NodeId};
+use shoal_model::{NetworkId, NodeId};
 use shoal_net::pki::sha256;
+use shoal_state::auth::Credential;
+use shoal_state::discovery::{Request, RequestError, Response, Source};
 use tokio::sync::watch;
 
 /// The interface between the Consul API and the node.

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::auth::Principal;
-use shoal_core::discovery::{Operation, RequestError};
 use shoal_net::limits::rate::RateLimiter;
 use shoal_net::limits::{ConcurrencyLimit, Permit};
+use shoal_state::auth::Principal;
+use shoal_state::discovery::{Operation, RequestError};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 

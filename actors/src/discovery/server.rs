@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rand_chacha::ChaCha12Rng;
-use shoal_core::auth::{Caller, Claim, Credential, Denied, Sender};
-use shoal_core::catalog;
-use shoal_core::discovery::{
-    self, Blocking, Consistency, Operation, Query, QueryResult, Request, RequestError, Response, Source,
-    Sources, Topic,
-};
-use shoal_core::model::{AuditKind, NodeId};
-use shoal_core::store::State;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{AuditKind, NodeId};
 use shoal_net::limits::RateLimiter;
 use shoal_net::pki::sha256;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_raft::RaftHandle;
+use shoal_state::auth::{Caller, Claim, Credential, Denied, Sender};
+use shoal_state::catalog;
+use shoal_state::discovery::{
+    self, Blocking, Consistency, Operation, Query, QueryResult, Request, RequestError, Response, Source,
+    Sources, Topic,
+};
+use shoal_state::store::State;
 use tokio::time::Instant;
 
 use super::metrics::DiscoveryMetrics;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::auth::Principal;
-use shoal_core::discovery::RequestError;
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::kv::{KvWrite, Session, SessionId, Timers};
-use shoal_core::time_scale::TimeScale;
+use shoal_faults::{Bug, is_injected};
+use shoal_model::time_scale::TimeScale;
 use shoal_raft::RaftHandle;
+use shoal_state::auth::Principal;
+use shoal_state::discovery::RequestError;
+use shoal_state::kv::{KvWrite, Session, SessionId, Timers};
 use shoal_wire::Kind;
 use shoal_wire::v1::{Outcome, SessionRenewRequest, SessionRenewResponse};
 use tokio::time::{Instant, sleep};

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::auth::{self, Caller, Principal};
-use shoal_core::discovery::{Changes, Query, QueryResult, RequestError, Topic};
-use shoal_core::grants::Grants;
-use shoal_core::model::{NetworkId, NodeId};
-use shoal_core::store::State;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::grants::Grants;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{NetworkId, NodeId};
 use shoal_net::runtime::task_scope::Scope;
 use shoal_raft::RaftHandle;
+use shoal_state::auth::{self, Caller, Principal};
+use shoal_state::discovery::{Changes, Query, QueryResult, RequestError, Topic};
+use shoal_state::store::State;
 use tokio::sync::watch;
 
 /// How long watches wait for a new leader. A manager that is cut off would otherwise hide changes,
@@ -172,10 +172,10 @@ async fn follow_leader(raft: RaftHandle, time_scale: TimeScale, interrupt: watch
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use shoal_core::discovery::Body;
-    use shoal_core::kv::{KvWrite, Op, Value, Verb};
-    use shoal_core::model::Secret;
-    use shoal_core::store::{Command, Write};
+    use shoal_model::Secret;
+    use shoal_state::discovery::Body;
+    use shoal_state::kv::{KvWrite, Op, Value, Verb};
+    use shoal_state::store::{Command, Write};
 
     use super::*;
 

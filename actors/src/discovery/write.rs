@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use rand::Rng as _;
-use shoal_core::auth::{Caller, Claim};
-use shoal_core::catalog;
-use shoal_core::discovery::{self, Body, Mutation, RequestError};
-use shoal_core::kv::{Kv, KvWrite, Op, SessionId, SessionSpec, Verb};
-use shoal_core::model::{AuditKind, AuditRecord};
-use shoal_core::store::{ApplyError, Command, Write};
+use shoal_model::{AuditKind, AuditRecord};
 use shoal_raft::ProposeError;
+use shoal_state::auth::{Caller, Claim};
+use shoal_state::catalog;
+use shoal_state::discovery::{self, Body, Mutation, RequestError};
+use shoal_state::kv::{Kv, KvWrite, Op, SessionId, SessionSpec, Verb};
+use shoal_state::store::{ApplyError, Command, Write};
 use tokio::time::Instant;
 
 use super::quota::{CATALOG_WRITE_COST, write_cost};
@@ -195,9 +195,9 @@ fn request_error(error: ProposeError) -> RequestError {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::auth::Principal;
-    use shoal_core::kv::Value;
-    use shoal_core::store::State;
+    use shoal_state::auth::Principal;
+    use shoal_state::kv::Value;
+    use shoal_state::store::State;
 
     use super::*;
 

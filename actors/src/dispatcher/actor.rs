@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use actix::prelude::*;
-use shoal_core::dispatcher::{
+use shoal_agent::mesh::Routes;
+use shoal_control::dispatcher::{
     Change, Dispatcher, Hello, Message as ToSend, Output, ReportsOverflow, SessionError, SessionId,
 };
-use shoal_core::liveness::RESTART_MAX;
-use shoal_core::mesh::Routes;
-use shoal_core::model::limits::{HOST_NAME_BYTES_MAX, LABELS_BYTES_MAX};
-use shoal_core::model::{NodeDescription, NodeId, Timestamp};
-use shoal_core::time_scale::TimeScale;
+use shoal_control::liveness::RESTART_MAX;
+use shoal_model::limits::{HOST_NAME_BYTES_MAX, LABELS_BYTES_MAX};
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{NodeDescription, NodeId, Timestamp};
 use shoal_net::limits::LogLimit;
 use shoal_net::pki::life_proof;
 use shoal_net::runtime::timer_slots;
@@ -503,7 +503,7 @@ impl Handler<SessionClosed> for DispatcherActor {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::EngineInfo;
+    use shoal_model::EngineInfo;
 
     use super::*;
 

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use shoal_core::dispatcher::VolumeList;
-use shoal_core::mesh::Routes;
-use shoal_core::model::{NodeDescription, NodeId, NodeTrust, Role, Task};
-use shoal_core::task::{Controller, EngineHealth, Lease};
-use shoal_core::time_scale::TimeScale;
+use shoal_agent::mesh::Routes;
+use shoal_agent::task::{Controller, EngineHealth, Lease};
+use shoal_control::dispatcher::VolumeList;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{NodeDescription, NodeId, NodeTrust, Role, Task};
 use shoal_net::runtime::timer_slots;
 use shoal_net::{CallError, Endpoint, FrameReceiver, FrameSender, PacketWatch, Peer};
 use shoal_wire::v1::{FromNode, SessionReply, SessionRequest, TaskReport, TaskUpdate, ToNode, UpdateScope};
@@ -345,7 +345,7 @@ impl Agent {
                 networks = clearing.cleared() => send(&mut tx, &FromNode::NetworksCleared(networks)).await,
                 Ok(()) = self.description.changed() => {
                     let description = self.description.borrow_and_update().clone();
-                    send(&mut tx, &FromNode::Described(description)).await
+                    send(&mut tx, &FromNode::Described(Box::new(description))).await
                 }
                 Ok(()) = self.trust.changed(), if self.reports_trust => {
                     let trust = self.trust.borrow_and_update().clone();
@@ -356,7 +356,7 @@ impl Agent {
                 }
                 _ = describe.tick() => {
                     let description = self.description.borrow().clone();
-                    send(&mut tx, &FromNode::Described(description)).await
+                    send(&mut tx, &FromNode::Described(Box::new(description))).await
                 }
                 // Check for a silent leader in a shared timer slot at or before the deadline.
                 // Sharing a wake-up with other timers is cheaper than waking at the exact deadline.

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use shoal_core::backup::{BackupKey, Checkpoint};
-use shoal_core::model::NodeId;
-use shoal_core::store::State;
+use shoal_model::NodeId;
 use shoal_net::limits::LogLimit;
 use shoal_raft::backup::seal_checkpoint;
+use shoal_state::backup::{BackupKey, Checkpoint};
+use shoal_state::store::State;
 use shoal_wire::v1::RestoreReply;
 
 /// Maximum number of nodes that one call examines, which bounds the time that it blocks the

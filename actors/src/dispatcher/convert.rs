@@ -1,9 +1,9 @@
 //! Conversions between core's dispatcher messages and the wire types.
 
 use bytes::Bytes;
-use shoal_core::dispatcher::{Incoming, Message};
-use shoal_core::mesh::Routes;
-use shoal_core::model::NodeId;
+use shoal_agent::mesh::Routes;
+use shoal_control::dispatcher::{Incoming, Message};
+use shoal_model::NodeId;
 use shoal_wire::codec;
 use shoal_wire::v1::{
     FromNode, LivenessChallenge, ManagerAddr, NodeSignature, SessionReply, TaskUpdate, ToNode,

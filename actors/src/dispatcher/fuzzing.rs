@@ -1,6 +1,6 @@
 //! Fuzzing entry point that feeds the leader with input from a worker's session.
 
-use shoal_core::dispatcher::compromised_worker::Leader;
+use shoal_control::dispatcher::compromised_worker::Leader;
 use shoal_wire::codec;
 use shoal_wire::v1::{FromNode, SessionRequest};
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use shoal_core::model::Backoff;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::Backoff;
+use shoal_model::time_scale::TimeScale;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_core::model::{Backoff, BoxFuture, NetworkId};
-use shoal_core::task::ControllerError;
+use shoal_agent::task::ControllerError;
+use shoal_model::{Backoff, BoxFuture, NetworkId};
 use tokio::time::{Instant, sleep_until};
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));

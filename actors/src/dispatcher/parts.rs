@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use shoal_core::dispatcher::Assignments;
-use shoal_core::model::{BundleBuilder, Task, TaskId};
+use shoal_control::dispatcher::Assignments;
+use shoal_model::{BundleBuilder, Task, TaskId};
 use shoal_wire::codec;
 use shoal_wire::v1::{TaskUpdate, UpdateScope};
 
@@ -63,7 +63,7 @@ fn size<T: serde::Serialize>(value: &T) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::{FieldOverride, TaskSpec, TaskStatus};
+    use shoal_model::{FieldOverride, TaskSpec, TaskStatus};
 
     use super::*;
     use crate::task_runner::tests::task;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use ring::hmac;
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 use shoal_net::{CallError, Endpoint, Peer};
 use shoal_wire::v1::{FromNode, LivenessChallenge, NodeSignature};
 use shoal_wire::{Kind, codec};

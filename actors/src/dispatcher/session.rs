@@ -3,12 +3,11 @@
 use std::net::SocketAddr;
 
 use actix::Addr;
-use shoal_core::dispatcher::SessionId;
-use shoal_core::model::NodeId;
+use shoal_control::dispatcher::SessionId;
+use shoal_model::NodeId;
 use shoal_net::{FrameReceiver, FrameSender};
-use shoal_wire::Kind;
-use shoal_wire::codec;
 use shoal_wire::v1::{FromNode, SessionReply, SessionRequest, ToNode};
+use shoal_wire::{Kind, codec};
 use tokio::sync::mpsc;
 
 use super::actor::{DispatcherActor, Malformed, OpenSession, Received, SessionClosed, check_description};

@@ -8,8 +8,8 @@ pub(crate) use relay::Engines;
 
 use std::io;
 
-use shoal_core::image::ImageArchive;
-use shoal_core::model::{BoxFuture, EngineImage, NodeId};
+use shoal_agent::image::ImageArchive;
+use shoal_model::{BoxFuture, EngineImage, NodeId};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// A bidirectional byte stream.

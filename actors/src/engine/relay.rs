@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::transport::Window;
 use shoal_net::transport::relay::relay;
@@ -53,7 +53,7 @@ impl Engines {
     /// Connects to another node's engine.
     async fn engine_of(
         &self,
-        node: &shoal_core::model::Node,
+        node: &shoal_model::Node,
         window: Window,
     ) -> Result<EngineConnection, ApiError> {
         let away = |why: String| ApiError::NotReady(format!("node {} is unreachable: {why}", node.name()));

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::NodeDescription;
-use shoal_core::task::{Controller, EngineHealth, EngineMonitor, EngineProbe};
-use shoal_core::time_scale::TimeScale;
+use shoal_agent::task::{Controller, EngineHealth, EngineMonitor, EngineProbe};
+use shoal_model::NodeDescription;
+use shoal_model::time_scale::TimeScale;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{Backoff, Role};
+use shoal_model::{Backoff, Role};
 use shoal_raft::{KeyError, ProposeError, RaftHandle};
 use tokio::time::sleep;
 

@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use shoal_core::backup::Awaited;
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::{
+use shoal_faults::{Bug, is_injected};
+use shoal_model::{
     Cluster, KeyDigest, Node, NodeDescription, NodeId, NodeSpec, NodeState, NodeStatus, ObjectId, Role,
     Timestamp,
 };
-use shoal_core::store::{ApplyError, Command, Expect, State, Write};
 use shoal_net::Caller;
 use shoal_net::limits::RateLimiter;
 use shoal_net::pki::ca::{self, CertificateAuthority};
 use shoal_net::pki::identity::key_digest;
+use shoal_state::backup::Awaited;
+use shoal_state::store::{ApplyError, Command, Expect, State, Write};
 use shoal_wire::v1::{JoinRejection, JoinRequest, JoinResponse, Joined, ManagerAddr, RenewRequest};
 use tokio::time::Instant;
 

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use shoal_core::model::{Availability, NodeId, Timestamp};
+use shoal_model::{Availability, NodeId, Timestamp};
 use shoal_net::pki::ca::JoinToken;
 use shoal_net::pki::identity::{Credentials, NodeKey};
 use shoal_net::{CallError, Endpoint, Peer};
@@ -183,7 +183,7 @@ fn accept(key: NodeKey, joined: Joined, now: Timestamp) -> Result<(Credentials, 
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::{ClusterId, Role};
+    use shoal_model::{ClusterId, Role};
     use shoal_net::pki::ca::CertificateAuthority;
     use shoal_net::pki::identity::Identity;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use shoal_core::model::UnlockKey;
+use shoal_model::UnlockKey;
 use shoal_raft::{KeyId, KeyRing};
 
 /// The keys that encrypt a member's data directory.

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use shoal_core::model::{KeyDigest, NodeId, Role};
-use shoal_core::store::PeerError;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{KeyDigest, NodeId, Role};
 use shoal_net::limits::LogLimit;
+use shoal_state::store::PeerError;
 use tokio::sync::Notify;
 
 use shoal_raft::RaftHandle;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::{Backoff, Role};
+use shoal_faults::{Bug, is_injected};
+use shoal_model::{Backoff, Role};
 use shoal_net::gossip::Membership;
 use shoal_net::{Endpoint, Peer};
 use shoal_raft::RaftHandle;

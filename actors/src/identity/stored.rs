@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::model::{Backoff, NodeTrust};
+use shoal_model::{Backoff, NodeTrust};
 use shoal_net::Identity;
 use shoal_net::pki::identity::Credentials;
 use shoal_wire::v1::ManagerAddr;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use shoal_core::model::Backoff;
-use shoal_core::task::{CleanupOutcome, Controller};
+use shoal_agent::task::{CleanupOutcome, Controller};
+use shoal_model::Backoff;
 
 use super::receive::TransferStats;
 

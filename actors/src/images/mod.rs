@@ -1,5 +1,5 @@
 //! Distributes images between the engines of the cluster. The decision logic is in
-//! [`shoal_core::image`].
+//! [`shoal_agent::image`].
 
 mod cleanup;
 mod permits;

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_core::image::{ImageArchive, ImageOffer, ImageRequest, ImageSource, Transfer};
-use shoal_core::model::BoxFuture;
+use shoal_agent::image::{ImageArchive, ImageOffer, ImageRequest, ImageSource, Transfer};
+use shoal_model::BoxFuture;
 use shoal_net::transport::{Rx, Tx};
 use shoal_net::{Endpoint, Peer};
 use shoal_wire::{Kind, codec};

@@ -4,16 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::image::{self, HOLDERS_MAX, ImageOffer, ImageRequest, TransferLimits};
-use shoal_core::model::{
+use shoal_agent::image::{self, HOLDERS_MAX, ImageOffer, ImageRequest, TransferLimits};
+use shoal_model::{
     ContainerId, ContainerSpec, EngineImage, NodeId, NodeState, Reference, ResolvedImage, TaskId,
     resolved_image,
 };
-use shoal_core::storage::is_moving_to;
-use shoal_core::store::State;
 use shoal_net::transport::{Tx, Window};
 use shoal_net::{FrameReceiver, FrameSender};
 use shoal_raft::RaftHandle;
+use shoal_state::storage::is_moving_to;
+use shoal_state::store::State;
 use shoal_wire::{Kind, codec};
 use tokio::time::timeout;
 

@@ -1,5 +1,5 @@
 //! The generic actor for leader-only reconcilers. It watches the state, runs the reconciler,
-//! proposes its plan and sets its timer. The decision logic is in `shoal-core`.
+//! proposes its plan and sets its timer. The decision logic is in `shoal-control`.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use actix::prelude::*;
 use futures_util::StreamExt as _;
 use rand::RngCore;
 use rand_chacha::ChaCha12Rng;
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::{Backoff, Timestamp};
-use shoal_core::plan::{Plan, Step};
-use shoal_core::store::{Command, Event, State};
+use shoal_faults::{Bug, is_injected};
+use shoal_model::{Backoff, Timestamp};
+use shoal_state::plan::{Plan, Step};
+use shoal_state::store::{Command, Event, State};
 use tokio::sync::broadcast;
 
 use crate::clock::Clock;
@@ -302,8 +302,8 @@ where
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::{ObjectId, TaskId};
-    use shoal_core::store::{Expect, Write};
+    use shoal_model::{ObjectId, TaskId};
+    use shoal_state::store::{Expect, Write};
 
     use super::*;
 

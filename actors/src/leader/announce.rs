@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use actix::Recipient;
-use shoal_core::injected_bugs::{Bug, is_injected};
+use shoal_faults::{Bug, is_injected};
 use shoal_raft::RaftHandle;
 
 use super::actor::SetLeading;

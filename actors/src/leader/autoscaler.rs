@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use futures_util::future::{Fuse, FutureExt as _, join_all};
 use parking_lot::Mutex;
-use shoal_core::autoscale::{Autoscaler, WakeOutcome, urls};
-use shoal_core::labels::LOCAL_URLS;
-use shoal_core::metrics::SAMPLE_INTERVAL;
-use shoal_core::model::{BoxFuture, ServiceId, Timestamp};
-use shoal_core::plan::{Action, Step};
-use shoal_core::store::{Command, State};
+use shoal_agent::metrics::SAMPLE_INTERVAL;
+use shoal_control::autoscale::{Autoscaler, WakeOutcome, urls};
+use shoal_model::labels::LOCAL_URLS;
+use shoal_model::{BoxFuture, ServiceId, Timestamp};
+use shoal_state::plan::{Action, Step};
+use shoal_state::store::{Command, State};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use shoal_core::containers::{Job, JobKind, JobQueue};
-use shoal_core::model::ClusterContainer;
-use shoal_core::store::{ApplyError, ContainerChange};
-use shoal_core::task::CreateFailure;
+use shoal_agent::task::CreateFailure;
+use shoal_control::containers::{Job, JobKind, JobQueue};
+use shoal_model::ClusterContainer;
+use shoal_state::store::{ApplyError, ContainerChange};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::term::while_leading;

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use rand::{RngCore as _, SeedableRng as _};
 use rand_chacha::ChaCha12Rng;
-use shoal_core::heal::{
+use shoal_agent::metrics::{Plot, SAMPLE_INTERVAL, Subject};
+use shoal_control::heal::{
     COMPARISON_WINDOW, Comparison, Healer, Message, ResponseCounts, WebhookNotifier, watched,
 };
-use shoal_core::metrics::{Plot, SAMPLE_INTERVAL, Subject};
-use shoal_core::model::{Backoff, BoxFuture, Metric, NodeId, ServiceId, Timestamp};
-use shoal_core::store::State;
+use shoal_model::{Backoff, BoxFuture, Metric, NodeId, ServiceId, Timestamp};
 use shoal_net::runtime::task_scope::Scope;
+use shoal_state::store::State;
 
 use super::autoscaler::{Destinations, act, settled};
 use super::term::while_leading;

@@ -4,11 +4,11 @@
 //! [`ContainerReconciler`] is its counterpart for cluster containers.
 
 use rand::RngCore;
-use shoal_core::containers::ContainerReconciler;
-use shoal_core::model::Timestamp;
-use shoal_core::orchestrator::Orchestrator;
-use shoal_core::plan::Plan;
-use shoal_core::store::{Event, State};
+use shoal_control::containers::ContainerReconciler;
+use shoal_control::orchestrator::Orchestrator;
+use shoal_model::Timestamp;
+use shoal_state::plan::Plan;
+use shoal_state::store::{Event, State};
 
 use super::actor::{LeaderActor, Reconciler};
 

@@ -1,7 +1,7 @@
 //! Brings the nodes of a lost cluster into the one that was restored from its backup.
 //!
 //! The restored leader calls each node. The node switches to the new managers, steps down if it was
-//! a manager, and returns its checkpoint and its running tasks. See [`shoal_core::backup`].
+//! a manager, and returns its checkpoint and its running tasks. See [`shoal_state::backup`].
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use shoal_core::backup::{self, Awaited, BackupWrite, Recovery};
-use shoal_core::model::{BoxFuture, NodeId};
-use shoal_core::store::{Command, State, Write};
+use shoal_model::{BoxFuture, NodeId};
 use shoal_net::gossip::Membership;
 use shoal_net::{CallError, Endpoint, Peer};
 use shoal_raft::backup::open_checkpoint;
 use shoal_raft::{ProposeError, RaftHandle};
+use shoal_state::backup::{self, Awaited, BackupWrite, Recovery};
+use shoal_state::store::{Command, State, Write};
 use shoal_wire::v1::{ManagerAddr, RestoreNotice, RestoreReply};
 use shoal_wire::{Kind, codec};
 use tokio::time::{Instant, sleep, timeout};

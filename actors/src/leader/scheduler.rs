@@ -3,10 +3,10 @@
 //! [`Scheduler`] makes the decisions, and [`LeaderActor`] proposes them to Raft.
 
 use rand::RngCore;
-use shoal_core::model::Timestamp;
-use shoal_core::plan::Plan;
-use shoal_core::scheduler::Scheduler;
-use shoal_core::store::{Event, State};
+use shoal_control::scheduler::Scheduler;
+use shoal_model::Timestamp;
+use shoal_state::plan::Plan;
+use shoal_state::store::{Event, State};
 
 use super::actor::{LeaderActor, Reconciler};
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::kv::Timers;
-use shoal_core::store::{Command, Write};
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
 use shoal_raft::RaftHandle;
+use shoal_state::kv::Timers;
+use shoal_state::store::{Command, Write};
 use tokio::time::sleep;
 
 use super::term::while_leading;

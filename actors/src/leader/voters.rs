@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use shoal_core::model::{Cluster, JoinTokens, ObjectId, Timestamp};
-use shoal_core::root_rotation;
-use shoal_core::store::{Command, Expect, Write};
-use shoal_core::time_scale::TimeScale;
-use shoal_core::voters::{self, VoterChange};
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{Cluster, JoinTokens, ObjectId, Timestamp};
 use shoal_net::pki::ca::JoinToken;
 use shoal_net::pki::next_root::next_root;
 use shoal_net::runtime::timer_slots;
 use shoal_raft::RaftHandle;
+use shoal_state::root_rotation;
+use shoal_state::store::{Command, Expect, Write};
+use shoal_state::voters::{self, VoterChange};
 
 use super::term::while_leading;
 use crate::clock::Clock;

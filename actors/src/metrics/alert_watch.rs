@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::alerts::{self, Alert, AlertId, Series};
-use shoal_core::metrics::{SAMPLE_INTERVAL, Subject};
-use shoal_core::model::{AlertKind, Metric, Timestamp};
+use shoal_agent::alerts::{self, Alert, AlertId, Series};
+use shoal_agent::metrics::{SAMPLE_INTERVAL, Subject};
+use shoal_model::{AlertKind, Metric, Timestamp};
 
 use crate::metrics::history::History;
 
@@ -54,7 +54,7 @@ fn evaluate(
     let metric = watched.kind.metric();
     let over = if matches!(metric, Metric::Memory | Metric::Disk) { GROWTH_WINDOW } else { STREAK_WINDOW };
     let points = history.read(watched.subject, metric, now.minus(over), now, usize::MAX).ok()?;
-    let point = |point: &shoal_core::metrics::Point| alerts::Point {
+    let point = |point: &shoal_agent::metrics::Point| alerts::Point {
         at: point.at.plus(SAMPLE_INTERVAL),
         mean: point.mean,
     };
@@ -64,8 +64,8 @@ fn evaluate(
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::metrics::Sample;
-    use shoal_core::model::TaskId;
+    use shoal_agent::metrics::Sample;
+    use shoal_model::TaskId;
 
     use super::*;
 

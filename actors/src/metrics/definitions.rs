@@ -9,7 +9,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
-use shoal_core::plan::Plan;
+use shoal_state::plan::Plan;
 
 use crate::api::{ApiError, CreateError, CreatedContainer};
 use crate::discovery::DiscoveryMetrics;

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use shoal_core::metrics_cache::{NodeMetrics, REPORT_ITEMS_MAX};
-use shoal_core::model::Metric;
+use shoal_agent::metrics_cache::{NodeMetrics, REPORT_ITEMS_MAX};
+use shoal_model::Metric;
 
 use super::disk_watch::DiskWatch;
 use super::sampler::Sampler;

@@ -18,9 +18,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use parking_lot::Mutex;
-use shoal_core::metrics::{Plot, Point};
-use shoal_core::metrics_cache::{MetricsCache, NodeMetrics};
-use shoal_core::model::{NodeId, Timestamp};
+use shoal_agent::metrics::{Plot, Point};
+use shoal_agent::metrics_cache::{MetricsCache, NodeMetrics};
+use shoal_model::{NodeId, Timestamp};
 
 use crate::metrics::history::History;
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::metrics::{Plot, Point, Subject, fill_gaps};
-use shoal_core::model::NodeId;
-use shoal_core::store::State;
+use shoal_agent::metrics::{Plot, Point, Subject, fill_gaps};
+use shoal_model::NodeId;
 use shoal_net::{Endpoint, Peer};
+use shoal_state::store::State;
 use shoal_wire::{Kind, codec};
 
 use super::Metrics;

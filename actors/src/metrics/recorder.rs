@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::alerts::Alert;
-use shoal_core::metrics::{REPORT_INTERVAL, SAMPLE_INTERVAL, Sample, Subject};
-use shoal_core::metrics_cache::NodeMetrics;
-use shoal_core::model::{AlertKind, Metric, NodeId, ServiceId, TaskId, Timestamp};
-use shoal_core::store::State;
+use shoal_agent::alerts::Alert;
+use shoal_agent::metrics::{REPORT_INTERVAL, SAMPLE_INTERVAL, Sample, Subject};
+use shoal_agent::metrics_cache::NodeMetrics;
+use shoal_model::{AlertKind, Metric, NodeId, ServiceId, TaskId, Timestamp};
 use shoal_net::{Endpoint, Peer};
 use shoal_raft::RaftHandle;
+use shoal_state::store::State;
 use shoal_wire::{Kind, codec};
 
 use super::Metrics;

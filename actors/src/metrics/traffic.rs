@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::metrics::Sample;
-use shoal_core::metrics_cache::REPORT_ITEMS_MAX;
-use shoal_core::model::{Metric, TaskId};
+use shoal_agent::metrics::Sample;
+use shoal_agent::metrics_cache::REPORT_ITEMS_MAX;
+use shoal_model::{Metric, TaskId};
 use shoal_net::mesh::PortStats;
 
 /// Traffic counters of a service or task. Except for `open`, the counters only grow. They are reset

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use shoal_core::model::NodeId;
-use shoal_core::task::Controller;
-use shoal_core::time_scale::TimeScale;
+use shoal_agent::task::Controller;
+use shoal_model::NodeId;
+use shoal_model::time_scale::TimeScale;
 use shoal_net::gossip::{GossipConfig, Membership};
 use shoal_raft::disk::Disk;
 

@@ -1,10 +1,10 @@
 //! Implements `Discovery`, the interface between the Consul API and the node.
 
 use async_trait::async_trait;
-use shoal_core::auth::Sender;
-use shoal_core::discovery::{Request, RequestError, Response};
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 use shoal_net::{FrameReceiver, FrameSender};
+use shoal_state::auth::Sender;
+use shoal_state::discovery::{Request, RequestError, Response};
 use tokio::sync::watch;
 
 use super::Node;

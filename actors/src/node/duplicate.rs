@@ -10,8 +10,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use shoal_core::model::{Backoff, NodeId};
-use shoal_core::node_address::MoveEvidence;
+use shoal_model::node_address::MoveEvidence;
+use shoal_model::{Backoff, NodeId};
 use shoal_net::pki::identity::Credentials;
 use shoal_net::{Endpoint, Peer};
 use shoal_wire::v1::Instance;

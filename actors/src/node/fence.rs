@@ -1,14 +1,14 @@
 //! Makes a node of a lost cluster follow the one that was restored from its backup. A former manager
-//! steps down. See [`shoal_core::backup`].
+//! steps down. See [`shoal_state::backup`].
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::backup;
-use shoal_core::model::Role;
-use shoal_core::node_lifecycle::DesiredMembership;
+use shoal_agent::node_lifecycle::DesiredMembership;
+use shoal_model::Role;
 use shoal_net::{FrameSender, Identity};
+use shoal_state::backup;
 use shoal_wire::codec;
 use shoal_wire::v1::RestoreNotice;
 

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{
+use shoal_model::{
     Cluster, ClusterId, JoinTokens, ManagerStatus, Node as NodeObject, NodeId, NodeSpec, NodeState,
     NodeStatus, ObjectId, Role,
 };
-use shoal_core::store::{Command, Expect, Write};
 use shoal_net::Identity;
 use shoal_net::pki::ca::{CertificateAuthority, JoinToken, ROOT_VALIDITY};
 use shoal_net::pki::identity::{Credentials, NodeKey, key_digest};
 use shoal_raft::RaftHandle;
+use shoal_state::store::{Command, Expect, Write};
 use shoal_wire::v1::ManagerAddr;
 
 use super::join::FIRST_SESSION_TIMEOUT;

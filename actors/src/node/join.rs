@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{NodeId, Role};
+use shoal_model::{NodeId, Role};
 use shoal_net::pki::identity::Credentials;
 use shoal_raft::RaftHandle;
 use tokio::time::sleep;

@@ -1,12 +1,12 @@
-//! The loop that executes the node lifecycle steps that `shoal-core` selects: renewing the
+//! The loop that executes the node lifecycle steps that `shoal-agent` selects: renewing the
 //! certificate, starting or stopping Raft, and becoming a voter.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use shoal_core::model::Backoff;
-use shoal_core::node_lifecycle::{DesiredMembership, LifecycleState, RaftStatus, Step};
+use shoal_agent::node_lifecycle::{DesiredMembership, LifecycleState, RaftStatus, Step};
+use shoal_model::Backoff;
 use shoal_raft::{KeyError, OpenError, StartError};
 use tokio::time::{Instant, sleep};
 

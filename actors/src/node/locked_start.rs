@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{NodeId, Role, UnlockKey};
+use shoal_model::{NodeId, Role, UnlockKey};
 use shoal_net::Identity;
 use shoal_net::pki::identity::Credentials;
 use shoal_raft::{KeyError, KeyId, KeyRing, OpenError};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use actix::{Addr, Recipient};
 use futures_util::future::join_all;
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 use shoal_net::limits::ConcurrencyLimit;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_raft::{RaftActor, RaftHandle, Stop};

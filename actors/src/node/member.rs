@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::node_lifecycle::DesiredMembership;
+use shoal_agent::node_lifecycle::DesiredMembership;
+use shoal_faults::{Bug, is_injected};
 use shoal_net::Peer;
 use shoal_net::pki::identity::Credentials;
 use shoal_wire::Kind;

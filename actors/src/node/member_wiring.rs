@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{NodeDescription, NodeId, Platform, TaskState};
-use shoal_core::task::Controller;
+use shoal_agent::task::Controller;
+use shoal_model::{NodeDescription, NodeId, Platform, TaskState};
 use shoal_net::gossip::{GossipConfig, Membership};
 use shoal_net::pki::identity::Credentials;
 use shoal_net::runtime::task_scope::Scope;

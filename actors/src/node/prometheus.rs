@@ -9,12 +9,12 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _, MetricEn
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
-use shoal_core::model::{NodeCondition, NodeState, TaskState};
-use shoal_core::storage;
-use shoal_core::store::State;
-use shoal_core::task::EngineHealth;
+use shoal_agent::task::EngineHealth;
+use shoal_model::{NodeCondition, NodeState, TaskState};
 use shoal_net::mesh::{LATENCY_BUCKETS_US, LatencyHistogram, PortStats};
 use shoal_net::overlay::PeerStats;
+use shoal_state::storage;
+use shoal_state::store::State;
 
 use super::{Node, NodeParts};
 use crate::peering::PeerStatus;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 use shoal_net::Peer;
 use shoal_raft::{RaftConfig, RaftHandle, Start, StartError, Timing};
 use shoal_wire::v1::{MembershipRequest, MembershipResponse, Outcome};

@@ -5,8 +5,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use shoal_core::model::NodeId;
-use shoal_core::node_address::NodeAddress;
+use shoal_model::NodeId;
+use shoal_model::node_address::NodeAddress;
 use shoal_net::runtime::timer_slots;
 use shoal_wire::v1::ManagerAddr;
 

@@ -8,14 +8,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use shoal_core::apply::Restoration;
-use shoal_core::backup;
-use shoal_core::model::{Cluster, JoinTokens, NodeId, Role, RootCa, Timestamp};
-use shoal_core::store::{Command, State};
+use shoal_model::{Cluster, JoinTokens, NodeId, Role, RootCa, Timestamp};
 use shoal_net::pki::ca::{CLOCK_SKEW, JoinToken};
 use shoal_net::pki::identity::{Credentials, NodeKey, key_digest};
 use shoal_raft::backup::{has_state, install};
 use shoal_raft::disk::{Disk, FileDisk};
+use shoal_state::apply::Restoration;
+use shoal_state::backup;
+use shoal_state::store::{Command, State};
 use shoal_wire::v1::ManagerAddr;
 
 use super::duplicate::instance_at;

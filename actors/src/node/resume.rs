@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::sync::Arc;
 
-use shoal_core::model::Role;
+use shoal_model::Role;
 use shoal_raft::disk::{is_full, retry_while_disk_full};
 use tokio::sync::OwnedMutexGuard;
 

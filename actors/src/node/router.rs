@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::model::{BoxFuture, KeyDigest, Node, NodeId, Role};
-use shoal_core::store::PeerError;
-use shoal_core::version::ShoalVersion;
+use shoal_model::version::ShoalVersion;
+use shoal_model::{BoxFuture, KeyDigest, Node, NodeId, Role};
 use shoal_net::limits::ConcurrencyLimit;
 use shoal_net::pki::life_proof;
 use shoal_net::transport::peer::PeerConnection;
@@ -16,6 +15,7 @@ use shoal_net::{
     Rejection,
 };
 use shoal_raft::{RaftTransport, TransportError};
+use shoal_state::store::PeerError;
 use shoal_wire::v1::{
     AttachRequest, InputRequest, JoinRejection, JoinRequest, JoinResponse, LivenessChallenge,
     MembershipRequest, NodeMetrics, Outcome, Plot, RecordsRequest, RenewRequest, WakeRequest, WakeResponse,
@@ -235,7 +235,7 @@ impl Handler for Router {
                     let (manager, _) = require_manager_caller(manager, &from)?;
                     let keys = codec::decode(&body).map_err(|error| reject(error.to_string()))?;
                     manager.raft.read_index().await.map_err(|error| reject(error.to_string()))?;
-                    let in_use = shoal_core::image::cleanup::keys_in_use(&manager.raft.state(), &keys);
+                    let in_use = shoal_agent::image::cleanup::keys_in_use(&manager.raft.state(), &keys);
                     codec::encode(&in_use).map_err(|error| reject(error.to_string()))
                 }
                 (Kind::Restarting, _) => {

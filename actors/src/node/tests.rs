@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
-use shoal_core::model::{Availability, ClusterSpec, ObjectId, Role, UnlockKey};
-use shoal_core::store::{Command, Write};
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{Availability, ClusterSpec, ObjectId, Role, UnlockKey};
 use shoal_net::EndpointConfig;
 use shoal_net::runtime::task_scope::Scope;
+use shoal_state::store::{Command, Write};
 use tokio::sync::broadcast::error::RecvError;
 
 use super::{Node, NodeConfig, Storage};
@@ -18,8 +18,7 @@ use crate::api::{ApiError, InitOptions, LocalState, NodeApi as _};
 use crate::clock::system_clock;
 use crate::task_runner::tests::fake::Fake;
 use crate::task_runner::{Limits, MemoryTaskStore};
-use shoal_raft::disk::FaultyDisk;
-use shoal_raft::disk::FileDisk;
+use shoal_raft::disk::{FaultyDisk, FileDisk};
 
 /// A test host whose disks can be made full.
 struct Machine {
@@ -150,8 +149,8 @@ fn force_new_cluster_setting_applies_once_until_it_is_removed() {
         let starts =
             [(true, Role::Worker), (true, Role::Manager), (false, Role::Manager), (true, Role::Worker)];
         for (number, (is_set, expected)) in (1..).zip(starts) {
-            let id = shoal_core::model::NodeId::from_u128(number);
-            let mut other = shoal_core::model::Node { id, ..Default::default() };
+            let id = shoal_model::NodeId::from_u128(number);
+            let mut other = shoal_model::Node { id, ..Default::default() };
             other.spec.role = Role::Manager;
             let writes = vec![Write::NodeCreate(Box::new(other))];
             node.propose(Command { writes, ..Command::default() }).await.unwrap();
@@ -253,9 +252,8 @@ fn each_manager_period_has_its_own_events_and_frees_its_raft_instance() {
         node.init(init()).await.unwrap();
         for (number, leaves) in [(1, true), (2, false), (3, true)] {
             let (mut events, raft) = (node.events().unwrap(), node.raft().unwrap());
-            let id = shoal_core::model::NodeId::from_u128(number);
-            let writes =
-                vec![Write::NodeCreate(Box::new(shoal_core::model::Node { id, ..Default::default() }))];
+            let id = shoal_model::NodeId::from_u128(number);
+            let writes = vec![Write::NodeCreate(Box::new(shoal_model::Node { id, ..Default::default() }))];
             node.propose(Command { writes, ..Command::default() }).await.unwrap();
             while !events.recv().await.unwrap().iter().any(|event| event.object == ObjectId::Node(id)) {}
 

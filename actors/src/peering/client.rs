@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::select_ok;
-use shoal_core::auth::Principal;
-use shoal_core::discovery::{Operation, RequestError, Response};
-use shoal_core::model::Backoff;
-use shoal_core::peering::{self, Importer, Profile, printable};
+use shoal_model::Backoff;
 use shoal_net::limits::LogLimit;
 use shoal_net::pki::Proof;
 use shoal_net::pki::peer::PeerCertificate;
 use shoal_net::transport::peer::PeerConnection;
+use shoal_state::auth::Principal;
+use shoal_state::discovery::{Operation, RequestError, Response};
+use shoal_state::peering::{self, Importer, Profile, printable};
 use shoal_wire::v1::{AuthenticateResponse, ExportUpdate, PeerHeartbeat, PeerResponse};
 use shoal_wire::{Kind, codec};
 use tokio::time::{Instant, sleep, timeout, timeout_at};

@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::auth::Principal;
-use shoal_core::model::Timestamp;
-use shoal_core::peering::{Import, Peer, PeerWrite, Profile};
-use shoal_core::store::State;
+use shoal_model::Timestamp;
 use shoal_net::limits::{ConcurrencyLimit, RateLimiter};
 use shoal_net::pki::peer::PeerCertificate;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::transport::peer::PeerConnection;
+use shoal_state::auth::Principal;
+use shoal_state::peering::{Import, Peer, PeerWrite, Profile};
+use shoal_state::store::State;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -196,8 +196,8 @@ impl Peering {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::ClusterId;
-    use shoal_core::store::{Command, Write};
+    use shoal_model::ClusterId;
+    use shoal_state::store::{Command, Write};
 
     use super::*;
 

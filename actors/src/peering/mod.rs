@@ -13,16 +13,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::catalog::CatalogWrite;
-use shoal_core::discovery::{self, Operation, RequestError, Response};
-use shoal_core::model::BoxFuture;
-use shoal_core::peering::{Import, Imports, Peer, Profile};
-use shoal_core::store::{Command, State, Write};
-use shoal_core::time_scale::TimeScale;
+use shoal_model::BoxFuture;
+use shoal_model::time_scale::TimeScale;
 use shoal_net::Endpoint;
 use shoal_net::limits::{LogLimit, RateLimiter};
 use shoal_net::runtime::task_scope::Scope;
 use shoal_raft::RaftHandle;
+use shoal_state::catalog::CatalogWrite;
+use shoal_state::discovery::{self, Operation, RequestError, Response};
+use shoal_state::peering::{Import, Imports, Peer, Profile};
+use shoal_state::store::{Command, State, Write};
 use shoal_wire::v1::PeerHeartbeat;
 use tokio::sync::watch;
 

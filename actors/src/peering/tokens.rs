@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::catalog;
-use shoal_core::grants::Grants;
-use shoal_core::model::is_datacenter_name;
-use shoal_core::peering::{PeerWrite, PeeringError, Profile, printable};
-use shoal_core::store::{ApplyError, Command, State, Write};
+use shoal_model::grants::Grants;
+use shoal_model::is_datacenter_name;
 use shoal_net::pki::Proof;
 use shoal_net::pki::peer::{PeerCertificate, PeerToken, secret_digest};
 use shoal_net::transport::peer::PeerConnection;
 use shoal_raft::ProposeError;
+use shoal_state::catalog;
+use shoal_state::peering::{PeerWrite, PeeringError, Profile, printable};
+use shoal_state::store::{ApplyError, Command, State, Write};
 use shoal_wire::Kind;
 use shoal_wire::v1::{RedeemRequest, RedeemResponse};
 use tokio::time::{Instant, timeout};

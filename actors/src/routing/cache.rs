@@ -4,8 +4,8 @@ use std::io;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use shoal_core::mesh::Route;
-use shoal_core::model::NodeId;
+use shoal_agent::mesh::Route;
+use shoal_model::NodeId;
 use shoal_raft::disk::Disk;
 
 use crate::cache_file;
@@ -41,8 +41,8 @@ impl RouteCache {
 #[cfg(test)]
 mod tests {
     use ring::digest::SHA256_OUTPUT_LEN;
-    use shoal_core::mesh::{Backends, Options, RouteOwner};
-    use shoal_core::model::ServiceId;
+    use shoal_agent::mesh::{Backends, Options, RouteOwner};
+    use shoal_model::ServiceId;
 
     use super::*;
     use shoal_raft::disk::FileDisk;

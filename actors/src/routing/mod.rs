@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::mesh::{Exclusions, LocalRoutes, Routes};
-use shoal_core::model::{Backoff, NodeId, Task, TaskState};
-use shoal_core::time_scale::TimeScale;
+use shoal_agent::mesh::{Exclusions, LocalRoutes, Routes};
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{Backoff, NodeId, Task, TaskState};
 use shoal_net::mesh::RESTART_TIMEOUT;
 use tokio::sync::Notify;
 use tokio::time::Instant;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use shoal_core::mesh::{PROBE_ROUND, PeerMonitor};
-use shoal_core::model::NodeId;
-use shoal_core::time_scale::TimeScale;
+use shoal_agent::mesh::{PROBE_ROUND, PeerMonitor};
+use shoal_model::NodeId;
+use shoal_model::time_scale::TimeScale;
 use shoal_net::gossip::Membership;
 use shoal_net::runtime::timer_slots;
 use shoal_net::{Endpoint, Peer};
@@ -109,7 +109,7 @@ pub(crate) async fn peer_status(routing: &Routing, runner: &TaskRunnerHandle) ->
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::TaskId;
+    use shoal_model::TaskId;
 
     use super::*;
 

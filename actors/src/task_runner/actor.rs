@@ -1,4 +1,4 @@
-//! The task runner actor: gets each task's next step from `shoal_core`, runs it and records the
+//! The task runner actor: gets each task's next step from `shoal_agent`, runs it and records the
 //! outcome.
 
 use std::collections::BTreeMap;
@@ -9,11 +9,11 @@ use actix::{
     Actor, ActorFutureExt, AsyncContext, Context, ContextFutureSpawner, Handler, MessageResult,
     ResponseActFuture, SpawnHandle, WrapFuture,
 };
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::{Task, TaskId, TaskState, TaskStatus, Timestamp};
-use shoal_core::task::{
+use shoal_agent::task::{
     Action, Container, Controller, ControllerError, Local, Next, Outcome, interrupts, step,
 };
+use shoal_faults::{Bug, is_injected};
+use shoal_model::{Task, TaskId, TaskState, TaskStatus, Timestamp};
 
 use super::guards::Guards;
 use super::handle::Shared;
@@ -206,7 +206,7 @@ impl TaskRunnerActor {
                 Next::Do(action) => return self.begin(id, action, ctx),
                 Next::RetryAt(at) => {
                     // Cap the delay in case the wall clock jumps.
-                    let delay = at.since(now).min(shoal_core::task::RETRY_DELAY_MAX);
+                    let delay = at.since(now).min(shoal_agent::task::RETRY_DELAY_MAX);
                     entry.timer = Some(ctx.notify_later(Wake(id), delay.max(Duration::from_millis(1))));
                     return;
                 }
@@ -414,7 +414,7 @@ impl Handler<StepProgress> for TaskRunnerActor {
             return;
         }
         entry.local.progress_message = progress.line;
-        if let Some(status) = shoal_core::task::with_updated_message(&entry.local, now) {
+        if let Some(status) = shoal_agent::task::with_updated_message(&entry.local, now) {
             self.observe(progress.task_id, status, ctx);
         }
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use actix::{AsyncContext as _, Context, Handler, Message};
-use shoal_core::model::TaskId;
-use shoal_core::task::{Lease, VolumeGuard, awaits_start};
+use shoal_agent::task::{Lease, VolumeGuard, awaits_start};
+use shoal_model::TaskId;
 
 use super::actor::TaskRunnerActor;
 use super::messages::Wake;

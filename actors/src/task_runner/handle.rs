@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{Actor, Addr};
-use shoal_core::model::{Task, TaskId};
-use shoal_core::task::{Controller, Outage};
+use shoal_agent::task::{Controller, Outage};
+use shoal_model::{Task, TaskId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use actix::Message;
-use shoal_core::model::{Task, TaskId};
-use shoal_core::task::{ControllerError, LocalContainer, Outcome};
+use shoal_agent::task::{ControllerError, LocalContainer, Outcome};
+use shoal_model::{Task, TaskId};
 
 use super::{Change, StoreError};
 

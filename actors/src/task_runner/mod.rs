@@ -1,5 +1,5 @@
 //! Runs this node's tasks. The runner receives assignments, drives each task through the container
-//! runtime as [`shoal_core::task::step`] decides, persists tasks and statuses, and reports the
+//! runtime as [`shoal_agent::task::step`] decides, persists tasks and statuses, and reports the
 //! statuses.
 //!
 //! It does not depend on a manager: a restarted node resumes from its own records and leaves
@@ -36,6 +36,6 @@ pub(crate) use sweep::stop_leased;
 
 use std::sync::Arc;
 
-use shoal_core::model::Timestamp;
+use shoal_model::Timestamp;
 
 pub type Clock = Arc<dyn Fn() -> Timestamp + Send + Sync>;

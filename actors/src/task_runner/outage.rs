@@ -1,7 +1,7 @@
 //! Reports the tasks that have ended while the container engine is unavailable.
 
 use actix::{ActorFutureExt as _, Handler, Message, ResponseActFuture, WrapFuture as _};
-use shoal_core::task::{Container, Outage, end_without_engine};
+use shoal_agent::task::{Container, Outage, end_without_engine};
 
 use super::actor::TaskRunnerActor;
 

@@ -6,8 +6,8 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_core::dispatcher::shorten;
-use shoal_core::model::{TaskId, TaskStatus};
+use shoal_control::dispatcher::shorten;
+use shoal_model::{TaskId, TaskStatus};
 use tokio::sync::Notify;
 
 /// Total bytes of message and error text at which a batch is full. Managers accept frames of up to
@@ -133,7 +133,7 @@ impl Reports {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use shoal_core::model::TaskState;
+    use shoal_model::TaskState;
 
     use super::*;
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{AsyncContext, Context, Handler, Message};
-use shoal_core::model::{Backoff, TaskId, TaskStatus};
+use shoal_model::{Backoff, TaskId, TaskStatus};
 
 use super::actor::TaskRunnerActor;
 use super::messages::Saved;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use redb::backends::{FileBackend, InMemoryBackend};
 use redb::{Database, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition};
-use shoal_core::model::{BoxFuture, RegistryAuth};
+use shoal_model::{BoxFuture, RegistryAuth};
 
 use super::{Change, StoreError, StoredTask, TaskStore};
 
@@ -190,7 +190,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-    use shoal_core::model::{Secret, TaskId, TaskState, TaskStatus};
+    use shoal_model::{Secret, TaskId, TaskState, TaskStatus};
 
     use super::super::tests::task;
     use super::*;

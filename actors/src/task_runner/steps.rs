@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::Addr;
-use shoal_core::model::Task;
-use shoal_core::task::{Action, Controller, ControllerError, Outcome, Progress};
+use shoal_agent::task::{Action, Controller, ControllerError, Outcome, Progress};
+use shoal_model::Task;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use shoal_core::model::{BoxFuture, Task, TaskId, TaskStatus};
+use shoal_model::{BoxFuture, Task, TaskId, TaskStatus};
 
 /// Error reading or writing the task records.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{AsyncContext, Context, Handler, Message};
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::TaskId;
-use shoal_core::task::{Controller, RunState};
+use shoal_agent::task::{Controller, RunState};
+use shoal_faults::{Bug, is_injected};
+use shoal_model::TaskId;
 use tokio::task::JoinHandle;
 
 use super::actor::TaskRunnerActor;

@@ -1,4 +1,4 @@
-//! Performs I/O for this node's volumes. The decisions are in [`shoal_core::storage`].
+//! Performs I/O for this node's volumes. The decisions are in [`shoal_state::storage`].
 //!
 //! - `watch`: lists the volumes for the leader.
 //! - `transfers`: the source and the target of a move execute the leader's calls. The data flows
@@ -12,7 +12,7 @@ pub(crate) use watch::watch_volumes;
 
 use std::time::Duration;
 
-use shoal_core::storage::VolumeError;
+use shoal_state::storage::VolumeError;
 
 pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between a node's replies to a call in progress.

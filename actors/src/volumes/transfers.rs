@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use shoal_core::model::{BoxFuture, MoveId, NodeId};
-use shoal_core::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeStore};
-use shoal_core::task::{Controller, ControllerError};
+use shoal_agent::task::{Controller, ControllerError};
+use shoal_model::{BoxFuture, MoveId, NodeId};
 use shoal_net::transport::{Rx, Tx};
 use shoal_net::{Endpoint, FrameReceiver, FrameSender, Peer};
+use shoal_state::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeStore};
 use shoal_wire::v1::{VolumeCall, VolumeReply, VolumeTicket};
 use shoal_wire::{Kind, codec};
 use tokio::time::{Instant, timeout};

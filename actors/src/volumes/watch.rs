@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::maybe_done;
-use shoal_core::dispatcher::{VolumeList, truncate_volumes};
-use shoal_core::task::{Controller, retry_delay};
+use shoal_agent::task::{Controller, retry_delay};
+use shoal_control::dispatcher::{VolumeList, truncate_volumes};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 

@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_api_types::v1::{self, FieldChange};
-use shoal_core::model::{
-    AuditKind, AuditRecord, Author, MoveWrite, ObjectId, PinChange, ServiceId, UpdateState,
+use shoal_model::{
+    AuditKind, AuditRecord, Author, MoveWrite, ObjectId, PinChange, ServiceId, UpdateState, units,
 };
-use shoal_core::store::{Command, EventKind, State, Write};
-use shoal_core::units;
+use shoal_state::store::{Command, EventKind, State, Write};
 
 use super::convert::dry_run::{differences, name_of, settings};
 use crate::convert::volume_move::move_json;
@@ -236,7 +235,7 @@ fn move_changed(state: &State, write: &MoveWrite) -> Option<(ObjectId, String)> 
 mod tests {
     use std::sync::Arc;
 
-    use shoal_core::model::{Service, ServiceMode, ServiceSpec, TaskSpec};
+    use shoal_model::{Service, ServiceMode, ServiceSpec, TaskSpec};
 
     use super::*;
 

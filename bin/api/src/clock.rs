@@ -1,7 +1,7 @@
 //! The API's only access to the wall clock, plus timestamp parsing and formatting.
 
-use shoal_core::model::Timestamp;
-use shoal_core::units::parse_duration_with_days;
+use shoal_model::Timestamp;
+use shoal_model::units::parse_duration_with_days;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use shoal_actors::api::ApiError;
-use shoal_core::auth::Sequence;
-use shoal_core::model::{AuditKind, Backoff, ObjectId};
-use shoal_core::store::{ApplyError, Command, Expect, State, Write};
+use shoal_model::{AuditKind, Backoff, ObjectId};
+use shoal_state::auth::Sequence;
+use shoal_state::store::{ApplyError, Command, Expect, State, Write};
 use tokio::time::Instant;
 
 use crate::access::writes::{Attempt, authorize, can_conflict, check_new_ids};

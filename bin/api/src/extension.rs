@@ -32,10 +32,10 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_api_types::ServiceUpdated;
 use shoal_api_types::v1::ErrorResponse;
-pub use shoal_core::auth::{HIDDEN, Permission, Role, User};
-pub use shoal_core::labels::{STACK_LABEL, stack_of};
-use shoal_core::model::{Node, Service, ServiceSpec};
-use shoal_core::store::State;
+pub use shoal_model::labels::{STACK_LABEL, stack_of};
+use shoal_model::{Node, Service, ServiceSpec};
+pub use shoal_state::auth::{HIDDEN, Permission, Role, User};
+use shoal_state::store::State;
 use tower::ServiceExt as _;
 
 use crate::access::redact;

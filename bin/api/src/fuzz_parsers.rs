@@ -2,10 +2,8 @@
 
 use std::sync::Arc;
 
-use shoal_core::model::{
-    ContentId, ContentKind, Grant, NodeId, Secret, ServiceId, Slot, Task, TaskId, TaskSpec,
-};
-use shoal_core::template::{Expansion, NodeAttributes, TaskFile, check_template};
+use shoal_model::template::{Expansion, NodeAttributes, TaskFile, check_template};
+use shoal_model::{ContentId, ContentKind, Grant, NodeId, Secret, ServiceId, Slot, Task, TaskId, TaskSpec};
 
 const SECRET: &str = "z9q-hunter2";
 

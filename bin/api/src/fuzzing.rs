@@ -1,7 +1,7 @@
 //! Fuzzing entry points for the parsers of API requests.
 
-use shoal_core::model::{ClusterSpec, ContentKind, Service, ServiceId};
-use shoal_core::store::State;
+use shoal_model::{ClusterSpec, ContentKind, Service, ServiceId};
+use shoal_state::store::State;
 
 use super::convert::content::content_spec;
 use super::convert::network::network_spec;

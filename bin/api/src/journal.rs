@@ -8,8 +8,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde_json::json;
 use shoal_actors::api::{EventStream, NodeApi};
-use shoal_core::model::{ContentKind, Node, ObjectId, Service, ServiceMode, TaskId, Timestamp};
-use shoal_core::store::{Event, EventKind, State};
+use shoal_model::{ContentKind, Node, ObjectId, Service, ServiceMode, TaskId, Timestamp};
+use shoal_state::store::{Event, EventKind, State};
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use shoal_core::model::Network;
-use shoal_core::store::State;
+use shoal_model::Network;
+use shoal_state::store::State;
 
 use crate::http::error::HttpError;
 

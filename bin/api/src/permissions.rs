@@ -1,12 +1,12 @@
 //! Checks every service that the API writes against the cluster's `--allow` list.
 
 use hyper::Uri;
-use shoal_core::labels::{LOCAL_URLS, NotAllowed, Permissions, URL_LABELS};
-use shoal_core::model::ServiceSpec;
-use shoal_core::store::{State, Write};
+use shoal_model::ServiceSpec;
+use shoal_model::labels::{LOCAL_URLS, NotAllowed, Permissions, URL_LABELS};
+use shoal_state::store::{State, Write};
 
 use crate::http::error::HttpError;
-use shoal_core::model::is_local_host;
+use shoal_model::is_local_host;
 
 /// Checks the services in `writes`. Works on writes instead of requests, because rollbacks and
 /// saved plans carry no spec to parse.

@@ -1,7 +1,7 @@
 //! Builds schedulers for requests that evaluate a placement.
 
-use shoal_core::scheduler::Scheduler;
-use shoal_core::store::State;
+use shoal_control::scheduler::Scheduler;
+use shoal_state::store::State;
 use tokio::sync::Semaphore;
 
 use crate::http::error::HttpError;

@@ -222,7 +222,7 @@ async fn run_subcommand<'a>(
         CliCommand::Version { format } => system::version(client().await?, format).await,
         CliCommand::DemoServer(flags) => demo::serve(flags.listen).await.map_err(CliError::failed),
         CliCommand::Labels => {
-            print(shoal_core::labels::reference_text().trim_end());
+            print(shoal_model::labels::reference_text().trim_end());
             Ok(())
         }
         CliCommand::Completions { shell } => {

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_api_types::{Node, Service, Task};
-use shoal_core::labels::{TASK_ROLE, TASK_TRAFFIC};
+use shoal_model::labels::{TASK_ROLE, TASK_TRAFFIC};
 use time::OffsetDateTime;
 
 use crate::args::PsArgs;

@@ -6,7 +6,7 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-use shoal_core::version::{ShoalVersion, UNSUPPORTED_REMEDY};
+use shoal_model::version::{ShoalVersion, UNSUPPORTED_REMEDY};
 
 const FILE: &str = "version";
 const BYTES_MAX: u64 = 32;

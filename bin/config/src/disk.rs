@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use shoal_core::doctor::{Disk, DiskSpace, EngineDetails};
+use shoal_agent::doctor::{Disk, DiskSpace, EngineDetails};
 
 /// Measures the file system that contains `path`.
 ///

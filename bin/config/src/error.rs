@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use shoal_core::suggest::did_you_mean;
+use shoal_model::suggest::did_you_mean;
 
 /// The origin of a setting.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use shoal_core::image::cleanup::CleanupThreshold;
-use shoal_core::model::{AddressPools, Availability, PoolsError};
+use shoal_agent::image::cleanup::CleanupThreshold;
+use shoal_model::{AddressPools, Availability, PoolsError};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
 use super::ConfigError;
@@ -251,7 +251,7 @@ fn many<T>(
 }
 
 fn image_cleanup(text: &str) -> Result<Option<CleanupThreshold>, InvalidValue> {
-    match shoal_core::units::parse_percent(text) {
+    match shoal_model::units::parse_percent(text) {
         Some(percent @ 1..=99) => Ok(Some(CleanupThreshold(percent as u8))),
         None if text == "off" => Ok(None),
         _ => invalid(format!("invalid disk usage {text:?}"), "expected a percentage from 1% to 99%, or off"),
@@ -281,7 +281,7 @@ fn availability(text: &str) -> Result<Availability, InvalidValue> {
 }
 
 fn backup_interval(text: &str) -> Result<Duration, InvalidValue> {
-    match shoal_core::units::parse_duration(text) {
+    match shoal_model::units::parse_duration(text) {
         Some(interval) if (1..=30 * 24 * 3600).contains(&interval.as_secs()) => Ok(interval),
         None if text == "off" => Ok(Duration::ZERO),
         _ => invalid(format!("invalid interval {text:?}"), "expected a duration from 1s to 720h, or off"),

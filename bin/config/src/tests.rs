@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::path::PathBuf;
 
 use proptest::prelude::*;
-use shoal_core::model::Availability;
+use shoal_model::Availability;
 
 use super::*;
 

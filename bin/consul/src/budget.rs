@@ -10,8 +10,8 @@ use hyper::StatusCode;
 use parking_lot::Mutex;
 use shoal_actors::discovery::ClientKey;
 use shoal_api::extension::UnreadBudget;
-use shoal_core::discovery::Source;
 use shoal_net::limits::rate::RateLimiter;
+use shoal_state::discovery::Source;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::Error;

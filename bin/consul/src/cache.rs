@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use shoal_core::discovery::Body;
+use shoal_state::discovery::Body;
 
 use crate::error::Error;
 

@@ -8,11 +8,11 @@ use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::{HeaderMap, Method, StatusCode};
 use serde::Serialize;
 use shoal_actors::discovery::ClientKey;
-use shoal_core::auth::Credential;
-use shoal_core::discovery::{
+use shoal_model::Secret;
+use shoal_state::auth::Credential;
+use shoal_state::discovery::{
     Blocking, Body, Consistency, Mutation, Operation, Query, Request, RequestError, Response, Source,
 };
-use shoal_core::model::Secret;
 
 use crate::ConsulApi;
 use crate::error::Error;
@@ -62,7 +62,7 @@ impl Client {
         let credential = match params.text("token").map(str::as_bytes).or_else(header).or_else(bearer) {
             None => Credential::Anonymous,
             Some(token) if token.len() <= TOKEN_BYTES_MAX => Credential::Token(Secret(token.to_vec())),
-            Some(_) => return Err(RequestError::from(shoal_core::auth::Denied::InvalidToken).into()),
+            Some(_) => return Err(RequestError::from(shoal_state::auth::Denied::InvalidToken).into()),
         };
         Ok((credential, source))
     }

@@ -2,8 +2,8 @@
 
 use hyper::StatusCode;
 use shoal_api::extension::HttpError;
-use shoal_core::discovery::RequestError;
-use shoal_core::kv::KvError;
+use shoal_state::discovery::RequestError;
+use shoal_state::kv::KvError;
 
 use crate::reply::{Reply, TEXT, reply};
 

@@ -9,7 +9,7 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use shoal_api::extension::{decode as decode_strictly, is_neutral};
-use shoal_core::units::parse_duration;
+use shoal_model::units::parse_duration;
 
 use crate::error::Error;
 

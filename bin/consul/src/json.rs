@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde::Serialize;
-use shoal_core::catalog::{self, CatalogNode, CheckKind, Health, Instance, ServiceDefinition};
-use shoal_core::kv;
+use shoal_state::catalog::{self, CatalogNode, CheckKind, Health, Instance, ServiceDefinition};
+use shoal_state::kv;
 
 use crate::filter::Selectors;
 

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use shoal_api::extension::unescape;
-use shoal_core::discovery::{Blocking, Consistency};
-use shoal_core::units::parse_duration;
+use shoal_model::units::parse_duration;
+use shoal_state::discovery::{Blocking, Consistency};
 
 use crate::error::Error;
 

@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use serde::Deserialize;
-use shoal_core::catalog::{
+use shoal_model::Secret;
+use shoal_state::catalog::{
     CheckKind, CheckSpec, CheckStatus, Health, HttpCheck, Registration, ServiceDefinition, TaggedAddress,
     Weights,
 };
-use shoal_core::model::Secret;
 
 use crate::error::Error;
 use crate::input::GoDuration;

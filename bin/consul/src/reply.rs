@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, X_CONTENT_TYPE_OPTIONS};
-use shoal_core::discovery::Response;
+use shoal_state::discovery::Response;
 
 pub(crate) type Reply = axum::response::Response;
 

@@ -4,11 +4,10 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use askama::Template;
+use shoal_agent::metrics::{Plot, Point, format, step};
 use shoal_api::extension::{self, Context, HttpError, Query, history_object, history_subject};
 use shoal_api::time_text;
-use shoal_core::metrics::{Plot, Point, format, step};
-use shoal_core::model::{AuditRecord, Metric, Timestamp};
-use shoal_core::units;
+use shoal_model::{AuditRecord, Metric, Timestamp, units};
 
 use crate::revisions;
 use crate::ui::{Html, Tone, alert, empty_state, markup};

@@ -1,7 +1,7 @@
 //! URLs of the pages of cluster objects.
 
 use shoal_api::extension::escape;
-use shoal_core::model::{NodeId, TaskId};
+use shoal_model::{NodeId, TaskId};
 
 pub(crate) fn service(name: &str) -> String {
     format!("/ui/services/{}", escape(name))

@@ -8,7 +8,7 @@ use axum::response::{IntoResponse as _, Redirect, Response};
 use hyper::header::SET_COOKIE;
 use hyper::{HeaderMap, StatusCode, Uri};
 use shoal_api::extension::{Context, HttpError};
-use shoal_core::store::State;
+use shoal_state::store::State;
 
 use crate::ui::{Field, Form, Page, code, markup, plain_document};
 use crate::visit::Visit;

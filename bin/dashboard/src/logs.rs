@@ -18,7 +18,7 @@ use hyper::{Request, StatusCode};
 use serde::Serialize;
 use shoal_api::extension::{Context, HttpError, Query, escape, resolve_service, resolve_task};
 use shoal_api_types::frames;
-use shoal_core::store::State;
+use shoal_state::store::State;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

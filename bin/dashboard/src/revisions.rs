@@ -1,7 +1,7 @@
 //! Describes the revisions of objects and tasks, for pages, charts and logs.
 
-use shoal_core::model::{AuditRecord, ObjectId, RolloutRole, Task};
-use shoal_core::store::State;
+use shoal_model::{AuditRecord, ObjectId, RolloutRole, Task};
+use shoal_state::store::State;
 
 use crate::ui::{Html, Tone, badge};
 

@@ -5,7 +5,7 @@
 //! actions must change the cluster only through the methods of `Context`, which authorize them.
 
 use shoal_api::extension::HttpError;
-use shoal_core::model::ContentKind::{Config, Secret};
+use shoal_model::ContentKind::{Config, Secret};
 
 use crate::pages::{
     Outcome, audit, backups, catalog, containers, contents, events, jobs, keys, map, networks, node, nodes,

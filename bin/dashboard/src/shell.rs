@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use shoal_api::extension::{
     Context, EngineOf, HttpError, Query, escape, read_body, read_field, resolve_task, send_to,
 };
-use shoal_core::model::{AuditKind, ObjectId, Task};
+use shoal_model::{AuditKind, ObjectId, Task};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use shoal_api::extension::{Context, HttpError, Query, RequestPath, escape, unescape};
-use shoal_core::store::State;
+use shoal_state::store::State;
 
 pub(crate) struct Visit {
     /// Acts as the requesting user.

@@ -13,8 +13,8 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use shoal_actors::engine::{EngineConnection, InspectedImage};
-use shoal_core::image::ImageArchive;
-use shoal_core::model::{BoxFuture, EngineImage, NodeId, Reference};
+use shoal_agent::image::ImageArchive;
+use shoal_model::{BoxFuture, EngineImage, NodeId, Reference};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 

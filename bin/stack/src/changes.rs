@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 use shoal_api_types::v1::PlanResponse;
 use shoal_api_types::{self as types, ServiceSpec, Swarm};
-use shoal_core::labels::ALLOW;
+use shoal_model::labels::ALLOW;
 
 use crate::api::{Request, Transport, WithJson, decode, dry_run, encode, forecast, get, get_list};
 use crate::compose::{

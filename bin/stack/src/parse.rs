@@ -1,6 +1,6 @@
 //! Parsers for values in flags and stack files: durations, sizes, CPU counts, key-value pairs and shell words.
 
-use shoal_core::units;
+use shoal_model::units;
 
 /// Parses a duration such as `1h30m`, `10s`, `500ms` or `0` into nanoseconds.
 pub fn duration(text: &str) -> Result<i64, String> {

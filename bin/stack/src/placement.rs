@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 use shoal_api_types::{Port, ServiceSpec};
-use shoal_core::labels::PUBLISH;
+use shoal_model::labels::PUBLISH;
 
 use crate::json::{edit_map, items, put};
 

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use shoal_api_types::{Content, ContentCreated, ContentSpec, Service};
-use shoal_core::labels::ROTATED_BY;
+use shoal_model::labels::ROTATED_BY;
 
 use crate::api::{Request, Transport, WithJson, decode, dry_run, encode, filters, get_list, warnings};
 use crate::compose::STACK_LABEL;

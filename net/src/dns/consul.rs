@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use hickory_server::proto::op::ResponseCode;
 use hickory_server::proto::rr::rdata::{CNAME, SOA, SRV};
 use hickory_server::proto::rr::{Name, RData, Record};
-use shoal_core::dns::ConsulAnswer;
+use shoal_agent::dns::ConsulAnswer;
 
 use super::message::{Question, Sections, absolute, data};
 

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nix::sched::{CloneFlags, setns};
-use shoal_core::model::AttachmentId;
+use shoal_model::AttachmentId;
 use socket2::{Domain, Socket, Type};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};

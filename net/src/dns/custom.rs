@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use shoal_core::model::{NetworkInfo, TaskId};
+use shoal_model::{NetworkInfo, TaskId};
 
 /// Maximum number of servers to query, as in the engine's resolver. Each can delay a query.
 const SERVERS_MAX: usize = 3;

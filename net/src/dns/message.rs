@@ -9,8 +9,8 @@ use hickory_server::proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_server::proto::serialize::binary::BinEncoder;
 use hickory_server::server::Request;
 use hickory_server::zone_handler::MessageResponseBuilder;
-use shoal_core::dns::{Answer, ConsulQuery, ConsulZone, NameTable, QueryKind, Scope};
-use shoal_core::model::AttachmentId;
+use shoal_agent::dns::{Answer, ConsulQuery, ConsulZone, NameTable, QueryKind, Scope};
+use shoal_model::AttachmentId;
 
 /// Size of a DNS message header.
 pub(super) const HEAD_BYTES: usize = 12;

@@ -1,7 +1,7 @@
 //! The node's DNS server.
 //!
 //! Containers query it at the gateway of each of their networks, and programs on the host can use a
-//! configured address. It also listens inside standalone containers. `shoal_core` resolves cluster
+//! configured address. It also listens inside standalone containers. `shoal_agent` resolves cluster
 //! names, and this module handles the protocol. Other queries are forwarded unchanged. The server
 //! has its own thread, so DNS and other work do not delay each other.
 
@@ -28,8 +28,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use hickory_server::proto::op::ResponseCode;
-use shoal_core::dns::{ConsulZone, NameTable, Scope};
-use shoal_core::model::{AttachmentId, NetworkInfo, TaskId};
+use shoal_agent::dns::{ConsulZone, NameTable, Scope};
+use shoal_model::{AttachmentId, NetworkInfo, TaskId};
 use tokio::sync::watch;
 
 use container::{Interception, Namespace, NamespaceThread};

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use shoal_core::model::NetworkId;
+use shoal_model::NetworkId;
 
 use crate::transport::stats::add;
 pub(super) use crate::transport::stats::count;

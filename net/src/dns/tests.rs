@@ -6,9 +6,9 @@ use std::time::Duration;
 use hickory_server::proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_server::proto::rr::{Name, RData, RecordType};
 use proptest::prelude::*;
-use shoal_core::feed::{InstanceKey, InstanceRecord, Key, Record, Update, View};
-use shoal_core::mesh::{Backend, Backends, Options, Route, RouteNetwork, RouteOwner};
-use shoal_core::model::{
+use shoal_agent::feed::{InstanceKey, InstanceRecord, Key, Record, Update, View};
+use shoal_agent::mesh::{Backend, Backends, Options, Route, RouteNetwork, RouteOwner};
+use shoal_model::{
     NetworkId, NetworkInfo, NodeId, Pool, PortConfig, PortMode, Protocol, ServiceId, Slot, TaskId,
 };
 use tempfile::TempDir;

@@ -13,7 +13,7 @@ use chitchat::{
     Chitchat, ChitchatId, ChitchatMessage, DeletionStatus, Deserializable as _, Serializable as _,
     VersionedValue,
 };
-use shoal_core::model::{NodeId, Role};
+use shoal_model::{NodeId, Role};
 
 use super::entry;
 use super::message::{self, DeltaEntry, Kind, Received};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 use tokio::time::Instant;
 
 use super::Member;
@@ -49,7 +49,7 @@ impl DeadMembers {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::Role;
+    use shoal_model::Role;
 
     use super::*;
 

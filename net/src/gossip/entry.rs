@@ -4,7 +4,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
 use chitchat::{ChitchatId, Serializable as _};
-use shoal_core::model::{Role, Timestamp};
+use shoal_model::{Role, Timestamp};
 use shoal_wire::codec;
 use shoal_wire::v1::NodeSignature;
 
@@ -64,7 +64,7 @@ pub(super) fn is_genuine(
 mod tests {
     use std::time::Duration;
 
-    use shoal_core::model::{ClusterId, NodeId};
+    use shoal_model::{ClusterId, NodeId};
 
     use super::*;
     use crate::pki::ca::CertificateAuthority;

@@ -10,15 +10,14 @@ use chitchat::{
     ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, FailureDetectorConfig, Serializable as _,
     spawn_chitchat,
 };
-use shoal_core::model::{ClusterId, NodeId};
+use shoal_model::{ClusterId, NodeId};
 use tokio::sync::{mpsc, watch};
 
 use super::check::Rules;
-use super::entry;
 use super::hub::ReceivedMessage;
 use super::message::{DeltaEntry, MESSAGE_BYTES_MAX};
-use super::messages;
 use super::transport::Incoming;
+use super::{entry, messages};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::from_u128(1);
 /// A node that was removed from the cluster.

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 use shoal_wire::Protocol;
 use tokio::sync::mpsc;
 use tokio::time::Instant;

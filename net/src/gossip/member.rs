@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chitchat::{Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, spawn_chitchat};
-use shoal_core::model::{BoxFuture, NodeId, Role};
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{BoxFuture, NodeId, Role};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

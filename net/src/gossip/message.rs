@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use chitchat::{ChitchatId, Deserializable, Serializable as _};
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 use zstd::bulk::Decompressor;
 
 use super::check::Rejection;

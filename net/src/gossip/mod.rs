@@ -25,7 +25,7 @@ pub use member::{GOSSIP_INTERVAL, GossipConfig, GossipError, start};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use shoal_core::model::{BoxFuture, NodeId, Role};
+use shoal_model::{BoxFuture, NodeId, Role};
 
 use crate::pki::identity::Credentials;
 

@@ -73,7 +73,7 @@ fn mix(mixed: u64) -> u64 {
 mod tests {
     use std::collections::BTreeSet;
 
-    use shoal_core::model::NodeId;
+    use shoal_model::NodeId;
 
     use super::*;
 

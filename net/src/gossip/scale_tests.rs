@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use chitchat::{ChitchatHandle, ChitchatId};
 use parking_lot::Mutex;
-use shoal_core::model::{ClusterId, NodeId, Role, Timestamp};
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{ClusterId, NodeId, Role, Timestamp};
 use tokio::sync::mpsc;
 
 use super::harness::spawn;

@@ -8,7 +8,7 @@ use chitchat::{
     VersionedValue,
 };
 use proptest::prelude::*;
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 use tokio::sync::watch;
 
 use super::check::{DIGEST_BYTES_MAX, INCARNATIONS_MAX, Rejection, Rules, take};

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
-use shoal_core::model::BRIDGE_PREFIX;
+use shoal_model::BRIDGE_PREFIX;
 
 /// Returns this host's addresses, except for IPv6 link-local ones and those of cluster network
 /// bridges.

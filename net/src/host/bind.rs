@@ -1,7 +1,7 @@
 //! Binds sockets whose address may be in use, or may not exist yet.
 
 use parking_lot::Mutex;
-use shoal_core::model::Backoff;
+use shoal_model::Backoff;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -6,8 +6,8 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use rustix::net::sockopt;
-use shoal_core::doctor::{FirewallRules, Link};
-use shoal_core::model::BRIDGE_PREFIX;
+use shoal_agent::doctor::{FirewallRules, Link};
+use shoal_model::BRIDGE_PREFIX;
 
 use super::tools::run;
 

@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_core::mesh::{Backend, Load, Route, RouteOwner, SelectionCause, choose};
-use shoal_core::model::{Backoff, Balance, Protocol, ServiceId, TaskId};
+use shoal_agent::mesh::{Backend, Load, Route, RouteOwner, SelectionCause, choose};
+use shoal_model::{Backoff, Balance, Protocol, ServiceId, TaskId};
 use shoal_wire::v1::{ConnectRequest, connect_status};
 use shoal_wire::{Kind, codec};
 use socket2::{Domain, Socket, Type};

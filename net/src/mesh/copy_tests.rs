@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use shoal_core::model::{BoxFuture, TaskId};
+use shoal_model::{BoxFuture, TaskId};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc};

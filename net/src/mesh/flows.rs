@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::mesh::{Backend, Load, should_move_to};
-use shoal_core::model::{NodeId, TaskId};
+use shoal_agent::mesh::{Backend, Load, should_move_to};
+use shoal_model::{NodeId, TaskId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

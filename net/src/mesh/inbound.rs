@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::mesh::Route;
-use shoal_core::model::{NodeId, Protocol};
+use shoal_agent::mesh::Route;
+use shoal_model::{NodeId, Protocol};
 use shoal_wire::codec;
 use shoal_wire::v1::{ConnectRequest, connect_status};
 use tokio::net::TcpStream;

@@ -8,9 +8,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::labels::addresses_to_bind;
-use shoal_core::mesh::{Route, RouteChange, RouteOwner};
-use shoal_core::model::Protocol;
+use shoal_agent::mesh::{Route, RouteChange, RouteOwner};
+use shoal_model::Protocol;
+use shoal_model::labels::addresses_to_bind;
 use socket2::SockFilter;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Handle;

@@ -33,8 +33,8 @@ use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use shoal_core::mesh::{Options, RouteChange, RouteOwner};
-use shoal_core::model::{BoxFuture, NodeId, Task, TaskId};
+use shoal_agent::mesh::{Options, RouteChange, RouteOwner};
+use shoal_model::{BoxFuture, NodeId, Task, TaskId};
 use tokio::sync::watch;
 
 use crate::limits::{ConcurrencyLimit, open_files};

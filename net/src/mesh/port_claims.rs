@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use shoal_core::model::Protocol;
+use shoal_model::Protocol;
 use socket2::{Domain, Socket, Type};
 
 /// The ports on which this process has sockets.

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::mesh::SelectionCause;
+use shoal_agent::mesh::SelectionCause;
 use tokio::time::Instant;
 
 /// Minimum average interval between moves of keep-alive connections to another task. Moves are

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use shoal_core::mesh::RouteOwner;
-use shoal_core::model::{Protocol, TaskId};
+use shoal_agent::mesh::RouteOwner;
+use shoal_model::{Protocol, TaskId};
 
 use super::rotation::Rotation;
 pub(super) use crate::transport::stats::add;

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use shoal_core::mesh::{Options, Route, RouteChange, RouteOwner};
-use shoal_core::model::{NodeId, Protocol, TaskId};
+use shoal_agent::mesh::{Options, Route, RouteChange, RouteOwner};
+use shoal_model::{NodeId, Protocol, TaskId};
 
 /// A published port of a service.
 #[derive(Debug, Clone, PartialEq)]
@@ -177,8 +177,8 @@ impl Table {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::mesh::{Backend, Backends};
-    use shoal_core::model::{AttachmentId, PortConfig, ServiceId, Slot};
+    use shoal_agent::mesh::{Backend, Backends};
+    use shoal_model::{AttachmentId, PortConfig, ServiceId, Slot};
 
     use super::*;
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use netlink_packet_route::AddressFamily;
-use shoal_core::model::{Protocol, TaskId};
+use shoal_model::{Protocol, TaskId};
 use socket2::{Socket, Type};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::OnceCell;

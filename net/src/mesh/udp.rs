@@ -493,7 +493,7 @@ pub(super) async fn far(
 mod tests {
     use futures_util::FutureExt as _;
     use proptest::prelude::*;
-    use shoal_core::model::{BoxFuture, TaskId};
+    use shoal_model::{BoxFuture, TaskId};
 
     use super::super::flows::Flows as TaskFlows;
     use super::super::permits::Permits;

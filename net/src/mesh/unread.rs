@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 
-use shoal_core::model::BoxFuture;
+use shoal_model::BoxFuture;
 use tokio::net::TcpStream;
 
 use super::copy::write_all;

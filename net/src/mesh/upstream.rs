@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_core::model::{Protocol, TaskId};
+use shoal_model::{Protocol, TaskId};
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 

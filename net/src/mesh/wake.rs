@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{BoxFuture, ServiceId};
+use shoal_model::{BoxFuture, ServiceId};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use shoal_core::model::BRIDGE_PREFIX;
+use shoal_model::BRIDGE_PREFIX;
 
 use super::drop_counters::RefusedPacketCounts;
 use super::generation;

@@ -24,9 +24,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use shoal_core::mesh::RouteChange;
-use shoal_core::model::{BoxFuture, NetworkId, NetworkInfo, NodeId, Task, TaskId, TaskNetwork};
-use shoal_core::overlay::{Dropped, OverlayTable};
+use shoal_agent::mesh::RouteChange;
+use shoal_agent::overlay::{Dropped, OverlayTable};
+use shoal_model::{BoxFuture, NetworkId, NetworkInfo, NodeId, Task, TaskId, TaskNetwork};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -680,8 +680,8 @@ fn device(inner: &Arc<OverlayState>) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::mesh::{Backend, Backends, Options, Route, RouteNetwork, RouteOwner};
-    use shoal_core::model::{Pool, ServiceId, Slot};
+    use shoal_agent::mesh::{Backend, Backends, Options, Route, RouteNetwork, RouteOwner};
+    use shoal_model::{Pool, ServiceId, Slot};
 
     use super::*;
 

@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use shoal_core::model::{BRIDGE_PREFIX, NetworkId, NetworkInfo};
-use shoal_core::overlay::OverlayTable;
+use shoal_agent::overlay::OverlayTable;
+use shoal_model::{BRIDGE_PREFIX, NetworkId, NetworkInfo};
 
 use super::CONSUL_GATEWAY_PORT;
 use super::drop_counters::DropReason;
@@ -15,7 +15,7 @@ use crate::dns::GATEWAY_PORT;
 use crate::host::rtnetlink::{Route, Target};
 
 /// Name of the TUN device that carries packets to other nodes.
-pub(super) const DEVICE: &str = shoal_core::model::TUNNEL_DEVICE;
+pub(super) const DEVICE: &str = shoal_model::TUNNEL_DEVICE;
 /// ID of Shoal's routing table and priority of its policy rule, which comes after the `local` table
 /// and before `main`.
 pub(super) const TABLE: u32 = 5300;
@@ -411,7 +411,7 @@ pub(super) fn neighbours(here: &LocalNetworks, table: &OverlayTable) -> BTreeSet
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::Pool;
+    use shoal_model::Pool;
 
     use super::super::tests::{change, info, ip};
     use super::*;

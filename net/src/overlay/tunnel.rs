@@ -12,8 +12,8 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use shoal_core::model::{Backoff, NodeId};
-use shoal_core::overlay::{Dropped, OverlayTable};
+use shoal_agent::overlay::{Dropped, OverlayTable};
+use shoal_model::{Backoff, NodeId};
 use shoal_wire::Kind;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;

@@ -9,7 +9,7 @@ use rcgen::{
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, SerialNumber,
 };
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKeyDer};
-use shoal_core::model::{ClusterId, RootCa, Secret, Timestamp};
+use shoal_model::{ClusterId, RootCa, Secret, Timestamp};
 use time::OffsetDateTime;
 use x509_parser::der_parser::asn1_rs::Tag;
 

@@ -5,11 +5,10 @@ use std::fmt;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ED25519};
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
-use shoal_core::model::{ClusterId, KeyDigest, NodeId, NodeTrust, Role, Timestamp};
+use shoal_model::{ClusterId, KeyDigest, NodeId, NodeTrust, Role, Timestamp};
 
 use crate::pki::ca::CLOCK_SKEW;
-use crate::pki::sha256;
-use crate::pki::tls;
+use crate::pki::{sha256, tls};
 
 /// The subject of a node's certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

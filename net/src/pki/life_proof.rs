@@ -1,6 +1,6 @@
 //! Signed liveness proofs. Other nodes relay them to the leader but cannot forge them.
 
-use shoal_core::model::{NodeId, Timestamp};
+use shoal_model::{NodeId, Timestamp};
 use shoal_wire::v1::{LivenessChallenge, NodeSignature};
 
 use crate::pki::identity::Credentials;
@@ -29,7 +29,7 @@ pub fn signer(
 mod tests {
     use std::time::Duration;
 
-    use shoal_core::model::{ClusterId, Role};
+    use shoal_model::{ClusterId, Role};
 
     use super::*;
     use crate::pki::ca::CertificateAuthority;

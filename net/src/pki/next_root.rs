@@ -3,15 +3,12 @@
 
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use shoal_core::model::{
-    ClusterId, JoinTokens, NextRoot, NodeId, Role, RootCa, RootDigest, Secret, Timestamp,
-};
-use shoal_core::store::RootChange;
+use shoal_model::{ClusterId, JoinTokens, NextRoot, NodeId, Role, RootCa, RootDigest, Secret, Timestamp};
+use shoal_state::store::RootChange;
 
 use crate::pki::ca::{CaError, CertificateAuthority, JoinToken, ROOT_VALIDITY};
 use crate::pki::identity::{Credentials, Identity, NodeKey};
-use crate::pki::sha256;
-use crate::pki::tls;
+use crate::pki::{sha256, tls};
 
 /// Maximum size of a user-supplied certificate or key.
 const PEM_BYTES_MAX: usize = 64 << 10;

@@ -9,8 +9,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
-use shoal_core::model::{ClusterId, KeyDigest, Role, RootDigest, Secret, Timestamp};
-use shoal_core::peering::{MANAGERS_MAX, Profile, SecretDigest};
+use shoal_model::{ClusterId, KeyDigest, Role, RootDigest, Secret, Timestamp};
+use shoal_state::peering::{MANAGERS_MAX, Profile, SecretDigest};
 use shoal_wire::codec;
 
 use crate::pki::identity::{Identity, key_digest};
@@ -70,7 +70,7 @@ impl FromStr for PeerToken {
             let token: Self = codec::decode(&URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()?;
             let is_valid = (1..=MANAGERS_MAX).contains(&token.managers.len())
                 && token.secret.0.len() == SECRET_BYTES
-                && shoal_core::model::is_datacenter_name(&token.datacenter);
+                && shoal_model::is_datacenter_name(&token.datacenter);
             is_valid.then_some(token)
         };
         parse().ok_or(ParsePeerTokenError)
@@ -126,8 +126,8 @@ mod tests {
     use std::time::Duration;
 
     use proptest::prelude::*;
-    use shoal_core::model::{NodeId, NodeKeys};
-    use shoal_core::peering::ProfileManager;
+    use shoal_model::{NodeId, NodeKeys};
+    use shoal_state::peering::ProfileManager;
 
     use super::*;
     use crate::pki::ca::CertificateAuthority;

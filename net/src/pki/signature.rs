@@ -2,7 +2,7 @@
 
 use ring::signature::{ED25519, Ed25519KeyPair, UnparsedPublicKey};
 use rustls::pki_types::CertificateDer;
-use shoal_core::model::Timestamp;
+use shoal_model::Timestamp;
 use shoal_wire::v1::NodeSignature;
 
 use crate::pki::identity::{Credentials, Identity, split};

@@ -13,7 +13,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::time_provider::TimeProvider;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
-use shoal_core::model::Timestamp;
+use shoal_model::Timestamp;
 use shoal_wire::Protocol;
 
 use crate::pki::identity::Credentials;

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::Role;
+use shoal_faults::{Bug, is_injected};
+use shoal_model::Role;
 use shoal_wire::codec::MESSAGE_BYTES_MAX;
 use shoal_wire::{Kind, Protocol};
 

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::AsyncUdpSocket;
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::{NodeId, Role, Timestamp};
-use shoal_core::version::{ShoalVersion, UNSUPPORTED_REMEDY};
+use shoal_faults::{Bug, is_injected};
+use shoal_model::version::{ShoalVersion, UNSUPPORTED_REMEDY};
+use shoal_model::{NodeId, Role, Timestamp};
 use shoal_wire::v1::Hello;
 use shoal_wire::{Kind, Protocol, codec};
 use tokio::runtime::Handle;

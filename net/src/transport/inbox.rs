@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use shoal_core::model::{KeyDigest, NodeId};
+use shoal_model::{KeyDigest, NodeId};
 use tokio::time::Instant;
 
 use crate::pki::identity::split;

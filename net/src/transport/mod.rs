@@ -22,7 +22,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
-use shoal_core::model::{BoxFuture, NodeId, Role, Timestamp};
+use shoal_model::{BoxFuture, NodeId, Role, Timestamp};
 use shoal_wire::Protocol;
 use tokio::time::Instant;
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use shoal_core::model::{BoxFuture, Role};
+use shoal_model::{BoxFuture, Role};
 use shoal_wire::v1::NodeSignature;
 use shoal_wire::{Kind, Protocol, codec};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

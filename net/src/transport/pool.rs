@@ -8,7 +8,7 @@ use std::ops::Deref;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use shoal_core::model::{Backoff, KeyDigest, NodeId};
+use shoal_model::{Backoff, KeyDigest, NodeId};
 use shoal_wire::Protocol;
 use tokio::time::Instant;
 

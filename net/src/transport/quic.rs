@@ -16,7 +16,7 @@ use quinn::{
 use quinn_proto::HashedConnectionIdGenerator;
 use ring::hmac;
 use rustls::pki_types::CertificateDer;
-use shoal_core::model::BoxFuture;
+use shoal_model::BoxFuture;
 use shoal_wire::Protocol;
 use tokio::runtime::Handle;
 use tokio::time::Instant;

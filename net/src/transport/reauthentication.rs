@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use shoal_core::model::Role;
+use shoal_model::Role;
 use shoal_wire::v1::NodeSignature;
 use shoal_wire::{Kind, codec};
 

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::{BoxFuture, KeyDigest, NodeId, Role};
-use shoal_core::version::ShoalVersion;
+use shoal_faults::{Bug, is_injected};
+use shoal_model::version::ShoalVersion;
+use shoal_model::{BoxFuture, KeyDigest, NodeId, Role};
 use shoal_wire::v1::Hello;
 use shoal_wire::{Kind, Protocol, codec};
 use tokio::runtime::Handle;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{ClusterId, NodeId, Role, Timestamp};
-use shoal_core::version::ShoalVersion;
+use shoal_model::version::ShoalVersion;
+use shoal_model::{ClusterId, NodeId, Role, Timestamp};
 use shoal_net::pki::Proof;
 use shoal_net::pki::identity::Credentials;
 use shoal_net::pki::next_root::next_root;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::Role;
+use shoal_model::Role;
 use shoal_net::CallError;
 use shoal_net::limits::admission::Admission;
 use shoal_net::pki::Proof;

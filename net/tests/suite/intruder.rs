@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{NodeId, Role};
+use shoal_model::{NodeId, Role};
 use shoal_net::runtime::task_scope::Scope;
 use shoal_wire::Protocol;
 

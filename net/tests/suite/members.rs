@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{ClusterId, NodeId, Role};
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{ClusterId, NodeId, Role};
 use shoal_net::gossip::{GossipConfig, Membership};
 use shoal_net::{Endpoint, Peer};
 use shoal_wire::Kind;

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use shoal_core::model::{NodeId, Role};
-use shoal_core::version::{ShoalVersion, UNSUPPORTED_REMEDY};
+use shoal_model::version::{ShoalVersion, UNSUPPORTED_REMEDY};
+use shoal_model::{NodeId, Role};
 use shoal_net::CallError;
 use shoal_net::limits::admission::Admission;
 use shoal_net::pki::Proof;

@@ -10,7 +10,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{BoxFuture, ClusterId, NextRoot, NodeId, Role, Timestamp};
+use shoal_model::{BoxFuture, ClusterId, NextRoot, NodeId, Role, Timestamp};
 use shoal_net::gossip::{self, GossipConfig, Membership};
 use shoal_net::pki::ca::CertificateAuthority;
 use shoal_net::pki::identity::{Credentials, NodeKey};

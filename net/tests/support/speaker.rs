@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_core::model::{NodeId, Role};
-use shoal_core::version::ShoalVersion;
+use shoal_model::version::ShoalVersion;
+use shoal_model::{NodeId, Role};
 use shoal_net::pki::Proof;
 use shoal_net::pki::identity::Credentials;
 use shoal_net::transport::{Connection, Dial, ExpectedPeer, Transport};

@@ -100,7 +100,7 @@ fn read<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T, Code
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use shoal_core::store::{Command, Record};
+    use shoal_state::store::{Command, Record};
 
     use super::*;
 

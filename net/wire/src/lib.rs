@@ -4,13 +4,13 @@
 //! - `codec` encodes and decodes values with size limits.
 //! - `v1` defines the messages.
 //!
-//! `v1` serializes the structs of `shoal_core::model` directly. The tests in `tests/golden` fail
+//! `v1` serializes the structs of `shoal_model` directly. The tests in `tests/golden` fail
 //! if their encoding changes. `docs/internals/formats.md` describes how to extend them.
 //!
 //! # Example
 //!
 //! ```
-//! use shoal_core::model::NodeId;
+//! use shoal_model::NodeId;
 //! use shoal_wire::codec;
 //! use shoal_wire::v1::ManagerAddr;
 //!

@@ -2,10 +2,8 @@
 //! worker can send.
 
 use serde::de::{DeserializeOwned, Deserializer, Error as _, Visitor, value};
-use shoal_core::alerts::Alert;
-use shoal_core::model::{
-    EngineInfo, NetworkRequest, NodeDescription, NodeTrust, Platform, Resources, TaskStatus,
-};
+use shoal_agent::alerts::Alert;
+use shoal_model::{EngineInfo, NetworkRequest, NodeDescription, NodeTrust, Platform, Resources, TaskStatus};
 use shoal_wire::{Kind, v1};
 
 const PAGE: &str = include_str!("../../../docs/internals/worker-input.md");
@@ -84,24 +82,24 @@ fn every_field_from_a_worker_is_listed_in_worker_input_doc() {
         ("Described", names::<EngineInfo>()),
         ("Reports", names::<v1::TaskReport>()),
         ("Reports", names::<TaskStatus>()),
-        ("Reports", names::<shoal_core::model::ContainerStatus>()),
+        ("Reports", names::<shoal_model::ContainerStatus>()),
         ("Trust", names::<NodeTrust>()),
         ("Attach", names::<v1::AttachRequest>()),
         ("Attach", names::<NetworkRequest>()),
         ("ContainerRecords", names::<v1::RecordsRequest>()),
-        ("ContainerRecords", names::<shoal_core::containers::ContainerReport>()),
+        ("ContainerRecords", names::<shoal_agent::container_reports::ContainerReport>()),
         ("ContainerCall", names::<v1::ContainerReply>()),
-        ("ContainerCall", names::<shoal_core::task::EngineCreated>()),
-        ("ContainerCall", names::<shoal_core::task::CreateFailure>()),
+        ("ContainerCall", names::<shoal_agent::task::EngineCreated>()),
+        ("ContainerCall", names::<shoal_agent::task::CreateFailure>()),
         ("VolumeCall", names::<v1::VolumeReply>()),
-        ("VolumeCall", names::<shoal_core::storage::VolumeError>()),
+        ("VolumeCall", names::<shoal_state::storage::VolumeError>()),
         ("Discovery", names::<v1::DiscoveryCall>()),
-        ("Discovery", names::<shoal_core::discovery::Request>()),
+        ("Discovery", names::<shoal_state::discovery::Request>()),
         ("Feed", names::<v1::FeedRequest>()),
         ("Input", names::<v1::InputRequest>()),
         ("Metrics", names::<v1::NodeMetrics>()),
         ("Metrics", names::<Alert>()),
-        ("History", names::<shoal_core::metrics::Point>()),
+        ("History", names::<shoal_agent::metrics::Point>()),
         ("Wake", names::<v1::WakeRequest>()),
         ("PeerStatus", names::<v1::PeerStatus>()),
         ("Instance", names::<v1::Instance>()),

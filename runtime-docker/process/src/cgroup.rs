@@ -5,7 +5,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use shoal_core::model::Resources;
+use shoal_model::Resources;
 
 const ROOT: &str = "/sys/fs/cgroup";
 const PARENT: &str = "shoal";

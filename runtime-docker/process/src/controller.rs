@@ -8,10 +8,10 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use shoal_core::model::{
+use shoal_agent::task::{Controller, ControllerError, ExitStatus, LocalContainer, Progress, RunState};
+use shoal_model::{
     BoxFuture, ContainerStatus, EngineInfo, NodeDescription, NodeId, Platform, Resources, Task, TaskId,
 };
-use shoal_core::task::{Controller, ControllerError, ExitStatus, LocalContainer, Progress, RunState};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

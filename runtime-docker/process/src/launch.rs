@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use shoal_core::model::Task;
+use shoal_model::Task;
 use tokio::process::{Child, Command};
 
 use crate::cgroup;

@@ -22,7 +22,7 @@
 //! ```no_run
 //! use std::path::Path;
 //!
-//! use shoal_core::model::NodeId;
+//! use shoal_model::NodeId;
 //! use shoal_runtime_process::ProcessController;
 //!
 //! // A program that calls `write_logs`.

@@ -24,7 +24,7 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use shoal_core::model::TaskId;
+use shoal_model::TaskId;
 use tokio::process::Command;
 
 use crate::log_file::{self, LogFile};

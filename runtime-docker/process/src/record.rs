@@ -6,8 +6,8 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use shoal_core::model::TaskId;
-use shoal_core::task::{ExitStatus, RunState};
+use shoal_agent::task::{ExitStatus, RunState};
+use shoal_model::TaskId;
 
 use crate::cgroup;
 use crate::proc::{self, ProcessId};

@@ -1,8 +1,8 @@
 //! Detects container features that a plain process cannot provide, so that they are rejected rather
 //! than silently ignored.
 
-use shoal_core::labels::HostAccess;
-use shoal_core::model::{EngineNetwork, PortMode, Privileges, Task};
+use shoal_model::labels::HostAccess;
+use shoal_model::{EngineNetwork, PortMode, Privileges, Task};
 
 /// Returns the names of the unsupported features that `task` uses.
 pub(crate) fn unsupported_features(task: &Task) -> Vec<&'static str> {

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{
+use shoal_agent::task::conformance::{Programs, check};
+use shoal_agent::task::{Controller, ControllerError, ExitStatus, RunState};
+use shoal_model::{
     ContainerSpec, Mount, MountKind, NodeId, ResourceRequirements, Resources, ServiceId, Slot, Task, TaskId,
     TaskSpec, TaskStatus,
 };
-use shoal_core::task::conformance::{Programs, check};
-use shoal_core::task::{Controller, ControllerError, ExitStatus, RunState};
 use shoal_runtime_process::ProcessController;
 
 fn controller(directory: &Path) -> ProcessController {

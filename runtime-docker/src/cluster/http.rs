@@ -3,7 +3,7 @@
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
-use shoal_core::task::CreateFailure;
+use shoal_agent::task::CreateFailure;
 
 use super::rejected;
 use crate::raw::{Error, Request, Response};

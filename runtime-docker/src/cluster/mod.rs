@@ -12,8 +12,8 @@ use bollard::query_parameters::{
     InspectContainerOptions, InspectNetworkOptions, RemoveContainerOptionsBuilder, StartContainerOptions,
 };
 use serde_json::{Map, Value, json};
-use shoal_core::model::{ClusterContainer, ClusterVolume, CreateRequest};
-use shoal_core::task::{ControllerError, CreateFailure, EngineCreated, NewContainer, Progress};
+use shoal_agent::task::{ControllerError, CreateFailure, EngineCreated, NewContainer, Progress};
+use shoal_model::{ClusterContainer, ClusterVolume};
 
 use self::http::{escape, post};
 use self::request::{EngineRequest, Host};

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use serde_json::{Map, Value, json};
-use shoal_core::model::{NodeId, PortConfig, PortMode};
-use shoal_core::task::NewContainer;
+use shoal_agent::task::NewContainer;
+use shoal_model::{NodeId, PortConfig, PortMode};
 
 use crate::config::port_key;
 use crate::labels;

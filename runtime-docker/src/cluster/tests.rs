@@ -1,4 +1,4 @@
-use shoal_core::model::{NodeId, PortConfig, PortMode, Restore, Secret};
+use shoal_model::{CreateRequest, NodeId, PortConfig, PortMode, Restore, Secret};
 
 use super::*;
 
@@ -82,7 +82,7 @@ fn failed_engine_response_is_classified_as_rejected_or_unknown() {
 
 #[test]
 fn cluster_container_with_inherited_task_labels_is_not_listed_as_a_task() {
-    let id = shoal_core::model::TaskId::from_u128(7).to_string();
+    let id = shoal_model::TaskId::from_u128(7).to_string();
     let mut labels = adapted(&ClusterContainer::default(), json!({}), &[]).body["Labels"].take();
     labels[labels::TASK_ID] = json!(id);
     for (name, is_task) in [("/snapshot".to_owned(), false), (format!("/web.1.{id}"), true)] {

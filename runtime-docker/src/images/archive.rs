@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use ring::digest::{Context, SHA256};
 use serde::Deserialize;
 use serde_json::json;
-use shoal_core::model::Digest;
+use shoal_model::Digest;
 use tar::{EntryType, Header, PaxExtensions};
 
 const BLOCK_BYTES: usize = 512;

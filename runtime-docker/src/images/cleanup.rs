@@ -1,5 +1,5 @@
 //! Records the images that this node adds to its engine, and removes unused ones when the engine's
-//! disk is nearly full. [`shoal_core::image::cleanup`] has the rules.
+//! disk is nearly full. [`shoal_agent::image::cleanup`] has the rules.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,13 +12,13 @@ use bollard::query_parameters::{
     ListContainersOptionsBuilder, ListImagesOptionsBuilder, RemoveImageOptionsBuilder,
 };
 use parking_lot::Mutex;
-use shoal_core::doctor::DiskSpace;
-use shoal_core::image::ImageSource;
-use shoal_core::image::cleanup::{
+use shoal_agent::doctor::DiskSpace;
+use shoal_agent::image::ImageSource;
+use shoal_agent::image::cleanup::{
     Candidate, CleanupThreshold, FetchedImages, KEYS_PER_REQUEST, StoredImage, StoredImages,
 };
-use shoal_core::model::{ContainerSpec, Timestamp};
-use shoal_core::task::{CleanupOutcome, ControllerError};
+use shoal_agent::task::{CleanupOutcome, ControllerError};
+use shoal_model::{ContainerSpec, Timestamp};
 use tokio::sync::RwLock;
 
 use super::id_of;

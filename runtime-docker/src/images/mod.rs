@@ -13,9 +13,9 @@ use std::sync::{Arc, OnceLock};
 
 use bollard::Docker;
 use parking_lot::Mutex;
-use shoal_core::image::{self, HOLDERS_MAX, ImageRequest, ImageSource, Step};
-use shoal_core::model::{ContainerSpec, Reference, ResolvedImage, Task, TaskId, resolved_image};
-use shoal_core::task::{ControllerError, Progress};
+use shoal_agent::image::{self, HOLDERS_MAX, ImageRequest, ImageSource, Step};
+use shoal_agent::task::{ControllerError, Progress};
+use shoal_model::{ContainerSpec, Reference, ResolvedImage, Task, TaskId, resolved_image};
 use tokio::sync::Semaphore;
 
 use self::archive::ArchiveError;

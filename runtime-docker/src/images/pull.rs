@@ -7,8 +7,8 @@ use bollard::models::CreateImageInfo;
 use bollard::query_parameters::CreateImageOptionsBuilder;
 use bollard::{BollardRequest, Docker};
 use futures_util::StreamExt;
-use shoal_core::model::{Reference, RegistryAuth};
-use shoal_core::task::{ControllerError, Progress};
+use shoal_agent::task::{ControllerError, Progress};
+use shoal_model::{Reference, RegistryAuth};
 
 use crate::call::Failure;
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use shoal_core::image::{ImageArchive, TransferLimits};
-use shoal_core::model::{BoxFuture, Digest};
+use shoal_agent::image::{ImageArchive, TransferLimits};
+use shoal_model::{BoxFuture, Digest};
 use tar::{EntryType, Header};
 
 use super::archive::{ArchiveError, ArchiveFilter, fuzz_archive};

@@ -7,9 +7,9 @@ use bollard::Docker;
 use bollard::query_parameters::ImportImageOptionsBuilder;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use shoal_core::image::{ImageArchive, ImageOffer, TransferBudget, TransferLimits};
-use shoal_core::model::constraint::normalize_arch;
-use shoal_core::task::ControllerError;
+use shoal_agent::image::{ImageArchive, ImageOffer, TransferBudget, TransferLimits};
+use shoal_agent::task::ControllerError;
+use shoal_model::constraint::normalize_arch;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 

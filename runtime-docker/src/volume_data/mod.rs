@@ -24,9 +24,9 @@ use bollard::models::{ContainerSummary, Volume, VolumeCreateRequest};
 use bollard::query_parameters::{
     ListContainersOptionsBuilder, RemoveContainerOptionsBuilder, RemoveVolumeOptions,
 };
-use shoal_core::labels::VOLUME_MOVE;
-use shoal_core::model::{MoveId, NodeId};
-use shoal_core::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
+use shoal_model::labels::VOLUME_MOVE;
+use shoal_model::{MoveId, NodeId};
+use shoal_state::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use self::record::Record;

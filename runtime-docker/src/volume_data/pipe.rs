@@ -3,7 +3,7 @@
 use std::io::{self, Cursor, ErrorKind, Read};
 
 use futures_util::FutureExt as _;
-use shoal_core::storage::{DataReader, DataWriter};
+use shoal_state::storage::{DataReader, DataWriter};
 use tokio::sync::mpsc;
 
 /// Size at which buffered bytes are passed to the other thread.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 
-use shoal_core::storage::VolumeError;
+use shoal_state::storage::VolumeError;
 
 use super::entry::{Attributes, Entry, Kind, PATH_BYTES_MAX, XATTR_BYTES_MAX, invalid};
 

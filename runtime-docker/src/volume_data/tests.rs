@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use proptest::prelude::*;
-use shoal_core::model::BoxFuture;
+use shoal_model::BoxFuture;
 use tempfile::{TempDir, tempdir};
 use tokio::sync::mpsc;
 

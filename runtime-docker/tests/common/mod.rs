@@ -8,8 +8,8 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use shoal_core::model::{ContainerSpec, NodeId, ServiceId, Slot, Task, TaskId, TaskSpec, TaskStatus};
-use shoal_core::task::Progress;
+use shoal_agent::task::Progress;
+use shoal_model::{ContainerSpec, NodeId, ServiceId, Slot, Task, TaskId, TaskSpec, TaskStatus};
 use shoal_runtime_docker::DockerController;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::AbortHandle;

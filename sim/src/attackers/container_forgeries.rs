@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_actors::api::{ContainerApi as _, NodeApi as _};
-use shoal_core::containers::ContainerReport;
-use shoal_core::model::{ClusterContainer, ContainerHealth, ContainerState, Expression, ExpressionKind};
-use shoal_core::store::State;
+use shoal_agent::container_reports::ContainerReport;
+use shoal_model::{ClusterContainer, ContainerHealth, ContainerState, Expression, ExpressionKind};
 use shoal_net::{Kind, Peer};
+use shoal_state::store::State;
 use shoal_wire::codec;
 use shoal_wire::v1::{ContainerCall, Outcome, RecordsRequest, RecordsResponse};
 use tokio::time::timeout;

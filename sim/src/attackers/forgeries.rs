@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
-use shoal_core::attach::AttachRequest;
-use shoal_core::model::limits::PORTS_MAX;
-use shoal_core::model::{
+use shoal_agent::attach::AttachRequest;
+use shoal_agent::task::{EngineHealth, InputRequest};
+use shoal_model::limits::PORTS_MAX;
+use shoal_model::{
     AttachmentId, ChosenPort, ContainerStatus, NetworkRequest, NodeDescription, NodeId, NodeTrust, Protocol,
     TaskStatus,
 };
-use shoal_core::store::State;
-use shoal_core::task::{EngineHealth, InputRequest};
 use shoal_net::{Kind, Peer};
+use shoal_state::store::State;
 use shoal_wire::codec;
 use shoal_wire::v1::{
     AttachResponse, FromNode, InputResponse, Outcome, SessionRequest, TaskReport, ToNode, WakeRequest,
@@ -129,7 +129,7 @@ impl Forger<'_> {
         });
         let messages = [
             FromNode::Beat(u64::MAX),
-            FromNode::Described(bloated),
+            FromNode::Described(Box::new(bloated)),
             FromNode::NetworksCleared(state.networks().map(|network| network.id).collect()),
             FromNode::Trust(NodeTrust { issuer: [0; 32], roots: vec![[0; 32]; 100] }),
             FromNode::Trust(NodeTrust::of([0; 32])),

@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use shoal_core::model::{BoxFuture, NodeId, Role, Task, TaskId};
-use shoal_core::store::State;
+use shoal_model::{BoxFuture, NodeId, Role, Task, TaskId};
 use shoal_net::gossip::{GossipConfig, Membership};
 use shoal_net::pki::ca::CertificateAuthority;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::{Caller, Endpoint, FrameReceiver, FrameSender, Handler, Kind, Peer, Rejection};
+use shoal_state::store::State;
 use shoal_wire::codec;
 use shoal_wire::v1::{SessionReply, TaskUpdate, ToNode, UpdateScope};
 

@@ -8,10 +8,10 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::{Freshness, JoinOptions, LocalState, NodeApi as _};
 use shoal_actors::node::Node;
-use shoal_core::model::{Availability, Cluster, NodeId, ObjectId};
-use shoal_core::store::{Command, Expect, Write};
+use shoal_model::{Availability, Cluster, NodeId, ObjectId};
 use shoal_net::pki::ca::JoinToken;
 use shoal_net::{Kind, Peer};
+use shoal_state::store::{Command, Expect, Write};
 use shoal_wire::codec;
 use shoal_wire::v1::SessionRequest;
 use tokio::time::{Instant, sleep, timeout};
@@ -174,7 +174,7 @@ impl Intruder {
             sleep(self.at_time_scale(POLL_INTERVAL)).await;
             let Some((_, manager)) = self.manager(nodes) else { continue };
             let Ok((state, Freshness::Fresh)) = manager.read().await else { continue };
-            let is_usual = |node: &shoal_core::model::Node| {
+            let is_usual = |node: &shoal_model::Node| {
                 Some(node.id) != id && host_number(node.hostname()).is_some_and(|host| host <= self.hosts)
             };
             let writes: Vec<_> =

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_actors::node::Node;
-use shoal_core::store::State;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_state::store::State;
 use shoal_wire::Protocol;
 use tokio::runtime::Handle;
 use tokio::time::Instant;

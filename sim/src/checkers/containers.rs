@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use shoal_core::model::{ClusterContainer, ContainerState, NodeId, PortMode};
-use shoal_core::store::State;
+use shoal_model::{ClusterContainer, ContainerState, NodeId, PortMode};
+use shoal_state::store::State;
 
 use super::world_history::WorldSnapshot;
 use crate::address::host_number;
@@ -124,7 +124,7 @@ pub(super) fn unsettled(copies: &[ContainerCopy], state: &State) -> Option<Strin
 /// Returns whether a reschedulable container is legitimately pending: no node can run the
 /// container, and the container's record has a message that explains why.
 fn must_wait(record: &ClusterContainer, copies: &[ContainerCopy], state: &State) -> bool {
-    let fits = |node: &shoal_core::model::Node| {
+    let fits = |node: &shoal_model::Node| {
         let mut here = copies.iter().filter(|copy| Some(copy.host) == host_number(node.hostname()));
         memory_on(Some(node.id), copies) + record.spec.resources.memory_bytes <= CAPACITY_BYTES
             && !here.any(|copy| copy.record.name == record.name || has_same_port(&copy.record, record))
@@ -159,8 +159,8 @@ mod tests {
     use std::collections::BTreeSet;
     use std::sync::Arc;
 
-    use shoal_core::model::Node;
-    use shoal_core::store::{Command, Write};
+    use shoal_model::Node;
+    use shoal_state::store::{Command, Write};
 
     use super::*;
     use crate::engine::new_container::NewContainer;

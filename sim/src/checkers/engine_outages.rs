@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_actors::api::NodeApi as _;
-use shoal_core::model::{NodeState, TaskId, TaskState};
-use shoal_core::store::State;
+use shoal_model::{NodeState, TaskId, TaskState};
+use shoal_state::store::State;
 use tokio::time::Instant;
 
 use super::world_history::{WorldHistory, WorldSnapshot, track};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use shoal_core::model::TaskId;
+use shoal_model::TaskId;
 
 /// The first host on which each task was seen running.
 #[derive(Default)]

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::labels::DRAIN_DEADLINE;
-use shoal_core::model::{Availability, Node, NodeState, Task, TaskId, TaskState, Timestamp};
-use shoal_core::store::State;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::labels::DRAIN_DEADLINE;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{Availability, Node, NodeState, Task, TaskId, TaskState, Timestamp};
+use shoal_state::store::State;
 use tokio::time::Instant;
 
 use super::failure_delays::{expected_delay, label_duration};
@@ -111,8 +111,8 @@ impl EvictionChecker {
 #[cfg(test)]
 mod tests {
 
-    use shoal_core::model::{NodeId, TaskStatus};
-    use shoal_core::store::{Command, Write};
+    use shoal_model::{NodeId, TaskStatus};
+    use shoal_state::store::{Command, Write};
 
     use super::*;
     use crate::sample;

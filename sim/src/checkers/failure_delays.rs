@@ -8,12 +8,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::labels::FAILURE_DELAY;
-use shoal_core::model::{
-    Availability, ClusterContainer, Node, ObjectId, Service, ServiceMode, Task, TaskState,
-};
-use shoal_core::store::State;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::labels::FAILURE_DELAY;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{Availability, ClusterContainer, Node, ObjectId, Service, ServiceMode, Task, TaskState};
+use shoal_state::store::State;
 use tokio::time::Instant;
 
 use super::world_history::WorldSnapshot;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::model::{NodeId, NodeState};
-use shoal_core::store::State;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{NodeId, NodeState};
+use shoal_state::store::State;
 
 use tokio::time::Instant;
 
@@ -105,8 +105,8 @@ fn is_leader_healthy(leader: usize, history: &WorldHistory, hosts: usize) -> boo
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::{Node, NodeDescription, NodeStatus};
-    use shoal_core::store::{Command, Write};
+    use shoal_model::{Node, NodeDescription, NodeStatus};
+    use shoal_state::store::{Command, Write};
 
     use super::super::world_history::WorldSnapshot;
     use super::*;

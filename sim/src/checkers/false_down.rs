@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::model::{NodeId, NodeState};
-use shoal_core::store::State;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{NodeId, NodeState};
+use shoal_state::store::State;
 use tokio::time::Instant;
 
 /// Time after the last fault during which a node may still be marked down.
@@ -44,8 +44,8 @@ impl FalseDownChecker {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::{Node, NodeStatus};
-    use shoal_core::store::{Command, Write};
+    use shoal_model::{Node, NodeStatus};
+    use shoal_state::store::{Command, Write};
 
     use super::*;
 

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_actors::api::NodeApi as _;
-use shoal_core::check::converged;
-use shoal_core::mesh::{Route, RouteTable};
-use shoal_core::model::{NodeState, Role, TaskState};
-use shoal_core::store::State;
+use shoal_agent::mesh::{Route, RouteTable};
+use shoal_model::{NodeState, Role, TaskState};
 use shoal_raft::RaftHandle;
+use shoal_state::store::State;
+use shoal_state::testkit::check::converged;
 
 use super::{containers, leftovers, trust};
 use crate::world::host::Host;

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use shoal_core::heal::Message;
-use shoal_core::model::{AuditRecord, Author, ObjectId, Timestamp};
-use shoal_core::store::State;
+use shoal_control::heal::Message;
+use shoal_model::{AuditRecord, Author, ObjectId, Timestamp};
+use shoal_state::store::State;
 
 use crate::workload::load::{
     DISK_FILL_TIME, FILLING_HOST, FULL, LEAK_FILL_TIME, LEAKS, NEW_IMAGE, QUEUE, QUEUE_TURN, REFUSES,

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_core::attach::StandaloneContainer;
-use shoal_core::model::{Node, Role, TaskId, TaskState, UnlockKey, is_assigned_to_node};
-use shoal_core::store::State;
+use shoal_agent::attach::StandaloneContainer;
+use shoal_model::{Node, Role, TaskId, TaskState, UnlockKey, is_assigned_to_node};
 use shoal_raft::encryption_key_id;
 use shoal_raft::inspect::{KEY, data_keys};
+use shoal_state::store::State;
 
 use crate::storage::disk::Files;
 use crate::world::host::Host;
@@ -144,10 +144,10 @@ pub(super) fn history(state: &State) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::{
+    use shoal_model::{
         EndpointSpec, Service, ServiceId, ServiceMode, ServiceSpec, Slot, Task, TaskId, TaskStatus,
     };
-    use shoal_core::store::{Command, Write};
+    use shoal_state::store::{Command, Write};
 
     use super::*;
 

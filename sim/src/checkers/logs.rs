@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::NodeId;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::NodeId;
+use shoal_model::time_scale::TimeScale;
 use shoal_raft::DataKey;
 use shoal_raft::inspect::{
     COMMITTED, EntryId, KEY, LeaderTerm, Record, SNAPSHOT, Segment, Written, committed, data_keys,

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_core::model::{
+use shoal_model::{
     Availability, NodeId, NodeState, PortMode, Service, ServiceId, Slot, Task, TaskState, UpdateConfig,
     UpdateOrder,
 };
-use shoal_core::store::State;
+use shoal_state::store::State;
 
 /// Compares each state with its predecessor. If the checker has missed a state in between, it does
 /// not compare the two states.
@@ -234,11 +234,11 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use shoal_core::model::{
+    use shoal_model::{
         EndpointSpec, Node, NodeId, RestartPolicy, ServiceMode, ServiceSpec, TaskId, TaskSpec, TaskStatus,
         Timestamp,
     };
-    use shoal_core::store::{Command, Write};
+    use shoal_state::store::{Command, Write};
 
     use super::*;
     use crate::sample;

@@ -4,8 +4,8 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::model::{ServiceId, Timestamp};
-use shoal_core::store::State;
+use shoal_model::{ServiceId, Timestamp};
+use shoal_state::store::State;
 
 /// Window in which a service may reverse its scaling direction at most once.
 const REVERSAL_COOLDOWN: Duration = Duration::from_secs(600);
@@ -68,8 +68,8 @@ impl Scaling {
 mod tests {
     use std::sync::Arc;
 
-    use shoal_core::model::{EndpointSpec, ScaleStatus, Service, ServiceMode, ServiceSpec};
-    use shoal_core::store::{Command, Write};
+    use shoal_model::{EndpointSpec, ScaleStatus, Service, ServiceMode, ServiceSpec};
+    use shoal_state::store::{Command, Write};
 
     use super::*;
 

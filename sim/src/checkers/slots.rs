@@ -2,12 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_core::labels::Overlap;
-use shoal_core::model::{
-    NodeId, NodeState, ServiceId, Slot, Task, TaskId, TaskState, Timestamp, UpdateOrder,
-};
-use shoal_core::orchestrator::STOP_LIMIT;
-use shoal_core::store::State;
+use shoal_control::orchestrator::STOP_LIMIT;
+use shoal_model::labels::Overlap;
+use shoal_model::{NodeId, NodeState, ServiceId, Slot, Task, TaskId, TaskState, Timestamp, UpdateOrder};
+use shoal_state::store::State;
 use tokio::time::Instant;
 
 #[derive(Default)]
@@ -31,7 +29,7 @@ fn starts_first(state: &State, id: ServiceId) -> bool {
     let has_two_revisions = state.rollout(id).is_some();
     has_two_revisions
         || state.service(id).is_none_or(|service| {
-            let first = |spec: &shoal_core::model::ServiceSpec| {
+            let first = |spec: &shoal_model::ServiceSpec| {
                 [&spec.update, &spec.rollback]
                     .into_iter()
                     .flatten()

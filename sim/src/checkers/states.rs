@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use shoal_core::check::{Violation, check, check_transition};
-use shoal_core::store::State;
+use shoal_state::store::State;
+use shoal_state::testkit::check::{Violation, check, check_transition};
 
 /// Maximum number of states kept for comparison between managers.
 const KEPT_MAX: usize = 2_000;
@@ -90,8 +90,8 @@ fn between(before: &State, after: &State, neighbours: bool) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::{Node, NodeId, Task, TaskState, TaskStatus};
-    use shoal_core::store::{Command, Write};
+    use shoal_model::{Node, NodeId, Task, TaskState, TaskStatus};
+    use shoal_state::store::{Command, Write};
 
     use super::*;
     use crate::sample;

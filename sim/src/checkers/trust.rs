@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use shoal_actors::api::{LocalState, NodeApi as _};
 use shoal_actors::node::Node;
-use shoal_core::model::{NodeTrust, RotationStage};
-use shoal_core::store::State;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{NodeTrust, RotationStage};
 use shoal_net::pki::identity::Credentials;
 use shoal_net::transport::verify_client;
+use shoal_state::store::State;
 use tokio::time::Instant;
 
 use crate::world::host::Host;

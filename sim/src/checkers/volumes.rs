@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_core::model::Timestamp;
+use shoal_model::Timestamp;
 
 use crate::engine::activity::{Activity, Instance};
 use crate::engine::volumes::{DataId, MountedVolume};

@@ -3,11 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::model::{
-    Availability, Node, NodeId, NodeState, PortMode, Resources, Task, TaskId, TaskState,
-};
-use shoal_core::store::State;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{Availability, Node, NodeId, NodeState, PortMode, Resources, Task, TaskId, TaskState};
+use shoal_state::store::State;
 use tokio::time::Instant;
 
 use crate::workload::apps::may_be_pinned;
@@ -111,8 +109,8 @@ impl Waiting {
 mod tests {
     use std::sync::Arc;
 
-    use shoal_core::model::{EndpointSpec, Service, ServiceId, ServiceMode, ServiceSpec};
-    use shoal_core::store::{Command, Write};
+    use shoal_model::{EndpointSpec, Service, ServiceId, ServiceMode, ServiceSpec};
+    use shoal_state::store::{Command, Write};
 
     use super::*;
     use crate::sample;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_core::model::TaskId;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::TaskId;
+use shoal_model::time_scale::TimeScale;
 
 use super::engine_outages::EngineOutages;
 use super::evictions::EvictionChecker;

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_actors::node::Node;
-use shoal_core::model::NodeId;
-use shoal_core::store::State;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::NodeId;
+use shoal_model::time_scale::TimeScale;
+use shoal_state::store::State;
 use tokio::time::Instant;
 
 use crate::address::host_number;

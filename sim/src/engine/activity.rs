@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use shoal_core::model::Task;
+use shoal_model::Task;
 
 use super::volumes::MountedVolume;
 

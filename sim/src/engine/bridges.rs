@@ -6,8 +6,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net};
-use shoal_core::model::{NetworkId, NetworkInfo, NodeId, TaskNetwork};
-use shoal_core::task::ControllerError;
+use shoal_agent::task::ControllerError;
+use shoal_model::{NetworkId, NetworkInfo, NodeId, TaskNetwork};
 
 /// Address range from which clients choose explicit subnets.
 pub(crate) const NAMED_RANGES: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 9, 0, 0), 16);
@@ -91,7 +91,7 @@ impl Bridges {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::{Network, NetworkSpec, Pool};
+    use shoal_model::{Network, NetworkSpec, Pool};
 
     use super::*;
 

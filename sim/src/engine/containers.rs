@@ -9,15 +9,15 @@ use std::time::Duration;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
-use shoal_core::model::{
-    BoxFuture, ContainerState, ContainerStatus, EngineInfo, NetworkId, NetworkInfo, NodeDescription, NodeId,
-    Platform, Resources, Task, TaskId, TaskNetwork, TaskState, VolumeScope,
-};
-use shoal_core::task::{
+use shoal_agent::task::{
     Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
     StandaloneContainers,
 };
-use shoal_core::template::TaskFile;
+use shoal_model::template::TaskFile;
+use shoal_model::{
+    BoxFuture, ContainerState, ContainerStatus, EngineInfo, NetworkId, NetworkInfo, NodeDescription, NodeId,
+    Platform, Resources, Task, TaskId, TaskNetwork, TaskState, VolumeScope,
+};
 use tokio::sync::{oneshot, watch};
 
 use crate::engine::activity::{Activity, Instance};
@@ -486,7 +486,7 @@ impl Controller for Engine {
         Box::pin(async { self.respond().await.map(|()| self.volumes.list()) })
     }
 
-    fn volume_store(&self) -> Option<Arc<dyn shoal_core::storage::VolumeStore>> {
+    fn volume_store(&self) -> Option<Arc<dyn shoal_state::storage::VolumeStore>> {
         Some(Arc::new(self.clone()))
     }
 
@@ -663,8 +663,8 @@ impl Controller for Engine {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::{ContainerSpec, HealthConfig, TaskSpec};
-    use shoal_core::task::conformance::{Programs, check};
+    use shoal_agent::task::conformance::{Programs, check};
+    use shoal_model::{ContainerSpec, HealthConfig, TaskSpec};
 
     use super::*;
     use crate::sample;

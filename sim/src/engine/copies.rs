@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use shoal_core::attach::StandaloneContainer;
-use shoal_core::model::{ClusterContainer, ContainerState, CreateRequest, NetworkRequest, Secret};
-use shoal_core::task::{CreateFailure, EngineCreated, NewContainer};
+use shoal_agent::attach::StandaloneContainer;
+use shoal_agent::task::{CreateFailure, EngineCreated, NewContainer};
+use shoal_model::{ClusterContainer, ContainerState, CreateRequest, NetworkRequest, Secret};
 
 use super::containers::Engine;
 

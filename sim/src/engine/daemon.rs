@@ -1,6 +1,6 @@
 //! Failures of the simulated engine's daemon. Containers keep running while the daemon is down.
 
-use shoal_core::task::ControllerError;
+use shoal_agent::task::ControllerError;
 
 use super::containers::Engine;
 

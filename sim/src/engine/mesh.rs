@@ -10,9 +10,9 @@ use std::time::Duration;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::mesh::{Mesh, MeshFactory, SourcePorts};
-use shoal_core::mesh::{Load, Options, Route, RouteOwner, Routes, SelectionCause, choose};
-use shoal_core::model::{AttachmentId, BoxFuture, NodeId, Task, TaskId, TaskNetwork};
-use shoal_core::time_scale::TimeScale;
+use shoal_agent::mesh::{Load, Options, Route, RouteOwner, Routes, SelectionCause, choose};
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{AttachmentId, BoxFuture, NodeId, Task, TaskId, TaskNetwork};
 use shoal_net::mesh::MeshStats;
 use shoal_net::{FrameReceiver, FrameSender, Kind};
 use tokio::sync::Notify;
@@ -257,7 +257,7 @@ impl Clients {
         let route = &routes[turn % routes.len()];
         let mut tried = BTreeSet::new();
         loop {
-            let load = |backend: &shoal_core::mesh::Backend| Load {
+            let load = |backend: &shoal_agent::mesh::Backend| Load {
                 open: mesh.lock().open.get(&backend.task).copied().unwrap_or_default(),
                 failed: false,
                 tried: tried.contains(&backend.task),

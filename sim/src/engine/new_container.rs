@@ -5,9 +5,7 @@ use std::sync::Arc;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
-use shoal_core::model::{
-    ClusterContainer, ClusterContainerSpec, ContainerId, PortConfig, PortMode, Resources,
-};
+use shoal_model::{ClusterContainer, ClusterContainerSpec, ContainerId, PortConfig, PortMode, Resources};
 
 use crate::engine::copies::create_request;
 

@@ -5,12 +5,12 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_core::attach::StandaloneContainer;
-use shoal_core::model::{
+use shoal_agent::attach::StandaloneContainer;
+use shoal_agent::task::{ControllerError, CreateFailure, EngineCreated, NewContainer, StandaloneContainers};
+use shoal_model::{
     Attachment, AttachmentId, BoxFuture, ClusterContainer, ContainerState, CreateRequest, NetworkId,
     NetworkRequest, NodeId, TaskNetwork,
 };
-use shoal_core::task::{ControllerError, CreateFailure, EngineCreated, NewContainer, StandaloneContainers};
 use tokio::sync::broadcast;
 
 use crate::engine::containers::Engine;
@@ -308,7 +308,7 @@ impl StandaloneContainers for Engine {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::{Network, NetworkInfo};
+    use shoal_model::{Network, NetworkInfo};
 
     use super::*;
 

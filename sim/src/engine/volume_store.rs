@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use shoal_core::model::MoveId;
-use shoal_core::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
+use shoal_model::MoveId;
+use shoal_state::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
 use tokio::time::sleep;
 
 use super::containers::Engine;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use shoal_core::model::{MountKind, MoveId, Task, VolumeScope};
+use shoal_model::{MountKind, MoveId, Task, VolumeScope};
 use tokio::sync::Notify;
 
 /// Identifies the content of a volume. A volume that is created again has a different identity.

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::kv::{NODE_GRACE, Session, SessionId};
-use shoal_core::model::{NodeId, NodeState};
-use shoal_core::store::State;
+use shoal_model::{NodeId, NodeState};
+use shoal_state::kv::{NODE_GRACE, Session, SessionId};
+use shoal_state::store::State;
 use tokio::time::Instant;
 
 /// Allows for the time between two observations of the state.
@@ -155,8 +155,8 @@ pub fn unexpired_session(state: &State) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::auth::Principal;
-    use shoal_core::kv::SessionSpec;
+    use shoal_state::auth::Principal;
+    use shoal_state::kv::SessionSpec;
     use tokio::time::advance;
 
     use super::*;

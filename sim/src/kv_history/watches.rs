@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::discovery::{Blocking, Body, Query};
+use shoal_state::discovery::{Blocking, Body, Query};
 use tokio::time::Instant;
 
 /// How long a healthy cluster may take to deliver a change to a blocking query.

@@ -10,12 +10,12 @@ use anyhow::Context as _;
 use rand::{Rng, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::NodeApi as _;
-use shoal_core::labels::HEAL_DISK;
-use shoal_core::model::{
+use shoal_model::labels::HEAL_DISK;
+use shoal_model::{
     AuditRecord, Author, EndpointSpec, ObjectId, PortConfig, Service, ServiceId, ServiceMode, ServiceSpec,
     TaskSpec,
 };
-use shoal_core::store::{Command, Expect, State, Write};
+use shoal_state::store::{Command, Expect, State, Write};
 use tokio::time::{Instant, sleep};
 
 use crate::checkers::{Scaling, calls, healing};

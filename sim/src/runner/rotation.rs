@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use shoal_actors::api::NodeApi as _;
-use shoal_core::model::RotationStage;
-use shoal_core::store::{Command, Write};
+use shoal_model::RotationStage;
 use shoal_net::pki::next_root::next_root;
+use shoal_state::store::{Command, Write};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::hooks::{clock, real_elapsed};

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use shoal_actors::node::Node;
-use shoal_core::model::Availability;
-use shoal_core::store::State;
+use shoal_model::Availability;
+use shoal_state::store::State;
 use tokio::time::{Instant, sleep};
 
 use crate::attackers::imposter::FORGED;

@@ -10,13 +10,13 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::{Freshness, InitOptions, NodeApi as _};
 use shoal_actors::node::Node;
-use shoal_core::model::{
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{
     Availability, ClusterSpec, ContainerSpec, EndpointSpec, Node as NodeObject, NodeId, NodeSpec, NodeState,
     NodeStatus, Role, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec, TaskState,
 };
-use shoal_core::store::{Command, State, Write};
-use shoal_core::time_scale::TimeScale;
 use shoal_net::pki::ca::CertificateAuthority;
+use shoal_state::store::{Command, State, Write};
 use tokio::time::{sleep, timeout};
 
 use crate::hooks::{clock, real_elapsed};
@@ -212,7 +212,7 @@ fn ready(state: &State) -> usize {
 }
 
 fn running(state: &State) -> usize {
-    let runs = |task: &Arc<shoal_core::model::Task>| {
+    let runs = |task: &Arc<shoal_model::Task>| {
         task.desired == TaskState::Running && task.status.state == TaskState::Running
     };
     state.tasks().filter(|task| runs(task)).count()

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::task_runner::{Change, MemoryTaskStore, StoreError, StoredTask, TaskStore};
-use shoal_core::model::BoxFuture;
+use shoal_model::BoxFuture;
 
 use crate::storage::disk::SimDisk;
 
@@ -95,7 +95,7 @@ mod tests {
     use std::time::Duration;
 
     use shoal_actors::task_runner::RedbTaskStore;
-    use shoal_core::model::{TaskId, TaskStatus};
+    use shoal_model::{TaskId, TaskStatus};
 
     use super::*;
     use crate::sample;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use shoal_actors::clock::Clock;
 use shoal_actors::node::MembershipFactory;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
 use shoal_net::Wire;
 
 use crate::report::trace::Trace;

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use shoal_core::model::{BoxFuture, ClusterId, NodeId};
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{BoxFuture, ClusterId, NodeId};
 use shoal_net::gossip::{GossipConfig, Member, Membership, View};
 use shoal_net::pki::identity::Credentials;
 use tokio::time::Instant;
@@ -305,7 +305,7 @@ impl Membership for Handle {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::{Role, Timestamp};
+    use shoal_model::{Role, Timestamp};
     use shoal_net::Identity;
     use shoal_net::pki::ca::CertificateAuthority;
     use shoal_net::pki::identity::NodeKey;

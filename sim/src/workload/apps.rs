@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use shoal_core::labels::{AT_MOST_ONE, FAILURE_DELAY, VOLUME_DISPOSABLE};
-use shoal_core::model::{ContainerSpec, Mount, MountKind};
+use shoal_model::labels::{AT_MOST_ONE, FAILURE_DELAY, VOLUME_DISPOSABLE};
+use shoal_model::{ContainerSpec, Mount, MountKind};
 
 /// Mount path of a volume that belongs to one slot. The task must always find the same data there.
 pub const DATA_PATH: &str = "/data";

@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::{LocalState, NodeApi as _};
 use shoal_actors::node::Node;
-use shoal_core::model::{ContainerId, Node as NodeObject, Role};
+use shoal_model::{ContainerId, Node as NodeObject, Role};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::attackers::intruder::Intruder;

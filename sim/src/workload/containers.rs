@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use shoal_actors::api::{ApiError, ContainerApi as _, CreateError, NodeApi as _};
 use shoal_actors::node::Node;
-use shoal_core::model::{ClusterContainer, ContainerId, ContainerState, NodeId};
-use shoal_core::store::{ApplyError, Command, ContainerChange};
+use shoal_model::{ClusterContainer, ContainerId, ContainerState, NodeId};
+use shoal_state::store::{ApplyError, Command, ContainerChange};
 use tokio::time::timeout;
 
 use crate::engine::copies::create_request;

@@ -8,13 +8,13 @@ use rand::{Rng, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use shoal_actors::discovery::Discovery as _;
-use shoal_core::auth::Credential;
-use shoal_core::catalog::SERF_HEALTH;
-use shoal_core::discovery::{
+use shoal_model::Secret;
+use shoal_state::auth::Credential;
+use shoal_state::catalog::SERF_HEALTH;
+use shoal_state::discovery::{
     Blocking, Body, Consistency, Mutation, Operation, Query, Request, RequestError, Response, Source,
 };
-use shoal_core::kv::{Behavior, Entry, KvError, Op, SessionId, SessionSpec, Value, Verb};
-use shoal_core::model::Secret;
+use shoal_state::kv::{Behavior, Entry, KvError, Op, SessionId, SessionSpec, Value, Verb};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::kv_history::Version;

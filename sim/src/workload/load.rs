@@ -12,11 +12,11 @@ use parking_lot::Mutex;
 use shoal_actors::metrics::MetricsCallback;
 use shoal_actors::node::{MetricsConfig, MetricsSource};
 use shoal_actors::task_runner::RunningTask;
-use shoal_core::heal::Message;
-use shoal_core::metrics::Sample;
-use shoal_core::metrics_cache::NodeMetrics;
-use shoal_core::model::{Metric, TaskId};
-use shoal_core::store::State;
+use shoal_agent::metrics::Sample;
+use shoal_agent::metrics_cache::NodeMetrics;
+use shoal_control::heal::Message;
+use shoal_model::{Metric, TaskId};
+use shoal_state::store::State;
 use tokio::time::Instant;
 
 /// Host number of the compromised worker. It reports false traffic for all services and for the

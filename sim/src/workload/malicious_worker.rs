@@ -7,8 +7,8 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
-use shoal_core::model::limits::HOST_NAME_BYTES_MAX;
-use shoal_core::model::{EngineInfo, NodeDescription, NodeState, Role, TaskState, TaskStatus, VolumeScope};
+use shoal_model::limits::HOST_NAME_BYTES_MAX;
+use shoal_model::{EngineInfo, NodeDescription, NodeState, Role, TaskState, TaskStatus, VolumeScope};
 use shoal_net::pki::life_proof;
 use shoal_net::{CallError, FrameReceiver, FrameSender, Peer};
 use shoal_wire::v1::{FromNode, SessionReply, SessionRequest, TaskReport, ToNode};
@@ -153,7 +153,7 @@ impl Workload {
             let request = SessionRequest { description: own.clone(), incarnation: u64::MAX };
             let Some((mut tx, _rx)) = session(worker, &peer, &request, CALL_TIMEOUT).await else { return };
             sleep(self.options.time_scale.of(DESCRIPTION_INTERVAL)).await;
-            if let Ok(body) = codec::encode(&FromNode::Described(description.clone())) {
+            if let Ok(body) = codec::encode(&FromNode::Described(Box::new(description.clone()))) {
                 let _ = tx.send(Kind::FromNode, body).await;
             }
             drop(tx);
@@ -285,7 +285,7 @@ fn any_bytes(rng: &mut ChaCha8Rng) -> Vec<u8> {
 /// Returns a violation for each malicious input that reached the state: a report on another node's
 /// task, an invalid volume name or an oversized description.
 #[must_use]
-pub fn accepted_forgeries(state: &shoal_core::store::State) -> Vec<String> {
+pub fn accepted_forgeries(state: &shoal_state::store::State) -> Vec<String> {
     let false_reports = state.tasks().filter(|task| task.status.message.contains(FORGED_MARKER));
     let false_reports =
         false_reports.map(|task| format!("roles: another node's status for task {} was accepted", task.id));

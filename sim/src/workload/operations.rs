@@ -8,7 +8,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
-use shoal_core::model::{Availability, Role};
+use shoal_model::{Availability, Role};
 
 use crate::engine::new_container::NewContainer;
 use crate::options::{Options, Profile};

@@ -7,7 +7,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::{Freshness, NodeApi as _};
 use shoal_actors::node::Node;
-use shoal_core::store::Command;
+use shoal_state::store::Command;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::{ContainerApi as _, NodeApi as _};
-use shoal_core::attach::AttachRequest;
-use shoal_core::model::{AttachmentId, NetworkRequest};
+use shoal_agent::attach::AttachRequest;
+use shoal_model::{AttachmentId, NetworkRequest};
 use tokio::time::timeout;
 
 use crate::report::event::EventKind;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
-use shoal_core::model::{NodeSpec, ObjectId, Role};
-use shoal_core::store::{Command, Expect, Write};
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{NodeSpec, ObjectId, Role};
+use shoal_state::store::{Command, Expect, Write};
 use tokio::time::{sleep, timeout};
 
 use crate::address::ip;

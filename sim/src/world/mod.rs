@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use shoal_actors::api::{InitOptions, JoinOptions, NodeApi as _};
 use shoal_actors::node::Node;
-use shoal_core::model::{Availability, ClusterSpec, Role};
+use shoal_model::{Availability, ClusterSpec, Role};
 use shoal_net::runtime::task_scope::Scope;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use shoal_core::model::{
+use shoal_model::{
     BoxFuture, ClusterId, EngineInfo, NodeDescription, NodeId, Platform, Resources, Role, Task, TaskId,
     TaskState, TaskStatus, Timestamp,
 };

@@ -8,10 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_actors::api::{LocalState, NodeApi as _};
-use shoal_core::model::{
+use shoal_model::{
     EndpointSpec, NodeSpec, Role, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec, TaskState,
 };
-use shoal_core::store::{Command, State, Write};
 use shoal_net::pki::next_root::next_root;
 use shoal_sim::attackers::imposter::Imposter;
 use shoal_sim::checkers::healed;
@@ -25,6 +24,7 @@ use shoal_sim::transport::fabric::Depth;
 use shoal_sim::workload::client::Client;
 use shoal_sim::workload::operations::Action;
 use shoal_sim::world::World;
+use shoal_state::store::{Command, State, Write};
 use tokio::time::{Instant, sleep};
 
 const HOUR_MS: i64 = 3_600_000;

@@ -3,18 +3,18 @@
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::discovery::Discovery as _;
 use shoal_actors::node::Node;
-use shoal_core::auth::{Credential, Denied, Role, Token, TokenWrite, User};
-use shoal_core::discovery::{
-    Blocking, Consistency, Operation, Query, Request, RequestError, Response, Source,
-};
-use shoal_core::model::{Secret, Timestamp};
-use shoal_core::store::Write;
+use shoal_model::{Secret, Timestamp};
 use shoal_net::pki::sha256;
 use shoal_sim::address::ip;
 use shoal_sim::hooks::clock;
 use shoal_sim::transport::fabric::Depth;
 use shoal_sim::world::host::Host;
 use shoal_sim::world::{World, joining};
+use shoal_state::auth::{Credential, Denied, Role, Token, TokenWrite, User};
+use shoal_state::discovery::{
+    Blocking, Consistency, Operation, Query, Request, RequestError, Response, Source,
+};
+use shoal_state::store::Write;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

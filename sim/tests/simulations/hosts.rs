@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use shoal_actors::api::{Freshness, InitOptions, NodeApi as _};
-use shoal_core::model::{Availability, ClusterSpec};
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{Availability, ClusterSpec};
 use shoal_sim::hooks;
 use shoal_sim::report::trace::Trace;
 use shoal_sim::storage::disk::SimDisk;

@@ -8,17 +8,9 @@ use std::time::Duration;
 use shoal_actors::api::{InitOptions, NodeApi as _, PeeringApi as _};
 use shoal_actors::discovery::Discovery as _;
 use shoal_actors::node::Node;
-use shoal_core::auth::Credential;
-use shoal_core::catalog::{CatalogNode, CheckSpec, CheckStatus, Registration, ServiceDefinition};
-use shoal_core::discovery::{
-    Blocking, Body, Consistency, Mutation, Operation, Query, Request, RequestError, Response, Source,
-};
-use shoal_core::grants::Grants;
-use shoal_core::kv::{Op, Value, Verb};
-use shoal_core::labels::{CONSUL_API, DATACENTER};
-use shoal_core::model::{Availability, ClusterSpec, NodeSpec, Role, RotationStage, Secret};
-use shoal_core::peering::{Invitation, PeerWrite, Profile};
-use shoal_core::store::{Command, State, Write};
+use shoal_model::grants::Grants;
+use shoal_model::labels::{CONSUL_API, DATACENTER};
+use shoal_model::{Availability, ClusterSpec, NodeSpec, Role, RotationStage, Secret};
 use shoal_net::pki::next_root::next_root;
 use shoal_net::pki::peer::{PeerToken, secret_digest};
 use shoal_sim::address::ip;
@@ -29,6 +21,14 @@ use shoal_sim::report::trace::Trace;
 use shoal_sim::transport::fabric::Depth;
 use shoal_sim::world::host::Host;
 use shoal_sim::world::{World, joining};
+use shoal_state::auth::Credential;
+use shoal_state::catalog::{CatalogNode, CheckSpec, CheckStatus, Registration, ServiceDefinition};
+use shoal_state::discovery::{
+    Blocking, Body, Consistency, Mutation, Operation, Query, Request, RequestError, Response, Source,
+};
+use shoal_state::kv::{Op, Value, Verb};
+use shoal_state::peering::{Invitation, PeerWrite, Profile};
+use shoal_state::store::{Command, State, Write};
 use tokio::time::{Instant, sleep};
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);

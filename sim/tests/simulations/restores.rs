@@ -7,13 +7,11 @@ use std::time::Duration;
 use shoal_actors::api::{ApiError, BackupApi as _, InitOptions, LocalState, NodeApi as _};
 use shoal_actors::backup::Backup;
 use shoal_actors::node::Node;
-use shoal_core::backup::{BackupKey, BackupWrite};
-use shoal_core::model::{
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{
     Availability, ClusterSpec, EndpointSpec, Mount, MountKind, NodeId, RotationStage, Service, ServiceId,
     ServiceMode, ServiceSpec, TaskId, TaskSpec, UnlockKey,
 };
-use shoal_core::store::{Command, State, Write};
-use shoal_core::time_scale::TimeScale;
 use shoal_net::pki::next_root::next_root;
 use shoal_sim::hooks;
 use shoal_sim::hooks::clock;
@@ -22,6 +20,8 @@ use shoal_sim::storage::disk::SimDisk;
 use shoal_sim::transport::fabric::{Depth, Fabric};
 use shoal_sim::world::host::Host;
 use shoal_sim::world::joining;
+use shoal_state::backup::{BackupKey, BackupWrite};
+use shoal_state::store::{Command, State, Write};
 use tokio::time::sleep;
 
 use crate::peering::{SECOND, until};
@@ -268,7 +268,7 @@ fn restore_keeps_newer_tasks_and_fences_the_old_managers() {
             // The restored cluster can replicate its log and manage the recovered services.
             let id = site.id(1);
             let mut spec = site.state().node(id).unwrap().spec.clone();
-            spec.role = shoal_core::model::Role::Manager;
+            spec.role = shoal_model::Role::Manager;
             site.write(Write::NodeSpec(id, spec)).await;
             until("h1 votes again", async || site.node(SPARE).raft().unwrap().voters().len() == 2).await;
             site.upgrade("late").await;

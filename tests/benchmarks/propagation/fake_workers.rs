@@ -12,11 +12,11 @@ use shoal_actors::api::{JoinOptions, NodeApi as _};
 use shoal_actors::clock::system_clock;
 use shoal_actors::node::{Node, NodeConfig, Storage};
 use shoal_actors::task_runner::Limits;
-use shoal_core::model::{
+use shoal_agent::task::{Controller, ControllerError, ExitStatus, LocalContainer, Progress, RunState};
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{
     Availability, BoxFuture, ContainerStatus, NodeDescription, Platform, Resources, Task, TaskId,
 };
-use shoal_core::task::{Controller, ControllerError, ExitStatus, LocalContainer, Progress, RunState};
-use shoal_core::time_scale::TimeScale;
 use shoal_net::EndpointConfig;
 use shoal_net::runtime::task_scope::Scope;
 use tokio::sync::{oneshot, watch};

@@ -6,11 +6,9 @@ use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
 use libfuzzer_sys::fuzz_target;
-use shoal_core::dns::NameTable;
-use shoal_core::mesh::{Backend, Options, Route, RouteNetwork, RouteOwner};
-use shoal_core::model::{
-    NetworkId, NetworkInfo, NodeId, Pool, PortConfig, PortMode, Protocol, ServiceId, Slot, TaskId,
-};
+use shoal_agent::dns::NameTable;
+use shoal_agent::mesh::{Backend, Options, Route, RouteNetwork, RouteOwner};
+use shoal_model::{NetworkId, NetworkInfo, NodeId, Pool, PortConfig, PortMode, Protocol, ServiceId, Slot, TaskId};
 
 static TABLE: LazyLock<NameTable> = LazyLock::new(|| {
     let address = |text: &str| text.parse::<IpAddr>().expect("the IP address should be valid");

@@ -3,8 +3,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use shoal_core::store::{Command, Record, State};
 use shoal_wire::codec;
+use shoal_state::store::{Command, Record, State};
 
 fuzz_target!(|data: &[u8]| {
     let Some((split, rest)) = data.split_first() else { return };

@@ -2,9 +2,9 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use shoal_core::model::NodeId;
-use shoal_core::model::constraint::Constraint;
 use shoal_net::pki::ca::JoinToken;
+use shoal_model::NodeId;
+use shoal_model::constraint::Constraint;
 
 fuzz_target!(|text: &str| {
     if let Ok(id) = text.parse::<NodeId>() {

@@ -12,7 +12,7 @@ use crate::packages::metadata;
 
 /// Modules in which no two files may be part of a cycle, with the roots of their crates.
 const ACYCLIC_FILES: [(&str, &str); 3] = [
-    ("actors/core/src/lib.rs", "crate::orchestrator"),
+    ("actors/core/control/src/lib.rs", "crate::orchestrator"),
     ("actors/raft/src/lib.rs", "crate"),
     ("actors/src/lib.rs", "crate::node"),
 ];

@@ -64,7 +64,7 @@ impl Imports {
                 let files = imports.0.entry(from).or_default().entry(to).or_default();
                 let names = files.entry(module.file.display().to_string()).or_default();
                 let name = places.last().map(|place| &place.name).filter(|name| !name.is_empty());
-                names.extend(name.or(reference.path.last()).cloned());
+                names.extend(name.or_else(|| reference.path.last()).cloned());
             }
         }
         imports

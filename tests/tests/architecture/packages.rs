@@ -5,40 +5,43 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, TargetKind};
 
-/// Allowed dependencies of each package. See ARCHITECTURE.md for the reasons.
-const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
-    ("shoal-core", &[]),
-    ("shoal-wire", &["shoal-core"]),
-    ("shoal-net", &["shoal-wire", "shoal-core"]),
-    ("shoal-raft", &["shoal-net", "shoal-wire", "shoal-core"]),
-    ("shoal-actors", &["shoal-raft", "shoal-net", "shoal-wire", "shoal-core"]),
-    ("shoal-runtime-docker", &["shoal-core"]),
-    ("shoal-runtime-process", &["shoal-core"]),
-    ("shoal-sim", &["shoal-actors", "shoal-raft", "shoal-net", "shoal-wire", "shoal-core"]),
-    ("shoal-api-types", &[]),
-    ("shoal-config", &["shoal-core"]),
-    ("shoal-stack", &["shoal-api-types", "shoal-core"]),
-    ("shoal-cli", &["shoal-api-types", "shoal-config", "shoal-stack", "shoal-core"]),
+/// The packages of the core, from the bottom up.
+const CORE: [&str; 5] = ["shoal-faults", "shoal-model", "shoal-state", "shoal-agent", "shoal-control"];
+
+/// Each package, the highest layer of the core that it may depend on, and its other allowed
+/// dependencies. See ARCHITECTURE.md for the reasons.
+const ALLOWED_DEPENDENCIES: &[(&str, Option<&str>, &[&str])] = &[
+    ("shoal-faults", None, &[]),
+    ("shoal-model", None, &[]),
+    ("shoal-state", Some("shoal-model"), &[]),
+    ("shoal-agent", Some("shoal-state"), &[]),
+    ("shoal-control", Some("shoal-agent"), &[]),
+    ("shoal-wire", Some("shoal-agent"), &[]),
+    ("shoal-net", Some("shoal-agent"), &["shoal-wire"]),
+    ("shoal-raft", Some("shoal-agent"), &["shoal-net", "shoal-wire"]),
+    ("shoal-actors", Some("shoal-control"), &["shoal-raft", "shoal-net", "shoal-wire"]),
+    ("shoal-runtime-docker", Some("shoal-agent"), &[]),
+    ("shoal-runtime-process", Some("shoal-agent"), &[]),
+    ("shoal-sim", Some("shoal-control"), &["shoal-actors", "shoal-raft", "shoal-net", "shoal-wire"]),
+    ("shoal-api-types", None, &[]),
+    ("shoal-config", Some("shoal-agent"), &[]),
+    ("shoal-stack", Some("shoal-model"), &["shoal-api-types"]),
+    ("shoal-cli", Some("shoal-agent"), &["shoal-api-types", "shoal-config", "shoal-stack"]),
     // The API package depends on the CLI only in its tests.
     (
         "shoal-api",
-        &[
-            "shoal-api-types",
-            "shoal-actors",
-            "shoal-net",
-            "shoal-wire",
-            "shoal-core",
-            "shoal-runtime-docker",
-            "shoal-cli",
-        ],
+        Some("shoal-control"),
+        &["shoal-api-types", "shoal-actors", "shoal-net", "shoal-wire", "shoal-runtime-docker", "shoal-cli"],
     ),
-    ("shoal-consul", &["shoal-api", "shoal-actors", "shoal-net", "shoal-core"]),
+    ("shoal-consul", Some("shoal-control"), &["shoal-api", "shoal-actors", "shoal-net"]),
     (
         "shoal-dashboard",
-        &["shoal-api", "shoal-api-types", "shoal-stack", "shoal-actors", "shoal-net", "shoal-core"],
+        Some("shoal-control"),
+        &["shoal-api", "shoal-api-types", "shoal-stack", "shoal-actors", "shoal-net"],
     ),
     (
         "shoal",
+        Some("shoal-control"),
         &[
             "shoal-api",
             "shoal-api-types",
@@ -50,7 +53,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "shoal-raft",
             "shoal-net",
             "shoal-wire",
-            "shoal-core",
             "shoal-runtime-docker",
             "shoal-runtime-process",
         ],
@@ -86,7 +88,11 @@ type Graph = BTreeMap<String, BTreeSet<String>>;
 /// Returns a message for each package, or dependency between packages, that `ALLOWED_DEPENDENCIES`
 /// does not list.
 fn unlisted_dependencies(graph: &Graph) -> Vec<String> {
-    let named: BTreeMap<&str, &[&str]> = ALLOWED_DEPENDENCIES.iter().copied().collect();
+    let allowed = |&(package, highest, others): &(&'static str, Option<&str>, &[&'static str])| {
+        let layers = CORE.iter().position(|layer| Some(*layer) == highest).map_or(0, |at| at + 1);
+        (package, [&CORE[..layers], others].concat())
+    };
+    let named: BTreeMap<&str, Vec<&str>> = ALLOWED_DEPENDENCIES.iter().map(allowed).collect();
     let mut found = Vec::new();
     for (package, dependencies) in graph.iter().filter(|(package, _)| *package != UNRESTRICTED_PACKAGE) {
         let Some(may) = named.get(package.as_str()) else {
@@ -165,7 +171,7 @@ fn workspace_has_only_allowed_dependencies() {
 #[test]
 fn all_listed_packages_exist() {
     let workspace = workspace(&metadata());
-    for &(package, _) in ALLOWED_DEPENDENCIES {
+    for &(package, ..) in ALLOWED_DEPENDENCIES {
         assert!(
             workspace.contains_key(package),
             "{package} is in ALLOWED_DEPENDENCIES but not in the workspace"
@@ -176,20 +182,22 @@ fn all_listed_packages_exist() {
 #[test]
 fn core_has_no_io_or_clock_dependencies() {
     let metadata = metadata();
-    let core = metadata
-        .workspace_packages()
-        .into_iter()
-        .find(|p| p.name == "shoal-core")
-        .expect("shoal-core should be in the workspace");
-    for dependency in core.dependencies.iter().filter(|d| d.kind != DependencyKind::Development) {
-        let name = dependency.name.as_str();
-        assert!(CORE_MAY_USE.contains(&name), "shoal-core depends on {name}, which is not in CORE_MAY_USE");
+    let (packages, linked) = (metadata.workspace_packages(), linked(&metadata));
+    for layer in CORE {
+        let package =
+            packages.iter().find(|p| p.name == layer).expect("the layer should be in the workspace");
+        for dependency in package.dependencies.iter().filter(|d| d.kind != DependencyKind::Development) {
+            let name = dependency.name.as_str();
+            let is_allowed = CORE_MAY_USE.contains(&name) || CORE.contains(&name);
+            assert!(is_allowed, "{layer} depends on {name}, which is not in CORE_MAY_USE");
+        }
+        let reached = transitive_dependencies(&linked, layer);
+        for forbidden in CORE_MUST_NOT_REACH {
+            assert!(!reached.contains(forbidden), "{layer} depends transitively on {forbidden}");
+        }
     }
-    let reached = transitive_dependencies(&linked(&metadata), "shoal-core");
-    assert!(reached.contains("imbl"), "the dependency graph is incomplete: shoal-core should reach imbl");
-    for forbidden in CORE_MUST_NOT_REACH {
-        assert!(!reached.contains(forbidden), "shoal-core depends transitively on {forbidden}");
-    }
+    let reached = transitive_dependencies(&linked, "shoal-control");
+    assert!(reached.contains("imbl"), "the dependency graph is incomplete: shoal-control should reach imbl");
 }
 
 fn violations_after_adding(package: &str, dependency: &str) -> Vec<String> {
@@ -201,7 +209,15 @@ fn violations_after_adding(package: &str, dependency: &str) -> Vec<String> {
 #[test]
 fn forbidden_dependency_is_reported_by_name() {
     for (package, dependency) in [
-        ("shoal-core", "shoal-wire"),
+        ("shoal-model", "shoal-state"),
+        ("shoal-state", "shoal-agent"),
+        ("shoal-agent", "shoal-control"),
+        ("shoal-control", "shoal-wire"),
+        ("shoal-wire", "shoal-control"),
+        ("shoal-net", "shoal-control"),
+        ("shoal-raft", "shoal-control"),
+        ("shoal-runtime-docker", "shoal-control"),
+        ("shoal-cli", "shoal-control"),
         ("shoal-wire", "shoal-net"),
         ("shoal-runtime-docker", "shoal-net"),
         ("shoal-actors", "shoal-runtime-docker"),

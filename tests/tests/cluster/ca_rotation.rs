@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use shoal_core::model::{NodeId, Role as NodeRole, RootCa, Secret, Timestamp};
+use shoal_model::{NodeId, Role as NodeRole, RootCa, Secret, Timestamp};
 use shoal_net::pki::ca::CertificateAuthority;
 use shoal_net::pki::identity::{CA_FILE, Credentials, Identity, NodeKey};
 use shoal_net::{Endpoint, Kind, Peer as Node};

@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use shoal_core::model::{Protocol as Layer4, TaskId};
+use shoal_model::{Protocol as Layer4, TaskId};
 use shoal_net::pki::identity::Credentials;
 use shoal_net::transport::{Rx, Tx};
 use shoal_net::{Endpoint, Kind, Peer as Node};

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use shoal_core::model::{BoxFuture, NodeId, Timestamp};
+use shoal_model::{BoxFuture, NodeId, Timestamp};
 use shoal_net::pki::identity::{CA_FILE, Credentials, KEY_FILE};
 use shoal_net::pki::sha256;
 use shoal_net::runtime::task_scope::Scope;

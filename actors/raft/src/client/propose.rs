@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::kv::Results;
-use shoal_core::model::NodeId;
-use shoal_core::store::{ApplyError, Command};
-use shoal_core::version::ShoalVersion;
+use shoal_faults::{Bug, is_injected};
+use shoal_model::NodeId;
+use shoal_model::version::ShoalVersion;
+use shoal_state::kv::Results;
+use shoal_state::store::{ApplyError, Command};
 use shoal_wire::v1::{Outcome, ProposeRequest, ProposeResponse};
 use shoal_wire::{Kind, codec};
 use tokio::time::{Instant, timeout_at};

@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use shoal_core::model::Backoff;
+use shoal_model::Backoff;
 use shoal_net::limits::LogLimit;
 
 /// Initial and maximum delay between attempts. Each attempt may read the whole log again.

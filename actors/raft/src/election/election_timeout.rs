@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::ServerState;
-use shoal_core::injected_bugs::{Bug, is_injected};
+use shoal_faults::{Bug, is_injected};
 use tokio::time::Instant;
 
 use crate::consensus::Consensus;

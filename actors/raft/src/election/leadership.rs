@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::ServerState;
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::NodeId;
+use shoal_faults::{Bug, is_injected};
+use shoal_model::NodeId;
 use tokio::time::Instant;
 
 use crate::consensus::{Consensus, Leadership};

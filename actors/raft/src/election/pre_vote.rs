@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use openraft::{EffectiveMembership, ServerState};
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 use shoal_wire::Kind;
 
 use crate::consensus::Consensus;

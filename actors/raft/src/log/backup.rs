@@ -9,10 +9,10 @@ use std::io;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use shoal_core::backup::{BackupKey, Checkpoint};
-use shoal_core::model::{NodeId, Timestamp};
-use shoal_core::store::State;
-use shoal_core::version::ShoalVersion;
+use shoal_model::version::ShoalVersion;
+use shoal_model::{NodeId, Timestamp};
+use shoal_state::backup::{BackupKey, Checkpoint};
+use shoal_state::store::State;
 use shoal_wire::codec;
 
 use crate::disk::{Disk, FileStream};
@@ -189,9 +189,9 @@ pub async fn install(
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::backup::BackupWrite;
-    use shoal_core::model::{Node, UnlockKey};
-    use shoal_core::store::{Command, Write};
+    use shoal_model::{Node, UnlockKey};
+    use shoal_state::backup::BackupWrite;
+    use shoal_state::store::{Command, Write};
 
     use super::*;
     use crate::disk::{FileDisk, stream_of};

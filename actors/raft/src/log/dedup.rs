@@ -5,7 +5,7 @@
 //! replicated state, so it is identical on all managers and included in snapshots.
 
 use imbl::{OrdMap, Vector};
-use shoal_core::store::ApplyError;
+use shoal_state::store::ApplyError;
 
 /// Number of proposals retained. Even at 60,000 per second, this covers the 250 ms within which a
 /// proposal is retried once there is a new leader.

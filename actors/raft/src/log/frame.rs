@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 use ring::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
 use ring::rand::{SecureRandom, SystemRandom};
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::version::ShoalVersion;
+use shoal_faults::{Bug, is_injected};
+use shoal_model::version::ShoalVersion;
 use shoal_wire::codec::RECORD_BYTES_MAX;
 
 use crate::error::{KeyError, OpenError};

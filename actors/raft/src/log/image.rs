@@ -8,8 +8,8 @@ use std::io;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::store::{Record, RecordError, State, StateBuilder};
+use shoal_faults::{Bug, is_injected};
+use shoal_state::store::{Record, RecordError, State, StateBuilder};
 use shoal_wire::codec::{self, CodecError, RECORD_BYTES_MAX};
 
 use crate::disk::Disk;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use openraft::EntryPayload;
 use ring::aead::LessSafeKey;
-use shoal_core::model::{NodeId, UnlockKey};
+use shoal_model::{NodeId, UnlockKey};
 use shoal_wire::codec;
 
 use crate::log::frame::{self, FILE_HEADER, Kind, Scan};

@@ -7,7 +7,7 @@ use ring::aead::{AES_256_GCM, LessSafeKey, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
-use shoal_core::model::UnlockKey;
+use shoal_model::UnlockKey;
 
 use crate::error::KeyError;
 

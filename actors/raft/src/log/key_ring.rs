@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use shoal_core::model::UnlockKey;
+use shoal_model::UnlockKey;
 
 use crate::disk::{Disk, FileDisk};
 use crate::error::{KeyError, OpenError};

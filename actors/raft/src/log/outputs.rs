@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use shoal_core::kv::Results;
+use shoal_state::kv::Results;
 
 /// The proposals of this node whose results are awaited.
 #[derive(Default)]

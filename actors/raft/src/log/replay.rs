@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::NodeId;
-use shoal_core::version::ShoalVersion;
+use shoal_faults::{Bug, is_injected};
+use shoal_model::NodeId;
+use shoal_model::version::ShoalVersion;
 use shoal_wire::codec::{self, CodecError};
 
 use crate::disk::Disk;

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use serde::{Deserialize, Serialize};
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::{NodeId, UnlockKey};
+use shoal_faults::{Bug, is_injected};
+use shoal_model::{NodeId, UnlockKey};
 use shoal_wire::codec;
 
 use crate::disk::Disk;

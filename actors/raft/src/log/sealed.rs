@@ -13,7 +13,7 @@ use futures_util::StreamExt as _;
 use ring::aead::LessSafeKey;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use shoal_core::version::ShoalVersion;
+use shoal_model::version::ShoalVersion;
 use shoal_wire::codec;
 
 use crate::disk::{BLOCK_BYTES, Disk, FileStream};

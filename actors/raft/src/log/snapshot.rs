@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::Backoff;
-use shoal_core::store::State;
+use shoal_faults::{Bug, is_injected};
+use shoal_model::Backoff;
+use shoal_state::store::State;
 use tokio::sync::watch;
 
 use crate::disk::{Disk, is_full};

@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use openraft::storage::RaftStateMachine;
 use openraft::{AnyError, EntryPayload, RaftSnapshotBuilder, Snapshot};
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::Timestamp;
-use shoal_core::store::{Event, State};
+use shoal_faults::{Bug, is_injected};
+use shoal_model::Timestamp;
+use shoal_state::store::{Event, State};
 use tokio::sync::{broadcast, watch};
 
 use crate::batch::Batch;

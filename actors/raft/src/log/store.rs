@@ -10,9 +10,9 @@ use std::time::Duration;
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{AnyError, RaftLogReader};
 use serde::Serialize;
-use shoal_core::injected_bugs::{Bug, is_injected};
-use shoal_core::model::{Backoff, NodeId};
-use shoal_core::version::ShoalVersion;
+use shoal_faults::{Bug, is_injected};
+use shoal_model::version::ShoalVersion;
+use shoal_model::{Backoff, NodeId};
 use shoal_wire::codec;
 use tokio::time::Instant;
 

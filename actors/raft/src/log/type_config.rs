@@ -1,8 +1,8 @@
 //! Binds openraft to the types of Shoal's log entries and snapshots.
 
 use openraft::EntryPayload;
-use shoal_core::model::NodeId;
-use shoal_core::version::ShoalVersion;
+use shoal_model::NodeId;
+use shoal_model::version::ShoalVersion;
 
 use crate::batch::Batch;
 use crate::log::snapshot::SnapshotData;

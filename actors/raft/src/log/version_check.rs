@@ -35,7 +35,7 @@ pub fn check_version(dir: &Path) -> Result<(), OpenError> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::version::ShoalVersion;
+    use shoal_model::version::ShoalVersion;
 
     use super::*;
     use crate::log::frame::Sealer;

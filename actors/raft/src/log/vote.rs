@@ -1,7 +1,7 @@
 //! Persists a manager's term and vote as a log record. The record is durable before the vote is
 //! sent to any peer.
 
-use shoal_core::injected_bugs::{Bug, is_injected};
+use shoal_faults::{Bug, is_injected};
 
 use crate::log::frame::Kind;
 use crate::log::replay::Marks;

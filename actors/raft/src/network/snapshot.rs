@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use openraft::error::{Fatal, StreamingError, Unreachable};
 use openraft::{AnyError, Snapshot};
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 use shoal_wire::Kind;
 use tokio::time::{Instant, sleep};
 

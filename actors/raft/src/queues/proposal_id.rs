@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 
 /// Generates 128-bit proposal IDs. The upper half is derived from the node ID, and the lower half
 /// is a counter with a random initial value. That value comes from `LogStore::start_id` instead of

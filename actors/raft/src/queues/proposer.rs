@@ -10,9 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::ServerState;
 use openraft::error::{ClientWriteError, Fatal};
-use shoal_core::model::NodeId;
-use shoal_core::store::ApplyError;
-use shoal_core::version::ShoalVersion;
+use shoal_model::NodeId;
+use shoal_model::version::ShoalVersion;
+use shoal_state::store::ApplyError;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 

@@ -1,7 +1,7 @@
 //! Queues reads, so that concurrent reads share one quorum check or one call to the leader.
 
 use openraft::error::{CheckIsLeaderError, RaftError};
-use shoal_core::injected_bugs::{Bug, is_injected};
+use shoal_faults::{Bug, is_injected};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::error::ProposeError;

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{Node, NodeId};
-use shoal_core::store::{Command, Write};
+use shoal_model::{Node, NodeId};
 use shoal_net::runtime::task_scope::Scope;
+use shoal_state::store::{Command, Write};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 

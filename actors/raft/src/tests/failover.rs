@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use shoal_core::auth::Principal;
-use shoal_core::kv::{KvWrite, Op, Value, Verb};
-use shoal_core::store::{Command, Write};
+use shoal_state::auth::Principal;
+use shoal_state::kv::{KvWrite, Op, Value, Verb};
+use shoal_state::store::{Command, Write};
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, id, marker};

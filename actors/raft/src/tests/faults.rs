@@ -4,8 +4,8 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use openraft::raft::VoteRequest;
-use shoal_core::model::NodeStatus;
-use shoal_core::store::{Command, Write};
+use shoal_model::NodeStatus;
+use shoal_state::store::{Command, Write};
 use shoal_wire::{Kind, codec};
 use tokio::time::{Instant, sleep};
 

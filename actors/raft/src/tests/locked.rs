@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use shoal_core::model::UnlockKey;
+use shoal_model::UnlockKey;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::Cluster;

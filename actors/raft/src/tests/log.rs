@@ -6,8 +6,8 @@ use std::sync::Arc;
 use openraft::storage::RaftLogStorage;
 use openraft::{EntryPayload, LeaderId, RaftLogReader};
 use proptest::prelude::*;
-use shoal_core::model::NodeId;
-use shoal_core::version::ShoalVersion;
+use shoal_model::NodeId;
+use shoal_model::version::ShoalVersion;
 
 use super::disks::MemDisk;
 use crate::batch::Batch;

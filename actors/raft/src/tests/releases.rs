@@ -1,7 +1,7 @@
 //! Checks that backups of unsupported versions are rejected.
 
-use shoal_core::backup::BackupKey;
-use shoal_core::store::State;
+use shoal_state::backup::BackupKey;
+use shoal_state::store::State;
 
 use crate::backup::{Backup, BackupError};
 use crate::disk::stream_of;

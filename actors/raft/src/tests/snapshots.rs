@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use openraft::LeaderId;
-use shoal_core::model::{Content, ContentId, ContentKind, ContentSpec, Meta, Secret};
-use shoal_core::store::{Command, State, Write};
+use shoal_model::{Content, ContentId, ContentKind, ContentSpec, Meta, Secret};
+use shoal_state::store::{Command, State, Write};
 use shoal_wire::codec::MESSAGE_BYTES_MAX;
 use tokio::time::{Instant, sleep};
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use openraft::AnyError;
 use openraft::testing::{StoreBuilder, Suite};
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 
 use super::disks::MemDisk;
 use crate::disk::Disk;

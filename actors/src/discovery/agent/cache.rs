@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use shoal_core::feed::{Key, Subscriber, Update, View};
-use shoal_core::model::NodeId;
+use shoal_agent::feed::{Key, Subscriber, Update, View};
+use shoal_model::NodeId;
 use shoal_raft::disk::Disk;
 use tokio::sync::watch;
 
@@ -72,7 +72,7 @@ impl CatalogCache {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::feed::Record;
+    use shoal_agent::feed::Record;
     use shoal_raft::disk::FileDisk;
 
     use super::*;

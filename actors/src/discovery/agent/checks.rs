@@ -7,11 +7,11 @@ use std::sync::Arc;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use shoal_core::auth::Credential;
-use shoal_core::catalog::{Check, CheckStatus, Health};
-use shoal_core::discovery::{Operation, Request, RequestError, Response, Source};
-use shoal_core::feed::{CheckAction, CheckRunner};
-use shoal_core::model::BoxFuture;
+use shoal_agent::feed::{CheckAction, CheckRunner};
+use shoal_model::BoxFuture;
+use shoal_state::auth::Credential;
+use shoal_state::catalog::{Check, CheckStatus, Health};
+use shoal_state::discovery::{Operation, Request, RequestError, Response, Source};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -133,9 +133,9 @@ impl Checks {
 mod tests {
     use std::time::Duration;
 
-    use shoal_core::auth::Denied;
-    use shoal_core::catalog::{CheckKind, CheckSpec};
-    use shoal_core::discovery::Body;
+    use shoal_state::auth::Denied;
+    use shoal_state::catalog::{CheckKind, CheckSpec};
+    use shoal_state::discovery::Body;
 
     use super::*;
 

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::feed::{Publisher, Subscriber, View};
-use shoal_core::model::NodeId;
-use shoal_core::peering::Imports;
+use shoal_agent::feed::{Publisher, Subscriber, View};
+use shoal_model::NodeId;
 use shoal_net::limits::ConcurrencyLimit;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::{FrameReceiver, FrameSender};
 use shoal_raft::RaftHandle;
+use shoal_state::peering::Imports;
 use shoal_wire::v1::FeedRequest;
 use shoal_wire::{Kind, codec};
 use tokio::sync::watch;

@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::feed::View;
-use shoal_core::model::{Backoff, NodeId};
-use shoal_core::time_scale::TimeScale;
+use shoal_agent::feed::View;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{Backoff, NodeId};
 use shoal_net::{Endpoint, Peer};
 use shoal_wire::v1::{FeedRequest, FeedUpdate};
 use shoal_wire::{Kind, codec};

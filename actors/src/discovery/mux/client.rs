@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::discovery::{Operation, Request, RequestError, Response};
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::{FrameReceiver, FrameSender};
+use shoal_state::discovery::{Operation, Request, RequestError, Response};
 use shoal_wire::v1::{DiscoveryCall, DiscoveryReply};
 use shoal_wire::{Kind, codec};
 use tokio::sync::{mpsc, oneshot};

@@ -2,15 +2,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_core::auth::Credential;
-use shoal_core::discovery::{
-    Blocking, Consistency, Mutation, Operation, Query, Request, RequestError, Source,
-};
-use shoal_core::model::BoxFuture;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::BoxFuture;
+use shoal_model::time_scale::TimeScale;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::transport::{Rx, Tx};
 use shoal_net::{FrameReceiver, FrameSender};
+use shoal_state::auth::Credential;
+use shoal_state::discovery::{
+    Blocking, Consistency, Mutation, Operation, Query, Request, RequestError, Source,
+};
 use shoal_wire::v1::DiscoveryCall;
 use shoal_wire::{Kind, codec};
 use tokio::sync::mpsc;

@@ -12,8 +12,8 @@
 //! crosses a disk page boundary. The padding also leaves room to add a metric without changing the
 //! format.
 
-use shoal_core::metrics::{SAMPLE_INTERVAL, Sample, Subject};
-use shoal_core::model::{Metric, NodeId, ServiceId, TaskId, Timestamp};
+use shoal_agent::metrics::{SAMPLE_INTERVAL, Sample, Subject};
+use shoal_model::{Metric, NodeId, ServiceId, TaskId, Timestamp};
 
 /// File signature. The last byte is the format version, and files of other versions are replaced.
 const MAGIC: &[u8; 8] = b"SHOALHI1";

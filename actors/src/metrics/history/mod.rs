@@ -15,8 +15,8 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
-use shoal_core::metrics::{Point, Sample, Subject};
-use shoal_core::model::{Metric, Timestamp};
+use shoal_agent::metrics::{Point, Sample, Subject};
+use shoal_model::{Metric, Timestamp};
 
 use layout::{COARSE, FINE, HEAD_BYTES, SERIES_MAX, Series};
 use rings::Rings;

@@ -5,8 +5,8 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt;
 
-use shoal_core::metrics::{Sample, Subject};
-use shoal_core::model::Timestamp;
+use shoal_agent::metrics::{Sample, Subject};
+use shoal_model::Timestamp;
 
 use super::layout::{COARSE, FINE, FINE_PER_COARSE, Ring, SLOT_BYTES, decode_slot, encode_slot};
 use super::summary::merge;

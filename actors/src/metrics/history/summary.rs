@@ -1,7 +1,7 @@
 //! Aggregates several values of one metric into a 5-minute slot or a chart point.
 
-use shoal_core::metrics::{Point, Sample};
-use shoal_core::model::{Metric, Timestamp};
+use shoal_agent::metrics::{Point, Sample};
+use shoal_model::{Metric, Timestamp};
 
 /// Minimum, maximum and sum of one or more values.
 #[derive(Debug, Clone, Copy)]

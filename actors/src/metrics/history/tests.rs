@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use proptest::prelude::*;
-use shoal_core::model::{NodeId, TaskId};
+use shoal_model::{NodeId, TaskId};
 use tempfile::TempDir;
 
 use super::*;

@@ -14,8 +14,8 @@ use std::mem;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use shoal_core::metrics::Sample;
-use shoal_core::model::{Metric, TaskId};
+use shoal_agent::metrics::Sample;
+use shoal_model::{Metric, TaskId};
 
 use kernel_files::KernelFiles;
 

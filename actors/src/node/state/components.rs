@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use shoal_core::dispatcher::VolumeList;
-use shoal_core::model::NodeDescription;
-use shoal_core::task::{Controller, EngineHealth};
+use shoal_agent::task::{Controller, EngineHealth};
+use shoal_control::dispatcher::VolumeList;
+use shoal_model::NodeDescription;
 use tokio::sync::watch;
 
 use crate::attachments::Attachments;

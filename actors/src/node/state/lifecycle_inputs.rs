@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use shoal_core::node_lifecycle::DesiredMembership;
+use shoal_agent::node_lifecycle::DesiredMembership;
 use tokio::sync::Notify;
 
 /// Inputs of the lifecycle loop, mainly the role that the leader last assigned to this node.

@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{BoxFuture, ContainerStatus, NodeDescription, Task, TaskId};
-use shoal_core::task::{Action, Controller, ControllerError, ExitStatus, LocalContainer, Progress, RunState};
+use shoal_agent::task::{
+    Action, Controller, ControllerError, ExitStatus, LocalContainer, Progress, RunState,
+};
+use shoal_model::{BoxFuture, ContainerStatus, NodeDescription, Task, TaskId};
 use tokio::sync::Notify;
 
 #[derive(Default)]

@@ -1,7 +1,7 @@
 //! Tests for at-most-one leases and the volume guard.
 
-use shoal_core::model::{Mount, MountKind};
-use shoal_core::task::{Action, RunState};
+use shoal_agent::task::{Action, RunState};
+use shoal_model::{Mount, MountKind};
 
 use super::*;
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{ServiceId, Slot, Task, TaskId, TaskSpec, TaskState, TaskStatus, Timestamp};
+use shoal_model::{ServiceId, Slot, Task, TaskId, TaskSpec, TaskState, TaskStatus, Timestamp};
 
 use self::fake::Fake;
 use super::{Clock, Limits, MemoryTaskStore, Reports, TaskRunnerHandle};

@@ -80,7 +80,7 @@ async fn live(events: Vec<Event>) {
             }
             Event::Exit(number) => {
                 let task = id(names.of(number));
-                if matches!(node.fake.state(task), Some(shoal_core::task::RunState::Running { .. })) {
+                if matches!(node.fake.state(task), Some(shoal_agent::task::RunState::Running { .. })) {
                     node.fake.exit(task, 1);
                 }
             }

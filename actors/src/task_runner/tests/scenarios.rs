@@ -1,6 +1,6 @@
 //! Scenario tests for the task runner.
 
-use shoal_core::task::{Action, RunState};
+use shoal_agent::task::{Action, RunState};
 
 use super::*;
 

@@ -1,12 +1,12 @@
-//! Reports and rejects services that [`shoal_core::admission::confinement`] has not restricted yet.
+//! Reports and rejects services that [`shoal_control::admission::confinement`] has not restricted yet.
 
 use std::sync::Arc;
 
-use shoal_core::admission::confinement::{is_granted, restrict};
-use shoal_core::auth::Permission;
-use shoal_core::labels::stack_of;
-use shoal_core::model::{Service, ServiceSpec};
-use shoal_core::store::{State, Write};
+use shoal_control::admission::confinement::{is_granted, restrict};
+use shoal_model::labels::stack_of;
+use shoal_model::{Service, ServiceSpec};
+use shoal_state::auth::Permission;
+use shoal_state::store::{State, Write};
 
 use crate::context::Context;
 use crate::http::error::HttpError;

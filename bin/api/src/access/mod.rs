@@ -20,11 +20,11 @@ pub(crate) mod writes;
 
 use std::sync::Arc;
 
-use shoal_core::admission::confinement::is_granted;
-use shoal_core::auth::{Permission, Role, User};
-use shoal_core::labels::stack_of;
-use shoal_core::model::Task;
-use shoal_core::store::State;
+use shoal_control::admission::confinement::is_granted;
+use shoal_model::Task;
+use shoal_model::labels::stack_of;
+use shoal_state::auth::{Permission, Role, User};
+use shoal_state::store::State;
 
 use crate::context::{Caller, Context};
 use crate::http::error::HttpError;

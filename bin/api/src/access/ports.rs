@@ -6,10 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use shoal_core::auth::stacks::{may_run, other_assigned_stacks, stack_among};
-use shoal_core::labels::stack_of;
-use shoal_core::model::{PortConfig, PortMode, Protocol, Service, ServiceSpec, Task};
-use shoal_core::store::State;
+use shoal_model::labels::stack_of;
+use shoal_model::{PortConfig, PortMode, Protocol, Service, ServiceSpec, Task};
+use shoal_state::auth::stacks::{may_run, other_assigned_stacks, stack_among};
+use shoal_state::store::State;
 
 use super::specs::{Checked, Scope};
 

@@ -11,10 +11,10 @@ use hyper::header::CONTENT_LENGTH;
 use serde_json::{Value, json};
 use shoal_api_types as types;
 use shoal_api_types::Map;
-use shoal_core::auth::{HIDDEN, Permission};
-use shoal_core::labels::{STACK_LABEL, stack_of};
-use shoal_core::model::{Service, Task};
-use shoal_core::store::State;
+use shoal_model::labels::{STACK_LABEL, stack_of};
+use shoal_model::{Service, Task};
+use shoal_state::auth::{HIDDEN, Permission};
+use shoal_state::store::State;
 
 use super::stack_of_task;
 use crate::context::Context;

@@ -1,7 +1,7 @@
 //! The rule for each route. Administrators may send every request, and other roles only those that
 //! a rule allows.
 
-use shoal_core::auth::Permission::{self, Administer, DeployAny, View};
+use shoal_state::auth::Permission::{self, Administer, DeployAny, View};
 
 /// The permission that a request needs. Handlers check those that depend on an object's stack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

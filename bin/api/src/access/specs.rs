@@ -7,20 +7,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::admission::confinement::{self, has_process_nodes};
-use shoal_core::auth::Role;
-use shoal_core::auth::dns_names::{self, SLOT_TEMPLATE};
-use shoal_core::auth::stacks::{
-    assigned_stack, assigned_stacks, has_prefix, is_in, is_nested, may_run, nested_stacks, stack_among,
-};
-use shoal_core::catalog;
-use shoal_core::labels::{self, LABEL_PREFIX, Labels, STACK_LABEL, stack_of};
-use shoal_core::model::{
+use shoal_control::admission::confinement::{self, has_process_nodes};
+use shoal_model::labels::{self, LABEL_PREFIX, Labels, STACK_LABEL, stack_of};
+use shoal_model::{
     ContainerSpec, ContentKind, EngineNetwork, LogDriver, Mount, MountKind, NetworkAttachment, NetworkSpec,
     Node, PortMode, Privileges, Service, ServiceSpec, Task, TaskSpec, capability_name,
 };
-use shoal_core::store::{DYNAMIC_PORTS, State};
 use shoal_net::{dns, overlay};
+use shoal_state::auth::Role;
+use shoal_state::auth::dns_names::{self, SLOT_TEMPLATE};
+use shoal_state::auth::stacks::{
+    assigned_stack, assigned_stacks, has_prefix, is_in, is_nested, may_run, nested_stacks, stack_among,
+};
+use shoal_state::catalog;
+use shoal_state::store::{DYNAMIC_PORTS, State};
 
 use super::ports;
 

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
-use shoal_core::auth::Permission;
-use shoal_core::auth::stacks::{assigned_stacks, is_in};
-use shoal_core::dispatcher::is_volume_list_full;
-use shoal_core::labels::{STACK_LABEL, stack_of};
-use shoal_core::model::{Node, NodeId, ServiceSpec, Task, TaskSpec, VolumeScope};
-use shoal_core::store::State;
+use shoal_control::dispatcher::is_volume_list_full;
+use shoal_model::labels::{STACK_LABEL, stack_of};
+use shoal_model::{Node, NodeId, ServiceSpec, Task, TaskSpec, VolumeScope};
+use shoal_state::auth::Permission;
+use shoal_state::auth::stacks::{assigned_stacks, is_in};
+use shoal_state::store::State;
 
 use super::specs::{may_name, volume_sources};
 use crate::context::Context;

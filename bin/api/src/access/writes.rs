@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use shoal_core::admission;
-use shoal_core::auth::stacks::assigned_stack;
-use shoal_core::auth::{Permission, Role, Sequence, dns_names};
-use shoal_core::labels::{CONSUL_API, Labels, SAVED_BY, STACK_LABEL, stack_of};
-use shoal_core::model::{Content, ContentSpec, ObjectId, Reference, Service, ServiceSpec};
-use shoal_core::store::{ApplyError, Command, State, Write};
+use shoal_control::admission;
+use shoal_model::labels::{CONSUL_API, Labels, SAVED_BY, STACK_LABEL, stack_of};
+use shoal_model::{Content, ContentSpec, ObjectId, Reference, Service, ServiceSpec};
+use shoal_state::auth::stacks::assigned_stack;
+use shoal_state::auth::{Permission, Role, Sequence, dns_names};
+use shoal_state::store::{ApplyError, Command, State, Write};
 
 use super::specs::{Checked, Scope};
 use super::{ports, specs, volumes};

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::CONTENT_LENGTH;
 use serde_json::{Value, json};
-use shoal_core::containers::Directives;
-use shoal_core::model::{
+use shoal_model::directives::Directives;
+use shoal_model::{
     ClusterContainer, ClusterContainerSpec, Expression, NodeId, NodeRestriction, RestrictionCause,
 };
 use tokio::sync::mpsc;
@@ -19,9 +19,8 @@ use super::images;
 use super::lines::Lines;
 use super::objects::{Target, retarget};
 use crate::context::Context;
-use crate::engine::engines;
 use crate::engine::fleet::{Fleet, shares_engine};
-use crate::engine::proxy;
+use crate::engine::{engines, proxy};
 use crate::http::body::{self, HttpResponse};
 use crate::http::error::HttpError;
 

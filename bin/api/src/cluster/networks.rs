@@ -11,13 +11,12 @@ use hyper::{Method, StatusCode};
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 use shoal_api_types::{self as types, NetworkCreate};
-use shoal_core::model::{EngineNetwork, Network, NetworkId, Node, NodeId, is_engine_id};
-use shoal_core::store::State;
+use shoal_model::{EngineNetwork, Network, NetworkId, Node, NodeId, is_engine_id};
 use shoal_runtime_docker::BRIDGE_LABEL;
+use shoal_state::store::State;
 
-use super::COMPOSE_PREFIX;
 use super::objects::{Target, split_node};
-use super::shapes;
+use super::{COMPOSE_PREFIX, shapes};
 use crate::context::Context;
 use crate::convert::network::{
     DRIVER, INGRESS, SCOPE, containers_json, ingress_json, is_cluster_scoped, network_json, network_spec,

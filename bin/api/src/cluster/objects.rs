@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use axum::extract::Request;
 use hyper::Uri;
-use shoal_core::model::Node;
-use shoal_core::store::State;
+use shoal_model::Node;
+use shoal_state::store::State;
 use tower::ServiceExt as _;
 
 use super::{build, events, images, networks, system, volumes};
@@ -66,7 +66,7 @@ pub(super) async fn dispatch(
             networks::inspect(context, &name.join("/"), target, request).await
         }
         ("DELETE", ["networks", name @ ..]) => networks::remove(context, &name.join("/"), request).await,
-        _ => as_node(&context, &path, request).await,
+        _ => as_node(context, &path, request).await,
     }
 }
 

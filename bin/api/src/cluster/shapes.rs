@@ -6,7 +6,7 @@
 use std::sync::LazyLock;
 
 use serde_json::{Value, json};
-use shoal_core::model::Node;
+use shoal_model::Node;
 
 use crate::clock;
 use crate::engine::fleet::{Object, is_manager};

@@ -6,9 +6,9 @@ use std::time::Duration;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
-use shoal_core::model::{ContainerState, Node, NodeState};
-use shoal_core::scheduler::container_strategy;
-use shoal_core::store::State;
+use shoal_control::scheduler::container_strategy;
+use shoal_model::{ContainerState, Node, NodeState};
+use shoal_state::store::State;
 
 use super::events::owner::{self, Owner};
 use super::images::catalog::Catalog;

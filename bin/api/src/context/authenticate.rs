@@ -7,10 +7,10 @@ use hyper::HeaderMap;
 use hyper::header::AUTHORIZATION;
 use parking_lot::Mutex;
 use shoal_actors::api::{Freshness, NodeApi};
-use shoal_core::auth::User;
-use shoal_core::model::Timestamp;
+use shoal_model::Timestamp;
 use shoal_net::limits::{ConcurrencyLimit, RateLimiter};
 use shoal_net::pki::sha256;
+use shoal_state::auth::User;
 use tokio::time::Instant;
 
 use super::sessions::{Host, Sessions, session_in};

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use nix::unistd::Uid;
 use rustls::pki_types::CertificateDer;
-use shoal_core::auth::{Permission, Role, User};
-use shoal_core::model::{AuditKind, AuditRecord, Author};
+use shoal_model::{AuditKind, AuditRecord, Author};
 use shoal_net::pki::sha256;
+use shoal_state::auth::{Permission, Role, User};
 use x509_parser::x509::X509Name;
 
 use super::Context;

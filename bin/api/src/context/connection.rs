@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_actors::api::NodeApi;
-use shoal_core::auth::User;
 use shoal_net::limits::Permit;
 use shoal_net::limits::admission::RemoteHost;
+use shoal_state::auth::User;
 use tokio::sync::{Notify, watch};
 
 use super::authenticate::{Authenticator, Credential};

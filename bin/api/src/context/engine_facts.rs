@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 use tokio::time::Instant;
 
 use crate::http::path::ApiVersion;

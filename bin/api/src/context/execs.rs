@@ -6,7 +6,7 @@
 use std::collections::{HashMap, VecDeque};
 
 use parking_lot::Mutex;
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 
 /// Maximum number of tracked exec instances. The oldest are evicted first.
 const ENTRIES_MAX: usize = 4_096;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::image::LookupError;
-use shoal_core::model::Digest;
+use shoal_agent::image::LookupError;
+use shoal_model::Digest;
 use tokio::time::Instant;
 
 const CACHE_TTL: Duration = Duration::from_secs(60);

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng as _};
 use shoal_actors::api::{Freshness, NodeApi};
-use shoal_core::store::State;
+use shoal_state::store::State;
 use tokio::sync::watch;
 
 pub(crate) use self::authenticate::TOKEN_PREFIX;

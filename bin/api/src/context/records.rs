@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use shoal_core::model::{AuditKind, ObjectId};
-use shoal_core::store::{Command, Write};
+use shoal_model::{AuditKind, ObjectId};
+use shoal_state::store::{Command, Write};
 use tokio::task::JoinHandle;
 
 use super::{Context, WRITE_TIMEOUT};

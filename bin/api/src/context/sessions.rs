@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use hyper::HeaderMap;
 use hyper::header::{COOKIE, HeaderValue};
-use shoal_core::model::AuditKind;
+use shoal_model::AuditKind;
 use shoal_net::limits::RateLimiter;
 use shoal_net::limits::admission::RemoteHost;
 use shoal_net::pki::sha256;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use shoal_core::auth::User;
+use shoal_state::auth::User;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum number of concurrent plans.
@@ -60,7 +60,7 @@ impl PlanQueue {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use shoal_core::auth::Role;
+    use shoal_state::auth::Role;
 
     use super::*;
 

@@ -2,13 +2,11 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use shoal_core::labels::ROTATE_CA;
-use shoal_core::model::{
-    Cluster, Node, NodeId, NodeTrust, RootDigest, RootRotation, RotationStage, Timestamp,
-};
-use shoal_core::root_rotation::awaited;
-use shoal_core::store::{RootChange, State};
+use shoal_model::labels::ROTATE_CA;
+use shoal_model::{Cluster, Node, NodeId, NodeTrust, RootDigest, RootRotation, RotationStage, Timestamp};
 use shoal_net::pki::next_root::{NextRootError, SuppliedRoot, next_root};
+use shoal_state::root_rotation::awaited;
+use shoal_state::store::{RootChange, State};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::clock;

@@ -1,10 +1,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_core::model::limits::{DURATION_MAX, ITEMS_MAX, PLACEMENTS_MAX};
-use shoal_core::model::{ContainerSpec, ContentKind, HOST_GATEWAY, HealthConfig, Ulimit};
-use shoal_core::store::State;
-use shoal_core::template::TEMPLATE_BYTES_MAX;
+use shoal_model::limits::{DURATION_MAX, ITEMS_MAX, PLACEMENTS_MAX};
+use shoal_model::template::TEMPLATE_BYTES_MAX;
+use shoal_model::{ContainerSpec, ContentKind, HOST_GATEWAY, HealthConfig, Ulimit};
+use shoal_state::store::State;
 
 use super::grants::{configs_json, grants, secrets_json};
 use super::mount::{mount, mount_json};

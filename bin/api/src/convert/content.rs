@@ -2,10 +2,10 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use shoal_core::labels::ROTATED_BY;
-use shoal_core::model::limits::LABELS_BYTES_MAX;
-use shoal_core::model::{Content, ContentKind, ContentSpec, Secret};
-use shoal_core::template::check_template;
+use shoal_model::labels::ROTATED_BY;
+use shoal_model::limits::LABELS_BYTES_MAX;
+use shoal_model::template::check_template;
+use shoal_model::{Content, ContentKind, ContentSpec, Secret};
 
 use super::{non_default, small, validate};
 use crate::clock;
@@ -131,7 +131,7 @@ pub(crate) fn content_json(content: &Content) -> types::Content {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::{ContentId, Meta};
+    use shoal_model::{ContentId, Meta};
 
     use super::*;
 

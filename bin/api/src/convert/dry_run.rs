@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 use shoal_api_types::v1;
-use shoal_core::dry_run::{ObjectChange, Prediction, ServicePrediction, TaskChange};
-use shoal_core::model::{NodeId, ObjectId, PortConfig, Service, Slot};
-use shoal_core::store::State;
+use shoal_control::dry_run::{ObjectChange, Prediction, ServicePrediction, TaskChange};
+use shoal_model::{NodeId, ObjectId, PortConfig, Service, Slot};
+use shoal_state::store::State;
 
 use super::node::{node_spec_json, state_name};
 use super::service::{resolved_image_json, spec_json};

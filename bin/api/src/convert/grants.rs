@@ -1,8 +1,8 @@
 //! Converts a service's references to secrets and configs.
 
-use shoal_core::model::limits::ITEMS_MAX;
-use shoal_core::model::{ContentKind, Grant};
-use shoal_core::store::State;
+use shoal_model::limits::ITEMS_MAX;
+use shoal_model::{ContentKind, Grant};
+use shoal_state::store::State;
 
 use super::{check_count, short};
 use crate::http::decode::reject;

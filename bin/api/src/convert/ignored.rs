@@ -5,8 +5,8 @@
 
 use serde_json::Value;
 use shoal_api_types::{ContainerSpec, Mount, NetworkTarget, Placement, Privileges, ServiceSpec, TaskSpec};
-use shoal_core::model::Preference;
-use shoal_core::model::constraint::{Attribute, Constraint};
+use shoal_model::Preference;
+use shoal_model::constraint::{Attribute, Constraint};
 
 use super::validate;
 use crate::http::decode::is_neutral;

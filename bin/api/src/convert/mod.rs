@@ -49,7 +49,7 @@ pub(super) mod docker_names {
     pub(crate) use super::node::state_name as node_state;
     pub(crate) use super::service::update_state_name as update_state;
 
-    pub(crate) fn availability(value: shoal_core::model::Availability) -> String {
+    pub(crate) fn availability(value: shoal_model::Availability) -> String {
         super::validate::availability_name(value).unwrap_or_default()
     }
 }

@@ -1,5 +1,5 @@
-use shoal_core::model::limits::MEMORY_BYTES_MAX;
-use shoal_core::model::{Mount, MountKind};
+use shoal_model::limits::MEMORY_BYTES_MAX;
+use shoal_model::{Mount, MountKind};
 
 use super::{count, name_of, non_default, parse_name, signed};
 use crate::http::error::HttpError;

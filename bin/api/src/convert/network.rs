@@ -5,20 +5,19 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use serde_json::Value;
-use shoal_core::labels::validate_network;
-use shoal_core::model::limits::{ALIASES_BYTES_MAX, LABELS_BYTES_MAX, PLACEMENTS_MAX};
-use shoal_core::model::{
+use shoal_model::labels::validate_network;
+use shoal_model::limits::{ALIASES_BYTES_MAX, LABELS_BYTES_MAX, PLACEMENTS_MAX};
+use shoal_model::{
     EngineNetwork, LocalNetwork, Network, NetworkAttachment, NetworkId, NetworkKind, NetworkSpec, Node,
     NodeId, NodeState, Pool, PortConfig, PortMode, Service, ServiceNetwork, ServiceSpec, Task, TaskNetwork,
     TaskSpec,
 };
-use shoal_core::store::State;
+use shoal_state::store::State;
 
 use super::{check_count, non_default, small, validate};
-use crate::clock;
 use crate::http::decode::reject;
 use crate::http::error::HttpError;
-use crate::lookup;
+use crate::{clock, lookup};
 use shoal_api_types::{
     self as types, ConfigReference, Driver, Ipam, IpamConfig, IpamOptions, NetworkCreate, NetworkTarget,
     SwarmNetwork, SwarmNetworkSpec, VirtualIp, version,

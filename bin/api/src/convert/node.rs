@@ -1,8 +1,8 @@
 use std::net::SocketAddr;
 
-use shoal_core::labels::validate_node;
-use shoal_core::model::limits::LABELS_BYTES_MAX;
-use shoal_core::model::{Node, NodeCondition, NodeDescription, NodeSpec, NodeState, Role};
+use shoal_model::labels::validate_node;
+use shoal_model::limits::LABELS_BYTES_MAX;
+use shoal_model::{Node, NodeCondition, NodeDescription, NodeSpec, NodeState, Role};
 
 use super::resources::generic_json;
 use super::validate::{availability, availability_name};

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use shoal_core::model::{FieldOverride, Notation};
+use shoal_model::{FieldOverride, Notation};
 
 use crate::http::decode::is_neutral;
 use crate::http::error::HttpError;

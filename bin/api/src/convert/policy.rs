@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use shoal_core::model::limits::{DURATION_MAX, PLACEMENTS_MAX};
-use shoal_core::model::{
+use shoal_model::limits::{DURATION_MAX, PLACEMENTS_MAX};
+use shoal_model::{
     FailureAction, Placement, Platform, Preference, RestartCondition, RestartPolicy, UpdateConfig,
     UpdateOrder,
 };

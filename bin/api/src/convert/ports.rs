@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use shoal_core::model::limits::{PORT_NAME_BYTES_MAX, PORTS_MAX};
-use shoal_core::model::{EndpointMode, EndpointSpec, PortConfig, PortMode, Protocol};
+use shoal_model::limits::{PORT_NAME_BYTES_MAX, PORTS_MAX};
+use shoal_model::{EndpointMode, EndpointSpec, PortConfig, PortMode, Protocol};
 
 use super::{check_count, name_of, non_default, parse_name, short};
 use crate::http::error::HttpError;

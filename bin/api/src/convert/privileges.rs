@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
-use shoal_core::model::{Privileges, SeLinux, Seccomp};
+use shoal_model::{Privileges, SeLinux, Seccomp};
 
 use super::{non_default, parse_name};
 use crate::http::decode::reject;

@@ -1,8 +1,8 @@
 //! Hides the confidential values in specs.
 
 use shoal_api_types::{self as types, Driver, Map};
-use shoal_core::auth::HIDDEN;
-use shoal_core::labels::{MIGRATE_STANDBY, URL_LABELS};
+use shoal_model::labels::{MIGRATE_STANDBY, URL_LABELS};
+use shoal_state::auth::HIDDEN;
 
 pub(crate) fn service_spec(spec: &mut types::ServiceSpec) {
     spec.labels.iter_mut().for_each(labels);

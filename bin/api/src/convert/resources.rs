@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
-use shoal_core::model::limits::{GENERIC_MAX, MEMORY_BYTES_MAX, NANO_CPUS_MAX, PIDS_MAX, PLACEMENTS_MAX};
-use shoal_core::model::{self, EngineInfo, ResourceRequirements};
+use shoal_model::limits::{GENERIC_MAX, MEMORY_BYTES_MAX, NANO_CPUS_MAX, PIDS_MAX, PLACEMENTS_MAX};
+use shoal_model::{EngineInfo, ResourceRequirements};
 
 use super::{check_count, count, non_default, signed};
 use crate::http::decode::reject;
@@ -29,7 +29,7 @@ pub(super) fn resources(path: &str, json: Option<Resources>) -> Result<ResourceR
     Ok(ResourceRequirements { limits, reservations })
 }
 
-fn amounts(path: &str, cpus: Option<i64>, memory: Option<i64>) -> Result<model::Resources, HttpError> {
+fn amounts(path: &str, cpus: Option<i64>, memory: Option<i64>) -> Result<shoal_model::Resources, HttpError> {
     let nano_cpus = count(&format!("{path}.NanoCPUs"), cpus, NANO_CPUS_MAX)?;
     if nano_cpus > 0 && nano_cpus < NANO_CPUS_MIN {
         return Err(HttpError::field(
@@ -44,17 +44,17 @@ fn amounts(path: &str, cpus: Option<i64>, memory: Option<i64>) -> Result<model::
             format!("invalid memory value {memory_bytes}: must be at least 4MiB"),
         ));
     }
-    Ok(model::Resources { nano_cpus, memory_bytes, ..model::Resources::default() })
+    Ok(shoal_model::Resources { nano_cpus, memory_bytes, ..shoal_model::Resources::default() })
 }
 
-fn limits(path: &str, json: Limits) -> Result<model::Resources, HttpError> {
+fn limits(path: &str, json: Limits) -> Result<shoal_model::Resources, HttpError> {
     let mut limits = amounts(path, json.nano_cpus, json.memory_bytes)?;
     // As in Docker, -1 means unlimited.
     limits.pids = count(&format!("{path}.Pids"), json.pids.filter(|pids| *pids != -1), PIDS_MAX)?;
     Ok(limits)
 }
 
-fn reservations(path: &str, json: Reservations) -> Result<model::Resources, HttpError> {
+fn reservations(path: &str, json: Reservations) -> Result<shoal_model::Resources, HttpError> {
     let mut reserved = amounts(path, json.nano_cpus, json.memory_bytes)?;
     let generic = json.generic_resources.unwrap_or_default();
     check_count(&format!("{path}.GenericResources"), generic.len(), PLACEMENTS_MAX)?;

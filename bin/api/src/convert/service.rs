@@ -1,18 +1,18 @@
 use std::sync::Arc;
 
 use hyper::Uri;
-use shoal_core::labels::{HostAccess, LabelError, ServiceSettings, URL_LABELS, apply_bind_address_labels};
-use shoal_core::model::limits::{
+use shoal_model::labels::{HostAccess, LabelError, ServiceSettings, URL_LABELS, apply_bind_address_labels};
+use shoal_model::limits::{
     COUNTED_MAX, COUNTED_PER_SLOT_MAX, HOST_PORTS_MAX, NETWORK_ATTACHMENTS_MAX, PLACEMENTS_MAX, REPLICAS_MAX,
     SERVICE_BYTES_MAX,
 };
-use shoal_core::model::{
+use shoal_model::{
     LogDriver, Notation, PortMode, ResolvedImage, RestartPolicy, Service, ServiceMode, ServiceSpec, TaskSpec,
     UpdateConfig, UpdateState, UpdateStatus,
 };
 
-use shoal_core::model::has_latest_spec;
-use shoal_core::store::State;
+use shoal_model::has_latest_spec;
+use shoal_state::store::State;
 
 use super::container::{container, container_json};
 use super::network::{attachments, check_reachable, targets_json, virtual_ips};
@@ -68,7 +68,7 @@ pub(crate) fn service_spec_with_warnings(
     // The lease is how long an at-most-one task may run while its node is disconnected. The store
     // derives it from the labels. Do the same here, or an unchanged service would differ from the
     // stored one.
-    task.lease = shoal_core::labels::lease(&labels);
+    task.lease = shoal_model::labels::lease(&labels);
     let mut spec = ServiceSpec {
         name,
         labels,
@@ -397,7 +397,7 @@ pub(crate) fn insert_defaults(service: &mut types::Service) {
     let restart = task.restart_policy.get_or_insert_with(|| default.clone());
     restart.delay = restart.delay.or(default.delay);
     if let Some(container) = &mut task.container_spec {
-        let grace = shoal_core::model::ContainerSpec::default().stop_grace();
+        let grace = shoal_model::ContainerSpec::default().stop_grace();
         container.stop_grace_period.get_or_insert_with(|| nanos(grace));
         container.dns_config.get_or_insert_default();
     }

@@ -1,9 +1,9 @@
 use std::time::Duration;
 
-use shoal_core::labels::{LABEL_PREFIX, Labels, validate_cluster};
-use shoal_core::model::limits::{LABELS_BYTES_MAX, TASK_HISTORY_MAX};
-use shoal_core::model::{AddressPools, Cluster, ClusterSpec, PoolsError};
-use shoal_core::store::State;
+use shoal_model::labels::{LABEL_PREFIX, Labels, validate_cluster};
+use shoal_model::limits::{LABELS_BYTES_MAX, TASK_HISTORY_MAX};
+use shoal_model::{AddressPools, Cluster, ClusterSpec, PoolsError};
+use shoal_state::store::State;
 
 use super::ca::RootView;
 use super::network::custom_ingress;

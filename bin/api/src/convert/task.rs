@@ -3,18 +3,17 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
-use shoal_core::labels::{TASK_ROLE, TASK_TRAFFIC};
-use shoal_core::model::{EngineInfo, PortConfig, Service, Slot, Task, TaskSpec, TaskState, TaskStatus};
-use shoal_core::orchestrator::hold_reason;
-use shoal_core::storage::pinned_volumes;
-use shoal_core::store::State;
+use shoal_control::orchestrator::hold_reason;
+use shoal_model::labels::{TASK_ROLE, TASK_TRAFFIC};
+use shoal_model::{EngineInfo, PortConfig, Service, Slot, Task, TaskSpec, TaskState, TaskStatus};
+use shoal_state::storage::pinned_volumes;
+use shoal_state::store::State;
 
 use super::network::{attachment_json, ingress_attachment};
-use super::non_default;
 use super::ports::port_json;
-use super::redact;
 use super::resources::generic_json;
 use super::service::task_spec_json;
+use super::{non_default, redact};
 use crate::clock;
 use shoal_api_types::{self as types, ContainerStatus, PortStatus, version};
 

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use shoal_core::model::{NodeId, ServiceId, ServiceSpec, Slot, Task, TaskId};
-use shoal_core::template::{Expansion, NodeAttributes};
+use shoal_model::template::{Expansion, NodeAttributes};
+use shoal_model::{NodeId, ServiceId, ServiceSpec, Slot, Task, TaskId};
 
 use crate::http::error::HttpError;
 
@@ -14,7 +14,7 @@ use crate::http::error::HttpError;
 /// Returns 400 with the name of the invalid field.
 pub(super) fn check(spec: &ServiceSpec) -> Result<(), HttpError> {
     let container = &spec.task.container;
-    if shoal_core::template::templates(container).next().is_none() {
+    if shoal_model::template::templates(container).next().is_none() {
         return Ok(());
     }
     let node =

@@ -3,8 +3,8 @@
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use shoal_core::backup::BackupKey;
-use shoal_core::model::UnlockKey;
+use shoal_model::UnlockKey;
+use shoal_state::backup::BackupKey;
 
 use crate::http::error::HttpError;
 

@@ -1,6 +1,6 @@
 //! Validation of names, signals and image references.
 
-use shoal_core::model::Availability;
+use shoal_model::Availability;
 
 use super::{name_of, parse_name};
 use crate::http::error::HttpError;

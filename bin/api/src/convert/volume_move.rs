@@ -1,9 +1,9 @@
 //! Converts volume moves to JSON.
 
 use shoal_api_types::v1;
-use shoal_core::model::{NodeId, VolumeMove};
-use shoal_core::storage;
-use shoal_core::store::State;
+use shoal_model::{NodeId, VolumeMove};
+use shoal_state::storage;
+use shoal_state::store::State;
 
 use crate::clock;
 

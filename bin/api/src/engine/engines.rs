@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{Method, Request, StatusCode};
-use shoal_core::model::{Node, NodeId};
-use shoal_core::store::State;
+use shoal_model::{Node, NodeId};
+use shoal_state::store::State;
 
 use super::proxy::{self, EngineOf};
 use crate::context::Context;

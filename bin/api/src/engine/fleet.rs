@@ -11,8 +11,8 @@ use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-use shoal_core::model::{Node, NodeId};
-use shoal_core::store::State;
+use shoal_model::{Node, NodeId};
+use shoal_state::store::State;
 use tokio::time::Instant;
 
 use super::engines::{self, LIST_TIMEOUT, Reply};

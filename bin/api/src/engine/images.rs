@@ -1,4 +1,4 @@
-//! Resolves the image of a service revision. `shoal_core::image` has the rules.
+//! Resolves the image of a service revision. `shoal_agent::image` has the rules.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use futures_util::future::join_all;
 use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, StatusCode};
 use serde_json::Value;
-use shoal_core::admission::{ImageFact, ImageLookup};
-use shoal_core::image::{self, LookupError, Refresh, Source};
-use shoal_core::labels::IMAGE_SOURCE;
-use shoal_core::model::{ContainerSpec, EngineImage, NodeState, Reference, ResolvedImage};
-use shoal_core::store::State;
+use shoal_agent::image::{self, LookupError, Refresh, Source};
+use shoal_control::admission::{ImageFact, ImageLookup};
+use shoal_model::labels::IMAGE_SOURCE;
+use shoal_model::{ContainerSpec, EngineImage, NodeState, Reference, ResolvedImage};
+use shoal_state::store::State;
 
 use crate::context::Context;
 use crate::context::lookups::{Key, Lookup};

@@ -14,7 +14,7 @@ use hyper::header::{CONNECTION, EXPECT, HOST, HeaderValue, UPGRADE, USER_AGENT};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use shoal_core::model::NodeId;
+use shoal_model::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::remote;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use hyper::StatusCode;
 use serde::de::DeserializeOwned;
 use shoal_api_types as types;
-use shoal_core::labels::{MIGRATE_RUN, MIGRATE_STANDBY};
-use shoal_core::model::{NetworkSpec, Pool, ServiceSpec};
+use shoal_model::labels::{MIGRATE_RUN, MIGRATE_STANDBY};
+use shoal_model::{NetworkSpec, Pool, ServiceSpec};
 
 use crate::context::Context;
 use crate::http::error::HttpError;

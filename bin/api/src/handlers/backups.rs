@@ -7,9 +7,9 @@ use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use shoal_actors::api::Freshness;
 use shoal_actors::backup::{Backup, BackupFile};
 use shoal_api_types::v1::{self, BACKUP_KEY_HEADER};
-use shoal_core::backup::{self, Awaited, BackupKey, BackupWrite};
-use shoal_core::model::{NodeId, ObjectId};
-use shoal_core::store::{State, Write};
+use shoal_model::{NodeId, ObjectId};
+use shoal_state::backup::{self, Awaited, BackupKey, BackupWrite};
+use shoal_state::store::{State, Write};
 
 use crate::clock;
 use crate::context::Context;

@@ -13,8 +13,8 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 use serde_json::{Map, Value};
 use shoal_actors::api::{ApiError, LocalState};
-use shoal_core::attach::AttachRequest;
-use shoal_core::model::{Attachment, AttachmentId, NetworkRequest, TaskNetwork};
+use shoal_agent::attach::AttachRequest;
+use shoal_model::{Attachment, AttachmentId, NetworkRequest, TaskNetwork};
 use shoal_runtime_docker as runtime;
 
 use super::networks::{inspect_engine_network, reject_cluster_bridge};

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use shoal_core::auth::Permission;
-use shoal_core::labels::stack_of;
-use shoal_core::model::{Content, ContentId, ContentKind, Meta, ObjectId};
-use shoal_core::store::{Expect, State, Write};
+use shoal_model::labels::stack_of;
+use shoal_model::{Content, ContentId, ContentKind, Meta, ObjectId};
+use shoal_state::auth::Permission;
+use shoal_state::store::{Expect, State, Write};
 
 use crate::access::redact;
 use crate::context::Context;

@@ -1,8 +1,8 @@
 //! `/shoal/v1/doctor`: checks of the hosts and of the connections between them.
 
 use hyper::StatusCode;
+use shoal_agent::doctor::{Finding, NodeReport};
 use shoal_api_types::v1;
-use shoal_core::doctor::{Finding, NodeReport};
 
 use crate::context::Context;
 use crate::http::body::{self, HttpResponse};

@@ -13,13 +13,13 @@ use shoal_actors::api::{
     MonitoringApi, NodeApi, PeeringApi,
 };
 use shoal_actors::engine::EngineConnection;
-use shoal_core::attach::AttachRequest;
-use shoal_core::dry_run::object_of;
-use shoal_core::metrics::{Plot, Point};
-use shoal_core::metrics_cache::MetricsCache;
-use shoal_core::model::{Attachment, EngineImage, NodeId, ObjectId, ServiceId, UnlockKey};
-use shoal_core::store::{Command, State, Write};
+use shoal_agent::attach::AttachRequest;
+use shoal_agent::metrics::{Plot, Point};
+use shoal_agent::metrics_cache::MetricsCache;
+use shoal_control::dry_run::object_of;
+use shoal_model::{Attachment, EngineImage, NodeId, ObjectId, ServiceId, UnlockKey};
 use shoal_net::mesh::MeshStats;
+use shoal_state::store::{Command, State, Write};
 
 /// Raft index at which a dry run starts. It makes the versions of planned objects independent of
 /// concurrent commits and distinct from all real versions.

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use hyper::StatusCode;
 use shoal_api_types::v1;
-use shoal_core::model::{Service, TaskId};
-use shoal_core::orchestrator::hold_reason;
-use shoal_core::scheduler::{BranchTasks, Explanation, Filter, NodeVerdict, Score};
-use shoal_core::storage::pinned_volumes;
-use shoal_core::store::State;
+use shoal_control::orchestrator::hold_reason;
+use shoal_control::scheduler::{BranchTasks, Explanation, Filter, NodeVerdict, Score};
+use shoal_model::{Service, TaskId};
+use shoal_state::storage::pinned_volumes;
+use shoal_state::store::State;
 
 use super::services;
 use crate::context::Context;

@@ -7,8 +7,8 @@ use axum::body::Body;
 use hyper::http::uri::PathAndQuery;
 use hyper::{Request, Response, StatusCode, Uri};
 use serde_json::{Value, json};
-use shoal_core::model::{AuditKind, NodeId, ObjectId, Task, TaskId};
-use shoal_core::store::State;
+use shoal_model::{AuditKind, NodeId, ObjectId, Task, TaskId};
+use shoal_state::store::State;
 
 use crate::context::Context;
 use crate::context::execs::RemoteExec;
@@ -259,8 +259,8 @@ pub(crate) fn renamed(uri: &Uri, id: &str) -> Result<Uri, HttpError> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::{ContainerStatus, ServiceId, Slot, TaskSpec, TaskStatus};
-    use shoal_core::store::{Command, Write};
+    use shoal_model::{ContainerStatus, ServiceId, Slot, TaskSpec, TaskStatus};
+    use shoal_state::store::{Command, Write};
 
     use super::*;
 

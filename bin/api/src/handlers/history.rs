@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hyper::StatusCode;
+use shoal_agent::metrics::{Plot, Point, Subject};
 use shoal_api_types::v1;
-use shoal_core::auth::Permission;
-use shoal_core::metrics::{Plot, Point, Subject};
-use shoal_core::model::{AuditRecord, Metric, ObjectId, StopRecord, Task, Timestamp};
-use shoal_core::store::State;
+use shoal_model::{AuditRecord, Metric, ObjectId, StopRecord, Task, Timestamp};
+use shoal_state::auth::Permission;
+use shoal_state::store::State;
 
 use super::{nodes, services, tasks};
 use crate::clock;

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
+use shoal_agent::mesh::{Route, RouteNetwork};
 use shoal_api_types::v1;
-use shoal_core::mesh::{Route, RouteNetwork};
-use shoal_core::model::{PortMode, Service, Task, TaskState};
-use shoal_core::store::State;
-use shoal_core::traffic::receives_traffic;
+use shoal_model::{PortMode, Service, Task, TaskState};
+use shoal_state::store::State;
+use shoal_state::traffic::receives_traffic;
 
 use super::services;
 use crate::context::Context;
@@ -86,7 +86,7 @@ fn health(task: &Task) -> &'static str {
 mod tests {
     use std::sync::Arc;
 
-    use shoal_core::model::{ContainerFault, ContainerStatus, ServiceId, Slot, TaskId, TaskStatus};
+    use shoal_model::{ContainerFault, ContainerStatus, ServiceId, Slot, TaskId, TaskStatus};
 
     use super::*;
 

@@ -7,10 +7,10 @@ use hyper::{Request, Response, StatusCode};
 use serde::Deserialize as _;
 use serde_json::Value;
 use shoal_actors::api::ApiError;
-use shoal_core::labels::MIGRATE_RUN;
-use shoal_core::model::{Cluster, EngineNetwork, Network, NetworkId, NetworkKind, NetworkSpec, ObjectId};
-use shoal_core::store::{Expect, State, Write};
+use shoal_model::labels::MIGRATE_RUN;
+use shoal_model::{Cluster, EngineNetwork, Network, NetworkId, NetworkKind, NetworkSpec, ObjectId};
 use shoal_runtime_docker::BRIDGE_LABEL;
+use shoal_state::store::{Expect, State, Write};
 
 use crate::context::{Context, Snapshot};
 use crate::convert::network::{

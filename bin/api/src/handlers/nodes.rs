@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use shoal_core::model::{Node, NodeId, NodeSpec, NodeState, ObjectId, Role};
-use shoal_core::store::{Expect, State, Write};
-use shoal_core::voters;
+use shoal_model::{Node, NodeId, NodeSpec, NodeState, ObjectId, Role};
+use shoal_state::store::{Expect, State, Write};
+use shoal_state::voters;
 
 use crate::context::Context;
 use crate::convert::{NodeView, RootView, node_json, node_spec};

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use hyper::StatusCode;
+use shoal_agent::metrics::Sample;
+use shoal_agent::metrics_cache::MetricsCache;
 use shoal_api_types::v1;
-use shoal_core::metrics::Sample;
-use shoal_core::metrics_cache::MetricsCache;
-use shoal_core::model::{Metric, Node, NodeId, NodeState, Service, Slot};
-use shoal_core::store::State;
+use shoal_model::{Metric, Node, NodeId, NodeState, Service, Slot};
+use shoal_state::store::State;
 
 use crate::clock;
 use crate::context::Context;

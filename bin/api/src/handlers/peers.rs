@@ -7,12 +7,12 @@ use std::time::Duration;
 use hyper::StatusCode;
 use shoal_actors::peering::PeerStatus;
 use shoal_api_types::v1;
-use shoal_core::catalog;
-use shoal_core::grants::Grants;
-use shoal_core::model::{AuditKind, ObjectId, is_datacenter_name};
-use shoal_core::peering::{self, Invitation, PeerWrite, PeeringError, Profile};
-use shoal_core::store::{State, Write};
+use shoal_model::grants::Grants;
+use shoal_model::{AuditKind, ObjectId, is_datacenter_name};
 use shoal_net::pki::peer::{ParsePeerTokenError, PeerToken, secret_digest};
+use shoal_state::catalog;
+use shoal_state::peering::{self, Invitation, PeerWrite, PeeringError, Profile};
+use shoal_state::store::{State, Write};
 
 use super::tokens::parse_lifetime;
 use crate::clock;

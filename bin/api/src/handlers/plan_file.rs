@@ -11,8 +11,8 @@ use base64::engine::general_purpose::STANDARD;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use serde::{Deserialize, Serialize};
-use shoal_core::model::{Cluster, ObjectId};
-use shoal_core::store::{Command, State};
+use shoal_model::{Cluster, ObjectId};
+use shoal_state::store::{Command, State};
 use shoal_wire::codec;
 
 use crate::http::error::HttpError;

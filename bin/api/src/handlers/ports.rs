@@ -3,8 +3,8 @@
 
 use hyper::StatusCode;
 use shoal_api_types::v1;
-use shoal_core::labels::format_bind_address;
-use shoal_core::model::Protocol;
+use shoal_model::Protocol;
+use shoal_model::labels::format_bind_address;
 use shoal_net::mesh::PortStats;
 
 use crate::context::Context;

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
-use shoal_core::model::{ObjectId, Timestamp};
-use shoal_core::store::{Expect, Write};
+use shoal_model::{ObjectId, Timestamp};
 use shoal_runtime_docker::BRIDGE_LABEL;
+use shoal_state::store::{Expect, Write};
 
 use super::networks::{is_used, query_engine, read};
 use crate::clock;

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use hyper::StatusCode;
 use shoal_actors::api::ApiError;
 use shoal_api_types::v1;
-use shoal_core::auth::RemoteApi;
-use shoal_core::model::{ObjectId, PortConfig};
-use shoal_core::store::{Expect, State, Write};
+use shoal_model::{ObjectId, PortConfig};
+use shoal_state::auth::RemoteApi;
+use shoal_state::store::{Expect, State, Write};
 
 use crate::context::Context;
 use crate::convert::pem;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use shoal_api_types::v1;
-use shoal_core::labels::Schedule;
-use shoal_core::model::{ScheduleStatus, ScheduledRun, Service, SkippedRuns, Slot, TaskState, Timestamp};
-use shoal_core::store::State;
+use shoal_model::labels::Schedule;
+use shoal_model::{ScheduleStatus, ScheduledRun, Service, SkippedRuns, Slot, TaskState, Timestamp};
+use shoal_state::store::State;
 
 use super::services;
 use crate::clock;

@@ -1,18 +1,18 @@
-//! `/services`. [`shoal_core::admission`] has the rules for creating and changing them.
+//! `/services`. [`shoal_control::admission`] has the rules for creating and changing them.
 
 use std::sync::Arc;
 
 use hyper::{HeaderMap, StatusCode};
 use shoal_api_types as types;
 use shoal_api_types::{ServiceCreated, ServiceStatus, ServiceUpdated};
-use shoal_core::admission::{AdmissionError, Base, Facts, ImageFact, ServiceRequest, Target, Update, admit};
-use shoal_core::auth::Permission;
-use shoal_core::labels::{UPDATE_PROMOTE, stack_of};
-use shoal_core::model::{
-    ObjectId, Promote, RegistryAuth, Secret, Service, ServiceId, ServiceMode, ServiceSpec,
+use shoal_control::admission::{
+    AdmissionError, Base, Facts, ImageFact, ServiceRequest, Target, Update, admit,
 };
-use shoal_core::orchestrator::{TaskCounts, task_counts};
-use shoal_core::store::{Expect, State, Write};
+use shoal_control::orchestrator::{TaskCounts, task_counts};
+use shoal_model::labels::{UPDATE_PROMOTE, stack_of};
+use shoal_model::{ObjectId, Promote, RegistryAuth, Secret, Service, ServiceId, ServiceMode, ServiceSpec};
+use shoal_state::auth::Permission;
+use shoal_state::store::{Expect, State, Write};
 
 use crate::access::redact;
 use crate::context::{Context, Snapshot};

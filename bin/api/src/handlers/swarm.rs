@@ -3,11 +3,11 @@
 use hyper::StatusCode;
 use shoal_actors::api::{ApiError, InitOptions, JoinOptions, LocalState};
 use shoal_api_types::JoinTokens;
-use shoal_core::auth::{HIDDEN, Permission};
-use shoal_core::catalog;
-use shoal_core::labels::DATACENTER;
-use shoal_core::model::{Cluster, ClusterSpec, ContentId, ObjectId, UnlockKey};
-use shoal_core::store::{Expect, Write};
+use shoal_model::labels::DATACENTER;
+use shoal_model::{Cluster, ClusterSpec, ContentId, ObjectId, UnlockKey};
+use shoal_state::auth::{HIDDEN, Permission};
+use shoal_state::catalog;
+use shoal_state::store::{Expect, Write};
 
 use crate::clock;
 use crate::context::Context;

@@ -6,7 +6,8 @@ use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue, TRANS
 use hyper::{HeaderMap, Method, Response, StatusCode};
 use serde_json::{Value, json};
 use shoal_actors::api::{Local, LocalState};
-use shoal_core::model::{Role, constraint::normalize_arch};
+use shoal_model::Role;
+use shoal_model::constraint::normalize_arch;
 
 use crate::context::Context;
 use crate::convert::{RootView, cluster_info, ignored_settings, root_warnings};
@@ -196,7 +197,7 @@ fn swarm_info(context: &Context, local: &Local) -> SwarmInfo {
     };
     if local.state != LocalState::Inactive {
         let peer = |(id, addr): &(_, String)| Peer {
-            node_id: Some(shoal_core::model::NodeId::to_string(id)),
+            node_id: Some(shoal_model::NodeId::to_string(id)),
             addr: Some(addr.clone()),
         };
         info.remote_managers = Some(local.managers.iter().map(peer).collect());

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use axum::extract::Request;
 use hyper::Uri;
 use serde_json::Value;
-use shoal_core::auth::Permission;
-use shoal_core::model::Task;
-use shoal_core::store::State;
+use shoal_model::Task;
 use shoal_runtime_docker::json::fold;
+use shoal_state::auth::Permission;
+use shoal_state::store::State;
 
 use crate::access::stack_of_task;
 use crate::context::Context;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use shoal_core::model::{Service, ServiceId, Task, TaskState, has_latest_spec};
-use shoal_core::orchestrator::outdated;
-use shoal_core::store::State;
+use shoal_control::orchestrator::outdated;
+use shoal_model::{Service, ServiceId, Task, TaskState, has_latest_spec};
+use shoal_state::store::State;
 
 use super::{nodes, services};
 use crate::access::redact;
@@ -62,7 +62,7 @@ pub(crate) async fn inspect(context: &Context, id: &str) -> Result<HttpResponse,
 struct TaskFilter<'a> {
     filters: &'a Filters,
     services: Option<BTreeSet<ServiceId>>,
-    nodes: Option<BTreeSet<shoal_core::model::NodeId>>,
+    nodes: Option<BTreeSet<shoal_model::NodeId>>,
     desired: BTreeSet<TaskState>,
     up_to_date: bool,
 }

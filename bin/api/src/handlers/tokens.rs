@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use shoal_api_types::v1;
-use shoal_core::auth::{self, Token, TokenError, TokenWrite};
-use shoal_core::grants::Grants;
-use shoal_core::model::ObjectId;
-use shoal_core::store::{State, Write};
-use shoal_core::units;
+use shoal_model::grants::Grants;
+use shoal_model::{ObjectId, units};
 use shoal_net::pki::sha256;
+use shoal_state::auth::{self, Token, TokenError, TokenWrite};
+use shoal_state::store::{State, Write};
 
 use crate::clock;
 use crate::context::Context;

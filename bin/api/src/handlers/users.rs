@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use hyper::StatusCode;
 use shoal_api_types::v1;
-use shoal_core::auth::{self, AUDIT_RECORDS_MAX, Permission, Role, Token, TokenWrite, User};
-use shoal_core::grants::Grants;
-use shoal_core::model::{AuditKind, ObjectId};
-use shoal_core::store::{State, Write};
+use shoal_model::grants::Grants;
+use shoal_model::{AuditKind, ObjectId};
 use shoal_net::pki::sha256;
+use shoal_state::auth::{self, AUDIT_RECORDS_MAX, Permission, Role, Token, TokenWrite, User};
+use shoal_state::store::{State, Write};
 
 use super::events::parse_time;
 use super::remote::remote_json;

@@ -9,10 +9,10 @@ use http_body_util::BodyExt as _;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use shoal_api_types::v1;
-use shoal_core::model::{BoxFuture, MoveId, MoveWrite};
-use shoal_core::storage::{DataReader, DataWriter, VolumeError};
-use shoal_core::store::Write;
-use shoal_core::volume_moves::{MoveError, MoveRequest, cancel_moves, plan_moves};
+use shoal_control::volume_moves::{MoveError, MoveRequest, cancel_moves, plan_moves};
+use shoal_model::{BoxFuture, MoveId, MoveWrite};
+use shoal_state::storage::{DataReader, DataWriter, VolumeError};
+use shoal_state::store::Write;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

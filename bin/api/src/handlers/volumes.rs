@@ -3,9 +3,9 @@
 
 use hyper::StatusCode;
 use shoal_api_types::v1;
-use shoal_core::model::{Availability, Node, NodeId, NodeState, VolumeScope};
-use shoal_core::storage::{self, PinError, PinRequest, VolumeStatus, VolumeSummary};
-use shoal_core::store::{State, Write};
+use shoal_model::{Availability, Node, NodeId, NodeState, VolumeScope};
+use shoal_state::storage::{self, PinError, PinRequest, VolumeStatus, VolumeSummary};
+use shoal_state::store::{State, Write};
 
 use super::{nodes, services};
 use crate::clock;

@@ -9,7 +9,7 @@ use rcgen::{
     IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 use rustls::pki_types::CertificateDer;
-use shoal_core::model::{ClusterId, RootCa, Secret};
+use shoal_model::{ClusterId, RootCa, Secret};
 use time::{Duration, OffsetDateTime};
 
 use super::error::HttpError;

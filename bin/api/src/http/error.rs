@@ -3,11 +3,11 @@
 use axum::response::{IntoResponse, Response};
 use hyper::StatusCode;
 use shoal_actors::api::ApiError;
-use shoal_core::admission::AdmissionError;
-use shoal_core::labels::LabelError;
-use shoal_core::model::ObjectId;
-use shoal_core::store::ApplyError;
+use shoal_control::admission::AdmissionError;
+use shoal_model::ObjectId;
+use shoal_model::labels::LabelError;
 use shoal_runtime_docker::json::AmbiguousKey;
+use shoal_state::store::ApplyError;
 
 /// An error response: a status code and a `{"message": …}` body.
 ///

@@ -11,9 +11,8 @@ use hyper::header::{
     CACHE_CONTROL, CONNECTION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE,
 };
 use hyper::{Method, StatusCode, Uri};
-use shoal_core::auth::Permission;
-use shoal_core::grants;
-use shoal_core::model::AuditKind;
+use shoal_model::{AuditKind, grants};
+use shoal_state::auth::Permission;
 use tokio::sync::oneshot;
 
 use crate::access::rules::{self, Rule};

@@ -7,7 +7,7 @@
 use axum::Router;
 use axum::extract::{FromRequest as _, Request};
 use hyper::{Method, Uri};
-use shoal_core::model::ContentKind;
+use shoal_model::ContentKind;
 
 use crate::cluster::containers::{explain_existing, explain_request};
 use crate::context::extract::{Call, Ctx};
@@ -20,8 +20,7 @@ use crate::handlers::{
 };
 use crate::http::body::HttpResponse;
 use crate::http::error::HttpError;
-use crate::http::path::RequestPath;
-use crate::http::path::target;
+use crate::http::path::{RequestPath, target};
 use crate::http::query::Query;
 use crate::http::routes::{Routes, delete, get, post};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::pki_types::PrivateKeyDer;
-use shoal_core::model::RootCa;
+use shoal_model::RootCa;
 use shoal_net::limits::LogLimit;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

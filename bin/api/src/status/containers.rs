@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use shoal_api_types::v1;
-use shoal_core::labels::format_bind_address;
-use shoal_core::model::{ClusterContainer, ContainerHealth, PortConfig};
-use shoal_core::store::State;
+use shoal_model::labels::format_bind_address;
+use shoal_model::{ClusterContainer, ContainerHealth, PortConfig};
+use shoal_state::store::State;
 
 use super::node_name;
 use crate::convert::port_json;

@@ -4,11 +4,12 @@
 mod containers;
 mod problems;
 
-use shoal_core::metrics_cache::MetricsCache;
-use shoal_core::model::{Availability, Metric, Node, NodeState, Role, Service, ServiceMode, Task, TaskState};
-use shoal_core::orchestrator::{TaskCounts, task_counts};
-use shoal_core::store::State;
-use shoal_core::units;
+use shoal_agent::metrics_cache::MetricsCache;
+use shoal_control::orchestrator::{TaskCounts, task_counts};
+use shoal_model::{
+    Availability, Metric, Node, NodeState, Role, Service, ServiceMode, Task, TaskState, units,
+};
+use shoal_state::store::State;
 
 pub use self::containers::describe_container;
 pub(crate) use self::containers::describe_containers;

@@ -1,14 +1,14 @@
 //! Collects the cluster's current problems, most severe first.
 
-use shoal_core::heal::is_paused_for_disk;
-use shoal_core::metrics::Subject;
-use shoal_core::metrics_cache::{MetricsCache, is_silenced};
-use shoal_core::model::{
+use shoal_agent::metrics::Subject;
+use shoal_agent::metrics_cache::{MetricsCache, is_silenced};
+use shoal_control::heal::is_paused_for_disk;
+use shoal_control::orchestrator::{TaskCounts, hold_reason, task_counts};
+use shoal_model::units::format_size_floor;
+use shoal_model::{
     Metric, Node, NodeId, NodeState, Role, RollbackCause, Service, Task, TaskState, UpdateState,
 };
-use shoal_core::orchestrator::{TaskCounts, hold_reason, task_counts};
-use shoal_core::store::{State, StateUsage};
-use shoal_core::units::format_size_floor;
+use shoal_state::store::{State, StateUsage};
 
 use crate::convert::join_reasons;
 

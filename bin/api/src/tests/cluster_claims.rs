@@ -1,8 +1,8 @@
 //! Tests of the cluster endpoint with nodes whose claims are false, outdated or missing.
 
 use serde_json::{Value, json};
-use shoal_core::model::*;
-use shoal_core::store::Write;
+use shoal_model::*;
+use shoal_state::store::Write;
 
 use super::cluster_containers::{Engine, Fixture, WORKER};
 use super::fake::OWN;

@@ -11,8 +11,8 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use shoal_api::{ApiListener, ServeOptions};
-use shoal_core::model::ObjectId;
-use shoal_core::model::*;
+use shoal_model::ObjectId;
+use shoal_model::*;
 
 use super::fake::{Fake, OWN};
 use super::harness::{Reply, Server, filters};
@@ -439,7 +439,7 @@ async fn name_on_another_node_is_not_taken_for_an_id_prefix() {
 async fn worker_cannot_take_the_id_of_a_pending_container() {
     let fixture = Fixture::new().await;
     let web = ClusterContainer { name: "web".into(), ..ClusterContainer::default() };
-    fixture.fake.apply(vec![shoal_core::store::ContainerChange::Create(Box::new(web.clone())).to(&web)]);
+    fixture.fake.apply(vec![shoal_state::store::ContainerChange::Create(Box::new(web.clone())).to(&web)]);
     fixture.worker.on("GET /containers/json", 200, json!([{"Id": web.public_id(), "Names": ["/junk"]}]));
     assert_eq!(fixture.names(json!({})).await, ["/web"]);
 }
@@ -468,7 +468,7 @@ async fn unrecorded_volume_is_never_replaced_by_another_of_its_name() {
     assert_eq!(fixture.fake.now().cluster_volumes().count(), 0);
     assert_eq!(fixture.post("/containers/create", mounting("new", &[])).await.status, 503);
     assert_eq!(fixture.post("/volumes/create", json!({"Name": "new"})).await.status, 503);
-    let report = shoal_core::store::Write::NodeVolumes { node: WORKER, added: vec![], removed: vec![] };
+    let report = shoal_state::store::Write::NodeVolumes { node: WORKER, added: vec![], removed: vec![] };
     fixture.fake.apply(vec![report]);
     fixture.create("third", mounting("new", &[])).await;
 }

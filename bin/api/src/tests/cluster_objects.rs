@@ -5,8 +5,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use shoal_api::{ApiListener, ServeOptions};
-use shoal_core::model::*;
-use shoal_core::store::{ContainerChange, Write};
+use shoal_model::*;
+use shoal_state::store::{ContainerChange, Write};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixListener;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use shoal_core::model::Attachment;
+use shoal_model::Attachment;
 
 use super::fake::{Fake, OWN};
 use super::harness::{Reply, Server};

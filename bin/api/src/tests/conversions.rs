@@ -7,8 +7,8 @@ use std::time::Duration;
 use proptest::collection::{btree_map, vec};
 use proptest::option;
 use proptest::prelude::*;
-use shoal_core::model::*;
-use shoal_core::store::{Command, State, Write};
+use shoal_model::*;
+use shoal_state::store::{Command, State, Write};
 
 use crate::convert::network::{network_json, network_spec};
 use crate::convert::{service_json, service_spec, swarm_spec};

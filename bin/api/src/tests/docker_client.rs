@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Output;
 
-use shoal_core::model::{NodeId, NodeState, Role};
+use shoal_model::{NodeId, NodeState, Role};
 
 use super::fake::{Fake, OWN};
 use super::harness::Server;

@@ -9,11 +9,11 @@ use proptest::prelude::*;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
-use shoal_core::model::*;
-use shoal_core::orchestrator::Orchestrator;
-use shoal_core::plan::Plan;
-use shoal_core::scheduler::Scheduler;
-use shoal_core::store::{Command, State, Write};
+use shoal_control::orchestrator::Orchestrator;
+use shoal_control::scheduler::Scheduler;
+use shoal_model::*;
+use shoal_state::plan::Plan;
+use shoal_state::store::{Command, State, Write};
 
 use super::allocator::peak_bytes;
 use crate::convert::network::network_spec;
@@ -428,7 +428,7 @@ fn extreme_swarm_node_network_values_are_rejected_or_cheap() {
                         JoinTokens { worker: String::new(), manager: String::new() },
                     );
                     let id = ClusterId::from_u128(1);
-                    Write::Cluster(Box::new(shoal_core::model::Cluster {
+                    Write::Cluster(Box::new(shoal_model::Cluster {
                         meta: Meta::default(),
                         id,
                         spec,

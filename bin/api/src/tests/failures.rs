@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use shoal_core::model::{
+use shoal_model::{
     AuditRecord, NodeId, NodeState, NodeStatus, ObjectId, Role, StopRecord, TaskId, TaskState, TaskStatus,
 };
-use shoal_core::store::Write;
+use shoal_state::store::Write;
 
 use super::fake::{Fake, OWN};
 use super::harness::{Reply, Server};

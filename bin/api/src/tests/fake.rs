@@ -13,16 +13,16 @@ use shoal_actors::api::{
     InitOptions, JoinOptions, Local, LocalState, MonitoringApi, NodeApi, PeeringApi,
 };
 use shoal_actors::engine::EngineConnection;
-use shoal_core::attach::{self, AttachError, AttachRequest};
-use shoal_core::metrics::{Plot, Point, Sample};
-use shoal_core::metrics_cache::{MetricsCache, NodeMetrics};
-use shoal_core::model::*;
-use shoal_core::model::{EngineImage, Metric, ServiceId};
-use shoal_core::root_rotation::next_step;
-use shoal_core::scheduler::Scheduler;
-use shoal_core::store::{Command, ContainerChange, Event, State, Write};
+use shoal_agent::attach::{self, AttachError, AttachRequest};
+use shoal_agent::metrics::{Plot, Point, Sample};
+use shoal_agent::metrics_cache::{MetricsCache, NodeMetrics};
+use shoal_control::scheduler::Scheduler;
+use shoal_model::*;
+use shoal_model::{EngineImage, Metric, ServiceId};
 use shoal_net::mesh::{MeshStats, PortStats};
 use shoal_net::pki::ca::{CertificateAuthority, ROOT_VALIDITY};
+use shoal_state::root_rotation::next_step;
+use shoal_state::store::{Command, ContainerChange, Event, State, Write};
 use tokio::sync::{Barrier, broadcast, watch};
 
 /// Faults that tests can inject.

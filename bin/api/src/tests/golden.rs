@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use shoal_core::model::*;
-use shoal_core::store::State;
+use shoal_model::*;
+use shoal_state::store::State;
 
 use crate::convert::service_spec;
 use crate::http::decode::decode;

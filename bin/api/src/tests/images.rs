@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use shoal_core::model::{Digest, EngineImage, NodeId, NodeState, Role};
+use shoal_model::{Digest, EngineImage, NodeId, NodeState, Role};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixListener;
 

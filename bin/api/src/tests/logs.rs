@@ -1,7 +1,7 @@
 //! Tests logs and exec for tasks on other nodes, using mock engines.
 
 use serde_json::json;
-use shoal_core::model::{NodeId, NodeState, Role};
+use shoal_model::{NodeId, NodeState, Role};
 
 use super::fake::{Fake, OWN};
 use super::harness::Server;

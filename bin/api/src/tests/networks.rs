@@ -1,8 +1,8 @@
 //! Tests for cluster networks and their interaction with engine networks.
 
 use serde_json::{Value, json};
-use shoal_core::model::{NetworkKind, TaskState};
-use shoal_core::store::Write;
+use shoal_model::{NetworkKind, TaskState};
+use shoal_state::store::Write;
 
 use super::fake::{Fake, OWN};
 use super::harness::{Reply, Server, filters};

@@ -1,11 +1,11 @@
 //! Tests for `/shoal/v1/overview`, which `shoal top` displays.
 
 use serde_json::json;
-use shoal_core::model::{
+use shoal_model::{
     ClusterContainer, ContainerId, NodeId, NodeState, PortConfig, Role, TaskState, TaskStatus, Timestamp,
     UpdateState, UpdateStatus,
 };
-use shoal_core::store::{ContainerChange, Write};
+use shoal_state::store::{ContainerChange, Write};
 
 use super::fake::Fake;
 use super::harness::Server;

@@ -1,8 +1,8 @@
 //! Tests for creating, saving and applying plans, and for rejecting stale or altered ones.
 
 use serde_json::{Value, json};
-use shoal_core::model::{ClusterContainer, ClusterContainerSpec, CreateRequest, NodeId, NodeState, Role};
-use shoal_core::store::ContainerChange;
+use shoal_model::{ClusterContainer, ClusterContainerSpec, CreateRequest, NodeId, NodeState, Role};
+use shoal_state::store::ContainerChange;
 
 use super::fake::{Fake, OWN};
 use super::harness::{Reply, Server};
@@ -174,7 +174,7 @@ async fn plans_of_node_loss_and_removal_list_the_containers_of_the_node() {
     let (fake, server) = two_nodes().await;
     for (number, name, reschedule_request) in [(1, "db", None), (2, "web", Some(CreateRequest::default()))] {
         let spec = ClusterContainerSpec { reschedule_request, ..Default::default() }.into();
-        let id = shoal_core::model::ContainerId::from_u128(number);
+        let id = shoal_model::ContainerId::from_u128(number);
         let container = ClusterContainer { id, name: name.into(), spec, ..Default::default() };
         let changes = [
             ContainerChange::Create(Box::new(container.clone())),

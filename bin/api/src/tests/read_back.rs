@@ -1,8 +1,8 @@
 //! Tests that service specs are returned exactly as Docker Swarm returns them.
 
 use serde_json::{Value, json};
-use shoal_core::model::{Timestamp, UpdateFailure, UpdateState, UpdateStatus};
-use shoal_core::store::Write;
+use shoal_model::{Timestamp, UpdateFailure, UpdateState, UpdateStatus};
+use shoal_state::store::Write;
 
 use super::fake::Fake;
 use super::harness::Server;
@@ -111,7 +111,7 @@ async fn unchanged_spec_keeps_the_rollback_target() {
     let (first, spec) = (inspect(&server, "db").await, constrained(&["node.role==manager"]));
     update(&server, "db", "", &spec).await.unwrap();
     let id = fake.now().service_named("db").unwrap().id;
-    let failure = UpdateFailure::TaskFailed(shoal_core::model::TaskId::from_u128(1));
+    let failure = UpdateFailure::TaskFailed(shoal_model::TaskId::from_u128(1));
     for (state, expected) in [
         (UpdateState::Updating, json!("updating")),
         (UpdateState::Completed, json!("completed")),
@@ -128,7 +128,7 @@ async fn constraint_conflict_is_rejected_for_spec_without_notation() {
     let fake = Fake::manager();
     let server = Server::start(&fake, None).await;
     create(&server, "services", &constrained(&["node.hostname == a"])).await;
-    let mut service = shoal_core::model::Service::clone(fake.now().service_named("db").unwrap());
+    let mut service = shoal_model::Service::clone(fake.now().service_named("db").unwrap());
     service.spec.task.remove_notation();
     fake.apply(vec![Write::ServiceSpec(service.id, service.spec)]);
 

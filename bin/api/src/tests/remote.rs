@@ -1,7 +1,7 @@
 //! Tests that responses and container IDs from a compromised worker cannot mislead a manager.
 
-use shoal_core::model::{ContainerStatus, NodeId, ObjectId, TaskStatus};
-use shoal_core::store::Write;
+use shoal_model::{ContainerStatus, NodeId, ObjectId, TaskStatus};
+use shoal_state::store::Write;
 use tokio::io::AsyncWriteExt as _;
 
 use super::fake::{Fake, OWN};
@@ -117,7 +117,7 @@ async fn worker_cannot_hijack_local_exec_id() {
 async fn exec_archive_and_export_are_recorded_in_the_history() {
     let (server, _here, mut there, fake) = two_nodes().await;
     let task = fake.now().tasks_of_node(OTHER).next().unwrap().clone();
-    fake.apply(vec![Write::audit(ObjectId::Cluster, shoal_core::model::AuditRecord::by_cluster("upgraded"))]);
+    fake.apply(vec![Write::audit(ObjectId::Cluster, shoal_model::AuditRecord::by_cluster("upgraded"))]);
     for (method, action, expected) in [
         ("POST", "exec", "ran a command in NAME"),
         ("GET", "%61rchive?path=/run/secrets", r#"copied files from NAME: "/run/secrets""#),

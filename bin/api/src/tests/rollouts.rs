@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use shoal_core::model::{Promotion, Rollout, RolloutStage, Timestamp, UpdateState, UpdateStatus};
-use shoal_core::store::Write;
+use shoal_model::{Promotion, Rollout, RolloutStage, Timestamp, UpdateState, UpdateStatus};
+use shoal_state::store::Write;
 
 use super::docker_client::{docker_missing, run};
 use super::failures;

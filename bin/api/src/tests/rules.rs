@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use shoal_core::model::{NodeId, NodeState, Role};
-use shoal_core::store::Write;
+use shoal_model::{NodeId, NodeState, Role};
+use shoal_state::store::Write;
 
 use super::fake::{Fake, OWN, of_root};
 use super::harness::{Server, filters};
@@ -400,7 +400,7 @@ async fn concurrent_demotions_succeed_until_one_manager_is_left() {
     for (id, name) in [(2, "host2"), (3, "host3"), (4, "host4")] {
         fake.add_node(NodeId::from_u128(id), name, Role::Manager, NodeState::Ready);
     }
-    let demote = |id| Some(Write::NodeSpec(NodeId::from_u128(id), shoal_core::model::NodeSpec::default()));
+    let demote = |id| Some(Write::NodeSpec(NodeId::from_u128(id), shoal_model::NodeSpec::default()));
     fake.faults(|faults| faults.concurrent_write = demote(4));
     assert_eq!(set_role(&server, "host3", "worker").await.status, 200);
     fake.faults(|faults| faults.concurrent_write = demote(2));

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use serde_json::Value;
-use shoal_core::model::ContentKind;
+use shoal_model::ContentKind;
 
 use super::fake::Fake;
 use super::harness::Server;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use shoal_core::model::{NodeId, NodeState, NodeStatus, Role};
-use shoal_core::store::Write;
+use shoal_model::{NodeId, NodeState, NodeStatus, Role};
+use shoal_state::store::Write;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 

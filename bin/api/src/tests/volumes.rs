@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use shoal_core::model::{NodeId, ServiceId, Slot, Task, TaskId, TaskState, VolumeCopy, VolumeScope};
-use shoal_core::store::Write;
+use shoal_model::{NodeId, ServiceId, Slot, Task, TaskId, TaskState, VolumeCopy, VolumeScope};
+use shoal_state::store::Write;
 
 use super::failures::{OTHER, cluster, create, down, spec, update};
 use super::fake::{Fake, OWN};
@@ -79,14 +79,14 @@ async fn pinning_volume_resolves_conflict_between_copies() {
     let volume = inspect(&server).await;
     assert_eq!(volume["Status"], "conflict");
     assert!(volume["Message"].as_str().unwrap().contains("shoal volume pin data NODE"), "{volume}");
-    assert!(shoal_core::storage::waits_for_volume(&fake.now(), &task));
+    assert!(shoal_state::storage::waits_for_volume(&fake.now(), &task));
 
     let pinned = pin(&server, "data", json!({"Node": "host2"})).await.json();
     assert_eq!([&pinned["Restarting"], &pinned["Warnings"]], [&json!([]); 2]);
     assert_eq!(inspect(&server).await["Status"], "pinned");
-    assert!(!shoal_core::storage::waits_for_volume(&fake.now(), &task));
+    assert!(!shoal_state::storage::waits_for_volume(&fake.now(), &task));
     fake.apply(vec![down(OTHER)]);
-    assert!(shoal_core::storage::waits_for_volume(&fake.now(), &task));
+    assert!(shoal_state::storage::waits_for_volume(&fake.now(), &task));
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Flags of `service create` and `service update` that are stored as `shoal.*` service labels.
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
-use shoal_core::labels::{self, Entry, Scope};
+use shoal_model::labels::{self, Entry, Scope};
 
 /// The flag value that removes a setting.
 const DEFAULT: &str = "default";

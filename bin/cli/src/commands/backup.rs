@@ -14,7 +14,7 @@ use shoal_api_types::v1::{
     BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, RestoreStatus,
     ResumeRequest, Unrecovered,
 };
-use shoal_core::units::format_size;
+use shoal_model::units::format_size;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::args::{BackupCommand, BackupFile, ListArgs};

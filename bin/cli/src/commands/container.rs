@@ -2,9 +2,8 @@
 
 use serde_json::{Map, Value, json};
 use shoal_api_types::v1::{Container, ContainerExplanation, ContainerPort};
-use shoal_core::containers::{AFFINITIES_LABEL, CONSTRAINTS_LABEL};
-use shoal_core::model::SHORT_ID_LEN;
-use shoal_core::units;
+use shoal_model::directives::{AFFINITIES_LABEL, CONSTRAINTS_LABEL};
+use shoal_model::{SHORT_ID_LEN, units};
 
 use super::explain;
 use crate::args::{ContainerCommand, ListArgs, PlanFlags, RunArgs};

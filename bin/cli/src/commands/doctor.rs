@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hyper::Method;
+use shoal_agent::doctor::{self, DaemonFacts, EngineDetails, Status, Unit};
 use shoal_api_types::v1::{Diagnosis, Finding, NodeDiagnosis};
 use shoal_config::{ConfigError, Engine, NodeConfig};
-use shoal_core::doctor::{self, DaemonFacts, EngineDetails, Status, Unit};
 
 use crate::args::DoctorArgs;
 use crate::client::Client;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_api_types::{Node, Task};
-use shoal_core::labels::DRAIN_DEADLINE;
+use shoal_model::labels::DRAIN_DEADLINE;
 use tokio::time::{Instant, sleep};
 
 use crate::args::ConvergeArgs;

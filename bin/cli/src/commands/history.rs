@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use shoal_agent::metrics::format;
 use shoal_api_types::v1::{Change, History, MetricPoint};
-use shoal_core::metrics::format;
 use time::format_description::well_known::Rfc3339;
 use time::{Date, OffsetDateTime};
 
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn every_metric_has_a_column() {
-        for metric in shoal_core::model::Metric::ALL {
+        for metric in shoal_model::Metric::ALL {
             assert!(COLUMNS.iter().any(|(name, _)| *name == metric.name()), "{}", metric.name());
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 use shoal_api_types::v1::Schedule;
 use shoal_api_types::{Mount, Network, NetworkTarget, Port, Service, ServiceCreated, ServiceSpec, Task};
-use shoal_core::labels::{
+use shoal_model::labels::{
     FAILURE_DELAY, HEAL_WEBHOOK, JOB_DEADLINE, PLACEMENT_STRATEGY, PRIORITY, SCALE, SCHEDULE, UPDATE_PROMOTE,
     UPDATE_STRATEGY,
 };

@@ -3,16 +3,14 @@
 use serde_json::{Value, json};
 use shoal_api_types::v1::ManagersRequest;
 use shoal_api_types::{InitRequest, JoinRequest, Peer, Swarm, SwarmSpec, SystemInfo};
-use shoal_core::labels::{
+use shoal_model::labels::{
     ALLOW, CONSUL_API, DATACENTER, FAILURE_DELAY, MIN_VERSION, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY,
     ROTATE_CA, SESSION_TTL_MIN, STATE_BUDGET,
 };
 
-use crate::args::{InitArgs, JoinArgs, SwarmCommand, SwarmUpdate};
-use crate::args::{RotateCa, TokenRole};
+use crate::args::{InitArgs, JoinArgs, RotateCa, SwarmCommand, SwarmUpdate, TokenRole};
 use crate::client::Client;
-use crate::commands::ca;
-use crate::commands::unlock;
+use crate::commands::{ca, unlock};
 use crate::error::{CliError, Outcome};
 use crate::objects::WithJson;
 use crate::output::{self, Format};

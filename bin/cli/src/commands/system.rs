@@ -40,7 +40,7 @@ fn describe(info: &SystemInfo) -> String {
             lines.push(("Nodes", format!("{} ({} managers)", info.node_count(), info.manager_count())));
             let spec = info.swarm.as_ref().and_then(|swarm| swarm.cluster.as_ref()?.spec.as_ref());
             let labels = spec.and_then(|spec| spec.labels.clone()).unwrap_or_default();
-            lines.push(("Datacenter", shoal_core::labels::DATACENTER.stored_or_default(&labels)));
+            lines.push(("Datacenter", shoal_model::labels::DATACENTER.stored_or_default(&labels)));
         }
     }
     output::fields(&lines)

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use shoal_api_types::v1::{CancelMovesResponse, MoveRequest, MoveResponse, VolumeMove};
-use shoal_core::units::format_size;
+use shoal_model::units::format_size;
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep};
 

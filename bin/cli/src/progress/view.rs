@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_api_types::{Node, Service, ServiceSpec, Task};
-use shoal_core::labels::SCHEDULE;
+use shoal_model::labels::SCHEDULE;
 
 /// One slot of the service.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Applies the flags that are stored as `shoal.*` service labels.
 
 use serde_json::Value;
-use shoal_core::labels::{
+use shoal_model::labels::{
     Entry, SCALE_URL, SCALE_VALUE, SCHEDULE, Scope, StrategyKind, UPDATE_CANARY, UPDATE_STRATEGY,
 };
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clap::ValueEnum;
 use serde_json::{Value, json};
-use shoal_core::labels::{DEVICES, GPUS, PRIVILEGED, SHM_SIZE};
+use shoal_model::labels::{DEVICES, GPUS, PRIVILEGED, SHM_SIZE};
 
 use super::json::{edit_list, edit_map, put, put_if_some};
 use crate::args::SharedArgs;

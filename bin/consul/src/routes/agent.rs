@@ -6,8 +6,8 @@ use std::sync::Arc;
 use hyper::header::ACCEPT;
 use hyper::{HeaderMap, StatusCode};
 use serde::{Deserialize, Serialize};
-use shoal_core::catalog::{Check, CheckKind, CheckStatus, Health, Instance, Origin, SERF_HEALTH};
-use shoal_core::discovery::{Blocking, Body, Consistency, Mutation, Query, RequestError};
+use shoal_state::catalog::{Check, CheckKind, CheckStatus, Health, Instance, Origin, SERF_HEALTH};
+use shoal_state::discovery::{Blocking, Body, Consistency, Mutation, Query, RequestError};
 use tokio::time::Instant;
 
 use crate::call::{Call, Outcome};

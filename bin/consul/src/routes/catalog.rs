@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use hyper::header::HeaderName;
 use serde::{Deserialize, Serialize};
-use shoal_core::catalog::{CatalogNode, Check, Health, Registration, ServiceEntry};
-use shoal_core::discovery::{Body, Consistency, Mutation, Query, RequestError};
+use shoal_state::catalog::{CatalogNode, Check, Health, Registration, ServiceEntry};
+use shoal_state::discovery::{Body, Consistency, Mutation, Query, RequestError};
 
 use crate::call::{Call, Outcome};
 use crate::error::Error;

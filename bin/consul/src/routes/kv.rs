@@ -1,9 +1,9 @@
 //! `/v1/kv/KEY`.
 
 use hyper::{Method, StatusCode};
-use shoal_core::discovery::{Body, Mutation, Query, RequestError};
-use shoal_core::kv::{KvError, Op, SessionId, Value, Verb};
-use shoal_core::model::Secret;
+use shoal_model::Secret;
+use shoal_state::discovery::{Body, Mutation, Query, RequestError};
+use shoal_state::kv::{KvError, Op, SessionId, Value, Verb};
 
 use super::session::{UNKNOWN, parse_id};
 use crate::call::{Call, Outcome};

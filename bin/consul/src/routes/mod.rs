@@ -19,11 +19,11 @@ use hyper::header::HOST;
 use hyper::http::uri::Authority;
 use hyper::{HeaderMap, Method, StatusCode};
 use shoal_api::extension::{discard_body, escape, is_cross_site_call, read_body, unescape};
-use shoal_core::auth::Credential;
-use shoal_core::catalog::Health;
-use shoal_core::discovery::Source;
-use shoal_core::kv::VALUE_BYTES_MAX;
-use shoal_core::model::NetworkId;
+use shoal_model::NetworkId;
+use shoal_state::auth::Credential;
+use shoal_state::catalog::Health;
+use shoal_state::discovery::Source;
+use shoal_state::kv::VALUE_BYTES_MAX;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::ConsulApi;

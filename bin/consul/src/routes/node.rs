@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use shoal_core::catalog::{CatalogNode, Health, SERF_HEALTH};
-use shoal_core::discovery::{Body, Query};
+use shoal_state::catalog::{CatalogNode, Health, SERF_HEALTH};
+use shoal_state::discovery::{Body, Query};
 
 use crate::call::{Call, Outcome};
 use crate::error::Error;

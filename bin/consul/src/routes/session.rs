@@ -5,10 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::StatusCode;
 use serde::Deserialize;
-use shoal_core::catalog::SERF_HEALTH;
-use shoal_core::discovery::{Body, Mutation, Query};
-use shoal_core::kv::{Behavior, SessionId, SessionSpec};
-use shoal_core::units::parse_duration;
+use shoal_model::units::parse_duration;
+use shoal_state::catalog::SERF_HEALTH;
+use shoal_state::discovery::{Body, Mutation, Query};
+use shoal_state::kv::{Behavior, SessionId, SessionSpec};
 
 use crate::call::{Call, Outcome};
 use crate::error::Error;

@@ -6,9 +6,9 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
-use shoal_core::discovery::{Body, Mutation, RequestError};
-use shoal_core::kv::{OPS_MAX, Op, Value, Verb};
-use shoal_core::model::Secret;
+use shoal_model::Secret;
+use shoal_state::discovery::{Body, Mutation, RequestError};
+use shoal_state::kv::{OPS_MAX, Op, Value, Verb};
 
 use super::kv::holder;
 use super::session::parse_id;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use shoal_core::catalog::{
+use shoal_state::catalog::{
     CatalogNode, Check, CheckKind, CheckSpec, CheckStatus, Health, Indexes, Instance, Origin,
     ServiceDefinition, ServiceEntry,
 };
-use shoal_core::discovery::{Body, Query};
+use shoal_state::discovery::{Body, Query};
 
 use super::Fixture;
 

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
-use shoal_core::auth::Principal;
-use shoal_core::discovery::{Body, Mutation, Query};
-use shoal_core::kv::{
+use shoal_model::Secret;
+use shoal_state::auth::Principal;
+use shoal_state::discovery::{Body, Mutation, Query};
+use shoal_state::kv::{
     Behavior, Entry, KvError, Op, Session, SessionId, SessionSpec, VALUE_BYTES_MAX, Value, Verb,
 };
-use shoal_core::model::Secret;
 
 use super::Fixture;
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use shoal_actors::discovery::ApiNetwork;
 use shoal_api::{ApiListener, ServeOptions};
-use shoal_core::auth::Credential;
-use shoal_core::discovery::{Body, Query, Source};
-use shoal_core::model::NetworkId;
+use shoal_model::NetworkId;
+use shoal_state::auth::Credential;
+use shoal_state::discovery::{Body, Query, Source};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::watch;

@@ -21,7 +21,7 @@ use hyper::HeaderMap;
 use parking_lot::Mutex;
 use serde_json::Value;
 use shoal_actors::discovery::{AgentInfo, Discovery};
-use shoal_core::discovery::{Body, Mutation, Operation, Query, Request, RequestError, Response, Source};
+use shoal_state::discovery::{Body, Mutation, Operation, Query, Request, RequestError, Response, Source};
 use tokio::sync::watch;
 
 use crate::ConsulApi;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
-use shoal_core::auth::{Credential, Denied};
-use shoal_core::discovery::{Blocking, Body, Consistency, Operation, RequestError};
-use shoal_core::kv::KvError;
-use shoal_core::model::Secret;
+use shoal_model::Secret;
+use shoal_state::auth::{Credential, Denied};
+use shoal_state::discovery::{Blocking, Body, Consistency, Operation, RequestError};
+use shoal_state::kv::KvError;
 
 use super::Fixture;
 use crate::registration::ServiceInput;

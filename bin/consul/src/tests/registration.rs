@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use serde_json::json;
-use shoal_core::catalog::{CheckKind, CheckStatus, Health, Weights};
-use shoal_core::discovery::{Body, Mutation, RequestError};
+use shoal_state::catalog::{CheckKind, CheckStatus, Health, Weights};
+use shoal_state::discovery::{Body, Mutation, RequestError};
 
 use super::Fixture;
 

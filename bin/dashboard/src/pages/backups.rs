@@ -10,7 +10,7 @@ use hyper::header::{CONTENT_DISPOSITION, HeaderValue};
 use hyper::{Method, StatusCode};
 use shoal_api::extension::{Context, HttpError, RequestPath, escape};
 use shoal_api_types::v1::{Backup, BackupKey, BackupKeyRequest, BackupList};
-use shoal_core::units::format_duration;
+use shoal_model::units::format_duration;
 
 use super::{bytes_text, cells};
 use crate::api::send;

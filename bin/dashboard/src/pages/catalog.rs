@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use shoal_api::extension::{HttpError, escape};
-use shoal_core::labels::CONSUL_API;
+use shoal_model::labels::CONSUL_API;
 
 use super::cells;
 use crate::ui::{Cell, Page, Table, Tone, alert, code, hash, markup};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use shoal_api::status::describe_container;
-use shoal_core::model::ClusterContainer;
-use shoal_core::store::State;
+use shoal_model::ClusterContainer;
+use shoal_state::store::State;
 
 use super::{bytes_text, image_name, ports_text};
 use crate::ui::{Cell, Page, Table, code, markup};

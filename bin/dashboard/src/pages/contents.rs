@@ -8,11 +8,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use shoal_api::extension::{HttpError, Permission, Role, escape};
 use shoal_api_types::{self as types, ContentCreated, ContentSpec};
-use shoal_core::labels::{STACK_LABEL, stack_of};
-use shoal_core::model::{Content, ContentId, ContentKind, Service};
-use shoal_core::store::State;
+use shoal_model::labels::{STACK_LABEL, stack_of};
+use shoal_model::{Content, ContentId, ContentKind, Service};
 use shoal_stack::api::{Transport as _, get_list};
 use shoal_stack::versions::{self, Rotation};
+use shoal_state::store::State;
 
 use super::{cells, stacks};
 use crate::api::{Client, http_error};

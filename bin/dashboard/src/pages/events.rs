@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 
 use shoal_api::extension::{Permission, now};
 use shoal_api::status::node_name;
-use shoal_core::model::{AuditRecord, ObjectId, Timestamp};
-use shoal_core::store::State;
+use shoal_model::{AuditRecord, ObjectId, Timestamp};
+use shoal_state::store::State;
 
 use super::services;
 use crate::links;

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_api::extension::now;
-use shoal_core::model::{Service, Slot, Task, TaskState, Timestamp};
-use shoal_core::store::State;
-use shoal_core::units;
+use shoal_model::{Service, Slot, Task, TaskState, Timestamp, units};
+use shoal_state::store::State;
 
 use super::{counted, service, services, tasks};
 use crate::links;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use askama::Template;
 use shoal_api::status::{is_present, node_name, node_status_label, role_label};
-use shoal_core::model::{Node, NodeId, Slot, Task};
-use shoal_core::orchestrator::has_outdated_spec;
-use shoal_core::store::State;
+use shoal_control::orchestrator::has_outdated_spec;
+use shoal_model::{Node, NodeId, Slot, Task};
+use shoal_state::store::State;
 
 use super::tasks;
 use crate::links;

@@ -24,9 +24,8 @@ pub(crate) mod users;
 pub(crate) mod volumes;
 
 use shoal_api::status::node_name;
-use shoal_core::model::{NodeId, PortConfig, PortMode, Protocol};
-use shoal_core::store::State;
-use shoal_core::units;
+use shoal_model::{NodeId, PortConfig, PortMode, Protocol, units};
+use shoal_state::store::State;
 
 use crate::links;
 use crate::ui::{Cell, Page};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{Network, NetworkKind, PortConfig, PortMode};
-use shoal_core::store::State;
+use shoal_model::{Network, NetworkKind, PortConfig, PortMode};
+use shoal_state::store::State;
 
 use super::services;
 use crate::links;

@@ -2,7 +2,7 @@
 
 use shoal_api::extension::{HttpError, Permission, resolve_node};
 use shoal_api::status::{Gauge, gauges, node_name, node_status_label, role_label};
-use shoal_core::model::{Availability, Node, NodeState, ObjectId};
+use shoal_model::{Availability, Node, NodeState, ObjectId};
 
 use super::{bytes_text, containers, counted, events, nodes, tasks};
 use crate::pages::Outcome;

@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use shoal_api::status::{gauges, node_name, node_status_label, role_label};
-use shoal_core::model::{Node, NodeState};
-use shoal_core::store::State;
+use shoal_model::{Node, NodeState};
+use shoal_state::store::State;
 
 use crate::links;
 use crate::ui::{Cell, Page, Table, meter, natural_order};

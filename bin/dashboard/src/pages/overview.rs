@@ -1,7 +1,7 @@
 //! The start page: a summary of the cluster, its problems, and its services and nodes.
 
 use shoal_api::status::{About, PROBLEMS_MAX, Problem, node_name, problems};
-use shoal_core::model::{Metric, Node, NodeState};
+use shoal_model::{Metric, Node, NodeState};
 
 use super::services::long_running;
 use super::{bytes_text, counted, nodes, services, without_cli_advice};

@@ -3,12 +3,12 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use shoal_agent::metrics::format;
 use shoal_api::extension::now;
 use shoal_api::status::count;
-use shoal_core::labels::stack_of;
-use shoal_core::metrics::format;
-use shoal_core::model::{Metric, Service, ServiceMode};
-use shoal_core::store::State;
+use shoal_model::labels::stack_of;
+use shoal_model::{Metric, Service, ServiceMode};
+use shoal_state::store::State;
 
 use super::{image_name, jobs, ports_text};
 use crate::links;

@@ -2,7 +2,7 @@
 
 use shoal_api::extension::{HttpError, Permission, resolve_task, stack_of_task};
 use shoal_api::status::{node_name, task_message};
-use shoal_core::model::{Task, TaskState};
+use shoal_model::{Task, TaskState};
 
 use super::{services, tasks};
 use crate::ui::{Card, Details, Html, Page, Tone, alert, capitalized, code, link, markup, status, time};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use shoal_api::extension::now;
 use shoal_api::status::{task_message, task_status};
-use shoal_core::model::{Slot, Task, TaskState};
-use shoal_core::store::State;
+use shoal_model::{Slot, Task, TaskState};
+use shoal_state::store::State;
 
 use super::{image_name, node_cell};
 use crate::links;

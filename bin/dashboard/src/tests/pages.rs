@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use shoal_api::extension::escape;
-use shoal_core::labels::STACK_LABEL;
-use shoal_core::model::{
+use shoal_model::labels::STACK_LABEL;
+use shoal_model::{
     ClusterContainer, ClusterContainerSpec, ContainerId, ContainerStatus, NodeCondition, NodeId, NodeState,
     NodeStatus, PortConfig, PortMode, Role, ScaleStatus, Slot, StopRecord, Task, TaskId, TaskState,
     TaskStatus, Timestamp, UpdateState, UpdateStatus,
 };
-use shoal_core::store::{ContainerChange, Write};
+use shoal_state::store::{ContainerChange, Write};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 

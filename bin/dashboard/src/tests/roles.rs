@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use serde_json::json;
-use shoal_core::model::{ContainerStatus, TaskState, TaskStatus};
-use shoal_core::store::Write;
+use shoal_model::{ContainerStatus, TaskState, TaskStatus};
+use shoal_state::store::Write;
 
 use super::fake::Fake;
 use super::harness::Server;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
-use shoal_core::labels::STACK_LABEL;
-use shoal_core::model::{
+use shoal_model::labels::STACK_LABEL;
+use shoal_model::{
     ContentKind, Promotion, Task, TaskId, TaskState, TaskStatus, Timestamp, UpdateFailure, UpdateState,
     UpdateStatus,
 };
-use shoal_core::store::Write;
+use shoal_state::store::Write;
 
 use super::browser::{Browser, Document};
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 use askama::Template;
 use shoal_api::time_text;
-use shoal_core::model::Timestamp;
+use shoal_model::Timestamp;
 
 /// Markup that is safe to send to a browser. Converting a string escapes it.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Hash)]

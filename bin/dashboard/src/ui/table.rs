@@ -2,7 +2,7 @@
 //! `sort` and `page`. Only the visible rows are rendered.
 
 use askama::Template;
-use shoal_core::model::Timestamp;
+use shoal_model::Timestamp;
 
 use super::blocks::empty_state;
 use super::html::{Html, link, markup, status, time};

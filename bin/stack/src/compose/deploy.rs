@@ -1,7 +1,7 @@
 //! Converts a service's `deploy` section: mode, replicas, placement, resources and update policies.
 
 use serde_json::{Value, json};
-use shoal_core::labels::GPUS;
+use shoal_model::labels::GPUS;
 
 use super::error::Result;
 use super::fields::{At, Fields};

@@ -5,7 +5,7 @@ use super::error::{ComposeError, Location, Result};
 use super::scalar;
 use super::tree::{Data, Entry, Node};
 use crate::parse;
-use shoal_core::suggest::did_you_mean;
+use shoal_model::suggest::did_you_mean;
 
 /// Maximum length of a key path. Longer ones are truncated, because every list item gets a copy.
 const PATH_BYTES_MAX: usize = 256;

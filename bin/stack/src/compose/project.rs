@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
-pub use shoal_core::labels::STACK_LABEL;
+pub use shoal_model::labels::STACK_LABEL;
 
 use super::budget::Budget;
 use super::error::{ComposeError, Location, Result};

@@ -6,7 +6,7 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use shoal_core::labels::{LABEL_PREFIX, SHM_SIZE};
+use shoal_model::labels::{LABEL_PREFIX, SHM_SIZE};
 
 use super::error::{Location, Result};
 use super::fields::{At, Fields};
@@ -15,8 +15,7 @@ use super::tree::Data;
 use super::variables::{EnvEntries, read_raw_file};
 use super::{deploy, mounts};
 use crate::json::{edit_list, edit_map, object, put};
-use crate::parse;
-use crate::placement;
+use crate::{parse, placement};
 
 const CONTAINER: &str = "TaskTemplate/ContainerSpec";
 pub(super) const CONTAINER_LABELS: &str = "TaskTemplate/ContainerSpec/Labels";

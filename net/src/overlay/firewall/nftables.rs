@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use shoal_core::model::{BRIDGE_PREFIX, TUNNEL_DEVICE};
+use shoal_model::{BRIDGE_PREFIX, TUNNEL_DEVICE};
 
 use crate::host::tools::run;
 use crate::overlay::nft_rules::{GATEWAY_PORTS, RULES};

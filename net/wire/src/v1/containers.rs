@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use shoal_core::containers::{ContainerCopy, ContainerReport};
-use shoal_core::model::{AttachmentId, ClusterContainer, ClusterVolume, CreateRequest};
-use shoal_core::task::{CreateFailure, EngineCreated};
+use shoal_agent::container_reports::{ContainerCopy, ContainerReport};
+use shoal_agent::task::{CreateFailure, EngineCreated};
+use shoal_model::{AttachmentId, ClusterContainer, ClusterVolume, CreateRequest};
 
 use super::{AttachRequest, Outcome};
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use shoal_core::auth::Principal;
-use shoal_core::kv::{Session, SessionId};
-use shoal_core::model::NodeId;
-use shoal_core::store::{ApplyError, Command};
+use shoal_model::NodeId;
+use shoal_state::auth::Principal;
+use shoal_state::kv::{Session, SessionId};
+use shoal_state::store::{ApplyError, Command};
 
 /// Request for the leader to commit a command.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

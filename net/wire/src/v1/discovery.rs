@@ -1,7 +1,7 @@
 //! The frames of the stream on which a worker forwards catalog and key-value requests.
 
 use serde::{Deserialize, Serialize};
-use shoal_core::discovery::{Request, RequestError, Response};
+use shoal_state::discovery::{Request, RequestError, Response};
 
 /// A frame from the worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
-use shoal_core::model::{
+use shoal_agent::task::EngineHealth;
+use shoal_model::{
     NetworkId, NodeDescription, NodeId, NodeKeys, NodeTrust, Role, TaskBundle, TaskId, TaskStatus,
     VolumeScope,
 };
-use shoal_core::task::EngineHealth;
 
 use crate::codec::{self, CodecError};
 
@@ -158,7 +158,7 @@ pub enum FromNode {
         reports: Vec<TaskReport>,
     },
     /// The node's description changed.
-    Described(NodeDescription),
+    Described(Box<NodeDescription>),
     /// The daemon is stopping, so the node should not be treated as lost. Its tasks stay unless it
     /// is drained.
     Leaving,

@@ -1,7 +1,7 @@
 //! The stream on which a node receives its copy of the catalog.
 
 use serde::{Deserialize, Serialize};
-pub use shoal_core::feed::Update as FeedUpdate;
+pub use shoal_agent::feed::Update as FeedUpdate;
 
 /// The first and only frame from the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

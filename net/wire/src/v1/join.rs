@@ -3,8 +3,8 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use shoal_core::model::{ClusterId, NodeId, Role};
-use shoal_core::version::TooOld;
+use shoal_model::version::TooOld;
+use shoal_model::{ClusterId, NodeId, Role};
 
 use super::ManagerAddr;
 
@@ -14,7 +14,7 @@ use super::ManagerAddr;
 pub struct Hello {
     /// The sender's ID, or `None` if it has no certificate.
     pub node_id: Option<NodeId>,
-    /// The sender's Shoal version, encoded by [`shoal_core::version::ShoalVersion::number`].
+    /// The sender's Shoal version, encoded by [`shoal_model::version::ShoalVersion::number`].
     pub version: u16,
 }
 
@@ -28,7 +28,7 @@ pub struct JoinRequest {
     /// Chosen by the joining node, so that a retry after a lost response yields the same node.
     pub node_id: NodeId,
     /// Initial availability of the node.
-    pub availability: shoal_core::model::Availability,
+    pub availability: shoal_model::Availability,
     /// Address at which the node listens.
     pub addr: String,
     /// The node's hostname. It names the node in logs and errors, and is its initial hostname in

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
-use shoal_core::model::{NodeId, Protocol, ServiceId, TaskId};
+use shoal_model::{NodeId, Protocol, ServiceId, TaskId};
 
 /// Request for a node to connect to one of its tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

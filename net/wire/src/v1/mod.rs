@@ -35,5 +35,5 @@ pub use peer::{
     RedeemResponse,
 };
 pub use restore::{RestoreNotice, RestoreReply};
-pub use shoal_core::doctor::Finding;
+pub use shoal_agent::doctor::Finding;
 pub use volumes::{VolumeCall, VolumeReply, VolumeTicket};

@@ -1,10 +1,10 @@
 //! Messages between the managers of two peered clusters.
 
 use serde::{Deserialize, Serialize};
-use shoal_core::discovery::{Operation, Response};
-use shoal_core::model::Secret;
-pub use shoal_core::peering::ExportUpdate;
-use shoal_core::peering::{Profile, RemoteError};
+use shoal_model::Secret;
+use shoal_state::discovery::{Operation, Response};
+pub use shoal_state::peering::ExportUpdate;
+use shoal_state::peering::{Profile, RemoteError};
 
 use super::NodeSignature;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
-use shoal_core::model::{NodeId, TaskId};
+use shoal_model::{NodeId, TaskId};
 
 use super::ManagerAddr;
 

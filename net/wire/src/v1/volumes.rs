@@ -1,8 +1,8 @@
 //! Messages for volume moves.
 
 use serde::{Deserialize, Serialize};
-use shoal_core::model::{ContainerSpec, MoveId, NodeId, TaskId};
-use shoal_core::storage::{CopyPass, VolumeError};
+use shoal_model::{ContainerSpec, MoveId, NodeId, TaskId};
+use shoal_state::storage::{CopyPass, VolumeError};
 
 /// A random value that the leader gives to the source and the target for one pass. The target
 /// presents it when it connects.

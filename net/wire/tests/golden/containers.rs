@@ -38,7 +38,7 @@ pub(crate) fn create_request() -> CreateRequest {
 }
 
 pub(crate) fn container_writes() -> Vec<Write> {
-    use shoal_core::store::ContainerChange as Change;
+    use shoal_state::store::ContainerChange as Change;
     let changes = [
         Change::Create(Box::new(container())),
         Change::Assign(node(2)),
@@ -110,8 +110,8 @@ pub(crate) fn volumes() -> Command {
 }
 
 pub(crate) fn volume_moves() -> Vec<u8> {
-    use shoal_core::model::{MoveId, MovePhase, MoveWrite, VolumeMove};
-    use shoal_core::storage::{CopyPass, VolumeError};
+    use shoal_model::{MoveId, MovePhase, MoveWrite, VolumeMove};
+    use shoal_state::storage::{CopyPass, VolumeError};
     use shoal_wire::v1::{VolumeCall, VolumeReply, VolumeTicket};
 
     let (id, ticket, volume) = (MoveId::from_u128(3), VolumeTicket(4), || "data".to_owned());

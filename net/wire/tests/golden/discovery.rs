@@ -3,7 +3,7 @@
 use super::*;
 
 pub(crate) fn catalog_command() -> Command {
-    use shoal_core::catalog::*;
+    use shoal_state::catalog::*;
     let (node, id) = (|| "ext".to_owned(), || "db".to_owned());
     let instance = Instance {
         node: node(),
@@ -39,7 +39,7 @@ pub(crate) fn catalog_state() -> State {
 
 /// Encodes the writes, snapshot records and messages of peering.
 pub(crate) fn peering() -> Vec<u8> {
-    use shoal_core::peering::{Invitation, PeerWrite, Profile, ProfileManager, RemoteError};
+    use shoal_state::peering::{Invitation, PeerWrite, Profile, ProfileManager, RemoteError};
     let manager = ProfileManager { id: node(1), addr: ([10, 0, 0, 1], 2377).into(), keys: Some(node_keys()) };
     let profile = Profile {
         cluster_id: ClusterId::from_u128(2),
@@ -76,9 +76,9 @@ pub(crate) fn peering() -> Vec<u8> {
 }
 
 pub(crate) fn tokens_and_requests() -> Vec<u8> {
-    use shoal_core::auth::{Credential, Denied, Token, TokenWrite};
-    use shoal_core::discovery::{Blocking, Consistency, Operation, Query, Request, Source};
-    use shoal_core::grants::Grants;
+    use shoal_model::grants::Grants;
+    use shoal_state::auth::{Credential, Denied, Token, TokenWrite};
+    use shoal_state::discovery::{Blocking, Consistency, Operation, Query, Request, Source};
     let token = Token {
         name: "app".into(),
         digest: [1; 32],
@@ -102,14 +102,14 @@ pub(crate) fn tokens_and_requests() -> Vec<u8> {
     let replies = [DiscoveryReply::Response(9, Err(Denied::InvalidToken.into())), DiscoveryReply::Pong];
     bytes(&(
         writes.map(Write::Token),
-        Record::Token(shoal_core::auth::TokenRecord::Token(Arc::new(token))),
+        Record::Token(shoal_state::auth::TokenRecord::Token(Arc::new(token))),
         calls,
         replies,
     ))
 }
 
 pub(crate) fn users_and_audit_records() -> Vec<u8> {
-    use shoal_core::auth::{self, Credential, RemoteApi, Token, TokenWrite, User};
+    use shoal_state::auth::{self, Credential, RemoteApi, Token, TokenWrite, User};
     let deployer = auth::Role::Deployer { stacks: ["shop".into()].into(), networks: ["proxy".into()].into() };
     let (name, grants) = ("ci".to_owned(), Arc::new(deployer.grants()));
     let token =
@@ -141,7 +141,7 @@ pub(crate) fn users_and_audit_records() -> Vec<u8> {
 
 /// Also checks that a snapshot restores the counts.
 pub(crate) fn change_sequences() -> Vec<u8> {
-    use shoal_core::auth::Sequence;
+    use shoal_state::auth::Sequence;
     let writes =
         [Sequence::Administrator { by_deployers: 0 }, Sequence::Deployer { all: 1 }, Sequence::Priority]
             .map(Write::Sequence);
@@ -154,8 +154,8 @@ pub(crate) fn change_sequences() -> Vec<u8> {
 /// Encodes the writes, snapshot records and messages of the key-value store. Also checks that the
 /// records restore the store.
 pub(crate) fn key_value_store() -> Vec<u8> {
-    use shoal_core::auth::Principal;
-    use shoal_core::kv::{Behavior, KvWrite, Op, SessionId, SessionSpec, Value, Verb};
+    use shoal_state::auth::Principal;
+    use shoal_state::kv::{Behavior, KvWrite, Op, SessionId, SessionSpec, Value, Verb};
     let (value, owner) = (|| Value { bytes: Secret(vec![1]), flags: 2 }, || Principal::Token("app".into()));
     let (ended, id) = (SessionId(3), SessionId(4));
     let spec = Box::new(SessionSpec {
@@ -202,8 +202,8 @@ pub(crate) fn key_value_store() -> Vec<u8> {
 }
 
 pub(crate) fn feed() -> Vec<u8> {
-    use shoal_core::catalog::OverlayAddress;
-    use shoal_core::feed::{GrantedNetwork, InstanceKey, InstanceRecord, Key, Record};
+    use shoal_agent::feed::{GrantedNetwork, InstanceKey, InstanceRecord, Key, Record};
+    use shoal_state::catalog::OverlayAddress;
     use shoal_wire::v1::{FeedRequest, FeedUpdate};
 
     let (node, network, address) = (NodeId::from_u128(1), NetworkId::from_u128(2), [10, 0, 0, 1].into());

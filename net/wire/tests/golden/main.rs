@@ -18,16 +18,18 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::alerts::{Alert, AlertId};
-use shoal_core::containers::ContainerReport;
-use shoal_core::image::{ImageOffer, ImageRequest};
-use shoal_core::mesh::{Backend, Options, Route, RouteNetwork, RouteOwner, Routes};
-use shoal_core::metrics::{Sample, Subject};
-use shoal_core::model::*;
-use shoal_core::model::{AlertKind, Balance, Metric, NetworkRequest, ObjectId};
-use shoal_core::store::{ApplyError, Command, Expect, NewTask, Record, RootChange, SpecSource, State, Write};
-use shoal_core::task::{CreateFailure, EngineCreated, Input};
-use shoal_core::version::{ShoalVersion, TooOld};
+use shoal_agent::alerts::{Alert, AlertId};
+use shoal_agent::container_reports::ContainerReport;
+use shoal_agent::image::{ImageOffer, ImageRequest};
+use shoal_agent::mesh::{Backend, Options, Route, RouteNetwork, RouteOwner, Routes};
+use shoal_agent::metrics::{Sample, Subject};
+use shoal_agent::task::{CreateFailure, EngineCreated, Input};
+use shoal_model::version::{ShoalVersion, TooOld};
+use shoal_model::*;
+use shoal_model::{AlertKind, Balance, Metric, NetworkRequest, ObjectId};
+use shoal_state::store::{
+    ApplyError, Command, Expect, NewTask, Record, RootChange, SpecSource, State, Write,
+};
 use shoal_wire::codec;
 use shoal_wire::v1::*;
 

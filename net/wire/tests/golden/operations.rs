@@ -3,7 +3,7 @@
 use super::*;
 
 pub(crate) fn backups() -> Vec<u8> {
-    use shoal_core::backup::{BackupKey, BackupWrite, Checkpoint, Recovery, report_writes};
+    use shoal_state::backup::{BackupKey, BackupWrite, Checkpoint, Recovery, report_writes};
     use shoal_wire::v1::{RestoreNotice, RestoreReply};
 
     let state = catalog_state();

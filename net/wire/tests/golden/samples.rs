@@ -74,8 +74,8 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("closed", bytes(&ToNode::Closed(managers.first().cloned()))),
         ("beat", bytes(&FromNode::Beat(8))),
         ("reports", bytes(&reports)),
-        ("described", bytes(&FromNode::Described(description()))),
-        ("engine health", bytes(&FromNode::Engine(shoal_core::task::EngineHealth::Hung))),
+        ("described", bytes(&FromNode::Described(Box::new(description())))),
+        ("engine health", bytes(&FromNode::Engine(shoal_agent::task::EngineHealth::Hung))),
         ("duplicate", bytes(&SessionReply::Duplicate(([10, 0, 0, 2], 2377).into()))),
         ("instance", bytes(&Instance { id: 7, has_session: true })),
         ("leaving", bytes(&FromNode::Leaving)),
@@ -190,7 +190,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ),
         (
             "raise catalog indexes",
-            bytes(&Write::Catalog(shoal_core::catalog::CatalogWrite::RaiseIndexes(vec!["web".into()]))),
+            bytes(&Write::Catalog(shoal_state::catalog::CatalogWrite::RaiseIndexes(vec!["web".into()]))),
         ),
     ]
 }

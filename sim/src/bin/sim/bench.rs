@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
 use shoal_raft::Timing;
 use shoal_sim::hooks;
 use shoal_sim::options::{Options, Profile};

@@ -4,12 +4,11 @@
 use std::process::ExitCode;
 use std::time::Instant;
 
-use shoal_core::injected_bugs::Bug;
+use shoal_faults::Bug;
 
 use crate::cli::{self, Kind};
-use crate::jobs;
-use crate::many;
 use crate::outcome::Outcome;
+use crate::{jobs, many};
 
 /// Returns the first seed that detects `bug`, and that run's outcome.
 fn find(bug: Bug, args: &cli::Bugs) -> anyhow::Result<Option<(u64, Outcome)>> {

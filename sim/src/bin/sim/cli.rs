@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use shoal_core::time_scale::TimeScale;
+use shoal_model::time_scale::TimeScale;
 use shoal_sim::options::{Options, Profile};
 use shoal_sim::runner::plan::Plan;
 use shoal_sim::transport::fabric::Depth;
@@ -68,7 +68,7 @@ pub(crate) struct Kind {
     pub(crate) time_scale: TimeScale,
     /// Known bug to inject.
     #[arg(long, value_name = "NAME", value_parser = bug)]
-    pub(crate) bug: Option<shoal_core::injected_bugs::Bug>,
+    pub(crate) bug: Option<shoal_faults::Bug>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -130,16 +130,16 @@ fn profile(name: &str) -> Result<Profile, String> {
     })
 }
 
-fn bug(name: &str) -> Result<shoal_core::injected_bugs::Bug, String> {
-    shoal_core::injected_bugs::Bug::from_name(name).ok_or_else(|| {
-        let names: Vec<_> = shoal_core::injected_bugs::Bug::ALL.iter().map(|bug| bug.name()).collect();
+fn bug(name: &str) -> Result<shoal_faults::Bug, String> {
+    shoal_faults::Bug::from_name(name).ok_or_else(|| {
+        let names: Vec<_> = shoal_faults::Bug::ALL.iter().map(|bug| bug.name()).collect();
         format!("invalid value {name:?}: expected one of {}", names.join(", "))
     })
 }
 
 /// Parses a duration such as `90`, `90s`, `10m` or `2h`.
 fn time(text: &str) -> Result<Duration, String> {
-    shoal_core::units::parse_label_duration(text)
+    shoal_model::units::parse_label_duration(text)
         .ok_or_else(|| format!("invalid duration {text:?}: expected a value such as 90s, 10m or 2h"))
 }
 
@@ -198,7 +198,7 @@ pub(crate) struct Loads {
     pub(crate) time: Duration,
     /// Known bug to inject.
     #[arg(long, value_name = "NAME", value_parser = bug)]
-    pub(crate) bug: Option<shoal_core::injected_bugs::Bug>,
+    pub(crate) bug: Option<shoal_faults::Bug>,
 }
 
 /// The plan to run, either read from a file or generated from a seed.
@@ -247,7 +247,7 @@ pub(crate) struct Replay {
     pub(crate) json: bool,
     /// Known bug to inject.
     #[arg(long, value_name = "NAME", value_parser = bug)]
-    pub(crate) bug: Option<shoal_core::injected_bugs::Bug>,
+    pub(crate) bug: Option<shoal_faults::Bug>,
 }
 
 #[derive(Args)]
@@ -321,10 +321,10 @@ pub(crate) struct Bench {
 pub(crate) struct Bugs {
     /// Bugs to inject (default: all).
     #[arg(value_parser = bug)]
-    pub(crate) bugs: Vec<shoal_core::injected_bugs::Bug>,
+    pub(crate) bugs: Vec<shoal_faults::Bug>,
     /// Bugs to leave out.
     #[arg(long, value_name = "BUG", num_args = 1.., value_parser = bug)]
-    pub(crate) skip: Vec<shoal_core::injected_bugs::Bug>,
+    pub(crate) skip: Vec<shoal_faults::Bug>,
     /// Maximum number of seeds per bug.
     #[arg(long, default_value_t = 1_000)]
     pub(crate) seeds: u64,

@@ -13,7 +13,7 @@ const EXIT_VIOLATION: u8 = 3;
 
 pub(crate) fn run(args: &Loads) -> anyhow::Result<ExitCode> {
     log()?;
-    shoal_core::injected_bugs::set(args.bug)?;
+    shoal_faults::set(args.bug)?;
     for seed in args.seed..args.seed.saturating_add(args.seeds) {
         let duration = args.time;
         let result = hooks::pinned(seed, move || hooks::in_virtual_time(loads::run(seed, duration)));

@@ -124,7 +124,7 @@ fn seeds(first: u64, count: u64) -> anyhow::Result<Range<u64>> {
 pub(crate) fn run(args: &cli::Run) -> anyhow::Result<ExitCode> {
     let (kind, seeds) = (&args.kind, seeds(args.seed, args.seeds)?);
     if args.seeds == 1 && args.time.is_none() {
-        shoal_core::injected_bugs::set(kind.bug)?;
+        shoal_faults::set(kind.bug)?;
         let plan = Plan::generated(kind.options(args.seed));
         return one::run(&plan, args.events.as_deref(), args.json, &again(args.seed, kind));
     }

@@ -130,7 +130,7 @@ pub(crate) fn run(plan: &Plan, events: Option<&Path>, json: bool, again: &str) -
 
 /// Runs `sim replay`.
 pub(crate) fn replay(args: &cli::Replay) -> anyhow::Result<ExitCode> {
-    shoal_core::injected_bugs::set(args.bug)?;
+    shoal_faults::set(args.bug)?;
     let plan = Plan::read(&args.file)?;
     run(&plan, args.events.as_deref(), args.json, &format!("sim replay {}", args.file.display()))
 }
@@ -147,7 +147,7 @@ pub(crate) fn plan(args: &cli::PlanArgs) -> anyhow::Result<ExitCode> {
 
 /// Runs `sim show`.
 pub(crate) fn show(args: &cli::Show) -> anyhow::Result<ExitCode> {
-    shoal_core::injected_bugs::set(args.source.kind.bug)?;
+    shoal_faults::set(args.source.kind.bug)?;
     let plan = args.source.plan()?;
     let (outcome, events) = live(&plan, true)?;
     let (before, after) = (Duration::from_secs(args.before), Duration::from_secs(args.after));

@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::task::Poll;
 
-use shoal_core::model::BoxFuture;
+use shoal_model::BoxFuture;
 use shoal_net::transport::{Closed, Connection, PresentedCertificate, STREAMS_MAX, Stream};
 use shoal_wire::Protocol;
 

@@ -227,7 +227,7 @@ impl State {
         proof: &Proof,
         expected: ExpectedPeer,
         server: &Arc<Credentials>,
-        now: shoal_core::model::Timestamp,
+        now: shoal_model::Timestamp,
     ) -> Result<(), String> {
         if !server.is_valid_at(now) {
             return verify_server(proof, expected, server, now);
@@ -245,7 +245,7 @@ impl State {
         &mut self,
         server: &Arc<Credentials>,
         client: &Arc<Credentials>,
-        now: shoal_core::model::Timestamp,
+        now: shoal_model::Timestamp,
     ) -> Result<(), String> {
         if !client.is_valid_at(now) {
             return verify_client(server, client, now);

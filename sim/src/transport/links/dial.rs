@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::Poll;
 
-use shoal_core::model::BoxFuture;
+use shoal_model::BoxFuture;
 use shoal_net::CallError;
 use shoal_net::limits::admission::Admission;
 use shoal_net::pki::identity::Credentials;

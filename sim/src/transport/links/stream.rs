@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::task::Poll;
 
 use bytes::Bytes;
-use shoal_core::model::BoxFuture;
+use shoal_model::BoxFuture;
 use shoal_net::transport::{Rx, Tx};
 use tokio::time::Instant;
 

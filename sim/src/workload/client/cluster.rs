@@ -6,13 +6,13 @@ use std::time::Duration;
 use anyhow::Context as _;
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
-use shoal_core::auth::{Token, TokenWrite};
-use shoal_core::labels::{CONSUL_API, SESSION_TTL_MIN};
-use shoal_core::model::{Availability, Cluster, JoinTokens, NodeSpec, ObjectId, Role, UnlockKey};
-use shoal_core::store::{Expect, RootChange, State, Write};
+use shoal_model::labels::{CONSUL_API, SESSION_TTL_MIN};
+use shoal_model::{Availability, Cluster, JoinTokens, NodeSpec, ObjectId, Role, UnlockKey};
 use shoal_net::pki::ca::JoinToken;
 use shoal_net::pki::next_root::next_root;
 use shoal_net::pki::sha256;
+use shoal_state::auth::{Token, TokenWrite};
+use shoal_state::store::{Expect, RootChange, State, Write};
 
 use super::expectation::Outcome;
 use super::spec::is_absent;
@@ -25,7 +25,7 @@ impl Client {
     pub(super) async fn set_availability(
         &self,
         node: &Node,
-        other: &shoal_core::model::Node,
+        other: &shoal_model::Node,
         availability: Availability,
     ) {
         let spec = NodeSpec { availability, ..other.spec.clone() };
@@ -53,7 +53,7 @@ impl Client {
         }
     }
 
-    pub(super) async fn set_role(&self, node: &Node, other: &shoal_core::model::Node, role: Role) {
+    pub(super) async fn set_role(&self, node: &Node, other: &shoal_model::Node, role: Role) {
         let spec = NodeSpec { role, ..other.spec.clone() };
         let expects = vec![Expect::SpecVersion(ObjectId::Node(other.id), other.meta.spec_version)];
         let text = format!("{} becomes a {role}", other.hostname());
@@ -166,13 +166,13 @@ impl Client {
 
     /// Removes the nodes for which `is_gone` returns true, once those nodes are down. A manager is
     /// only demoted at first, and a later call then removes it.
-    pub async fn remove_gone(&self, node: &Node, is_gone: impl Fn(&shoal_core::model::Node) -> bool) {
+    pub async fn remove_gone(&self, node: &Node, is_gone: impl Fn(&shoal_model::Node) -> bool) {
         let Ok(state) = node.state() else { return };
         let gone: Vec<_> = state.nodes().filter(|other| is_gone(other)).cloned().collect();
         for other in gone {
             if other.spec.role == Role::Manager {
                 self.set_role(node, &other, Role::Worker).await;
-            } else if other.manager.is_none() && other.status.state == shoal_core::model::NodeState::Down {
+            } else if other.manager.is_none() && other.status.state == shoal_model::NodeState::Down {
                 let expects = vec![Expect::SpecVersion(ObjectId::Node(other.id), other.meta.spec_version)];
                 let text = format!("node {} of {} is removed", other.id, other.hostname());
                 self.propose(node, &text, expects, vec![Write::NodeRemove(other.id)]).await;

@@ -17,8 +17,8 @@ use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::{ApiError, Freshness, NodeApi as _};
 use shoal_actors::node::Node;
-use shoal_core::model::{JoinTokens, ServiceId, ServiceSpec};
-use shoal_core::store::{ApplyError, Command, Expect, State, Write};
+use shoal_model::{JoinTokens, ServiceId, ServiceSpec};
+use shoal_state::store::{ApplyError, Command, Expect, State, Write};
 
 use self::expectation::{Expectation, Outcome};
 pub use self::spec::is_absent;

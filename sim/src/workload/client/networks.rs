@@ -3,10 +3,8 @@
 use std::sync::Arc;
 
 use shoal_actors::node::Node;
-use shoal_core::model::{
-    EndpointMode, Network, NetworkAttachment, NetworkId, NetworkSpec, Pool, ServiceSpec,
-};
-use shoal_core::store::{State, Write};
+use shoal_model::{EndpointMode, Network, NetworkAttachment, NetworkId, NetworkSpec, Pool, ServiceSpec};
+use shoal_state::store::{State, Write};
 
 use super::{Client, NETWORKS, pick};
 use crate::engine::bridges::NAMED_RANGES;

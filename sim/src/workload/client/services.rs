@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
-use shoal_core::admission::{Administrator, Admitted, Facts, ImageFact, ServiceRequest, Target, admit};
-use shoal_core::model::{
+use shoal_control::admission::{Administrator, Admitted, Facts, ImageFact, ServiceRequest, Target, admit};
+use shoal_model::{
     Availability, Content, ContentId, ContentKind, ContentSpec, EndpointMode, FailureAction, Grant, Meta,
     ObjectId, Promote, Secret, Service, ServiceId, ServiceMode, ServiceSpec, TaskState, TaskStatus,
 };
-use shoal_core::store::{Expect, State, Write};
+use shoal_state::store::{Expect, State, Write};
 
 use super::expectation::{Expectation, Outcome, ServiceSummary};
 use super::spec::{is_absent, is_bounded, spec, summary_text};

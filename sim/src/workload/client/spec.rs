@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{
+use shoal_model::{
     ContainerSpec, EndpointSpec, FailureAction, HealthConfig, PortConfig, PortMode, Resources,
     RestartCondition, RestartPolicy, ServiceMode, ServiceSpec, TaskSpec, UpdateConfig, UpdateOrder,
 };

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
-use shoal_core::model::{ContentId, ContentKind};
-use shoal_core::store::{State, Write};
+use shoal_model::{ContentId, ContentKind};
+use shoal_state::store::{State, Write};
 
 use super::Client;
 use super::services::Named;

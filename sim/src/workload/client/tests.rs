@@ -1,7 +1,7 @@
 //! Tests for the clients' tracking of expected service state.
 
-use shoal_core::labels::ServiceSettings;
-use shoal_core::model::Service;
+use shoal_model::Service;
+use shoal_model::labels::ServiceSettings;
 
 use super::expectation::ServiceSummary;
 use super::spec::spec;

@@ -5,12 +5,10 @@ use std::time::Duration;
 
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
-use shoal_core::labels::{DRAIN_DEADLINE, FAILURE_DELAY};
-use shoal_core::model::{
-    AuditRecord, Availability, Node as NodeObject, NodeSpec, NodeState, ObjectId, TaskState,
-};
-use shoal_core::storage::{self, PinRequest};
-use shoal_core::store::{Expect, State, Write};
+use shoal_model::labels::{DRAIN_DEADLINE, FAILURE_DELAY};
+use shoal_model::{AuditRecord, Availability, Node as NodeObject, NodeSpec, NodeState, ObjectId, TaskState};
+use shoal_state::storage::{self, PinRequest};
+use shoal_state::store::{Expect, State, Write};
 
 use super::services::Named;
 use super::{Client, pick};

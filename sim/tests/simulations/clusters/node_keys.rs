@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_actors::api::NodeApi as _;
-use shoal_core::model::{Availability, BoxFuture, NodeId, Role};
-use shoal_core::store::{Command, State, Write};
+use shoal_model::{Availability, BoxFuture, NodeId, Role};
 use shoal_net::pki::ca::{CertificateAuthority, JoinToken};
 use shoal_net::pki::identity::{Credentials, NodeKey};
 use shoal_net::runtime::task_scope::Scope;
@@ -15,6 +14,7 @@ use shoal_net::{
 use shoal_sim::address::address;
 use shoal_sim::hooks::clock;
 use shoal_sim::world::World;
+use shoal_state::store::{Command, State, Write};
 use shoal_wire::codec;
 use shoal_wire::v1::{JoinRejection, JoinRequest, JoinResponse, MembershipRequest, RenewRequest};
 use tokio::time::sleep;

@@ -4,14 +4,14 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use rand::SeedableRng as _;
-use shoal_core::model::{Mount, MountKind, MoveId, MovePhase, MoveWrite, NodeId};
-use shoal_core::storage::CopyPass;
-use shoal_core::volume_moves::{MoveRequest, cancel_moves, plan_moves};
+use shoal_control::volume_moves::{MoveRequest, cancel_moves, plan_moves};
+use shoal_model::{Mount, MountKind, MoveId, MovePhase, MoveWrite, NodeId};
 use shoal_net::Peer;
 use shoal_sim::address::address;
 use shoal_sim::checkers::VolumeRows;
 use shoal_sim::engine::containers::Engine;
 use shoal_sim::world::Nodes;
+use shoal_state::storage::CopyPass;
 use shoal_wire::v1::{VolumeCall, VolumeTicket};
 use shoal_wire::{Kind, codec};
 
@@ -80,8 +80,8 @@ async fn database() -> World {
     world.form().await.unwrap();
     world.hosts.iter().for_each(|host| host.engine.set_failure_rates(Default::default()));
     until("the volume should be reported", &world.nodes, |state| state.nodes().len() == 5).await;
-    let entry = shoal_core::model::AuditRecord::by_cluster("configured");
-    assert!(propose(&world, vec![Write::audit(shoal_core::model::ObjectId::Cluster, entry)]).await);
+    let entry = shoal_model::AuditRecord::by_cluster("configured");
+    assert!(propose(&world, vec![Write::audit(shoal_model::ObjectId::Cluster, entry)]).await);
     until("the volume should be reported", &world.nodes, |state| state.volume(VOLUME).is_some()).await;
     let mut task = TaskSpec::default();
     task.container.image = "db".into();

@@ -5,10 +5,7 @@ use std::sync::Arc;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
-use shoal_core::catalog::{Indexes, Instance, Origin, ServiceEntry};
-use shoal_core::kv::{Entry, SessionId, SessionSpec};
-use shoal_core::model::{BoxFuture, ClusterId, NodeId};
-use shoal_core::peering::{ExportUpdate, ProfileManager, RemoteError};
+use shoal_model::{BoxFuture, ClusterId, NodeId};
 use shoal_net::pki::Proof;
 use shoal_net::pki::ca::CertificateAuthority;
 use shoal_net::pki::identity::{Credentials, NodeKey};
@@ -18,6 +15,9 @@ use shoal_net::{
     Caller, Endpoint, EndpointConfig, FrameReceiver, FrameSender, Handler, Identity, Kind, Peer, Rejection,
 };
 use shoal_sim::address::address;
+use shoal_state::catalog::{Indexes, Instance, Origin, ServiceEntry};
+use shoal_state::kv::{Entry, SessionId, SessionSpec};
+use shoal_state::peering::{ExportUpdate, ProfileManager, RemoteError};
 use shoal_wire::v1::{PeerHeartbeat, PeerResponse, RedeemRequest, RedeemResponse};
 use shoal_wire::{Protocol, codec};
 

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use openraft::raft::AppendEntriesRequest;
 use openraft::storage::RaftLogStorage as _;
 use openraft::{EntryPayload, LeaderId, RaftLogReader as _};
-use shoal_core::model::{Node, NodeSpec, Role};
-use shoal_core::store::{Command, Write};
-use shoal_core::version::ShoalVersion;
+use shoal_model::version::ShoalVersion;
+use shoal_model::{Node, NodeSpec, Role};
+use shoal_state::store::{Command, Write};
 use shoal_wire::v1::ProposeResponse;
 use shoal_wire::{Kind, codec};
 

@@ -1,9 +1,9 @@
 //! What the next version would contain if it added a reason to the removal of a node, following
 //! `docs/internals/formats.md`.
 
-use shoal_core::model::{NodeId, Timestamp};
-use shoal_core::store::{self, Command, Expect, Readers, Requirement};
-use shoal_core::version::ShoalVersion;
+use shoal_model::version::ShoalVersion;
+use shoal_model::{NodeId, Timestamp};
+use shoal_state::store::{self, Command, Expect, Readers, Requirement};
 use shoal_wire::codec;
 
 pub(super) const VERSION: ShoalVersion = ShoalVersion::from_number(ShoalVersion::CURRENT.number() + 1);
@@ -17,6 +17,7 @@ type Head = (Option<u64>, Timestamp, Vec<Expect>, usize);
 
 /// A write as the next version handles it in memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "the type exists only in tests")]
 pub(super) enum Write {
     NodeRemove { id: NodeId, reason: Option<String> },
     Unchanged(store::Write),

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use axum::body::Body;
 use hyper::Request;
 use serde_json::{Value, json};
-use shoal_core::model::{ClusterContainerSpec, Network};
-use shoal_core::store::State;
+use shoal_model::{ClusterContainerSpec, Network};
+use shoal_state::store::State;
 
 use super::find::Found;
 use super::host_of;

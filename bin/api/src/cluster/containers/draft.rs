@@ -7,13 +7,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use serde_json::{Map, Value, json};
-use shoal_core::model::limits::SERVICE_BYTES_MAX;
-use shoal_core::model::{
+use shoal_model::limits::SERVICE_BYTES_MAX;
+use shoal_model::{
     ClusterContainer, ClusterContainerSpec, ClusterVolume, ContainerId, CreateRequest, ExpressionKind, Node,
     NodeId, NodeRestriction, Platform, PortConfig, Reference, ResolvedImage, Resources, RestrictionCause,
     Secret,
 };
-use shoal_core::store::State;
+use shoal_state::store::State;
 
 use super::addresses;
 use super::find::find;

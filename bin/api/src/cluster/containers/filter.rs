@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
-use shoal_core::model::{Expression, ExpressionKind, NodeId, Reference};
-use shoal_core::store::State;
+use shoal_model::{Expression, ExpressionKind, NodeId, Reference};
+use shoal_state::store::State;
 
 use super::find::find;
 use super::inspect;

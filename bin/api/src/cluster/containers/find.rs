@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
-use shoal_core::model::{ClusterContainer, NodeId, ObjectId, SHORT_ID_LEN, Task, is_engine_id};
-use shoal_core::store::State;
+use shoal_model::{ClusterContainer, NodeId, ObjectId, SHORT_ID_LEN, Task, is_engine_id};
+use shoal_state::store::State;
 
 use super::settings::is_name;
 use crate::context::Context;

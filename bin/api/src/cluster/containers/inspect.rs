@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use serde_json::{Map, Value, json};
-use shoal_core::model::{ClusterContainer, ContainerHealth, ContainerState};
-use shoal_core::store::State;
+use shoal_model::{ClusterContainer, ContainerHealth, ContainerState};
+use shoal_state::store::State;
 
 use super::find::{Found, no_such_container};
 use super::json::{self, text};
@@ -12,8 +12,7 @@ use super::settings;
 use super::view::{self, Summary};
 use crate::clock;
 use crate::context::Context;
-use crate::engine::engines;
-use crate::engine::remote;
+use crate::engine::{engines, remote};
 use crate::http::body::{self, HttpResponse};
 use crate::http::error::HttpError;
 

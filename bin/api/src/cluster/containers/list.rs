@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::{Method, StatusCode};
-use shoal_core::model::{ClusterContainer, Node, NodeId, SHORT_ID_LEN, Task, is_engine_id};
-use shoal_core::store::State;
+use shoal_model::{ClusterContainer, Node, NodeId, SHORT_ID_LEN, Task, is_engine_id};
+use shoal_state::store::State;
 
 use super::filter::Selection;
 use super::find::{Found, imitates_record};

@@ -18,16 +18,15 @@ use std::time::Duration;
 use axum::extract::{FromRequest as _, Request};
 use hyper::{StatusCode, Uri};
 use serde_json::json;
-use shoal_core::model::{AuditKind, ClusterContainerSpec, ContainerState, NodeId, TaskId};
-use shoal_core::store::{ContainerChange, State};
+use shoal_model::{AuditKind, ClusterContainerSpec, ContainerState, NodeId, TaskId};
+use shoal_state::store::{ContainerChange, State};
 
 pub(crate) use self::create::{explain_existing, explain_request};
 use self::find::{Found, find, no_such_container, node_named};
 use super::images;
 use crate::context::Context;
 use crate::context::extract::Call;
-use crate::engine::engines;
-use crate::engine::{proxy, remote};
+use crate::engine::{engines, proxy, remote};
 use crate::handlers::containers::{self, Host};
 use crate::handlers::forward;
 use crate::http::body::{self, HttpResponse};
@@ -188,8 +187,8 @@ pub(super) async fn commit(
     );
     let id = remote::read_field(response.into_body(), "Id").await?;
     let tag = query.get("repo").map(|repo| match query.get("tag") {
-        Some(tag) => format!("{}:{tag}", shoal_core::model::Reference::parse(repo).repository),
-        None => shoal_core::model::Reference::parse(repo).exact(),
+        Some(tag) => format!("{}:{tag}", shoal_model::Reference::parse(repo).repository),
+        None => shoal_model::Reference::parse(repo).exact(),
     });
     let id = images::adopt(context, found.existing_node()?, &id, tag.as_slice()).await?;
     Ok(body::json(StatusCode::CREATED, &json!({ "Id": id })))

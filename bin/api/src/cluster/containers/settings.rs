@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde_json::{Map, Value, json};
-use shoal_core::catalog;
-use shoal_core::containers::Directives;
-use shoal_core::labels::{Device, Gpus, HostAccess};
-use shoal_core::model::limits::{LABELS_BYTES_MAX, PORTS_MAX};
-use shoal_core::model::{ClusterVolume, PortConfig, PortMode, Protocol, Resources};
-use shoal_core::store::State;
+use shoal_model::directives::Directives;
+use shoal_model::labels::{Device, Gpus, HostAccess};
+use shoal_model::limits::{LABELS_BYTES_MAX, PORTS_MAX};
+use shoal_model::{ClusterVolume, PortConfig, PortMode, Protocol, Resources};
+use shoal_state::catalog;
+use shoal_state::store::State;
 
 use super::json::{is_set, items, strings, text};
 use super::view::is_system_label;

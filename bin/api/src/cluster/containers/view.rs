@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Deserializer, Serialize};
-use shoal_core::labels::{
+use shoal_model::labels::{
     CLUSTER_CONTAINER_GENERATION, CLUSTER_CONTAINER_ID, CLUSTER_CONTAINER_NODE, CONTAINER_ATTACHMENT,
     CONTAINER_LEASE, CONTAINER_NETWORKS, CONTAINER_RESOURCES,
 };
-use shoal_core::model::{ClusterContainer, ContainerHealth, ContainerState, NodeId, ResolvedImage};
-use shoal_core::store::State;
+use shoal_model::{ClusterContainer, ContainerHealth, ContainerState, NodeId, ResolvedImage};
+use shoal_state::store::State;
 
 use super::find::Found;
 use super::settings::protocol_name;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Method, StatusCode};
-use shoal_core::model::{Backoff, Node, NodeId, Timestamp};
+use shoal_model::{Backoff, Node, NodeId, Timestamp};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc};
 use tokio::task::JoinSet;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use shoal_core::model::{ClusterContainer, Node, NodeId, SHORT_ID_LEN, TaskId, is_engine_id};
-use shoal_core::store::State;
+use shoal_model::{ClusterContainer, Node, NodeId, SHORT_ID_LEN, TaskId, is_engine_id};
+use shoal_state::store::State;
 
 use crate::context::Context;
 use crate::engine::fleet::{is_manager, shares_engine};

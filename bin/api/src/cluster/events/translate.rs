@@ -6,9 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use shoal_core::labels::CLUSTER_CONTAINER_ID;
-use shoal_core::model::{ClusterContainer, Node, Reference};
-use shoal_core::store::State;
+use shoal_model::labels::CLUSTER_CONTAINER_ID;
+use shoal_model::{ClusterContainer, Node, Reference};
+use shoal_state::store::State;
 
 use super::owner::{self, Owner};
 use crate::cluster::COMPOSE_PREFIX;

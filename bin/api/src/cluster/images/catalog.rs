@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::Value;
-use shoal_core::model::{Digest, Node, NodeId, Pattern, Reference, ResolvedImage, SHORT_ID_LEN};
-use shoal_core::store::State;
+use shoal_model::{Digest, Node, NodeId, Pattern, Reference, ResolvedImage, SHORT_ID_LEN};
+use shoal_state::store::State;
 
 use crate::cluster::shapes;
 use crate::engine::fleet::{Fleet, Object, is_manager, remove_respellings, text};
@@ -198,7 +198,7 @@ impl Catalog {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use shoal_core::model::{Expression, ExpressionKind, ManagerStatus, NodeSpec, Role};
+    use shoal_model::{Expression, ExpressionKind, ManagerStatus, NodeSpec, Role};
 
     use super::*;
 

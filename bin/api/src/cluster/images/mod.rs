@@ -15,8 +15,8 @@ use std::time::Duration;
 use axum::extract::Request;
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
-use shoal_core::model::{Digest, Expression, Node, NodeId, Reference};
-use shoal_core::store::State;
+use shoal_model::{Digest, Expression, Node, NodeId, Reference};
+use shoal_state::store::State;
 
 use self::catalog::Catalog;
 pub(super) use self::tags::adopt;

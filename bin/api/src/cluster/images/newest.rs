@@ -3,8 +3,8 @@
 
 use hyper::Method;
 use serde_json::Value;
-use shoal_core::model::{EngineImage, Node, Reference, ResolvedImage, Timestamp};
-use shoal_core::store::State;
+use shoal_model::{EngineImage, Node, Reference, ResolvedImage, Timestamp};
+use shoal_state::store::State;
 
 use super::inspect_path;
 use crate::clock;

@@ -5,10 +5,8 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
-use shoal_core::model::{
-    ClusterContainer, ContainerState, Digest, NodeId, Reference, SHORT_ID_LEN, Timestamp,
-};
-use shoal_core::store::State;
+use shoal_model::{ClusterContainer, ContainerState, Digest, NodeId, Reference, SHORT_ID_LEN, Timestamp};
+use shoal_state::store::State;
 
 use super::catalog::{self, Catalog, Image, canonical};
 use super::tags::TIMEOUT;

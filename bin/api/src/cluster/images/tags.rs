@@ -14,8 +14,8 @@ use futures_util::{StreamExt as _, stream};
 use http_body_util::BodyExt as _;
 use hyper::header::CONTENT_LENGTH;
 use hyper::{Method, StatusCode};
-use shoal_core::image::{ImageArchive, ImageOffer, TransferLimits};
-use shoal_core::model::{BoxFuture, Digest, NodeId, Reference, SHORT_ID_LEN};
+use shoal_agent::image::{ImageArchive, ImageOffer, TransferLimits};
+use shoal_model::{BoxFuture, Digest, NodeId, Reference, SHORT_ID_LEN};
 use shoal_runtime_docker::DockerController;
 
 use super::catalog::{self, Catalog, Image};

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
-use shoal_core::model::{ClusterVolume, Node, NodeId, is_engine_id};
-use shoal_core::store::State;
+use shoal_model::{ClusterVolume, Node, NodeId, is_engine_id};
+use shoal_state::store::State;
 
 use super::{merge, path, record_json};
 use crate::context::Context;

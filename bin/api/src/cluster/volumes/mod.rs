@@ -10,10 +10,10 @@ use axum::extract::Request;
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use shoal_core::model::limits::LABELS_BYTES_MAX;
-use shoal_core::model::{ClusterVolume, Node, NodeId, is_engine_id};
-use shoal_core::storage;
-use shoal_core::store::{State, Write};
+use shoal_model::limits::LABELS_BYTES_MAX;
+use shoal_model::{ClusterVolume, Node, NodeId, is_engine_id};
+use shoal_state::storage;
+use shoal_state::store::{State, Write};
 
 pub(super) use self::lookup::holders;
 use self::lookup::{copies, find};

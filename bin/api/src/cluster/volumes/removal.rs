@@ -7,9 +7,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
-use shoal_core::model::{ClusterVolume, MountKind, Node, NodeId, is_engine_id};
-use shoal_core::storage;
-use shoal_core::store::Write;
+use shoal_model::{ClusterVolume, MountKind, Node, NodeId, is_engine_id};
+use shoal_state::storage;
+use shoal_state::store::Write;
 
 use super::{ANONYMOUS_LABEL, LOCAL, List, copies, is_copy_of, missing, path, record_json, used_names};
 use crate::cluster::objects::{Target, split_node};

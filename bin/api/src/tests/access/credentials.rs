@@ -8,9 +8,9 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{CertificateError, RootCertStore};
 use serde_json::{Value, json};
-use shoal_core::auth::TokenWrite;
-use shoal_core::store::Write;
 use shoal_net::pki::identity::Identity;
+use shoal_state::auth::TokenWrite;
+use shoal_state::store::Write;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{ROOT, Team, add_user, assert_denied, call, service};

@@ -10,7 +10,7 @@ mod viewer;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use shoal_core::labels::STACK_LABEL;
+use shoal_model::labels::STACK_LABEL;
 
 use super::fake::{Fake, OWN};
 use super::harness::{Reply, Server};

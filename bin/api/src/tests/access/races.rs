@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use shoal_core::attach::{self, AttachRequest};
-use shoal_core::auth::Sequence;
-use shoal_core::labels::STACK_LABEL;
-use shoal_core::model::{AttachmentId, NetworkRequest};
-use shoal_core::store::{ApplyError, Command, Write};
+use shoal_agent::attach::{self, AttachRequest};
+use shoal_model::labels::STACK_LABEL;
+use shoal_model::{AttachmentId, NetworkRequest};
+use shoal_state::auth::Sequence;
+use shoal_state::store::{ApplyError, Command, Write};
 use tokio::sync::Barrier;
 
 use super::deployer::{bind_mount, container, host_port, spy, volume};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use serde_json::json;
-use shoal_core::model::{Node, NodeId, NodeSpec};
-use shoal_core::store::Write;
+use shoal_model::{Node, NodeId, NodeSpec};
+use shoal_state::store::Write;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 

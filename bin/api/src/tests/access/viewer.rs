@@ -1,7 +1,7 @@
 //! Tests that confidential values are hidden from those who may not deploy their stack.
 
 use serde_json::{Value, json};
-use shoal_core::labels::STACK_LABEL;
+use shoal_model::labels::STACK_LABEL;
 
 use super::{ROOT, Team, assert_denied, call, content, service, with};
 use crate::tests::harness::Server;

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use shoal_core::model::{NodeId, NodeState, Role};
+use shoal_model::{NodeId, NodeState, Role};
 
 use self::trace::fields_of;
 use super::fake::Fake;

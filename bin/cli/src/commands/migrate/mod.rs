@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use shoal_api_types::SystemVersion;
-use shoal_core::labels::MIGRATE_RUN;
+use shoal_model::labels::MIGRATE_RUN;
 use shoal_stack::api::{Request, dry_run, warnings};
 
 use self::apply::{Run, service_path};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use shoal_api_types::v1::Engine;
-use shoal_core::labels::MIGRATE_RUN;
+use shoal_model::labels::MIGRATE_RUN;
 
 use super::apply::{POLL, Run, service_path};
 use super::plan::Group;

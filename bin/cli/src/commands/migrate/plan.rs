@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde_json::{Value, json};
-use shoal_core::labels::{LABEL_PREFIX, SCHEDULE};
+use shoal_model::labels::{LABEL_PREFIX, SCHEDULE};
 use shoal_stack::api::Request;
 
 use super::secrets::is_reader;

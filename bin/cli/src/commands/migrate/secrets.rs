@@ -13,7 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::BytesMut;
 use hyper::Method;
 use serde_json::{Value, json};
-use shoal_core::labels::MIGRATE_RUN;
+use shoal_model::labels::MIGRATE_RUN;
 
 use super::apply::{Run, service_path, update};
 use super::network_cleanup;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use shoal_core::labels::{LABEL_PREFIX, MIGRATE_CONSTRAINT, MIGRATE_RUN, MIGRATE_STANDBY, Storage};
-use shoal_core::model::{
+use shoal_model::labels::{LABEL_PREFIX, MIGRATE_CONSTRAINT, MIGRATE_RUN, MIGRATE_STANDBY, Storage};
+use shoal_model::{
     EndpointSpec, Mount, MountKind, Pool, ServiceId, ServiceMode, ServiceSpec, Slot, TaskSpec,
 };
 use shoal_stack::references;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use shoal_core::labels::{LABEL_PREFIX, MIGRATE_RUN, MIGRATE_STANDBY};
+use shoal_model::labels::{LABEL_PREFIX, MIGRATE_RUN, MIGRATE_STANDBY};
 
 use crate::output::items;
 use crate::spec::json::{object, put};

@@ -1,8 +1,8 @@
 //! Renders the API's cluster overview into lines.
 
 use ratatui::text::Line;
+use shoal_agent::metrics::format;
 use shoal_api_types::v1::{Overview, Problem, ServiceOverview};
-use shoal_core::metrics::format;
 
 use super::nodes;
 use super::tasks::Tasks;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use shoal_core::model::Backoff;
+use shoal_model::Backoff;
 use tokio::time::{Instant, sleep};
 
 use super::daemon::{is_running, log_tail};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::Value;
-use shoal_core::labels::CLUSTER_CONTAINER_NODE;
+use shoal_model::labels::CLUSTER_CONTAINER_NODE;
 
 use super::cluster::wait_for_api;
 use super::layout::{ClusterRecord, Layout, ProcessId};

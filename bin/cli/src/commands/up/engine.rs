@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Method;
 use serde_json::Value;
-use shoal_core::labels::BRIDGE_NETWORK;
+use shoal_model::labels::BRIDGE_NETWORK;
 
 use super::image::{DIGEST_LABEL, IMAGE, Image, PROGRAM};
 use super::layout::ClusterRecord;

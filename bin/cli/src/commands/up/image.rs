@@ -1,7 +1,7 @@
 //! Builds the demo image from this executable and its loaded libraries, without a registry or a
 //! Dockerfile.
 
-use shoal_core::labels::DEMO_DIGEST;
+use shoal_model::labels::DEMO_DIGEST;
 use std::collections::BTreeSet;
 use std::ffi::CStr;
 use std::io::Read as _;

@@ -3,8 +3,8 @@
 
 use serde_json::Value;
 use shoal_api::extension::{HttpError, Permission, resolve_service};
-use shoal_core::labels::{UPDATE_PROMOTE, stack_of};
-use shoal_core::model::{Service, ServiceMode};
+use shoal_model::labels::{UPDATE_PROMOTE, stack_of};
+use shoal_model::{Service, ServiceMode};
 
 use crate::pages::{Outcome, image_name, jobs};
 use crate::ui::{Button, Field, Form, Page, markup};

@@ -2,7 +2,7 @@
 //! every field and sees only the spec as redacted for the user.
 
 use serde_json::Value;
-use shoal_core::store::State;
+use shoal_state::store::State;
 
 use crate::pages::bytes_text;
 use crate::ui::{Details, Html, Page, markup, pre};

@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_agent::metrics::format;
 use shoal_api::extension::{HttpError, Permission, now, resolve_service};
 use shoal_api::status::count;
-use shoal_core::labels::stack_of;
-use shoal_core::metrics::format;
-use shoal_core::model::{CHANGES_MAX, Metric, ObjectId, Service, ServiceMode, Task};
-use shoal_core::orchestrator::has_outdated_spec;
-use shoal_core::scheduler::{NodeVerdict, Scheduler};
-use shoal_core::store::State;
+use shoal_control::orchestrator::has_outdated_spec;
+use shoal_control::scheduler::{NodeVerdict, Scheduler};
+use shoal_model::labels::stack_of;
+use shoal_model::{CHANGES_MAX, Metric, ObjectId, Service, ServiceMode, Task};
 use shoal_net::mesh::PortStats;
+use shoal_state::store::State;
 
 pub(crate) use self::actions::perform;
 pub(super) use self::actions::{can_deploy, rollout_buttons};

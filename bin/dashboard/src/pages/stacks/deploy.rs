@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use shoal_api::extension::{HttpError, Permission, escape};
 use shoal_api_types::v1::{ApplyResponse, Plan};
-use shoal_core::model::ContentKind;
-use shoal_core::store::State;
+use shoal_model::ContentKind;
 use shoal_stack::api::{Transport as _, warnings};
 use shoal_stack::changes::Changes;
 use shoal_stack::compose::{ComposeError, ContentSource, Kind, Project};
 use shoal_stack::objects::check_name;
 use shoal_stack::versions::number_of;
+use shoal_state::store::State;
 
 use super::plan::Preview;
 use super::{NEW, editor, source};

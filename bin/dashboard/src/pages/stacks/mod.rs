@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_api::extension::Permission;
-use shoal_core::labels::stack_of;
-use shoal_core::model::{Service, Timestamp};
-use shoal_core::store::State;
+use shoal_model::labels::stack_of;
+use shoal_model::{Service, Timestamp};
+use shoal_state::store::State;
 
 pub(super) use self::source::is_source;
 use super::{cells, services};

@@ -12,14 +12,14 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 use shoal_api::extension::{Context, HttpError, Permission};
 use shoal_api_types::{Network, Service};
-use shoal_core::auth::stacks::assigned_stacks;
-use shoal_core::labels::{SAVED_BY, STACK_LABEL, stack_of};
-use shoal_core::model::{self, AuditRecord, Author, Content, ContentKind, ObjectId};
-use shoal_core::store::State;
+use shoal_model::labels::{SAVED_BY, STACK_LABEL, stack_of};
+use shoal_model::{AuditRecord, Author, Content, ContentKind, ObjectId};
 use shoal_stack::api::{Request, WithJson, get_list};
 use shoal_stack::changes::Changes;
 use shoal_stack::compose::{self, Export, Project};
 use shoal_stack::objects::list_in_stack;
+use shoal_state::auth::stacks::assigned_stacks;
+use shoal_state::store::State;
 use tokio::sync::Semaphore;
 
 use super::Stack;
@@ -50,7 +50,7 @@ pub(super) fn find<'a>(state: &'a State, stack: &str) -> Option<&'a Content> {
 /// if there is no such stack.
 pub(super) fn revision(state: &State, stack: &str) -> String {
     // Each run of a scheduled job raises its version, which must not count as a change.
-    let version = |service: &model::Service| match last_change(state, service) {
+    let version = |service: &shoal_model::Service| match last_change(state, service) {
         Some(change) if service.spec.is_scheduled() => change.version,
         _ => service.meta.spec_version,
     };
@@ -63,7 +63,7 @@ pub(super) fn revision(state: &State, stack: &str) -> String {
 }
 
 /// Returns the last change to a service's spec. For a scheduled job, only clients count.
-fn last_change<'a>(state: &'a State, service: &model::Service) -> Option<&'a AuditRecord> {
+fn last_change<'a>(state: &'a State, service: &shoal_model::Service) -> Option<&'a AuditRecord> {
     state.changes(ObjectId::Service(service.id)).iter().rfind(|change| {
         let is_by_client = matches!(change.by, Author::Client { .. });
         change.version <= service.meta.spec_version && (is_by_client || !service.spec.is_scheduled())

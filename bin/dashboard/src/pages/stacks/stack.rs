@@ -5,11 +5,11 @@ use std::sync::Arc;
 use shoal_api::extension::{HttpError, Permission};
 use shoal_api::status::{count, task_message};
 use shoal_api_types::v1::Volume;
-use shoal_core::labels::stack_of;
-use shoal_core::model::{
+use shoal_control::orchestrator::has_outdated_spec;
+use shoal_model::labels::stack_of;
+use shoal_model::{
     ContentKind, Network, RollbackCause, Service, Task, TaskId, TaskState, UpdateState, UpdateStatus,
 };
-use shoal_core::orchestrator::has_outdated_spec;
 use shoal_stack::objects::Object;
 
 use super::{Stack, source};

@@ -1,8 +1,8 @@
 //! Tests that a deployer cannot publish a catalog name outside its stack.
 
 use serde_json::{Value, json};
-use shoal_core::model::TaskState;
-use shoal_core::store::Write;
+use shoal_model::TaskState;
+use shoal_state::store::Write;
 
 use super::{container, file};
 use crate::tests::access::{ROOT, Team, add_user, assert_denied, content, service, with};

@@ -1,10 +1,10 @@
 //! Tests that a deployer cannot take the DNS names or object names of other stacks.
 
 use serde_json::{Value, json};
-use shoal_core::attach::{self, AttachRequest};
-use shoal_core::labels::STACK_LABEL;
-use shoal_core::model::{AttachmentId, NetworkRequest, NodeId, NodeState, Role, Slot, Task, TaskId};
-use shoal_core::store::Write;
+use shoal_agent::attach::{self, AttachRequest};
+use shoal_model::labels::STACK_LABEL;
+use shoal_model::{AttachmentId, NetworkRequest, NodeId, NodeState, Role, Slot, Task, TaskId};
+use shoal_state::store::Write;
 
 use super::{container, file, spy, task};
 use crate::tests::access::{ROOT, Team, add_user, assert_denied, content, network, service, with};

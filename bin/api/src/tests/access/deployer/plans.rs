@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use shoal_core::labels::STACK_LABEL;
-use shoal_core::model::{ContentKind, Network, NetworkId, NodeId, NodeState, Role, VolumeCopy, VolumeScope};
-use shoal_core::store::Write;
+use shoal_model::labels::STACK_LABEL;
+use shoal_model::{ContentKind, Network, NetworkId, NodeId, NodeState, Role, VolumeCopy, VolumeScope};
+use shoal_state::store::Write;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{bind_mount, ok, spy, task, volume};

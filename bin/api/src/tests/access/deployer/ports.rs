@@ -1,9 +1,9 @@
 //! Tests that a deployer cannot take the ports of other stacks.
 
 use serde_json::{Value, json};
-use shoal_core::labels::STACK_LABEL;
-use shoal_core::model::{Slot, Task, TaskId};
-use shoal_core::store::Write;
+use shoal_model::labels::STACK_LABEL;
+use shoal_model::{Slot, Task, TaskId};
+use shoal_state::store::Write;
 
 use super::{container, host_port};
 use crate::tests::access::{ROOT, Team, assert_denied, service, with};

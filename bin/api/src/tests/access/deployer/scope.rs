@@ -1,9 +1,9 @@
 //! Tests of the objects and settings that a deployer may use.
 
 use serde_json::{Value, json};
-use shoal_core::labels::STACK_LABEL;
-use shoal_core::model::{NodeId, NodeState, Role};
-use shoal_core::store::Write;
+use shoal_model::labels::STACK_LABEL;
+use shoal_model::{NodeId, NodeState, Role};
+use shoal_state::store::Write;
 
 use super::{bind_mount, container, file, ok, task, volume};
 use crate::tests::access::{ROOT, Team, add_user, assert_denied, call, content, network, service, with};

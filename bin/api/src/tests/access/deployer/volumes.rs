@@ -1,9 +1,9 @@
 //! Tests that a deployer cannot use the volumes of other stacks or paths of the host.
 
 use serde_json::{Value, json};
-use shoal_core::labels::STACK_LABEL;
-use shoal_core::model::{VolumeCopy, VolumeScope};
-use shoal_core::store::Write;
+use shoal_model::labels::STACK_LABEL;
+use shoal_model::{VolumeCopy, VolumeScope};
+use shoal_state::store::Write;
 
 use super::{container, ok, volume};
 use crate::tests::access::{ROOT, Team, assert_denied, call, service, with};

@@ -1,0 +1,102 @@
+//! Detects network attachments whose containers no longer exist.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_model::{Attachment, AttachmentId, ContainerHealth, ContainerId, ContainerState, NetworkId};
+
+/// Time allowed for a container to be created or to join a network after its attachment is
+/// committed.
+pub const CREATION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A container on the local engine that may be attached to cluster networks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StandaloneContainer {
+    /// Container ID assigned by the engine.
+    pub id: String,
+    pub name: String,
+    /// Attachment ID from the container's label. Untrusted, because any user can set the label.
+    pub attachment: Option<AttachmentId>,
+    /// Names of the networks the container is connected to.
+    pub networks: BTreeSet<String>,
+    /// The cluster container ID and generation in this container's labels. The labels do not prove
+    /// ownership, because `docker commit` copies them into images.
+    pub owner: Option<(ContainerId, u32)>,
+    /// `Created`, `Running` or `Exited`.
+    pub state: ContainerState,
+    pub health: ContainerHealth,
+}
+
+/// A container change to report to the managers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Step {
+    /// The container was created or renamed. Holds its container ID and name.
+    Created(AttachmentId, (String, String)),
+    /// The container left a network.
+    Left(AttachmentId, NetworkId),
+    Gone(AttachmentId),
+}
+
+/// Compares the committed attachments with the containers on the engine.
+///
+/// Tracks how long each container has been missing, so that one still being created is not reported
+/// as removed.
+#[derive(Debug, Clone, Default)]
+pub struct AttachmentTracker {
+    missing: BTreeMap<(AttachmentId, Option<NetworkId>), Duration>,
+}
+
+impl AttachmentTracker {
+    /// Returns the changes to report to the managers.
+    ///
+    /// `attachments` must be read *before* `containers`. Otherwise a container created in between
+    /// would be reported as removed. `now` can come from any monotonic clock.
+    pub fn reconcile(
+        &mut self,
+        attachments: &[Arc<Attachment>],
+        containers: &[StandaloneContainer],
+        now: Duration,
+    ) -> Vec<Step> {
+        let mut missing = BTreeMap::new();
+        let mut steps = Vec::new();
+        let mut is_due = |membership: (AttachmentId, Option<NetworkId>)| {
+            let since = self.missing.get(&membership).copied().unwrap_or(now);
+            missing.insert(membership, since);
+            now.saturating_sub(since) >= CREATION_TIMEOUT
+        };
+        for attachment in attachments {
+            let id = attachment.id;
+            let is_match = |container: &&StandaloneContainer| {
+                // Any user can set the label, so trust it only until the container ID is recorded.
+                let made = !attachment.container.is_empty();
+                if made { container.id == attachment.container } else { container.attachment == Some(id) }
+            };
+            let Some(container) = containers.iter().find(is_match) else {
+                if !attachment.container.is_empty() || is_due((id, None)) {
+                    steps.push(Step::Gone(id));
+                }
+                continue;
+            };
+            if (&container.id, &container.name) != (&attachment.container, &attachment.name) {
+                steps.push(Step::Created(id, (container.id.clone(), container.name.clone())));
+            }
+            for membership in &attachment.networks {
+                let network = &membership.network;
+                if !container.networks.contains(&*network.name) && is_due((id, Some(network.id))) {
+                    steps.push(Step::Left(id, network.id));
+                }
+            }
+        }
+        self.missing = missing;
+        steps
+    }
+
+    /// Returns the time until the next [`CREATION_TIMEOUT`] expires and `reconcile` must be called
+    /// again, or `None` if no timeout is running.
+    #[must_use]
+    pub fn next(&self, now: Duration) -> Option<Duration> {
+        let since = self.missing.values().min()?;
+        Some((*since + CREATION_TIMEOUT).saturating_sub(now))
+    }
+}

@@ -1,0 +1,69 @@
+//! Name resolution for the standalone containers on this host. It uses information that only the
+//! local engine has, such as legacy links.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use shoal_model::{AttachmentId, NetworkId};
+
+use super::parse;
+use super::table::{NameTable, Scope};
+use crate::mesh::{Route, RouteOwner};
+
+/// What an engine reports about the name resolution of one container.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ContainerResolver {
+    /// Path of the container's own network namespace. `None` unless it is running.
+    pub namespace: Option<PathBuf>,
+    /// Whether the container has run and is now stopped.
+    pub has_exited: bool,
+    /// The container's legacy links. Maps each lowercase alias to the name of the linked container.
+    pub links: BTreeMap<String, String>,
+}
+
+impl NameTable {
+    /// Stores the DNS settings of a container on this host. `None` removes them.
+    pub fn set_resolver(&mut self, id: AttachmentId, resolver: Option<ContainerResolver>) {
+        match resolver {
+            Some(resolver) => self.resolvers.insert(id, Arc::new(resolver)),
+            None => self.resolvers.remove(&id),
+        };
+    }
+
+    /// Returns the networks whose names a container can resolve. There are none until the container
+    /// has a route.
+    #[must_use]
+    pub fn container_scope(&self, id: AttachmentId) -> Scope {
+        let networks = self.route(RouteOwner::Container(id)).into_iter().flat_map(|route| &route.networks);
+        Scope::Networks(networks.map(|membership| membership.network.id).collect())
+    }
+
+    /// Returns the standalone container that has `address` in `network`.
+    #[must_use]
+    pub fn container_at(&self, address: IpAddr, network: NetworkId) -> Option<AttachmentId> {
+        self.owners(address).find_map(|owner| match owner.route {
+            RouteOwner::Container(id) if owner.network == network => Some(id),
+            _ => None,
+        })
+    }
+
+    /// If `name` is a link alias of `client`, returns the name of the linked container.
+    #[must_use]
+    pub fn link_target(&self, client: AttachmentId, scope: &Scope, name: &str) -> Option<&str> {
+        let alias = parse::normalized(name)?;
+        let target = self.resolvers.get(&client)?.links.get(&alias)?;
+        let owner = self.holder(scope, target)?.owner;
+        // Compose links a service name to just one of the service's containers. Ignore such a link,
+        // so that the name still resolves to all of them.
+        self.named(scope, &alias).all(|(_, route)| route.owner != owner).then_some(target)
+    }
+
+    /// Returns whether the route belongs to a container on this host that has exited. This is
+    /// tracked locally, because managers only know the state of cluster containers.
+    pub(super) fn has_exited(&self, route: &Route) -> bool {
+        let RouteOwner::Container(id) = route.owner else { return false };
+        self.resolvers.get(&id).is_some_and(|resolver| resolver.has_exited)
+    }
+}

@@ -1,0 +1,236 @@
+//! The DNS name table. It is updated incrementally and is cheap to clone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use imbl::{OrdMap, OrdSet};
+use shoal_model::{AttachmentId, NetworkId, NetworkInfo, ServiceId, TaskId};
+
+use super::ContainerResolver;
+use crate::mesh::{Backend, Route, RouteChange, RouteOwner};
+
+/// The networks that a query can see.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Scope {
+    /// All networks. Used for clients outside the cluster's networks.
+    All,
+    Networks(BTreeSet<NetworkId>),
+}
+
+impl Scope {
+    #[must_use]
+    pub fn one(network: NetworkId) -> Self {
+        Self::Networks(BTreeSet::from([network]))
+    }
+
+    /// Returns whether `network` is in scope.
+    #[must_use]
+    pub fn has(&self, network: NetworkId) -> bool {
+        match self {
+            Self::All => true,
+            Self::Networks(networks) => networks.contains(&network),
+        }
+    }
+}
+
+/// The owner of an IP address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Owner {
+    pub(super) route: RouteOwner,
+    /// `None` for a service's virtual IP.
+    pub(super) task: Option<TaskId>,
+    pub(super) network: NetworkId,
+}
+
+/// The smallest possible owner, used as the lower bound of range queries.
+const OWNER_MIN: Owner = Owner {
+    route: RouteOwner::Service(ServiceId::from_u128(0)),
+    task: None,
+    network: NetworkId::from_u128(0),
+};
+
+/// A network used by at least one route.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct KnownNetwork {
+    pub(super) info: Arc<NetworkInfo>,
+    /// Network name in lowercase.
+    pub(super) name: Arc<str>,
+    /// Number of routes that use this network.
+    services: usize,
+}
+
+/// Maps names to routes and addresses to owners for all cluster networks. Clones share unchanged
+/// data.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct NameTable {
+    routes: OrdMap<RouteOwner, Arc<Route>>,
+    /// Maps lowercase names and aliases to their networks and owners.
+    names: OrdMap<Arc<str>, BTreeSet<(NetworkId, RouteOwner)>>,
+    addresses: OrdSet<(IpAddr, Owner)>,
+    networks: OrdMap<NetworkId, KnownNetwork>,
+    /// The standalone containers on this host.
+    pub(super) resolvers: OrdMap<AttachmentId, Arc<ContainerResolver>>,
+}
+
+/// The table entries of one route.
+#[derive(Default)]
+struct RouteEntries {
+    names: BTreeSet<(Arc<str>, NetworkId)>,
+    /// Virtual IPs only. Task addresses are updated separately, based on which tasks changed.
+    addresses: BTreeSet<(IpAddr, Owner)>,
+    networks: BTreeMap<NetworkId, Arc<NetworkInfo>>,
+}
+
+impl RouteEntries {
+    fn of(route: &Route) -> Self {
+        let mut entries = Self::default();
+        for membership in &route.networks {
+            let network = membership.network.id;
+            let names = std::iter::once(&route.name).chain(&membership.aliases);
+            entries.names.extend(names.map(|name| (name.to_ascii_lowercase().into(), network)));
+            let owner = Owner { route: route.owner, task: None, network };
+            entries.addresses.extend(membership.addresses.iter().map(|address| (*address, owner)));
+            entries.networks.insert(network, Arc::clone(&membership.network));
+        }
+        entries
+    }
+}
+
+impl NameTable {
+    #[must_use]
+    pub fn new(routes: &BTreeMap<RouteOwner, Arc<Route>>) -> Self {
+        let mut table = Self::default();
+        for (owner, route) in routes {
+            table.set(*owner, Some(Arc::clone(route)));
+        }
+        table
+    }
+
+    /// Applies a route change.
+    pub fn apply(&mut self, change: &RouteChange) {
+        if let Some(route) = change.after.as_ref().or(change.before.as_ref()) {
+            self.set(route.owner, change.after.clone());
+        }
+    }
+
+    fn set(&mut self, owner: RouteOwner, after: Option<Arc<Route>>) {
+        let change = RouteChange { before: self.routes.get(&owner).cloned(), after };
+        let old = change.before.as_ref().map(|route| RouteEntries::of(route)).unwrap_or_default();
+        let new = change.after.as_ref().map(|route| RouteEntries::of(route)).unwrap_or_default();
+        for (name, network) in old.names.difference(&new.names) {
+            let Some(endpoints) = self.names.get_mut(name) else { continue };
+            endpoints.remove(&(*network, owner));
+            if endpoints.is_empty() {
+                self.names.remove(name);
+            }
+        }
+        for (name, network) in new.names.difference(&old.names) {
+            self.names.entry(Arc::clone(name)).or_default().insert((*network, owner));
+        }
+        for address in old.addresses.difference(&new.addresses) {
+            self.addresses.remove(address);
+        }
+        for address in new.addresses.difference(&old.addresses) {
+            self.addresses.insert(*address);
+        }
+        // Skip the tasks of a hostname route: their addresses are already registered under the
+        // service's route.
+        let tasks = if change.is_hostname_route() { Vec::new() } else { change.tasks() };
+        let of_task = |task: &Arc<Backend>| {
+            let (task, endpoints) = (task.task, task.endpoints().collect::<Vec<_>>());
+            let owner = move |network| Owner { route: owner, task: Some(task), network };
+            endpoints.into_iter().map(move |(network, address)| (address, owner(network)))
+        };
+        for address in tasks.iter().filter_map(|task| task.before).flat_map(of_task) {
+            self.addresses.remove(&address);
+        }
+        self.addresses.extend(tasks.iter().filter_map(|task| task.after).flat_map(of_task));
+        for (network, info) in &new.networks {
+            let first = !old.networks.contains_key(network);
+            let known = || KnownNetwork {
+                info: Arc::clone(info),
+                name: info.name.to_ascii_lowercase().into(),
+                services: 0,
+            };
+            let known = self.networks.entry(*network).or_insert_with(known);
+            known.services += usize::from(first);
+        }
+        for network in old.networks.keys().filter(|network| !new.networks.contains_key(network)) {
+            let Some(known) = self.networks.get_mut(network) else { continue };
+            known.services -= 1;
+            if known.services == 0 {
+                self.networks.remove(network);
+            }
+        }
+        match change.after {
+            Some(route) => self.routes.insert(owner, route),
+            None => self.routes.remove(&owner),
+        };
+    }
+
+    /// Returns the scope of a query from `source` to the gateway of network `gateway`: that
+    /// network, plus all networks of the task that has the source address.
+    #[must_use]
+    pub fn scope(&self, source: IpAddr, gateway: NetworkId) -> Scope {
+        let mut networks = BTreeSet::from([gateway]);
+        let here = self.owners(source).filter(|owner| owner.network == gateway);
+        for (route, id) in here.filter_map(|owner| Some((self.routes.get(&owner.route)?, owner.task?))) {
+            let task = route.task(id);
+            networks.extend(task.iter().flat_map(|task| &task.addresses).map(|(network, _)| *network));
+        }
+        Scope::Networks(networks)
+    }
+
+    /// Returns whether a query for an external name that `source` sent to the gateway of `network`
+    /// may be forwarded to upstream DNS servers.
+    ///
+    /// The gateway of an internal network forwards only for standalone containers that are also in
+    /// a non-internal network, because a container keeps its DNS server when it joins another
+    /// network. Tasks must query the gateway of their non-internal network instead, since source
+    /// addresses can be forged within a network.
+    #[must_use]
+    pub fn may_forward(&self, source: IpAddr, network: &NetworkInfo) -> bool {
+        let is_standalone =
+            |owner: &Owner| owner.network == network.id && matches!(owner.route, RouteOwner::Container(_));
+        !network.internal
+            || self.owners(source).any(is_standalone)
+                && self.networks(&self.scope(source, network.id)).any(|(_, known)| !known.info.internal)
+    }
+
+    /// Returns the routes in `scope` that have this name or alias.
+    pub(super) fn named<'a>(
+        &'a self,
+        scope: &Scope,
+        name: &str,
+    ) -> impl Iterator<Item = (NetworkId, &'a Arc<Route>)> {
+        let endpoints = self.names.get(name).into_iter().flatten();
+        let seen = endpoints.filter(|(network, _)| scope.has(*network));
+        seen.filter_map(|(network, owner)| Some((*network, self.routes.get(owner)?)))
+    }
+
+    pub(super) fn owners(&self, address: IpAddr) -> impl Iterator<Item = &Owner> {
+        let from = self.addresses.range((address, OWNER_MIN)..);
+        from.take_while(move |(at, _)| *at == address).map(|(_, owner)| owner)
+    }
+
+    pub(super) fn route(&self, owner: RouteOwner) -> Option<&Arc<Route>> {
+        self.routes.get(&owner)
+    }
+
+    pub(super) fn network(&self, id: NetworkId) -> Option<&KnownNetwork> {
+        self.networks.get(&id)
+    }
+
+    pub(super) fn networks<'a>(
+        &'a self,
+        scope: &'a Scope,
+    ) -> impl Iterator<Item = (NetworkId, &'a KnownNetwork)> {
+        self.networks.iter().filter(|(id, _)| scope.has(**id)).map(|(id, known)| (*id, known))
+    }
+
+    /// Returns whether `address` lies in a known cluster network.
+    pub(super) fn contains(&self, address: IpAddr) -> bool {
+        self.networks.values().any(|known| known.info.contains(address))
+    }
+}

@@ -1,0 +1,247 @@
+//! The observations that the checks evaluate. An `Err` holds the reason why one is unavailable.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde::Deserialize;
+use shoal_model::{NodeId, Protocol, Timestamp};
+
+/// Everything that a running daemon observes.
+#[derive(Debug, Clone)]
+pub struct NodeFacts {
+    pub now: Timestamp,
+    /// The UDP port on which the node listens for other nodes.
+    pub node_port: u16,
+    pub membership: Membership,
+    pub host: Result<HostFacts, String>,
+    pub corrupt_files: Vec<String>,
+}
+
+impl NodeFacts {
+    pub(super) fn member(&self) -> Option<&MemberFacts> {
+        match &self.membership {
+            Membership::Member(member) => Some(member),
+            _ => None,
+        }
+    }
+
+    pub(super) fn peers(&self) -> &[PeerFacts] {
+        self.member().map_or(&[], |member| &member.peers)
+    }
+}
+
+#[derive(Debug, Clone)]
+pub enum Membership {
+    Inactive,
+    /// Starting or joining, with the condition that delays it, if any.
+    Pending(String),
+    Locked,
+    /// The membership is no longer valid, for the given reason.
+    Invalid(String),
+    Member(Box<MemberFacts>),
+}
+
+#[derive(Debug, Clone)]
+pub struct MemberFacts {
+    pub is_manager: bool,
+    /// The leader's name while the node has a session, or else the last error, which may be empty.
+    pub leader: Result<String, String>,
+    /// The IDs of the nodes that this node knows of, including its own.
+    pub nodes: BTreeSet<NodeId>,
+    /// The number of managers that the node knows of.
+    pub managers: usize,
+    /// Whether Raft writes are waiting for disk space.
+    pub is_raft_blocked: bool,
+    pub certificate_expiry: Timestamp,
+    pub certificate_renewal: Timestamp,
+    /// The latest expiry among the trusted root certificates.
+    pub root_expiry: Option<Timestamp>,
+    /// The `ingress` ports.
+    pub ports: Vec<Port>,
+    /// Errors in setting up overlay networks and the DNS server.
+    pub network_errors: Vec<String>,
+    pub peers: Vec<PeerFacts>,
+    /// `None` on a worker.
+    pub backups: Option<BackupFacts>,
+}
+
+#[derive(Debug, Clone)]
+pub struct Port {
+    pub service: String,
+    pub protocol: Protocol,
+    pub number: u16,
+    /// Whether the node listens on an address other than loopback.
+    pub is_external: bool,
+    /// Why the node cannot listen. Empty if it can.
+    pub error: String,
+}
+
+/// The result of probing another node.
+#[derive(Debug, Clone)]
+pub struct PeerFacts {
+    /// The node's name if it is known, otherwise its ID.
+    pub name: String,
+    pub addr: SocketAddr,
+    /// The MTU of the local route to `addr`.
+    pub route_mtu: Option<u32>,
+    pub reachability: Reachability,
+}
+
+#[derive(Debug, Clone)]
+pub enum Reachability {
+    Unreachable(String),
+    /// A small request succeeded, but one that fills its packets did not.
+    SmallPacketsOnly,
+    Reachable {
+        round_trip: Duration,
+        /// The peer's clock minus the local one, in milliseconds. It is accurate to half of
+        /// `round_trip`. `None` if the peer's version does not report its time.
+        clock_offset_ms: Option<i64>,
+    },
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct BackupFacts {
+    pub directory: String,
+    /// Whether the backup key exists. Without it, no backup is taken.
+    pub has_key: bool,
+    /// `None` if automatic backups are turned off.
+    pub interval: Option<Duration>,
+    pub last_success: Option<Timestamp>,
+    /// The error of the last attempt, if it failed.
+    pub last_error: Option<String>,
+}
+
+#[derive(Debug, Clone)]
+pub struct HostFacts {
+    /// `None` if tasks run as plain processes.
+    pub engine: Option<Result<EngineDetails, String>>,
+    /// The engine's running task containers, of any node.
+    pub tasks: Vec<TaskContainer>,
+    pub kernel: KernelFacts,
+    pub firewall: FirewallRules,
+    /// The MTU of the default route.
+    pub uplink_mtu: Option<u32>,
+    /// The bridges that have containers.
+    pub bridges: Vec<Link>,
+    pub disks: Vec<Disk>,
+    /// The TLS certificates that the operator has configured.
+    pub certificates: Vec<Certificate>,
+}
+
+/// The fields of the engine's `GET /info` that the checks use.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct EngineDetails {
+    pub server_version: String,
+    pub docker_root_dir: String,
+    pub cgroup_version: String,
+    pub memory_limit: bool,
+    pub cpu_cfs_quota: bool,
+    pub swarm: EngineSwarm,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct EngineSwarm {
+    pub local_node_state: String,
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+}
+
+#[derive(Debug, Clone)]
+pub struct TaskContainer {
+    pub name: String,
+    /// The ID of the Shoal or Swarm node that created the container.
+    pub node: String,
+}
+
+#[derive(Debug, Clone)]
+pub struct KernelFacts {
+    pub release: String,
+    /// Whether the daemon can open `/dev/net/tun`.
+    pub tun: Result<(), String>,
+    pub forwards_ipv4: Option<bool>,
+    /// The number of tracked connections, and its limit.
+    pub tracked_connections: Option<(u64, u64)>,
+}
+
+/// The host's packet filter rules for the address family that the node advertises.
+#[derive(Debug, Clone)]
+pub struct FirewallRules {
+    pub is_ipv6: bool,
+    /// The output of `iptables -S` or `ip6tables -S`.
+    pub iptables: Result<String, String>,
+    /// The output of `nft --terse list ruleset`.
+    pub nftables: Result<String, String>,
+}
+
+#[derive(Debug, Clone)]
+pub struct Link {
+    pub name: String,
+    pub mtu: u32,
+}
+
+#[derive(Debug, Clone)]
+pub struct Disk {
+    /// A directory that the daemon or its engine writes to.
+    pub path: String,
+    pub space: Result<DiskSpace, String>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DiskSpace {
+    pub used_bytes: u64,
+    /// Excludes the space that is reserved for root.
+    pub free_bytes: u64,
+    pub used_inodes: u64,
+    pub free_inodes: u64,
+}
+
+impl DiskSpace {
+    /// Returns the share of used bytes as `df` computes it.
+    #[must_use]
+    pub fn used_percent(&self) -> u8 {
+        percent(self.used_bytes, self.free_bytes)
+    }
+
+    /// Returns 0 for a file system without a fixed number of inodes.
+    #[must_use]
+    pub fn used_inodes_percent(&self) -> u8 {
+        percent(self.used_inodes, self.free_inodes)
+    }
+}
+
+fn percent(used: u64, free: u64) -> u8 {
+    let total = (u128::from(used) + u128::from(free)).max(1);
+    (u128::from(used) * 100).div_ceil(total) as u8
+}
+
+#[derive(Debug, Clone)]
+pub struct Certificate {
+    pub path: String,
+    pub expiry: Result<Timestamp, String>,
+}
+
+/// What the CLI observes if the daemon does not respond.
+#[derive(Debug, Clone, Default)]
+pub struct DaemonFacts {
+    /// The API's address.
+    pub address: String,
+    pub error: String,
+    pub is_denied: bool,
+    /// The daemon's systemd unit, if the address belongs to it.
+    pub unit: Option<Unit>,
+    pub configuration_error: Option<String>,
+    pub engine: Option<Result<EngineDetails, String>>,
+    /// Empty if the daemon's configuration is unknown.
+    pub disks: Vec<Disk>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Unit {
+    /// The output of `systemctl show`, with `LoadState`, `ActiveState` and `SubState`.
+    pub properties: String,
+    pub last_log_line: String,
+}

@@ -1,0 +1,306 @@
+//! Decides which images a node may remove when its disk is nearly full.
+//!
+//! A node records the images that it has added to its engine in [`FetchedImages`]. Only those are
+//! ever removed, and only after a manager has confirmed that the cluster does not use them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use shoal_model::{ContainerSpec, Reference, ResolvedImage, Timestamp, resolved_image};
+use shoal_state::store::State;
+
+/// Maximum number of keys in one request to a manager.
+pub const KEYS_PER_REQUEST: usize = 200;
+/// Maximum number of recorded images. Further images are not recorded, and so never removed.
+const IMAGES_MAX: usize = 1024;
+/// A cleanup continues until the disk usage is this many percentage points below the threshold.
+const MARGIN_PERCENT: u8 = 5;
+
+/// Returns the strings by which a spec identifies its image: its digests, or else its name.
+#[must_use]
+pub fn keys(container: &ContainerSpec) -> BTreeSet<String> {
+    match resolved_image(container) {
+        Some(ResolvedImage::Registry(digest)) => [digest.to_string()].into(),
+        Some(ResolvedImage::Engine(image)) => {
+            image.digest.into_iter().chain([image.id]).map(|digest| digest.to_string()).collect()
+        }
+        Some(ResolvedImage::Unresolved) | None => [Reference::parse(&container.image).exact()].into(),
+    }
+}
+
+/// Returns those of the `candidates` that are a [key](keys) of a service, of the revision that its
+/// rollback restores, of an active task or of a cluster container.
+#[must_use]
+pub fn keys_in_use(state: &State, candidates: &BTreeSet<String>) -> BTreeSet<String> {
+    let revisions = state.services().flat_map(|service| service.specs());
+    let tasks = state.tasks().filter(|task| task.occupies_node());
+    let specs = revisions.map(|spec| &spec.task).chain(tasks.map(|task| &task.spec));
+    let of_services = specs.flat_map(|spec| keys(&spec.container));
+    let of_containers = state.containers().flat_map(|container| keys(&container.spec.image_spec()));
+    of_services.chain(of_containers).filter(|key| candidates.contains(key)).collect()
+}
+
+/// The disk usage, in percent, at which a node starts to remove images.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CleanupThreshold(pub u8);
+
+impl CleanupThreshold {
+    pub const DEFAULT: Self = Self(85);
+
+    #[must_use]
+    pub fn starts_at(self, used_percent: u8) -> bool {
+        used_percent >= self.0
+    }
+
+    #[must_use]
+    pub fn continues_at(self, used_percent: u8) -> bool {
+        used_percent > self.0.saturating_sub(MARGIN_PERCENT)
+    }
+}
+
+/// An image in a node's engine.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StoredImage {
+    /// Its tags and registry digests.
+    pub references: BTreeSet<String>,
+    /// Whether a container, running or not, or another image depends on it.
+    pub has_dependents: bool,
+}
+
+/// The images in a node's engine, by ID.
+pub type StoredImages = BTreeMap<String, StoredImage>;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct FetchedImage {
+    /// The image's ID, and the [keys] of the specs for which it was fetched.
+    keys: BTreeSet<String>,
+    /// The tags and registry digests that Shoal's pulls have created.
+    references: BTreeSet<String>,
+    /// Increases with every use, even if the clock does not.
+    last_used: Timestamp,
+}
+
+/// An image that may be removed unless the cluster uses one of its `keys`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Candidate {
+    pub id: String,
+    pub keys: BTreeSet<String>,
+    /// Its current tags and registry digests, all of which Shoal has created.
+    pub references: BTreeSet<String>,
+    last_used: Timestamp,
+}
+
+/// The images that a node has added to its engine, by ID.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FetchedImages(BTreeMap<String, FetchedImage>);
+
+impl FetchedImages {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    #[must_use]
+    pub fn contains(&self, id: &str) -> bool {
+        self.0.contains_key(id)
+    }
+
+    /// Records that fetching the image of `container` resulted in the image `id` with these
+    /// `references`. `before` is the same image before the fetch, if the engine had it. Such an
+    /// image belongs to the user, unless it is already recorded.
+    pub fn record(
+        &mut self,
+        container: &ContainerSpec,
+        id: &str,
+        references: &BTreeSet<String>,
+        before: Option<&StoredImage>,
+        now: Timestamp,
+    ) {
+        if !self.contains(id) && (before.is_some() || self.0.len() >= IMAGES_MAX) {
+            return;
+        }
+        let keys = keys(container);
+        // A name now stands for this image, and no longer protects the one that it replaced.
+        for other in self.0.values_mut() {
+            other.keys.retain(|key| !keys.contains(key) || Reference::parse(key).is_id());
+        }
+        let image = self.0.entry(id.to_owned()).or_default();
+        image.keys.extend(keys.into_iter().chain([id.to_owned()]));
+        let is_new =
+            |reference: &&String| before.is_none_or(|before| !before.references.contains(*reference));
+        image.references.extend(references.iter().filter(is_new).cloned());
+        image.use_at(now);
+    }
+
+    /// Records that a container is about to be created from the image of `container`.
+    pub fn touch(&mut self, container: &ContainerSpec, now: Timestamp) {
+        let keys = keys(container);
+        for image in self.0.values_mut().filter(|image| !image.keys.is_disjoint(&keys)) {
+            image.use_at(now);
+        }
+    }
+
+    /// Forgets the images that were last used before `listed_at` and are missing from `stored`.
+    pub fn forget_missing(&mut self, stored: &StoredImages, listed_at: Timestamp) {
+        self.0.retain(|id, image| stored.contains_key(id) || image.last_used >= listed_at);
+    }
+
+    pub fn forget(&mut self, id: &str) {
+        self.0.remove(id);
+    }
+
+    /// Returns the recorded images that nothing on this node uses, least recently used first. An
+    /// image that the user has tagged or pulled under another name is left out.
+    #[must_use]
+    pub fn candidates(&self, stored: &StoredImages) -> Vec<Candidate> {
+        let candidate = |(id, image): (&String, &FetchedImage)| {
+            let StoredImage { references, has_dependents } = stored.get(id)?;
+            // A spec can identify the image differently from the one for which it was fetched.
+            let other_keys = references.iter().map(|name| name.rsplit('@').next().unwrap_or(name).to_owned());
+            (!has_dependents && references.is_subset(&image.references)).then(|| Candidate {
+                id: id.clone(),
+                keys: image.keys.iter().cloned().chain(other_keys).collect(),
+                references: references.clone(),
+                last_used: image.last_used,
+            })
+        };
+        let mut candidates: Vec<_> = self.0.iter().filter_map(candidate).collect();
+        candidates.sort_by_key(|candidate| candidate.last_used);
+        candidates
+    }
+
+    /// Returns whether the image has not been used since it became a candidate.
+    #[must_use]
+    pub fn is_still_unused(&self, candidate: &Candidate) -> bool {
+        self.0.get(&candidate.id).is_some_and(|image| image.last_used == candidate.last_used)
+    }
+}
+
+impl FetchedImage {
+    fn use_at(&mut self, now: Timestamp) {
+        self.last_used = now.max(Timestamp(self.last_used.0.saturating_add(1)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_model::{EndpointSpec, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec};
+    use shoal_state::store::{Command, Write};
+
+    use super::*;
+
+    fn spec(image: &str) -> ContainerSpec {
+        ContainerSpec { image: image.to_owned(), ..ContainerSpec::default() }
+    }
+
+    fn set(items: &[&str]) -> BTreeSet<String> {
+        items.iter().map(|item| (*item).to_owned()).collect()
+    }
+
+    fn stored(references: &[&str]) -> StoredImage {
+        StoredImage { references: set(references), has_dependents: false }
+    }
+
+    fn ids(fetched: &FetchedImages, images: &[(&str, StoredImage)]) -> Vec<String> {
+        let images = images.iter().map(|(id, image)| ((*id).to_owned(), image.clone())).collect();
+        fetched.candidates(&images).into_iter().map(|candidate| candidate.id).collect()
+    }
+
+    #[test]
+    fn image_that_existed_before_the_fetch_is_never_a_candidate() {
+        let mut fetched = FetchedImages::default();
+        fetched.record(&spec("app:1"), "a", &set(&["app:1"]), Some(&stored(&[])), Timestamp(1));
+        assert!(ids(&fetched, &[("a", stored(&["app:1"])), ("b", stored(&[]))]).is_empty());
+    }
+
+    #[test]
+    fn image_with_a_user_tag_or_a_container_is_not_a_candidate() {
+        let mut fetched = FetchedImages::default();
+        fetched.record(&spec("app:1"), "a", &set(&["app:1"]), None, Timestamp(1));
+        assert_eq!(ids(&fetched, &[("a", stored(&["app:1"]))]), ["a"]);
+        assert!(
+            ids(&fetched, &[("a", StoredImage { has_dependents: true, ..stored(&["app:1"]) })]).is_empty()
+        );
+        // A later pull by Shoal must not claim the user's tag.
+        let (before, after) = (stored(&["app:1", "mine:1"]), stored(&["app:1", "app:2", "mine:1"]));
+        fetched.record(&spec("app:2"), "a", &after.references, Some(&before), Timestamp(2));
+        assert!(ids(&fetched, &[("a", after)]).is_empty());
+        assert_eq!(ids(&fetched, &[("a", stored(&["app:1", "app:2"]))]), ["a"]);
+    }
+
+    #[test]
+    fn use_reorders_candidates_and_cancels_a_pending_removal() {
+        let mut fetched = FetchedImages::default();
+        fetched.record(&spec("one"), "a", &set(&[]), None, Timestamp(5));
+        fetched.record(&spec("two"), "b", &set(&[]), None, Timestamp(6));
+        let images = [("a", stored(&[])), ("b", stored(&[]))];
+        assert_eq!(ids(&fetched, &images), ["a", "b"]);
+        let pending = fetched.candidates(&[("a".to_owned(), stored(&[]))].into()).remove(0);
+        assert!(fetched.is_still_unused(&pending));
+        // The clock has not advanced.
+        fetched.touch(&spec("one:latest"), Timestamp(5));
+        assert!(!fetched.is_still_unused(&pending));
+        fetched.touch(&spec("one"), Timestamp(9));
+        assert_eq!(ids(&fetched, &images), ["b", "a"]);
+    }
+
+    #[test]
+    fn moved_tag_protects_only_the_newer_image() {
+        let mut fetched = FetchedImages::default();
+        fetched.record(&spec("app:1"), "a", &set(&["app:1"]), None, Timestamp(1));
+        fetched.record(&spec("app:1"), "b", &set(&["app:1"]), None, Timestamp(2));
+        let images = [("a".to_owned(), stored(&[])), ("b".to_owned(), stored(&["app:1"]))].into();
+        let keys: Vec<_> = fetched.candidates(&images).into_iter().map(|candidate| candidate.keys).collect();
+        assert_eq!(keys, [set(&["a"]), set(&["app:1", "b"])]);
+    }
+
+    #[test]
+    fn image_fetched_by_name_is_protected_by_a_spec_with_its_digest() {
+        let pinned = format!("app@sha256:{}", "1".repeat(64));
+        let (mut fetched, image) = (FetchedImages::default(), stored(&["app:1", &pinned]));
+        fetched.record(&spec("app:1"), "a", &image.references, None, Timestamp(1));
+        let candidate = fetched.candidates(&[("a".to_owned(), image)].into()).remove(0);
+        assert!(candidate.keys.is_superset(&keys(&spec(&pinned))), "{candidate:?}");
+    }
+
+    #[test]
+    fn image_fetched_during_a_listing_is_not_forgotten() {
+        let mut fetched = FetchedImages::default();
+        fetched.record(&spec("one"), "a", &set(&[]), None, Timestamp(1));
+        fetched.record(&spec("two"), "b", &set(&[]), None, Timestamp(3));
+        fetched.forget_missing(&StoredImages::new(), Timestamp(2));
+        assert!(!fetched.contains("a") && fetched.contains("b"));
+    }
+
+    #[test]
+    fn current_and_previous_revisions_are_in_use() {
+        let revision = |image| ServiceSpec {
+            name: "web".to_owned(),
+            task: TaskSpec { container: spec(image), ..TaskSpec::default() }.into(),
+            labels: BTreeMap::new(),
+            mode: ServiceMode::Replicated { replicas: 0 },
+            update: None,
+            rollback: None,
+            endpoint: EndpointSpec::default(),
+        };
+        let (mut state, id) = (State::default(), ServiceId::from_u128(1));
+        let writes = [
+            Write::ServiceCreate(Service::new(id, revision("app:1")).into()),
+            Write::ServiceSpec(id, revision("app:2")),
+            Write::ServiceSpec(id, revision("app:3")),
+        ];
+        for (index, write) in (1..).zip(writes) {
+            let command =
+                Command { term: None, at: Timestamp(index), expects: Vec::new(), writes: vec![write] };
+            state.apply(index, 1, command).unwrap();
+        }
+        assert_eq!(keys_in_use(&state, &set(&["app:1", "app:2", "app:3"])), set(&["app:2", "app:3"]));
+    }
+
+    #[test]
+    fn cleanup_continues_below_its_threshold() {
+        let threshold = CleanupThreshold::DEFAULT;
+        assert!(!threshold.starts_at(84) && threshold.starts_at(85));
+        assert!(threshold.continues_at(81) && !threshold.continues_at(80));
+    }
+}

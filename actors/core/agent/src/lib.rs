@@ -1,0 +1,25 @@
+//! The decisions of every node, free of I/O, clocks and threads. State and time are passed in as
+//! arguments, and actions are returned as data.
+//!
+//! - [`task`], [`image`] and [`attach`]: the lifecycle of tasks, their images, and standalone
+//!   containers.
+//! - [`mesh`], [`overlay`], [`dns`] and [`feed`]: the routing mesh, overlay networks and service
+//!   discovery.
+//! - [`metrics`], [`alerts`] and [`doctor`]: measurements, and the problems that they reveal.
+//! - [`node_lifecycle`]: promotion, demotion and certificate renewal.
+
+#![forbid(unsafe_code)]
+
+pub mod alerts;
+pub mod attach;
+pub mod container_reports;
+pub mod dns;
+pub mod doctor;
+pub mod feed;
+pub mod image;
+pub mod mesh;
+pub mod metrics;
+pub mod metrics_cache;
+pub mod node_lifecycle;
+pub mod overlay;
+pub mod task;

@@ -1,0 +1,172 @@
+//! A node's copy of the leader's routes, without the backends that the node cannot use.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use shoal_model::{NodeId, TaskId};
+
+use super::{Backend, Route, RouteOwner, Routes};
+
+/// Backends that this node avoids although the leader's routes list them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Exclusions {
+    /// Nodes that do not respond to this node's probes.
+    pub nodes: BTreeSet<NodeId>,
+    /// Stopped tasks, each with the reporting node. A report counts only for that node's own tasks.
+    pub tasks: BTreeSet<(NodeId, TaskId)>,
+    /// Whether to leave a route unchanged if it would lose all backends. Set while there is a
+    /// leader: it still considers these backends alive, as during a daemon restart, so clients
+    /// should wait instead of being rejected.
+    pub keep_last: bool,
+}
+
+impl Exclusions {
+    fn is_empty(&self) -> bool {
+        self.nodes.is_empty() && self.tasks.is_empty()
+    }
+
+    fn contains(&self, backend: &Backend) -> bool {
+        self.nodes.contains(&backend.node) || self.tasks.contains(&(backend.node, backend.task))
+    }
+
+    fn backends<'a>(&self, route: &'a Route) -> Vec<&'a Arc<Backend>> {
+        if self.is_empty() {
+            return Vec::new();
+        }
+        let excluded: Vec<_> = route.backends.iter().filter(|backend| self.contains(backend)).collect();
+        if self.keep_last && excluded.len() == route.backends.len() { Vec::new() } else { excluded }
+    }
+
+    /// Moves excluded backends to [`Route::others`]. They keep their addresses, so open connections
+    /// survive a short interruption.
+    fn apply(&self, route: &Arc<Route>) -> Arc<Route> {
+        let mut filtered = Arc::clone(route);
+        for backend in self.backends(route) {
+            let filtered = Arc::make_mut(&mut filtered);
+            filtered.backends.remove(backend.task);
+            filtered.others.insert(Arc::clone(backend));
+        }
+        filtered
+    }
+}
+
+/// Combines the leader's routes with local [`Exclusions`].
+#[derive(Debug, Default)]
+pub struct LocalRoutes {
+    routes: BTreeMap<RouteOwner, Arc<Route>>,
+    exclusions: Exclusions,
+}
+
+impl LocalRoutes {
+    /// Applies an update from the leader and returns the update for the data plane.
+    pub fn update(&mut self, update: Routes) -> Routes {
+        let (mut changed, mut removed) = (Vec::new(), Vec::new());
+        for change in update.apply_to(&mut self.routes) {
+            match change.after {
+                Some(route) => changed.push(self.exclusions.apply(&route)),
+                None => removed.extend(change.before.map(|route| route.owner)),
+            }
+        }
+        Routes::Changed { changed, removed }
+    }
+
+    /// Replaces the exclusions and returns the update for the data plane, if any route changes.
+    pub fn exclude(&mut self, exclusions: Exclusions) -> Option<Routes> {
+        if exclusions == self.exclusions {
+            return None;
+        }
+        let before = std::mem::replace(&mut self.exclusions, exclusions);
+        let affected =
+            self.routes().filter(|route| before.backends(route) != self.exclusions.backends(route));
+        let changed: Vec<_> = affected.map(|route| self.exclusions.apply(route)).collect();
+        (!changed.is_empty()).then_some(Routes::Changed { changed, removed: Vec::new() })
+    }
+
+    #[must_use]
+    pub const fn exclusions(&self) -> &Exclusions {
+        &self.exclusions
+    }
+
+    /// Returns the routes as the leader sent them.
+    pub fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
+        self.routes.values()
+    }
+
+    /// Returns the nodes that have backends, excluded or not, with their addresses.
+    #[must_use]
+    pub fn nodes(&self) -> BTreeMap<NodeId, &str> {
+        let backends = self.routes().flat_map(|route| route.backends.iter());
+        backends.map(|backend| (backend.node, backend.addr.as_str())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::{btree_set, vec};
+    use proptest::prelude::*;
+    use shoal_model::{ServiceId, Slot};
+
+    use super::*;
+    use crate::mesh::{Backends, Options, RouteChange};
+
+    const OWNER: RouteOwner = RouteOwner::Service(ServiceId::from_u128(1));
+
+    /// Builds a route in which task `n` runs on node `n % 4`.
+    fn route(tasks: impl IntoIterator<Item = u128>) -> Arc<Route> {
+        let backend = |task| Backend {
+            task: TaskId::from_u128(task),
+            node: NodeId::from_u128(task % 4),
+            addr: String::new(),
+            slot: Slot::Replica(1),
+            addresses: Vec::new(),
+        };
+        Arc::new(Route {
+            owner: OWNER,
+            name: "web".into(),
+            ports: Vec::new(),
+            options: Options::default(),
+            backends: tasks.into_iter().map(backend).collect(),
+            networks: Vec::new(),
+            others: Backends::default(),
+        })
+    }
+
+    fn ids(backends: &Backends) -> Vec<u128> {
+        backends.iter().map(|backend| backend.task.as_u128()).collect()
+    }
+
+    #[test]
+    fn node_cannot_remove_tasks_of_other_nodes_from_load_balancing() {
+        let tasks = [1, 2].map(|task| (NodeId::from_u128(1), TaskId::from_u128(task))).into();
+        let filtered = Exclusions { tasks, ..Exclusions::default() }.apply(&route([1, 2]));
+        assert_eq!((ids(&filtered.backends), ids(&filtered.others)), (vec![2], vec![1]));
+    }
+
+    proptest! {
+        #[test]
+        fn local_routes_omit_backends_on_unreachable_nodes(
+            steps in vec((0..12u128, btree_set(0..4u128, 0..4), any::<bool>()), 1..40),
+        ) {
+            let (mut local, mut served) = (LocalRoutes::default(), BTreeMap::new());
+            let (mut tasks, mut before) = (BTreeSet::new(), None);
+            for (toggled, down, keep_last) in steps {
+                if !tasks.insert(toggled) {
+                    tasks.remove(&toggled);
+                }
+                let after = (!tasks.is_empty()).then(|| route(tasks.iter().copied()));
+                let change = RouteChange { before: std::mem::replace(&mut before, after.clone()), after };
+                for update in Routes::of(&[change]) {
+                    local.update(update).apply_to(&mut served);
+                }
+                let nodes = down.iter().copied().map(NodeId::from_u128).collect();
+                if let Some(update) = local.exclude(Exclusions { nodes, keep_last, tasks: BTreeSet::new() }) {
+                    update.apply_to(&mut served);
+                }
+                let (dead, live): (Vec<u128>, Vec<u128>) = tasks.iter().partition(|task| down.contains(&(*task % 4)));
+                let expected = if keep_last && live.is_empty() { (dead, live) } else { (live, dead) };
+                let seen = served.get(&OWNER).map(|route| (ids(&route.backends), ids(&route.others)));
+                prop_assert_eq!(seen, (!tasks.is_empty()).then_some(expected));
+            }
+        }
+    }
+}

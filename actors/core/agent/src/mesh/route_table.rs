@@ -1,0 +1,149 @@
+//! The leader's route table, updated incrementally from state changes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use shoal_model::{ObjectId, TaskId};
+use shoal_state::dirty_set::DirtySet;
+use shoal_state::store::{EventKind, State};
+use shoal_state::traffic::has_hostname;
+
+use super::{Route, RouteChange, RouteOwner, Routes};
+
+/// Routes that may have changed, each with its possibly changed tasks.
+pub type DirtyRoutes = BTreeMap<RouteOwner, DirtySet>;
+
+/// The routes of all services and standalone containers.
+#[derive(Debug, Clone, Default)]
+pub struct RouteTable {
+    routes: BTreeMap<RouteOwner, Arc<Route>>,
+    /// The route owner of each task. Needed because deleted tasks are no longer in the state.
+    owners: BTreeMap<TaskId, RouteOwner>,
+}
+
+impl RouteTable {
+    #[must_use]
+    pub fn new(state: &State) -> Self {
+        let mut table = Self::default();
+        let all = table.all(state);
+        table.renew(state, &all);
+        table
+    }
+
+    /// Returns a dirty set that covers every existing or potential route.
+    #[must_use]
+    pub fn all(&self, state: &State) -> DirtyRoutes {
+        let services = state.services().map(|service| RouteOwner::Service(service.id));
+        let records = state.containers().map(|container| container.id.as_attachment());
+        let containers =
+            state.attachments().map(|attachment| attachment.id).chain(records).map(RouteOwner::Container);
+        let hostnames =
+            state.tasks().filter(|task| has_hostname(task)).map(|task| RouteOwner::Hostname(task.id));
+        let owners = services.chain(containers).chain(hostnames).chain(self.routes.keys().copied());
+        owners.map(|owner| (owner, DirtySet::All)).collect()
+    }
+
+    /// Returns all routes for a new session, as one or more messages of bounded size.
+    #[must_use]
+    pub fn complete(&self) -> Vec<Routes> {
+        Routes::complete(self.routes.values().cloned())
+    }
+
+    /// Iterates over the routes, ordered by owner.
+    pub fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
+        self.routes.values()
+    }
+
+    /// Adds the routes that an event on `object` may affect to `dirty`.
+    pub fn touch(&self, state: &State, object: ObjectId, kind: EventKind, dirty: &mut DirtyRoutes) {
+        let mut touch_task = |owner: RouteOwner, task: TaskId| {
+            if self.routes.contains_key(&owner) {
+                dirty.entry(owner).or_default().add(task);
+            }
+        };
+        match object {
+            ObjectId::Service(id) => {
+                dirty.insert(RouteOwner::Service(id), DirtySet::All);
+                if kind == EventKind::StatusChanged && state.rollout(id).is_some() {
+                    // Traffic may have switched to another revision, and hostname routes must
+                    // follow.
+                    let named = state.tasks_of_service(id).filter(|task| has_hostname(task));
+                    dirty.extend(named.map(|task| (RouteOwner::Hostname(task.id), DirtySet::All)));
+                }
+            }
+            ObjectId::Container(id) => {
+                drop(dirty.insert(RouteOwner::Container(id.as_attachment()), DirtySet::All))
+            }
+            ObjectId::Attachment(id) => drop(dirty.insert(RouteOwner::Container(id), DirtySet::All)),
+            ObjectId::Task(id) => {
+                let service = state.task(id).map(|task| RouteOwner::Service(task.service_id));
+                if let Some(owner) = service.or_else(|| self.owners.get(&id).copied()) {
+                    touch_task(owner, id);
+                }
+                let hostname = RouteOwner::Hostname(id);
+                if state.task(id).is_some_and(|task| has_hostname(task))
+                    || self.routes.contains_key(&hostname)
+                {
+                    dirty.insert(hostname, DirtySet::All);
+                }
+            }
+            ObjectId::Node(id) if kind == EventKind::Removed => {
+                for route in self.routes.values() {
+                    let there = route.tasks().filter(|backend| backend.node == id);
+                    there.for_each(|backend| touch_task(route.owner, backend.task));
+                }
+            }
+            ObjectId::Node(id) if !self.routes.is_empty() => {
+                for task in state.tasks_of_node(id) {
+                    touch_task(RouteOwner::Service(task.service_id), task.id);
+                }
+                for attachment in state.attachments_of_node(id) {
+                    touch_task(RouteOwner::Container(attachment.id), attachment.id.as_task());
+                }
+                for container in state.containers_of_node(id) {
+                    touch_task(RouteOwner::Container(container.id.as_attachment()), container.id.as_task());
+                }
+                let named = state.tasks_of_node(id).filter(|task| has_hostname(task));
+                dirty.extend(named.map(|task| (RouteOwner::Hostname(task.id), DirtySet::All)));
+            }
+            ObjectId::Node(_) | ObjectId::Cluster | ObjectId::Network(_) | ObjectId::Content(_) => {}
+        }
+    }
+
+    /// Recomputes the dirty routes. Returns the changes as messages of bounded size.
+    pub fn renew(&mut self, state: &State, dirty: &DirtyRoutes) -> Vec<Routes> {
+        let changes = dirty.iter().filter_map(|(owner, tasks)| self.recompute_route(state, *owner, tasks));
+        Routes::of(&changes.collect::<Vec<_>>())
+    }
+
+    /// Recomputes and stores one route. Returns `None` if it is unchanged.
+    fn recompute_route(&mut self, state: &State, owner: RouteOwner, dirty: &DirtySet) -> Option<RouteChange> {
+        let before = self.routes.get(&owner).cloned();
+        let after = match (&before, dirty, owner) {
+            (Some(before), DirtySet::Some(tasks), RouteOwner::Service(_)) => {
+                let mut route = Route::clone(before);
+                tasks.iter().for_each(|task| route.set_task(state, *task));
+                Some(route)
+            }
+            _ => Route::for_owner(state, owner),
+        };
+        let after = after.map(Arc::new);
+        let change = RouteChange { before, after };
+        let tasks = change.tasks();
+        if tasks.is_empty() && !change.changes_more_than_tasks() {
+            return None;
+        }
+        // Skip hostname routes: their task is registered under its service's route.
+        if !change.is_hostname_route() {
+            for gone in tasks.iter().filter(|task| task.after.is_none()).filter_map(|task| task.before) {
+                self.owners.remove(&gone.task);
+            }
+            self.owners.extend(tasks.iter().filter_map(|task| Some((task.after?.task, owner))));
+        }
+        match &change.after {
+            Some(route) => self.routes.insert(owner, Arc::clone(route)),
+            None => self.routes.remove(&owner),
+        };
+        Some(change)
+    }
+}

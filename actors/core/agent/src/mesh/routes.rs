@@ -1,0 +1,309 @@
+//! Routes: the data that every node needs to forward a service's traffic, derived only from the
+//! cluster state.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use shoal_model::labels::{
+    BALANCE, DOMAIN_ALIASES, DRAIN, DRAIN_DELAY, PROXY_PROTOCOL, allows_domain_aliases,
+};
+use shoal_model::{
+    AttachmentId, Balance, NetworkInfo, Node, PortConfig, PortMode, RolloutStage, Service, ServiceId,
+    ServiceNetwork, ServiceSpec, Slot, Task, TaskId, TaskNetwork,
+};
+use shoal_state::store::State;
+use shoal_state::traffic::{is_chosen_by_node, published_hostname, receives_traffic};
+
+use super::backends::{Backend, Backends};
+
+/// Drain delay of a service behind Traefik. By default, Traefik polls the task list every 15 s, and
+/// can take another 2 s to apply a change (`providersThrottleDuration`).
+const TRAEFIK_DELAY: Duration = Duration::from_secs(20);
+const DRAIN_DIRECT_DEFAULT: Duration = Duration::from_secs(10);
+
+/// A route's membership in a network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RouteNetwork {
+    pub network: Arc<NetworkInfo>,
+    /// Additional DNS names in this network.
+    pub aliases: Vec<String>,
+    /// Virtual IPs in this network. Empty if the name resolves directly to task addresses.
+    pub addresses: Vec<IpAddr>,
+}
+
+/// A service's traffic settings, parsed from its labels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Options {
+    /// How long open connections may continue when their task is stopped.
+    pub drain: Duration,
+    /// Whether `drain` comes from a label rather than from the default.
+    pub is_drain_set: bool,
+    /// How long a stopping task keeps serving its overlay addresses, so that a proxy that polls the
+    /// task list can drop it first. Whole seconds, at most `drain`.
+    pub drain_delay: Duration,
+    /// Whether each connection begins with a PROXY protocol v2 header.
+    pub proxy_header: bool,
+    pub balance: Balance,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            drain: DRAIN.default_value(),
+            is_drain_set: false,
+            drain_delay: Duration::ZERO,
+            proxy_header: false,
+            balance: Balance::default(),
+        }
+    }
+}
+
+impl Options {
+    /// Returns the load balancing, connection draining and PROXY protocol options of a service.
+    #[must_use]
+    pub fn of(spec: &ServiceSpec) -> Self {
+        let labels = &spec.labels;
+        let drain = DRAIN.stored(labels);
+        let timeout = drain.unwrap_or_else(|| DRAIN.default_value());
+        let delay = DRAIN_DELAY.stored(labels).or_else(|| is_behind_traefik(labels).then_some(TRAEFIK_DELAY));
+        Self {
+            drain: timeout,
+            is_drain_set: drain.is_some(),
+            drain_delay: delay.unwrap_or_default().min(timeout),
+            proxy_header: PROXY_PROTOCOL.stored_or_default(labels),
+            balance: BALANCE.stored_or_default(labels),
+        }
+    }
+
+    /// Returns the drain timeout for direct task-to-task connections. Its default is shorter than
+    /// for published ports, because idle connections cannot be distinguished from active ones.
+    #[must_use]
+    pub fn drain_direct(&self) -> Duration {
+        if self.is_drain_set { self.drain } else { DRAIN_DIRECT_DEFAULT }
+    }
+}
+
+/// The object that a route belongs to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum RouteOwner {
+    /// A service with ingress ports or network attachments.
+    Service(ServiceId),
+    /// A standalone container or cluster container. Its route has one backend and no per-task DNS
+    /// names. Only a cluster container has ports.
+    Container(AttachmentId),
+    /// A task's hostname. The route only adds a DNS name, and the service's route handles the
+    /// task's traffic and addresses.
+    Hostname(TaskId),
+}
+
+/// The ports, networks and backends of a service or container, as sent to every node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Route {
+    pub owner: RouteOwner,
+    pub name: String,
+    /// Ports published in ingress mode.
+    pub ports: Vec<PortConfig>,
+    pub options: Options,
+    /// Tasks that currently receive traffic.
+    pub backends: Backends,
+    pub networks: Vec<RouteNetwork>,
+    /// Tasks that have addresses but receive no traffic, such as starting or stopping ones.
+    pub others: Backends,
+}
+
+/// Returns a warning if [`Route::for_hostname`] withholds the hostnames of a service's tasks.
+#[must_use]
+pub fn hostname_warning(state: &State, spec: &ServiceSpec) -> Option<String> {
+    let template = &spec.task.container.hostname;
+    let mut literals = template.split("}}").filter_map(|part| part.split("{{").next());
+    let mut hosts = state.nodes().filter_map(|node| node.description.as_ref());
+    let has_dot = literals.any(|text| text.contains('.'))
+        || template.contains(".Hostname") && hosts.any(|host| host.hostname.contains('.'));
+    if !has_dot || !is_chosen_by_node(template) {
+        return None;
+    }
+    let mut networks = spec.task.networks.iter().filter_map(|attachment| state.network(attachment.network));
+    let network = networks.find(|it| it.spec.kind.is_overlay() && !allows_domain_aliases(&it.spec))?;
+    Some(format!(
+        "hostname {template:?} does not resolve in network {} if it contains a dot, because a node \
+         could choose it to override a public domain: use {{{{.Node.ID}}}}, or create the network \
+         with the label {DOMAIN_ALIASES}=allow",
+        network.spec.name
+    ))
+}
+
+impl Route {
+    /// Builds a service's route. Returns `None` if it has no ingress ports and no networks.
+    #[must_use]
+    pub fn of(state: &State, service: &Service) -> Option<Self> {
+        let on_mesh = service.spec.endpoint.ports_in(PortMode::Ingress);
+        let ports: Vec<PortConfig> = on_mesh.filter(|port| port.published_port != 0).cloned().collect();
+        let networks = networks(state, service);
+        if ports.is_empty() && networks.is_empty() {
+            return None;
+        }
+        let mut route = Self {
+            owner: RouteOwner::Service(service.id),
+            name: service.spec.name.clone(),
+            ports,
+            options: Options::of(&service.spec),
+            backends: Backends::default(),
+            networks,
+            others: Backends::default(),
+        };
+        if state
+            .rollout(service.id)
+            .is_some_and(|rollout| matches!(rollout.stage, RolloutStage::Canary { .. }))
+        {
+            // Balance per request, so that keep-alive clients reach the canary. Otherwise it could
+            // be promoted without having served a request.
+            route.options.balance = Balance::PerRequest;
+        }
+        for task in state.tasks_of_service(service.id) {
+            route.set_task(state, task.id);
+        }
+        Some(route)
+    }
+
+    /// Updates the route with the current state of one of its service's tasks.
+    pub(super) fn set_task(&mut self, state: &State, id: TaskId) {
+        let task = state.task(id).filter(|task| RouteOwner::Service(task.service_id) == self.owner);
+        let here = task.and_then(|task| Some((task, state.node(task.node_id?)?)));
+        let takes = here.is_some_and(|(task, node)| receives_traffic(state, task, node));
+        let has_address = here.is_some_and(|(task, _)| !task.networks.is_empty() && task.occupies_node());
+        for (is_listed, backends) in [(takes, &mut self.backends), (!takes && has_address, &mut self.others)]
+        {
+            match here.filter(|_| is_listed) {
+                Some((task, node)) => {
+                    let backend = backend(task.id, node, task.slot, &task.networks);
+                    if backends.get(id).is_none_or(|known| **known != backend) {
+                        backends.insert(Arc::new(backend));
+                    }
+                }
+                None => backends.remove(id),
+            }
+        }
+    }
+
+    /// Builds the route for a task's hostname. Returns `None` if the task has no hostname yet or no
+    /// network.
+    #[must_use]
+    pub fn for_hostname(state: &State, id: TaskId) -> Option<Self> {
+        let (name, memberships) = published_hostname(state, id)?;
+        let task = state.task(id)?;
+        let node = state.node(task.node_id?)?;
+        let network = |membership: &TaskNetwork| RouteNetwork {
+            network: Arc::clone(&membership.network),
+            aliases: Vec::new(),
+            addresses: Vec::new(),
+        };
+        let it = vec![backend(id, node, task.slot, &memberships)];
+        let (backends, others) =
+            if receives_traffic(state, task, node) { (it, Vec::new()) } else { (Vec::new(), it) };
+        Some(Self {
+            owner: RouteOwner::Hostname(id),
+            name,
+            ports: Vec::new(),
+            options: Options::default(),
+            backends: backends.into(),
+            networks: memberships.iter().map(network).collect(),
+            others: others.into(),
+        })
+    }
+
+    /// Returns whether the route belongs to a single container. Such routes have no per-task DNS
+    /// names, and services take precedence over them in DNS.
+    #[must_use]
+    pub const fn is_container(&self) -> bool {
+        !matches!(self.owner, RouteOwner::Service(_))
+    }
+
+    pub(super) fn for_owner(state: &State, owner: RouteOwner) -> Option<Self> {
+        match owner {
+            RouteOwner::Service(id) => Self::of(state, state.service(id)?),
+            RouteOwner::Container(id) => Self::for_container(state, id),
+            RouteOwner::Hostname(id) => Self::for_hostname(state, id),
+        }
+    }
+
+    /// Returns whether both routes are equal apart from their tasks.
+    pub(super) fn differs_only_in_tasks(&self, other: &Self) -> bool {
+        (&self.name, &self.ports, &self.options, &self.networks)
+            == (&other.name, &other.ports, &other.options, &other.networks)
+    }
+
+    /// Returns the approximate encoded size in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        const FIXED: usize = 64;
+        let ports = self.ports.iter().map(|port| FIXED + port.name.len() + port.at.len() * 18);
+        let networks = self.networks.iter().map(|membership| {
+            let aliases = membership.aliases.iter().map(|alias| alias.len() + 8).sum::<usize>();
+            FIXED
+                + membership.network.name.len()
+                + aliases
+                + (membership.addresses.len() + membership.network.pools.len() * 3) * 18
+        });
+        let tasks = self.tasks().map(|backend| backend.bytes());
+        FIXED + self.name.len() + ports.chain(networks).chain(tasks).sum::<usize>()
+    }
+
+    /// Returns how long the stopping `task` must keep serving. It is zero if no other task receives
+    /// traffic: a proxy then has nowhere to go, and a delay would only postpone the replacement.
+    #[must_use]
+    pub fn drain_delay(&self, task: &Task) -> Duration {
+        let has_other = self.backends.iter().any(|backend| backend.task != task.id);
+        if has_other && !task.is_unhealthy() { self.options.drain_delay } else { Duration::ZERO }
+    }
+
+    /// Looks up one of the [`Route::tasks`] by ID.
+    #[must_use]
+    pub fn task(&self, id: TaskId) -> Option<&Arc<Backend>> {
+        self.backends.get(id).or_else(|| self.others.get(id))
+    }
+
+    /// Iterates over all tasks of the route, whether or not they receive traffic.
+    pub fn tasks(&self) -> impl Iterator<Item = &Arc<Backend>> {
+        self.backends.iter().chain(self.others.iter())
+    }
+}
+
+pub(super) fn backend(task: TaskId, node: &Node, slot: Slot, memberships: &[TaskNetwork]) -> Backend {
+    Backend {
+        task,
+        node: node.id,
+        addr: node.description.as_ref().map(|d| d.addr.clone()).unwrap_or_default(),
+        slot,
+        addresses: memberships
+            .iter()
+            .filter(|membership| membership.is_overlay())
+            .map(|membership| (membership.network.id, membership.addresses.clone()))
+            .collect(),
+    }
+}
+
+fn networks(state: &State, service: &Service) -> Vec<RouteNetwork> {
+    let membership = |membership: &ServiceNetwork| {
+        let wanted =
+            service.spec.task.networks.iter().filter(|attachment| attachment.network == membership.network);
+        let network = state.network(membership.network).filter(|network| network.spec.kind.is_overlay())?;
+        Some(RouteNetwork {
+            network: Arc::new(network.info()),
+            aliases: wanted.flat_map(|attachment| attachment.aliases.iter().cloned()).collect(),
+            addresses: membership.addresses.clone(),
+        })
+    };
+    service.networks.iter().filter_map(membership).collect()
+}
+
+/// Returns whether Traefik sends requests to the addresses of the service's tasks. Its Swarm
+/// provider needs at least a label with the port. With `lbswarm`, it uses the virtual IP instead.
+fn is_behind_traefik(labels: &BTreeMap<String, String>) -> bool {
+    let is = |key: &str, value: &str| labels.get(key).is_some_and(|it| it.eq_ignore_ascii_case(value));
+    labels.keys().any(|key| key.starts_with("traefik."))
+        && !is("traefik.enable", "false")
+        && !is("traefik.swarm.lbswarm", "true")
+        && !is("traefik.docker.lbswarm", "true")
+}

@@ -1,0 +1,255 @@
+//! Decides whether a service may be created or changed, and which writes that takes.
+//!
+//! The API, its dry runs and the simulator's clients all call [`admit`]. It takes specs whose fields
+//! are valid by themselves, and applies the rules that depend on the state or on the caller.
+//!
+//! A caller that can look up images starts with [`ImageFact::Pending`]. If the request needs a
+//! lookup, `admit` returns [`AdmissionError::NeedsImage`], and the caller repeats the call with the
+//! result. A lookup sends registry credentials, so it is requested only after authorization.
+
+pub mod confinement;
+mod error;
+mod request;
+mod rules;
+#[cfg(test)]
+mod tests;
+mod warnings;
+
+use std::sync::Arc;
+
+pub use self::error::AdmissionError;
+pub use self::request::{
+    Administrator, Base, Caller, Facts, ImageFact, ImageLookup, ServiceRequest, Target, Update,
+};
+use shoal_agent::image::{self, Refresh};
+use shoal_model::labels::{SCALE, UPDATE_PROMOTE};
+use shoal_model::{
+    ObjectId, Promote, RollbackCause, Service, ServiceId, ServiceMode, ServiceSpec, UpdateState, UpdateStatus,
+};
+use shoal_state::store::{Expect, State, Write};
+
+use crate::orchestrator::promote;
+
+/// The change that carries out an admitted request.
+#[derive(Debug, Clone, Default)]
+pub struct Admitted {
+    /// The preconditions under which the decision is still valid at commit time.
+    pub expects: Vec<Expect>,
+    pub writes: Vec<Write>,
+    /// Messages for the client.
+    pub warnings: Vec<String>,
+}
+
+impl Admitted {
+    /// Returns `false` if there is nothing to commit. A request without writes must still be
+    /// committed if it has preconditions, which confirm that the service is unchanged.
+    #[must_use]
+    pub fn needs_commit(&self) -> bool {
+        !self.expects.is_empty() || !self.writes.is_empty()
+    }
+}
+
+/// Checks `request` against `state`, and returns the change that carries it out.
+///
+/// # Errors
+/// Returns the first rule that the request breaks, or [`AdmissionError::NeedsImage`].
+pub fn admit(
+    state: &State,
+    caller: &dyn Caller,
+    request: ServiceRequest,
+    facts: &Facts,
+) -> Result<Admitted, AdmissionError> {
+    let admission = Admission { state, caller, facts };
+    match request {
+        ServiceRequest::Create { id, spec } => admission.create(id, spec),
+        ServiceRequest::Update { target, update } => admission.update(admission.find(target)?, update),
+        ServiceRequest::Rollback { target } => admission.roll_back(admission.find(target)?),
+        ServiceRequest::Promote { target, update, how } => {
+            admission.promote(admission.find(target)?, &update, how)
+        }
+    }
+}
+
+struct Admission<'a> {
+    state: &'a State,
+    caller: &'a dyn Caller,
+    facts: &'a Facts,
+}
+
+impl<'a> Admission<'a> {
+    fn find(&self, Target { id, version }: Target) -> Result<&'a Service, AdmissionError> {
+        let service = self.state.service(id).ok_or(AdmissionError::NotFound(id))?;
+        if service.meta.spec_version == version { Ok(service) } else { Err(AdmissionError::OutOfSequence) }
+    }
+
+    fn create(&self, id: ServiceId, mut spec: ServiceSpec) -> Result<Admitted, AdmissionError> {
+        let requested = Arc::clone(&spec.task);
+        self.authorize(None, &mut spec)?;
+        rules::check_dns_names(self.state, None, &spec)?;
+        rules::check_script_checks(self.state, None, &spec)?;
+        let image_warning = self.record_image(None, &mut spec, Refresh::Always)?;
+        let warnings = [
+            warnings::first_run(&spec, self.facts.now),
+            warnings::short_name(&requested, &spec),
+            image_warning,
+        ];
+        let warnings = warnings::collect(self.state, &spec, warnings);
+        let mut expects = contents_exist(&spec);
+        expects.push(Expect::Absent(ObjectId::Service(id)));
+        let writes = vec![Write::ServiceCreate(Box::new(Service::new(id, spec)))];
+        Ok(Admitted { expects, writes, warnings })
+    }
+
+    fn update(&self, service: &Service, update: Update) -> Result<Admitted, AdmissionError> {
+        let (old, mut spec) = (&service.spec, completed(service, &update));
+        let requested = Arc::clone(&spec.task);
+        let drops_net_raw = self.authorize(Some(service), &mut spec)?;
+        rules::check_same_kind(old, &spec)?;
+        rules::check_constraints(old, &spec)?;
+        rules::check_script_checks(self.state, Some(old), &spec)?;
+        rules::check_dns_names(self.state, Some(old), &spec)?;
+        rules::check_contents(self.state, &spec)?;
+        // A client that rolls back by sending the previous spec also gets that revision's image.
+        let base = update.base.of(service).unwrap_or(old);
+        let image_warning = self.record_image(Some(base), &mut spec, update.refresh)?;
+        // A tag that refers to a new image also changes the task.
+        confinement::restrict(self.state, self.caller.is_administrator(), Some(old), &mut spec);
+        rules::check_strategy(service, &spec)?;
+        let warnings = [
+            warnings::autoscale_range(&spec),
+            image_warning,
+            warnings::net_raw(old).filter(|_| drops_net_raw && update.is_edit),
+            warnings::short_name(&requested, &spec),
+        ];
+        let warnings = warnings::collect(self.state, &spec, warnings);
+        let mut expects = preconditions(service, &spec);
+        let is_rewritten = spec.task.notation.overrides != old.task.notation.overrides;
+        if spec == *old && !is_rewritten && !spec.settings().reruns_on_update() {
+            // Rewriting an identical spec would make it the rollback target.
+            let writes: Vec<_> = clear_stale_status(service).into_iter().collect();
+            if writes.is_empty() && self.facts.is_fresh {
+                expects.clear();
+            }
+            return Ok(Admitted { expects, writes, warnings });
+        }
+        let mut writes = replace_spec(service, spec);
+        // Clearing the previous update's status also resumes a paused update.
+        writes.extend(service.update.is_some().then_some(Write::ServiceUpdate(service.id, None)));
+        Ok(Admitted { expects, writes, warnings })
+    }
+
+    /// Restores the previous spec with the image that it has recorded.
+    fn roll_back(&self, service: &Service) -> Result<Admitted, AdmissionError> {
+        let mut spec = service.previous_spec.clone().ok_or(AdmissionError::NoPreviousSpec(service.id))?;
+        spec.endpoint.keep_assigned_ports(&service.spec.endpoint);
+        let requested = Arc::clone(&spec.task);
+        self.authorize(Some(service), &mut spec)?;
+        rules::check_same_kind(&service.spec, &spec)?;
+        rules::check_dns_names(self.state, Some(&service.spec), &spec)?;
+        rules::check_contents(self.state, &spec)?;
+        let warnings = [warnings::autoscale_range(&spec), warnings::short_name(&requested, &spec)];
+        let warnings = warnings::collect(self.state, &spec, warnings);
+        let expects = preconditions(service, &spec);
+        let mut writes = replace_spec(service, spec);
+        // This status selects the service's rollback config and marks the update as a rollback.
+        let status = UpdateStatus::new(UpdateState::RollbackStarted(RollbackCause::User), self.facts.now);
+        writes.push(Write::ServiceUpdate(service.id, Some(status)));
+        Ok(Admitted { expects, writes, warnings })
+    }
+
+    fn promote(&self, service: &Service, update: &Update, how: Promote) -> Result<Admitted, AdmissionError> {
+        let mut spec = completed(service, update);
+        self.authorize(Some(service), &mut spec)?;
+        let writes = promote(self.state, service, how)?;
+        if spec != service.spec {
+            return Err(AdmissionError::Label(UPDATE_PROMOTE.error(
+                "promoting a rollout cannot be combined with other changes: make them in a separate update",
+            )));
+        }
+        Ok(Admitted { expects: vec![is_unchanged(service)], writes, warnings: Vec::new() })
+    }
+
+    /// Confines `spec`, and requires that the caller may write the result. Returns whether it has
+    /// dropped `NET_RAW`.
+    fn authorize(&self, old: Option<&Service>, spec: &mut ServiceSpec) -> Result<bool, AdmissionError> {
+        let is_administrator = self.caller.is_administrator();
+        let drops_net_raw = confinement::restrict(self.state, is_administrator, old.map(|it| &it.spec), spec);
+        self.caller.authorize(self.state, old, spec).map_err(AdmissionError::Denied)?;
+        Ok(drops_net_raw)
+    }
+
+    /// Records the resolved image in `spec`, if this revision needs it. Returns a warning if the image
+    /// may not be the intended one.
+    fn record_image(
+        &self,
+        base: Option<&ServiceSpec>,
+        spec: &mut ServiceSpec,
+        refresh: Refresh,
+    ) -> Result<Option<String>, AdmissionError> {
+        if !image::needs_resolution(base, spec, refresh) {
+            return Ok(None);
+        }
+        match &self.facts.image {
+            ImageFact::Pending => {
+                let lookup = ImageLookup { base: base.cloned(), spec: spec.clone() };
+                Err(AdmissionError::NeedsImage(Box::new(lookup)))
+            }
+            ImageFact::Skipped => Ok(None),
+            ImageFact::Resolved(resolution) => {
+                image::record(spec, resolution.image);
+                Ok(resolution.warning.clone())
+            }
+        }
+    }
+}
+
+/// Returns the spec of an update with the values that clients omit: the registry credentials, the
+/// resolved image, the assigned ports, and possibly the name and the replica count.
+fn completed(service: &Service, update: &Update) -> ServiceSpec {
+    let (old, base, mut spec) = (&service.spec, update.base.of(service), update.spec.clone());
+    image::inherit(base.unwrap_or(old), &mut spec);
+    if spec.task.container.registry_auth.is_none()
+        && let Some(auth) = base.and_then(|base| base.task.container.registry_auth.clone())
+    {
+        Arc::make_mut(&mut spec.task).container.registry_auth = Some(auth);
+    }
+    if spec.name.is_empty() {
+        spec.name.clone_from(&old.name);
+    }
+    // Redeploying a stack file without a replica count must not reset an autoscaled service.
+    let are_replicated =
+        [&spec.mode, &old.mode].iter().all(|it| matches!(it, ServiceMode::Replicated { .. }));
+    if !update.specifies_replicas && are_replicated && spec.labels.contains_key(SCALE.key) {
+        spec.mode = old.mode.clone();
+    }
+    spec.endpoint.keep_assigned_ports(&old.endpoint);
+    spec
+}
+
+fn replace_spec(service: &Service, spec: ServiceSpec) -> Vec<Write> {
+    let rerun = spec.settings().reruns_on_update().then_some(Write::JobRerun(service.id));
+    [Write::ServiceSpec(service.id, spec)].into_iter().chain(rerun).collect()
+}
+
+/// Returns the write that resumes a paused update, or clears a rollback's status, which clients would
+/// report as their own failure.
+fn clear_stale_status(service: &Service) -> Option<Write> {
+    let state = &service.update.as_ref()?.state;
+    (state.is_rollback() || matches!(state, UpdateState::Paused(_)))
+        .then_some(Write::ServiceUpdate(service.id, None))
+}
+
+fn preconditions(service: &Service, spec: &ServiceSpec) -> Vec<Expect> {
+    let mut expects = contents_exist(spec);
+    expects.push(is_unchanged(service));
+    expects
+}
+
+fn is_unchanged(service: &Service) -> Expect {
+    Expect::SpecVersion(ObjectId::Service(service.id), service.meta.spec_version)
+}
+
+fn contents_exist(spec: &ServiceSpec) -> Vec<Expect> {
+    let grants = &spec.task.container.grants;
+    grants.iter().map(|grant| Expect::Exists(ObjectId::Content(grant.content))).collect()
+}

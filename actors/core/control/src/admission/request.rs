@@ -1,0 +1,127 @@
+//! The inputs of [`admit`](super::admit).
+
+use shoal_agent::image::{Refresh, Resolution};
+use shoal_model::{Promote, Service, ServiceId, ServiceSpec, Timestamp};
+use shoal_state::store::State;
+
+/// A client's request to create or change a service.
+#[derive(Debug, Clone)]
+pub enum ServiceRequest {
+    /// Creates a service. `spec` must have a name.
+    Create { id: ServiceId, spec: ServiceSpec },
+    /// Replaces the spec.
+    Update { target: Target, update: Update },
+    /// Restores the previous spec.
+    Rollback { target: Target },
+    /// Continues a rollout that awaits promotion. Docker's API can only express this as an update,
+    /// which must not change the spec.
+    Promote { target: Target, update: Update, how: Promote },
+}
+
+/// A service at the spec version that the client has read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Target {
+    pub id: ServiceId,
+    pub version: u64,
+}
+
+impl Target {
+    /// Returns the current version of `service`.
+    #[must_use]
+    pub fn of(service: &Service) -> Self {
+        Self { id: service.id, version: service.meta.spec_version }
+    }
+}
+
+/// A new spec, and how to fill in what it omits.
+#[derive(Debug, Clone)]
+pub struct Update {
+    /// An empty name keeps the service's name. Missing registry credentials are taken from `base`.
+    pub spec: ServiceSpec,
+    pub base: Base,
+    pub refresh: Refresh,
+    /// `false` if the replica count in `spec` is only a default, which an autoscaled service ignores.
+    pub specifies_replicas: bool,
+    /// Whether the client has edited the stored spec, as opposed to building one from a stack file.
+    pub is_edit: bool,
+}
+
+impl From<ServiceSpec> for Update {
+    fn from(spec: ServiceSpec) -> Self {
+        Self {
+            spec,
+            base: Base::Current,
+            refresh: Refresh::OnReplacement,
+            specifies_replicas: true,
+            is_edit: false,
+        }
+    }
+}
+
+/// The revision from which an update inherits the registry credentials and the resolved image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Base {
+    Current,
+    Previous,
+}
+
+impl Base {
+    pub(super) fn of(self, service: &Service) -> Option<&ServiceSpec> {
+        match self {
+            Self::Current => Some(&service.spec),
+            Self::Previous => service.previous_spec.as_ref(),
+        }
+    }
+}
+
+/// The rights of the client that has sent a request.
+pub trait Caller {
+    fn is_administrator(&self) -> bool;
+
+    /// Requires that the client may create `spec`, or update `old` to it.
+    ///
+    /// # Errors
+    /// Returns the message for the client.
+    fn authorize(&self, state: &State, old: Option<&Service>, spec: &ServiceSpec) -> Result<(), String>;
+}
+
+/// A client that may do everything.
+#[derive(Debug, Clone, Copy)]
+pub struct Administrator;
+
+impl Caller for Administrator {
+    fn is_administrator(&self) -> bool {
+        true
+    }
+
+    fn authorize(&self, _: &State, _: Option<&Service>, _: &ServiceSpec) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+/// What a decision needs to know besides the state.
+#[derive(Debug, Clone)]
+pub struct Facts {
+    pub now: Timestamp,
+    /// Whether the state is the result of a linearizable read.
+    pub is_fresh: bool,
+    pub image: ImageFact,
+}
+
+/// What is known about the image of the requested spec.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ImageFact {
+    /// The image has not been looked up yet.
+    Pending,
+    /// The image is not looked up, for example because the node has no engine.
+    Skipped,
+    Resolved(Resolution),
+}
+
+/// An authorized spec whose image has to be looked up.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ImageLookup {
+    /// The revision that an update is based on.
+    pub base: Option<ServiceSpec>,
+    pub spec: ServiceSpec,
+}

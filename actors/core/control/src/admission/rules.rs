@@ -1,0 +1,77 @@
+//! The checks of a spec against the service's current spec and the rest of the state.
+
+use std::mem::discriminant;
+
+use shoal_agent::attach;
+use shoal_model::{Service, ServiceSpec};
+use shoal_state::catalog;
+use shoal_state::store::State;
+
+use super::error::AdmissionError;
+
+type Checked = Result<(), AdmissionError>;
+
+pub(super) fn check_same_kind(old: &ServiceSpec, new: &ServiceSpec) -> Checked {
+    if old.name != new.name {
+        return Err(AdmissionError::Renamed);
+    }
+    if discriminant(&old.mode) != discriminant(&new.mode) {
+        return Err(AdmissionError::ModeChanged);
+    }
+    Ok(())
+}
+
+/// Rejects an update that adds a constraint while keeping one that contradicts it, because no node
+/// could run the service.
+///
+/// This usually means that `--constraint-rm` had no effect: the Docker CLI matches the exact text,
+/// but specs without a stored `Notation` show constraints without their original spaces.
+pub(super) fn check_constraints(old: &ServiceSpec, new: &ServiceSpec) -> Checked {
+    if !old.task.notation.is_empty() {
+        return Ok(());
+    }
+    let before = &old.task.placement.constraints;
+    let (kept, added): (Vec<_>, Vec<_>) =
+        new.task.placement.constraints.iter().partition(|it| before.contains(it));
+    let missed = kept.iter().find(|kept| added.iter().any(|added| added.contradicts(kept)));
+    missed.map_or(Ok(()), |missed| Err(AdmissionError::Contradiction(missed.to_string())))
+}
+
+/// Rejects Registrator's script checks while the Consul API is on. While it is off, they may be
+/// meant for a real Registrator. A service that already has one can still be scaled and updated.
+pub(super) fn check_script_checks(state: &State, old: Option<&ServiceSpec>, new: &ServiceSpec) -> Checked {
+    let check = |spec: &ServiceSpec| {
+        let container = &spec.task.container;
+        catalog::reject_script_checks(&container.env, &[&container.labels, &spec.labels])
+    };
+    if !state.has_consul_api() || old.is_some_and(|old| check(old).is_err()) {
+        return Ok(());
+    }
+    check(new).map_err(AdmissionError::ScriptCheck)
+}
+
+/// Rejects a spec whose DNS names conflict with a standalone container in the same network.
+pub(super) fn check_dns_names(state: &State, old: Option<&ServiceSpec>, new: &ServiceSpec) -> Checked {
+    attach::hidden(state, old, new).map_or(Ok(()), |name| Err(AdmissionError::NameShadowed(Box::new(name))))
+}
+
+/// Rejects an earlier revision that references a secret or config that has since been removed.
+pub(super) fn check_contents(state: &State, spec: &ServiceSpec) -> Checked {
+    let grants = &spec.task.container.grants;
+    match grants.iter().find(|grant| state.content(grant.content).is_none()) {
+        Some(gone) => Err(AdmissionError::ContentRemoved { kind: gone.kind, name: gone.name.clone() }),
+        None => Ok(()),
+    }
+}
+
+/// Rejects a switch to rolling updates while an update awaits promotion, because the rolling update
+/// would deploy the revision that was not promoted. Restoring the previous task spec is allowed.
+pub(super) fn check_strategy(service: &Service, new: &ServiceSpec) -> Checked {
+    let awaits_promotion = service.update.as_ref().is_some_and(|update| update.state.awaits_promotion());
+    let restores_previous = new.task != service.spec.task
+        && service.previous_spec.as_ref().is_some_and(|previous| previous.task == new.task);
+    if !awaits_promotion || restores_previous || !new.settings().rollout().is_rolling() {
+        return Ok(());
+    }
+    Err(AdmissionError::AwaitsPromotion(service.spec.name.clone()))
+}

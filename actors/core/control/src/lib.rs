@@ -1,0 +1,27 @@
+//! The decisions of managers, free of I/O, clocks and threads. State and time are passed in as
+//! arguments, and plans are returned as data.
+//!
+//! - [`admission`]: turns a request to create or change a service into writes.
+//! - [`orchestrator`] and [`scheduler`]: create tasks for services and assign them to nodes.
+//! - [`dispatcher`] and [`liveness`]: node sessions and failure detection.
+//! - [`containers`] and [`volume_moves`]: cluster containers, and moves of local volumes.
+//! - [`autoscale`] and [`heal`]: autoscaling and self-healing.
+//! - [`dry_run`]: predicts the effects of a change by running the other modules.
+
+#![forbid(unsafe_code)]
+
+pub mod admission;
+pub mod autoscale;
+mod batch;
+pub mod containers;
+pub mod dispatcher;
+pub mod dry_run;
+pub mod heal;
+pub mod liveness;
+pub mod orchestrator;
+#[cfg(test)]
+mod recovery_tests;
+pub mod scheduler;
+pub mod volume_moves;
+#[cfg(test)]
+mod wording_tests;

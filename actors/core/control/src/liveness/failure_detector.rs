@@ -1,0 +1,392 @@
+//! The leader's failure detector. Computes a verdict (up, unreachable or down) for each node from
+//! timestamped heartbeats and peer probe results.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use shoal_faults::{Bug, is_injected};
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{NodeId, Timestamp};
+
+/// Time that a node has to return after announcing a shutdown, before it is declared down.
+pub const RESTART_MAX: Duration = Duration::from_secs(10);
+
+/// Timeouts of the failure detector.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DetectorConfig {
+    /// Time without a message after which a node is declared down, unless peers can reach it.
+    pub silence: Duration,
+    /// Time without a message after which a node that peers can reach is declared unreachable.
+    pub unreachable: Duration,
+    /// Time without a message after which a node is declared down even if probe results are
+    /// outstanding.
+    pub no_response_timeout: Duration,
+    /// Extra time for a node to open a session with a new leader.
+    pub grace: Duration,
+    /// Extra time for a newly joined node to open its first session.
+    pub newly_joined: Duration,
+    /// Time without a message after which a node is suspected and peers probe it. If all nodes are
+    /// overdue at once, the leader may be isolated.
+    pub overdue: Duration,
+    /// Timeout for a peer's probe of a suspected node.
+    pub probe_timeout: Duration,
+    /// Time that a leader waits before declaring nodes down while it reaches no other node.
+    pub alone: Duration,
+    /// Time that a node has to return after announcing a shutdown. Its containers keep running
+    /// meanwhile.
+    pub restart: Duration,
+    /// Minimum delay of a timer tick at which the leader is considered starved of CPU time.
+    pub starved: Duration,
+}
+
+impl DetectorConfig {
+    /// Derives the timeouts from the heartbeat period.
+    #[must_use]
+    pub fn for_heartbeat(period: Duration, time_scale: TimeScale) -> Self {
+        // The period is user-configured and may be arbitrarily large, so saturate.
+        let silence = period.saturating_mul(3).max(time_scale.of(Duration::from_millis(500)));
+        Self {
+            silence,
+            unreachable: silence.saturating_mul(2),
+            no_response_timeout: silence.saturating_add(silence / 2),
+            grace: silence.saturating_mul(2),
+            newly_joined: time_scale.of(Duration::from_secs(10)),
+            overdue: silence / 2,
+            probe_timeout: silence / 5 * 2,
+            alone: time_scale.of(Duration::from_secs(10)),
+            restart: time_scale.of(RESTART_MAX),
+            starved: time_scale.of(Duration::from_millis(250)),
+        }
+    }
+}
+
+/// Results of the probes that other nodes sent to a suspected node on the leader's behalf.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PeerReport {
+    /// Number of peers asked to probe the node.
+    pub asked: u32,
+    /// Number of peers that have not reported yet.
+    pub open: u32,
+    /// Number of peers that reached the node.
+    pub reached_by: u32,
+}
+
+/// The detector's verdict on a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    Up,
+    /// The leader has lost contact, but peers reach the node or it is restarting. Its tasks are
+    /// kept.
+    Unreachable,
+    /// Neither the leader nor its peers can reach the node.
+    Down,
+}
+
+#[derive(Debug, Clone)]
+struct MonitoredNode {
+    last_seen: Timestamp,
+    /// Extra time for the node to open its session. Zero once it is open.
+    grace: Duration,
+    peer_report: PeerReport,
+    /// The node announced a shutdown and has not opened a new session yet.
+    stopped: bool,
+    /// The node was declared down and has sent nothing since.
+    down: bool,
+}
+
+/// The reason for a verdict. `Display` gives the user-facing text.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum VerdictReason {
+    Heard,
+    /// The node announced a shutdown. Its tasks are kept for this duration.
+    Stopped(Duration),
+    /// The node was declared down and has not opened a session since.
+    NotReconnected,
+    /// The session has been silent for this duration, with these probe results.
+    Silent(Duration, PeerReport),
+}
+
+impl fmt::Display for VerdictReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Heard => f.write_str("session is active"),
+            Self::Stopped(time) => {
+                write!(f, "node was stopped: its tasks are kept if it returns within {time:?}")
+            }
+            Self::NotReconnected => f.write_str("node has not reconnected since its heartbeats stopped"),
+            Self::Silent(silence, PeerReport { asked, reached_by, .. }) => {
+                write!(f, "no heartbeat for {} ms, ", silence.as_millis())?;
+                match (reached_by, asked) {
+                    (_, 0) => f.write_str("and no other node is available to probe it"),
+                    (0, asked) => write!(f, "and unreachable from all {asked} probing nodes"),
+                    (reached_by, asked) => {
+                        write!(f, "but reachable from {reached_by} of {asked} probing nodes")
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Monitors all nodes for the leader, including the leader's own session.
+#[derive(Debug, Clone)]
+pub struct Detector {
+    config: DetectorConfig,
+    nodes: BTreeMap<NodeId, MonitoredNode>,
+    ticked: Timestamp,
+    /// When the leader was last isolated or without a manager majority. Silence before then does
+    /// not count.
+    isolated: Timestamp,
+    /// Whether the leader is in contact with a majority of the managers.
+    majority: bool,
+}
+
+impl Detector {
+    /// Creates a detector that monitors no nodes yet.
+    #[must_use]
+    pub fn new(config: DetectorConfig) -> Self {
+        Self {
+            config,
+            nodes: BTreeMap::new(),
+            ticked: Timestamp::default(),
+            isolated: Timestamp::default(),
+            majority: true,
+        }
+    }
+
+    /// Recomputes all timeouts for a new heartbeat period.
+    pub fn set_heartbeat(&mut self, period: Duration, time_scale: TimeScale) {
+        self.config = DetectorConfig::for_heartbeat(period, time_scale);
+    }
+
+    /// Starts monitoring a node and gives it [`DetectorConfig::grace`] to open its session. Returns
+    /// `false` if it was already monitored.
+    pub fn expect(&mut self, node: NodeId, now: Timestamp) -> bool {
+        let before = self.nodes.len();
+        self.watch(node, now, self.config.grace);
+        self.nodes.len() > before
+    }
+
+    /// Starts monitoring a newly joined node that has yet to open its first session.
+    pub fn expect_newly_joined(&mut self, node: NodeId, now: Timestamp) {
+        self.watch(node, now, self.config.newly_joined);
+    }
+
+    fn watch(&mut self, node: NodeId, now: Timestamp, grace: Duration) -> &mut MonitoredNode {
+        self.nodes.entry(node).or_insert_with(|| MonitoredNode {
+            last_seen: now,
+            grace,
+            peer_report: PeerReport::default(),
+            stopped: false,
+            down: false,
+        })
+    }
+
+    /// Records a message from the node, which clears any suspicion.
+    pub fn record_message(&mut self, node: NodeId, now: Timestamp) {
+        let watched = self.watch(node, now, Duration::ZERO);
+        watched.last_seen = watched.last_seen.max(now);
+        watched.grace = Duration::ZERO;
+        watched.down = false;
+    }
+
+    /// Records that a node opened a session, which ends an announced shutdown.
+    pub fn opened(&mut self, node: NodeId, now: Timestamp) {
+        self.record_message(node, now);
+        self.watch(node, now, Duration::ZERO).stopped = false;
+    }
+
+    /// Records that a node announced a shutdown. Its containers keep running, and a few more
+    /// heartbeats may arrive.
+    pub fn stops(&mut self, node: NodeId) {
+        if let Some(watched) = self.nodes.get_mut(&node) {
+            watched.stopped = true;
+        }
+    }
+
+    /// Returns whether the node's session is open and not overdue.
+    #[must_use]
+    pub fn is_responsive(&self, node: NodeId, now: Timestamp) -> bool {
+        let watched = self.nodes.get(&node);
+        watched.is_some_and(|w| w.grace.is_zero() && now.since(w.last_seen) < self.config.overdue)
+    }
+
+    /// Returns the suspected nodes, which peers should probe.
+    pub fn suspected(&self, now: Timestamp) -> impl Iterator<Item = NodeId> {
+        let is_overdue = move |watched: &MonitoredNode| now.since(watched.last_seen) >= self.config.overdue;
+        let watched = self.nodes.iter().filter(move |(_, watched)| !watched.down && is_overdue(watched));
+        watched.map(|(node, _)| *node)
+    }
+
+    /// Updates the probe results for a node.
+    pub fn peer_report(&mut self, node: NodeId, peer_report: PeerReport) {
+        if let Some(watched) = self.nodes.get_mut(&node) {
+            watched.peer_report = peer_report;
+        }
+    }
+
+    #[must_use]
+    pub const fn config(&self) -> &DetectorConfig {
+        &self.config
+    }
+
+    /// Stops monitoring a removed node.
+    pub fn forget(&mut self, node: NodeId) {
+        self.nodes.remove(&node);
+    }
+
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.nodes.keys().copied()
+    }
+
+    /// Handles a timer tick that fired `late` after it was due.
+    ///
+    /// A leader that was starved of CPU time could not read messages, so the delay does not count
+    /// toward the nodes' timeouts. If the clock went backwards, the last-seen times are moved back
+    /// by the same amount. Otherwise no failure would be detected until the clock caught up.
+    pub fn on_tick(&mut self, now: Timestamp, late: Duration) {
+        let back = self.ticked.since(now);
+        self.ticked = now;
+        self.isolated = self.isolated.min(now);
+        for watched in self.nodes.values_mut() {
+            if !back.is_zero() && !is_injected(Bug::BackwardClockJumpIgnored) {
+                let back = u64::try_from(back.as_millis()).unwrap_or(u64::MAX);
+                watched.last_seen = Timestamp(watched.last_seen.0.saturating_sub(back)).min(now);
+            }
+            if late >= self.config.starved {
+                watched.last_seen = watched.last_seen.plus(late).min(now);
+            }
+        }
+    }
+
+    /// Sets whether the leader is in contact with a majority of the managers.
+    ///
+    /// Without a majority there are no verdicts, because they would be committed only later and
+    /// might be outdated by then. The timeouts of silent nodes restart once the majority is back,
+    /// since the leader may have been the isolated one.
+    pub fn set_majority(&mut self, is_in_contact: bool) {
+        self.majority = is_in_contact;
+    }
+
+    /// Returns the next time at which a verdict may change without new messages.
+    #[must_use]
+    pub fn next_deadline(&self, now: Timestamp) -> Option<Timestamp> {
+        let DetectorConfig { silence, unreachable, no_response_timeout, alone, restart, .. } = self.config;
+        let since_isolated = [self.isolated.plus(silence), self.isolated.plus(unreachable)];
+        self.nodes
+            .values()
+            .filter(|watched| !watched.down)
+            .flat_map(|w| {
+                let grace_end = w.last_seen.plus(w.grace);
+                [
+                    w.last_seen.plus(silence),
+                    w.last_seen.plus(restart),
+                    grace_end.plus(silence),
+                    grace_end.plus(no_response_timeout),
+                    grace_end.plus(unreachable),
+                    grace_end.plus(alone),
+                ]
+            })
+            .chain(since_isolated)
+            .filter(|at| *at > now)
+            .min()
+    }
+
+    /// Returns the verdict and reason for each node. Nodes that are still undecided are omitted.
+    pub fn decide(&mut self, now: Timestamp) -> Vec<(NodeId, Verdict, VerdictReason)> {
+        if !self.majority {
+            self.isolated = now;
+            return Vec::new();
+        }
+        let is_isolated = self.is_isolated(now);
+        if is_isolated {
+            self.isolated = now;
+        }
+        let (config, isolated) = (&self.config, self.isolated);
+        self.nodes
+            .iter_mut()
+            .filter_map(|(id, watched)| {
+                let (verdict, reason) = watched.evaluate(config, is_isolated, isolated, now)?;
+                watched.down = verdict == Verdict::Down;
+                Some((*id, verdict, reason))
+            })
+            .collect()
+    }
+
+    /// Returns whether the leader has lost contact with all other nodes, ignoring those that are
+    /// already down. With only one other node, returns `false`, because that node's failure is more
+    /// likely.
+    ///
+    /// When the leader is cut off, nodes go silent one by one within a heartbeat period. All
+    /// sessions pass the `overdue` timeout before the first reaches the `silence` timeout, so
+    /// isolation is detected before any node is declared down.
+    fn is_isolated(&self, now: Timestamp) -> bool {
+        let watched = || self.nodes.values().filter(|watched| !watched.down);
+        let is_in_contact = |watched: &&MonitoredNode| now.since(watched.last_seen) < self.config.overdue;
+        // The monitored nodes include the leader, whose own session is always alive.
+        watched().count() > 2 && watched().filter(is_in_contact).count() < 2
+    }
+}
+
+impl MonitoredNode {
+    fn evaluate(
+        &self,
+        config: &DetectorConfig,
+        is_isolated: bool,
+        isolated: Timestamp,
+        now: Timestamp,
+    ) -> Option<(Verdict, VerdictReason)> {
+        let silence = now.since(self.last_seen);
+        if silence < config.silence {
+            return self.grace.is_zero().then_some((Verdict::Up, VerdictReason::Heard));
+        }
+        if self.down {
+            // A down node recovers only when it sends a message itself. Relying on probes could
+            // make its status flap.
+            return Some((Verdict::Down, VerdictReason::NotReconnected));
+        }
+        if self.stopped && silence < config.restart {
+            return Some((Verdict::Unreachable, VerdictReason::Stopped(config.restart)));
+        }
+        let report = self.peer_report;
+        // The grace period is for nodes that are still connecting, so skip it if all probes failed.
+        let given_up = report.asked > 0 && report.open == 0 && report.reached_by == 0;
+        let silence = if given_up { silence } else { silence.saturating_sub(self.grace) };
+        if silence < config.silence {
+            return None;
+        }
+        let reason = VerdictReason::Silent(silence, report);
+        if report.reached_by > 0 && !is_injected(Bug::DownWithoutPeerConfirmation) {
+            return (silence >= config.unreachable).then_some((Verdict::Unreachable, reason));
+        }
+        let since_isolated = silence.min(now.since(isolated));
+        let extended_timeout = if is_isolated {
+            silence >= config.alone
+        } else if report.open > 0 && !is_injected(Bug::DownWithoutPeerConfirmation) {
+            // Wait longer for outstanding probes, but not forever: the peers may be cut off too.
+            since_isolated >= config.no_response_timeout
+        } else {
+            since_isolated >= config.silence
+        };
+        extended_timeout.then_some((Verdict::Down, reason))
+    }
+}
+
+/// Returns an example of each reason text, for the wording test.
+#[cfg(test)]
+pub(crate) fn examples() -> Vec<String> {
+    let silent = |reached_by, asked| {
+        VerdictReason::Silent(Duration::from_millis(510), PeerReport { asked, open: 0, reached_by })
+    };
+    [
+        VerdictReason::Heard,
+        VerdictReason::Stopped(Duration::from_secs(10)),
+        VerdictReason::NotReconnected,
+        silent(1, 3),
+        silent(0, 3),
+        silent(0, 0),
+    ]
+    .map(|reason| reason.to_string())
+    .into()
+}

@@ -1,0 +1,41 @@
+//! Counts a service's tasks for status displays.
+
+use std::sync::Arc;
+
+use shoal_model::{Service, ServiceMode, Task, TaskState, has_latest_spec};
+use shoal_state::store::State;
+
+/// The numbers of a service's tasks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TaskCounts {
+    /// Tasks that run on a node that is not down.
+    pub running: u64,
+    /// Tasks that should run at the same time.
+    pub desired: u64,
+    /// Tasks of a job's current run that have completed.
+    pub completed: u64,
+}
+
+/// Counts a service's running, desired and completed tasks.
+#[must_use]
+pub fn task_counts(state: &State, service: &Service) -> TaskCounts {
+    let live = || state.tasks_of_service(service.id).filter(|task| task.desired <= TaskState::Running);
+    let reachable = || live().filter(|task| !state.is_on_down_node(task));
+    // Do not count tasks that a rollout keeps without traffic, such as the standby set of a
+    // blue-green update. They exist in addition to the replicas.
+    let is_serving =
+        |task: &&Arc<Task>| state.rollout(service.id).is_none_or(|rollout| !rollout.withholds(task));
+    let running =
+        reachable().filter(|task| task.status.state == TaskState::Running).filter(is_serving).count() as u64;
+    let desired = match service.spec.mode {
+        ServiceMode::Replicated { replicas } => replicas,
+        ServiceMode::ReplicatedJob { concurrent, .. } => concurrent,
+        ServiceMode::Global | ServiceMode::GlobalJob => {
+            reachable().filter(|task| !task.status.state.is_terminal()).count() as u64
+        }
+    };
+    let is_done =
+        |task: &&Arc<Task>| task.status.state == TaskState::Complete && has_latest_spec(service, task);
+    let completed = if service.spec.mode.is_job() { live().filter(is_done).count() as u64 } else { 0 };
+    TaskCounts { running, desired, completed }
+}

@@ -1,0 +1,53 @@
+//! Slots of a global service: one on every node that is ready, active and meets the placement
+//! rules.
+
+use std::collections::BTreeMap;
+
+use shoal_model::{Availability, Node, NodeState, Service, Slot};
+use shoal_state::store::State;
+
+use super::placement::unmet_placement;
+use super::reason::{NodeReason, StopReason};
+use super::slot::{DesiredSlot, SlotTasks};
+
+/// Returns the desired state of each existing slot, and the slots that need a new task.
+pub(super) fn partition_slots(
+    state: &State,
+    service: &Service,
+    slots: &BTreeMap<Slot, SlotTasks<'_>>,
+) -> (BTreeMap<Slot, DesiredSlot>, Vec<Slot>) {
+    let mut desired = BTreeMap::new();
+    let mut fill = Vec::new();
+    for slot in slots.keys() {
+        let slot_state = match slot {
+            // A global service should have no replica slots, because its mode cannot change.
+            Slot::Replica(_) => DesiredSlot::Remove,
+            Slot::Node(id) => match state.node(*id) {
+                None => DesiredSlot::Remove,
+                Some(node) => match exclusion_reason(service, node) {
+                    Some(why) => DesiredSlot::Stop(why),
+                    None if node.status.state == NodeState::Down => DesiredSlot::Suspend,
+                    None => DesiredSlot::Keep,
+                },
+            },
+        };
+        desired.insert(*slot, slot_state);
+    }
+    for node in state.nodes().filter(|node| node.is_schedulable()) {
+        let slot = Slot::Node(node.id);
+        if !slots.get(&slot).is_some_and(SlotTasks::is_held) && exclusion_reason(service, node).is_none() {
+            fill.push(slot);
+        }
+    }
+    (desired, fill)
+}
+
+/// Returns the reason, if any, why `node` must not run a task of the service. A paused or
+/// unreachable node keeps its task.
+pub(super) fn exclusion_reason(service: &Service, node: &Node) -> Option<StopReason> {
+    let node_reason = |reason| StopReason::Node(node.name().to_owned(), reason);
+    if node.spec.availability == Availability::Drain {
+        return Some(node_reason(NodeReason::Drained));
+    }
+    unmet_placement(node, &service.spec.task.placement).map(|unmet| node_reason(NodeReason::Unmet(unmet)))
+}

@@ -1,0 +1,256 @@
+//! The orchestrator: reconciles each service's tasks with its spec, slot by slot.
+//!
+//! A *slot* is one replica of a service: a replica number or, for a global service, a node. A task
+//! is *live* if it is meant to run and has not terminated. A task is *held back* while its desired
+//! state is `Ready`, so that it does not start yet.
+//!
+//! Decisions are made in the `reconcile` module from the state and the current time. History such
+//! as restart attempts and update progress is derived from the stored tasks. The [`Orchestrator`]
+//! tracks which services need reconciling (are *dirty*) and when. None of that has to survive a
+//! leader change, because a new leader starts by reconciling every service.
+
+mod counts;
+mod drain;
+mod global;
+mod job_run;
+mod jobs;
+mod node_impact;
+mod node_loss;
+mod outdated;
+mod pass;
+mod placement;
+mod promotion;
+pub(crate) mod reason;
+mod rebalance;
+mod reconcile;
+mod replicated;
+mod restart;
+mod rolling_update;
+mod rollout;
+mod schedule;
+mod slot;
+mod slot_actions;
+mod task_reaper;
+mod volume_pins;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::RngCore;
+use shoal_faults::{Bug, is_injected};
+use shoal_model::{Node, NodeId, ObjectId, ServiceId, Task, TaskId, TaskState, Timestamp};
+use shoal_state::plan::Plan;
+use shoal_state::store::{Event, EventKind, State};
+
+pub use counts::{TaskCounts, task_counts};
+pub use node_loss::hold_reason;
+pub use outdated::{has_outdated_spec, outdated};
+pub use pass::STOP_LIMIT;
+use pass::{PassTimes, ReconcilePass};
+pub use promotion::{PromoteError, promote};
+use reason::StopReason;
+use task_reaper::history_limit;
+
+/// Number of steps after which no more services are added to a plan. The remaining services wait
+/// for the next plan.
+const STEPS_PER_PLAN: usize = 256;
+/// Delay before planning again, in case the previous plan was never committed.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Reconciles services. It tracks which services need attention, and reads everything else from the
+/// state.
+///
+/// The caller must wait until every step of a plan is committed or rejected before calling
+/// [`Orchestrator::decide`] again. Otherwise the same tasks would be created twice. If a lost
+/// commit response causes a duplicate anyway, a later pass shuts it down.
+#[derive(Debug, Clone, Default)]
+pub struct Orchestrator {
+    services: BTreeSet<ServiceId>,
+    /// When this leader's term began, by its clock.
+    since: Timestamp,
+    /// Nodes whose reservations must be rechecked.
+    nodes: BTreeSet<NodeId>,
+    /// The last seen version of each node.
+    known: BTreeMap<NodeId, Arc<Node>>,
+    globals: BTreeSet<ServiceId>,
+    /// Services that are waiting for a task to start running. Any change to one of their tasks
+    /// marks them dirty.
+    watched: BTreeSet<ServiceId>,
+    history_limit: u64,
+    /// When each service last started a rebalancing move.
+    moves: BTreeMap<ServiceId, Timestamp>,
+    wake_times: BTreeMap<ServiceId, Timestamp>,
+    wakes: BTreeSet<(Timestamp, ServiceId)>,
+    /// The service to start with if the previous plan was full.
+    resume_at: Option<ServiceId>,
+}
+
+impl Orchestrator {
+    /// Creates an orchestrator for a term that began at `since`. All services start out dirty.
+    #[must_use]
+    pub fn new(state: &State, since: Timestamp) -> Self {
+        let is_global =
+            |id: &ServiceId| state.service(*id).is_some_and(|service| service.spec.mode.is_global());
+        let services: BTreeSet<_> =
+            state.services().map(|service| service.id).chain(state.services_with_tasks()).collect();
+        Self {
+            since,
+            globals: services.iter().copied().filter(is_global).collect(),
+            services,
+            nodes: state.nodes().map(|node| node.id).collect(),
+            known: state.nodes().map(|node| (node.id, Arc::clone(node))).collect(),
+            history_limit: history_limit(state),
+            ..Self::default()
+        }
+    }
+
+    /// Marks the services and nodes that `event` may affect as dirty. `state` already includes the
+    /// event.
+    pub fn observe(&mut self, state: &State, event: &Event) {
+        match event.object {
+            ObjectId::Cluster => {
+                if self.history_limit != history_limit(state) {
+                    self.history_limit = history_limit(state);
+                    self.services.extend(state.services_with_tasks());
+                }
+            }
+            ObjectId::Network(_)
+            | ObjectId::Attachment(_)
+            | ObjectId::Content(_)
+            | ObjectId::Container(_) => {}
+            ObjectId::Node(id) => self.observe_node(state, id),
+            ObjectId::Service(id) => {
+                self.services.insert(id);
+                match state.service(id) {
+                    Some(service) if service.spec.mode.is_global() => self.globals.insert(id),
+                    _ => self.globals.remove(&id),
+                };
+            }
+            // Task deletions are ignored. Only the orchestrator deletes tasks, and the service
+            // stays dirty after it does.
+            ObjectId::Task(id) => {
+                if let Some(task) = state.task(id)
+                    && (event.kind == EventKind::Created
+                        || self.watched.contains(&task.service_id)
+                        || matters(state, task))
+                {
+                    self.services.insert(task.service_id);
+                }
+            }
+        }
+    }
+
+    fn observe_node(&mut self, state: &State, id: NodeId) {
+        let now = state.node(id);
+        let before = match now {
+            Some(node) => self.known.insert(id, Arc::clone(node)),
+            None => self.known.remove(&id),
+        };
+        if let (Some(before), Some(now)) = (&before, now)
+            && !node_impact::differs(before, now)
+        {
+            return;
+        }
+        self.nodes.insert(id);
+        self.services.extend(state.tasks_of_node(id).map(|task| task.service_id));
+        if !is_injected(Bug::GlobalMissesNodes) {
+            self.services.extend(self.globals.iter().copied());
+        }
+    }
+
+    /// Reconciles the dirty services and returns a plan, which is empty if there is nothing to do.
+    ///
+    /// Services that produced steps stay dirty, so they are planned again if the steps are not
+    /// committed.
+    pub fn decide(&mut self, state: &State, now: Timestamp, rng: &mut dyn RngCore) -> Plan {
+        self.take_due(now);
+        let evicted = self.evict(state);
+        let mut plan = Plan::default();
+        for id in self.turn() {
+            if plan.steps.len() >= STEPS_PER_PLAN {
+                self.resume_at = Some(id);
+                plan.wake(now);
+                break;
+            }
+            let mut pass = ReconcilePass::new(state, PassTimes { since: self.since, now }, rng, &evicted);
+            pass.moved_at = self.moves.remove(&id);
+            reconcile::reconcile(&mut pass, id);
+            self.moves.extend(pass.moved_at.map(|at| (id, at)));
+            if pass.awaits_running {
+                self.watched.insert(id);
+            } else {
+                self.watched.remove(&id);
+            }
+            let service_plan = pass.finish();
+            if service_plan.is_empty() {
+                self.services.remove(&id);
+            } else {
+                plan.wake(now.plus(RETRY));
+            }
+            self.set_wake(id, service_plan.wake_at);
+            plan.steps.extend(service_plan.steps);
+            plan.reasons.extend(service_plan.reasons);
+        }
+        if let Some((at, _)) = self.wakes.first() {
+            plan.wake(*at);
+        }
+        plan
+    }
+
+    /// Returns the dirty services, starting with the first that did not fit into the previous plan.
+    fn turn(&mut self) -> Vec<ServiceId> {
+        let from = self.resume_at.take().unwrap_or_default();
+        self.services.range(from..).chain(self.services.range(..from)).copied().collect()
+    }
+
+    /// Returns the earliest wake-up time among the services selected by `counts`.
+    pub(crate) fn next_wake(&self, counts: impl Fn(ServiceId) -> bool) -> Option<Timestamp> {
+        self.wakes.iter().find(|(_, id)| counts(*id)).map(|(at, _)| *at)
+    }
+
+    fn take_due(&mut self, now: Timestamp) {
+        while let Some((at, id)) = self.wakes.first().copied()
+            && at <= now
+        {
+            self.set_wake(id, None);
+            self.services.insert(id);
+        }
+    }
+
+    fn set_wake(&mut self, id: ServiceId, at: Option<Timestamp>) {
+        if let Some(old) = self.wake_times.remove(&id) {
+            self.wakes.remove(&(old, id));
+        }
+        if let Some(at) = at {
+            self.wake_times.insert(id, at);
+            self.wakes.insert((at, id));
+        }
+    }
+
+    /// Returns the tasks that exceed their nodes' resources, and marks their services dirty.
+    fn evict(&mut self, state: &State) -> BTreeMap<TaskId, StopReason> {
+        let mut evicted = BTreeMap::new();
+        self.nodes.retain(|id| {
+            let before = evicted.len();
+            node_impact::overcommitted(state, *id, &mut evicted);
+            evicted.len() > before
+        });
+        self.services.extend(evicted.keys().filter_map(|id| state.task(*id)).map(|task| task.service_id));
+        evicted
+    }
+}
+
+/// Returns whether a task change may require reconciliation. Progress toward running matters only
+/// during an update.
+fn matters(state: &State, task: &Task) -> bool {
+    task.status.state.is_terminal()
+        || task.desired > TaskState::Running
+        || state
+            .service(task.service_id)
+            .and_then(|service| service.update.as_ref())
+            .is_some_and(|update| !update.state.is_completed())
+}

@@ -1,0 +1,10 @@
+//! Property and scenario tests for the scheduler.
+
+mod cluster;
+mod containers;
+mod incremental;
+mod permissions;
+mod placement;
+mod priority;
+mod reasons;
+mod reference;

@@ -1,0 +1,212 @@
+//! Places tasks that have storage, one at a time: each may need or prefer a different node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_model::labels::Storage;
+use shoal_model::{NodeId, NodeState, PinChange, Service, Slot, Task, TaskId, TaskState, Timestamp};
+use shoal_state::storage::{VolumeConflict, pin_change, requirement, unavailable_message};
+use shoal_state::store::{State, Write};
+
+use super::Scheduler;
+use super::decide::{ASSIGNED, Outcome, PlacementPass};
+use super::demand::VolumeNodes;
+use super::filter::Filter;
+use super::wait_reason::WaitReason;
+
+/// Delay before a new service first uses a volume. It allows time for the other services of its
+/// stack to be created, and for a just-created volume to be reported.
+const NEW_SERVICE_DELAY: Duration = Duration::from_secs(1);
+/// Maximum time for which a task waits for nodes that have not reported their volumes yet.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Scheduler {
+    /// Restricts the demand to the nodes that have the task's volumes, and prepares their pins.
+    pub(super) fn require_volumes(
+        state: &State,
+        pass: &mut PlacementPass<'_>,
+        id: TaskId,
+        outcome: &Outcome,
+    ) -> Result<(), VolumeConflict> {
+        (pass.demand.volume, pass.pins) = (None, Vec::new());
+        let state = outcome.with_pins.as_ref().unwrap_or(state);
+        let (Some(service), Some(task)) = (state.service(pass.demand.service), state.task(id)) else {
+            return Ok(());
+        };
+        let found = requirement(state, service, task)?;
+        pass.demand.volume = VolumeNodes::of(&Ok(found.clone()));
+        pass.pins = found.pins;
+        Ok(())
+    }
+
+    /// Places or defers the tasks whose storage makes them need or prefer certain nodes. Returns
+    /// the remaining tasks.
+    pub(super) fn place_with_storage(
+        &mut self,
+        state: &State,
+        pass: &mut PlacementPass<'_>,
+        mut tasks: Vec<TaskId>,
+        outcome: &mut Outcome,
+    ) -> Vec<TaskId> {
+        let service = state.service(pass.demand.service);
+        let Some(service) = service.filter(|_| !pass.group.spec.container.mounts.is_empty()) else {
+            return tasks;
+        };
+        let previous = previous_tasks(state, service);
+        // Place slots that have run before first, so that new slots do not take their volumes.
+        tasks.sort_by_key(|id| state.task(*id).map(|task| (!previous.contains_key(&task.slot), task.slot)));
+        tasks.retain(|id| {
+            let Some(task) = state.task(*id) else { return true };
+            let storage = Storage::of(task, &service.spec.labels);
+            if let Err(conflict) = Self::require_volumes(state, pass, *id, outcome) {
+                pass.wait(&[*id], &WaitReason::Volume(conflict.to_string()), outcome);
+            } else if let Some(at) = first_use_time(state, service, task, &storage, pass) {
+                outcome.wake(at);
+            } else if pass.demand.volume.is_some() || !pass.pins.is_empty() {
+                self.place_pinned(state, pass, *id, outcome);
+            } else {
+                let previous = previous.get(&task.slot).copied();
+                return !self.place_preferred(state, pass, task, &storage, previous, outcome);
+            }
+            false
+        });
+        (pass.demand.volume, pass.pins) = (None, Vec::new());
+        tasks
+    }
+
+    fn place_pinned(
+        &mut self,
+        state: &State,
+        pass: &mut PlacementPass<'_>,
+        id: TaskId,
+        outcome: &mut Outcome,
+    ) {
+        let placed = self.table.place(&pass.demand, 1, pass.now);
+        if let Some(slot) = placed.slots.first() {
+            return self.assign(state, pass, id, *slot, ASSIGNED, outcome);
+        }
+        if self.free_capacity(state, pass, id, None, outcome) {
+            return;
+        }
+        let only = pass.demand.volume.as_ref().and_then(|volume| Some((&volume.name, volume.only_node()?)));
+        let reason = match only {
+            Some((volume, node)) => {
+                let problems = self.rejections_of(node, pass).map(|all| all.into_iter().map(|it| it.1));
+                let problem = problems.map_or_else(
+                    || "was removed from the cluster".to_owned(),
+                    |problems| problems.collect::<Vec<_>>().join(", "),
+                );
+                WaitReason::Volume(unavailable_message(state, volume, node, &problem))
+            }
+            None => WaitReason::NoNode(placed.rejections),
+        };
+        pass.wait(&[id], &reason, outcome);
+    }
+
+    /// Tries the slot's previous node, then nodes with an unused copy of the task's volumes.
+    /// Returns whether the task was placed or should wait for its previous node.
+    fn place_preferred(
+        &mut self,
+        state: &State,
+        pass: &mut PlacementPass<'_>,
+        task: &Task,
+        storage: &Storage,
+        previous: Option<&Task>,
+        outcome: &mut Outcome,
+    ) -> bool {
+        if let Some(previous) = previous.filter(|_| storage.is_writable || !storage.volumes.is_empty())
+            && let Some(node) = previous.node_id
+        {
+            if self.place_on_one_of(state, pass, task.id, BTreeSet::from([node]), outcome) {
+                return true;
+            }
+            // If the previous task is still stopping and its node lacks only ports or resources,
+            // keep waiting for that node. The previous task releases them once it has stopped.
+            let is_stopping = previous.occupies_node() && !previous.is_live();
+            let rejections = self.rejections_of(node, pass).unwrap_or_default();
+            let lacks_capacity = !rejections.is_empty()
+                && rejections.iter().all(|(filter, _)| filter.is_fixable_by_preemption());
+            if task.desired == TaskState::Ready && is_stopping && lacks_capacity {
+                return true;
+            }
+        }
+        let copies = storage.volumes.iter().filter_map(|mount| state.volume(&mount.name));
+        let is_unused = |node: &NodeId| {
+            self.table.slot(*node).is_some_and(|slot| self.table.tasks_of(task.service_id, slot) == 0)
+        };
+        let nodes = copies.flat_map(|volume| volume.copies.keys().copied()).filter(is_unused).collect();
+        self.place_on_one_of(state, pass, task.id, nodes, outcome)
+    }
+
+    /// Places the task on one of `nodes`, skipping those on which the service keeps failing.
+    fn place_on_one_of(
+        &mut self,
+        state: &State,
+        pass: &mut PlacementPass<'_>,
+        id: TaskId,
+        mut nodes: BTreeSet<NodeId>,
+        outcome: &mut Outcome,
+    ) -> bool {
+        let failing = self.table.failures.failing(pass.demand.service, pass.demand.version, pass.now);
+        nodes.retain(|node| self.table.slot(*node).is_some_and(|slot| !failing.contains(&slot)));
+        if nodes.is_empty() {
+            return false;
+        }
+        pass.demand.volume = Some(VolumeNodes { nodes, ..VolumeNodes::default() });
+        let placed = self.table.place(&pass.demand, 1, pass.now);
+        pass.demand.volume = None;
+        placed.slots.iter().for_each(|slot| self.assign(state, pass, id, *slot, ASSIGNED, outcome));
+        !placed.slots.is_empty()
+    }
+
+    /// Returns the reasons a node rejects the task, or `None` if the node does not exist.
+    fn rejections_of(&self, node: NodeId, pass: &PlacementPass<'_>) -> Option<Vec<(Filter, String)>> {
+        let slot = self.table.slot(node)?;
+        let rejections = self.table.rejections(slot, self.table.node(slot)?, &pass.demand);
+        Some(rejections.into_iter().map(|rejection| (rejection.filter, rejection.why)).collect())
+    }
+}
+
+impl Outcome {
+    /// Adds a task's pins to the same commit as its assignment, and makes them visible to later
+    /// placements in this plan.
+    pub(super) fn pin(&mut self, state: &State, pass: &PlacementPass<'_>, node: NodeId, assignment: &Write) {
+        let (Write::TaskAssign { id, .. }, Some(service)) = (assignment, state.service(pass.demand.service))
+        else {
+            return;
+        };
+        let planned = self.with_pins.get_or_insert_with(|| state.clone());
+        let pin = |(volume, is_new_volume): &(String, bool)| {
+            let change = pin_change(planned, &service.spec.name, volume, node);
+            Write::VolumePin(Box::new(PinChange { is_new_volume: *is_new_volume, ..change }))
+        };
+        let pins: Vec<Write> = pass.pins.iter().map(pin).collect();
+        *planned = planned.assuming(pins.iter().chain([assignment]).cloned().collect(), pass.now);
+        self.pins.insert(*id, pins);
+    }
+}
+
+/// Returns the newest task of each slot whose container may have started.
+fn previous_tasks<'a>(state: &'a State, service: &Service) -> BTreeMap<Slot, &'a Task> {
+    let mut tasks: Vec<&Task> =
+        state.tasks_of_service(service.id).map(Arc::as_ref).filter(|task| task.may_have_run()).collect();
+    tasks.sort_by_key(|task| (task.spec_version, task.meta.created_at));
+    tasks.into_iter().map(|task| (task.slot, task)).collect()
+}
+
+/// Returns the time until which a task must wait before using volumes that are not pinned for its
+/// service, or `None` if it can proceed.
+fn first_use_time(
+    state: &State,
+    service: &Service,
+    task: &Task,
+    storage: &Storage,
+    pass: &PlacementPass<'_>,
+) -> Option<Timestamp> {
+    storage.volumes.iter().find(|mount| state.volume_pin(&mount.name, &service.spec.name).is_none())?;
+    let is_report_missing = !pass.pins.is_empty()
+        && state.nodes().any(|it| it.status.state != NodeState::Down && !state.has_reported_volumes(it.id));
+    let reports = task.meta.created_at.pending_until(REPORT_TIMEOUT, pass.now).filter(|_| is_report_missing);
+    service.meta.created_at.pending_until(NEW_SERVICE_DELAY, pass.now).or(reports)
+}

@@ -1,0 +1,476 @@
+//! Plans volume moves and decides their next step. See [`MovePhase`] for the sequence.
+//!
+//! Two rules exclude a second writer, and `State::apply` enforces both. During `Syncing`, no pinned
+//! task is assigned to the source. The pins change only if no task on the source may still run.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use rand::RngCore;
+use shoal_model::labels::Storage;
+use shoal_model::{
+    MoveId, MovePhase, MoveWrite, Node, NodeId, NodeState, Service, Slot, StopRecord, TaskState, Timestamp,
+    VolumeMove, VolumePin, VolumeScope, sanitize_text,
+};
+use shoal_state::storage::{
+    MOVES_MAX, VolumeError, is_pinned_by, is_pinned_to, is_queued, mounts, node_names, overlaps,
+    pinned_services, tasks_on, users,
+};
+use shoal_state::store::{State, Write};
+
+use crate::scheduler::{Filter, NodeVerdict, Scheduler};
+
+/// The volumes that a user wants to move.
+#[derive(Debug, Clone, Copy)]
+pub struct MoveRequest<'a> {
+    /// A volume or, if no volume has this name, a service. `None` selects the volumes of all
+    /// services.
+    pub name: Option<&'a str>,
+    /// Selects only the volumes that are pinned to this node.
+    pub source: Option<NodeId>,
+    /// `None` selects the suitable node with the fewest tasks.
+    pub target: Option<NodeId>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum MoveError {
+    #[error("no volume or service is named {0}")]
+    NotFound(String),
+    #[error(
+        "no pinned volume matches {0}: check `shoal volume ls`, or copy the data with `shoal volume \
+         export` and `shoal volume import`"
+    )]
+    NotPinned(String),
+    #[error("{name} is not pinned to node {node}: check --from against `shoal volume ls`")]
+    NotOnSource { name: String, node: String },
+    #[error("volume {volume} is pinned to several nodes ({nodes}): select one with --from")]
+    SeveralNodes { volume: String, nodes: String },
+    #[error("{name} is already on node {node}")]
+    AlreadyThere { name: String, node: String },
+    #[error("volume {0} is already being moved: see `shoal volume moves`")]
+    InProgress(String),
+    #[error("too many volume moves: at most {MOVES_MAX} can be unfinished")]
+    TooMany,
+    #[error("node {0} is down or was removed")]
+    NodeDown(String),
+    #[error("node {node} has no local volume {volume}")]
+    NoCopy { volume: String, node: String },
+    #[error("volume {volume} already exists on node {node}: remove it there with `docker volume rm`")]
+    Exists { volume: String, node: String },
+    #[error("volume {volume} is also used by {user}, which cannot move with it")]
+    InUse { volume: String, user: String },
+    #[error("node {node} cannot take volume {volume}: {why}")]
+    Unsuitable { volume: String, node: String, why: String },
+    #[error("no other node can take volume {0}: `shoal volume move {0} NODE` shows the reason for a node")]
+    NoTarget(String),
+    #[error("service {0} is held after a restore: see `shoal backup status`")]
+    Held(String),
+    #[error("the pins or mounts of the volumes changed during the move")]
+    Changed,
+    #[error("{0} has no move that can be cancelled: see `shoal volume moves`")]
+    NotMoving(String),
+}
+
+/// Work that a node does for a move.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MoveJob {
+    /// The target fetches the images and copies the volumes while the tasks run.
+    Copy,
+    /// The target copies the remaining changes, verifies the copies and publishes them.
+    Sync,
+    /// The source renames its copies.
+    Retire,
+    /// The target deletes its staged copies, and renames those that it has published.
+    Discard,
+}
+
+/// What the leader has to do next for a move.
+#[derive(Debug, Clone, PartialEq)]
+pub enum MoveAction {
+    /// Nothing, until the state changes.
+    Wait,
+    Commit(Vec<Write>),
+    /// Run the job and pass its result to [`finish_job`]. Cancel it if the action changes.
+    Run(MoveJob),
+}
+
+/// Returns the moves for a request, one for each group of volumes that must stay together.
+///
+/// # Errors
+/// Returns an error if any selected volume cannot be moved.
+pub fn plan_moves(
+    state: &State,
+    request: MoveRequest<'_>,
+    now: Timestamp,
+    rng: &mut dyn RngCore,
+) -> Result<Vec<VolumeMove>, MoveError> {
+    let mut scheduler = Scheduler::new(state);
+    let mut moves: Vec<VolumeMove> = Vec::new();
+    for (volume, source) in select(state, request)? {
+        if moves.iter().any(|it| it.source == source && it.volumes.contains(&volume)) {
+            continue;
+        }
+        let volumes = group(state, source, &volume);
+        let mut planned = VolumeMove {
+            id: MoveId::random(rng),
+            volumes,
+            source,
+            target: source,
+            phase: MovePhase::Copying,
+            message: String::new(),
+            copied_bytes: 0,
+            index: 0,
+            created_at: now,
+        };
+        let others = || state.volume_moves().map(Arc::as_ref).chain(&moves);
+        check_source(state, &planned)?;
+        let verdicts = verdicts(state, &mut scheduler, &planned, now);
+        let is_suitable = |node: &NodeId| check_target(state, &planned, *node, &verdicts).is_ok();
+        let load = |node: &NodeId| {
+            let of_node = verdicts.iter().map(|(_, it)| it).filter(|it| it.node == *node);
+            let (replicas, tasks) = of_node.fold((0, 0), |(sum, _), it| (sum + it.service_tasks, it.tasks));
+            let incoming = others().filter(|it| it.phase.is_undecided() && it.target == *node).count();
+            (replicas as usize + incoming, tasks)
+        };
+        let best = || state.nodes().map(|node| node.id).filter(is_suitable).min_by_key(load);
+        planned.target = request.target.or_else(best).ok_or_else(|| MoveError::NoTarget(volume.clone()))?;
+        if others().any(|other| overlaps(other, &planned)) {
+            return Err(MoveError::InProgress(volume));
+        }
+        check_target(state, &planned, planned.target, &verdicts)?;
+        if others().filter(|it| !it.phase.is_finished()).count() >= MOVES_MAX {
+            return Err(MoveError::TooMany);
+        }
+        moves.push(planned);
+    }
+    Ok(moves)
+}
+
+/// Returns the writes that abort the moves of a volume or a service.
+///
+/// # Errors
+/// Returns an error if there is no such move, or if its pins have already changed.
+pub fn cancel_moves(state: &State, name: &str) -> Result<Vec<Write>, MoveError> {
+    let is_volume = state.volume(name).is_some();
+    let matches =
+        |volume: &String| if is_volume { volume == name } else { state.volume_pin(volume, name).is_some() };
+    let moves = state.volume_moves().filter(|it| it.phase.is_undecided() && it.volumes.iter().any(matches));
+    let writes: Vec<Write> =
+        moves.map(|it| advance(it, MovePhase::Aborting, "cancelled by a user")).collect();
+    if writes.is_empty() { Err(MoveError::NotMoving(name.to_owned())) } else { Ok(writes) }
+}
+
+/// Returns the next action of a move.
+#[must_use]
+pub fn next_action(state: &State, moving: &VolumeMove, now: Timestamp) -> MoveAction {
+    let commit = |to, message: &str| MoveAction::Commit(vec![advance(moving, to, message)]);
+    let on_node = |id, job, end| match state.node(id) {
+        None => commit(end, ""),
+        Some(node) if node.status.state == NodeState::Ready => MoveAction::Run(job),
+        Some(_) => MoveAction::Wait,
+    };
+    if moving.phase.is_undecided()
+        && let Err(error) = check_nodes(state, moving)
+    {
+        return commit(MovePhase::Aborting, &error.to_string());
+    }
+    match moving.phase {
+        MovePhase::Copying if is_queued(state, moving) => MoveAction::Wait,
+        MovePhase::Copying => MoveAction::Run(MoveJob::Copy),
+        MovePhase::Syncing => stop_tasks(state, moving, now),
+        MovePhase::Starting if is_pinned_to(state, moving, moving.source) => {
+            if is_pinned_to(state, moving, moving.target) {
+                commit(MovePhase::Failed, "some pins name the source again, so both nodes keep their copies")
+            } else {
+                commit(MovePhase::Aborting, "the volumes were pinned to the source again")
+            }
+        }
+        // Keep the source's copy under its name until then, so that `volume pin` can go back to it.
+        MovePhase::Starting if have_started(state, moving) => commit(MovePhase::Retiring, ""),
+        MovePhase::Retiring => on_node(moving.source, MoveJob::Retire, MovePhase::Completed),
+        MovePhase::Aborting if is_stopping_on_target(state, moving) => MoveAction::Wait,
+        MovePhase::Aborting => on_node(moving.target, MoveJob::Discard, MovePhase::Failed),
+        MovePhase::Starting | MovePhase::Completed | MovePhase::Failed => MoveAction::Wait,
+    }
+}
+
+/// Returns the write that follows a job, or `None` if the job has to be repeated. `moving` is the
+/// move as it was when the job started, so the write is rejected if its phase has changed since.
+#[must_use]
+pub fn finish_job(
+    state: &State,
+    moving: &VolumeMove,
+    job: MoveJob,
+    result: Result<(), VolumeError>,
+    now: Timestamp,
+) -> Option<Write> {
+    let recheck = || check_source(state, moving).and_then(|()| check_nodes(state, moving));
+    let (next, problem) = match (job, result) {
+        (MoveJob::Copy, Ok(())) => {
+            // The copy may have taken hours. Do not stop tasks that could not start on the target.
+            let verdicts = verdicts(state, &mut Scheduler::new(state), moving, now);
+            (
+                MovePhase::Syncing,
+                recheck().and_then(|()| check_target(state, moving, moving.target, &verdicts)),
+            )
+        }
+        (MoveJob::Sync, Ok(())) => (MovePhase::Starting, recheck()),
+        (MoveJob::Retire, Ok(())) => (MovePhase::Completed, Ok(())),
+        (MoveJob::Discard, Ok(())) => (MovePhase::Failed, Ok(())),
+        (MoveJob::Retire | MoveJob::Discard, Err(VolumeError::Unavailable(_))) => return None,
+        (_, Err(error)) => {
+            let (next, context) = match job {
+                MoveJob::Copy | MoveJob::Sync => (MovePhase::Aborting, ""),
+                MoveJob::Retire => (MovePhase::Completed, "the source still has its outdated copy: "),
+                MoveJob::Discard => (MovePhase::Failed, "the target still has a copy: "),
+            };
+            return Some(advance(moving, next, &format!("{context}{error}")));
+        }
+    };
+    Some(match problem {
+        Ok(()) => advance(moving, next, ""),
+        Err(error) => advance(moving, MovePhase::Aborting, &error.to_string()),
+    })
+}
+
+fn advance(moving: &VolumeMove, to: MovePhase, message: &str) -> Write {
+    let write = MoveWrite::Advance { id: moving.id, from: moving.phase, to, message: sanitize_text(message) };
+    Write::VolumeMove(Box::new(write))
+}
+
+fn name_of(state: &State, node: NodeId) -> String {
+    node_names(state, &BTreeSet::from([node]))
+}
+
+/// Returns the selected volumes, each with the node that it is pinned to.
+fn select(state: &State, request: MoveRequest<'_>) -> Result<BTreeSet<(String, NodeId)>, MoveError> {
+    let is_volume = request.name.is_some_and(|name| state.volume(name).is_some());
+    let is_selected = |volume: &str, service: &str, pin: &VolumePin| match request.name {
+        Some(name) if is_volume => name == volume,
+        Some(name) => name == service && !is_stale(state, volume, service, pin),
+        None => state.service_named(service).is_some() && !is_stale(state, volume, service, pin),
+    };
+    let mut selected = BTreeSet::new();
+    for (volume, known) in state.volumes() {
+        let pins = known.pins.iter().filter(|(_, pin)| request.source.is_none_or(|it| it == pin.node));
+        let pins = pins.filter(|(service, pin)| is_selected(volume, service, pin));
+        selected.extend(pins.map(|(_, pin)| (volume.to_owned(), pin.node)));
+    }
+    let Some(name) = request.name.map(str::to_owned) else { return Ok(selected) };
+    if selected.is_empty() {
+        let exists = is_volume || state.service_named(&name).is_some();
+        return Err(match request.source {
+            _ if !exists => MoveError::NotFound(name),
+            Some(source) => MoveError::NotOnSource { name, node: name_of(state, source) },
+            None => MoveError::NotPinned(name),
+        });
+    }
+    if is_volume && selected.len() > 1 {
+        let nodes = node_names(state, &selected.iter().map(|(_, node)| *node).collect());
+        return Err(MoveError::SeveralNodes { volume: name, nodes });
+    }
+    selected.retain(|(_, node)| Some(*node) != request.target);
+    match request.target.filter(|_| selected.is_empty()) {
+        Some(target) => Err(MoveError::AlreadyThere { name, node: name_of(state, target) }),
+        None => Ok(selected),
+    }
+}
+
+/// Returns whether a pin has outlived the volume's local data, or the service's use of the volume.
+fn is_stale(state: &State, volume: &str, service: &str, pin: &VolumePin) -> bool {
+    let is_being_created =
+        || state.tasks_of_node(pin.node).any(|task| task.is_live() && mounts(state, task, volume));
+    let has_data = match scope_on(state, volume, pin.node) {
+        Some(scope) => scope == VolumeScope::Local,
+        None => !pin.is_deleted && is_being_created(),
+    };
+    !has_data || state.service_named(service).is_some_and(|service| !follows(state, service, volume))
+}
+
+fn scope_on(state: &State, volume: &str, node: NodeId) -> Option<VolumeScope> {
+    Some(state.volume(volume)?.copies.get(&node)?.scope)
+}
+
+/// Returns whether a service's pin on `volume` affects any of its current or future tasks.
+fn follows(state: &State, service: &Service, volume: &str) -> bool {
+    !service.spec.mode.is_global()
+        && storages(state, service).flat_map(|it| it.volumes).any(|mount| mount.name == volume)
+}
+
+/// Returns the mounts of each slot and each live task of a service.
+fn storages<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = Storage> {
+    // A slot that was scaled away has no task, but keeps its pins.
+    let pins = state.volumes().filter(|(_, it)| it.pins.contains_key(&service.spec.name)).count() as u64;
+    let slots = (1..=pins).map(|slot| Storage::of_slot(service.id, &service.spec, Slot::Replica(slot)));
+    let tasks = state.tasks_of_service(service.id).filter(|task| task.is_live());
+    slots.chain(tasks.map(|task| Storage::of(task, &service.spec.labels)))
+}
+
+/// Returns the existing services that mount any of `volumes` and are pinned to `node` by it, by name.
+fn services_of<'a>(
+    state: &'a State,
+    volumes: &BTreeSet<String>,
+    node: NodeId,
+) -> BTreeMap<&'a str, &'a Service> {
+    let mut services = BTreeMap::new();
+    for volume in volumes {
+        let named = pinned_services(state, volume, node)
+            .filter_map(|name| Some((name, state.service_named(name)?.as_ref())));
+        services.extend(named.filter(|(_, service)| follows(state, service, volume)));
+    }
+    services
+}
+
+/// Returns `volume` and the volumes on `node` that a task mounts together with it, transitively.
+fn group(state: &State, node: NodeId, volume: &str) -> BTreeSet<String> {
+    let mut volumes = BTreeSet::from([volume.to_owned()]);
+    loop {
+        let before = volumes.len();
+        for (name, service) in services_of(state, &volumes, node) {
+            for storage in storages(state, service) {
+                let is_here = |it: &String| {
+                    state.volume_pin(it, name).is_some_and(|pin| pin.node == node)
+                        && scope_on(state, it, node) != Some(VolumeScope::Shared)
+                };
+                let together: BTreeSet<String> =
+                    storage.volumes.into_iter().map(|mount| mount.name).filter(is_here).collect();
+                if !together.is_disjoint(&volumes) {
+                    volumes.extend(together);
+                }
+            }
+        }
+        if volumes.len() == before {
+            return volumes;
+        }
+    }
+}
+
+fn is_stopping_on_target(state: &State, moving: &VolumeMove) -> bool {
+    state.node(moving.target).is_some() && tasks_on(state, moving, moving.target).any(|task| !task.is_live())
+}
+
+fn check_nodes(state: &State, moving: &VolumeMove) -> Result<(), MoveError> {
+    let is_down = |id: &NodeId| state.node(*id).is_none_or(|node| node.status.state == NodeState::Down);
+    match [moving.source, moving.target].into_iter().find(is_down) {
+        Some(node) => Err(MoveError::NodeDown(name_of(state, node))),
+        None => Ok(()),
+    }
+}
+
+/// Checks that the source has the volumes, and that everything that uses them follows their pins.
+fn check_source(state: &State, moving: &VolumeMove) -> Result<(), MoveError> {
+    check_nodes(state, moving)?;
+    // The pins of a held service come from a backup, and may name an outdated copy.
+    let mut services = services_of(state, &moving.volumes, moving.source).into_values();
+    if let Some(held) = services.find(|service| state.is_held(service.id)) {
+        return Err(MoveError::Held(held.spec.name.clone()));
+    }
+    for volume in &moving.volumes {
+        let is_pinned = pinned_services(state, volume, moving.source).next().is_some();
+        if !is_pinned || !group(state, moving.source, volume).is_subset(&moving.volumes) {
+            return Err(MoveError::Changed);
+        }
+        if scope_on(state, volume, moving.source) != Some(VolumeScope::Local) {
+            return Err(MoveError::NoCopy { volume: volume.clone(), node: name_of(state, moving.source) });
+        }
+        let task = users(state, volume).find(|task| task.is_live() && !is_pinned_by(state, task, volume));
+        let of_container = state.cluster_volume(volume).filter(|it| it.node == Some(moving.source));
+        let user = task.map(|task| format!("task {}", task.slot_name()));
+        if let Some(user) = user.or_else(|| of_container.map(|_| "cluster containers".to_owned())) {
+            return Err(MoveError::InUse { volume: volume.clone(), user });
+        }
+    }
+    Ok(())
+}
+
+/// Evaluates every node for each service that moves.
+fn verdicts(
+    state: &State,
+    scheduler: &mut Scheduler,
+    moving: &VolumeMove,
+    now: Timestamp,
+) -> Vec<(String, NodeVerdict)> {
+    let mut all = Vec::new();
+    for (name, service) in services_of(state, &moving.volumes, moving.source) {
+        all.extend(scheduler.explain(state, service, now).into_iter().map(|it| (name.to_owned(), it)));
+    }
+    all
+}
+
+fn check_target(
+    state: &State,
+    moving: &VolumeMove,
+    target: NodeId,
+    verdicts: &[(String, NodeVerdict)],
+) -> Result<(), MoveError> {
+    let has_copy = |volume: &&String| state.volume(volume).is_some_and(|it| it.copies.contains_key(&target));
+    if let Some(volume) = moving.volumes.iter().find(has_copy) {
+        return Err(MoveError::Exists { volume: volume.clone(), node: name_of(state, target) });
+    }
+    let rejection = verdicts.iter().filter(|(_, it)| it.node == target).find_map(|(service, verdict)| {
+        let rejection = verdict.rejections.iter().find(|it| it.filter != Filter::Volume)?;
+        Some(format!("the scheduler rejects it for service {service} ({})", rejection.why))
+    });
+    let rejection = rejection.or_else(|| {
+        missing_shared_volume(state, moving, target).map(|name| format!("it has no volume {name}"))
+    });
+    let is_schedulable = state.node(target).map(Arc::as_ref).is_some_and(Node::is_schedulable);
+    match rejection.or_else(|| (!is_schedulable).then(|| "it is not ready and active".to_owned())) {
+        Some(why) => {
+            let volume = moving.volumes.first().cloned().unwrap_or_default();
+            Err(MoveError::Unsuitable { volume, node: name_of(state, target), why })
+        }
+        None => Ok(()),
+    }
+}
+
+/// Returns a volume on shared storage that a moving task mounts, and that `target` does not have.
+fn missing_shared_volume(state: &State, moving: &VolumeMove, target: NodeId) -> Option<String> {
+    let services = services_of(state, &moving.volumes, moving.source).into_values();
+    let mut mounted = services.flat_map(|it| Storage::of_slot(it.id, &it.spec, Slot::Replica(1)).volumes);
+    let missing = mounted.find(|mount| {
+        let is_shared_on = |node| scope_on(state, &mount.name, node) == Some(VolumeScope::Shared);
+        is_shared_on(moving.source) && !is_shared_on(target)
+    });
+    missing.map(|mount| mount.name)
+}
+
+/// Stops the tasks on the source. The orchestrator replaces them, and the replacements stay pending
+/// until the phase ends.
+fn stop_tasks(state: &State, moving: &VolumeMove, now: Timestamp) -> MoveAction {
+    let (mut writes, mut is_in_use) = (Vec::new(), false);
+    for task in tasks_on(state, moving, moving.source) {
+        is_in_use = true;
+        let volume = moving.volumes.iter().find(|volume| mounts(state, task, volume));
+        let Some(volume) = volume.filter(|_| task.is_live()) else { continue };
+        if !is_pinned_by(state, task, volume) {
+            let error =
+                MoveError::InUse { volume: volume.clone(), user: format!("task {}", task.slot_name()) };
+            return MoveAction::Commit(vec![advance(moving, MovePhase::Aborting, &error.to_string())]);
+        }
+        let reason = format!("volume {volume} is being moved to node {}", name_of(state, moving.target));
+        writes.push(Write::TaskDesired(task.id, TaskState::Shutdown));
+        writes.push(Write::TaskStopped(task.id, Box::new(StopRecord { at: now, reason, is_routine: true })));
+    }
+    match (is_in_use, writes.is_empty()) {
+        (false, _) => MoveAction::Run(MoveJob::Sync),
+        (true, true) => MoveAction::Wait,
+        (true, false) => MoveAction::Commit(writes),
+    }
+}
+
+/// Returns whether the container of every task that moved has started.
+fn have_started(state: &State, moving: &VolumeMove) -> bool {
+    let services = services_of(state, &moving.volumes, moving.target).into_values();
+    let mut waiting = services.flat_map(|service| {
+        let tasks = state.tasks_of_service(service.id).filter(|task| task.desired <= TaskState::Running);
+        tasks.filter(move |task| match task.status.state {
+            // A job's failed task is a result. It may never be replaced.
+            TaskState::Failed | TaskState::Rejected => {
+                task.node_id == Some(moving.target) && !service.spec.mode.is_job()
+            }
+            other => other < TaskState::Running,
+        })
+    });
+    !waiting.any(|task| moving.volumes.iter().any(|volume| mounts(state, task, volume)))
+}

@@ -1,0 +1,350 @@
+//! The definition of every `shoal.*` label.
+
+use std::time::Duration;
+
+use croner::Cron;
+use ipnet::IpNet;
+use jiff::tz::TimeZone;
+
+use super::values::{self, text};
+use super::{Device, Entry, FailureDelay, Gpus, Label, Overlap, Scope, StepSize, StrategyKind};
+use crate::grants::Grants;
+use crate::objects::strategy::Strategy;
+use crate::objects::{Balance, Expression, Promote, label_keys};
+use crate::version::ShoalVersion;
+
+/// Common prefix of all labels.
+pub const LABEL_PREFIX: &str = "shoal.";
+/// The service labels that hold URLs to which managers send requests.
+pub const URL_LABELS: [&str; 2] = [HEAL_WEBHOOK.key, SCALE_URL.key];
+/// Prefix of the labels that configure autoscaling, other than [`SCALE`].
+pub(super) const SCALE_PREFIX: &str = "shoal.scale.";
+/// Prefix of the labels that configure rollouts.
+pub const UPDATE_PREFIX: &str = "shoal.update.";
+/// Prefixes under which unknown node and cluster labels are rejected. Other unknown keys are
+/// accepted there, as in Docker.
+pub(super) const RESERVED_PREFIXES: [&str; 5] =
+    ["shoal.drain.", "shoal.failure.", "shoal.heal.", "shoal.placement.", VOLUME_DISPOSABLE.key];
+/// Keys that users are likely to guess, and the labels to suggest instead.
+pub(super) const SYNONYMS: [(&str, &str); 4] = [
+    ("shoal.autoscale", SCALE.key),
+    ("shoal.canary", UPDATE_CANARY.key),
+    ("shoal.cron", SCHEDULE.key),
+    ("shoal.webhook", HEAL_WEBHOOK.key),
+];
+/// Heading of the reference section for labels that only Shoal sets.
+pub(super) const INTERNAL: &str = "Labels that Shoal sets";
+
+/// Defines a typed constant and a registry entry for each label. The doc comment is the help text.
+macro_rules! registry {
+    ($($section:expr => {$(
+        $(#[doc = $help:literal])+
+        $name:ident: $type:ty = $key:expr,
+            $($scope:ident)|+, $value:expr $(, default $default:literal)?;
+    )+})+) => {
+        $($(
+            $(#[doc = $help])+
+            pub const $name: Label<$type> = Label { key: $key, value: $value, default: concat!($($default)?) };
+        )+)+
+
+        /// All labels, in the order of the reference.
+        pub static REGISTRY: &[Entry] = &[$($(Entry {
+            key: $key,
+            scopes: &[$(Scope::$scope),+],
+            section: $section,
+            expected: $name.value.expected,
+            default: $name.default,
+            help: concat!($($help),+),
+            check: |text| $name.parse(text).map(drop),
+        },)+)+];
+    };
+}
+
+registry! {
+    "Autoscaling" => {
+        /// Enables autoscaling. Requires at least one target. With a minimum of 0, an idle service
+        /// scales to zero.
+        SCALE: (u64, u64) = "shoal.scale",
+            Service, values::REPLICA_RANGE;
+        /// Target CPU usage, relative to the task's reservation, or else its limit.
+        SCALE_CPU: f64 = "shoal.scale.cpu",
+            Service, values::UTILIZATION;
+        /// Target memory usage, relative to the task's reservation, or else its limit.
+        SCALE_MEMORY: f64 = "shoal.scale.memory",
+            Service, values::UTILIZATION;
+        /// Target requests per second for each task, on published ports.
+        SCALE_REQUESTS: f64 = "shoal.scale.requests",
+            Service, values::TARGET;
+        /// Target open connections per task, on published ports.
+        SCALE_CONNECTIONS: f64 = "shoal.scale.connections",
+            Service, values::TARGET;
+        /// Target mean time to the first response byte, on published ports.
+        SCALE_LATENCY: Duration = "shoal.scale.latency",
+            Service, values::LATENCY;
+        /// Source of an external metric: a plain number or the result of a Prometheus query.
+        SCALE_URL: String = "shoal.scale.url",
+            Service, values::URL;
+        /// Target value of the external metric per task.
+        SCALE_VALUE: f64 = "shoal.scale.value",
+            Service, values::TARGET;
+        /// How long a client waits for the service to start from zero replicas.
+        SCALE_HOLD: Duration = "shoal.scale.hold",
+            Service, values::HOLD_TIME, default "30s";
+    }
+    "Jobs and schedules" => {
+        /// Runs the job on a cron schedule, instead of once.
+        SCHEDULE: Cron = label_keys::SCHEDULE,
+            Service, values::CRON;
+        /// Time zone of the schedule.
+        SCHEDULE_ZONE: TimeZone = "shoal.schedule.zone",
+            Service, values::TIME_ZONE, default "UTC";
+        /// What happens if a run is due while the previous one is still active.
+        SCHEDULE_OVERLAP: Overlap = "shoal.schedule.overlap",
+            Service, values::OVERLAP, default "allow";
+        /// Skips a run that cannot start within this time after it is due.
+        SCHEDULE_LATE: Duration = "shoal.schedule.late",
+            Service, values::LATENESS;
+        /// Time limit for each slot of a job, including retries and waiting for a node.
+        JOB_DEADLINE: Duration = "shoal.job.deadline",
+            Service, values::DEADLINE;
+        /// Whether a job without a schedule runs again after every update and deployment, or only
+        /// if its task settings have changed.
+        JOB_RERUN: bool = "shoal.job.rerun",
+            Service, values::RERUN, default "always";
+    }
+    "Updates" => {
+        /// How updates replace tasks. Without it, updates use canaries if steps are set, and are
+        /// rolling otherwise.
+        UPDATE_STRATEGY: StrategyKind = "shoal.update.strategy",
+            Service, values::STRATEGY;
+        /// The number of new tasks after each canary step.
+        UPDATE_CANARY: Vec<StepSize> = "shoal.update.canary",
+            Service, values::STEPS, default "1";
+        /// Whether a canary or blue-green update is promoted automatically after each watch period.
+        UPDATE_PROMOTION: bool = "shoal.update.promotion",
+            Service, values::AUTOMATIC, default "manual";
+        /// How long the new tasks of a canary or blue-green update must run before promotion.
+        /// Without it, the update's monitor period applies.
+        UPDATE_WATCH: Duration = "shoal.update.watch",
+            Service, values::DURATION;
+        /// How long the old tasks of a blue-green update keep running after traffic switches to the
+        /// new ones.
+        UPDATE_KEEP: Duration = "shoal.update.keep",
+            Service, values::DURATION, default "5m";
+        /// Promotes a waiting update when it is added to the service. It is not stored.
+        UPDATE_PROMOTE: Promote = label_keys::UPDATE_PROMOTE,
+            Service, values::PROMOTE;
+        /// How long a new task may wait for a node, or make no progress in starting, before the
+        /// update counts it as failed.
+        PROGRESS_DEADLINE: Duration = "shoal.progress-deadline",
+            Service, values::DEADLINE, default "10m";
+    }
+    "Networking" => {
+        /// How published ports distribute traffic over tasks.
+        BALANCE: Balance = "shoal.balance",
+            Service, values::BALANCE, default "round-robin";
+        /// How long connections may stay open before a task is stopped. The default applies to
+        /// published ports. For connections within overlay networks, it is 10 seconds.
+        DRAIN: Duration = "shoal.drain",
+            Service, values::DRAIN_TIMEOUT, default "60s";
+        /// How long a stopping task keeps serving its overlay addresses, for proxies that poll the
+        /// task list. The default is 20 seconds for a service with Traefik labels, and otherwise 0.
+        DRAIN_DELAY: Duration = "shoal.drain.delay",
+            Service, values::DRAIN_TIMEOUT;
+        /// Starts each TCP connection with a PROXY protocol header that has the client's address.
+        PROXY_PROTOCOL: bool = "shoal.proxy-protocol",
+            Service, values::PROXY_VERSION, default "off";
+        /// Bind addresses of a published port. The key ends with the port and an optional protocol,
+        /// such as `8080` or `53/udp`.
+        PUBLISH: Vec<IpNet> = "shoal.publish.",
+            Service, values::ADDRESSES;
+        /// Permits container names and aliases that contain a dot, like public domain names.
+        DOMAIN_ALIASES: bool = "shoal.domain-aliases",
+            Network, values::ALLOW;
+    }
+    "Scheduling, images and volumes" => {
+        /// Tasks with a higher priority are placed first, and may preempt tasks with a lower one.
+        PRIORITY: i32 = "shoal.priority",
+            Service, values::PRIORITY, default "0";
+        /// Redistributes the tasks of a replicated service after nodes become available again.
+        REBALANCE: bool = "shoal.rebalance",
+            Service, values::SWITCH, default "off";
+        /// How nodes are ranked. The cluster's value applies to cluster containers without their
+        /// own. A service without this label spreads its tasks by count.
+        PLACEMENT_STRATEGY: Strategy = "shoal.placement.strategy",
+            Service | ClusterContainer | Cluster, values::PLACEMENT, default "spread";
+        /// The fraction by which reservations may exceed a node's CPU and memory. The cluster's
+        /// value applies to cluster containers without their own. For services, the default is 0.
+        PLACEMENT_OVERCOMMIT: f64 = "shoal.placement.overcommit",
+            Service | ClusterContainer | Cluster, values::OVERCOMMIT, default "0.05";
+        /// Places new tasks on nodes that have (`==`) or lack (`!=`) a matching task or cluster
+        /// container. The key is `service`, `container` or a container label. A value that starts
+        /// with `~` is a preference. Running tasks are not moved.
+        PLACEMENT_AFFINITY: Vec<Expression> = "shoal.placement.affinity",
+            Service, values::AFFINITIES;
+        /// The node whose Docker Engine has the image. Without it, the image comes from the
+        /// registry or a manager.
+        IMAGE_SOURCE: String = "shoal.image.source",
+            Service, text("a hostname, a full node ID or each-node");
+        /// Volumes whose data may be lost, so that they do not pin tasks to a node.
+        VOLUME_DISPOSABLE: String = "shoal.volume.disposable",
+            Service, text("a list of volume names or mount paths, or *");
+    }
+    "Node failures and drains" => {
+        /// How long a node must be down before its tasks are replaced. The service's value takes
+        /// precedence over the node's, and the node's over the cluster's. Without it, the delay is
+        /// 2 to 15 seconds, depending on replicas and storage.
+        FAILURE_DELAY: FailureDelay = "shoal.failure.delay",
+            Service | ClusterContainer | Node | Cluster, values::DELAY;
+        /// Ensures that two tasks of one slot never run at the same time.
+        AT_MOST_ONE: bool = "shoal.failure.at-most-one",
+            Service, values::BOOLEAN, default "false";
+        /// How long a drain waits for replacements before it stops the remaining tasks.
+        DRAIN_DEADLINE: Duration = "shoal.drain.deadline",
+            Node, values::DURATION;
+    }
+    "Self-healing and alerts" => {
+        /// Replaces a task that reaches this percentage of its memory limit.
+        HEAL_MEMORY: f64 = label_keys::HEAL_MEMORY,
+            Service, values::THRESHOLD;
+        /// Rolls back an update that multiplies the error rate by this factor.
+        HEAL_ERRORS: f64 = label_keys::HEAL_ERRORS,
+            Service, values::FACTOR;
+        /// Receives a POST request for each automatic action and alert of the service.
+        HEAL_WEBHOOK: String = "shoal.heal.webhook",
+            Service, values::URL;
+        /// Pauses the node when its disk usage reaches this level.
+        HEAL_DISK: f64 = label_keys::HEAL_DISK,
+            Node, values::THRESHOLD;
+        /// The alerts to silence.
+        SILENCE: () = "shoal.silence",
+            Service | Node, values::ALERT_KINDS;
+    }
+    "Service catalog" => {
+        /// Makes every node serve the Consul API and the `.consul` DNS zone, and lists tasks and
+        /// cluster containers with published ports in the catalog.
+        CONSUL_API: bool = "shoal.consul-api",
+            Cluster, values::BOOLEAN, default "false";
+        /// The cluster's name in the catalog, in DNS and for its peers.
+        DATACENTER: String = "shoal.datacenter",
+            Cluster, values::DATACENTER, default "dc1";
+        /// The peer datacenters to use, in order, while the service has no healthy local instance.
+        FAILOVER: Vec<String> = "shoal.failover",
+            Service | ClusterContainer, values::DATACENTERS;
+        /// The services, keys, nodes and addresses that the network's containers may use in the
+        /// Consul API without a token.
+        GRANTS: Grants = "shoal.grants",
+            Network, values::GRANTS;
+        /// The name under which the network's containers reach the Consul API on port 8500, and its
+        /// DNS on port 8600. Needs `shoal.grants`.
+        CONSUL_HOST: String = "shoal.consul-host",
+            Network, values::HOST_NAME;
+    }
+    "Host access" => {
+        /// Runs the container in privileged mode. Needs the permission `privileged`.
+        PRIVILEGED: bool = "shoal.privileged",
+            Container, values::BOOLEAN, default "false";
+        /// Host devices to expose in the container. Needs the permission `devices`.
+        DEVICES: Vec<Device> = "shoal.devices",
+            Container, values::DEVICES;
+        /// GPUs to assign to the container. Needs the permission `gpus`.
+        GPUS: Gpus = "shoal.gpus",
+            Container, values::GPUS;
+        /// Size of `/dev/shm`.
+        SHM_SIZE: u64 = "shoal.shm-size",
+            Container, values::SIZE;
+        /// The container's IPC namespace. Sharing the host's needs the permission `ipc`.
+        IPC: bool = "shoal.ipc",
+            Container, values::NAMESPACE, default "private";
+        /// The container's PID namespace. Sharing the host's needs the permission `pid`.
+        PID: bool = "shoal.pid",
+            Container, values::NAMESPACE, default "private";
+        /// Whether a bind mount of the Docker socket connects to the node's engine or the cluster's
+        /// API.
+        SOCKET: bool = "shoal.socket",
+            Container, values::SOCKET, default "cluster";
+    }
+    "Cluster" => {
+        /// The permissions that services may use. Set by `shoal swarm update --allow`.
+        ALLOW: () = "shoal.allow",
+            Cluster, values::PERMISSION_LIST;
+        /// Whether the CA is rotated after a node that held its key stops being a manager. Set by
+        /// `shoal swarm update --rotate-ca`.
+        ROTATE_CA: bool = "shoal.rotate-ca",
+            Cluster, values::ROTATION, default "manual";
+        /// The shortest TTL that a session of the key-value store may have.
+        SESSION_TTL_MIN: Duration = "shoal.session-ttl-min",
+            Cluster, values::SESSION_TTL, default "10s";
+        /// The size up to which the cluster state may grow. Set by `shoal swarm update
+        /// --state-budget`.
+        STATE_BUDGET: u64 = "shoal.state-budget",
+            Cluster, values::BUDGET, default "256m";
+        /// Minimum Shoal version of nodes. Raising it finalizes an upgrade and cannot be undone.
+        /// Set by `shoal swarm update --min-version`.
+        MIN_VERSION: ShoalVersion = "shoal.release",
+            Cluster, values::VERSION;
+    }
+    "Migration" => {
+        /// Set by `shoal migrate` on a service that runs in the other cluster, or is moving. Records
+        /// the settings needed to start it again.
+        MIGRATE_STANDBY: String = "shoal.migrate.standby",
+            Service, text("a JSON object");
+        /// Set by `shoal migrate` on the objects that it is working on.
+        MIGRATE_RUN: String = "shoal.migrate.run",
+            Service | Network, text("a random ID");
+        /// Set by `shoal migrate --back`. Names the constraint that it added to keep a Swarm service
+        /// with its volume, which the next migration removes.
+        MIGRATE_CONSTRAINT: String = "shoal.migrate.constraint",
+            Service, text("a constraint");
+    }
+    INTERNAL => {
+        /// Marks a node that was paused for its disk usage. If a user reactivates the node, it is
+        /// not paused again.
+        PAUSED: String = "shoal.paused",
+            Node, text("disk");
+        /// Marks a secret or config called `NAME.N` as revision N of `NAME`, created by a stack
+        /// deployment or by a user.
+        ROTATED_BY: String = label_keys::ROTATED_BY,
+            Content, text("stack or update");
+        /// Marks a stack file that an administrator has saved in the dashboard.
+        SAVED_BY: String = "shoal.saved-by",
+            Content, text("administrator");
+        /// The task's role while two revisions of its service run.
+        TASK_ROLE: String = "shoal.release",
+            Task, text("stable, canary, blue or green");
+        /// Marks a running task that receives no traffic, because the other revision of a
+        /// blue-green update is live.
+        TASK_TRAFFIC: String = "shoal.traffic",
+            Task, text("none");
+        /// The networks of a task's container.
+        CONTAINER_NETWORKS: String = "shoal.networks",
+            Engine, text("a list of network IDs");
+        /// The generic resources that are assigned to a task's container.
+        CONTAINER_RESOURCES: String = "shoal.resources",
+            Engine, text("a list of KIND=NAME pairs");
+        /// Marks the container of an at-most-one task, so that it is found without a task record.
+        CONTAINER_LEASE: String = "shoal.lease",
+            Engine, text("any value");
+        /// The network attachment of a standalone container.
+        CONTAINER_ATTACHMENT: String = "shoal.attachment",
+            Engine, text("an attachment ID");
+        /// The ID of a cluster container, which stays the same when it is rescheduled.
+        CLUSTER_CONTAINER_ID: String = "shoal.container.id",
+            Engine, text("a container ID");
+        /// The number of times that a cluster container was rescheduled.
+        CLUSTER_CONTAINER_GENERATION: String = "shoal.container.generation",
+            Engine, text("a number");
+        /// The node that has created a cluster container.
+        CLUSTER_CONTAINER_NODE: String = "shoal.container.node",
+            Engine, text("a node ID");
+        /// The overlay network that a bridge network belongs to.
+        BRIDGE_NETWORK: String = "shoal.network.id",
+            Engine, text("a network ID");
+        /// The move that has created a volume.
+        VOLUME_MOVE: String = "shoal.volume.move",
+            Engine, text("a move ID");
+        /// Identifies the build of the demo image that `shoal up` creates.
+        DEMO_DIGEST: String = "shoal.demo.digest",
+            Engine, text("a digest");
+    }
+}

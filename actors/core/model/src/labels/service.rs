@@ -1,0 +1,153 @@
+//! Service settings parsed from `shoal.*` labels.
+
+use std::time::Duration;
+
+use super::registry::UPDATE_PREFIX;
+use super::validate::validate;
+use super::{
+    AT_MOST_ONE, FAILURE_DELAY, HEAL_WEBHOOK, JOB_RERUN, JobOptions, LabelError, PLACEMENT_AFFINITY,
+    PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY, PRIORITY, PROGRESS_DEADLINE, REBALANCE, RolloutSettings,
+    ScaleOptions, Scope, heal,
+};
+use crate::labels::starts_first;
+use crate::objects::strategy::Strategy;
+use crate::objects::{Expression, ServiceSpec};
+
+/// Typed access to the `shoal.*` labels of a service.
+///
+/// [`ServiceSettings::parse`] validates a spec that a user submitted. [`ServiceSpec::settings`]
+/// skips the validation, for specs that are already stored. Each method parses only the labels that
+/// it needs, so it is cheap, and an invalid stored label does not affect unrelated settings.
+#[derive(Debug, Clone, Copy)]
+pub struct ServiceSettings<'a> {
+    spec: &'a ServiceSpec,
+}
+
+impl ServiceSpec {
+    /// Returns the settings of a stored spec, without validating them.
+    #[must_use]
+    pub const fn settings(&self) -> ServiceSettings<'_> {
+        ServiceSettings { spec: self }
+    }
+}
+
+impl<'a> ServiceSettings<'a> {
+    /// Validates all service labels, on their own and against the rest of the spec.
+    ///
+    /// # Errors
+    /// Returns an error naming a label that is unknown, invalid or incompatible with the service.
+    pub fn parse(spec: &'a ServiceSpec) -> Result<Self, LabelError> {
+        validate(Scope::Service, &spec.labels)?;
+        JobOptions::from_submitted_labels(&spec.labels)?;
+        JobOptions::check_mode(spec)?;
+        super::apply_bind_address_labels(&spec.labels, &mut spec.endpoint.ports.clone())?;
+        RolloutSettings::of(spec)?;
+        super::mounts::validate(spec)?;
+        check_failure_policy(spec)?;
+        if let Some(options) = ScaleOptions::from_labels(&spec.labels)? {
+            options.fit(spec)?;
+        }
+        heal::memory_threshold(spec)?;
+        heal::error_factor(spec)?;
+        Ok(Self { spec })
+    }
+
+    /// Returns the scheduling priority. Higher values take precedence.
+    #[must_use]
+    pub fn priority(self) -> i32 {
+        PRIORITY.stored_or_default(&self.spec.labels)
+    }
+
+    /// Returns the placement strategy, or `None` if tasks are spread by count.
+    #[must_use]
+    pub fn strategy(self) -> Option<Strategy> {
+        PLACEMENT_STRATEGY.stored(&self.spec.labels)
+    }
+
+    /// Returns the fraction by which a task may overcommit a node's CPU and memory.
+    #[must_use]
+    pub fn overcommit(self) -> f64 {
+        PLACEMENT_OVERCOMMIT.stored(&self.spec.labels).unwrap_or(0.0)
+    }
+
+    /// Returns the affinities to other tasks and to cluster containers.
+    #[must_use]
+    pub fn affinities(self) -> Vec<Expression> {
+        PLACEMENT_AFFINITY.stored(&self.spec.labels).unwrap_or_default()
+    }
+
+    /// Returns whether tasks are redistributed after nodes become available again.
+    #[must_use]
+    pub fn rebalances(self) -> bool {
+        REBALANCE.stored_or_default(&self.spec.labels)
+    }
+
+    /// Returns how long a new task may go without progress before an update counts it as failed.
+    #[must_use]
+    pub fn progress_deadline(self) -> Duration {
+        PROGRESS_DEADLINE.stored_or_default(&self.spec.labels)
+    }
+
+    /// Returns the autoscaling options, or `None` if autoscaling is off or its labels are invalid.
+    #[must_use]
+    pub fn scale(self) -> Option<ScaleOptions> {
+        ScaleOptions::from_labels(&self.spec.labels).ok().flatten()
+    }
+
+    /// Returns the schedule and deadline of a job.
+    ///
+    /// # Errors
+    /// Returns an error if a label is invalid. There is no fallback, because a job without its
+    /// schedule would run immediately.
+    pub fn job(self) -> Result<JobOptions, LabelError> {
+        JobOptions::from_labels(&self.spec.labels)
+    }
+
+    /// Returns whether this is a job that runs again after every update, as in Swarm.
+    #[must_use]
+    pub fn reruns_on_update(self) -> bool {
+        self.spec.mode.is_job() && !self.spec.is_scheduled() && JOB_RERUN.stored_or_default(&self.spec.labels)
+    }
+
+    /// Returns the rollout settings. If they are invalid, updates are rolling.
+    #[must_use]
+    pub fn rollout(self) -> RolloutSettings {
+        RolloutSettings::of(self.spec).unwrap_or_default()
+    }
+
+    /// Returns whether the service has any label that configures rollouts.
+    pub fn has_rollout_labels(self) -> bool {
+        self.spec.labels.keys().any(|key| key.starts_with(UPDATE_PREFIX))
+    }
+
+    /// Returns the fraction of the memory limit at which a task is replaced.
+    #[must_use]
+    pub fn heal_memory(self) -> Option<f64> {
+        heal::memory_threshold(self.spec).ok().flatten()
+    }
+
+    /// Returns the factor by which a revision must raise the error rate to be rolled back.
+    #[must_use]
+    pub fn heal_errors(self) -> Option<f64> {
+        heal::error_factor(self.spec).ok().flatten()
+    }
+
+    /// Returns the URL that is notified of automatic changes and alerts.
+    #[must_use]
+    pub fn webhook(self) -> Option<String> {
+        HEAL_WEBHOOK.stored(&self.spec.labels)
+    }
+}
+
+fn check_failure_policy(spec: &ServiceSpec) -> Result<(), LabelError> {
+    let present = [FAILURE_DELAY.key, AT_MOST_ONE.key].into_iter().find(|key| spec.labels.contains_key(*key));
+    if let Some(key) = present.filter(|_| spec.mode.is_global()) {
+        let problem = "not supported for global services, whose tasks never move: remove the label";
+        return Err(LabelError::new(key, problem));
+    }
+    if AT_MOST_ONE.get_or_default(&spec.labels)? && starts_first(spec) {
+        let problem = "conflicts with the start-first order: use stop-first for updates and rollbacks";
+        return Err(AT_MOST_ONE.error(problem));
+    }
+    Ok(())
+}

@@ -1,0 +1,22 @@
+//! Shoal's data model: the cluster's objects, and the logic that needs no other object. This is the
+//! lowest layer of the core, which has no I/O, clocks or threads.
+//!
+//! - The crate root exports the objects, such as [`Service`], [`Task`] and [`Node`].
+//! - [`labels`] and [`units`]: the settings in `shoal.*` labels, and the syntax of their values.
+//! - [`template`], [`directives`] and [`grants`]: the other small languages that users write.
+//! - [`version`]: Shoal's version, by which nodes check their compatibility.
+
+#![forbid(unsafe_code)]
+
+pub mod directives;
+pub mod grants;
+pub mod labels;
+pub mod node_address;
+mod objects;
+pub mod suggest;
+pub mod template;
+pub mod time_scale;
+pub mod units;
+pub mod version;
+
+pub use objects::*;

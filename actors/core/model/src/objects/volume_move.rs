@@ -1,0 +1,110 @@
+//! The record of a move of local volumes from one node to another.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::{MoveId, NodeId, Timestamp};
+
+/// The progress of a move.
+///
+/// ```text
+/// Copying -> Syncing -> Starting -> Retiring -> Completed
+///    |          |          |
+///    |          |          +----------+ pinned back, in full or in part
+///    |          |          v          v
+///    +----------+-----> Aborting -> Failed
+/// ```
+///
+/// The source has the current data until `Starting`, and the target from then on. The pins change
+/// in the same write as the phase.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MovePhase {
+    /// The data is copied while the tasks run.
+    Copying,
+    /// The tasks are stopped, and the remaining changes are copied and verified.
+    Syncing,
+    /// The volumes are pinned to the target, where the tasks start.
+    Starting,
+    /// The source renames its outdated copies.
+    Retiring,
+    Completed,
+    /// The tasks may run on the source again, and the target discards its copies.
+    Aborting,
+    Failed,
+}
+
+impl MovePhase {
+    /// Returns whether the move may still change the pins, and can therefore be cancelled.
+    #[must_use]
+    pub const fn is_undecided(self) -> bool {
+        matches!(self, Self::Copying | Self::Syncing)
+    }
+
+    #[must_use]
+    pub const fn is_finished(self) -> bool {
+        matches!(self, Self::Completed | Self::Failed)
+    }
+
+    pub const fn may_become(self, next: Self) -> bool {
+        matches!(
+            (self, next),
+            (Self::Copying, Self::Syncing | Self::Aborting)
+                | (Self::Syncing, Self::Starting | Self::Aborting)
+                | (Self::Starting, Self::Retiring | Self::Aborting | Self::Failed)
+                | (Self::Retiring, Self::Completed)
+                | (Self::Aborting, Self::Failed)
+        )
+    }
+
+    /// Returns the name used in the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Copying => "copying",
+            Self::Syncing => "syncing",
+            Self::Starting => "starting",
+            Self::Retiring => "retiring",
+            Self::Completed => "completed",
+            Self::Aborting => "aborting",
+            Self::Failed => "failed",
+        }
+    }
+}
+
+/// A move of the volumes that have to stay together, because the same tasks mount them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeMove {
+    pub id: MoveId,
+    pub volumes: BTreeSet<String>,
+    pub source: NodeId,
+    pub target: NodeId,
+    pub phase: MovePhase,
+    /// The cause of a failure, or a warning about a completed move. Otherwise empty.
+    pub message: String,
+    /// Bytes that the target has received, by its own report.
+    pub copied_bytes: u64,
+    /// Raft index of the command that started the move. Set by `State::apply`.
+    pub index: u64,
+    pub created_at: Timestamp,
+}
+
+impl VolumeMove {
+    /// Returns the name that the source's copy of `volume` gets after the move.
+    #[must_use]
+    pub fn retired_name(&self, volume: &str) -> String {
+        format!("{volume}.moved-{:.8}", self.id.to_string())
+    }
+}
+
+/// A change to the volume moves.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveWrite {
+    /// Rejected if one of the volumes is already being moved.
+    Start(VolumeMove),
+    /// Rejected unless the move is in phase `from`, and the change is safe. A `message` is appended
+    /// to the existing one.
+    Advance { id: MoveId, from: MovePhase, to: MovePhase, message: String },
+    /// Adds to [`VolumeMove::copied_bytes`].
+    Copied { id: MoveId, bytes: u64 },
+}

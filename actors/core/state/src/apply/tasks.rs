@@ -1,0 +1,206 @@
+//! Applies task writes: creation, assignment, desired state and status reports.
+
+use std::sync::Arc;
+
+use shoal_faults::{Bug, is_injected};
+use shoal_model::{
+    NodeId, ObjectId, PortConfig, Preemption, ServiceId, ServiceSpec, Slot, Task, TaskId, TaskState,
+    TaskStatus, Timestamp,
+};
+
+use super::{ApplyError, Applying};
+use crate::storage::is_task_held;
+use crate::store::addresses::{addresses_of, holds};
+use crate::store::{EventKind, InlineTask, NewTask, SpecSource};
+
+impl Applying<'_> {
+    pub(super) fn preempt(&mut self, id: TaskId, node: NodeId, victims: &[TaskId]) {
+        let Some(task) = self.state.tasks.get(&id).cloned() else { return };
+        if !task.is_live() || task.status.state > TaskState::Pending {
+            return;
+        }
+        let done = Preemption { task: id, spec_version: task.spec_version, node, is_open: true };
+        self.state.preemptions.insert((task.service_id, task.slot), done);
+        victims.iter().for_each(|victim| self.task_desired(*victim, TaskState::Shutdown));
+        self.put_task(task, EventKind::StatusChanged);
+    }
+
+    pub(super) fn task_create(&mut self, new: NewTask) -> Result<(), ApplyError> {
+        let NewTask {
+            id,
+            service,
+            slot,
+            source,
+            replaces,
+            desired,
+            start_after,
+            restarts,
+            attempts,
+            message,
+        } = new;
+        if let Some(old) = replaces {
+            self.task(old)?;
+            self.state.replacements.insert(old, id);
+        }
+        let InlineTask { service_name, node_id, spec, spec_version, ports, networks, status } =
+            self.resolve_source(source, service, slot)?;
+        self.insert_task(Arc::new(Task {
+            meta: self.fresh(),
+            id,
+            service_id: service,
+            service_name,
+            slot,
+            node_id,
+            spec,
+            spec_version,
+            ports,
+            networks,
+            desired,
+            start_after,
+            restarts,
+            attempts,
+            status: TaskStatus { message, ..status },
+        }))
+    }
+
+    fn task(&self, id: TaskId) -> Result<&Arc<Task>, ApplyError> {
+        self.state.tasks.get(&id).ok_or(ApplyError::NotFound(ObjectId::Task(id)))
+    }
+
+    fn resolve_source(
+        &self,
+        source: SpecSource,
+        id: ServiceId,
+        slot: Slot,
+    ) -> Result<InlineTask, ApplyError> {
+        let of = |spec: &ServiceSpec, version| (Arc::clone(&spec.task), version, spec.endpoint.host_ports());
+        let service = self.service(id);
+        let (spec, spec_version, ports) = match source {
+            SpecSource::Inline(task) => return Ok(*task),
+            SpecSource::Service => service.map(|service| of(&service.spec, service.meta.spec_version))?,
+            SpecSource::Run(first) => of(&service?.spec, first),
+            SpecSource::SameAs(other) => {
+                let other = self.task(other)?;
+                (Arc::clone(&other.spec), other.spec_version, other.ports.clone())
+            }
+            SpecSource::Previous => {
+                let service = service?;
+                let found = self.state.rollouts.get(&id).zip(service.previous_spec.as_ref());
+                let (rollout, previous) = found.ok_or(ApplyError::NotFound(ObjectId::Service(id)))?;
+                of(previous, rollout.old_until.saturating_sub(1))
+            }
+        };
+        Ok(InlineTask {
+            service_name: self.service(id)?.spec.name.as_str().into(),
+            node_id: if let Slot::Node(node) = slot { Some(node) } else { None },
+            spec,
+            spec_version,
+            ports,
+            networks: Vec::new(),
+            status: TaskStatus { state: TaskState::Pending, at: self.at, ..TaskStatus::default() },
+        })
+    }
+
+    fn insert_task(&mut self, mut task: Arc<Task>) -> Result<(), ApplyError> {
+        let id = task.id;
+        if self.state.tasks.contains_key(&id) {
+            return Err(ApplyError::Exists(ObjectId::Task(id)));
+        }
+        if self.state.is_held(task.service_id) {
+            return Err(ApplyError::OutOfSequence(ObjectId::Service(task.service_id)));
+        }
+        let object = Arc::make_mut(&mut task);
+        // Tasks share an equal spec with their service, as they do after a snapshot is loaded.
+        if let Some(service) = self.state.services.get(&object.service_id)
+            && !Arc::ptr_eq(&service.spec.task, &object.spec)
+            && *service.spec.task == *object.spec
+        {
+            object.spec = Arc::clone(&service.spec.task);
+        }
+        self.state.index_task(&task);
+        self.state.tasks.insert(id, task);
+        self.event(ObjectId::Task(id), EventKind::Created);
+        Ok(())
+    }
+
+    fn put_task(&mut self, mut task: Arc<Task>, kind: EventKind) {
+        let id = task.id;
+        let object = Arc::make_mut(&mut task);
+        self.touch(&mut object.meta, kind == EventKind::SpecChanged);
+        self.state.tasks.insert(id, task);
+        self.event(ObjectId::Task(id), kind);
+    }
+
+    pub(super) fn task_assign(
+        &mut self,
+        id: TaskId,
+        node: NodeId,
+        ports: Vec<PortConfig>,
+        message: String,
+        at: Timestamp,
+    ) -> Result<(), ApplyError> {
+        let Some(mut task) = self.state.tasks.get(&id).cloned() else { return Ok(()) };
+        let waits = task.status.state <= TaskState::Pending && task.is_live();
+        let placeable = task.node_id.is_none() || task.node_id == Some(node);
+        if !(waits && placeable && self.state.nodes.contains_key(&node)) {
+            return Ok(());
+        }
+        if is_task_held(self.state, &task, node) {
+            return Err(ApplyError::OutOfSequence(ObjectId::Task(id)));
+        }
+        let networks = self.state.allocate_addresses(&[], &task.spec.networks, &[])?;
+        self.state.record_bridges(node, &networks);
+        self.state.unindex_task(&task);
+        let object = Arc::make_mut(&mut task);
+        object.networks = networks;
+        object.node_id = Some(node);
+        object.ports = ports;
+        object.status = TaskStatus { state: TaskState::Assigned, at, message, ..TaskStatus::default() };
+        self.state.index_task(&task);
+        if let Some(done) = self.state.preemptions.get_mut(&(task.service_id, task.slot)) {
+            done.is_open = false;
+        }
+        self.put_task(task, EventKind::SpecChanged);
+        Ok(())
+    }
+
+    pub(super) fn task_desired(&mut self, id: TaskId, desired: TaskState) {
+        let Some(mut task) = self.state.tasks.get(&id).cloned() else { return };
+        if desired <= task.desired && !is_injected(Bug::DesiredStateRegresses) {
+            return;
+        }
+        Arc::make_mut(&mut task).desired = desired;
+        self.put_task(task, EventKind::SpecChanged);
+    }
+
+    pub(super) fn task_status(&mut self, id: TaskId, mut status: TaskStatus) {
+        let Some(mut task) = self.state.tasks.get(&id).cloned() else { return };
+        let current = &task.status;
+        let back = status.state < current.state && !is_injected(Bug::ObservedStateRegresses);
+        // A terminal status is final, because later reports are less reliable.
+        let ended = current.state.is_terminal() && status.state >= current.state;
+        if back || ended {
+            return;
+        }
+        // Only the managers know why the task was stopped. Keep that reason when the node reports
+        // no error.
+        if task.desired > TaskState::Running && status.state != TaskState::Complete && status.error.is_empty()
+        {
+            status.error.clone_from(&current.error);
+        }
+        if *current == status {
+            return;
+        }
+        let (held, is_stable) = (holds(&task), task.is_stable(self.at));
+        let object = Arc::make_mut(&mut task);
+        if is_stable {
+            object.restarts = 0;
+        }
+        let container = status.container.clone().or_else(|| object.status.container.take());
+        object.status = TaskStatus { container, ..status };
+        if held && !holds(&task) {
+            self.state.release(addresses_of(&task));
+        }
+        self.put_task(task, EventKind::StatusChanged);
+    }
+}

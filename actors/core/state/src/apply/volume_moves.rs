@@ -1,0 +1,89 @@
+//! Applies the transitions of volume moves.
+
+use std::sync::Arc;
+
+use shoal_model::{MoveId, MovePhase, MoveWrite, ObjectId, VolumeMove};
+
+use super::{ApplyError, Applying};
+use crate::storage::{MOVES_MAX, is_pinned_to, overlaps, pin_change, pinned_services, tasks_on};
+use crate::store::EventKind;
+
+const CONFLICT: ApplyError = ApplyError::OutOfSequence(ObjectId::Cluster);
+
+impl Applying<'_> {
+    pub(super) fn volume_move(&mut self, write: MoveWrite) -> Result<(), ApplyError> {
+        match write {
+            MoveWrite::Start(new) => self.start_move(new),
+            MoveWrite::Advance { id, from, to, message } => self.advance_move(id, from, to, &message),
+            MoveWrite::Copied { id, bytes } => {
+                if let Some(moving) = self.state.volume_moves.get_mut(&id).map(Arc::make_mut) {
+                    moving.copied_bytes = moving.copied_bytes.saturating_add(bytes);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    fn start_move(&mut self, new: VolumeMove) -> Result<(), ApplyError> {
+        let (mut finished, active): (Vec<_>, Vec<_>) =
+            self.state.volume_moves().cloned().partition(|it| it.phase.is_finished());
+        let is_taken =
+            self.state.volume_moves.contains_key(&new.id) || active.iter().any(|it| overlaps(it, &new));
+        if is_taken || active.len() >= MOVES_MAX {
+            return Err(CONFLICT);
+        }
+        finished.sort_by_key(|it| std::cmp::Reverse(it.index));
+        for old in finished.iter().skip(MOVES_MAX) {
+            self.state.volume_moves.remove(&old.id);
+        }
+        let new = VolumeMove { phase: MovePhase::Copying, index: self.index, ..new };
+        self.state.volume_moves.insert(new.id, Arc::new(new));
+        Ok(())
+    }
+
+    fn advance_move(
+        &mut self,
+        id: MoveId,
+        from: MovePhase,
+        to: MovePhase,
+        message: &str,
+    ) -> Result<(), ApplyError> {
+        let current = self.state.volume_move(id).filter(|it| it.phase == from && from.may_become(to));
+        let mut moving = VolumeMove::clone(current.ok_or(CONFLICT)?);
+        match to {
+            MovePhase::Starting => self.move_pins(&moving)?,
+            MovePhase::Retiring if is_pinned_to(self.state, &moving, moving.source) => return Err(CONFLICT),
+            MovePhase::Aborting
+                if from == MovePhase::Starting && is_pinned_to(self.state, &moving, moving.target) =>
+            {
+                return Err(CONFLICT);
+            }
+            _ => {}
+        }
+        moving.phase = to;
+        if !moving.message.is_empty() && !message.is_empty() {
+            moving.message.push_str("; ");
+        }
+        moving.message.push_str(message);
+        self.state.volume_moves.insert(id, Arc::new(moving));
+        // Emit an event so that the scheduler re-evaluates pending tasks.
+        self.event(ObjectId::Cluster, EventKind::StatusChanged);
+        Ok(())
+    }
+
+    fn move_pins(&mut self, moving: &VolumeMove) -> Result<(), ApplyError> {
+        if tasks_on(self.state, moving, moving.source).next().is_some() {
+            return Err(CONFLICT);
+        }
+        for volume in &moving.volumes {
+            let services = pinned_services(self.state, volume, moving.source);
+            let changes: Vec<_> =
+                services.map(|it| pin_change(self.state, it, volume, moving.target)).collect();
+            if changes.is_empty() {
+                return Err(CONFLICT);
+            }
+            changes.into_iter().try_for_each(|change| self.volume_pin(change))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,86 @@
+//! The progress of a cluster that was restored from a backup.
+
+use std::collections::BTreeSet;
+
+use shoal_model::labels::Storage;
+use shoal_model::{Service, ServiceMode, Slot, Task, TaskState, Timestamp, has_latest_spec};
+
+use super::BackupWrite;
+use crate::storage::pinned_volumes;
+use crate::store::State;
+
+/// Returns the first Raft and discovery index of a cluster that is restored at `now`.
+///
+/// Nobody knows how far the lost cluster has counted, so the index is the time in microseconds. No
+/// cluster commits a million changes per second, which also puts it above the indexes of earlier
+/// restores. It stays below 2^53, the limit of exact numbers in many JSON clients, until 2255.
+#[must_use]
+pub fn epoch(backup: &State, now: Timestamp) -> u64 {
+    now.0.saturating_mul(1000).max(backup.applied().max(backup.discovery_index()).saturating_add(1))
+}
+
+/// Returns why a held service is not released automatically, or `None` if it can be.
+#[must_use]
+pub fn obstacle(state: &State, service: &Service) -> Option<String> {
+    let recovery = state.recovery()?;
+    if recovery.is_collecting {
+        return Some("waiting for the nodes to report their tasks".into());
+    }
+    let spec = &service.spec;
+    let mut grants = spec.task.container.grants.iter();
+    if let Some(grant) = grants.find(|grant| state.content(grant.content).is_none()) {
+        return Some(format!(
+            "{kind} {name} is newer than the backup: create it again, and update the service with \
+             --{kind}-rm {name} --{kind}-add {name}",
+            kind = grant.kind,
+            name = grant.name
+        ));
+    }
+    let writes = Storage::of_slot(service.id, spec, Slot::Replica(1)).is_writable;
+    let runs_once = spec.mode.is_job() && !spec.is_scheduled();
+    // The data of a global service never moves to another node.
+    if !runs_once && (!writes || spec.mode == ServiceMode::Global) {
+        return None;
+    }
+    if spec.is_scheduled() {
+        return Some("the job writes to storage that may have moved after the backup".into());
+    }
+    let is_found = |task: &Task| {
+        let Some(node) = task.node_id.filter(|node| state.node(*node).is_some()) else { return false };
+        let is_at_home =
+            |volume: &String| state.volume_pin(volume, &spec.name).is_none_or(|pin| pin.node == node);
+        task.is_live()
+            && task.status.has_started()
+            && !recovery.awaited.contains_key(&node)
+            && !recovery.exited.contains(&task.id)
+            && pinned_volumes(state, service, task).iter().all(is_at_home)
+    };
+    let is_done =
+        |task: &Task| runs_once && task.status.state == TaskState::Complete && has_latest_spec(service, task);
+    let tasks = state.tasks_of_service(service.id).filter(|task| is_found(task) || is_done(task));
+    let found = tasks.map(|task| task.slot).collect::<BTreeSet<_>>().len() as u64;
+    let wanted = spec.mode.slots().unwrap_or_else(|| {
+        let slots = state.tasks_of_service(service.id).map(|task| task.slot);
+        slots.collect::<BTreeSet<_>>().len().max(1) as u64
+    });
+    (found < wanted).then(|| match runs_once {
+        true => format!("{found} of {wanted} tasks were found: the others may have run after the backup"),
+        false => format!("{found} of {wanted} tasks were found: the data may have moved after the backup"),
+    })
+}
+
+/// Returns a volume that is pinned to a node which no longer has it. The service would start with
+/// an empty one.
+#[must_use]
+pub fn missing_volume<'a>(state: &'a State, service: &Service) -> Option<&'a str> {
+    let is_missing =
+        |name: &&str| state.volume_pin(name, &service.spec.name).is_some_and(|pin| pin.is_deleted);
+    state.volumes().map(|(name, _)| name).find(is_missing)
+}
+
+/// Returns the writes that release all held services without an [`obstacle`].
+#[must_use]
+pub fn releases(state: &State) -> Vec<BackupWrite> {
+    let free = state.held_services().filter(|service| obstacle(state, service).is_none());
+    free.map(|service| BackupWrite::Release(service.id)).collect()
+}

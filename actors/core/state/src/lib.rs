@@ -1,0 +1,50 @@
+//! Shoal's replicated state machine, free of I/O, clocks and threads. From the bottom up:
+//!
+//! - `tables`: the data that each feature stores.
+//! - [`store`]: the [`State`](store::State), its queries, and the commands that change it.
+//! - [`auth`], [`catalog`], [`kv`], [`peering`], [`discovery`], [`storage`] and [`backup`]: the rules
+//!   of each feature. They read the state and return writes.
+//! - [`apply`]: the only code that changes the state.
+//!
+//! The feature `testkit` adds a cluster builder and the invariant checker.
+//!
+//! # Example
+//!
+//! The state changes only by applying commands from the Raft log:
+//!
+//! ```
+//! use shoal_model::{Node, NodeId};
+//! use shoal_state::store::{Command, State, Write};
+//!
+//! let node = Node { id: NodeId::from_u128(1), ..Node::default() };
+//! let command = Command { writes: vec![Write::NodeCreate(Box::new(node))], ..Command::default() };
+//!
+//! let mut state = State::default();
+//! let (index, term) = (1, 1);
+//! state.apply(index, term, command)?;
+//! assert!(state.node(NodeId::from_u128(1)).is_some());
+//! # Ok::<(), shoal_state::store::ApplyError>(())
+//! ```
+
+#![forbid(unsafe_code)]
+
+pub mod apply;
+pub mod auth;
+pub mod backup;
+pub mod catalog;
+mod difference;
+pub mod dirty_set;
+pub mod discovery;
+pub mod failure_policy;
+pub mod kv;
+pub mod peering;
+pub mod plan;
+mod requests;
+pub mod root_rotation;
+pub mod storage;
+pub mod store;
+mod tables;
+#[cfg(any(test, feature = "testkit"))]
+pub mod testkit;
+pub mod traffic;
+pub mod voters;

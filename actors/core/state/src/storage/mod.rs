@@ -1,0 +1,25 @@
+//! Keeps tasks on the nodes that hold their volumes.
+//!
+//! [`Storage`](shoal_model::labels::Storage) classifies the mounts of a task. A local named volume *pins* a task to its node if a
+//! single slot owns the volume, or if the task shares it with such an owner. A *pin* records on
+//! which node a service uses a volume, and a *copy* is a volume of that name on one node.
+//! [`requirement`] finds the nodes on which a pinned task may start, and [`pin`] lets a user
+//! override the result. A volume move takes the data to another node together with its pins.
+
+mod location;
+mod moves;
+mod pin;
+mod store;
+mod summary;
+
+pub use location::pin_change;
+pub use location::{Requirement, VolumeConflict, pinned_volumes, requirement};
+pub use location::{node_names, unavailable_message};
+pub use moves::{MOVES_MAX, images_of_move, is_moving_to, is_queued};
+pub use moves::{is_being_renamed, is_pinned_to, is_task_held, overlaps, pinned_services, tasks_on};
+pub use pin::{PinError, PinRequest, creators, pin, unpin, users};
+pub use store::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
+pub use summary::{VolumeStatus, VolumeSummary, summaries, waits_for_volume};
+
+pub use location::mounts;
+pub use moves::is_pinned_by;

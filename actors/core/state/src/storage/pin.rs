@@ -1,0 +1,149 @@
+//! Lets a user choose the node of a volume.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use shoal_model::labels::Storage;
+use shoal_model::{Node, NodeId, ObjectId, PinChange, Service, Slot, StopRecord, Task, TaskState, Timestamp};
+
+use super::location::{mounts, node_names, pin_change, pinned_volumes, pinning_mounts};
+use super::moves::is_being_renamed;
+use crate::plan::Step;
+use crate::store::{Expect, State, Write};
+
+#[derive(Debug, Clone, Copy)]
+pub struct PinRequest<'a> {
+    pub volume: &'a str,
+    pub node: &'a Node,
+    /// If set, only this service's pin is changed.
+    pub service: Option<&'a str>,
+    /// Whether to accept a node that does not have the volume.
+    pub allow_empty: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PinError {
+    #[error("volume {0} not found")]
+    NotFound(String),
+    #[error(
+        "node {node} has no volume {volume}: copy the data there first, or pass --allow-empty to \
+         start with an empty volume"
+    )]
+    NoCopy { volume: String, node: String },
+    #[error("volume {volume} is pinned to several nodes ({nodes}): select a service with --service")]
+    SeveralNodes { volume: String, nodes: String },
+    #[error("service {service} is not pinned by volume {volume}")]
+    NotPinned { volume: String, service: String },
+    #[error("volume {volume} is in use by service {service}: use `shoal volume pin` to change its node")]
+    InUse { volume: String, service: String },
+    #[error("volume {0} is being moved: wait for the move, or run `shoal volume cancel {0}`")]
+    Moving(String),
+    #[error("node {node} has only an outdated copy of volume {volume}: see `shoal volume moves`")]
+    Outdated { volume: String, node: String },
+}
+
+/// Pins a volume to a node, and stops the pinned tasks on other nodes so that they are replaced on
+/// the chosen one. No data is copied.
+///
+/// # Errors
+/// Returns an error if the volume is unknown, the node does not have it and `allow_empty` is not
+/// set, or the request does not identify one pin.
+pub fn pin(state: &State, request: PinRequest<'_>, now: Timestamp) -> Result<Step, PinError> {
+    let PinRequest { volume, node, service, allow_empty } = request;
+    let tasks: Vec<&Arc<Task>> = pinned_tasks(state, volume).collect();
+    let known = state.volume(volume);
+    if known.is_none() && tasks.is_empty() {
+        return Err(PinError::NotFound(volume.to_owned()));
+    }
+    if state.volume_moves().any(|it| it.phase.is_undecided() && it.volumes.contains(volume)) {
+        return Err(PinError::Moving(volume.to_owned()));
+    }
+    if is_being_renamed(state, volume, node.id) {
+        return Err(PinError::Outdated { volume: volume.to_owned(), node: node.name().to_owned() });
+    }
+    if !allow_empty && !known.is_some_and(|known| known.copies.contains_key(&node.id)) {
+        return Err(PinError::NoCopy { volume: volume.to_owned(), node: node.name().to_owned() });
+    }
+    let pins = || known.into_iter().flat_map(|known| &known.pins);
+    let service_name = |task: &Task| state.service(task.service_id).map(|it| it.spec.name.as_str());
+    let mut services: BTreeSet<&str> = pins().map(|(name, _)| name.as_str()).collect();
+    let replicas = users(state, volume).filter(|task| matches!(task.slot, Slot::Replica(_)));
+    services.extend(replicas.filter_map(|task| service_name(task)));
+    // Ignore pins on removed nodes. Their data is no longer reachable, so overwriting them is safe.
+    let nodes = pins().map(|(_, pin)| pin.node).filter(|node| state.node(*node).is_some());
+    let nodes: BTreeSet<NodeId> = nodes.collect();
+    match service {
+        Some(service) if services.contains(service) => services = BTreeSet::from([service]),
+        Some(service) => {
+            return Err(PinError::NotPinned { volume: volume.to_owned(), service: service.to_owned() });
+        }
+        None if nodes.len() > 1 => {
+            return Err(PinError::SeveralNodes {
+                volume: volume.to_owned(),
+                nodes: node_names(state, &nodes),
+            });
+        }
+        None if services.is_empty() => drop(services.insert("")),
+        None => {}
+    }
+    let change = |service: &&str| Write::VolumePin(Box::new(pin_change(state, service, volume, node.id)));
+    let mut step = Step { expects: Vec::new(), writes: services.iter().map(change).collect() };
+    let reason = format!("volume {volume} was pinned to node {}", node.name());
+    for task in tasks.iter().filter(|task| service_name(task).is_some_and(|name| services.contains(name))) {
+        if task.node_id.is_none() {
+            // Reject the step if the scheduler assigns this task first, because the task would then
+            // have to be stopped too.
+            step.expects.push(Expect::SpecVersion(ObjectId::Task(task.id), task.meta.spec_version));
+        } else if task.node_id != Some(node.id) && task.is_live() {
+            let record = StopRecord { at: now, reason: reason.clone(), is_routine: false };
+            step.writes.push(Write::TaskDesired(task.id, TaskState::Shutdown));
+            step.writes.push(Write::TaskStopped(task.id, Box::new(record)));
+        }
+    }
+    Ok(step)
+}
+
+/// Removes all pins of a volume that no task uses, for example after its node was permanently lost.
+///
+/// # Errors
+/// Returns an error if the volume is unknown or still pins a task.
+pub fn unpin(state: &State, volume: &str) -> Result<Step, PinError> {
+    if let Some(task) = pinned_tasks(state, volume).next() {
+        return Err(PinError::InUse { volume: volume.to_owned(), service: task.service_name.to_string() });
+    }
+    let known = state.volume(volume).ok_or_else(|| PinError::NotFound(volume.to_owned()))?;
+    let writes = known.pins.iter().map(|(service, pin)| {
+        Write::VolumePin(Box::new(PinChange { to: None, ..pin_change(state, service, volume, pin.node) }))
+    });
+    Ok(Step { expects: Vec::new(), writes: writes.collect() })
+}
+
+/// Returns the tasks that are meant to run and mount the volume, whether or not it pins them.
+pub fn users<'a>(state: &'a State, volume: &'a str) -> impl Iterator<Item = &'a Arc<Task>> {
+    state.tasks().filter(move |task| task.desired <= TaskState::Running && mounts(state, task, volume))
+}
+
+fn pinned_tasks<'a>(state: &'a State, volume: &'a str) -> impl Iterator<Item = &'a Arc<Task>> {
+    users(state, volume).filter(move |task| {
+        let is_pinned =
+            |it: &Arc<Service>| pinning_mounts(state, it, task).iter().any(|it| it.name == volume);
+        state.service(task.service_id).is_some_and(is_pinned)
+    })
+}
+
+/// Returns [`shoal_model::VolumeCopy::created_by`] for volumes that have just appeared on a node,
+/// by volume name.
+#[must_use]
+pub fn creators(state: &State, node: NodeId) -> BTreeMap<String, String> {
+    let (mut creators, mut pinned) = (BTreeMap::new(), Vec::new());
+    for task in state.tasks_of_node(node).filter(|_| state.has_reported_volumes(node)) {
+        let Some(service) = state.service(task.service_id) else { continue };
+        let volumes = Storage::of(task, &service.spec.labels).volumes;
+        creators.extend(volumes.into_iter().map(|mount| (mount.name, service.spec.name.clone())));
+        pinned.extend(pinned_volumes(state, service, task));
+    }
+    for name in pinned {
+        creators.remove(&name);
+    }
+    creators
+}

@@ -1,0 +1,104 @@
+//! The interface through which a node reads and writes the data of its local volumes.
+
+use serde::{Deserialize, Serialize};
+use shoal_model::{BoxFuture, MoveId};
+
+/// The failure of an operation on a volume's data. Each variant has the complete message.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum VolumeError {
+    #[error("{0}")]
+    NotFound(String),
+    /// The volume already exists, is in use or has an unsupported driver.
+    #[error("{0}")]
+    Conflict(String),
+    /// The received data is malformed, or differs from the original.
+    #[error("{0}")]
+    Invalid(String),
+    /// A file system operation failed, for example because the disk is full.
+    #[error("{0}")]
+    Disk(String),
+    /// The engine or the other node did not respond. The operation may succeed later.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl VolumeError {
+    /// Prefixes the message with `context`.
+    pub fn add_context(&mut self, context: &str) {
+        let (Self::NotFound(message)
+        | Self::Conflict(message)
+        | Self::Invalid(message)
+        | Self::Disk(message)
+        | Self::Unavailable(message)) = self;
+        *message = format!("{context}: {message}");
+    }
+}
+
+/// A stream of untrusted bytes.
+pub trait DataReader: Send {
+    /// Returns the next bytes, or `None` at the end.
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>>;
+}
+
+pub trait DataWriter: Send {
+    /// Writes `bytes`, and waits while the receiver is busy.
+    fn write(&mut self, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), String>>;
+}
+
+/// One pass of copying one volume. Each pass transfers the changes since the previous one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyPass {
+    pub id: MoveId,
+    pub volume: String,
+    /// Whether the tasks have stopped. The pass then fails if anything uses or changes the volume,
+    /// or if the copy differs from the original afterwards.
+    pub is_final: bool,
+}
+
+pub type VolumeFuture<'a> = BoxFuture<'a, Result<(), VolumeError>>;
+
+/// The local volumes of a node. Dropping a future cancels its operation.
+///
+/// Received data is staged under another name until it is complete. No method deletes or overwrites
+/// the data of any other volume.
+pub trait VolumeStore: Send + Sync + 'static {
+    /// Sends a volume to the node that calls [`Self::receive`].
+    fn send<'a>(
+        &'a self,
+        pass: &'a CopyPass,
+        reader: &'a mut dyn DataReader,
+        writer: &'a mut dyn DataWriter,
+    ) -> VolumeFuture<'a>;
+
+    /// Updates the staged copy of a volume and makes it durable. Fails if the volume exists.
+    fn receive<'a>(
+        &'a self,
+        pass: &'a CopyPass,
+        reader: &'a mut dyn DataReader,
+        writer: &'a mut dyn DataWriter,
+    ) -> VolumeFuture<'a>;
+
+    /// Turns a staged copy into the volume. Fails if the volume exists, or if the last pass was not
+    /// a successful final one.
+    fn publish<'a>(&'a self, id: MoveId, volume: &'a str) -> VolumeFuture<'a>;
+
+    /// Deletes a staged copy, if there is one. A copy that this move has already published is renamed
+    /// instead, and a [`VolumeError::Conflict`] reports its new name.
+    fn discard<'a>(&'a self, id: MoveId, volume: &'a str) -> VolumeFuture<'a>;
+
+    /// Renames a volume that has been moved, and removes the exited task containers that mount it.
+    /// Succeeds if that has already happened.
+    fn retire<'a>(&'a self, volume: &'a str, new_name: &'a str) -> VolumeFuture<'a>;
+
+    /// Writes a volume as a tar archive. Unless `is_live` is set, fails if the volume is in use.
+    fn export<'a>(
+        &'a self,
+        volume: &'a str,
+        is_live: bool,
+        writer: &'a mut dyn DataWriter,
+    ) -> VolumeFuture<'a>;
+
+    /// Creates a volume from a tar archive. `id` must be new. After a failure, the volume does not
+    /// exist.
+    fn import<'a>(&'a self, id: MoveId, volume: &'a str, reader: &'a mut dyn DataReader) -> VolumeFuture<'a>;
+}

@@ -1,0 +1,266 @@
+//! The version gate of rolling upgrades: a record is written only once every node that must read it
+//! runs a version that can. See `docs/internals/formats.md`.
+
+use shoal_model::labels::MIN_VERSION;
+use shoal_model::version::{ShoalVersion, TooOld};
+use shoal_model::{Node, NodeId, Role};
+
+use super::{Command, State, Write};
+
+/// The nodes that must be able to read a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Readers {
+    /// The record stays in the log and the state.
+    Managers,
+    /// The record also reaches workers, for example as a part of a task.
+    Nodes,
+    /// One node, which is about to receive the state.
+    Node(NodeId),
+}
+
+impl Readers {
+    fn include(self, node: &Node) -> bool {
+        match self {
+            Self::Managers => node.spec.role == Role::Manager || node.manager.is_some(),
+            Self::Nodes => true,
+            Self::Node(id) => node.id == id,
+        }
+    }
+}
+
+/// The minimum version of a record's readers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Requirement {
+    /// What users call the record, in the singular, such as "this cluster".
+    pub subject: &'static str,
+    pub since: ShoalVersion,
+    pub readers: Readers,
+}
+
+impl Requirement {
+    /// Checks one reader, which runs version `runs` and need not be a member yet.
+    ///
+    /// # Errors
+    /// Returns an error that names the node if its version is too old.
+    pub fn check(self, name: &str, runs: ShoalVersion) -> Result<(), TooOld> {
+        if runs >= self.since {
+            return Ok(());
+        }
+        let readers = match self.readers {
+            Readers::Managers => "all managers",
+            Readers::Nodes => "all nodes",
+            Readers::Node(_) => "its nodes",
+        };
+        let node = if name.is_empty() { "(unnamed)" } else { name }.to_owned();
+        Err(TooOld { what: format!("{} needs {readers}", self.subject), needs: self.since, node, runs })
+    }
+}
+
+impl Write {
+    /// Returns the version that this write requires, or `None` if every supported version can read
+    /// it. The match has no wildcard, so that a new variant does not compile without a decision. A
+    /// new variant of an enum within a write needs its own arm too.
+    fn requirement(&self) -> Option<Requirement> {
+        match self {
+            Self::Cluster(cluster) => MIN_VERSION.stored(&cluster.spec.labels).map(|since| Requirement {
+                subject: "the label shoal.release",
+                since,
+                readers: Readers::Nodes,
+            }),
+            Self::NodeCreate(..)
+            | Self::NodeSpec(..)
+            | Self::NodeDescription(..)
+            | Self::NodeStatus(..)
+            | Self::NodeRole(..)
+            | Self::NodeManager(..)
+            | Self::NodeRemove(..)
+            | Self::ServiceCreate(..)
+            | Self::ServiceSpec(..)
+            | Self::ServiceUpdate(..)
+            | Self::ServiceRemove(..)
+            | Self::TaskCreate(..)
+            | Self::TaskAssign { .. }
+            | Self::TaskDesired(..)
+            | Self::TaskStatus(..)
+            | Self::TaskRemove(..)
+            | Self::NetworkCreate(..)
+            | Self::NetworkRemove(..)
+            | Self::Attach { .. }
+            | Self::AttachmentContainer { .. }
+            | Self::Detach { .. }
+            | Self::NetworkCleared { .. }
+            | Self::ContentCreate(..)
+            | Self::ContentLabels(..)
+            | Self::ContentRemove(..)
+            | Self::Schedule { .. }
+            | Self::Preempt { .. }
+            | Self::UnlockKey(..)
+            | Self::Rollout(..)
+            | Self::RootRotate(..)
+            | Self::NodeTrust(..)
+            | Self::RootReplace(..)
+            | Self::RootRotationEnd
+            | Self::RootKeyExposed
+            | Self::Scale(..)
+            | Self::NodeVolumes { .. }
+            | Self::VolumePin(..)
+            | Self::TaskStopped(..)
+            | Self::NodeKey { .. }
+            | Self::NodeKeysReset
+            | Self::Container(..)
+            | Self::ClusterVolumeCreate(..)
+            | Self::ClusterVolumeRemove(..)
+            | Self::Kv(..)
+            | Self::Peer(..)
+            | Self::Token(..)
+            | Self::Catalog(..)
+            | Self::JobRerun(..)
+            | Self::VolumeMove(..)
+            | Self::Backup(..)
+            | Self::RemoteApi(..)
+            | Self::Audit(..)
+            | Self::Sequence(..) => None,
+        }
+    }
+}
+
+impl Command {
+    /// Returns the oldest version that can read this command, or the minimum version that it sets
+    /// for the cluster if that is higher.
+    #[must_use]
+    pub fn needs(&self) -> ShoalVersion {
+        let versions = self.writes.iter().filter_map(Write::requirement).map(|it| it.since);
+        versions.fold(ShoalVersion::EARLIEST, Ord::max)
+    }
+
+    /// Returns the requirements to pass to [`State::check_versions`] before this command is proposed.
+    pub fn requirements(&self, state: &State) -> impl Iterator<Item = Requirement> {
+        self.writes.iter().flat_map(move |write| {
+            // Every update of the cluster repeats its minimum version. Checking it again would let a
+            // worker block these updates by reporting an old version.
+            let is_repeated =
+                |it: &Requirement| matches!(write, Write::Cluster(_)) && it.since <= state.needs;
+            let promotion = match write {
+                Write::NodeSpec(id, spec) if spec.role == Role::Manager => {
+                    let worker = state.node(*id).filter(|node| node.spec.role != Role::Manager);
+                    worker.map(|node| state.requirement_for(node.id))
+                }
+                _ => None,
+            };
+            write.requirement().filter(|it| !is_repeated(it)).into_iter().chain(promotion)
+        })
+    }
+}
+
+impl State {
+    /// Returns what a node must run to join the cluster or to become a manager.
+    #[must_use]
+    pub fn requirement_for(&self, node: NodeId) -> Requirement {
+        Requirement { subject: "this cluster", since: self.needs, readers: Readers::Node(node) }
+    }
+
+    /// Checks that the members meet `requirements`. Nodes for which `node_version` returns `None`
+    /// are skipped, so that a node that is down does not block the cluster.
+    ///
+    /// # Errors
+    /// Returns an error that names the first node that is too old.
+    pub fn check_versions(
+        &self,
+        requirements: impl IntoIterator<Item = Requirement>,
+        node_version: impl Fn(NodeId) -> Option<ShoalVersion>,
+    ) -> Result<(), TooOld> {
+        for requirement in requirements {
+            for node in self.nodes().filter(|node| requirement.readers.include(node)) {
+                node_version(node.id).map_or(Ok(()), |runs| requirement.check(node.name(), runs))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_model::{Cluster, ClusterId, ClusterSpec, JoinTokens, ManagerStatus, Meta, NodeSpec, RootCa};
+
+    use super::*;
+
+    const OLD: ShoalVersion = ShoalVersion::new(1, 0);
+    const NEW: ShoalVersion = ShoalVersion::new(1, 1);
+
+    fn state(roles: &[Role]) -> State {
+        let mut state = State::default();
+        for (id, role) in (1u128..).zip(roles) {
+            let spec = NodeSpec { name: Some(format!("h{id}")), role: *role, ..NodeSpec::default() };
+            let manager = (*role == Role::Manager).then(ManagerStatus::default);
+            let node = Node { id: NodeId::from_u128(id), spec, manager, ..Node::default() };
+            let writes = vec![Write::NodeCreate(Box::new(node))];
+            state.apply(1, 1, Command { writes, ..Command::default() }).unwrap();
+        }
+        state
+    }
+
+    /// Returns the versions of a cluster in which only node `number` has not been upgraded.
+    fn only_old(number: u128) -> impl Fn(NodeId) -> Option<ShoalVersion> {
+        move |node| Some(if node == NodeId::from_u128(number) { OLD } else { NEW })
+    }
+
+    /// Checks a command in a cluster in which only node `old` has not been upgraded.
+    fn check(state: &State, command: &Command, old: u128) -> Result<(), String> {
+        state.check_versions(command.requirements(state), only_old(old)).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn record_is_rejected_until_all_of_its_readers_are_upgraded() {
+        let state = state(&[Role::Manager, Role::Manager, Role::Worker]);
+        let record = |readers| [Requirement { subject: "a time zone", since: NEW, readers }];
+        assert_eq!(
+            state.check_versions(record(Readers::Managers), only_old(2)).unwrap_err().to_string(),
+            "a time zone needs all managers to run version 1.1 or later: node h2 runs version 1.0, \
+             upgrade it first"
+        );
+        assert_eq!(state.check_versions(record(Readers::Managers), only_old(3)), Ok(()));
+        assert!(state.check_versions(record(Readers::Nodes), only_old(3)).is_err());
+        assert_eq!(state.check_versions(record(Readers::Nodes), |_| None), Ok(()));
+    }
+
+    #[test]
+    fn minimum_version_label_requires_upgraded_nodes_and_cannot_be_lowered() {
+        let mut state = state(&[Role::Manager, Role::Worker]);
+        let labelled = |text: &str| {
+            let spec = ClusterSpec {
+                labels: [(MIN_VERSION.key.into(), text.into())].into(),
+                ..ClusterSpec::default()
+            };
+            let cluster = Cluster {
+                meta: Meta::default(),
+                id: ClusterId::from_u128(1),
+                spec,
+                root_ca: RootCa::default(),
+                tokens: JoinTokens::default(),
+            };
+            Command { writes: vec![Write::Cluster(Box::new(cluster))], ..Command::default() }
+        };
+        let rejected = check(&state, &labelled("1.1"), 2).unwrap_err();
+        let expected = format!("the label {MIN_VERSION} needs all nodes to run version 1.1");
+        assert!(rejected.starts_with(&expected), "{rejected}");
+        assert!(check(&state, &labelled("9.0"), 0).is_err(), "a future version should be rejected");
+        assert_eq!(labelled("0.0").needs(), ShoalVersion::EARLIEST);
+        state.apply(9, 1, labelled("1.1")).unwrap();
+        assert_eq!(check(&state, &labelled("1.1"), 2), Ok(()), "a worker should not block later updates");
+        state.apply(10, 1, labelled("0.0")).unwrap();
+        assert_eq!(state.needs(), NEW);
+    }
+
+    #[test]
+    fn node_older_than_cluster_minimum_version_cannot_be_promoted() {
+        let state = state(&[Role::Manager, Role::Worker]);
+        let id = NodeId::from_u128(2);
+        let spec = NodeSpec { role: Role::Manager, ..state.node(id).unwrap().spec.clone() };
+        let promotion = Command { writes: vec![Write::NodeSpec(id, spec)], ..Command::default() };
+        assert_eq!(check(&state, &promotion, 2), Ok(()));
+        let state = state.needing(NEW);
+        let rejected = check(&state, &promotion, 2).unwrap_err();
+        assert!(rejected.starts_with("this cluster needs its nodes to run version 1.1 or later: node h2"));
+        assert_eq!(check(&state, &promotion, 1), Ok(()));
+    }
+}
