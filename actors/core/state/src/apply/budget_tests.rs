@@ -50,6 +50,14 @@ fn update(replicas: u64, image: &str) -> Write {
     Write::ServiceSpec(WEB, spec(replicas, image))
 }
 
+/// Returns an update to the first image, from a client that writes the spec differently.
+fn rewrite(replicas: u64, written: &str) -> Write {
+    let mut spec = spec(replicas, "app:1");
+    let field = FieldOverride { pointer: "/Labels".into(), rendered: None, written: written.into() };
+    Arc::make_mut(&mut spec.task).notation.overrides.push(field);
+    Write::ServiceSpec(WEB, spec)
+}
+
 fn create(replicas: u64) -> Write {
     Write::ServiceCreate(Box::new(Service::new(WEB, spec(replicas, "app:1"))))
 }
@@ -181,6 +189,21 @@ fn size_of_a_full_audit_log_survives_a_snapshot() {
     apply(&mut state, vec![audit("eva"); AUDIT_RECORDS_MAX]).unwrap();
     for (user, count) in [("eva", 1), ("bob", 1), ("eva", 3), ("bob", 40), ("eva", 40)] {
         apply(&mut state, vec![audit(user); count]).unwrap();
+        assert_eq!(State::from_records(state.records()).unwrap().usage(), state.usage());
+    }
+}
+
+#[test]
+fn size_survives_a_snapshot_if_specs_differ_only_in_their_notation() {
+    let mut state = State::default();
+    for writes in [
+        vec![create(3), task(1, 1, "app:1")],
+        vec![rewrite(3, "{}")],
+        vec![task(2, 1, "app:1")],
+        vec![Write::TaskRemove(TaskId::from_u128(1))],
+        vec![rewrite(3, "null"), Write::TaskRemove(TaskId::from_u128(2)), task(3, 1, "app:1")],
+    ] {
+        apply(&mut state, writes).unwrap();
         assert_eq!(State::from_records(state.records()).unwrap().usage(), state.usage());
     }
 }

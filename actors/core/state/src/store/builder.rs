@@ -6,6 +6,7 @@ use std::sync::Arc;
 use shoal_model::{BundleError, ServiceId, Task, TaskRecord, TaskSpec};
 
 use super::addresses::{attachment_addresses, vips_of};
+use super::task_specs::is_identical;
 use super::{Record, State};
 use crate::difference::shared;
 
@@ -141,7 +142,8 @@ impl StateBuilder {
         let current = self.state.services.get(&service).map(|service| &service.spec.task);
         let known = self.known.task_specs.get(&(service, version)).into_iter().flat_map(|it| it.specs());
         let earlier = self.specs.last_key_value().into_iter().flat_map(|(_, specs)| specs);
-        let equal = current.into_iter().chain(known).chain(earlier).find(|other| **other == spec).cloned();
+        let equal =
+            current.into_iter().chain(known).chain(earlier).find(|it| is_identical(it, &spec)).cloned();
         self.specs.entry((service, version)).or_default().push(equal.unwrap_or(spec));
     }
 

@@ -9,15 +9,24 @@ use shoal_model::{ServiceId, Task, TaskSpec};
 pub(crate) type TaskSpecs = OrdMap<(ServiceId, u64), SpecGroup>;
 
 /// The specs of one spec version, each with its number of tasks. There are several only if updates
-/// have shared a log entry.
+/// have shared a log entry, or have changed only the notation.
 #[derive(Debug, Clone, Default, Eq)]
 pub(crate) struct SpecGroup(Vec<(Arc<TaskSpec>, usize)>);
 
 /// Ignores the order, which differs after a snapshot is loaded.
 impl PartialEq for SpecGroup {
     fn eq(&self, other: &Self) -> bool {
-        self.0.len() == other.0.len() && self.0.iter().all(|entry| other.0.contains(entry))
+        let is_in_other = |(spec, tasks): &(Arc<TaskSpec>, usize)| {
+            other.position(spec).is_some_and(|at| other.0[at].1 == *tasks)
+        };
+        self.0.len() == other.0.len() && self.0.iter().all(is_in_other)
     }
+}
+
+/// Returns whether one spec can be stored in place of the other. `==` ignores the notation, which
+/// counts toward the size of the state.
+pub(crate) fn is_identical(a: &Arc<TaskSpec>, b: &Arc<TaskSpec>) -> bool {
+    Arc::ptr_eq(a, b) || (a == b && a.notation.overrides == b.notation.overrides)
 }
 
 pub(crate) fn key(task: &Task) -> (ServiceId, u64) {
@@ -30,7 +39,7 @@ impl SpecGroup {
     }
 
     pub(crate) fn position(&self, spec: &Arc<TaskSpec>) -> Option<usize> {
-        self.specs().position(|known| known == spec)
+        self.specs().position(|known| is_identical(known, spec))
     }
 }
 
