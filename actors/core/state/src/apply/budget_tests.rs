@@ -149,6 +149,13 @@ fn full_state_accepts_removals_shrinking_and_housekeeping() {
 }
 
 #[test]
+fn full_state_accepts_scaling_down_in_a_longer_notation() {
+    let written = " ".repeat(1000);
+    assert_eq!(apply(&mut full(), vec![rewrite(3, &written)]), FULL);
+    assert_eq!(apply(&mut full(), vec![rewrite(2, &written)]), Ok(()));
+}
+
+#[test]
 fn removal_or_larger_budget_makes_room() {
     for write in [Write::ContentRemove(ContentId::from_u128(2)), budget("2m")] {
         let mut state = full();

@@ -213,11 +213,13 @@ impl State {
     fn rule_of_update(&self, id: ServiceId, new: &ServiceSpec) -> Rule {
         let Some(old) = self.services.get(&id).map(|service| &service.spec) else { return Rule::Budget };
         let (before, after) = (old.mode.slots(), new.mode.slots());
+        // The spec may still grow, because a client can write the same tasks in a longer notation.
+        let scales_down = after < before && new.task == old.task;
         if after > before {
             Rule::ScaleUp
-        } else if after < before && new.task == old.task && weigh(new) <= weigh(old) {
+        } else if scales_down && weigh(new) <= weigh(old) {
             Rule::Exempt
-        } else if weigh(new) <= weigh(old) {
+        } else if scales_down || weigh(new) <= weigh(old) {
             Rule::Reserve
         } else {
             Rule::Budget
