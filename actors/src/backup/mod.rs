@@ -205,17 +205,12 @@ impl Backups {
         for name in expired(&names(disk).await?, node, self.config.keep) {
             disk.remove(&name.to_string()).await?;
         }
-        for file in disk.list().await? {
-            let interrupted = file.strip_suffix(".tmp").and_then(|name| name.parse::<BackupName>().ok());
-            if interrupted.is_some_and(|name| name.node == node) {
-                disk.remove(&file).await?;
-            }
-        }
         Ok(())
     }
 }
 
-/// Writes a backup to `disk`, reads it back and decodes it.
+/// Writes a backup to `disk`, reads it back and decodes it. A node must write only one backup at a
+/// time to the same directory.
 pub(crate) async fn write_verified(
     disk: &dyn Disk,
     backup: Backup,
@@ -225,8 +220,23 @@ pub(crate) async fn write_verified(
     let key = backup.state.backup_key().cloned().ok_or_else(|| io::Error::other(NO_KEY))?;
     let name =
         BackupName { index: backup.state.applied(), created_at: backup.created_at, node, is_automatic };
+    if let Err(error) = remove_leftovers(disk, node).await {
+        tracing::warn!(%error, "failed to remove the files of interrupted backups");
+    }
     let size = Box::pin(backup.write(disk, &name.to_string(), &key)).await?;
     Ok(BackupFile { name, size })
+}
+
+/// Removes the files of interrupted backups of `node`, which may occupy the space for the next one.
+/// Other managers may share the directory and still be writing theirs.
+async fn remove_leftovers(disk: &dyn Disk, node: NodeId) -> io::Result<()> {
+    for file in disk.list().await? {
+        let interrupted = file.strip_suffix(".tmp").and_then(|name| name.parse::<BackupName>().ok());
+        if interrupted.is_some_and(|name| name.node == node) {
+            disk.remove(&file).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the names of the backups, the newest first.
@@ -234,4 +244,34 @@ async fn names(disk: &dyn Disk) -> io::Result<Vec<BackupName>> {
     let mut names: Vec<BackupName> = disk.list().await?.iter().filter_map(|name| name.parse().ok()).collect();
     names.sort_by(|a, b| b.cmp(a));
     Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_state::backup::{BackupKey, BackupWrite};
+    use shoal_state::store::{Command, Write};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn own_leftovers_are_removed_even_if_the_backup_fails() {
+        let mut state = State::default();
+        let key = BackupWrite::Key { key: BackupKey([7; 32]), replaces: false };
+        let writes = vec![Write::Backup(Box::new(key))];
+        state.apply(2, 1, Command { writes, ..Command::default() }).unwrap();
+        let (own, other, created_at) = (NodeId::from_u128(1), NodeId::from_u128(2), Timestamp(5000));
+        let name = |index, node| BackupName { index, created_at, node, is_automatic: true };
+
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FileDisk::open(dir.path()).unwrap();
+        let files =
+            [format!("{}.tmp", name(1, own)), format!("{}.tmp", name(1, other)), name(1, own).to_string()];
+        for file in &files {
+            std::fs::write(dir.path().join(file), b"old").unwrap();
+        }
+        // A directory with the name of the new file makes the backup fail.
+        std::fs::create_dir(dir.path().join(name(2, own).to_string())).unwrap();
+        assert!(write_verified(&disk, Backup { created_at, term: 1, state }, own, true).await.is_err());
+        assert_eq!(files.map(|file| dir.path().join(file).exists()), [false, true, true]);
+    }
 }
