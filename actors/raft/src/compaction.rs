@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::{ChangeMembers, ServerState};
+use tokio::time::Instant;
 
 use crate::consensus::Consensus;
 
@@ -18,11 +19,13 @@ const LOG_BYTES_MAX: usize = 64 << 20;
 const HELD_LOG_BYTES_MAX: usize = 4 * LOG_BYTES_MAX;
 /// Time after a chunk for which the transfer of a snapshot counts as active.
 const TRANSFER_HOLD: Duration = Duration::from_secs(60);
+/// Time after which a snapshot is requested again if it is still due, because it may have failed.
+const SNAPSHOT_RETRY: Duration = Duration::from_secs(300);
 
 /// Runs the compaction loop until Raft stops.
 pub(crate) async fn compact(consensus: Arc<Consensus>) {
     let mut joint_for = 0u32;
-    let mut requested_at = None;
+    let (mut requested, mut requested_at) = (None, Instant::now());
     let (mut tick, mut seen) = (TICK, 0);
     while !consensus.health.pause(consensus.timing.time_scale.of(tick)).await {
         let (interval, keep) = consensus.log_settings();
@@ -41,8 +44,8 @@ pub(crate) async fn compact(consensus: Arc<Consensus>) {
             !is_held && (applied >= snapshot + interval || (large && applied > snapshot)) || is_outdated;
         // openraft builds one snapshot at a time, and a second request for the same state would
         // only repeat it.
-        if due && requested_at != Some((applied, key)) {
-            requested_at = Some((applied, key));
+        if due && (requested != Some((applied, key)) || requested_at.elapsed() >= SNAPSHOT_RETRY) {
+            (requested, requested_at) = (Some((applied, key)), Instant::now());
             if consensus.raft.trigger().snapshot().await.is_err() {
                 return;
             }
