@@ -5,8 +5,8 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::{
-    Entry, Labels, PRIORITY, REGISTRY, SHM_SIZE, Scope, ServiceSettings, reference_page, validate_cluster,
-    validate_node,
+    DRAIN, Entry, Labels, PRIORITY, REGISTRY, SHM_SIZE, Scope, ServiceSettings, StepSize, UPDATE_CANARY,
+    UPDATE_WATCH, reference_page, validate_cluster, validate_node,
 };
 use crate::objects::{EndpointSpec, ServiceMode, ServiceSpec};
 
@@ -105,6 +105,16 @@ fn priority_label_must_be_integer_in_range() {
     for text in ["", "high", "1001", "1.5"] {
         assert_eq!(PRIORITY.parse(text).unwrap_err().label, PRIORITY.key, "{text:?}");
     }
+}
+
+#[test]
+fn duration_and_step_labels_accept_units_fractions_and_spaces() {
+    for (text, seconds) in [("1m30s", 90), ("90", 90), ("1.5m", 90), ("2000ms", 2)] {
+        assert_eq!(DRAIN.parse(text), Ok(Duration::from_secs(seconds)), "{text}");
+    }
+    assert!(DRAIN.parse("1.5x").is_err());
+    assert_eq!(UPDATE_WATCH.parse("500ms"), Ok(Duration::from_millis(500)));
+    assert_eq!(UPDATE_CANARY.parse("1, 25 %"), Ok(vec![StepSize::Tasks(1), StepSize::Percent(25)]));
 }
 
 #[test]
