@@ -22,7 +22,7 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const PART_BYTES: usize = 128 << 10;
 const REASON_CHARS_MAX: usize = 200;
 
-/// What a node has returned. All of it is untrusted.
+/// A node's response. All of it is untrusted.
 pub(crate) struct Response {
     pub(crate) checkpoint: Vec<u8>,
     pub(crate) running: BTreeSet<TaskId>,

@@ -1,4 +1,4 @@
-//! Tells the leader's actors when they lead, and the rest of the node who the leader is.
+//! Notifies the leader's actors of their term, and the rest of the node of the current leader.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +22,7 @@ pub(crate) struct Announcer {
     pub(crate) reconcilers: [Recipient<SetLeading>; 3],
 }
 
-/// Tells the actors that they no longer lead when it is dropped.
+/// Deactivates the leader's actors when it is dropped.
 struct Announced<'a>(&'a Announcer);
 
 impl Drop for Announced<'_> {

@@ -57,7 +57,7 @@ macro_rules! cases {
                 restarted_member_rejoins_with_new_incarnation,
                 member_of_another_cluster_is_ignored;
             versions:
-                caller_of_unsupported_version_is_told_why_it_is_rejected,
+                caller_of_unsupported_version_is_rejected_with_the_reason,
                 server_of_unsupported_version_is_rejected
         }
     };

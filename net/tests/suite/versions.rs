@@ -25,7 +25,7 @@ fn hello(node_id: Option<NodeId>, version: ShoalVersion) -> Vec<u8> {
     codec::encode(&Hello { node_id, version: version.number() }).unwrap()
 }
 
-pub async fn caller_of_unsupported_version_is_told_why_it_is_rejected(net: Arc<dyn TestNetwork>) {
+pub async fn caller_of_unsupported_version_is_rejected_with_the_reason(net: Arc<dyn TestNetwork>) {
     let world = World::new(&net);
     let (manager, to) = world.node(1, Role::Manager);
     let (old, id) = (world.credentials(2, Role::Manager), NodeId::from_u128(2));
