@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use shoal_model::{
     Availability, NodeId, NodeState, PortMode, Service, ServiceId, Slot, Task, TaskState, UpdateConfig,
-    UpdateOrder,
+    UpdateOrder, has_latest_spec,
 };
 use shoal_state::store::State;
 
@@ -41,7 +41,11 @@ fn followed<'a>(before: &'a State, after: &State, new: &Task) -> Option<&'a Task
     let here = old.node_id.and_then(|id| before.node(id)).is_some_and(|node| {
         node.status.state != NodeState::Down && node.spec.availability != Availability::Drain
     });
-    (exited_on_its_own(old) && here && old.spec == new.spec).then_some(old.as_ref())
+    // An update starts a new run of a job, even if the task spec stays the same.
+    let is_new_run = before.service(new.service_id).is_some_and(|service| {
+        service.spec.mode.is_job() && !has_latest_spec(service, old) && has_latest_spec(service, new)
+    });
+    (exited_on_its_own(old) && here && old.spec == new.spec && !is_new_run).then_some(old.as_ref())
 }
 
 impl Policies {
