@@ -420,7 +420,7 @@ async fn service_network_targets_are_resolved_and_validated() {
     web["Spec"]["EndpointSpec"] = json!({"Mode": "dnsrr"});
     assert_eq!(server.call("POST", &path, &web["Spec"].to_string()).await.status, 200);
     let shown = server.call("GET", "/services/web", "").await.json();
-    assert_eq!(shown["Spec"]["TaskTemplate"]["Networks"], json!([{"Target": id}]));
+    assert_eq!(shown["Spec"]["Networks"], json!([{"Target": id}]));
     assert_eq!(shown["Spec"]["EndpointSpec"]["Mode"], "dnsrr");
     assert!(shown["Endpoint"].get("VirtualIPs").is_none(), "{shown}");
 }

@@ -3,15 +3,17 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use rustix::net::{RecvFlags, recv};
 use serde_json::json;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 
 use super::fake::Fake;
 use super::harness::{Server, reply};
 
-/// A mock engine that hands each accepted connection to the test.
+/// A mock engine that hands each accepted connection to the test. It rejects the registry lookups
+/// that creating a service causes.
 pub(super) struct MockEngine {
     dir: tempfile::TempDir,
     connections: mpsc::Receiver<UnixStream>,
@@ -23,8 +25,11 @@ impl MockEngine {
         let listener = UnixListener::bind(dir.path().join("engine.sock")).unwrap();
         let (sender, connections) = mpsc::channel(16);
         tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                if sender.send(stream).await.is_err() {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                if is_registry_lookup(&stream).await {
+                    read_until(&mut stream, "\r\n\r\n").await;
+                    stream.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n").await.unwrap();
+                } else if sender.send(stream).await.is_err() {
                     break;
                 }
             }
@@ -60,6 +65,12 @@ impl MockEngine {
         stream.shutdown().await.unwrap();
         head
     }
+}
+
+async fn is_registry_lookup(stream: &UnixStream) -> bool {
+    let mut start = [0; 32];
+    let peek = || Ok(recv(stream, &mut start[..], RecvFlags::PEEK)?);
+    stream.async_io(Interest::READABLE, peek).await.is_ok() && start.starts_with(b"GET /distribution/")
 }
 
 async fn with_timeout<T>(what: impl Future<Output = T>) -> T {

@@ -40,8 +40,9 @@ async fn shell_is_started_by_post_only() {
     let socket = directory.path().join("engine.sock");
     let engine = std::os::unix::net::UnixListener::bind(&socket).unwrap();
     engine.set_nonblocking(true).unwrap();
+    // A server with an engine would call it to look up the image.
+    create(&start(&fake, None).await, "web", 1).await;
     let server = start(&fake, Some(&socket)).await;
-    create(&server, "web", 1).await;
     let task = Task::clone(fake.now().tasks().next().unwrap());
     let container = Some(ContainerStatus { container_id: "c0ffee".into(), ..ContainerStatus::default() });
     fake.apply(vec![Write::TaskStatus(task.id, TaskStatus { container, ..task.status })]);
