@@ -152,6 +152,7 @@ impl MemberDoctor {
         let dns =
             dns.filter(|it| !it.error.is_empty()).map(|it| format!("DNS on {}: {}", it.address, it.error));
         let overlay = mesh.map(|mesh| mesh.overlay().error).filter(|error| !error.is_empty());
+        let usage = raft.as_ref().map(|raft| raft.state().usage()).filter(|usage| usage.is_nearly_full());
         MemberFacts {
             is_manager: raft.is_some(),
             leader: match session.leader {
@@ -164,6 +165,7 @@ impl MemberDoctor {
                 .as_ref()
                 .map_or_else(|| self.addresses.managers().len(), |raft| raft.voters().len()),
             is_raft_blocked: raft.is_some_and(|raft| raft.metrics().disk_full.is_some()),
+            full_state_percent: usage.map(|usage| usage.percent()),
             certificate_expiry: credentials.not_after(),
             certificate_renewal: credentials.renew_at(),
             root_expiry: credentials.root_expiry(),

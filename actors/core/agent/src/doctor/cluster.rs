@@ -55,6 +55,11 @@ fn quorum(mut check: Check, member: &MemberFacts) -> Vec<Finding> {
             "Free space in the data directory",
         );
     }
+    if let Some(percent) = member.full_state_percent {
+        let problem = format!("the cluster uses {percent}% of its state budget");
+        let remedy = "Remove unused objects, or run `shoal swarm update --state-budget SIZE`";
+        if percent >= 100 { check.fail(problem, remedy) } else { check.warn(problem, remedy) }
+    }
     if member.is_manager && managers == 2 {
         check.warn(
             "the cluster has two managers, so the failure of either one stops all changes",

@@ -53,6 +53,8 @@ pub struct MemberFacts {
     pub managers: usize,
     /// Whether Raft writes are waiting for disk space.
     pub is_raft_blocked: bool,
+    /// The percentage of the state budget that is used, if it is nearly full. `None` on a worker.
+    pub full_state_percent: Option<u64>,
     pub certificate_expiry: Timestamp,
     pub certificate_renewal: Timestamp,
     /// The latest expiry among the trusted root certificates.

@@ -70,6 +70,7 @@ fn findings(change: impl FnOnce(&mut HostFacts, &mut MemberFacts)) -> Vec<Findin
         nodes: [NodeId::from_u128(1)].into(),
         managers: 3,
         is_raft_blocked: false,
+        full_state_percent: None,
         certificate_expiry: NOW.plus(DAY * 20),
         certificate_renewal: NOW.plus(DAY),
         root_expiry: Some(NOW.plus(DAY * 900)),
@@ -109,11 +110,13 @@ fn each_fault_causes_one_problem_with_a_remedy() {
     fn backups(member: &mut MemberFacts) -> &mut BackupFacts {
         member.backups.as_mut().unwrap()
     }
-    let faults: [(Fault, &str, &str); 26] = [
+    let faults: [(Fault, &str, &str); 28] = [
         (|_, member| member.nodes = [NodeId::from_u128(2)].into(), "warning engine", "db.1.x"),
         (|_, member| member.leader = Err(String::new()), "error cluster", "needs 2 of 3"),
         (|_, member| member.managers = 2, "warning cluster", "shoal node promote"),
         (|_, member| member.is_raft_blocked = true, "error cluster", "disk space"),
+        (|_, member| member.full_state_percent = Some(80), "warning cluster", "--state-budget"),
+        (|_, member| member.full_state_percent = Some(100), "error cluster", "--state-budget"),
         (|host, _| host.engine = Some(Err("refused".into())), "error engine", "systemctl start docker"),
         (|host, _| host.engine = Some(Ok(engine("19.03.15"))), "error engine", "20.10"),
         (|host, _| host.kernel.tun = Err("not found".into()), "error kernel", "modprobe tun"),
