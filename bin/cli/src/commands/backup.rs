@@ -129,18 +129,27 @@ async fn download(client: &Client, name: &str, path: &Path) -> Outcome {
     })
 }
 
-/// Creates a private file. It never replaces an earlier backup, and is removed if it is incomplete.
+/// Creates a private file. It does not replace an earlier backup, and gets its name only once it is
+/// complete, because the process may be killed.
 async fn write_new(path: &Path, mut content: impl RequestBody + Unpin) -> io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let check_absent = || match path.symlink_metadata() {
+        Ok(_) => Err(io::Error::new(io::ErrorKind::AlreadyExists, "the file exists")),
+        Err(_) => Ok(()),
+    };
+    check_absent()?;
+    let partial = path.with_added_extension(format!("partial-{}", std::process::id()));
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&partial)?;
     let written = async {
         while let Some(frame) = timeout(DOWNLOAD_IDLE_TIMEOUT, content.frame()).await? {
             if let Some(data) = frame.map_err(|error| io::Error::other(error.to_string()))?.data_ref() {
                 file.write_all(data)?;
             }
         }
-        file.sync_all()
+        file.sync_all()?;
+        check_absent()?;
+        std::fs::rename(&partial, path)
     };
-    written.await.inspect_err(|_| drop(std::fs::remove_file(path)))
+    written.await.inspect_err(|_| drop(std::fs::remove_file(&partial)))
 }
 
 async fn upload(client: &Client, path: &str, backup: &BackupFile) -> Outcome<BackupContents> {
@@ -236,6 +245,17 @@ mod tests {
         let body = http_body_util::StreamBody::new(futures_util::stream::iter(frames));
         assert!(write_new(&dir.path().join("backup"), body).await.is_err());
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
+
+    #[tokio::test]
+    async fn unfinished_download_does_not_have_the_final_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("backup");
+        let frames = futures_util::stream::pending::<io::Result<hyper::body::Frame<Bytes>>>();
+        // Dropping the future skips the cleanup, as a signal does.
+        let download = write_new(&path, http_body_util::StreamBody::new(frames));
+        assert!(timeout(Duration::ZERO, download).await.is_err());
+        assert!(!path.exists());
     }
 
     #[test]
