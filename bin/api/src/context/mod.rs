@@ -36,6 +36,8 @@ use crate::http::listen::Access;
 /// Timeout for committing a write. After it, the client gets a 503.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_millis(5_000);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of further reads after a stale one. All three wait for a leader as long as a write does.
+const LEADER_READS_MAX: usize = 2;
 
 /// Everything that a handler needs besides the request. Cheap to clone.
 #[derive(Clone)]
@@ -166,6 +168,21 @@ impl Context {
                 Ok(Snapshot { state: self.api.state()?, stale: Some("no response from the leader".into()) })
             }
         }
+    }
+
+    /// Waits for a leader before a write that was decided on `snapshot`. The time that a stale read
+    /// has already waited then counts toward the write's limit.
+    ///
+    /// # Errors
+    /// 503 if there is still no leader. The write has had no effect.
+    pub(crate) async fn await_leader(&self, snapshot: &Snapshot) -> Result<(), HttpError> {
+        let mut stale = snapshot.stale.clone().filter(|_| self.dry_run.is_none());
+        for _ in 0..LEADER_READS_MAX {
+            if stale.is_some() {
+                stale = self.read().await?.stale;
+            }
+        }
+        stale.map_or(Ok(()), |reason| Err(HttpError::unavailable(reason)))
     }
 
     /// Resolves when the server stops.

@@ -188,6 +188,7 @@ async fn submit(
         decided => decided?,
     };
     if admitted.needs_commit() {
+        context.await_leader(snapshot).await?;
         context.propose(admitted.expects, admitted.writes).await?;
     }
     Ok(admitted.warnings)

@@ -312,6 +312,10 @@ async fn without_leader_writes_fail_and_reads_are_marked_stale() {
     assert_eq!(read.header("shoal-stale").as_deref(), Some("no quorum for 3 s"));
     assert!(read.header("warning").unwrap().starts_with("199 "));
     let write = server.call("POST", "/services/create", &spec("web").to_string()).await;
+    assert_eq!((write.status, write.message().as_str()), (503, "no quorum for 3 s"));
+    // The leader is lost between the read and the write.
+    fake.faults(|f| f.stale = false);
+    let write = server.call("POST", "/services/create", &spec("web").to_string()).await;
     assert_eq!(write.status, 503);
     assert!(write.message().contains("no leader: 2 of 3"), "{}", write.message());
     fake.faults(|f| f.hang = true);
