@@ -50,7 +50,9 @@ pub use crate::handlers::nodes::resolve as resolve_node;
 pub use crate::handlers::services::resolve as resolve_service;
 pub use crate::handlers::tasks::resolve as resolve_task;
 use crate::handlers::{nodes, services};
-pub use crate::http::body::{discard as discard_body, queued as streaming_body, read_within as read_body};
+pub use crate::http::body::{
+    Buffered, discard as discard_body, queued as streaming_body, read_within as read_body,
+};
 pub use crate::http::cross_site::{is_cross_site_call, is_same_origin_form};
 pub use crate::http::decode::{decode, is_neutral};
 pub use crate::http::error::HttpError;

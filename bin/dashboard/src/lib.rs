@@ -60,7 +60,7 @@ use hyper::header::{
     X_CONTENT_TYPE_OPTIONS,
 };
 use hyper::{Method, StatusCode, Uri};
-use shoal_api::extension::{Context, HttpError, Query, is_same_origin_form, read_body};
+use shoal_api::extension::{Buffered, Context, HttpError, Query, is_same_origin_form, read_body};
 
 pub use self::emulator::{EMULATE_TERMINAL, emulate_terminal};
 use self::pages::Outcome;
@@ -218,7 +218,7 @@ fn html(document: Html, error: Option<&HttpError>) -> Response {
         // The API server uses this extension to count rejected requests.
         response.extensions_mut().insert(error.clone());
     }
-    response
+    Buffered::mark(response)
 }
 
 fn secure_response(status: StatusCode, kind: &'static str, text: impl Into<Body>) -> Response {

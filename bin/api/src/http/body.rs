@@ -47,22 +47,29 @@ pub fn queued(parts: mpsc::Receiver<Bytes>) -> Body {
     Body::new(StreamBody::new(frames))
 }
 
-/// A response extension that marks a large body which is held in memory.
+/// A response extension that marks a large body which is held in memory. The body counts against
+/// the client's limit until it has been sent.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Buffered;
+pub struct Buffered;
+
+impl Buffered {
+    /// Marks a response whose body is in memory, if the body is large.
+    #[must_use]
+    pub fn mark(mut response: Response<Body>) -> Response<Body> {
+        if hyper::body::Body::size_hint(response.body()).lower() >= FRAME_BYTES as u64 {
+            response.extensions_mut().insert(Self);
+        }
+        response
+    }
+}
 
 /// Encodes a response in memory. Use [`list`] for lists of the state's objects.
 pub(crate) fn json<T: Serialize>(status: StatusCode, value: &T) -> HttpResponse {
     match serde_json::to_vec(value) {
         Ok(mut bytes) => {
             bytes.push(b'\n');
-            let is_large = bytes.len() >= FRAME_BYTES;
             bytes.shrink_to_fit();
-            let mut response = json_response(status, full(bytes));
-            if is_large {
-                response.extensions_mut().insert(Buffered);
-            }
-            response
+            Buffered::mark(json_response(status, full(bytes)))
         }
         Err(cause) => encoding_error(&cause),
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use shoal_api::extension::escape;
+use shoal_api::extension::{Buffered, escape};
 use shoal_model::labels::STACK_LABEL;
 use shoal_model::{
     ClusterContainer, ClusterContainerSpec, ContainerId, ContainerStatus, NodeCondition, NodeId, NodeState,
@@ -517,4 +517,13 @@ async fn replacement_of_crashed_task_is_shown_as_restarting() {
         let page = text(&server.call("GET", path, "").await).to_lowercase();
         assert!(page.contains(">restarting<") && !page.contains("waiting for a node"), "{page}");
     }
+}
+
+#[test]
+fn large_page_counts_against_the_limit_of_unread_responses() {
+    let is_counted = |bytes| {
+        let response = crate::html(crate::ui::Html::trusted("x".repeat(bytes)), None);
+        response.extensions().get::<Buffered>().is_some()
+    };
+    assert_eq!((is_counted(1 << 10), is_counted(1 << 20)), (false, true));
 }
