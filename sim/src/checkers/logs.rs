@@ -258,6 +258,10 @@ impl Logs {
         let log = self.logs.entry(host).or_default();
         let mut found = Vec::new();
         let before = log.leader_term_before(at.index);
+        if before.is_none() {
+            // Entries were written and purged between two checks. They may have changed the voters.
+            log.voters.clear();
+        }
         let known = self.entries.entry(at).or_insert((digest, before));
         known.1 = known.1.or(before);
         if known.0 != digest || before.is_some_and(|before| known.1 != Some(before)) {
@@ -501,6 +505,18 @@ mod tests {
         logs.take(1, Record::Entries(vec![entry(1, 10)]));
         logs.applied(1, 10);
         assert_eq!(logs.majority(), None, "expected no violation: entries 4 to 9 may have removed voter h2");
+    }
+
+    #[test]
+    fn voter_may_reset_its_log_if_the_checker_missed_entries_before_the_purge_point() {
+        let mut logs = logs();
+        logs.recreated.insert(node(2), (2, at(1, 2)));
+        logs.take(2, Record::Truncated(0));
+        logs.logs.entry(1).or_default().snapshot = 9;
+        logs.take(1, Record::Entries(vec![entry(1, 9), entry(1, 10)]));
+        logs.take(1, Record::Purged(at(1, 9)));
+        logs.applied(1, 10);
+        assert_eq!(logs.majority(), None, "expected no violation: entries 3 to 8 may have removed voter h2");
     }
 
     #[test]
