@@ -1,8 +1,9 @@
 //! Consul's HTTP API for the catalog, health checks, the key-value store and sessions.
 //!
 //! This package only translates. Each HTTP request becomes a [`shoal_state::discovery::Request`],
-//! which a manager authorizes and evaluates behind the [`Discovery`] trait. Status codes, headers
-//! and JSON are those of Consul 1.7.3. Unsupported features cause an error that names them.
+//! which a manager authorizes and evaluates behind the
+//! [`Discovery`](shoal_actors::discovery::Discovery) trait. Status codes, headers and JSON are
+//! those of Consul 1.7.3. Unsupported features cause an error that names them.
 //!
 //! [`serve`] runs the API's own listeners, and [`ConsulApi::router`] mounts it in the Docker API.
 //!
