@@ -288,8 +288,8 @@ pub trait BackupApi: Send + Sync {
 /// Diagnostics, statistics and metrics.
 #[async_trait]
 pub trait MonitoringApi: Send + Sync {
-    /// Runs the checks of `shoal doctor` on this node. Unless `is_local` is set, a manager also runs
-    /// them on all other nodes. Needs no leader.
+    /// Runs the checks of `shoal doctor` on this node. Unless `is_local` is set, a manager also
+    /// runs them on all other nodes. Needs no leader.
     async fn diagnose(&self, _is_local: bool) -> Vec<NodeReport> {
         Vec::new()
     }

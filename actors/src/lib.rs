@@ -4,7 +4,8 @@
 //! # Actors
 //!
 //! - [`RaftActor`](shoal_raft::RaftActor) replicates the cluster state between the managers.
-//! - [`OrchestratorActor`](leader::orchestrator::OrchestratorActor) creates and stops tasks on the leader.
+//! - [`OrchestratorActor`](leader::orchestrator::OrchestratorActor) creates and stops tasks on the
+//!   leader.
 //! - [`SchedulerActor`](leader::scheduler::SchedulerActor) assigns those tasks to nodes.
 //! - [`DispatcherActor`](dispatcher::DispatcherActor) holds the leader's session with each node.
 //! - [`TaskRunnerActor`](task_runner::TaskRunnerActor) runs the assigned tasks on every node.

@@ -472,7 +472,8 @@ impl DockerController {
     /// Returns its ID in this engine.
     ///
     /// # Errors
-    /// Returns the cause if the archive is invalid, too large or too slow, or the engine rejects it.
+    /// Returns the cause if the archive is invalid, too large or too slow, or the engine rejects
+    /// it.
     pub async fn receive_image(
         &self,
         offer: ImageOffer,

@@ -29,7 +29,8 @@ pub const BRIDGE_LABEL: &str = labels::NETWORK_ID;
 const BUILTIN_NETWORKS: [&str; 5] = ["", "default", "bridge", "host", "none"];
 const CONTAINER_MODE_PREFIX: &str = "container:";
 
-/// Removes an object-valued field and returns it. A missing or non-object field yields an empty map.
+/// Removes an object-valued field and returns it. A missing or non-object field yields an empty
+/// map.
 pub(crate) fn take(object: &mut Map<String, Value>, name: &str) -> Map<String, Value> {
     match object.remove(name) {
         Some(Value::Object(fields)) => fields,

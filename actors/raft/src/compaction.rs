@@ -14,8 +14,9 @@ const TICK: Duration = Duration::from_millis(200);
 const IDLE_TICK: Duration = Duration::from_secs(1);
 /// Log size that triggers a snapshot regardless of the number of entries.
 const LOG_BYTES_MAX: usize = 64 << 20;
-/// Log size up to which compaction waits for a follower that is receiving a large snapshot. It needs
-/// the entries after that snapshot, and would otherwise have to start again with the next one.
+/// Log size up to which compaction waits for a follower that is receiving a large snapshot. It
+/// needs the entries after that snapshot, and would otherwise have to start again with the next
+/// one.
 const HELD_LOG_BYTES_MAX: usize = 4 * LOG_BYTES_MAX;
 /// Time after a chunk for which the transfer of a snapshot counts as active.
 const TRANSFER_HOLD: Duration = Duration::from_secs(60);

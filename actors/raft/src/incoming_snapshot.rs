@@ -1,5 +1,5 @@
-//! Receives a snapshot from the leader. Each chunk is decoded on arrival, so the encoded snapshot is
-//! never in memory. The state machine then saves the result under this manager's own key.
+//! Receives a snapshot from the leader. Each chunk is decoded on arrival, so the encoded snapshot
+//! is never in memory. The state machine then saves the result under this manager's own key.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Makes a node of a lost cluster follow the one that was restored from its backup. A former manager
-//! steps down. See [`shoal_state::backup`].
+//! Makes a node of a lost cluster follow the one that was restored from its backup. A former
+//! manager steps down. See [`shoal_state::backup`].
 
 use std::io;
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use crate::error::{ApiError, internal};
 use crate::files::EPOCH;
 
 impl Member {
-    /// Returns whether this node's manager certificate is from a cluster that has since been restored.
+    /// Returns whether this node's manager certificate is from a cluster that has since been
+    /// restored.
     pub(super) fn is_fenced(&self) -> bool {
         let identity = self.identity();
         identity.role == Role::Manager && identity.as_of < self.node.0.endpoint.epoch()
@@ -95,7 +96,8 @@ impl Member {
         if let Some(manager) = manager.filter(|_| own.as_of < epoch) {
             manager.backups.take_last_backup().await?;
         }
-        // The addresses come first, so that a crash cannot leave the node with only fenced managers.
+        // The addresses come first, so that a crash cannot leave the node with only fenced
+        // managers.
         self.stored.remember(|saved| saved.managers.clone_from(&managers)).await;
         cache_file::save(&*self.node.0.data.disk(), EPOCH, epoch).await.map_err(internal)?;
         tracing::warn!(manager = %caller.node_id, epoch, "following a cluster that was restored from a backup");
@@ -114,8 +116,8 @@ impl Member {
 }
 
 impl Node {
-    /// Ends the manager role of a [fenced](Member::is_fenced) node. The lifecycle loop then requests
-    /// a worker certificate. The caller must hold the lifecycle lock.
+    /// Ends the manager role of a [fenced](Member::is_fenced) node. The lifecycle loop then
+    /// requests a worker certificate. The caller must hold the lifecycle lock.
     pub(super) async fn step_down(&self, member: &Member) -> io::Result<()> {
         member.lifecycle_inputs.set_keeps_log(true);
         member.lifecycle_inputs.set(DesiredMembership::Member(Role::Worker));

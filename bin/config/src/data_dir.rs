@@ -67,7 +67,8 @@ impl DataDir {
     /// Like [`Self::open`], for the directory of a node, whose version it checks and records.
     ///
     /// # Errors
-    /// Also returns an error, before it changes anything, if this version cannot read the directory.
+    /// Also returns an error, before it changes anything, if this version cannot read the
+    /// directory.
     pub fn open_for_node(path: &Path) -> Result<Self, DataDirError> {
         data_version::check(path)
             .map_err(|reason| DataDirError::Version { path: path.to_owned(), reason })?;

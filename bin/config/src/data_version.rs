@@ -1,5 +1,5 @@
-//! The `version` file of a node's data directory, which names the oldest Shoal version that can read
-//! the directory. The Raft files also have such a version in their own headers.
+//! The `version` file of a node's data directory, which names the oldest Shoal version that can
+//! read the directory. The Raft files also have such a version in their own headers.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Write as _};

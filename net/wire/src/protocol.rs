@@ -46,7 +46,7 @@ impl Protocol {
             Self::Gossip => &["shoal-gossip/1"],
             Self::Mesh => &["shoal-mesh/1"],
             Self::Overlay => &["shoal-overlay/1"],
-            // Peers exchange no `Hello`, so this name is what keeps version 0.2 out.
+            // Peers exchange no `Hello`, so only this name rejects version 0.2.
             Self::Peer => &["shoal-peer/2"],
         }
     }

@@ -17,7 +17,8 @@ const ACYCLIC_FILES: [(&str, &str); 3] = [
     ("actors/src/lib.rs", "crate::node"),
 ];
 
-/// Crates that also have no cycles between the modules of any directory. A module may use its parent.
+/// Crates that also have no cycles between the modules of any directory. A module may use its
+/// parent.
 const ACYCLIC_SIBLINGS: [&str; 6] = [
     "actors/raft/src/lib.rs",
     "bin/api-types/src/lib.rs",

@@ -79,8 +79,8 @@ impl Imports {
         edges.filter(|(from, to, _)| self.shortest_path(to, from).is_some()).collect()
     }
 
-    /// Describes the shortest cycle, with one line for each import. Among cycles of the same length,
-    /// selects the one with the import of the fewest names, which is the likeliest mistake.
+    /// Describes the shortest cycle, with one line for each import. Among cycles of the same
+    /// length, selects the one with the import of the fewest names, which is the likeliest mistake.
     pub(crate) fn shortest_cycle(&self) -> Option<String> {
         let cycles = self.cyclic_edges().into_iter().filter_map(|(from, to, names)| {
             let path = [vec![from], self.shortest_path(to, from)?].concat();

@@ -1,5 +1,5 @@
-//! Enforces the architecture: the dependencies between packages, the absence of import cycles inside
-//! them, and the size of files.
+//! Enforces the architecture: the dependencies between packages, the absence of import cycles
+//! inside them, and the size of files.
 
 mod cycles;
 mod files;

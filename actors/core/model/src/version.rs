@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Tells the operator what to do about data or a node from before [`ShoalVersion::EARLIEST`].
+/// The remedy for data or a node from before [`ShoalVersion::EARLIEST`].
 pub const UNSUPPORTED_REMEDY: &str = "there is no upgrade from these versions: create a new cluster with \
     version 0.3 or later and an empty data directory on every node, then deploy the services again";
 

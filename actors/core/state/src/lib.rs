@@ -2,8 +2,8 @@
 //!
 //! - `tables`: the data that each feature stores.
 //! - [`store`]: the [`State`](store::State), its queries, and the commands that change it.
-//! - [`auth`], [`catalog`], [`kv`], [`peering`], [`discovery`], [`storage`] and [`backup`]: the rules
-//!   of each feature. They read the state and return writes.
+//! - [`auth`], [`catalog`], [`kv`], [`peering`], [`discovery`], [`storage`] and [`backup`]: the
+//!   rules of each feature. They read the state and return writes.
 //! - [`apply`]: the only code that changes the state.
 //!
 //! The feature `testkit` adds a cluster builder and the invariant checker.

@@ -41,8 +41,8 @@ impl Consensus {
         self.wait_applied(index, deadline).await
     }
 
-    /// Serves a follower's queue of reads until Raft stops. The queue never closes by itself, because
-    /// `self` owns its sender.
+    /// Serves a follower's queue of reads until Raft stops. The queue never closes by itself,
+    /// because `self` owns its sender.
     pub(crate) async fn forward_reads(self: Arc<Self>, queue: ReadQueue) {
         tokio::select! {
             biased;

@@ -60,8 +60,8 @@ pub trait Disk: Send + Sync + 'static {
     /// incomplete or missing until [`Disk::rename`] has completed.
     fn append(&self, name: &str, bytes: Vec<u8>) -> DiskFuture<()>;
 
-    /// Gives a file the name `to` atomically, replacing any file of that name. The file and its name
-    /// are durable on completion.
+    /// Gives a file the name `to` atomically, replacing any file of that name. The file and its
+    /// name are durable on completion.
     fn rename(&self, from: &str, to: &str) -> DiskFuture<()>;
 
     /// Writes a small file in the background, without syncing. A later call supersedes a pending

@@ -1,4 +1,5 @@
-//! Reports and rejects services that [`shoal_control::admission::confinement`] has not restricted yet.
+//! Reports and rejects services that [`shoal_control::admission::confinement`] has not restricted
+//! yet.
 
 use std::sync::Arc;
 

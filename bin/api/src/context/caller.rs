@@ -28,8 +28,8 @@ pub(crate) enum Caller {
 }
 
 impl Caller {
-    /// Identifies a client by its certificate. `is_verified` is true if the certificate is from the CA
-    /// in [`TlsFiles`](crate::TlsFiles).
+    /// Identifies a client by its certificate. `is_verified` is true if the certificate is from the
+    /// CA in [`TlsFiles`](crate::TlsFiles).
     pub(crate) fn of_certificate(certificate: Option<&CertificateDer<'_>>, is_verified: bool) -> Self {
         let Some(certificate) = certificate else { return Self::Unverified(None) };
         let name = |name: &X509Name<'_>| Some(name.iter_common_name().next()?.as_str().ok()?.to_owned());

@@ -1,4 +1,4 @@
-//! A cache of what each node's engine has reported about itself.
+//! A cache of the information that each node's engine has reported.
 
 use std::collections::BTreeMap;
 

@@ -62,8 +62,8 @@ pub(crate) struct Identity {
     pub(crate) request_line: Arc<str>,
     /// Whether the request has added a record to the audit log.
     is_recorded: Arc<AtomicBool>,
-    /// Whether `caller` is a substitute that checks a dry run with fewer rights. Its denials are not
-    /// audited.
+    /// Whether `caller` is a substitute that checks a dry run with fewer rights. Its denials are
+    /// not audited.
     is_probe: bool,
 }
 

@@ -11,14 +11,15 @@ use super::{Context, WRITE_TIMEOUT};
 use crate::{audit, clock};
 
 impl Context {
-    /// Records an action on `object` that no write of this request describes, such as opening a shell.
+    /// Records an action on `object` that no write of this request describes, such as opening a
+    /// shell.
     pub async fn record_audit_entry(&self, kind: AuditKind, object: ObjectId, description: String) {
         let _ = self.spawn_record(kind, Some(object), description).await;
     }
 
     /// Records an action that does not change the state, in the daemon's log, the audit log and the
-    /// history of `object`. It is committed in the background, so that the action also works without
-    /// a leader. In that case, only the daemon's log has it.
+    /// history of `object`. It is committed in the background, so that the action also works
+    /// without a leader. In that case, only the daemon's log has it.
     pub(crate) fn spawn_record(
         &self,
         kind: AuditKind,

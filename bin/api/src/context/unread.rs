@@ -18,7 +18,7 @@ enum Reader {
     /// The user with this token digest.
     User([u8; 32]),
     ReadOnlySocket,
-    /// Administrators who have no user.
+    /// Administrators without a user, such as clients of the local socket.
     Administrator,
 }
 
@@ -33,7 +33,8 @@ impl Default for UnreadResponses {
 }
 
 impl Context {
-    /// Counts a [`Buffered`] response until it has been sent. Other responses are returned unchanged.
+    /// Counts a [`Buffered`] response until it has been sent. Other responses are returned
+    /// unchanged.
     ///
     /// # Errors
     /// 429 if the client has too many unread responses.

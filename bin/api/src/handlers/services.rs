@@ -202,8 +202,8 @@ fn if_any(warnings: Vec<String>) -> Option<Vec<String>> {
     Some(warnings).filter(|warnings| !warnings.is_empty())
 }
 
-/// Converts a spec and adds the request's registry credentials. Host access that the cluster does not
-/// allow also counts as a denial by role.
+/// Converts a spec and adds the request's registry credentials. Host access that the cluster does
+/// not allow also counts as a denial by role.
 fn convert_spec(
     context: &Context,
     json: types::ServiceSpec,

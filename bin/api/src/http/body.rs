@@ -114,7 +114,8 @@ struct ArrayChunks<I> {
 impl<J: Serialize, I: Iterator<Item = serde_json::Result<J>>> ArrayChunks<I> {
     fn next_chunk(&mut self) -> serde_json::Result<Vec<u8>> {
         let Some(mut items) = self.items.take() else { return Ok(Vec::new()) };
-        // Leave space for the last item to exceed `FRAME_BYTES`. Most lists need only a short chunk.
+        // Leave space for the last item to exceed `FRAME_BYTES`. Most lists need only a short
+        // chunk.
         let mut bytes = if self.is_started { Vec::with_capacity(FRAME_BYTES * 2) } else { vec![b'['] };
         while bytes.len() < FRAME_BYTES {
             let Some(item) = items.next() else {

@@ -194,8 +194,8 @@ impl Client {
         Ok(response)
     }
 
-    /// Sends a request whose body is read from `input`. There is no timeout, because the body can be
-    /// of any size.
+    /// Sends a request whose body is read from `input`. There is no timeout, because the body can
+    /// be of any size.
     pub(crate) async fn upload(
         &self,
         method: Method,

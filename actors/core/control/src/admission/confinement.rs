@@ -1,10 +1,10 @@
-//! Removes two defaults from the stacks of deployers, with which a task could receive the traffic of
-//! other stacks:
+//! Removes two defaults from the stacks of deployers, with which a task could receive the traffic
+//! of other stacks:
 //!
-//! - The capability `NET_RAW`, which allows forging ARP messages. Nodes also give tasks that drop it
-//!   by name random NAT ports, so dropping `ALL` is not enough.
-//! - A service's short name in shared networks. `stack deploy` adds it as an alias in every network,
-//!   and many stacks have a `web` or an `api`.
+//! - The capability `NET_RAW`, which allows forging ARP messages. Nodes also give tasks that drop
+//!   it by name random NAT ports, so dropping `ALL` is not enough.
+//! - A service's short name in shared networks. `stack deploy` adds it as an alias in every
+//!   network, and many stacks have a `web` or an `api`.
 
 use std::sync::Arc;
 

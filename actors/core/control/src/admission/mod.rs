@@ -1,7 +1,7 @@
 //! Decides whether a service may be created or changed, and which writes that takes.
 //!
-//! The API, its dry runs and the simulator's clients all call [`admit`]. It takes specs whose fields
-//! are valid by themselves, and applies the rules that depend on the state or on the caller.
+//! The API, its dry runs and the simulator's clients all call [`admit`]. It takes specs whose
+//! fields are valid by themselves, and applies the rules that depend on the state or on the caller.
 //!
 //! A caller that can look up images starts with [`ImageFact::Pending`]. If the request needs a
 //! lookup, `admit` returns [`AdmissionError::NeedsImage`], and the caller repeats the call with the
@@ -178,8 +178,8 @@ impl<'a> Admission<'a> {
         Ok(drops_net_raw)
     }
 
-    /// Records the resolved image in `spec`, if this revision needs it. Returns a warning if the image
-    /// may not be the intended one.
+    /// Records the resolved image in `spec`, if this revision needs it. Returns a warning if the
+    /// image may not be the intended one.
     fn record_image(
         &self,
         base: Option<&ServiceSpec>,
@@ -231,8 +231,8 @@ fn replace_spec(service: &Service, spec: ServiceSpec) -> Vec<Write> {
     [Write::ServiceSpec(service.id, spec)].into_iter().chain(rerun).collect()
 }
 
-/// Returns the write that resumes a paused update, or clears a rollback's status, which clients would
-/// report as their own failure.
+/// Returns the write that resumes a paused update, or clears a rollback's status, which clients
+/// would report as their own failure.
 fn clear_stale_status(service: &Service) -> Option<Write> {
     let state = &service.update.as_ref()?.state;
     (state.is_rollback() || matches!(state, UpdateState::Paused(_)))

@@ -40,7 +40,8 @@ pub struct Update {
     pub spec: ServiceSpec,
     pub base: Base,
     pub refresh: Refresh,
-    /// `false` if the replica count in `spec` is only a default, which an autoscaled service ignores.
+    /// `false` if the replica count in `spec` is only a default, which an autoscaled service
+    /// ignores.
     pub specifies_replicas: bool,
     /// Whether the client has edited the stored spec, as opposed to building one from a stack file.
     pub is_edit: bool,
@@ -99,7 +100,7 @@ impl Caller for Administrator {
     }
 }
 
-/// What a decision needs to know besides the state.
+/// The inputs of a decision other than the state.
 #[derive(Debug, Clone)]
 pub struct Facts {
     pub now: Timestamp,
@@ -108,7 +109,7 @@ pub struct Facts {
     pub image: ImageFact,
 }
 
-/// What is known about the image of the requested spec.
+/// The result of looking up the requested spec's image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ImageFact {
     /// The image has not been looked up yet.

@@ -11,8 +11,8 @@ impl Sequence {
         Self::Deployer { all: state.change_counts().all }
     }
 
-    /// Returns the sequence of an administrator's change that was checked against `state`, or `None`
-    /// if the cluster has no deployer.
+    /// Returns the sequence of an administrator's change that was checked against `state`, or
+    /// `None` if the cluster has no deployer.
     #[must_use]
     pub fn of_administrator(state: &State) -> Option<Self> {
         let by_deployers = state.change_counts().by_deployers;

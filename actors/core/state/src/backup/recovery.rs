@@ -11,7 +11,7 @@ use crate::store::State;
 
 /// Returns the first Raft and discovery index of a cluster that is restored at `now`.
 ///
-/// Nobody knows how far the lost cluster has counted, so the index is the time in microseconds. No
+/// The last index of the lost cluster is unknown, so the index is the time in microseconds. No
 /// cluster commits a million changes per second, which also puts it above the indexes of earlier
 /// restores. It stays below 2^53, the limit of exact numbers in many JSON clients, until 2255.
 #[must_use]

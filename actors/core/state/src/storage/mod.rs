@@ -1,10 +1,11 @@
 //! Keeps tasks on the nodes that hold their volumes.
 //!
-//! [`Storage`](shoal_model::labels::Storage) classifies the mounts of a task. A local named volume *pins* a task to its node if a
-//! single slot owns the volume, or if the task shares it with such an owner. A *pin* records on
-//! which node a service uses a volume, and a *copy* is a volume of that name on one node.
-//! [`requirement`] finds the nodes on which a pinned task may start, and [`pin`] lets a user
-//! override the result. A volume move takes the data to another node together with its pins.
+//! [`Storage`](shoal_model::labels::Storage) classifies the mounts of a task. A local named volume
+//! *pins* a task to its node if a single slot owns the volume, or if the task shares it with such
+//! an owner. A *pin* records on which node a service uses a volume, and a *copy* is a volume of
+//! that name on one node. [`requirement`] finds the nodes on which a pinned task may start, and
+//! [`pin`] lets a user override the result. A volume move takes the data to another node together
+//! with its pins.
 
 mod location;
 mod moves;

@@ -125,8 +125,8 @@ impl State {
         if size > budget.saturating_mul(budgets) { Err(ApplyError::OverBudget(budget)) } else { Ok(()) }
     }
 
-    /// Returns the size of the tasks that the services still lack. Counting them in advance lets the
-    /// orchestrator always create tasks.
+    /// Returns the size of the tasks that the services still lack. Counting them in advance lets
+    /// the orchestrator always create tasks.
     fn reserved_for(&self, services: &BTreeSet<ServiceId>) -> u64 {
         let reserved = services.iter().filter_map(|id| {
             let spec = &self.services.get(id)?.spec;

@@ -41,8 +41,8 @@ impl State {
 }
 
 impl StateBuilder {
-    /// Creates a builder that reuses the objects of `known` if they are unchanged, so that loading a
-    /// similar state needs little additional memory. It does not affect the result.
+    /// Creates a builder that reuses the objects of `known` if they are unchanged, so that loading
+    /// a similar state needs little additional memory. It does not affect the result.
     #[must_use]
     pub fn sharing(known: State) -> Self {
         Self { known, ..Self::default() }

@@ -31,7 +31,7 @@ impl Readers {
 /// The minimum version of a record's readers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Requirement {
-    /// What users call the record, in the singular, such as "this cluster".
+    /// The name of the record in errors, in the singular, such as "this cluster".
     pub subject: &'static str,
     pub since: ShoalVersion,
     pub readers: Readers,
@@ -133,11 +133,12 @@ impl Command {
         versions.fold(ShoalVersion::EARLIEST, Ord::max)
     }
 
-    /// Returns the requirements to pass to [`State::check_versions`] before this command is proposed.
+    /// Returns the requirements to pass to [`State::check_versions`] before this command is
+    /// proposed.
     pub fn requirements(&self, state: &State) -> impl Iterator<Item = Requirement> {
         self.writes.iter().flat_map(move |write| {
-            // Every update of the cluster repeats its minimum version. Checking it again would let a
-            // worker block these updates by reporting an old version.
+            // Every update of the cluster repeats its minimum version. Checking it again would let
+            // a worker block these updates by reporting an old version.
             let is_repeated =
                 |it: &Requirement| matches!(write, Write::Cluster(_)) && it.since <= state.needs;
             let promotion = match write {
@@ -153,7 +154,7 @@ impl Command {
 }
 
 impl State {
-    /// Returns what a node must run to join the cluster or to become a manager.
+    /// Returns the version that a node must run to join the cluster or to become a manager.
     #[must_use]
     pub fn requirement_for(&self, node: NodeId) -> Requirement {
         Requirement { subject: "this cluster", since: self.needs, readers: Readers::Node(node) }

@@ -35,7 +35,8 @@ impl BackupKey {
 pub enum Awaited {
     /// The node has not responded yet.
     Report,
-    /// The node runs this many containers that belong to no known task. A session would remove them.
+    /// The node runs this many containers that belong to no known task. A session would remove
+    /// them.
     Confirmation(usize),
 }
 
@@ -60,15 +61,15 @@ pub struct Recovery {
     pub(crate) held: BTreeSet<ServiceId>,
     /// Tasks that are running according to the state, but not according to their node.
     pub(crate) exited: BTreeSet<TaskId>,
-    /// For each restored or merged node, network and service: its new spec version, and the index of
-    /// its last change in the lost cluster.
+    /// For each restored or merged node, network and service: its new spec version, and the index
+    /// of its last change in the lost cluster.
     pub(crate) versions: BTreeMap<ObjectId, (u64, u64)>,
     /// The index as of which the pins of each volume are known, if it is later than the backup.
     pub(crate) pins: BTreeMap<String, u64>,
 }
 
 impl Recovery {
-    /// Returns what a node is awaited for, if anything.
+    /// Returns the reason that a node gets no session yet, if any.
     #[must_use]
     pub fn awaited(&self, node: NodeId) -> Option<Awaited> {
         self.awaited.get(&node).copied()
@@ -95,7 +96,8 @@ pub enum BackupWrite {
         key: BackupKey,
         replaces: bool,
     },
-    /// Merges a record from a checkpoint with this index. Where objects conflict, the newer one wins.
+    /// Merges a record from a checkpoint with this index. Where objects conflict, the newer one
+    /// wins.
     Merge {
         index: u64,
         record: Record,
@@ -112,7 +114,7 @@ pub enum BackupWrite {
 /// One part of a [`Checkpoint`](crate::backup::Checkpoint).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
-    /// Who has access to the cluster. A restore must not undo a revocation.
+    /// The nodes, tokens and peers that have access. A restore must not undo a revocation.
     Access {
         /// All members, so that a restore also awaits those that joined after the backup.
         nodes: Vec<NodeId>,

@@ -1,7 +1,7 @@
 //! The parts of the state that belong to one feature, with the writes that change them.
 //!
-//! A table knows nothing about the rest of the state. The module with the same name at the top level
-//! has the logic that does, and re-exports the table's types.
+//! A table knows nothing about the rest of the state. The module with the same name at the top
+//! level has the logic that does, and re-exports the table's types.
 
 pub(crate) mod auth;
 pub(crate) mod backup;

@@ -89,7 +89,8 @@ fn root(number: u8) -> NextRoot {
     NextRoot { digest: [number; 32], ca, cross_signed: vec![], tokens }
 }
 
-/// Returns the state of a cluster with root CA 1, and with `nodes` nodes that have not reported yet.
+/// Returns the state of a cluster with root CA 1, and with `nodes` nodes that have not reported
+/// yet.
 #[must_use]
 pub fn state_with_root(nodes: u128) -> State {
     let (mut record, first) = (cluster_record(&[]), root(1));

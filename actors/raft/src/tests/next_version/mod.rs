@@ -96,7 +96,8 @@ async fn new_field_is_rejected_until_all_of_its_readers_are_upgraded() {
     }
     assert_eq!(gate(&extended, &[UPGRADED, 1, 2, 3]), Ok(()), "workers do not read this record");
 
-    // A follower may not know every version. The old leader still commits nothing that it cannot read.
+    // A follower may not know every version. The old leader still commits nothing that it cannot
+    // read.
     assert!(forward(2, &extended).await.is_err());
     leader.read_index().await.unwrap();
     assert!(leader.state().node(id(5)).is_some());

@@ -12,7 +12,8 @@ pub(super) const VERSION: ShoalVersion = ShoalVersion::from_number(ShoalVersion:
 /// outside, so this module writes the tag itself.
 const NODE_REMOVE_V2: u32 = 250;
 
-/// The fields of a [`Command`] up to its first write: term, time, preconditions and number of writes.
+/// The fields of a [`Command`] up to its first write: term, time, preconditions and number of
+/// writes.
 type Head = (Option<u64>, Timestamp, Vec<Expect>, usize);
 
 /// A write as the next version handles it in memory.
