@@ -1,11 +1,12 @@
 //! Decides which tasks receive traffic, and under which hostname.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use shoal_faults::{Bug, is_injected};
 use shoal_model::labels::allows_domain_aliases;
 use shoal_model::template::{Expansion, NodeAttributes};
-use shoal_model::{Node, NodeState, Task, TaskId, TaskNetwork, TaskState};
+use shoal_model::{Node, NodeState, ServiceId, Task, TaskId, TaskNetwork, TaskState};
 
 use crate::store::State;
 
@@ -70,4 +71,23 @@ fn default_hostname(task: &Task) -> Option<&str> {
 #[must_use]
 pub fn is_chosen_by_node(template: &str) -> bool {
     template.split(".Node").skip(1).any(|field| !field.starts_with(".ID"))
+}
+
+/// Keeps the tasks that a proxy which polls the task list should send requests to.
+///
+/// These are the tasks that receive traffic. If a service has none, its tasks on down nodes stay:
+/// the proxy has no alternative, and would otherwise notice the node's return only at its next poll.
+pub fn retain_for_proxy(state: &State, tasks: &mut Vec<Arc<Task>>) {
+    let is_served = |task: &Task| {
+        task.node_id.and_then(|id| state.node(id)).is_some_and(|node| receives_traffic(state, task, node))
+    };
+    let is_last_resort = |task: &Task| {
+        let is_withheld = state.rollout(task.service_id).is_some_and(|rollout| rollout.withholds(task));
+        task.is_live() && task.is_running_healthy() && !is_withheld
+    };
+    let served: BTreeSet<ServiceId> =
+        tasks.iter().filter(|task| is_served(task)).map(|task| task.service_id).collect();
+    tasks.retain(
+        |task| if served.contains(&task.service_id) { is_served(task) } else { is_last_resort(task) },
+    );
 }

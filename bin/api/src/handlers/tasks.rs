@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use hyper::StatusCode;
+use hyper::header::USER_AGENT;
+use hyper::{HeaderMap, StatusCode};
 use shoal_control::orchestrator::outdated;
 use shoal_model::{Service, ServiceId, Task, TaskState, has_latest_spec};
 use shoal_state::store::State;
+use shoal_state::traffic::retain_for_proxy;
 
 use super::{nodes, services};
 use crate::access::redact;
@@ -31,13 +33,27 @@ pub fn resolve(state: &State, wanted: &str) -> Result<Arc<Task>, HttpError> {
     }
 }
 
+/// Returns whether the client sends requests to every running task that it lists. No field can
+/// exclude a task without misleading other clients: Prometheus scrapes the same addresses, and the
+/// Docker CLI shows the same states.
+fn is_proxy(headers: &HeaderMap) -> bool {
+    headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Traefik"))
+}
+
 /// `GET /tasks`
-pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn list(
+    context: &Context,
+    query: &Query,
+    headers: &HeaderMap,
+) -> Result<HttpResponse, HttpError> {
     let filters = query.filters(&FILTERS)?;
     let snapshot = context.read().await?;
     let wanted = TaskFilter::read(context, &snapshot.state, &filters)?;
     let mut tasks = wanted.candidates(&snapshot.state);
     tasks.retain(|task| wanted.fits(context, &snapshot.state, task));
+    if is_proxy(headers) {
+        retain_for_proxy(&snapshot.state, &mut tasks);
+    }
     tasks.sort_by_key(|task| task.service_id);
     let (state, specs, context) = (snapshot.state.clone(), SpecCache::default(), context.clone());
     let tasks = tasks

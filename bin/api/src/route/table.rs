@@ -138,7 +138,7 @@ fn object_routes(routes: Routes) -> Routes {
                 services::update(&c.context, c.path.id(), &c.query, &c.headers, &c.body).await
             }),
         )
-        .route("/tasks", get(async |c: Call| tasks::list(&c.context, &c.query).await))
+        .route("/tasks", get(async |c: Call| tasks::list(&c.context, &c.query, &c.headers).await))
         .route("/tasks/{id}", get(async |c: Call| tasks::inspect(&c.context, c.path.id()).await))
         .route("/shoal/v1/schedules", get(async |c: Call| schedules::list(&c.context, &c.query).await));
     let routes = content_routes(routes, "/secrets", ContentKind::Secret);

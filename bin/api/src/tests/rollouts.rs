@@ -189,3 +189,27 @@ async fn docker_cli_exits_at_promotion_step_and_can_promote() {
     assert!(output.status.success(), "{output:?}");
     assert_eq!(stage(&fake), Some(RolloutStage::Promoted));
 }
+
+#[tokio::test]
+async fn traefik_lists_only_tasks_that_should_get_traffic() {
+    let (fake, server) = failures::cluster().await;
+    let mut spec = failures::spec("web", &json!({}));
+    spec["Mode"] = json!({"Global": {}});
+    assert_eq!(failures::create(&server, &spec).await.status, 201);
+    let counts = async || {
+        let proxy = server.request_with("GET", "/tasks", "User-Agent: Traefik 3.7.0\r\n", "").await;
+        let other = server.call("GET", "/tasks", "").await;
+        [proxy, other].map(|reply| reply.json().as_array().unwrap().len())
+    };
+    assert_eq!(counts().await, [2, 2]);
+    fake.apply(vec![failures::down(failures::OTHER)]);
+    assert_eq!(counts().await, [1, 2]);
+    fake.apply(vec![failures::down(super::fake::OWN)]);
+    assert_eq!(counts().await, [2, 2], "expected the tasks on down nodes if there are no others");
+
+    let service = fake.now().service_named("web").unwrap().clone();
+    let (revision, stage) = (service.task_spec_version, RolloutStage::BlueLive { promoted: false });
+    let rollout = Rollout { old_from: 0, old_until: revision, revision, stage };
+    fake.apply(vec![Write::Rollout(service.id, Some(rollout))]);
+    assert_eq!(counts().await, [0, 2], "expected no task of the unpromoted revision");
+}

@@ -20,4 +20,4 @@ pub use local_routes::{Exclusions, LocalRoutes};
 pub use peer_monitor::{PROBE_ROUND, PeerMonitor};
 pub use route_changes::{RouteChange, RoutePatch, Routes};
 pub use route_table::{DirtyRoutes, RouteTable};
-pub use routes::{Options, Route, RouteNetwork, RouteOwner, hostname_warning};
+pub use routes::{Options, Route, RouteNetwork, RouteOwner, hostname_warning, is_behind_traefik};

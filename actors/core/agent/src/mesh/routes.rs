@@ -300,7 +300,8 @@ fn networks(state: &State, service: &Service) -> Vec<RouteNetwork> {
 
 /// Returns whether Traefik sends requests to the addresses of the service's tasks. Its Swarm
 /// provider needs at least a label with the port. With `lbswarm`, it uses the virtual IP instead.
-fn is_behind_traefik(labels: &BTreeMap<String, String>) -> bool {
+#[must_use]
+pub fn is_behind_traefik(labels: &BTreeMap<String, String>) -> bool {
     let is = |key: &str, value: &str| labels.get(key).is_some_and(|it| it.eq_ignore_ascii_case(value));
     labels.keys().any(|key| key.starts_with("traefik."))
         && !is("traefik.enable", "false")

@@ -90,6 +90,7 @@ impl<'a> Admission<'a> {
         let image_warning = self.record_image(None, &mut spec, Refresh::Always)?;
         let warnings = [
             warnings::first_run(&spec, self.facts.now),
+            warnings::traefik(self.state, None, &spec),
             warnings::short_name(&requested, &spec),
             image_warning,
         ];
@@ -117,6 +118,7 @@ impl<'a> Admission<'a> {
         rules::check_strategy(service, &spec)?;
         let warnings = [
             warnings::autoscale_range(&spec),
+            warnings::traefik(self.state, Some(old), &spec),
             image_warning,
             warnings::net_raw(old).filter(|_| drops_net_raw && update.is_edit),
             warnings::short_name(&requested, &spec),

@@ -258,3 +258,28 @@ fn only_services_of_deployers_drop_raw_sockets() {
     };
     assert!(drops_net_raw(&Deployer(Ok(()))) && !drops_net_raw(&Administrator));
 }
+
+#[test]
+fn traefik_warning_is_given_once_and_only_if_the_label_helps() {
+    let network = shoal_model::NetworkId::from_u128(1);
+    let attachment = shoal_model::NetworkAttachment::new(network, Vec::new());
+    let proxied = |labels: &[(&str, &str)]| {
+        let mut spec = labeled("traefik.enable", "true", spec("app:1"));
+        spec.labels.extend(labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())));
+        Arc::make_mut(&mut spec.task).networks = vec![attachment.clone()];
+        spec
+    };
+    let (mut state, plain) = (State::default(), proxied(&[]));
+    assert_eq!(warnings::traefik(&state, None, &plain), None, "one node cannot fail over");
+    let node = |id| shoal_model::Node { id: shoal_model::NodeId::from_u128(id), ..Default::default() };
+    apply(&mut state, Vec::new(), [1, 2].map(|id| Write::NodeCreate(Box::new(node(id)))).into());
+    assert!(warnings::traefik(&state, None, &plain).unwrap().contains("traefik.swarm.lbswarm=true"));
+    assert_eq!(warnings::traefik(&state, Some(&plain), &plain), None);
+    let blue_green = proxied(&[("shoal.update.strategy", "blue-green")]);
+    assert!(warnings::traefik(&state, Some(&plain), &blue_green).unwrap().contains("a promotion"));
+    let single = ServiceSpec { mode: ServiceMode::Replicated { replicas: 1 }, ..plain };
+    let sticky = proxied(&[("traefik.http.services.web.loadbalancer.sticky.cookie", "true")]);
+    for spec in [single, sticky, proxied(&[("traefik.swarm.lbswarm", "true")])] {
+        assert_eq!(warnings::traefik(&state, None, &spec), None, "{:?}", spec.labels);
+    }
+}

@@ -1,10 +1,10 @@
 //! Warnings about an admitted spec.
 
-use shoal_agent::mesh::hostname_warning;
+use shoal_agent::mesh::{hostname_warning, is_behind_traefik};
 use shoal_model::labels::{
-    SCALE, ScaleOptions, container_label_warning, rollout_label_warning, start_first_warning,
+    SCALE, ScaleOptions, Strategy, container_label_warning, rollout_label_warning, start_first_warning,
 };
-use shoal_model::{ServiceSpec, TaskSpec, Timestamp};
+use shoal_model::{EndpointMode, ServiceSpec, TaskSpec, Timestamp};
 use shoal_state::store::State;
 
 use super::confinement;
@@ -62,4 +62,33 @@ pub(super) fn net_raw(old: &ServiceSpec) -> Option<String> {
          `shoal service update --cap-add NET_RAW`"
             .to_owned()
     })
+}
+
+/// Returns a warning if Traefik's polling interval delays a switch of traffic that the service
+/// relies on. It is not repeated for a service that already had it with the spec `old`.
+pub(super) fn traefik(state: &State, old: Option<&ServiceSpec>, spec: &ServiceSpec) -> Option<String> {
+    let event = delayed_by_traefik(state, spec)?;
+    (old.and_then(|old| delayed_by_traefik(state, old)) != Some(event)).then(|| {
+        format!(
+            "Traefik polls the task list every 15 s by default, and sends requests to the previous tasks \
+             for that long after {event}: add the label traefik.swarm.lbswarm=true (Traefik 2: \
+             traefik.docker.lbswarm=true) to switch at once"
+        )
+    })
+}
+
+fn delayed_by_traefik(state: &State, spec: &ServiceSpec) -> Option<&'static str> {
+    // The label needs a virtual IP and breaks sticky sessions. Traefik's dashboard uses no task.
+    let is_exempt = |(key, value): (&String, &String)| {
+        key.starts_with("traefik.") && (key.contains(".sticky") || value == "api@internal")
+    };
+    let has_virtual_ip = spec.endpoint.mode != EndpointMode::Dnsrr && !spec.task.networks.is_empty();
+    if !is_behind_traefik(&spec.labels) || !has_virtual_ip || spec.labels.iter().any(is_exempt) {
+        return None;
+    }
+    if spec.settings().rollout().strategy == Strategy::BlueGreen {
+        return Some("a promotion, a rollback or a node failure");
+    }
+    let can_fail_over = spec.mode.slots().is_none_or(|slots| slots > 1) && state.nodes().nth(1).is_some();
+    can_fail_over.then_some("a node failure")
 }
