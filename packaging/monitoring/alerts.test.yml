@@ -212,7 +212,7 @@ tests:
       - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
-          - {labels: '{alertname="ShoalPortUnavailable", job="shoal", instance="h1", service="web", port="80"}', value: 1}
+          - {labels: '{alertname="ShoalPortUnavailable", job="shoal", instance="h1", service="web"}', value: 1}
           - {labels: '{alertname="ShoalConnectionsRefused", job="shoal", service="web"}', value: 1}
           - {labels: '{alertname="ShoalOverlayUnready", job="shoal", instance="h1"}', value: 1}
           - {labels: '{alertname="ShoalPeerDatacenterDown", job="shoal", datacenter="east"}', value: 1}

@@ -138,13 +138,13 @@ groups:
           summary: "Tasks on {{ $labels.instance }} keep failing"
           description: "`shoal node ps` shows the tasks and their errors."
       - alert: ShoalPortUnavailable
-        expr: shoal_mesh_port_unavailable == 1
+        expr: count by (job, instance, service) (shoal_mesh_port_unavailable == 1)
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} cannot listen on port {{ $labels.port }} of {{ $labels.service }}"
-          description: "`shoal port ls` on the node shows the cause."
+          summary: "{{ $labels.instance }} cannot serve {{ $value }} of the ports of {{ $labels.service }}"
+          description: "`shoal service ps` shows the port and the cause."
       - alert: ShoalConnectionsRefused
         expr: sum by (job, service) (rate(shoal_mesh_refused_total[2m])) > 0
         for: 5m

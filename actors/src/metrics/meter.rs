@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use shoal_agent::metrics_cache::{NodeMetrics, REPORT_ITEMS_MAX};
+use shoal_agent::port_errors::PortError;
 use shoal_model::Metric;
+use shoal_net::mesh::PortStats;
 
 use super::disk_watch::DiskWatch;
 use super::sampler::Sampler;
@@ -33,6 +35,18 @@ impl MetricsReader {
             Self::Callback(node_metrics) => node_metrics(running),
         }
     }
+}
+
+/// Summarizes the ports that this node cannot serve.
+#[must_use]
+pub fn port_errors(ports: &[PortStats]) -> Vec<PortError> {
+    PortError::summarize(ports.iter().filter(|port| !port.error.is_empty()).map(|port| PortError {
+        service: port.service.clone(),
+        protocol: port.protocol,
+        port: port.published,
+        more: 0,
+        cause: port.error.clone(),
+    }))
 }
 
 /// Measures this host by reading `/proc` and `/sys`.
@@ -92,6 +106,12 @@ impl HostReader {
         }
         let tasks = tasks.into_iter().take(REPORT_ITEMS_MAX).collect();
         let node = node.with(Metric::Disk, self.disks.check().unwrap_or(f32::NAN));
-        Some(NodeMetrics { node, tasks, traffic, ..NodeMetrics::default() })
+        Some(NodeMetrics {
+            node,
+            tasks,
+            traffic,
+            port_errors: port_errors(&stats.ports),
+            ..NodeMetrics::default()
+        })
     }
 }

@@ -24,8 +24,8 @@ use shoal_model::{NodeId, Timestamp};
 
 use crate::metrics::history::History;
 
-pub use meter::MetricsCallback;
 pub(crate) use meter::{HostReader, MetricsReader};
+pub use meter::{MetricsCallback, port_errors};
 pub(crate) use reader::HistoryReader;
 pub(crate) use recorder::{Recorder, until_next};
 

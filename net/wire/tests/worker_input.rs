@@ -99,6 +99,7 @@ fn every_field_from_a_worker_is_listed_in_worker_input_doc() {
         ("Input", names::<v1::InputRequest>()),
         ("Metrics", names::<v1::NodeMetrics>()),
         ("Metrics", names::<Alert>()),
+        ("Metrics", names::<shoal_agent::port_errors::PortError>()),
         ("History", names::<shoal_agent::metrics::Point>()),
         ("Wake", names::<v1::WakeRequest>()),
         ("PeerStatus", names::<v1::PeerStatus>()),

@@ -170,7 +170,7 @@ impl Clients {
             Some(Fault::Absurd) => Sample::default().with(Metric::Disk, f32::MAX),
             None => Sample::default().with(Metric::Disk, if host == FILLING_HOST { filled } else { 0.4 }),
         };
-        Some(NodeMetrics { node, tasks: tasks.into_iter().collect(), traffic, alerts: Vec::new() })
+        Some(NodeMetrics { node, tasks: tasks.into_iter().collect(), traffic, ..NodeMetrics::default() })
     }
 }
 

@@ -138,6 +138,10 @@ fn check_while_port_in_use(cluster: &Cluster<'_>) -> Result<()> {
     }
     let line = port_row(cluster, 2, "web")?;
     ensure_contains(&line, "port 8080 of this host: Address already in use")?;
+    super::eventually("the service to show the port's problem", || {
+        let tasks = cluster.docker(1, &["service", "ps", "--no-trunc", "web"])?;
+        ensure_contains(&tasks, "cannot serve port 8080/tcp on node h2")
+    })?;
     let stats = load(cluster, CLIENT, &own, &["requests=1", "each"])?;
     ensure!(
         !stats["servers"].to_string().contains("task "),

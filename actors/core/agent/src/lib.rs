@@ -5,7 +5,8 @@
 //!   containers.
 //! - [`mesh`], [`overlay`], [`dns`] and [`feed`]: the routing mesh, overlay networks and service
 //!   discovery.
-//! - [`metrics`], [`alerts`] and [`doctor`]: measurements, and the problems that they reveal.
+//! - [`metrics`], [`alerts`], [`port_errors`] and [`doctor`]: measurements, and the problems that
+//!   they reveal.
 //! - [`node_lifecycle`]: promotion, demotion and certificate renewal.
 
 #![forbid(unsafe_code)]
@@ -22,4 +23,5 @@ pub mod metrics;
 pub mod metrics_cache;
 pub mod node_lifecycle;
 pub mod overlay;
+pub mod port_errors;
 pub mod task;

@@ -1,6 +1,7 @@
 //! A manager's cache of the latest metrics from each node, and their aggregation per service.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -14,6 +15,7 @@ use shoal_state::store::State;
 
 use crate::alerts::{Alert, AlertId};
 use crate::metrics::{SAMPLE_INTERVAL, Sample, Subject};
+use crate::port_errors::{PortError, PortProblem};
 
 /// Maximum number of entries in each list of a report: tasks, service traffic and alerts.
 pub const REPORT_ITEMS_MAX: usize = 2_000;
@@ -43,6 +45,8 @@ pub struct NodeMetrics {
     pub traffic: Vec<(String, Sample)>,
     /// Alerts that the node derived from its metrics history.
     pub alerts: Vec<Alert>,
+    /// The published ports that this node cannot serve.
+    pub port_errors: Vec<PortError>,
 }
 
 impl NodeMetrics {
@@ -56,10 +60,10 @@ impl NodeMetrics {
     }
 }
 
-/// Cache of the latest metrics report from each node.
+/// Cache of the latest metrics report from each node. Clones share the reports.
 #[derive(Debug, Clone, Default)]
 pub struct MetricsCache {
-    nodes: BTreeMap<NodeId, (Timestamp, NodeMetrics)>,
+    nodes: BTreeMap<NodeId, (Timestamp, Arc<NodeMetrics>)>,
 }
 
 /// Accumulates metrics across nodes and tasks.
@@ -146,7 +150,7 @@ fn has_just_exited(task: &Task, is_job: bool, now: Timestamp) -> bool {
 impl MetricsCache {
     /// Stores a node's report. Returns `false` and discards it if it is oversized, has implausible
     /// values or repeats an alert.
-    pub fn take(&mut self, node: NodeId, metrics: NodeMetrics, now: Timestamp) -> bool {
+    pub fn take(&mut self, node: NodeId, mut metrics: NodeMetrics, now: Timestamp) -> bool {
         let mut samples = metrics.tasks.iter().map(|(_, sample)| sample);
         let mut traffic = metrics.traffic.iter().map(|(_, sample)| sample);
         let lengths = [metrics.tasks.len(), metrics.traffic.len(), metrics.alerts.len()];
@@ -155,7 +159,8 @@ impl MetricsCache {
             lengths.iter().all(|length| *length <= REPORT_ITEMS_MAX) && alerts.len() == metrics.alerts.len();
         let is_taken = is_short && is_sane(&metrics.node) && samples.all(is_sane) && traffic.all(is_sane);
         if is_taken {
-            self.nodes.insert(node, (now, metrics));
+            metrics.port_errors = PortError::summarize(metrics.port_errors);
+            self.nodes.insert(node, (now, Arc::new(metrics)));
         }
         is_taken
     }
@@ -192,6 +197,16 @@ impl MetricsCache {
             .iter()
             .flat_map(|(node, (_, metrics))| metrics.alerts.iter().map(move |alert| (*node, alert)));
         all.filter_map(|(node, alert)| named(state, own, node, alert)).collect()
+    }
+
+    /// Returns the problem of each service that has a port which some node cannot serve.
+    #[must_use]
+    pub fn port_problems(&self, state: &State) -> BTreeMap<ServiceId, PortProblem> {
+        let reports = self
+            .nodes
+            .iter()
+            .flat_map(|(node, (_, metrics))| metrics.port_errors.iter().map(move |error| (*node, error)));
+        PortProblem::collect(state, reports)
     }
 
     /// Returns the total traffic of a service's running tasks. Returns an empty sample if one of
@@ -271,8 +286,6 @@ impl MetricsCache {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use shoal_model::labels::SILENCE;
     use shoal_model::{
         EndpointSpec, Node, NodeStatus, PortConfig, ServiceMode, ServiceSpec, Slot, TaskSpec, TaskStatus,

@@ -9,6 +9,8 @@ responses! {
         pub ports: Vec<PublishedPort>,
         /// The cluster containers that publish ports, on any node. Empty on a worker.
         pub containers: Vec<Container>,
+        /// One message for each service with a port that some node cannot serve. Empty on a worker.
+        pub problems: Vec<String>,
         /// Connection requests from other nodes for local tasks.
         #[serde(rename = "ServedForOthers")]
         pub peer_connections: u64,

@@ -28,7 +28,7 @@ pub(crate) struct ListedTask {
     #[serde(rename = "Spec", serialize_with = "shared")]
     spec: Arc<RawValue>,
     #[serde(flatten)]
-    rest: types::Task,
+    pub(crate) rest: types::Task,
 }
 
 fn shared<S: Serializer>(value: &Arc<RawValue>, serializer: S) -> Result<S::Ok, S::Error> {

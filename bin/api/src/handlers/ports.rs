@@ -2,11 +2,14 @@
 //! containers.
 
 use hyper::StatusCode;
+use shoal_actors::metrics::port_errors;
+use shoal_agent::metrics_cache::NodeMetrics;
 use shoal_api_types::v1;
 use shoal_model::Protocol;
 use shoal_model::labels::format_bind_address;
 use shoal_net::mesh::PortStats;
 
+use crate::clock;
 use crate::context::Context;
 use crate::http::body::{self, HttpResponse};
 use crate::http::query::Query;
@@ -24,12 +27,31 @@ pub(crate) fn list(context: &Context, query: &Query) -> HttpResponse {
     });
     let found = v1::PublishedPorts {
         containers: containers.unwrap_or_default(),
+        problems: problems(context, &stats.ports, wanted),
         ports: stats.ports.iter().filter(of).map(port).collect(),
         peer_connections: stats.served,
         rejected_peer_connections: stats.served_rejected,
         aborted_connections: stats.cut,
     };
     body::json(StatusCode::OK, &found)
+}
+
+fn problems(context: &Context, own_ports: &[PortStats], wanted: Option<&str>) -> Vec<String> {
+    let (Ok(state), Some(own)) = (context.api.state(), context.api.local().node_id) else {
+        return Vec::new();
+    };
+    // This node's last report may be older than a port that was just published.
+    let mut cache = context.api.node_metrics();
+    cache.take(
+        own,
+        NodeMetrics { port_errors: port_errors(own_ports), ..NodeMetrics::default() },
+        clock::now(),
+    );
+    let messages = cache.port_problems(&state).into_iter().filter_map(|(id, problem)| {
+        let name = &state.service(id)?.spec.name;
+        wanted.is_none_or(|wanted| wanted == name.as_str()).then(|| format!("{name} {problem}"))
+    });
+    messages.collect()
 }
 
 fn port(port: &PortStats) -> v1::PublishedPort {

@@ -1,10 +1,12 @@
 //! `/tasks`
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use hyper::header::USER_AGENT;
 use hyper::{HeaderMap, StatusCode};
+use shoal_agent::port_errors::PortProblem;
+use shoal_api_types as types;
 use shoal_control::orchestrator::outdated;
 use shoal_model::{Service, ServiceId, Task, TaskState, has_latest_spec};
 use shoal_state::store::State;
@@ -56,9 +58,14 @@ pub(crate) async fn list(
     }
     tasks.sort_by_key(|task| task.service_id);
     let (state, specs, context) = (snapshot.state.clone(), SpecCache::default(), context.clone());
-    let tasks = tasks
-        .into_iter()
-        .map(move |task| specs.task_json(&task, &state, redact::is_task_hidden(&context, &state, &task)));
+    let problems = context.api.node_metrics().port_problems(&state);
+    let tasks = tasks.into_iter().map(move |task| {
+        let listed = specs.task_json(&task, &state, redact::is_task_hidden(&context, &state, &task));
+        listed.map(|mut listed| {
+            add_port_problem(&mut listed.rest, &task, &problems);
+            listed
+        })
+    });
     Ok(snapshot.mark(body::try_list(tasks)))
 }
 
@@ -67,11 +74,24 @@ pub(crate) async fn inspect(context: &Context, id: &str) -> Result<HttpResponse,
     let snapshot = context.read().await?;
     let task = resolve(&snapshot.state, id)?;
     let mut json = task_json(&task, &snapshot.state);
+    add_port_problem(&mut json, &task, &context.api.node_metrics().port_problems(&snapshot.state));
     if redact::is_task_hidden(context, &snapshot.state, &task) {
         json.labels.iter_mut().for_each(convert::redact::labels);
         json.spec.iter_mut().for_each(convert::redact::task_spec);
     }
     Ok(snapshot.mark(body::json(StatusCode::OK, &json)))
+}
+
+/// Adds the service's port problem to the error of a running task. Docker's API has no such field
+/// for a service, and its clients display this one without treating the task as failed.
+fn add_port_problem(json: &mut types::Task, task: &Task, problems: &BTreeMap<ServiceId, PortProblem>) {
+    if let (Some(problem), Some(status)) = (problems.get(&task.service_id), &mut json.status)
+        && task.is_live()
+        && task.status.state == TaskState::Running
+    {
+        let text = format!("{problem}; run `shoal doctor` for a remedy");
+        status.err = Some(convert::join_reasons([status.err.as_deref(), Some(text.as_str())]));
+    }
 }
 
 /// Task list filters, with service and node names resolved to IDs.

@@ -98,6 +98,12 @@ pub fn problems(
             add_problem(severity, About::Service(service.spec.name.clone()), service.id.to_string(), text);
         }
     }
+    for (id, problem) in cache.port_problems(state) {
+        let Some(service) = state.service(id) else { continue };
+        let severity = if problem.is_everywhere(state) { Severity::Critical } else { Severity::Warning };
+        let about = About::Service(service.spec.name.clone());
+        add_problem(severity, about, format!("{id}-ports"), problem.to_string());
+    }
     for container in state.containers().filter(|container| !container.message.is_empty()) {
         let (about, text) =
             (About::Container(container.name.clone()), format!("is waiting: {}", container.message));

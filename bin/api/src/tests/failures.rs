@@ -202,3 +202,21 @@ async fn task_stop_emits_one_event_and_volume_report_emits_none() {
     fake.apply(stop(second, "its service was updated", true));
     assert_eq!(event(&mut events).await["Actor"]["Attributes"]["name"], "web.2");
 }
+
+#[tokio::test]
+async fn port_that_a_node_cannot_serve_is_a_problem_of_the_service() {
+    let (fake, server) = cluster().await;
+    let mut web = spec("web", &json!({}));
+    web["EndpointSpec"] = json!({"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]});
+    assert_eq!(create(&server, &web).await.status, 201);
+    for (port, is_published) in [(8080, true), (9090, false)] {
+        let (service, cause) = ("web".to_owned(), "in use".to_owned());
+        let error = shoal_agent::port_errors::PortError { service, port, cause, ..Default::default() };
+        fake.faults(|faults| faults.port_errors = vec![error]);
+        let expected = format!("cannot serve port {port}/tcp on node host1: in use");
+        for path in ["/tasks", "/shoal/v1/overview"] {
+            let body = server.call("GET", path, "").await.json().to_string();
+            assert_eq!(body.contains(&expected), is_published, "{path}: {body}");
+        }
+    }
+}

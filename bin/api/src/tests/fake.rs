@@ -29,6 +29,8 @@ use tokio::sync::{Barrier, broadcast, watch};
 #[derive(Debug, Clone, Default)]
 pub(super) struct Faults {
     pub(super) is_disk_full: bool,
+    /// The ports that this node reports as not served.
+    pub(super) port_errors: Vec<shoal_agent::port_errors::PortError>,
     /// Writes fail for lack of a leader.
     pub(super) no_leader: bool,
     /// Writes never return.
@@ -465,7 +467,12 @@ impl MonitoringApi for Fake {
         let sample =
             Sample::default().with(Metric::Cpu, 0.5).with(Metric::Memory, 1e9).with(Metric::Disk, disk);
         let tasks = self.now().tasks().map(|task| (task.id, sample)).collect();
-        cache.take(OWN, NodeMetrics { node: sample, tasks, ..NodeMetrics::default() }, Timestamp(0));
+        let port_errors = self.inner.lock().faults.port_errors.clone();
+        cache.take(
+            OWN,
+            NodeMetrics { node: sample, tasks, port_errors, ..NodeMetrics::default() },
+            Timestamp(0),
+        );
         cache
     }
 

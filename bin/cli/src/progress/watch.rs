@@ -164,8 +164,8 @@ impl<'a> Watch<'a> {
                         self.give_up(&view)?;
                     } else if self.is_stable(goal, &mut converged_at).await {
                         if matches!(goal, Goal::Stable | Goal::Reached) {
-                            for problem in port_errors(self.client, self.name).await {
-                                self.draw.print_above(&format!("warning: {}: {problem}", self.name));
+                            for problem in port_problems(self.client, self.name).await {
+                                self.draw.print_above(&format!("warning: {problem}"));
                             }
                         }
                         if matches!(goal, Goal::Stable | Goal::RolledBack) {
@@ -358,20 +358,11 @@ pub(crate) fn is_transient(error: &ClientError) -> bool {
     }
 }
 
-/// Returns the errors of a service's published ports on the connected node. Empty if the request
-/// fails.
-async fn port_errors(client: &Client, service: &str) -> Vec<String> {
+/// Returns the problems of a service's published ports on all nodes. Empty if the request fails.
+async fn port_problems(client: &Client, service: &str) -> Vec<String> {
     let path = format!("/shoal/v1/ports?service={}", encode(service));
-    let PublishedPorts { ports, .. } = client.get_as(&path).await.unwrap_or_default();
-    let failed = ports.iter().filter(|port| !port.error.is_empty());
-    failed
-        .map(|port| {
-            format!(
-                "port {}/{} is unavailable on this node: {}",
-                port.published_port, port.protocol, port.error
-            )
-        })
-        .collect()
+    let PublishedPorts { problems, .. } = client.get_as(&path).await.unwrap_or_default();
+    problems
 }
 
 #[cfg(test)]

@@ -33,6 +33,13 @@ pub(crate) fn metrics() -> NodeMetrics {
         tasks: vec![(TaskId::from_u128(7), sample)],
         traffic: vec![("web".into(), sample)],
         alerts: vec![alert],
+        port_errors: vec![shoal_agent::port_errors::PortError {
+            service: "web".into(),
+            protocol: Protocol::Udp,
+            port: 53,
+            more: 2,
+            cause: "in use".into(),
+        }],
     }
 }
 

@@ -79,6 +79,9 @@ fn header(visit: &Visit, service: &Service) -> Page {
     if let Some(message) = update_message(&visit.state, service) {
         page.block("update", message);
     }
+    if let Some(problem) = visit.context.api.node_metrics().port_problems(&visit.state).get(&service.id) {
+        page.block("port-problem", alert(Tone::Warning, markup!("The service {}", problem.to_string())));
+    }
     page
 }
 
