@@ -535,7 +535,8 @@ fn rejections(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(network(&["--subnet", "10.9.0.0/16", "one"])?.ok(), "expected network `one` to be created");
     rejected(&["--subnet", "10.9.8.0/24", "two"], "overlaps with network 'one'")?;
     rejected(&["one"], "network with name one already exists")?;
-    rejected(&["--subnet", "10.77.0.0/24", "hosts"], "overlaps with node")?;
+    ensure!(network(&["--subnet", "10.77.0.0/24", "hosts"])?.ok(), "the hosts' subnet was rejected");
+    cluster.docker(1, &["network", "rm", "hosts"])?;
     rejected(&["--subnet", "10.8.0.0/31", "tiny"], "IPAM.Config")?;
     create(&cluster, "web", 1, &["--network", "one"])?;
     let kept = cluster.docker_fails(1, &["network", "rm", "one"])?;

@@ -145,7 +145,7 @@ async fn invalid_network_specs_are_rejected_by_field() {
     }
     let node = json!({"Name": "n", "Driver": "overlay", "IPAM": {"Config": [{"Subnet": "10.1.1.0/24"}]}});
     let reply = create(&server, &node).await;
-    assert!(reply.status == 400 && reply.message().contains("overlaps with node"), "{reply:?}");
+    assert_eq!(reply.status, 201, "a subnet may contain the address of a node: {reply:?}");
 }
 
 #[tokio::test]

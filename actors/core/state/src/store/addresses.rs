@@ -53,28 +53,24 @@ fn first_free(pool: Ipv4Net, size: u8, taken: &[IpNet]) -> Option<Ipv4Net> {
 }
 
 impl State {
-    /// Describes a network or node whose addresses overlap `subnet`, for error messages.
+    /// Describes a network whose addresses overlap `subnet`, for error messages.
     fn conflict(&self, subnet: IpNet) -> Option<String> {
         let network =
             self.networks().find(|it| it.spec.pools.iter().any(|pool| overlap(pool.subnet, subnet)));
-        network.map(|network| format!("network '{}'", network.spec.name)).or_else(|| {
-            let (node, _) = self.node_addresses().find(|(_, address)| subnet.contains(address))?;
-            Some(format!("node {node}"))
-        })
+        network.map(|network| format!("network '{}'", network.spec.name))
     }
 
-    fn node_addresses(&self) -> impl Iterator<Item = (NodeId, IpAddr)> {
-        self.nodes().filter_map(|node| {
-            Some((node.id, node.description.as_ref()?.addr.parse::<SocketAddr>().ok()?.ip()))
-        })
+    fn node_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.nodes().filter_map(|node| Some(node.description.as_ref()?.addr.parse::<SocketAddr>().ok()?.ip()))
     }
 
     /// Returns the ranges that automatic allocation avoids, sorted by their first address: those in
-    /// use, and those of removed networks whose bridges may still exist.
+    /// use, those of removed networks whose bridges may still exist, and the nodes' addresses, which
+    /// containers in an overlapping network could not reach.
     fn taken_ranges(&self) -> Vec<IpNet> {
         let pools = (self.networks().flat_map(|network| &network.spec.pools))
             .chain(self.retired_networks().flat_map(|network| &network.pools));
-        let nodes = self.node_addresses().map(|(_, address)| IpNet::from(address));
+        let nodes = self.node_addresses().map(IpNet::from);
         let mut taken: Vec<_> = pools.map(|pool| pool.subnet).chain(nodes).collect();
         taken.sort_by_cached_key(IpNet::network);
         taken

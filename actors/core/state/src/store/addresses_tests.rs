@@ -94,15 +94,13 @@ fn dual_stack_network_gets_subnet_per_family() {
 }
 
 #[test]
-fn subnet_containing_node_address_is_rejected() {
+fn subnet_containing_node_address_is_used_only_on_request() {
     let mut state = with(vec![]);
     let description = shoal_model::NodeDescription { addr: "10.128.3.4:7300".into(), ..Default::default() };
     apply(&mut state, vec![Write::NodeDescription(NodeId::from_u128(1), description)]).unwrap();
     apply(&mut state, vec![Write::NetworkCreate(Box::new(network(1, "a", &[])))]).unwrap();
     assert_eq!(state.network_named("a").unwrap().spec.pools[0].subnet.to_string(), "10.128.16.0/20");
-    assert!(
-        apply(&mut state, vec![Write::NetworkCreate(Box::new(network(2, "b", &["10.128.0.0/16"])))]).is_err()
-    );
+    apply(&mut state, vec![Write::NetworkCreate(Box::new(network(2, "b", &["10.128.3.0/24"])))]).unwrap();
 }
 
 #[test]

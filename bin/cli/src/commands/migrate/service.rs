@@ -154,7 +154,7 @@ fn network_request(cluster: &Cluster, network: &Value, recorded: Option<&Value>)
 }
 
 /// Returns whether the cluster chose a subnet, rather than the user. Such a subnet is not kept:
-/// Swarm's may overlap a network that the hosts use, and Shoal would route it on every host.
+/// the other cluster may have given it to another network, and has its own size and pool.
 fn is_allocated(cluster: &Cluster, network: &Value, pool: &Value, recorded: Option<&Value>) -> bool {
     let Some(Pool { subnet, .. }) = parse_pool(text(pool, "/Subnet")) else { return false };
     let mut ranges: Vec<&str> =
