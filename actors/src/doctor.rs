@@ -12,7 +12,7 @@ use shoal_agent::doctor::{
     self, Finding, HostFacts, MemberFacts, Membership, NodeFacts, NodeReport, PeerFacts, Port, Reachability,
     Status,
 };
-use shoal_model::{BoxFuture, NodeId, Timestamp};
+use shoal_model::{BoxFuture, NodeId, Pool, Timestamp};
 use shoal_net::{CallError, Endpoint, Peer, gossip};
 use shoal_raft::RaftHandle;
 use shoal_wire::{Kind, codec};
@@ -25,6 +25,7 @@ use crate::backup::schedule::ManagerBackups;
 use crate::clock::Clock;
 use crate::identity::StoredMember;
 use crate::mesh::Mesh;
+use crate::metrics::port_errors;
 use crate::peer_addresses::PeerAddresses;
 use crate::role::WhileManager;
 
@@ -40,6 +41,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(25);
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(45);
 /// Number of nodes that are checked at once.
 const CONCURRENT_REPORTS: usize = 32;
+/// Maximum number of overlay networks that are checked. Their list fits in one request.
+const OVERLAYS_MAX: usize = 1_000;
 
 /// Another member of the cluster.
 struct Target {
@@ -74,12 +77,13 @@ impl Doctor {
                 None => Vec::new(),
             }
         };
-        let (findings, others) = tokio::join!(biased; Box::pin(self.findings()), Box::pin(others));
+        let overlays = self.member.as_ref().map(|member| member.overlays()).unwrap_or_default();
+        let (findings, others) = tokio::join!(biased; Box::pin(self.findings(overlays)), Box::pin(others));
         [NodeReport { name: self.hostname.clone(), findings }].into_iter().chain(others).collect()
     }
 
     /// Runs every check on this node.
-    pub(crate) async fn findings(&self) -> Vec<Finding> {
+    pub(crate) async fn findings(&self, overlays: Vec<(String, Pool)>) -> Vec<Finding> {
         let (local, listen) = (&self.local, self.listen);
         let host = async {
             let inspect = self.inspect_host.as_ref().ok_or("this node has no host to inspect")?;
@@ -104,6 +108,7 @@ impl Doctor {
             node_port: listen.port(),
             membership,
             host,
+            overlays,
             corrupt_files: corrupt.map(|path| path.display().to_string()).collect(),
         })
     }
@@ -141,12 +146,13 @@ impl MemberDoctor {
         };
         let (raft, mesh) = (self.raft.get(), self.mesh.as_ref());
         let credentials = Arc::clone(&self.stored.credentials.lock());
-        let ports = mesh.map(|mesh| mesh.stats().ports).unwrap_or_default().into_iter().map(|port| Port {
+        let ports = mesh.map(|mesh| mesh.stats().ports).unwrap_or_default();
+        let port_errors = port_errors(&ports);
+        let ports = ports.into_iter().map(|port| Port {
             is_external: port.here.iter().any(|ip| !ip.is_loopback()),
             service: port.service,
             protocol: port.protocol,
             number: port.published,
-            error: port.error,
         });
         let dns = mesh.map(|mesh| mesh.names()).into_iter().flat_map(|stats| stats.addresses);
         let dns =
@@ -170,10 +176,21 @@ impl MemberDoctor {
             certificate_renewal: credentials.renew_at(),
             root_expiry: credentials.root_expiry(),
             ports: ports.collect(),
+            port_errors,
             network_errors: overlay.into_iter().chain(dns).collect(),
             peers,
             backups: self.backup_facts().await,
         }
+    }
+
+    /// Returns the names and IPv4 pools of the overlay networks. Empty on a worker.
+    fn overlays(&self) -> Vec<(String, Pool)> {
+        let Some(state) = self.raft.get().map(|raft| raft.state()) else { return Vec::new() };
+        let pools = state.networks().filter(|network| network.spec.kind.is_overlay()).filter_map(|network| {
+            let pool = network.spec.pools.iter().find(|pool| pool.subnet.addr().is_ipv4())?;
+            Some((network.spec.name.clone(), *pool))
+        });
+        pools.take(OVERLAYS_MAX).collect()
     }
 
     /// Returns `None` on a worker.
@@ -266,18 +283,24 @@ impl MemberDoctor {
 
     async fn reports_of_others(&self) -> Vec<NodeReport> {
         let deadline = Instant::now() + CLUSTER_TIMEOUT;
+        let body = codec::encode(&self.overlays()).unwrap_or_default();
         let reports: Vec<_> =
-            self.other_nodes().into_iter().map(|target| self.report_of(target, deadline)).collect();
+            self.other_nodes().into_iter().map(|target| self.report_of(target, &body, deadline)).collect();
         let mut reports: Vec<_> = stream::iter(reports).buffer_unordered(CONCURRENT_REPORTS).collect().await;
         reports.sort_by(|a, b| a.name.cmp(&b.name));
         reports
     }
 
-    async fn report_of(&self, Target { id, name, addr }: Target, deadline: Instant) -> NodeReport {
+    async fn report_of(
+        &self,
+        Target { id, name, addr }: Target,
+        body: &[u8],
+        deadline: Instant,
+    ) -> NodeReport {
         let request = async {
             let addr = addr.ok_or_else(|| CallError::Unreachable("its address is unknown".to_owned()))?;
             let peer = Peer { node_id: Some(id), addr };
-            let call = || self.endpoint.call(&peer, Kind::Diagnose, Vec::new(), REPORT_TIMEOUT);
+            let call = || self.endpoint.call(&peer, Kind::Diagnose, body.to_vec(), REPORT_TIMEOUT);
             match call().await {
                 Err(CallError::Lost(_)) => call().await,
                 response => response,

@@ -10,13 +10,14 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use shoal_actors::node::InspectHost;
 use shoal_agent::doctor::{Certificate, EngineDetails, HostFacts, KernelFacts, TaskContainer};
 use shoal_config::{Engine, NodeConfig};
-use shoal_model::Timestamp;
+use shoal_model::{Pool, Timestamp};
 use shoal_net::inspect;
 use shoal_runtime_docker::raw::Request;
-use shoal_runtime_docker::{NODE_ID_LABEL, TASK_NAME_LABEL};
+use shoal_runtime_docker::{BRIDGE_LABEL, NODE_ID_LABEL, TASK_NAME_LABEL};
 use tokio::sync::{Mutex, oneshot};
 
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -28,20 +29,24 @@ pub(crate) fn inspect_host(config: &NodeConfig) -> InspectHost {
     Arc::new(move |is_ipv6| {
         let (config, running) = (Arc::clone(&config), Arc::clone(&running));
         Box::pin(async move {
-            let (engine, tasks) = match &config.engine {
+            let (engine, tasks, pools) = match &config.engine {
                 Engine::Docker(socket) => {
-                    match tokio::try_join!(get::<EngineDetails>(socket, "/info"), task_containers(socket)) {
-                        Ok((details, tasks)) => (Some(Ok(details)), tasks),
-                        Err(error) => (Some(Err(error)), Vec::new()),
+                    let details = get::<EngineDetails>(socket, "/info");
+                    match tokio::join!(biased; details, task_containers(socket), engine_pools(socket)) {
+                        // The list fails by itself if the engine's Swarm has no quorum.
+                        (Ok(details), Ok(tasks), pools) => {
+                            (Some(Ok(details)), tasks, pools.unwrap_or_default())
+                        }
+                        (Err(error), ..) | (_, Err(error), _) => (Some(Err(error)), Vec::new(), Vec::new()),
                     }
                 }
-                Engine::Process => (None, Vec::new()),
+                Engine::Process => (None, Vec::new(), Vec::new()),
             };
             // A call to an unavailable file system may hang forever. The lock limits the number of
             // such threads to one, and unlike the runtime's own threads, it does not delay the exit.
             let guard = running.lock_owned().await;
             let (sender, receiver) = oneshot::channel();
-            let work = move || drop((sender.send(host_facts(&config, engine, tasks, is_ipv6)), guard));
+            let work = move || drop((sender.send(host_facts(&config, engine, tasks, pools, is_ipv6)), guard));
             std::thread::Builder::new()
                 .name("doctor".to_owned())
                 .spawn(work)
@@ -74,10 +79,27 @@ async fn task_containers(socket: &Path) -> Result<Vec<TaskContainer>, String> {
     Ok(tasks.collect())
 }
 
+/// Returns the subnets that the engine has reserved for its own networks, with their names.
+async fn engine_pools(socket: &Path) -> Result<Vec<(String, Pool)>, String> {
+    let networks: Vec<Value> = get(socket, "/networks").await?;
+    let own = networks.iter().filter(|it| {
+        let is_reserved = it["IPAM"]["Driver"] == "default" && it["ConfigOnly"] != true;
+        is_reserved && it["Scope"] == "local" && it["Labels"].get(BRIDGE_LABEL).is_none()
+    });
+    let pools = own.flat_map(|network| {
+        network["IPAM"]["Config"].as_array().into_iter().flatten().filter_map(move |config| {
+            let pool = Pool::new(config["Subnet"].as_str()?.parse().ok()?, None).ok()?;
+            Some((network["Name"].as_str()?.to_owned(), pool))
+        })
+    });
+    Ok(pools.collect())
+}
+
 fn host_facts(
     config: &NodeConfig,
     engine: Option<Result<EngineDetails, String>>,
     tasks: Vec<TaskContainer>,
+    engine_pools: Vec<(String, Pool)>,
     is_ipv6: bool,
 ) -> HostFacts {
     let api = config.api_tls.iter().flat_map(|tls| [&tls.ca, &tls.cert]);
@@ -85,10 +107,12 @@ fn host_facts(
     files.dedup();
     let certificate = |path: &PathBuf| Certificate { path: path.display().to_string(), expiry: expiry(path) };
     HostFacts {
+        is_root: rustix::process::geteuid().is_root(),
         kernel: kernel(),
         firewall: inspect::firewall_rules(is_ipv6),
         uplink_mtu: inspect::uplink_mtu(),
         bridges: inspect::bridges(),
+        engine_pools,
         disks: shoal_config::disks(&config.data_dir, engine.as_ref()),
         certificates: files.into_iter().map(certificate).collect(),
         engine,

@@ -228,7 +228,8 @@ impl Handler for Router {
                 }
                 (Kind::Diagnose, _) => {
                     let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
-                    let findings = Box::pin(member.node.doctor().findings()).await;
+                    let overlays = codec::decode(&body).unwrap_or_default();
+                    let findings = Box::pin(member.node.doctor().findings(overlays)).await;
                     codec::encode(&findings).map_err(|error| reject(error.to_string()))
                 }
                 (Kind::ImagesInUse, _) => {

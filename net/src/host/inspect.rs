@@ -1,4 +1,4 @@
-//! Reads the host's firewall rules and MTUs for `shoal doctor`. These functions block.
+//! Reads the host's firewall rules, bridges and MTUs for `shoal doctor`. These functions block.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -6,8 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use rustix::net::sockopt;
-use shoal_agent::doctor::{FirewallRules, Link};
-use shoal_model::BRIDGE_PREFIX;
+use shoal_agent::doctor::{FirewallRules, GATEWAY_BRIDGE, Link};
 
 use super::tools::run;
 
@@ -45,13 +44,13 @@ pub fn uplink_mtu() -> Option<u32> {
     route_mtu(EXTERNAL)
 }
 
-/// Returns the engine's default bridge and the bridges of overlay networks, if they have containers.
+/// Returns the engine's default bridge and its gateway bridge, if they have containers.
 #[must_use]
 pub fn bridges() -> Vec<Link> {
     let running =
         getifaddrs().into_iter().flatten().filter(|it| it.flags.contains(InterfaceFlags::IFF_RUNNING));
     let names: BTreeSet<_> = running.map(|interface| interface.interface_name).collect();
-    let names = names.into_iter().filter(|name| name == DEFAULT_BRIDGE || name.starts_with(BRIDGE_PREFIX));
+    let names = names.into_iter().filter(|name| name == DEFAULT_BRIDGE || name == GATEWAY_BRIDGE);
     names.filter_map(|name| Some(Link { mtu: interface_mtu(&name)?, name })).collect()
 }
 

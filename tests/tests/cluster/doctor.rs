@@ -112,18 +112,17 @@ fn host_faults(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.create(1, "web", 0, &["--publish", "8080:80"])?;
     let run = |cluster: &Cluster<'_>, script: &str| cluster.lab.host(1).inside().script(script).map(drop);
 
-    run(&cluster, "iptables -A INPUT -i lo -j ACCEPT; iptables -A INPUT -p udp --dport 2377 -j ACCEPT")?;
-    run(&cluster, "iptables -P INPUT DROP")?;
-    await_problem(&cluster, 1, &[], "self warning firewall", "-p tcp --dport 8080 -j ACCEPT")?;
+    run(&cluster, "iptables -A INPUT -i lo -j ACCEPT; iptables -P INPUT DROP")?;
+    await_problem(&cluster, 1, &[], "self warning firewall", "-p udp --dport 2377 -j ACCEPT")?;
     run(&cluster, "iptables -P INPUT ACCEPT; nft add table inet host")?;
     run(&cluster, "nft 'add chain inet host in { type filter hook input priority 0; policy drop; }'")?;
-    run(
-        &cluster,
-        "nft add rule inet host in iif lo accept; nft add rule inet host in tcp dport 8080 accept",
-    )?;
+    run(&cluster, "nft add rule inet host in iif lo accept")?;
     await_problem(&cluster, 1, &[], "self warning firewall", "udp dport 2377 accept")?;
     let found = problems(&cluster, 1, &[])?;
-    ensure!(!found.concat().contains("8080"), "an open port was reported: {found:#?}");
+    ensure!(
+        !found.concat().contains("8080"),
+        "a port that bypasses the input rules was reported: {found:#?}"
+    );
     ensure!(cluster.try_shoal(1, &["doctor", "--strict"])?.code == Some(1), "--strict ignored a warning");
 
     run(&cluster, "sysctl -qw net.ipv4.ip_forward=0")?;

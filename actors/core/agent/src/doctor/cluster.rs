@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use shoal_model::Timestamp;
 use shoal_model::units::format_duration;
+use shoal_model::{Pool, Timestamp};
 
 use super::{
     Certificate, Check, Finding, MemberFacts, Membership, NodeFacts, PeerFacts, Reachability, Status,
@@ -88,14 +88,36 @@ fn quorum(mut check: Check, member: &MemberFacts) -> Vec<Finding> {
 pub(super) fn networking(facts: &NodeFacts) -> Vec<Finding> {
     let mut check = Check::new("networking");
     let Some(member) = facts.member() else { return check.or_skipped(NOT_A_MEMBER) };
-    for port in member.ports.iter().filter(|port| !port.error.is_empty()) {
-        let number = port.number;
+    for error in &member.port_errors {
         check.fail(
-            format!("port {number} of {} is unavailable: {}", port.service, port.error),
+            format!("cannot serve {} of {}: {}", error.ports(), error.service, error.cause),
             format!(
-                "Stop the program that uses the port (ss -lntup sport = :{number}), or publish another port"
+                "Stop the program that uses the port (ss -lntup sport = :{}), or publish another port",
+                error.port
             ),
         );
+    }
+    let host = facts.host.as_ref().ok();
+    let has_other_hosts = member.peers.iter().any(|peer| !peer.addr.ip().is_loopback());
+    if has_other_hosts && host.is_some_and(|host| host.engine.is_some() && !host.is_root) {
+        check.fail(
+            "the daemon does not run as root, so it has no overlay networks, its published ports do not \
+             reach other nodes, and DOCKER-USER rules do not apply to them",
+            "Run the daemon as root",
+        );
+    }
+    for (local, Pool { subnet: taken, .. }) in host.iter().flat_map(|host| &host.engine_pools) {
+        for (name, Pool { subnet, .. }) in &facts.overlays {
+            if subnet.contains(taken) || taken.contains(subnet) {
+                check.warn(
+                    format!(
+                        "containers in network {name} cannot start on this node, because its subnet \
+                         {subnet} overlaps {taken} of the engine's network {local}"
+                    ),
+                    format!("Create {name} or {local} again with another --subnet"),
+                );
+            }
+        }
     }
     for error in &member.network_errors {
         check.fail(error, "Fix the cause that the message names. The node retries by itself");

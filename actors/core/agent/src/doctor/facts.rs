@@ -5,7 +5,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::Deserialize;
-use shoal_model::{NodeId, Protocol, Timestamp};
+use shoal_model::{NodeId, Pool, Protocol, Timestamp};
+
+use crate::port_errors::PortError;
+
+/// The engine's bridge through which containers in overlay networks reach everything else.
+pub const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
 /// Everything that a running daemon observes.
 #[derive(Debug, Clone)]
@@ -16,6 +21,9 @@ pub struct NodeFacts {
     pub membership: Membership,
     pub host: Result<HostFacts, String>,
     pub corrupt_files: Vec<String>,
+    /// The names and IPv4 pools of the overlay networks. A worker gets them from the manager that
+    /// checks it.
+    pub overlays: Vec<(String, Pool)>,
 }
 
 impl NodeFacts {
@@ -61,6 +69,7 @@ pub struct MemberFacts {
     pub root_expiry: Option<Timestamp>,
     /// The `ingress` ports.
     pub ports: Vec<Port>,
+    pub port_errors: Vec<PortError>,
     /// Errors in setting up overlay networks and the DNS server.
     pub network_errors: Vec<String>,
     pub peers: Vec<PeerFacts>,
@@ -73,10 +82,8 @@ pub struct Port {
     pub service: String,
     pub protocol: Protocol,
     pub number: u16,
-    /// Whether the node listens on an address other than loopback.
+    /// Whether the node serves it on an address other than loopback.
     pub is_external: bool,
-    /// Why the node cannot listen. Empty if it can.
-    pub error: String,
 }
 
 /// The result of probing another node.
@@ -121,15 +128,26 @@ pub struct HostFacts {
     pub engine: Option<Result<EngineDetails, String>>,
     /// The engine's running task containers, of any node.
     pub tasks: Vec<TaskContainer>,
+    /// Whether the daemon runs as root.
+    pub is_root: bool,
     pub kernel: KernelFacts,
     pub firewall: FirewallRules,
     /// The MTU of the default route.
     pub uplink_mtu: Option<u32>,
     /// The bridges that have containers.
     pub bridges: Vec<Link>,
+    /// The names and pools of the engine's own networks, including [`GATEWAY_BRIDGE`].
+    pub engine_pools: Vec<(String, Pool)>,
     pub disks: Vec<Disk>,
     /// The TLS certificates that the operator has configured.
     pub certificates: Vec<Certificate>,
+}
+
+impl HostFacts {
+    /// Returns whether the daemon sets up overlay networks, and publishes ports with NAT rules.
+    pub(super) fn has_kernel_data_path(&self) -> bool {
+        self.is_root && self.engine.is_some()
+    }
 }
 
 /// The fields of the engine's `GET /info` that the checks use.

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use shoal_model::{BRIDGE_PREFIX, Protocol, TUNNEL_DEVICE};
+use shoal_model::Protocol;
 
-use super::{Check, Finding, FirewallRules, NodeFacts};
+use super::{Check, Finding, FirewallRules, HostFacts, NodeFacts};
 
 /// Maximum number of rules evaluated for one port. After that, the port counts as open.
 const STEPS_MAX: usize = 100_000;
@@ -18,18 +18,21 @@ const DEPTH_MAX: usize = 16;
 
 pub(super) fn check(rules: &FirewallRules, facts: &NodeFacts) -> Vec<Finding> {
     let mut check = Check::new("firewall");
-    if facts.host.as_ref().is_ok_and(|host| host.engine.is_some()) {
+    let uses_nat = facts.host.as_ref().is_ok_and(HostFacts::has_kernel_data_path);
+    if uses_nat {
         for error in [&rules.iptables, &rules.nftables].into_iter().filter_map(|rules| rules.as_ref().err()) {
             check.warn(
                 format!("failed to read the firewall's rules: {error}"),
-                "Install the packages iptables and nftables, and run the daemon as root",
+                "Install the packages iptables and nftables",
             );
         }
     }
     let mut tables: Vec<_> = rules.iptables.iter().map(|listing| parse_iptables(listing)).collect();
     tables.extend(rules.nftables.iter().flat_map(|listing| parse_nftables(listing, rules.is_ipv6)));
-    let published =
-        facts.member().into_iter().flat_map(|member| &member.ports).filter(|port| port.is_external);
+    // NAT forwards the IPv4 clients of published ports, so the input rules do not apply to them.
+    let passes_input = rules.is_ipv6 || !uses_nat;
+    let published = facts.member().into_iter().flat_map(|member| &member.ports);
+    let published = published.filter(|port| passes_input && port.is_external);
     let published =
         published.map(|port| (port.protocol, port.number, format!("published by {}", port.service)));
     let own = (Protocol::Udp, facts.node_port, "which other nodes connect to".to_owned());
@@ -47,7 +50,8 @@ pub(super) fn check(rules: &FirewallRules, facts: &NodeFacts) -> Vec<Finding> {
     if rules.iptables.is_err() && rules.nftables.is_err() {
         return check.or_skipped("the daemon cannot read the firewall's rules");
     }
-    check.or_ok(format!("no rule blocks UDP port {} or a published port for all clients", facts.node_port))
+    let others = if passes_input { " or a published port" } else { "" };
+    check.or_ok(format!("no rule blocks UDP port {}{others} for all clients", facts.node_port))
 }
 
 /// Whether a rule's conditions other than protocol and port hold.
@@ -188,10 +192,7 @@ impl Rule<'_> {
     }
 
     fn match_interfaces(&mut self, list: &str) {
-        let is_internal = |name: &str| {
-            name == "lo"
-                || [BRIDGE_PREFIX, TUNNEL_DEVICE, "docker"].iter().any(|prefix| name.starts_with(prefix))
-        };
+        let is_internal = |name: &str| name == "lo" || name.starts_with("docker");
         self.restrict(if items(list).all(is_internal) { Applies::Never } else { Applies::Maybe });
     }
 }

@@ -1,9 +1,11 @@
 //! Checks of the engine, the kernel, MTUs and disks.
 
-use shoal_model::BRIDGE_PREFIX;
 use shoal_model::units::format_size;
 
-use super::{Check, Disk, EngineDetails, Finding, HostFacts, MemberFacts, PeerFacts, Reachability, Status};
+use super::{
+    Check, Disk, EngineDetails, Finding, GATEWAY_BRIDGE, HostFacts, MemberFacts, PeerFacts, Reachability,
+    Status,
+};
 
 const ENGINE_VERSION_MIN: (u32, u32) = (20, 10);
 const ENGINE_MAJOR_TESTED: u32 = 28;
@@ -68,7 +70,7 @@ pub(super) fn kernel(host: &HostFacts) -> Vec<Finding> {
     let mut check = Check::new("kernel");
     let mut summary = format!("Linux {}", host.kernel.release);
     if host.engine.is_some() {
-        if let Err(error) = &host.kernel.tun {
+        if let (true, Err(error)) = (host.is_root, &host.kernel.tun) {
             check.fail(
                 format!("overlay networks need /dev/net/tun: {error}"),
                 "Load the module (modprobe tun), and allow the daemon to open the device",
@@ -117,8 +119,11 @@ pub(super) fn mtu(host: &HostFacts, peers: &[PeerFacts]) -> Vec<Finding> {
     }
     let Some(uplink) = host.uplink_mtu else { return check.or_skipped("the host has no default route") };
     for bridge in host.bridges.iter().filter(|bridge| bridge.mtu > uplink) {
-        let remedy = if bridge.name.starts_with(BRIDGE_PREFIX) {
-            format!("Create the network with `--opt com.docker.network.driver.mtu={uplink}`")
+        let remedy = if bridge.name == GATEWAY_BRIDGE {
+            format!(
+                "Drain the node, and create the engine's network {GATEWAY_BRIDGE} again with its current \
+                 options and `--opt com.docker.network.driver.mtu={uplink}`"
+            )
         } else {
             format!("Set \"mtu\": {uplink} in /etc/docker/daemon.json and restart Docker")
         };

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 pub use facts::{
     BackupFacts, Certificate, DaemonFacts, Disk, DiskSpace, EngineDetails, EngineSwarm, FirewallRules,
-    HostFacts, KernelFacts, Link, MemberFacts, Membership, NodeFacts, PeerFacts, Port, Reachability,
-    TaskContainer, Unit,
+    GATEWAY_BRIDGE, HostFacts, KernelFacts, Link, MemberFacts, Membership, NodeFacts, PeerFacts, Port,
+    Reachability, TaskContainer, Unit,
 };
 
 /// Maximum number of findings in another node's report.

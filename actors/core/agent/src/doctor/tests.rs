@@ -1,9 +1,10 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
-use shoal_model::{NodeId, Protocol, Timestamp};
+use shoal_model::{NodeId, Pool, Protocol, Timestamp};
 
 use super::*;
+use crate::port_errors::PortError;
 
 const NOW: Timestamp = Timestamp(1_800_000_000_000);
 const DAY: Duration = Duration::from_secs(86_400);
@@ -36,11 +37,16 @@ fn engine(version: &str) -> EngineDetails {
     }
 }
 
+fn pool(subnet: &str) -> Pool {
+    Pool::new(subnet.parse().unwrap(), None).unwrap()
+}
+
 /// Evaluates a healthy manager after `change`.
 fn findings(change: impl FnOnce(&mut HostFacts, &mut MemberFacts)) -> Vec<Finding> {
     let mut host = HostFacts {
         engine: Some(Ok(engine("28.5.2"))),
         tasks: vec![TaskContainer { name: "db.1.x".into(), node: NodeId::from_u128(1).to_string() }],
+        is_root: true,
         kernel: KernelFacts {
             release: "6.12".into(),
             tun: Ok(()),
@@ -54,16 +60,11 @@ fn findings(change: impl FnOnce(&mut HostFacts, &mut MemberFacts)) -> Vec<Findin
         },
         uplink_mtu: Some(1500),
         bridges: vec![Link { name: "docker0".into(), mtu: 1500 }],
+        engine_pools: vec![(GATEWAY_BRIDGE.into(), pool("172.18.0.0/16"))],
         disks: vec![disk(50, 50)],
         certificates: vec![Certificate { path: "api.pem".into(), expiry: Ok(NOW.plus(DAY * 60)) }],
     };
-    let web = Port {
-        service: "web".into(),
-        protocol: Protocol::Tcp,
-        number: 8080,
-        is_external: true,
-        error: String::new(),
-    };
+    let web = Port { service: "web".into(), protocol: Protocol::Tcp, number: 8080, is_external: true };
     let mut member = MemberFacts {
         is_manager: true,
         leader: Ok("h1".into()),
@@ -75,6 +76,7 @@ fn findings(change: impl FnOnce(&mut HostFacts, &mut MemberFacts)) -> Vec<Findin
         certificate_renewal: NOW.plus(DAY),
         root_expiry: Some(NOW.plus(DAY * 900)),
         ports: vec![web],
+        port_errors: Vec::new(),
         network_errors: Vec::new(),
         peers: vec![peer(responding(1, 0))],
         backups: Some(BackupFacts {
@@ -86,7 +88,14 @@ fn findings(change: impl FnOnce(&mut HostFacts, &mut MemberFacts)) -> Vec<Findin
     };
     change(&mut host, &mut member);
     let membership = Membership::Member(Box::new(member));
-    evaluate(&NodeFacts { now: NOW, node_port: 2377, membership, host: Ok(host), corrupt_files: Vec::new() })
+    evaluate(&NodeFacts {
+        now: NOW,
+        node_port: 2377,
+        membership,
+        host: Ok(host),
+        corrupt_files: Vec::new(),
+        overlays: vec![("back".into(), pool("10.0.1.0/24"))],
+    })
 }
 
 fn problems(findings: Vec<Finding>) -> Vec<String> {
@@ -110,7 +119,7 @@ fn each_fault_causes_one_problem_with_a_remedy() {
     fn backups(member: &mut MemberFacts) -> &mut BackupFacts {
         member.backups.as_mut().unwrap()
     }
-    let faults: [(Fault, &str, &str); 28] = [
+    let faults: [(Fault, &str, &str); 31] = [
         (|_, member| member.nodes = [NodeId::from_u128(2)].into(), "warning engine", "db.1.x"),
         (|_, member| member.leader = Err(String::new()), "error cluster", "needs 2 of 3"),
         (|_, member| member.managers = 2, "warning cluster", "shoal node promote"),
@@ -127,7 +136,18 @@ fn each_fault_causes_one_problem_with_a_remedy() {
         (|_, member| member.peers[0].route_mtu = Some(1227), "error mtu", "at least 1228"),
         (|host, _| host.disks = vec![disk(90, 0)], "warning disk", "90% full"),
         (|host, _| host.disks = vec![disk(0, 99)], "error disk", "inodes"),
-        (|_, member| member.ports[0].error = "in use".into(), "error networking", "sport = :8080"),
+        (
+            |host, _| host.bridges = vec![Link { name: GATEWAY_BRIDGE.into(), mtu: 9000 }],
+            "warning mtu",
+            "driver.mtu=1500",
+        ),
+        (
+            |_, member| member.port_errors = vec![PortError { port: 8080, ..Default::default() }],
+            "error networking",
+            "sport = :8080",
+        ),
+        (|host, _| host.is_root = false, "error networking", "as root"),
+        (|host, _| host.engine_pools[0].1 = pool("10.0.0.0/16"), "warning networking", "network back"),
         (
             |_, member| member.peers = vec![peer(Reachability::Unreachable("timeout".into()))],
             "error connectivity",
@@ -196,8 +216,31 @@ fn stopped_daemon_is_explained_by_its_unit() {
     assert!(looping.contains("keeps exiting") && looping.contains("corrupt file"), "{looping}");
 }
 
+#[test]
+fn input_rules_apply_only_to_ipv6_clients_of_ports_that_use_nat() {
+    for (is_ipv6, count) in [(false, 1), (true, 2)] {
+        let found = problems(findings(|host, _| {
+            host.firewall.is_ipv6 = is_ipv6;
+            host.firewall.iptables = Ok("-P INPUT DROP".into());
+        }));
+        assert!(found.len() == count && found[0].contains("2377/udp"), "{found:?}");
+    }
+}
+
+#[test]
+fn daemon_without_root_is_no_problem_on_one_host() {
+    let found = problems(findings(|host, member| {
+        host.is_root = false;
+        host.firewall.nftables = Err("permission denied".into());
+        member.peers[0].addr = ([127, 0, 0, 1], 2378).into();
+    }));
+    assert_eq!(found, [""; 0]);
+}
+
+/// Evaluates the rules on a node without an engine, which listens on its published ports.
 fn blocked(iptables: &str, nftables: &str) -> Vec<String> {
     problems(findings(|host, _| {
+        host.engine = None;
         host.firewall.iptables = Ok(iptables.into());
         host.firewall.nftables = Ok(nftables.into());
     }))
