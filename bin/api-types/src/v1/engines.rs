@@ -20,7 +20,15 @@ responses! {
         pub networks: Vec<String>,
         /// Names of the networks that belong to neither Shoal nor a Docker Swarm.
         pub local_networks: Vec<String>,
-        /// Names of the networks that have a container that is not a task, even a stopped one.
-        pub standalone_networks: Vec<String>,
+        /// The containers that are not tasks, including stopped ones.
+        pub standalone_containers: Vec<StandaloneContainer>,
+    }
+
+    /// A container that belongs to no service.
+    pub struct StandaloneContainer {
+        /// The container's name.
+        pub name: String,
+        /// Names of its networks.
+        pub networks: Vec<String>,
     }
 }

@@ -45,7 +45,7 @@ pub use backups::{
 pub use containers::{Container, ContainerPort};
 pub use discovery::{NetworkAddresses, ServiceAddresses, TaskAddresses};
 pub use doctor::{Diagnosis, Finding, NodeDiagnosis};
-pub use engines::Engine;
+pub use engines::{Engine, StandaloneContainer};
 pub use explain::{
     BoundTask, ContainerExplanation, Explanation, NodeEvaluation, PendingTask, Placement, Score, SpreadGroup,
 };

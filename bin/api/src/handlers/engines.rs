@@ -7,6 +7,7 @@ use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use shoal_api_types::v1;
+use shoal_model::sanitize_text;
 use shoal_runtime_docker::BRIDGE_LABEL;
 
 use crate::context::Context;
@@ -24,6 +25,7 @@ const VALUES_MAX: usize = 400_000;
 #[serde(rename_all = "PascalCase")]
 struct Container {
     state: String,
+    names: Option<Vec<String>>,
     labels: Option<Labels>,
     network_settings: Option<NetworkSettings>,
 }
@@ -68,7 +70,7 @@ pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
 }
 
 fn summarize(containers: Reply, networks: Reply) -> Result<v1::Engine, HttpError> {
-    let (mut services, mut starting, mut standalone) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let (mut services, mut starting, mut standalone) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
     for container in parse::<Container>(containers)? {
         match container.labels.and_then(|labels| labels.service) {
             Some(_) if matches!(container.state.as_str(), "exited" | "dead") => {}
@@ -76,7 +78,12 @@ fn summarize(containers: Reply, networks: Reply) -> Result<v1::Engine, HttpError
             Some(service) => drop(services.insert(service)),
             None => {
                 let networks = container.network_settings.and_then(|settings| settings.networks);
-                standalone.extend(networks.unwrap_or_default().into_keys());
+                // The other names are those of links, such as `/web/db`.
+                let name = container.names.iter().flatten().min_by_key(|name| name.matches('/').count());
+                standalone.push(v1::StandaloneContainer {
+                    name: sanitize_text(name.map_or("", |name| name.trim_start_matches('/'))),
+                    networks: networks.unwrap_or_default().into_keys().collect(),
+                });
             }
         }
     }
@@ -86,7 +93,7 @@ fn summarize(containers: Reply, networks: Reply) -> Result<v1::Engine, HttpError
         starting_services: starting.into_iter().collect(),
         local_networks: networks.iter().filter(|it| it.is_local()).map(|it| it.name.clone()).collect(),
         networks: networks.into_iter().map(|network| network.name).collect(),
-        standalone_networks: standalone.into_iter().collect(),
+        standalone_containers: standalone,
         ..v1::Engine::default()
     })
 }
@@ -116,15 +123,14 @@ mod tests {
             json!({"State": state, "Labels": {"com.docker.swarm.service.id": state},
                 "NetworkSettings": {"Networks": {"back": {}}}})
         };
-        let tool = json!({"State": "exited", "Labels": null, "NetworkSettings": {"Networks": {"tools": {}}}});
+        let tool = json!({"State": "exited", "Names": ["/psql"], "Labels": null, "NetworkSettings": {"Networks": {"tools": {}}}});
         let containers = json!([task("running"), task("paused"), task("exited"), task("created"), tool]);
         let engine = summarize(reply(&containers), reply(&json!([{"Name": "back"}]))).unwrap();
         assert_eq!(engine.services, ["paused", "running"]);
         assert_eq!(engine.starting_services, ["created"]);
-        assert_eq!(
-            (engine.networks, engine.standalone_networks),
-            (vec!["back".into()], vec!["tools".into()])
-        );
+        assert_eq!(engine.networks, ["back"]);
+        let [tool] = &engine.standalone_containers[..] else { panic!("expected one container") };
+        assert!(tool.name == "psql" && tool.networks == ["tools"], "{tool:?}");
     }
 
     #[test]

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use shoal_api_types::SystemVersion;
+use shoal_api_types::v1::Diagnosis;
 use shoal_model::labels::MIGRATE_RUN;
 use shoal_stack::api::{Request, dry_run, warnings};
 
@@ -58,6 +59,12 @@ pub(crate) async fn run(shoal: &Client, args: &MigrateArgs) -> Outcome {
     let mut plan = Plan::new(&snapshot, &args.stacks);
     for group in &mut plan.groups {
         validate(&run, group).await?;
+    }
+    if args.dry_run && to == Side::Shoal {
+        match shoal.get_as::<Diagnosis>("/shoal/v1/doctor").await {
+            Ok(diagnosis) => plan.findings.add_host_conflicts(&diagnosis),
+            Err(error) => plan.findings.warning(format!("failed to check the hosts: {error}")),
+        }
     }
     output::print(&plan.to_string());
     let problems = plan.problems().count();

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde_json::{Value, json};
+use shoal_api_types::v1::Diagnosis;
 use shoal_model::labels::{LABEL_PREFIX, SCHEDULE};
 use shoal_stack::api::Request;
 
@@ -14,8 +15,11 @@ use super::standby::{Definition, NO_NODE, is_standby, owner};
 use super::state::{PREDEFINED_NETWORKS, Side, Snapshot, hostname, id, is_active, may_run, name};
 use crate::client::encode;
 use crate::compose::STACK_LABEL;
-use crate::output::{items, text};
+use crate::output::{items, sanitize, text};
 use crate::versions;
+
+/// The checks of `shoal doctor` that find conflicts between Shoal and a host's configuration.
+const HOST_CHECKS: [&str; 5] = ["kernel", "firewall", "mtu", "networking", "connectivity"];
 
 #[derive(Debug, Default)]
 pub(super) struct Findings {
@@ -31,6 +35,17 @@ impl Findings {
 
     pub(super) fn warning(&mut self, message: String) {
         self.warnings.push(message);
+    }
+
+    /// Adds the host conflicts that `shoal doctor` has found. They may not affect the stacks that
+    /// move, so they are warnings.
+    pub(super) fn add_host_conflicts(&mut self, diagnosis: &Diagnosis) {
+        for node in &diagnosis.nodes {
+            let conflicts = node.findings.iter().filter(|it| HOST_CHECKS.contains(&it.check.as_str()));
+            for it in conflicts.filter(|it| matches!(it.status.as_str(), "warning" | "error")) {
+                self.warning(sanitize(&format!("host {}: {}. {}", node.name, it.message, it.remedy)));
+            }
+        }
     }
 }
 
@@ -250,13 +265,17 @@ impl Group {
                     target.side
                 ));
             }
-            for engine in engines.iter().filter(|engine| !exists && engine.standalone_networks.contains(name))
-            {
-                self.findings.problem(format!(
-                    "network {name} has standalone containers on host {}: remove or disconnect them, and \
-                     create them again after the migration",
-                    engine.node
-                ));
+            for engine in engines.iter().filter(|_| !exists) {
+                let attached = engine.standalone_containers.iter().filter(|it| it.networks.contains(name));
+                let containers: Vec<&str> = attached.map(|container| container.name.as_str()).collect();
+                if !containers.is_empty() {
+                    self.findings.problem(format!(
+                        "network {name} has standalone containers on host {} ({}): remove or disconnect \
+                         them, and create them again after the migration",
+                        engine.node,
+                        containers.join(", ")
+                    ));
+                }
             }
             for engine in engines.iter().filter(|engine| !exists && engine.local_networks.contains(name)) {
                 self.findings.problem(format!(

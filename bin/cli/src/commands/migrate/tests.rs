@@ -190,6 +190,25 @@ fn local_network_of_the_same_name_is_an_incompatibility() {
 }
 
 #[test]
+fn standalone_container_on_a_moving_network_is_named() {
+    let mut snapshot = snapshot(Side::Shoal);
+    add_network(&mut snapshot.source, "back", "10.0.1.0/24");
+    deploy(&mut snapshot.source, spec("shop_web", &[network("id-back")]));
+    snapshot.engines[0].standalone_containers.push(fixture(json!({"Name": "psql", "Networks": ["back"]})));
+    assert_problem(&snapshot, "standalone containers on host h1 (psql)");
+}
+
+#[test]
+fn only_host_conflicts_of_a_diagnosis_are_warnings() {
+    let finding =
+        |check, status| json!({"Check": check, "Status": status, "Message": check, "Remedy": "Fix"});
+    let findings = [finding("firewall", "warning"), finding("mtu", "ok"), finding("backups", "error")];
+    let mut plan = plan(&snapshot(Side::Shoal));
+    plan.findings.add_host_conflicts(&fixture(json!({"Nodes": [{"Name": "h2", "Findings": findings}]})));
+    assert_eq!(plan.findings.warnings, ["host h2: firewall. Fix"]);
+}
+
+#[test]
 fn finished_job_moves_there_and_back_without_running() {
     let original = spec("shop_init", &[("Mode", json!({"ReplicatedJob": {}}))]);
     let mut job = original.clone();
