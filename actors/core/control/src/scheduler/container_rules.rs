@@ -88,7 +88,7 @@ impl Scheduler {
             RestrictionCause::Image => (Filter::Image, "image", &container.spec.image),
             RestrictionCause::BindMount(path) => (Filter::BindMount, "the files of bind mount", path),
             RestrictionCause::Volume(name) => (Filter::Volume, "the data of volume", name),
-            RestrictionCause::Dependency(name) => (Filter::Dependency, "container", name),
+            RestrictionCause::Dependency(name) => return self.same_node_rule(name, nodes),
             RestrictionCause::Network(name) => (Filter::Network, "network", name),
         };
         Rule::new(filter, nodes, name.clone(), format!("does not have {noun} {name}"))
@@ -98,8 +98,18 @@ impl Scheduler {
         let other = state.container(id);
         let nodes = other.and_then(|other| self.containers.slot_of(other)).into_iter().collect();
         let name = other.map_or_else(|| format!("{id} (removed)"), |other| other.name.clone());
-        let rejection = format!("does not have container {name}");
-        Rule::new(Filter::Dependency, nodes, name, rejection)
+        self.same_node_rule(&name, nodes)
+    }
+
+    /// Requires the node of the container `name`. `nodes` is empty if it has none.
+    fn same_node_rule(&self, name: &str, nodes: Bits) -> Rule {
+        let mut subject = name.to_owned();
+        nodes.each(|at| {
+            if let Some(node) = &self.table.nodes[at] {
+                subject = format!("{name} is on {}", node.name());
+            }
+        });
+        Rule::new(Filter::Dependency, nodes, subject, format!("does not have container {name}"))
     }
 
     fn volume_rule(&self, state: &State, name: &str) -> Option<Rule> {

@@ -157,7 +157,7 @@ impl Scheduler {
         let failing = self.containers.failures.failing(ServiceId::default(), 0, Timestamp::default());
         self.with_demand(state, container, |table, demand| {
             let found = table.best(demand, &failing).and_then(|slot| Some((slot, table.node(slot)?.id)));
-            found.ok_or_else(|| table.pipeline(demand).1)
+            found.ok_or_else(|| table.container_rejections(demand))
         })
     }
 

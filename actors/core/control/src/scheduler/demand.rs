@@ -1,6 +1,7 @@
 //! Node requirements of a task group or a cluster container, extracted from its spec once.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use ipnet::IpNet;
 use shoal_model::constraint::{Attribute, Constraint};
@@ -32,6 +33,12 @@ impl HostPort {
     /// Returns the smallest value with the same protocol and number, for use as a range bound.
     pub(super) fn range_start(&self) -> Self {
         Self { at: Vec::new(), ..self.clone() }
+    }
+}
+
+impl fmt::Display for HostPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.number, format!("{:?}", self.protocol).to_lowercase())
     }
 }
 

@@ -120,10 +120,7 @@ impl NodeTable {
                     .ports
                     .iter()
                     .filter(|port| self.port_users(port).any(|taken| taken == slot))
-                    .for_each(|port| {
-                        let protocol = format!("{:?}", port.protocol).to_lowercase();
-                        reject(format!("port {}/{protocol} is in use", port.number));
-                    }),
+                    .for_each(|port| reject(format!("port {port} is in use"))),
                 Filter::MaxReplicas => {
                     let (tasks, most) = (self.tasks_of(demand.service, slot), demand.max_replicas);
                     if demand.is_at_max_replicas(slot, tasks) {
@@ -210,7 +207,7 @@ fn wrong_platform(demand: &Demand, node: &Node) -> String {
     format!("the image requires {}, but the node's platform is {has}", wanted.join(" or "))
 }
 
-fn cpus(nano: u64) -> String {
+pub(super) fn cpus(nano: u64) -> String {
     let whole = nano / 1_000_000_000;
     let rest = format!("{:09}", nano % 1_000_000_000);
     let rest = rest.trim_end_matches('0');

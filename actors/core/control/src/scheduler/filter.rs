@@ -5,9 +5,11 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use shoal_faults::{Bug, is_injected};
 use shoal_model::limits::TASKS_PER_NODE_MAX;
+use shoal_model::units::format_size_floor;
 
 use super::bits::Bits;
 use super::demand::Demand;
+use super::explain::cpus;
 use super::node_info::NodeTable;
 
 /// Maximum number of expressions or names that a message quotes for one filter.
@@ -109,6 +111,8 @@ pub struct Rejections {
     counts: [u32; Filter::ALL.len()],
     /// The expressions and names of the rules that rejected a node.
     subjects: Vec<(Filter, String)>,
+    /// Whether the nodes were rejected for a cluster container, which Swarm has no wording for.
+    is_for_container: bool,
 }
 
 impl Rejections {
@@ -125,6 +129,22 @@ impl Rejections {
     pub fn count(&self, filter: Filter) -> u32 {
         self.counts[filter as usize]
     }
+
+    fn subjects_of(&self, filter: Filter) -> impl Iterator<Item = &String> {
+        self.subjects.iter().filter(move |(of, _)| *of == filter).map(|(_, subject)| subject)
+    }
+
+    fn summary(&self, filter: Filter) -> String {
+        let text = filter.rejection(self.count(filter));
+        match filter {
+            Filter::HostPort if self.is_for_container => text.replace("host-mode ", ""),
+            // The first container leaves one node, so a second one rejects only if it is elsewhere.
+            Filter::Dependency if self.subjects_of(filter).count() > 1 => {
+                "required containers are not on the same node".to_owned()
+            }
+            _ => text,
+        }
+    }
 }
 
 impl fmt::Display for Rejections {
@@ -135,9 +155,8 @@ impl fmt::Display for Rejections {
         f.write_str("no suitable node")?;
         for (at, filter) in rejected.iter().enumerate() {
             f.write_str(if at == 0 { " (" } else { "; " })?;
-            f.write_str(&filter.rejection(self.count(*filter)))?;
-            let subjects = self.subjects.iter().filter(|(of, _)| of == filter).take(SUBJECTS_MAX);
-            for (at, (_, subject)) in subjects.enumerate() {
+            f.write_str(&self.summary(*filter))?;
+            for (at, subject) in self.subjects_of(*filter).take(SUBJECTS_MAX).enumerate() {
                 write!(f, "{} {subject}", if at == 0 { ":" } else { "," })?;
             }
         }
@@ -166,6 +185,33 @@ impl NodeTable {
             }
         }
         (left, rejections)
+    }
+
+    /// Returns why no node accepts a cluster container, with the resources and ports that it lacks.
+    /// Free amounts are omitted, because the message is stored whenever it changes.
+    pub(super) fn container_rejections(&mut self, demand: &Demand) -> Rejections {
+        let mut rejections = Rejections { is_for_container: true, ..self.pipeline(demand).1 };
+        let mut ready = self.known.clone();
+        self.apply_filter(Filter::Ready, demand, &mut ready);
+        let resources = [
+            (&self.cpus, demand.nano_cpus, format!("{} CPUs", cpus(demand.nano_cpus))),
+            (
+                &self.memory,
+                demand.memory_bytes,
+                format!("{} of memory", format_size_floor(demand.memory_bytes)),
+            ),
+        ];
+        for (column, amount, text) in resources {
+            let mut lacking = ready.clone();
+            lacking.retain(|at| column.available(at, demand.overcommit) < amount);
+            if lacking.count() > 0 {
+                rejections.subjects.push((Filter::Resources, format!("needs {text}")));
+            }
+        }
+        for port in demand.ports.iter().filter(|port| self.port_users(port).any(|slot| ready.get(slot))) {
+            rejections.subjects.push((Filter::HostPort, port.to_string()));
+        }
+        rejections
     }
 
     /// Returns the nodes that pass every filter except the resource filter.

@@ -224,7 +224,10 @@ fn random_strategy_fills_all_nodes_in_irregular_order() {
     cluster.configure(&[(PLACEMENT_STRATEGY.key, "random")]);
     let nodes: Vec<u128> = (0..16).map(|_| cluster.run(memory(512)).unwrap()).collect();
     assert!(!nodes.is_sorted() && !nodes.starts_with(&[1, 2, 3, 4, 1, 2]), "{nodes:?}");
-    assert_eq!(cluster.run(memory(512)).unwrap_err(), "no suitable node (insufficient resources on 4 nodes)");
+    assert_eq!(
+        cluster.run(memory(512)).unwrap_err(),
+        "no suitable node (insufficient resources on 4 nodes: needs 512 MiB of memory)"
+    );
 }
 
 #[test]
@@ -323,12 +326,28 @@ fn nodes_that_fail_a_container_requirement_are_excluded() {
     let dependencies = vec![ContainerId::from_u128(cluster.last_id)];
     assert_eq!(
         cluster.run(ClusterContainerSpec { dependencies, ..plain() }).unwrap_err(),
-        "no suitable node (required container not found on 2 nodes: c2; no free container slot on 1 node)"
+        "no suitable node (required container not found on 2 nodes: c2 is on h1; no free container slot on 1 node)"
     );
     let privileged = ClusterContainerSpec { permissions: vec!["privileged".into()], ..plain() };
     assert!(cluster.run(privileged.clone()).unwrap_err().contains("--allow privileged"));
     cluster.configure(&[("shoal.allow", "privileged")]);
     assert_eq!(cluster.run(privileged), Ok(2));
+}
+
+#[test]
+fn rejection_names_the_deciding_port_resource_or_containers() {
+    let mut cluster = cluster_of(2);
+    assert_eq!([(); 2].map(|()| cluster.run_on_port(plain(), Some(80))), [Ok(1), Ok(2)]);
+    let message = cluster.run_on_port(plain(), Some(80)).unwrap_err();
+    assert_eq!(message, "no suitable node (port already in use on 2 nodes: 80/tcp)");
+    let resources = Resources { nano_cpus: 500 * CPU, ..memory(64).resources };
+    let message = cluster.run(ClusterContainerSpec { resources, ..plain() }).unwrap_err();
+    assert_eq!(message, "no suitable node (insufficient resources on 2 nodes: needs 500 CPUs)");
+    let dependencies = [1, 2].map(ContainerId::from_u128).into();
+    assert_eq!(
+        cluster.run(ClusterContainerSpec { dependencies, ..plain() }).unwrap_err(),
+        "no suitable node (required containers are not on the same node: c1 is on h1, c2 is on h2)"
+    );
 }
 
 #[test]
@@ -380,7 +399,10 @@ fn waiting_reason_updates_are_rate_limited() {
     let old = cluster.get(1);
     cluster.change_container(1, ContainerChange::Reschedule("node h1 is down".into()));
     cluster.decide();
-    assert_eq!(cluster.outcome(1).unwrap_err(), "no suitable node (insufficient resources on 2 nodes)");
+    assert_eq!(
+        cluster.outcome(1).unwrap_err(),
+        "no suitable node (insufficient resources on 2 nodes: needs 1.4 GiB of memory)"
+    );
     cluster.write_all(vec![Write::NodeRemove(old.node.unwrap())]);
     let due = cluster.observer.decide(&cluster.state, NOW).wake_at;
     assert_eq!((cluster.decide(), due), (0, Some(NOW.plus(Duration::from_secs(5)))));
