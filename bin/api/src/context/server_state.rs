@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::Router;
@@ -33,6 +34,8 @@ pub(crate) struct ServerState {
     pub(crate) checks_swarm: bool,
     /// The address on which managers serve the TLS API.
     pub(crate) remote_ip: Option<IpAddr>,
+    /// The Unix sockets of the cluster endpoint.
+    pub(crate) cluster_sockets: Vec<PathBuf>,
     pub(crate) authenticator: Arc<Authenticator>,
     pub(crate) journal: Arc<Journal>,
     /// Exec sessions started in containers on other nodes.

@@ -207,6 +207,12 @@ impl ApiListener {
     pub fn addr(&self) -> &ListenAddr {
         &self.addr
     }
+
+    /// Returns the path of the listener if it is a Unix socket of the cluster endpoint.
+    pub(crate) fn cluster_socket(&self) -> Option<PathBuf> {
+        let ListenAddr::Unix(path) = &self.addr else { return None };
+        (self.access == Access::Cluster).then(|| path.clone())
+    }
 }
 
 impl Drop for Socket {

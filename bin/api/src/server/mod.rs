@@ -122,6 +122,7 @@ pub async fn serve(
         rejections: options.rejections,
         checks_swarm: options.checks_swarm,
         remote_ip: options.remote_ip,
+        cluster_sockets: listeners.iter().filter_map(ApiListener::cluster_socket).collect(),
         authenticator: Arc::default(),
         journal: Arc::default(),
         execs: Default::default(),

@@ -214,6 +214,37 @@ async fn host_access_policy_cannot_be_bypassed() {
 }
 
 #[tokio::test]
+async fn only_a_container_that_controls_the_cluster_is_privileged_without_permission() {
+    let fixture = Fixture::new().await;
+    let (socket, own) = ("/var/run/docker.sock", fixture.server.socket());
+    let bind = |options: &str| format!("{socket}:{socket}{options}");
+    let read_only = json!([{"Type": "bind", "Source": own, "Target": socket, "ReadOnly": true}]);
+    for (name, mut host, env, status) in [
+        ("java", json!({"Binds": [bind(":rw")]}), "A=1", 201),
+        ("own", json!({"Binds": [format!("{}:{socket}", own.display())]}), "A=1", 201),
+        ("testcontainers-ryuk-1", json!({"Mounts": read_only}), "A=1", 201),
+        ("testcontainers-ryuk-2", json!({"Binds": [bind(":z,ro")]}), "A=1", 201),
+        ("testcontainers-ryuk-3", json!({"Binds": [format!("/srv:{socket}")]}), "A=1", 403),
+        ("viewer", json!({"Mounts": read_only}), "A=1", 403),
+        ("viewer", json!({"Binds": [bind(":ro")]}), "A=1", 403),
+        ("more", json!({"Binds": [bind(""), "/:/host"]}), "A=1", 403),
+        ("pid", json!({"Binds": [bind("")], "PidMode": "host"}), "A=1", 403),
+        ("worker", json!({"Binds": [bind("")]}), "constraint:node==host2", 403),
+    ] {
+        host["Privileged"] = json!(true);
+        let body = json!({"Image": "app", "Env": [env], "HostConfig": host});
+        let reply = fixture.post(&format!("/containers/create?name={name}"), body).await;
+        assert_eq!(reply.status, status, "{name}: {reply:?}");
+    }
+    let state = fixture.fake.now();
+    assert!(state.containers().all(|it| it.node == Some(OWN) && it.spec.is_cluster_client()));
+    let host = |name| sent(state.container_named(name).unwrap())["HostConfig"].clone();
+    assert_eq!(host("java")["Privileged"], true);
+    assert_eq!(host("testcontainers-ryuk-1")["Mounts"][0]["ReadOnly"], false);
+    assert_eq!(host("testcontainers-ryuk-2")["Binds"], json!([bind(":z,rw")]));
+}
+
+#[tokio::test]
 async fn worker_cannot_forge_entries_in_the_list() {
     let fixture = Fixture::new().await;
     let db = fixture.create("db", json!({"Image": "app", "Env": ["constraint:node==host1"]})).await;

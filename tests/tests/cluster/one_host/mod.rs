@@ -152,6 +152,10 @@ fn testcontainers(lab: &mut Lab, peer: Peer) -> Result<()> {
     // Testcontainers would connect to the gateway instead of localhost.
     client.run(&format!(
         "docker import --change 'CMD [\"nc\", \"-ll\", \"-p\", \"8080\", \"-e\", \"cat\"]' ../busybox.tar reaper
+         docker node update --availability drain h1
+         docker run --rm --privileged -v /var/run/docker.sock:/var/run/docker.sock busybox true
+         docker node update --availability active h1
+         export TESTCONTAINERS_RYUK_PRIVILEGED=true
          RYUK_CONTAINER_IMAGE=reaper TESTCONTAINERS_CONNECTION_MODE=docker_host '{}' '{PROGRAM}'",
         python.display()
     ))?;

@@ -236,7 +236,9 @@ fn obstacle(state: &State, container: &ClusterContainer, node: NodeId) -> Option
                 format!("no other node matches affinity:{expression}")
             }
             RestrictionCause::Image => format!("no other node has image {}", spec.image),
-            RestrictionCause::BindMount(path) => format!("bind mount {path} is on that node"),
+            RestrictionCause::BindMount(path) | RestrictionCause::ClusterSocket(path) => {
+                format!("bind mount {path} is on that node")
+            }
             RestrictionCause::Network(name) => format!("network {name} is on that node"),
             RestrictionCause::Volume(name) => format!("volume {name} is on that node"),
             RestrictionCause::Dependency(name) => format!("it must be on the same node as container {name}"),

@@ -46,6 +46,7 @@ impl Scheduler {
         let spec = &container.spec;
         let mut demand = capacity_demand(state, container, spec.resources.clone());
         demand.platforms.extend(image_platform(state, container).cloned());
+        demand.ignores_availability = spec.is_cluster_client();
         let is_replaced = |id| replaced.iter().any(|old| old.container.id.as_task() == id);
         let expressions = spec.expressions.iter().filter(|expression| !expression.is_image_affinity());
         demand.rules = expressions
@@ -86,7 +87,9 @@ impl Scheduler {
         let (filter, noun, name) = match &restriction.cause {
             RestrictionCause::ImageAffinity(expression) => return Rule::of_expression(expression, nodes),
             RestrictionCause::Image => (Filter::Image, "image", &container.spec.image),
-            RestrictionCause::BindMount(path) => (Filter::BindMount, "the files of bind mount", path),
+            RestrictionCause::BindMount(path) | RestrictionCause::ClusterSocket(path) => {
+                (Filter::BindMount, "the files of bind mount", path)
+            }
             RestrictionCause::Volume(name) => (Filter::Volume, "the data of volume", name),
             RestrictionCause::Dependency(name) => return self.same_node_rule(name, nodes),
             RestrictionCause::Network(name) => (Filter::Network, "network", name),

@@ -116,6 +116,8 @@ pub struct Demand {
     pub(super) overcommit: f64,
     /// The ID from which the random strategy derives its order.
     pub(super) seed: u128,
+    /// Whether drained and paused nodes are eligible.
+    pub(super) ignores_availability: bool,
 }
 
 impl Demand {
@@ -146,6 +148,7 @@ impl Demand {
             strategy: None,
             overcommit: 0.0,
             seed: 0,
+            ignores_availability: false,
         }
     }
 

@@ -102,6 +102,7 @@ impl NodeTable {
             let failed = demand.rules_of(filter).filter(|rule| !rule.nodes.get(slot));
             failed.for_each(|rule| reject(rule.rejection.clone()));
             match filter {
+                Filter::Ready if demand.ignores_availability && node.status.state == NodeState::Ready => {}
                 Filter::Ready => not_ready(node).into_iter().for_each(reject),
                 Filter::Resources => {
                     self.missing_resources(slot as usize, demand).into_iter().for_each(reject)

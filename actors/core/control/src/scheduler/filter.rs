@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use shoal_faults::{Bug, is_injected};
+use shoal_model::NodeState;
 use shoal_model::limits::TASKS_PER_NODE_MAX;
 use shoal_model::units::format_size_floor;
 
@@ -243,6 +244,9 @@ impl NodeTable {
             has_rules = true;
         }
         match filter {
+            Filter::Ready if demand.ignores_availability => {
+                left.intersect(&self.select(|_, node| node.status.state == NodeState::Ready));
+            }
             Filter::Ready => left.intersect(&self.ready),
             Filter::Resources => {
                 let (cpus, memory, overcommit) = (demand.nano_cpus, demand.memory_bytes, demand.overcommit);

@@ -67,6 +67,9 @@ pub enum RestrictionCause {
     Dependency(String),
     /// A network with this name that exists on only one node.
     Network(String),
+    /// The container's only mount is the cluster endpoint's socket, at this path on the manager that
+    /// received the request. It is a client of that manager, so a drain or pause does not apply.
+    ClusterSocket(String),
 }
 
 /// A placement requirement that the API has evaluated, because it depends on data outside the
@@ -132,6 +135,12 @@ impl ClusterContainerSpec {
             resolved_image: self.resolved_image,
             ..ContainerSpec::default()
         }
+    }
+
+    /// Returns whether the container has a [`RestrictionCause::ClusterSocket`].
+    #[must_use]
+    pub fn is_cluster_client(&self) -> bool {
+        self.restrictions.iter().any(|it| matches!(it.cause, RestrictionCause::ClusterSocket(_)))
     }
 
     /// Returns the project, service and number of a Compose replica. Two containers share them only

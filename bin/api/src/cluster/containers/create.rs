@@ -45,7 +45,9 @@ pub(super) async fn create(call: Call) -> Result<HttpResponse, HttpError> {
         let CreatedContainer { container, mut warnings } = place(&context, draft).await?;
         warnings.extend(of_image);
         let node = container.node.map(|node| node_name(&state, node)).unwrap_or_default();
-        let access = container.spec.permissions.iter().map(|name| format!(", {name}")).collect::<String>();
+        let socket = container.spec.is_cluster_client().then_some("cluster socket");
+        let access = container.spec.permissions.iter().map(String::as_str).chain(socket);
+        let access: String = access.flat_map(|name| [", ", name]).collect();
         let name = &container.name;
         let description = format!("created container {name} on {node} (image {image}{access})");
         context.spawn_record(AuditKind::Change, Some(ObjectId::Container(container.id)), description);

@@ -9,16 +9,16 @@ use hyper::{Method, StatusCode};
 use serde_json::{Map, Value, json};
 use shoal_model::limits::SERVICE_BYTES_MAX;
 use shoal_model::{
-    ClusterContainer, ClusterContainerSpec, ClusterVolume, ContainerId, CreateRequest, ExpressionKind, Node,
-    NodeId, NodeRestriction, Platform, PortConfig, Reference, ResolvedImage, Resources, RestrictionCause,
-    Secret,
+    ClusterContainer, ClusterContainerSpec, ClusterVolume, ContainerId, CreateRequest, Expression,
+    ExpressionKind, Node, NodeId, NodeRestriction, Platform, PortConfig, Reference, ResolvedImage, Resources,
+    RestrictionCause, Secret,
 };
 use shoal_state::store::State;
 
-use super::addresses;
 use super::find::find;
 use super::json::{self, items, text};
 use super::settings::{self, Storage};
+use super::{addresses, socket};
 use crate::cluster::{images, networks, volumes};
 use crate::context::Context;
 use crate::engine::engines::{self, LIST_TIMEOUT};
@@ -67,12 +67,22 @@ impl Draft {
             return Err(HttpError::field("Image", "missing required field: expected an image name"));
         }
         let (directives, labels) = settings::directives(&mut body)?;
+        let is_client = !has_constraint(&directives.expressions)
+            && socket::admit_client(
+                &mut body["HostConfig"],
+                name.as_deref(),
+                &context.server.cluster_sockets,
+            );
+        let mut restricted = body["HostConfig"].clone();
+        if is_client {
+            restricted["Privileged"] = json!(false);
+        }
         let spec = ClusterContainerSpec {
             image,
             service_environment: settings::service_environment(state, &body, &labels)?,
             labels,
             expressions: directives.expressions,
-            permissions: settings::permissions(state, &body["HostConfig"])?,
+            permissions: settings::permissions(state, &restricted)?,
             resources: settings::resources(state, &mut body["HostConfig"], &Resources::default()),
             ..ClusterContainerSpec::default()
         };
@@ -83,7 +93,7 @@ impl Draft {
         resolver.image_affinities().await;
         resolver.networks().await.map_err(not_a_missing_image)?;
         resolver.dependencies().await.map_err(not_a_missing_image)?;
-        let volumes = resolver.storage().await?;
+        let volumes = resolver.storage(is_client).await?;
         let Resolver { mut spec, body, warning, .. } = resolver;
         let request = CreateRequest {
             api_version: version.map(|version| version.to_string()).unwrap_or_default(),
@@ -135,6 +145,11 @@ fn check_count(count: usize, kind: &str) -> Result<(), HttpError> {
         return Err(HttpError::invalid(format!("too many {kind}: expected at most {REFERENCES_MAX}")));
     }
     Ok(())
+}
+
+/// Returns whether the client has selected nodes with a hard constraint.
+fn has_constraint(expressions: &[Expression]) -> bool {
+    expressions.iter().any(|it| it.kind == ExpressionKind::Constraint && !it.is_soft)
 }
 
 fn exposed_ports(image: &Value) -> impl Iterator<Item = String> {
@@ -212,9 +227,8 @@ impl Resolver<'_> {
         Ok(exposed.filter(|_| needs_ports).collect())
     }
 
-    /// Returns whether the client has selected nodes with a hard constraint.
     fn is_constrained(&self) -> bool {
-        self.spec.expressions.iter().any(|it| it.kind == ExpressionKind::Constraint && !it.is_soft)
+        has_constraint(&self.spec.expressions)
     }
 
     async fn image_affinities(&mut self) {
@@ -312,13 +326,15 @@ impl Resolver<'_> {
         Ok(if self.is_rescheduled || wanted == found.name { found.name } else { found.id })
     }
 
-    /// Resolves the mounts. Returns the volumes to record.
-    async fn storage(&mut self) -> Result<Vec<ClusterVolume>, HttpError> {
+    /// Resolves the mounts. Returns the volumes to record. `is_client` tells whether the only mount
+    /// is the cluster socket.
+    async fn storage(&mut self, is_client: bool) -> Result<Vec<ClusterVolume>, HttpError> {
         let storage = Storage::of(&self.body["HostConfig"])?;
         check_count(storage.volumes.len(), "volumes")?;
         self.spec.has_writable_mount = storage.is_writable;
         if let Some(path) = storage.host_path.filter(|_| !self.is_constrained()) {
-            self.restrict(RestrictionCause::BindMount(path), self.context.api.local().node_id);
+            let cause = if is_client { RestrictionCause::ClusterSocket } else { RestrictionCause::BindMount };
+            self.restrict(cause(path), self.context.api.local().node_id);
         }
         let (recorded, unknown): (Vec<_>, Vec<_>) =
             storage.volumes.into_values().partition(|it| self.state.cluster_volume(&it.name).is_some());

@@ -10,6 +10,7 @@ mod inspect;
 mod json;
 mod list;
 pub(super) mod settings;
+mod socket;
 mod view;
 
 use std::sync::Arc;

@@ -351,6 +351,20 @@ fn rejection_names_the_deciding_port_resource_or_containers() {
 }
 
 #[test]
+fn only_a_client_of_the_cluster_socket_runs_on_a_drained_node() {
+    let mut cluster = cluster_with(2, |_, node| node.spec.availability = shoal_model::Availability::Drain);
+    assert!(cluster.run(restricted(RestrictionCause::BindMount("/srv".into()), &[2])).is_err());
+    let client = restricted(RestrictionCause::ClusterSocket("/run/docker.sock".into()), &[2]);
+    assert_eq!(cluster.eligible(client.clone()), [2]);
+    // The checkers in `decide` reject any placement on a drained node.
+    let number = cluster.create_container(client, None);
+    for step in cluster.observer.decide(&cluster.state, cluster.now).steps {
+        cluster.write_all(step.writes);
+    }
+    assert_eq!(cluster.outcome(number), Ok(2));
+}
+
+#[test]
 fn local_volume_keeps_its_containers_on_one_node() {
     let mut cluster = cluster_of(3);
     let mounting = |name: &str| ClusterContainerSpec { volumes: vec![name.into()], ..plain() };
