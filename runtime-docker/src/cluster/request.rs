@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde_json::{Map, Value, json};
 use shoal_agent::task::NewContainer;
-use shoal_model::{NodeId, PortConfig, PortMode};
+use shoal_model::{NodeId, PortConfig, PortMode, STABLE_ID_LABEL};
 
 use crate::config::port_key;
 use crate::labels;
@@ -37,6 +37,7 @@ pub(super) fn adapt(
     body.insert("Image".to_owned(), json!(new.image));
     let mut own = take(&mut body, "Labels");
     own.insert(labels::CLUSTER_ID.into(), json!(container.id.to_string()));
+    own.insert(STABLE_ID_LABEL.into(), json!(container.id.stable_id()));
     own.insert(labels::CLUSTER_GENERATION.into(), json!(container.generation.to_string()));
     own.insert(labels::CLUSTER_NODE.into(), json!(host.node.to_string()));
     body.insert("Labels".to_owned(), own.into());

@@ -401,6 +401,26 @@ async fn inspect_shows_the_requested_cpu_shares() {
 }
 
 #[tokio::test]
+async fn inspect_shows_requested_settings_and_a_stable_id() {
+    let fixture = Fixture::new().await;
+    fixture.on_worker("data").await;
+    fixture.own.on("GET /images/sha256:", 200, json!({"Config": {"ExposedPorts": {"53/udp": {}}}}));
+    let host =
+        json!({"PortBindings": {"80/tcp": [{}]}, "PublishAllPorts": true, "VolumesFrom": ["/data:ro"]});
+    let body = json!({"Image": "app", "Labels": {STABLE_ID_LABEL: "copied"}, "HostConfig": host});
+    let web = fixture.create("web", body).await;
+    let mut host = sent(&web)["HostConfig"].clone();
+    host["PortBindings"]["80/tcp"][0]["HostPort"] = json!("30000");
+    let described = json!({"Id": web.engine_id, "Config": {}, "HostConfig": host});
+    fixture.worker.on(&format!("GET /containers/{}/json", web.engine_id), 200, described);
+    let shown = fixture.get(&format!("/containers/{}/json", web.id.stable_id())).await.json();
+    let expected = json!({"PortBindings": {"80/tcp": [{"HostIp": "", "HostPort": ""}]},
+        "PublishAllPorts": true, "VolumesFrom": ["/data:ro"]});
+    assert_eq!(shown["HostConfig"], expected);
+    assert_eq!(shown["Config"]["Labels"], json!({STABLE_ID_LABEL: web.id.stable_id()}));
+}
+
+#[tokio::test]
 async fn network_that_cannot_be_an_overlay_is_local() {
     let fixture = Fixture::new().await;
     fixture.own.on("POST /networks/create", 201, json!({"Id": "4".repeat(64)}));

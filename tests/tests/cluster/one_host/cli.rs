@@ -56,7 +56,16 @@ fn streams_reach_worker(client: Client) -> Result<()> {
         "expected both streams and exit code 7: {output:?}"
     );
 
-    client.run("docker run -d --name box -e constraint:node==h3 busybox sleep 1d")?;
+    client.run("docker run -d --name box -p 80 -e constraint:node==h3 busybox sleep 1d")?;
+    client.prints(
+        "docker inspect -f '{{json .HostConfig.PortBindings}}' box",
+        r#"{"80/tcp":[{"HostIp":"","HostPort":""}]}"#,
+    )?;
+    client.prints(
+        r#"id=$(docker inspect -f '{{index .Config.Labels "com.docker.swarm.id"}}' box)
+           docker ps --filter "label=com.docker.swarm.id=$id" --format '{{.Names}}'"#,
+        "box",
+    )?;
     let output =
         client.try_run("echo input | docker exec -i box sh -c 'cat; env | grep constraint; exit 3'")?;
     ensure!(

@@ -16,6 +16,8 @@ use crate::objects::NetworkRequest;
 const ENGINE_ID_LEN: usize = 64;
 /// Length of the abbreviated container ID that clients print.
 pub const SHORT_ID_LEN: usize = 12;
+/// Classic Swarm's label for the ID of a container that stays the same when it is rescheduled.
+pub const STABLE_ID_LABEL: &str = "com.docker.swarm.id";
 
 /// The lifecycle of a [`ClusterContainer`]. Unlike a task, a container can start again after it has
 /// exited.
@@ -112,6 +114,9 @@ pub struct ClusterContainerSpec {
     pub platform: Option<Platform>,
     /// The `SERVICE_*` entries of the environment, which describe the container in the catalog.
     pub service_environment: Vec<String>,
+    /// The fields of `HostConfig` that the engine gets in another form, each as the JSON that the
+    /// client sent. Inspect shows these, so that a container can be recreated from its output.
+    pub requested_settings: BTreeMap<String, String>,
 }
 
 /// A `POST /containers/create` request for the engine of the chosen node.
@@ -197,11 +202,7 @@ impl ClusterContainer {
     /// from the record's ID.
     #[must_use]
     pub fn public_id(&self) -> String {
-        if self.engine_id.is_empty() {
-            format!("{0:032x}{0:032x}", self.id.as_u128())
-        } else {
-            self.engine_id.clone()
-        }
+        if self.engine_id.is_empty() { self.id.stable_id() } else { self.engine_id.clone() }
     }
 }
 
@@ -212,6 +213,19 @@ pub fn is_engine_id(id: &str) -> bool {
 }
 
 impl ContainerId {
+    /// Returns the ID in the form of an engine's ID. It is the value of [`STABLE_ID_LABEL`].
+    #[must_use]
+    pub fn stable_id(self) -> String {
+        format!("{0:032x}{0:032x}", self.as_u128())
+    }
+
+    /// Reverses [`Self::stable_id`].
+    #[must_use]
+    pub fn of_stable_id(text: &str) -> Option<Self> {
+        let id = Self::from_u128(u128::from_str_radix(text.get(..ENGINE_ID_LEN / 2)?, 16).ok()?);
+        (id.stable_id() == text).then_some(id)
+    }
+
     /// Returns the ID of the container's overlay network attachment.
     #[must_use]
     pub const fn as_attachment(self) -> AttachmentId {

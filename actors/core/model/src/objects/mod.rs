@@ -53,7 +53,7 @@ pub use change::{AuditKind, AuditRecord, Author, CHANGES_MAX, CLUSTER_CHANGES_MA
 pub use cluster::{CaSpec, Cluster, ClusterSpec, DispatcherSpec, JoinTokens, RaftSpec, RootCa, Secret};
 pub use cluster_container::{
     ClusterContainer, ClusterContainerSpec, ClusterVolume, ContainerHealth, ContainerState, CreateRequest,
-    NodeRestriction, Restore, RestrictionCause, SHORT_ID_LEN, is_engine_id,
+    NodeRestriction, Restore, RestrictionCause, SHORT_ID_LEN, STABLE_ID_LABEL, is_engine_id,
 };
 pub use condition::{NodeCondition, StatusReason};
 pub use content::{Content, ContentKind, ContentSpec};

@@ -73,7 +73,8 @@ impl Draft {
                 name.as_deref(),
                 &context.server.cluster_sockets,
             );
-        let mut restricted = body["HostConfig"].clone();
+        let requested = body["HostConfig"].clone();
+        let mut restricted = requested.clone();
         if is_client {
             restricted["Privileged"] = json!(false);
         }
@@ -95,6 +96,7 @@ impl Draft {
         resolver.dependencies().await.map_err(not_a_missing_image)?;
         let volumes = resolver.storage(is_client).await?;
         let Resolver { mut spec, body, warning, .. } = resolver;
+        spec.requested_settings = settings::rewritten(&requested, &body["HostConfig"], &ports)?;
         let request = CreateRequest {
             api_version: version.map(|version| version.to_string()).unwrap_or_default(),
             platform: query.get("platform").unwrap_or_default().to_owned(),

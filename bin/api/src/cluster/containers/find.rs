@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
-use shoal_model::{ClusterContainer, NodeId, ObjectId, SHORT_ID_LEN, Task, is_engine_id};
+use shoal_model::{ClusterContainer, ContainerId, NodeId, ObjectId, SHORT_ID_LEN, Task, is_engine_id};
 use shoal_state::store::State;
 
 use super::settings::is_name;
@@ -154,7 +154,12 @@ fn with_prefix<'a>(state: &'a State, prefix: &'a str) -> impl Iterator<Item = &'
 fn in_state(state: &State, wanted: &str) -> Result<Option<Found>, HttpError> {
     let by_id = || (wanted.len() >= SHORT_ID_LEN).then(|| with_prefix(state, wanted).next()).flatten();
     let by_name = || state.container_named(wanted);
-    match if is_engine_id(wanted) { by_id().or_else(by_name) } else { by_name().or_else(by_id) } {
+    let by_stable_id = || state.container(ContainerId::of_stable_id(wanted)?);
+    match if is_engine_id(wanted) {
+        by_id().or_else(by_stable_id).or_else(by_name)
+    } else {
+        by_name().or_else(by_id)
+    } {
         Some(record) => Ok(Some(Found::of_record(record))),
         None => Ok(forward::find(state, wanted)?.as_ref().map(Found::of_task)),
     }

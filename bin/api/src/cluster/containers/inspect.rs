@@ -77,6 +77,7 @@ fn correct(state: &State, found: &Found, container: &mut Value) -> Result<(), Ht
     if let Some(record) = &found.record {
         config["Image"] = json!(record.spec.image);
         settings::restore_shares(&mut container["HostConfig"], &record.spec.resources);
+        settings::restore_requested(&mut container["HostConfig"], &record.spec.requested_settings);
     }
     let ip = view::node_ip(state, found.node);
     for bindings in json::values_mut(container, "/NetworkSettings/Ports").filter_map(Value::as_array_mut) {

@@ -11,7 +11,7 @@ use shoal_model::{ClusterVolume, PortConfig, PortMode, Protocol, Resources};
 use shoal_state::catalog;
 use shoal_state::store::State;
 
-use super::json::{is_set, items, strings, text};
+use super::json::{self, is_set, items, strings, text};
 use super::view::is_system_label;
 use crate::engine::fleet::is_manager;
 use crate::http::error::HttpError;
@@ -137,6 +137,45 @@ pub(super) fn restore_shares(host: &mut Value, reserved: &Resources) {
     let cores = reserved.nano_cpus / NANOS_PER_CORE;
     if cores > 0 && host["CpuShares"] == cores * SHARES_PER_CORE && host["NanoCpus"] != reserved.nano_cpus {
         host["CpuShares"] = json!(cores);
+    }
+}
+
+/// Returns the settings in `requested` that reach the engine in another form, as JSON. `sent` has
+/// the settings for the node, which still fills in the allocated `ports`.
+///
+/// # Errors
+/// 400 if they are too large to store.
+pub(super) fn rewritten(
+    requested: &Value,
+    sent: &Value,
+    ports: &[PortConfig],
+) -> Result<BTreeMap<String, String>, HttpError> {
+    let has_allocated = ports.iter().any(|port| port.mode == PortMode::Ingress);
+    let mut settings = BTreeMap::new();
+    for field in ["PortBindings", "PublishAllPorts", "VolumesFrom"] {
+        if requested[field] == sent[field] && !(has_allocated && field == "PortBindings") {
+            continue;
+        }
+        let mut value = requested[field].clone();
+        // An engine shows both fields of every binding.
+        for binding in json::values_mut(&mut value, "").filter_map(Value::as_array_mut).flatten() {
+            *binding = json!({"HostIp": text(&binding["HostIp"]), "HostPort": text(&binding["HostPort"])});
+        }
+        let value = value.to_string();
+        if value.len() > LABELS_BYTES_MAX {
+            let problem = format!("expected at most {LABELS_BYTES_MAX} bytes");
+            return Err(HttpError::field(&format!("HostConfig.{field}"), problem));
+        }
+        settings.insert(field.to_owned(), value);
+    }
+    Ok(settings)
+}
+
+/// Replaces the [`rewritten`] settings in an engine's `host` settings with the requested ones.
+pub(super) fn restore_requested(host: &mut Value, requested: &BTreeMap<String, String>) {
+    let Some(host) = host.as_object_mut() else { return };
+    for (field, value) in requested {
+        host.insert(field.clone(), serde_json::from_str(value).unwrap_or_default());
     }
 }
 

@@ -8,7 +8,9 @@ use shoal_model::labels::{
     CLUSTER_CONTAINER_GENERATION, CLUSTER_CONTAINER_ID, CLUSTER_CONTAINER_NODE, CONTAINER_ATTACHMENT,
     CONTAINER_LEASE, CONTAINER_NETWORKS, CONTAINER_RESOURCES,
 };
-use shoal_model::{ClusterContainer, ContainerHealth, ContainerState, NodeId, ResolvedImage};
+use shoal_model::{
+    ClusterContainer, ContainerHealth, ContainerState, NodeId, ResolvedImage, STABLE_ID_LABEL,
+};
 use shoal_state::store::State;
 
 use super::find::Found;
@@ -16,7 +18,8 @@ use super::settings::protocol_name;
 use crate::cluster::COMPOSE_PREFIX;
 
 /// The labels that a node adds to a cluster container.
-pub(super) const OWNERSHIP_LABELS: [&str; 4] = [
+pub(super) const OWNERSHIP_LABELS: [&str; 5] = [
+    STABLE_ID_LABEL,
     CLUSTER_CONTAINER_ID.key,
     CLUSTER_CONTAINER_GENERATION.key,
     CLUSTER_CONTAINER_NODE.key,
@@ -47,6 +50,7 @@ pub(super) fn correct_labels(found: &Found, labels: &mut BTreeMap<String, String
             labels.insert(key.clone(), value.clone());
         }
     }
+    labels.extend(found.record.as_ref().map(|record| (STABLE_ID_LABEL.to_owned(), record.id.stable_id())));
 }
 
 /// Returns the advertised address of a node.
