@@ -120,6 +120,10 @@ pub enum CreateError {
     /// The chosen node rejected the request. `status` is an HTTP status from 400 to 599.
     #[error("{message}")]
     Engine { status: u16, message: String },
+    /// The chosen node or its engine is unavailable, so another node may succeed. If the container
+    /// `may_exist`, the node removes it as an obsolete copy.
+    #[error("{message}")]
+    NodeFailed { node: NodeId, message: String, may_exist: bool },
 }
 
 /// A stream of committed state changes. It ends when the node stops being a manager, and does not

@@ -67,6 +67,12 @@ impl Failure {
         let message = match self {
             Self::Engine(Error::DockerResponseServerError { message, .. }) => message.trim().to_string(),
             Self::Engine(Error::DockerStreamError { error }) => error.trim().to_string(),
+            // The outer errors name only the HTTP library.
+            Self::Engine(Error::HyperLegacyError { err }) => {
+                let first: &dyn std::error::Error = err;
+                let cause = std::iter::successors(Some(first), |&error| error.source()).last();
+                format!("failed to reach the engine: {}", cause.unwrap_or(first))
+            }
             Self::Engine(error) => with_causes(error),
             Self::Timeout(time) => format!("no response within {} s", time.as_secs()),
         };

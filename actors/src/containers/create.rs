@@ -63,7 +63,10 @@ impl ClusterContainers {
             };
             // If the cleanup fails too, the record expires and the leader abandons it.
             let mut cleanup = pin!(self.commit(None, vec![change.to(&container)]));
-            let is_finished = timeout(CLEANUP_WAIT, &mut cleanup).await.is_ok();
+            // Another attempt needs the name, and the failed node may have been the leader.
+            let is_repeated = matches!(error, CreateError::NodeFailed { .. });
+            let wait = if is_repeated { COMMIT_TIMEOUT } else { CLEANUP_WAIT };
+            let is_finished = timeout(wait, &mut cleanup).await.is_ok();
             reply(Err(error));
             if !is_finished {
                 let _ = cleanup.await;
@@ -119,9 +122,17 @@ impl ClusterContainers {
         };
         let placed = timeout(PLACEMENT_TIMEOUT, placement).await.map_err(late).flatten();
         let assigned = placed.map_err(|error| (error, ContainerChange::Remove))?;
+        let node = assigned.node.unwrap_or_default();
         let created = self.create_on_node(&assigned, request).await.map_err(|failure| match failure {
+            CreateFailure::Rejected { status: 503, message } => {
+                (CreateError::NodeFailed { node, message, may_exist: false }, ContainerChange::Remove)
+            }
             CreateFailure::Rejected { status, message } => {
                 (CreateError::Engine { status, message }, ContainerChange::Remove)
+            }
+            // Without a record, a client has removed the container, which must not be created again.
+            CreateFailure::Unknown(message) if self.raft.state().container(assigned.id).is_some() => {
+                (CreateError::NodeFailed { node, message, may_exist: true }, ContainerChange::Abandon)
             }
             CreateFailure::Unknown(why) => (ApiError::NotReady(why).into(), ContainerChange::Abandon),
         })?;

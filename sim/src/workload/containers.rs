@@ -51,6 +51,7 @@ fn is_definite(error: &CreateError) -> bool {
     use ApplyError::{ContainerNameTaken, ContainerPortTaken};
     match error {
         CreateError::Unplaceable(_) | CreateError::Engine { .. } => true,
+        CreateError::NodeFailed { may_exist, .. } => !may_exist,
         CreateError::Api(error) => {
             matches!(error, ApiError::Rejected(ContainerNameTaken { .. } | ContainerPortTaken { .. }))
         }

@@ -180,6 +180,18 @@ async fn invalid_create_requests_return_docker_status_codes() {
 }
 
 #[tokio::test]
+async fn create_is_repeated_on_another_node_if_the_chosen_one_fails() {
+    let fixture = Fixture::new().await;
+    fixture.fake.faults(|faults| faults.broken_engines = vec![OWN]);
+    for name in ["first", "second"] {
+        assert_eq!(fixture.create(name, json!({"Image": "app"})).await.node, Some(WORKER));
+    }
+    let body = json!({"Image": "app", "Env": ["constraint:node==host1"]});
+    let reply = fixture.post("/containers/create", body).await;
+    assert!(reply.status == 503 && reply.message().contains("on node host1: no engine"), "{reply:?}");
+}
+
+#[tokio::test]
 async fn script_check_is_rejected_only_while_the_consul_api_is_on() {
     let fixture = Fixture::new().await;
     let body = json!({"Image": "app", "Env": ["SERVICE_CHECK_CMD=true"]});

@@ -39,6 +39,8 @@ pub(super) struct Faults {
     pub(super) stale: bool,
     /// Managers that are reported as unreachable.
     pub(super) unreachable: Vec<NodeId>,
+    /// Nodes that fail to create containers.
+    pub(super) broken_engines: Vec<NodeId>,
     /// A write of another client, which commits just before the next proposal.
     pub(super) concurrent_write: Option<Write>,
     /// The next proposal waits at this barrier twice before it commits.
@@ -404,6 +406,9 @@ impl ContainerApi for Fake {
         let state = self.now();
         let node =
             Scheduler::new(&state).choose_node(&state, &container).map_err(CreateError::Unplaceable)?;
+        if self.inner.lock().faults.broken_engines.contains(&node) {
+            return Err(CreateError::NodeFailed { node, message: "no engine".into(), may_exist: false });
+        }
         // Always store the request in the record, so that tests can inspect it.
         let spec = ClusterContainerSpec { reschedule_request: Some(request), ..(*container.spec).clone() };
         let container = ClusterContainer { spec: Arc::new(spec), ..container };

@@ -231,6 +231,7 @@ fn obstacle(state: &State, container: &ClusterContainer, node: NodeId) -> Option
             continue;
         }
         return Some(match &restriction.cause {
+            RestrictionCause::FailedCreate => continue,
             RestrictionCause::ImageAffinity(expression) if expression.is_soft => continue,
             RestrictionCause::ImageAffinity(expression) => {
                 format!("no other node matches affinity:{expression}")

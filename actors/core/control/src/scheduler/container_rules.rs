@@ -86,6 +86,10 @@ impl Scheduler {
         let nodes = self.mask(&restriction.nodes);
         let (filter, noun, name) = match &restriction.cause {
             RestrictionCause::ImageAffinity(expression) => return Rule::of_expression(expression, nodes),
+            RestrictionCause::FailedCreate => {
+                let nodes = if container.generation == 0 { nodes } else { self.table.known.clone() };
+                return Rule::new(Filter::Ready, nodes, String::new(), "has failed to create it".to_owned());
+            }
             RestrictionCause::Image => (Filter::Image, "image", &container.spec.image),
             RestrictionCause::BindMount(path) | RestrictionCause::ClusterSocket(path) => {
                 (Filter::BindMount, "the files of bind mount", path)

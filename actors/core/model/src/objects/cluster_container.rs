@@ -72,6 +72,8 @@ pub enum RestrictionCause {
     /// The container's only mount is the cluster endpoint's socket, at this path on the manager that
     /// received the request. It is a client of that manager, so a drain or pause does not apply.
     ClusterSocket(String),
+    /// Another node has just failed to create the container. Does not apply to rescheduling.
+    FailedCreate,
 }
 
 /// A placement requirement that the API has evaluated, because it depends on data outside the

@@ -26,6 +26,8 @@ use crate::{names, scheduler};
 
 /// Number of generated names to try. Later attempts append a random number to the name.
 const NAME_ATTEMPTS: u32 = 5;
+/// Maximum number of nodes that may fail during one create.
+const FAILED_NODES_MAX: usize = 3;
 /// Maximum number of nodes that are asked for a fresh container report before a create fails.
 const SYNCED_NODES_MAX: usize = 8;
 /// Maximum number of JSON values in the description of a container whose name is taken.
@@ -58,6 +60,7 @@ pub(super) async fn create(call: Call) -> Result<HttpResponse, HttpError> {
 
 async fn place(context: &Context, mut draft: Draft) -> Result<CreatedContainer, HttpError> {
     let (mut attempt, mut is_synced) = (0, false);
+    let mut failures: Vec<(NodeId, String)> = Vec::new();
     loop {
         let state = context.api.state()?;
         let name =
@@ -69,6 +72,15 @@ async fn place(context: &Context, mut draft: Draft) -> Result<CreatedContainer, 
             Ok(created) => return Ok(created),
             Err(error) => error,
         };
+        if let CreateError::NodeFailed { node, message, .. } = &error {
+            let name = node_name(&state, *node);
+            failures.push((*node, format!("failed to create the container on node {name}: {message}")));
+            // The record keeps the name and ports if the cluster could not remove it.
+            if failures.len() < FAILED_NODES_MAX && context.api.state()?.container(container.id).is_none() {
+                draft.avoid(&state, *node);
+                continue;
+            }
+        }
         let is_name_taken = matches!(
             error,
             CreateError::Api(ApiError::Rejected(ApplyError::ContainerNameTaken { .. }))
@@ -90,7 +102,13 @@ async fn place(context: &Context, mut draft: Draft) -> Result<CreatedContainer, 
         if !std::mem::replace(&mut is_synced, true) && frees_anything(context, &state, suspects).await? {
             continue;
         }
+        let failed = || {
+            let messages: Vec<_> = failures.iter().map(|(_, message)| message.as_str()).collect();
+            HttpError::unavailable(messages.join("; "))
+        };
         return Err(match error {
+            CreateError::NodeFailed { .. } => failed(),
+            CreateError::Unplaceable(_) if !failures.is_empty() => failed(),
             CreateError::Api(ApiError::Rejected(error)) => rejection(error),
             CreateError::Api(error) => error.into(),
             CreateError::Engine { status, message } => {

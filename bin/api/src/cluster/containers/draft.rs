@@ -122,6 +122,12 @@ impl Draft {
         self.spec.restrictions.iter().find(|it| it.cause == RestrictionCause::Image).map(|it| &it.nodes)
     }
 
+    /// Keeps the container away from a node that has failed to create it.
+    pub(super) fn avoid(&mut self, state: &State, failed: NodeId) {
+        let nodes = state.nodes().map(|node| node.id).filter(|node| *node != failed).collect();
+        self.spec.restrictions.push(NodeRestriction { cause: RestrictionCause::FailedCreate, nodes });
+    }
+
     /// Changes the draft as if the client had pulled the image.
     pub(super) fn assume_pulled(&mut self) {
         self.spec.restrictions.retain(|restriction| restriction.cause != RestrictionCause::Image);
