@@ -72,6 +72,28 @@ async fn worker_cannot_claim_an_image_name_while_a_manager_is_silent() {
 }
 
 #[tokio::test]
+async fn image_of_an_unsuitable_worker_is_pulled_and_never_copied() {
+    let fixture = Fixture::new().await;
+    let body = json!({"Image": "tool", "HostConfig": {"Binds": ["/srv:/srv"]}});
+    let mut copy = image(9, "", "");
+    fixture.own.on("POST /images/create", 200, json!({"errorDetail": {"message": "denied"}}));
+    for (digests, cause) in [(json!([]), "not from a registry"), (json!(["tool@sha256:9"]), "failed: denied")]
+    {
+        copy["RepoDigests"] = digests;
+        fixture.worker.on("GET /images/tool", 200, copy.clone());
+        let reply = fixture.post("/containers/create", body.clone()).await;
+        let parts = ["No such image: tool:latest", "node host2", cause, "docker tag"];
+        assert!(reply.status == 404 && parts.iter().all(|it| reply.message().contains(it)), "{reply:?}");
+    }
+    fixture.own.on("POST /images/create?fromImage=tool%3Alatest", 200, json!({"status": "Downloaded"}));
+    let pulled = EngineImage { node: OWN, id: Digest([1; 32]), digest: None, size: 1 };
+    let fake = std::sync::Arc::clone(&fixture.fake);
+    fixture.own.after("POST /images/create", move || fake.add_image("tool", pulled));
+    let created = fixture.create("db", body).await;
+    assert_eq!((created.node, created.spec.resolved_image), (Some(OWN), Some(ResolvedImage::Engine(pulled))));
+}
+
+#[tokio::test]
 async fn worker_cannot_claim_a_container_name_while_a_manager_is_silent() {
     let (fixture, id) = (Fixture::new().await, "a".repeat(64));
     fixture.worker.on("GET /containers/vault/json", 200, json!({"Id": id, "Name": "/vault"}));

@@ -20,11 +20,15 @@ use super::permissions::enable_consul_api;
 
 pub(super) const WORKER: NodeId = NodeId::from_u128(2);
 
+/// A request prefix, and what such a request causes.
+type Effect = (String, Box<dyn Fn() + Send>);
+
 /// An engine that responds by method and path prefix, and otherwise with 404.
 #[derive(Clone, Default)]
 pub(super) struct Engine {
     responses: Arc<Mutex<Vec<(String, u16, Value)>>>,
     requests: Arc<Mutex<Vec<(String, Value)>>>,
+    effects: Arc<Mutex<Vec<Effect>>>,
 }
 
 impl Engine {
@@ -39,6 +43,7 @@ impl Engine {
                 let known = engine.responses.lock().iter().rfind(|it| line.starts_with(&it.0)).cloned();
                 let (_, status, json) =
                     known.unwrap_or_else(|| (String::new(), 404, json!({"message": "none"})));
+                engine.effects.lock().iter().filter(|it| line.starts_with(&it.0)).for_each(|it| it.1());
                 engine.requests.lock().push((line, serde_json::from_slice(&body).unwrap_or_default()));
                 let body = Full::new(bytes::Bytes::from(json.to_string()));
                 Ok::<_, hyper::Error>(hyper::Response::builder().status(status).body(body).unwrap())
@@ -57,6 +62,10 @@ impl Engine {
 
     pub(super) fn on(&self, request: &str, status: u16, json: Value) {
         self.responses.lock().push((request.to_owned(), status, json));
+    }
+
+    pub(super) fn after(&self, request: &str, effect: impl Fn() + Send + 'static) {
+        self.effects.lock().push((request.to_owned(), Box::new(effect)));
     }
 
     /// Returns the body of the last request that starts with `prefix`.

@@ -10,12 +10,13 @@ use serde_json::{Value, json};
 use shoal_actors::api::{ApiError, CreateError, CreatedContainer};
 use shoal_api_types::v1;
 use shoal_control::scheduler::{Explanation, Scheduler};
-use shoal_model::{AuditKind, ClusterContainer, NodeId, ObjectId, is_engine_id};
+use shoal_model::{AuditKind, ClusterContainer, NodeId, ObjectId, RestrictionCause, is_engine_id};
 use shoal_state::store::{ApplyError, Command, ContainerChange, State};
 
 use super::draft::{Draft, no_such_image};
 use super::find::find;
 use super::{addresses, detached, node_name, sync};
+use crate::cluster::images;
 use crate::context::Context;
 use crate::context::extract::Call;
 use crate::engine::{engines, remote};
@@ -36,21 +37,20 @@ const CONTAINER_VALUES_MAX: usize = 20_000;
 /// `POST /containers/create?name&platform`
 pub(super) async fn create(call: Call) -> Result<HttpResponse, HttpError> {
     let state = call.context.read().await?.state;
-    let draft = Draft::new(&call.context, &state, call.path.version(), &call.query, &call.body).await?;
+    let mut draft = Draft::new(&call.context, &state, call.path.version(), &call.query, &call.body).await?;
     if draft.image_holders().is_some_and(BTreeSet::is_empty) {
         return Err(no_such_image(&draft.spec.image));
     }
-    let context = call.context;
     detached(async move {
-        addresses::take_over(&context, &state, &draft.spec).await?;
-        let (image, of_image) = (draft.spec.image.clone(), draft.warning.clone());
-        let CreatedContainer { container, mut warnings } = place(&context, draft).await?;
-        warnings.extend(of_image);
+        let context = &call.context;
+        addresses::take_over(context, &state, &draft.spec).await?;
+        let CreatedContainer { container, mut warnings } = Box::pin(place(&call, &mut draft)).await?;
+        warnings.extend(draft.warning);
         let node = container.node.map(|node| node_name(&state, node)).unwrap_or_default();
         let socket = container.spec.is_cluster_client().then_some("cluster socket");
         let access = container.spec.permissions.iter().map(String::as_str).chain(socket);
         let access: String = access.flat_map(|name| [", ", name]).collect();
-        let name = &container.name;
+        let (name, image) = (&container.name, &container.spec.image);
         let description = format!("created container {name} on {node} (image {image}{access})");
         context.spawn_record(AuditKind::Change, Some(ObjectId::Container(container.id)), description);
         Ok(body::json(StatusCode::CREATED, &json!({"Id": container.engine_id, "Warnings": warnings})))
@@ -58,8 +58,9 @@ pub(super) async fn create(call: Call) -> Result<HttpResponse, HttpError> {
     .await
 }
 
-async fn place(context: &Context, mut draft: Draft) -> Result<CreatedContainer, HttpError> {
-    let (mut attempt, mut is_synced) = (0, false);
+async fn place(call: &Call, draft: &mut Draft) -> Result<CreatedContainer, HttpError> {
+    let context: &Context = &call.context;
+    let (mut attempt, mut is_synced, mut is_pulled) = (0, false, false);
     let mut failures: Vec<(NodeId, String)> = Vec::new();
     loop {
         let state = context.api.state()?;
@@ -102,6 +103,15 @@ async fn place(context: &Context, mut draft: Draft) -> Result<CreatedContainer, 
         if !std::mem::replace(&mut is_synced, true) && frees_anything(context, &state, suspects).await? {
             continue;
         }
+        if matches!(error, CreateError::Unplaceable(_))
+            && !is_pulled
+            && lacks_only_image(&state, &container).await?
+        {
+            *draft = Box::pin(pull(call, &state, draft)).await?;
+            failures.iter().for_each(|(node, _)| draft.avoid(&state, *node));
+            is_pulled = true;
+            continue;
+        }
         let failed = || {
             let messages: Vec<_> = failures.iter().map(|(_, message)| message.as_str()).collect();
             HttpError::unavailable(messages.join("; "))
@@ -114,17 +124,36 @@ async fn place(context: &Context, mut draft: Draft) -> Result<CreatedContainer, 
             CreateError::Engine { status, message } => {
                 HttpError { status: StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY), message }
             }
-            CreateError::Unplaceable(message) if draft.image_holders().is_some() => {
-                draft.assume_pulled();
-                let mut scheduler = scheduler::build(&state).await?;
-                match scheduler.choose_node(&state, &draft.container(context, container.name)) {
-                    Ok(_) => no_such_image(&draft.spec.image),
-                    Err(_) => HttpError::internal(message),
-                }
-            }
             CreateError::Unplaceable(message) => HttpError::internal(message),
         });
     }
+}
+
+/// Returns whether a container that fits nowhere would fit if a manager had its image.
+async fn lacks_only_image(state: &State, container: &ClusterContainer) -> Result<bool, HttpError> {
+    let mut pulled = container.clone();
+    Arc::make_mut(&mut pulled.spec).restrictions.retain(|it| it.cause != RestrictionCause::Image);
+    Ok(pulled.spec != container.spec && scheduler::build(state).await?.choose_node(state, &pulled).is_ok())
+}
+
+/// Pulls an image that only unsuitable nodes have. Returns the draft that uses the pulled image.
+///
+/// # Errors
+/// 404 if that fails, so that a client with credentials for the registry pulls it.
+async fn pull(call: &Call, state: &State, draft: &Draft) -> Result<Draft, HttpError> {
+    let (context, image) = (&call.context, &draft.spec.image);
+    let holder = draft.image_holders().and_then(BTreeSet::first).ok_or_else(|| no_such_image(image))?;
+    let node = node_name(state, *holder);
+    if let Err(cause) = images::pull::replace_copy(context, *holder, image, &draft.request.platform).await {
+        return Err(HttpError::not_found(format!(
+            "{}: node {node} has it but cannot run this container, and {cause}; pull or build it through \
+             this endpoint, or accept that node's copy with `docker tag {holder}/{image} {image}`",
+            no_such_image(image).message
+        )));
+    }
+    let mut pulled = Draft::new(context, state, call.path.version(), &call.query, &call.body).await?;
+    pulled.warning = Some(format!("pulled image {image}, because node {node} cannot run this container"));
+    Ok(pulled)
 }
 
 /// Converts the store's rejection of a container. Unlike errors of the swarm API, it has no gRPC

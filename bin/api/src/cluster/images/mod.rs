@@ -5,6 +5,7 @@
 
 pub(super) mod catalog;
 pub(super) mod newest;
+pub(super) mod pull;
 pub(super) mod removal;
 pub(super) mod tags;
 
