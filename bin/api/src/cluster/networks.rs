@@ -82,10 +82,11 @@ pub(super) async fn list(context: &Context, target: &Target) -> Result<HttpRespo
         for mut network in list.unwrap_or_default() {
             shapes::conform(&node, &mut network, &shapes::NETWORK);
             let name = text(&network, "Name").to_owned();
-            if is_visible(&fleet, &node, &network)
-                && (is_manager(&node) || !trusted_names.contains(&name))
-                && ids.insert(text(&network, "Id").to_owned())
-            {
+            if is_visible(&fleet, &node, &network) && ids.insert(text(&network, "Id").to_owned()) {
+                // The plain name refers to the manager's network.
+                if !is_manager(&node) && trusted_names.contains(&name) {
+                    network.insert("Name".into(), format!("{}/{name}", node.name()).into());
+                }
                 trusted_names.extend(is_manager(&node).then_some(name));
                 networks.push(Value::Object(network));
             }

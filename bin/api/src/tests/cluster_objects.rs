@@ -138,6 +138,33 @@ async fn worker_cannot_shadow_the_name_or_id_of_a_managers_image() {
 }
 
 #[tokio::test]
+async fn image_filters_compare_with_an_image_of_any_node() {
+    let cluster = Cluster::start(Role::Worker).await;
+    let listed = |digit, seconds: u64| json!({ "Id": id(digit), "Created": seconds });
+    let described = |digit, time| json!({ "Id": id(digit), "Created": format!("1970-01-01T00:00:{time}Z") });
+    cluster.own.on("GET /images/json", 200, json!([listed('1', 10), listed('3', 20)]));
+    cluster.own.on(&format!("GET /images/{}", id('3')), 200, described('3', "20.9"));
+    cluster.worker.on("GET /images/json", 200, json!([listed('2', 20)]));
+    for name in ["tool".to_owned(), id('2')] {
+        cluster.worker.on(&format!("GET /images/{name}/json"), 200, described('2', "20.5"));
+    }
+    cluster.third.on("GET /images/json", 200, json!([listed('4', 30)]));
+    let path = |filter: &str| format!("/images/json?filters={}", filters(filter));
+    assert_eq!(column(&cluster.get(&path(r#"{"before":["tool"]}"#)).await, "Id"), json!([id('1')]));
+    assert_eq!(column(&cluster.get(&path(r#"{"since":["tool"]}"#)).await, "Id"), json!([id('4'), id('3')]));
+    assert!(!cluster.third.has_seen("since"));
+    assert_eq!(cluster.status("GET", &path(r#"{"since":["none"]}"#), "").await, 404);
+}
+
+#[tokio::test]
+async fn workers_network_with_the_name_of_a_managers_is_listed_with_its_node() {
+    let cluster = Cluster::start(Role::Worker).await;
+    cluster.own.on("GET /networks?", 200, json!([{ "Id": hex('1'), "Name": "lan" }]));
+    cluster.worker.on("GET /networks?", 200, json!([{ "Id": hex('2'), "Name": "lan" }]));
+    assert_eq!(column(&cluster.get("/networks").await, "Name"), json!(["lan", "host2/lan", "ingress"]));
+}
+
+#[tokio::test]
 async fn image_only_on_a_worker_cannot_be_pushed_or_take_a_managers_tag() {
     let cluster = Cluster::start(Role::Worker).await;
     cluster.own.on("GET /images/app:1/json", 200, image('1', &["app:1"]));

@@ -101,5 +101,8 @@ fn built_image_reaches_worker(client: Client) -> Result<()> {
         client.run(&format!("printf 'FROM busybox\\nCMD echo {version}' | docker build -t built -"))?;
         client.prints("docker run --rm -e constraint:node==h4 built", version)?;
     }
-    client.run("docker rmi built").map(drop)
+    // Only the manager has this name, but all engines must take part in the list.
+    client.run("docker import ../busybox.tar fresh")?;
+    client.run("docker images -q --filter node=h3 --filter before=fresh | grep .")?;
+    client.run("docker rmi built fresh").map(drop)
 }

@@ -14,7 +14,7 @@ use super::find::find;
 use super::inspect;
 use super::list::Entry;
 use super::view::health_name;
-use crate::cluster::COMPOSE_PREFIX;
+use crate::cluster::{COMPOSE_PREFIX, images, networks};
 use crate::context::Context;
 use crate::http::error::HttpError;
 use crate::http::query::{Filters, Query, escape};
@@ -70,7 +70,7 @@ impl Selection {
         check(&filters, "health", |value| matches!(value, "starting" | "healthy" | "unhealthy" | "none"))?;
         check(&filters, "exited", |value| value.parse::<i64>().is_ok())?;
         check(&filters, "is-task", |value| matches!(value, "true" | "false" | "1" | "0"))?;
-        for name in ["ancestor", "before", "name", "since"] {
+        for name in ["ancestor", "before", "name", "network", "since"] {
             if filters.values(name).count() > LOOKUPS_MAX {
                 return Err(HttpError::invalid(format!(
                     "invalid filter '{name}': expected at most {LOOKUPS_MAX} values"
@@ -91,8 +91,9 @@ impl Selection {
             for value in values.clone() {
                 // Engines know a copied image only by its ID, and an overlay only by its name.
                 values.extend(match name {
-                    "ancestor" => {
-                        context.api.find_image(&value, None).await?.map(|image| image.id.to_string())
+                    "ancestor" => images::resolve(context, &value).await?.map(|id| id.to_string()),
+                    "network" if value.contains('/') => {
+                        networks::locate(context, state, &value).await.ok().flatten().map(|(_, id)| id)
                     }
                     "network" => lookup::network(state, &value).ok().map(|network| network.spec.name.clone()),
                     _ => None,

@@ -5,6 +5,7 @@
 
 pub(super) mod catalog;
 pub(super) mod newest;
+mod period;
 pub(super) mod pull;
 pub(super) mod removal;
 pub(super) mod tags;
@@ -20,6 +21,7 @@ use shoal_model::{Digest, Expression, Node, NodeId, Reference};
 use shoal_state::store::State;
 
 use self::catalog::Catalog;
+use self::period::Period;
 pub(super) use self::tags::adopt;
 use super::objects::Target;
 use crate::context::Context;
@@ -79,6 +81,14 @@ async fn source(fleet: &Fleet<'_>, name: &str) -> Option<(Arc<Node>, Digest)> {
     copies(&fleet.only(|node| is_certain && !is_manager(node)), name).await.into_iter().next()
 }
 
+/// Returns the ID that an image name has in the cluster.
+pub(super) async fn resolve(context: &Context, name: &str) -> Result<Option<Digest>, HttpError> {
+    if let Some(image) = context.api.find_image(name, None).await? {
+        return Ok(Some(image.id));
+    }
+    Ok(source(&Fleet::current(context).await?, name).await.map(|(_, id)| id))
+}
+
 /// Returns the nodes that have an image whose ID, name or repository matches `expression`.
 pub(super) async fn holders(context: &Context, state: &State, expression: &Expression) -> BTreeSet<NodeId> {
     let fleet = Fleet::of(context, state).await;
@@ -91,13 +101,15 @@ pub(super) async fn holders(context: &Context, state: &State, expression: &Expre
 pub(super) async fn list(context: &Context, target: &Target) -> Result<HttpResponse, HttpError> {
     let (fleet, filters) = (Fleet::current(context).await?, target.filters()?);
     let selected = fleet.only(|node| fleet.passes(&filters, node.id));
-    let path = target.with(&[("filters", &filters.encode_without(&["node"]))]);
+    let period = Period::of(&fleet, &filters).await?;
+    let path = target.with(&[("filters", &filters.encode_without(&["before", "node", "since"]))]);
     let matching = Catalog::new(selected.list(&path).await?);
     // Also read the unfiltered lists. A manager's image takes precedence over a worker's image with
     // the same name or ID, even if the filters exclude the manager's image.
     let is_filtered = target.query()?.get("filter").is_some() || filters != Default::default();
     let all = if is_filtered { Some(Catalog::read(&fleet, "/images/json").await) } else { None };
-    Ok(body::json(StatusCode::OK, &all.as_ref().unwrap_or(&matching).merge(&matching, &filters)))
+    let images = all.as_ref().unwrap_or(&matching).merge(&matching, &filters);
+    Ok(body::json(StatusCode::OK, &period.select(&fleet, images).await))
 }
 
 /// `GET /images/{name}/json` and `GET /images/{name}/history`
