@@ -7,6 +7,7 @@ use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use shoal_control::scheduler::container_strategy;
+use shoal_model::units::format_size_floor;
 use shoal_model::{ContainerState, Node, NodeState};
 use shoal_state::store::State;
 
@@ -15,7 +16,6 @@ use super::images::catalog::Catalog;
 use super::objects::Target;
 use super::{shapes, volumes};
 use crate::context::Context;
-use crate::convert::docker_names::node_state;
 use crate::engine::fleet::{self, Fleet, Object, is_manager, text};
 use crate::handlers::system as node_endpoint;
 use crate::http::body::{self, ENGINE_BYTES_MAX, HttpResponse};
@@ -123,12 +123,15 @@ fn node_status(state: &State, node: &Node) -> Vec<(String, String)> {
     let reserved: Vec<_> =
         state.containers_of_node(node.id).map(|it| &it.spec.resources).chain(tasks).collect();
     let cpus = reserved.iter().fold(0.0, |sum, it| sum + it.nano_cpus as f64);
-    let memory = reserved.iter().fold(0.0, |sum, it| sum + it.memory_bytes as f64);
-    let gibibytes = |bytes: f64| format!("{:.2} GiB", bytes / f64::from(1 << 30));
+    let memory = reserved.iter().fold(0u64, |sum, it| sum.saturating_add(it.memory_bytes));
     let labels: Vec<_> =
         host.engine.labels.iter().chain(&node.spec.labels).map(|(k, v)| format!("{k}={v}")).collect();
-    let status =
-        if node.status.state == NodeState::Ready { "Healthy" } else { node_state(node.status.state) };
+    let status = match node.status.state {
+        NodeState::Ready => "Healthy",
+        NodeState::Unknown => "Pending",
+        NodeState::Disconnected | NodeState::Down => "Unhealthy",
+    };
+    let error = Some(node.status.message()).filter(|it| status == "Unhealthy" && !it.is_empty());
     let details = [
         ("ID", node.id.to_string()),
         ("Status", status.to_owned()),
@@ -136,14 +139,17 @@ fn node_status(state: &State, node: &Node) -> Vec<(String, String)> {
         ("Reserved CPUs", format!("{} / {}", cpus / 1e9, host.resources.nano_cpus as f64 / 1e9)),
         (
             "Reserved Memory",
-            format!("{} / {}", gibibytes(memory), gibibytes(host.resources.memory_bytes as f64)),
+            format!("{} / {}", format_size_floor(memory), format_size_floor(host.resources.memory_bytes)),
         ),
         ("Labels", labels.join(", ")),
         ("ServerVersion", host.engine.version),
     ];
     // Clients print these values, which come from the node, without escaping them.
     let printable = |text: &str| text.replace(char::is_control, " ");
-    let details = details.into_iter().map(|(name, value)| (format!("  └ {name}"), printable(&value)));
+    let details = details
+        .into_iter()
+        .chain(error.map(|error| ("Error", error)))
+        .map(|(name, value)| (format!("  └ {name}"), printable(&value)));
     std::iter::once((format!(" {}", printable(node.name())), printable(&host.addr))).chain(details).collect()
 }
 

@@ -373,6 +373,9 @@ async fn info_and_version_are_aggregated_over_distinct_engines() {
     assert_eq!((&info["Containers"], &info["NCPU"]), (&json!(4), &json!(6)));
     assert_eq!(info["Images"], 1, "copies of an image should count once");
     assert_eq!(info["SystemStatus"][0], json!(["Strategy", "spread"]));
+    cluster.fake.add_node(NodeId::from_u128(4), "host4", Role::Worker, NodeState::Down);
+    let status = cluster.get("/info").await["SystemStatus"].to_string();
+    assert!(status.contains(r#""Unhealthy""#) && status.contains(r#""0 B / "#), "{status}");
     assert_eq!(cluster.get("/version").await["ApiVersion"], "1.41");
     cluster.worker.requests.lock().clear();
     assert_eq!(cluster.server.call("HEAD", "/_ping", "").await.header("api-version").unwrap(), "1.41");
