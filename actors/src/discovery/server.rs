@@ -134,6 +134,11 @@ impl Server {
         datacenter: Option<String>,
         operation: Operation,
     ) -> Result<Response, RequestError> {
+        if let (Operation::Read { query, .. }, None) = (&operation, &datacenter)
+            && let Some(response) = self.serve_public(claim, query)
+        {
+            return Ok(response);
+        }
         let caller = self.authenticate(claim).await?;
         let _permit = self.quotas.admit(class, &caller.principal)?;
         let peer = datacenter.filter(|name| !name.eq_ignore_ascii_case(catalog::datacenter(&self.state())));
@@ -158,6 +163,14 @@ impl Server {
                 Ok(self.response(&state, result, Consistency::Linearizable))
             }
         }
+    }
+
+    /// Serves a public query of a client without a credential. It needs no quorum.
+    fn serve_public(&self, claim: &Claim, query: &Query) -> Option<Response> {
+        let state = self.state();
+        let result = discovery::evaluate_public(&state, self.leader(), query)?;
+        let is_anonymous = self.verify(claim) == Err(Denied::NoCredential);
+        is_anonymous.then(|| self.response(&state, result, Consistency::Stale))
     }
 
     async fn authenticate(&self, claim: &Claim) -> Result<Caller, RequestError> {

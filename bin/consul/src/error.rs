@@ -2,6 +2,7 @@
 
 use hyper::StatusCode;
 use shoal_api::extension::HttpError;
+use shoal_state::auth::Denied;
 use shoal_state::discovery::RequestError;
 use shoal_state::kv::KvError;
 
@@ -32,6 +33,16 @@ impl Error {
     /// The manager returned a body that does not belong to the request.
     pub(crate) fn unexpected() -> Self {
         Self::failed("unexpected response type from manager")
+    }
+
+    /// Returns an empty list if the client has no credential, and otherwise this error. Consul
+    /// filters the lists of an agent instead of denying them.
+    pub(crate) fn or_empty<T: Default>(self) -> Result<T, Self> {
+        if self == Self::from(RequestError::from(Denied::NoCredential)) {
+            Ok(T::default())
+        } else {
+            Err(self)
+        }
     }
 
     pub(crate) fn into_reply(self) -> Reply {

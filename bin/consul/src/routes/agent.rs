@@ -98,6 +98,7 @@ fn maintenance(call: &Call<'_>, service_id: Option<String>) -> Result<Mutation, 
 
 /// The instances and checks that belong to the agent, which excludes those that were registered on
 /// its node through the catalog API.
+#[derive(Default)]
 struct Local {
     index: u64,
     instances: Vec<Arc<Instance>>,
@@ -125,7 +126,7 @@ impl Local {
 
 async fn services(call: &Call<'_>) -> Outcome {
     let filter = call.filter(json::SERVICE)?;
-    let local = Local::read(call, None).await?;
+    let local = Local::read(call, None).await.or_else(Error::or_empty)?;
     let services = local
         .instances
         .iter()
@@ -135,7 +136,7 @@ async fn services(call: &Call<'_>) -> Outcome {
 
 async fn checks(call: &Call<'_>) -> Outcome {
     let filter = call.filter(json::CHECK)?;
-    let local = Local::read(call, None).await?;
+    let local = Local::read(call, None).await.or_else(Error::or_empty)?;
     let checks = local.checks.iter().map(|check| (&check.spec.id, json::Check::of_agent(check)));
     call.json(StatusCode::OK, &call.matching_map(&filter, checks)?)
 }

@@ -28,7 +28,7 @@ pub(super) enum Route {
 pub(super) async fn handle(call: &Call<'_>, route: Route) -> Outcome {
     let value = match route {
         Route::Describe => describe(call).await?,
-        Route::Members => members(call).await?,
+        Route::Members => members(call).await.or_else(Error::or_empty)?.into(),
         Route::Leader => json!(status(call).await?.0.unwrap_or_default()),
         Route::Peers => json!(status(call).await?.1),
         Route::Datacenters => match &*call.read_stale(Query::Datacenters).await?.body {
@@ -77,7 +77,7 @@ async fn describe(call: &Call<'_>) -> Result<Value, Error> {
     }))
 }
 
-async fn members(call: &Call<'_>) -> Result<Value, Error> {
+async fn members(call: &Call<'_>) -> Result<Vec<Value>, Error> {
     let response = call.read_stale(Query::Checks).await?;
     let Body::Checks(nodes) = &*response.body else { return Err(Error::unexpected()) };
     let managers: Vec<SocketAddr> =
@@ -96,7 +96,7 @@ async fn members(call: &Call<'_>) -> Result<Value, Error> {
             members.push(member);
         }
     }
-    Ok(members.into())
+    Ok(members)
 }
 
 /// Describes a node as a member of Consul's gossip pool. The protocol versions are constants that

@@ -88,6 +88,17 @@ async fn manager_errors_have_consuls_status_codes() {
 }
 
 #[tokio::test]
+async fn agent_lists_are_empty_without_a_credential() {
+    let (anonymous, unknown) =
+        (Fixture::failing(Denied::NoCredential), Fixture::failing(Denied::InvalidToken));
+    for (path, empty) in [("agent/services", "{}"), ("agent/checks", "{}"), ("agent/members", "[]")] {
+        assert_eq!(anonymous.get(path).await.outcome(), (200, empty), "{path}");
+        assert_eq!(unknown.get(path).await.status, 403, "{path}");
+    }
+    assert_eq!(anonymous.get("agent/self").await.status, 403);
+}
+
+#[tokio::test]
 async fn unsupported_features_are_rejected_by_name() {
     let consul = Fixture::new(Body::None);
     for (path, status, part) in [

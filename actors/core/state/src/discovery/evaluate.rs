@@ -78,10 +78,7 @@ pub fn evaluate(sources: Sources<'_>, caller: &Caller, query: &Query) -> Result<
             let sessions = kv.sessions().filter(is_on_node).filter(is_visible);
             (kv.sessions_index(), Body::Sessions(sessions.cloned().collect()))
         }
-        Query::Datacenters => {
-            let names = [catalog::datacenter(state)].into_iter().chain(state.peers().names());
-            (state.discovery_index(), Body::Names(names.map(str::to_owned).collect()))
-        }
+        Query::Datacenters => (state.discovery_index(), datacenters(state)),
         Query::Status => (state.discovery_index(), status(state, sources.leader)),
         Query::ServiceWithFailover(name) => return service_with_failover(sources, caller, name),
         // The index would reveal whether the service exists.
@@ -102,6 +99,22 @@ pub fn evaluate(sources: Sources<'_>, caller: &Caller, query: &Query) -> Result<
         )));
     }
     Ok(QueryResult { index: index.max(1), body: Arc::new(body), failover: None })
+}
+
+/// Evaluates a query that needs no credential, as in Consul. Returns `None` for all others.
+#[must_use]
+pub fn evaluate_public(state: &State, leader: Option<NodeId>, query: &Query) -> Option<QueryResult> {
+    let body = match query {
+        Query::Datacenters => datacenters(state),
+        Query::Status => status(state, leader),
+        _ => return None,
+    };
+    Some(QueryResult { index: state.discovery_index().max(1), body: Arc::new(body), failover: None })
+}
+
+fn datacenters(state: &State) -> Body {
+    let names = [catalog::datacenter(state)].into_iter().chain(state.peers().names());
+    Body::Names(names.map(str::to_owned).collect())
 }
 
 fn status(state: &State, leader: Option<NodeId>) -> Body {

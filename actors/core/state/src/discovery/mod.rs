@@ -11,7 +11,8 @@ mod topic;
 pub use audit::{audit_record, describe_writes};
 pub use authorize::{authorize_ops, authorize_remote, filter_remote};
 pub use evaluate::{
-    QueryResult, Sources, affected_failovers, evaluate, plan_session, plan_session_end, transaction_bytes,
+    QueryResult, Sources, affected_failovers, evaluate, evaluate_public, plan_session, plan_session_end,
+    transaction_bytes,
 };
 pub use topic::{Changes, Topic};
 

@@ -192,3 +192,15 @@ fn transaction_cannot_exceed_the_result_limit_with_its_own_writes() {
         assert_eq!(transaction_bytes(&State::default(), &ops).is_ok(), is_accepted);
     }
 }
+
+#[test]
+fn only_the_status_and_the_datacenters_are_public() {
+    let state = store(["a"], 1);
+    for public in [Query::Status, Query::Datacenters] {
+        let body = evaluate_public(&state, None, &public).unwrap().body;
+        assert_eq!(body, query(&state, "key:a:read", &public).unwrap());
+    }
+    for private in [Query::Key("a".into()), Query::Nodes, Query::Node(None), Query::Checks] {
+        assert_eq!(evaluate_public(&state, None, &private), None);
+    }
+}
