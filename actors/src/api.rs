@@ -12,7 +12,7 @@ use shoal_agent::metrics_cache::MetricsCache;
 use shoal_model::grants::Grants;
 use shoal_model::{
     Attachment, Availability, ClusterContainer, ClusterId, ClusterSpec, ClusterVolume, CreateRequest,
-    EngineImage, NodeDescription, NodeId, ServiceId, UnlockKey,
+    EngineImage, Network, NetworkId, NodeDescription, NodeId, ServiceId, UnlockKey,
 };
 use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
@@ -204,6 +204,10 @@ pub trait ContainerApi: Send + Sync {
         _request: AttachRequest,
     ) -> Result<Vec<Arc<Attachment>>, ApiError> {
         Err(ApiError::NotManager)
+    }
+    /// Asks the managers for a network that this worker has containers in. The result is cached.
+    async fn network(&self, _id: NetworkId) -> Result<Arc<Network>, ApiError> {
+        Err(ApiError::NotInCluster)
     }
     /// Reserves the name and ports of a pending `container`, waits for the scheduler to choose a
     /// node, and creates the container there. Any of `volumes` that do not exist yet are recorded

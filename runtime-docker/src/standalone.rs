@@ -16,7 +16,7 @@ use shoal_agent::dns::ContainerResolver;
 use shoal_agent::task::{ControllerError, CreateFailure, EngineCreated, NewContainer, StandaloneContainers};
 use shoal_model::{
     Attachment, AttachmentId, BoxFuture, ClusterContainer, ContainerHealth, ContainerState, CreateRequest,
-    NetworkRequest, TaskNetwork,
+    NetworkRequest, SHORT_ID_LEN, TaskNetwork,
 };
 
 use crate::call::{Failure, INSPECT_TIMEOUT, within};
@@ -90,10 +90,11 @@ pub fn hostname(container: &Value) -> Option<String> {
     (is_alias(name) && !id.starts_with(name)).then(|| name.to_owned())
 }
 
-/// Returns whether `name_or_id` is the name or full ID of the attachment's network.
+/// Returns whether `name_or_id` is the name, ID or short ID of the attachment's network.
 #[must_use]
 pub fn is_named(membership: &TaskNetwork, name_or_id: &str) -> bool {
-    *membership.network.name == *name_or_id || membership.network.id.to_string() == name_or_id
+    let is_id = name_or_id.len() >= SHORT_ID_LEN && membership.network.id.to_string().starts_with(name_or_id);
+    is_id || *membership.network.name == *name_or_id
 }
 
 /// Returns the static addresses in a container's endpoint settings. Malformed ones are left for
@@ -120,6 +121,8 @@ pub fn enter(settings: Value, membership: &TaskNetwork) -> Result<Value, String>
         Value::Object(settings) => settings,
         _ => Map::new(),
     };
+    // Clients copy the cluster's ID from an inspected container, and the engine does not know it.
+    settings.remove("NetworkID");
     if !membership.is_overlay() {
         return Ok(Value::Object(settings));
     }

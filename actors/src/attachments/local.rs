@@ -1,16 +1,17 @@
 //! Network attachments of this node's standalone containers. Requests attachments from the
 //! managers, sets up host networking for them, and releases those of removed containers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use shoal_agent::attach::{AttachRequest, AttachmentTracker, StandaloneContainer, Step};
 use shoal_agent::task::Controller;
 use shoal_faults::{Bug, is_injected};
-use shoal_model::{Attachment, AttachmentId, NodeId};
+use shoal_model::{Attachment, AttachmentId, Network, NetworkId, NodeId};
 use shoal_net::overlay::SourcePorts;
-use shoal_wire::v1::Outcome;
+use shoal_wire::v1::{Outcome, RecordsRequest};
 use shoal_wire::{Kind, codec};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -27,6 +28,8 @@ use crate::role::WhileManager;
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(300);
 const POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// Maximum number of cached networks.
+const NETWORKS_MAX: usize = 256;
 
 /// The attachments of this node's standalone containers.
 pub(crate) struct Attachments {
@@ -36,6 +39,8 @@ pub(crate) struct Attachments {
     managers: ManagerClient,
     server: WhileManager<AttachmentServer>,
     attached: Attached,
+    /// The networks that the managers have described. A network never changes.
+    networks: Mutex<BTreeMap<NetworkId, Arc<Network>>>,
     started_at: Instant,
 }
 
@@ -67,6 +72,7 @@ impl Attachments {
             managers,
             server,
             attached: Attached::new(wake),
+            networks: Mutex::default(),
             started_at: Instant::now(),
         }
     }
@@ -113,6 +119,22 @@ impl Attachments {
             );
         }
         self.managers.call(Kind::Attach, codec::encode(request).map_err(internal)?).await
+    }
+
+    /// Describes a network that this node has tasks or other containers in.
+    pub(crate) async fn network(&self, id: NetworkId) -> Result<Arc<Network>, ApiError> {
+        let known = self.networks.lock().get(&id).cloned();
+        if let Some(network) = known {
+            return Ok(network);
+        }
+        let request = codec::encode(&RecordsRequest::Network(id)).map_err(internal)?;
+        let network: Arc<Network> = self.managers.call(Kind::ContainerRecords, request).await?;
+        let mut networks = self.networks.lock();
+        if networks.len() >= NETWORKS_MAX {
+            networks.clear();
+        }
+        networks.insert(id, Arc::clone(&network));
+        Ok(network)
     }
 
     /// Sets up host networking for an attachment.

@@ -1,14 +1,15 @@
 //! Serves the records of a node's cluster containers on a manager, and commits the node's reports.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_agent::container_reports::{ContainerCopy, accept_reports};
-use shoal_model::NodeId;
+use shoal_model::{NetworkId, NodeId};
 use shoal_net::limits::RateLimiter;
 use shoal_raft::RaftHandle;
 use shoal_state::store::Command;
-use shoal_wire::v1::{Outcome, RecordsRequest, RecordsResponse};
+use shoal_wire::v1::{NetworkResponse, Outcome, RecordsRequest, RecordsResponse};
 
 use crate::clock::Clock;
 use crate::manager_client::SUSPENDED;
@@ -29,6 +30,20 @@ impl RecordServer {
     pub(crate) fn new(raft: RaftHandle, clock: Clock) -> Self {
         let report_writes = Mutex::new(RateLimiter::new(REPORT_WINDOW, (usize::MAX, REPORT_WRITES_MAX)));
         Self { raft, clock, report_writes }
+    }
+
+    /// Describes a network that `node` has containers in. Needs no leader, because a network never
+    /// changes.
+    pub(crate) fn network(&self, node: NodeId, id: NetworkId) -> NetworkResponse {
+        let state = self.raft.state();
+        let of_tasks = state.tasks_of_node(node).flat_map(|task| &task.networks);
+        let mut memberships = of_tasks.chain(state.attachments_of_node(node).flat_map(|it| &it.networks));
+        let is_member = !state.is_suspended(node) && memberships.any(|it| it.network.id == id);
+        match state.network(id).filter(|_| is_member) {
+            Some(network) => Outcome::Done(Arc::clone(network)),
+            // Another manager may be more up to date.
+            None => Outcome::Unavailable(format!("this node has no container in network {id}")),
+        }
     }
 
     /// Handles a node's request about its cluster containers.

@@ -12,7 +12,8 @@ use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_model::grants::Grants;
 use shoal_model::{
-    Attachment, ClusterContainer, ClusterVolume, CreateRequest, EngineImage, NodeId, ServiceId, UnlockKey,
+    Attachment, ClusterContainer, ClusterVolume, CreateRequest, EngineImage, Network, NetworkId, NodeId,
+    ServiceId, UnlockKey,
 };
 use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
@@ -140,6 +141,10 @@ impl NodeApi for Node {
 impl ContainerApi for Node {
     async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
         self.require_member()?.components.attachments.attach(request).await
+    }
+
+    async fn network(&self, id: NetworkId) -> Result<Arc<Network>, ApiError> {
+        self.require_member()?.components.attachments.network(id).await
     }
 
     async fn attach_on(

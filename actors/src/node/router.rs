@@ -302,8 +302,12 @@ impl Handler for Router {
                     let (manager, identity) = require_manager_caller(manager, &from)?;
                     let request =
                         codec::decode::<RecordsRequest>(&body).map_err(|error| reject(error.to_string()))?;
-                    let response = manager.records.serve(identity.node_id, &request).await;
-                    codec::encode(&response).map_err(|error| reject(error.to_string()))
+                    let (records, node) = (&manager.records, identity.node_id);
+                    let response = match request {
+                        RecordsRequest::Network(id) => codec::encode(&records.network(node, id)),
+                        request => codec::encode(&records.serve(node, &request).await),
+                    };
+                    response.map_err(|error| reject(error.to_string()))
                 }
                 (Kind::Input, _) => {
                     let (manager, identity) = require_manager_caller(manager, &from)?;

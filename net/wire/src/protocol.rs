@@ -145,7 +145,7 @@ kinds! {
     /// follows.
     ImageContent = 60 in Dispatch,
     /// `v1::RecordsRequest` → `v1::RecordsResponse`. Lists the caller's cluster containers, or
-    /// reports their state. Served by any manager.
+    /// reports their state. Also asks about the networks of its containers. Served by any manager.
     ContainerRecords = 61 in Dispatch,
     /// A stream of catalog and key-value requests. After the empty first frame, the caller sends
     /// `v1::DiscoveryCall` frames and receives `v1::DiscoveryReply` frames. Served by any manager.

@@ -41,6 +41,18 @@ fn standalone_containers(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(found.len() == 6, "expected three IPv4 and three IPv6 addresses for tasks.web: {found:?}");
     ensure_contains(&cluster.docker(1, &["network", "inspect", "back"])?, "\"one\"")?;
 
+    // A worker shows the same network as a manager, also in its containers.
+    let format = "{{.Id}} {{.Driver}} {{.Scope}} {{.Attachable}} {{json .IPAM.Config}}";
+    let expected = cluster.docker(1, &["network", "inspect", "--format", format, "back"])?;
+    let id = "{{.NetworkSettings.Networks.back.NetworkID}}";
+    for (host, name) in [(1, "one"), (2, task.as_str()), (3, "two")] {
+        let id = cluster.docker(host, &["inspect", "--format", id, name])?;
+        let shown = cluster.docker(host, &["network", "inspect", "--format", format, id.trim()])?;
+        ensure!(shown == expected, "host {host} shows {shown:?} instead of {expected:?}");
+        let filter = format!("network={}", id.trim());
+        ensure_contains(&cluster.docker(host, &["ps", "--filter", &filter])?, "web.")?;
+    }
+
     let rejected = |host: usize, flags: &[&str], expected: &str| -> Result<()> {
         let args = [&["run", "--rm"], flags, &["busybox:latest", "true"]].concat();
         ensure_contains(&cluster.docker_fails(host, &args)?, expected)

@@ -16,10 +16,10 @@ use shoal_model::{
 use tokio::sync::mpsc;
 
 use super::images;
-use super::lines::Lines;
 use super::objects::{Target, retarget};
 use crate::context::Context;
 use crate::engine::fleet::{Fleet, shares_engine};
+use crate::engine::lines::Lines;
 use crate::engine::{engines, proxy};
 use crate::http::body::{self, HttpResponse};
 use crate::http::error::HttpError;

@@ -4,7 +4,6 @@ mod build;
 pub(crate) mod containers;
 mod events;
 mod images;
-mod lines;
 mod networks;
 mod objects;
 pub(crate) mod routes;

@@ -12,7 +12,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::header::{CONNECTION, EXPECT, HOST, HeaderValue, UPGRADE, USER_AGENT};
 use hyper::upgrade::{OnUpgrade, Upgraded};
-use hyper::{HeaderMap, Request, Response, StatusCode};
+use hyper::{HeaderMap, Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use shoal_model::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
@@ -23,6 +23,7 @@ use crate::http::body::{self, HttpResponse};
 use crate::http::client::exchange;
 use crate::http::error::HttpError;
 use crate::http::listen::ConnectionPermit;
+use crate::http::query::escape;
 
 /// Time that a hijacked connection stays open after the engine has closed its side.
 const LINGER: Duration = Duration::from_secs(10);
@@ -125,6 +126,16 @@ pub(crate) fn with_body(mut parts: hyper::http::request::Parts, bytes: Bytes) ->
     parts.headers.remove(hyper::header::TRANSFER_ENCODING);
     parts.headers.insert(hyper::header::CONTENT_LENGTH, HeaderValue::from(bytes.len()));
     Request::from_parts(parts, body::full(bytes))
+}
+
+/// Returns `uri` with another value for the parameter `filters`.
+pub(crate) fn with_filters(uri: &Uri, filters: &str) -> Result<Uri, HttpError> {
+    let filters = format!("filters={}", escape(filters));
+    let pairs = uri.query().unwrap_or_default().split('&');
+    let mut pairs: Vec<&str> = pairs.filter(|it| !it.is_empty() && !it.starts_with("filters=")).collect();
+    pairs.push(&filters);
+    let uri = format!("{}?{}", uri.path(), pairs.join("&"));
+    uri.parse().map_err(|error| HttpError::invalid(format!("invalid query: {error}")))
 }
 
 /// A request extension that is dropped when the request's hijacked connection has closed.

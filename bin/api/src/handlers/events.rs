@@ -4,17 +4,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Request, Response, StatusCode, Uri};
+use serde_json::Value;
 use shoal_model::Timestamp;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 
+use super::container_views::with_body;
 use crate::clock;
 use crate::context::Context;
+use crate::engine::identities::{Identities, engine_networks};
+use crate::engine::lines::Lines;
 use crate::engine::proxy;
 use crate::http::body::{self, HttpResponse};
 use crate::http::error::HttpError;
@@ -26,8 +30,6 @@ use crate::journal::Entry;
 const QUEUE_LINES: usize = 256;
 /// Time allowed for committed events to reach the journal before a stream ends.
 const SETTLE: Duration = Duration::from_millis(100);
-/// Maximum length of a line from the engine.
-const LINE_BYTES_MAX: usize = 1 << 20;
 
 /// Responds with the merged event stream. Error responses from the engine are passed through.
 ///
@@ -47,7 +49,12 @@ pub(crate) async fn stream(
     let own = context.api.state().is_ok().then(|| context.server.journal.read(since));
     let engine = if context.server.engine.is_configured() {
         *request.uri_mut() = engine_uri(request.uri().path(), &query, now)?;
-        match proxy::forward(context, request).await {
+        if filters.has("network") {
+            // The engine does not know the IDs of cluster networks.
+            *request.uri_mut() = proxy::with_filters(request.uri(), &filters.encode_without(&["network"]))?;
+        }
+        let response = proxy::forward(context, request).await;
+        match response.map(|response| EngineEvents::translate(context, &filters, response)) {
             Ok(response) if response.status() == StatusCode::OK && own.is_some() => {
                 Some(response.into_body())
             }
@@ -100,6 +107,61 @@ pub(crate) fn parse_time(field: &str, text: &str, now: Timestamp) -> Result<Time
     })
 }
 
+/// The local engine's events, with the cluster's networks in place of their instances.
+struct EngineEvents {
+    context: Arc<Context>,
+    filters: Filters,
+    lines: Lines,
+    /// The engine's networks, as of `listed_at`.
+    networks: Vec<Value>,
+    listed_at: Timestamp,
+}
+
+impl EngineEvents {
+    fn translate(context: &Arc<Context>, filters: &Filters, response: HttpResponse) -> HttpResponse {
+        if response.status() != StatusCode::OK {
+            return response;
+        }
+        let (head, content) = response.into_parts();
+        let events = Self {
+            context: Arc::clone(context),
+            filters: filters.clone(),
+            lines: Lines::new(content),
+            networks: Vec::new(),
+            listed_at: Timestamp(0),
+        };
+        let lines = futures_util::stream::unfold(events, |mut events| async move {
+            let line = events.next().await?;
+            Some((Ok::<_, std::convert::Infallible>(line), events))
+        });
+        with_body(head, Body::from_stream(lines))
+    }
+
+    async fn next(&mut self) -> Option<Bytes> {
+        loop {
+            let mut line = self.lines.next().await?;
+            // A JSON text sequence has a separator before each object.
+            let Some(start) = line.iter().position(|byte| *byte == b'{') else { continue };
+            let mut event: Value = serde_json::from_slice(&line[start..]).unwrap_or_default();
+            if event["Type"] == "network" {
+                let is_listed = self.networks.iter().any(|it| it["Id"] == event["Actor"]["ID"]);
+                let at = event["timeNano"].as_u64().unwrap_or(u64::MAX) / 1_000_000;
+                if !is_listed && at >= self.listed_at.0 {
+                    self.listed_at = clock::now();
+                    self.networks = engine_networks(&self.context).await;
+                }
+                let state = self.context.api.state().ok();
+                Identities { state: state.as_ref(), networks: &self.networks }.translate_event(&mut event);
+                line = [&line[..start], event.to_string().as_bytes(), &b"\n"[..]].concat().into();
+            }
+            let names = [&event["Actor"]["ID"], &event["Actor"]["Attributes"]["name"]].map(Value::as_str);
+            if self.filters.any("network", |wanted| names.iter().flatten().any(|it| it.starts_with(wanted))) {
+                return Some(line);
+            }
+        }
+    }
+}
+
 struct Merge {
     context: Arc<Context>,
     filters: Filters,
@@ -119,7 +181,6 @@ impl Merge {
         let lines = self.lines.clone();
         // Recently committed events may not have reached the journal yet.
         let mut end = std::pin::pin!(pass(self.until.map(|until| until.since(self.started_at).max(SETTLE))));
-        let mut rest = BytesMut::new();
         loop {
             tokio::select! {
                 biased;
@@ -127,10 +188,7 @@ impl Merge {
                 () = lines.closed() => return,
                 () = &mut end => return,
                 frame = next_frame(&mut engine) => match frame {
-                    Some(bytes) => {
-                        rest.extend_from_slice(&bytes);
-                        if !self.forward_lines(&mut rest).await { return }
-                    }
+                    Some(line) => if self.lines.send(line).await.is_err() { return },
                     // The engine reached `until` or disconnected. In the latter case the client
                     // reconnects.
                     None => return,
@@ -142,15 +200,6 @@ impl Merge {
                 },
             }
         }
-    }
-
-    /// Forwards the complete lines in `rest`. Returns `false` if the client disconnected or a line
-    /// is too long.
-    async fn forward_lines(&self, rest: &mut BytesMut) -> bool {
-        let Some(end) = rest.iter().rposition(|byte| *byte == b'\n') else {
-            return rest.len() <= LINE_BYTES_MAX;
-        };
-        self.lines.send(rest.split_to(end + 1).freeze()).await.is_ok()
     }
 
     async fn forward_cluster_event(&self, entry: &Entry) -> bool {
@@ -168,7 +217,7 @@ pub(crate) async fn pass(time: Option<Duration>) {
     }
 }
 
-/// Returns the engine's next chunk, or `None` at the end of the stream. Never resolves if there is
+/// Returns the engine's next line, or `None` at the end of the stream. Never resolves if there is
 /// no engine.
 async fn next_frame(engine: &mut Option<Body>) -> Option<Bytes> {
     let Some(body) = engine else { return std::future::pending().await };

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use shoal_model::{AuditKind, NodeId, ObjectId, Task, TaskId};
 use shoal_state::store::State;
 
+use super::container_views;
 use crate::context::Context;
 use crate::context::execs::RemoteExec;
 use crate::engine::proxy::{self, EngineOf};
@@ -128,6 +129,9 @@ async fn standalone(
 ) -> Result<HttpResponse, HttpError> {
     let access = describe_access(&request, action, &format!("container {name:.100}"));
     let response = proxy::forward(context, request).await?;
+    if action == ["json"] {
+        return container_views::describe(context, EngineOf::ThisNode, response).await;
+    }
     if let Some((kind, description)) = access.filter(|_| response.status().as_u16() < 300) {
         context.spawn_record(kind, None, description);
     }
@@ -151,6 +155,9 @@ pub(crate) async fn relay(
             ["json"] => verify_inspect(&target.id, response).await?,
             _ => response,
         };
+    }
+    if action == ["json"] {
+        return container_views::describe(context, target.engine, response).await;
     }
     if let Some((kind, description)) = access.filter(|_| response.status().as_u16() < 300) {
         let commit = context.spawn_record(kind, Some(target.audit_log), description);

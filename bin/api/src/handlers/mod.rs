@@ -2,6 +2,7 @@
 
 pub(super) mod backups;
 pub(super) mod container_list;
+pub(super) mod container_views;
 pub(super) mod containers;
 pub(super) mod contents;
 pub(super) mod doctor;
@@ -13,6 +14,7 @@ pub(super) mod forward;
 pub(super) mod history;
 pub(super) mod logs;
 pub(super) mod names;
+mod network_instances;
 pub(super) mod networks;
 pub(super) mod nodes;
 pub(super) mod overview;

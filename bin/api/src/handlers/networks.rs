@@ -6,18 +6,20 @@ use axum::body::Body;
 use hyper::{Request, Response, StatusCode};
 use serde::Deserialize as _;
 use serde_json::Value;
-use shoal_actors::api::ApiError;
+use shoal_actors::api::{ApiError, LocalState};
 use shoal_model::labels::MIGRATE_RUN;
 use shoal_model::{Cluster, EngineNetwork, Network, NetworkId, NetworkKind, NetworkSpec, ObjectId};
 use shoal_runtime_docker::BRIDGE_LABEL;
 use shoal_state::store::{Expect, State, Write};
 
+use super::network_instances as instances;
 use crate::context::{Context, Snapshot};
 use crate::convert::network::{
     DRIVER, INGRESS, SCOPE, containers_json, custom_ingress, driver_of, engine_network_json,
     has_predefined_ingress, ingress_json, is_cluster_scoped, network_json, network_spec, services_json,
     warning,
 };
+use crate::engine::identities::{GATEWAY_NETWORK, Identity, engine_networks};
 use crate::engine::{proxy, swarm_conflicts};
 use crate::http::body::{self, HttpResponse};
 use crate::http::case_insensitive::Folded;
@@ -30,13 +32,17 @@ use shoal_api_types::NetworkCreated;
 
 const FILTERS: [&str; 7] = ["driver", "id", "label", "name", "scope", "type", "dangling"];
 
-/// Reads the cluster state. Returns `None` if this node is not an unlocked manager. The engine then
-/// handles all networks.
+/// Reads the cluster state. Returns `None` if this node is not an unlocked manager.
 pub(super) async fn read(context: &Context) -> Result<Option<Snapshot>, HttpError> {
     match context.api.state() {
         Err(ApiError::NotInCluster | ApiError::NotManager | ApiError::Locked) => Ok(None),
         _ => context.read().await.map(Some),
     }
+}
+
+/// Returns whether this node is in a cluster, but does not have its state.
+fn is_worker(context: &Context) -> bool {
+    context.api.state().is_err() && context.api.local().state != LocalState::Inactive
 }
 
 /// Finds a cluster network. Returns `None` if the engine should resolve the name instead.
@@ -194,17 +200,33 @@ pub(crate) async fn list(context: &Context, path: &str, query: &Query) -> Result
         (Err(error), None) => return Err(error),
         (Err(_), Some(_)) => Vec::new(),
     };
+    let mut shown = Vec::new();
+    if is_worker(context) {
+        // The engine applies the filters to the instances, whose properties differ.
+        let all =
+            if query.get("filters").is_some() { engine_networks(context).await } else { networks.clone() };
+        shown = instances::describe_all(context, &all).await;
+        shown.retain(|network| fits_with(&filters, network, || true));
+    }
+    if filters.values("dangling").any(|wanted| matches!(wanted, "true" | "1")) {
+        networks.retain(|network| network["Name"] != GATEWAY_NETWORK);
+    }
     // Hide the networks of a Docker Swarm, or clients would take them for those of this cluster.
     networks.retain(|network| network["Labels"].get(BRIDGE_LABEL).is_none() && network["Scope"] != SCOPE);
-    let Some(snapshot) = snapshot else { return Ok(body::json(StatusCode::OK, &networks)) };
-    let ingress = matches_ingress(&filters, &snapshot.state).then(ingress_json);
-    let own: Vec<_> =
-        snapshot.state.networks().filter(|it| fits(&filters, &snapshot.state, it)).cloned().collect();
-    let own = own
+    let mut ingress = None;
+    if let Some(Snapshot { state, .. }) = &snapshot {
+        ingress = matches_ingress(&filters, state).then(ingress_json);
+        shown.extend(state.networks().filter(|it| fits(&filters, state, it)).cloned());
+    }
+    let shown = shown
         .into_iter()
         .map(|it| types::Network { containers: Some(Default::default()), ..network_json(&it) });
-    let of_cluster = ingress.into_iter().chain(own).map(serde_json::to_value);
-    Ok(snapshot.mark(body::try_list(networks.into_iter().map(Ok).chain(of_cluster))))
+    let of_cluster = ingress.into_iter().chain(shown).map(serde_json::to_value);
+    let response = body::try_list(networks.into_iter().map(Ok).chain(of_cluster));
+    Ok(match snapshot {
+        Some(snapshot) => snapshot.mark(response),
+        None => response,
+    })
 }
 
 /// Returns whether the predefined `ingress` network is listed and matches `filters`.
@@ -241,13 +263,17 @@ pub(super) async fn query_engine(
 
 /// Returns whether a cluster network matches `filters`.
 pub(crate) fn fits(filters: &Filters, state: &State, network: &Network) -> bool {
+    fits_with(filters, network, || is_used(state, network.id))
+}
+
+fn fits_with(filters: &Filters, network: &Network, is_used: impl Fn() -> bool) -> bool {
     filters.any("driver", |driver| driver == driver_of(network))
         && filters.any("scope", |scope| scope == SCOPE)
         && filters.any("type", |kind| kind == "custom")
         && filters.any("id", |part| network.id.to_string().contains(part))
         && filters.any("name", |part| matches(part, &network.spec.name))
         && filters.labels("label", &network.spec.labels)
-        && filters.any("dangling", |wanted| matches!(wanted, "true" | "1") != is_used(state, network.id))
+        && filters.any("dangling", |wanted| matches!(wanted, "true" | "1") != is_used())
 }
 
 /// Returns whether `name` contains `part`. Supports the `^` and `$` anchors that clients send.
@@ -293,13 +319,41 @@ pub(crate) async fn inspect(
         check_predefined_ingress(&snapshot.state)?;
         return Ok(snapshot.mark(body::json(StatusCode::OK, &ingress_json())));
     }
+    if !is_elsewhere && let Some(json) = inspect_on_worker(context, wanted).await {
+        return Ok(body::json(StatusCode::OK, &json));
+    }
     let found = if is_elsewhere { None } else { named(context, wanted).await? };
     let Some((snapshot, network)) = found else { return proxy::forward(context, request).await };
     let mut json = network_json(&network);
     let containers = context.api.local().node_id.map(|node| containers_json(&snapshot.state, &network, node));
-    json.containers = Some(containers.unwrap_or_default());
+    let mut containers = containers.unwrap_or_default();
+    // Only the engine knows which containers are running, and their endpoints. Clients that resolve
+    // a name for a service set the scope, and must not depend on the engine.
+    if !containers.is_empty() && query.get("scope").is_none() {
+        let identity = Identity { id: network.id, name: network.spec.name.clone() };
+        for name in identity.instance_names() {
+            let Some(instance) = inspect_engine_network(context, &name).await else { continue };
+            if Identity::of(&instance).as_ref() == Some(&identity) {
+                containers = instances::containers(&instance);
+                break;
+            }
+        }
+    }
+    json.containers = Some(containers);
     json.services = query.flag("verbose").then(|| services_json(&snapshot.state, &network));
     Ok(snapshot.mark(body::json(StatusCode::OK, &json)))
+}
+
+/// Describes a cluster network that this worker has containers in.
+async fn inspect_on_worker(context: &Context, wanted: &str) -> Option<types::Network> {
+    if !is_worker(context) {
+        return None;
+    }
+    let networks = engine_networks(context).await;
+    let id = instances::find(&networks, wanted)?["Id"].as_str()?;
+    let instance = inspect_engine_network(context, id).await?;
+    let network = instances::describe(context, &instance).await?;
+    Some(types::Network { containers: Some(instances::containers(&instance)), ..network_json(&network) })
 }
 
 /// `DELETE /networks/{id}`
@@ -312,6 +366,9 @@ pub(crate) async fn remove(
         return Ok(removed);
     }
     reject_cluster_bridge(context, wanted).await?;
+    if is_worker(context) && instances::find(&engine_networks(context).await, wanted).is_some() {
+        return Err(ApiError::NotManager.into());
+    }
     proxy::forward(context, request).await
 }
 

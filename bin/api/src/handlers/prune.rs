@@ -15,6 +15,7 @@ use shoal_state::store::{Expect, Write};
 use super::networks::{is_used, query_engine, read};
 use crate::clock;
 use crate::context::{Context, Snapshot};
+use crate::engine::identities::GATEWAY_NETWORK;
 use crate::http::body::{self, HttpResponse};
 use crate::http::error::HttpError;
 use crate::http::query::{Filters, Query, escape};
@@ -68,7 +69,9 @@ impl PruneFilter {
         // A network with this scope belongs to a Docker Swarm on the same engine.
         let is_local = !labels.contains_key(BRIDGE_LABEL) && network["Scope"] != "swarm";
         // Like the engine, keep config-only networks. They never have containers.
-        let is_selected = is_local && network["ConfigOnly"] != true && self.takes(&labels, created);
+        // The next task needs the gateway network, even if no container uses it now.
+        let is_kept = network["ConfigOnly"] == true || network["Name"] == GATEWAY_NETWORK;
+        let is_selected = is_local && !is_kept && self.takes(&labels, created);
         network["Id"].as_str().zip(network["Name"].as_str()).filter(|_| is_selected)
     }
 }
@@ -143,11 +146,12 @@ mod tests {
     }
 
     #[test]
-    fn config_only_network_is_not_pruned() {
+    fn config_only_and_gateway_networks_are_not_pruned() {
         let network = |is_config: bool| json!({"Id": "f00", "Name": "range", "ConfigOnly": is_config});
         let filter = filter("{}").unwrap();
         assert_eq!(filter.select_network(&network(false)), Some(("f00", "range")));
         assert_eq!(filter.select_network(&network(true)), None);
+        assert_eq!(filter.select_network(&json!({"Id": "f01", "Name": GATEWAY_NETWORK})), None);
     }
 
     #[test]

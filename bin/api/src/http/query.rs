@@ -121,6 +121,11 @@ impl Filters {
         self.0.get(name).into_iter().flatten().map(String::as_str)
     }
 
+    /// Adds alternatives to a filter.
+    pub(crate) fn add(&mut self, name: &str, values: Vec<String>) {
+        self.0.entry(name.to_owned()).or_default().extend(values);
+    }
+
     /// Returns the filters as JSON for an engine, except those in `names`.
     pub(crate) fn encode_without(&self, names: &[&str]) -> String {
         let kept = self.0.iter().filter(|(name, _)| !names.contains(&name.as_str()));

@@ -14,9 +14,9 @@ use crate::context::extract::{Call, Ctx};
 use crate::engine::proxy;
 use crate::handlers::containers::Host;
 use crate::handlers::{
-    backups, container_list, containers, contents, doctor, events, explain, forward, history, logs, names,
-    networks, nodes, overview, peers, plans, ports, prune, remote, schedules, services, swarm, system, tasks,
-    tokens, users, volume_moves, volumes,
+    backups, container_list, container_views, containers, contents, doctor, events, explain, forward,
+    history, logs, names, networks, nodes, overview, peers, plans, ports, prune, remote, schedules, services,
+    swarm, system, tasks, tokens, users, volume_moves, volumes,
 };
 use crate::http::body::HttpResponse;
 use crate::http::error::HttpError;
@@ -309,6 +309,9 @@ fn access_routes(routes: Routes) -> Routes {
 /// Forwards a request that has no route to an engine, unless its path belongs to Shoal.
 async fn unmatched(context: Ctx, path: RequestPath, request: Request) -> Result<HttpResponse, HttpError> {
     match &path.segments()[..] {
+        ["containers", "json"] if request.method() == Method::GET => {
+            container_views::list(&context, request).await
+        }
         ["containers", id, action @ ..] if !action.is_empty() || request.method() == Method::DELETE => {
             forward::container(&context, request, id, action).await
         }

@@ -81,9 +81,14 @@ async fn container_is_created_with_allocated_address() {
     let attachment = &attachments[0];
     assert_eq!((attachment.container.as_str(), attachment.name.as_str()), ("c0ffee", "box"));
     assert_eq!((attachment.node, &attachment.networks[0].aliases), (OWN, &vec!["www".to_owned()]));
-    let network = fixture.server.call("GET", "/networks/back", "").await.json();
-    let shown = json!({"Name": "box", "EndpointID": id, "MacAddress": "", "IPv4Address": "10.128.0.2/20",
-        "IPv6Address": ""});
+    let shown = json!({"Name": "box", "EndpointID": "e1", "MacAddress": "02:42:0a:80:00:02",
+        "IPv4Address": "10.128.0.2/20", "IPv6Address": ""});
+    let labels = json!({"shoal.network.id": attachment.networks[0].network.id.to_string()});
+    let instance = json!({"Name": "back", "Labels": labels, "Containers": {"c0ffee": shown}});
+    let instance = http_response("200 OK", &instance.to_string());
+    let (network, _) =
+        tokio::join!(fixture.server.call("GET", "/networks/back", ""), fixture.engine.respond(&instance));
+    let network = network.json();
     assert_eq!(network["Containers"], json!({"c0ffee": shown}));
     let kept = fixture.server.call("DELETE", "/networks/back", "").await;
     assert_eq!(kept.status, 403);

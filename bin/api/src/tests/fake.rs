@@ -396,6 +396,10 @@ impl ContainerApi for Fake {
         self.attach_on(OWN, request).await
     }
 
+    async fn network(&self, id: NetworkId) -> Result<Arc<Network>, ApiError> {
+        self.now().network(id).cloned().ok_or(ApiError::NotInCluster)
+    }
+
     /// Schedules and records the container without contacting an engine.
     async fn create_container(
         &self,

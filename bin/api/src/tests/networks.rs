@@ -250,6 +250,49 @@ async fn worker_lists_engine_networks_but_cannot_create_overlay() {
 }
 
 #[tokio::test]
+async fn worker_shows_the_cluster_identity_of_its_networks() {
+    let (fake, mut engine) = (Fake::manager(), MockEngine::start());
+    let server = Server::start(&fake, Some(&engine.socket())).await;
+    let body = json!({"Name": "back", "Driver": "overlay", "Attachable": true, "Labels": {"a": "b"}});
+    let id = id_with_engine(&server, &mut engine, &body).await;
+    let expected = server.call("GET", "/networks/back", "").await.json();
+    fake.local(|local| local.is_manager = false);
+    let name = format!("back.{id}");
+    let instance = json!({"Name": name, "Id": "f01", "Driver": "shoal", "Labels": {"shoal.network.id": id}});
+    let networks = json!([instance]);
+    let mut get = async |path: &str, responses: &[&Value]| {
+        let (reply, received) = tokio::join!(server.call("GET", path, ""), async {
+            let mut received = String::new();
+            for response in responses {
+                received = engine.respond(&http_response("200 OK", &format!("{response}\n"))).await;
+            }
+            received
+        });
+        (String::from_utf8(reply.body).unwrap(), received)
+    };
+    let parsed = |(text, _): (String, String)| serde_json::from_str::<Value>(&text).unwrap();
+    for wanted in ["back", id.as_str(), &id[..12]] {
+        assert_eq!(parsed(get(&format!("/networks/{wanted}"), &[&networks, &instance]).await), expected);
+    }
+    let overlays = format!("/networks?filters={}", filters(r#"{"driver":["overlay"]}"#));
+    assert_eq!(parsed(get(&overlays, &[&json!([]), &networks]).await), json!([expected]));
+
+    let container = json!({"NetworkSettings": {"Networks": {name.as_str(): {"NetworkID": "f01"}}}});
+    let shown = json!({"NetworkSettings": {"Networks": {"back": {"NetworkID": id}}}});
+    assert_eq!(parsed(get("/containers/box/json", &[&container, &networks]).await), shown);
+    let by_id = filters(&json!({"network": [id]}).to_string());
+    let listed = get(&format!("/containers/json?filters={by_id}"), &[&networks, &json!([container])]).await;
+    assert!(listed.1.contains(&name), "{}", listed.1);
+    assert_eq!(parsed(listed), json!([shown]));
+
+    let actor = json!({"ID": "f01", "Attributes": {"name": name, "type": "shoal"}});
+    let event = json!({"Type": "network", "Actor": actor});
+    let (events, _) = get(&format!("/events?filters={by_id}"), &[&event, &networks]).await;
+    let actor = json!({"ID": id, "Attributes": {"name": "back", "type": "overlay"}});
+    assert!(events.contains(&actor.to_string()), "{events}");
+}
+
+#[tokio::test]
 async fn cluster_network_bridges_are_protected_by_name_and_id() {
     let mut engine = MockEngine::start();
     let fake = Fake::manager();

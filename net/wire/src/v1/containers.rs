@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use shoal_agent::container_reports::{ContainerCopy, ContainerReport};
 use shoal_agent::task::{CreateFailure, EngineCreated};
-use shoal_model::{AttachmentId, ClusterContainer, ClusterVolume, CreateRequest};
+use shoal_model::{AttachmentId, ClusterContainer, ClusterVolume, CreateRequest, Network, NetworkId};
 
 use super::{AttachRequest, Outcome};
 
@@ -14,10 +14,15 @@ use super::{AttachRequest, Outcome};
 pub enum RecordsRequest {
     List,
     Report(Vec<ContainerReport>),
+    /// Describes a network that the caller has containers in. Gets a [`NetworkResponse`].
+    Network(NetworkId),
 }
 
 /// The caller's records. Empty in response to a report.
 pub type RecordsResponse = Outcome<Vec<ContainerCopy>>;
+
+/// The response to [`RecordsRequest::Network`].
+pub type NetworkResponse = Outcome<Arc<Network>>;
 
 /// A manager's request to a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,7 +15,9 @@ mod restore;
 mod volumes;
 
 pub use attach::{AttachRequest, AttachResponse};
-pub use containers::{ContainerCall, ContainerReply, CreateCall, RecordsRequest, RecordsResponse};
+pub use containers::{
+    ContainerCall, ContainerReply, CreateCall, NetworkResponse, RecordsRequest, RecordsResponse,
+};
 pub use control::{
     MembershipRequest, MembershipResponse, Outcome, ProposeRequest, ProposeResponse, ReadIndexResponse,
     SessionRenewRequest, SessionRenewResponse,

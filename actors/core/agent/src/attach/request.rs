@@ -1,5 +1,6 @@
 //! Validates and plans a node's requests to attach its containers to networks.
 
+use std::cell::LazyCell;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use shoal_model::labels::{DOMAIN_ALIASES, allows_domain_aliases};
 use shoal_model::limits::ALIASES_BYTES_MAX;
 use shoal_model::{
     Attachment, AttachmentId, ContainerId, Network, NetworkAttachment, NetworkId, NetworkRequest, NodeId,
-    ObjectId, Pool,
+    ObjectId, Pool, SHORT_ID_LEN,
 };
 use shoal_state::auth::{Sequence, dns_names};
 use shoal_state::store::{ApplyError, Command, State, Write};
@@ -205,9 +206,17 @@ fn attach(
     addresses: &[IpAddr],
 ) -> Result<Plan, AttachError> {
     let mut networks: Vec<NetworkAttachment> = Vec::new();
+    let ids: LazyCell<Vec<_>, _> =
+        LazyCell::new(|| state.networks().map(|it| (it.id.to_string(), it)).collect());
+    let with_id = |prefix: &str| {
+        let mut found = ids.iter().filter(|(id, _)| id.starts_with(prefix)).map(|(_, network)| *network);
+        found.next().filter(|_| found.next().is_none())
+    };
     for wanted in wanted {
+        let name = wanted.network.as_str();
+        // A shorter prefix could be the name of one of the engine's networks.
         let found =
-            state.network_named(&wanted.network).or_else(|| state.network(wanted.network.parse().ok()?));
+            state.network_named(name).or_else(|| (name.len() >= SHORT_ID_LEN).then(|| with_id(name))?);
         let Some(found) = found.filter(|found| networks.iter().all(|known| known.network != found.id)) else {
             continue;
         };

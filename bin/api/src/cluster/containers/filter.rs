@@ -16,9 +16,9 @@ use super::list::Entry;
 use super::view::health_name;
 use crate::cluster::{COMPOSE_PREFIX, images, networks};
 use crate::context::Context;
+use crate::engine::identities::Identities;
 use crate::http::error::HttpError;
 use crate::http::query::{Filters, Query, escape};
-use crate::lookup;
 
 const ENGINE_FILTERS: [&str; 10] = [
     "ancestor",
@@ -90,14 +90,17 @@ impl Selection {
             let mut values: BTreeSet<String> = filters.values(name).map(str::to_owned).collect();
             for value in values.clone() {
                 // Engines know a copied image only by its ID, and an overlay only by its name.
-                values.extend(match name {
-                    "ancestor" => images::resolve(context, &value).await?.map(|id| id.to_string()),
-                    "network" if value.contains('/') => {
-                        networks::locate(context, state, &value).await.ok().flatten().map(|(_, id)| id)
+                match name {
+                    "ancestor" => {
+                        values.extend(images::resolve(context, &value).await?.map(|id| id.to_string()));
                     }
-                    "network" => lookup::network(state, &value).ok().map(|network| network.spec.name.clone()),
-                    _ => None,
-                });
+                    "network" if value.contains('/') => {
+                        let found = networks::locate(context, state, &value).await;
+                        values.extend(found.ok().flatten().map(|(_, id)| id));
+                    }
+                    "network" => values.extend(Identities::of_state(state).instance_names(&value)),
+                    _ => {}
+                }
             }
             selection.for_engines.insert(name, values);
         }

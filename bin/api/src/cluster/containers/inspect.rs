@@ -12,6 +12,7 @@ use super::settings;
 use super::view::{self, Summary};
 use crate::clock;
 use crate::context::Context;
+use crate::engine::identities::Identities;
 use crate::engine::{engines, remote};
 use crate::http::body::{self, HttpResponse};
 use crate::http::error::HttpError;
@@ -87,12 +88,7 @@ fn correct(state: &State, found: &Found, container: &mut Value) -> Result<(), Ht
         }
         bindings.dedup();
     }
-    let networks = container.pointer_mut("/NetworkSettings/Networks").and_then(Value::as_object_mut);
-    for (name, endpoint) in networks.into_iter().flatten().filter(|(_, endpoint)| endpoint.is_object()) {
-        if let Some(network) = state.network_named(name) {
-            endpoint["NetworkID"] = json!(network.id.to_string());
-        }
-    }
+    Identities::of_state(state).translate_container(container, found.task.is_some());
     container["Node"] = found.node.and_then(|node| state.node(node)).map_or(Value::Null, |node| {
         let description = node.description.clone().unwrap_or_default();
         let mut labels = description.engine.labels;

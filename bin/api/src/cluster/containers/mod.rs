@@ -217,9 +217,6 @@ pub(super) async fn connection(
         }
     };
     wanted["Container"] = json!(found.id);
-    // Remove the cluster's network ID, because the engine knows an overlay only by the ID of its
-    // local bridge.
-    wanted.get_mut("EndpointConfig").and_then(|config| config.as_object_mut()?.remove("NetworkID"));
     parts.uri = uri(path, &format!("/networks/{}/{action}", escape(&network)), None)?;
     if action == "disconnect" {
         let request = proxy::with_body(parts, wanted.to_string().into());

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::json;
 use shoal_model::labels::{
     CLUSTER_CONTAINER_GENERATION, CLUSTER_CONTAINER_ID, CLUSTER_CONTAINER_NODE, CONTAINER_ATTACHMENT,
     CONTAINER_LEASE, CONTAINER_NETWORKS, CONTAINER_RESOURCES,
@@ -16,6 +17,7 @@ use shoal_state::store::State;
 use super::find::Found;
 use super::settings::protocol_name;
 use crate::cluster::COMPOSE_PREFIX;
+use crate::engine::identities::Identities;
 
 /// The labels that a node adds to a cluster container.
 pub(super) const OWNERSHIP_LABELS: [&str; 5] = [
@@ -270,12 +272,13 @@ impl Summary {
             self.ports.sort();
             self.ports.dedup();
         }
-        // Show the cluster's network ID instead of the local bridge's. Compose recreates a
-        // container if this ID differs from the ID of the network that Compose created.
-        for (name, endpoint) in &mut self.network_settings.networks {
-            if let Some(network) = state.network_named(name) {
-                endpoint.network_id = network.id.to_string();
-            }
+        let identities = Identities::of_state(state);
+        if self.network_settings.networks.keys().any(|name| identities.identify(name).is_some()) {
+            let mut parts = json!({"HostConfig": self.host_config, "NetworkSettings": self.network_settings});
+            identities.translate_container(&mut parts, found.task.is_some());
+            self.host_config = HostConfig::deserialize(&parts["HostConfig"]).unwrap_or_default();
+            self.network_settings =
+                NetworkSettings::deserialize(&parts["NetworkSettings"]).unwrap_or_default();
         }
     }
 }

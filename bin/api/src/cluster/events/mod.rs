@@ -19,12 +19,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use self::translate::{Event, Translator};
-use super::lines::Lines;
 use super::objects::Target;
 use crate::clock;
 use crate::context::Context;
 use crate::engine::engines::{self, LIST_TIMEOUT};
 use crate::engine::fleet::{self, Fleet, shares_engine};
+use crate::engine::lines::Lines;
 use crate::engine::proxy::{self, EngineOf};
 use crate::handlers::events::{engine_uri, parse_time, pass};
 use crate::http::body::{self, HttpResponse};

@@ -13,7 +13,9 @@ use shoal_state::store::State;
 use super::owner::{self, Owner};
 use crate::cluster::COMPOSE_PREFIX;
 use crate::context::Context;
+use crate::convert::network::DRIVER;
 use crate::engine::fleet::{is_manager, is_named, shares_engine};
+use crate::engine::identities::{INSTANCE_DRIVER, Identities};
 use crate::http::query::Filters;
 
 /// The types of events that an engine can send. Events of other types come from the cluster state.
@@ -125,11 +127,17 @@ impl Translator {
         {
             return None;
         }
-        if let Some(network) = state.network_named(&name).filter(|_| kind == "network") {
-            // This is the node's bridge for a cluster network. Keep only events about a container,
+        if kind == "network"
+            && let Some(network) = Identities::of_state(state).identify(&name)
+        {
+            // This is the node's instance of a cluster network. Keep only events about a container,
             // such as `connect`, because the network's own events come from the cluster state.
             attributes.get("container")?;
             id = network.id.to_string();
+            attributes.insert("name".into(), network.name);
+            if let Some(driver) = attributes.get_mut("type").filter(|it| it.as_str() == INSTANCE_DRIVER) {
+                DRIVER.clone_into(driver);
+            }
         }
         let home = state.cluster_volume(&id).filter(|_| kind == "volume").and_then(|volume| volume.node);
         if home.is_some_and(|home| !shares_engine(&self.context, home, node.id)) {

@@ -7,7 +7,7 @@ use http_body_util::BodyExt as _;
 /// Maximum length of a line, in bytes.
 const LINE_BYTES_MAX: usize = 128 << 10;
 
-pub(super) struct Lines {
+pub(crate) struct Lines {
     body: Body,
     buffer: BytesMut,
     /// Number of bytes in `buffer` that are known to contain no newline.
@@ -17,13 +17,13 @@ pub(super) struct Lines {
 }
 
 impl Lines {
-    pub(super) fn new(body: Body) -> Self {
+    pub(crate) fn new(body: Body) -> Self {
         Self { body, buffer: BytesMut::new(), scanned: 0, is_skipping: false }
     }
 
     /// Returns the next line with its newline, or `None` when the stream ends or fails. Each part of
     /// a line that is too long is returned as an empty line.
-    pub(super) async fn next(&mut self) -> Option<Bytes> {
+    pub(crate) async fn next(&mut self) -> Option<Bytes> {
         loop {
             if let Some(at) = self.buffer[self.scanned..].iter().position(|byte| *byte == b'\n') {
                 let line = self.buffer.split_to(std::mem::take(&mut self.scanned) + at + 1);
