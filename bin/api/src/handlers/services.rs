@@ -10,20 +10,25 @@ use shoal_control::admission::{
 };
 use shoal_control::orchestrator::{TaskCounts, task_counts};
 use shoal_model::labels::{UPDATE_PROMOTE, stack_of};
-use shoal_model::{ObjectId, Promote, RegistryAuth, Secret, Service, ServiceId, ServiceMode, ServiceSpec};
+use shoal_model::{
+    EngineNetwork, ObjectId, Promote, RegistryAuth, Secret, Service, ServiceId, ServiceMode, ServiceSpec,
+};
 use shoal_state::auth::Permission;
 use shoal_state::store::{Expect, State, Write};
 
+use super::networks::inspect_engine_network;
 use crate::access::redact;
 use crate::context::{Context, Snapshot};
+use crate::convert::network::INGRESS;
 use crate::convert::{insert_defaults, service_json, service_spec_with_warnings};
+use crate::engine::identities::Identity;
 use crate::engine::images::{self, REGISTRY_AUTH};
 use crate::engine::swarm_conflicts;
 use crate::http::body::{self, HttpResponse};
 use crate::http::decode::decode_with_warning;
 use crate::http::error::HttpError;
 use crate::http::query::Query;
-use crate::lookup::pick;
+use crate::lookup::{self, pick};
 use crate::{clock, names};
 
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
@@ -109,6 +114,7 @@ pub(crate) async fn create(
     let (json, unknown) = decode_with_warning::<types::ServiceSpec>(bytes, "Spec")?;
     swarm_conflicts::check_service(context, &json, None).await?;
     let snapshot = context.read().await?;
+    check_network_scopes(context, &json, &snapshot.state).await?;
     let (mut spec, mut warnings) = convert_spec(context, json, headers, &snapshot.state)?;
     if spec.name.is_empty() {
         spec.name = generate_name(context, &snapshot.state)?;
@@ -140,6 +146,7 @@ pub(crate) async fn update(
     if let Ok(service) = &service {
         swarm_conflicts::check_service(context, &json, Some(&service.spec)).await?;
     }
+    check_network_scopes(context, &json, &snapshot.state).await?;
     let (spec, mut warnings) = convert_spec(context, json, headers, &snapshot.state)?;
     // Unlike `docker stack deploy`, `docker service update` sends this parameter.
     let is_edit = query.get("registryAuthFrom") == Some("spec");
@@ -153,6 +160,30 @@ pub(crate) async fn update(
     warnings.extend(unknown);
     warnings.extend(submit(context, &snapshot, ServiceRequest::Update { target, update }).await?);
     Ok(updated(warnings))
+}
+
+/// Rejects a network that only this node's engine has, with the message of Swarm. The Docker CLI
+/// creates one for `driver: bridge` in a stack file.
+async fn check_network_scopes(
+    context: &Context,
+    json: &types::ServiceSpec,
+    state: &State,
+) -> Result<(), HttpError> {
+    let of_task = json.task_template.as_ref().and_then(|task| task.networks.as_ref());
+    let networks = of_task.filter(|it| !it.is_empty()).or(json.networks.as_ref());
+    let is_unknown =
+        |name: &&str| EngineNetwork::named(name).is_none() && lookup::network(state, name).is_err();
+    let unknown = networks.into_iter().flatten().filter_map(|it| it.target.as_deref()).find(is_unknown);
+    let Some(name) = unknown.filter(|name| !name.is_empty() && *name != INGRESS) else { return Ok(()) };
+    match inspect_engine_network(context, name).await {
+        Some(network) if network["Scope"] == "local" && Identity::of(&network).is_none() => {
+            Err(HttpError::forbidden(format!(
+                "The network {name} cannot be used with services. Only networks scoped to the swarm can \
+                 be used, such as those created with the overlay driver."
+            )))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Reads the state and looks up a service in it. As in Swarm, the caller reports an invalid spec

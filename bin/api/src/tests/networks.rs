@@ -469,6 +469,16 @@ async fn service_network_targets_are_resolved_and_validated() {
 }
 
 #[tokio::test]
+async fn service_in_a_local_network_is_rejected_with_the_reason() {
+    let mut engine = MockEngine::start();
+    let server = Server::start(&Fake::manager(), Some(&engine.socket())).await;
+    let local = http_response("200 OK", r#"{"Name":"own","Scope":"local"}"#);
+    let web = service("web", &json!([{"Target": "own"}]));
+    let (reply, _) = tokio::join!(server.call("POST", "/services/create", &web), engine.respond(&local));
+    assert!(reply.status == 403 && reply.message().contains("scoped to the swarm"), "{reply:?}");
+}
+
+#[tokio::test]
 async fn names_endpoint_lists_service_addresses_and_tasks() {
     let fake = Fake::manager();
     let server = Server::start(&fake, None).await;
