@@ -1,5 +1,7 @@
 //! The socket that tasks get for a read-only mount of `docker.sock`.
 
+use serde_json::json;
+
 use super::fake::Fake;
 use super::harness::Server;
 use super::proxying::MockEngine;
@@ -65,4 +67,21 @@ async fn read_only_socket_rejects_writes_files_and_credentials() {
     assert_eq!(server.request_with("GET", "/containers/box/logs", "Upgrade: h2c\r\n", "").await.status, 403);
     assert_eq!(server.call("POST", "/containers/box/exec", &" ".repeat(900_000)).await.status, 403);
     assert_eq!(server.call("GET", "/services", "{}").await.status, 403);
+}
+
+#[tokio::test]
+async fn service_with_a_read_only_socket_gets_a_warning() {
+    let server = Server::start(&Fake::manager(), None).await;
+    for (name, source, is_read_only, warns) in [
+        ("a", "/var/run/docker.sock", true, true),
+        ("b", "/run//docker.sock", true, true),
+        ("c", "/var/run/docker.sock", false, false),
+        ("d", "/srv/docker.sock", true, false),
+    ] {
+        let mount = json!({"Type": "bind", "Source": source, "Target": "/s", "ReadOnly": is_read_only});
+        let spec =
+            json!({"Name": name, "TaskTemplate": {"ContainerSpec": {"Image": "x", "Mounts": [mount]}}});
+        let created = server.call("POST", "/services/create", &spec.to_string()).await.json();
+        assert_eq!(created["Warnings"].to_string().contains("read-only"), warns, "{name}: {created}");
+    }
 }

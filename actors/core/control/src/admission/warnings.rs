@@ -2,9 +2,10 @@
 
 use shoal_agent::mesh::{hostname_warning, is_behind_traefik};
 use shoal_model::labels::{
-    SCALE, ScaleOptions, Strategy, container_label_warning, rollout_label_warning, start_first_warning,
+    SCALE, ScaleOptions, Strategy, container_label_warning, read_only_socket_warning, rollout_label_warning,
+    start_first_warning,
 };
-use shoal_model::{EndpointMode, ServiceSpec, TaskSpec, Timestamp};
+use shoal_model::{EndpointMode, MountKind, ServiceSpec, TaskSpec, Timestamp};
 use shoal_state::store::State;
 
 use super::confinement;
@@ -20,8 +21,16 @@ pub(super) fn collect<const N: usize>(
         hostname_warning(state, spec),
         container_label_warning(spec),
         rollout_label_warning(spec),
+        read_only_socket(spec),
     ];
     specific.into_iter().chain(general).flatten().collect()
+}
+
+fn read_only_socket(spec: &ServiceSpec) -> Option<String> {
+    let mounts = spec.task.container.mounts.iter();
+    mounts
+        .filter(|it| it.kind == MountKind::Bind && it.read_only)
+        .find_map(|it| read_only_socket_warning(&it.source))
 }
 
 /// Returns a warning for a scheduled job, because the Docker CLI waits for a new job to finish.

@@ -31,6 +31,23 @@ pub enum Gpus {
     Count(u32),
 }
 
+/// Paths at which tools expect the engine's socket.
+pub const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+
+/// Returns a warning if a read-only bind mount of `source` gets the read-only API. In Docker, the
+/// flag has no effect on a socket, so tools that make changes are often documented with it.
+#[must_use]
+pub fn read_only_socket_warning(source: &str) -> Option<String> {
+    let is_named = |part: &&str| !matches!(*part, "" | ".");
+    let is_source = |path: &&str| path.split('/').filter(is_named).eq(source.split('/').filter(is_named));
+    ENGINE_SOCKETS.iter().any(is_source).then(|| {
+        format!(
+            "{source} is mounted read-only, so the container can only read from the Docker API: if it \
+             must make changes or run commands, mount the socket without :ro"
+        )
+    })
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostAccess {
     /// Whether the container runs in privileged mode.

@@ -36,7 +36,10 @@ pub use bind_addresses::{
 };
 pub use failure::{FailureDelay, SINGLE_DELAY, lease, start_first_warning};
 pub use failure::{overlap_conflict, starts_first};
-pub use host_access::{Device, Gpus, HostAccess, LOCAL_URLS, NotAllowed, PERMISSIONS, Permissions};
+pub use host_access::{
+    Device, ENGINE_SOCKETS, Gpus, HostAccess, LOCAL_URLS, NotAllowed, PERMISSIONS, Permissions,
+    read_only_socket_warning,
+};
 pub use job::COUNTED_MAX;
 pub use job::{JobOptions, Overlap, Schedule};
 pub use label::{Entry, Label, LabelError, Labels, Scope};
