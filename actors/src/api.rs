@@ -26,6 +26,7 @@ use crate::backup::{Backup, BackupFile, BackupStatus, FileStream};
 use crate::engine::EngineConnection;
 pub use crate::error::ApiError;
 use crate::peering::PeerStatus;
+pub use crate::socket_mounts::ApiSockets;
 
 /// This node's cluster membership state, using Docker's terms.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -239,6 +240,10 @@ pub trait EngineApi: Send + Sync {
     /// once.
     async fn log_engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
         self.engine_of(node).await
+    }
+    /// Returns the sockets that containers get instead of the engine's.
+    fn api_sockets(&self) -> Option<ApiSockets> {
+        None
     }
     /// Returns access to the data of this node's local volumes.
     fn volume_store(&self) -> Result<Arc<dyn VolumeStore>, ApiError> {

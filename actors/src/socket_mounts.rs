@@ -3,11 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
-use shoal_model::labels::HostAccess;
+use shoal_model::labels::{ENGINE_SOCKETS, HostAccess};
 use shoal_model::{ContainerSpec, MountKind};
-
-/// Paths at which tools expect the engine's socket.
-const WELL_KNOWN: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
 /// Absolute paths of the unix sockets on which a node serves Docker's API.
 #[derive(Debug, Clone)]
@@ -33,6 +30,27 @@ impl ApiSockets {
                 mount.source = socket.to_string_lossy().into_owned();
             }
         }
+    }
+
+    /// Returns the socket that replaces the source of a standalone container's bind mount. Resolves
+    /// symbolic links, which can block.
+    #[must_use]
+    pub fn for_standalone_container(
+        &self,
+        labels: &BTreeMap<String, String>,
+        source: &str,
+        is_read_only: bool,
+    ) -> Option<String> {
+        let wants_engine = HostAccess::from_labels(labels).is_ok_and(|access| access.engine_socket);
+        let socket = self.replacement(Path::new(source), is_read_only, wants_engine);
+        socket.map(|socket| socket.to_string_lossy().into_owned())
+    }
+
+    /// Returns whether `source` is the socket that replaces the engine's in such a mount.
+    #[must_use]
+    pub fn is_replacement(&self, source: &str, is_read_only: bool) -> bool {
+        let socket = if is_read_only { Some(&self.read_only) } else { self.full.first() };
+        socket.is_some_and(|socket| socket == Path::new(source))
     }
 
     /// Returns the socket that replaces the source of a cluster container's bind mount.
@@ -69,7 +87,7 @@ impl ApiSockets {
 }
 
 fn is_well_known(source: &Path) -> bool {
-    WELL_KNOWN.iter().any(|socket| is_same_file(source, Path::new(socket)))
+    ENGINE_SOCKETS.iter().any(|socket| is_same_file(source, Path::new(socket)))
 }
 
 /// Returns whether both paths name the same file. Compares the paths first, because the socket may

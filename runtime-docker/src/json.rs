@@ -84,6 +84,32 @@ pub fn values_mut<'a>(value: &'a mut Value, pointer: &str) -> impl Iterator<Item
     value.pointer_mut(pointer).and_then(Value::as_object_mut).into_iter().flat_map(Map::values_mut)
 }
 
+/// Replaces the sources of the bind mounts in a folded `HostConfig`. `replace` takes a source and
+/// its read-only flag, and returns `None` to keep the source.
+pub fn replace_bind_sources(
+    config: &mut Map<String, Value>,
+    mut replace: impl FnMut(&str, bool) -> Option<String>,
+) {
+    for bind in config.get_mut("Binds").and_then(Value::as_array_mut).into_iter().flatten() {
+        let Some((source, rest)) = bind.as_str().and_then(|bind| bind.split_once(':')) else { continue };
+        let is_read_only =
+            rest.split_once(':').is_some_and(|(_, mode)| mode.split(',').any(|option| option == "ro"));
+        if source.starts_with('/')
+            && let Some(new) = replace(source, is_read_only)
+        {
+            *bind = format!("{new}:{rest}").into();
+        }
+    }
+    for mount in config.get_mut("Mounts").and_then(Value::as_array_mut).into_iter().flatten() {
+        if mount["Type"] == "bind"
+            && let Some(source) = mount["Source"].as_str()
+            && let Some(new) = replace(source, mount["ReadOnly"] == true)
+        {
+            mount["Source"] = new.into();
+        }
+    }
+}
+
 /// Returns a folded create request.
 #[cfg(test)]
 pub(crate) fn folded(mut request: Value) -> Value {

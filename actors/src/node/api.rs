@@ -183,6 +183,10 @@ impl EngineApi for Node {
         self.require_member()?.components.engines.open(node, Window::Small).await
     }
 
+    fn api_sockets(&self) -> Option<crate::api::ApiSockets> {
+        self.0.api_sockets.clone()
+    }
+
     async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError> {
         let member = self.require_member()?;
         match node {

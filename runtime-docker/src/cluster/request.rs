@@ -7,6 +7,7 @@ use shoal_agent::task::NewContainer;
 use shoal_model::{NodeId, PortConfig, PortMode, STABLE_ID_LABEL};
 
 use crate::config::port_key;
+use crate::json::replace_bind_sources;
 use crate::labels;
 use crate::standalone::{attach_on_create, take};
 
@@ -49,7 +50,7 @@ pub(super) fn adapt(
         if let Some(Value::Object(bindings)) = config.get_mut("PortBindings") {
             publish_ports(bindings, &container.ports);
         }
-        replace_sockets(config, new);
+        replace_bind_sources(config, new.socket_for);
         if let Some(value) = config.get_mut("NetworkMode") {
             if host.missing_networks.iter().any(|name| value == name) {
                 let first = new.attachment.and_then(|attachment| attachment.networks.first());
@@ -96,27 +97,6 @@ fn publish_ports(bindings: &mut Object, ports: &[PortConfig]) {
             {
                 *binding = json!({"HostIp": address, "HostPort": allocated.remove(index).published_port.to_string()});
             }
-        }
-    }
-}
-
-fn replace_sockets(config: &mut Object, new: &NewContainer<'_>) {
-    for bind in config.get_mut("Binds").and_then(Value::as_array_mut).into_iter().flatten() {
-        let Some((source, rest)) = bind.as_str().and_then(|bind| bind.split_once(':')) else { continue };
-        let is_read_only =
-            rest.split_once(':').is_some_and(|(_, mode)| mode.split(',').any(|option| option == "ro"));
-        if source.starts_with('/')
-            && let Some(socket) = (new.socket_for)(source, is_read_only)
-        {
-            *bind = json!(format!("{socket}:{rest}"));
-        }
-    }
-    for mount in config.get_mut("Mounts").and_then(Value::as_array_mut).into_iter().flatten() {
-        if mount["Type"] == "bind"
-            && let Some(source) = mount["Source"].as_str()
-            && let Some(socket) = (new.socket_for)(source, mount["ReadOnly"] == true)
-        {
-            mount["Source"] = json!(socket);
         }
     }
 }

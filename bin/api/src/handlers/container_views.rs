@@ -1,5 +1,5 @@
 //! Lists and descriptions of an engine's containers on the node endpoint. They show the cluster's
-//! networks instead of the engine's.
+//! networks instead of the engine's, and mounts as the client has requested them.
 
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use hyper::{Request, Response, StatusCode};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use super::socket_mounts;
 use crate::context::Context;
 use crate::engine::identities::{Identities, engine_networks, labels_of, may_have_instance};
 use crate::engine::proxy::{self, EngineOf};
@@ -33,7 +34,7 @@ impl View<'_> {
     /// Returns `None` if the client should get `json` as it is.
     async fn translate(&mut self, json: &[u8]) -> Option<String> {
         let mut container: Value = remote::parse(json, VALUES_MAX).ok()?;
-        let mut is_changed = false;
+        let mut is_changed = socket_mounts::restore(self.context, &mut container);
         if may_have_instance(&container) {
             if self.networks.is_none() {
                 self.networks = Some(engine_networks(self.context).await);

@@ -17,7 +17,9 @@ use shoal_agent::attach::AttachRequest;
 use shoal_model::{Attachment, AttachmentId, NetworkRequest, TaskNetwork};
 use shoal_runtime_docker as runtime;
 
+use super::container_views::with_body;
 use super::networks::{inspect_engine_network, reject_cluster_bridge};
+use super::socket_mounts;
 use crate::context::Context;
 use crate::engine::engines;
 use crate::engine::proxy::{self, EngineOf};
@@ -162,22 +164,45 @@ pub(crate) async fn create(
     request: Request<Body>,
 ) -> Result<HttpResponse, HttpError> {
     let (parts, incoming) = request.into_parts();
-    let bytes = body::read(incoming).await?;
+    let mut bytes = body::read(incoming).await?;
     // Leave it to the engine to reject a malformed body.
     let mut wanted: Value = serde_json::from_slice(&bytes).unwrap_or_default();
     runtime::json::fold_create_request(&mut wanted)?;
+    let mut warnings = Vec::new();
+    if let Some((replaced, warning)) = socket_mounts::replace(context, &wanted).await? {
+        bytes = replaced.to_string().into();
+        wanted = replaced;
+        warnings.extend(warning);
+    }
     let (networks, addresses) = (runtime::wanted(&wanted), runtime::wanted_addresses(&wanted));
     let name = Query::parse(parts.uri.query())?.get("name").unwrap_or_default().to_owned();
     let (Some(attachment), Value::Object(mut wanted)) =
         (enter(context, Host::LOCAL, (String::new(), name), networks, addresses).await?, wanted)
     else {
-        return proxy::forward_read(context, parts, bytes).await;
+        return add_warnings(proxy::forward_read(context, parts, bytes).await?, warnings).await;
     };
     if let Err(problem) = runtime::attach_on_create(&mut wanted, &attachment) {
         leave(context, Host::LOCAL, &attachment, None).await;
         return Err(HttpError::field("NetworkingConfig.EndpointsConfig", problem));
     }
-    make(context, parts, Value::Object(wanted), &attachment).await
+    let response = make(context, parts, Value::Object(wanted), &attachment).await?;
+    add_warnings(response, warnings).await
+}
+
+/// Adds warnings to the engine's response to a create request.
+async fn add_warnings(response: HttpResponse, warnings: Vec<String>) -> Result<HttpResponse, HttpError> {
+    if warnings.is_empty() || !response.status().is_success() {
+        return Ok(response);
+    }
+    let (head, content) = response.into_parts();
+    let bytes = body::collect(content, body::ENGINE_BYTES_MAX).await?;
+    let mut created: Map<String, Value> = serde_json::from_slice(&bytes).unwrap_or_default();
+    let own = created.get("Warnings").and_then(Value::as_array).cloned().unwrap_or_default();
+    created.insert(
+        "Warnings".to_owned(),
+        own.into_iter().chain(warnings.into_iter().map(Value::from)).collect(),
+    );
+    Ok(with_body(head, body::full(Value::Object(created).to_string())))
 }
 
 /// Creates the container on the engine and reports its ID to the managers. If it is unknown

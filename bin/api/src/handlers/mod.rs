@@ -26,6 +26,7 @@ pub(super) mod prune;
 pub(super) mod remote;
 pub(super) mod schedules;
 pub(super) mod services;
+mod socket_mounts;
 pub(super) mod swarm;
 pub(super) mod system;
 pub(super) mod task_containers;

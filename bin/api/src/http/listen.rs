@@ -257,6 +257,10 @@ async fn clear_stale(path: &Path, addr: &ListenAddr) -> Result<(), BindError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(source) => return Err(BindError::Io { addr: addr.clone(), source }),
     };
+    // The engine creates a directory if it starts a container that mounts the socket too early.
+    if found.is_dir() && fs::remove_dir(path).is_ok() {
+        return Ok(());
+    }
     if !found.file_type().is_socket() {
         return Err(BindError::NotASocket(path.to_owned()));
     }

@@ -172,6 +172,40 @@ async fn create_in_non_cluster_network_is_proxied() {
 }
 
 #[tokio::test]
+async fn container_gets_the_api_socket_and_shows_the_requested_one() {
+    let mut fixture = Fixture::new().await;
+    let host = |writable: &str, read_only: &str| {
+        json!({"Binds": ["/srv:/srv", format!("{writable}:/a")],
+            "Mounts": [{"Type": "bind", "Source": read_only, "Target": "/b", "ReadOnly": true}]})
+    };
+    let (requested, made) = (host("/run/docker.sock", "/run/docker.sock"), made());
+    let body = json!({"HostConfig": requested}).to_string();
+    let (reply, (_, received)) = tokio::join!(
+        fixture.server.call("POST", "/containers/create", &body),
+        fixture.engine.respond_with_body(&made)
+    );
+    assert_eq!(received["HostConfig"], host("/s/api.sock", "/s/api.sock.ro"));
+    assert!(reply.json()["Warnings"].to_string().contains("read-only"), "{reply:?}");
+
+    let stored = json!({"HostConfig": received["HostConfig"], "Config": {"Labels": received["Labels"]},
+        "Mounts": [{"Source": "/s/api.sock", "RW": true}]});
+    let stored = http_response("200 OK", &stored.to_string());
+    let (shown, _) =
+        tokio::join!(fixture.server.call("GET", "/containers/box/json", ""), fixture.engine.respond(&stored));
+    let mounts = json!([{"Source": "/run/docker.sock", "RW": true}]);
+    assert_eq!(shown.json(), json!({"HostConfig": requested, "Config": {"Labels": {}}, "Mounts": mounts}));
+
+    let body =
+        json!({"Labels": {"shoal.socket": "engine"}, "HostConfig": {"Binds": ["/run/docker.sock:/a"]}});
+    let text = body.to_string();
+    let (_, (_, received)) = tokio::join!(
+        fixture.server.call("POST", "/containers/create", &text),
+        fixture.engine.respond_with_body(&made)
+    );
+    assert_eq!(received, body);
+}
+
+#[tokio::test]
 async fn field_names_ignore_case_and_ambiguous_ones_are_rejected() {
     let fixture = Fixture::new().await;
     let exact = fixture.call("/containers/create", &json!({"HostConfig": {"NetworkMode": "shut"}})).await;

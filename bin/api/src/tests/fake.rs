@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use shoal_actors::api::{
-    ApiError, BackupApi, ContainerApi, CreateError, CreatedContainer, EngineApi, EventStream, Freshness,
-    InitOptions, JoinOptions, Local, LocalState, MonitoringApi, NodeApi, PeeringApi,
+    ApiError, ApiSockets, BackupApi, ContainerApi, CreateError, CreatedContainer, EngineApi, EventStream,
+    Freshness, InitOptions, JoinOptions, Local, LocalState, MonitoringApi, NodeApi, PeeringApi,
 };
 use shoal_actors::engine::EngineConnection;
 use shoal_agent::attach::{self, AttachError, AttachRequest};
@@ -457,6 +457,11 @@ impl EngineApi for Fake {
         let socket = socket.ok_or_else(|| ApiError::NotReady(format!("node {node} cannot be reached")))?;
         let stream = tokio::net::UnixStream::connect(socket).await;
         Ok(Box::new(stream.map_err(|error| ApiError::NotReady(error.to_string()))?))
+    }
+
+    fn api_sockets(&self) -> Option<ApiSockets> {
+        let (read_only, engine) = ("/s/api.sock.ro".into(), "/s/engine.sock".into());
+        Some(ApiSockets { full: vec!["/s/api.sock".into()], cluster: Vec::new(), read_only, engine })
     }
 
     async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError> {

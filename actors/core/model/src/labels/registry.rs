@@ -328,6 +328,9 @@ registry! {
         /// The network attachment of a standalone container.
         CONTAINER_ATTACHMENT: String = "shoal.attachment",
             Engine, text("an attachment ID");
+        /// The mount source that Shoal replaced with its own socket in a standalone container.
+        CONTAINER_SOCKET_SOURCE: String = "shoal.socket-source",
+            Engine, text("a path");
         /// The ID of a cluster container, which stays the same when it is rescheduled.
         CLUSTER_CONTAINER_ID: String = "shoal.container.id",
             Engine, text("a container ID");
