@@ -11,8 +11,8 @@ use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_model::grants::Grants;
 use shoal_model::{
-    Attachment, Availability, ClusterContainer, ClusterId, ClusterSpec, ClusterVolume, CreateRequest,
-    EngineImage, Network, NetworkId, NodeDescription, NodeId, ServiceId, UnlockKey,
+    Attachment, AttachmentId, Availability, ClusterContainer, ClusterId, ClusterSpec, ClusterVolume,
+    CreateRequest, EngineImage, Network, NetworkId, NodeDescription, NodeId, ServiceId, UnlockKey,
 };
 use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
@@ -208,6 +208,11 @@ pub trait ContainerApi: Send + Sync {
     }
     /// Asks the managers for a network that this worker has containers in. The result is cached.
     async fn network(&self, _id: NetworkId) -> Result<Arc<Network>, ApiError> {
+        Err(ApiError::NotInCluster)
+    }
+    /// Asks the managers for the [warnings](shoal_agent::attach::warnings) about the names of one of
+    /// this worker's containers.
+    async fn name_warnings(&self, _id: AttachmentId) -> Result<Vec<String>, ApiError> {
         Err(ApiError::NotInCluster)
     }
     /// Reserves the name and ports of a pending `container`, waits for the scheduler to choose a

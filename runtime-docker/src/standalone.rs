@@ -49,7 +49,7 @@ fn texts(value: Option<&Value>) -> Vec<String> {
 pub fn wanted(request: &Value) -> Vec<NetworkRequest> {
     let mode = request["HostConfig"]["NetworkMode"].as_str();
     let endpoints = request["NetworkingConfig"]["EndpointsConfig"].as_object();
-    let hostname = request["Hostname"].as_str().filter(|name| is_alias(name));
+    let hostname = request["Hostname"].as_str().filter(|name| !name.is_empty());
     let of = |name: &str| {
         let mut names = endpoints.and_then(|all| all.get(name)).map(aliases).unwrap_or_default();
         names.extend(hostname.filter(|host| !names.iter().any(|name| name == host)).map(ToOwned::to_owned));
@@ -75,19 +75,13 @@ pub fn aliases(settings: &Value) -> Vec<String> {
     texts(settings.get("Aliases"))
 }
 
-/// Returns whether a user-chosen hostname also serves as a network alias, as in Docker. Names that
-/// contain a dot are excluded, because they could shadow a public domain.
-fn is_alias(hostname: &str) -> bool {
-    !hostname.is_empty() && !hostname.contains('.')
-}
-
 /// Returns the hostname from a container's inspect output if it serves as an alias. The default
 /// hostname, a prefix of the container ID, does not.
 #[must_use]
 pub fn hostname(container: &Value) -> Option<String> {
     let name = container["Config"]["Hostname"].as_str()?;
     let id = container["Id"].as_str().unwrap_or_default();
-    (is_alias(name) && !id.starts_with(name)).then(|| name.to_owned())
+    (!id.starts_with(name)).then(|| name.to_owned())
 }
 
 /// Returns whether `name_or_id` is the name, ID or short ID of the attachment's network.

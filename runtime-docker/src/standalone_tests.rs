@@ -46,13 +46,6 @@ fn networks_are_read_from_mode_and_endpoints() {
 }
 
 #[test]
-fn hostname_with_dot_is_not_an_alias() {
-    let request = json!({"Hostname": "db.example.com", "HostConfig": {"NetworkMode": "back"}});
-    assert_eq!(wanted(&request), [NetworkRequest { network: "back".into(), aliases: vec![] }]);
-    assert_eq!(hostname(&json!({"Id": "c0ffee12", "Config": {"Hostname": "db.example.com"}})), None);
-}
-
-#[test]
 fn custom_hostname_is_alias_in_each_network() {
     let request = json!({"Hostname": "box", "HostConfig": {"NetworkMode": "back"},
         "NetworkingConfig": {"EndpointsConfig": {"more": {"Aliases": ["box"]}}}});

@@ -137,6 +137,12 @@ impl Attachments {
         Ok(network)
     }
 
+    /// Asks the managers which names of a container do not resolve to it.
+    pub(crate) async fn name_warnings(&self, id: AttachmentId) -> Result<Vec<String>, ApiError> {
+        let request = codec::encode(&RecordsRequest::NameWarnings(id)).map_err(internal)?;
+        self.managers.call(Kind::ContainerRecords, request).await
+    }
+
     /// Sets up host networking for an attachment.
     async fn hold(&self, attachment: &Attachment) -> Result<(), String> {
         let plain = self.controller.standalone().ok_or("this node has no container engine")?;

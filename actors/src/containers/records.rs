@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use shoal_agent::attach;
 use shoal_agent::container_reports::{ContainerCopy, accept_reports};
-use shoal_model::{NetworkId, NodeId};
+use shoal_model::{AttachmentId, NetworkId, NodeId};
 use shoal_net::limits::RateLimiter;
 use shoal_raft::RaftHandle;
 use shoal_state::store::Command;
-use shoal_wire::v1::{NetworkResponse, Outcome, RecordsRequest, RecordsResponse};
+use shoal_wire::v1::{NetworkResponse, Outcome, RecordsRequest, RecordsResponse, WarningsResponse};
 
 use crate::clock::Clock;
 use crate::manager_client::SUSPENDED;
@@ -19,17 +20,21 @@ use crate::manager_client::SUSPENDED;
 const REPORT_WINDOW: Duration = Duration::from_secs(10);
 const REPORT_WRITES_MAX: usize = 1000;
 const COMMIT_COST: usize = 4;
+/// Maximum number of name checks per node and `REPORT_WINDOW`. Each one scans all services.
+const NAME_CHECKS_MAX: usize = 200;
 
 pub(crate) struct RecordServer {
     raft: RaftHandle,
     clock: Clock,
     report_writes: Mutex<RateLimiter<NodeId>>,
+    name_checks: Mutex<RateLimiter<NodeId>>,
 }
 
 impl RecordServer {
     pub(crate) fn new(raft: RaftHandle, clock: Clock) -> Self {
         let report_writes = Mutex::new(RateLimiter::new(REPORT_WINDOW, (usize::MAX, REPORT_WRITES_MAX)));
-        Self { raft, clock, report_writes }
+        let name_checks = Mutex::new(RateLimiter::new(REPORT_WINDOW, (usize::MAX, NAME_CHECKS_MAX)));
+        Self { raft, clock, report_writes, name_checks }
     }
 
     /// Describes a network that `node` has containers in. Needs no leader, because a network never
@@ -43,6 +48,18 @@ impl RecordServer {
             Some(network) => Outcome::Done(Arc::clone(network)),
             // Another manager may be more up to date.
             None => Outcome::Unavailable(format!("this node has no container in network {id}")),
+        }
+    }
+
+    /// Returns the warnings about the names of one of the node's containers.
+    pub(crate) fn name_warnings(&self, node: NodeId, id: AttachmentId) -> WarningsResponse {
+        if !self.name_checks.lock().allows(node, tokio::time::Instant::now()) {
+            return Outcome::Conflict("too many name checks: try again later".into());
+        }
+        let state = self.raft.state();
+        match state.attachment(id).filter(|it| it.node == node && !state.is_suspended(node)) {
+            Some(attachment) => Outcome::Done(attach::warnings(&state, attachment)),
+            None => Outcome::Unavailable(format!("this node has no attachment {id}")),
         }
     }
 

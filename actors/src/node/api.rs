@@ -12,8 +12,8 @@ use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_model::grants::Grants;
 use shoal_model::{
-    Attachment, ClusterContainer, ClusterVolume, CreateRequest, EngineImage, Network, NetworkId, NodeId,
-    ServiceId, UnlockKey,
+    Attachment, AttachmentId, ClusterContainer, ClusterVolume, CreateRequest, EngineImage, Network,
+    NetworkId, NodeId, ServiceId, UnlockKey,
 };
 use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
@@ -145,6 +145,10 @@ impl ContainerApi for Node {
 
     async fn network(&self, id: NetworkId) -> Result<Arc<Network>, ApiError> {
         self.require_member()?.components.attachments.network(id).await
+    }
+
+    async fn name_warnings(&self, id: AttachmentId) -> Result<Vec<String>, ApiError> {
+        self.require_member()?.components.attachments.name_warnings(id).await
     }
 
     async fn attach_on(

@@ -305,6 +305,7 @@ impl Handler for Router {
                     let (records, node) = (&manager.records, identity.node_id);
                     let response = match request {
                         RecordsRequest::Network(id) => codec::encode(&records.network(node, id)),
+                        RecordsRequest::NameWarnings(id) => codec::encode(&records.name_warnings(node, id)),
                         request => codec::encode(&records.serve(node, &request).await),
                     };
                     response.map_err(|error| reject(error.to_string()))

@@ -64,33 +64,17 @@ fn standalone_containers(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     ensure_contains(&cluster.docker_fails(1, &["network", "rm", "back"])?, "in use by service 'web'")?;
 
-    // A container must not shadow a service by name, alias, hostname or rename, and a service must
-    // not take a container's name.
-    for host in [1, 3] {
-        let expected = "conflicts with service 'web' in network 'back'";
-        rejected(host, &["--network", "back", "--name", "web"], expected)?;
-        rejected(host, &["--network", "back", "--network-alias", "WEB"], expected)?;
-        rejected(host, &["--network", "back", "--hostname", "web"], expected)?;
-        let name = if host == 1 { "one" } else { "two" };
-        ensure_contains(&cluster.docker_fails(host, &["rename", name, "web"])?, expected)?;
-        await_response(&cluster, (host, name), "http://web:80/")?;
+    // A service keeps a name that a container shares, also on the container's node. Only the
+    // containers of a manager have names with a dot on other nodes.
+    let expected = lookup(&cluster, (3, "two"), "web")?;
+    for (host, name, domain) in [(1, "blog", "cache.redis"), (3, "mail", "mail.example.test")] {
+        let flags = ["--network", "back", "--network-alias", "web", "--network-alias", domain];
+        mesh::run(&cluster, host, name, &flags)?;
+        await_response(&cluster, (3, "two"), &format!("http://{domain}:80/"))?;
+        let found = lookup(&cluster, (3, "two"), "web")?;
+        ensure!(found == expected, "web resolves to {found:?} instead of {expected:?}");
+        cluster.docker(host, &["rm", "--force", name])?;
     }
-    let service = [
-        "service",
-        "create",
-        "--detach",
-        "--name",
-        "deux",
-        "--network",
-        "back",
-        "busybox:latest",
-        "sleep",
-        "1d",
-    ];
-    ensure_contains(
-        &cluster.docker_fails(1, &service)?,
-        "container 'two' on node h3 already uses the name 'deux'",
-    )?;
 
     // Connect an existing container to the network, then disconnect it.
     mesh::run(&cluster, 2, "late", &["--dns", "10.128.0.1"])?;

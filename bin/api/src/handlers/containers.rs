@@ -13,7 +13,7 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 use serde_json::{Map, Value};
 use shoal_actors::api::{ApiError, LocalState};
-use shoal_agent::attach::AttachRequest;
+use shoal_agent::attach::{self, AttachRequest};
 use shoal_model::{Attachment, AttachmentId, NetworkRequest, TaskNetwork};
 use shoal_runtime_docker as runtime;
 
@@ -29,6 +29,8 @@ use crate::http::query::{Query, escape};
 
 /// Timeout for inspecting a container on another node.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that a worker waits for the managers' warnings about a new container.
+const WARNINGS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of JSON values in a container's description.
 const INSPECT_VALUES_MAX: usize = 200_000;
 
@@ -186,7 +188,19 @@ pub(crate) async fn create(
         return Err(HttpError::field("NetworkingConfig.EndpointsConfig", problem));
     }
     let response = make(context, parts, Value::Object(wanted), &attachment).await?;
+    if response.status().is_success() {
+        warnings.extend(name_warnings(context, attachment.id).await);
+    }
     add_warnings(response, warnings).await
+}
+
+/// Returns the warnings about a new container's names in cluster networks.
+pub(crate) async fn name_warnings(context: &Context, id: AttachmentId) -> Vec<String> {
+    if let Ok(state) = context.api.state() {
+        return state.attachment(id).map(|it| attach::warnings(&state, it)).unwrap_or_default();
+    }
+    let response = tokio::time::timeout(WARNINGS_TIMEOUT, context.api.name_warnings(id)).await;
+    response.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// Adds warnings to the engine's response to a create request.
@@ -450,7 +464,7 @@ pub(crate) async fn rename(
         network: membership.network.id.to_string(),
         aliases: Vec::new(),
     };
-    // Check with the managers first. They reject a name that would shadow a service.
+    // Check with the managers first. They reject a name that a deployer's service has claimed.
     let known = (container.id.clone(), name);
     enter(context, host, known, attachment.networks.iter().map(wanted).collect(), Vec::new()).await?;
     let response = proxy::forward_to(context, host.engine, request).await;

@@ -209,7 +209,6 @@ impl From<AdmissionError> for HttpError {
             AdmissionError::Denied(_) => StatusCode::FORBIDDEN,
             AdmissionError::NotFound(_) => StatusCode::NOT_FOUND,
             AdmissionError::OutOfSequence
-            | AdmissionError::NameShadowed(_)
             | AdmissionError::AwaitsPromotion(_)
             | AdmissionError::Promotion(_) => StatusCode::CONFLICT,
             AdmissionError::NeedsImage(_) => StatusCode::INTERNAL_SERVER_ERROR,

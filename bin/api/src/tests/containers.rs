@@ -314,52 +314,33 @@ fn service(name: &str) -> Value {
 }
 
 #[tokio::test]
-async fn container_shadowing_service_name_is_rejected() {
+async fn container_with_the_alias_of_a_service_gets_a_warning() {
     let mut fixture = Fixture::new().await;
     let created = fixture.call("/services/create", &service("web")).await;
     assert_eq!(created.status, 201, "{created:?}");
-    let request = |alias: &str, host: &str| {
-        json!({"Image": "x", "Hostname": host, "HostConfig": {"NetworkMode": "back"},
-            "NetworkingConfig": {"EndpointsConfig": {"back": {"Aliases": [alias]}}}})
-    };
-    for (path, body) in [
-        ("/containers/create?name=web", request("", "")),
-        ("/containers/create?name=box", request("WWW", "")),
-        ("/containers/create", request("", "web")),
-    ] {
-        let rejected = fixture.call(path, &body).await;
-        assert_eq!(rejected.status, 409, "{path} {body}: {rejected:?}");
-        assert!(
-            rejected.message().contains("conflicts with service 'web' in network 'back'"),
-            "{rejected:?}"
-        );
-    }
-    assert_eq!(fixture.attachments(), []);
-    // Connecting an existing container is rejected too.
-    let connect = json!({"Container": "box", "EndpointConfig": {"Aliases": ["web"]}}).to_string();
-    let (rejected, ()) =
-        tokio::join!(fixture.server.call("POST", "/networks/back/connect", &connect), async {
-            fixture.engine.respond(&described("box", "{}")).await;
-        });
-    assert!(rejected.status == 409 && rejected.message().contains("service 'web'"), "{rejected:?}");
-    assert_eq!(fixture.attachments(), []);
+    // The containers of a manager may have names with a dot.
+    let body = json!({"Image": "x", "Hostname": "mail.example.test", "HostConfig": {"NetworkMode": "back"},
+        "NetworkingConfig": {"EndpointsConfig": {"back": {"Aliases": ["www", "cache.redis"]}}}});
+    let body = body.to_string();
+    let (reply, ()) = tokio::join!(fixture.server.call("POST", "/containers/create", &body), async {
+        fixture.engine.respond_with_body(&made()).await;
+        fixture.engine.respond(&described("box", "{}")).await;
+    });
+    let warnings = reply.json()["Warnings"].as_array().unwrap().clone();
+    assert!(
+        warnings.len() == 1 && warnings[0].to_string().contains("www resolves to service web"),
+        "{warnings:?}"
+    );
 }
 
 #[tokio::test]
-async fn container_rename_is_validated_and_updates_attachment() {
+async fn container_rename_updates_attachment() {
     let mut fixture = Fixture::new().await;
-    fixture.call("/services/create", &service("web")).await;
     let body = json!({"Container": "box"}).to_string();
     tokio::join!(fixture.server.call("POST", "/networks/back/connect", &body), async {
         fixture.engine.respond(&described("box", "{}")).await;
         fixture.engine.respond_with_body(&http_response("200 OK", "")).await;
     });
-    let (rejected, ()) =
-        tokio::join!(fixture.server.call("POST", "/v1.41/containers/box/rename?name=web", ""), async {
-            fixture.engine.respond(&described("box", "{}")).await;
-        });
-    assert!(rejected.status == 409 && rejected.message().contains("service 'web'"), "{rejected:?}");
-    assert_eq!(fixture.attachments()[0].name, "box");
     for (status, expected) in [("204 No Content", "crate"), ("409 Conflict", "box")] {
         let (reply, received) =
             tokio::join!(fixture.server.call("POST", "/v1.41/containers/box/rename?name=crate", ""), async {
@@ -373,18 +354,9 @@ async fn container_rename_is_validated_and_updates_attachment() {
 }
 
 #[tokio::test]
-async fn service_name_used_by_container_is_rejected() {
+async fn service_with_the_alias_of_a_container_gets_a_warning() {
     let mut fixture = Fixture::new().await;
     fixture.make().await;
-    for name in ["box", "www"] {
-        let rejected = fixture.call("/services/create", &service(name)).await;
-        assert_eq!(rejected.status, 409, "{rejected:?}");
-        assert!(rejected.message().contains("container 'box' on node host1"), "{rejected:?}");
-    }
-    // The check also applies to aliases and to updates.
-    let alone = json!({"Name": "api", "TaskTemplate": {"ContainerSpec": {"Image": "x"}}});
-    assert_eq!(fixture.call("/services/create", &alone).await.status, 201);
-    let version = fixture.server.call("GET", "/services/api", "").await.json()["Version"]["Index"].clone();
-    let rejected = fixture.call(&format!("/services/api/update?version={version}"), &service("api")).await;
-    assert!(rejected.status == 409 && rejected.message().contains("the name 'www'"), "{rejected:?}");
+    let created = fixture.call("/services/create", &service("web")).await;
+    assert!(created.json()["Warnings"].to_string().contains("also has the name"), "{created:?}");
 }

@@ -16,6 +16,8 @@ pub enum RecordsRequest {
     Report(Vec<ContainerReport>),
     /// Describes a network that the caller has containers in. Gets a [`NetworkResponse`].
     Network(NetworkId),
+    /// Checks the names of one of the caller's containers. Gets a [`WarningsResponse`].
+    NameWarnings(AttachmentId),
 }
 
 /// The caller's records. Empty in response to a report.
@@ -23,6 +25,9 @@ pub type RecordsResponse = Outcome<Vec<ContainerCopy>>;
 
 /// The response to [`RecordsRequest::Network`].
 pub type NetworkResponse = Outcome<Arc<Network>>;
+
+/// The response to [`RecordsRequest::NameWarnings`].
+pub type WarningsResponse = Outcome<Vec<String>>;
 
 /// A manager's request to a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

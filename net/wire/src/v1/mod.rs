@@ -17,6 +17,7 @@ mod volumes;
 pub use attach::{AttachRequest, AttachResponse};
 pub use containers::{
     ContainerCall, ContainerReply, CreateCall, NetworkResponse, RecordsRequest, RecordsResponse,
+    WarningsResponse,
 };
 pub use control::{
     MembershipRequest, MembershipResponse, Outcome, ProposeRequest, ProposeResponse, ReadIndexResponse,

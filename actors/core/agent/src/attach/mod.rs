@@ -10,6 +10,6 @@ mod request;
 mod tests;
 mod tracker;
 
-pub use names::{NameTaken, ShadowedName, hidden};
+pub use names::{takeover_warning, warnings};
 pub use request::{AttachError, AttachRequest, Plan, plan};
 pub use tracker::{AttachmentTracker, CREATION_TIMEOUT, StandaloneContainer, Step};

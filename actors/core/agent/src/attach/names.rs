@@ -1,96 +1,77 @@
-//! Detects name conflicts between services and standalone containers in the same network.
+//! Warnings about the names of standalone containers that do not resolve to them.
 //!
-//! The engine resolves local container names first, so a container with a service's name would
-//! shadow that service for every container on its host.
+//! Any name is accepted, as in Swarm. A node is untrusted, so the DNS table prefers a service to a
+//! container, and the routes omit a worker's names that could override a public domain.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_model::{Attachment, NetworkAttachment, NetworkId, ServiceId, ServiceSpec, TaskNetwork};
+use shoal_model::labels::DOMAIN_ALIASES;
+use shoal_model::{Attachment, NetworkAttachment, NetworkId, ServiceId, ServiceSpec};
 use shoal_state::store::State;
 
 use crate::dns::{NameTable, Scope};
-use crate::mesh::{Backends, Options, Route, RouteNetwork, RouteOwner};
+use crate::mesh::{Backends, Options, Route, RouteNetwork, RouteOwner, publishes_domains};
 
-/// Error returned when a container's name would shadow a service or its tasks.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "name '{name}' conflicts with service '{service}' in network '{network}': this host's engine \
-     would resolve it to the container instead of the service. Give the container another name, \
-     hostname or alias"
-)]
-pub struct NameTaken {
-    pub name: String,
-    pub service: String,
-    pub network: String,
+/// Maximum number of warnings for one container.
+const WARNINGS_MAX: usize = 8;
+
+/// Returns a warning for each name of a container that resolves to a service, or only on its node.
+#[must_use]
+pub fn warnings(state: &State, container: &Attachment) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for membership in container.networks.iter().filter(|it| it.is_overlay()) {
+        let (id, network) = (membership.network.id, &membership.network.name);
+        let (services, scope) = (service_names(state, id), Scope::one(id));
+        let aliases = membership.aliases.iter().filter(|alias| **alias != container.name);
+        for name in std::iter::once(&container.name).chain(aliases).filter(|name| !name.is_empty()) {
+            if let Some(service) = services.holder(&scope, name) {
+                warnings.push(format!(
+                    "the name {name} resolves to service {} in network {network}, not to this container: \
+                     reach the container by another name",
+                    service.name
+                ));
+            } else if name.contains('.') && !publishes_domains(state, container.node, id) {
+                warnings.push(format!(
+                    "the name {name} resolves only on this container's node, because a worker must not \
+                     override public domains: run the container on a manager, or create network \
+                     {network} with the label {DOMAIN_ALIASES}=allow"
+                ));
+            }
+            if warnings.len() == WARNINGS_MAX {
+                return warnings;
+            }
+        }
+    }
+    warnings
 }
 
-/// Error returned when an existing container would shadow a service's name.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "container '{container}' on node {node} already uses the name '{name}' in network '{network}': \
-     its host's engine would resolve the name to the container instead of the service. Rename the \
-     container, or disconnect it from the network"
-)]
-pub struct ShadowedName {
-    pub container: String,
-    /// Hostname, or the node ID if the node has not connected yet.
-    pub node: String,
-    /// The conflicting name.
-    pub name: String,
-    pub network: String,
-}
-
-/// Returns the first of `names` that a service already uses in `network`.
-pub(super) fn taken<'a>(
-    state: &State,
-    network: NetworkId,
-    names: impl Iterator<Item = &'a str>,
-) -> Option<NameTaken> {
+/// Builds a name table that contains only the services in `network`.
+fn service_names(state: &State, network: NetworkId) -> NameTable {
     let there = state.services().filter(|service| service.networks.iter().any(|at| at.network == network));
     let routes = there
         .filter_map(|service| Some((RouteOwner::Service(service.id), Arc::new(Route::of(state, service)?))));
-    let (table, scope) = (NameTable::new(&routes.collect()), Scope::one(network));
-    let taken = |name: &'a str| Some((name, table.holder(&scope, name)?));
-    let (name, route) = names.filter(|name| !name.is_empty()).find_map(taken)?;
-    let network = state.network(network).map(|network| network.spec.name.clone()).unwrap_or_default();
-    Some(NameTaken { name: name.to_owned(), service: route.name.clone(), network })
+    NameTable::new(&routes.collect())
 }
 
-/// Returns the first container that would shadow a DNS name of the service with the spec `after`,
-/// but not with the spec `before`. Existing conflicts do not block an update.
+/// Returns a warning if a service takes over a name of a container.
 #[must_use]
-pub fn hidden(state: &State, before: Option<&ServiceSpec>, after: &ServiceSpec) -> Option<ShadowedName> {
-    if after.task.networks.is_empty() || state.attachments().len() == 0 {
+pub fn takeover_warning(state: &State, spec: &ServiceSpec) -> Option<String> {
+    if spec.task.networks.is_empty() || state.attachments().len() == 0 {
         return None;
     }
-    let before = before.map(|spec| own_names(state, spec)).unwrap_or_default();
-    let after = own_names(state, after);
+    let names = own_names(state, spec);
     state.attachments().find_map(|container| {
         container.networks.iter().find_map(|membership| {
             let scope = Scope::one(membership.network.id);
-            let is_new =
-                |name: &&str| after.holder(&scope, name).is_some() && before.holder(&scope, name).is_none();
-            let name = names_of(container, membership).find(is_new)?;
-            Some(ShadowedName {
-                container: container.title(),
-                node: display_name_of(state, container),
-                name: name.to_owned(),
-                network: membership.network.name.to_string(),
-            })
+            let mut all = std::iter::once(&container.name).chain(&membership.aliases);
+            let name = all.find(|name| !name.is_empty() && names.holder(&scope, name).is_some())?;
+            Some(format!(
+                "a standalone container also has the name {name:?} in network {}: it resolves to the service",
+                membership.network.name
+            ))
         })
     })
-}
-
-fn display_name_of(state: &State, container: &Attachment) -> String {
-    let known = state.node(container.node).map(|node| node.hostname()).filter(|name| !name.is_empty());
-    known.map_or_else(|| container.node.to_string(), str::to_owned)
-}
-
-/// Returns the container's name and its aliases in one network.
-fn names_of<'a>(container: &'a Attachment, membership: &'a TaskNetwork) -> impl Iterator<Item = &'a str> {
-    let aliases = membership.aliases.iter().map(String::as_str);
-    std::iter::once(container.name.as_str()).chain(aliases).filter(|name| !name.is_empty())
 }
 
 /// Builds a name table that contains only this service.

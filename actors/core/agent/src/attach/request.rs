@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use shoal_model::labels::{DOMAIN_ALIASES, allows_domain_aliases};
 use shoal_model::limits::ALIASES_BYTES_MAX;
 use shoal_model::{
     Attachment, AttachmentId, ContainerId, Network, NetworkAttachment, NetworkId, NetworkRequest, NodeId,
@@ -13,8 +12,6 @@ use shoal_model::{
 };
 use shoal_state::auth::{Sequence, dns_names};
 use shoal_state::store::{ApplyError, Command, State, Write};
-
-use super::names::{NameTaken, taken};
 
 /// Maximum number of attached containers per node.
 const CONTAINERS_MAX: usize = 4096;
@@ -76,7 +73,7 @@ impl AttachRequest {
             let reason = format!("too many static addresses: expected at most {ADDRESSES_MAX}");
             return Err(AttachError::LimitExceeded(reason));
         }
-        // Checking a network for name conflicts scans all services, and the node is untrusted.
+        // Looking up a short ID scans all networks, and the node is untrusted.
         if networks.len() > NAMED_MAX {
             return Err(too_many());
         }
@@ -102,12 +99,9 @@ fn cost(aliases: &[String]) -> usize {
 pub enum AttachError {
     #[error(transparent)]
     Rejected(#[from] ApplyError),
-    /// A limit is exceeded, or an alias is not allowed.
+    /// A limit is exceeded.
     #[error("{0}")]
     LimitExceeded(String),
-    /// The container would shadow a service.
-    #[error(transparent)]
-    NameTaken(#[from] NameTaken),
     /// A deployer's service has a name that would divert traffic from or to the container.
     #[error("{0}")]
     NameClaimed(String),
@@ -133,8 +127,8 @@ impl Plan {
 /// Validates a request from `node` and returns the plan that fulfills it.
 ///
 /// # Errors
-/// Returns an error if the request exceeds a limit, conflicts with a service name, uses a network
-/// that is not attachable, or refers to a missing attachment or one of another node.
+/// Returns an error if the request exceeds a limit, conflicts with a deployer's name, uses a
+/// network that is not attachable, or refers to a missing attachment or one of another node.
 pub fn plan(state: &State, node: NodeId, request: &AttachRequest) -> Result<Plan, AttachError> {
     request.check_size()?;
     match request {
@@ -235,19 +229,7 @@ fn attach(
         if !found.spec.attachable {
             return Err(ApplyError::NotAttachable(found.spec.name.clone()).into());
         }
-        if wanted.aliases.iter().any(|alias| alias.contains('.')) && !allows_domain_aliases(&found.spec) {
-            let reason = format!(
-                "network {}: aliases with a dot are not allowed because they could shadow public \
-                 DNS names: set the network label {DOMAIN_ALIASES}=allow to permit them",
-                found.spec.name
-            );
-            return Err(AttachError::LimitExceeded(reason));
-        }
         check_address_quota(state, node, found)?;
-        let names = std::iter::once(&container.1).chain(&wanted.aliases).map(String::as_str);
-        if let Some(name) = taken(state, found.id, names) {
-            return Err(name.into());
-        }
         networks.push(NetworkAttachment::new(found.id, wanted.aliases.clone()));
     }
     if networks.is_empty() {

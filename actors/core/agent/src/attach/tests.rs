@@ -9,6 +9,7 @@ use shoal_state::store::{ApplyError, Command, State, Write};
 use shoal_state::testkit::check::check;
 
 use super::*;
+use crate::dns::{NameTable, Scope};
 use crate::mesh::Route;
 
 const HERE: NodeId = NodeId::from_u128(1);
@@ -261,84 +262,38 @@ fn spec(name: &str, network: u128) -> ServiceSpec {
     }
 }
 
-#[test]
-fn container_name_conflicting_with_service_is_rejected() {
-    let mut state = state();
-    serve(&mut state, "Web");
-    let named = |container: &str, name: &str, alias: &str, network: &str| AttachRequest::Attach {
+fn with_alias(name: &str, alias: &str) -> AttachRequest {
+    AttachRequest::Attach {
         id: id(7),
-        container: names(container, name),
-        networks: vec![NetworkRequest { network: network.into(), aliases: vec![alias.into()] }],
+        container: names("github.com", name),
+        networks: vec![NetworkRequest { network: "open".into(), aliases: vec![alias.into()] }],
         addresses: Vec::new(),
-    };
-    for (name, alias) in
-        [("web", ""), ("WEB", ""), ("WWW", "box"), ("box", "www"), ("tasks.web", ""), ("web.open", "")]
-    {
-        let rejected = submit(&mut state, HERE, &named("", name, alias, "open")).unwrap_err();
-        let AttachError::NameTaken(taken) = &rejected else {
-            panic!("expected NameTaken for name {name}, alias {alias}, got: {rejected}")
-        };
-        assert_eq!(
-            (taken.service.as_str(), taken.network.as_str()),
-            ("Web", "open"),
-            "wrong conflict reported for name {name}, alias {alias}"
-        );
-        assert!(rejected.to_string().contains("'Web' in network 'open'"), "{rejected}");
     }
-    // The names are free in other networks.
-    submit(&mut state, HERE, &named("c0ffee", "web", "www", "more")).unwrap();
-    // A conflicting name also prevents the container from joining the service's network, and from
-    // being renamed once it has joined.
-    assert!(matches!(
-        submit(&mut state, HERE, &named("c0ffee", "web", "", "open")),
-        Err(AttachError::NameTaken(_))
-    ));
-    submit(&mut state, HERE, &named("c0ffee", "box", "", "open")).unwrap();
-    let renamed = submit(&mut state, HERE, &named("c0ffee", "web", "", "open"));
-    assert!(matches!(renamed, Err(AttachError::NameTaken(_))), "{renamed:?}");
-    assert_eq!(state.attachment(id(7)).unwrap().name, "box");
-    let renamed = submit(&mut state, HERE, &named("c0ffee", "crate", "", "open")).unwrap();
-    assert_eq!((renamed[0].name.as_str(), renamed[0].networks.len()), ("crate", 2));
 }
 
 #[test]
-fn service_name_conflicting_with_container_is_rejected() {
-    let mut state = state();
-    submit(&mut state, HERE, &enter(7, "web", &["open"])).unwrap();
-    let rejected = hidden(&state, None, &spec("web", 1)).unwrap();
-    assert_eq!((rejected.container.as_str(), rejected.name.as_str()), ("web", "web"));
-    let message = rejected.to_string();
-    assert!(message.contains("container 'web' on node") && message.contains("network 'open'"), "{message}");
-    assert_eq!(hidden(&state, None, &spec("alias", 1)).map(|hidden| hidden.name), Some("alias".into()));
-    assert_eq!(hidden(&state, None, &spec("api", 1)), None);
-    assert_eq!(
-        hidden(&state, None, &spec("web", 2)),
-        None,
-        "expected no name conflict with a container in another network"
-    );
-    // An existing conflict does not block an update.
-    assert_eq!(hidden(&state, Some(&spec("web", 1)), &spec("web", 1)), None);
-    assert!(hidden(&state, Some(&spec("web", 2)), &spec("web", 1)).is_some());
+fn service_keeps_the_names_that_a_container_shares() {
+    for (name, alias) in [("web", ""), ("box", "WWW"), ("tasks.web", ""), ("box", "web.open")] {
+        let mut state = state();
+        let placed = submit(&mut state, HERE, &with_alias(name, alias)).unwrap();
+        assert_eq!(takeover_warning(&state, &spec("Web", 2)), None);
+        assert!(takeover_warning(&state, &spec("Web", 1)).is_some(), "{name} {alias}");
+        serve(&mut state, "Web");
+        let found = warnings(&state, &placed[0]);
+        assert!(found.len() == 1 && found[0].contains("service Web in network open"), "{found:?}");
+
+        // This also holds where names with a dot are published.
+        let shared = if alias.is_empty() { name } else { alias };
+        let mut container = Route::from_attachment(&state, &placed[0]).unwrap();
+        container.networks[0].aliases.push(shared.into());
+        let service = Route::of(&state, state.service_named("Web").unwrap()).unwrap();
+        let table = NameTable::new(&[container, service].map(|it| (it.owner, Arc::new(it))).into());
+        let holder = table.holder(&Scope::one(NetworkId::from_u128(1)), shared).unwrap();
+        assert_eq!(holder.name, "Web", "{shared}");
+    }
 }
 
 proptest! {
-    /// A name conflict is detected whether the service or the container is created first.
-    #[test]
-    fn service_and_container_names_conflict_in_either_creation_order(
-        service in "[abW]{1,2}", name in "(tasks\\.)?[abw]{1,2}(\\.open)?", alias in "[aBw]{1,2}",
-    ) {
-        let mut first = state();
-        serve(&mut first, &service);
-        let enter = AttachRequest::Attach {
-            id: id(7),
-            container: names("c0ffee", &name),
-            networks: vec![NetworkRequest { network: "open".into(), aliases: vec![alias] }], addresses: Vec::new() };
-        let rejected = submit(&mut first, HERE, &enter).is_err();
-        let mut second = state();
-        submit(&mut second, HERE, &enter).unwrap();
-        prop_assert_eq!(hidden(&second, None, &spec(&service, 1)).is_some(), rejected);
-    }
-
     /// After any sequence of requests, each address has one owner and no attachment changes its
     /// node.
     #[test]
@@ -373,20 +328,22 @@ proptest! {
 }
 
 #[test]
-fn dotted_alias_is_rejected_and_dotted_container_name_gets_no_dns_entry() {
-    let mut state = state();
-    let with_alias = |number: u128, alias: &str| AttachRequest::Attach {
-        id: id(number),
-        container: names("github.com", "api.example.com"),
-        networks: vec![NetworkRequest { network: "open".into(), aliases: vec![alias.into()] }],
-        addresses: Vec::new(),
-    };
-    let rejected = submit(&mut state, HERE, &with_alias(1, "api.example.com")).unwrap_err();
-    assert!(rejected.to_string().contains("shoal.domain-aliases=allow"), "{rejected}");
-    let placed = submit(&mut state, HERE, &with_alias(1, "api")).unwrap();
-    let route = Route::from_attachment(&state, &placed[0]).unwrap();
-    assert_eq!(route.name, "", "a dotted container name must not resolve");
-    assert_eq!(route.networks[0].aliases, ["api"], "a dotted container ID must not resolve");
+fn dotted_names_of_a_worker_resolve_only_if_the_network_allows_them() {
+    for (labels, expected) in
+        [(vec![], vec![]), (vec![("shoal.domain-aliases", "allow")], vec!["cache.redis", "api.example.com"])]
+    {
+        let mut state = state();
+        let mut open = Network::clone(state.network_named("open").unwrap());
+        open.spec.labels = labels.into_iter().map(|(key, value)| (key.into(), value.into())).collect();
+        apply(&mut state, vec![Write::NetworkRemove(open.id)]).unwrap();
+        let open = Network { id: NetworkId::from_u128(4), spec: open.spec, ..Network::default() };
+        apply(&mut state, vec![Write::NetworkCreate(Box::new(open))]).unwrap();
+        let placed = submit(&mut state, HERE, &with_alias("api.example.com", "cache.redis")).unwrap();
+        let route = Route::from_attachment(&state, &placed[0]).unwrap();
+        assert_eq!(route.name, "");
+        assert_eq!(route.networks[0].aliases, expected, "a dotted container ID must never resolve");
+        assert_eq!(warnings(&state, &placed[0]).len(), 2 - expected.len());
+    }
 }
 
 #[test]

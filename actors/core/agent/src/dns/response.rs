@@ -246,20 +246,30 @@ impl NameTable {
         found.entries.first().map(|(_, route)| *route)
     }
 
-    /// Looks up `name` as is, and then with a `.<network>` suffix removed.
     fn find(&self, scope: &Scope, name: &str) -> Option<Found<'_>> {
-        self.find_in(scope, name).or_else(|| {
+        let found = self.find_among(scope, name, true)?;
+        // A container's alias must not override a name such as `tasks.web` or `web.back`.
+        if name.contains('.') && found.entries.iter().any(|(_, route)| route.is_container()) {
+            return self.find_among(scope, name, false).or(Some(found));
+        }
+        Some(found)
+    }
+
+    /// Looks up `name` as is, and then with a `.<network>` suffix removed.
+    fn find_among(&self, scope: &Scope, name: &str, has_containers: bool) -> Option<Found<'_>> {
+        self.find_in(scope, name, has_containers).or_else(|| {
             self.networks(scope).find_map(|(id, known)| {
                 let name = name.strip_suffix(&*known.name)?.strip_suffix('.')?;
                 let network_suffix = Some(Arc::clone(&known.info.name));
-                Some(Found { network_suffix, ..self.find_in(&Scope::one(id), name)? })
+                Some(Found { network_suffix, ..self.find_in(&Scope::one(id), name, has_containers)? })
             })
         })
     }
 
-    fn find_in(&self, scope: &Scope, name: &str) -> Option<Found<'_>> {
+    fn find_in(&self, scope: &Scope, name: &str, has_containers: bool) -> Option<Found<'_>> {
         let found = |name_kind, name: &str| {
             let mut entries: Vec<_> = self.named(scope, name).collect();
+            entries.retain(|(_, route)| has_containers || !route.is_container());
             if *scope == Scope::All {
                 remove_overriding_aliases(&mut entries, name);
             }

@@ -3,9 +3,10 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use shoal_model::labels::allows_domain_aliases;
 use shoal_model::{
-    Attachment, AttachmentId, ClusterContainer, ContainerId, ContainerState, Node, NodeId, NodeState,
-    PortMode, SHORT_ID_LEN, Slot, TaskNetwork,
+    Attachment, AttachmentId, ClusterContainer, ContainerId, ContainerState, NetworkId, Node, NodeId,
+    NodeState, PortMode, SHORT_ID_LEN, Slot, TaskNetwork,
 };
 use shoal_state::store::State;
 
@@ -28,7 +29,7 @@ impl Route {
     pub fn from_attachment(state: &State, attachment: &Attachment) -> Option<Self> {
         let node = state.node(attachment.node).filter(|_| !attachment.container.is_empty())?;
         let names = (attachment.name.as_str(), attachment.short_id());
-        Some(route(attachment.id, names, node, &attachment.networks, true))
+        Some(route(state, attachment.id, names, node, &attachment.networks, true))
     }
 
     /// Builds a cluster container's route. Returns `None` if the container has no node, or if it
@@ -47,7 +48,7 @@ impl Route {
         // before its node reports the start.
         let is_live = matches!(container.state, ContainerState::Created | ContainerState::Running);
         let short_id = container.engine_id.get(..SHORT_ID_LEN).unwrap_or_default();
-        Some(Self { ports, ..route(id, (&container.name, short_id), node, networks, is_live) })
+        Some(Self { ports, ..route(state, id, (&container.name, short_id), node, networks, is_live) })
     }
 
     /// Returns the backend of a container's route, whether or not it receives traffic.
@@ -66,9 +67,17 @@ impl Route {
     }
 }
 
+/// Returns whether other nodes resolve the names with a dot that the containers of `node` have in
+/// `network`. A worker could use such a name to spoof a public domain.
+pub(crate) fn publishes_domains(state: &State, node: NodeId, network: NetworkId) -> bool {
+    state.node(node).is_some_and(|node| node.manager.is_some())
+        || state.network(network).is_some_and(|network| allows_domain_aliases(&network.spec))
+}
+
 /// Builds a container's route without ports. If `is_live` is false, the container keeps its
 /// addresses, but DNS does not return them.
 fn route(
+    state: &State,
     id: AttachmentId,
     (name, short_id): (&str, &str),
     node: &Node,
@@ -78,17 +87,22 @@ fn route(
     // The node reports the container ID and is untrusted. An ID with a dot could spoof `tasks.db`
     // or a public domain.
     let short_id = Some(short_id).filter(|id| !id.is_empty() && !id.contains('.'));
-    let network = |membership: &TaskNetwork| RouteNetwork {
-        network: Arc::clone(&membership.network),
-        aliases: membership.aliases.iter().cloned().chain(short_id.map(str::to_owned)).collect(),
-        addresses: Vec::new(),
+    let network = |membership: &TaskNetwork| {
+        let has_domains = publishes_domains(state, node.id, membership.network.id);
+        let names = membership.aliases.iter().map(String::as_str).chain(name.contains('.').then_some(name));
+        let names = names.filter(|name| has_domains || !name.contains('.')).chain(short_id);
+        RouteNetwork {
+            network: Arc::clone(&membership.network),
+            aliases: names.map(str::to_owned).collect(),
+            addresses: Vec::new(),
+        }
     };
     let it = vec![backend(id.as_task(), node, Slot::Replica(1), memberships)];
     let is_listed = is_live && node.status.state != NodeState::Down;
     let (backends, others) = if is_listed { (it, Vec::new()) } else { (Vec::new(), it) };
     Route {
         owner: RouteOwner::Container(id),
-        // A name with a dot would let any user who can run containers spoof a public domain.
+        // A name with a dot is an alias in the networks that allow it.
         name: if name.contains('.') { String::new() } else { name.to_owned() },
         ports: Vec::new(),
         options: Options::default(),

@@ -16,6 +16,7 @@ mod tests;
 
 pub use backends::{Backend, BackendChange, Backends};
 pub use choose::{Load, SelectionCause, choose, should_move_to};
+pub(crate) use container_routes::publishes_domains;
 pub use local_routes::{Exclusions, LocalRoutes};
 pub use peer_monitor::{PROBE_ROUND, PeerMonitor};
 pub use route_changes::{RouteChange, RoutePatch, Routes};

@@ -1,6 +1,5 @@
 //! The reasons why a request is not admitted.
 
-use shoal_agent::attach::ShadowedName;
 use shoal_model::labels::LabelError;
 use shoal_model::{ContentKind, ServiceId};
 
@@ -38,8 +37,6 @@ pub enum AdmissionError {
     Contradiction(String),
     #[error("{0}")]
     ScriptCheck(LabelError),
-    #[error("{0}")]
-    NameShadowed(Box<ShadowedName>),
     #[error("the previous spec requires {kind} {name}, which was removed: update the service instead")]
     ContentRemoved { kind: ContentKind, name: String },
     /// Holds the name of the service.

@@ -85,7 +85,6 @@ impl<'a> Admission<'a> {
     fn create(&self, id: ServiceId, mut spec: ServiceSpec) -> Result<Admitted, AdmissionError> {
         let requested = Arc::clone(&spec.task);
         self.authorize(None, &mut spec)?;
-        rules::check_dns_names(self.state, None, &spec)?;
         rules::check_script_checks(self.state, None, &spec)?;
         let image_warning = self.record_image(None, &mut spec, Refresh::Always)?;
         let warnings = [
@@ -108,7 +107,6 @@ impl<'a> Admission<'a> {
         rules::check_same_kind(old, &spec)?;
         rules::check_constraints(old, &spec)?;
         rules::check_script_checks(self.state, Some(old), &spec)?;
-        rules::check_dns_names(self.state, Some(old), &spec)?;
         rules::check_contents(self.state, &spec)?;
         // A client that rolls back by sending the previous spec also gets that revision's image.
         let base = update.base.of(service).unwrap_or(old);
@@ -147,7 +145,6 @@ impl<'a> Admission<'a> {
         let requested = Arc::clone(&spec.task);
         self.authorize(Some(service), &mut spec)?;
         rules::check_same_kind(&service.spec, &spec)?;
-        rules::check_dns_names(self.state, Some(&service.spec), &spec)?;
         rules::check_contents(self.state, &spec)?;
         let warnings = [warnings::autoscale_range(&spec), warnings::short_name(&requested, &spec)];
         let warnings = warnings::collect(self.state, &spec, warnings);

@@ -2,7 +2,6 @@
 
 use std::mem::discriminant;
 
-use shoal_agent::attach;
 use shoal_model::{Service, ServiceSpec};
 use shoal_state::catalog;
 use shoal_state::store::State;
@@ -48,11 +47,6 @@ pub(super) fn check_script_checks(state: &State, old: Option<&ServiceSpec>, new:
         return Ok(());
     }
     check(new).map_err(AdmissionError::ScriptCheck)
-}
-
-/// Rejects a spec whose DNS names conflict with a standalone container in the same network.
-pub(super) fn check_dns_names(state: &State, old: Option<&ServiceSpec>, new: &ServiceSpec) -> Checked {
-    attach::hidden(state, old, new).map_or(Ok(()), |name| Err(AdmissionError::NameShadowed(Box::new(name))))
 }
 
 /// Rejects an earlier revision that references a secret or config that has since been removed.

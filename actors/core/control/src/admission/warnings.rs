@@ -1,5 +1,6 @@
 //! Warnings about an admitted spec.
 
+use shoal_agent::attach::takeover_warning;
 use shoal_agent::mesh::{hostname_warning, is_behind_traefik};
 use shoal_model::labels::{
     SCALE, ScaleOptions, Strategy, container_label_warning, read_only_socket_warning, rollout_label_warning,
@@ -22,6 +23,7 @@ pub(super) fn collect<const N: usize>(
         container_label_warning(spec),
         rollout_label_warning(spec),
         read_only_socket(spec),
+        takeover_warning(state, spec),
     ];
     specific.into_iter().chain(general).flatten().collect()
 }

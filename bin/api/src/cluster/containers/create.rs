@@ -20,6 +20,7 @@ use crate::cluster::images;
 use crate::context::Context;
 use crate::context::extract::Call;
 use crate::engine::{engines, remote};
+use crate::handlers::containers::name_warnings;
 use crate::handlers::explain;
 use crate::http::body::{self, HttpResponse};
 use crate::http::error::HttpError;
@@ -46,6 +47,7 @@ pub(super) async fn create(call: Call) -> Result<HttpResponse, HttpError> {
         addresses::take_over(context, &state, &draft.spec).await?;
         let CreatedContainer { container, mut warnings } = Box::pin(place(&call, &mut draft)).await?;
         warnings.extend(draft.warning);
+        warnings.extend(name_warnings(context, container.id.as_attachment()).await);
         let node = container.node.map(|node| node_name(&state, node)).unwrap_or_default();
         let socket = container.spec.is_cluster_client().then_some("cluster socket");
         let access = container.spec.permissions.iter().map(String::as_str).chain(socket);
