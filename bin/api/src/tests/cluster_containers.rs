@@ -235,7 +235,7 @@ async fn host_access_policy_cannot_be_bypassed() {
 }
 
 #[tokio::test]
-async fn only_a_container_that_controls_the_cluster_is_privileged_without_permission() {
+async fn privileged_client_of_the_cluster_socket_runs_without_privileges() {
     let fixture = Fixture::new().await;
     let (socket, own) = ("/var/run/docker.sock", fixture.server.socket());
     let bind = |options: &str| format!("{socket}:{socket}{options}");
@@ -260,7 +260,8 @@ async fn only_a_container_that_controls_the_cluster_is_privileged_without_permis
     let state = fixture.fake.now();
     assert!(state.containers().all(|it| it.node == Some(OWN) && it.spec.is_cluster_client()));
     let host = |name| sent(state.container_named(name).unwrap())["HostConfig"].clone();
-    assert_eq!(host("java")["Privileged"], true);
+    let expected = json!({"Binds": [bind(":rw")], "Privileged": false, "SecurityOpt": ["label=disable"]});
+    assert_eq!(host("java"), expected);
     assert_eq!(host("testcontainers-ryuk-1")["Mounts"][0]["ReadOnly"], false);
     assert_eq!(host("testcontainers-ryuk-2")["Binds"], json!([bind(":z,rw")]));
 }

@@ -69,8 +69,8 @@ pub enum RestrictionCause {
     Dependency(String),
     /// A network with this name that exists on only one node.
     Network(String),
-    /// The container's only mount is the cluster endpoint's socket, at this path on the manager that
-    /// received the request. It is a client of that manager, so a drain or pause does not apply.
+    /// The container's only mount is the cluster endpoint's socket, at this path on the receiving
+    /// manager. It is a client of that manager, so a drain or pause does not apply.
     ClusterSocket(String),
     /// Another node has just failed to create the container. Does not apply to rescheduling.
     FailedCreate,

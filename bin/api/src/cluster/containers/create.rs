@@ -46,7 +46,7 @@ pub(super) async fn create(call: Call) -> Result<HttpResponse, HttpError> {
         let context = &call.context;
         addresses::take_over(context, &state, &draft.spec).await?;
         let CreatedContainer { container, mut warnings } = Box::pin(place(&call, &mut draft)).await?;
-        warnings.extend(draft.warning);
+        warnings.extend(draft.warnings);
         warnings.extend(name_warnings(context, container.id.as_attachment()).await);
         let node = container.node.map(|node| node_name(&state, node)).unwrap_or_default();
         let socket = container.spec.is_cluster_client().then_some("cluster socket");
@@ -154,7 +154,7 @@ async fn pull(call: &Call, state: &State, draft: &Draft) -> Result<Draft, HttpEr
         )));
     }
     let mut pulled = Draft::new(context, state, call.path.version(), &call.query, &call.body).await?;
-    pulled.warning = Some(format!("pulled image {image}, because node {node} cannot run this container"));
+    pulled.warnings.push(format!("pulled image {image}, because node {node} cannot run this container"));
     Ok(pulled)
 }
 
@@ -206,8 +206,7 @@ pub(crate) async fn explain_request(call: Call) -> Result<HttpResponse, HttpErro
         .apply(state.applied() + 1, 0, Command { writes, ..Command::default() })
         .map_err(rejection)?;
 
-    let (mut scheduler, mut warnings) =
-        (scheduler::build(state).await?, Vec::from_iter(draft.warning.take()));
+    let (mut scheduler, mut warnings) = (scheduler::build(state).await?, std::mem::take(&mut draft.warnings));
     if let Some(holders) = draft.image_holders()
         && scheduler.choose_node(state, &container).is_err()
     {

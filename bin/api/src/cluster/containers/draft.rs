@@ -46,8 +46,8 @@ pub(super) struct Draft {
     /// The volumes that the cluster does not have yet.
     pub(super) volumes: Vec<ClusterVolume>,
     pub(super) request: CreateRequest,
-    /// Set if the image may not be the one that the client expects.
-    pub(super) warning: Option<String>,
+    /// The ways in which the container may differ from what the client expects.
+    pub(super) warnings: Vec<String>,
 }
 
 impl Draft {
@@ -74,16 +74,14 @@ impl Draft {
                 &context.server.cluster_sockets,
             );
         let requested = body["HostConfig"].clone();
-        let mut restricted = requested.clone();
-        if is_client {
-            restricted["Privileged"] = json!(false);
-        }
+        let of_privileges =
+            is_client.then(|| socket::drop_privileges(state, &mut body["HostConfig"])).flatten();
         let spec = ClusterContainerSpec {
             image,
             service_environment: settings::service_environment(state, &body, &labels)?,
             labels,
             expressions: directives.expressions,
-            permissions: settings::permissions(state, &restricted)?,
+            permissions: settings::permissions(state, &body["HostConfig"])?,
             resources: settings::resources(state, &mut body["HostConfig"], &Resources::default()),
             ..ClusterContainerSpec::default()
         };
@@ -106,7 +104,8 @@ impl Draft {
             return Err(HttpError::too_large(SERVICE_BYTES_MAX));
         }
         spec.reschedule_request = directives.reschedule.then(|| request.clone());
-        Ok(Self { name, spec, ports, volumes, request, warning })
+        let warnings = warning.into_iter().chain(of_privileges).collect();
+        Ok(Self { name, spec, ports, volumes, request, warnings })
     }
 
     /// Returns a pending record with a new ID.

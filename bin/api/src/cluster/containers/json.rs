@@ -15,7 +15,7 @@ const CONFIG_FIELDS: &str = "ArgsEscaped AttachStderr AttachStdin AttachStdout C
 /// The fields of `HostConfig` that Shoal reads.
 const HOST_FIELDS: &str = "Binds CpuShares CpusetCpus DeviceCgroupRules DeviceRequests Devices \
     IpcMode Links Memory MemorySwap Mounts NanoCpus NetworkMode PidMode PortBindings Privileged \
-    PublishAllPorts VolumeDriver VolumesFrom";
+    PublishAllPorts SecurityOpt VolumeDriver VolumesFrom";
 /// The fields that older engines take from the top level if `HostConfig` does not set them.
 const LEGACY_FIELDS: &str = "CpuShares CpusetCpus Memory MemorySwap VolumeDriver";
 

@@ -1,16 +1,13 @@
 //! Recognizes containers that are clients of the cluster endpoint, such as Testcontainers' reaper.
-//!
-//! Only administrators create cluster containers, and one with this socket can change the cluster's
-//! permissions. Denying it privileged mode would therefore protect nothing.
 
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
+use shoal_model::labels::ENGINE_SOCKETS;
+use shoal_state::store::State;
 
 use super::json::{self, items, text};
 
-/// Paths at which a cluster container gets the cluster socket instead of the engine's.
-const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 /// Prefix of the name of Testcontainers' reaper.
 const REAPER_PREFIX: &str = "testcontainers-ryuk-";
 
@@ -27,8 +24,8 @@ fn is_socket(source: &str, sockets: &[PathBuf]) -> bool {
 
 /// Returns whether the only mount in `host` gives write access to one of the cluster's `sockets`.
 ///
-/// The .NET library mounts the reaper's socket read-only, which has no effect on an engine's socket.
-/// That mount is made writable, or the reaper would get the read-only API and remove nothing.
+/// The .NET library mounts the reaper's socket read-only, which an engine ignores. That mount is
+/// made writable, or the reaper would get the read-only API and remove nothing.
 pub(super) fn admit_client(host: &mut Value, name: Option<&str>, sockets: &[PathBuf]) -> bool {
     if ["Binds", "Mounts", "VolumesFrom"].into_iter().flat_map(|field| items(&host[field])).count() != 1 {
         return false;
@@ -55,4 +52,15 @@ pub(super) fn admit_client(host: &mut Value, name: Option<&str>, sockets: &[Path
         mount["ReadOnly"] = json!(false);
     }
     mount["ReadOnly"] != true
+}
+
+/// Replaces the privileged mode of a client if the cluster does not allow it, and returns a
+/// warning. Clients request it only because SELinux would deny them the socket.
+pub(super) fn drop_privileges(state: &State, host: &mut Value) -> Option<String> {
+    if host["Privileged"] != true || state.permissions().allows("privileged") {
+        return None;
+    }
+    let options = items(&host["SecurityOpt"]).cloned().chain([json!("label=disable")]).collect();
+    (host["SecurityOpt"], host["Privileged"]) = (Value::Array(options), json!(false));
+    Some("the cluster does not allow privileged: the container gets only the socket".to_owned())
 }
