@@ -58,6 +58,8 @@ pub(super) fn lists_catalog(agent: Agent<'_>) -> Result<()> {
 }
 
 pub(super) fn watches_key(host: &Host, token: &str) -> Result<()> {
+    let leader = Agent::new(host, "").get("status/leader")?;
+    ensure!(leader != "", "expected the leader's address without a token");
     let watch = watch(host, token, &["-type=key", "-key=app/size"])?;
     let value = |entry: &Value| entry["Value"].clone();
     await_last_result(&watch, &Value::Null, value)?;
