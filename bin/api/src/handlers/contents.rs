@@ -13,7 +13,7 @@ use crate::access::redact;
 use crate::context::Context;
 use crate::convert::content::{changed_labels, content_json, content_spec, content_warning};
 use crate::http::body::{self, HttpResponse};
-use crate::http::decode::{decode, decode_with_warning};
+use crate::http::decode::{decode_update, decode_with_warning};
 use crate::http::error::HttpError;
 use crate::http::query::{Filters, Query};
 use crate::lookup::pick;
@@ -137,7 +137,7 @@ pub(crate) async fn update(
     bytes: &[u8],
 ) -> Result<HttpResponse, HttpError> {
     let version = query.version(&kind.to_string())?;
-    let json = decode(bytes, "Spec")?;
+    let json = decode_update(bytes, "Spec")?;
     let snapshot = context.read().await?;
     let content = resolve(&snapshot.state, kind, wanted)?;
     // Check this first, because the response reveals whether the request has the right data.

@@ -10,7 +10,7 @@ use shoal_state::voters;
 use crate::context::Context;
 use crate::convert::{NodeView, RootView, node_json, node_spec};
 use crate::http::body::{self, HttpResponse};
-use crate::http::decode::decode;
+use crate::http::decode::decode_update;
 use crate::http::error::HttpError;
 use crate::http::query::Query;
 use crate::lookup::pick;
@@ -124,7 +124,7 @@ pub(crate) async fn update(
     bytes: &[u8],
 ) -> Result<HttpResponse, HttpError> {
     let version = query.version("node")?;
-    let spec = node_spec(decode(bytes, "Spec")?)?;
+    let spec = node_spec(decode_update(bytes, "Spec")?)?;
     for _ in 0..UPDATE_ATTEMPTS_MAX {
         let (node, expects) = check_update(context, id, version, &spec).await?;
         match context.propose(expects, vec![Write::NodeSpec(node, spec.clone())]).await {

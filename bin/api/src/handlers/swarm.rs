@@ -16,7 +16,7 @@ use crate::convert::{
     swarm_spec, unlock_key as read_key, unlock_key_text,
 };
 use crate::http::body::{self, HttpResponse};
-use crate::http::decode::decode;
+use crate::http::decode::{decode, decode_update};
 use crate::http::error::HttpError;
 use crate::http::query::Query;
 use shoal_api_types::{self as types, InitRequest, JoinRequest, SwarmSpec};
@@ -168,7 +168,7 @@ pub(crate) async fn update(
     bytes: &[u8],
 ) -> Result<HttpResponse, HttpError> {
     let version = query.version("swarm")?;
-    let json: SwarmSpec = decode(bytes, "Spec")?;
+    let json: SwarmSpec = decode_update(bytes, "Spec")?;
     let snapshot = context.read().await?;
     let cluster = snapshot.state.cluster().ok_or_else(|| HttpError::from(ApiError::NotInCluster))?;
     if cluster.meta.spec_version != version {

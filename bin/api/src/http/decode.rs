@@ -15,7 +15,18 @@ const UNKNOWN_NAMED_MAX: usize = 8;
 /// # Errors
 /// Returns 400 with the name of the invalid field.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8], root: &str) -> Result<T, HttpError> {
-    match decode_known(bytes, root)? {
+    reject_unknown(decode_known(bytes, root, |_| true)?)
+}
+
+/// Like [`decode`], for an update whose parameters a client may repeat in the body, as dockerode
+/// does with `version`. Unlike fields, parameters do not start with a capital letter.
+pub(crate) fn decode_update<T: DeserializeOwned>(bytes: &[u8], root: &str) -> Result<T, HttpError> {
+    let is_field = |path: &str| path.contains('.') || path.starts_with(char::is_uppercase);
+    reject_unknown(decode_known(bytes, root, is_field)?)
+}
+
+fn reject_unknown<T>(decoded: (T, Option<String>)) -> Result<T, HttpError> {
+    match decoded {
         (value, None) => Ok(value),
         (_, Some(unknown)) => Err(HttpError::invalid(unknown)),
     }
@@ -26,12 +37,16 @@ pub(crate) fn decode_with_warning<T: DeserializeOwned>(
     bytes: &[u8],
     root: &str,
 ) -> Result<(T, Option<String>), HttpError> {
-    let (value, unknown) = decode_known(bytes, root)?;
+    let (value, unknown) = decode_known(bytes, root, |_| true)?;
     Ok((value, unknown.map(|unknown| format!("ignoring {unknown}"))))
 }
 
-/// Returns the value and a description of the unknown fields, if there are any.
-fn decode_known<T: DeserializeOwned>(bytes: &[u8], root: &str) -> Result<(T, Option<String>), HttpError> {
+/// Returns the value and a description of the unknown fields whose path `is_reported`.
+fn decode_known<T: DeserializeOwned>(
+    bytes: &[u8],
+    root: &str,
+    is_reported: fn(&str) -> bool,
+) -> Result<(T, Option<String>), HttpError> {
     if bytes.iter().all(u8::is_ascii_whitespace) {
         return Err(HttpError::invalid("missing request body: expected a JSON object"));
     }
@@ -42,7 +57,8 @@ fn decode_known<T: DeserializeOwned>(bytes: &[u8], root: &str) -> Result<(T, Opt
     let tracked = serde_path_to_error::Deserializer::new(Folded(whole), &mut track);
     let decoded: Result<T, _> = serde_ignored::deserialize(tracked, |path| {
         if unknown.len() < UNKNOWN_NAMED_MAX {
-            unknown.push(join(root, &tidy(&path.to_string())));
+            let path = tidy(&path.to_string());
+            unknown.extend(is_reported(&path).then(|| join(root, &path)));
         }
     });
     let value = decoded.map_err(|error| {

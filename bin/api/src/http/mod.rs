@@ -8,6 +8,7 @@ pub(crate) mod client;
 pub(crate) mod cross_site;
 pub(crate) mod decode;
 pub(crate) mod error;
+pub(crate) mod lenient;
 pub(crate) mod listen;
 pub(crate) mod path;
 pub(crate) mod query;

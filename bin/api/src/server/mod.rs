@@ -31,6 +31,7 @@ use crate::access::read_only;
 use crate::context::{Caller, Context, ServerState};
 use crate::http::accept::{HandshakeError, Listener, accept_tls, accept_until_stopped};
 use crate::http::client::{Engine, EngineProxy};
+use crate::http::lenient::LenientQueries;
 use crate::http::listen::{Access, ApiListener, ConnectionPermit, Socket};
 use crate::http::rejections::Rejections;
 use crate::http::shutdown;
@@ -290,7 +291,7 @@ async fn connection(stream: Box<dyn Io>, context: Arc<Context>, permit: Connecti
     if context.identity.access == Access::ReadOnly {
         builder.max_buf_size(read_only::BUFFER_BYTES_MAX);
     }
-    let stream = WriteTimeout::new(stream, None);
+    let stream = WriteTimeout::new(LenientQueries::new(stream), None);
     let write_timeout = Arc::clone(&stream.timeout);
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(Arc::clone(&permit));

@@ -560,3 +560,22 @@ async fn bad_requests_return_error_with_message() {
         assert!(!reply.message().is_empty());
     }
 }
+
+#[tokio::test]
+async fn options_may_be_in_both_the_query_and_the_body() {
+    let server = Server::start(&Fake::manager(), None).await;
+    create(&server, &spec("web")).await;
+    let node = server.call("GET", "/nodes", "").await.json()[0]["ID"].take();
+    let node = format!("/nodes/{}", node.as_str().unwrap());
+    for path in ["/services/web", &node, "/swarm"] {
+        let mut object = server.call("GET", path, "").await.json();
+        let (version, mut body) = (object["Version"]["Index"].take(), object["Spec"].take());
+        body["version"] = version.clone();
+        body["Labels"] = json!({"a": "b"});
+        let query = format!("Labels={}&version={version}", "%22".repeat(100_000));
+        let reply = server.call("POST", &format!("{path}/update?{query}"), &body.to_string()).await;
+        assert_eq!(reply.status, 200, "{path}: {reply:?}");
+    }
+    let listed = server.call("GET", r#"/services?filters={"label":["a=b"]}"#, "").await.json();
+    assert_eq!(listed[0]["Spec"]["Name"], "web");
+}
