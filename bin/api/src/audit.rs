@@ -128,10 +128,21 @@ fn changed(object: ObjectId, before: &State, after: &State, is_rollback: bool) -
         audit_log.push(format!("{more} more"));
     }
     if audit_log.is_empty() {
-        audit_log.push(format!("changed {}", name_of(object, before, after)));
+        let name = name_of(object, before, after);
+        let is_same = matches!(object, ObjectId::Service(id) if is_same_revision(before, after, id));
+        audit_log.push(if is_same {
+            format!("updated {name} without changes")
+        } else {
+            format!("changed {name}")
+        });
     }
     let begin = if is_rollback { "rolled back: " } else { "" };
     format!("{begin}{}", audit_log.join(", "))
+}
+
+fn is_same_revision(before: &State, after: &State, service: ServiceId) -> bool {
+    let both = before.service(service).zip(after.service(service));
+    both.is_some_and(|(old, new)| old.spec == new.spec && old.task_spec_version == new.task_spec_version)
 }
 
 /// Returns the names of the environment variables that changed, without their values.

@@ -112,7 +112,8 @@ impl Changes {
             Some(before) => {
                 keep_unmanaged_fields(&mut spec, before.spec(), service.specifies_replicas);
                 let version = before.version_index();
-                format!("/services/{}/update?version={version}&resolveImage=always", encode(before.id()))
+                let id = encode(before.id());
+                format!("/services/{id}/update?version={version}&resolveImage=always&ifChanged=true")
             }
         };
         Request { registry_auth: service.registry_auth.clone(), ..Request::post(path, spec) }

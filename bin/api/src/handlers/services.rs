@@ -125,7 +125,7 @@ pub(crate) async fn create(
     Ok(body::json(StatusCode::CREATED, &ServiceCreated { id: id.to_string(), warnings: if_any(warnings) }))
 }
 
-/// `POST /services/{id}/update?version&registryAuthFrom&rollback&resolveImage`
+/// `POST /services/{id}/update?version&registryAuthFrom&rollback&resolveImage&ifChanged`
 pub(crate) async fn update(
     context: &Context,
     id: &str,
@@ -151,7 +151,8 @@ pub(crate) async fn update(
     // Unlike `docker stack deploy`, `docker service update` sends this parameter.
     let is_edit = query.get("registryAuthFrom") == Some("spec");
     let target = Target { id: service?.id, version };
-    let update = Update { spec, base, refresh, specifies_replicas, is_edit };
+    let skips_unchanged = query.flag("ifChanged");
+    let update = Update { spec, base, refresh, specifies_replicas, is_edit, skips_unchanged };
     if let Some(how) = promotion {
         return Ok(updated(
             submit(context, &snapshot, ServiceRequest::Promote { target, update, how }).await?,

@@ -121,10 +121,10 @@ async fn unchanged_deploy_updates_service_only_if_tag_moved() {
     let setup = Setup::new(Some(1)).await;
     setup.create(&spec()).await;
     let before = setup.service().await;
-    setup.update("&resolveImage=always", |_| ()).await;
+    setup.update("&resolveImage=always&ifChanged=true", |_| ()).await;
     assert_eq!(setup.service().await["Version"], before["Version"]);
     setup.registry.lock().latest = Some(2);
-    assert_eq!(setup.update("&resolveImage=always", |_| ()).await, digest(2));
+    assert_eq!(setup.update("&resolveImage=always&ifChanged=true", |_| ()).await, digest(2));
 }
 
 #[tokio::test]

@@ -63,7 +63,7 @@ async fn inspected_specs_match_recorded_swarm_responses() {
         // Resubmitting the original request or the returned spec must be a no-op, except that a job
         // runs again.
         for spec in [&case["request"], &case["spec"]] {
-            let updated = update(&server, &id, "", spec).await.unwrap();
+            let updated = update(&server, &id, "&ifChanged=true", spec).await.unwrap();
             assert_eq!(updated["Spec"], service["Spec"]);
             assert!(updated == service || !service["JobStatus"].is_null(), "{updated}");
         }
@@ -104,7 +104,7 @@ async fn misplaced_shoal_label_causes_error_or_warning() {
 }
 
 #[tokio::test]
-async fn unchanged_spec_keeps_the_rollback_target() {
+async fn unchanged_spec_keeps_the_rollback_target_only_on_request() {
     let fake = Fake::manager();
     let server = Server::start(&fake, None).await;
     create(&server, "services", &constrained(&[])).await;
@@ -118,9 +118,13 @@ async fn unchanged_spec_keeps_the_rollback_target() {
         (UpdateState::Paused(failure), Value::Null),
     ] {
         fake.apply(vec![Write::ServiceUpdate(id, Some(UpdateStatus::new(state, Timestamp(1))))]);
-        let after = update(&server, "db", "", &spec).await.unwrap();
+        let after = update(&server, "db", "&ifChanged=true", &spec).await.unwrap();
         assert_eq!((&after["PreviousSpec"], &after["UpdateStatus"]["State"]), (&first["Spec"], &expected));
     }
+    let before = inspect(&server, "db").await;
+    let after = update(&server, "db", "", &spec).await.unwrap();
+    assert_eq!(after["PreviousSpec"], after["Spec"]);
+    assert_ne!(after["Version"], before["Version"]);
 }
 
 #[tokio::test]

@@ -122,6 +122,7 @@ async fn redeploy_with_other_client_changes_nothing() {
             let cluster = Cluster::start().await;
             cluster.deploy(first, &files).await.unwrap();
             let (services, networks) = (cluster.get("/services").await, cluster.get("/networks").await);
+            let earlier = cluster.fake.now();
             cluster.deploy(second, &files).await.unwrap();
             for before in services.as_array().unwrap() {
                 let after = cluster.get(&format!("/services/{}", before["ID"].as_str().unwrap())).await;
@@ -132,7 +133,12 @@ async fn redeploy_with_other_client_changes_nothing() {
                 );
                 // Every deployment runs a job again.
                 if before["JobStatus"].is_null() {
-                    assert_eq!(after, *before);
+                    let name = before["Spec"]["Name"].as_str().unwrap();
+                    let [old, new] = [&earlier, &cluster.fake.now()]
+                        .map(|state| state.service_named(name).unwrap().task_spec_version);
+                    assert_eq!(old, new, "{name}");
+                    // As in Swarm, a deployment with Docker's client gives each service a new version.
+                    assert!(second == Client::Docker || after == *before, "{after}");
                 }
             }
             assert_eq!(cluster.fake.now().services().count(), services.as_array().unwrap().len());

@@ -213,11 +213,6 @@ impl Client {
             Write::ServiceSpec(_, spec) => Some(summary(spec)),
             _ => None,
         });
-        if new.is_none() {
-            // The spec version stays the same, so earlier changes can still be applied.
-            self.propose(node, &format!("{text} to the same spec"), expects, writes).await;
-            return;
-        }
         let base = service.meta.spec_version;
         self.expect(service.id, base, &new);
         let outcome = self.propose(node, &format!("{text} to {}", summary_text(&new)), expects, writes).await;

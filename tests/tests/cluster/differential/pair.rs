@@ -165,12 +165,9 @@ impl Pair {
         for step in 0..=STEPS {
             let cases = self.generate("services", if exists { 0.2 } else { 0.0 }, rng);
             let replicas = rng.random_range(1..=2);
-            let mut spec = cases::spec("services", name, replicas, &cases);
-            // Only Swarm makes an identical spec the rollback target, so every update differs.
-            spec["Labels"]["step"] = step.to_string().into();
+            let spec = cases::spec("services", name, replicas, &cases);
             let change = |pointer: &'static str, value: u64| {
                 move |mut spec: Value| {
-                    spec["Labels"]["step"] = step.to_string().into();
                     spec.pointer_mut(pointer).into_iter().for_each(|field| *field = value.into());
                     spec
                 }
@@ -179,6 +176,7 @@ impl Pair {
                 "update",
                 "update",
                 "update",
+                "repeat",
                 "scale",
                 "force",
                 "rollback",
@@ -195,6 +193,7 @@ impl Pair {
             match operation {
                 "create" => exists = self.agree(|side| side.post("/services/create", &spec))?,
                 "update" => drop(self.agree(|side| side.update(name, "", &|_| spec.clone()))?),
+                "repeat" => drop(self.agree(|side| side.update(name, "", &|spec| spec))?),
                 "scale" => {
                     let scale = change("/Mode/Replicated/Replicas", rng.random_range(0..=3));
                     self.agree(|side| side.update(name, "", &scale))?;

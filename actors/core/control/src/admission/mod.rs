@@ -124,8 +124,7 @@ impl<'a> Admission<'a> {
         let warnings = warnings::collect(self.state, &spec, warnings);
         let mut expects = preconditions(service, &spec);
         let is_rewritten = spec.task.notation.overrides != old.task.notation.overrides;
-        if spec == *old && !is_rewritten && !spec.settings().reruns_on_update() {
-            // Rewriting an identical spec would make it the rollback target.
+        if update.skips_unchanged && spec == *old && !is_rewritten && !spec.settings().reruns_on_update() {
             let writes: Vec<_> = clear_stale_status(service).into_iter().collect();
             if writes.is_empty() && self.facts.is_fresh {
                 expects.clear();

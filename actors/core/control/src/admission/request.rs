@@ -45,6 +45,9 @@ pub struct Update {
     pub specifies_replicas: bool,
     /// Whether the client has edited the stored spec, as opposed to building one from a stack file.
     pub is_edit: bool,
+    /// Whether an identical spec leaves the service alone. Otherwise it gets a new version and
+    /// becomes the rollback target, as in Swarm.
+    pub skips_unchanged: bool,
 }
 
 impl From<ServiceSpec> for Update {
@@ -55,6 +58,7 @@ impl From<ServiceSpec> for Update {
             refresh: Refresh::OnReplacement,
             specifies_replicas: true,
             is_edit: false,
+            skips_unchanged: false,
         }
     }
 }

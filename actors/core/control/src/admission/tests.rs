@@ -171,12 +171,27 @@ fn autoscaled_service_keeps_its_replicas_unless_they_are_specified() {
     assert!(warnings[0].contains("the service will run 5"), "{warnings:?}");
 }
 
+fn if_changed(spec: ServiceSpec) -> Update {
+    Update { skips_unchanged: true, ..spec.into() }
+}
+
 #[test]
-fn identical_spec_is_committed_only_to_confirm_a_stale_read() {
+fn identical_spec_gets_a_version_and_becomes_the_rollback_target() {
+    let mut state = with_service(spec("app:1"));
+    change(&mut state, spec("app:2"));
+    let revision = web(&state).task_spec_version;
+    change(&mut state, spec("app:2"));
+    assert_eq!(web(&state).previous_spec, Some(spec("app:2")));
+    assert_eq!((web(&state).meta.spec_version, web(&state).task_spec_version), (state.applied(), revision));
+}
+
+#[test]
+fn skipped_update_is_committed_only_to_confirm_a_stale_read() {
     let state = with_service(spec("app:1"));
     for is_fresh in [true, false] {
         let facts = Facts { is_fresh, ..FACTS };
-        let admitted = admit(&state, &Administrator, update(&state, spec("app:1")), &facts).unwrap();
+        let admitted =
+            admit(&state, &Administrator, update(&state, if_changed(spec("app:1"))), &facts).unwrap();
         assert_eq!((admitted.needs_commit(), admitted.writes.len()), (!is_fresh, 0));
     }
 }
@@ -185,12 +200,12 @@ fn identical_spec_is_committed_only_to_confirm_a_stale_read() {
 fn identical_spec_runs_a_job_again() {
     let job = ServiceSpec { mode: ServiceMode::GlobalJob, ..spec("app:1") };
     let mut state = with_service(job.clone());
-    change(&mut state, job);
+    change(&mut state, if_changed(job));
     assert_eq!(web(&state).task_spec_version, state.applied());
 }
 
 #[test]
-fn rollback_restores_the_previous_spec_and_an_identical_update_clears_its_status() {
+fn rollback_restores_the_previous_spec_and_a_skipped_update_clears_its_status() {
     let mut state = with_service(spec("app:1"));
     assert!(matches!(rejection(&state, rollback(&state)), AdmissionError::NoPreviousSpec(WEB)));
     change(&mut state, spec("app:2"));
@@ -200,7 +215,7 @@ fn rollback_restores_the_previous_spec_and_an_identical_update_clears_its_status
     assert_eq!(rolled_back.spec, spec("app:1"));
     assert_eq!(rolled_back.update.unwrap().state, UpdateState::RollbackStarted(RollbackCause::User));
 
-    change(&mut state, spec("app:1"));
+    change(&mut state, if_changed(spec("app:1")));
     assert!(web(&state).update.is_none());
     assert_eq!(web(&state).previous_spec, rolled_back.previous_spec);
 }

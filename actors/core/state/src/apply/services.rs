@@ -38,7 +38,9 @@ fn rollback_target(
 /// Returns whether only the replica count of an autoscaled service changes. Such a change keeps the
 /// rollback target. For other services a rollback undoes scaling, as in Docker.
 fn only_scales(before: &ServiceSpec, now: &ServiceSpec) -> bool {
-    now.labels.contains_key(SCALE.key) && ServiceSpec { mode: now.mode.clone(), ..before.clone() } == *now
+    now.labels.contains_key(SCALE.key)
+        && before.mode != now.mode
+        && ServiceSpec { mode: now.mode.clone(), ..before.clone() } == *now
 }
 
 /// Returns whether a spec change leaves the rollback target in place, for a service whose

@@ -107,7 +107,10 @@ async fn short_name_of_a_deployer_does_not_resolve_in_a_shared_network() {
     let networks = &before["Spec"]["TaskTemplate"]["Networks"];
     assert_eq!([&networks[0]["Aliases"], &networks[1]["Aliases"]], [&json!(["api"]), &Value::Null]);
     let redeploy = |spec: &mut Value| *spec = joined("shop", "api", "api");
-    assert_eq!(team.update(&team.deployer, "/services/shop_api", "", redeploy).await.status, 200);
+    assert_eq!(
+        team.update(&team.deployer, "/services/shop_api", "&ifChanged=true", redeploy).await.status,
+        200
+    );
     assert_eq!(team.get(ROOT, "/services/shop_api").await.json(), before);
 
     let take = async || team.call(&team.deployer, "POST", create, &joined("shop", "spy", "api")).await;

@@ -28,7 +28,10 @@ async fn stacks_of_deployers_have_no_raw_sockets() {
     // Deploying the same file again is not a change.
     let before = team.get(ROOT, "/services/shop_web").await.json();
     let redeploy = |spec: &mut Value| *spec = service("shop", "web");
-    assert_eq!(team.update(&team.deployer, "/services/shop_web", "", redeploy).await.status, 200);
+    assert_eq!(
+        team.update(&team.deployer, "/services/shop_web", "&ifChanged=true", redeploy).await.status,
+        200
+    );
     assert_eq!(team.get(ROOT, "/services/shop_web").await.json(), before);
 }
 
