@@ -115,7 +115,8 @@ fn newest(nodes: &Nodes) -> Option<State> {
 async fn deploy_revision(nodes: &Nodes, state: &State) {
     let mut command = Command { at: clock()(), ..Command::default() };
     let services = [load::WORSE, load::SAME].into_iter().filter_map(|name| state.service_named(name));
-    for service in services.filter(|service| service.previous_spec.is_none()) {
+    // After an automatic rollback, only the status shows that there was an update.
+    for service in services.filter(|service| service.previous_spec.is_none() && service.update.is_none()) {
         let (object, mut spec) = (ObjectId::Service(service.id), service.spec.clone());
         Arc::make_mut(&mut spec.task).container.image = load::NEW_IMAGE.into();
         let audit_entry =

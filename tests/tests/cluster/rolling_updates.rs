@@ -77,6 +77,8 @@ fn automatic_rollback(lab: &mut Lab, peer: Peer) -> Result<()> {
         )?;
         let now = inspect(&cluster)?["Spec"]["TaskTemplate"]["ContainerSpec"].clone();
         ensure!(now == good, "after {bad:?} the service is {now}, expected {good}");
+        let again = cluster.try_docker(1, &["service", "rollback", "--detach", "web"])?;
+        ensure_contains(&again.text(), "does not have a previous spec")?;
         cluster.await_running("web", 3, &[], START_MAX)?;
     }
     // A healthy update completes, and a manual rollback is reported too.

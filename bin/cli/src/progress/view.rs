@@ -45,6 +45,8 @@ pub(crate) struct View {
     pub(crate) awaits: Option<String>,
     /// Reason if the rollout is paused.
     pub(crate) stopped: Option<String>,
+    /// Whether the service has a previous spec.
+    pub(crate) can_roll_back: bool,
     /// Reason if the change was rolled back.
     pub(crate) rolled_back: Option<String>,
     /// The slots that should be running, in order.
@@ -252,6 +254,7 @@ pub(crate) fn view(service: &Service, tasks: &[Task], fresh: &BTreeSet<String>, 
         None => view.slots.len() as u64,
     };
     view.is_empty_job = completions == Some(0);
+    view.can_roll_back = service.previous_spec.is_some();
     let message = service.update_message();
     match service.update_state() {
         _ if service.awaits_promotion() => view.awaits = Some(message.to_owned()),

@@ -142,6 +142,11 @@ impl<'a> Watch<'a> {
                     if let Some(why) = stopped(goal, &view) {
                         let name = self.name;
                         let next = match view.stopped {
+                            Some(_) if !view.can_roll_back => {
+                                format!(
+                                    "\nRun `shoal service update {name} …` to fix the service and resume."
+                                )
+                            }
                             Some(_) => format!(
                                 "\nRun `shoal service update {name} …` to fix the service and \
                                  resume, or `shoal service rollback {name}` to roll back."

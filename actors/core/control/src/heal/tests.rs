@@ -278,6 +278,7 @@ fn high_error_rate_triggers_one_rollback() {
     let web = healing.state.service(WEB).unwrap();
     assert_eq!(web.spec.task.container.image, "web:1");
     assert!(matches!(web.update.as_ref().unwrap().state, UpdateState::RollbackStarted(_)));
+    assert_eq!(web.previous_spec, None);
     assert!(healing.compare((1e5, 1e3), (1e5, 5e4)).is_empty(), "a rollback must not be rolled back");
 }
 

@@ -235,15 +235,7 @@ impl Applying<'_> {
             }
             Write::ServiceCreate(service) => self.service_create(*service),
             Write::ServiceSpec(id, spec) => self.service_spec(id, spec),
-            Write::ServiceUpdate(id, update) => {
-                let mut service = self.service(id)?;
-                let object = Arc::make_mut(&mut service);
-                object.update = update;
-                self.touch(&mut object.meta, false);
-                self.state.services.insert(id, service);
-                self.event(ObjectId::Service(id), EventKind::StatusChanged);
-                Ok(())
-            }
+            Write::ServiceUpdate(id, update) => self.service_update(id, update),
             Write::ServiceRemove(id) => {
                 let service =
                     self.state.services.remove(&id).ok_or(ApplyError::NotFound(ObjectId::Service(id)))?;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use shoal_model::labels::{SCALE, lease};
 use shoal_model::{
-    ObjectId, Rollout, Rule, ScaleStatus, ScheduleStatus, Service, ServiceId, ServiceMode, ServiceSpec,
+    ObjectId, RollbackCause, Rollout, Rule, ScaleStatus, ScheduleStatus, Service, ServiceId, ServiceMode,
+    ServiceSpec, UpdateState, UpdateStatus,
 };
 
 use super::{ApplyError, Applying};
@@ -154,6 +155,24 @@ impl Applying<'_> {
         self.touch(&mut object.meta, true);
         self.state.services.insert(id, service);
         self.event(ObjectId::Service(id), EventKind::SpecChanged);
+        Ok(())
+    }
+
+    pub(super) fn service_update(
+        &mut self,
+        id: ServiceId,
+        update: Option<UpdateStatus>,
+    ) -> Result<(), ApplyError> {
+        let mut service = self.service(id)?;
+        let object = Arc::make_mut(&mut service);
+        let state = update.as_ref().map(|update| &update.state);
+        if matches!(state, Some(UpdateState::RollbackStarted(RollbackCause::Failure(_)))) {
+            object.previous_spec = None;
+        }
+        object.update = update;
+        self.touch(&mut object.meta, false);
+        self.state.services.insert(id, service);
+        self.event(ObjectId::Service(id), EventKind::StatusChanged);
         Ok(())
     }
 

@@ -59,7 +59,8 @@ pub enum Write {
     /// Updates a service's spec and keeps a previous spec for rollback. Rejected if the name is
     /// taken.
     ServiceSpec(ServiceId, ServiceSpec),
-    /// Sets the status of a service's rolling update.
+    /// Sets the status of a service's rolling update. The start of an automatic rollback also
+    /// discards the previous spec, so that no later rollback deploys the revision that has failed.
     ServiceUpdate(ServiceId, Option<UpdateStatus>),
     /// Removes a service. The orchestrator removes its tasks afterwards.
     ServiceRemove(ServiceId),

@@ -34,7 +34,7 @@ pub(super) fn add_buttons(page: &mut Page, service: &Service) {
 pub(in crate::pages) fn rollout_buttons(service: &Service) -> Vec<Button> {
     let (name, update) = (&service.spec.name, service.update.as_ref().map(|update| &update.state));
     // What a rollback or promotion deploys depends on the version. For example, rolling back after
-    // an automatic rollback would restore the revision that failed.
+    // another user's rollback would undo it.
     let version = service.meta.spec_version.to_string();
     let mut buttons = Vec::new();
     if let Some(previous) = &service.previous_spec {

@@ -280,6 +280,7 @@ fn failed_update_rolls_back_and_failed_rollback_pauses() {
     world.settle();
     assert_eq!(images(&world), (3, 0));
     world.assert_converged();
+    assert_eq!(world.state.service(S).unwrap().previous_spec, None);
     // Each rollback state that was observed reports the task failure as its cause.
     let back: Vec<_> = seen.iter().filter_map(UpdateState::cause).collect();
     let is_failure =
