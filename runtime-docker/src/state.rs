@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use bollard::models::{
     ContainerInspectResponse, ContainerState, ContainerStateStatusEnum, ContainerSummary,
-    ContainerSummaryStateEnum, HealthStatusEnum,
+    ContainerSummaryStateEnum, Health, HealthStatusEnum,
 };
 use shoal_agent::task::{ExitStatus, LocalContainer, RunState};
 use shoal_model::{ChosenPort, ContainerStatus, PortConfig, PortMode, TaskId};
@@ -12,11 +12,14 @@ use shoal_model::{ChosenPort, ContainerStatus, PortConfig, PortMode, TaskId};
 use crate::config::port_key;
 use crate::labels;
 
+/// The engine's default number of consecutive failures that make a container unhealthy.
+const RETRIES_DEFAULT: i64 = 3;
+
 /// Returns the run state and status from an inspect response.
 pub(crate) fn from_inspect(container: &ContainerInspectResponse) -> (RunState, ContainerStatus) {
     let empty = ContainerState::default();
     let state = container.state.as_ref().unwrap_or(&empty);
-    let run = run_state(state);
+    let run = run_state(container, state);
     let mut status = ContainerStatus {
         container_id: container.id.clone().unwrap_or_default(),
         pid: state.pid.and_then(|pid| u32::try_from(pid).ok()).filter(|pid| *pid > 0),
@@ -48,10 +51,12 @@ pub(crate) fn assigned_ports(container: &ContainerInspectResponse, ports: &[Port
     found
 }
 
-fn run_state(state: &ContainerState) -> RunState {
+fn run_state(container: &ContainerInspectResponse, state: &ContainerState) -> RunState {
     use ContainerStateStatusEnum as S;
     match state.status {
-        Some(S::RUNNING | S::PAUSED | S::RESTARTING) => RunState::Running { healthy: healthy(state) },
+        Some(S::RUNNING | S::PAUSED | S::RESTARTING) => {
+            RunState::Running { healthy: healthy(container, state) }
+        }
         // A failed start leaves the container "created", even though it has an exit code.
         Some(S::CREATED) | None => RunState::Created,
         Some(_) => RunState::Exited(ExitStatus {
@@ -62,9 +67,23 @@ fn run_state(state: &ContainerState) -> RunState {
     }
 }
 
-fn healthy(state: &ContainerState) -> Option<bool> {
-    match state.health.as_ref()?.status? {
+/// Returns whether the health check has failed too often. The status alone does not tell: the
+/// engine also reports a container as unhealthy from a pause until its next successful check.
+fn has_failed(container: &ContainerInspectResponse, health: &Health) -> bool {
+    let check = container.config.as_ref().and_then(|config| config.healthcheck.as_ref());
+    let retries = check.and_then(|check| check.retries).filter(|retries| *retries > 0);
+    health.status == Some(HealthStatusEnum::UNHEALTHY)
+        && health.failing_streak.is_none_or(|streak| streak >= retries.unwrap_or(RETRIES_DEFAULT))
+}
+
+fn healthy(container: &ContainerInspectResponse, state: &ContainerState) -> Option<bool> {
+    let health = state.health.as_ref()?;
+    match health.status? {
         HealthStatusEnum::HEALTHY => Some(true),
+        // The container was paused. It was healthy before if a check has succeeded.
+        HealthStatusEnum::UNHEALTHY if !has_failed(container, health) => {
+            Some(health.log.iter().flatten().any(|check| check.exit_code == Some(0)))
+        }
         HealthStatusEnum::STARTING | HealthStatusEnum::UNHEALTHY => Some(false),
         HealthStatusEnum::NONE | HealthStatusEnum::EMPTY => None,
     }
@@ -75,8 +94,8 @@ fn healthy(state: &ContainerState) -> Option<bool> {
 pub(crate) fn unhealthy_exit(container: &ContainerInspectResponse) -> Option<ExitStatus> {
     let state = container.state.as_ref()?;
     let health = state.health.as_ref()?;
-    let runs = matches!(run_state(state), RunState::Running { .. });
-    if !runs || health.status != Some(HealthStatusEnum::UNHEALTHY) {
+    let runs = matches!(run_state(container, state), RunState::Running { .. });
+    if !runs || !has_failed(container, health) {
         return None;
     }
     Some(ExitStatus { code: 1, oom_killed: false, error: "unhealthy container".to_owned() })
@@ -155,6 +174,25 @@ mod tests {
         assert_eq!(parse_health("Up 3 minutes (healthy)"), Some(true));
         assert_eq!(parse_health("Up 3 seconds (unhealthy)"), Some(false));
         assert_eq!(parse_health("Up 1 second (health: starting)"), Some(false));
+    }
+
+    #[test]
+    fn pause_does_not_change_the_health_of_a_task() {
+        for (status, streak, exit_code, fails, healthy) in [
+            ("paused", 0, 0, false, true),
+            ("running", 1, 0, false, true),
+            ("paused", 0, 1, false, false),
+            ("running", 2, 0, true, false),
+        ] {
+            let log = serde_json::json!([{"ExitCode": exit_code}]);
+            let health = serde_json::json!({"Status": "unhealthy", "FailingStreak": streak, "Log": log});
+            let container = serde_json::json!({
+                "Config": {"Healthcheck": {"Retries": 2}}, "State": {"Status": status, "Health": health},
+            });
+            let container = serde_json::from_value(container).unwrap();
+            assert_eq!(unhealthy_exit(&container).is_some(), fails, "{status} {streak}");
+            assert_eq!(from_inspect(&container).0, RunState::Running { healthy: Some(healthy) });
+        }
     }
 
     #[test]

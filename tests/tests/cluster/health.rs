@@ -161,6 +161,12 @@ fn becomes_unhealthy(lab: &mut Lab, peer: Peer) -> Result<()> {
     let ways = AccessPaths::new(&cluster)?;
     ways.await_exactly(&[2, 3])?;
     let before = networks::container(&cluster, 2, "web")?;
+    // The engine reports a paused container as unhealthy, but its task keeps running.
+    cluster.docker(2, &["pause", &before])?;
+    std::thread::sleep(Duration::from_millis(1500));
+    cluster.docker(2, &["unpause", &before])?;
+    ways.await_exactly(&[2, 3])?;
+    ensure!(networks::container(&cluster, 2, "web")? == before, "the paused container was replaced");
     let asking = ways.start_slow_clients()?;
     std::thread::sleep(Duration::from_secs(2));
     touch(&cluster, 2, "/tmp/ill")?;
