@@ -30,6 +30,7 @@ use crate::bridges::Bridges;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 use crate::files::Files;
 use crate::generic::Reservations;
+use crate::id_map::IdMapCache;
 use crate::images::{self, Cleanup, Images, MeasureDisk};
 use crate::probe::Prober;
 use crate::processes::Processes;
@@ -78,6 +79,7 @@ pub struct DockerController {
     pub(crate) images: Images,
     promised: Reservations,
     files: Files,
+    ids: IdMapCache,
     /// Unfinished tasks whose secret and config files were written by this daemon process. Their
     /// files are kept even if no container exists yet.
     given: Mutex<BTreeSet<TaskId>>,
@@ -104,6 +106,7 @@ impl DockerController {
             images: Images::default(),
             promised: Reservations::default(),
             files: Files::new(node),
+            ids: IdMapCache::default(),
             given: Mutex::default(),
             own: Box::new(|| Ok(Vec::new())),
             prober: Prober::default(),
@@ -507,12 +510,13 @@ impl Controller for DockerController {
     }
 
     fn store_files(&self, task: TaskId, files: Vec<TaskFile>) -> BoxFuture<'_, Result<(), ControllerError>> {
-        self.given.lock().insert(task);
-        let put = self.files.put(task, &files);
-        let rejected = |error: std::io::Error| {
-            ControllerError::Task(format!("failed to write secrets and configs: {error}"))
-        };
-        Box::pin(std::future::ready(put.map_err(rejected)))
+        Box::pin(async move {
+            let ids = self.ids.get(self.docker()?).await.map_err(Failure::unavailable)?;
+            self.given.lock().insert(task);
+            self.files.put(task, &files, &ids).map_err(|error| {
+                ControllerError::Task(format!("failed to write secrets and configs: {error}"))
+            })
+        })
     }
 
     fn remove_files(&self, task: TaskId) {

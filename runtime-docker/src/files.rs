@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 use shoal_model::template::TaskFile;
 use shoal_model::{NodeId, TaskId};
 
+use crate::id_map::IdMap;
+
 /// `statfs` magic numbers of tmpfs and ramfs.
 const MEMORY_FS_MAGIC: [i64; 2] = [0x0102_1994, 0x8584_58f6];
 const DIR_NAME: &str = "shoal-files";
@@ -54,12 +56,12 @@ impl Files {
     }
 
     /// Replaces the task's files with `files`.
-    pub(crate) fn put(&self, task: TaskId, files: &[TaskFile]) -> io::Result<()> {
+    pub(crate) fn put(&self, task: TaskId, files: &[TaskFile], ids: &IdMap) -> io::Result<()> {
         let dir = self.dir()?.join(task.to_string());
         remove(&dir)?;
         create_private_dir(&dir)?;
         for (number, file) in files.iter().enumerate() {
-            write(&dir.join(number.to_string()), file)?;
+            write(&dir.join(number.to_string()), file, ids)?;
         }
         Ok(())
     }
@@ -153,12 +155,12 @@ fn remove(dir: &Path) -> io::Result<()> {
     }
 }
 
-fn write(path: &Path, file: &TaskFile) -> io::Result<()> {
+fn write(path: &Path, file: &TaskFile, ids: &IdMap) -> io::Result<()> {
     let grant = &file.grant;
     let mut out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     out.write_all(&file.data.0)?;
     // `chown` fails without root. That is harmless if the file is world-readable.
-    match fchown(&out, Some(grant.uid), Some(grant.gid)) {
+    match fchown(&out, Some(ids.users.to_host(grant.uid)?), Some(ids.groups.to_host(grant.gid)?)) {
         Err(_) if grant.mode & WORLD_READABLE != 0 => {}
         Err(error) => {
             let why = format!(
@@ -192,8 +194,8 @@ mod tests {
         let (one, two) = (TaskId::from_u128(1), TaskId::from_u128(2));
         let node = NodeId::from_u128(std::process::id().into());
         let files = Files::new(node);
-        files.put(one, &[file("a", 0o400), file("b", 0o6444)]).unwrap();
-        files.put(two, &[file("c", 0o440)]).unwrap();
+        files.put(one, &[file("a", 0o400), file("b", 0o6444)], &IdMap::default()).unwrap();
+        files.put(two, &[file("c", 0o440)], &IdMap::default()).unwrap();
         let b = files.path(one, 1).unwrap();
         assert!(is_in_memory(&b));
         assert_eq!(

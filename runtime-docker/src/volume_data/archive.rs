@@ -14,10 +14,12 @@ use percent_encoding::percent_decode;
 use tar::{EntryType, Header};
 
 use super::entry::{Attributes, Entry, Handle, Kind, NANOS_PER_SECOND, at, invalid};
+use super::owners;
 use super::pipe::Pipe;
 use super::record::{SEGMENT_BYTES, take};
 use super::tree::Tree;
 use super::walk::{Found, next_extent, read_at, walk};
+use crate::id_map::IdMap;
 
 const BLOCK: usize = 512;
 /// Maximum size of the extended headers of one entry.
@@ -33,8 +35,8 @@ fn padding(size: u64) -> usize {
     (size.wrapping_neg() % BLOCK as u64) as usize
 }
 
-pub(super) fn export(root: &Path, pipe: &mut Pipe) -> io::Result<()> {
-    walk(root, |found| export_entry(found, pipe))?;
+pub(super) fn export(root: &Path, ids: &IdMap, pipe: &mut Pipe) -> io::Result<()> {
+    walk(root, ids, |found| export_entry(found, pipe))?;
     pipe.send(&[0; 2 * BLOCK])
 }
 
@@ -184,14 +186,15 @@ fn parse_records(mut bytes: &[u8], records: &mut Extended) -> Option<()> {
 }
 
 /// Unpacks an archive into the empty directory `root`.
-pub(super) fn import(root: &Path, input: &mut impl Read) -> io::Result<()> {
+pub(super) fn import(root: &Path, ids: &IdMap, input: &mut impl Read) -> io::Result<()> {
     let mut tree = Tree::new(root, false)?;
     let mut unpack = || {
         while let Some((header, extended)) = next_header(input)? {
             let name = header.path_bytes();
             let keys = [&b"GNU.sparse.name"[..], b"path"];
             let name = keys.into_iter().find_map(|key| extended.get(key)).map_or(&*name, Vec::as_slice);
-            import_entry(&mut tree, name, &header, &extended, input).map_err(|error| at(name, &error))?;
+            import_entry(&mut tree, ids, name, &header, &extended, input)
+                .map_err(|error| at(name, &error))?;
         }
         io::Result::Ok(())
     };
@@ -265,6 +268,7 @@ fn has_text_acl(extended: &Extended) -> bool {
 
 fn import_entry(
     tree: &mut Tree,
+    ids: &IdMap,
     name: &[u8],
     header: &Header,
     extended: &Extended,
@@ -314,7 +318,7 @@ fn import_entry(
         accessed: time("atime")?.unwrap_or(modified),
         xattrs: xattrs.collect(),
     };
-    let entry = Entry { path: normalize(name), kind, attributes };
+    let entry = Entry { path: normalize(name), kind, attributes: owners::to_host(attributes, ids)? };
     let Some(file) = tree.create(&entry)? else { return Ok(()) };
     let mut data = input.take(stored_size);
     let extents = if is_sparse { read_map(&mut data, size)? } else { Vec::from_iter(Some(0..size)) };

@@ -5,6 +5,7 @@
 
 mod archive;
 mod entry;
+mod owners;
 mod pipe;
 mod record;
 mod sync;
@@ -32,6 +33,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use self::record::Record;
 use self::sync::{Index, Received};
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
+use crate::id_map::IdMap;
 use crate::labels;
 
 /// Prefix of the volumes that hold incomplete data. They are not reported to the cluster.
@@ -109,6 +111,10 @@ fn labels_of(volume: &Volume) -> Labels {
 impl VolumeData {
     pub(crate) fn new(docker: Docker, node: NodeId) -> Self {
         Self { docker, node, sending: Arc::default(), staged: Arc::default() }
+    }
+
+    async fn ids(&self) -> Result<IdMap, VolumeError> {
+        IdMap::of_engine(&self.docker).await.map_err(|failure| engine_error(&failure))
     }
 
     async fn find(&self, name: &str) -> Result<Option<Volume>, VolumeError> {
@@ -218,7 +224,7 @@ impl VolumeData {
     ) -> Result<(), VolumeError> {
         let CopyPass { id, ref volume, is_final } = *pass;
         let found = self.require(volume).await?;
-        let (root, labels) = (directory(&found)?, labels_of(&found));
+        let (root, labels, ids) = (directory(&found)?, labels_of(&found), self.ids().await?);
         self.require_unused(volume, !is_final).await?;
         let (mut sending, key) = (Arc::clone(&self.sending).lock_owned().await, (id, volume.clone()));
         sending.passes += 1;
@@ -226,7 +232,7 @@ impl VolumeData {
         let sent = pipe::run(Some(reader), Some(writer), move |pipe| {
             sending.indexes.retain(|(other, _), _| *other == id);
             let previous = sending.indexes.remove(&key).unwrap_or_default();
-            let index = sync::send(&root, labels, previous, is_final, pipe)?;
+            let index = sync::send(&root, &ids, labels, previous, is_final, pipe)?;
             sending.indexes.insert(key, index);
             Ok(())
         });
@@ -249,8 +255,8 @@ impl VolumeData {
         reader: &mut dyn DataReader,
     ) -> Result<(), VolumeError> {
         let root = self.create(staging, Labels::new()).await?;
-        let data = root.clone();
-        let unpacked = pipe::run(Some(reader), None, move |pipe| archive::import(&root, pipe)).await;
+        let (data, ids) = (root.clone(), self.ids().await?);
+        let unpacked = pipe::run(Some(reader), None, move |pipe| archive::import(&root, &ids, pipe)).await;
         unpacked.map_err(|error| io_error("import", volume, error))?;
         self.require_absent(volume).await?;
         self.rename(staging, data, volume, Labels::new(), None).await
@@ -297,10 +303,11 @@ impl VolumeStore for VolumeData {
             let (mut staged, key) = (Arc::clone(&self.staged).lock_owned().await, (id, volume.clone()));
             self.require_absent(volume).await?;
             let root = self.create(&staging_name(id, volume), Labels::new()).await?;
+            let ids = self.ids().await?;
             let received = pipe::run(Some(reader), Some(writer), move |pipe| {
                 staged.retain(|(other, _), _| *other == id);
                 let base = staged.remove(&key).map_or(0, |(received, _)| received.pass);
-                let received = sync::receive(&root, base, is_final, pipe)?;
+                let received = sync::receive(&root, &ids, base, is_final, pipe)?;
                 staged.insert(key, (received, is_final));
                 Ok(())
             });
@@ -380,9 +387,10 @@ impl VolumeStore for VolumeData {
         writer: &'a mut dyn DataWriter,
     ) -> VolumeFuture<'a> {
         Box::pin(async move {
-            let root = directory(&self.require(volume).await?)?;
+            let (root, ids) = (directory(&self.require(volume).await?)?, self.ids().await?);
             self.require_exportable(volume, is_live).await?;
-            let exported = pipe::run(None, Some(writer), move |pipe| archive::export(&root, pipe)).await;
+            let exported =
+                pipe::run(None, Some(writer), move |pipe| archive::export(&root, &ids, pipe)).await;
             exported.map_err(|error| io_error("export", volume, error))?;
             // A container may have started in the meantime.
             self.require_exportable(volume, is_live).await

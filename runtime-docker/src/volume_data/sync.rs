@@ -16,10 +16,12 @@ use ring::digest::{Context, SHA256};
 use rustix::fs::FallocateFlags;
 
 use super::entry::{Entry, Handle, Kind, at, invalid, nanos};
+use super::owners;
 use super::pipe::Pipe;
 use super::record::{Change, Record, SEGMENT_BYTES, put_entry, take};
 use super::tree::Tree;
 use super::walk::{Found, next_extent, read_at, walk};
+use crate::id_map::IdMap;
 
 /// Maximum size of an [`Index`]. Files that do not fit are sent again in the next pass.
 const INDEX_BYTES_MAX: usize = 256 << 20;
@@ -91,6 +93,7 @@ struct Sender<'a> {
 /// Sends one pass, except for the closing [`Record::Result`], and returns its index.
 pub(super) fn send(
     root: &Path,
+    ids: &IdMap,
     labels: BTreeMap<String, String>,
     mut previous: Index,
     is_final: bool,
@@ -119,7 +122,7 @@ pub(super) fn send(
         stamps.0.update([inode.into(), size.into(), changed].map(i128::to_le_bytes).as_flattened());
     };
     let (mut listing, mut stamps) = (Fingerprint::new(), Fingerprint::new());
-    walk(root, |found| {
+    walk(root, ids, |found| {
         listing.add_entry(&found.entry);
         add_stamp(&mut stamps, found);
         sender.send_entry(found)
@@ -128,7 +131,7 @@ pub(super) fn send(
     sender.pipe.flush()?;
     if is_final {
         let mut later = Fingerprint::new();
-        walk(root, |found| {
+        walk(root, ids, |found| {
             add_stamp(&mut later, found);
             sender.pipe.check()
         })?;
@@ -247,7 +250,13 @@ fn next(pipe: &mut Pipe) -> io::Result<Record> {
 }
 
 /// Receives one pass into `root`, which has the result of the pass `base`, or anything if it is 0.
-pub(super) fn receive(root: &Path, base: u64, is_final: bool, pipe: &mut Pipe) -> io::Result<Received> {
+pub(super) fn receive(
+    root: &Path,
+    ids: &IdMap,
+    base: u64,
+    is_final: bool,
+    pipe: &mut Pipe,
+) -> io::Result<Received> {
     let unexpected = || invalid("unexpected record from the source");
     pipe.send(&base.to_le_bytes())?;
     pipe.flush()?;
@@ -263,11 +272,12 @@ pub(super) fn receive(root: &Path, base: u64, is_final: bool, pipe: &mut Pipe) -
         if let Some((handle, _, entry)) = file.take() {
             handle.set_attributes(&entry.attributes).map_err(|error| at(&entry.path, &error))?;
         }
-        let (change, entry) = match record {
+        let (change, mut entry) = match record {
             Record::Entry(change, entry) => (change, entry),
             Record::End { pass, listing } => break (pass, listing),
             _ => return Err(unexpected()),
         };
+        entry.attributes = owners::to_host(entry.attributes, ids).map_err(|error| at(&entry.path, &error))?;
         let size = if let Kind::File { size } = entry.kind { size } else { 0 };
         let opened = match change {
             Change::Unchanged => tree.keep(&entry.path).map(|()| None),
@@ -279,7 +289,7 @@ pub(super) fn receive(root: &Path, base: u64, is_final: bool, pipe: &mut Pipe) -
     tree.finish()?;
     if is_final {
         let mut own = Fingerprint::new();
-        walk(root, |found| {
+        walk(root, ids, |found| {
             own.add_entry(&found.entry);
             pipe.check()
         })?;

@@ -66,12 +66,14 @@ impl Pair {
         let (source, target) = (self.source.path().to_owned(), self.target.path().to_owned());
         let (index, base) = (std::mem::take(&mut self.index), std::mem::take(&mut self.base));
         let sending = async move {
-            let work = move |pipe: &mut _| sync::send(&source, Labels::new(), index, is_final, pipe);
+            let work = move |pipe: &mut _| {
+                sync::send(&source, &IdMap::default(), Labels::new(), index, is_final, pipe)
+            };
             let index = pipe::run(Some(&mut request_rx), Some(&mut data_tx), work).await?;
             let _ = data_tx.write(Record::Result(Ok(())).encode()?).await;
             io::Result::Ok((index, data_tx.1))
         };
-        let work = move |pipe: &mut _| sync::receive(&target, base, is_final, pipe);
+        let work = move |pipe: &mut _| sync::receive(&target, &IdMap::default(), base, is_final, pipe);
         let receiving = pipe::run(Some(&mut data_rx), Some(&mut request_tx), work);
         let (sent, received) = block_on(futures_util::future::join(sending, receiving));
         let (index, bytes) = sent?;
@@ -93,7 +95,7 @@ fn contents(root: &Path) -> Vec<(Entry, u128)> {
         all.push((entry, sync::fingerprint(&[&data])));
         Ok(())
     };
-    walk::walk(root, visit).unwrap();
+    walk::walk(root, &IdMap::default(), visit).unwrap();
     all
 }
 
@@ -140,7 +142,8 @@ fn assert_preserved(original: &Path, copy: &Path) {
 
 fn export(root: &Path) -> Vec<u8> {
     let ((mut writer, mut reader), root) = (stream(), root.to_owned());
-    block_on(pipe::run(None, Some(&mut writer), move |pipe| archive::export(&root, pipe))).unwrap();
+    block_on(pipe::run(None, Some(&mut writer), move |pipe| archive::export(&root, &IdMap::default(), pipe)))
+        .unwrap();
     std::iter::from_fn(|| reader.0.try_recv().ok()).flatten().collect()
 }
 
@@ -254,7 +257,9 @@ fn hostile_source_cannot_change_anything_outside() {
             .send([encode(Record::Begin(Labels::new())), links.concat(), attack, end.concat()].concat())
             .unwrap();
         let root = target.path().to_owned();
-        let received = pipe::run(Some(&mut reader), None, move |pipe| sync::receive(&root, 0, false, pipe));
+        let received = pipe::run(Some(&mut reader), None, move |pipe| {
+            sync::receive(&root, &IdMap::default(), 0, false, pipe)
+        });
         assert!(block_on(received).is_err());
         assert!(target.path().join("to-file").is_symlink());
         assert_eq!(contents(outside.path()), before);
@@ -267,7 +272,7 @@ fn archive_round_trips_and_is_compatible_with_gnu_tar() {
     populate(source.path());
     let archive = export(source.path());
     assert!(archive.len() < MIB as usize);
-    archive::import(imported.path(), &mut &archive[..]).unwrap();
+    archive::import(imported.path(), &IdMap::default(), &mut &archive[..]).unwrap();
     assert_preserved(source.path(), imported.path());
 
     let file = files.path().join("volume.tar");
@@ -284,7 +289,7 @@ fn archive_round_trips_and_is_compatible_with_gnu_tar() {
     tar(extracted.path(), &["-xp"]);
     assert_preserved(source.path(), extracted.path());
     tar(source.path(), &["--format=pax", "--sparse", "-c", "."]);
-    archive::import(reimported.path(), &mut File::open(&file).unwrap()).unwrap();
+    archive::import(reimported.path(), &IdMap::default(), &mut File::open(&file).unwrap()).unwrap();
     assert_preserved(source.path(), reimported.path());
 }
 
@@ -293,7 +298,7 @@ fn truncated_or_escaping_archive_is_rejected() {
     let source = tempdir().unwrap();
     fs::write(source.path().join("aaaaaaaaaa"), "data").unwrap();
     let archive = export(source.path());
-    let import = |bytes: &[u8]| archive::import(tempdir().unwrap().path(), &mut &*bytes);
+    let import = |bytes: &[u8]| archive::import(tempdir().unwrap().path(), &IdMap::default(), &mut &*bytes);
     assert!((0..archive.len()).step_by(256).all(|length| import(&archive[..length]).is_err()));
     let at = archive.windows(17).position(|window| window == b"path=./aaaaaaaaaa").unwrap();
     let mut escaping = archive.clone();
@@ -307,7 +312,7 @@ fn archive_with_acl_only_in_text_form_is_rejected() {
     let source = tempdir().unwrap();
     let import = |flags: &[&str]| {
         let tar = Command::new("tar").args(flags).arg("-C").arg(source.path()).args(["-c", "."]).output();
-        archive::import(tempdir().unwrap().path(), &mut &tar.unwrap().stdout[..])
+        archive::import(tempdir().unwrap().path(), &IdMap::default(), &mut &tar.unwrap().stdout[..])
     };
     import(&["--acls"]).unwrap();
     for name in [ACCESS_ACL, DEFAULT_ACL] {
@@ -368,6 +373,23 @@ proptest! {
         populate(source.path());
         let mut archive = export(source.path());
         damage.into_iter().for_each(|(index, byte)| *index.get_mut(&mut archive) = byte);
-        let _ = archive::import(target.path(), &mut &archive[..]);
+        let _ = archive::import(target.path(), &IdMap::default(), &mut &archive[..]);
     }
+}
+
+#[test]
+fn archive_has_the_owners_that_containers_see() {
+    let (source, target) = (tempdir().unwrap(), tempdir().unwrap());
+    fs::write(source.path().join("file"), "data").unwrap();
+    let (root, status) = (source.path().to_owned(), source.path().metadata().unwrap());
+    let remapped = |root| crate::id_map::Ids::parse("", root);
+    let ids = IdMap { users: remapped(status.uid()), groups: remapped(status.gid()) };
+    let ((mut writer, mut reader), own) = (stream(), ids.clone());
+    block_on(pipe::run(None, Some(&mut writer), move |pipe| archive::export(&root, &own, pipe))).unwrap();
+    let archive: Vec<u8> = std::iter::from_fn(|| reader.0.try_recv().ok()).flatten().collect();
+    for entry in tar::Archive::new(&archive[..]).entries().unwrap() {
+        assert_eq!(entry.unwrap().header().uid().unwrap(), 0);
+    }
+    archive::import(target.path(), &ids, &mut &archive[..]).unwrap();
+    assert_eq!(target.path().join("file").metadata().unwrap().uid(), status.uid());
 }

@@ -54,13 +54,16 @@ pub(super) struct Tree {
     open: Vec<Directory>,
     /// Whether an entry for a directory deletes its contents that do not follow.
     prunes: bool,
+    /// The user and group of directories that have no entry: those that the engine gave the volume.
+    owner: (u32, u32),
     unchecked_bytes: u64,
 }
 
 impl Tree {
     pub(super) fn new(root: &Path, prunes: bool) -> io::Result<Self> {
         let root = Directory::open(&[], Handle::root(root)?)?;
-        Ok(Self { root, open: Vec::new(), prunes, unchecked_bytes: CHECK_BYTES })
+        let owner = (root.attributes.uid, root.attributes.gid);
+        Ok(Self { root, open: Vec::new(), prunes, owner, unchecked_bytes: CHECK_BYTES })
     }
 
     /// Leaves an existing entry as it is.
@@ -196,6 +199,7 @@ impl Tree {
             let mut directory = Directory::open(name, handle)?;
             if is_new {
                 directory.attributes.mode = 0o755;
+                (directory.attributes.uid, directory.attributes.gid) = self.owner;
             }
             self.open.push(directory);
             self.check_held_xattrs()?;

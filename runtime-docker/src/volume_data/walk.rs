@@ -11,6 +11,8 @@ use rustix::fs::{Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 
 use super::entry::{DEPTH_MAX, Entry, Handle, Kind, NAMES_MAX, PATH_BYTES_MAX, at, invalid};
+use super::owners;
+use crate::id_map::IdMap;
 
 /// Maximum memory for the paths of files whose other hard links have not been found yet.
 const LINK_BYTES_MAX: usize = 128 << 20;
@@ -34,15 +36,20 @@ type Visit<'a> = dyn FnMut(&Found<'_>) -> io::Result<()> + 'a;
 
 struct Walk<'a> {
     visit: &'a mut Visit<'a>,
+    ids: &'a IdMap,
     /// The first path and the number of remaining names, by device and inode.
     links: BTreeMap<(u64, u64), (Vec<u8>, u64)>,
     link_bytes: usize,
 }
 
 /// Visits each directory before its entries, and those in the order of their names. Entries that
-/// disappear are skipped.
-pub(super) fn walk(root: &Path, mut visit: impl FnMut(&Found<'_>) -> io::Result<()>) -> io::Result<()> {
-    let mut walk = Walk { visit: &mut visit, links: BTreeMap::new(), link_bytes: 0 };
+/// disappear are skipped. Their owners are those that containers see.
+pub(super) fn walk(
+    root: &Path,
+    ids: &IdMap,
+    mut visit: impl FnMut(&Found<'_>) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut walk = Walk { visit: &mut visit, ids, links: BTreeMap::new(), link_bytes: 0 };
     walk.descend(&Handle::root(root)?, &[], 0, NAMES_MAX)
 }
 
@@ -71,7 +78,8 @@ impl Walk<'_> {
         }
         let status = handle.0.metadata()?;
         let (is_directory, kind) = (status.is_dir(), self.kind(handle, path, &status)?);
-        let entry = Entry { path: path.to_vec(), kind, attributes: handle.attributes(&status)? };
+        let attributes = owners::to_container(handle.attributes(&status)?, self.ids)?;
+        let entry = Entry { path: path.to_vec(), kind, attributes };
         (self.visit)(&Found { entry, status, handle })?;
         match is_directory.then(|| handle.names(most)) {
             Some(Err(error)) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
