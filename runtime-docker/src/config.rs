@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use bollard::models::{
     ContainerCreateBody, ContainerInspectResponse, DeviceMapping, DeviceRequest, HealthConfig, HostConfig,
-    HostConfigLogConfig, Mount, MountBindOptions, MountBindOptionsPropagationEnum, MountTmpfsOptions,
-    MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig, PortBinding, PortMap, ResourcesUlimits,
+    HostConfigIsolationEnum, HostConfigLogConfig, Mount, MountBindOptions, MountBindOptionsPropagationEnum,
+    MountTmpfsOptions, MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig, PortBinding, PortMap,
+    ResourcesUlimits,
 };
 use shoal_agent::task::ControllerError;
 use shoal_model::labels::{Device, Gpus, HostAccess, addresses_to_bind};
@@ -74,6 +75,7 @@ fn host(task: &Task, ports: PortMap, file: &GrantPathFn<'_>) -> Result<HostConfi
         // The init process is off unless requested, because images with their own init need PID 1,
         // and it slows down each start.
         init: spec.init,
+        isolation: Some(HostConfigIsolationEnum::DEFAULT),
         readonly_rootfs: Some(spec.read_only),
         group_add: list(&spec.groups),
         mounts: Some(mounts?),

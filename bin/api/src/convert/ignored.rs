@@ -131,6 +131,13 @@ impl Warnings {
                 let reason = "an entry has no name: expected IP_ADDRESS HOST_NAME";
                 self.add(&format!("part of {CONTAINER}"), "Hosts", reason);
             }
+            for (at, line) in hosts.iter_mut().enumerate() {
+                if let [address, name, _, ..] = line.split_whitespace().take(3).collect::<Vec<_>>()[..] {
+                    let reason = "only the first name applies: add an entry for each name";
+                    self.add(&format!("part of {CONTAINER}"), &format!("Hosts.{at}"), reason);
+                    *line = format!("{address} {name}");
+                }
+            }
         }
         if let Some(privileges) = &mut container.privileges {
             self.privileges(privileges);
