@@ -13,7 +13,7 @@ use shoal_agent::task::ControllerError;
 use shoal_model::labels::{Device, Gpus, HostAccess, addresses_to_bind};
 use shoal_model::{
     ContainerSpec, EngineNetwork, Grant, HOST_GATEWAY, MountKind, NodeId, PortConfig, PortMode, Privileges,
-    Protocol, Seccomp, Task,
+    Protocol, Reference, Seccomp, Task,
 };
 
 use crate::{labels, networks};
@@ -56,6 +56,17 @@ pub(crate) fn container(
         networking_config: networks::first(task).map(|(_, config)| config),
         ..ContainerCreateBody::default()
     })
+}
+
+/// Sets the image to `reference`, in Swarm's notation. If that is an ID or a digest instead of the
+/// task's image name, a label keeps the name for the API.
+pub(crate) fn set_image(body: &mut ContainerCreateBody, task: &Task, reference: &str) {
+    let [name, used] =
+        [task.spec.container.image.as_str(), reference].map(|it| Reference::parse(it).familiar());
+    if name != used {
+        body.labels.get_or_insert_default().insert(labels::IMAGE.to_owned(), name);
+    }
+    body.image = Some(used);
 }
 
 fn host(task: &Task, ports: PortMap, file: &GrantPathFn<'_>) -> Result<HostConfig, ControllerError> {

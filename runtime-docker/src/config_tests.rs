@@ -248,3 +248,21 @@ fn malformed_hosts_entry_is_rejected() {
     let hosts = ContainerSpec { hosts: strings(&["name 10.0.0.1"]), ..ContainerSpec::default() };
     assert!(matches!(of(hosts), Err(ControllerError::Task(_))));
 }
+
+#[test]
+fn image_has_its_familiar_name_or_else_a_label_with_it() {
+    let container = ContainerSpec { image: "docker.io/library/app".into(), ..ContainerSpec::default() };
+    let task = task(TaskSpec { container, ..TaskSpec::default() });
+    for (reference, image, label) in [
+        ("docker.io/library/app", "app:latest", None),
+        ("sha256:0123456789ab", "sha256:0123456789ab", Some("app:latest")),
+    ] {
+        let mut body = ContainerCreateBody::default();
+        set_image(&mut body, &task, reference);
+        let labels = body.labels.unwrap_or_default();
+        assert_eq!(
+            (body.image.as_deref(), labels.get(labels::IMAGE).map(String::as_str)),
+            (Some(image), label)
+        );
+    }
+}

@@ -228,7 +228,7 @@ impl DockerController {
         let mut body = config::container(task, self.node, &*self.own, &file)?;
         let docker = self.docker()?;
         let image = Box::pin(self.images.get(docker, task, progress)).await?;
-        body.image = Some(image.reference);
+        config::set_image(&mut body, task, &image.reference);
         let _promise = self.promised.assign(docker, task, &mut body).await?;
         let bridges = self.bridges.create_for_task(docker, &task.networks).await?;
         networks::rename(&mut body, task, &bridges.names);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use bollard::models::ContainerSummary;
 use shoal_model::labels::{
     BRIDGE_NETWORK, CLUSTER_CONTAINER_GENERATION, CLUSTER_CONTAINER_ID, CLUSTER_CONTAINER_NODE,
-    CONTAINER_ATTACHMENT, CONTAINER_LEASE, CONTAINER_NETWORKS, CONTAINER_RESOURCES,
+    CONTAINER_ATTACHMENT, CONTAINER_IMAGE, CONTAINER_LEASE, CONTAINER_NETWORKS, CONTAINER_RESOURCES,
 };
 use shoal_model::{ContainerId, NodeId, Task};
 
@@ -22,6 +22,9 @@ pub const NODE_ID: &str = "com.docker.swarm.node.id";
 /// Container label with the comma-separated IDs of its networks.
 pub(crate) const NETWORKS: &str = CONTAINER_NETWORKS.key;
 pub(crate) const NETWORK_ID: &str = BRIDGE_NETWORK.key;
+
+/// Container label with the name of its image, if the engine knows the image by another one.
+pub(crate) const IMAGE: &str = CONTAINER_IMAGE.key;
 
 /// Container label with its assigned generic resources, as comma-separated `kind=name` pairs.
 pub(crate) const RESOURCES: &str = CONTAINER_RESOURCES.key;
@@ -68,6 +71,7 @@ pub(crate) fn of(task: &Task, node: NodeId) -> BTreeMap<String, String> {
     labels.remove(NETWORKS);
     labels.remove(RESOURCES);
     labels.remove(LEASE);
+    labels.remove(IMAGE);
     labels.extend(task.spec.lease.map(|_| (LEASE.to_owned(), String::new())));
     if !task.networks.is_empty() {
         let ids: Vec<String> =

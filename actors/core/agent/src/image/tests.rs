@@ -78,6 +78,20 @@ fn image_reference_is_split_into_repository_and_tag_or_digest() {
 }
 
 #[test]
+fn familiar_name_has_a_tag_and_no_default_registry() {
+    for (name, familiar) in [
+        ("docker.io/library/db:1", "db:1"),
+        ("library/db", "db:latest"),
+        ("index.docker.io/a/b@sha256:ff", "a/b@sha256:ff"),
+        ("host:5000/library/b", "host:5000/library/b:latest"),
+        ("docker.io/a.b/c:1", "docker.io/a.b/c:1"),
+        ("sha256:0123456789ab", "sha256:0123456789ab"),
+    ] {
+        assert_eq!(Reference::parse(name).familiar(), familiar);
+    }
+}
+
+#[test]
 fn digest_in_image_name_is_equivalent_to_same_resolved_digest() {
     let pinned = container(&format!("nginx:latest@{}", Digest([1; 32])), None);
     for (name, image, expected) in [

@@ -316,6 +316,9 @@ registry! {
         /// blue-green update is live.
         TASK_TRAFFIC: String = "shoal.traffic",
             Task, text("none");
+        /// The image name of a task whose container was created from an image ID or a digest.
+        CONTAINER_IMAGE: String = "shoal.image-name",
+            Engine, text("an image name");
         /// The networks of a task's container.
         CONTAINER_NETWORKS: String = "shoal.networks",
             Engine, text("a list of network IDs");

@@ -45,6 +45,17 @@ impl<'a> Reference<'a> {
         }
     }
 
+    /// Returns the name that Swarm gives to a task's container: the [exact](Self::exact) one,
+    /// without `docker.io/` and `library/`.
+    #[must_use]
+    pub fn familiar(&self) -> String {
+        let exact = self.exact();
+        let short = &exact[self.repository.len() - self.short_repository().len()..];
+        // The rest of the name must not be mistaken for another registry, or for an ID.
+        let rest = Reference::parse(short);
+        if rest.registry().is_some() || rest.is_id() { exact } else { short.to_owned() }
+    }
+
     /// Returns the name pinned to `digest`, replacing any existing digest.
     #[must_use]
     pub fn pinned(&self, digest: Digest) -> String {
