@@ -170,6 +170,7 @@ fn local_builds(lab: &mut Lab, peer: Peer) -> Result<()> {
     build(&cluster, 1, "local-app", "one")?;
     cluster.docker(1, &[&GLOBAL[..], &["--name", "app", "local-app", "sleep", "1d"]].concat())?;
     await_version(&cluster, "app", 2, "one")?;
+    ensure_contains(&cluster.docker(2, &["ps", "--format", "{{.Image}}"])?, "local-app:latest")?;
     build(&cluster, 1, "local-app", "two")?;
     cluster.shoal(1, &["service", "update", "--detach", "--image", "local-app", "app"])?;
     await_version(&cluster, "app", 2, "two")?;

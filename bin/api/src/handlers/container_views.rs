@@ -1,5 +1,5 @@
 //! Lists and descriptions of an engine's containers on the node endpoint. They show the cluster's
-//! networks instead of the engine's, and mounts as the client has requested them.
+//! networks instead of the engine's, and mounts and images as the client has requested them.
 
 use std::sync::Arc;
 
@@ -8,6 +8,7 @@ use hyper::header::CONTENT_LENGTH;
 use hyper::{Request, Response, StatusCode};
 use serde_json::Value;
 use serde_json::value::RawValue;
+use shoal_model::labels::CONTAINER_IMAGE;
 
 use super::socket_mounts;
 use crate::context::Context;
@@ -35,6 +36,7 @@ impl View<'_> {
     async fn translate(&mut self, json: &[u8]) -> Option<String> {
         let mut container: Value = remote::parse(json, VALUES_MAX).ok()?;
         let mut is_changed = socket_mounts::restore(self.context, &mut container);
+        is_changed |= restore_image(&mut container);
         if may_have_instance(&container) {
             if self.networks.is_none() {
                 self.networks = Some(engine_networks(self.context).await);
@@ -46,6 +48,19 @@ impl View<'_> {
         }
         is_changed.then(|| container.to_string())
     }
+}
+
+/// Shows a task's image by its name, even if the node has received it without a tag. Returns whether
+/// the container has changed.
+fn restore_image(container: &mut Value) -> bool {
+    let labels = labels_of(container);
+    let is_task = labels.get(shoal_runtime_docker::TASK_NAME_LABEL).is_some();
+    let name = labels[CONTAINER_IMAGE.key].as_str().filter(|_| is_task).map(Value::from);
+    // In a description, `Image` is the ID.
+    let field = if container.get("Config").is_some() { "/Config/Image" } else { "/Image" };
+    let Some((field, name)) = container.pointer_mut(field).zip(name) else { return false };
+    *field = name;
+    true
 }
 
 /// Replaces the body of an engine's response.
@@ -108,4 +123,22 @@ pub(crate) async fn list(
         list.push_str(translated.as_deref().unwrap_or_else(|| entry.get()));
     }
     Ok(with_body(head, body::full(list + "]\n")))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn task_shows_the_name_of_a_received_image() {
+        let labels = json!({shoal_runtime_docker::TASK_NAME_LABEL: "web.1.a", CONTAINER_IMAGE.key: "app:1"});
+        let mut entry = json!({"Image": "sha256:ff", "Labels": labels});
+        let mut description = json!({"Image": "sha256:ff", "Config": entry});
+        assert!(restore_image(&mut entry) && restore_image(&mut description));
+        assert_eq!(entry["Image"], "app:1");
+        assert_eq!(description, json!({"Image": "sha256:ff", "Config": entry}));
+        assert!(!restore_image(&mut json!({"Image": "sha256:ff", "Labels": null})));
+    }
 }

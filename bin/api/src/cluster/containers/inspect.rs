@@ -75,6 +75,9 @@ fn correct(state: &State, found: &Found, container: &mut Value) -> Result<(), Ht
     let mut labels = json::strings(&config["Labels"], "Config.Labels")?;
     view::correct_labels(found, &mut labels);
     config["Labels"] = json!(labels);
+    if let Some(task) = &found.task {
+        config["Image"] = json!(view::task_image(task));
+    }
     if let Some(record) = &found.record {
         config["Image"] = json!(record.spec.image);
         settings::restore_shares(&mut container["HostConfig"], &record.spec.resources);

@@ -10,7 +10,8 @@ use shoal_model::labels::{
     CONTAINER_LEASE, CONTAINER_NETWORKS, CONTAINER_RESOURCES,
 };
 use shoal_model::{
-    ClusterContainer, ContainerHealth, ContainerState, NodeId, ResolvedImage, STABLE_ID_LABEL,
+    ClusterContainer, ContainerHealth, ContainerState, NodeId, Reference, ResolvedImage, STABLE_ID_LABEL,
+    Task,
 };
 use shoal_state::store::State;
 
@@ -53,6 +54,11 @@ pub(super) fn correct_labels(found: &Found, labels: &mut BTreeMap<String, String
         }
     }
     labels.extend(found.record.as_ref().map(|record| (STABLE_ID_LABEL.to_owned(), record.id.stable_id())));
+}
+
+/// Returns the image name that Swarm shows for a task's container.
+pub(super) fn task_image(task: &Task) -> String {
+    Reference::parse(&task.spec.container.image).familiar()
 }
 
 /// Returns the advertised address of a node.
@@ -211,7 +217,7 @@ impl Summary {
     pub(super) fn from_state(state: &State, found: &Found) -> Self {
         let mut summary = Self { id: found.id.clone(), status: "Host Down".to_owned(), ..Self::default() };
         if let Some(task) = &found.task {
-            summary.image.clone_from(&task.spec.container.image);
+            summary.image = task_image(task);
             (summary.state, summary.created) = ("running".to_owned(), seconds(task.meta.created_at.0));
         }
         let Some(record) = &found.record else { return summary };
@@ -260,6 +266,9 @@ impl Summary {
         self.names.retain(|name| name.strip_prefix('/').is_some_and(|name| name.contains('/')));
         self.names.insert(0, format!("/{}", found.name));
         correct_labels(found, &mut self.labels);
+        if let Some(task) = &found.task {
+            self.image = task_image(task);
+        }
         if let Some(record) = &found.record {
             self.image.clone_from(&record.spec.image);
             self.created = seconds(record.meta.created_at.0);
