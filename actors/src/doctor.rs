@@ -13,6 +13,7 @@ use shoal_agent::doctor::{
     Status,
 };
 use shoal_model::{BoxFuture, NodeId, Pool, Timestamp};
+use shoal_net::mesh::MeshStats;
 use shoal_net::{CallError, Endpoint, Peer, gossip};
 use shoal_raft::RaftHandle;
 use shoal_wire::{Kind, codec};
@@ -146,7 +147,7 @@ impl MemberDoctor {
         };
         let (raft, mesh) = (self.raft.get(), self.mesh.as_ref());
         let credentials = Arc::clone(&self.stored.credentials.lock());
-        let ports = mesh.map(|mesh| mesh.stats().ports).unwrap_or_default();
+        let MeshStats { ports, warning, .. } = mesh.map(|mesh| mesh.stats()).unwrap_or_default();
         let port_errors = port_errors(&ports);
         let ports = ports.into_iter().map(|port| Port {
             is_external: port.here.iter().any(|ip| !ip.is_loopback()),
@@ -157,7 +158,7 @@ impl MemberDoctor {
         let dns = mesh.map(|mesh| mesh.names()).into_iter().flat_map(|stats| stats.addresses);
         let dns =
             dns.filter(|it| !it.error.is_empty()).map(|it| format!("DNS on {}: {}", it.address, it.error));
-        let overlay = mesh.map(|mesh| mesh.overlay().error).filter(|error| !error.is_empty());
+        let overlay = mesh.map(|mesh| mesh.overlay().error).into_iter().chain([warning]);
         let usage = raft.as_ref().map(|raft| raft.state().usage()).filter(|usage| usage.is_nearly_full());
         MemberFacts {
             is_manager: raft.is_some(),
@@ -177,7 +178,7 @@ impl MemberDoctor {
             root_expiry: credentials.root_expiry(),
             ports: ports.collect(),
             port_errors,
-            network_errors: overlay.into_iter().chain(dns).collect(),
+            network_errors: overlay.filter(|error| !error.is_empty()).chain(dns).collect(),
             peers,
             backups: self.backup_facts().await,
         }

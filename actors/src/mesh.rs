@@ -1,45 +1,52 @@
 //! The interface to a node's data plane: the routing mesh for published ports, and overlay
 //! networks.
 
-mod sockets;
-
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_agent::dns::{ContainerResolver, NameTable};
 use shoal_agent::feed::View;
 use shoal_agent::image::ImageSource;
-use shoal_agent::mesh::{Exclusions, Route, RouteChange, RouteOwner, Routes};
+use shoal_agent::mesh::{Exclusions, Options, Route, RouteOwner, Routes};
 use shoal_agent::task::{
     Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
     StandaloneContainers,
 };
 use shoal_model::template::TaskFile;
 use shoal_model::{
-    AttachmentId, BoxFuture, ContainerSpec, ContainerStatus, NetworkId, NodeDescription, NodeId, ServiceId,
-    Task, TaskId, TaskNetwork, VolumeScope,
+    AttachmentId, BoxFuture, ContainerSpec, ContainerStatus, GATEWAY_BRIDGE, NetworkId, NodeDescription,
+    NodeId, ServiceId, Task, TaskId, TaskNetwork, VolumeScope,
 };
-use shoal_net::dns::{self, DnsServer, DnsStats};
-use shoal_net::mesh::{Addresses, Leader, MeshStats, Proxy};
-pub use shoal_net::overlay::SourcePorts;
-use shoal_net::overlay::{self, LocalNetworksCallback, Overlay, OverlayStats};
-use shoal_net::{Endpoint, FrameReceiver, FrameSender, Kind, Peer};
+use shoal_net::dns::DnsStats;
+use shoal_net::gossip::Membership;
+use shoal_net::mesh::{Addresses, Leader, Location, MeshStats};
+use shoal_net::overlay::{self, Overlay, OverlayStats};
+use shoal_net::proxy::{self, Daemon, Launcher, ProxyClient};
+use shoal_net::runtime::task_scope::Scope;
+use shoal_net::runtime::timer_slots;
+use shoal_net::{Endpoint, FrameReceiver, FrameSender, Kind, Namespace, Peer, handover};
 use shoal_wire::codec;
 use shoal_wire::v1::{WakeRequest, WakeResponse};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::inputs::{Files, Inputs};
 use crate::peer_addresses::PeerAddresses;
 
 /// Time for a route change to reach all reachable nodes.
 const ROUTE_PROPAGATION: Duration = Duration::from_millis(400);
-/// Time that a stopping node allows for open connections on published ports. The daemon's whole
-/// shutdown is limited to 20 s.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for announcing a restart to another node.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(200);
+/// Timeout for asking the engine for a container's process, which is only needed as a precaution.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval for checking that the engine's gateway bridge exists.
+const GATEWAY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for polling a draining task's connections.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for a wake request. The leader responds once the first task is committed, before the
 /// task starts. The timeout is short because a failed leader never responds, and a retry can soon
 /// reach its replacement.
@@ -57,41 +64,39 @@ pub trait Mesh: Send + Sync + 'static {
     fn lookup(&self, _network: NetworkId, _name: &str) -> Vec<IpAddr> {
         Vec::new()
     }
+    /// Returns the namespace in which this host reaches its overlay networks.
+    fn namespace(&self) -> watch::Receiver<Option<Namespace>> {
+        watch::channel(None).1
+    }
+
+    /// Waits until the engine can create overlay networks.
+    fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Sets up host networking for a task or standalone container that is about to start in these
     /// networks.
     fn attach<'a>(
         &'a self,
         _task: TaskId,
         _attachments: &'a [TaskNetwork],
-        _ports: SourcePorts,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(std::future::ready(Ok(())))
     }
-    /// Configures DNS for a task. If the task specifies its own DNS servers, queries for
-    /// non-cluster names are forwarded to those servers.
-    fn resolve(&self, _task: &Task) {}
-    /// Configures DNS for a standalone container, or removes its configuration. Calls for one
-    /// container must not overlap.
-    fn set_resolver(
-        &self,
-        _id: AttachmentId,
-        _resolver: Option<ContainerResolver>,
-    ) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(std::future::ready(Ok(())))
-    }
+
+    /// Sets the links and the state of a standalone container for DNS, or removes them.
+    fn set_resolver(&self, _id: AttachmentId, _resolver: Option<ContainerResolver>) {}
     /// Called after an attempt to start the task's container.
     fn started(&self, _task: &Task) {}
     /// Called after the task's container has been removed.
     fn detach(&self, _task: TaskId) {}
-    /// Stops routing traffic to a task and waits until its connections close or the drain times
-    /// out.
+    /// Stops routing traffic to a task and waits until it may get its stop signal.
     fn drain<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, ()>;
-    /// Serves a stream from another node: a proxied connection to a local task, or overlay packets.
+    /// Serves a stream of overlay packets that another node has opened from `addr`.
     fn serve(
         &self,
         from: NodeId,
-        kind: Kind,
-        body: Vec<u8>,
+        addr: SocketAddr,
         tx: FrameSender,
         rx: FrameReceiver,
     ) -> BoxFuture<'static, ()>;
@@ -107,7 +112,8 @@ pub trait Mesh: Send + Sync + 'static {
     fn names(&self) -> DnsStats {
         DnsStats::default()
     }
-    /// Stops accepting clients and waits a few seconds for open connections to finish.
+    /// Prepares for the daemon's exit. Unless it is restarting, closes the ports to new clients and
+    /// waits a few seconds for requests to and from other nodes.
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
@@ -116,7 +122,7 @@ pub trait Mesh: Send + Sync + 'static {
     fn leave(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
-    /// Closes all ports and connections.
+    /// Stops forwarding packets to other nodes. The proxy keeps its connections.
     fn stop(&self);
 }
 
@@ -129,45 +135,69 @@ pub struct MeshParts {
     /// The managers' addresses.
     pub addresses: PeerAddresses,
     pub controller: Arc<dyn Controller>,
+    pub membership: Arc<dyn Membership>,
+    /// The scope of the member.
+    pub scope: Scope,
 }
 
 /// Creates a node's mesh once it is in a cluster.
 pub type MeshFactory = Arc<dyn Fn(MeshParts) -> Result<Arc<dyn Mesh>, String> + Send + Sync>;
 
-/// Returns the factory for the production mesh. Published ports are served by `threads` threads and
-/// bound to the addresses in `at`, or to all addresses if `at` is empty.
+/// Returns the factory for the production mesh, whose proxy is started by `launcher`.
 #[must_use]
-pub fn real(threads: usize, at: Vec<IpAddr>, names: dns::Config) -> MeshFactory {
+pub fn real(settings: proxy::Settings, launcher: Launcher) -> MeshFactory {
     Arc::new(move |parts: MeshParts| {
-        let MeshParts { node_id, addr, endpoint, addresses: managers, controller } = parts;
-        let leader = Arc::new(Managers { endpoint: endpoint.clone(), addresses: managers });
-        let spawn_error = |error: std::io::Error| format!("failed to start routing mesh threads: {error}");
-        let one_host = addr.ip().is_loopback();
-        let names = Arc::new(DnsServer::start(names.clone()).map_err(spawn_error)?);
-        let served = Arc::clone(&names);
-        let local_networks: LocalNetworksCallback = Box::new(move |networks| {
-            let pools = networks.values().flat_map(|of| of.pools.iter().map(move |pool| (pool.gateway, of)));
-            served.set_addresses(pools.map(|(gateway, of)| (gateway, Arc::clone(of))).collect());
-        });
-        let overlay = overlay::Config { node: node_id, endpoint: endpoint.clone(), one_host, local_networks };
-        let addresses = Arc::new(Containers(Arc::clone(&controller)));
-        let config =
-            shoal_net::mesh::Config { node: node_id, endpoint, addresses, leader, threads, at: at.clone() };
-        Ok(Arc::new(RealMesh {
-            known: Mutex::default(),
-            names,
-            overlay: Overlay::start(overlay).map_err(spawn_error)?,
-            proxy: Proxy::start(config).map_err(spawn_error)?,
-            controller,
-        }) as Arc<dyn Mesh>)
+        let MeshParts { node_id: node, addr, endpoint, addresses, controller, membership, scope } = parts;
+        let failed = |error: std::io::Error| format!("failed to start the data path: {error}");
+        let members = Box::new(move || membership.view().iter().map(|it| (it.node_id, it.addr)).collect());
+        let overlay =
+            overlay::Config { node, endpoint: endpoint.clone(), one_host: addr.ip().is_loopback(), members };
+        let overlay = Arc::new(Overlay::start(overlay).map_err(failed)?);
+        if settings.has_engine {
+            scope.spawn(keep_gateway(Arc::clone(&controller), Arc::clone(&overlay)));
+        }
+        let configured = Arc::clone(&overlay);
+        let daemon = Daemon {
+            launcher: Arc::clone(&launcher),
+            addresses: Arc::new(Containers(Arc::clone(&controller))),
+            leader: Arc::new(Managers { endpoint: endpoint.clone(), addresses }),
+            set_namespace: Box::new(move |namespace| configured.set_namespace(namespace)),
+        };
+        let proxy = ProxyClient::start(proxy::Config { node, addr, settings: settings.clone() }, daemon);
+        let (proxy, known) = (proxy.map_err(failed)?, Mutex::default());
+        Ok(Arc::new(RealMesh { node, known, proxy, overlay, controller, endpoint }) as Arc<dyn Mesh>)
     })
+}
+
+/// Creates the engine's gateway bridge whenever it is missing. Published ports depend on it, and
+/// `docker network prune` removes it while no container uses it.
+async fn keep_gateway(controller: Arc<dyn Controller>, overlay: Arc<Overlay>) {
+    loop {
+        let pause = match overlay.ready().await {
+            Ok(()) if !shoal_net::has_interface(GATEWAY_BRIDGE) => match controller.create_gateway().await {
+                Ok(()) => GATEWAY_INTERVAL,
+                Err(error) => {
+                    tracing::debug!(%error, "failed to create the gateway bridge");
+                    GATEWAY_INTERVAL * 2
+                }
+            },
+            _ => GATEWAY_INTERVAL,
+        };
+        sleep_until(timer_slots::end_of(pause)).await;
+    }
 }
 
 struct Containers(Arc<dyn Controller>);
 
 impl Addresses for Containers {
-    fn of(&self, task: TaskId) -> BoxFuture<'_, Result<Vec<IpAddr>, String>> {
-        Box::pin(async move { self.0.addresses(task).await.map_err(|error| error.to_string()) })
+    fn of(&self, task: TaskId) -> BoxFuture<'_, Result<Location, String>> {
+        Box::pin(async move {
+            let addresses = self.0.addresses(task).await.map_err(|error| error.to_string())?;
+            let container = timeout(INSPECT_TIMEOUT, self.0.inspect(task)).await.ok().and_then(Result::ok);
+            let pid = container.and_then(|container| container.status.pid);
+            // The daemon may run in another PID namespace than the engine.
+            Ok(Location { addresses, pid: pid.filter(|pid| Path::new(&format!("/proc/{pid}")).exists()) })
+        })
     }
 }
 
@@ -195,135 +225,125 @@ impl Leader for Managers {
     }
 }
 
-/// The production mesh: proxy, overlay and DNS server.
+/// What the daemon itself needs to know about the routes.
+#[derive(Default)]
+struct Known {
+    routes: BTreeMap<RouteOwner, Arc<Route>>,
+    names: NameTable,
+    /// The traffic options of local tasks, which still apply after their service is removed.
+    options: BTreeMap<TaskId, Options>,
+}
+
+/// The production mesh: the proxy process and the overlay tunnel.
 struct RealMesh {
-    known: Mutex<(BTreeMap<RouteOwner, Arc<Route>>, NameTable)>,
-    names: Arc<DnsServer>,
-    proxy: Proxy,
-    overlay: Overlay,
+    node: NodeId,
+    known: Mutex<Known>,
+    proxy: ProxyClient,
+    overlay: Arc<Overlay>,
     controller: Arc<dyn Controller>,
+    endpoint: Endpoint,
 }
 
 impl RealMesh {
-    fn drain_delay(&self, task: &Task) -> Duration {
+    /// Returns a stopping task's options, and how long it must keep serving its overlay addresses.
+    fn drain_options(&self, task: &Task) -> (Options, Duration) {
         let known = self.known.lock();
-        let route = known.0.get(&RouteOwner::Service(task.service_id));
-        route.map_or(Duration::ZERO, |route| route.drain_delay(task))
-    }
-
-    /// Waits until the route change has propagated, the drain delay has passed, and other tasks
-    /// have closed their direct connections to this task, up to the drain timeout.
-    async fn drain_direct(&self, task: &Task) {
-        // Compare elapsed time instead of computing a deadline: the drain timeout comes from
-        // another node, and adding a very large timeout could overflow an `Instant`.
-        let (started, most) = (tokio::time::Instant::now(), self.proxy.options(task.id).drain_direct());
-        tokio::time::sleep(ROUTE_PROPAGATION).await;
+        let route = known.routes.get(&RouteOwner::Service(task.service_id));
+        let last =
+            || Options { is_replacing: false, ..known.options.get(&task.id).copied().unwrap_or_default() };
         // The delay ends early if the service is removed or loses its other tasks.
-        while started.elapsed() < self.drain_delay(task) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        let Ok(found) = self.controller.inspect(task.id).await else { return };
-        let Some(pid) = found.status.pid else { return };
-        loop {
-            // A process that has exited has no connections.
-            let open = tokio::task::spawn_blocking(move || sockets::inbound(pid)).await.unwrap_or_default();
-            if open == 0 {
-                return;
-            }
-            if started.elapsed() >= most {
-                tracing::info!(task = %task.id, open, "timed out draining connections from other tasks");
-                return;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        let delay = route.map_or(Duration::ZERO, |route| route.drain_delay(task)).max(ROUTE_PROPAGATION);
+        (
+            route.map_or_else(last, |route| route.options),
+            if task.networks.is_empty() { Duration::ZERO } else { delay },
+        )
     }
-}
 
-fn addresses(memberships: &[TaskNetwork]) -> Vec<IpAddr> {
-    memberships.iter().flat_map(|membership| membership.addresses.iter().copied()).collect()
+    /// Returns the number of connections that other containers have to a task.
+    async fn direct_connections(task: &Task, pid: u32) -> u32 {
+        let addresses: Vec<IpAddr> = task.networks.iter().flat_map(|it| &it.addresses).copied().collect();
+        // A process that has exited has no connections.
+        let open = tokio::task::spawn_blocking(move || shoal_net::inbound_connections(pid, &addresses));
+        open.await.map_or(0, |open| open.try_into().unwrap_or(u32::MAX))
+    }
 }
 
 impl Mesh for RealMesh {
     fn set_routes(&self, routes: Routes) {
-        let mut known = self.known.lock();
-        let changes = routes.apply_to(&mut known.0);
-        changes.iter().for_each(|change| known.1.apply(change));
-        // Hostname routes are only for DNS. Their tasks are also covered by their service's route.
-        let (names, changes): (Vec<_>, Vec<_>) =
-            changes.into_iter().partition(RouteChange::is_hostname_route);
-        names.iter().for_each(|change| known.1.apply(change));
-        // Update DNS first, so that a lookup never returns a task that the proxy and overlay have
-        // already dropped.
-        self.names.set_table(Arc::new(known.1.clone()));
+        let known = &mut *self.known.lock();
+        let mut changes = routes.apply_to(&mut known.routes);
+        changes.iter().for_each(|change| known.names.apply(change));
         self.proxy.follow(&changes);
+        // Hostname routes are only for DNS. Their tasks are also covered by their service's route.
+        changes.retain(|change| !change.is_hostname_route());
+        let services =
+            changes.iter().filter(|change| change.after.as_ref().is_some_and(|it| !it.is_container()));
+        known.options.extend(services.flat_map(|change| change.options_on(self.node)));
         self.overlay.follow(&changes);
     }
 
     fn set_catalog(&self, view: &View) {
-        self.overlay.set_consul_networks(view.networks().map(|(id, _)| id).collect());
-        self.names.update_consul(|zone| zone.view = view.clone());
+        self.proxy.set_catalog(view);
     }
 
     fn set_exclusions(&self, exclusions: &Exclusions) {
-        self.names.update_consul(|zone| zone.exclusions = exclusions.clone());
+        self.proxy.set_exclusions(exclusions);
     }
 
     fn lookup(&self, network: NetworkId, name: &str) -> Vec<IpAddr> {
-        self.known.lock().1.lookup(network, name)
+        self.known.lock().names.lookup(network, name)
+    }
+
+    fn namespace(&self) -> watch::Receiver<Option<Namespace>> {
+        self.overlay.namespace()
+    }
+
+    fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(self.overlay.ready())
     }
 
     fn attach<'a>(
         &'a self,
         task: TaskId,
         memberships: &'a [TaskNetwork],
-        ports: SourcePorts,
     ) -> BoxFuture<'a, Result<(), String>> {
-        self.names.assign_addresses(task, &addresses(memberships));
-        Box::pin(self.overlay.attach(task, memberships, ports))
+        Box::pin(self.overlay.attach(task, memberships))
     }
 
-    fn resolve(&self, task: &Task) {
-        let servers = task.spec.container.dns_nameservers.iter().filter_map(|server| server.parse().ok());
-        self.names.set_custom_servers(task.id, addresses(&task.networks), servers.collect());
+    fn set_resolver(&self, id: AttachmentId, resolver: Option<ContainerResolver>) {
+        self.known.lock().names.set_resolver(id, resolver.clone());
+        self.proxy.set_resolver(id, resolver);
+        // The container may have started.
+        self.overlay.bridges_changed();
     }
 
-    fn set_resolver(
-        &self,
-        id: AttachmentId,
-        resolver: Option<ContainerResolver>,
-    ) -> BoxFuture<'_, Result<(), String>> {
-        let namespace = resolver.as_ref().and_then(|resolver| resolver.namespace.clone());
-        let mut known = self.known.lock();
-        known.1.set_resolver(id, resolver);
-        self.names.set_table(Arc::new(known.1.clone()));
-        let names = Arc::clone(&self.names);
-        Box::pin(async move {
-            let serve = move || names.serve_container(id, namespace.as_deref());
-            match tokio::task::spawn_blocking(serve).await.map_err(|error| error.to_string())? {
-                // A missing namespace means that the container has exited since it was inspected.
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    Err(format!("{error} (requires Linux 5.12 or later and CAP_SYS_ADMIN)"))
-                }
-                _ => Ok(()),
-            }
-        })
-    }
-
-    fn started(&self, task: &Task) {
-        self.overlay.started(task);
+    fn started(&self, _task: &Task) {
+        self.overlay.bridges_changed();
     }
 
     fn detach(&self, task: TaskId) {
         self.overlay.detach(task);
-        self.proxy.forget(task);
+        self.known.lock().options.remove(&task);
     }
 
     fn drain<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            if task.networks.is_empty() {
-                self.proxy.drain(task).await;
-            } else {
-                tokio::join!(self.proxy.drain(task), self.drain_direct(task));
+            let started = Instant::now();
+            let container =
+                if task.networks.is_empty() { None } else { self.controller.inspect(task.id).await.ok() };
+            let pid = container.and_then(|container| container.status.pid);
+            loop {
+                let (mut open, (options, delay)) =
+                    (self.proxy.drain(task.id).await, self.drain_options(task));
+                if started.elapsed() >= delay {
+                    if let Some(pid) = pid {
+                        open.all = open.all.saturating_add(Self::direct_connections(task, pid).await);
+                    }
+                    if open.are_drained(&options, started.elapsed()) {
+                        return tracing::debug!(task = %task.id, open = open.all, "drained task");
+                    }
+                }
+                sleep(POLL_INTERVAL).await;
             }
         })
     }
@@ -331,15 +351,11 @@ impl Mesh for RealMesh {
     fn serve(
         &self,
         from: NodeId,
-        kind: Kind,
-        body: Vec<u8>,
+        addr: SocketAddr,
         tx: FrameSender,
         rx: FrameReceiver,
     ) -> BoxFuture<'static, ()> {
-        match kind {
-            Kind::Packets => self.overlay.serve(from, tx, rx),
-            _ => self.proxy.serve(from, body, tx, rx),
-        }
+        self.overlay.serve(from, addr, tx, rx)
     }
 
     fn peer_restarting(&self, node: NodeId) {
@@ -355,27 +371,30 @@ impl Mesh for RealMesh {
     }
 
     fn names(&self) -> DnsStats {
-        self.names.stats()
+        self.proxy.names()
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {
-            self.proxy.close(CLOSE_TIMEOUT).await;
-            // Close DNS last, because the tasks may need it to finish their requests.
-            self.names.close().await;
+        Box::pin(async move {
+            let announce = |peer: Peer| async move {
+                if let Err(error) =
+                    self.endpoint.call(&peer, Kind::Restarting, Vec::new(), ANNOUNCE_TIMEOUT).await
+                {
+                    tracing::debug!(%error, node = ?peer.node_id, "failed to announce restart");
+                }
+            };
+            futures_util::future::join_all(self.endpoint.dependent_peers().into_iter().map(announce)).await;
+            if !handover::has_begun() {
+                self.proxy.stop().await;
+            }
         })
     }
 
     fn leave(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {
-            self.proxy.leave().await;
-            self.overlay.leave().await;
-        })
+        Box::pin(self.proxy.leave())
     }
 
     fn stop(&self) {
-        self.names.stop();
-        self.proxy.stop();
         self.overlay.stop();
     }
 }
@@ -386,6 +405,10 @@ pub(crate) struct ClusterController {
     pub(crate) runtime: Arc<dyn Controller>,
     pub(crate) mesh: Arc<dyn Mesh>,
     pub(crate) inputs: Inputs,
+}
+
+fn unready(why: String) -> ControllerError {
+    ControllerError::Unavailable(format!("the task's networks are not ready: {why}"))
 }
 
 impl Controller for ClusterController {
@@ -419,6 +442,9 @@ impl Controller for ClusterController {
         progress: Progress,
     ) -> BoxFuture<'a, Result<ContainerStatus, ControllerError>> {
         Box::pin(async move {
+            if task.networks.iter().any(TaskNetwork::is_overlay) {
+                self.mesh.ready().await.map_err(unready)?;
+            }
             let task = self.inputs.with_registry_auth(task).await?;
             let (task, Files { files, permit }) = self.inputs.of(&task, false).await?;
             if !files.is_empty() {
@@ -431,18 +457,9 @@ impl Controller for ClusterController {
 
     fn start<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ContainerStatus, ControllerError>> {
         Box::pin(async move {
-            let unready =
-                |why| ControllerError::Unavailable(format!("the task's networks are not ready: {why}"));
-            let attach = || self.mesh.attach(task.id, &task.networks, SourcePorts::of(task));
-            if attach().await.is_err() {
-                // The bridge may have been removed since the container was created, either by a
-                // user or by another node that shares this engine and found the bridge empty.
-                // Recreate the bridge.
-                self.runtime.restore_networks(task).await?;
-                attach().await.map_err(unready)?;
-            }
+            self.mesh.attach(task.id, &task.networks).await.map_err(unready)?;
             let task = self.inputs.of(task, true).await?.0;
-            self.mesh.resolve(&task);
+
             let started = self.runtime.start(&task).await;
             self.mesh.started(&task);
             started
@@ -514,10 +531,6 @@ impl Controller for ClusterController {
         removed: &'a BTreeSet<NetworkId>,
     ) -> BoxFuture<'a, Result<BTreeSet<NetworkId>, ControllerError>> {
         self.runtime.prune_networks(removed)
-    }
-
-    fn restore_networks<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<(), ControllerError>> {
-        self.runtime.restore_networks(task)
     }
 
     fn leave_networks(&self) -> BoxFuture<'_, Result<(), ControllerError>> {

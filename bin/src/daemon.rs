@@ -64,8 +64,8 @@ pub const WRITE_LOGS: &str = "write-logs";
 /// argument.
 pub const HOLD_SOCKETS: &str = "hold-sockets";
 
-/// Runs the daemon until SIGTERM or SIGINT, or until the node fails. After SIGTERM, its sockets stay
-/// open for a few seconds, so that the next daemon can take them over.
+/// Runs the daemon until SIGTERM or SIGINT, or until the node fails. After SIGTERM, its API sockets
+/// stay open for a few seconds, so that the next daemon can take them over.
 ///
 /// # Errors
 /// Returns an error if the data directory, a port or a socket is unavailable, or the stored state
@@ -196,6 +196,13 @@ async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
         consul: config.consul_dns.clone(),
         ..Default::default()
     };
+    let proxy = shoal_net::proxy::Settings {
+        data_dir: std::path::absolute(&config.data_dir)?,
+        has_engine: config.engine != Engine::Process,
+        threads: cpu_count,
+        at: config.publish.clone(),
+        names,
+    };
     let actors = ActorsConfig {
         data_dir: config.data_dir.clone(),
         listen: config.listen,
@@ -216,7 +223,7 @@ async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
         },
         limits: Limits::for_cpus(cpu_count),
         membership: None,
-        mesh: Some(mesh::real(cpu_count, config.publish.clone(), names)),
+        mesh: Some(mesh::real(proxy, crate::proxy::launcher(config))),
         engine: Some(engine_connector(config)),
         api_sockets: api_sockets(config)?,
         probe: Some(crate::probes::probe_check()),

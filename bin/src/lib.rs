@@ -11,4 +11,5 @@ pub mod logs;
 pub mod priority;
 mod probes;
 mod process_logs;
+pub mod proxy;
 pub mod task_cache;

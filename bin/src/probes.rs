@@ -20,9 +20,9 @@ use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signat
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 use shoal_actors::discovery::ProbeCheck;
-use shoal_net::EventThread;
+use shoal_net::{EventThread, Namespace};
 use shoal_state::catalog::{Check, CheckKind, CheckStatus, Health, HttpCheck};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tokio::task::JoinSet;
 
 use crate::http_client::{handshake, origin_form, tls_config};
@@ -34,12 +34,15 @@ const HEAD_BYTES_MAX: usize = 32 << 10;
 /// actors. The thread starts with the first probe.
 pub(crate) fn probe_check() -> ProbeCheck {
     static THREAD: LazyLock<io::Result<EventThread>> = LazyLock::new(|| EventThread::start("checks"));
-    Arc::new(|check, addresses| {
+    Arc::new(|check, addresses, overlay| {
         Box::pin(async move {
             // Dropping the set cancels the probe.
             let mut task = JoinSet::new();
             if let Ok(thread) = &*THREAD {
-                task.spawn_on(async move { probe(&check, &addresses).await }, thread.runtime());
+                task.spawn_on(
+                    async move { probe(&check, &addresses, overlay.as_ref()).await },
+                    thread.runtime(),
+                );
             }
             let status = task.join_next().await.and_then(Result::ok);
             status.unwrap_or_else(|| critical("failed to run the probe".into()))
@@ -51,8 +54,8 @@ fn critical(output: String) -> CheckStatus {
     CheckStatus { health: Health::Critical, output }
 }
 
-async fn probe(check: &Check, addresses: &[IpAddr]) -> CheckStatus {
-    let target = Target { check, addresses };
+async fn probe(check: &Check, addresses: &[IpAddr], overlay: Option<&Namespace>) -> CheckStatus {
+    let target = Target { check, addresses, overlay };
     let result = match &check.spec.kind {
         CheckKind::Http { request, timeout, .. } => {
             tokio::time::timeout(*timeout, target.http(request)).await
@@ -67,6 +70,8 @@ struct Target<'a> {
     check: &'a Check,
     /// The addresses of the target's name in an overlay network, if it has any.
     addresses: &'a [IpAddr],
+    /// The namespace of the check's overlay network.
+    overlay: Option<&'a Namespace>,
 }
 
 impl Target<'_> {
@@ -88,8 +93,26 @@ impl Target<'_> {
                 "failed to connect to {host}: it is not the client's own address, and no address grant covers it"
             ));
         }
-        let stream = TcpStream::connect(&addresses[..]).await;
+        let mut stream = Err(io::ErrorKind::AddrNotAvailable.into());
+        for address in addresses {
+            if stream.is_err() {
+                stream = self.open(address).await;
+            }
+        }
         stream.map_err(|error| format!("failed to connect to {host}:{port}: {error}"))
+    }
+
+    /// Connects inside the overlay namespace if it has a route to `address`, and otherwise on the host.
+    async fn open(&self, address: SocketAddr) -> io::Result<TcpStream> {
+        if let Some(overlay) = self.overlay.filter(|_| !address.ip().is_loopback()) {
+            let socket =
+                overlay.enter(if address.is_ipv4() { TcpSocket::new_v4 } else { TcpSocket::new_v6 })?;
+            match socket.connect(address).await {
+                Err(error) if error.kind() == io::ErrorKind::NetworkUnreachable => {}
+                connected => return connected,
+            }
+        }
+        TcpStream::connect(address).await
     }
 
     async fn tcp(&self, address: &str) -> Result<CheckStatus, String> {

@@ -4,9 +4,10 @@
 //!   are opaque to it, and [`transport::access`] defines which roles may send which kind.
 //! - [`pki`] implements the cluster CA, node certificates and join tokens.
 //! - `gossip` tracks cluster members and their addresses.
-//! - `mesh` routes published ports to tasks, `overlay` carries cluster network packets between
-//!   hosts, and `dns` resolves service names.
-//! - [`handover`] keeps their sockets open while the daemon restarts.
+//! - `mesh` routes published ports to tasks, `driver` connects containers to overlay networks,
+//!   `overlay` carries their packets between hosts, and `dns` resolves service names.
+//! - [`proxy`] runs `mesh`, `driver` and `dns` in a process that outlives the daemon.
+//! - [`handover`] passes open sockets from a process to its successor.
 //!
 //! # Layers
 //!
@@ -16,6 +17,7 @@
 //! 2. `pki` works on certificates and keys, without connections.
 //! 3. `transport` connects nodes.
 //! 4. `gossip`, `mesh`, `overlay` and `dns` are the services of a node.
+//! 5. `driver` and `proxy` combine them.
 //!
 //! # Example
 //!
@@ -43,6 +45,7 @@
 //! ```
 
 pub mod dns;
+mod driver;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 pub mod gossip;
@@ -52,12 +55,15 @@ pub mod limits;
 pub mod mesh;
 pub mod overlay;
 pub mod pki;
+pub mod proxy;
 pub mod runtime;
 pub mod transport;
 
-pub use host::addresses::{address_of_interface, own_addresses};
+pub use host::addresses::{address_of_interface, has_interface, own_addresses};
 pub use host::bind::{bind_tcp, bind_with_retry};
 pub use host::inspect;
+pub use host::namespace::{Namespace, inside};
+pub use host::sockets::inbound_connections;
 pub use pki::identity::Identity;
 pub use runtime::threads::{EventThread, Threads};
 pub use shoal_wire::Kind;

@@ -1,4 +1,4 @@
-//! Manages the engine's bridge networks, one for each overlay network that has a local container.
+//! Manages the engine's networks (*bridges*), one for each cluster network that has a local container.
 //!
 //! The needed bridges are computed from the engine's container list each time. Reference counts
 //! would drift, because operations get cancelled, nodes restart and users remove containers by
@@ -25,8 +25,10 @@ use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 use crate::labels;
 use crate::networks::{Names, request};
 
-/// Part of the engine's error when another network or a host interface already uses the subnet.
-const OVERLAPS: &str = "overlaps with other one";
+/// Returns whether the engine has rejected a network because another one has its subnet or gateway.
+fn is_overlap(failure: &Failure) -> bool {
+    ["overlaps with other one", "Address already in use"].iter().any(|text| failure.message().contains(text))
+}
 
 /// Retry delays after a subnet overlap. The conflicting network may be removed meanwhile, or may be
 /// this same network, created by another node on the engine.
@@ -207,7 +209,7 @@ impl Bridges {
         let create = || within(CHANGE_TIMEOUT, docker.create_network(request.clone()));
         let mut created = create().await;
         for pause in OVERLAP_RETRY_DELAYS {
-            if !created.as_ref().is_err_and(|failure| failure.message().contains(OVERLAPS)) {
+            if !created.as_ref().is_err_and(is_overlap) {
                 break;
             }
             // The subnet may still belong to a removed network's bridge, or another node that
@@ -221,11 +223,13 @@ impl Bridges {
         }
         let Err(failure) = created else { return Ok(name) };
         let message = format!("network {}: {}", network.name, failure.message());
-        if failure.message().contains(OVERLAPS) && network.kind.is_overlay() {
+        if is_overlap(&failure) && network.kind.is_overlay() {
             let owner = owner_of(docker, network).await;
             return Err(ControllerError::Unavailable(format!("{message} ({owner})")));
         }
         match failure.status() {
+            // For an overlay, 404 means that the engine has not found the network driver.
+            Some(404) if network.kind.is_overlay() => Err(ControllerError::Unavailable(message)),
             // Local drivers report a wrong setting, such as a missing parent, as a server error.
             Some(status) if status != 409 && (status < 500 || !network.kind.is_overlay()) => {
                 Err(ControllerError::Task(message))
@@ -382,7 +386,7 @@ async fn owner_of(docker: &Docker, network: &NetworkInfo) -> String {
     };
     match all.iter().find(|other| overlaps(other)).and_then(|other| other.name.as_deref()) {
         Some(name) => format!("the subnet is used by network {name:?} on this host's engine: remove it"),
-        None => "the subnet is used by an interface or route on this host: see `ip route`".to_owned(),
+        None => "the engine has not released the subnet: restart it".to_owned(),
     }
 }
 

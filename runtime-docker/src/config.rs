@@ -12,8 +12,8 @@ use bollard::models::{
 use shoal_agent::task::ControllerError;
 use shoal_model::labels::{Device, Gpus, HostAccess, addresses_to_bind};
 use shoal_model::{
-    ContainerSpec, EngineNetwork, Grant, HOST_GATEWAY, MountKind, NodeId, PortConfig, PortMode, Privileges,
-    Protocol, Reference, Seccomp, Task,
+    EngineNetwork, Grant, HOST_GATEWAY, MountKind, NodeId, PortConfig, PortMode, Privileges, Protocol,
+    Reference, Seccomp, Task,
 };
 
 use crate::{labels, networks};
@@ -91,10 +91,10 @@ fn host(task: &Task, ports: PortMap, file: &GrantPathFn<'_>) -> Result<HostConfi
         group_add: list(&spec.groups),
         mounts: Some(mounts?),
         extra_hosts: list(&extra_hosts(&spec.hosts)?),
-        dns: list(&dns_servers(task, spec)),
+        dns: list(&spec.dns_nameservers),
         network_mode: engine_network.or_else(|| networks::first(task).map(|(name, _)| name)),
         dns_search: list(&spec.dns_search),
-        dns_options: list(&dns_options(task, spec)),
+        dns_options: list(&spec.dns_options),
         sysctls: (!spec.sysctls.is_empty()).then(|| spec.sysctls.clone().into_iter().collect()),
         cap_add: list(&spec.cap_add),
         cap_drop: list(&spec.cap_drop),
@@ -173,18 +173,6 @@ fn granted(grant: &Grant, source: std::io::Result<std::path::PathBuf>) -> Result
         read_only: Some(true),
         ..Mount::default()
     })
-}
-
-fn dns_options(task: &Task, spec: &ContainerSpec) -> Vec<String> {
-    let has_overlay = task.networks.iter().any(shoal_model::TaskNetwork::is_overlay);
-    if has_overlay { networks::dns_options(&spec.dns_options) } else { spec.dns_options.clone() }
-}
-
-/// Returns the container's DNS servers. On overlay networks, the node's DNS server comes first,
-/// because it resolves overlay names and forwards other queries.
-fn dns_servers(task: &Task, spec: &ContainerSpec) -> Vec<String> {
-    let own = networks::dns_servers(&task.networks).into_iter().map(|ip| ip.to_string());
-    own.chain(spec.dns_nameservers.iter().cloned()).collect()
 }
 
 fn mount(mount: &shoal_model::Mount) -> Result<Mount, ControllerError> {

@@ -52,8 +52,6 @@ const OOM_REPORT_DELAY: Duration = Duration::from_millis(250);
 const HEALTH_POLL: Duration = Duration::from_millis(250);
 /// Interval for checking whether a running container has become unhealthy.
 const UNHEALTHY_POLL: Duration = Duration::from_secs(1);
-/// Time to wait for the engine before the cached addresses of a container are used.
-const ADDRESSES_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Cached details of a container, which save a lookup on each operation.
 #[derive(Debug, Clone)]
@@ -61,9 +59,6 @@ struct Known {
     id: String,
     /// Whether the container has a health check. `None` until it has been inspected while running.
     checked: Option<bool>,
-    /// The container's addresses at the last inspection. They let traffic reach it during an engine
-    /// outage.
-    addresses: Vec<IpAddr>,
 }
 
 /// Manages one node's containers on a Docker engine.
@@ -161,10 +156,8 @@ impl DockerController {
     }
 
     fn remember(&self, task: TaskId, id: &str) {
-        self.known()
-            .entry(task)
-            .or_insert_with(|| Known { id: id.to_string(), checked: None, addresses: Vec::new() })
-            .id = id.to_string();
+        self.known().entry(task).or_insert_with(|| Known { id: id.to_string(), checked: None }).id =
+            id.to_string();
     }
 
     /// Drops the cache entry if `result` shows that the container no longer exists.
@@ -214,9 +207,7 @@ impl DockerController {
         if let Some(pid) = status.pid {
             self.processes.observe(&id, pid);
         }
-        if let Some(known) = self.known().get_mut(&task) {
-            known.addresses = state::addresses(&container);
-        }
+
         if let (RunState::Running { healthy }, Some(known)) = (run, self.known().get_mut(&task)) {
             known.checked = Some(healthy.is_some());
         }
@@ -263,11 +254,7 @@ impl DockerController {
                 Ok(ContainerStatus { container_id: made.id, ..ContainerStatus::default() })
             }
             Err(failure) if failure.status() == Some(409) => self.existing(task, failure, names).await,
-            Err(failure)
-                if failure.status() == Some(404)
-                    && !task.networks.is_empty()
-                    && failure.message().contains("network") =>
-            {
+            Err(failure) if is_missing_network(task, &failure) => {
                 // The network was removed concurrently, by a user or another node on this engine.
                 // The retry recreates it.
                 Err(ControllerError::Unavailable(failure.message()))
@@ -337,8 +324,14 @@ impl DockerController {
         crate::other_writers::check_volumes(self.docker()?, of, self.node, self.started_at).await?;
         // Inspect the container, because the health check may be inherited from the image.
         config::check_health_command(&self.inspect_state(task).await?)?;
-        let call = self.docker()?.start_container(&id, None::<StartContainerOptions>);
-        let result = within(CHANGE_TIMEOUT, call).await;
+        let docker = self.docker()?;
+        let start = || within(CHANGE_TIMEOUT, docker.start_container(&id, None::<StartContainerOptions>));
+        let mut result = start().await;
+        if result.as_ref().is_err_and(|failure| is_missing_network(of, failure)) {
+            // A user, or another node on this engine, has removed the network because it was empty.
+            let _networks = self.bridges.create_for_task(docker, &of.networks).await?;
+            result = start().await;
+        }
         let result = result.map_err(|failure| self.start_failure(task, failure));
         self.forget_absent(task, result)?;
         let container = self.inspect_state(task).await?;
@@ -487,6 +480,10 @@ impl DockerController {
     }
 }
 
+fn is_missing_network(task: &Task, failure: &Failure) -> bool {
+    failure.status() == Some(404) && !task.networks.is_empty() && failure.message().contains("network")
+}
+
 impl Controller for DockerController {
     fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ControllerError>> {
         Box::pin(async {
@@ -542,13 +539,12 @@ impl Controller for DockerController {
 
     fn addresses(&self, task: TaskId) -> BoxFuture<'_, Result<Vec<IpAddr>, ControllerError>> {
         Box::pin(async move {
-            let cached = self.known().get(&task).map(|known| known.addresses.clone()).unwrap_or_default();
-            if cached.is_empty() {
-                return Ok(state::addresses(&self.inspect_state(task).await?));
-            }
-            match tokio::time::timeout(ADDRESSES_TIMEOUT, self.inspect_state(task)).await {
-                Err(_) | Ok(Err(ControllerError::Unavailable(_))) => Ok(cached),
-                Ok(container) => Ok(state::addresses(&container?)),
+            let container = self.inspect_state(task).await?;
+            match container.id.as_deref().filter(|_| networks::has_overlay(&container)) {
+                Some(id) => {
+                    networks::gateway_addresses(self.docker()?, id).await.map_err(Failure::unavailable)
+                }
+                None => Ok(state::addresses(&container)),
             }
         })
     }
@@ -630,12 +626,8 @@ impl Controller for DockerController {
         })
     }
 
-    fn restore_networks<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<(), ControllerError>> {
-        Box::pin(async move {
-            // Fail if the container was removed, because nothing would release its networks again.
-            self.inspect_state(task.id).await?;
-            self.bridges.create_for_task(self.docker()?, &task.networks).await.map(drop)
-        })
+    fn create_gateway(&self) -> BoxFuture<'_, Result<(), ControllerError>> {
+        Box::pin(async { networks::create_gateway(self.docker()?).await.map_err(Failure::unavailable) })
     }
 
     fn prune_networks<'a>(

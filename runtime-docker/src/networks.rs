@@ -1,8 +1,8 @@
-//! The engine's part of overlay networks: one bridge for each network with a local container.
+//! The engine's part of cluster networks: a local network for each one with a local container.
 //!
-//! The engine creates the bridge and applies the addresses allocated by the cluster. Traffic
-//! between hosts is handled by the overlay module of `shoal-net`. A network with a local driver,
-//! such as `macvlan`, is left entirely to the engine.
+//! An overlay network uses Shoal's network driver, and the engine applies the addresses that the
+//! cluster has allocated. A network with a local driver, such as `macvlan`, is left entirely to the
+//! engine.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -10,12 +10,13 @@ use std::net::IpAddr;
 use bollard::Docker;
 use bollard::models::{
     ContainerCreateBody, ContainerInspectResponse, EndpointIpamConfig, EndpointSettings, Ipam, IpamConfig,
-    NetworkConnectRequest, NetworkCreateRequest, NetworkingConfig, SystemInfo,
+    NetworkConnectRequest, NetworkCreateRequest, NetworkingConfig,
 };
 use bollard::query_parameters::InspectNetworkOptions;
 use shoal_agent::task::ControllerError;
 use shoal_model::{
-    LocalNetwork, NetworkId, NetworkInfo, NetworkKind, Pool, TUNNEL_DEVICE, Task, TaskNetwork,
+    EndpointOption, GATEWAY_BRIDGE, LocalNetwork, NETWORK_DRIVER, NetworkId, NetworkInfo, Pool, Task,
+    TaskNetwork,
 };
 
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
@@ -48,10 +49,7 @@ pub(crate) async fn request(
 ) -> Result<NetworkCreateRequest, ControllerError> {
     match network.kind.local() {
         Some(local) => local_request(docker, network, local, name).await,
-        None => {
-            let engine = within(INSPECT_TIMEOUT, docker.info()).await.map_err(Failure::unavailable)?;
-            bridge_request(network, name, &engine)
-        }
+        None => Ok(overlay_request(network, name)),
     }
 }
 
@@ -92,46 +90,17 @@ async fn local_request(
     }
 }
 
-fn bridge_request(
-    network: &NetworkInfo,
-    name: &str,
-    engine: &SystemInfo,
-) -> Result<NetworkCreateRequest, ControllerError> {
+fn overlay_request(network: &NetworkInfo, name: &str) -> NetworkCreateRequest {
     let pool = |pool: &Pool| IpamConfig {
         subnet: Some(pool.subnet.to_string()),
+        // With a range, the engine accepts a subnet that overlaps one of its other networks.
+        ip_range: Some(pool.subnet.to_string()),
         gateway: Some(pool.gateway.to_string()),
         ..IpamConfig::default()
     };
-    let mut options = vec![
-        ("com.docker.network.bridge.name", network.bridge()),
-        // Traffic between nodes must keep its addresses. Shoal's own rules masquerade outbound
-        // traffic.
-        ("com.docker.network.bridge.enable_ip_masquerade", "false".to_owned()),
-        ("com.docker.network.bridge.enable_icc", "true".to_owned()),
-        // Without this option, Docker Engine 28 drops packets routed to a container from another
-        // interface. Engines before 28.2 ignore the option.
-        ("com.docker.network.bridge.trusted_host_interfaces", TUNNEL_DEVICE.to_owned()),
-    ];
-    if let NetworkKind::Overlay { mtu: Some(mtu) } = network.kind {
-        options.push(("com.docker.network.driver.mtu", mtu.to_string()));
-    }
-    let firewall = engine.firewall_backend.as_ref().and_then(|backend| backend.driver.as_deref());
-    if firewall.is_some_and(|driver| driver.starts_with("nftables")) {
-        if network.internal {
-            return Err(ControllerError::Task(format!(
-                "failed to create internal network {name:?}: the engine's nftables backend blocks its \
-                 traffic between hosts; set \"firewall-backend\" to \"iptables\" in daemon.json"
-            )));
-        }
-        // The nftables backend has no DOCKER-USER chain in which to allow traffic to unpublished
-        // ports, so turn off the engine's port filtering. Shoal's own nftables table still drops
-        // connections from outside the network.
-        options.push(("com.docker.network.bridge.gateway_mode_ipv4", "nat-unprotected".to_owned()));
-        options.push(("com.docker.network.bridge.gateway_mode_ipv6", "nat-unprotected".to_owned()));
-    }
-    Ok(NetworkCreateRequest {
+    NetworkCreateRequest {
         name: name.to_owned(),
-        driver: Some("bridge".to_owned()),
+        driver: Some(NETWORK_DRIVER.to_owned()),
         internal: Some(network.internal),
         // An engine that leaves a Swarm disconnects every container from its attachable networks.
         // Local networks accept standalone containers without this flag.
@@ -142,10 +111,49 @@ fn bridge_request(
             config: Some(network.pools.iter().map(pool).collect()),
             options: None,
         }),
-        options: Some(options.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()),
         labels: Some(owner_label(network)),
         ..NetworkCreateRequest::default()
-    })
+    }
+}
+
+/// Creates the gateway bridge with the options that the engine would use, unless it exists.
+pub(crate) async fn create_gateway(docker: &Docker) -> Result<(), Failure> {
+    // Old engines would create a second network with the same name.
+    match within(INSPECT_TIMEOUT, docker.inspect_network(GATEWAY_BRIDGE, None::<InspectNetworkOptions>)).await
+    {
+        Err(failure) if failure.status() == Some(404) => {}
+        inspected => return inspected.map(drop),
+    }
+    let options = [("name", GATEWAY_BRIDGE), ("enable_icc", "false"), ("enable_ip_masquerade", "true")];
+    let option =
+        |(name, value): (&str, &str)| (format!("com.docker.network.bridge.{name}"), value.to_owned());
+    let request = NetworkCreateRequest {
+        name: GATEWAY_BRIDGE.to_owned(),
+        driver: Some("bridge".to_owned()),
+        options: Some(options.map(option).into()),
+        ..NetworkCreateRequest::default()
+    };
+    within(CHANGE_TIMEOUT, docker.create_network(request)).await.map(drop)
+}
+
+/// Returns a container's addresses in the gateway bridge, which its own description omits.
+pub(crate) async fn gateway_addresses(docker: &Docker, container: &str) -> Result<Vec<IpAddr>, Failure> {
+    let call = docker.inspect_network(GATEWAY_BRIDGE, None::<InspectNetworkOptions>);
+    let endpoint = match within(INSPECT_TIMEOUT, call).await {
+        Err(failure) if failure.status() == Some(404) => None,
+        inspected => inspected?.containers.unwrap_or_default().remove(container),
+    };
+    let addresses = endpoint.into_iter().flat_map(|it| [it.ipv4_address, it.ipv6_address]).flatten();
+    Ok(addresses.filter_map(|address| address.split('/').next()?.parse().ok()).collect())
+}
+
+/// Returns whether a container has an endpoint in an overlay network.
+pub(crate) fn has_overlay(container: &ContainerInspectResponse) -> bool {
+    let endpoints =
+        container.network_settings.iter().flat_map(|settings| &settings.networks).flat_map(HashMap::values);
+    endpoints
+        .flat_map(|endpoint| &endpoint.driver_opts)
+        .any(|options| options.contains_key(EndpointOption::KEY))
 }
 
 /// Returns the IPAM settings with a container's addresses on one network.
@@ -156,10 +164,15 @@ pub(crate) fn addresses(membership: &TaskNetwork) -> EndpointIpamConfig {
 
 fn settings(task: &Task, membership: &TaskNetwork) -> EndpointSettings {
     let attachment = task.spec.networks.iter().find(|it| it.network == membership.network.id);
-    let options = attachment.map(|it| &it.driver_options).filter(|options| !options.is_empty());
+    let mut options: HashMap<_, _> =
+        attachment.into_iter().flat_map(|it| it.driver_options.clone()).collect();
+    if membership.is_overlay() {
+        let option = EndpointOption::new(&membership.network, task.spec.container.drops_net_raw());
+        options.insert(EndpointOption::KEY.to_owned(), option.to_string());
+    }
     EndpointSettings {
         ipam_config: membership.is_overlay().then(|| addresses(membership)),
-        driver_opts: options.map(|options| options.clone().into_iter().collect()),
+        driver_opts: (!options.is_empty()).then_some(options),
         ..EndpointSettings::default()
     }
 }
@@ -171,27 +184,6 @@ pub(crate) fn first(task: &Task) -> Option<(String, NetworkingConfig)> {
     let name = membership.network.name.to_string();
     let endpoints = HashMap::from([(name.clone(), settings(task, membership))]);
     Some((name, NetworkingConfig { endpoints_config: Some(endpoints) }))
-}
-
-/// Returns the DNS servers for a container on overlay networks: the gateways, where the node serves
-/// DNS.
-pub(crate) fn dns_servers(memberships: &[TaskNetwork]) -> Vec<IpAddr> {
-    // List internal networks last, because their gateways do not forward queries and the engine
-    // tries only three servers.
-    let (internal, regular): (Vec<_>, Vec<_>) =
-        memberships.iter().partition(|membership| membership.network.internal);
-    let pools = regular.into_iter().chain(internal).flat_map(|membership| &membership.network.pools);
-    pools.map(|pool| pool.gateway).filter(IpAddr::is_ipv4).collect()
-}
-
-/// Returns the resolver options for a container on overlay networks, without `ndots`. With `ndots`
-/// set, the engine does not forward single-label names to the node, so services would not resolve.
-/// The list is never empty, because the engine would then use the host's options.
-pub(crate) fn dns_options(wanted: &[String]) -> Vec<String> {
-    // The resolver's default. It only serves to override the host's options.
-    const DEFAULT_OPTION: &str = "timeout:5";
-    let kept: Vec<String> = wanted.iter().filter(|option| !option.starts_with("ndots")).cloned().collect();
-    if kept.is_empty() { vec![DEFAULT_OPTION.to_owned()] } else { kept }
 }
 
 /// Connects a container to its task's networks other than the first.

@@ -1,32 +1,48 @@
 //! Reads the name resolution settings of a standalone container from its engine.
 
 use bollard::Docker;
-use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum};
+use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum, RestartPolicyNameEnum};
 use shoal_agent::dns::ContainerResolver;
 use shoal_agent::task::ControllerError;
+use shoal_model::NETWORK_DRIVER;
 
-use crate::call::{INSPECT_TIMEOUT, within};
+use crate::call::{CHANGE_TIMEOUT, INSPECT_TIMEOUT, within};
 
+/// Also starts the container if the engine could not restart it without the network driver, which
+/// happens when the engine starts first.
 pub(crate) async fn inspect(docker: &Docker, engine_id: &str) -> Result<ContainerResolver, ControllerError> {
-    match within(INSPECT_TIMEOUT, docker.inspect_container(engine_id, None)).await {
-        Ok(container) => Ok(resolver(container)),
-        Err(failure) if failure.status() == Some(404) => Ok(ContainerResolver::default()),
-        Err(failure) => Err(failure.unavailable()),
+    let container = match within(INSPECT_TIMEOUT, docker.inspect_container(engine_id, None)).await {
+        Ok(container) => container,
+        Err(failure) if failure.status() == Some(404) => return Ok(ContainerResolver::default()),
+        Err(failure) => return Err(failure.unavailable()),
+    };
+    if has_missed_restart(&container) {
+        tracing::info!(container = engine_id, "starting a container that had no network driver");
+        if let Err(failure) = within(CHANGE_TIMEOUT, docker.start_container(engine_id, None)).await {
+            tracing::warn!(container = engine_id, error = failure.message(), "failed to start container");
+        }
     }
+    Ok(resolver(container))
+}
+
+fn has_missed_restart(container: &ContainerInspectResponse) -> bool {
+    let policy = container.host_config.as_ref().and_then(|config| config.restart_policy.as_ref()?.name);
+    let state = container.state.as_ref().filter(|state| state.running == Some(false));
+    let error = state.and_then(|state| state.error.as_deref()).unwrap_or_default();
+    policy.is_some_and(|policy| !matches!(policy, RestartPolicyNameEnum::NO | RestartPolicyNameEnum::EMPTY))
+        && [format!("plugin \"{NETWORK_DRIVER}\""), format!("/{NETWORK_DRIVER}.sock")]
+            .iter()
+            .any(|it| error.contains(it))
 }
 
 fn resolver(container: ContainerInspectResponse) -> ContainerResolver {
     use ContainerStateStatusEnum as Status;
     let status = container.state.and_then(|state| state.status);
-    let is_host =
-        container.host_config.and_then(|config| config.network_mode).is_some_and(|mode| mode == "host");
-    let has_namespace = !is_host && matches!(status, Some(Status::RUNNING | Status::PAUSED));
     let settings = container.network_settings.unwrap_or_default();
     let mut networks: Vec<_> = settings.networks.into_iter().flatten().collect();
     networks.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
     let links = networks.into_iter().flat_map(|(_, endpoint)| endpoint.links).flatten();
     ContainerResolver {
-        namespace: settings.sandbox_key.filter(|path| has_namespace && !path.is_empty()).map(Into::into),
         has_exited: matches!(status, Some(Status::EXITED | Status::DEAD)),
         links: links.filter_map(|text| link(&text)).collect(),
     }

@@ -16,7 +16,7 @@ use shoal_agent::dns::ContainerResolver;
 use shoal_agent::task::{ControllerError, CreateFailure, EngineCreated, NewContainer, StandaloneContainers};
 use shoal_model::{
     Attachment, AttachmentId, BoxFuture, ClusterContainer, ContainerHealth, ContainerState, CreateRequest,
-    NetworkRequest, SHORT_ID_LEN, TaskNetwork,
+    EndpointOption, NetworkRequest, SHORT_ID_LEN, TaskNetwork,
 };
 
 use crate::call::{Failure, INSPECT_TIMEOUT, within};
@@ -106,7 +106,8 @@ pub fn wanted_addresses(request: &Value) -> Vec<IpAddr> {
     endpoints.into_iter().flat_map(Map::values).flat_map(static_addresses).collect()
 }
 
-/// Adds the container's allocated addresses to its endpoint settings for one network.
+/// Adds the container's allocated addresses and the network driver's option to
+/// its endpoint settings for one network.
 ///
 /// # Errors
 /// Returns an error if the settings request an address that was not allocated.
@@ -138,6 +139,12 @@ pub fn enter(settings: Value, membership: &TaskNetwork) -> Result<Value, String>
     let addresses =
         serde_json::to_value(networks::addresses(membership)).map_err(|error| error.to_string())?;
     settings.insert("IPAMConfig".to_owned(), addresses);
+    let mut options = take(&mut settings, "DriverOpts");
+    options.insert(
+        EndpointOption::KEY.to_owned(),
+        json!(EndpointOption::new(&membership.network, false).to_string()),
+    );
+    settings.insert("DriverOpts".to_owned(), Value::Object(options));
     Ok(Value::Object(settings))
 }
 
@@ -161,12 +168,6 @@ pub fn attach_on_create(request: &mut Map<String, Value>, attachment: &Attachmen
     if let Some(membership) = attachment.networks.iter().find(|membership| is_named(membership, requested)) {
         host.insert("NetworkMode".to_owned(), json!(*membership.network.name));
     }
-    // The node's DNS server comes first. It resolves overlay names and forwards other queries.
-    let own = networks::dns_servers(&attachment.networks).into_iter().map(|ip| ip.to_string());
-    let all: Vec<String> = own.chain(texts(host.get("Dns"))).collect();
-    host.insert("Dns".to_owned(), json!(all));
-    let wanted = networks::dns_options(&texts(host.get("DnsOptions")));
-    host.insert("DnsOptions".to_owned(), json!(wanted));
     request.insert("HostConfig".to_owned(), Value::Object(host));
 
     let mut labels = take(request, "Labels");

@@ -101,10 +101,9 @@ pub(crate) fn unhealthy_exit(container: &ContainerInspectResponse) -> Option<Exi
     Some(ExitStatus { code: 1, oom_killed: false, error: "unhealthy container".to_owned() })
 }
 
-/// Returns the container's addresses as seen from its host, IPv4 first, or localhost with host
-/// networking. Networks are sorted by name, because the engine uses the first one for the default
-/// route and thus as the source address. Overlay networks, whose addresses the cluster sets, come
-/// first, because a host cannot reach its own containers through `macvlan`.
+/// Returns the addresses of a container without overlay networks as seen from its host, IPv4 first, or
+/// localhost with host networking. Networks are sorted by name, because the engine uses the first one
+/// for the default route.
 pub(crate) fn addresses(container: &ContainerInspectResponse) -> Vec<IpAddr> {
     let mode = container.host_config.as_ref().and_then(|config| config.network_mode.as_deref());
     if mode == Some("host") {
@@ -112,10 +111,7 @@ pub(crate) fn addresses(container: &ContainerInspectResponse) -> Vec<IpAddr> {
     }
     let networks = container.network_settings.as_ref().and_then(|settings| settings.networks.as_ref());
     let mut networks: Vec<_> = networks.into_iter().flatten().collect();
-    networks.sort_unstable_by_key(|(name, end)| {
-        let assigned = end.ipam_config.as_ref().and_then(|config| config.ipv4_address.as_deref());
-        (assigned.is_none_or(str::is_empty), *name)
-    });
+    networks.sort_unstable_by_key(|(name, _)| *name);
     let texts = networks
         .into_iter()
         .flat_map(|(_, end)| [end.ip_address.as_deref(), end.global_ipv6_address.as_deref()]);

@@ -10,7 +10,7 @@ use shoal_agent::attach::{AttachRequest, AttachmentTracker, StandaloneContainer,
 use shoal_agent::task::Controller;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::{Attachment, AttachmentId, Network, NetworkId, NodeId};
-use shoal_net::overlay::SourcePorts;
+
 use shoal_wire::v1::{Outcome, RecordsRequest};
 use shoal_wire::{Kind, codec};
 use tokio::sync::Notify;
@@ -149,10 +149,11 @@ impl Attachments {
         let (id, container) = (attachment.id, attachment.container.clone());
         self.attached.held().insert(id, Held { container, ready: false });
         self.attached.update_resolver(&attachment.container);
-        plain.hold(id, &attachment.networks).await.map_err(|error| error.to_string())?;
+        // The engine needs the network driver to create the networks.
         if let Some(mesh) = &self.mesh {
-            mesh.attach(id.as_task(), &attachment.networks, SourcePorts::Preserved).await?;
+            mesh.attach(id.as_task(), &attachment.networks).await?;
         }
+        plain.hold(id, &attachment.networks).await.map_err(|error| error.to_string())?;
         if let Some(held) = self.attached.held().get_mut(&id) {
             held.ready = true;
         }
@@ -163,7 +164,7 @@ impl Attachments {
     pub(crate) async fn release(&self, id: AttachmentId) {
         self.attached.held().remove(&id);
         self.attached.resolvers.push(id, None);
-        // Detach first. The overlay reports an error if the bridge of an attachment disappears.
+
         if let Some(mesh) = &self.mesh {
             mesh.detach(id.as_task());
         }

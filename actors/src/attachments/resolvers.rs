@@ -1,5 +1,5 @@
 //! Updates the node's DNS server when a container on this host that is attached to an overlay
-//! network changes. The server answers a container's queries while that container runs.
+//! network changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -75,9 +75,7 @@ impl ResolverQueue {
                 return id;
             }
         };
-        if let Err(error) = mesh.set_resolver(id, resolver).await {
-            tracing::warn!(container = engine_id, error, "failed to serve DNS inside container");
-        }
+        mesh.set_resolver(id, resolver);
         id
     }
 }

@@ -82,6 +82,8 @@ pub struct AgentInfo {
     pub is_manager: bool,
     /// The overlay networks in which the node serves the API.
     pub networks: Vec<ApiNetwork>,
+    /// The namespace of those networks' gateways, once the proxy has provided it.
+    pub overlay: Option<shoal_net::Namespace>,
 }
 
 /// An overlay network that has grants.

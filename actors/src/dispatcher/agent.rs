@@ -402,9 +402,7 @@ impl Agent {
                     }
                     UpdateScope::LastPart => {
                         incomplete.extend(tasks);
-                        if let Some(routing) = &self.routing {
-                            routing.adopt(incomplete);
-                        }
+
                         self.runner.set_complete(std::mem::take(incomplete)).await
                     }
                 }

@@ -67,7 +67,7 @@ impl Engines {
         let (first, rx) = rx.into_raw();
         let (near, far) =
             tokio::io::duplex(if window == Window::Small { LOG_BUFFER_BYTES } else { ENGINE_BUFFER_BYTES });
-        self.scope.spawn(relay(far, (tx.into_raw().1, rx, first)));
+        self.scope.spawn(relay(far, (tx.into_raw(), rx, first)));
         Ok(Box::new(near))
     }
 
@@ -84,7 +84,7 @@ impl Engines {
                 tokio::select! {
                     biased;
                     () = self.addresses.until_not_manager(from) => tracing::info!(node = %from, "closed the engine stream of a former manager"),
-                    () = relay(engine, (tx.into_raw().1, rx, first)) => {}
+                    () = relay(engine, (tx.into_raw(), rx, first)) => {}
                 }
             }
             Err(error) => tracing::info!(%error, "failed to connect a manager to the container engine"),

@@ -79,7 +79,7 @@ impl ClusterImages {
         let offer: Option<ImageOffer> = codec::decode(&frame.body).map_err(|error| error.to_string())?;
         // The manager sends nothing more until this node requests the archive, so no buffered bytes
         // are lost here.
-        let (tx, rx) = (tx.into_raw().1, rx.into_raw().1);
+        let (tx, rx) = (tx.into_raw(), rx.into_raw().1);
         let archive = RemoteArchive { tx, rx, has_started: false, stats: Arc::clone(&self.stats) };
         Ok(offer.map(|offer| (offer, Box::new(archive) as Box<dyn ImageArchive>)))
     }

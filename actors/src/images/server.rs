@@ -96,7 +96,7 @@ impl Images {
         if early.is_empty() {
             timeout(TransferLimits::IDLE, rx.read()).await.ok()?.ok()??;
         }
-        self.relay_image(holder, &id.to_string(), size, tx.into_raw().1).await;
+        self.relay_image(holder, &id.to_string(), size, tx.into_raw()).await;
         Some(())
     }
 

@@ -42,7 +42,8 @@ impl Counters {
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     services: BTreeMap<String, Counters>,
-    tasks: BTreeMap<TaskId, Counters>,
+    /// `None` before the first call. The proxy's counters are older than this daemon.
+    tasks: Option<BTreeMap<TaskId, Counters>>,
 }
 
 impl Traffic {
@@ -52,11 +53,13 @@ impl Traffic {
         tasks: &[(TaskId, PortStats)],
         elapsed: Duration,
     ) -> BTreeMap<TaskId, Sample> {
-        let before = std::mem::take(&mut self.tasks);
+        let before = self.tasks.take();
+        let counted = self.tasks.insert(BTreeMap::new());
         let rates = |(id, served): &(TaskId, PortStats)| {
-            let now = self.tasks.entry(*id).or_default();
+            let now = counted.entry(*id).or_default();
             now.add(served);
-            (*id, sample(&before.get(id).copied().unwrap_or_default(), now, elapsed))
+            let before = before.as_ref().map_or(*now, |before| before.get(id).copied().unwrap_or_default());
+            (*id, sample(&before, now, elapsed))
         };
         tasks.iter().map(rates).collect()
     }

@@ -33,7 +33,7 @@ use crate::identity::{Renewal, StoredMember};
 use crate::images::{ClusterImages, Images, TransferStats, remove_unused_images};
 use crate::inputs::{Expander, Inputs};
 use crate::manager_client::ManagerClient;
-use crate::mesh::{ClusterController, MeshParts, SourcePorts};
+use crate::mesh::{ClusterController, MeshParts};
 use crate::metrics::{HistoryReader, HostReader, Metrics, MetricsReader, Recorder};
 use crate::peer_addresses::PeerAddresses;
 use crate::role::{RoleSlot, WhileManager};
@@ -155,12 +155,12 @@ impl<'a> Wiring<'a> {
             endpoint: self.parts.endpoint.clone(),
             addresses: self.addresses.clone(),
             controller: controller.clone(),
+            membership: self.membership.clone(),
+            scope: self.scope.clone(),
         })
         .map_err(internal)?;
-        // Inherited sockets already have clients, which must not see routes without the catalog.
-        if shoal_net::handover::is_resuming()
-            && let Some((view, _)) = self.parts.data.catalog_cache(self.node).load().await
-        {
+        // A new proxy already has clients, which must not see routes without the catalog.
+        if let Some((view, _)) = self.parts.data.catalog_cache(self.node).load().await {
             mesh.set_catalog(&view);
         }
         let routing = Routing::start(mesh.clone(), self.parts.data.route_cache(self.node)).await;
@@ -170,10 +170,9 @@ impl<'a> Wiring<'a> {
             let runs = stored.status.state == TaskState::Running;
             if runs && !stored.task.networks.is_empty() {
                 let mesh = Arc::clone(&mesh);
-                mesh.resolve(&stored.task);
+
                 self.scope.spawn(async move {
-                    let ports = SourcePorts::of(&stored.task);
-                    if let Err(why) = mesh.attach(stored.task.id, &stored.task.networks, ports).await {
+                    if let Err(why) = mesh.attach(stored.task.id, &stored.task.networks).await {
                         tracing::warn!(task = %stored.task.id, why, "failed to set up task networks");
                     }
                 });

@@ -318,13 +318,8 @@ fn mesh(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
     )?;
     out.counter(
         "shoal_mesh_cut_connections",
-        "Number of connections closed because their task had to stop",
+        "Number of connections reset because their task's node has failed",
         stats.cut,
-    )?;
-    out.counter(
-        "shoal_mesh_unread_connections",
-        "Number of connections closed to free memory because the client or task stopped reading",
-        stats.unread,
     )?;
     out.counter(
         "shoal_mesh_evicted_connections",

@@ -355,13 +355,13 @@ impl Handler for Router {
             }
             let Some(member) = member else { return };
             // The large futures are boxed. Otherwise they would enlarge the enclosing future, which
-            // is also created for every mesh connection.
+            // is created for every stream.
             let components = &member.components;
             match kind {
-                Kind::Connect | Kind::Packets => {
+                Kind::Packets => {
                     let Some(mesh) = member.data_plane.mesh.clone() else { return };
                     drop(member);
-                    mesh.serve(node, kind, body, tx, rx).await;
+                    mesh.serve(node, from.addr, tx, rx).await;
                 }
                 Kind::ImageContent => _ = components.images.serve_image(node, &body, tx, rx).await,
                 Kind::Engine => components.engines.serve(node, tx, rx).await,

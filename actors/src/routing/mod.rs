@@ -14,7 +14,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use shoal_agent::mesh::{Exclusions, LocalRoutes, Routes};
 use shoal_model::time_scale::TimeScale;
-use shoal_model::{Backoff, NodeId, Task, TaskState};
+use shoal_model::{Backoff, NodeId};
 use shoal_net::mesh::RESTART_TIMEOUT;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -86,14 +86,6 @@ impl Routing {
         self.mesh.set_routes(routes.update(update));
         self.version.fetch_add(1, Relaxed);
         self.updated.notify_one();
-    }
-
-    /// Restores the DNS servers of running tasks. This node does not know those servers if the task
-    /// cache was lost.
-    pub(crate) fn adopt(&self, tasks: &[Arc<Task>]) {
-        for task in tasks.iter().filter(|task| task.status.state == TaskState::Running) {
-            self.mesh.resolve(task);
-        }
     }
 
     /// Records that the daemon of `node` is about to restart.

@@ -142,7 +142,7 @@ impl VolumeTransfers {
                 let opened = self.endpoint.open(&peer, Kind::VolumeData, body, OPEN_TIMEOUT).await;
                 let (tx, rx) = opened
                     .map_err(|error| unavailable(format!("failed to connect to the source: {error}")))?;
-                let (mut reader, mut writer) = (Incoming::new(rx, bytes), Outgoing(tx.into_raw().1));
+                let (mut reader, mut writer) = (Incoming::new(rx, bytes), Outgoing(tx.into_raw()));
                 store.receive(&pass, &mut reader, &mut writer).await
             }
             VolumeCall::Publish { id, volume } if is_published(id, &volume) => Ok(()),
@@ -174,7 +174,7 @@ impl VolumeTransfers {
         &self,
         from: NodeId,
         body: &[u8],
-        mut tx: FrameSender,
+        tx: FrameSender,
         rx: FrameReceiver,
     ) -> Option<()> {
         let ticket: VolumeTicket = codec::decode(body).ok()?;
@@ -184,9 +184,8 @@ impl VolumeTransfers {
             tracing::debug!(node = %from, "rejected request for a volume without a grant");
             return None;
         };
-        tx.begin().await.ok()?;
         let (store, bytes) = (self.volume_store().ok()?, AtomicU64::new(0));
-        let (mut reader, mut writer) = (Incoming::new(rx, &bytes), Outgoing(tx.into_raw().1));
+        let (mut reader, mut writer) = (Incoming::new(rx, &bytes), Outgoing(tx.into_raw()));
         if let Err(error) = store.send(&grant.pass, &mut reader, &mut writer).await {
             tracing::warn!(volume = grant.pass.volume, target = %from, %error, "failed to send volume");
         }

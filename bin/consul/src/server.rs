@@ -20,6 +20,7 @@ use shoal_api::accept::{HandshakeError, accept_tls, accept_until_stopped};
 use shoal_api::extension::WriteTimeout;
 use shoal_api::shutdown::{GRACE, close_if_stopping, serve_until_stopped};
 use shoal_model::NetworkId;
+use shoal_net::Namespace;
 use shoal_net::limits::LogLimit;
 use shoal_net::limits::admission::Admission;
 use shoal_net::limits::shares::FairLimit;
@@ -32,8 +33,8 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::{ConsulApi, routes};
 
-/// The port of the API at gateways. Containers connect to port 8500, which is redirected to it.
-pub(crate) const GATEWAY_PORT: u16 = shoal_net::overlay::CONSUL_GATEWAY_PORT;
+/// The port of the API at gateways.
+pub(crate) const GATEWAY_PORT: u16 = 8500;
 /// Maximum numbers of connections, as (total, per client address). Each blocking query occupies a
 /// connection, and all programs on the host have the same address.
 const HOST_CONNECTIONS_MAX: (usize, usize) = (4096, 4096);
@@ -75,13 +76,20 @@ pub async fn serve(api: Arc<ConsulApi>, hosts: Vec<HostListener>, mut stop: watc
         handshakes: Admission::default(),
         rejected: LogLimit::default(),
     });
-    let mut tasks = JoinSet::new();
+    let (mut tasks, mut overlay) = (JoinSet::new(), None);
     let mut running: BTreeMap<(SocketAddr, Option<NetworkId>), AbortHandle> = BTreeMap::new();
     loop {
-        let wanted = listeners(&agent.borrow_and_update(), &hosts);
-        running.extract_if(.., |key, _| !wanted.contains_key(key)).for_each(|(_, task)| task.abort());
-        for (key, tls) in wanted {
-            running.entry(key).or_insert_with(|| tasks.spawn(Arc::clone(&server).listen(key.0, key.1, tls)));
+        let info = agent.borrow_and_update().clone();
+        let wanted = listeners(&info, &hosts);
+        let has_moved = std::mem::replace(&mut overlay, info.overlay) != overlay;
+        running
+            .extract_if(.., |key, _| !wanted.contains_key(key) || has_moved && key.1.is_some())
+            .for_each(|(_, task)| task.abort());
+        for (key, tls) in wanted.into_iter().filter(|(key, _)| key.1.is_none() || overlay.is_some()) {
+            let network = key.1.zip(overlay.clone());
+            running
+                .entry(key)
+                .or_insert_with(|| tasks.spawn(Arc::clone(&server).listen(key.0, network, tls)));
         }
         tokio::select! {
             biased;
@@ -110,13 +118,23 @@ fn listeners(
 
 impl Server {
     /// Serves one address. Aborting the task also closes its connections.
-    async fn listen(self: Arc<Self>, addr: SocketAddr, network: Option<NetworkId>, tls: Option<TlsAcceptor>) {
+    async fn listen(
+        self: Arc<Self>,
+        addr: SocketAddr,
+        network: Option<(NetworkId, Namespace)>,
+        tls: Option<TlsAcceptor>,
+    ) {
+        let (network, overlay) = network.unzip();
         let describe = |error: &io::Error, retry_in: Duration| {
             tracing::warn!(%addr, %error, ?retry_in, "failed to bind the Consul API listener");
             String::new()
         };
-        let (bind, error) =
-            (|| shoal_net::handover::tcp_listener(addr, shoal_net::bind_tcp), Mutex::default());
+        let bind = || {
+            shoal_net::inside(overlay.as_ref(), || {
+                shoal_net::handover::tcp_listener(addr, shoal_net::bind_tcp)
+            })
+        };
+        let error = Mutex::default();
         let listener = tokio::select! {
             biased;
             listener = shoal_net::bind_with_retry(&error, bind, describe) => listener,

@@ -15,6 +15,9 @@ const USAGE: u8 = 2;
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
+    if let Some(code) = shoal::proxy::run(&args) {
+        return code;
+    }
     if let [_, mode, dir] = &args[..]
         && mode == WRITE_LOGS
     {

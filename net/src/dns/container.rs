@@ -1,125 +1,58 @@
-//! Serves DNS inside the network namespace of a standalone container, ahead of its engine's
-//! resolver.
+//! Serves DNS inside a container's network namespace, ahead of its engine's resolver.
 //!
-//! The engine's resolver cannot be relied on to forward queries to Shoal's DNS server. The
-//! resolver's upstream servers are fixed when the container is created. Also, when several
-//! containers share an alias, the resolver returns only the containers on its own host.
+//! The container keeps the `resolv.conf` that its engine has written, and all other names go to the
+//! engine's resolver. Every DNS setting of the engine and of the container therefore applies.
 
-use std::fs::File;
 use std::io;
-use std::net::SocketAddr;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use nix::sched::{CloneFlags, setns};
-use shoal_model::AttachmentId;
+use parking_lot::RwLock;
+use shoal_model::NetworkId;
 use socket2::{Domain, Socket, Type};
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 
 use super::redirect::{self, SERVER};
 use super::{ListenAddress, Shared, listen};
 use crate::handover::{self, Inheritable};
+use crate::host::namespace::Namespace;
 
-type Job = Box<dyn FnOnce() + Send>;
-
-/// The one thread that opens sockets in the namespaces of all containers. It runs nothing else, so
-/// no other work can end up in a container's network. It exits when the last handle is dropped.
-///
-/// Jobs run in order. Each belongs to a forwarded query, so the limit on a container's forwarded
-/// queries is also its maximum share of the queue.
-#[derive(Debug, Clone)]
-pub(super) struct NamespaceThread(mpsc::Sender<Job>);
-
-impl NamespaceThread {
-    /// Starts the thread with a queue of `capacity` jobs.
-    pub(super) fn start(capacity: usize) -> io::Result<Self> {
-        let (sender, mut jobs) = mpsc::channel::<Job>(capacity);
-        std::thread::Builder::new().name("names-sockets".into()).spawn(move || {
-            let host = File::open("/proc/thread-self/ns/net");
-            while let Some(job) = jobs.blocking_recv() {
-                job();
-                // Staying would keep the namespace of a removed container alive. A failure is
-                // harmless, because every job selects its own namespace.
-                if let Ok(host) = &host {
-                    let _ = enter(host);
-                }
-            }
-        })?;
-        Ok(Self(sender))
-    }
-}
-
-/// The network namespace of a running container.
+/// A running container with overlay networks.
 #[derive(Debug)]
-pub(super) struct Namespace {
-    pub(super) container: AttachmentId,
-    file: Arc<File>,
-    thread: NamespaceThread,
+pub(super) struct Container {
+    pub(super) namespace: Namespace,
+    /// The container's addresses, each with its network.
+    pub(super) endpoints: RwLock<Vec<(NetworkId, IpAddr)>>,
 }
 
-impl Namespace {
-    pub(super) fn open(container: AttachmentId, path: &Path, thread: NamespaceThread) -> io::Result<Self> {
-        Ok(Self { container, file: Arc::new(File::open(path)?), thread })
-    }
-
-    /// Runs `open`, which must not block, in the namespace. Sockets that it creates stay there.
-    pub(super) async fn run<T: Send + 'static>(
-        &self,
-        open: impl FnOnce() -> io::Result<T> + Send + 'static,
-    ) -> io::Result<T> {
-        let (file, (sender, result)) = (Arc::clone(&self.file), oneshot::channel());
-        let job = Box::new(move || drop(sender.send(enter(&file).and_then(|()| open()))));
-        // If the thread has exited, the job is dropped and `result` fails.
-        let _ = self.thread.0.send(job).await;
-        result.await.map_err(io::Error::other)?
-    }
-
-    /// Like [`Self::run`], but on a temporary thread, so that slow work does not delay queries.
-    fn run_blocking<T: Send>(&self, open: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-        std::thread::scope(|scope| {
-            let work = || enter(&self.file).and_then(|()| open());
-            let thread = std::thread::Builder::new().spawn_scoped(scope, work)?;
-            thread.join().map_err(|_| io::Error::other("thread panicked in a network namespace"))?
-        })
-    }
-
+impl Container {
     /// Opens a non-blocking socket that can reach the engine's resolver.
-    pub(super) async fn socket(&self, kind: Type) -> io::Result<Socket> {
-        let socket = self.run(move || Socket::new(Domain::IPV4, kind.nonblocking(), None)).await?;
+    pub(super) fn socket(&self, kind: Type) -> io::Result<Socket> {
+        let socket = self.namespace.enter(|| Socket::new(Domain::IPV4, kind.nonblocking(), None))?;
         socket.bind(&SocketAddr::from((SERVER, 0)).into())?;
         Ok(socket)
     }
 }
 
-/// Moves the calling thread into a network namespace.
-fn enter(namespace: &File) -> io::Result<()> {
-    Ok(setns(namespace, CloneFlags::CLONE_NEWNET)?)
-}
-
-/// The listeners and redirect rules in one container. Dropping this value removes them and blocks
-/// the calling thread briefly.
-pub(super) struct Interception {
-    pub(super) path: PathBuf,
+/// The listeners and redirect rules in one container. Dropping this value removes them, which blocks
+/// the calling thread for tens of milliseconds.
+pub(crate) struct Interception {
+    container: Arc<Container>,
     rules: Option<Inheritable<Socket>>,
     task: AbortHandle,
 }
 
 impl Interception {
-    /// Starts serving in the namespace at `path`, with the listeners on `runtime`.
+    /// Starts serving in `namespace`, with the listeners on `runtime`.
     pub(super) fn start(
         shared: Arc<Shared>,
         runtime: &Handle,
-        container: AttachmentId,
-        path: &Path,
+        namespace: Namespace,
+        endpoints: Vec<(NetworkId, IpAddr)>,
     ) -> io::Result<Self> {
-        let namespace = Namespace::open(container, path, shared.namespace_thread.clone())?;
-        // The inode identifies the namespace, which changes when the container restarts.
-        let inode = namespace.file.metadata()?.ino();
-        let name = |part: &str| format!("dns {container} {inode} {part}");
-        let (udp, tcp, rules) = namespace.run_blocking(|| {
+        let name = |part: &str| format!("dns {} {part}", namespace.id());
+        let (udp, tcp, rules) = namespace.enter(|| {
             let _inside = runtime.enter();
             let at = SocketAddr::from((SERVER, 0));
             let udp = handover::open(&name("udp"), || listen::bind_udp(at))?;
@@ -128,11 +61,19 @@ impl Interception {
             let rules = handover::open(&name("rules"), || redirect::install(ports.0, ports.1))?;
             Ok((udp, tcp, rules))
         })?;
-        let namespace = Some(Arc::new(namespace));
-        let listen_address =
-            ListenAddress { address: SERVER.into(), network: None, namespace, is_consul_only: false };
-        let task = runtime.spawn(listen::serve_sockets(shared, listen_address, (udp, tcp))).abort_handle();
-        Ok(Self { path: path.to_owned(), rules: Some(rules), task })
+        let container = Arc::new(Container { namespace, endpoints: RwLock::new(endpoints) });
+        let address = ListenAddress::Container(Arc::clone(&container));
+        let task = runtime.spawn(listen::serve_sockets(shared, address, (udp, tcp))).abort_handle();
+        Ok(Self { container, rules: Some(rules), task })
+    }
+
+    pub(crate) fn namespace(&self) -> &Namespace {
+        &self.container.namespace
+    }
+
+    /// Replaces the networks whose names the container can resolve.
+    pub(crate) fn set_endpoints(&self, endpoints: Vec<(NetworkId, IpAddr)>) {
+        *self.container.endpoints.write() = endpoints;
     }
 }
 

@@ -1,4 +1,4 @@
-//! Forwards DNS queries to the host's or the container's upstream servers, and relays the responses
+//! Forwards DNS queries to the engine's resolver or the host's servers, and relays the responses
 //! unchanged.
 
 use std::io;
@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout};
 
-use super::container::Namespace;
+use super::container::Container;
 use super::message::{self, Question};
 use super::redirect::ENGINE;
 use super::stats::count;
@@ -24,12 +24,13 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(13);
 /// Minimum receive buffer size for a UDP response. The query may advertise a larger size.
 const UDP_RESPONSE_BYTES: usize = 4096;
 
-/// Returns the upstream response to `question`, or SERVFAIL if there is none. Inside a container's
-/// `namespace`, the upstream server is the engine's resolver.
-pub(super) async fn forward(shared: &Shared, namespace: Option<&Namespace>, question: &Question) -> Vec<u8> {
-    let answer = match namespace {
-        Some(namespace) => {
-            timeout(ENGINE_TIMEOUT, query_engine(namespace, question)).await.ok().and_then(Result::ok)
+/// Returns the upstream response to `question`, or SERVFAIL if there is none. Inside a
+/// `container`, the upstream server is the engine's resolver.
+pub(super) async fn forward(shared: &Shared, container: Option<&Container>, question: &Question) -> Vec<u8> {
+    let answer = match container {
+        Some(container) => {
+            count(&shared.stats.forwarded);
+            timeout(ENGINE_TIMEOUT, query_engine(container, question)).await.ok().and_then(Result::ok)
         }
         None => query_upstreams(shared, question).await,
     };
@@ -41,12 +42,7 @@ pub(super) async fn forward(shared: &Shared, namespace: Option<&Namespace>, ques
 }
 
 async fn query_upstreams(shared: &Shared, question: &Question) -> Option<Vec<u8>> {
-    let custom = shared.custom.read().servers(question.client_ip());
-    let is_host = custom.is_none();
-    let mut servers = match custom {
-        Some(servers) => servers.into_iter().map(|ip| SocketAddr::new(ip, shared.upstream_port)).collect(),
-        None => shared.upstreams.servers(&shared.own()),
-    };
+    let mut servers = shared.upstreams.servers(shared.outside);
     if !servers.is_empty() {
         count(&shared.stats.forwarded);
     }
@@ -59,9 +55,7 @@ async fn query_upstreams(shared: &Shared, question: &Question) -> Option<Vec<u8>
                 Ok(Ok(answer)) => {
                     shared.stats.upstream(started.elapsed());
                     if !message::should_try_next_server(&answer) {
-                        if is_host {
-                            shared.upstreams.prefer(server);
-                        }
+                        shared.upstreams.prefer(server);
                         return Some(answer);
                     }
                     error_response = Some(answer);
@@ -78,14 +72,14 @@ async fn query_upstreams(shared: &Shared, question: &Question) -> Option<Vec<u8>
     error_response
 }
 
-async fn query_engine(namespace: &Namespace, question: &Question) -> io::Result<Vec<u8>> {
+async fn query_engine(container: &Container, question: &Question) -> io::Result<Vec<u8>> {
     match question.transport() {
         Transport::Udp => {
-            let socket = UdpSocket::from_std(namespace.socket(Type::DGRAM).await?.into())?;
+            let socket = UdpSocket::from_std(container.socket(Type::DGRAM)?.into())?;
             query_udp(socket, ENGINE.into(), question).await
         }
         Transport::Tcp => {
-            let socket = TcpSocket::from_std_stream(namespace.socket(Type::STREAM).await?.into());
+            let socket = TcpSocket::from_std_stream(container.socket(Type::STREAM)?.into());
             query_tcp(socket.connect(ENGINE.into()).await?, question).await
         }
     }

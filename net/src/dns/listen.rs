@@ -1,32 +1,32 @@
 //! The DNS server's UDP and TCP listeners, one pair per address.
 
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_model::NetworkInfo;
 use socket2::Type;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 
 use super::forward::{forward, read_message, write_message};
 use super::stats::{AddressStats, count};
 use super::{ListenAddress, Shared, Step, Transport};
 use crate::handover::{self, Inheritable};
 use crate::host::bind::{bind_tcp, socket};
+use crate::host::namespace::{Namespace, inside};
 
 /// Pause after a failed accept or receive, so that the loop does not spin.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Receive buffer size for UDP queries. Longer ones are truncated and treated as malformed.
 const UDP_QUERY_BYTES_MAX: usize = 4096;
-/// How long queries on inherited sockets wait for the first name table. Without the table, cluster
+/// How long queries wait for the first name table. Without the table, cluster
 /// names would be forwarded and reported as missing.
 const TABLE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -39,107 +39,60 @@ struct ActiveListener {
     error: Arc<Mutex<String>>,
 }
 
-/// The listeners for all served addresses.
+/// The listeners on the host and at gateways.
 pub(super) struct Listeners {
     /// `None` after shutdown.
     handle: Option<Handle>,
-    gateway_port: u16,
-    outside: Option<(IpAddr, u16)>,
-    at: BTreeMap<IpAddr, ActiveListener>,
-    consul_addresses: Vec<SocketAddr>,
-    consul_tasks: Vec<AbortHandle>,
+    /// The namespace of the gateways.
+    overlay: Option<Namespace>,
+    at: BTreeMap<SocketAddr, ActiveListener>,
 }
 
 impl Listeners {
-    /// `outside` is the address and port for clients outside the cluster's networks.
-    pub(super) fn new(
-        handle: Handle,
-        gateway_port: u16,
-        outside: Option<(IpAddr, u16)>,
-        consul_addresses: Vec<SocketAddr>,
-    ) -> Self {
-        let (at, consul_tasks) = Default::default();
-        Self { handle: Some(handle), gateway_port, outside, at, consul_addresses, consul_tasks }
+    pub(super) fn new(handle: Handle, overlay: Option<Namespace>) -> Self {
+        Self { handle: Some(handle), overlay, at: BTreeMap::new() }
     }
 
-    /// Starts or stops the listeners that serve only the `.consul` zone.
-    pub(super) fn serve_consul(&mut self, shared: &Arc<Shared>, is_enabled: bool) {
-        let Some(handle) = self.handle.as_ref().filter(|_| is_enabled) else {
-            return self.consul_tasks.drain(..).for_each(|task| task.abort());
+    /// Starts and stops listeners, so that exactly the `wanted` addresses are served.
+    pub(super) fn follow(&mut self, shared: &Arc<Shared>, wanted: BTreeMap<SocketAddr, ListenAddress>) {
+        let is_obsolete = |at: &SocketAddr, it: &mut ActiveListener| {
+            wanted.get(at).is_none_or(|wanted| wanted.network() != it.listen_address.network())
         };
-        for at in &self.consul_addresses[self.consul_tasks.len()..] {
-            let address =
-                ListenAddress { address: at.ip(), network: None, namespace: None, is_consul_only: true };
-            let serve = serve(Arc::clone(shared), address, at.port(), Arc::default());
-            self.consul_tasks.push(handle.spawn(serve).abort_handle());
-        }
-    }
-
-    /// Starts and stops listeners so that exactly `gateways` and the outside address are served.
-    /// Returns the served addresses.
-    pub(super) fn follow(
-        &mut self,
-        shared: &Arc<Shared>,
-        gateways: BTreeMap<IpAddr, Arc<NetworkInfo>>,
-    ) -> BTreeSet<IpAddr> {
-        let gateways = gateways.into_iter().map(|(address, network)| (address, Some(network)));
-        let outside = self.outside.iter().map(|(address, _)| (*address, None));
-        let listen_addresses: BTreeMap<IpAddr, Option<Arc<NetworkInfo>>> = gateways.chain(outside).collect();
-        self.at.retain(|address, listening| {
-            let is_kept = listen_addresses.get(address) == Some(&listening.listen_address.network);
-            if !is_kept {
-                listening.task.abort();
+        self.at.extract_if(.., is_obsolete).for_each(|(_, listening)| listening.task.abort());
+        let Some(handle) = &self.handle else { return };
+        for (at, listen_address) in wanted {
+            let namespace = listen_address.network().and_then(|_| self.overlay.clone());
+            if listen_address.network().is_some() && namespace.is_none() {
+                continue;
             }
-            is_kept
-        });
-        let Some(handle) = &self.handle else { return BTreeSet::new() };
-        for (address, network) in listen_addresses {
-            self.at.entry(address).or_insert_with(|| {
-                let port = match (&network, self.outside) {
-                    (None, Some((_, port))) => port,
-                    _ => self.gateway_port,
-                };
-                let (listen_address, error) = (
-                    ListenAddress { address, network, namespace: None, is_consul_only: false },
-                    Arc::default(),
-                );
-                let serve = serve(Arc::clone(shared), listen_address.clone(), port, Arc::clone(&error));
-                ActiveListener { listen_address, task: handle.spawn(serve).abort_handle(), error }
+            self.at.entry(at).or_insert_with(|| {
+                let error = Arc::<Mutex<String>>::default();
+                let (shared, address, status) =
+                    (Arc::clone(shared), listen_address.clone(), Arc::clone(&error));
+                let task = handle.spawn(async move {
+                    let sockets = bind_with_retry(at, namespace.as_ref(), &status).await;
+                    serve_sockets(shared, address, sockets).await;
+                });
+                ActiveListener { listen_address, task: task.abort_handle(), error }
             });
         }
-        self.at.keys().copied().collect()
     }
 
+    /// Returns the status of the address for outside clients. No other program can use a gateway.
     pub(super) fn stats(&self) -> Vec<AddressStats> {
-        let stats = |(address, listening): (&IpAddr, &ActiveListener)| AddressStats {
-            address: *address,
-            network: listening.listen_address.network.as_ref().map(|network| network.id),
-            error: listening.error.lock().clone(),
-        };
-        self.at.iter().map(stats).collect()
+        let outside = self.at.iter().filter(|(_, it)| matches!(it.listen_address, ListenAddress::Outside(_)));
+        outside.map(|(at, it)| AddressStats { address: at.ip(), error: it.error.lock().clone() }).collect()
     }
 
     /// Stops all listeners permanently.
     pub(super) fn end(&mut self) {
         self.handle = None;
-        self.consul_tasks.drain(..).for_each(|task| task.abort());
-        for (_, listening) in std::mem::take(&mut self.at) {
-            listening.task.abort();
-        }
+        std::mem::take(&mut self.at).values().for_each(|listening| listening.task.abort());
     }
-}
-
-/// Serves DNS on one address until the task is aborted.
-async fn serve(shared: Arc<Shared>, listen_address: ListenAddress, port: u16, error: Arc<Mutex<String>>) {
-    let at = SocketAddr::new(listen_address.address, port);
-    let sockets = bind_with_retry(at, &error).await;
-    serve_sockets(shared, listen_address, sockets).await;
 }
 
 pub(super) async fn serve_sockets(shared: Arc<Shared>, listen_address: ListenAddress, sockets: Sockets) {
-    if handover::is_resuming() {
-        let _ = timeout(TABLE_TIMEOUT, until_set(&mut shared.has_table.subscribe())).await;
-    }
+    let _ = timeout_at(shared.started_at + TABLE_TIMEOUT, until_set(&mut shared.has_table.subscribe())).await;
     let (datagrams, connections) = sockets;
     let _unfinished = shared.closing.subscribe();
     tokio::join!(
@@ -153,7 +106,7 @@ async fn until_set(flag: &mut watch::Receiver<bool>) {
 }
 
 /// Inherits or binds the sockets for `at`, retrying until it succeeds.
-async fn bind_with_retry(at: SocketAddr, error: &Mutex<String>) -> Sockets {
+async fn bind_with_retry(at: SocketAddr, namespace: Option<&Namespace>, error: &Mutex<String>) -> Sockets {
     let describe = |cause: &io::Error, retry_in: Duration| {
         tracing::warn!(%at, error = %cause, ?retry_in, "failed to bind DNS listener");
         format!("{at}: {cause}")
@@ -162,7 +115,7 @@ async fn bind_with_retry(at: SocketAddr, error: &Mutex<String>) -> Sockets {
         let udp = handover::open(&format!("udp {at}"), || bind_udp(at))?;
         Ok((udp, handover::tcp_listener(at, bind_tcp)?))
     };
-    crate::host::bind::bind_with_retry(error, bind, describe).await
+    crate::host::bind::bind_with_retry(error, || inside(namespace, bind), describe).await
 }
 
 pub(super) fn bind_udp(at: SocketAddr) -> io::Result<UdpSocket> {
@@ -177,7 +130,7 @@ async fn serve_datagrams(
     socket: Inheritable<UdpSocket>,
 ) {
     let socket = Arc::new(socket);
-    let mut buffer = vec![0; UDP_QUERY_BYTES_MAX];
+
     let mut scope = JoinSet::new();
     let mut closing = shared.closing.subscribe();
     let mut closes = pin!(until_set(&mut closing));
@@ -186,17 +139,25 @@ async fn serve_datagrams(
         let received = tokio::select! {
             biased;
             () = &mut closes => break,
-            received = socket.recv_from(&mut buffer) => received,
+            readable = socket.readable() => readable,
         };
-        let (length, from) = match received {
+        // The buffer is not part of the future, of which every container has one.
+        let received = received.and_then(|()| {
+            let mut buffer = [0; UDP_QUERY_BYTES_MAX];
+            let (length, from) = socket.try_recv_from(&mut buffer)?;
+            Ok((shared.take(listen_address, &buffer[..length], from, Transport::Udp), from))
+        });
+        tokio::task::consume_budget().await;
+        let (step, from) = match received {
             Ok(received) => received,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
             Err(error) => {
-                tracing::debug!(at = %listen_address.address, %error, "failed to receive DNS query");
+                tracing::debug!( %error, "failed to receive DNS query");
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }
         };
-        match shared.take(listen_address, &buffer[..length], from, Transport::Udp) {
+        match step {
             Step::Drop => {}
             // Drop the response if the send buffer is full, which UDP permits.
             Step::Send(reply) => drop(socket.try_send_to(&reply, from)),
@@ -204,9 +165,9 @@ async fn serve_datagrams(
             // once.
             Step::Forward(question, taken) => {
                 let (shared, socket) = (Arc::clone(shared), Arc::clone(&socket));
-                let namespace = listen_address.namespace.clone();
+                let listen_address = listen_address.clone();
                 scope.spawn(async move {
-                    let answer = forward(&shared, namespace.as_deref(), &question).await;
+                    let answer = forward(&shared, listen_address.container(), &question).await;
                     let _ = socket.try_send_to(&answer, from);
                     drop(taken);
                 });
@@ -232,7 +193,7 @@ async fn serve_connections(
         let (stream, from) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::debug!(at = %listen_address.address, %error, "failed to accept DNS connection");
+                tracing::debug!( %error, "failed to accept DNS connection");
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }
@@ -265,9 +226,7 @@ async fn serve_connection(
         let answer = match shared.take(listen_address, &question, from, Transport::Tcp) {
             Step::Drop => return Ok(()),
             Step::Send(reply) => reply,
-            Step::Forward(question, _taken) => {
-                forward(shared, listen_address.namespace.as_deref(), &question).await
-            }
+            Step::Forward(question, _taken) => forward(shared, listen_address.container(), &question).await,
         };
         timeout(idle, write_message(&mut stream, &answer)).await??;
     }

@@ -109,11 +109,6 @@ impl Question {
         &self.name
     }
 
-    /// Returns the query's source address.
-    pub(super) fn client_ip(&self) -> IpAddr {
-        self.request.src().ip()
-    }
-
     pub(super) fn transport(&self) -> Transport {
         self.transport
     }

@@ -1,13 +1,13 @@
 //! The node's DNS server.
 //!
-//! Containers query it at the gateway of each of their networks, and programs on the host can use a
-//! configured address. It also listens inside standalone containers. `shoal_agent` resolves cluster
-//! names, and this module handles the protocol. Other queries are forwarded unchanged. The server
-//! has its own thread, so DNS and other work do not delay each other.
+//! It listens inside every container with an overlay network, at the gateways of networks that use
+//! the Consul API, and at configured addresses of the host. `shoal_agent` resolves cluster names, and
+//! this module handles the protocol. Other queries are forwarded unchanged. The server has its own
+//! thread, so DNS and other work do not delay each other.
 
 mod consul;
 mod container;
-mod custom;
+
 mod forward;
 mod listen;
 mod message;
@@ -22,23 +22,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use hickory_server::proto::op::ResponseCode;
+use serde::{Deserialize, Serialize};
 use shoal_agent::dns::{ConsulZone, NameTable, Scope};
-use shoal_model::{AttachmentId, NetworkInfo, TaskId};
+use shoal_model::{AttachmentId, NetworkId};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
-use container::{Interception, Namespace, NamespaceThread};
-use custom::CustomServers;
+use container::Container;
+pub(crate) use container::Interception;
+
 use listen::Listeners;
 use message::{Question, Read, Reply, Transport};
 use resolv::Upstreams;
 use stats::count;
 
+use crate::host::namespace::Namespace;
 use crate::limits::{ConcurrencyLimit, Permit};
 use crate::runtime::threads::EventThread;
 
@@ -48,17 +52,14 @@ pub use stats::{AddressStats, DnsStats};
 pub(crate) use message::fuzz;
 
 const PORT: u16 = 53;
-/// Port on which DNS is served at gateways. Kernel rules redirect containers' port 53 traffic to
-/// it, which leaves port 53 on the host free for services to publish.
-pub const GATEWAY_PORT: u16 = 15_353;
+/// The port at gateways, which is Consul's.
+const GATEWAY_PORT: u16 = 8600;
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Time for forwarded queries to finish when the server closes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Config {
-    /// Listen port at network gateways.
-    pub gateway_port: u16,
     /// Listen port at the `outside` address.
     pub outside_port: u16,
     /// Optional listen address for clients outside the cluster's networks. They can resolve names
@@ -75,7 +76,6 @@ pub struct Config {
 impl Default for Config {
     fn default() -> Self {
         Self {
-            gateway_port: GATEWAY_PORT,
             outside_port: PORT,
             outside: None,
             consul: Vec::new(),
@@ -116,15 +116,15 @@ struct Shared {
     /// Set when the listeners must stop reading. Each holds a receiver until it has finished.
     closing: watch::Sender<bool>,
     consul: RwLock<Arc<ConsulZone>>,
-    /// The server's own listen addresses.
-    own: RwLock<Arc<BTreeSet<IpAddr>>>,
+    /// The address for outside clients, to which no query may be forwarded.
+    outside: Option<IpAddr>,
+    started_at: Instant,
     upstreams: Upstreams,
-    custom: RwLock<CustomServers>,
-    upstream_port: u16,
+
     bounds: Limits,
     forwards: Arc<ConcurrencyLimit<Client>>,
     connections: Arc<ConcurrencyLimit<Client>>,
-    namespace_thread: NamespaceThread,
+
     turn: AtomicU64,
     stats: stats::Counters,
 }
@@ -133,47 +133,60 @@ struct Shared {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Client {
     Address(IpAddr),
-    Container(AttachmentId),
+    /// The ID of a container's namespace.
+    Container(u64),
+    Gateway(NetworkId),
 }
 
-/// A listen address and the network or container that it serves.
+/// The clients that a listener serves.
 #[derive(Debug, Clone)]
-struct ListenAddress {
-    address: IpAddr,
-    /// The network whose gateway this is.
-    network: Option<Arc<NetworkInfo>>,
-    /// The network namespace of the container that this address serves. For [`Config::outside`],
-    /// both this field and `network` are `None`.
-    namespace: Option<Arc<Namespace>>,
-    /// Whether this is one of the addresses in [`Config::consul`].
-    is_consul_only: bool,
+enum ListenAddress {
+    Container(Arc<Container>),
+    /// The containers of a network. The overlay's rules keep others out.
+    Gateway(NetworkId),
+    /// The address in [`Config::outside`].
+    Outside(IpAddr),
+    /// An address in [`Config::consul`].
+    Consul(IpAddr),
 }
 
 impl ListenAddress {
+    fn container(&self) -> Option<&Container> {
+        if let Self::Container(container) = self { Some(container) } else { None }
+    }
+
+    fn network(&self) -> Option<NetworkId> {
+        if let Self::Gateway(network) = self { Some(*network) } else { None }
+    }
+
     fn client(&self, source: IpAddr) -> Client {
-        match &self.namespace {
-            Some(inside) => Client::Container(inside.container),
+        match self {
+            Self::Container(container) => Client::Container(container.namespace.id()),
             // A task can send from any IPv6 address in its network, so they share one limit.
-            None if self.network.is_some() && source.is_ipv6() => Client::Address(self.address),
-            None => Client::Address(source),
+            Self::Gateway(network) if source.is_ipv6() => Client::Gateway(*network),
+            _ => Client::Address(source),
         }
     }
 
-    /// Returns the standalone container that has sent a query from `source`.
-    fn container(&self, table: &NameTable, source: IpAddr) -> Option<AttachmentId> {
-        let inside = self.namespace.as_ref().map(|inside| inside.container);
-        inside.or_else(|| table.container_at(source, self.network.as_ref()?.id))
+    /// Returns the standalone container whose links apply.
+    fn attachment(&self, table: &NameTable) -> Option<AttachmentId> {
+        let endpoints = self.container()?.endpoints.read();
+        endpoints.iter().find_map(|(network, address)| table.container_at(*address, *network))
     }
 
     /// Returns the scope of names that `source` may resolve, or `None` if it may not use this
     /// address.
     fn scope(&self, table: &NameTable, source: IpAddr) -> Option<Scope> {
-        match (&self.namespace, &self.network) {
-            (Some(inside), _) => Some(table.container_scope(inside.container)),
-            (None, Some(network)) => network.contains(source).then(|| table.scope(source, network.id)),
-            (None, None) if source != self.address && !is_private(source) => None,
-            (None, None) if self.is_consul_only => Some(Scope::Networks(BTreeSet::new())),
-            (None, None) => Some(Scope::All),
+        match self {
+            Self::Container(container) => Some(Scope::Networks(
+                container.endpoints.read().iter().map(|(network, _)| *network).collect(),
+            )),
+            Self::Gateway(network) => Some(table.scope(source, *network)),
+            Self::Outside(address) | Self::Consul(address) if source != *address && !is_private(source) => {
+                None
+            }
+            Self::Consul(_) => Some(Scope::Networks(BTreeSet::new())),
+            Self::Outside(_) => Some(Scope::All),
         }
     }
 }
@@ -197,10 +210,6 @@ enum Step {
 impl Shared {
     fn table(&self) -> Arc<NameTable> {
         self.table.read().clone()
-    }
-
-    fn own(&self) -> Arc<BTreeSet<IpAddr>> {
-        self.own.read().clone()
     }
 
     /// Decides how to handle a message, building the response if no upstream query is needed.
@@ -234,18 +243,15 @@ impl Shared {
         // value. With an even number of tasks, half of the tasks would then never be listed first.
         let count_so_far = self.turn.fetch_add(1, Ordering::Relaxed);
         let turn = BuildHasherDefault::<DefaultHasher>::new().hash_one(count_so_far);
-        let container = listen_address.container(&table, from.ip());
+        let container = listen_address.attachment(&table);
         let consul = self.consul.read().clone();
         if let Reply::Known(reply) = question.answer(&table, &consul, &scope, container, turn) {
             count(&self.stats.answered);
             return Step::Send(reply);
         }
-        if listen_address.is_consul_only
-            || listen_address.network.as_ref().is_some_and(|network| !table.may_forward(from.ip(), network))
-        {
+        // A gateway would give internal networks a way out, and would bypass the engine's settings.
+        if matches!(listen_address, ListenAddress::Consul(_) | ListenAddress::Gateway(_)) {
             count(&self.stats.refused);
-            // Queries from an internal network are not forwarded. Unlike NXDOMAIN, SERVFAIL makes
-            // the engine try the container's next DNS server.
             return Step::Send(question.failure(ResponseCode::ServFail));
         }
         match self.forwards.take_fairly(listen_address.client(from.ip())) {
@@ -262,82 +268,51 @@ impl Shared {
 pub struct DnsServer {
     shared: Arc<Shared>,
     listeners: Mutex<Listeners>,
-    containers: Mutex<BTreeMap<AttachmentId, Interception>>,
+    config: Config,
     thread: Mutex<Option<EventThread>>,
 }
 
 impl DnsServer {
-    /// Starts the server thread, with no gateways and an empty name table.
+    /// Starts the server thread with an empty name table. Gateways are served in `overlay`.
     ///
     /// # Errors
     /// Fails if the thread cannot be started.
-    pub fn start(config: Config) -> io::Result<Self> {
-        Self::start_with_limits(config, Limits::default())
+    pub fn start(config: Config, overlay: Option<Namespace>) -> io::Result<Self> {
+        Self::start_with_limits(config, overlay, Limits::default())
     }
 
-    fn start_with_limits(config: Config, bounds: Limits) -> io::Result<Self> {
-        let Config { gateway_port, outside_port, outside, consul, resolv_conf, upstream_port } = config;
+    fn start_with_limits(config: Config, overlay: Option<Namespace>, bounds: Limits) -> io::Result<Self> {
         let thread = EventThread::start("names")?;
         let shared = Arc::new(Shared {
             table: RwLock::default(),
             has_table: watch::Sender::default(),
             closing: watch::Sender::default(),
             consul: RwLock::default(),
-            own: RwLock::default(),
-            upstreams: Upstreams::new(resolv_conf, upstream_port),
-            custom: RwLock::default(),
-            upstream_port,
+            outside: config.outside,
+            started_at: Instant::now(),
+            upstreams: Upstreams::new(config.resolv_conf.clone(), config.upstream_port),
             bounds,
             forwards: Arc::new(ConcurrencyLimit::new(bounds.forwards)),
             connections: Arc::new(ConcurrencyLimit::new(bounds.connections)),
-            namespace_thread: NamespaceThread::start(bounds.forwards.0)?,
             turn: AtomicU64::new(0),
             stats: stats::Counters::default(),
         });
-        let listeners = Mutex::new(Listeners::new(
-            thread.runtime().clone(),
-            gateway_port,
-            outside.map(|address| (address, outside_port)),
-            consul,
-        ));
-        let server =
-            Self { shared, listeners, containers: Mutex::default(), thread: Mutex::new(Some(thread)) };
-        server.set_addresses(BTreeMap::new());
+        let listeners = Mutex::new(Listeners::new(thread.runtime().clone(), overlay));
+        let server = Self { shared, listeners, config, thread: Mutex::new(Some(thread)) };
+        server.update_consul(|_| {});
         Ok(server)
     }
 
-    /// Sets the gateway addresses to listen on. Each gateway only serves clients in its own
-    /// network.
-    ///
-    /// If an address is not assigned to an interface yet, serving starts once it is assigned.
-    pub fn set_addresses(&self, gateways: BTreeMap<IpAddr, Arc<NetworkInfo>>) {
-        let mut listeners = self.listeners.lock();
-        self.shared.custom.write().set_networks(gateways.values().cloned().collect());
-        let own = listeners.follow(&self.shared, gateways);
-        *self.shared.own.write() = Arc::new(own);
-    }
-
-    /// Serves a standalone container's queries inside the network namespace at `path`, or stops
-    /// doing so if it is `None`. Blocks while the kernel changes its rules.
-    ///
-    /// # Errors
-    /// Fails if the namespace is gone, `CAP_SYS_ADMIN` is missing, or Linux is older than 5.12.
-    pub fn serve_container(&self, id: AttachmentId, path: Option<&Path>) -> io::Result<()> {
-        let mut containers = self.containers.lock();
-        if containers.get(&id).map(|known| known.path.as_path()) == path {
-            return Ok(());
-        }
-        let previous = containers.remove(&id);
-        // Removing rules is slow, so release the lock first. Otherwise a container that has just
-        // started would have to wait.
-        drop(containers);
-        drop(previous);
-        let mut containers = self.containers.lock();
+    /// Serves the queries of the container in `namespace`, which has these overlay addresses, until
+    /// the result is dropped.
+    pub(crate) fn intercept(
+        &self,
+        namespace: Namespace,
+        endpoints: Vec<(NetworkId, IpAddr)>,
+    ) -> io::Result<Interception> {
         let runtime = self.thread.lock().as_ref().map(|thread| thread.runtime().clone());
-        if let (Some(path), Some(runtime)) = (path, runtime) {
-            containers.insert(id, Interception::start(Arc::clone(&self.shared), &runtime, id, path)?);
-        }
-        Ok(())
+        let runtime = runtime.ok_or_else(|| io::Error::other("the DNS server has stopped"))?;
+        Interception::start(Arc::clone(&self.shared), &runtime, namespace, endpoints)
     }
 
     /// Replaces the name table.
@@ -351,18 +326,15 @@ impl DnsServer {
         let mut listeners = self.listeners.lock();
         let mut zone = self.shared.consul.write();
         change(Arc::make_mut(&mut zone));
-        listeners.serve_consul(&self.shared, zone.view.datacenter().is_some());
-    }
-
-    /// Forwards the external queries of `task` from its `addresses` to `servers` instead of the
-    /// host's DNS servers. An empty `servers` restores the default.
-    pub fn set_custom_servers(&self, task: TaskId, addresses: Vec<IpAddr>, servers: Vec<IpAddr>) {
-        self.shared.custom.write().set(task, addresses, servers);
-    }
-
-    /// Removes the custom servers of earlier tasks from the addresses of a task or container.
-    pub fn assign_addresses(&self, owner: TaskId, addresses: &[IpAddr]) {
-        self.shared.custom.write().assign(owner, addresses);
+        let Config { outside, outside_port, consul, .. } = &self.config;
+        let consul = consul.iter().filter(|_| zone.view.datacenter().is_some());
+        let mut wanted: BTreeMap<_, _> = consul.map(|at| (*at, ListenAddress::Consul(at.ip()))).collect();
+        wanted.extend(outside.map(|ip| (SocketAddr::new(ip, *outside_port), ListenAddress::Outside(ip))));
+        for (id, network) in zone.view.networks() {
+            let at = |gateway: &IpAddr| (SocketAddr::new(*gateway, GATEWAY_PORT), ListenAddress::Gateway(id));
+            wanted.extend(network.gateways.iter().map(at));
+        }
+        listeners.follow(&self.shared, wanted);
     }
 
     #[must_use]
@@ -371,17 +343,21 @@ impl DnsServer {
         self.shared.stats.read(listeners.stats())
     }
 
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.thread.lock().is_none()
+    }
+
     /// Stops reading queries, and waits briefly for the responses to those already read.
     pub async fn close(&self) {
         self.shared.closing.send_replace(true);
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.shared.closing.closed()).await;
     }
 
-    /// Stops the server. All sockets are closed when this returns, unless they are being handed over.
+    /// Stops the server. All listeners are closed when this returns.
     pub fn stop(&self) {
         self.listeners.lock().end();
         let thread = self.thread.lock().take();
-        self.containers.lock().clear();
+
         if thread.is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("DNS server thread panicked");
         }

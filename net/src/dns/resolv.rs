@@ -1,7 +1,7 @@
 //! Reads the host's upstream DNS servers from `/etc/resolv.conf`.
 
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
+
 use std::fs;
 use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
@@ -46,8 +46,8 @@ impl Upstreams {
     }
 
     /// Returns the servers in the order in which to try them, excluding this server's `own`
-    /// addresses.
-    pub(super) fn servers(&self, own: &BTreeSet<IpAddr>) -> Vec<SocketAddr> {
+    /// address.
+    pub(super) fn servers(&self, own: Option<IpAddr>) -> Vec<SocketAddr> {
         let mut state = self.state.lock();
         let is_old = |at: Option<Instant>, age| at.is_none_or(|at| at.elapsed() >= age);
         if is_old(state.last_check, RELOAD_INTERVALS.0) {
@@ -64,7 +64,7 @@ impl Upstreams {
         }
         let mut servers = state.servers.to_vec();
         servers.rotate_left(state.first.min(state.servers.len()));
-        servers.retain(|server| !own.contains(&server.ip()));
+        servers.retain(|server| own != Some(server.ip()));
         servers
     }
 

@@ -4,25 +4,24 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use shoal_model::NetworkId;
+use serde::{Deserialize, Serialize};
 
 use crate::transport::stats::add;
 pub(super) use crate::transport::stats::count;
 
 /// The status of one listen address.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressStats {
     pub address: IpAddr,
-    /// The network whose gateway this is, or `None` for the outside address.
-    pub network: Option<NetworkId>,
+
     /// The last bind error, or empty if the address is bound.
     pub error: String,
 }
 
 /// Statistics of this node's DNS server.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsStats {
-    /// The status of each listen address.
+    /// The status of the address for clients outside the cluster, if there is one.
     pub addresses: Vec<AddressStats>,
     /// Well-formed queries received.
     pub queries: u64,

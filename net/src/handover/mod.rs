@@ -1,13 +1,15 @@
-//! Passes open sockets from a stopping daemon to the next one, so that a restart refuses no client.
+//! Passes open sockets from a process to its successor, so that a restart refuses no client.
 //!
-//! Only one daemon can own a data directory, so the two never run at the same time. A small helper
-//! process holds the sockets in between, and the kernel queues new clients meanwhile.
+//! Each listener is created by [`open`], which registers a duplicate under a name. Once a process has
+//! received its predecessor's sockets, [`open`] returns the one with the same name instead of
+//! creating one. A proxy sends them directly, with `send_all` and `receive_all`.
 //!
-//! 1. Each listener is created by [`open`], which registers a duplicate under a name.
-//! 2. After [`begin`], the duplicates stay registered when their listeners stop.
-//! 3. [`pass_on`] starts the helper, which runs [`hold`].
-//! 4. The next daemon calls [`take_over`]. From then on, [`open`] returns the inherited socket with
-//!    the same name instead of creating one.
+//! Only one daemon can own a data directory, so two daemons never run at the same time. A small
+//! helper process holds their sockets in between, and the kernel queues new clients meanwhile:
+//!
+//! 1. After [`begin`], the duplicates stay registered when their listeners stop.
+//! 2. [`pass_on`] starts the helper, which runs [`hold`].
+//! 3. The next daemon calls [`take_over`].
 //!
 //! Different Shoal versions exchange these names, so a name must keep its meaning.
 
@@ -18,15 +20,19 @@ use std::io;
 use std::net::SocketAddr;
 use std::ops::Deref;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use socket2::SockRef;
-use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket, UnixListener};
+use tokio::net::{TcpListener, TcpSocket, UdpSocket, UnixListener};
 
 pub use transfer::hold;
+pub(crate) use transfer::require_same_user;
+
+use crate::host::namespace::Namespace;
 
 /// Time after which inherited sockets that no listener has claimed are closed, so that their clients
 /// do not wait forever.
@@ -127,7 +133,13 @@ macro_rules! inherit_from_std {
     )*};
 }
 
-inherit_from_std!(TcpListener, TcpStream, UdpSocket, UnixListener);
+inherit_from_std!(TcpListener, UdpSocket, UnixListener);
+
+impl Inherit for Namespace {
+    fn inherit(fd: OwnedFd) -> io::Result<Self> {
+        Self::from_fd(fd)
+    }
+}
 
 impl Inherit for socket2::Socket {
     fn inherit(fd: OwnedFd) -> io::Result<Self> {
@@ -173,17 +185,6 @@ impl<T> Drop for Inheritable<T> {
 pub fn claim<T: Inherit>(name: &str) -> Option<T> {
     let fd = REGISTRY.lock().claim(name)?;
     T::inherit(fd).inspect_err(|error| tracing::warn!(name, %error, "failed to use inherited socket")).ok()
-}
-
-/// Returns how many inherited descriptors named `name` have not been claimed.
-pub(crate) fn unclaimed(name: &str) -> usize {
-    REGISTRY.lock().inherited.get(name).map_or(0, Vec::len)
-}
-
-/// Adds a descriptor as if the previous daemon had registered it.
-#[cfg(test)]
-pub(crate) fn inherit_for_test(name: String, fd: OwnedFd) {
-    REGISTRY.lock().inherited.entry(name).or_default().push(fd);
 }
 
 /// Returns the inherited socket named `name`, or else the result of `create`.
@@ -258,7 +259,21 @@ pub fn pass_on(dir: &Path, helper: Command) -> io::Result<usize> {
 /// # Errors
 /// Fails if a helper is waiting but the transfer fails. The sockets are then closed.
 pub fn take_over(dir: &Path) -> io::Result<usize> {
-    let descriptors = transfer::fetch(dir)?;
+    adopt(transfer::fetch(dir)?)
+}
+
+/// Sends all registered sockets to a running successor. This process can still use them.
+pub(crate) fn send_all(to: &UnixStream) -> io::Result<()> {
+    let descriptors = REGISTRY.lock().take_all();
+    transfer::send(to, &descriptors)
+}
+
+/// Receives the sockets that a predecessor sends with [`send_all`], until it closes the stream.
+pub(crate) fn receive_all(from: &UnixStream, timeout: Duration) -> io::Result<usize> {
+    adopt(transfer::receive(from, timeout)?)
+}
+
+fn adopt(descriptors: Vec<Named>) -> io::Result<usize> {
     let count = descriptors.len();
     if count > 0 {
         // Use a thread, because the timeout must also apply if the daemon hangs during startup.

@@ -78,7 +78,7 @@ pub fn hold(dir: &Path) -> io::Result<()> {
 }
 
 fn relay(path: &SocketPath, daemon: &UnixStream, listener: &UnixListener, most: Duration) -> io::Result<()> {
-    let descriptors = receive(daemon)?;
+    let descriptors = receive(daemon, RECORD_TIMEOUT)?;
     SockRef::from(listener).set_read_timeout(Some(most))?;
     let accepted = listener.accept();
     path.remove();
@@ -92,7 +92,7 @@ pub(super) fn fetch(dir: &Path) -> io::Result<Vec<Named>> {
     use io::ErrorKind::{ConnectionRefused, NotFound};
     let socket = SocketPath::new(dir)?;
     match UnixStream::connect(&socket.path) {
-        Ok(helper) => require_same_user(&helper).and_then(|()| receive(&helper)),
+        Ok(helper) => require_same_user(&helper).and_then(|()| receive(&helper, RECORD_TIMEOUT)),
         Err(error) if matches!(error.kind(), NotFound | ConnectionRefused) => {
             socket.remove();
             Ok(Vec::new())
@@ -102,14 +102,14 @@ pub(super) fn fetch(dir: &Path) -> io::Result<Vec<Named>> {
 }
 
 /// Checks the peer's user, because the sockets give access to the API and to overlay traffic.
-fn require_same_user(stream: &UnixStream) -> io::Result<()> {
+pub(crate) fn require_same_user(stream: &impl std::os::fd::AsFd) -> io::Result<()> {
     if rustix::net::sockopt::socket_peercred(stream)?.uid == rustix::process::geteuid() {
         return Ok(());
     }
     Err(io::Error::new(io::ErrorKind::PermissionDenied, "the other process belongs to another user"))
 }
 
-fn send(to: &UnixStream, descriptors: &[Named]) -> io::Result<()> {
+pub(super) fn send(to: &UnixStream, descriptors: &[Named]) -> io::Result<()> {
     to.set_write_timeout(Some(RECORD_TIMEOUT))?;
     for (name, fd) in descriptors {
         let mut record = [0; RECORD_BYTES];
@@ -129,8 +129,8 @@ fn send(to: &UnixStream, descriptors: &[Named]) -> io::Result<()> {
 }
 
 /// Receives descriptors until the sender closes the stream. The open file limit bounds their number.
-fn receive(from: &UnixStream) -> io::Result<Vec<Named>> {
-    from.set_read_timeout(Some(RECORD_TIMEOUT))?;
+pub(super) fn receive(from: &UnixStream, timeout: Duration) -> io::Result<Vec<Named>> {
+    from.set_read_timeout(Some(timeout))?;
     let mut descriptors = Vec::new();
     loop {
         let mut record = [0; RECORD_BYTES];

@@ -4,18 +4,16 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use ipnet::IpNet;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
-use shoal_model::BRIDGE_PREFIX;
 
-/// Returns this host's addresses, except for IPv6 link-local ones and those of cluster network
-/// bridges.
+/// Returns this host's addresses, except for IPv6 link-local ones.
 ///
 /// # Errors
 /// Fails if the network interfaces cannot be listed.
 pub fn own_addresses() -> io::Result<Vec<IpAddr>> {
-    let all = getifaddrs()?.filter(|found| !found.interface_name.starts_with(BRIDGE_PREFIX));
-    let all = all.filter_map(|found| ip(found.address.as_ref()?));
+    let all = getifaddrs()?.filter_map(|found| ip(found.address.as_ref()?));
     let mut found: Vec<IpAddr> =
         all.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())).collect();
     found.sort_unstable();
@@ -33,9 +31,23 @@ pub fn address_of_interface(name: &str) -> Option<IpAddr> {
     found.first().copied()
 }
 
+/// Returns whether this host has a network interface named `name`.
+#[must_use]
+pub fn has_interface(name: &str) -> bool {
+    nix::net::if_::if_nametoindex(name).is_ok()
+}
+
 /// Returns the addresses of all interfaces, unfiltered.
 pub(crate) fn all_addresses() -> io::Result<BTreeSet<IpAddr>> {
     Ok(getifaddrs()?.filter_map(|found| ip(found.address.as_ref()?)).collect())
+}
+
+/// Returns the addresses of the interface `name` with their prefixes, except for link-local ones.
+pub(crate) fn networks_of(name: &str) -> io::Result<Vec<IpNet>> {
+    let found = getifaddrs()?.filter(|found| found.interface_name == name).filter_map(|found| {
+        IpNet::with_netmask(ip(found.address.as_ref()?)?, ip(found.netmask.as_ref()?)?).ok()
+    });
+    Ok(found.filter(|net| !matches!(net.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local())).collect())
 }
 
 fn ip(address: &SockaddrStorage) -> Option<IpAddr> {

@@ -1,8 +1,14 @@
-//! Access to the host's addresses, sockets, routes and firewall tools.
+//! Access to the host's addresses, sockets, namespaces, routes and packet filter.
 
 pub(crate) mod addresses;
 pub(crate) mod bind;
+pub(crate) mod conntrack;
+pub(crate) mod generation;
 pub mod inspect;
+pub(crate) mod links;
+pub(crate) mod namespace;
 pub(crate) mod netlink;
+pub(crate) mod owned_table;
 pub(crate) mod rtnetlink;
+pub(crate) mod sockets;
 pub(crate) mod tools;

@@ -1,4 +1,5 @@
-//! An rtnetlink client for routes, policy rules, proxy neighbor entries and bridge ports.
+//! An rtnetlink client for the routes, policy rules and proxy neighbor entries of the calling
+//! thread's namespace.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,14 +11,11 @@ use netlink_packet_core::{
     NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkHeader,
     NetlinkMessage, NetlinkPayload,
 };
-use netlink_packet_route::link::{
-    InfoBridgePort, InfoPortData, InfoPortKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
-};
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
@@ -30,6 +28,9 @@ use socket2::SockRef;
 /// Read timeout for kernel responses.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The packet mark of replies to transparent sockets, and the number of their routing table.
+pub(crate) const TRANSPARENT_MARK: u32 = 5301;
+pub(crate) const MAIN_TABLE: u32 = 254;
 pub(crate) const FAMILIES: [AddressFamily; 2] = [AddressFamily::Inet, AddressFamily::Inet6];
 
 /// A route in one of Shoal's routing tables.
@@ -45,6 +46,8 @@ pub(crate) enum Target {
     Local,
     /// Packets are sent directly through the named device.
     Device(String),
+    /// Packets are sent to a router on the named device.
+    Gateway(String, IpAddr),
 }
 
 impl fmt::Display for Route {
@@ -61,7 +64,7 @@ impl Route {
     fn device(&self) -> &str {
         match &self.target {
             Target::Local => "lo",
-            Target::Device(device) => device,
+            Target::Device(device) | Target::Gateway(device, _) => device,
         }
     }
 
@@ -72,12 +75,17 @@ impl Route {
         (message.header.kind, message.header.scope) = match self.target {
             Target::Local => (RouteType::Local, RouteScope::Host),
             Target::Device(_) => (RouteType::Unicast, RouteScope::Link),
+            Target::Gateway(..) => (RouteType::Unicast, RouteScope::Universe),
         };
         message.attributes = vec![
             RouteAttribute::Destination(self.destination.addr().into()),
             RouteAttribute::Oif(if_nametoindex(self.device())?),
             RouteAttribute::Table(table),
         ];
+        if let Target::Gateway(_, gateway) = self.target {
+            message.header.flags = RouteFlags::Onlink;
+            message.attributes.push(RouteAttribute::Gateway(gateway.into()));
+        }
         Ok(message)
     }
 
@@ -104,7 +112,7 @@ impl Route {
     }
 }
 
-fn family(address: IpAddr) -> AddressFamily {
+pub(super) fn family(address: IpAddr) -> AddressFamily {
     if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
@@ -142,7 +150,12 @@ impl Rtnetlink {
     }
 
     /// Sends a request and passes each response message to `take`.
-    fn request(&self, message: Message, flags: u16, mut take: impl FnMut(Message)) -> io::Result<()> {
+    pub(super) fn request(
+        &self,
+        message: Message,
+        flags: u16,
+        mut take: impl FnMut(Message),
+    ) -> io::Result<()> {
         let mut header = NetlinkHeader::default();
         header.flags = NLM_F_REQUEST | flags;
         let mut request = NetlinkMessage::new(header, NetlinkPayload::from(message));
@@ -174,19 +187,8 @@ impl Rtnetlink {
         }
     }
 
-    fn change(&self, message: Message, flags: u16) -> io::Result<()> {
+    pub(super) fn change(&self, message: Message, flags: u16) -> io::Result<()> {
         self.request(message, NLM_F_ACK | flags, |_| {})
-    }
-
-    /// Returns whether the device is administratively down.
-    pub(crate) fn is_down(&self, device: &str) -> io::Result<bool> {
-        let (mut request, mut is_down) = (LinkMessage::default(), false);
-        request.header.index = if_nametoindex(device)?;
-        self.request(Message::GetLink(request), NLM_F_ACK, |message| {
-            is_down |=
-                matches!(message, Message::NewLink(link) if !link.header.flags.contains(LinkFlags::Up));
-        })?;
-        Ok(is_down)
     }
 
     /// Lists the routes in `table`, skipping kinds that Shoal never creates. A missing table counts
@@ -199,6 +201,7 @@ impl Rtnetlink {
         let asked = self.request(Message::GetRoute(request), NLM_F_DUMP, |message| {
             if let Message::NewRoute(route) = message
                 && route.header.address_family == family
+                && route.header.protocol == RouteProtocol::Boot
                 && route.attributes.contains(&RouteAttribute::Table(table))
             {
                 routes.extend(Route::read(&route));
@@ -223,42 +226,51 @@ impl Rtnetlink {
         self.change(Message::DelRoute(message), 0)
     }
 
-    /// Ensures that a policy rule with priority `number` selects the routing table with the same
-    /// number. If `mark` is set, the rule matches only packets with that mark.
-    pub(crate) fn add_rule(&self, family: AddressFamily, number: u32, mark: Option<u32>) -> io::Result<()> {
-        let mut request = RuleMessage::default();
+    /// Returns the priorities of the policy rules, each with whether the rule selects `table`.
+    fn rules(&self, family: AddressFamily, table: u32) -> io::Result<Vec<(u32, bool)>> {
+        let (mut request, mut rules) = (RuleMessage::default(), Vec::new());
         request.header.family = family;
-        let mut exists = false;
-        self.request(Message::GetRule(request.clone()), NLM_F_DUMP, |message| {
-            if let Message::NewRule(rule) = message
-                && rule.header.family == family
-            {
-                exists |= rule.attributes.contains(&RuleAttribute::Priority(number));
-            }
+        self.request(Message::GetRule(request), NLM_F_DUMP, |message| {
+            let Message::NewRule(rule) = message else { return };
+            let priority = rule.attributes.iter().find_map(|attribute| match attribute {
+                RuleAttribute::Priority(priority) => Some(*priority),
+                _ => None,
+            });
+            let is_ours = rule.attributes.contains(&RuleAttribute::Table(table));
+            rules.extend(
+                priority.filter(|_| rule.header.family == family).map(|priority| (priority, is_ours)),
+            );
         })?;
-        if exists {
+        Ok(rules)
+    }
+
+    /// Delivers packets with the mark `number` to this host, through the table with that number. The
+    /// policy rule precedes those of other programs, because a VPN's rule may match every packet.
+    pub(crate) fn deliver_marked(&self, family: AddressFamily, number: u32) -> io::Result<()> {
+        let any = unspecified(family).ok_or(io::ErrorKind::InvalidInput)?;
+        let destination = IpNet::new(any, 0).map_err(io::Error::other)?;
+        self.replace_route(&Route { destination, target: Target::Local }, number)?;
+        let (ours, others): (Vec<_>, Vec<_>) =
+            self.rules(family, number)?.into_iter().partition(|rule| rule.1);
+        // Priority 0 belongs to the `local` table.
+        let before = others.iter().filter(|rule| rule.0 > 0).map(|rule| (rule.0 - 1).max(1));
+        let priority = before.fold(number, u32::min);
+        if ours.iter().any(|rule| rule.0 <= priority) {
             return Ok(());
         }
-        request.header.action = RuleAction::ToTable;
-        request.attributes = vec![RuleAttribute::Priority(number), RuleAttribute::Table(number)];
-        request.attributes.extend(mark.map(RuleAttribute::FwMark));
-        self.change(Message::NewRule(request), NLM_F_CREATE | NLM_F_EXCL)
+        self.change(Message::NewRule(mark_rule(family, number, priority)), NLM_F_CREATE | NLM_F_EXCL)?;
+        ours.iter().try_for_each(|rule| self.change(Message::DelRule(mark_rule(family, number, rule.0)), 0))
     }
 
-    fn delete_rule(&self, family: AddressFamily, number: u32) -> io::Result<()> {
-        let mut request = RuleMessage::default();
-        request.header.family = family;
-        request.attributes.push(RuleAttribute::Priority(number));
-        self.change(Message::DelRule(request), 0)
-    }
-
-    /// Deletes a table's routes and its policy rule, if they exist.
+    /// Undoes [`Self::deliver_marked`].
     pub(crate) fn clear_table(&self, family: AddressFamily, number: u32) {
+        for (priority, _) in self.rules(family, number).unwrap_or_default().into_iter().filter(|rule| rule.1)
+        {
+            let _ = self.change(Message::DelRule(mark_rule(family, number, priority)), 0);
+        }
         for route in self.routes(family, number).unwrap_or_default() {
             let _ = self.delete_route(&route, number);
         }
-        // Two daemon processes may have raced to add the rule, so delete duplicates too.
-        let _ = (0..4).take_while(|_| self.delete_rule(family, number).is_ok()).count();
     }
 
     /// Lists the proxy NDP entries as pairs of device and IPv6 address.
@@ -288,33 +300,14 @@ impl Rtnetlink {
     pub(crate) fn delete_proxied(&self, device: &str, address: IpAddr) -> io::Result<()> {
         self.change(Message::DelNeighbour(proxied(device, address)?), 0)
     }
+}
 
-    /// Returns the interface indexes of a bridge's ports.
-    pub(crate) fn ports(&self, bridge: &str) -> io::Result<Vec<u32>> {
-        let bridge = LinkAttribute::Controller(if_nametoindex(bridge)?);
-        let mut request = LinkMessage::default();
-        request.attributes.push(bridge.clone());
-        let mut ports = Vec::new();
-        self.request(Message::GetLink(request), NLM_F_DUMP, |message| {
-            if let Message::NewLink(link) = message
-                && link.attributes.contains(&bridge)
-            {
-                ports.push(link.header.index);
-            }
-        })?;
-        Ok(ports)
-    }
-
-    /// Enables hairpin mode, which lets the bridge send a packet back out of the port it arrived
-    /// on.
-    pub(crate) fn set_hairpin(&self, port: u32) -> io::Result<()> {
-        let mut request = LinkMessage::default();
-        request.header.index = port;
-        let hairpin = InfoPortData::BridgePort(vec![InfoBridgePort::HairpinMode(true)]);
-        let info = vec![LinkInfo::PortKind(InfoPortKind::Bridge), LinkInfo::PortData(hairpin)];
-        request.attributes.push(LinkAttribute::LinkInfo(info));
-        self.change(Message::NewLink(request), 0)
-    }
+fn mark_rule(family: AddressFamily, number: u32, priority: u32) -> RuleMessage {
+    let mut rule = RuleMessage::default();
+    (rule.header.family, rule.header.action) = (family, RuleAction::ToTable);
+    rule.attributes =
+        vec![RuleAttribute::Priority(priority), RuleAttribute::Table(number), RuleAttribute::FwMark(number)];
+    rule
 }
 
 fn proxied(device: &str, address: IpAddr) -> io::Result<NeighbourMessage> {

@@ -20,7 +20,7 @@ pub(crate) fn run(tool: &str, args: &[&str], input: &str) -> Result<String, Stri
         .spawn();
     let mut child = child.map_err(|error| match error.kind() {
         std::io::ErrorKind::NotFound => {
-            format!("{tool} is not installed on this host: install its package to use overlay networks")
+            format!("{tool} is not installed on this host: install its package")
         }
         _ => format!("{tool}: {error}"),
     })?;

@@ -2,7 +2,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Maximum number of descriptors reserved for Raft, the API, gossip and the engine. A quarter of
+/// Maximum number of the proxy's descriptors that are reserved for listeners and DNS. A quarter of
 /// the limit is reserved, up to this number.
 const RESERVED_MAX: u64 = 8_192;
 /// Cap on the mesh's descriptors, because each connection also uses several kilobytes of memory.
@@ -22,6 +22,13 @@ pub fn raise_limit() {
 /// Returns the number of file descriptors that the mesh may use.
 pub(crate) fn mesh_budget() -> usize {
     share(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX))
+}
+
+/// Returns the number of published ports that may have their own socket. Each uses two descriptors
+/// outside of the mesh's share, of which they may take half.
+pub(crate) fn listeners_max() -> usize {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    usize::try_from((limit / 4).min(RESERVED_MAX) / 4).unwrap_or(usize::MAX)
 }
 
 fn share(limit: u64) -> usize {

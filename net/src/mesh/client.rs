@@ -7,27 +7,23 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
-use shoal_agent::mesh::{Backend, Load, Route, RouteOwner, SelectionCause, choose};
+use shoal_agent::mesh::{Backend, Load, Reach, Route, RouteOwner, SelectionCause, choose};
 use shoal_model::{Backoff, Balance, Protocol, ServiceId, TaskId};
-use shoal_wire::v1::{ConnectRequest, connect_status};
-use shoal_wire::{Kind, codec};
-use socket2::{Domain, Socket, Type};
-use tokio::net::{TcpListener, TcpStream};
+use shoal_wire::v1::ConnectRequest;
+use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::copy::{self, ByteCounts, Ended, Watch};
 use super::flows::{ConnectionGuard, DrainSignal};
+use super::local_tasks::{Target, Targets};
 use super::permits::ConnectionPermit;
 use super::stats::{PortCounters, add};
 use super::table::{BindAddress, Published};
 use super::upstream::Upstream;
 use super::wake::{self, WakeRequests};
-use super::{Shared, proxy_protocol};
-use crate::handover::Inheritable;
-use crate::transport::{Rx, Tx};
-use crate::{CallError, Peer};
+use super::{Presence, Shared, peer, proxy_protocol};
 
 /// Connect timeout when other tasks are left to try.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -45,15 +41,16 @@ const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a connection waits for a node that is restarting or does not respond, if no other task
 /// accepts it. A node that has failed leaves the routes much sooner, which ends the wait.
 pub const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a connection waits for the replacement of a service's last task.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Initial and maximum delay of the exponential backoff for a task that is not listening yet.
 const LISTEN_RETRY: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// A connection to a task: a local socket, or a stream to the task's node with the bytes already
-/// received.
+/// A connection to a task: a local socket, or a connection to the proxy of the task's node.
 pub(super) enum Destination<L> {
     Local(L),
-    Remote(Box<dyn Tx>, Box<dyn Rx>, Bytes),
+    Remote(TcpStream),
 }
 
 /// A socket connected to a task on this node.
@@ -62,7 +59,7 @@ pub(super) trait Local: Sized + Send {
 
     fn connect(
         shared: &Shared,
-        addr: SocketAddr,
+        targets: Targets,
         route: &Route,
         request: &ConnectRequest,
     ) -> impl Future<Output = io::Result<Self>> + Send;
@@ -73,17 +70,19 @@ impl Local for TcpStream {
 
     async fn connect(
         shared: &Shared,
-        addr: SocketAddr,
+        targets: Targets,
         route: &Route,
         request: &ConnectRequest,
     ) -> io::Result<Self> {
-        let kept = shared.clients.connect(request.task, addr, request.client, request.server).await;
+        let kept = match &targets.transparent {
+            Some(target) => shared.clients.connect(target, request).await,
+            None => None,
+        };
         let stream = match kept {
             Some(stream) => stream,
-            None => begin(socket(addr, Type::STREAM)?, addr).await?,
+            None => begin(targets.direct.socket(Type::STREAM)?, targets.direct.addr).await?,
         };
-        // On the same host the kernel reports a dead peer, so no keep-alive is needed.
-        stream.set_nodelay(true)?;
+        prepare(&stream)?;
         if route.options.proxy_header {
             copy::write_all(&stream, &proxy_protocol::proxy_v2(request.client, request.server)).await?;
         }
@@ -96,12 +95,12 @@ impl Local for Box<Upstream> {
 
     async fn connect(
         shared: &Shared,
-        addr: SocketAddr,
+        targets: Targets,
         _: &Route,
         request: &ConnectRequest,
     ) -> io::Result<Self> {
-        let kept = shared.clients.flow(request.task, addr, request.client, request.server).await;
-        Upstream::open(&shared.clients, request.task, addr, kept).await.map(Self::new)
+        let kept = targets.transparent.and_then(|target| shared.clients.flow(&target, request));
+        Upstream::open(&shared.clients, request.task, targets.direct, kept).map(Self::new)
     }
 }
 
@@ -134,160 +133,109 @@ pub(super) async fn begin(socket: Socket, addr: SocketAddr) -> io::Result<TcpStr
 pub(super) enum ConnectFailure {
     /// The task is about to stop.
     Draining,
-    /// The daemon of the task's node is restarting.
-    Restarting,
+
     /// Connecting to the task failed.
     Failed(String),
     /// The task's node is unreachable.
     Silent(String),
 }
 
-/// Sets socket options on a listener, which accepted connections inherit.
-pub(super) fn prepare(listener: &TcpListener) -> io::Result<()> {
-    let socket = socket2::SockRef::from(listener);
+/// Sets the options of a connection, or of a listener whose connections inherit them.
+pub(super) fn prepare(socket: &impl std::os::fd::AsFd) -> io::Result<()> {
+    let socket = SockRef::from(socket);
     socket.set_tcp_nodelay(true)?;
-    socket.set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(KEEPALIVE))
+    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))
 }
 
 /// Makes the close send a TCP reset, so that the client sees an error instead of an empty response.
 pub(super) fn reset(stream: &TcpStream) {
-    let _ = socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO));
-}
-
-/// The state in which a client starts to look for a task.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Arrival {
-    /// No task has accepted the client yet, so it may be waiting for a server's greeting.
-    New,
-    /// The client is idle and has left a task. It wakes a service only with its next request.
-    KeptAlive,
-}
-
-impl Arrival {
-    /// Returns the name under which the next daemon inherits a port's clients in this state.
-    pub(super) fn handover_name(self, bind_address: BindAddress) -> String {
-        bind_address.handover_name(match self {
-            Self::New => "client",
-            Self::KeptAlive => "keep-alive",
-        })
-    }
+    let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }
 
 /// An accepted client.
 pub(super) struct Client {
     pub(super) stream: TcpStream,
     pub(super) from: SocketAddr,
-    pub(super) arrival: Arrival,
-    /// The connection's permit from the connection limit.
-    pub(super) permit: ConnectionPermit,
+    /// The address that the client connected to.
+    pub(super) server: SocketAddr,
+    pub(super) counters: Arc<PortCounters>,
 }
 
 /// Serves a client connection until it ends or is evicted.
-pub(super) async fn serve(
-    shared: Arc<Shared>,
-    bind_address: BindAddress,
-    counters: Arc<PortCounters>,
-    client: Client,
-) {
-    let Client { stream, from, arrival, mut permit } = client;
+pub(super) async fn serve(shared: Arc<Shared>, client: Client, mut permit: ConnectionPermit) {
     tokio::select! {
         biased;
-        () = relay(shared, bind_address, counters, stream, from, arrival) => {}
+        () = relay(shared, client) => {}
         () = permit.evicted() => {}
     }
 }
 
-async fn relay(
-    shared: Arc<Shared>,
-    bind_address: BindAddress,
-    counters: Arc<PortCounters>,
-    mut stream: TcpStream,
-    from: SocketAddr,
-    mut arrival: Arrival,
-) {
-    let server =
-        stream.local_addr().unwrap_or_else(|_| SocketAddr::from(([0, 0, 0, 0], bind_address.number)));
+/// Returns whether an idle keep-alive connection should leave its task.
+fn should_move(shared: &Shared, route: &Route, counted: &ConnectionGuard, counters: &PortCounters) -> bool {
+    let (balance, others) = (route.options.balance, route.backends.iter().map(|backend| &**backend));
+    let mut others = others.filter(|backend| backend.task != counted.task() && shared.can_reach(backend));
+    if counted.signal() == DrainSignal::Draining {
+        // With nowhere else to go, the connection waits for an interrupted node to return.
+        let is_interrupted = route
+            .task(counted.task())
+            .is_some_and(|task| task.reach == Reach::Down || route.backends.get(task.task).is_some());
+        return !is_interrupted || shared.presence() >= Presence::Gone || others.next().is_some();
+    }
+    if balance == Balance::PerRequest {
+        return others.next().is_some() && counters.rotation.may_move(Instant::now());
+    }
+    counted.should_migrate(others.filter(|backend| balance != Balance::Local || backend.node == shared.node))
+}
+
+async fn relay(shared: Arc<Shared>, Client { mut stream, from, server, counters }: Client) {
+    let bind_address = BindAddress::of(Protocol::Tcp, server);
     let bytes = ByteCounts { there: &counters.bytes_in, back: &counters.bytes_out };
     let _open = Open::new(&counters);
     let watch = Watch::of(Arc::clone(&counters));
-    let should_migrate = |counted: &ConnectionGuard| {
-        let table = shared.table();
-        let Some(Published { route, .. }) = table.at(bind_address) else { return false };
-        let balance = route.options.balance;
-        watch.set_rebalance_each_response(balance == Balance::PerRequest);
-        if balance == Balance::PerRequest {
-            return route.backends.len() > 1 && counters.rotation.may_move(Instant::now());
-        }
-        let candidates = route.backends.iter().map(|backend| &**backend);
-        counted.should_migrate(
-            candidates.filter(|backend| balance != Balance::Local || backend.node == shared.node),
-        )
+    let route = || {
+        let route = Arc::clone(&shared.table().at(bind_address)?.route);
+        watch.set_rebalance_each_response(route.options.balance == Balance::PerRequest);
+        Some(route)
+    };
+    let should_move = |counted: &ConnectionGuard| match route() {
+        Some(route) => should_move(&shared, &route, counted, &counters),
+        None => counted.signal() == DrainSignal::Draining,
     };
     let mut previous = None;
     loop {
-        let has_tasks = shared.table().at(bind_address).is_some_and(|port| {
-            watch.set_rebalance_each_response(port.route.options.balance == Balance::PerRequest);
-            !port.route.backends.is_empty()
-        });
-        let connect = async {
-            if !has_tasks && !wake::should_wake(&stream, arrival == Arrival::New).await {
-                return None;
-            }
-            let turn = previous.map_or_else(|| counters.rotation.next_turn(), SelectionCause::MovingFrom);
-            let started_at = Instant::now();
-            let found = find::<TcpStream>(&shared, bind_address, &counters, turn, from, server).await;
-            if found.is_some() {
-                counters.connect.record(started_at.elapsed());
-            } else {
-                add(&counters.refused, 1);
-                reset(&stream);
-            }
-            found
+        let is_empty = route().is_some_and(|route| route.backends.is_empty());
+        if is_empty && !wake::should_wake(&stream, previous.is_none()).await {
+            return;
+        }
+        let turn = previous.map_or_else(|| counters.rotation.next_turn(), SelectionCause::MovingFrom);
+        let started_at = Instant::now();
+        let Some((upstream, mut counted)) = find(&shared, bind_address, &counters, turn, from, server).await
+        else {
+            add(&counters.refused, 1);
+            // An idle keep-alive connection is closed normally, as a server would close it.
+            return if previous.is_none() {
+                reset(&stream)
+            };
         };
-        let found = tokio::select! {
-            biased;
-            found = connect => found,
-            () = handover_begins(&shared) => return hand_over(bind_address, &stream, arrival),
-        };
-        let Some((mut upstream, mut counted)) = found else { return };
-        (previous, arrival) = (Some(counted.task()), Arrival::KeptAlive);
+        counters.connect.record(started_at.elapsed());
+        previous = Some(counted.task());
         // Traffic to a remote task is counted by that task's node.
-        let task = matches!(upstream, Destination::Local(_)).then(|| shared.stats.task(counted.task()));
+        let (upstream, task, token) = match upstream {
+            Destination::Local(upstream) => {
+                (upstream, Some(shared.stats.task(counted.task())), counted.http_token())
+            }
+            Destination::Remote(upstream) => (upstream, None, Some(Arc::clone(&shared.tunneled))),
+        };
         let _open = task.as_deref().map(Open::new);
-        watch.count_for(task.clone());
-        match copy::client(
-            &shared.unread,
-            &mut stream,
-            &mut upstream,
-            &mut counted,
-            &watch,
-            bytes,
-            should_migrate,
-        )
-        .await
-        {
-            Ended::Done | Ended::Closed => return,
-            Ended::Broken => return reset(&stream),
-            Ended::Reusable if counted.signal() == DrainSignal::Handover => {
-                return hand_over(bind_address, &stream, arrival);
+        watch.count_for(task.clone(), token.into_iter().collect());
+        match copy::relay(&mut stream, upstream, &mut counted, &watch, bytes, should_move).await {
+            Ended::Done => return,
+            Ended::Broken => {
+                add(&shared.stats.cut, (counted.signal() == DrainSignal::Abort).into());
+                return reset(&stream);
             }
             Ended::Reusable => add(&counters.moved, 1),
         }
-    }
-}
-
-/// Resolves when the daemon starts to pass its sockets to the next one.
-async fn handover_begins(shared: &Shared) {
-    let _ = shared.closing.subscribe().wait_for(|closing| *closing).await;
-    if shared.flows.closing() != Some(DrainSignal::Handover) {
-        std::future::pending::<()>().await;
-    }
-}
-
-/// Passes on a client that has no request in progress.
-fn hand_over(bind_address: BindAddress, stream: &TcpStream, arrival: Arrival) {
-    if let Err(error) = Inheritable::new(&arrival.handover_name(bind_address), stream) {
-        tracing::debug!(%error, "failed to hand over connection");
     }
 }
 
@@ -349,6 +297,12 @@ impl RetryState {
         Instant::now() < self.until
     }
 
+    /// Extends the wait, because the service's last task is being replaced.
+    fn await_replacement(&mut self) {
+        (self.held, self.draining) = (true, true);
+        self.until = self.until.max(self.started + REPLACEMENT_TIMEOUT);
+    }
+
     /// Shortens the timeout of a repeated attempt with a restarting node, so that it ends at the
     /// deadline.
     fn limit(&self, task: TaskId, timeout: Duration) -> Duration {
@@ -404,10 +358,16 @@ pub(super) async fn find<L: Local>(
         let Published { route, target, .. } = table.at(bind_address)?;
         let load = |backend: &Backend| {
             let (open, failed) = shared.flows.load(backend.task, backend.node);
-            Load { open, failed, tried: tried.contains(&backend.task) }
+            let failed = failed || backend.node != shared.node && shared.presence() == Presence::Away;
+            Load { open, failed, tried: tried.contains(&backend.task) || !shared.can_reach(backend) }
         };
         let Some(backend) = choose(route, load, shared.node, turn) else {
             let should_continue = match route.owner {
+                _ if shared.presence() >= Presence::Gone => return None,
+                RouteOwner::Service(_) if route.options.is_replacing => {
+                    retry.await_replacement();
+                    false
+                }
                 RouteOwner::Service(service) if route.backends.is_empty() => {
                     retry.wait_for_first_backend(&mut changed, &shared.wake_requests, service).await
                 }
@@ -448,8 +408,8 @@ pub(super) async fn find<L: Local>(
                     tries += 1;
                 }
             }
-            Err(failure @ (ConnectFailure::Silent(_) | ConnectFailure::Restarting)) => {
-                tracing::debug!(node = %backend.node, ?failure, "failed to connect to node");
+            Err(ConnectFailure::Silent(why)) => {
+                tracing::debug!(node = %backend.node, why, "failed to connect to node");
                 shared.flows.silent(backend.node);
                 if !retry.await_restart(backend.task) {
                     tries += 1;
@@ -473,50 +433,25 @@ async fn connect<L: Local>(
     if backend.node == shared.node {
         return Ok((Destination::Local(connect_local(shared, route, request, within).await?), counted));
     }
-    let addr = backend
-        .addr
-        .parse()
-        .map_err(|_| ConnectFailure::Silent(format!("invalid address {:?}", backend.addr)))?;
-    let peer = Peer { node_id: Some(backend.node), addr };
-    let body = codec::encode(request).map_err(|error| ConnectFailure::Failed(error.to_string()))?;
-    let open = async {
-        let opened = shared.endpoint.open_raw(&peer, Kind::Connect, body, within).await;
-        let (tx, mut rx, mut first) = opened.map_err(|error| match error {
-            CallError::NotAllowed(why) | CallError::Rejected(why) => ConnectFailure::Failed(why),
-            other => ConnectFailure::Silent(other.to_string()),
-        })?;
-        if first.is_empty() {
-            let read = rx.read().await.map_err(ConnectFailure::Silent)?;
-            first = read
-                .filter(|bytes| !bytes.is_empty())
-                .ok_or_else(|| ConnectFailure::Failed("no response".into()))?;
-        }
-        shared.flows.record_response(backend.node);
-        match first.split_to(1)[0] {
-            connect_status::CONNECTED => Ok(Destination::Remote(tx, rx, first)),
-            connect_status::DRAINING => Err(ConnectFailure::Draining),
-            connect_status::RESTARTING => Err(ConnectFailure::Restarting),
-            _ => Err(ConnectFailure::Failed("the task's node failed to connect to the task".into())),
-        }
-    };
     let late = |_| ConnectFailure::Silent("timed out waiting for a response".into());
-    Ok((timeout(within, open).await.map_err(late)??, counted))
+    let stream = timeout(within, peer::connect(shared, backend, request)).await.map_err(late)??;
+    Ok((Destination::Remote(stream), counted))
 }
 
-/// Returns the address of a task on this node. A cluster container is reached through the port that
+/// Returns the addresses of a task on this node. A cluster container is reached through the port that
 /// its engine publishes, because the container's own address can change with every start.
-async fn local_address(
-    shared: &Shared,
-    route: &Route,
-    request: &ConnectRequest,
-) -> Result<SocketAddr, String> {
+async fn targets(shared: &Shared, route: &Route, request: &ConnectRequest) -> Result<Targets, String> {
     if !route.is_container() {
-        return Ok(SocketAddr::new(shared.address(request.task).await?, request.port));
+        let addresses = shared.local_tasks.addresses(request.task).await;
+        let targets =
+            Targets::of(addresses.as_deref().unwrap_or_default(), shared.overlay.as_ref(), route, request);
+        let unreachable = "the task's container has no address that is reachable from this host";
+        return targets.ok_or_else(|| addresses.err().unwrap_or_else(|| unreachable.into()));
     }
     let mut ports = route.ports.iter();
     let port = ports.find(|port| (port.protocol, port.target_port) == (request.protocol, request.port));
-    let port = port.ok_or("the container does not publish this port")?;
-    Ok((Ipv4Addr::LOCALHOST, port.published_port).into())
+    let addr = (Ipv4Addr::LOCALHOST, port.ok_or("the container does not publish this port")?.published_port);
+    Ok(Targets { transparent: None, direct: Target { addr: addr.into(), namespace: None } })
 }
 
 /// Connects to a task on this node.
@@ -527,20 +462,21 @@ pub(super) async fn connect_local<L: Local>(
     within: Duration,
 ) -> Result<L, ConnectFailure> {
     let open = async {
-        let addr = local_address(shared, route, request).await?;
+        let targets = targets(shared, route, request).await?;
+        let addr = targets.direct.addr;
         if shared.open_ports.would_loop(L::PROTOCOL, addr) {
             return Err(format!(
                 "port {} on this host is the published port, not a task's port",
                 addr.port()
             ));
         }
-        L::connect(shared, addr, route, request).await.map_err(|error| error.to_string())
+        L::connect(shared, targets, route, request).await.map_err(|error| error.to_string())
     };
     let result = timeout(within, open).await.unwrap_or_else(|_| Err("connection timed out".into()));
     let counters = shared.stats.task(request.task);
     add(if result.is_ok() { &counters.accepted } else { &counters.refused }, 1);
     result.map_err(|why| {
-        shared.evict_stale_address(request.task);
+        shared.local_tasks.refresh(request.task);
         ConnectFailure::Failed(why)
     })
 }

@@ -1,4 +1,4 @@
-//! Relays bytes in both directions between a socket and another socket or a stream.
+//! Relays bytes in both directions between two sockets.
 //!
 //! Half-closes and resets are propagated to the other side. An idle connection holds no buffer.
 
@@ -12,25 +12,20 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use bytes::Bytes;
-use shoal_model::BoxFuture;
 use tokio::io::{AsyncReadExt as _, Interest};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::client::{Destination, Open, reset};
+use super::client::reset;
 use super::flows::{ConnectionGuard, DrainSignal};
 use super::http::{Exchanges, Side};
 use super::splice;
 use super::stats::{PortCounters, add};
-use super::unread::UnreadLimit;
-use crate::transport::{Rx, Tx};
 
 const BUFFER_BYTES: usize = 64 << 10;
-/// Time that a connected client has to send its first request once this node starts shutting down.
-const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Interval at which an active keep-alive connection checks whether it should move to a new task.
 const REBALANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of buffers in each thread's pool.
@@ -47,15 +42,6 @@ impl Buffer {
     fn take() -> Self {
         let spare = POOL.with_borrow_mut(Vec::pop);
         Self(spare.unwrap_or_else(|| Vec::with_capacity(BUFFER_BYTES)))
-    }
-
-    /// Returns the content. A nearly full buffer is given away, which avoids copying bulk data.
-    fn into_bytes(mut self) -> Bytes {
-        if self.0.len() >= BUFFER_BYTES / 4 * 3 {
-            std::mem::take(&mut self.0).into()
-        } else {
-            Bytes::copy_from_slice(&self.0)
-        }
     }
 }
 
@@ -136,21 +122,8 @@ pub(super) enum Ended {
     /// One side failed or the task must stop. The client connection is reset.
     Broken,
     /// The connection is idle and should move, because its task is draining or has too much of the
-    /// load, or because the daemon is restarting.
+    /// load.
     Reusable,
-    /// This node is shutting down and the connection is idle.
-    Closed,
-}
-
-/// A snapshot of a connection's activity.
-struct Rest {
-    /// The connection is between two HTTP exchanges.
-    is_idle: bool,
-    /// The connection is idle and has never carried a request.
-    is_fresh: bool,
-    /// One side has finished and every request has its response, so there is no need to wait for
-    /// the other side.
-    is_over: bool,
 }
 
 /// Tracks the HTTP exchanges on a connection, so that the connection can move to another task
@@ -178,9 +151,19 @@ struct Followed {
     rebalance_checked_at: Option<Instant>,
     /// Counters of the connected task, if it runs on this node.
     task: Option<Arc<PortCounters>>,
+    /// Held while the connection is plain HTTP/1, so that a drain waits for its requests.
+    http_tokens: Vec<Arc<()>>,
 }
 
 impl Followed {
+    /// Returns whether the connection carries something other than plain HTTP/1.
+    fn is_opaque(&mut self) -> bool {
+        if self.exchanges.is_opaque() {
+            self.http_tokens.clear();
+        }
+        self.exchanges.is_opaque()
+    }
+
     fn count(&self, from: Side, bytes: u64) {
         if let Some(task) = &self.task {
             add(if from == Side::Client { &task.bytes_in } else { &task.bytes_out }, bytes);
@@ -194,9 +177,12 @@ impl Watch {
         Self { counters: Some(counters), ..Self::default() }
     }
 
-    /// Also adds subsequent traffic to the given task's counters.
-    pub(super) fn count_for(&self, task: Option<Arc<PortCounters>>) {
-        self.lock().task = task;
+    /// Also adds subsequent traffic to a local task's counters, and holds `http_tokens` for as long
+    /// as the connection is plain HTTP/1.
+    pub(super) fn count_for(&self, task: Option<Arc<PortCounters>>, http_tokens: Vec<Arc<()>>) {
+        let mut followed = self.lock();
+        (followed.task, followed.http_tokens) = (task, http_tokens);
+        followed.is_opaque();
     }
 
     pub(super) fn set_rebalance_each_response(&self, is_enabled: bool) {
@@ -213,24 +199,13 @@ impl Watch {
             followed.requested_at = Some(Instant::now());
         }
         followed.exchanges.on_request_bytes(bytes);
+        followed.is_opaque();
         followed.count(Side::Client, bytes.len() as u64);
     }
 
-    /// Returns whether the connection is idle, unused or finished. Pass `finished = true` once one
-    /// side has half-closed.
-    fn rest(&self, finished: bool) -> Rest {
-        let followed = self.lock();
-        let exchanges = &followed.exchanges;
-        Rest {
-            is_idle: exchanges.is_idle(),
-            is_fresh: exchanges.is_fresh(),
-            is_over: finished && exchanges.is_answered(),
-        }
-    }
-
-    /// Returns whether the connection carries something other than plain HTTP/1.
-    fn is_opaque(&self) -> bool {
-        self.lock().exchanges.is_opaque()
+    /// Returns whether the connection is between two HTTP exchanges.
+    fn is_idle(&self) -> bool {
+        self.lock().exchanges.is_idle()
     }
 
     /// Propagates a half-close to `stream` and wakes the task that waits for idleness.
@@ -254,7 +229,7 @@ impl Watch {
         followed.exchanges.on_response(bytes);
         followed.count(Side::Task, bytes.len() as u64);
         // Responses cannot be identified in non-HTTP traffic.
-        if followed.exchanges.is_opaque() {
+        if followed.is_opaque() {
             return;
         }
         let now = Instant::now();
@@ -340,211 +315,65 @@ async fn between(
     Ok(())
 }
 
-async fn to_stream(
-    mut from: ReadHalf<'_>,
-    side: Side,
-    tx: &mut dyn Tx,
-    watch: &Watch,
-    counter: &AtomicU64,
-    over: &AtomicBool,
-) -> Result<(), ()> {
-    while let Some((buffer, count)) = read(&mut from).await.map_err(|_| ())? {
-        match side {
-            Side::Client => watch.on_request_bytes(&buffer.0[..count]),
-            Side::Task => watch.on_response(&buffer.0[..count]),
-        }
-        pass(&from, side, tx.write(buffer.into_bytes())).await?;
-        add(counter, count as u64);
-    }
-    over.store(true, Ordering::Relaxed);
-    tx.finish().map_err(|_| ())
-}
-
-/// Copies from a stream to a socket. `given_up` resolves when the other node abandons the
-/// connection.
-async fn from_stream(
-    (first, rx): (Bytes, &mut dyn Rx),
-    side: Side,
-    to: WriteHalf<'_>,
-    (unread, mut given_up): (&UnreadLimit, BoxFuture<'static, ()>),
-    watch: &Watch,
-    counter: &AtomicU64,
-    over: &AtomicBool,
-) -> Result<(), ()> {
-    let mut next = Some(first);
-    while let Some(bytes) = next {
-        if side == Side::Client && !bytes.is_empty() {
-            watch.on_request_bytes(&bytes);
-        }
-        unread.write(to.as_ref(), &bytes, &mut given_up).await?;
-        add(counter, bytes.len() as u64);
-        if side == Side::Task {
-            watch.on_response(&bytes);
-        }
-        next = rx.read().await.map_err(|_| ())?;
-    }
-    watch.finish(&to, over);
-    Ok(())
-}
-
 /// Resolves when the connection must leave its task. On an abort, that is immediately. Otherwise,
-/// this waits until the connection is idle.
+/// this waits until the connection is idle and `should_move` agrees.
 async fn leave(
     counted: &mut ConnectionGuard,
     watch: &Watch,
     over: &AtomicBool,
-    should_migrate: impl Fn(&ConnectionGuard) -> bool,
+    should_move: impl Fn(&ConnectionGuard) -> bool,
 ) -> Ended {
-    let mut signal = counted.signal();
-    // Deadline for the client's first request during shutdown.
-    let mut first_request_deadline = None;
+    let mut is_due = false;
     loop {
-        if signal == DrainSignal::Active {
-            tokio::select! {
-                biased;
-                next = counted.next_signal() => signal = next,
-                () = watch.rebalance.notified() => {
-                    if !over.load(Ordering::Relaxed) && watch.rest(false).is_idle && should_migrate(counted) {
-                        return Ended::Reusable;
-                    }
-                }
-            }
-            continue;
-        }
-        let rest = watch.rest(over.load(Ordering::Relaxed));
-        let mut handover_deadline = None;
-        match signal {
+        let signal = counted.signal();
+        let may_move = match signal {
             DrainSignal::Abort => return Ended::Broken,
-            DrainSignal::Handover if rest.is_over => return Ended::Closed,
-            DrainSignal::Handover if rest.is_idle => return Ended::Reusable,
-            DrainSignal::Handover => {
-                handover_deadline = counted.handover_deadline().filter(|at| Instant::now() < *at);
-                if handover_deadline.is_none() && watch.is_opaque() {
-                    return Ended::Broken;
-                }
-            }
-            DrainSignal::Draining if rest.is_idle => return Ended::Reusable,
-            DrainSignal::Active | DrainSignal::Draining => {}
-            DrainSignal::Closing => {
-                let first_request_deadline =
-                    *first_request_deadline.get_or_insert_with(|| Instant::now() + FIRST_REQUEST_TIMEOUT);
-                let awaits_first_request = rest.is_fresh && Instant::now() < first_request_deadline;
-                if rest.is_over || rest.is_idle && !awaits_first_request {
-                    return Ended::Closed;
-                }
-            }
+            DrainSignal::Draining => true,
+            DrainSignal::Active => is_due && !over.load(Ordering::Relaxed),
+        };
+        if may_move && watch.is_idle() && should_move(counted) {
+            return Ended::Reusable;
         }
-        tokio::select! {
+        let is_draining = signal == DrainSignal::Draining;
+        is_due = tokio::select! {
             biased;
-            next = counted.next_signal() => signal = next,
-            () = watch.idle.notified() => {}
-            () = until(first_request_deadline.filter(|_| rest.is_fresh).or(handover_deadline)) => {}
-        }
+            _ = counted.next_signal() => false,
+            () = watch.idle.notified(), if is_draining => false,
+            // The reason to stay may end without a signal.
+            () = async { tokio::time::sleep(REBALANCE_INTERVAL).await }, if is_draining && watch.is_idle() => false,
+            () = watch.rebalance.notified(), if !is_draining => true,
+        };
     }
 }
 
-/// Sleeps until `time`, or forever if it is `None`.
-async fn until(time: Option<Instant>) {
-    match time {
-        Some(time) => tokio::time::sleep_until(time).await,
-        None => std::future::pending().await,
-    }
-}
-
-/// Relays between a client and a task until both finish, one fails, the task must stop, or the
-/// connection can move. `should_migrate` is called periodically between exchanges to decide on a move.
-pub(super) async fn client(
-    unread: &UnreadLimit,
-    socket: &mut TcpStream,
-    upstream: &mut Destination<TcpStream>,
+/// Relays between a client and a task, or a proxy on either side, until both finish, one fails, or
+/// the connection moves. `should_move` is called between exchanges to decide on a move.
+pub(super) async fn relay(
+    client: &mut TcpStream,
+    mut task: TcpStream,
     counted: &mut ConnectionGuard,
     watch: &Watch,
     bytes: ByteCounts<'_>,
-    should_migrate: impl Fn(&ConnectionGuard) -> bool,
+    should_move: impl Fn(&ConnectionGuard) -> bool,
 ) -> Ended {
-    let (read, write) = socket.split();
+    let ((from_client, to_client), (from_task, to_task)) = (client.split(), task.split());
     let over = AtomicBool::new(false);
     let both = async {
-        match upstream {
-            Destination::Local(task) => {
-                let (from, to) = task.split();
-                tokio::try_join!(
-                    between(read, to, Side::Client, watch, bytes.there, &over),
-                    between(from, write, Side::Task, watch, bytes.back, &over)
-                )
-            }
-            Destination::Remote(tx, rx, first) => {
-                // A task may respond and then exit. Deliver that response however slowly the client
-                // reads.
-                let unread = (unread, Box::pin(std::future::pending()) as BoxFuture<'static, ()>);
-                tokio::try_join!(
-                    to_stream(read, Side::Client, &mut **tx, watch, bytes.there, &over),
-                    from_stream(
-                        (std::mem::take(first), &mut **rx),
-                        Side::Task,
-                        write,
-                        unread,
-                        watch,
-                        bytes.back,
-                        &over
-                    )
-                )
-            }
-        }
+        tokio::try_join!(
+            between(from_client, to_task, Side::Client, watch, bytes.there, &over),
+            between(from_task, to_client, Side::Task, watch, bytes.back, &over)
+        )
     };
     let ended = tokio::select! {
         biased;
         result = both => if result.is_ok() { Ended::Done } else { Ended::Broken },
-        ended = leave(counted, watch, &over, should_migrate) => ended,
+        ended = leave(counted, watch, &over, should_move) => ended,
     };
-    match (ended, upstream) {
-        (Ended::Done, _) => {}
-        (_, Destination::Local(task)) => reset(task),
-        (Ended::Broken, Destination::Remote(tx, ..)) => tx.reset(),
-        // The connection is idle, so a normal close is enough.
-        (Ended::Reusable | Ended::Closed, Destination::Remote(tx, ..)) => drop(tx.finish()),
+    watch.count_for(None, Vec::new());
+    if ended != Ended::Done {
+        reset(&task);
     }
     ended
-}
-
-/// Relays between a local task and a stream from the node that the client connected to.
-pub(super) async fn far(
-    unread: &UnreadLimit,
-    mut task: TcpStream,
-    mut tx: Box<dyn Tx>,
-    mut rx: Box<dyn Rx>,
-    first: Bytes,
-    mut counted: ConnectionGuard,
-    counters: Arc<PortCounters>,
-) {
-    // This node only counts the exchanges. The client's node decides whether to move the
-    // connection.
-    let (none, watch, over) = (AtomicU64::default(), Watch::default(), AtomicBool::new(false));
-    let _open = Open::new(&counters);
-    watch.count_for(Some(Arc::clone(&counters)));
-    let (read, write) = task.split();
-    let unread = (unread, tx.stopped());
-    let both = async {
-        tokio::try_join!(
-            to_stream(read, Side::Task, &mut *tx, &watch, &none, &over),
-            from_stream((first, &mut *rx), Side::Client, write, unread, &watch, &none, &over)
-        )
-    };
-    let cut = async {
-        counted.overdue().await;
-        if !watch.is_opaque() {
-            counted.cut().await;
-        }
-    };
-    let ended = tokio::select! {
-        biased;
-        result = both => result.is_ok(),
-        () = cut => false,
-    };
-    if !ended {
-        reset(&task);
-        tx.reset();
-    }
 }
 
 #[cfg(test)]

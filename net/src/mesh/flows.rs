@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_agent::mesh::{Backend, Load, should_move_to};
+use shoal_agent::mesh::{Backend, Load, OpenConnections, should_move_to};
 use shoal_model::{NodeId, TaskId};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -14,6 +14,8 @@ use super::table::BackendChanges;
 
 /// How long a failed backend is avoided.
 const FAILURE_COOLDOWN: Duration = Duration::from_secs(2);
+/// How long a node is avoided after it has announced that its daemon stops.
+const RESTART_COOLDOWN: Duration = Duration::from_secs(5);
 /// How long a drained task is remembered, in case other nodes still route to it.
 const DRAINED_RETENTION: Duration = Duration::from_secs(600);
 /// Startup period during which a newly added task may not be listening yet.
@@ -21,9 +23,7 @@ const STARTUP_PERIOD: Duration = Duration::from_secs(10);
 /// How long a task counts as new. Keep-alive connections migrate to the task during this period.
 /// The period is long because a task without a health check may be slow to start listening.
 const REBALANCE_PERIOD: Duration = Duration::from_secs(120);
-/// Time for connections without HTTP request boundaries, and for UDP flows, to finish during a
-/// handover. It is short because new clients wait meanwhile, and many such connections never end.
-pub(super) const HANDOVER_GRACE: Duration = Duration::from_millis(1_500);
+
 /// Minimum number of tracked tasks before stale entries are pruned.
 const PRUNE_AT: usize = 1024;
 
@@ -34,41 +34,28 @@ pub(super) enum DrainSignal {
     Active,
     /// The task accepts no new traffic. Idle connections should move to another task.
     Draining,
-    /// This node is shutting down. Idle connections should close.
-    Closing,
-    /// This node's daemon is restarting. Idle connections should pass to the next daemon.
-    Handover,
-    /// The drain timeout has expired. All connections are reset.
+    /// The task will not respond again. All connections are reset.
     Abort,
 }
 
 /// The connection state of one task.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Flow {
-    open: watch::Sender<u32>,
-    /// The signal, and the number of restarts that the task's node has announced. A restart affects
-    /// only the connections that were open at the time.
+    open: u32,
+    /// Cloned for each connection while it is plain HTTP/1.
+    requests: Arc<()>,
+    /// The signal, and the number of calls to [`Flows::vacate`], each of which affects only the
+    /// connections that were open at the time.
     signal: watch::Sender<(DrainSignal, u64)>,
     draining: Option<Instant>,
     failed_at: Option<Instant>,
 }
 
-impl Default for Flow {
-    fn default() -> Self {
-        Self {
-            open: watch::channel(0).0,
-            signal: watch::channel((DrainSignal::Active, 0)).0,
-            draining: None,
-            failed_at: None,
-        }
-    }
-}
-
 impl Flow {
-    /// Signals the task's connections. After `Closing`, only stronger signals have an effect.
+    /// Signals the task's connections. `Abort` is final.
     fn send_signal(&self, signal: DrainSignal) {
         self.signal.send_if_modified(|(now, _)| {
-            let is_new = *now != signal && (*now < DrainSignal::Closing || *now < signal);
+            let is_new = *now != signal && *now != DrainSignal::Abort;
             if is_new {
                 *now = signal;
             }
@@ -77,7 +64,7 @@ impl Flow {
     }
 
     fn matters(&self) -> bool {
-        *self.open.borrow() > 0
+        self.open > 0
             || self.draining.is_some_and(|since| since.elapsed() < DRAINED_RETENTION)
             || self.failed_at.is_some_and(|at| at.elapsed() < FAILURE_COOLDOWN)
     }
@@ -86,6 +73,7 @@ impl Flow {
 #[derive(Debug, Default)]
 struct FlowsState {
     tasks: BTreeMap<TaskId, Flow>,
+    /// The time until which each node is avoided.
     nodes: BTreeMap<NodeId, Instant>,
     /// Recently added tasks and the time of their addition.
     young: BTreeMap<TaskId, Instant>,
@@ -93,11 +81,18 @@ struct FlowsState {
     newest: Option<Instant>,
     /// Number of tracked tasks at which stale entries are next pruned.
     prune_at: usize,
-    /// `Closing` or `Handover` and its time, if this node is shutting down.
-    closing: Option<(DrainSignal, Instant)>,
 }
 
 impl FlowsState {
+    fn prune(&mut self) {
+        if self.tasks.len() >= self.prune_at.max(PRUNE_AT) {
+            self.tasks.retain(|_, flow| flow.matters());
+            // Double the threshold, so that pruning does not run on every call when most entries
+            // are still needed.
+            self.prune_at = self.tasks.len() * 2;
+        }
+    }
+
     fn is_new(&self, task: TaskId) -> bool {
         self.young.get(&task).is_some_and(|since| since.elapsed() < REBALANCE_PERIOD)
     }
@@ -105,9 +100,9 @@ impl FlowsState {
     fn load(&self, task: TaskId, node: NodeId) -> (u32, bool) {
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| at.elapsed() < FAILURE_COOLDOWN);
         let flow = self.tasks.get(&task);
-        let failed =
-            is_recent(flow.and_then(|flow| flow.failed_at)) || is_recent(self.nodes.get(&node).copied());
-        (flow.map_or(0, |flow| *flow.open.borrow()), failed)
+        let failed = is_recent(flow.and_then(|flow| flow.failed_at))
+            || self.nodes.get(&node).is_some_and(|until| Instant::now() < *until);
+        (flow.map_or(0, |flow| flow.open), failed)
     }
 }
 
@@ -125,8 +120,8 @@ pub(super) struct ConnectionGuard {
     flows: Flows,
     task: TaskId,
     signal: watch::Receiver<(DrainSignal, u64)>,
-    /// The number of announced restarts when the connection was opened.
-    restarts: u64,
+    /// How often the task had been vacated when the connection was opened.
+    vacated: u64,
 }
 
 impl ConnectionGuard {
@@ -141,7 +136,7 @@ impl ConnectionGuard {
         if inner.newest.is_none_or(|since| since.elapsed() >= REBALANCE_PERIOD) {
             return false;
         }
-        let open = inner.tasks.get(&self.task).map_or(0, |flow| *flow.open.borrow());
+        let open = inner.tasks.get(&self.task).map_or(0, |flow| flow.open);
         let mut new = backends.filter(|backend| inner.is_new(backend.task));
         new.any(|backend| {
             let (theirs, failed) = inner.load(backend.task, backend.node);
@@ -150,8 +145,18 @@ impl ConnectionGuard {
     }
 
     pub(super) fn signal(&self) -> DrainSignal {
-        let (signal, restarts) = *self.signal.borrow();
-        if restarts == self.restarts { signal } else { signal.max(DrainSignal::Draining) }
+        let (signal, vacated) = *self.signal.borrow();
+        if vacated == self.vacated { signal } else { signal.max(DrainSignal::Draining) }
+    }
+
+    /// Like [`Self::signal`], but ignores [`Flows::vacate`].
+    pub(super) fn task_signal(&self) -> DrainSignal {
+        self.signal.borrow().0
+    }
+
+    /// Returns a token that counts the connection as plain HTTP/1 until it is dropped.
+    pub(super) fn http_token(&self) -> Option<Arc<()>> {
+        self.flows.lock().tasks.get(&self.task).map(|flow| Arc::clone(&flow.requests))
     }
 
     /// Waits for the signal to change and returns it.
@@ -164,34 +169,7 @@ impl ConnectionGuard {
 
     /// Resolves when the connection must be aborted.
     pub(super) async fn cut(&mut self) {
-        self.reached(DrainSignal::Abort).await;
-    }
-
-    /// Resolves when this node is shutting down or the connection must be aborted.
-    pub(super) async fn closed(&mut self) {
-        self.reached(DrainSignal::Closing).await;
-        if self.signal() == DrainSignal::Handover {
-            self.overdue().await;
-        }
-    }
-
-    /// Returns the end of [`HANDOVER_GRACE`], if a handover has begun.
-    pub(super) fn handover_deadline(&self) -> Option<Instant> {
-        let (signal, since) = self.flows.lock().closing?;
-        (signal == DrainSignal::Handover).then(|| since + HANDOVER_GRACE)
-    }
-
-    /// Resolves when the connection must be aborted, or [`HANDOVER_GRACE`] has ended.
-    pub(super) async fn overdue(&mut self) {
-        self.reached(DrainSignal::Handover).await;
-        if let Some(deadline) = self.handover_deadline() {
-            let _ = tokio::time::timeout_at(deadline, self.cut()).await;
-        }
-    }
-
-    /// Resolves once the signal is `least` or stronger.
-    async fn reached(&mut self, least: DrainSignal) {
-        if self.signal.wait_for(|(signal, _)| *signal >= least).await.is_err() {
+        if self.signal.wait_for(|(signal, _)| *signal == DrainSignal::Abort).await.is_err() {
             std::future::pending::<()>().await;
         }
     }
@@ -201,7 +179,7 @@ impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let mut inner = self.flows.lock();
         let Some(flow) = inner.tasks.get_mut(&self.task) else { return };
-        flow.open.send_modify(|open| *open = open.saturating_sub(1));
+        flow.open -= 1;
         if !flow.matters() {
             inner.tasks.remove(&self.task);
         }
@@ -216,23 +194,15 @@ impl Flows {
     /// Registers a connection to `task`. Fails if the task is draining.
     pub(super) fn enter(&self, task: TaskId) -> Result<ConnectionGuard, Draining> {
         let mut inner = self.lock();
-        if inner.tasks.len() >= inner.prune_at.max(PRUNE_AT) {
-            inner.tasks.retain(|_, flow| flow.matters());
-            // Double the threshold, so that pruning does not run on every call when most entries
-            // are still needed.
-            inner.prune_at = inner.tasks.len() * 2;
-        }
-        let closing = inner.closing;
+        inner.prune();
         let flow = inner.tasks.entry(task).or_default();
         if flow.draining.is_some() {
             return Err(Draining);
         }
-        if let Some((signal, _)) = closing {
-            flow.send_signal(signal);
-        }
-        flow.open.send_modify(|open| *open += 1);
-        let restarts = flow.signal.borrow().1;
-        Ok(ConnectionGuard { flows: self.clone(), task, signal: flow.signal.subscribe(), restarts })
+
+        flow.open += 1;
+        let vacated = flow.signal.borrow().1;
+        Ok(ConnectionGuard { flows: self.clone(), task, signal: flow.signal.subscribe(), vacated })
     }
 
     /// Returns whether `task` is draining.
@@ -246,7 +216,8 @@ impl Flows {
         inner.young.retain(|id, since| since.elapsed() < REBALANCE_PERIOD && !changes.removed.contains(id));
         inner.young.extend(changes.added.iter().map(|id| (*id, Instant::now())));
         inner.newest = inner.young.values().max().copied();
-        let draining = changes.removed.iter().map(|id| (id, DrainSignal::Draining));
+        let aborted = changes.abandoned.iter().map(|id| (id, DrainSignal::Abort));
+        let draining = changes.removed.iter().map(|id| (id, DrainSignal::Draining)).chain(aborted);
         for (id, signal) in draining.chain(changes.added.iter().map(|id| (id, DrainSignal::Active))) {
             if let Some(flow) = inner.tasks.get(id) {
                 flow.send_signal(signal);
@@ -276,62 +247,34 @@ impl Flows {
 
     /// Records that `node` did not respond.
     pub(super) fn silent(&self, node: NodeId) {
-        self.lock().nodes.insert(node, Instant::now());
+        self.lock().nodes.insert(node, Instant::now() + FAILURE_COOLDOWN);
     }
 
-    /// Avoids `node`, and signals the open connections to its `tasks` to move once they are idle.
-    pub(super) fn restarting(&self, node: NodeId, tasks: impl Iterator<Item = TaskId>) {
-        let mut inner = self.lock();
-        inner.nodes.insert(node, Instant::now());
-        for flow in tasks.filter_map(|task| inner.tasks.get(&task)) {
-            flow.signal.send_modify(|(_, restarts)| *restarts += 1);
+    /// Records that the daemon of `node` is about to stop.
+    pub(super) fn restarting(&self, node: NodeId) {
+        self.lock().nodes.insert(node, Instant::now() + RESTART_COOLDOWN);
+    }
+
+    /// Signals the open connections to `tasks` to move once they are idle.
+    pub(super) fn vacate(&self, tasks: Vec<TaskId>) {
+        let inner = self.lock();
+        for flow in tasks.iter().filter_map(|task| inner.tasks.get(task)) {
+            flow.signal.send_modify(|(_, vacated)| *vacated += 1);
         }
     }
 
-    /// Clears the recorded failure of `node`.
-    pub(super) fn record_response(&self, node: NodeId) {
-        self.lock().nodes.remove(&node);
-    }
-
-    /// Stops new connections to `task`. Returns a future that resolves when its last connection
-    /// ends, and the current number of connections.
-    pub(super) fn drain(&self, task: TaskId) -> (impl Future<Output = ()> + use<>, u32) {
+    /// Stops new connections to `task`, and returns those that are open.
+    pub(super) fn drain(&self, task: TaskId) -> OpenConnections {
         let mut inner = self.lock();
+        inner.prune();
         let flow = inner.tasks.entry(task).or_default();
         flow.draining.get_or_insert_with(Instant::now);
-        let mut open = flow.open.subscribe();
-        let count = *open.borrow_and_update();
-        let idle = async move {
-            let _ = open.wait_for(|open| *open == 0).await;
-        };
-        (idle, count)
+        let requests = u32::try_from(Arc::strong_count(&flow.requests) - 1).unwrap_or(u32::MAX);
+        OpenConnections { requests, all: flow.open }
     }
 
-    /// Aborts all connections to `task` and returns their number.
-    pub(super) fn cut(&self, task: TaskId) -> u32 {
-        let inner = self.lock();
-        let Some(flow) = inner.tasks.get(&task) else { return 0 };
-        flow.send_signal(DrainSignal::Abort);
-        *flow.open.borrow()
-    }
-
-    /// Sends `Closing` or `Handover` to all current and future connections.
-    pub(super) fn close(&self, signal: DrainSignal) {
-        let mut inner = self.lock();
-        inner.closing = Some((signal, Instant::now()));
-        inner.tasks.values().for_each(|flow| flow.send_signal(signal));
-    }
-
-    /// Returns `Closing` or `Handover` if this node is shutting down.
-    pub(super) fn closing(&self) -> Option<DrainSignal> {
-        self.lock().closing.map(|(signal, _)| signal)
-    }
-
-    /// Aborts all connections and returns their number.
-    pub(super) fn abort_all(&self) -> u32 {
-        let inner = self.lock();
-        inner.tasks.values().for_each(|flow| flow.send_signal(DrainSignal::Abort));
-        inner.tasks.values().map(|flow| *flow.open.borrow()).sum()
+    pub(super) fn abort_all(&self) {
+        self.lock().tasks.values().for_each(|flow| flow.send_signal(DrainSignal::Abort));
     }
 }
 

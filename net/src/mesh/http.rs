@@ -188,8 +188,6 @@ pub(super) struct Exchanges {
     /// Whether either side declared that the connection closes after this exchange. If so, the task
     /// closing the connection counts as part of the response.
     last: bool,
-    /// Whether the client has sent any data.
-    started: bool,
     opaque: bool,
     counts: ResponseCounts,
 }
@@ -222,11 +220,6 @@ impl Exchanges {
             && self.responses.is_between_messages()
     }
 
-    /// Returns whether the connection is idle and the client has never sent data.
-    pub(super) fn is_fresh(&self) -> bool {
-        self.is_idle() && !self.started
-    }
-
     /// Returns whether parsing was abandoned because the traffic is not plain HTTP/1.
     pub(super) fn is_opaque(&self) -> bool {
         self.opaque
@@ -234,7 +227,6 @@ impl Exchanges {
 
     /// Processes bytes sent by the client.
     pub(super) fn on_request_bytes(&mut self, bytes: &[u8]) {
-        self.started = true;
         if !self.opaque && self.parse_request_bytes(bytes).is_err() {
             self.give_up();
         }

@@ -1,43 +1,42 @@
-//! Manages the listeners for the published ports in the routing table.
+//! Receives the clients of the published ports in the routing table.
+//!
+//! With an ingress namespace, the host's rules [capture](super::capture) all ports for a few shared
+//! sockets. Otherwise each port has its own socket.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_agent::mesh::{Route, RouteChange, RouteOwner};
+use shoal_agent::mesh::{Route, RouteChange};
 use shoal_model::Protocol;
 use shoal_model::labels::addresses_to_bind;
-use socket2::SockFilter;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::runtime::Handle;
-use tokio::sync::watch;
+use socket2::{Socket, Type};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
 
-use super::client::Arrival;
-use super::flows::DrainSignal;
-use super::port_claims::{self, Claim};
+use super::capture::{Capture, INGRESS_LISTENER, LocalPorts};
+use super::client::{self, Client};
+use super::datagram_socket::DatagramSocket;
 use super::stats::{Port, PortCounters, PortStats, add};
-use super::table::{BindAddress, Published, Table};
-use super::{Shared, client, udp};
+use super::table::{BindAddress, Published};
+use super::transparent_proxy::set_transparent;
+use super::{Presence, Shared, peer, udp};
 use crate::handover::{self, Inherit, Inheritable};
+use crate::host::addresses::canonical;
+use crate::host::conntrack::original_destination;
+use crate::host::namespace::{Namespace, inside};
+use crate::limits::open_files;
 use crate::own_addresses;
 
-const BACKLOG: u32 = 4096;
+pub(super) const NO_SCTP: &str = "the routing mesh does not support SCTP";
+const BACKLOG: i32 = 4096;
 /// Delay after a failed accept, such as when out of file descriptors, to avoid a busy loop.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How long a closing listener keeps accepting connections whose handshakes are already in
-/// progress.
-const FINAL_ACCEPT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A local address, or `None` for all addresses.
-type Address = Option<IpAddr>;
-
-/// The number of open listening sockets for each port.
+/// The ports that have their own socket.
 #[derive(Debug, Default)]
 pub(super) struct OpenPorts(Mutex<BTreeMap<(Protocol, u16), usize>>);
 
@@ -70,24 +69,29 @@ impl Drop for OpenPort<'_> {
     }
 }
 
-/// The listeners for one bind address: one Tokio task per socket, each with its last bind error.
-struct ActiveListener {
-    service: RouteOwner,
-    tasks: Vec<(JoinHandle<()>, Arc<Mutex<String>>)>,
+/// A task that binds and serves a socket, with its last bind error. Dropping it closes the socket.
+struct Listener {
+    task: JoinHandle<()>,
+    error: Arc<Mutex<String>>,
 }
 
-impl ActiveListener {
-    fn end(&self) {
-        self.tasks.iter().for_each(|(task, _)| task.abort());
-    }
-
-    fn errors(&self) -> impl Iterator<Item = String> {
-        let errors = self.tasks.iter().map(|(_, error)| error.lock().clone());
-        errors.filter(|error| !error.is_empty())
+impl Listener {
+    fn start<F: Future<Output = ()> + Send + 'static>(
+        shared: &Arc<Shared>,
+        listen: impl FnOnce(Arc<Shared>, Arc<Mutex<String>>) -> F,
+    ) -> Self {
+        let error = Arc::default();
+        Self { task: shared.threads.next().spawn(listen(Arc::clone(shared), Arc::clone(&error))), error }
     }
 }
 
-/// A published port and its local bind addresses.
+impl Drop for Listener {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// A published port and the local addresses on which it is served.
 struct Row {
     port: Port,
     stats: PortStats,
@@ -96,21 +100,29 @@ struct Row {
 
 /// The listeners for all published ports.
 pub(super) struct Listeners {
-    threads: Vec<Handle>,
     /// Default bind addresses, for ports that specify none.
-    at: Vec<Address>,
+    at: Vec<IpAddr>,
     /// This host's addresses, as last read.
     own: Vec<IpAddr>,
-    listening: BTreeMap<BindAddress, ActiveListener>,
+    capture: Option<Capture>,
+    sockets: BTreeMap<BindAddress, Listener>,
+    /// The listener for other proxies, which starts with the first port.
+    peers: Option<Listener>,
     rows: Vec<Row>,
-    /// Whether the mesh has shut down, so that no new listeners may start.
-    closed: bool,
+    is_retired: bool,
 }
 
 impl Listeners {
-    pub(super) fn new(threads: Vec<Handle>, at: Vec<IpAddr>) -> Self {
-        let at = if at.is_empty() { vec![None] } else { at.into_iter().map(Some).collect() };
-        Self { threads, at, own: Vec::new(), listening: BTreeMap::new(), rows: Vec::new(), closed: false }
+    pub(super) fn new(shared: &Arc<Shared>, at: Vec<IpAddr>, ingress: Option<Namespace>) -> io::Result<Self> {
+        let capture = ingress.map(|ingress| {
+            listen_for_all(shared, Some(&ingress), INGRESS_LISTENER)?;
+            let v4 = listen_for_all(shared, None, (Ipv4Addr::LOCALHOST, 0).into())?;
+            // The kernel may lack IPv6.
+            let v6 = listen_for_all(shared, None, (Ipv6Addr::LOCALHOST, 0).into()).ok();
+            Capture::start(ingress, (v4, v6), shared.addr.ip(), Arc::clone(&shared.clients))
+        });
+        let (own, sockets, rows) = Default::default();
+        Ok(Self { at, own, capture: capture.transpose()?, sockets, peers: None, rows, is_retired: false })
     }
 
     /// Returns whether any port is restricted to specific addresses and so depends on the host's
@@ -119,117 +131,54 @@ impl Listeners {
         self.rows.iter().any(|row| !row.stats.at.is_empty())
     }
 
-    /// Starts and stops listeners to match the ports in `table`.
-    pub(super) fn follow(&mut self, shared: &Arc<Shared>, table: &Table) {
-        if self.closed {
+    pub(super) fn is_serving(&self) -> bool {
+        !self.is_retired && self.rows.iter().any(|row| !row.bind_addresses.is_empty())
+    }
+
+    /// Opens and closes ports to match the routing table.
+    pub(super) fn follow(&mut self, shared: &Arc<Shared>) {
+        if *shared.changed.borrow() == 0 {
             return;
         }
+        let table = shared.table();
         if table.published().any(|(_, _, published)| !published.at.is_empty()) {
             match own_addresses() {
                 Ok(own) => self.own = own,
                 Err(error) => tracing::warn!(%error, "failed to list host addresses"),
             }
         }
-        let rows = rows(table, &self.at, &self.own);
-        let wanted: BTreeMap<BindAddress, Port> = rows
-            .iter()
-            .flat_map(|row| row.bind_addresses.iter().map(|address| (*address, row.port)))
-            .collect();
-        self.listening.retain(|bind_address, listening| {
-            let is_kept = wanted.get(bind_address).is_some_and(|port| port.2 == listening.service);
-            if !is_kept {
-                listening.end();
-            }
-            is_kept
-        });
-        shared.stats.keep(&rows.iter().map(|row| row.port).collect());
-        for (bind_address, port) in wanted {
-            self.listening.entry(bind_address).or_insert_with(|| {
-                let listen = |thread: &Handle| {
-                    let (error, counters) = (Arc::default(), shared.stats.port(port));
-                    let task = listen(Arc::clone(shared), bind_address, counters, Arc::clone(&error));
-                    (thread.spawn(task), error)
-                };
-                let threads =
-                    self.threads.iter().cycle().take(socket_count(bind_address, self.threads.len()));
-                ActiveListener { service: port.2, tasks: threads.map(listen).collect() }
-            });
+        self.rows = table.published().map(|published| self.row(shared, published)).collect();
+        shared.stats.keep(&self.rows.iter().map(|row| row.port).collect());
+        if self.is_retired {
+            return;
         }
-        self.rows = rows;
-    }
-
-    /// Updates the backend counts after route changes that do not affect ports.
-    pub(super) fn apply_task_changes(&mut self, changes: &[RouteChange]) {
-        for route in changes.iter().filter_map(|change| change.after.as_ref()) {
-            for row in self.rows.iter_mut().filter(|row| row.port.2 == route.owner) {
-                row.stats.backends = route.backends.len();
+        // The engine publishes a cluster container's ports on its own node, so that node has no row.
+        if self.peers.is_none() && table.has_ports() {
+            self.peers = Some(Listener::start(shared, peer::listen));
+        }
+        let wanted: BTreeSet<_> = self.rows.iter().flat_map(|row| &row.bind_addresses).copied().collect();
+        if let Some(capture) = &self.capture {
+            return capture.set_ports(wanted);
+        }
+        self.sockets.retain(|address, _| wanted.contains(address));
+        let limit = open_files::listeners_max();
+        for address in wanted {
+            if self.sockets.len() < limit {
+                let start = || Listener::start(shared, |shared, error| listen(shared, address, error));
+                self.sockets.entry(address).or_insert_with(start);
             }
         }
     }
 
-    /// Stops accepting TCP clients. Returns handles that finish once the pending connections have
-    /// been accepted. UDP flows continue until [`clear`](Self::clear).
-    pub(super) fn close(&mut self, shared: &Shared) -> Vec<JoinHandle<()>> {
-        self.closed = true;
-        shared.closing.send_replace(true);
-        let (ports, datagrams) = std::mem::take(&mut self.listening)
-            .into_iter()
-            .partition(|(address, _)| address.protocol == Protocol::Tcp);
-        let ports: BTreeMap<BindAddress, ActiveListener> = ports;
-        self.listening = datagrams;
-        ports.into_values().flat_map(|listening| listening.tasks).map(|(task, _)| task).collect()
-    }
-
-    /// Returns whether any UDP port is being served.
-    pub(super) fn has_udp(&self) -> bool {
-        self.listening.keys().any(|address| address.protocol == Protocol::Udp)
-    }
-
-    pub(super) fn clear(&mut self) {
-        self.closed = true;
-        self.rows.clear();
-        for (_, listening) in std::mem::take(&mut self.listening) {
-            listening.end();
-        }
-    }
-
-    pub(super) fn stats(&self) -> Vec<(Port, PortStats)> {
-        let stats = |row: &Row| {
-            let listening = row.bind_addresses.iter().filter_map(|address| self.listening.get(address));
-            // Deduplicate, since all threads report the same error for an address.
-            let errors: BTreeSet<String> = listening.flat_map(ActiveListener::errors).collect();
-            let error = errors.into_iter().collect::<Vec<_>>().join("; ");
-            (row.port, PortStats { error, ..row.stats.clone() })
-        };
-        self.rows.iter().map(stats).collect()
-    }
-}
-
-/// Returns the number of `SO_REUSEPORT` sockets for a port, across which the kernel balances clients.
-/// That is one per thread, unless the previous daemon had more: those sockets also receive clients.
-fn socket_count(bind_address: BindAddress, threads: usize) -> usize {
-    threads.max(handover::unclaimed(&bind_address.listener_name()))
-}
-
-/// Returns whether a change leaves the route's listeners unaffected. That is the case if the name,
-/// the ports and, for a container, the node are unchanged.
-pub(super) fn affects_only_tasks(change: &RouteChange) -> bool {
-    let (Some(before), Some(after)) = (&change.before, &change.after) else { return false };
-    let node = |route: &Route| route.container().map(|backend| backend.node);
-    before.name == after.name && before.ports == after.ports && node(before) == node(after)
-}
-
-/// Returns the published ports in `table` with their local bind addresses.
-fn rows(table: &Table, at: &[Address], own: &[IpAddr]) -> Vec<Row> {
-    let row = |(protocol, number, published): (Protocol, u16, &Published)| {
-        let addresses = if published.at.is_empty() {
-            at.to_vec()
-        } else {
-            addresses_to_bind(&published.at, own).into_iter().map(Some).collect()
+    fn row(&self, shared: &Shared, (protocol, number, published): (Protocol, u16, &Published)) -> Row {
+        let addresses: Vec<Option<IpAddr>> = match (&published.at[..], &self.at[..]) {
+            ([], []) => vec![None],
+            ([], at) => at.iter().copied().map(Some).collect(),
+            (at, _) => addresses_to_bind(at, &self.own).into_iter().map(Some).collect(),
         };
         let route = &published.route;
         let all = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
-        let named = |address: &Address| address.map_or_else(|| all.to_vec(), |address| vec![address]);
+        let named = |address: &Option<IpAddr>| address.map_or_else(|| all.to_vec(), |address| vec![address]);
         let stats = PortStats {
             service: route.name.clone(),
             protocol,
@@ -238,212 +187,240 @@ fn rows(table: &Table, at: &[Address], own: &[IpAddr]) -> Vec<Row> {
             at: published.at.clone(),
             here: addresses.iter().flat_map(named).collect(),
             backends: route.backends.len(),
+            error: if protocol == Protocol::Sctp { NO_SCTP.into() } else { String::new() },
             ..PortStats::default()
         };
-        let bind_addresses =
-            addresses.into_iter().map(|address| BindAddress { protocol, number, address }).collect();
+        // A closed port makes external load balancers and clients use another node.
+        let is_open = match shared.presence() {
+            _ if protocol == Protocol::Sctp => false,
+            Presence::Connected | Presence::Away => true,
+            Presence::Gone => route
+                .backends
+                .iter()
+                .any(|it| it.node == shared.node && !shared.local_tasks.has_exited(it.task)),
+            Presence::Stopped => false,
+        };
+        let addresses = addresses.into_iter().filter(|_| is_open);
+        let bind_addresses = addresses.map(|address| BindAddress { protocol, number, address }).collect();
         Row { port: (protocol, number, route.owner), stats, bind_addresses }
-    };
-    table.published().map(row).collect()
-}
+    }
 
-async fn listen(
-    shared: Arc<Shared>,
-    bind_address: BindAddress,
-    counters: Arc<PortCounters>,
-    error: Arc<Mutex<String>>,
-) {
-    let open = || shared.open_ports.open(bind_address.protocol, bind_address.number);
-    match bind_address.protocol {
-        Protocol::Tcp => {
-            let mut closing = shared.closing.subscribe();
-            tokio::select! {
-                biased;
-                () = closes(&mut closing) => {}
-                (listener, _claim) = bind_with_retry(bind_address, &error, bind) => {
-                    let _open = open();
-                    accept(&shared, bind_address, &counters, &listener, closing).await;
-                }
+    /// Updates the backend counts after route changes that do not affect ports.
+    pub(super) fn apply_task_changes(&mut self, changes: &[RouteChange]) {
+        for route in
+            changes.iter().filter_map(|change| change.after.as_ref()).filter(|it| !it.ports.is_empty())
+        {
+            for row in self.rows.iter_mut().filter(|row| row.port.2 == route.owner) {
+                row.stats.backends = route.backends.len();
             }
         }
-        Protocol::Udp => {
-            let (socket, _claim) = bind_with_retry(bind_address, &error, udp::Socket::bind).await;
-            let _open = open();
-            udp::serve(Arc::clone(&shared), bind_address, counters, socket).await;
-        }
-        Protocol::Sctp => {
-            *error.lock() = "the routing mesh does not support SCTP".into();
-        }
+    }
+
+    /// Leaves the ports as they are from now on.
+    pub(super) fn retire(&mut self) {
+        self.is_retired = true;
+        self.capture.take().into_iter().for_each(Capture::retire);
+    }
+
+    /// Closes all ports, and removes their rules from the host.
+    pub(super) fn close(&mut self) {
+        self.is_retired = true;
+        self.sockets.clear();
+        self.capture.take().into_iter().for_each(Capture::remove);
+    }
+
+    /// Returns the ports, and a warning that concerns all of them.
+    pub(super) fn stats(&self) -> (Vec<(Port, PortStats)>, String) {
+        let status = self.capture.as_ref().map(Capture::status);
+        let error_of = |address: &BindAddress| match (&status, self.sockets.get(address)) {
+            (Some(status), _) => status.error_of(address),
+            (None, Some(listener)) => Some(listener.error.lock().clone()).filter(|error| !error.is_empty()),
+            (None, None) => Some(format!(
+                "too many published ports: this node opens a socket for each, and is limited to {}",
+                open_files::listeners_max()
+            )),
+        };
+        let peers =
+            self.peers.as_ref().map(|peers| peers.error.lock().clone()).filter(|error| !error.is_empty());
+        let stats = |row: &Row| {
+            let error =
+                row.bind_addresses.iter().find_map(error_of).unwrap_or_else(|| row.stats.error.clone());
+            (row.port, PortStats { error, ..row.stats.clone() })
+        };
+        let warning = peers.or_else(|| status.as_ref()?.warning.map(str::to_owned));
+        (self.rows.iter().map(stats).collect(), warning.unwrap_or_default())
     }
 }
 
-/// Inherits a port from the previous daemon, or binds it, retrying with backoff until it succeeds.
+/// Returns whether a change leaves the route's listeners unaffected. That is the case if the name,
+/// the ports and, for a container, the node are unchanged.
+pub(super) fn affects_only_tasks(change: &RouteChange) -> bool {
+    let (Some(before), Some(after)) = (&change.before, &change.after) else {
+        return change.before.iter().chain(&change.after).all(|route| route.ports.is_empty());
+    };
+    let node = |route: &Route| route.container().map(|backend| backend.node);
+    before.name == after.name && before.ports == after.ports && node(before) == node(after)
+}
+
+/// How clients arrive at a socket.
+#[derive(Debug, Clone)]
+pub(super) enum Entrance {
+    /// The socket is bound to the published port.
+    Bound,
+    /// A rule passes them to the socket unchanged.
+    Local,
+    /// The host has translated their destination, and forwarded them to this namespace.
+    Forwarded(Namespace),
+}
+
+impl Entrance {
+    pub(super) const fn namespace(&self) -> Option<&Namespace> {
+        if let Self::Forwarded(namespace) = self { Some(namespace) } else { None }
+    }
+
+    /// Returns the address that a client has used and the counters of its port, given the destination
+    /// that its packets have now. Returns `None` if no port is published there.
+    pub(super) fn find_port(
+        &self,
+        shared: &Shared,
+        protocol: Protocol,
+        (client, local): (SocketAddr, SocketAddr),
+    ) -> Option<(SocketAddr, Port, Arc<PortCounters>)> {
+        let server = match (self, client, local) {
+            (Self::Forwarded(_), SocketAddr::V4(client), SocketAddr::V4(translated)) => {
+                original_destination(protocol == Protocol::Tcp, client, translated).unwrap_or(local)
+            }
+            _ => canonical(local),
+        };
+        let port =
+            (protocol, server.port(), shared.table().at(BindAddress::of(protocol, server))?.route.owner);
+        Some((server, port, shared.stats.port(port)))
+    }
+}
+
+/// Opens and serves the TCP and UDP sockets to which rules pass the clients of all ports.
+fn listen_for_all(
+    shared: &Arc<Shared>,
+    ingress: Option<&Namespace>,
+    at: SocketAddr,
+) -> io::Result<LocalPorts> {
+    let entrance = ingress.cloned().map_or(Entrance::Local, Entrance::Forwarded);
+    let socket = |kind| {
+        let socket = inside(ingress, || client::socket(at, kind))?;
+        set_transparent(&socket, at).map(|()| socket)
+    };
+    let (thread, shared) = (shared.threads.next(), Arc::clone(shared));
+    let _inside = thread.enter();
+    let tcp = handover::open(&format!("all tcp {at}"), || listen_on(socket(Type::STREAM)?, at))?;
+    let udp = handover::open(&format!("all udp {at}"), || DatagramSocket::bind(socket(Type::DGRAM)?, at))?;
+    let ports = LocalPorts { tcp: tcp.local_addr()?.port(), udp: udp.local_addr()?.port() };
+    thread.spawn(udp::serve(Arc::clone(&shared), entrance.clone(), udp));
+    thread.spawn(async move { accept_clients(&shared, entrance, &tcp).await });
+    Ok(ports)
+}
+
+/// Serves a port with its own socket.
+async fn listen(shared: Arc<Shared>, bind_address: BindAddress, error: Arc<Mutex<String>>) {
+    let open = || shared.open_ports.open(bind_address.protocol, bind_address.number);
+    if bind_address.protocol == Protocol::Tcp {
+        let listener = bind_with_retry(&shared, bind_address, &error, Type::STREAM, listen_on).await;
+        let (Some(listener), _open) = (listener, open()) else { return };
+        accept_clients(&shared, Entrance::Bound, &listener).await;
+    } else {
+        let socket = bind_with_retry(&shared, bind_address, &error, Type::DGRAM, DatagramSocket::bind).await;
+        let (Some(socket), _open) = (socket, open()) else { return };
+        udp::serve(Arc::clone(&shared), Entrance::Bound, socket).await;
+    }
+}
+
+/// Inherits or binds a port, retrying with backoff until it succeeds or the proxy retires.
 async fn bind_with_retry<T: Inherit>(
-    bind_address: BindAddress,
+    shared: &Shared,
+    BindAddress { protocol, number: port, address }: BindAddress,
     error: &Mutex<String>,
-    bind: impl Fn(Address, u16) -> io::Result<T>,
-) -> (Inheritable<T>, Arc<Claim>) {
-    let BindAddress { protocol, number: port, address: at } = bind_address;
-    let address = at.map_or_else(|| "this host".to_owned(), |at| at.to_string());
+    kind: Type,
+    bind: fn(Socket, SocketAddr) -> io::Result<T>,
+) -> Option<Inheritable<T>> {
+    let host = address.map_or_else(|| "this host".to_owned(), |address| address.to_string());
     let describe = |cause: &io::Error, retry_in: Duration| {
         tracing::warn!(port, error = %cause, ?retry_in, "failed to listen on published port");
-        format!("port {port} of {address}: {cause}")
+        format!("port {port} of {host}: {cause}")
     };
-    let create = |is_own: bool| {
-        if !is_own {
-            on_all(at, |ip, only_v6| port_claims::probe(protocol, ip, port, only_v6))?;
+    let bind_to = |ip: IpAddr| {
+        let socket = client::socket((ip, port).into(), kind)?;
+        if ip.is_ipv6() {
+            // An explicit IPv6 address, even `::`, does not accept IPv4.
+            socket.set_only_v6(address.is_some())?;
         }
-        bind(at, port)
+        bind(socket, (ip, port).into())
     };
-    let name = bind_address.listener_name();
-    let open = || port_claims::open((protocol, port), |is_own| handover::open(&name, || create(is_own)));
-    crate::host::bind::bind_with_retry(error, open, describe).await
+    let create = || match bind_to(address.unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED))) {
+        Err(error) if address.is_none() && error.kind() != io::ErrorKind::AddrInUse => {
+            bind_to(Ipv4Addr::UNSPECIFIED.into())
+        }
+        bound => bound,
+    };
+    let name = format!("published {protocol:?} {host} {port}");
+    tokio::select! {
+        biased;
+        () = shared.retirement() => None,
+        bound = crate::bind_with_retry(error, || handover::open(&name, create), describe) => Some(bound),
+    }
 }
 
-/// Accepts clients until the mesh shuts down.
-async fn accept(
+pub(super) fn listen_on(socket: Socket, at: SocketAddr) -> io::Result<TcpListener> {
+    socket.set_reuse_address(true)?;
+    client::prepare(&socket)?;
+    socket.bind(&at.into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+async fn accept_clients(shared: &Arc<Shared>, entrance: Entrance, listener: &TcpListener) {
+    let serve = |shared: Arc<Shared>, stream: TcpStream, from| {
+        let entrance = entrance.clone();
+        async move {
+            let found = stream
+                .local_addr()
+                .ok()
+                .and_then(|local| entrance.find_port(&shared, Protocol::Tcp, (from, local)));
+            let Some((server, _, counters)) = found else { return client::reset(&stream) };
+            add(&counters.accepted, 1);
+            let Some(permit) = shared.permits.connection(from.ip().into()) else {
+                add(&counters.refused, 1);
+                return client::reset(&stream);
+            };
+            client::serve(shared, Client { stream, from, server, counters }, permit).await;
+        }
+    };
+    accept(shared, listener, serve).await;
+}
+
+/// Accepts connections until the proxy retires, and spreads them over the traffic threads.
+pub(super) async fn accept<F: Future<Output = ()> + Send + 'static>(
     shared: &Arc<Shared>,
-    bind_address: BindAddress,
-    counters: &Arc<PortCounters>,
     listener: &TcpListener,
-    mut closing: watch::Receiver<bool>,
+    serve: impl Fn(Arc<Shared>, TcpStream, SocketAddr) -> F,
 ) {
-    let serve = |stream: TcpStream, from: SocketAddr, arrival: Arrival| {
-        add(&counters.accepted, 1);
-        // Take the permit before spawning the client's handler. Shutdown waits for all permits to be
-        // released, so it would miss a client that did not hold a permit yet.
-        let Some(permit) = shared.permits.connection(from.ip().into()) else {
-            add(&counters.refused, 1);
-            return client::reset(&stream);
-        };
-        let client = client::Client { stream, from, arrival, permit };
-        tokio::spawn(client::serve(Arc::clone(shared), bind_address, Arc::clone(counters), client));
+    let accept_one = async || {
+        let (stream, from) = listener.accept().await?;
+        let (stream, thread) = (stream.into_std()?, shared.threads.next());
+        let _inside = thread.enter();
+        thread.spawn(serve(Arc::clone(shared), TcpStream::from_std(stream)?, canonical(from)));
+        io::Result::Ok(())
     };
-    for arrival in [Arrival::New, Arrival::KeptAlive] {
-        let name = arrival.handover_name(bind_address);
-        while let Some(stream) = handover::claim::<TcpStream>(&name) {
-            if let Ok(from) = stream.peer_addr() {
-                serve(stream, from, arrival);
-            }
-            // Let the other threads take their share.
-            tokio::task::yield_now().await;
-        }
-    }
-    let accept_one = async || match listener.accept().await {
-        Ok((stream, from)) => serve(stream, from, Arrival::New),
-        Err(error) => {
-            tracing::debug!(port = bind_address.number, %error, "failed to accept connection");
-            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-        }
-    };
-    // Create the shutdown future once, to avoid registering a new waiter for each client.
-    let mut closes = pin!(closes(&mut closing));
-    loop {
-        tokio::select! {
-            biased;
-            () = &mut closes => break,
-            () = accept_one() => {}
-        }
-    }
-    if shared.flows.closing() == Some(DrainSignal::Handover) {
-        // New clients wait in the accept queue for the next daemon.
-        return;
-    }
-    if let Err(error) = drop_syns(listener) {
-        tracing::debug!(port = bind_address.number, %error, "failed to block new connections before closing listener");
-    }
-    let last = async {
+    let accept_all = async {
+        shared.informed().await;
         loop {
-            accept_one().await;
+            if let Err(error) = accept_one().await {
+                tracing::debug!(%error, "failed to accept connection");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            }
         }
     };
-    let _ = timeout(FINAL_ACCEPT_TIMEOUT, last).await;
-}
-
-/// Resolves when the mesh starts shutting down.
-async fn closes(closing: &mut watch::Receiver<bool>) {
-    let _ = closing.wait_for(|closing| *closing).await;
-}
-
-/// Builds a classic BPF instruction.
-pub(super) fn step(code: u32, yes: u8, no: u8, value: u32) -> SockFilter {
-    SockFilter::new(u16::try_from(code).unwrap_or_default(), yes, no, value)
-}
-
-/// Attaches a filter that drops SYN packets.
-///
-/// Closing a listener resets connections that have not been accepted, so the accept queue must be
-/// emptied first. Dropping SYNs keeps new connections out of that queue. A client whose SYN was
-/// dropped retransmits the SYN and is refused once the port is closed.
-fn drop_syns(listener: &TcpListener) -> io::Result<()> {
-    /// The offset of the TCP flags byte, the mask for SYN and ACK, and the value for a plain SYN.
-    const FLAGS: (u32, u32, u32) = (13, 0x12, 0x02);
-    socket2::SockRef::from(listener).attach_filter(&[
-        step(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, 0, FLAGS.0),
-        step(libc::BPF_ALU | libc::BPF_AND | libc::BPF_K, 0, 0, FLAGS.1),
-        step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 1, FLAGS.2),
-        step(libc::BPF_RET | libc::BPF_K, 0, 0, 0),
-        step(libc::BPF_RET | libc::BPF_K, 0, 0, u32::MAX),
-    ])
-}
-
-/// Binds a TCP listener to `at`, or to all IPv4 and IPv6 addresses if it is `None`.
-fn bind(at: Address, port: u16) -> io::Result<TcpListener> {
-    let on = |ip: IpAddr, only_v6: bool| {
-        let socket = if ip.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
-        if only_v6 {
-            socket2::SockRef::from(&socket).set_only_v6(true)?;
-        }
-        socket.set_reuseaddr(true)?;
-        socket.set_reuseport(true)?;
-        socket.bind((ip, port).into())?;
-        let listener = socket.listen(BACKLOG)?;
-        client::prepare(&listener)?;
-        Ok(listener)
-    };
-    on_all(at, on)
-}
-
-/// Calls `on` with the address to bind and the `IPV6_V6ONLY` flag.
-///
-/// `None` binds both families, falling back to IPv4 if IPv6 is unavailable. An explicit IPv6
-/// address, even `::`, does not accept IPv4.
-pub(super) fn on_all<T>(at: Address, on: impl Fn(IpAddr, bool) -> io::Result<T>) -> io::Result<T> {
-    match at {
-        Some(at) => on(at, at.is_ipv6()),
-        None => match on(Ipv6Addr::UNSPECIFIED.into(), false) {
-            Err(error) if error.kind() != io::ErrorKind::AddrInUse => on(Ipv4Addr::UNSPECIFIED.into(), false),
-            result => result,
-        },
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn port_is_shared_between_threads_but_not_with_other_programs() {
-        let address = Some(Ipv4Addr::LOCALHOST.into());
-        let other_program = bind(address, 0).unwrap();
-        let number = other_program.local_addr().unwrap().port();
-        let (at, error) = (BindAddress { protocol: Protocol::Tcp, number, address }, Mutex::default());
-        let listen = || futures_util::FutureExt::now_or_never(bind_with_retry(at, &error, bind));
-        assert!(listen().is_none() && error.lock().contains("in use"));
-        drop(other_program);
-        let threads = [listen(), listen()];
-        assert!(threads.iter().all(Option::is_some));
-    }
-
-    #[tokio::test]
-    async fn every_inherited_socket_gets_a_listener() {
-        let address = Some(Ipv4Addr::LOCALHOST.into());
-        let port = BindAddress { protocol: Protocol::Tcp, number: 0, address };
-        assert_eq!(socket_count(port, 2), 2);
-        for _ in 0..3 {
-            let socket = bind(address, 0).unwrap().into_std().unwrap();
-            handover::inherit_for_test(port.listener_name(), socket.into());
-        }
-        assert_eq!([2, 4].map(|threads| socket_count(port, threads)), [3, 4]);
+    tokio::select! {
+        biased;
+        () = shared.retirement() => {}
+        () = accept_all => {}
     }
 }

@@ -1,110 +1,115 @@
 //! The routing mesh, which proxies this node's published ports to tasks on any node.
 //!
 //! Each client connection goes to the next available task: directly to a local container, or over a
-//! stream to the task's node. A failed connect is transparently retried on another task.
+//! TCP connection to the proxy of the task's node. The overlay tunnel carries that connection, so it
+//! only pauses while a daemon is down. A failed connect is transparently retried on another task.
 //!
-//! A task that is about to stop is drained: new connections are rejected, and the task stops once
-//! its open connections have finished. The node that runs the task decides when draining is over,
-//! so no other node can delay the stop.
+//! A task that is about to stop is drained: new connections are rejected, and keep-alive connections
+//! move to other tasks. The node that runs the task decides when draining is over, so no other node
+//! can delay the stop.
 
+mod capture;
 mod client;
 mod copy;
+mod datagram_socket;
 mod flows;
 pub(crate) mod http;
-mod inbound;
 mod listen;
+mod local_tasks;
+mod peer;
 mod permits;
-mod port_claims;
 mod proxy_protocol;
-mod reject;
+mod raw;
 mod rotation;
 mod splice;
 mod stats;
 mod table;
 mod transparent_proxy;
 mod udp;
-mod unread;
 mod upstream;
 mod wake;
 
 use parking_lot::{Mutex, RwLock};
-use std::collections::BTreeMap;
-use std::net::IpAddr;
-use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
-use shoal_agent::mesh::{Options, RouteChange, RouteOwner};
-use shoal_model::{BoxFuture, NodeId, Task, TaskId};
+use shoal_agent::mesh::{Backend, OpenConnections, RouteChange, RouteOwner};
+use shoal_model::{NodeId, TaskId};
 use tokio::sync::watch;
 
-use crate::limits::{ConcurrencyLimit, open_files};
+use crate::host::namespace::Namespace;
+use crate::limits::{EvictingLimit, open_files};
 use crate::runtime::threads::Threads;
-use crate::{Endpoint, FrameReceiver, FrameSender, Kind, handover};
-use flows::{DrainSignal, Flows};
+use flows::Flows;
 use listen::Listeners;
+use local_tasks::LocalTasks;
 use permits::Permits;
 use table::Table;
-use unread::UnreadLimit;
 
+pub(crate) use capture::prepare_ingress;
 pub use client::RESTART_TIMEOUT;
+pub use local_tasks::{Addresses, Location};
 pub use stats::{LATENCY_BUCKETS_US, LatencyHistogram, MeshStats, PortStats};
 pub use wake::Leader;
 
-/// Interval for checking for changes to this host's addresses.
-const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of connections from other nodes that wait for a route, in total and per node.
-const AWAITED_ROUTES_MAX: (usize, usize) = (8_192, 1_024);
-/// Minimum time that a task's address stays cached before a failed connect can evict the address.
-const ADDRESS_AGE_MIN: Duration = Duration::from_secs(1);
+/// Maximum number of partial datagrams from other nodes that are buffered.
+const PARTIAL_DATAGRAMS_MAX: usize = 1_024;
 /// How long to wait for aborted connections to close their sockets.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(200);
-/// Timeout for announcing a restart to another node.
-const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for tasks to respond to the last UDP datagrams before a handover.
-const LAST_DATAGRAM_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// Resolves the addresses of local containers.
-pub trait Addresses: Send + Sync + 'static {
-    /// Returns the addresses of the task's container that are reachable from this host.
-    fn of(&self, task: TaskId) -> BoxFuture<'_, Result<Vec<IpAddr>, String>>;
-}
 
 pub struct Config {
     pub node: NodeId,
-    pub endpoint: Endpoint,
+    /// The node's advertised address. Nodes with a loopback address share a host, and reach each
+    /// other's proxies on the TCP port with the same number.
+    pub addr: SocketAddr,
     pub addresses: Arc<dyn Addresses>,
     pub leader: Arc<dyn Leader>,
-    /// Number of dedicated traffic threads, which keep traffic from delaying Raft and heartbeats.
+    /// Number of traffic threads.
     pub threads: usize,
     /// Default bind addresses for published ports. Empty means all addresses.
     pub at: Vec<IpAddr>,
+    /// The namespace with the tunnel and the overlay networks. Without it, tasks on other hosts are
+    /// unreachable.
+    pub overlay: Option<Namespace>,
+    /// The namespace to which the host forwards clients. Without it, every port has its own socket.
+    pub ingress: Option<Namespace>,
+}
+
+/// Whether the daemon, and therefore the tunnel to other nodes, is available.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Presence {
+    Connected,
+    /// The daemon is probably restarting. Clients prefer local tasks, and otherwise wait.
+    Away,
+    /// Only local tasks get clients, and ports without them are closed.
+    Gone,
+    /// The daemon was stopped on purpose. All ports are closed.
+    Stopped,
 }
 
 pub(crate) struct Shared {
     node: NodeId,
-    endpoint: Endpoint,
-    addresses: Arc<dyn Addresses>,
+    addr: SocketAddr,
+    overlay: Option<Namespace>,
+    threads: Threads,
     table: RwLock<Arc<Table>>,
-    /// Incremented on each change of `table`.
+    /// Incremented on each change of `table`. It is 0 until the first routes arrive.
     changed: watch::Sender<u64>,
-    /// Set when the mesh starts shutting down.
-    closing: watch::Sender<bool>,
-    /// Set when UDP ports must leave new datagrams to the next daemon.
-    udp_paused: watch::Sender<bool>,
+    /// Notified when the published ports change.
+    ports_changed: watch::Sender<()>,
+    /// Set when a newer proxy has taken over the listeners.
+    retired: watch::Sender<bool>,
+    presence: Mutex<Presence>,
     flows: Flows,
-    /// Cached addresses of local tasks, with the time of each lookup.
-    known: Mutex<BTreeMap<TaskId, (IpAddr, Instant)>>,
-    /// Traffic options of local tasks, retained even if their service is removed.
-    options: Mutex<BTreeMap<TaskId, Options>>,
+    /// Cloned for each plain HTTP connection that depends on the tunnel.
+    tunneled: Arc<()>,
+    local_tasks: Arc<LocalTasks>,
     permits: Permits,
-    /// Limits the connections from other nodes that wait for a route.
-    awaited_routes: Arc<ConcurrencyLimit<NodeId>>,
-    /// Limits, per node, the responses to connection requests that the requesting node has not read
-    /// yet.
-    unread_responses: Arc<ConcurrencyLimit<NodeId>>,
-    unread: UnreadLimit,
+    partial_datagrams: Arc<EvictingLimit>,
     clients: Arc<transparent_proxy::TransparentProxy>,
-    rejections: reject::Rejections,
     wake_requests: wake::WakeRequests,
     open_ports: listen::OpenPorts,
     stats: stats::Counters,
@@ -115,242 +120,160 @@ impl Shared {
         self.table.read().clone()
     }
 
-    /// Returns the address of a local task, from the cache if possible.
-    async fn address(&self, task: TaskId) -> Result<IpAddr, String> {
-        let known = self.known.lock().get(&task).copied();
-        if let Some((addr, _)) = known {
-            return Ok(addr);
-        }
-        let found = self.addresses.of(task).await?;
-        let addr = found
-            .first()
-            .copied()
-            .ok_or("the task's container has no address that is reachable from this host")?;
-        self.known.lock().insert(task, (addr, Instant::now()));
-        Ok(addr)
+    fn presence(&self) -> Presence {
+        *self.presence.lock()
     }
 
-    /// Evicts a task's cached address after a failed connect, unless the address was looked up
-    /// recently.
-    fn evict_stale_address(&self, task: TaskId) {
-        let mut known = self.known.lock();
-        if known.get(&task).is_some_and(|(_, seen)| seen.elapsed() >= ADDRESS_AGE_MIN) {
-            known.remove(&task);
-        }
+    /// Returns whether a backend is worth trying, given the state of the daemon.
+    fn can_reach(&self, backend: &Backend) -> bool {
+        backend.node == self.node || self.presence() < Presence::Gone
     }
 
-    /// Returns whether no port is published and no connection is open.
-    fn is_idle(&self) -> bool {
-        self.table().published().next().is_none() && self.permits.is_idle() && !self.clients.has_flows()
+    /// Resolves when the first routes have arrived. Until then, clients wait in the listeners' queues.
+    async fn informed(&self) {
+        let _ = self.changed.subscribe().wait_for(|changes| *changes > 0).await;
     }
 
-    fn forget_address(&self, task: TaskId) {
-        self.known.lock().remove(&task);
+    async fn retirement(&self) {
+        let _ = self.retired.subscribe().wait_for(|is_retired| *is_retired).await;
     }
 }
 
-/// This node's routing mesh proxy. It stops when [`Proxy::stop`] is called or it is dropped.
-pub struct Proxy {
+/// This node's part of the routing mesh. It closes all ports and connections when it is dropped.
+pub struct LoadBalancer {
     shared: Arc<Shared>,
-    listeners: Arc<Mutex<Listeners>>,
-    threads: Threads,
+    listeners: Mutex<Listeners>,
 }
 
-impl Proxy {
+impl LoadBalancer {
     /// Starts the traffic threads, with no published ports.
     ///
     /// # Errors
-    /// Fails if the threads cannot be started.
-    pub fn start(config: Config) -> std::io::Result<Self> {
-        let threads = Threads::start("mesh", config.threads)?;
+    /// Fails if the threads cannot be started, or the listeners for all ports cannot be opened.
+    pub fn start(config: Config) -> io::Result<Self> {
         let shared = Arc::new(Shared {
             node: config.node,
-            endpoint: config.endpoint,
-            addresses: config.addresses,
+            addr: config.addr,
+            overlay: config.overlay,
+            threads: Threads::start("mesh", config.threads)?,
             table: RwLock::default(),
-            changed: watch::channel(0).0,
-            closing: watch::channel(false).0,
-            udp_paused: watch::channel(false).0,
+            changed: watch::Sender::default(),
+            ports_changed: watch::Sender::default(),
+            retired: watch::Sender::default(),
+            presence: Mutex::new(Presence::Connected),
             flows: Flows::default(),
-            known: Mutex::default(),
-            options: Mutex::default(),
+            tunneled: Arc::default(),
+            local_tasks: Arc::new(LocalTasks::new(config.addresses)),
             permits: Permits::new(open_files::mesh_budget()),
-            awaited_routes: Arc::new(ConcurrencyLimit::new(AWAITED_ROUTES_MAX)),
-            unread_responses: Arc::new(ConcurrencyLimit::new(crate::transport::access::UNFINISHED_MAX)),
-            unread: UnreadLimit::from_host_memory(),
+            partial_datagrams: Arc::new(EvictingLimit::new(PARTIAL_DATAGRAMS_MAX)),
             clients: Arc::default(),
-            rejections: reject::Rejections::default(),
             wake_requests: wake::WakeRequests::new(config.leader),
             open_ports: listen::OpenPorts::default(),
             stats: stats::Counters::default(),
         });
-        let listeners = Arc::new(Mutex::new(Listeners::new(threads.all(), config.at)));
-        threads.next().spawn(watch_addresses(Arc::downgrade(&shared), Arc::downgrade(&listeners)));
-        Ok(Self { shared, listeners, threads })
+        let listeners = Listeners::new(&shared, config.at, config.ingress);
+        let listeners = Mutex::new(listeners.inspect_err(|_| shared.threads.stop())?);
+        Ok(Self { shared, listeners })
     }
 
     /// Applies route changes.
     pub fn follow(&self, changes: &[RouteChange]) {
-        let mut listeners = self.listeners.lock();
-        let (table, changed, options) = self.shared.table().with(changes, self.shared.node);
+        let (shared, mut listeners) = (&self.shared, self.listeners.lock());
+        let (table, changed) = shared.table().with(changes, shared.node);
         let table = Arc::new(table);
-        self.shared.options.lock().extend(options);
-        *self.shared.table.write() = Arc::clone(&table);
-        self.shared.changed.send_modify(|count| *count += 1);
-        self.shared.wake_requests.keep(|service| table.has(RouteOwner::Service(service)));
-        self.shared.stats.retain_tasks(|task| table.is_local(task));
+        *shared.table.write() = Arc::clone(&table);
+        let is_first = *shared.changed.borrow() == 0;
+        shared.changed.send_modify(|count| *count += 1);
+        shared.wake_requests.keep(|service| table.has(RouteOwner::Service(service)));
+        shared.stats.retain_tasks(|task| table.is_local(task));
+        shared.local_tasks.retain(|task| table.is_local(task));
         // Signal after updating the table, so that a connection that leaves a task cannot pick it
         // again.
-        self.shared.flows.follow(&changed);
-        if changes.iter().all(listen::affects_only_tasks) {
+        shared.flows.follow(&changed);
+        self.locate_tasks();
+        if !is_first && changes.iter().all(listen::affects_only_tasks) {
             listeners.apply_task_changes(changes);
         } else {
-            listeners.follow(&self.shared, &table);
+            listeners.follow(shared);
+            shared.ports_changed.send_replace(());
         }
     }
 
-    /// Stops new traffic to a local task and waits for its connections to finish. Aborts the
-    /// connections that are still open after the drain timeout.
-    pub async fn drain(&self, task: &Task) {
-        let most = self.options(task.id).drain;
-        let (idle, open) = self.shared.flows.drain(task.id);
-        if open > 0 {
-            tracing::debug!(task = %task.id, open, "draining connections");
+    /// Looks up the local backends before their first client, because the daemon may be down by then.
+    fn locate_tasks(&self) {
+        for task in self.shared.table().local_targets() {
+            self.shared.local_tasks.prefetch(task, self.shared.threads.next());
         }
-        if tokio::time::timeout(most, idle).await.is_err() {
-            let broken = self.shared.flows.cut(task.id);
-            tracing::info!(task = %task.id, broken, ?most, "drain timed out; closed remaining connections");
-            stats::add(&self.shared.stats.cut, broken.into());
-            // Wait for the aborted connections to close, so that they do not race with the
-            // container's stop.
-            let (idle, _) = self.shared.flows.drain(task.id);
-            let _ = tokio::time::timeout(Duration::from_secs(1), idle).await;
-        }
-        self.shared.forget_address(task.id);
     }
 
-    /// Returns a task's traffic options, as last set by its service.
+    /// Follows changes that have no event: the host's addresses, and tasks that exit while the daemon
+    /// is gone. Must be called every few seconds.
+    pub fn refresh(&self) {
+        self.locate_tasks();
+        let mut listeners = self.listeners.lock();
+        if listeners.has_address_filters() || self.shared.presence() == Presence::Gone {
+            listeners.follow(&self.shared);
+        }
+    }
+
+    pub fn set_presence(&self, presence: Presence) {
+        let before = std::mem::replace(&mut *self.shared.presence.lock(), presence);
+        if presence != before && presence.max(before) >= Presence::Gone {
+            self.listeners.lock().follow(&self.shared);
+            if presence >= Presence::Gone {
+                self.shared.flows.vacate(self.shared.table().tasks_on(|node| node != self.shared.node));
+            }
+        }
+    }
+
+    /// Stops new traffic to a local task, and returns the connections that it still has.
     #[must_use]
-    pub fn options(&self, task: TaskId) -> Options {
-        let options = self.shared.options.lock();
-        options.get(&task).copied().unwrap_or_default()
+    pub fn drain(&self, task: TaskId) -> OpenConnections {
+        self.shared.flows.drain(task)
     }
 
-    /// Removes the state of a local task that has ended.
-    pub fn forget(&self, task: TaskId) {
-        self.shared.options.lock().remove(&task);
-        self.shared.forget_address(task);
-    }
-
-    /// Serves a stream on which another node connects to a local task.
-    pub fn serve(
-        &self,
-        from: NodeId,
-        body: Vec<u8>,
-        tx: FrameSender,
-        rx: FrameReceiver,
-    ) -> BoxFuture<'static, ()> {
-        let shared = Arc::clone(&self.shared);
-        // The spawned handler is not awaited, to avoid waking the caller's thread for each stream.
-        self.threads.next().spawn(inbound::serve(shared, from, body, tx, rx));
-        Box::pin(std::future::ready(()))
+    /// Returns the number of plain HTTP connections to and from other nodes.
+    #[must_use]
+    pub fn tunneled_requests(&self) -> usize {
+        Arc::strong_count(&self.shared.tunneled) - 1
     }
 
     #[must_use]
     pub fn stats(&self) -> MeshStats {
-        let listeners = self.listeners.lock();
-        let kept = self.shared.clients.kept.load(std::sync::atomic::Ordering::Relaxed);
-        MeshStats {
-            kept,
-            unread: self.shared.unread.aborted(),
-            evicted: self.shared.permits.evicted(),
-            ..self.shared.stats.read(listeners.stats())
-        }
+        let (ports, warning) = self.listeners.lock().stats();
+        let (kept, evicted) = (self.shared.clients.kept.load(Relaxed), self.shared.permits.evicted());
+        MeshStats { kept, evicted, warning, ..self.shared.stats.read(ports) }
     }
 
-    /// Moves idle connections away from the tasks of a node whose daemon is about to restart.
+    /// Prefers other tasks to those of a node whose daemon is about to stop or restart.
     pub fn peer_restarting(&self, node: NodeId) {
-        self.shared.flows.restarting(node, self.shared.table().tasks_on(node).into_iter());
+        self.shared.flows.restarting(node);
+        self.shared.flows.vacate(self.shared.table().tasks_on(|other| other == node));
     }
 
-    /// Notifies the nodes that depend on this daemon, without waiting for their responses.
-    fn announce_restart(&self) {
-        for peer in self.shared.endpoint.dependent_peers() {
-            let endpoint = self.shared.endpoint.clone();
-            self.threads.next().spawn(async move {
-                if let Err(error) = endpoint.call(&peer, Kind::Restarting, Vec::new(), ANNOUNCE_TIMEOUT).await
-                {
-                    tracing::debug!(%error, node = ?peer.node_id, "failed to announce restart");
-                }
-            });
-        }
+    /// Stops accepting clients and changing the host's rules, because a newer proxy does that now.
+    /// Open connections continue.
+    pub fn retire(&self) {
+        self.listeners.lock().retire();
+        self.shared.retired.send_replace(true);
     }
 
-    /// Shuts down gracefully: stops accepting clients, completes requests in progress and closes
-    /// idle connections. Aborts any connections that are still open after the timeout `most`.
-    ///
-    /// During a [`handover`], the ports and the idle connections stay open for the next daemon.
-    pub async fn close(&self, most: Duration) {
-        let is_handover = handover::has_begun();
-        self.shared.flows.close(if is_handover { DrainSignal::Handover } else { DrainSignal::Closing });
-        let ports = {
-            let mut listeners = self.listeners.lock();
-            listeners.close(&self.shared)
-        };
-        if is_handover {
-            self.announce_restart();
-        }
-        let over = async {
-            for port in ports {
-                let _ = port.await;
-            }
-            self.shared.permits.empty().await;
-        };
-        if tokio::time::timeout(most, over).await.is_err() {
-            let broken = self.shared.flows.abort_all();
-            tracing::info!(broken, ?most, "drain timed out during shutdown; closed remaining connections");
-            let _ = tokio::time::timeout(ABORT_TIMEOUT, self.shared.permits.empty()).await;
-        }
-        if is_handover && self.listeners.lock().has_udp() {
-            self.shared.udp_paused.send_replace(true);
-            tokio::time::sleep(LAST_DATAGRAM_TIMEOUT).await;
-        }
-        self.stop();
+    /// Returns whether no port is served and no connection is open.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.shared.permits.is_idle() && !self.listeners.lock().is_serving()
     }
 
-    /// Removes the mesh's kernel rules from this host when the node leaves its cluster.
-    pub async fn leave(&self) {
-        self.shared.clients.remove().await;
-    }
-
-    /// Closes all ports and connections immediately.
-    pub fn stop(&self) {
-        self.listeners.lock().clear();
-        self.threads.stop();
+    /// Resets all connections, and removes the mesh's rules and devices from this host.
+    pub async fn close(&self) {
+        self.shared.flows.abort_all();
+        let _ = tokio::time::timeout(ABORT_TIMEOUT, self.shared.permits.empty()).await;
+        self.listeners.lock().close();
     }
 }
 
-/// Periodically updates the listeners for changes to the host's addresses, and removes the
-/// transparent proxy rules while the mesh is idle.
-async fn watch_addresses(shared: Weak<Shared>, listeners: Weak<Mutex<Listeners>>) {
-    loop {
-        tokio::time::sleep(ADDRESS_POLL_INTERVAL).await;
-        let (Some(shared), Some(listeners)) = (shared.upgrade(), listeners.upgrade()) else { return };
-        {
-            let mut listeners = listeners.lock();
-            if listeners.has_address_filters() {
-                let table = shared.table();
-                listeners.follow(&shared, &table);
-            }
-        }
-        if shared.is_idle() {
-            shared.clients.remove().await;
-        }
-    }
-}
-
-impl Drop for Proxy {
+impl Drop for LoadBalancer {
     fn drop(&mut self) {
-        self.stop();
+        self.shared.threads.stop();
     }
 }

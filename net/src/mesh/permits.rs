@@ -1,5 +1,5 @@
-//! Limits on concurrent TCP connections and UDP flows, so that clients cannot use up the sockets
-//! that Raft needs.
+//! Limits on concurrent TCP connections and UDP flows, so that clients cannot use up the proxy's
+//! descriptors.
 //!
 //! At the limit, a connection is evicted from the source that has the most connections. No single
 //! client or node can therefore lock out the others.
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_model::NodeId;
+
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
@@ -35,8 +35,8 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) enum Source {
     /// A client of this node.
     Client(RemoteHost),
-    /// Another node, on behalf of its clients.
-    Node(NodeId),
+    /// The proxy with this address, on behalf of its clients.
+    Node(IpAddr),
 }
 
 impl From<IpAddr> for Source {
@@ -102,9 +102,10 @@ impl Permits {
         }
     }
 
-    /// Returns whether no connection is open.
+    /// Returns whether no connection or flow is open.
     pub(super) fn is_idle(&self) -> bool {
-        self.open.available_permits() == self.open_max
+        let held = self.held.lock();
+        self.open.available_permits() == self.open_max && held.new.len() + held.kept.len() == 0
     }
 
     /// Waits until all connections have closed. No new connections are admitted during the wait.

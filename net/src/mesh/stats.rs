@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 use shoal_agent::mesh::RouteOwner;
 use shoal_model::{Protocol, TaskId};
 
@@ -20,7 +21,7 @@ pub const LATENCY_BUCKETS_US: [u64; 11] =
     [100, 250, 500, 1_000, 2_500, 5_000, 10_000, 50_000, 250_000, 1_000_000, 5_000_000];
 
 /// A histogram of durations.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LatencyHistogram {
     /// Number of samples in each bucket.
     pub counts: [u64; LATENCY_BUCKETS_US.len() + 1],
@@ -33,6 +34,11 @@ impl LatencyHistogram {
     #[must_use]
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
+    }
+
+    fn add(&mut self, other: &Self) {
+        self.counts.iter_mut().zip(other.counts).for_each(|(count, more)| *count += more);
+        self.sum_us += other.sum_us;
     }
 }
 
@@ -57,7 +63,7 @@ impl Histogram {
 }
 
 /// Statistics of one published port on this node, since it was published.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortStats {
     /// The service's name.
     pub service: String,
@@ -71,7 +77,7 @@ pub struct PortStats {
     pub here: Vec<IpAddr>,
     /// Number of tasks that receive the port's traffic.
     pub backends: usize,
-    /// The current bind errors, or empty if there are none.
+    /// Why the port is not served, or empty if it is.
     pub error: String,
     /// Connections accepted from clients.
     pub accepted: u64,
@@ -100,7 +106,7 @@ pub struct PortStats {
 }
 
 /// Statistics of the routing mesh on this node.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshStats {
     pub ports: Vec<PortStats>,
     /// Traffic served by each local task, across all published ports and entry nodes. Only the
@@ -111,14 +117,60 @@ pub struct MeshStats {
     /// Connection requests from other nodes that were rejected, for example because the task was
     /// unknown or draining.
     pub served_rejected: u64,
-    /// Connections aborted because they were still open when their task's drain timeout expired.
+    /// Connections reset because their task's node has failed and the task was given up.
     pub cut: u64,
-    /// Stalled connections aborted to free buffer memory for others.
-    pub unread: u64,
     /// Connections and flows that were evicted at the limit to make room for other sources.
     pub evicted: u64,
     /// Connections and flows to local tasks that preserved the client's source address.
     pub kept: u64,
+    /// A restriction that applies to all ports, or empty if there is none.
+    pub warning: String,
+}
+
+impl PortStats {
+    fn add(&mut self, other: &Self) {
+        self.accepted += other.accepted;
+        self.open += other.open;
+        self.refused += other.refused;
+        self.retries += other.retries;
+        self.moved += other.moved;
+        self.dropped += other.dropped;
+        self.connect.add(&other.connect);
+        self.first_byte.add(&other.first_byte);
+        self.responses += other.responses;
+        self.errors += other.errors;
+        self.bytes_in += other.bytes_in;
+        self.bytes_out += other.bytes_out;
+    }
+}
+
+impl MeshStats {
+    /// Adds the counters of an older proxy, for the ports and tasks that still exist.
+    pub(crate) fn add(&mut self, older: &Self) {
+        let key = |port: &PortStats| (port.protocol, port.published, port.service.clone());
+        let ports: BTreeMap<_, _> = older.ports.iter().map(|port| (key(port), port)).collect();
+        for port in &mut self.ports {
+            ports.get(&key(port)).into_iter().for_each(|older| port.add(older));
+        }
+        for (id, served) in &older.tasks {
+            match self.tasks.iter_mut().find(|(known, _)| known == id) {
+                Some((_, task)) => task.add(served),
+                None if served.open > 0 => self.tasks.push((*id, served.clone())),
+                None => {}
+            }
+        }
+        self.served += older.served;
+        self.served_rejected += older.served_rejected;
+        self.cut += older.cut;
+        self.evicted += older.evicted;
+        self.kept += older.kept;
+    }
+
+    /// Marks all connections as closed, because their proxy has exited.
+    pub(crate) fn close(&mut self) {
+        let tasks = self.tasks.iter_mut().map(|(_, task)| task);
+        self.ports.iter_mut().chain(tasks).for_each(|counters| counters.open = 0);
+    }
 }
 
 /// The live counters of a port or a local task.
@@ -194,8 +246,8 @@ impl Counters {
         MeshStats {
             tasks,
             kept: 0,
-            unread: 0,
             evicted: 0,
+            warning: String::new(),
             ports: ports.into_iter().map(|(port, stats)| count(&self.port(port), stats)).collect(),
             served: get(&self.served),
             served_rejected: get(&self.served_rejected),

@@ -1,11 +1,11 @@
 //! This node's table of mesh routes, indexed by owner and by published port.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use shoal_agent::mesh::{Options, Route, RouteChange, RouteOwner};
+use shoal_agent::mesh::{Reach, Route, RouteChange, RouteOwner};
 use shoal_model::{NodeId, Protocol, TaskId};
 
 /// A published port of a service.
@@ -27,19 +27,9 @@ pub(super) struct BindAddress {
 }
 
 impl BindAddress {
-    /// Returns the name under which the next daemon inherits this port's sockets of one `kind`.
-    pub(super) fn handover_name(self, kind: &str) -> String {
-        let address = self.address.map_or_else(|| "*".to_owned(), |address| address.to_string());
-        format!("published {kind} {address} {}", self.number)
-    }
-
-    /// Returns the handover name of this port's listening sockets.
-    pub(super) fn listener_name(self) -> String {
-        self.handover_name(match self.protocol {
-            Protocol::Tcp => "tcp",
-            Protocol::Udp => "udp",
-            Protocol::Sctp => "sctp",
-        })
+    /// Returns the port that serves a client of the address `server`.
+    pub(super) fn of(protocol: Protocol, server: SocketAddr) -> Self {
+        Self { protocol, number: server.port(), address: Some(server.ip().to_canonical()) }
     }
 }
 
@@ -60,6 +50,8 @@ pub(super) struct Table {
 pub(super) struct BackendChanges {
     pub(super) removed: BTreeSet<TaskId>,
     pub(super) added: BTreeSet<TaskId>,
+    /// Tasks on failed nodes that will not serve their open connections again.
+    pub(super) abandoned: BTreeSet<TaskId>,
 }
 
 impl BackendChanges {
@@ -71,17 +63,28 @@ impl BackendChanges {
                 _ => {}
             }
         }
+        // Connections stay with a task on an interrupted node for as long as there is no other.
+        if let Some(route) = change.after.as_ref().filter(|route| !route.ports.is_empty()) {
+            for task in route.others.iter() {
+                if task.reach == Reach::Down && route.backends.is_empty() {
+                    self.removed.remove(&task.task);
+                } else {
+                    self.removed.insert(task.task);
+                }
+            }
+        }
+        for task in change.tasks().iter().filter_map(|task| task.before.or(task.after)) {
+            let now = change.after.as_ref().and_then(|route| route.task(task.task));
+            if now.map_or(task.reach >= Reach::Down, |now| now.reach == Reach::Abandoned) {
+                self.abandoned.insert(task.task);
+            }
+        }
     }
 }
 
 impl Table {
-    /// Applies `changes` to a copy of the table. Returns the copy, the added and removed backends,
-    /// and the options of the affected tasks on node `here`.
-    pub(super) fn with(
-        &self,
-        changes: &[RouteChange],
-        here: NodeId,
-    ) -> (Self, BackendChanges, Vec<(TaskId, Options)>) {
+    /// Applies `changes` to a copy of the table. Returns the copy, and the changed backends.
+    pub(super) fn with(&self, changes: &[RouteChange], here: NodeId) -> (Self, BackendChanges) {
         let (mut table, mut backends) = (self.clone(), BackendChanges::default());
         for change in changes {
             backends.record(change);
@@ -100,8 +103,7 @@ impl Table {
                 table.routes.insert(route.owner, route);
             }
         }
-        let options = changes.iter().flat_map(|change| change.options_on(here)).collect();
-        (table, backends, options)
+        (table, backends)
     }
 
     fn apply_task_changes(&mut self, change: &RouteChange, here: NodeId) {
@@ -147,14 +149,25 @@ impl Table {
         self.ports.get(&(bind_address.protocol, bind_address.number))?.iter().find(has)
     }
 
+    pub(super) fn has_ports(&self) -> bool {
+        self.routes.values().any(|route| !route.ports.is_empty())
+    }
+
     pub(super) fn has(&self, owner: RouteOwner) -> bool {
         self.routes.contains_key(&owner)
     }
 
-    /// Returns the backends on `node`.
-    pub(super) fn tasks_on(&self, node: NodeId) -> Vec<TaskId> {
+    /// Returns the backends on the nodes that `is_wanted` selects.
+    pub(super) fn tasks_on(&self, is_wanted: impl Fn(NodeId) -> bool) -> Vec<TaskId> {
         let backends = self.routes.values().flat_map(|route| route.backends.iter());
-        backends.filter(|backend| backend.node == node).map(|backend| backend.task).collect()
+        backends.filter(|backend| is_wanted(backend.node)).map(|backend| backend.task).collect()
+    }
+
+    /// Returns the local tasks that are backends of published ports.
+    pub(super) fn local_targets(&self) -> impl Iterator<Item = TaskId> {
+        let has_ports =
+            |owner| self.routes.get(owner).is_some_and(|it| !it.ports.is_empty() && !it.is_container());
+        self.here.iter().filter(move |(_, owner)| has_ports(*owner)).map(|(task, _)| *task)
     }
 
     /// Returns whether `task` runs on this node and accepts traffic.

@@ -3,31 +3,33 @@
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::pin::pin;
+use std::io::{self, IoSlice};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use quinn::udp::{RecvMeta, Transmit, UdpSockRef, UdpSocketState};
-use tokio::io::Interest;
-use tokio::net::UdpSocket;
+use shoal_model::Protocol;
+use socket2::Type;
+use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::client::{self, Destination, Open};
+use super::datagram_socket::{BUFFER, DATAGRAM_BYTES_MAX, DatagramSocket, Ends, send_from};
 use super::flows::{ConnectionGuard, DrainSignal};
+use super::listen::Entrance;
 use super::permits::FlowPermit;
-use super::stats::{PortCounters, add};
+use super::raw::RawSockets;
+use super::stats::{Port, PortCounters, add};
 use super::table::BindAddress;
-use super::unread::UnreadLimit;
+use super::transparent_proxy::set_transparent;
 use super::upstream::Upstream;
-use super::{Shared, listen};
-use crate::handover::{Inherit, Inheritable};
+use super::{Shared, copy};
+use crate::handover::Inheritable;
+use crate::host::addresses::canonical;
+use crate::host::namespace::inside;
 use crate::limits::{EvictablePermit, EvictingLimit, evicted};
-use crate::transport::{Rx, Tx};
 
 /// Idle timeout for an established flow.
 const IDLE_MAX: Duration = Duration::from_secs(180);
@@ -40,82 +42,17 @@ const DRAINING_TIMEOUTS: (Duration, Duration) = (Duration::from_millis(250), Dur
 const QUEUE: (usize, usize) = (64, 256 << 10);
 /// Timeout for a blocked write to the task or to the peer node. The flow ends when it expires.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-pub(super) const DATAGRAM_BYTES_MAX: usize = 65_535;
+
+/// Maximum number of flows per listener that stay with a proxy when it retires. The kernel searches
+/// their sockets linearly.
+const RETAINED_FLOWS_MAX: usize = 4_096;
 const LENGTH_BYTES: usize = 2;
-
-/// The listening socket of a published UDP port.
-pub(super) struct Socket {
-    socket: UdpSocket,
-    state: UdpSocketState,
-}
-
-impl Socket {
-    /// Binds to the address `at`, or to all addresses if it is `None`.
-    pub(super) fn bind(at: Option<IpAddr>, port: u16) -> io::Result<Self> {
-        let socket: std::net::UdpSocket = listen::on_all(at, |ip, only_v6| {
-            let addr = SocketAddr::new(ip, port);
-            let socket =
-                socket2::Socket::new(socket2::Domain::for_address(addr), socket2::Type::DGRAM, None)?;
-            if only_v6 {
-                socket.set_only_v6(true)?;
-            }
-            socket.set_reuse_port(true)?;
-            socket.bind(&addr.into())?;
-            Ok(socket.into())
-        })?;
-        Self::new(socket)
-    }
-
-    fn new(socket: std::net::UdpSocket) -> io::Result<Self> {
-        let state = UdpSocketState::new((&socket).into())?;
-        allow_fragments(&socket);
-        Ok(Self { socket: UdpSocket::from_std(socket)?, state })
-    }
-
-    /// Receives a batch of datagrams that share a source and a destination address.
-    async fn receive(&self, buffer: &mut [u8]) -> io::Result<RecvMeta> {
-        let mut meta = [RecvMeta::default()];
-        let receive = || {
-            let mut slices = [io::IoSliceMut::new(buffer)];
-            self.state.recv(UdpSockRef::from(&self.socket), &mut slices, &mut meta)
-        };
-        self.socket.async_io(Interest::READABLE, receive).await?;
-        Ok(meta[0])
-    }
-
-    /// Sends a reply to a client. `from` is the address that the client sent its request to.
-    async fn send(&self, client: SocketAddr, from: Option<IpAddr>, contents: &[u8]) -> io::Result<()> {
-        let transmit =
-            Transmit { destination: client, ecn: None, contents, segment_size: None, src_ip: from };
-        let send = || self.state.try_send(UdpSockRef::from(&self.socket), &transmit);
-        self.socket.async_io(Interest::WRITABLE, send).await
-    }
-}
-
-impl AsFd for Socket {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.socket.as_fd()
-    }
-}
-
-impl Inherit for Socket {
-    fn inherit(fd: OwnedFd) -> io::Result<Self> {
-        Self::new(fd.into())
-    }
-}
-
-/// Allows IP fragmentation, so that replies larger than the path MTU are not lost.
-fn allow_fragments(socket: &std::net::UdpSocket) {
-    use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
-    // A call has no effect if the socket is of another address family.
-    let _ = sockopt::set_ip_mtu_discover(socket, Ipv4PathMtuDiscovery::DONT);
-    let _ = sockopt::set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::DONT);
-}
 
 /// A queued datagram and the permit for its bytes in the queue.
 type Waiting = (Bytes, OwnedSemaphorePermit);
 
 /// Bounded queue of datagrams from one client.
+#[derive(Clone)]
 struct Queue {
     tx: mpsc::Sender<Waiting>,
     /// Free capacity in bytes.
@@ -136,124 +73,150 @@ impl Queue {
     }
 }
 
-/// The flows of a port, keyed by client address and destination IP.
-type Flows = Arc<Mutex<BTreeMap<(SocketAddr, Option<IpAddr>), Queue>>>;
-
-/// Serves a published UDP port until the future is dropped.
-pub(super) async fn serve(
-    shared: Arc<Shared>,
-    bind_address: BindAddress,
-    counters: Arc<PortCounters>,
-    socket: Inheritable<Socket>,
-) {
-    let (socket, flows) = (Arc::new(socket), Flows::default());
-    let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
-    let mut scope = tokio::task::JoinSet::new();
-    let mut paused = shared.udp_paused.subscribe();
-    let mut paused = pin!(async { drop(paused.wait_for(|paused| *paused).await) });
-    loop {
-        while scope.try_join_next().is_some() {}
-        let received = tokio::select! {
-            biased;
-            () = &mut paused => break,
-            received = socket.receive(&mut buffer) => received,
-        };
-        let meta = match received {
-            Ok(meta) => meta,
-            Err(error) => {
-                tracing::debug!(port = bind_address.number, %error, "failed to receive datagram");
-                tokio::time::sleep(Duration::from_millis(10)).await;
-                continue;
-            }
-        };
-        for datagram in buffer[..meta.len].chunks(meta.stride.max(1)) {
-            add(&counters.bytes_in, datagram.len() as u64);
-            let key = (meta.addr, meta.dst_ip);
-            let mut all = flows.lock();
-            let datagram = Bytes::copy_from_slice(datagram);
-            let Some(datagram) = enqueue(&all, key, datagram, &counters) else { continue };
-            let Some(permit) = shared.permits.flow(meta.addr.ip()) else {
-                add(&counters.refused, 1);
-                continue;
-            };
-            let (queue, rx) = Queue::new();
-            queue.push(datagram);
-            all.insert(key, queue);
-            add(&counters.accepted, 1);
-            let client =
-                Client { socket: Arc::clone(&socket), addr: meta.addr, dst_ip: meta.dst_ip, rx, permit };
-            let (shared, counters, flows) = (Arc::clone(&shared), Arc::clone(&counters), Arc::clone(&flows));
-            scope.spawn(async move {
-                flow(&shared, bind_address, &counters, client, &flows, key).await;
-            });
-        }
-    }
-    // New datagrams wait for the next daemon, while the flows pass on their last responses.
-    while scope.join_next().await.is_some() {}
+/// A listening socket and its flows.
+struct Listener {
+    entrance: Entrance,
+    socket: Inheritable<DatagramSocket>,
+    raw: RawSockets,
+    flows: Mutex<BTreeMap<Ends, (Queue, Arc<PortCounters>)>>,
 }
 
-/// Queues a datagram for its flow. If there is no open flow, returns the datagram to the caller. If
-/// the queue is full, the datagram is dropped and counted.
-fn enqueue(
-    flows: &BTreeMap<(SocketAddr, Option<IpAddr>), Queue>,
-    key: (SocketAddr, Option<IpAddr>),
-    datagram: Bytes,
-    counters: &PortCounters,
-) -> Option<Bytes> {
-    let Some(flow) = flows.get(&key).filter(|flow| !flow.tx.is_closed()) else { return Some(datagram) };
-    if !flow.push(datagram) {
-        add(&counters.dropped, 1);
+impl Listener {
+    /// Queues a datagram for its flow, and starts the flow if necessary.
+    fn receive(self: &Arc<Self>, shared: &Arc<Shared>, ends: Ends, datagram: Bytes) {
+        let (mut flows, length) = (self.flows.lock(), datagram.len());
+        if let Some((queue, counters)) = flows.get(&ends) {
+            add(&counters.bytes_in, length as u64);
+            return add(&counters.dropped, (!queue.push(datagram)).into());
+        }
+        let Some((server, port, counters)) = self.entrance.find_port(shared, Protocol::Udp, ends) else {
+            return self.raw.reject(ends, length);
+        };
+        add(&counters.bytes_in, length as u64);
+        let Some(permit) = shared.permits.flow(ends.0.ip()) else { return add(&counters.refused, 1) };
+        let (queue, rx) = Queue::new();
+        queue.push(datagram);
+        flows.insert(ends, (queue, Arc::clone(&counters)));
+        add(&counters.accepted, 1);
+        let client = Client { listener: Arc::clone(self), ends, rx, permit };
+        shared.threads.next().spawn(flow(Arc::clone(shared), client, server, port, counters));
     }
-    None
+
+    /// Sends a datagram to a client from the address that it has used.
+    fn reply(&self, ends: Ends, datagram: &[u8]) -> io::Result<()> {
+        match self.entrance {
+            Entrance::Bound => send_from(&*self.socket, ends.1.ip(), ends.0, &[IoSlice::new(datagram)]),
+            Entrance::Local | Entrance::Forwarded(_) => self.raw.reply(ends, datagram),
+        }
+    }
+
+    /// Keeps a flow in this proxy after a newer one has taken over the listener. The kernel prefers a
+    /// connected socket to the listener.
+    fn retain(&self, (client, server): Ends, queue: Queue) -> io::Result<()> {
+        let socket = inside(self.entrance.namespace(), || client::socket(server, Type::DGRAM))?;
+        set_transparent(&socket, server)?;
+        socket.set_reuse_address(true)?;
+        let socket = DatagramSocket::bind(socket, server)?;
+        socket2::SockRef::from(&socket).connect(&client.into())?;
+        tokio::spawn(async move {
+            loop {
+                tokio::select! {
+                    biased;
+                    () = queue.tx.closed() => return,
+                    // An error is an ICMP message from the client's host.
+                    received = socket.receive() => if let Ok((_, datagram)) = received { queue.push(datagram); },
+                }
+            }
+        });
+        Ok(())
+    }
+}
+
+/// Serves a UDP socket until the proxy retires or the future is dropped.
+pub(super) async fn serve(shared: Arc<Shared>, entrance: Entrance, socket: Inheritable<DatagramSocket>) {
+    let raw = RawSockets::new(entrance.namespace().cloned());
+    let listener = Arc::new(Listener { entrance, socket, raw, flows: Mutex::default() });
+    let receive_all = async {
+        shared.informed().await;
+        loop {
+            match listener.socket.receive().await {
+                Ok((ends, datagram)) => listener.receive(&shared, ends, datagram),
+                Err(error) => {
+                    tracing::debug!(%error, "failed to receive datagram");
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        () = shared.retirement() => {}
+        () = receive_all => {}
+    }
+    if !matches!(listener.entrance, Entrance::Bound) {
+        for (ends, (queue, _)) in listener.flows.lock().iter().take(RETAINED_FLOWS_MAX) {
+            if let Err(error) = listener.retain(*ends, queue.clone()) {
+                tracing::debug!(%error, "failed to keep a flow; the next proxy serves it");
+            }
+        }
+    }
 }
 
 struct Client {
-    socket: Arc<Inheritable<Socket>>,
-    addr: SocketAddr,
-    dst_ip: Option<IpAddr>,
+    listener: Arc<Listener>,
+    ends: Ends,
     rx: mpsc::Receiver<Waiting>,
     permit: FlowPermit,
 }
 
-async fn flow(
-    shared: &Arc<Shared>,
-    bind_address: BindAddress,
-    counters: &PortCounters,
-    mut client: Client,
-    flows: &Flows,
-    key: (SocketAddr, Option<IpAddr>),
-) {
-    let _open = Open::new(counters);
-    let server =
-        SocketAddr::new(client.dst_ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), bind_address.number);
-    loop {
-        let started_at = Instant::now();
-        let turn = counters.rotation.next_turn();
-        let found = tokio::select! {
-            biased;
-            () = client.permit.lost() => break,
-            found = client::find::<Box<Upstream>>(shared, bind_address, counters, turn, client.addr, server) => found,
-        };
-        let Some((way, counted)) = found else {
-            add(&counters.refused, 1);
-            let length = client.rx.try_recv().map_or(0, |(datagram, _)| datagram.len());
-            shared.rejections.send_rejection(client.addr, client.dst_ip, bind_address.number, length);
-            break;
-        };
-        counters.connect.record(started_at.elapsed());
-        let served = matches!(way, Destination::Local(_)).then(|| shared.stats.task(counted.task()));
-        match relay(&mut client, way, &shared.unread, counted, counters, served.as_deref()).await {
-            Ended::Silent => break,
-            // Datagrams queued in the meantime go to the next task.
-            Ended::Left => add(&counters.moved, 1),
-        }
+impl Drop for Client {
+    fn drop(&mut self) {
+        self.listener.flows.lock().remove(&self.ends);
     }
-    // Close the queue while holding the lock, so that no datagram is pushed to a queue without a
-    // reader.
-    let mut all = flows.lock();
-    client.rx.close();
-    if all.get(&key).is_some_and(|flow| flow.tx.is_closed()) {
-        all.remove(&key);
+}
+
+/// Serves a flow to the address `server` until it ends, or its port is no longer published.
+async fn flow(
+    shared: Arc<Shared>,
+    mut client: Client,
+    server: SocketAddr,
+    port: Port,
+    counters: Arc<PortCounters>,
+) {
+    let _open = Open::new(&counters);
+    let (bind_address, from) = (BindAddress::of(Protocol::Udp, server), canonical(client.ends.0));
+    let unpublished = async {
+        let mut changed = shared.ports_changed.subscribe();
+        while shared.table().at(bind_address).is_some_and(|published| published.route.owner == port.2)
+            && changed.changed().await.is_ok()
+        {}
+    };
+    let serve = async {
+        loop {
+            let (started_at, turn) = (Instant::now(), counters.rotation.next_turn());
+            let found = tokio::select! {
+                biased;
+                () = client.permit.lost() => return,
+                found = client::find::<Box<Upstream>>(&shared, bind_address, &counters, turn, from, server) => found,
+            };
+            let Some((way, counted)) = found else {
+                add(&counters.refused, 1);
+                let length = client.rx.try_recv().map_or(0, |(datagram, _)| datagram.len());
+                return client.listener.raw.reject(client.ends, length);
+            };
+            counters.connect.record(started_at.elapsed());
+            let served = matches!(way, Destination::Local(_)).then(|| shared.stats.task(counted.task()));
+            match relay(&shared, &mut client, way, counted, &counters, served.as_deref()).await {
+                Ended::Silent => return,
+                // Datagrams queued in the meantime go to the next task.
+                Ended::Left => add(&counters.moved, 1),
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        () = unpublished => {}
+        () = serve => {}
     }
 }
 
@@ -315,26 +278,29 @@ impl Deadline {
 /// Relays datagrams between a client and one task. `served` holds the task's counters if it runs on
 /// this node.
 async fn relay(
+    shared: &Shared,
     client: &mut Client,
     way: Destination<Box<Upstream>>,
-    unread: &UnreadLimit,
     mut counted: ConnectionGuard,
     counters: &PortCounters,
     served: Option<&PortCounters>,
 ) -> Ended {
     let _open = served.map(Open::new);
-    let mut signal = counted.signal();
+    let mut signal = counted.task_signal();
     let (mut deadline, mut is_answered) = (Deadline::new(client.permit.is_kept()), false);
     let mut task = match way {
         Destination::Local(upstream) => Task::Local(upstream),
-        Destination::Remote(tx, rx, first) => Task::Remote(tx, Datagrams::new(rx, first, unread)),
+        Destination::Remote(stream) => Task::Remote(Datagrams::new(stream, &shared.partial_datagrams)),
     };
     loop {
         tokio::select! {
             biased;
             () = std::future::ready(()), if signal == DrainSignal::Abort => return Ended::Left,
-            () = std::future::ready(()), if signal == DrainSignal::Draining && !deadline.is_leaving() => deadline.leave(),
-            next = counted.next_signal() => signal = next,
+            () = std::future::ready(()), if (signal == DrainSignal::Draining) != deadline.is_leaving() => {
+                // The task of an interrupted node becomes a backend again when the node returns.
+                if deadline.is_leaving() { deadline = Deadline::new(client.permit.is_kept()) } else { deadline.leave() }
+            }
+            _ = counted.next_signal() => signal = counted.task_signal(),
             () = client.permit.lost() => return Ended::Silent,
             () = sleep_until(deadline.at()) => return deadline.ended(),
             Some((datagram, _room)) = client.rx.recv() => {
@@ -360,18 +326,18 @@ async fn relay(
                 is_answered = true;
                 add(&counters.bytes_out, datagram.len() as u64);
                 served.inspect(|served| add(&served.bytes_out, datagram.len() as u64));
-                if client.socket.send(client.addr, client.dst_ip, &datagram).await.is_err() {
-                    tracing::debug!(client = %client.addr, "failed to send datagram to client");
+                if let Err(error) = client.listener.reply(client.ends, &datagram) {
+                    tracing::debug!(client = %client.ends.0, %error, "failed to send datagram to client");
                 }
             }
         }
     }
 }
 
-/// Transport to a task: a local socket or a stream to another node.
+/// Transport to a task: a local socket or a connection to another node's proxy.
 enum Task {
     Local(Box<Upstream>),
-    Remote(Box<dyn Tx>, Datagrams),
+    Remote(Datagrams),
 }
 
 impl Task {
@@ -381,7 +347,7 @@ impl Task {
                 upstream.send(&datagram).await;
                 Ok(())
             }
-            Self::Remote(tx, _) => tx.write(framed(&datagram)).await.map_err(|_| ()),
+            Self::Remote(datagrams) => datagrams.send(&datagram).await.map_err(|_| ()),
         }
     }
 
@@ -389,7 +355,7 @@ impl Task {
     async fn receive(&mut self) -> Result<Option<Bytes>, ()> {
         match self {
             Self::Local(upstream) => upstream.receive().await.map(Some).map_err(|_| ()),
-            Self::Remote(_, datagrams) => datagrams.next().await.map_err(|_| ()),
+            Self::Remote(datagrams) => datagrams.next().await.map_err(|_| ()),
         }
     }
 }
@@ -403,9 +369,9 @@ fn framed(datagram: &[u8]) -> Bytes {
     bytes.freeze()
 }
 
-/// Reads length-prefixed datagrams from a stream.
+/// A stream of length-prefixed datagrams.
 struct Datagrams {
-    rx: Box<dyn Rx>,
+    stream: TcpStream,
     buffer: BytesMut,
     limit: Arc<EvictingLimit>,
     /// Permit held while a partial datagram is buffered.
@@ -413,28 +379,39 @@ struct Datagrams {
 }
 
 impl Datagrams {
-    fn new(rx: Box<dyn Rx>, first: Bytes, unread: &UnreadLimit) -> Self {
-        Self { rx, buffer: BytesMut::from(&first[..]), limit: Arc::clone(&unread.datagrams), started: None }
+    fn new(stream: TcpStream, limit: &Arc<EvictingLimit>) -> Self {
+        Self { stream, buffer: BytesMut::new(), limit: Arc::clone(limit), started: None }
+    }
+
+    async fn send(&self, datagram: &[u8]) -> io::Result<()> {
+        copy::write_all(&self.stream, &framed(datagram)).await
     }
 
     /// Returns the next datagram, or `None` at the end of the stream. Cancel safe.
-    async fn next(&mut self) -> Result<Option<Bytes>, String> {
+    async fn next(&mut self) -> io::Result<Option<Bytes>> {
         loop {
             if let Some(datagram) = take_datagram(&mut self.buffer) {
                 self.started = None;
                 return Ok(Some(datagram));
             }
-            if !self.buffer.is_empty() && self.started.is_none() {
+            if self.buffer.is_empty() {
+                self.buffer = BytesMut::new();
+            } else if self.started.is_none() {
                 self.started = Some(self.limit.take());
             }
-            let read = tokio::select! {
+            tokio::select! {
                 biased;
-                read = self.rx.read() => read?,
-                () = evicted(self.started.as_ref()) => return Err("flow evicted to free memory".to_owned()),
+                () = evicted(self.started.as_ref()) => return Err(io::Error::other("flow evicted to free memory")),
+                readable = self.stream.readable() => readable?,
+            }
+            tokio::task::consume_budget().await;
+            let read = |buffer: &mut Vec<u8>| {
+                self.stream.try_read(buffer).inspect(|count| self.buffer.extend_from_slice(&buffer[..*count]))
             };
-            match read {
-                Some(bytes) => self.buffer.extend_from_slice(&bytes),
-                None => return Ok(None),
+            match BUFFER.with_borrow_mut(read) {
+                Ok(0) => return Ok(None),
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
+                _ => {}
             }
         }
     }
@@ -451,39 +428,29 @@ fn take_datagram(buffer: &mut BytesMut) -> Option<Bytes> {
     Some(buffer.split_to(length).freeze())
 }
 
-/// Relays datagrams between a local task and a stream from the client's ingress node.
+/// Relays datagrams between a local task and the proxy of the client's node, which decides when the
+/// flow ends.
 pub(super) async fn far(
-    unread: &UnreadLimit,
+    shared: &Shared,
     mut upstream: Box<Upstream>,
-    mut tx: Box<dyn Tx>,
-    rx: Box<dyn Rx>,
-    first: Bytes,
+    stream: TcpStream,
     mut counted: ConnectionGuard,
     served: &PortCounters,
 ) {
-    let _open = Open::new(served);
-    let mut datagrams = Datagrams::new(rx, first, unread);
+    let mut datagrams = Datagrams::new(stream, &shared.partial_datagrams);
     loop {
         tokio::select! {
             biased;
-            () = counted.closed() => return tx.reset(),
-            datagram = datagrams.next() => match datagram {
-                Ok(Some(datagram)) => {
-                    add(&served.bytes_in, datagram.len() as u64);
-                    upstream.send(&datagram).await;
-                }
-                // The ingress node decides when the flow ends.
-                Ok(None) | Err(_) => return,
-            },
+            () = counted.cut() => return,
+            datagram = datagrams.next() => {
+                let Ok(Some(datagram)) = datagram else { return };
+                add(&served.bytes_in, datagram.len() as u64);
+                upstream.send(&datagram).await;
+            }
             received = upstream.receive() => {
                 let Ok(datagram) = received else { return };
                 add(&served.bytes_out, datagram.len() as u64);
-                tokio::select! {
-                    biased;
-                    sent = tx.write(framed(&datagram)) => if sent.is_err() { return },
-                    () = counted.closed() => return tx.reset(),
-                    () = tokio::time::sleep(WRITE_TIMEOUT) => return tx.reset(),
-                }
+                let Ok(Ok(())) = timeout(WRITE_TIMEOUT, datagrams.send(&datagram)).await else { return };
             }
         }
     }

@@ -6,19 +6,21 @@
 //! the source address to distinguish clients. So if sending from the host's address gets no reply
 //! either, the flow switches back to the client's address.
 
-use std::cell::RefCell;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use shoal_model::{Protocol, TaskId};
+use socket2::Type;
+use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
-use super::transparent_proxy::{SourceAddress, TransparentProxy, TransparentSocket};
-use super::udp::DATAGRAM_BYTES_MAX;
+use super::datagram_socket::BUFFER;
+use super::local_tasks::Target;
+use super::transparent_proxy::{Path, SourceAddress, TransparentProxy, TransparentSocket};
 use crate::limits::{EvictablePermit, EvictingLimit, evicted};
 
 /// How long a flow can send without getting a reply before it switches to the other source address.
@@ -118,33 +120,50 @@ struct HostSocket {
 /// so that late replies to the previous address are still received.
 pub(super) struct Upstream {
     clients: Arc<TransparentProxy>,
-    task: TaskId,
-    addr: SocketAddr,
+    path: Path,
+    target: Target,
     transparent: Option<TransparentSocket>,
+    /// The last datagram sent over IPv6, until it is known that the task listens there.
+    unconfirmed: Option<Bytes>,
     direct: Option<HostSocket>,
     probe: SourceProbe,
 }
 
 impl Upstream {
-    /// Uses the `transparent` socket if given, and otherwise connects from the host's address.
-    pub(super) async fn open(
+    /// Uses the `transparent` socket if given, and otherwise connects to `target` from the host's
+    /// address.
+    pub(super) fn open(
         clients: &Arc<TransparentProxy>,
         task: TaskId,
-        addr: SocketAddr,
+        target: Target,
         transparent: Option<TransparentSocket>,
     ) -> io::Result<Self> {
         let (source, direct) = match transparent {
             Some(_) => (SourceAddress::Client, None),
-            None => (SourceAddress::Host, Some(connect(clients, addr).await?)),
+            None => (SourceAddress::Host, Some(connect(clients, &target)?)),
         };
-        Ok(Self {
-            clients: Arc::clone(clients),
-            task,
-            addr,
-            transparent,
-            direct,
-            probe: SourceProbe::new(source),
-        })
+        let path = (task, Protocol::Udp, transparent.as_ref().is_none_or(|it| it.task_addr().is_ipv4()));
+        let (clients, probe) = (Arc::clone(clients), SourceProbe::new(source));
+        Ok(Self { clients, path, target, transparent, unconfirmed: None, direct, probe })
+    }
+
+    /// Returns whether a datagram on the socket for `source` is from the task. Others may have been
+    /// queued before the socket was connected.
+    fn is_from_task(&self, source: SourceAddress, from: SocketAddr) -> bool {
+        let transparent = self.transparent.as_ref().filter(|_| source == SourceAddress::Client);
+        let task = transparent.map_or(self.target.addr, TransparentSocket::task_addr);
+        (from.ip(), from.port()) == (task.ip(), task.port())
+    }
+
+    /// Handles an ICMP refusal. A task that refuses IPv6 probably listens on IPv4 only.
+    fn refused(&mut self) {
+        self.probe.refused();
+        if let Some(datagram) = self.unconfirmed.take()
+            && let Ok(direct) = connect(&self.clients, &self.target)
+        {
+            let _ = socket2::SockRef::from(&direct.socket).send(&datagram);
+            (self.direct, self.probe) = (Some(direct), SourceProbe::new(SourceAddress::Host));
+        }
     }
 
     fn socket(&self, source: SourceAddress) -> Option<&UdpSocket> {
@@ -154,9 +173,12 @@ impl Upstream {
         }
     }
 
-    pub(super) async fn send(&mut self, datagram: &[u8]) {
+    pub(super) async fn send(&mut self, datagram: &Bytes) {
         if self.probe.record_send() {
-            self.turn().await;
+            self.turn();
+        }
+        if !self.probe.settled && !self.path.2 && self.target.addr.is_ipv4() {
+            self.unconfirmed = Some(datagram.clone());
         }
         let Some(socket) = self.socket(self.probe.source) else { return };
         // If an earlier datagram was refused with an ICMP error, this send reports that error and
@@ -165,7 +187,7 @@ impl Upstream {
             && error.kind() == io::ErrorKind::ConnectionRefused
         {
             let _ = socket.send(datagram).await;
-            self.probe.refused();
+            self.refused();
         }
     }
 
@@ -174,16 +196,12 @@ impl Upstream {
         loop {
             for source in [SourceAddress::Client, SourceAddress::Host] {
                 match self.socket(source).map(try_receive) {
-                    // Ignore other senders, whose datagrams may have been queued before `connect`.
-                    Some(Ok((_, from))) if (from.ip(), from.port()) != (self.addr.ip(), self.addr.port()) => {
-                    }
+                    Some(Ok((_, from))) if !self.is_from_task(source, from) => {}
                     Some(Ok((datagram, _))) => {
                         self.on_response(source);
                         return Ok(datagram);
                     }
-                    Some(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                        self.probe.refused();
-                    }
+                    Some(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => self.refused(),
                     Some(Err(error)) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
                     Some(Err(_)) | None => {}
                 }
@@ -199,23 +217,19 @@ impl Upstream {
 
     /// Switches the source address after a reply timeout, unless the task's cached choice matches
     /// the current address.
-    async fn turn(&mut self) {
-        let found = self.clients.found(self.task, Protocol::Udp);
+    fn turn(&mut self) {
+        let found = self.clients.found(self.path);
         match self.probe.source {
             // Other flows get replies on the host's address.
             SourceAddress::Host if found == Some(SourceAddress::Host) => return self.probe.wait(),
-            SourceAddress::Host => {
-                self.clients.record_source(self.task, Protocol::Udp, SourceAddress::Client)
-            }
+            SourceAddress::Host => self.clients.record_source(self.path, SourceAddress::Client),
             SourceAddress::Client => {
-                let clients = Arc::clone(&self.clients);
-                tokio::spawn(async move { clients.put_back().await });
                 // Other flows get replies on the client's address, or got none on either address.
                 if found == Some(SourceAddress::Client) {
                     return self.probe.wait();
                 }
                 if self.direct.is_none() {
-                    self.direct = connect(&self.clients, self.addr).await.ok();
+                    self.direct = connect(&self.clients, &self.target).ok();
                 }
                 if self.direct.is_none() {
                     return self.probe.wait();
@@ -226,12 +240,13 @@ impl Upstream {
     }
 
     fn on_response(&mut self, source: SourceAddress) {
+        self.unconfirmed = None;
         if !self.probe.on_response(source) {
             return;
         }
-        self.clients.record_source(self.task, Protocol::Udp, source);
+        self.clients.record_source(self.path, source);
         if source == SourceAddress::Host {
-            tracing::debug!(task = %self.task, "task does not respond to datagrams from the client's source address; using the \
+            tracing::debug!(task = %self.path.0, "task does not respond to datagrams from the client's source address; using the \
                  host's address");
         }
     }
@@ -239,12 +254,12 @@ impl Upstream {
 
 /// Returns a pending datagram and its sender without blocking.
 fn try_receive(socket: &UdpSocket) -> io::Result<(Bytes, SocketAddr)> {
-    thread_local! {
-        /// Receive buffer shared by all flows on this thread, because a separate buffer for each
-        /// flow could add up to gigabytes.
-        static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; DATAGRAM_BYTES_MAX]);
-    }
     BUFFER.with_borrow_mut(|buffer| {
+        // An ICMP error makes the socket ready without making it readable.
+        let pending = || Ok(socket.take_error()?.ok_or(io::ErrorKind::WouldBlock)?);
+        if let Ok(error) = socket.try_io(Interest::ERROR, pending) {
+            return Err(error);
+        }
         let (count, from) = socket.try_recv_from(buffer)?;
         Ok((Bytes::copy_from_slice(&buffer[..count]), from))
     })
@@ -253,19 +268,16 @@ fn try_receive(socket: &UdpSocket) -> io::Result<(Bytes, SocketAddr)> {
 /// Waits until the socket is readable. Never completes if `socket` is `None`.
 async fn readable(socket: Option<&UdpSocket>) -> io::Result<()> {
     match socket {
-        Some(socket) => socket.readable().await,
+        Some(socket) => socket.ready(Interest::READABLE | Interest::ERROR).await.map(drop),
         None => std::future::pending().await,
     }
 }
 
 /// Connects a UDP socket to a task from the host's address.
-async fn connect(clients: &TransparentProxy, addr: SocketAddr) -> io::Result<HostSocket> {
-    let port = clients.ports.take();
-    let any: IpAddr =
-        if addr.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).await?;
-    socket.connect(addr).await?;
-    Ok(HostSocket { socket, port })
+fn connect(clients: &TransparentProxy, target: &Target) -> io::Result<HostSocket> {
+    let (port, socket) = (clients.ports.take(), target.socket(Type::DGRAM)?);
+    socket.connect(&target.addr.into())?;
+    Ok(HostSocket { socket: UdpSocket::from_std(socket.into())?, port })
 }
 
 #[cfg(test)]

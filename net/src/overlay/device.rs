@@ -4,22 +4,33 @@ use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
+use shoal_model::{OVERLAY_MTU, TUNNEL_DEVICE};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use tun_rs::DeviceBuilder;
+use tun_rs::{DeviceBuilder, SyncDevice};
 
 use crate::handover::{self, Inherit, Inheritable};
+use crate::host::namespace::Namespace;
+
+/// Opens the device in the calling thread's namespace, and creates it if necessary. It is persistent,
+/// so that packets are dropped silently while no daemon reads them, and TCP retransmits them.
+pub(super) fn attach() -> io::Result<SyncDevice> {
+    // The tunnel carries packets of any size, so the MTU need not leave room for headers.
+    let device = DeviceBuilder::new().name(TUNNEL_DEVICE).mtu(OVERLAY_MTU).offload(true).build_sync()?;
+    device.persist()?;
+    Ok(device)
+}
 
 /// A TUN device whose packets start with a virtio header.
 #[derive(Debug)]
 pub(super) struct Device(AsyncFd<File>);
 
 impl Device {
-    /// Creates the device, or takes it over with its routes and queued packets. Must be called inside
-    /// the runtime that reads from it.
-    pub(super) fn open(name: &str, mtu: u16) -> io::Result<Inheritable<Self>> {
-        handover::open(&format!("tun {name}"), || {
-            let device = DeviceBuilder::new().name(name).mtu(mtu).offload(true).build_sync()?;
+    /// Opens the device, or takes it over with its queued packets. Must be called inside the runtime
+    /// that reads from it.
+    pub(super) fn open(namespace: &Namespace) -> io::Result<Inheritable<Self>> {
+        handover::open(&format!("tun {}", namespace.id()), || {
+            let device = namespace.enter(attach)?;
             device.set_nonblocking(true)?;
             Self::inherit(device.as_fd().try_clone_to_owned()?)
         })

@@ -28,14 +28,12 @@ pub(super) enum DropReason {
     CrossNetwork,
     /// The source address is outside the sender's network.
     Foreign,
-    /// Unsolicited traffic from outside the overlay.
+    /// Sent to the gateway of another network.
     Entering,
-    /// Sent from an internal network to the host or beyond.
-    Leaving,
 }
 
 impl DropReason {
-    pub(super) const ALL: [Self; 4] = [Self::CrossNetwork, Self::Foreign, Self::Entering, Self::Leaving];
+    pub(super) const ALL: [Self; 3] = [Self::CrossNetwork, Self::Foreign, Self::Entering];
 
     /// Returns the name used in counters and metrics.
     pub(super) fn name(self) -> &'static str {
@@ -43,7 +41,6 @@ impl DropReason {
             Self::CrossNetwork => "crossing",
             Self::Foreign => "foreign",
             Self::Entering => "entering",
-            Self::Leaving => "leaving",
         }
     }
 

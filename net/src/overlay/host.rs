@@ -1,254 +1,159 @@
-//! Installs overlay rules, routes and proxy neighbor entries in the kernel and restores them if
-//! they are removed.
+//! Configures the overlay namespace. All functions must be called inside it.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
-use std::path::Path;
 use std::sync::Arc;
 
-use shoal_model::BRIDGE_PREFIX;
+use ipnet::IpNet;
+use netlink_packet_route::AddressFamily;
+use shoal_model::{NodeId, TUNNEL_DEVICE};
 
+use super::device;
 use super::drop_counters::RefusedPacketCounts;
-use super::generation;
-use super::nft_rules::{RULES, Rules, TABLE};
-use crate::host::rtnetlink::{FAMILIES, Route, Rtnetlink, Target};
+use super::nft_rules::Rules;
+use crate::host::addresses::networks_of;
+use crate::host::links;
+use crate::host::namespace::set_sysctl;
+use crate::host::rtnetlink::{FAMILIES, MAIN_TABLE, Route, Rtnetlink, TRANSPARENT_MARK, Target};
 use crate::host::tools::run;
 
-/// How long conntrack keeps an idle half-closed TCP connection, in seconds. The file exists once a
-/// rule uses conntrack.
-const CLOSE_WAIT_PATH: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
-/// The value that kube-proxy sets for the same reason.
-const CLOSE_WAIT_SECONDS: u64 = 3600;
+/// Settings of a new namespace, which would otherwise inherit some from the host. Those of IPv6 are
+/// missing if the kernel has it disabled.
+const SETTINGS: [(&str, &str); 17] = [
+    // Forwarding starts with the rules that isolate the networks.
+    ("ipv4/ip_forward", "0"),
+    ("ipv4/conf/all/rp_filter", "0"),
+    ("ipv4/conf/default/rp_filter", "0"),
+    ("ipv4/conf/all/arp_ignore", "0"),
+    ("ipv4/conf/default/arp_ignore", "0"),
+    ("ipv4/conf/all/arp_filter", "0"),
+    ("ipv4/conf/default/arp_filter", "0"),
+    // A redirect would reveal the backend behind a virtual IP.
+    ("ipv4/conf/all/send_redirects", "0"),
+    ("ipv4/conf/default/send_redirects", "0"),
+    // The gateways answer for all addresses that are routed into the tunnel.
+    ("ipv4/conf/default/proxy_arp", "1"),
+    ("ipv6/conf/default/proxy_ndp", "1"),
+    ("ipv6/conf/default/accept_dad", "0"),
+    ("ipv6/conf/default/accept_ra", "0"),
+    // All proxied connections to a node have the same addresses and destination port.
+    ("ipv4/ip_local_port_range", "10000 65535"),
+    ("ipv4/tcp_tw_reuse", "1"),
+    // They resume soon after a daemon restart, instead of backing off exponentially.
+    ("ipv4/tcp_thin_linear_timeouts", "1"),
+    ("ipv4/tcp_slow_start_after_idle", "0"),
+];
 
-/// Tracks the kernel state that this process has installed.
+/// Settings that apply once the rules exist.
+const FORWARDING: [(&str, &str); 3] = [
+    ("ipv4/ip_forward", "1"),
+    ("ipv6/conf/all/forwarding", "1"),
+    // After the default of 60 s, a late response on a half-closed connection would no longer be
+    // translated back to the virtual IP. kube-proxy sets the same value.
+    ("netfilter/nf_conntrack_tcp_timeout_close_wait", "3600"),
+];
+
+fn set_all(settings: &[(&str, &str)]) -> io::Result<()> {
+    settings.iter().try_for_each(|(name, value)| match set_sysctl(name, value) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    })
+}
+
+/// Prepares a new overlay namespace.
+pub(crate) fn prepare() -> io::Result<()> {
+    set_all(&SETTINGS)?;
+    let kernel = Rtnetlink::open()?;
+    kernel.set_up("lo")?;
+    // Only IPv6 replies to the proxy return through the overlay. The kernel may lack IPv6.
+    let _ = kernel.deliver_marked(AddressFamily::Inet6, TRANSPARENT_MARK);
+    Ok(())
+}
+
+/// Creates the tunnel device if necessary, and gives it the address of `node`.
+pub(crate) fn prepare_tunnel(node: NodeId) -> io::Result<()> {
+    if links::index(TUNNEL_DEVICE).is_none() {
+        device::attach()?;
+    }
+    let kernel = Rtnetlink::open()?;
+    let own = IpNet::new(node.tunnel_address().into(), NodeId::TUNNEL_RANGE.1).map_err(io::Error::other)?;
+    for former in networks_of(TUNNEL_DEVICE)?.into_iter().filter(|address| *address != own) {
+        kernel.delete_address(TUNNEL_DEVICE, former)?;
+    }
+    kernel.add_address(TUNNEL_DEVICE, own)
+}
+
+/// Tracks the rules and routes that this process has installed. Other programs do not change them,
+/// because the namespace is private.
 #[derive(Debug, Default)]
 pub(super) struct Kernel {
     refused: Arc<RefusedPacketCounts>,
-    /// The installed rules, or `None` if unknown.
+    /// `None` if unknown.
     rules: Option<Rules>,
-    /// Generation ID of the host's ruleset when Shoal's table was last written or verified.
-    generation: Option<u32>,
-    /// Cached `nft list` output of the table as written, used to detect changes by other programs.
-    shown: Option<String>,
-    routes: BTreeSet<Route>,
-    neighbours: BTreeSet<(String, IpAddr)>,
-    /// Whether the kernel is known to hold no Shoal state. Starts as `false` because a previous run
-    /// may have left some.
-    is_clean: bool,
+    routes: Option<BTreeSet<Route>>,
 }
 
 impl Kernel {
-    /// Creates a tracker with nothing installed. `refused` accumulates the rules' drop counters.
+    /// Creates a tracker that knows nothing. `refused` accumulates the rules' drop counters.
     pub(super) fn new(refused: Arc<RefusedPacketCounts>) -> Self {
         Self { refused, ..Self::default() }
     }
 
-    pub(super) const fn has_rules(&self) -> bool {
-        self.rules.is_some()
+    pub(super) fn set_rules(&mut self, rules: Rules) -> io::Result<()> {
+        if self.rules.as_ref() == Some(&rules) {
+            return Ok(());
+        }
+        let change = self.rules.take().and_then(|known| rules.change(&known));
+        if change.is_none_or(|change| run("nft", &["-f", "-"], &change).is_err()) {
+            self.refused.across(|| run("nft", &["-f", "-"], &rules.whole())).map_err(io::Error::other)?;
+            set_all(&FORWARDING)?;
+        }
+        self.rules = Some(rules);
+        Ok(())
     }
 
-    /// Applies `rules` and `routes`. If `recheck` is set, first verifies that the installed state is
-    /// still present.
-    pub(super) fn put(
-        &mut self,
-        rules: Rules,
-        routes: &BTreeSet<Route>,
-        recheck: bool,
-    ) -> Result<(), String> {
-        self.is_clean = false;
-        if recheck && self.rules.is_some() && !self.rules_unchanged() {
-            self.rules = None;
+    /// Sets the routes to virtual IPs and into the tunnel. Those to bridges belong to the driver.
+    pub(super) fn set_routes(&mut self, wanted: BTreeSet<Route>) -> io::Result<()> {
+        if self.routes.as_ref() == Some(&wanted) {
+            return Ok(());
         }
-        if self.rules.as_ref() != Some(&rules) {
-            let change = self.rules.take().and_then(|known| rules.change(&known));
-            // An incremental update fails if another program removed part of the table. Rewrite the
-            // whole table in that case.
-            if change.is_none_or(|change| run("nft", &["-f", "-"], &change).is_err()) {
-                self.refused.across(|| run("nft", &["-f", "-"], &rules.whole()))?;
-            }
-            self.rules = Some(rules);
-            (self.generation, self.shown) = (generation(), None);
-        }
-        self.set_routes(routes, recheck)
-    }
-
-    /// Returns whether Shoal's table is unchanged since it was written. Listing the table is slow
-    /// with many services. The table is therefore listed only to record a baseline for later
-    /// comparisons, and when the host-wide generation ID has changed or is unavailable.
-    fn rules_unchanged(&mut self) -> bool {
-        let now = generation();
-        let is_same = now == self.generation;
-        match &self.shown {
-            Some(shown) if !is_same || now.is_none() => {
-                if show().as_ref() != Some(shown) {
-                    return false;
-                }
-                self.generation = now;
-            }
-            Some(_) => {}
-            None if !is_same => return false,
+        let kernel = Rtnetlink::open()?;
+        let known = match self.routes.take() {
+            Some(known) => known,
             None => {
-                let Some(shown) = show() else { return false };
-                self.shown = Some(shown).filter(|_| generation() == now);
+                let all = FAMILIES.map(|family| kernel.routes(family, MAIN_TABLE).unwrap_or_default());
+                let is_ours =
+                    |route: &Route| !matches!(&route.target, Target::Device(name) if name != TUNNEL_DEVICE);
+                all.into_iter().flatten().filter(is_ours).collect()
             }
+        };
+        for route in known.difference(&wanted) {
+            // Ignore errors: the driver may have replaced the route.
+            let _ = kernel.delete_route(route, MAIN_TABLE);
         }
-        true
-    }
-
-    /// Sets the proxy NDP entries to exactly the `wanted` bridge and address pairs.
-    pub(super) fn set_neighbours(
-        &mut self,
-        wanted: &BTreeSet<(String, IpAddr)>,
-        recheck: bool,
-    ) -> Result<(), String> {
-        if wanted.is_empty() && self.neighbours.is_empty() {
-            return Ok(());
-        }
-        let kernel = Rtnetlink::open().map_err(reason("rtnetlink"))?;
-        if recheck {
-            let proxied = kernel.proxied().map_err(reason("neighbours"))?;
-            self.neighbours =
-                proxied.into_iter().filter(|(device, _)| device.starts_with(BRIDGE_PREFIX)).collect();
-        }
-        for (bridge, address) in self.neighbours.difference(wanted) {
-            // Ignore errors: the entry may have been removed with its bridge.
-            let _ = kernel.delete_proxied(bridge, *address);
-        }
-        for (bridge, address) in wanted.difference(&self.neighbours) {
-            kernel
-                .add_proxied(bridge, *address)
-                .map_err(|error| format!("failed to add proxy neighbor {address} on {bridge}: {error}"))?;
-        }
-        self.neighbours.clone_from(wanted);
-        Ok(())
-    }
-
-    fn set_routes(&mut self, wanted: &BTreeSet<Route>, recheck: bool) -> Result<(), String> {
-        if *wanted == self.routes && (!recheck || wanted.is_empty()) {
-            return Ok(());
-        }
-        let kernel = Rtnetlink::open().map_err(reason("rtnetlink"))?;
-        for family in FAMILIES {
-            let has_any = |routes: &BTreeSet<Route>| routes.iter().any(|route| route.family() == family);
-            if has_any(wanted) && (recheck || !has_any(&self.routes)) {
-                kernel.add_rule(family, TABLE, None).map_err(reason("failed to add routing rule"))?;
-                // A previous run may have left routes behind.
-                let known = kernel.routes(family, TABLE).map_err(reason("routes"))?;
-                self.routes.retain(|route| route.family() != family);
-                self.routes.extend(known);
-            }
-        }
-        for route in self.routes.difference(wanted) {
-            // Ignore errors: the route may have been removed with its device.
-            let _ = kernel.delete_route(route, TABLE);
-        }
-        let known = std::mem::take(&mut self.routes);
-        let mut installed = wanted.clone();
         for route in wanted.difference(&known) {
-            let Err(error) = kernel.replace_route(route, TABLE) else { continue };
-            // The engine may have removed the bridge during this update, which must not fail the
-            // other networks. A later update reports the bridge if it is still needed.
-            if !matches!(&route.target, Target::Device(name) if name.starts_with(BRIDGE_PREFIX) && !is_up(name))
-            {
-                return Err(format!("{route}: {error}"));
-            }
-            installed.remove(route);
+            kernel
+                .replace_route(route, MAIN_TABLE)
+                .map_err(|error| io::Error::other(format!("{route}: {error}")))?;
         }
-        self.routes = installed;
+        self.routes = Some(wanted);
         Ok(())
     }
+}
 
-    /// Removes Shoal's rules and routes, including those from a previous run.
-    pub(super) fn clear(&mut self) {
-        if self.is_clean {
-            return;
-        }
-        let _ = self.refused.across(|| run("nft", &["delete", "table", "inet", RULES], ""));
-        if let Ok(kernel) = Rtnetlink::open() {
-            FAMILIES.into_iter().for_each(|family| kernel.clear_table(family, TABLE));
-        }
-        *self = Self { is_clean: true, ..Self::new(Arc::clone(&self.refused)) };
+/// Sets the proxy NDP entries to the `wanted` bridge and address pairs. Skips missing bridges, which
+/// come and go with their containers.
+pub(super) fn set_neighbours(wanted: &BTreeSet<(String, IpAddr)>) -> io::Result<()> {
+    let kernel = Rtnetlink::open()?;
+    let known = kernel.proxied()?;
+    for (bridge, address) in known.difference(wanted) {
+        let _ = kernel.delete_proxied(bridge, *address);
     }
-
-    /// Like [`Self::clear`], but does not assume that an earlier call left the kernel clean.
-    pub(super) fn remove_all(&mut self) {
-        self.is_clean = false;
-        self.clear();
-    }
-}
-
-/// Returns whether any overlay network bridge exists on this host.
-pub(super) fn has_bridges() -> bool {
-    let all = std::fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
-    let mut names = all.map(|entry| entry.file_name());
-    names.any(|name| name.to_string_lossy().starts_with(BRIDGE_PREFIX))
-}
-
-fn reason(what: &str) -> impl Fn(io::Error) -> String {
-    move |error| format!("{what}: {error}")
-}
-
-fn show() -> Option<String> {
-    // `--stateless` omits counter values, which change with traffic.
-    run("nft", &["--stateless", "list", "table", "inet", RULES], "").ok()
-}
-
-fn generation() -> Option<u32> {
-    let result = generation::current_generation();
-    result.inspect_err(|error| tracing::debug!(%error, "failed to read nftables ruleset generation")).ok()
-}
-
-/// Configures a bridge to proxy ARP and NDP without delay and to send no ICMP redirects.
-pub(super) fn prepare_bridge(bridge: &str, hairpin: bool, ipv6: bool) -> Result<(), String> {
-    let conf = format!("/proc/sys/net/ipv4/conf/{bridge}");
-    write(&format!("{conf}/proxy_arp"), "1")?;
-    write(&format!("{conf}/send_redirects"), "0")?;
-    write(&format!("/proc/sys/net/ipv4/neigh/{bridge}/proxy_delay"), "0")?;
-    if ipv6 {
-        write(&format!("/proc/sys/net/ipv6/conf/{bridge}/proxy_ndp"), "1")?;
-        write(&format!("/proc/sys/net/ipv6/neigh/{bridge}/proxy_delay"), "0")?;
-    }
-    if hairpin {
-        // Hairpin mode lets a task reach itself through a virtual IP. The flag is lost on each
-        // container start.
-        let kernel = Rtnetlink::open().map_err(reason("rtnetlink"))?;
-        for port in kernel.ports(bridge).map_err(reason("failed to list bridge ports"))? {
-            // Ignore errors: the port may have been removed with its container.
-            let _ = kernel.set_hairpin(port);
-        }
-    }
-    Ok(())
-}
-
-/// Raises the conntrack timeout of half-closed connections. After the kernel's default of 60 s, a
-/// late response would no longer be translated back to the virtual IP that the client connected to.
-pub(super) fn extend_half_closed_timeout() {
-    let current = std::fs::read_to_string(CLOSE_WAIT_PATH).ok().and_then(|it| it.trim().parse::<u64>().ok());
-    if current.is_some_and(|seconds| seconds < CLOSE_WAIT_SECONDS)
-        && let Err(error) = write(CLOSE_WAIT_PATH, &CLOSE_WAIT_SECONDS.to_string())
-    {
-        tracing::debug!(error, "failed to raise the timeout of half-closed connections");
-    }
-}
-
-fn write(path: &str, value: &str) -> Result<(), String> {
-    if std::fs::read_to_string(path).is_ok_and(|now| now.trim() == value) {
-        return Ok(());
-    }
-    std::fs::write(path, value).map_err(|error| format!("{path}: {error}"))
-}
-
-/// Returns whether the network device exists on this host.
-pub(super) fn exists(device: &str) -> bool {
-    Path::new("/proc/sys/net/ipv4/conf").join(device).exists()
-}
-
-/// Returns whether the network device exists and accepts routes. The engine creates a bridge in the
-/// down state and sets it up only after it has written its firewall rules. Until then, adding a
-/// route fails with `ENETDOWN`.
-pub(super) fn is_up(device: &str) -> bool {
-    exists(device) && !Rtnetlink::open().and_then(|kernel| kernel.is_down(device)).unwrap_or(false)
+    wanted.difference(&known).try_for_each(|(bridge, address)| match kernel.add_proxied(bridge, *address) {
+        Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(()),
+        added => added,
+    })
 }
 
 /// Returns whether bridged traffic passes through netfilter (`bridge-nf-call-iptables`).

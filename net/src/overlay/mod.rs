@@ -1,55 +1,52 @@
-//! This node's side of the overlay networks: the tunnel to other hosts, and kernel rules and
-//! routes.
+//! The daemon's side of the overlay networks: the tunnel to other hosts, and kernel rules and routes.
 //!
-//! On each host, a network is a bridge created by the container engine. This module routes the
-//! network's remote addresses into a TUN device, whose packets travel over QUIC to the right node.
-//! This module also maintains the NAT rules from virtual IPs to tasks. Rules and routes have
-//! dedicated tables, are updated atomically and are restored if removed. They persist across daemon
-//! restarts.
+//! All of it is in the overlay namespace, in which the network driver keeps a bridge for each network.
+//! This module routes the networks' remote addresses into a TUN device, whose packets travel over QUIC
+//! to the right node, and maintains the NAT rules from virtual IPs to tasks. The tunnel also carries
+//! the connections between the nodes' proxies. It has no connection state, and the rules and routes
+//! persist, so a daemon restart is only a pause.
 
-mod conntrack;
 mod device;
 mod drop_counters;
-mod firewall;
-mod generation;
 mod host;
 mod nft_rules;
+mod nodes;
 mod packet;
 mod tunnel;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use shoal_agent::mesh::RouteChange;
 use shoal_agent::overlay::{Dropped, OverlayTable};
-use shoal_model::{BoxFuture, NetworkId, NetworkInfo, NodeId, Task, TaskId, TaskNetwork};
+use shoal_model::{BoxFuture, NetworkId, NetworkInfo, NodeId, TaskId, TaskNetwork};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use crate::host::conntrack::{self, HANDSHAKE_GRACE, Handshakes};
+use crate::host::namespace::Namespace;
 use crate::runtime::task_scope::Scope;
 use crate::runtime::threads::Threads;
 use crate::{Endpoint, FrameReceiver, FrameSender};
-use conntrack::{HANDSHAKE_GRACE, Handshakes};
 use device::Device;
 use drop_counters::RefusedPacketCounts;
-use firewall::Firewall;
 use host::Kernel;
-use nft_rules::{DEVICE, LocalNetworks};
+use nft_rules::LocalNetworks;
+use nodes::Nodes;
 use tunnel::Shared;
 
+pub(crate) use host::{prepare, prepare_tunnel};
+pub use nodes::Members;
 #[cfg(fuzzing)]
 pub(crate) use tunnel::fuzz;
 
-/// Port on which the Consul API is served at gateways. Kernel rules redirect containers' port 8500
-/// traffic to it, which lets the host's firewall tell that traffic apart.
-pub const CONSUL_GATEWAY_PORT: u16 = 15_850;
-
-/// How often to check that rules and routes are still in the kernel.
+/// Interval between passes while nothing changes. They expire addresses and repeat conntrack scans.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before retrying after rules or routes could not be applied.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -61,9 +58,6 @@ const SLOW_UPDATE_THRESHOLD: Duration = Duration::from_millis(20);
 const UPDATE_PAUSE_MAX: Duration = Duration::from_millis(250);
 /// Maximum time that a task waits for its networks to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
-/// MTU of the TUN device, and the largest MTU of a bridge. The tunnel carries packets of any size,
-/// so the MTU does not need to leave room for tunnel headers.
-const MTU: u16 = 1500;
 
 pub struct Config {
     pub node: NodeId,
@@ -71,11 +65,8 @@ pub struct Config {
     /// Whether all nodes share this host and its engine, as in a local trial cluster. All tasks are
     /// then local.
     pub one_host: bool,
-    /// Called whenever the set of networks with local tasks changes.
-    pub local_networks: LocalNetworksCallback,
+    pub members: Members,
 }
-
-pub type LocalNetworksCallback = Box<dyn Fn(&BTreeMap<NetworkId, Arc<NetworkInfo>>) + Send + Sync>;
 
 /// Statistics of the tunnel to one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -107,58 +98,23 @@ pub struct OverlayStats {
     pub error: String,
 }
 
-/// How NAT chooses the source ports of a container's outbound TCP and UDP traffic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SourcePorts {
-    /// The container's own ports if they are free, as in Docker. NFS and SIP depend on this.
-    Preserved,
-    /// Random ports above 32767. A container that chose the number of one of the host's ports could
-    /// receive requests to that port, because they would count as replies.
-    Random,
-}
-
-impl SourcePorts {
-    /// Returns the policy for a task's container.
-    #[must_use]
-    pub fn of(task: &Task) -> Self {
-        if task.spec.container.drops_net_raw() { Self::Random } else { Self::Preserved }
-    }
-}
-
 /// Input from which the kernel rules and routes are derived.
 #[derive(Debug, Default)]
 struct DesiredState {
     /// Network attachments of local tasks and standalone containers, from before their start until
     /// their removal.
-    tasks: BTreeMap<TaskId, (Vec<TaskNetwork>, SourcePorts)>,
+    tasks: BTreeMap<TaskId, Vec<TaskNetwork>>,
     /// All networks that appear in routes.
     networks: BTreeMap<NetworkId, Arc<NetworkInfo>>,
-    /// The networks whose gateways serve the Consul API.
-    consul_networks: BTreeSet<NetworkId>,
+    /// The overlay namespace or the reason why there is none, once the proxy has reported it.
+    namespace: Option<Result<Namespace, String>>,
     table: Arc<OverlayTable>,
     /// Whether routes have arrived from the leader. Until then, the rules from the previous run
     /// stay in place.
     informed: bool,
     /// Sequence number, incremented on every change.
     number: u64,
-    /// Incremented when a local container is attached or started, so that its bridge gets
-    /// configured.
-    containers: u64,
-    /// Whether the node is leaving the cluster, so that all kernel state must be removed.
-    leave: bool,
     stop: bool,
-}
-
-impl DesiredState {
-    /// Returns the addresses whose source ports NAT preserves. A stopped task can still be attached
-    /// after its address has been reassigned, so random ports take precedence.
-    fn preserved_ports(&self) -> BTreeSet<IpAddr> {
-        let addresses = |policy| -> BTreeSet<IpAddr> {
-            let tasks = self.tasks.values().filter(|(_, ports)| *ports == policy);
-            tasks.flat_map(|(memberships, _)| memberships).flat_map(|it| &it.addresses).copied().collect()
-        };
-        &addresses(SourcePorts::Preserved) - &addresses(SourcePorts::Random)
-    }
 }
 
 /// Result of the last attempt to apply the desired state.
@@ -166,30 +122,18 @@ impl DesiredState {
 struct Done {
     /// Sequence number of the desired state that was attempted.
     number: u64,
-    /// Error that affects all networks, or empty if there is none.
+    /// Empty if the attempt succeeded.
     error: String,
-    /// Errors of networks whose setup failed. They do not block other networks.
-    unready: BTreeMap<NetworkId, String>,
-    /// Error from updating the host firewall. It is reported but does not prevent tasks from
-    /// starting.
-    firewall_error: Option<String>,
-}
-
-impl Done {
-    /// Returns the first error that affects any of `networks`.
-    fn error_of<'a>(&'a self, mut networks: impl Iterator<Item = &'a NetworkId>) -> Option<&'a String> {
-        let error = Some(&self.error).filter(|error| !error.is_empty());
-        error.or_else(|| networks.find_map(|network| self.unready.get(network)))
-    }
 }
 
 struct OverlayState {
     shared: Arc<Shared>,
     one_host: bool,
-    local_networks: LocalNetworksCallback,
+
     desired: Mutex<DesiredState>,
     kick: Condvar,
     done: watch::Sender<Done>,
+    namespace: watch::Sender<Option<Namespace>>,
     refused: Arc<RefusedPacketCounts>,
     /// Owns the packet forwarding tasks. They run on the QUIC thread, since every packet passes
     /// through QUIC.
@@ -241,26 +185,26 @@ impl OverlayState {
 }
 
 impl Overlay {
-    /// Starts the overlay with no networks. No rules or devices are created until a task uses a
-    /// network.
+    /// Starts the overlay with no networks. It does nothing until it has a namespace.
     ///
     /// # Errors
     /// Returns an error if a thread cannot be spawned.
-    pub fn start(config: Config) -> std::io::Result<Self> {
+    pub fn start(config: Config) -> io::Result<Self> {
         let quic = config.endpoint.thread();
         let own = if quic.is_none() { Some(Threads::start("networks", 1)?) } else { None };
         let thread = quic.or_else(|| own.as_ref().map(|own| own.next().clone()));
         let inner = Arc::new(OverlayState {
-            shared: Arc::new(Shared::new(config.node, config.endpoint)),
+            shared: Arc::new(Shared::new(config.node, config.endpoint, Nodes::new(config.members))),
             one_host: config.one_host,
-            local_networks: config.local_networks,
+
             desired: Mutex::default(),
             kick: Condvar::new(),
             done: watch::Sender::default(),
+            namespace: watch::Sender::default(),
             refused: Arc::default(),
             scope: Scope::new(),
             started_at: Instant::now(),
-            thread: thread.ok_or(std::io::ErrorKind::NotFound)?,
+            thread: thread.ok_or(io::ErrorKind::NotFound)?,
             _own: own,
         });
         let keeper = Arc::clone(&inner);
@@ -268,9 +212,26 @@ impl Overlay {
         Ok(Self(inner))
     }
 
+    /// Sets the overlay namespace, or the reason why this host has none.
+    pub fn set_namespace(&self, namespace: Result<Namespace, String>) {
+        self.0.namespace.send_replace(namespace.clone().ok());
+        self.0.change(|desired| desired.namespace = Some(namespace));
+    }
+
+    /// Returns the namespace in which the host can reach overlay addresses.
+    #[must_use]
+    pub fn namespace(&self) -> watch::Receiver<Option<Namespace>> {
+        self.0.namespace.subscribe()
+    }
+
     /// Applies route changes.
     pub fn follow(&self, changes: &[RouteChange]) {
         let inner = &self.0;
+        for backend in changes.iter().flat_map(RouteChange::tasks).filter_map(|task| task.after) {
+            if let Ok(addr) = backend.addr.parse() {
+                inner.shared.nodes.advertise(backend.node, addr);
+            }
+        }
         let ours = |change: &&RouteChange| {
             let routes = change.before.iter().chain(&change.after);
             routes.into_iter().any(|route| !route.networks.is_empty())
@@ -293,49 +254,46 @@ impl Overlay {
         });
     }
 
-    /// Sets the networks whose containers can reach the Consul API and its DNS port at the gateway.
-    pub fn set_consul_networks(&self, networks: BTreeSet<NetworkId>) {
-        if self.0.desired().consul_networks != networks {
-            self.0.change(|desired| desired.consul_networks = networks);
-        }
-    }
-
-    /// Prepares this host for a task or standalone container on the given networks. Their bridges
-    /// must already exist.
+    /// Prepares this host for a task or standalone container on the given networks.
     ///
     /// # Errors
     /// Returns the reason if setup fails or times out.
-    pub async fn attach(
-        &self,
-        task: TaskId,
-        endpoints: &[TaskNetwork],
-        ports: SourcePorts,
-    ) -> Result<(), String> {
+    pub async fn attach(&self, task: TaskId, endpoints: &[TaskNetwork]) -> Result<(), String> {
         let endpoints: Vec<TaskNetwork> = endpoints.iter().filter(|it| it.is_overlay()).cloned().collect();
         if endpoints.is_empty() {
             return Ok(());
         }
+        let number = self.0.change(|desired| drop(desired.tasks.insert(task, endpoints)));
+        let error = self.wait(number).await?;
+        if error.is_empty() { Ok(()) } else { Err(error) }
+    }
+
+    /// Waits until the proxy runs, so that the engine finds its network driver.
+    ///
+    /// # Errors
+    /// Returns the reason if this host cannot have overlay networks.
+    pub async fn ready(&self) -> Result<(), String> {
+        if self.0.desired().namespace.is_none() {
+            self.wait(1).await?;
+        }
+        self.0.desired().namespace.clone().map_or(Ok(()), |namespace| namespace.map(drop))
+    }
+
+    /// Waits for the attempt to apply the desired state `number`, and returns its error.
+    async fn wait(&self, number: u64) -> Result<String, String> {
         let mut done = self.0.done.subscribe();
-        let number = self.0.change(|desired| {
-            desired.containers += 1;
-            desired.tasks.insert(task, (endpoints.clone(), ports));
-        });
-        let ready = done.wait_for(|done| done.number >= number);
-        match tokio::time::timeout(READY_TIMEOUT, ready).await {
-            Ok(Ok(done)) => {
-                let error = done.error_of(endpoints.iter().map(|membership| &membership.network.id));
-                error.map_or(Ok(()), |error| Err(error.clone()))
-            }
+        match tokio::time::timeout(READY_TIMEOUT, done.wait_for(|done| done.number >= number)).await {
+            Ok(Ok(done)) => Ok(done.error.clone()),
             Ok(Err(_)) => Err("this node is stopping".into()),
             Err(_) => Err(format!("networks were not ready within {} s", READY_TIMEOUT.as_secs())),
         }
     }
 
-    /// Signals that a task's container has started, so its bridge port now exists and can be
-    /// configured.
-    pub fn started(&self, task: &Task) {
-        if !task.networks.is_empty() {
-            self.0.change(|desired| desired.containers += 1);
+    /// Signals that a container has started, which may have created a bridge.
+    pub fn bridges_changed(&self) {
+        // Only IPv6 needs entries on the bridges.
+        if self.0.desired().networks.values().any(|network| network.has_ipv6()) {
+            self.0.change(|_| {});
         }
     }
 
@@ -346,8 +304,15 @@ impl Overlay {
         }
     }
 
-    /// Serves a tunnel stream from another node.
-    pub fn serve(&self, from: NodeId, tx: FrameSender, rx: FrameReceiver) -> BoxFuture<'static, ()> {
+    /// Serves a tunnel stream that another node has opened from `addr`.
+    pub fn serve(
+        &self,
+        from: NodeId,
+        addr: SocketAddr,
+        tx: FrameSender,
+        rx: FrameReceiver,
+    ) -> BoxFuture<'static, ()> {
+        self.0.shared.nodes.see(from, addr);
         let served = self.0.spawn(tunnel::ingress(Arc::clone(&self.0.shared), from, tx, rx));
         Box::pin(async move {
             if let Some(served) = served {
@@ -360,6 +325,8 @@ impl Overlay {
     pub fn stats(&self) -> OverlayStats {
         let counters = &self.0.shared.counters;
         let read = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
+        let refused =
+            self.0.namespace.borrow().clone().and_then(|it| it.enter(|| Ok(self.0.refused.totals())).ok());
         let peers = counters.peers.lock();
         OverlayStats {
             peers: peers
@@ -374,29 +341,9 @@ impl Overlay {
                 })
                 .collect(),
             dropped: Dropped::ALL.map(|why| (why.name(), read(&counters.dropped[why as usize]))).to_vec(),
-            refused: self.0.refused.totals(),
+            refused: refused.unwrap_or_default(),
             malformed: read(&counters.malformed),
-            error: {
-                let done = self.0.done.borrow();
-                done.error_of(done.unready.keys())
-                    .or(done.firewall_error.as_ref())
-                    .cloned()
-                    .unwrap_or_default()
-            },
-        }
-    }
-
-    /// Removes all rules and routes when the node leaves the cluster, after its tasks are gone.
-    /// Keeps them if overlay bridges remain, for example those of another node on this host.
-    pub async fn leave(&self) {
-        let mut done = self.0.done.subscribe();
-        let number = self.0.change(|desired| {
-            desired.tasks.clear();
-            desired.leave = true;
-        });
-        let left = done.wait_for(|done| done.number >= number);
-        if !matches!(tokio::time::timeout(READY_TIMEOUT, left).await, Ok(Ok(_))) {
-            tracing::warn!("failed to confirm removal of overlay network rules from this host");
+            error: self.0.done.borrow().error.clone(),
         }
     }
 
@@ -405,6 +352,7 @@ impl Overlay {
     pub fn stop(&self) {
         self.0.change(|desired| desired.stop = true);
         self.0.scope.abort();
+        self.0.shared.device.write().take();
     }
 }
 
@@ -416,107 +364,43 @@ impl Drop for Overlay {
 
 /// Reconciles the kernel with the desired state until the overlay is stopped.
 fn keep(inner: &Arc<OverlayState>) {
-    let mut kernel = Kernel::new(Arc::clone(&inner.refused));
-    let (mut followed, mut prepared) = (0, 0);
-    let mut failed = false;
-    let mut known = BTreeMap::new();
-    let mut unready = BTreeMap::new();
-    let mut flows = Flows::default();
-    // Verify the kernel state on the first pass, because rules from a previous run may have been
-    // modified.
-    let mut recheck = true;
-    let mut last_check = Instant::now();
-    let mut firewall = Firewall::default();
+    let mut keeper = Keeper::new(inner, None);
+    let (mut followed, mut failed) = (0, false);
     loop {
         let mut desired = inner.desired();
         if desired.number == followed && !desired.stop {
-            let pause = if failed { RETRY_AFTER } else { POLL_INTERVAL.saturating_sub(last_check.elapsed()) };
-            let scan_after = handshake_scan_delay(!flows.handshakes.is_empty(), pause);
-            let timed_out = inner.kick.wait_for(&mut desired, scan_after.unwrap_or(pause)).timed_out();
-            if timed_out && scan_after.is_some() {
-                // Only the conntrack scan is due. The next iteration handles any concurrent change.
-                drop(desired);
-                let table = Arc::clone(&flows.known);
-                flows.follow(&table);
-                continue;
-            }
-            recheck |= timed_out;
-        }
-        // A steady stream of changes must not postpone the periodic check.
-        recheck |= last_check.elapsed() >= POLL_INTERVAL;
-        if recheck {
-            last_check = Instant::now();
+            let pause = if failed { RETRY_AFTER } else { POLL_INTERVAL };
+            let pause = if keeper.flows.handshakes.is_empty() { pause } else { HANDSHAKE_GRACE };
+            inner.kick.wait_for(&mut desired, pause);
         }
         if desired.stop {
             return;
         }
-        if desired.leave {
-            let number = desired.number;
-            drop(desired);
-            if !host::has_bridges() {
-                kernel.remove_all();
-                firewall.remove();
-                inner.shared.device.write().take();
-            }
-            followed = number;
-            inner.done.send_replace(Done { number, ..Done::default() });
-            continue;
-        }
         inner.expire_released(&mut desired);
-        let (number, containers) = (desired.number, desired.containers);
-        let (table, mut here, informed) =
-            (Arc::clone(&desired.table), here(inner, &desired), desired.informed);
+        followed = desired.number;
+        let Some(namespace) = desired.namespace.clone() else { continue };
+        let (table, here, informed) = (Arc::clone(&desired.table), here(inner, &desired), desired.informed);
         drop(desired);
-        // Changes on other nodes do not require reconfiguring the bridges.
-        let is_ready = !recheck && containers == prepared && known == here.networks;
-        // Sync the firewall before the first task starts. Otherwise the firewall could drop the
-        // task's first packets, which may be retransmitted only much later.
-        if here.networks.is_empty() {
-            firewall.error = None;
-        } else if recheck || known.is_empty() {
-            firewall.sync();
-        }
-        if known != here.networks {
-            known.clone_from(&here.networks);
-            (inner.local_networks)(&known);
-        }
-        if number > 0 && !is_ready {
-            unready.clear();
-        }
-        let result = if number == 0 || is_ready { Ok(()) } else { ready(inner, &here, &mut unready) };
+
         let started = Instant::now();
-        // A kernel update is all-or-nothing, so one network whose bridge is not ready could make it
-        // fail for all networks. Exclude such networks.
-        here.exclude(&unready);
-        prepared = containers;
-        let result = match result {
-            Ok(()) if informed => {
-                let has_networks = !here.networks.is_empty();
-                let done = put(inner, &mut kernel, here, &table, recheck);
-                if done.is_ok() && has_networks {
-                    flows.follow(&table);
-                } else {
-                    flows.handshakes = Handshakes::default();
+        let result = match namespace {
+            Ok(namespace) => {
+                if keeper.namespace.as_ref() != Some(&namespace) {
+                    keeper = Keeper::new(inner, Some(namespace.clone()));
                 }
-                done
+                let put = || if informed { keeper.put(inner, here, &table) } else { Ok(()) };
+                let put = namespace.enter(put);
+                keeper.open_device(inner, &namespace).and(put).map_err(|error| error.to_string())
             }
-            result => result,
+            Err(_) if here.networks.is_empty() => Ok(()),
+            Err(why) => Err(why),
         };
-        let done = Done {
-            number,
-            error: result.err().unwrap_or_default(),
-            unready: unready.clone(),
-            firewall_error: firewall.error.clone(),
-        };
-        failed = done.error_of(done.unready.keys()).is_some();
-        recheck = failed;
-        if let Some(why) = done.error_of(done.unready.keys())
-            && inner.done.borrow().error_of(done.unready.keys()) != Some(why)
-        {
-            tracing::warn!(why, retry_in = ?RETRY_AFTER, "failed to configure overlay networks on this host");
+        failed = result.is_err();
+        let error = result.err().unwrap_or_default();
+        if failed && inner.done.borrow().error != error {
+            tracing::warn!(why = error, retry_in = ?RETRY_AFTER, "failed to configure overlay networks on this host");
         }
-        followed = number;
-        inner.done.send_replace(done);
+        inner.done.send_replace(Done { number: followed, error });
         // With thousands of tasks, each update is slow. Pause after a slow update, so that the
         // changes that arrive meanwhile are applied together in the next update.
         let took = started.elapsed();
@@ -526,11 +410,73 @@ fn keep(inner: &Arc<OverlayState>) {
     }
 }
 
-/// Returns the delay until a separate conntrack scan for pending handshakes. Returns `None` if no
-/// handshakes are pending, or if the full check that is due after `next_check` will scan them soon
-/// enough.
-fn handshake_scan_delay(has_handshakes: bool, next_check: Duration) -> Option<Duration> {
-    (has_handshakes && HANDSHAKE_GRACE < next_check).then_some(HANDSHAKE_GRACE)
+/// What the reconciler knows about one namespace.
+struct Keeper {
+    namespace: Option<Namespace>,
+    kernel: Kernel,
+    flows: Flows,
+    /// The task that reads from the tunnel device.
+    egress: Option<JoinHandle<()>>,
+    /// Whether a pass has found local networks. Until then, `nft` is not needed.
+    has_rules: bool,
+}
+
+impl Keeper {
+    fn new(inner: &OverlayState, namespace: Option<Namespace>) -> Self {
+        let kernel = Kernel::new(Arc::clone(&inner.refused));
+        Self { namespace, kernel, flows: Flows::default(), egress: None, has_rules: false }
+    }
+
+    /// Installs the rules, routes and neighbor entries. Must be called inside the namespace.
+    fn put(
+        &mut self,
+        inner: &OverlayState,
+        mut here: LocalNetworks,
+        table: &Arc<OverlayTable>,
+    ) -> io::Result<()> {
+        if here.networks.is_empty() && !self.has_rules {
+            return Ok(());
+        }
+        self.has_rules = true;
+        if inner.one_host {
+            // The other nodes write to the same namespace.
+            self.kernel = Kernel::new(Arc::clone(&inner.refused));
+        }
+        here.bridge_filter = host::bridge_filter();
+        self.kernel.set_rules(nft_rules::rules(&here, table))?;
+        self.kernel.set_routes(nft_rules::routes(&here, table))?;
+        if here.networks.values().any(|network| network.has_ipv6()) {
+            host::set_neighbours(&nft_rules::neighbours(&here, table))?;
+        }
+        self.flows.follow(table);
+        Ok(())
+    }
+
+    /// Starts forwarding packets to other hosts, unless that is already happening.
+    fn open_device(&mut self, inner: &OverlayState, namespace: &Namespace) -> io::Result<()> {
+        if inner.one_host || self.egress.as_ref().is_some_and(|task| !task.is_finished()) {
+            return Ok(());
+        }
+        // The device must be created inside the runtime that reads from it.
+        let _inside = inner.thread.enter();
+        let device = Device::open(namespace);
+        let device =
+            device.map_err(|error| io::Error::other(format!("failed to open the tunnel device: {error}")))?;
+        let (device, shared) = (Arc::new(device), Arc::clone(&inner.shared));
+        *shared.device.write() = Some(Arc::clone(&device));
+        self.egress = inner.spawn(async move {
+            let error = tunnel::egress(Arc::clone(&shared), device).await;
+            tracing::warn!(%error, "lost the overlay tunnel device");
+            shared.device.write().take();
+        });
+        Ok(())
+    }
+}
+
+impl Drop for Keeper {
+    fn drop(&mut self) {
+        self.egress.iter().for_each(JoinHandle::abort);
+    }
 }
 
 /// Moves UDP flows and TCP connection attempts away from tasks that no longer accept traffic.
@@ -564,7 +510,7 @@ impl Flows {
             return;
         }
         self.scans_left = self.scans_left.saturating_sub(1);
-        match conntrack::forget(&mut self.handshakes, |to, task| table.has_left(to, task)) {
+        match conntrack::forget(&mut self.handshakes, |to, task| table.has_left(to.ip(), task)) {
             Ok(0) => {}
             Ok(moved) => {
                 tracing::debug!(moved, "moved flows away from tasks that no longer accept traffic")
@@ -576,106 +522,27 @@ impl Flows {
     }
 }
 
-/// Collects the networks and addresses on this host. These include the addresses of attached tasks.
-/// They also include addresses that the table assigns to this host, if the network's bridge is up.
+/// Collects the networks and addresses on this host: those of attached tasks, and those that the
+/// table assigns to this host.
 fn here(inner: &OverlayState, desired: &DesiredState) -> LocalNetworks {
     let round_robin_offset = inner.shared.here.as_u128() as u16;
-    let mut here = LocalNetworks {
-        bridge_filter: host::bridge_filter(),
-        round_robin_offset,
-        consul_networks: desired.consul_networks.clone(),
-        preserved_ports: desired.preserved_ports(),
-        ..LocalNetworks::default()
-    };
-    for membership in desired.tasks.values().flat_map(|(memberships, _)| memberships) {
-        here.networks.insert(membership.network.id, Arc::clone(&membership.network));
-        here.addresses.extend(membership.addresses.iter().map(|ip| (*ip, membership.network.id)));
-    }
-    let mut bridges: BTreeMap<NetworkId, bool> = BTreeMap::new();
-    for (address, membership) in desired.table.endpoints() {
-        if membership.node != inner.shared.here && !inner.one_host {
-            continue;
-        }
-        let Some(network) = desired.networks.get(&membership.network) else { continue };
-        let there = bridges.entry(network.id).or_insert_with(|| host::is_up(&network.bridge()));
-        if *there {
-            here.networks.entry(network.id).or_insert_with(|| Arc::clone(network));
+    let mut here = LocalNetworks { device: !inner.one_host, round_robin_offset, ..LocalNetworks::default() };
+    for (address, endpoint) in desired.table.endpoints() {
+        if (endpoint.node == inner.shared.here || inner.one_host)
+            && let Some(network) = desired.networks.get(&endpoint.network)
+        {
+            here.networks.insert(network.id, Arc::clone(network));
             here.addresses.insert(address, network.id);
         }
     }
+    for membership in desired.tasks.values().flatten() {
+        here.networks.insert(membership.network.id, Arc::clone(&membership.network));
+        // The stopped container of a task can outlast the assignment of its address.
+        let is_local = |ip: &&_| desired.table.endpoint(**ip).is_none_or(|it| it.node == inner.shared.here);
+        here.addresses
+            .extend(membership.addresses.iter().filter(is_local).map(|ip| (*ip, membership.network.id)));
+    }
     here
-}
-
-/// Configures the bridges and the TUN device. Failed networks are recorded in `unready` and do not
-/// block the others.
-fn ready(
-    inner: &Arc<OverlayState>,
-    here: &LocalNetworks,
-    unready: &mut BTreeMap<NetworkId, String>,
-) -> Result<(), String> {
-    for network in here.networks.values() {
-        let bridge = network.bridge();
-        let prepared = if host::is_up(&bridge) {
-            host::prepare_bridge(&bridge, here.bridge_filter, network.has_ipv6())
-        } else {
-            Err(format!("bridge {bridge} does not exist or is down"))
-        };
-        if let Err(why) = prepared {
-            unready.insert(network.id, format!("network {}: {why}", network.name));
-        }
-    }
-    if !inner.one_host && !here.networks.is_empty() {
-        device(inner)?;
-    }
-    Ok(())
-}
-
-/// Installs the rules, routes and neighbor entries in the kernel.
-fn put(
-    inner: &OverlayState,
-    kernel: &mut Kernel,
-    mut here: LocalNetworks,
-    table: &OverlayTable,
-    recheck: bool,
-) -> Result<(), String> {
-    if here.networks.is_empty() {
-        // No networks remain, so remove everything, including leftovers from a previous run.
-        kernel.clear();
-        return Ok(());
-    }
-    here.device = !inner.one_host;
-    let is_first = !kernel.has_rules();
-    kernel.put(nft_rules::rules(&here, table), &nft_rules::routes(&here, table), recheck)?;
-    if is_first || recheck {
-        host::extend_half_closed_timeout();
-    }
-    kernel.set_neighbours(&nft_rules::neighbours(&here, table), recheck)
-}
-
-/// Opens the TUN device for traffic to other hosts, unless it is already open.
-fn device(inner: &Arc<OverlayState>) -> Result<(), String> {
-    let is_open = || inner.shared.device.read().is_some();
-    if is_open() && host::exists(DEVICE) {
-        return Ok(());
-    }
-    // The device must be created inside the runtime that reads from it.
-    let _inside = inner.thread.enter();
-    let device = Device::open(DEVICE, MTU);
-    let device = device.map_err(|error| {
-        format!(
-            "failed to create the overlay tunnel device ({error}): /dev/net/tun and CAP_NET_ADMIN \
-             are required"
-        )
-    })?;
-    let device = Arc::new(device);
-    *inner.shared.device.write() = Some(Arc::clone(&device));
-    let shared = Arc::clone(&inner.shared);
-    inner.spawn(async move {
-        let error = tunnel::egress(Arc::clone(&shared), device).await;
-        tracing::warn!(%error, "lost the overlay tunnel device");
-        shared.device.write().take();
-    });
-    Ok(())
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Pure functions that compute this host's nftables rules, routes and neighbor entries from the
-//! local state and the overlay table.
+//! Pure functions that compute the overlay namespace's nftables rules, routes and neighbor entries
+//! from the local state and the overlay table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -7,34 +7,17 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use shoal_agent::overlay::OverlayTable;
-use shoal_model::{BRIDGE_PREFIX, NetworkId, NetworkInfo};
+use shoal_model::{BRIDGE_PREFIX, NetworkId, NetworkInfo, NodeId};
 
-use super::CONSUL_GATEWAY_PORT;
 use super::drop_counters::DropReason;
-use crate::dns::GATEWAY_PORT;
-use crate::host::rtnetlink::{Route, Target};
+
+use crate::host::rtnetlink::{Route, TRANSPARENT_MARK, Target};
 
 /// Name of the TUN device that carries packets to other nodes.
 pub(super) const DEVICE: &str = shoal_model::TUNNEL_DEVICE;
-/// ID of Shoal's routing table and priority of its policy rule, which comes after the `local` table
-/// and before `main`.
-pub(super) const TABLE: u32 = 5300;
+
 /// Name of Shoal's nftables table.
 pub(super) const RULES: &str = "shoal";
-
-/// A protocol, a port of a gateway, and the local port that it is redirected to.
-type Redirect = (&'static str, u16, u16);
-
-const DNS_REDIRECTS: [Redirect; 2] = [("udp", 53, GATEWAY_PORT), ("tcp", 53, GATEWAY_PORT)];
-const CONSUL_REDIRECTS: [Redirect; 3] =
-    [("udp", 8600, GATEWAY_PORT), ("tcp", 8600, GATEWAY_PORT), ("tcp", 8500, CONSUL_GATEWAY_PORT)];
-/// The protocols and local ports that traffic to a gateway can be redirected to.
-pub(super) const GATEWAY_PORTS: [(&str, u16); 3] =
-    [("udp", GATEWAY_PORT), ("tcp", GATEWAY_PORT), ("tcp", CONSUL_GATEWAY_PORT)];
-
-/// Masquerades with a random source port. By default, the kernel keeps the port that the task chose,
-/// and requests to that port of the host would then count as replies and go to the task.
-const REMAP: &str = "masquerade to :32768-65535 fully-random";
 
 /// The networks and addresses present on this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -43,10 +26,7 @@ pub(super) struct LocalNetworks {
     pub(super) networks: BTreeMap<NetworkId, Arc<NetworkInfo>>,
     /// Addresses of local tasks and their networks.
     pub(super) addresses: BTreeMap<IpAddr, NetworkId>,
-    /// Addresses of local tasks whose outbound traffic keeps its source ports.
-    pub(super) preserved_ports: BTreeSet<IpAddr>,
-    /// The networks whose gateways serve the Consul API.
-    pub(super) consul_networks: BTreeSet<NetworkId>,
+
     /// Whether bridged traffic passes through netfilter.
     pub(super) bridge_filter: bool,
     /// Whether the tunnel device to other hosts is in use.
@@ -57,18 +37,8 @@ pub(super) struct LocalNetworks {
 }
 
 impl LocalNetworks {
-    /// Removes the given networks and their addresses.
-    pub(super) fn exclude(&mut self, networks: &BTreeMap<NetworkId, String>) {
-        self.networks.retain(|network, _| !networks.contains_key(network));
-        self.addresses.retain(|_, network| !networks.contains_key(network));
-    }
-
     fn bridges(&self) -> impl Iterator<Item = (String, &Arc<NetworkInfo>)> {
-        self.networks.values().map(|network| (network.bridge(), network))
-    }
-
-    fn internal_bridges(&self) -> impl Iterator<Item = (String, &Arc<NetworkInfo>)> {
-        self.bridges().filter(|(_, network)| network.internal)
+        self.networks.values().map(|network| (network.id.bridge(), network))
     }
 }
 
@@ -160,10 +130,11 @@ pub(super) fn rules(here: &LocalNetworks, table: &OverlayTable) -> Rules {
     for family in &FAMILIES {
         let Family { keyword, kind, v4 } = family;
         let mut leads = BTreeMap::new();
-        let mut dead = BTreeMap::new();
+        let (mut dead, mut waiting) = (BTreeMap::new(), BTreeMap::new());
         for (address, behind) in vips.iter().filter(|(address, _)| address.is_ipv4() == *v4) {
             if behind.backends.is_empty() {
-                dead.insert(address.to_string(), String::new());
+                if behind.is_replacing { &mut waiting } else { &mut dead }
+                    .insert(address.to_string(), String::new());
                 continue;
             }
             let name = format!("virtual_{}", address.to_string().replace(['.', ':'], "_"));
@@ -176,22 +147,14 @@ pub(super) fn rules(here: &LocalNetworks, table: &OverlayTable) -> Rules {
         }
         let plain = |keys: Vec<String>| keys.into_iter().map(|key| (key, String::new())).collect();
         let own = here.addresses.keys().filter(|ip| ip.is_ipv4() == *v4).map(|ip| format!("{ip} . {ip}"));
-        let preserved = here.preserved_ports.iter().filter(|ip| ip.is_ipv4() == *v4).map(ToString::to_string);
-        let subnets = |open_only: bool| {
-            let networks = here.networks.values().filter(move |network| !open_only || !network.internal);
-            let pools = networks.flat_map(|network| &network.pools).map(|pool| pool.subnet);
-            pools.filter(|subnet| subnet.addr().is_ipv4() == *v4).map(|subnet| subnet.to_string()).collect()
-        };
         let mut set = |name: String, kind: String, elements| drop(rules.sets.insert(name, (kind, elements)));
         set(format!("map {keyword}_virtual"), format!("{kind} : verdict"), leads);
         set(format!("set {keyword}_dead"), (*kind).to_owned(), dead);
         set(format!("set {keyword}_self"), format!("{kind} . {kind}"), plain(own.collect()));
-        set(format!("set {keyword}_preserved"), (*kind).to_owned(), plain(preserved.collect()));
-        set(format!("set {keyword}_all"), format!("{kind}; flags interval"), plain(subnets(false)));
-        set(format!("set {keyword}_open"), format!("{kind}; flags interval"), plain(subnets(true)));
+        set(format!("set {keyword}_waiting"), (*kind).to_owned(), waiting);
     }
     rules.base =
-        [counters(), source_rules(here), prerouting_rules(here), postrouting_rules(here), forwarded(here)]
+        [counters(), source_rules(here), prerouting_rules(), postrouting_rules(here), filter_rules(here)]
             .concat();
     // Drop ICMP redirects, which would reveal the backend behind a virtual IP to the sender.
     let _ = write!(
@@ -211,16 +174,20 @@ fn reject(why: DropReason) -> String {
     format!("counter name \"{}\" drop", why.counter())
 }
 
-/// Builds the rules that drop packets with a spoofed source address. They also cover packets for the
-/// host, because a reply to such a packet, as from a published port, would enter another network.
+/// Builds the rules that drop packets with a spoofed source address.
 fn source_rules(here: &LocalNetworks) -> String {
     let mut text =
         "  chain sources {\n    type filter hook prerouting priority -300; policy accept;\n".to_owned();
+    // Replies to an IPv6 client of a published port. They can arrive through any of the task's networks.
+    let _ = writeln!(
+        text,
+        "    meta nfproto ipv6 iifname \"{BRIDGE_PREFIX}*\" socket transparent 1 meta mark set {TRANSPARENT_MARK} accept"
+    );
     let foreign = reject(DropReason::Foreign);
-    for Family { keyword, v4, .. } in &FAMILIES {
-        // Neighbor discovery uses link-local and unspecified addresses.
-        let link_local = if *v4 { "" } else { " ip6 saddr != fe80::/10 ip6 saddr != ::" };
-        for (bridge, network) in here.bridges() {
+    for (bridge, network) in here.bridges() {
+        for Family { keyword, v4, .. } in &FAMILIES {
+            // Neighbor discovery uses link-local and unspecified addresses.
+            let link_local = if *v4 { "" } else { " ip6 saddr != fe80::/10 ip6 saddr != ::" };
             let pools = network.pools.iter().filter(|pool| pool.subnet.addr().is_ipv4() == *v4);
             let outside: Vec<_> = pools.map(|pool| format!(" {keyword} saddr != {}", pool.subnet)).collect();
             let outside = outside.concat() + link_local;
@@ -228,163 +195,82 @@ fn source_rules(here: &LocalNetworks) -> String {
                 let _ = writeln!(text, "    iifname \"{bridge}\"{outside} {foreign}");
             }
         }
-        if !*v4 {
-            // Any socket can choose its IPv6 source. With a virtual IP as the source, it would create
-            // conntrack entries that exempt later connections to that address from NAT.
-            let unassigned = "ip6 saddr @ip6_all ip6 saddr . ip6 saddr != @ip6_self";
-            let _ = writeln!(text, "    iifname \"{BRIDGE_PREFIX}*\" {unassigned} {foreign}");
+        // Any socket can choose its IPv6 source. With a virtual IP as the source, it would create
+        // conntrack entries that exempt later connections to that address from NAT.
+        for pool in network.pools.iter().filter(|pool| pool.gateway.is_ipv6()) {
+            let unassigned = format!("ip6 saddr {} ip6 saddr . ip6 saddr != @ip6_self", pool.subnet);
+            let _ = writeln!(text, "    iifname \"{bridge}\" {unassigned} {foreign}");
         }
-        let elsewhere = format!("iifname != \"{BRIDGE_PREFIX}*\" iifname != \"{DEVICE}\" iifname != \"lo\"");
-        let _ = writeln!(text, "    {elsewhere} {keyword} saddr @{keyword}_all {foreign}");
     }
     text + "  }\n"
 }
 
-fn prerouting_rules(here: &LocalNetworks) -> String {
+fn prerouting_rules() -> String {
     let mut text =
         "  chain prerouting {\n    type nat hook prerouting priority -110; policy accept;\n".to_owned();
-    // Redirect the gateway's ports to other ports, so that the host's own stay free for publishing.
-    for (bridge, network) in here.bridges() {
-        let consul = CONSUL_REDIRECTS.iter().filter(|_| here.consul_networks.contains(&network.id));
-        for pool in &network.pools {
-            let keyword = if pool.gateway.is_ipv4() { "ip" } else { "ip6" };
-            for (protocol, from, to) in DNS_REDIRECTS.iter().chain(consul.clone()) {
-                let _ = writeln!(
-                    text,
-                    "    iifname \"{bridge}\" {keyword} daddr {} {protocol} dport {from} redirect to :{to}",
-                    pool.gateway
-                );
-            }
-        }
-    }
     for Family { keyword, .. } in &FAMILIES {
         let _ = writeln!(text, "    iifname \"{BRIDGE_PREFIX}*\" {keyword} daddr vmap @{keyword}_virtual");
     }
     text + "  }\n"
 }
 
-/// Builds the rules that give packets matching `condition` a gateway's address as their source.
-fn masquerade_as_gateway(condition: &str) -> String {
-    format!("    {condition} meta l4proto {{ tcp, udp }} {REMAP}\n    {condition} masquerade\n")
-}
-
 fn postrouting_rules(here: &LocalNetworks) -> String {
     let mut text =
         "  chain postrouting {\n    type nat hook postrouting priority 90; policy accept;\n".to_owned();
-    for Family { keyword, v4, .. } in &FAMILIES {
-        // Masquerade when a task reaches itself through a virtual IP. Otherwise the task would see
-        // its own address as the source, and its reply would bypass NAT.
-        text += &masquerade_as_gateway(&format!(
-            "ct status dnat {keyword} saddr . {keyword} daddr @{keyword}_self"
-        ));
-        if !here.bridge_filter {
-            // Without bridge filtering, replies between tasks on one bridge bypass NAT.
-            // Masquerading routes them through the host.
-            for (bridge, network) in here.bridges() {
-                for pool in network.pools.iter().filter(|pool| pool.subnet.addr().is_ipv4() == *v4) {
-                    let subnet = pool.subnet;
-                    text += &masquerade_as_gateway(&format!(
-                        "ct status dnat {keyword} saddr {subnet} oifname \"{bridge}\""
-                    ));
-                }
-            }
-        }
-        // Masquerade outbound traffic, because external hosts have no route to task addresses.
-        let outbound = format!(
-            "{keyword} saddr @{keyword}_open oifname != \"{BRIDGE_PREFIX}*\" oifname != \"{DEVICE}\""
-        );
-        let untrusted = format!("{keyword} saddr != @{keyword}_preserved meta l4proto {{ tcp, udp }}");
-        let _ = writeln!(text, "    {outbound} {untrusted} {REMAP}");
-        let _ = writeln!(text, "    {outbound} masquerade");
+    for Family { keyword, .. } in &FAMILIES {
+        // A task that reaches itself through a virtual IP would otherwise see its own address as the
+        // source, and its reply would bypass NAT.
+        let _ =
+            writeln!(text, "    ct status dnat {keyword} saddr . {keyword} daddr @{keyword}_self masquerade");
+    }
+    if !here.bridge_filter {
+        // Without bridge filtering, replies between tasks on one bridge bypass NAT.
+        let _ = writeln!(text, "    ct status dnat oifname \"{BRIDGE_PREFIX}*\" masquerade");
     }
     text + "  }\n"
 }
 
-/// Builds the input rules for internal networks. On the host, tasks in these networks may only
-/// reach the gateway's redirected ports and reply to connections that the host opened, such as
-/// connections for published ports.
-fn input_from_internal(here: &LocalNetworks) -> String {
-    let mut text = String::new();
-    for (bridge, network) in here.internal_bridges() {
-        let from = format!("    iifname \"{bridge}\"");
-        let _ = writeln!(text, "{from} ct direction reply accept");
-        let _ = writeln!(text, "{from} ct state related accept");
-        let _ = writeln!(text, "{from} icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept");
-        for gateway in network.pools.iter().map(|pool| pool.gateway) {
-            let keyword = if gateway.is_ipv4() { "ip" } else { "ip6" };
-            for (protocol, port) in GATEWAY_PORTS {
-                let to = format!("{keyword} daddr {gateway} {protocol} dport {port} ct status dnat");
-                let _ = writeln!(text, "{from} {to} accept");
-            }
-        }
-        let _ = writeln!(text, "{from} {}", reject(DropReason::Leaving));
-    }
-    text
-}
-
-/// Builds the input rules that limit the Consul API at a gateway to that gateway's network. The
-/// kernel accepts packets for any local address on every interface.
-fn input_to_consul(here: &LocalNetworks) -> String {
-    let mut text = String::new();
-    for (bridge, network) in here.bridges().filter(|(_, network)| here.consul_networks.contains(&network.id))
-    {
-        for gateway in network.pools.iter().map(|pool| pool.gateway) {
-            let keyword = if gateway.is_ipv4() { "ip" } else { "ip6" };
-            let to = format!("{keyword} daddr {gateway} tcp dport {CONSUL_GATEWAY_PORT}");
-            let _ = writeln!(text, "    iifname != \"{bridge}\" {to} {}", reject(DropReason::Entering));
-        }
-    }
-    text
-}
-
-fn forwarded(here: &LocalNetworks) -> String {
-    let mut text = String::new();
-    let mut dead = String::new();
+fn filter_rules(here: &LocalNetworks) -> String {
+    // The kernel treats virtual IPs as local addresses, so those without backends arrive here.
+    let mut text = "  chain input {\n    type filter hook input priority -10; policy accept;\n".to_owned();
     for Family { keyword, .. } in &FAMILIES {
-        let _ = writeln!(dead, "    {keyword} daddr @{keyword}_dead meta l4proto tcp reject with tcp reset");
-        let _ = writeln!(dead, "    {keyword} daddr @{keyword}_dead reject");
+        // The client retransmits, and then reaches the replacement.
+        let _ = writeln!(text, "    {keyword} daddr @{keyword}_waiting drop");
+        let _ = writeln!(text, "    {keyword} daddr @{keyword}_dead meta l4proto tcp reject with tcp reset");
+        let _ = writeln!(text, "    {keyword} daddr @{keyword}_dead reject");
     }
-    // The input chain also rejects virtual IPs without backends, because the kernel treats them as
-    // local addresses.
-    let _ = write!(
+    // The kernel accepts packets for any local address on every interface, and the Consul API grants
+    // access by the gateway that a client connects to.
+    text.push_str("    ct state established,related accept\n");
+    for (bridge, network) in here.bridges() {
+        for gateway in network.pools.iter().map(|pool| pool.gateway) {
+            let keyword = if gateway.is_ipv4() { "ip" } else { "ip6" };
+            let _ = writeln!(text, "    iifname \"{bridge}\" {keyword} daddr {gateway} accept");
+        }
+    }
+    let entering = reject(DropReason::Entering);
+    let _ = writeln!(
         text,
-        "  chain input {{\n    type filter hook input priority -10; policy accept;\n{dead}{}  }}\n  chain forward \
-         {{\n    type filter hook forward priority -10; policy accept;\n{dead}",
-        input_to_consul(here) + &input_from_internal(here)
+        "    iifname \"{BRIDGE_PREFIX}*\" meta l4proto {{ tcp, udp }} th dport {{ 8500, 8600 }} {entering}"
     );
-    let crossing = reject(DropReason::CrossNetwork);
+    text.push_str("  }\n  chain forward {\n    type filter hook forward priority -10; policy drop;\n");
+    // The tunnel checks the networks of the packets that it carries.
+    let _ = writeln!(text, "    iifname \"{DEVICE}\" oifname \"{BRIDGE_PREFIX}*\" accept");
+    let _ = writeln!(text, "    iifname \"{BRIDGE_PREFIX}*\" oifname \"{DEVICE}\" meta nfproto ipv6 accept");
+    let (nodes, length) = NodeId::TUNNEL_RANGE;
+    let _ = writeln!(
+        text,
+        "    iifname \"{BRIDGE_PREFIX}*\" oifname \"{DEVICE}\" ip daddr != {nodes}/{length} accept"
+    );
     for (bridge, _) in here.bridges() {
-        let _ = writeln!(
-            text,
-            "    iifname \"{bridge}\" oifname \"{BRIDGE_PREFIX}*\" oifname != \"{bridge}\" {crossing}"
-        );
+        let _ = writeln!(text, "    iifname \"{bridge}\" oifname \"{bridge}\" accept");
     }
-    // The engine has similar rules for internal networks, but a firewall reload removes the
-    // engine's rules, so Shoal adds its own.
-    for (bridge, _) in here.internal_bridges() {
-        let leaves = format!("iifname \"{bridge}\" oifname != \"{bridge}\" oifname != \"{DEVICE}\"");
-        let _ = writeln!(text, "    {leaves} {}", reject(DropReason::Leaving));
-    }
-    // New inbound connections are allowed only through a published port or the tunnel.
-    text.push_str("    ct state established,related accept\n    ct status dnat accept\n");
-    for Family { keyword, .. } in &FAMILIES {
-        let _ = writeln!(
-            text,
-            "    iifname != \"{BRIDGE_PREFIX}*\" iifname != \"{DEVICE}\" {keyword} daddr @{keyword}_all {}",
-            reject(DropReason::Entering)
-        );
-    }
-    text + "  }\n"
+    text + "    " + &reject(DropReason::CrossNetwork) + "\n  }\n"
 }
 
-/// Computes the routes for Shoal's routing table.
+/// Computes the routes to virtual IPs and to other hosts.
 pub(super) fn routes(here: &LocalNetworks, table: &OverlayTable) -> BTreeSet<Route> {
     let mut routes = BTreeSet::new();
-    for (address, network) in &here.addresses {
-        if let Some(network) = here.networks.get(network) {
-            routes.insert(Route { destination: (*address).into(), target: Target::Device(network.bridge()) });
-        }
-    }
     for (address, behind) in table.vips() {
         if here.networks.contains_key(&behind.network) {
             // A local route makes the host respond to ARP for the virtual IP, so its traffic passes
@@ -406,7 +292,7 @@ pub(super) fn neighbours(here: &LocalNetworks, table: &OverlayTable) -> BTreeSet
     let endpoints = table.reachable().map(|(address, endpoint)| (address, endpoint.network));
     let all = endpoints.chain(table.vips().map(|(address, behind)| (address, behind.network)));
     let elsewhere = all.filter(|(address, _)| address.is_ipv6() && !here.addresses.contains_key(address));
-    elsewhere.filter_map(|(address, id)| Some((here.networks.get(&id)?.bridge(), address))).collect()
+    elsewhere.filter_map(|(address, id)| Some((here.networks.get(&id)?.id.bridge(), address))).collect()
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -20,6 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::device::Device;
+use super::nodes::Nodes;
 use super::packet::{LENGTH, PACKET_MAX, VIRTIO_HEADER, ends};
 use crate::handover::Inheritable;
 use crate::limits::{ConcurrencyLimit, LogLimit};
@@ -41,7 +42,7 @@ const BATCH_BYTES: usize = 256 << 10;
 const BATCH_PACKETS: usize = 256;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Initial and maximum backoff between connection attempts.
-const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
 /// Idle time after which a stream is closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
@@ -80,7 +81,8 @@ pub(super) struct Shared {
     pub(super) endpoint: Endpoint,
     pub(super) table: RwLock<Arc<OverlayTable>>,
     pub(super) counters: Counters,
-    /// The TUN device. `None` until a network has a local task.
+    pub(super) nodes: Nodes,
+    /// The TUN device. `None` until the proxy has provided the namespace.
     pub(super) device: RwLock<Option<Arc<Inheritable<Device>>>>,
     peers: Mutex<BTreeMap<NodeId, Arc<PeerTunnel>>>,
     /// Limits the incoming streams per node.
@@ -96,10 +98,11 @@ struct PeerTunnel {
 }
 
 impl Shared {
-    pub(super) fn new(here: NodeId, endpoint: Endpoint) -> Self {
+    pub(super) fn new(here: NodeId, endpoint: Endpoint, nodes: Nodes) -> Self {
         Self {
             here,
             endpoint,
+            nodes,
             table: RwLock::default(),
             counters: Counters::default(),
             device: RwLock::new(None),
@@ -134,10 +137,12 @@ impl Shared {
         Arc::clone(tunnel)
     }
 
-    /// Drops the tunnels and counters of nodes that have no addresses in `table`.
+    /// Drops the tunnels and counters of nodes that have neither addresses in `table` nor a proxy
+    /// that this node talks to.
     pub(super) fn prune(&self, table: &OverlayTable) {
         let nodes = table.reachable().map(|(_, destination)| destination.node);
-        let nodes: std::collections::BTreeSet<NodeId> = nodes.collect();
+        let proxies = self.nodes.retain(|node| !self.endpoint.is_banned(node));
+        let nodes: std::collections::BTreeSet<NodeId> = nodes.chain(proxies).collect();
         self.peers().retain(|node, _| nodes.contains(node));
         let mut counters = self.counters.peers.lock();
         counters.retain(|node, _| nodes.contains(node));
@@ -194,30 +199,37 @@ impl Batch {
     }
 }
 
+/// Returns the node to which a packet from this host must be sent.
+fn destination(
+    shared: &Shared,
+    table: &OverlayTable,
+    from: IpAddr,
+    to: IpAddr,
+) -> Result<(NodeId, SocketAddr), Dropped> {
+    if from == shared.here.tunnel_address() {
+        return shared.nodes.find(to).ok_or(Dropped::Unassigned);
+    }
+    let endpoint = table.egress(shared.here, from, to)?;
+    Ok((endpoint.node, endpoint.addr.parse().map_err(|_| Dropped::Unassigned)?))
+}
+
 fn pack(shared: &Arc<Shared>, table: &OverlayTable, packet: &[u8], batches: &mut Vec<Batch>) {
     let Some(ends) = ends(packet) else { return count(&shared.counters.malformed) };
-    let destination = match table.egress(shared.here, ends.from, ends.to) {
+    let (node, addr) = match destination(shared, table, ends.from, ends.to) {
         Ok(destination) => destination,
         Err(why) => return shared.counters.drop(why),
     };
     let stream = ends.flow as usize % STREAMS;
-    let open = batches.iter().position(|batch| batch.node == destination.node && batch.stream == stream);
+    let open = batches.iter().position(|batch| batch.node == node && batch.stream == stream);
     let at = open.filter(|at| batches[*at].bytes.len() + packet.len() < BATCH_BYTES);
     let at = match (at, open) {
         (Some(at), _) => at,
         (None, full) => {
-            let Ok(addr) = destination.addr.parse() else { return shared.counters.drop(Dropped::Unassigned) };
             if let Some(full) = full {
                 batches.swap_remove(full).pass();
             }
-            let tunnel = shared.peer(destination.node, addr);
-            batches.push(Batch {
-                tunnel,
-                node: destination.node,
-                stream,
-                packets: 0,
-                bytes: BytesMut::new(),
-            });
+            let tunnel = shared.peer(node, addr);
+            batches.push(Batch { tunnel, node, stream, packets: 0, bytes: BytesMut::new() });
             batches.len() - 1
         }
     };
@@ -237,7 +249,7 @@ async fn send(
     mut batches: mpsc::Receiver<(u64, Bytes)>,
 ) {
     let mut stream: Option<(Box<dyn Tx>, Box<dyn Rx>)> = None;
-    let mut backoff = RETRY;
+    let (mut backoff, mut is_retry) = (RETRY, false);
     loop {
         let (packets, bytes) = match timeout(IDLE_MAX, batches.recv()).await {
             Ok(Some(batch)) => batch,
@@ -249,7 +261,9 @@ async fn send(
         };
         let (Some(shared), Some(tunnel)) = (shared.upgrade(), tunnel.upgrade()) else { return };
         if stream.is_none() {
-            let addr = *tunnel.addr.lock();
+            // A node behind NAT can only be reached at the address from which it has connected.
+            let addr =
+                shared.nodes.seen_at(node).filter(|_| !is_retry).unwrap_or_else(|| *tunnel.addr.lock());
             let peer = Peer { node_id: Some(node), addr };
             match shared.endpoint.open_raw(&peer, Kind::Packets, Vec::new(), CONNECT_TIMEOUT).await {
                 Ok((tx, rx, _)) => {
@@ -259,6 +273,7 @@ async fn send(
                 Err(error) => {
                     tracing::debug!(%node, %error, "failed to open tunnel to node");
                     add(&tunnel.counters.lost, packets);
+                    is_retry = !is_retry;
                     // Batches queued during the backoff are stale, so drop them too.
                     tokio::time::sleep(backoff.next_delay()).await;
                     while let Ok((packets, _)) = batches.try_recv() {
@@ -280,7 +295,7 @@ async fn send(
 
 /// Writes packets from another node's stream to the device until the stream ends.
 pub(super) async fn ingress(shared: Arc<Shared>, from: NodeId, tx: FrameSender, rx: FrameReceiver) {
-    let (_, mut tx) = tx.into_raw();
+    let mut tx = tx.into_raw();
     let reject = |why: &str| {
         count(&shared.counters.malformed);
         if let Some(times) = shared.refused.should_log() {

@@ -71,10 +71,6 @@ impl Threads {
         Ok(Self { threads, next: AtomicUsize::new(0) })
     }
 
-    pub(crate) fn all(&self) -> Vec<Handle> {
-        self.threads.iter().map(|thread| thread.runtime.clone()).collect()
-    }
-
     /// Returns the timer slots of the only thread, or `None` if there are several threads.
     pub(crate) fn timer_slots(&self) -> Option<TimerSlots> {
         if let [thread] = &self.threads[..] { Some(thread.slots) } else { None }

@@ -49,7 +49,6 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         | Kind::Clock
         | Kind::ImagesInUse
         | Kind::Restarting
-        | Kind::Connect
         | Kind::VolumeData
         | Kind::Packets => role.is_some(),
         Kind::RaftAppend

@@ -692,7 +692,8 @@ impl Endpoint {
     }
 
     /// Returns the nodes that may have connections to this node's tasks, or use it as their leader.
-    pub(crate) fn dependent_peers(&self) -> Vec<Peer> {
+    #[must_use]
+    pub fn dependent_peers(&self) -> Vec<Peer> {
         let callers =
             self.0.tracked.callers(&[Protocol::Mesh, Protocol::Overlay, Protocol::Dispatch]).into_iter();
         callers.map(|(node, addr)| Peer { node_id: Some(node), addr }).collect()
@@ -812,7 +813,7 @@ impl Endpoint {
     ) -> Result<(Box<dyn Tx>, Box<dyn Rx>, Bytes), CallError> {
         let (tx, rx) = self.open(to, kind, body, timeout).await?;
         let (first, rx) = rx.into_raw();
-        Ok((tx.into_raw().1, rx, first))
+        Ok((tx.into_raw(), rx, first))
     }
 
     /// Calls a manager without a client certificate. The manager's root certificate must match the

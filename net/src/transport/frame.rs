@@ -101,20 +101,12 @@ pub(crate) fn encode(kind: Kind, body: &[u8]) -> Result<Vec<u8>, FrameError> {
 #[derive(Debug)]
 pub struct FrameSender {
     stream: Box<dyn Tx>,
-    /// Bytes to send together with the first frame. Sending them separately would take an extra
-    /// packet.
-    before: Vec<u8>,
 }
 
 impl FrameSender {
     #[must_use]
     pub fn new(stream: Box<dyn Tx>) -> Self {
-        Self::with(stream, Vec::new())
-    }
-
-    /// Creates a sender that prepends `before` to the first frame.
-    pub(crate) fn with(stream: Box<dyn Tx>, before: Vec<u8>) -> Self {
-        Self { stream, before }
+        Self { stream }
     }
 
     /// Sends a frame, waiting if the peer applies backpressure.
@@ -122,28 +114,13 @@ impl FrameSender {
     /// # Errors
     /// Fails if the frame is too long or the stream is closed.
     pub async fn send(&mut self, kind: Kind, body: Vec<u8>) -> Result<(), FrameError> {
-        let mut bytes = std::mem::take(&mut self.before);
-        bytes.extend(encode(kind, &body)?);
-        self.stream.write(bytes.into()).await.map_err(FrameError::Lost)
+        self.stream.write(encode(kind, &body)?.into()).await.map_err(FrameError::Lost)
     }
 
-    /// Flushes the bytes that would otherwise be sent with the first frame.
-    ///
-    /// # Errors
-    /// Fails if the stream is closed.
-    pub async fn begin(&mut self) -> Result<(), FrameError> {
-        let before = std::mem::take(&mut self.before);
-        if before.is_empty() {
-            Ok(())
-        } else {
-            self.stream.write(before.into()).await.map_err(FrameError::Lost)
-        }
-    }
-
-    /// Returns the pending bytes, which must be sent first, and the underlying stream.
+    /// Returns the underlying stream.
     #[must_use]
-    pub fn into_raw(self) -> (Vec<u8>, Box<dyn Tx>) {
-        (self.before, self.stream)
+    pub fn into_raw(self) -> Box<dyn Tx> {
+        self.stream
     }
 
     /// Closes the sending side of the stream.

@@ -55,8 +55,7 @@ impl ExpectedPeer {
     }
 }
 
-/// Maximum number of open streams per side of a connection. Further opens wait. The mesh uses one
-/// stream per client.
+/// Maximum number of open streams per side of a connection. Further opens wait.
 pub const STREAMS_MAX: usize = 16_384;
 
 /// How much unread data the other end may send on each stream of a connection.

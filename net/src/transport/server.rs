@@ -87,8 +87,7 @@ pub trait Handler: Send + Sync + 'static {
     fn call(&self, from: Caller, kind: Kind, body: Vec<u8>)
     -> BoxFuture<'static, Result<Vec<u8>, Rejection>>;
 
-    /// Serves a bidirectional stream of frames until the future completes. For [`Kind::Connect`],
-    /// the success status is sent together with the handler's first bytes.
+    /// Serves a bidirectional stream of frames until the future completes.
     fn stream(
         &self,
         from: Caller,
@@ -138,7 +137,6 @@ pub(crate) struct Rejected {
 pub(crate) const fn is_stream(kind: Kind) -> bool {
     match kind {
         Kind::Session
-        | Kind::Connect
         | Kind::Packets
         | Kind::Engine
         | Kind::ImageContent
@@ -266,8 +264,7 @@ async fn serve(inner: Arc<EndpointState>, incoming: IncomingConnection) {
         inner.gossip_accepted(&*connection, caller.addr);
     }
     if protocol == Protocol::Mesh {
-        // The mesh opens a stream per client connection. Serve these streams on the QUIC thread so
-        // that they never wait for an actor.
+        // Serve these streams on the QUIC thread, so that bulk data never waits for an actor.
         let (thread, scope) = (inner.transport.thread(), inner.scope.clone());
         let _on = thread.as_ref().map(Handle::enter);
         scope.spawn(async move { serve_streams(&inner, &*connection, protocol, &caller).await });
@@ -468,15 +465,10 @@ async fn serve_stream(
         caller.has_old_root = !inner.tracked.find(connection).is_some_and(|it| inner.has_newest_root(&*it));
     }
     if is_stream(frame.kind) {
-        let tx = if frame.kind == Kind::Connect {
-            FrameSender::with(tx, vec![response::DONE])
-        } else {
-            let accept = tx.write(vec![response::DONE].into());
-            let accepted =
-                bounded(&inner.unfinished, || inner.account(&caller), RESPONSE_TIMEOUT, accept).await;
-            let Some(Ok(())) = accepted else { return };
-            FrameSender::new(tx)
-        };
+        let accept = tx.write(vec![response::DONE].into());
+        let accepted = bounded(&inner.unfinished, || inner.account(&caller), RESPONSE_TIMEOUT, accept).await;
+        let Some(Ok(())) = accepted else { return };
+        let tx = FrameSender::new(tx);
         inner.handler.stream(caller, frame.kind, frame.body, tx, rx).await;
         return;
     }

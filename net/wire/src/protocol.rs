@@ -14,7 +14,7 @@ pub enum Protocol {
     Dispatch,
     /// Membership gossip between all nodes.
     Gossip,
-    /// Routing mesh traffic of published ports, between all nodes.
+    /// Requests and streams between all nodes, such as engine requests and volume data.
     Mesh,
     /// Overlay network packets.
     Overlay,
@@ -169,9 +169,6 @@ kinds! {
     /// `BTreeSet<String>` → `BTreeSet<String>`. Returns the image digests and names in the request
     /// that the cluster uses. Served by any manager.
     ImagesInUse = 73 in Dispatch,
-    /// A stream that proxies a connection to a task. The caller sends `v1::ConnectRequest` and
-    /// receives a `v1::connect_status` byte. The connection's data follows in both directions.
-    Connect = 80 in Mesh,
     /// A stream that carries HTTP to and from the callee's container engine. Only managers may open
     /// it.
     Engine = 81 in Mesh,

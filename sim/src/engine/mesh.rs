@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use shoal_actors::mesh::{Mesh, MeshFactory, SourcePorts};
+use shoal_actors::mesh::{Mesh, MeshFactory};
 use shoal_agent::mesh::{Load, Options, Route, RouteOwner, Routes, SelectionCause, choose};
 use shoal_model::time_scale::TimeScale;
 use shoal_model::{AttachmentId, BoxFuture, NodeId, Task, TaskId, TaskNetwork};
 use shoal_net::mesh::MeshStats;
-use shoal_net::{FrameReceiver, FrameSender, Kind};
+use shoal_net::{FrameReceiver, FrameSender};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -132,12 +132,7 @@ impl Mesh for SimMesh {
         }
     }
 
-    fn attach<'a>(
-        &'a self,
-        task: TaskId,
-        _: &'a [TaskNetwork],
-        _: SourcePorts,
-    ) -> BoxFuture<'a, Result<(), String>> {
+    fn attach<'a>(&'a self, task: TaskId, _: &'a [TaskNetwork]) -> BoxFuture<'a, Result<(), String>> {
         self.lock().attached.insert(task);
         Box::pin(std::future::ready(Ok(())))
     }
@@ -169,8 +164,7 @@ impl Mesh for SimMesh {
     fn serve(
         &self,
         _: NodeId,
-        _: Kind,
-        _: Vec<u8>,
+        _: std::net::SocketAddr,
         _: FrameSender,
         _: FrameReceiver,
     ) -> BoxFuture<'static, ()> {

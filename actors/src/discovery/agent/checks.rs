@@ -9,6 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use shoal_agent::feed::{CheckAction, CheckRunner};
 use shoal_model::BoxFuture;
+use shoal_net::Namespace;
 use shoal_state::auth::Credential;
 use shoal_state::catalog::{Check, CheckStatus, Health};
 use shoal_state::discovery::{Operation, Request, RequestError, Response, Source};
@@ -19,8 +20,10 @@ use crate::discovery::ClientKey;
 use crate::mesh::Mesh;
 
 /// Runs an HTTP or TCP check once, within the check's timeout. The addresses are those of the
-/// target's name in the check's overlay network. If there are none, the host resolves the name.
-pub type ProbeCheck = Arc<dyn Fn(Arc<Check>, Vec<IpAddr>) -> BoxFuture<'static, CheckStatus> + Send + Sync>;
+/// target's name in the check's overlay network. If there are none, the host resolves the name. The
+/// namespace is the one in which that network can be reached.
+pub type ProbeCheck =
+    Arc<dyn Fn(Arc<Check>, Vec<IpAddr>, Option<Namespace>) -> BoxFuture<'static, CheckStatus> + Send + Sync>;
 
 /// The checks that this node runs.
 pub(crate) struct Checks {
@@ -125,7 +128,8 @@ impl Checks {
             (Some(mesh), Some(network), Some(host)) => mesh.lookup(network, host),
             _ => Vec::new(),
         };
-        probe(check, addresses).await
+        let overlay = check.network.and_then(|_| self.mesh.as_ref()?.namespace().borrow().clone());
+        probe(check, addresses, overlay).await
     }
 }
 

@@ -47,7 +47,18 @@ impl Follower {
         let saved = cached.clone().unwrap_or_default().0;
         self.install(&saved);
         let (newest, received) = watch::channel(cached);
-        tokio::join!(biased; self.follow_managers(&newest), cache.run_writer(received, saved));
+        tokio::join!(biased; self.follow_managers(&newest), cache.run_writer(received, saved), self.follow_namespace());
+    }
+
+    async fn follow_namespace(&self) {
+        let Some(mut namespace) = self.mesh.as_ref().map(|mesh| mesh.namespace()) else { return };
+        loop {
+            let overlay = namespace.borrow_and_update().clone();
+            self.info.send_if_modified(|info| std::mem::replace(&mut info.overlay, overlay) != info.overlay);
+            if namespace.changed().await.is_err() {
+                return;
+            }
+        }
     }
 
     /// Follows the leader of the node's session, or any manager while there is no session. The
@@ -132,6 +143,7 @@ impl Follower {
                 address: Some(self.address),
                 is_manager: info.is_manager,
                 networks: networks.collect(),
+                overlay: info.overlay.clone(),
             };
             std::mem::replace(info, new) != *info
         });

@@ -13,7 +13,7 @@ use shoal_model::{
     ContainerSpec, ContentKind, EngineNetwork, LogDriver, Mount, MountKind, NetworkAttachment, NetworkSpec,
     Node, PortMode, Privileges, Service, ServiceSpec, Task, TaskSpec, capability_name,
 };
-use shoal_net::{dns, overlay};
+
 use shoal_state::auth::Role;
 use shoal_state::auth::dns_names::{self, SLOT_TEMPLATE};
 use shoal_state::auth::stacks::{
@@ -89,9 +89,7 @@ const NETWORKS_MAX: usize = 100;
 const NETWORK_OPTIONS: &str = "encrypted com.docker.network.driver.mtu";
 const TMPFS_OPTIONS: &str = "exec noexec gid uid mode size";
 /// Ports on which clients send credentials or queries to a host: SSH, DNS, Docker, Swarm and Consul.
-/// Gateways redirect the DNS and Consul requests of all containers to the last two.
-const RESERVED_PORTS: [u16; 9] =
-    [22, 53, 2375, 2376, 2377, 8500, 8600, dns::GATEWAY_PORT, overlay::CONSUL_GATEWAY_PORT];
+const RESERVED_PORTS: [u16; 7] = [22, 53, 2375, 2376, 2377, 8500, 8600];
 
 pub(super) type Checked = Result<(), String>;
 

@@ -140,9 +140,9 @@ pub(crate) fn check_new_ids(state: &State, writes: &[Write]) -> Result<(), HttpE
         }
         Write::NetworkCreate(new) => {
             // A bridge's name has only a part of the ID.
-            let bridge = new.info().bridge();
-            state.networks().any(|it| it.info().bridge() == bridge)
-                || state.retired_networks().any(|it| it.bridge() == bridge)
+            let bridge = new.id.bridge();
+            state.networks().any(|it| it.id.bridge() == bridge)
+                || state.retired_networks().any(|it| it.id.bridge() == bridge)
         }
         Write::ContentCreate(new) => state.content(new.id).is_some(),
         _ => false,

@@ -11,7 +11,7 @@ use hyper::{Method, StatusCode};
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 use shoal_api_types::{self as types, NetworkCreate};
-use shoal_model::{EngineNetwork, Network, NetworkId, Node, NodeId, is_engine_id};
+use shoal_model::{EngineNetwork, GATEWAY_BRIDGE, Network, NetworkId, Node, NodeId, is_engine_id};
 use shoal_runtime_docker::BRIDGE_LABEL;
 use shoal_state::store::State;
 
@@ -26,7 +26,6 @@ use crate::engine::engines::{self, LIST_TIMEOUT};
 use crate::engine::fleet::{
     self, Failures, Fleet, Object, call, is_manager, remove_respellings, string_map, text,
 };
-use crate::engine::identities::GATEWAY_NETWORK;
 use crate::handlers::networks as node_endpoint;
 use crate::handlers::prune::{self, PruneFilter};
 use crate::http::body::{self, HttpResponse};
@@ -60,7 +59,7 @@ fn cluster_json(network: &Network) -> types::Network {
 fn is_visible(fleet: &Fleet<'_>, node: &Node, network: &Object) -> bool {
     let (name, labels) = (text(network, "Name"), string_map(network, "Labels"));
     let is_own = fleet.context.api.local().node_id == Some(node.id);
-    let is_reserved = EngineNetwork::named(name).is_some() || matches!(name, INGRESS | GATEWAY_NETWORK);
+    let is_reserved = EngineNetwork::named(name).is_some() || matches!(name, INGRESS | GATEWAY_BRIDGE);
     // Hide a worker's networks that have Compose labels. Otherwise the worker could make Compose
     // attach a project's containers to its own network.
     let is_compose = labels.keys().any(|key| key.starts_with(COMPOSE_PREFIX));

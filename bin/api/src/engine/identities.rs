@@ -6,19 +6,13 @@
 
 use serde_json::{Map, Value};
 use shoal_model::labels::CONTAINER_NETWORKS;
-use shoal_model::{EngineNetwork, NetworkId};
+use shoal_model::{EndpointOption, EngineNetwork, NETWORK_DRIVER, NetworkId};
 use shoal_runtime_docker::BRIDGE_LABEL;
 use shoal_state::store::State;
 
 use crate::context::Context;
 use crate::convert::network::DRIVER;
 
-/// The driver of an overlay network's instances.
-pub(crate) const INSTANCE_DRIVER: &str = "shoal";
-/// An endpoint's option for [`INSTANCE_DRIVER`], which clients must not copy to another container.
-const ENDPOINT_OPTION: &str = "shoal.endpoint";
-/// The engine network through which containers in overlay networks reach their host.
-pub(crate) const GATEWAY_NETWORK: &str = "docker_gwbridge";
 /// The `NetworkMode` of a task in Swarm, unless it uses a built-in network.
 const TASK_NETWORK_MODE: &str = "default";
 
@@ -143,7 +137,7 @@ impl<'a> Identities<'a> {
     /// Translates an event of the type `network`.
     pub(crate) fn translate_event(&self, event: &mut Value) {
         let attributes = &event["Actor"]["Attributes"];
-        let driver = (attributes["type"] == INSTANCE_DRIVER).then(|| DRIVER.to_owned());
+        let driver = (attributes["type"] == NETWORK_DRIVER).then(|| DRIVER.to_owned());
         let identity = attributes["name"].as_str().and_then(|name| self.identify(name));
         let (id, name) = identity.map(|it| (it.id.to_string(), it.name)).unzip();
         for (pointer, value) in
@@ -159,7 +153,7 @@ impl<'a> Identities<'a> {
 fn translate_endpoint(endpoint: &mut Map<String, Value>, id: NetworkId) {
     endpoint.insert("NetworkID".to_owned(), id.to_string().into());
     let Some(Value::Object(options)) = endpoint.get_mut("DriverOpts") else { return };
-    if options.remove(ENDPOINT_OPTION).is_some() && options.is_empty() {
+    if options.remove(EndpointOption::KEY).is_some() && options.is_empty() {
         endpoint.insert("DriverOpts".to_owned(), Value::Null);
     }
 }
@@ -173,7 +167,7 @@ mod tests {
     const BACK: NetworkId = NetworkId::from_u128(7);
 
     fn container(network: &str) -> Value {
-        let endpoint = json!({"NetworkID": "f00", "DriverOpts": {ENDPOINT_OPTION: "x"}});
+        let endpoint = json!({"NetworkID": "f00", "DriverOpts": {(EndpointOption::KEY): "x"}});
         json!({"HostConfig": {"NetworkMode": network}, "NetworkSettings": {"Networks": {network: endpoint}}})
     }
 

@@ -8,10 +8,10 @@ use futures_util::future::join_all;
 use serde::Deserialize as _;
 use serde_json::Value;
 use shoal_api_types::NetworkContainer;
-use shoal_model::{LocalNetwork, Network, NetworkKind, NetworkSpec, Pool};
+use shoal_model::{LocalNetwork, NETWORK_DRIVER, Network, NetworkKind, NetworkSpec, Pool};
 
 use crate::context::Context;
-use crate::engine::identities::{INSTANCE_DRIVER, Identity};
+use crate::engine::identities::Identity;
 
 /// Time that a request waits for a manager to describe a network.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,7 +55,7 @@ pub(super) async fn describe(context: &Context, instance: &Value) -> Option<Arc<
 
 fn from_instance(Identity { id, name }: Identity, instance: &Value) -> Network {
     let kind = match instance["Driver"].as_str().unwrap_or_default() {
-        INSTANCE_DRIVER => NetworkKind::default(),
+        NETWORK_DRIVER => NetworkKind::default(),
         driver => {
             let (driver, options) = (driver.to_owned(), BTreeMap::new());
             NetworkKind::Local(Arc::new(LocalNetwork { driver, config_from: None, options }))

@@ -8,7 +8,9 @@ use serde::Deserialize as _;
 use serde_json::Value;
 use shoal_actors::api::{ApiError, LocalState};
 use shoal_model::labels::MIGRATE_RUN;
-use shoal_model::{Cluster, EngineNetwork, Network, NetworkId, NetworkKind, NetworkSpec, ObjectId};
+use shoal_model::{
+    Cluster, EngineNetwork, GATEWAY_BRIDGE, Network, NetworkId, NetworkKind, NetworkSpec, ObjectId,
+};
 use shoal_runtime_docker::BRIDGE_LABEL;
 use shoal_state::store::{Expect, State, Write};
 
@@ -19,7 +21,7 @@ use crate::convert::network::{
     has_predefined_ingress, ingress_json, is_cluster_scoped, network_json, network_spec, services_json,
     warning,
 };
-use crate::engine::identities::{GATEWAY_NETWORK, Identity, engine_networks};
+use crate::engine::identities::{Identity, engine_networks};
 use crate::engine::{proxy, swarm_conflicts};
 use crate::http::body::{self, HttpResponse};
 use crate::http::case_insensitive::Folded;
@@ -209,7 +211,7 @@ pub(crate) async fn list(context: &Context, path: &str, query: &Query) -> Result
         shown.retain(|network| fits_with(&filters, network, || true));
     }
     if filters.values("dangling").any(|wanted| matches!(wanted, "true" | "1")) {
-        networks.retain(|network| network["Name"] != GATEWAY_NETWORK);
+        networks.retain(|network| network["Name"] != GATEWAY_BRIDGE);
     }
     // Hide the networks of a Docker Swarm, or clients would take them for those of this cluster.
     networks.retain(|network| network["Labels"].get(BRIDGE_LABEL).is_none() && network["Scope"] != SCOPE);

@@ -8,14 +8,13 @@ use std::sync::Arc;
 
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
-use shoal_model::{ObjectId, Timestamp};
+use shoal_model::{GATEWAY_BRIDGE, ObjectId, Timestamp};
 use shoal_runtime_docker::BRIDGE_LABEL;
 use shoal_state::store::{Expect, Write};
 
 use super::networks::{is_used, query_engine, read};
 use crate::clock;
 use crate::context::{Context, Snapshot};
-use crate::engine::identities::GATEWAY_NETWORK;
 use crate::http::body::{self, HttpResponse};
 use crate::http::error::HttpError;
 use crate::http::query::{Filters, Query, escape};
@@ -70,7 +69,7 @@ impl PruneFilter {
         let is_local = !labels.contains_key(BRIDGE_LABEL) && network["Scope"] != "swarm";
         // Like the engine, keep config-only networks. They never have containers.
         // The next task needs the gateway network, even if no container uses it now.
-        let is_kept = network["ConfigOnly"] == true || network["Name"] == GATEWAY_NETWORK;
+        let is_kept = network["ConfigOnly"] == true || network["Name"] == GATEWAY_BRIDGE;
         let is_selected = is_local && !is_kept && self.takes(&labels, created);
         network["Id"].as_str().zip(network["Name"].as_str()).filter(|_| is_selected)
     }
@@ -151,7 +150,7 @@ mod tests {
         let filter = filter("{}").unwrap();
         assert_eq!(filter.select_network(&network(false)), Some(("f00", "range")));
         assert_eq!(filter.select_network(&network(true)), None);
-        assert_eq!(filter.select_network(&json!({"Id": "f01", "Name": GATEWAY_NETWORK})), None);
+        assert_eq!(filter.select_network(&json!({"Id": "f01", "Name": GATEWAY_BRIDGE})), None);
     }
 
     #[test]

@@ -171,6 +171,7 @@ impl From<ApplyError> for HttpError {
                 Self::invalid(format!("rpc error: code = InvalidArgument desc = {error}"))
             }
             ApplyError::NodeRemoved(_)
+            | ApplyError::NodeIdCollides(_)
             | ApplyError::TooOld(_)
             | ApplyError::Kv(_)
             | ApplyError::Catalog(_) => Self::conflict(error.to_string()),

@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use shoal_model::{NodeId, Protocol, ServiceId, TaskId};
 
-/// Request for a node to connect to one of its tasks.
+/// Request for a node's proxy to connect to one of its tasks. It starts a TCP connection between two
+/// proxies, after one byte with its length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectRequest {
     pub task: TaskId,
@@ -55,6 +56,4 @@ pub mod connect_status {
     pub const FAILED: u8 = 1;
     /// The task is draining and accepts no new connections.
     pub const DRAINING: u8 = 2;
-    /// The node's daemon is restarting, so a later attempt may succeed.
-    pub const RESTARTING: u8 = 3;
 }

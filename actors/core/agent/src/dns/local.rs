@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::PathBuf;
+
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use shoal_model::{AttachmentId, NetworkId};
 
 use super::parse;
@@ -13,10 +14,8 @@ use super::table::{NameTable, Scope};
 use crate::mesh::{Route, RouteOwner};
 
 /// What an engine reports about the name resolution of one container.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerResolver {
-    /// Path of the container's own network namespace. `None` unless it is running.
-    pub namespace: Option<PathBuf>,
     /// Whether the container has run and is now stopped.
     pub has_exited: bool,
     /// The container's legacy links. Maps each lowercase alias to the name of the linked container.
@@ -30,14 +29,6 @@ impl NameTable {
             Some(resolver) => self.resolvers.insert(id, Arc::new(resolver)),
             None => self.resolvers.remove(&id),
         };
-    }
-
-    /// Returns the networks whose names a container can resolve. There are none until the container
-    /// has a route.
-    #[must_use]
-    pub fn container_scope(&self, id: AttachmentId) -> Scope {
-        let networks = self.route(RouteOwner::Container(id)).into_iter().flat_map(|route| &route.networks);
-        Scope::Networks(networks.map(|membership| membership.network.id).collect())
     }
 
     /// Returns the standalone container that has `address` in `network`.

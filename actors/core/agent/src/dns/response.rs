@@ -121,7 +121,7 @@ impl Found<'_> {
                 .filter(|entry| matches!(self.name_kind, NameKind::Service) && !entry.addresses.is_empty())
             {
                 // Omit a virtual IP that has no healthy backends.
-                Some(_) if healthy.is_empty() => {}
+                Some(_) if healthy.is_empty() && !route.options.is_replacing => {}
                 Some(entry) => all.extend_from_slice(&entry.addresses),
                 None => all.extend(healthy),
             }

@@ -182,22 +182,6 @@ impl NameTable {
         Scope::Networks(networks)
     }
 
-    /// Returns whether a query for an external name that `source` sent to the gateway of `network`
-    /// may be forwarded to upstream DNS servers.
-    ///
-    /// The gateway of an internal network forwards only for standalone containers that are also in
-    /// a non-internal network, because a container keeps its DNS server when it joins another
-    /// network. Tasks must query the gateway of their non-internal network instead, since source
-    /// addresses can be forged within a network.
-    #[must_use]
-    pub fn may_forward(&self, source: IpAddr, network: &NetworkInfo) -> bool {
-        let is_standalone =
-            |owner: &Owner| owner.network == network.id && matches!(owner.route, RouteOwner::Container(_));
-        !network.internal
-            || self.owners(source).any(is_standalone)
-                && self.networks(&self.scope(source, network.id)).any(|(_, known)| !known.info.internal)
-    }
-
     /// Returns the routes in `scope` that have this name or alias.
     pub(super) fn named<'a>(
         &'a self,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use shoal_model::{NetworkId, NodeId, Slot, TaskId};
+use shoal_model::{NetworkId, Node, NodeCondition, NodeId, NodeState, Slot, TaskId};
 
 /// A task that a route can send traffic to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +18,33 @@ pub struct Backend {
     pub slot: Slot,
     /// The task's IP addresses in each of its networks.
     pub addresses: Vec<(NetworkId, Vec<IpAddr>)>,
+    pub reach: Reach,
+}
+
+/// How the state of a task's node affects its traffic.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Reach {
+    #[default]
+    Up,
+    /// The node's engine hangs or is down. The task may still run, but cannot resolve external
+    /// names or write logs, so it gets traffic only if no other task can.
+    Impaired,
+    /// The node does not respond, but may return. Open connections wait for it.
+    Down,
+    /// The node does not respond, and the task will be stopped if it returns.
+    Abandoned,
+}
+
+impl Reach {
+    pub(super) fn of(node: &Node, is_wanted: bool) -> Self {
+        let has = |condition| node.status.conditions.contains(&condition);
+        match node.status.state {
+            NodeState::Down if is_wanted => Self::Down,
+            NodeState::Down => Self::Abandoned,
+            _ if has(NodeCondition::EngineHung) || has(NodeCondition::EngineDown) => Self::Impaired,
+            _ => Self::Up,
+        }
+    }
 }
 
 impl Backend {

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use shoal_model::{NodeId, TaskId};
 
-use super::{Backend, Route, RouteOwner, Routes};
+use super::{Backend, Reach, Route, RouteOwner, Routes};
 
 /// Backends that this node avoids although the leader's routes list them.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exclusions {
     /// Nodes that do not respond to this node's probes.
     pub nodes: BTreeSet<NodeId>,
@@ -21,19 +22,15 @@ pub struct Exclusions {
 }
 
 impl Exclusions {
-    fn is_empty(&self) -> bool {
-        self.nodes.is_empty() && self.tasks.is_empty()
-    }
-
     fn contains(&self, backend: &Backend) -> bool {
         self.nodes.contains(&backend.node) || self.tasks.contains(&(backend.node, backend.task))
     }
 
+    /// Returns the excluded backends. Impaired ones count only if a healthy one remains.
     fn backends<'a>(&self, route: &'a Route) -> Vec<&'a Arc<Backend>> {
-        if self.is_empty() {
-            return Vec::new();
-        }
-        let excluded: Vec<_> = route.backends.iter().filter(|backend| self.contains(backend)).collect();
+        let has_healthy = route.backends.iter().any(|it| it.reach == Reach::Up && !self.contains(it));
+        let is_excluded = |it: &&Arc<Backend>| self.contains(it) || has_healthy && it.reach != Reach::Up;
+        let excluded: Vec<_> = route.backends.iter().filter(is_excluded).collect();
         if self.keep_last && excluded.len() == route.backends.len() { Vec::new() } else { excluded }
     }
 
@@ -44,7 +41,8 @@ impl Exclusions {
         for backend in self.backends(route) {
             let filtered = Arc::make_mut(&mut filtered);
             filtered.backends.remove(backend.task);
-            filtered.others.insert(Arc::clone(backend));
+            let reach = if self.nodes.contains(&backend.node) { Reach::Down } else { backend.reach };
+            filtered.others.insert(Arc::new(Backend { reach, ..Backend::clone(backend) }));
         }
         filtered
     }

@@ -4,6 +4,7 @@
 mod backends;
 mod choose;
 mod container_routes;
+mod drain;
 mod local_routes;
 #[cfg(test)]
 mod options_tests;
@@ -14,9 +15,10 @@ mod routes;
 #[cfg(test)]
 mod tests;
 
-pub use backends::{Backend, BackendChange, Backends};
+pub use backends::{Backend, BackendChange, Backends, Reach};
 pub use choose::{Load, SelectionCause, choose, should_move_to};
 pub(crate) use container_routes::publishes_domains;
+pub use drain::OpenConnections;
 pub use local_routes::{Exclusions, LocalRoutes};
 pub use peer_monitor::{PROBE_ROUND, PeerMonitor};
 pub use route_changes::{RouteChange, RoutePatch, Routes};

@@ -38,7 +38,8 @@ impl Routes {
     }
 
     /// Encodes route changes as messages of bounded size.
-    pub(super) fn of(changes: &[RouteChange]) -> Vec<Self> {
+    #[must_use]
+    pub fn of(changes: &[RouteChange]) -> Vec<Self> {
         let (mut changed, mut removed, mut patches) = (Vec::new(), Vec::new(), Vec::new());
         for change in changes {
             match (&change.before, &change.after) {

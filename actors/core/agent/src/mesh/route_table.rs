@@ -120,9 +120,12 @@ impl RouteTable {
     fn recompute_route(&mut self, state: &State, owner: RouteOwner, dirty: &DirtySet) -> Option<RouteChange> {
         let before = self.routes.get(&owner).cloned();
         let after = match (&before, dirty, owner) {
-            (Some(before), DirtySet::Some(tasks), RouteOwner::Service(_)) => {
+            (Some(before), DirtySet::Some(tasks), RouteOwner::Service(id)) => {
                 let mut route = Route::clone(before);
                 tasks.iter().for_each(|task| route.set_task(state, *task));
+                if let Some(service) = state.service(id) {
+                    route.set_replacing(state, service);
+                }
                 Some(route)
             }
             _ => Route::for_owner(state, owner),

@@ -12,17 +12,16 @@ use shoal_model::labels::{
 };
 use shoal_model::{
     AttachmentId, Balance, NetworkInfo, Node, PortConfig, PortMode, RolloutStage, Service, ServiceId,
-    ServiceNetwork, ServiceSpec, Slot, Task, TaskId, TaskNetwork,
+    ServiceNetwork, ServiceSpec, Slot, Task, TaskId, TaskNetwork, TaskState,
 };
 use shoal_state::store::State;
 use shoal_state::traffic::{is_chosen_by_node, published_hostname, receives_traffic};
 
-use super::backends::{Backend, Backends};
+use super::backends::{Backend, Backends, Reach};
 
 /// Drain delay of a service behind Traefik. By default, Traefik polls the task list every 15 s, and
 /// can take another 2 s to apply a change (`providersThrottleDuration`).
 const TRAEFIK_DELAY: Duration = Duration::from_secs(20);
-const DRAIN_DIRECT_DEFAULT: Duration = Duration::from_secs(10);
 
 /// A route's membership in a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +36,7 @@ pub struct RouteNetwork {
 /// A service's traffic settings, parsed from its labels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Options {
-    /// How long open connections may continue when their task is stopped.
+    /// How long requests in progress may delay the stop of their task.
     pub drain: Duration,
     /// Whether `drain` comes from a label rather than from the default.
     pub is_drain_set: bool,
@@ -47,6 +46,9 @@ pub struct Options {
     /// Whether each connection begins with a PROXY protocol v2 header.
     pub proxy_header: bool,
     pub balance: Balance,
+    /// Whether the service has no backend only because its tasks are being replaced. New clients
+    /// then wait instead of being rejected.
+    pub is_replacing: bool,
 }
 
 impl Default for Options {
@@ -57,6 +59,7 @@ impl Default for Options {
             drain_delay: Duration::ZERO,
             proxy_header: false,
             balance: Balance::default(),
+            is_replacing: false,
         }
     }
 }
@@ -75,14 +78,8 @@ impl Options {
             drain_delay: delay.unwrap_or_default().min(timeout),
             proxy_header: PROXY_PROTOCOL.stored_or_default(labels),
             balance: BALANCE.stored_or_default(labels),
+            is_replacing: false,
         }
-    }
-
-    /// Returns the drain timeout for direct task-to-task connections. Its default is shorter than
-    /// for published ports, because idle connections cannot be distinguished from active ones.
-    #[must_use]
-    pub fn drain_direct(&self) -> Duration {
-        if self.is_drain_set { self.drain } else { DRAIN_DIRECT_DEFAULT }
     }
 }
 
@@ -110,7 +107,7 @@ pub struct Route {
     /// Tasks that currently receive traffic.
     pub backends: Backends,
     pub networks: Vec<RouteNetwork>,
-    /// Tasks that have addresses but receive no traffic, such as starting or stopping ones.
+    /// Tasks that have a node but receive no traffic, such as starting or stopping ones.
     pub others: Backends,
 }
 
@@ -165,7 +162,22 @@ impl Route {
         for task in state.tasks_of_service(service.id) {
             route.set_task(state, task.id);
         }
+        route.set_replacing(state, service);
         Some(route)
+    }
+
+    /// Updates [`Options::is_replacing`] after the route's tasks have changed. A service whose tasks
+    /// crash or have never started does not count, because its clients could wait in vain.
+    pub(super) fn set_replacing(&mut self, state: &State, service: &Service) {
+        let tasks = || state.tasks_of_service(service.id);
+        let is_stopping =
+            |task: &Task| task.desired > TaskState::Running && task.status.state == TaskState::Running;
+        let is_reachable = |task: &Task| self.others.get(task.id).is_some_and(|it| it.reach == Reach::Up);
+        self.options.is_replacing = self.backends.is_empty()
+            && tasks()
+                .any(|task| task.desired <= TaskState::Running && task.status.state < TaskState::Running)
+            && (service.update.as_ref().is_some_and(|update| update.state.is_under_way())
+                || tasks().any(|task| is_stopping(task) && is_reachable(task)));
     }
 
     /// Updates the route with the current state of one of its service's tasks.
@@ -173,12 +185,15 @@ impl Route {
         let task = state.task(id).filter(|task| RouteOwner::Service(task.service_id) == self.owner);
         let here = task.and_then(|task| Some((task, state.node(task.node_id?)?)));
         let takes = here.is_some_and(|(task, node)| receives_traffic(state, task, node));
-        let has_address = here.is_some_and(|(task, _)| !task.networks.is_empty() && task.occupies_node());
+        let has_address = here.is_some_and(|(task, _)| {
+            task.occupies_node() && !(task.networks.is_empty() && self.ports.is_empty())
+        });
         for (is_listed, backends) in [(takes, &mut self.backends), (!takes && has_address, &mut self.others)]
         {
             match here.filter(|_| is_listed) {
                 Some((task, node)) => {
-                    let backend = backend(task.id, node, task.slot, &task.networks);
+                    let reach = Reach::of(node, task.desired <= TaskState::Running);
+                    let backend = Backend { reach, ..backend(task.id, node, task.slot, &task.networks) };
                     if backends.get(id).is_none_or(|known| **known != backend) {
                         backends.insert(Arc::new(backend));
                     }
@@ -281,6 +296,7 @@ pub(super) fn backend(task: TaskId, node: &Node, slot: Slot, memberships: &[Task
             .filter(|membership| membership.is_overlay())
             .map(|membership| (membership.network.id, membership.addresses.clone()))
             .collect(),
+        reach: Reach::of(node, true),
     }
 }
 

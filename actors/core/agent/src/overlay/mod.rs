@@ -31,6 +31,8 @@ pub struct VirtualIp {
     pub network: NetworkId,
     /// Addresses of the backend tasks, in the same address family as the virtual IP.
     pub backends: OrdSet<IpAddr>,
+    /// Whether a backend is expected soon, so that new clients should wait for it.
+    pub is_replacing: bool,
 }
 
 /// Time allowed for a container to exit after the stop signal, which is sent once its connections
@@ -119,7 +121,8 @@ impl OverlayTable {
                 } else {
                     backends.extend(after.backends.iter().flat_map(of));
                 }
-                self.vips.insert(*address, (after.owner, VirtualIp { network, backends }));
+                let is_replacing = after.options.is_replacing;
+                self.vips.insert(*address, (after.owner, VirtualIp { network, backends, is_replacing }));
             }
         }
     }

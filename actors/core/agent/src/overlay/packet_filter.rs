@@ -51,11 +51,14 @@ impl OverlayTable {
         if endpoint.node == here { Err(Dropped::Elsewhere) } else { Ok(endpoint) }
     }
 
-    /// Checks whether a packet from `node` may be delivered to a local task.
+    /// Checks whether a packet from `node` may be delivered to a local task or to this node's proxy.
     ///
     /// # Errors
     /// Returns the reason if the packet must be dropped.
     pub fn ingress(&self, here: NodeId, node: NodeId, from: IpAddr, to: IpAddr) -> Result<(), Dropped> {
+        if to == here.tunnel_address() {
+            return if from == node.tunnel_address() { Ok(()) } else { Err(Dropped::Spoofed) };
+        }
         let sender = self.known(from).filter(|endpoint| endpoint.node == node).ok_or(Dropped::Spoofed)?;
         let endpoint = self.known(to).ok_or(Dropped::Unassigned)?;
         if endpoint.network != sender.network {

@@ -185,7 +185,8 @@ pub trait Controller: Send + Sync + 'static {
         Box::pin(std::future::ready(()))
     }
 
-    /// Returns the addresses at which this host can reach the running container, if any.
+    /// Returns the addresses at which this host can reach the running container, if any. Those in
+    /// overlay networks are not among them.
     fn addresses(&self, _task: TaskId) -> BoxFuture<'_, Result<Vec<IpAddr>, ControllerError>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
@@ -212,8 +213,9 @@ pub trait Controller: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(BTreeSet::new())))
     }
 
-    /// Recreates any of a prepared container's networks that the engine has lost.
-    fn restore_networks<'a>(&'a self, _task: &'a Task) -> BoxFuture<'a, Result<(), ControllerError>> {
+    /// Creates the runtime's part of the data path unless it exists: the gateway bridge of a Docker
+    /// engine.
+    fn create_gateway(&self) -> BoxFuture<'_, Result<(), ControllerError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 

@@ -8,6 +8,7 @@ mod change;
 mod cluster;
 mod cluster_container;
 mod content;
+mod endpoint_option;
 mod expression;
 mod future;
 mod ids;
@@ -57,6 +58,7 @@ pub use cluster_container::{
 };
 pub use condition::{NodeCondition, StatusReason};
 pub use content::{Content, ContentKind, ContentSpec};
+pub use endpoint_option::{EndpointOption, OVERLAY_MTU};
 pub use expression::{Expression, ExpressionError, ExpressionKind, Pattern};
 pub use future::BoxFuture;
 pub use ids::{
@@ -67,8 +69,8 @@ pub use image::{Digest, EngineImage, ParseDigestError, ResolvedImage, is_same_im
 pub use local_address::{is_local, is_local_host};
 pub use metric::{AlertKind, Metric};
 pub use network::{
-    BRIDGE_PREFIX, LocalNetwork, Network, NetworkAttachment, NetworkInfo, NetworkKind, NetworkSpec,
-    ServiceNetwork, TUNNEL_DEVICE, TaskNetwork,
+    BRIDGE_PREFIX, GATEWAY_BRIDGE, LocalNetwork, NETWORK_DRIVER, Network, NetworkAttachment, NetworkInfo,
+    NetworkKind, NetworkSpec, ServiceNetwork, TUNNEL_DEVICE, TaskNetwork,
 };
 pub use node::{
     Availability, EngineInfo, ManagerStatus, Node, NodeDescription, NodeSpec, NodeState, NodeStatus,

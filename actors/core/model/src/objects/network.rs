@@ -1,17 +1,46 @@
 //! Cluster networks and the attachments of services and tasks to them.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Meta, NetworkId, Pool};
+use super::{Meta, NetworkId, NodeId, Pool};
 
 /// Prefix of bridge interface names, which are limited to 15 characters.
 pub const BRIDGE_PREFIX: &str = "shl-";
 /// The TUN device that carries overlay traffic to and from other nodes.
 pub const TUNNEL_DEVICE: &str = "shoal0";
+/// The name under which engines know Shoal's network driver.
+pub const NETWORK_DRIVER: &str = "shoal";
+/// The engine's network, and its bridge, through which containers on overlay networks reach their
+/// host and external addresses.
+pub const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+
+impl NetworkId {
+    /// Returns the name of this overlay network's bridge in a host's overlay namespace.
+    #[must_use]
+    pub fn bridge(self) -> String {
+        let id = self.to_string();
+        format!("{BRIDGE_PREFIX}{}", &id[id.len().saturating_sub(11)..])
+    }
+}
+
+impl NodeId {
+    /// The network address and prefix length of all tunnel addresses. The range is reserved
+    /// (RFC 1112), and is only used inside the overlay namespaces.
+    pub const TUNNEL_RANGE: (Ipv4Addr, u8) = (Ipv4Addr::new(240, 0, 0, 0), 5);
+
+    /// Returns the address at which other nodes' proxies reach this node's proxy. The state rejects
+    /// a node whose address another node has.
+    #[must_use]
+    pub const fn tunnel_address(self) -> Ipv4Addr {
+        /// The largest prime below the size of the range.
+        const ADDRESSES: u128 = 134_217_689;
+        Ipv4Addr::from_bits(Self::TUNNEL_RANGE.0.to_bits() + 1 + (self.as_u128() % ADDRESSES) as u32)
+    }
+}
 
 /// How a network is implemented. New variants must be appended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,13 +146,6 @@ impl Network {
 }
 
 impl NetworkInfo {
-    /// Returns the name of the network's bridge, which is the same on every node.
-    #[must_use]
-    pub fn bridge(&self) -> String {
-        let id = self.id.to_string();
-        format!("{BRIDGE_PREFIX}{}", &id[id.len().saturating_sub(11)..])
-    }
-
     /// Returns whether the network has an IPv6 subnet.
     #[must_use]
     pub fn has_ipv6(&self) -> bool {

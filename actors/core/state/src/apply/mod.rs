@@ -459,6 +459,10 @@ impl Applying<'_> {
         if self.state.nodes.contains_key(&node.id) {
             return Err(ApplyError::Exists(ObjectId::Node(node.id)));
         }
+        // A node chooses its ID, and with another node's address it would receive that node's clients.
+        if self.state.nodes.keys().any(|other| other.tunnel_address() == node.id.tunnel_address()) {
+            return Err(ApplyError::NodeIdCollides(node.id));
+        }
         node.meta = self.fresh();
         let id = node.id;
         self.state.nodes.insert(id, Arc::new(node));

@@ -75,6 +75,8 @@ pub enum ApplyError {
     ContainerPortTaken { published: u16, owner: String },
     #[error("the node reported a malformed or duplicate container ID")]
     InvalidContainerId,
+    #[error("node ID {0} maps to the tunnel address of another node: join again to get another ID")]
+    NodeIdCollides(NodeId),
     #[error("remove {volume}: volume is in use - [{user}]")]
     VolumeInUse { volume: String, user: String },
     #[error("address {0} is already in use or reserved: choose another address")]

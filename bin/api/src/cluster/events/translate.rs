@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use shoal_model::labels::CLUSTER_CONTAINER_ID;
-use shoal_model::{ClusterContainer, Node, Reference};
+use shoal_model::{ClusterContainer, NETWORK_DRIVER, Node, Reference};
 use shoal_state::store::State;
 
 use super::owner::{self, Owner};
@@ -15,7 +15,7 @@ use crate::cluster::COMPOSE_PREFIX;
 use crate::context::Context;
 use crate::convert::network::DRIVER;
 use crate::engine::fleet::{is_manager, is_named, shares_engine};
-use crate::engine::identities::{INSTANCE_DRIVER, Identities};
+use crate::engine::identities::Identities;
 use crate::http::query::Filters;
 
 /// The types of events that an engine can send. Events of other types come from the cluster state.
@@ -135,7 +135,7 @@ impl Translator {
             attributes.get("container")?;
             id = network.id.to_string();
             attributes.insert("name".into(), network.name);
-            if let Some(driver) = attributes.get_mut("type").filter(|it| it.as_str() == INSTANCE_DRIVER) {
+            if let Some(driver) = attributes.get_mut("type").filter(|it| it.as_str() == NETWORK_DRIVER) {
                 DRIVER.clone_into(driver);
             }
         }

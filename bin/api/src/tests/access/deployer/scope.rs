@@ -120,8 +120,6 @@ async fn service_settings_that_reach_outside_the_stack_are_denied() {
         ("shoal.heal.webhook", json!({"Labels": {"shoal.heal.webhook": "http://10.0.0.1/"}})),
         ("port 2376", port(2376)),
         ("port 8500", port(8500)),
-        ("port 15353", port(15_353)),
-        ("port 15850", port(15_850)),
         (
             "port 30000 in host mode",
             json!({"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 30_000, "PublishMode": "host"}]}}),

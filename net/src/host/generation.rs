@@ -16,7 +16,7 @@ const GENERATION_ID: u16 = 1;
 ///
 /// # Errors
 /// Returns an error if the netlink request fails or times out.
-pub(super) fn current_generation() -> io::Result<u32> {
+pub(crate) fn current_generation() -> io::Result<u32> {
     let socket = open()?;
     socket.send(&message(GET_GENERATION, REQUEST, 0, &[]))?;
     let mut buffer = vec![0; BUFFER_BYTES];

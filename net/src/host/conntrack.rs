@@ -1,23 +1,24 @@
-//! Deletes stale entries from the kernel's connection tracking table.
+//! Reads the kernel's connection tracking table, and deletes stale entries.
 //!
-//! Conntrack pins each flow to the task that its virtual IP was first translated to. A busy UDP
+//! Conntrack pins each flow to the address that it was first translated to, such as a task. A busy UDP
 //! sender would stay pinned to a removed task forever, and a TCP connection attempt would
 //! retransmit its SYN to that task until it times out. Once the entry is deleted, the next packet
 //! goes to another task. TCP connections that got a reply cannot move and are never deleted.
-//!
-//! Only two netlink requests are used: dump all flows and delete a flow.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::time::{Duration, Instant};
 
 use socket2::Socket;
 
 use crate::host::netlink::{
-    ACKNOWLEDGE, ATTRIBUTES_OFFSET, BUFFER_BYTES, DUMP, ERROR, REQUEST, aligned, attribute, error, message,
-    next_attribute, next_message, open, read_dump, receive,
+    ACKNOWLEDGE, ATTRIBUTES_OFFSET, BUFFER_BYTES, DUMP, ERROR, REQUEST, aligned, attribute, encode_attribute,
+    error, message, next_attribute, next_message, open, read_dump, receive,
 };
+
+use crate::host::owned_table::nested;
 
 /// Time limit for one pass of listing and deleting. Remaining flows are left for the next pass.
 const PASS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -28,7 +29,7 @@ const DELETIONS_MAX: usize = 16_384;
 const NAME_BYTES_MAX: usize = 512;
 /// Minimum time that a TCP connection attempt is left to get a reply. A draining task still accepts
 /// connections, and deleting an entry just as its handshake completes would reset the connection.
-pub(super) const HANDSHAKE_GRACE: Duration = Duration::from_secs(1);
+pub(crate) const HANDSHAKE_GRACE: Duration = Duration::from_secs(1);
 
 const SUBSYSTEM: u16 = 1 << 8;
 const NEW: u16 = SUBSYSTEM;
@@ -46,6 +47,8 @@ const TUPLE_PROTOCOL: u16 = 2;
 const SOURCE: [u16; 2] = [1, 3];
 const DESTINATION: [u16; 2] = [2, 4];
 const PROTOCOL_NUMBER: u16 = 1;
+const SOURCE_PORT: u16 = 2;
+const DESTINATION_PORT: u16 = 3;
 /// `IPS_SEEN_REPLY` in `linux/netfilter/nf_conntrack_common.h`.
 const SEEN_REPLY: u32 = 1 << 1;
 
@@ -55,7 +58,7 @@ struct Flow {
     family: u8,
     is_tcp: bool,
     /// Original destination address.
-    to: IpAddr,
+    to: SocketAddr,
     /// Task address that the destination was translated to.
     reply_source: IpAddr,
     /// Raw netlink attributes that identify the flow to the kernel.
@@ -65,10 +68,10 @@ struct Flow {
 /// Stale TCP connection attempts that are in their grace period. Maps each attempt's flow name to
 /// the time of the scan that first found the attempt.
 #[derive(Debug, Default)]
-pub(super) struct Handshakes(BTreeMap<Vec<u8>, Instant>);
+pub(crate) struct Handshakes(BTreeMap<Vec<u8>, Instant>);
 
 impl Handshakes {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
@@ -92,9 +95,9 @@ impl Handshakes {
 ///
 /// # Errors
 /// Returns an error if listing or deleting flows fails.
-pub(super) fn forget(
+pub(crate) fn forget(
     handshakes: &mut Handshakes,
-    is_stale: impl Fn(IpAddr, IpAddr) -> bool,
+    is_stale: impl Fn(SocketAddr, IpAddr) -> bool,
 ) -> io::Result<usize> {
     // A failed scan leaves `handshakes` empty. Otherwise the pending handshakes would make the
     // caller repeat the failing scan forever.
@@ -170,6 +173,50 @@ fn address(tuple: &[u8], which: [u16; 2]) -> Option<IpAddr> {
     v4.map(IpAddr::from).or_else(|| v6().map(IpAddr::from))
 }
 
+fn destination(tuple: &[u8]) -> Option<SocketAddr> {
+    let port = attribute(attribute(tuple, TUPLE_PROTOCOL)?, DESTINATION_PORT)?;
+    Some(SocketAddr::new(address(tuple, DESTINATION)?, u16::from_be_bytes(port.try_into().ok()?)))
+}
+
+/// Returns the address to which `client` has sent the packets that were translated to `server`.
+pub(crate) fn original_destination(
+    is_tcp: bool,
+    client: SocketAddrV4,
+    server: SocketAddrV4,
+) -> io::Result<SocketAddr> {
+    thread_local! {
+        static SOCKET: RefCell<Option<Socket>> = const { RefCell::new(None) };
+    }
+    let addresses = [
+        encode_attribute(SOURCE[0], &server.ip().octets()),
+        encode_attribute(DESTINATION[0], &client.ip().octets()),
+    ];
+    let protocol = [
+        encode_attribute(
+            PROTOCOL_NUMBER,
+            &[if is_tcp { libc::IPPROTO_TCP } else { libc::IPPROTO_UDP } as u8],
+        ),
+        encode_attribute(SOURCE_PORT, &server.port().to_be_bytes()),
+        encode_attribute(DESTINATION_PORT, &client.port().to_be_bytes()),
+    ];
+    let reply =
+        nested(TUPLE_REPLY, &[nested(TUPLE_ADDRESSES, &addresses), nested(TUPLE_PROTOCOL, &protocol)]);
+    // After a failure the socket is closed, so that a late response cannot answer the next request.
+    let socket = SOCKET.take().map_or_else(open, Ok)?;
+    socket.send(&message(GET, REQUEST, libc::AF_INET as u8, &reply))?;
+    let mut buffer = [0; 2048];
+    let count = receive(&socket, &mut buffer)?;
+    SOCKET.set(Some(socket));
+    let found = match next_message(&mut &buffer[..count]) {
+        Some((ERROR, body)) => error(body).map(|()| None)?,
+        Some((_, body)) => {
+            body.get(ATTRIBUTES_OFFSET..).and_then(|it| destination(attribute(it, TUPLE_ORIGINAL)?))
+        }
+        None => None,
+    };
+    found.ok_or_else(|| io::Error::other("invalid conntrack entry"))
+}
+
 /// Parses a flow. Returns `None` if it is malformed or cannot move to another task.
 fn read_flow(body: &[u8]) -> Option<Flow> {
     let (family, mut rest) = (*body.first()?, body.get(ATTRIBUTES_OFFSET..)?);
@@ -193,7 +240,7 @@ fn read_flow(body: &[u8]) -> Option<Flow> {
         libc::IPPROTO_TCP if status? & SEEN_REPLY == 0 => true,
         _ => return None,
     };
-    let (to, reply_source) = (address(original, DESTINATION)?, address(reply, SOURCE)?);
+    let (to, reply_source) = (destination(original)?, address(reply, SOURCE)?);
     (name.len() <= NAME_BYTES_MAX).then_some(Flow { family, is_tcp, to, reply_source, name })
 }
 

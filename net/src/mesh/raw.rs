@@ -1,14 +1,17 @@
-//! Sends ICMP port unreachable messages for datagrams that no task accepts, as a host does for a
-//! closed port.
+//! Sends the packets for which the mesh has no bound socket: UDP replies from captured ports, and ICMP
+//! port unreachable messages for datagrams that no task accepts.
 
 use parking_lot::Mutex;
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::io::{self, IoSlice};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use socket2::{Domain, Protocol, SockAddr, Socket, Type};
+use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use super::listen::step;
+use super::datagram_socket::{Ends, allow_fragments, send_from};
+use crate::host::addresses::canonical;
+use crate::host::namespace::{Namespace, inside};
 
 /// Maximum number of messages per [`REFILL`], which limits reflection attacks with spoofed
 /// addresses.
@@ -22,49 +25,72 @@ const UDP: u8 = 17;
 const UDP_HEADER: u16 = 8;
 const TTL: u8 = 64;
 
-/// Sends rate-limited ICMP errors. The raw sockets are opened on first use.
-#[derive(Default)]
-pub(super) struct Rejections {
-    state: Mutex<State>,
+/// The raw sockets of one namespace, which are opened on first use.
+pub(super) struct RawSockets {
+    namespace: Option<Namespace>,
+    /// For IPv4 and IPv6.
+    udp: [OnceLock<Socket>; 2],
+    icmp: [OnceLock<Socket>; 2],
+    rejections: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    v4: Option<Socket>,
-    v6: Option<Socket>,
     spent: Option<(Instant, u32)>,
 }
 
-impl Rejections {
-    /// Notifies `client` that its datagram of `length` bytes was rejected. Sends nothing if
-    /// `dst_ip`, the datagram's destination address, is unknown.
-    pub(super) fn send_rejection(
-        &self,
-        client: SocketAddr,
-        dst_ip: Option<IpAddr>,
-        port: u16,
-        length: usize,
-    ) {
-        let Some(dst_ip) = dst_ip.map(|ip| ip.to_canonical()) else { return };
-        let client = SocketAddr::new(client.ip().to_canonical(), client.port());
-        let mut state = self.state.lock();
-        if !state.may(Instant::now()) {
-            return;
+impl RawSockets {
+    pub(super) fn new(namespace: Option<Namespace>) -> Self {
+        Self { namespace, udp: Default::default(), icmp: Default::default(), rejections: Mutex::default() }
+    }
+
+    /// Sends a datagram to a client from the address that it has used.
+    pub(super) fn reply(&self, (client, server): Ends, payload: &[u8]) -> io::Result<()> {
+        let mut header = udp_header(server.port(), client.port(), payload.len());
+        // The checksum is optional in IPv4.
+        if let (IpAddr::V6(from), IpAddr::V6(to)) = (server.ip(), client.ip()) {
+            let sum = checksum(&[&from.octets(), &to.octets(), &[0, UDP], &header[4..6], &header, payload]);
+            header[6..].copy_from_slice(&if sum == [0; 2] { [0xff; 2] } else { sum });
         }
-        let sent = match (client.ip(), dst_ip) {
+        self.send(&self.udp, Protocol::UDP, (client, server), &[IoSlice::new(&header), IoSlice::new(payload)])
+    }
+
+    /// Notifies a client that its datagram of `length` bytes was rejected.
+    pub(super) fn reject(&self, (client, server): Ends, length: usize) {
+        let (client, server) = (canonical(client), canonical(server));
+        let (protocol, packet) = match (client.ip(), server.ip()) {
+            _ if !self.rejections.lock().may(Instant::now()) => return,
             (IpAddr::V4(from), IpAddr::V4(to)) => {
-                let packet = unreachable_v4((from, client.port()), (to, port), length);
-                send(&mut state.v4, Domain::IPV4, Protocol::ICMPV4, client, &packet)
+                (Protocol::ICMPV4, unreachable_v4((from, client.port()), (to, server.port()), length))
             }
             (IpAddr::V6(from), IpAddr::V6(to)) => {
-                let packet = unreachable_v6((from, client.port()), (to, port), length);
-                send(&mut state.v6, Domain::IPV6, Protocol::ICMPV6, client, &packet)
+                (Protocol::ICMPV6, unreachable_v6((from, client.port()), (to, server.port()), length))
             }
             _ => return,
         };
-        if let Err(error) = sent {
-            tracing::debug!(%client, port, %error, "failed to send ICMP port unreachable to client");
+        if let Err(error) = self.send(&self.icmp, protocol, (client, server), &[IoSlice::new(&packet)]) {
+            tracing::debug!(%client, %server, %error, "failed to send ICMP port unreachable to client");
         }
+    }
+
+    fn send(
+        &self,
+        sockets: &[OnceLock<Socket>; 2],
+        protocol: Protocol,
+        (mut client, server): Ends,
+        parts: &[IoSlice<'_>],
+    ) -> io::Result<()> {
+        let slot = &sockets[usize::from(client.is_ipv6())];
+        let socket = match slot.get() {
+            Some(socket) => socket,
+            None => {
+                let socket = inside(self.namespace.as_ref(), || open(Domain::for_address(client), protocol))?;
+                slot.get_or_init(|| socket)
+            }
+        };
+        // A raw IPv6 socket interprets the port as a protocol number.
+        client.set_port(0);
+        send_from(socket, server.ip(), client, parts)
     }
 }
 
@@ -83,34 +109,11 @@ impl State {
     }
 }
 
-fn send(
-    socket: &mut Option<Socket>,
-    domain: Domain,
-    protocol: Protocol,
-    client: SocketAddr,
-    packet: &[u8],
-) -> io::Result<()> {
-    let socket = match socket {
-        Some(socket) => socket,
-        None => socket.insert(open(domain, protocol)?),
-    };
-    let to = match client {
-        SocketAddr::V4(to) => SockAddr::from(to),
-        // A raw IPv6 socket interprets the port as a protocol number. Clear the port, but keep the
-        // scope ID.
-        SocketAddr::V6(mut to) => {
-            to.set_port(0);
-            SockAddr::from(to)
-        }
-    };
-    socket.send_to(packet, &to).map(drop)
-}
-
 /// Opens a send-only raw socket, with a filter that drops all incoming packets.
 fn open(domain: Domain, protocol: Protocol) -> io::Result<Socket> {
     let socket = Socket::new(domain, Type::RAW, Some(protocol))?;
-    socket.set_nonblocking(true)?;
-    socket.attach_filter(&[step(libc::BPF_RET | libc::BPF_K, 0, 0, 0)])?;
+    socket.attach_filter(&[SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, 0)])?;
+    allow_fragments(&socket);
     Ok(socket)
 }
 
@@ -125,10 +128,10 @@ fn unreachable_v4(from: (Ipv4Addr, u16), to: (Ipv4Addr, u16), length: usize) -> 
     ip.extend([0, 0, 0, 0, TTL, UDP, 0, 0]);
     ip.extend(from.0.octets());
     ip.extend(to.0.octets());
-    let sum = checksum(&ip);
+    let sum = checksum(&[&ip]);
     ip[10..12].copy_from_slice(&sum);
     let mut packet = message(UNREACHABLE_V4, &ip, &udp);
-    let sum = checksum(&packet);
+    let sum = checksum(&[&packet]);
     packet[2..4].copy_from_slice(&sum);
     packet
 }
@@ -154,9 +157,11 @@ fn udp_header(from: u16, to: u16, length: usize) -> [u8; 8] {
     [from[0], from[1], to[0], to[1], length[0], length[1], 0, 0]
 }
 
-/// Computes the Internet checksum (RFC 1071) of an even number of bytes.
-fn checksum(bytes: &[u8]) -> [u8; 2] {
-    let sum: u32 = bytes.chunks_exact(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
+/// Computes the Internet checksum (RFC 1071) of `parts`. Only the last may have an odd length.
+fn checksum(parts: &[&[u8]]) -> [u8; 2] {
+    let word =
+        |pair: &[u8]| u32::from(u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or_default()]));
+    let sum: u32 = parts.iter().flat_map(|part| part.chunks(2)).map(word).sum();
     let sum = (sum & 0xffff) + (sum >> 16);
     let sum = (sum & 0xffff) + (sum >> 16);
     (!u16::try_from(sum).unwrap_or(u16::MAX)).to_be_bytes()

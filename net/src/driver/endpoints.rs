@@ -1,0 +1,332 @@
+//! The containers' interfaces in overlay networks.
+//!
+//! An endpoint is a veth pair with one end on its network's bridge in the overlay namespace. Each has a
+//! file, from which a later proxy continues. The kernel deletes the pair with the container's
+//! namespace, so a file without its device is obsolete.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use shoal_model::{BRIDGE_PREFIX, EndpointOption, GATEWAY_BRIDGE};
+
+use crate::dns::{DnsServer, Interception};
+use crate::host::addresses::networks_of;
+use crate::host::links;
+use crate::host::namespace::{Namespace, set_sysctl};
+use crate::host::rtnetlink::{MAIN_TABLE, Route, Rtnetlink, Target};
+use crate::host::tools::run;
+
+pub(super) const DIR: &str = "endpoints";
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// Before version 28, the engine creates a container's namespace after it has joined the networks. It
+/// then configures the interfaces, which takes at least 50 ms, and only then starts the process.
+const SANDBOX_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// How long to poll at that interval. Later, the sweep looks for the namespace.
+const SANDBOX_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The engine's ID of an endpoint, abbreviated so that it fits into a device name.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) struct EndpointId(String);
+
+impl TryFrom<String> for EndpointId {
+    type Error = &'static str;
+
+    fn try_from(id: String) -> Result<Self, Self::Error> {
+        let short = id.get(..11).filter(|short| short.bytes().all(|byte| byte.is_ascii_hexdigit()));
+        short.map(|short| Self(short.to_owned())).ok_or("invalid endpoint ID: expected hexadecimal digits")
+    }
+}
+
+impl EndpointId {
+    /// Returns the name of the end that the engine moves into the container.
+    pub(super) fn container_device(&self) -> String {
+        format!("veth{}", self.0)
+    }
+
+    fn port(&self) -> String {
+        format!("port{}", self.0)
+    }
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Endpoint {
+    option: EndpointOption,
+    addresses: Vec<IpNet>,
+    /// The path of the container's namespace, while the endpoint is joined.
+    sandbox: Option<PathBuf>,
+    /// Whether the container routes external IPv6 addresses through this endpoint.
+    has_routes: bool,
+}
+
+impl Endpoint {
+    fn routes(&self) -> impl Iterator<Item = Route> {
+        let route = |address: &IpNet| Route {
+            destination: address.addr().into(),
+            target: Target::Device(self.option.network.bridge()),
+        };
+        self.addresses.iter().map(route)
+    }
+}
+
+pub(super) struct Endpoints {
+    dir: PathBuf,
+    overlay: Namespace,
+    names: Arc<DnsServer>,
+    all: BTreeMap<EndpointId, Endpoint>,
+    interceptions: BTreeMap<PathBuf, Interception>,
+    /// Sandboxes that could not be configured yet, with the time of the first attempt.
+    pending: BTreeMap<PathBuf, Instant>,
+    swept_at: Option<Instant>,
+}
+
+impl Endpoints {
+    /// Reads the endpoints that earlier proxies have created.
+    pub(super) fn load(dir: &Path, overlay: Namespace, names: Arc<DnsServer>) -> io::Result<Self> {
+        let dir = dir.join(DIR);
+        fs::create_dir_all(&dir)?;
+        let read = |file: fs::DirEntry| {
+            let id =
+                file.file_name().into_string().ok().filter(|name| !name.contains('.'))?.try_into().ok()?;
+            Some((id, serde_json::from_slice::<Endpoint>(&fs::read(file.path()).ok()?).ok()?))
+        };
+        let all: BTreeMap<_, _> = fs::read_dir(&dir)?.flatten().filter_map(read).collect();
+        let pending = all.values().filter_map(|it| Some((it.sandbox.clone()?, Instant::now()))).collect();
+        Ok(Self { dir, overlay, names, all, interceptions: BTreeMap::new(), pending, swept_at: None })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    fn store(&mut self, id: EndpointId, endpoint: Endpoint) -> io::Result<()> {
+        let (path, temporary) = (self.dir.join(&id.0), self.dir.join(".new"));
+        fs::write(&temporary, serde_json::to_vec(&endpoint)?)?;
+        fs::rename(temporary, path)?;
+        self.all.insert(id, endpoint);
+        Ok(())
+    }
+
+    /// Creates an endpoint's devices and routes, and its network's bridge if necessary.
+    pub(super) fn create(
+        &mut self,
+        id: EndpointId,
+        option: EndpointOption,
+        addresses: Vec<IpNet>,
+    ) -> io::Result<()> {
+        // The engine has reassigned the address, so it has lost track of such an endpoint in a crash.
+        let has_address =
+            |other: &Endpoint| other.addresses.iter().any(|address| addresses.contains(address));
+        let stale: Vec<_> =
+            self.all.iter().filter(|(_, it)| has_address(it)).map(|(id, _)| id.clone()).collect();
+        stale.iter().try_for_each(|id| self.delete(id))?;
+
+        let endpoint = Endpoint { option, addresses, sandbox: None, has_routes: false };
+        self.store(id.clone(), endpoint.clone())?;
+        let (host, bridge, port) = (Namespace::current()?, endpoint.option.network.bridge(), id.port());
+        let created = self.overlay.enter(|| {
+            let kernel = Rtnetlink::open()?;
+            ensure_bridge(&kernel, &bridge, &endpoint.option.gateways)?;
+            kernel.add_veth(&port, &id.container_device(), &host, endpoint.option.mtu.into())?;
+            // The port needs no address, and would otherwise announce one.
+            let _ = set_sysctl(&format!("ipv6/conf/{port}/disable_ipv6"), "1");
+            kernel.plug(&port, &bridge)?;
+            // A task can reach itself through a virtual IP.
+            kernel.set_hairpin(&port)?;
+            endpoint.routes().try_for_each(|route| kernel.replace_route(&route, MAIN_TABLE))
+        });
+        created.inspect_err(|_| drop(self.delete(&id)))
+    }
+
+    /// Records an endpoint's container. Returns the router for external IPv6 addresses, if the container
+    /// needs one to respond to clients of published ports.
+    pub(super) fn join(&mut self, id: &EndpointId, sandbox: PathBuf) -> io::Result<Option<IpAddr>> {
+        let mut endpoint = self.all.get(id).cloned().ok_or_else(|| io::Error::other("unknown endpoint"))?;
+        let has_router = || {
+            self.of(&sandbox).any(|other| other.has_routes)
+                || networks_of(GATEWAY_BRIDGE).is_ok_and(|all| all.iter().any(|it| it.addr().is_ipv6()))
+        };
+        let router = endpoint.option.gateways.iter().copied().find(IpAddr::is_ipv6);
+        let router = router.filter(|_| !endpoint.option.is_internal && !has_router());
+        (endpoint.sandbox, endpoint.has_routes) = (Some(sandbox.clone()), router.is_some());
+        self.store(id.clone(), endpoint)?;
+        match self.configure(&sandbox) {
+            // The rules of the container's previous endpoint may still be going away.
+            Err(error)
+                if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) =>
+            {
+                self.pending.insert(sandbox, Instant::now());
+            }
+            configured => configured?,
+        }
+        Ok(router)
+    }
+
+    pub(super) fn leave(&mut self, id: &EndpointId) -> io::Result<()> {
+        let Some(sandbox) = self.all.get_mut(id).and_then(|endpoint| endpoint.sandbox.take()) else {
+            return Ok(());
+        };
+        if self.of(&sandbox).next().is_none() {
+            self.release(&sandbox);
+        } else if let Some(interception) = self.interceptions.get(&sandbox) {
+            interception.set_endpoints(self.addresses_of(&sandbox));
+        }
+        self.all.get(id).cloned().map_or(Ok(()), |endpoint| self.store(id.clone(), endpoint))
+    }
+
+    pub(super) fn delete(&mut self, id: &EndpointId) -> io::Result<()> {
+        // A file that cannot be updated is about to be removed.
+        let _ = self.leave(id);
+        let Some(endpoint) = self.all.remove(id) else { return Ok(()) };
+        let _ = fs::remove_file(self.dir.join(&id.0));
+        let kernel = self.overlay.enter(|| {
+            let kernel = Rtnetlink::open()?;
+            // The routes are missing if the endpoint's creation has failed.
+            endpoint.routes().for_each(|route| drop(kernel.delete_route(&route, MAIN_TABLE)));
+            Ok(kernel)
+        })?;
+        let port = id.port();
+        tokio::task::spawn_blocking(move || kernel.delete_link(&port));
+        Ok(())
+    }
+
+    fn of(&self, sandbox: &Path) -> impl Iterator<Item = &Endpoint> {
+        self.all.values().filter(move |endpoint| endpoint.sandbox.as_deref() == Some(sandbox))
+    }
+
+    fn addresses_of(&self, sandbox: &Path) -> Vec<(shoal_model::NetworkId, IpAddr)> {
+        let addresses =
+            |it: &Endpoint| Vec::from_iter(it.addresses.iter().map(|net| (it.option.network, net.addr())));
+        self.of(sandbox).flat_map(addresses).collect()
+    }
+
+    /// Sets up DNS and source ports in a container. Fails with `NotFound` if it has no namespace yet.
+    fn configure(&mut self, sandbox: &Path) -> io::Result<()> {
+        let (namespace, addresses) = (Namespace::open(sandbox)?, self.addresses_of(sandbox));
+        match self.interceptions.get(sandbox).filter(|it| *it.namespace() == namespace) {
+            Some(interception) => interception.set_endpoints(addresses),
+            None => {
+                let interception = self.names.intercept(namespace.clone(), addresses)?;
+                self.interceptions.insert(sandbox.to_owned(), interception);
+            }
+        }
+        if self.of(sandbox).any(|endpoint| endpoint.option.has_random_ports) {
+            let rules = random_port_rules(self.of(sandbox).flat_map(|endpoint| &endpoint.addresses));
+            namespace.enter(|| run("nft", &["-f", "-"], &rules).map_err(io::Error::other))?;
+        }
+        Ok(())
+    }
+
+    /// Closes everything that would keep a container's namespace alive.
+    fn release(&mut self, sandbox: &Path) {
+        self.pending.remove(sandbox);
+        if let Some(interception) = self.interceptions.remove(sandbox) {
+            tokio::task::spawn_blocking(move || drop(interception));
+        }
+    }
+
+    /// Configures new containers, and cleans up if that is due. Returns the time until the next call.
+    pub(super) fn maintain(&mut self) -> Duration {
+        let is_due = self.swept_at.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL);
+        let mut pause = SWEEP_INTERVAL;
+        for (sandbox, since) in std::mem::take(&mut self.pending) {
+            let Err(error) = self.configure(&sandbox) else { continue };
+            let is_missing = error.kind() == io::ErrorKind::NotFound;
+            if is_due && since.elapsed() >= SWEEP_INTERVAL {
+                tracing::warn!(%error, sandbox = %sandbox.display(), "failed to serve DNS inside container");
+            }
+            if since.elapsed() < SANDBOX_TIMEOUT {
+                pause = pause.min(if is_missing { SANDBOX_POLL_INTERVAL } else { RETRY_INTERVAL });
+            }
+            self.pending.insert(sandbox, since);
+        }
+        if is_due {
+            self.swept_at = Some(Instant::now());
+            if let Err(error) = self.sweep() {
+                tracing::warn!(%error, "failed to clean up overlay endpoints");
+            }
+        }
+        pause
+    }
+
+    /// Removes what belongs to containers that ended without a request of the engine, and the bridges
+    /// without endpoints.
+    fn sweep(&mut self) -> io::Result<()> {
+        let has_ended = |sandbox: &&PathBuf| {
+            Namespace::open(sandbox).is_err_and(|it| it.kind() == io::ErrorKind::NotFound)
+        };
+        for sandbox in Vec::from_iter(self.interceptions.keys().filter(has_ended).cloned()) {
+            self.release(&sandbox);
+        }
+        let devices = BTreeSet::from_iter(self.overlay.enter(links::names)?);
+        for id in Vec::from_iter(self.all.keys().filter(|id| !devices.contains(&id.port())).cloned()) {
+            self.delete(&id)?;
+        }
+        let used: BTreeSet<String> =
+            self.all.values().map(|endpoint| endpoint.option.network.bridge()).collect();
+        // Deleting is slow, and must not delay the configuration of a starting container.
+        let unused = devices.difference(&used).find(|name| name.starts_with(BRIDGE_PREFIX));
+        let unused = unused.filter(|_| self.pending.is_empty());
+        unused.map_or(Ok(()), |bridge| self.overlay.enter(|| Rtnetlink::open()?.delete_link(bridge)))
+    }
+}
+
+/// Creates a network's bridge. It has no route to the subnet, most of which is on other hosts.
+fn ensure_bridge(kernel: &Rtnetlink, bridge: &str, gateways: &[IpAddr]) -> io::Result<()> {
+    if let (None, Some(gateway)) = (links::index(bridge), gateways.first()) {
+        kernel.add_bridge(bridge, links::mac_address(*gateway))?;
+    }
+    // The default delay of up to 0.8 s would apply to each first packet to another host.
+    set_sysctl(&format!("ipv4/neigh/{bridge}/proxy_delay"), "0")?;
+    if gateways.iter().any(IpAddr::is_ipv6) {
+        set_sysctl(&format!("ipv6/neigh/{bridge}/proxy_delay"), "0")?;
+    }
+    kernel.set_up(bridge)?;
+    gateways.iter().try_for_each(|gateway| kernel.add_address(bridge, (*gateway).into()))
+}
+
+/// Returns the `nft` script for [`EndpointOption::has_random_ports`], given a container's overlay
+/// addresses. The host's NAT keeps the source ports that it sees.
+fn random_port_rules<'a>(addresses: impl Iterator<Item = &'a IpNet>) -> String {
+    let exempt = |address: &IpNet| {
+        format!(
+            "    {} daddr {} return\n",
+            if address.addr().is_ipv4() { "ip" } else { "ip6" },
+            address.trunc()
+        )
+    };
+    let exempt: String = addresses.map(exempt).collect();
+    format!(
+        "add table inet shoal_ports
+delete table inet shoal_ports
+table inet shoal_ports {{
+  chain postrouting {{
+    type nat hook postrouting priority 90; policy accept;
+{exempt}    oif != lo meta l4proto {{ tcp, udp }} masquerade to :32768-65535 fully-random
+  }}
+}}
+"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoint_id_cannot_name_another_file_or_device() {
+        let id = EndpointId::try_from("0123456789abcdef".to_owned()).unwrap();
+        assert_eq!((id.port().as_str(), id.container_device().len()), ("port0123456789a", 15));
+        for invalid in ["", "0123", "../../../../etc/passwd", "é123456789abc"] {
+            assert!(EndpointId::try_from(invalid.to_owned()).is_err(), "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! The TCP connections between two proxies, on which one node's clients reach another node's tasks.
+//!
+//! The client's proxy sends a [`ConnectRequest`] and receives a status byte. The connection's data
+//! follows, or length-prefixed datagrams for UDP. The tunnel authenticates and encrypts the packets.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use shoal_agent::mesh::{Backend, Route};
+use shoal_model::{NodeId, Protocol, TUNNEL_DEVICE};
+use shoal_wire::codec;
+use shoal_wire::v1::{ConnectRequest, connect_status};
+use socket2::Type;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+
+use super::client::{self, ConnectFailure, LAST_CONNECT_TIMEOUT, Open, connect_local};
+use super::copy::{self, ByteCounts, Ended, Watch};
+use super::flows::ConnectionGuard;
+use super::local_tasks::Target;
+use super::permits::Source;
+use super::upstream::Upstream;
+use super::{Presence, Shared, listen, stats, udp};
+use crate::handover;
+
+/// The port of proxies at their tunnel addresses.
+const PORT: u16 = 2377;
+/// How long to wait for a missing route. The calling node may learn that a task has started before
+/// this node receives the task's route.
+const ROUTE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for the other proxy to send its request. It has given up by then.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns where the proxy of a node with the advertised address `addr` listens.
+fn target(shared: &Shared, node: NodeId, addr: SocketAddr) -> io::Result<Target> {
+    if shared.addr.ip().is_loopback() && addr.ip().is_loopback() {
+        return Ok(Target { addr, namespace: None });
+    }
+    let no_tunnel =
+        || io::Error::other("the routing mesh needs a daemon that runs as root to reach other hosts");
+    let namespace = Some(shared.overlay.clone().ok_or_else(no_tunnel)?);
+    Ok(Target { addr: (node.tunnel_address(), PORT).into(), namespace })
+}
+
+/// Connects to a task on another node.
+pub(super) async fn connect(
+    shared: &Shared,
+    backend: &Backend,
+    request: &ConnectRequest,
+) -> Result<TcpStream, ConnectFailure> {
+    let failed = |error: io::Error| ConnectFailure::Failed(error.to_string());
+    let addr = backend.addr.parse().map_err(io::Error::other).map_err(failed)?;
+    let target = target(shared, backend.node, addr).map_err(failed)?;
+    let exchange = async {
+        let mut message = codec::encode(request).map_err(io::Error::other)?;
+        message.insert(0, message.len().try_into().map_err(io::Error::other)?);
+        let socket = target.socket(Type::STREAM)?;
+        client::prepare(&socket)?;
+        let mut stream = client::begin(socket, target.addr).await?;
+        copy::write_all(&stream, &message).await?;
+        io::Result::Ok((stream.read_u8().await?, stream))
+    };
+    match exchange.await.map_err(|error| ConnectFailure::Silent(error.to_string()))? {
+        (connect_status::CONNECTED, stream) => Ok(stream),
+        (connect_status::DRAINING, _) => Err(ConnectFailure::Draining),
+        _ => Err(ConnectFailure::Failed("the task's node failed to connect to the task".into())),
+    }
+}
+
+/// Accepts the connections of other proxies until this one retires. `error` holds the reason while
+/// that is not possible.
+pub(super) async fn listen(shared: Arc<Shared>, error: Arc<Mutex<String>>) {
+    let describe = |cause: &io::Error| format!("failed to accept clients of other nodes: {cause}");
+    let target = match target(&shared, shared.node, shared.addr) {
+        Ok(target) => target,
+        Err(cause) => return *error.lock() = describe(&cause),
+    };
+    let bind = || {
+        let socket = target.socket(Type::STREAM)?;
+        if target.namespace.is_some() {
+            // Containers must not reach this port, because it accepts any client address.
+            socket.bind_device(Some(TUNNEL_DEVICE.as_bytes()))?;
+        }
+        listen::listen_on(socket, target.addr)
+    };
+    let open = || handover::open::<TcpListener>(&format!("peer {}", target.addr), bind);
+    let listener = crate::bind_with_retry(&error, open, |cause, _| describe(cause)).await;
+    listen::accept(&shared, &listener, |shared, stream, from| serve(shared, stream, from.ip())).await;
+}
+
+async fn serve(shared: Arc<Shared>, mut stream: TcpStream, from: IpAddr) {
+    stats::add(&shared.stats.served, 1);
+    let Some(mut permit) = shared.permits.connection(Source::Node(from)) else {
+        return reject(&shared, &stream, connect_status::FAILED).await;
+    };
+    let relay = async {
+        let (task, counted) = match accept(&shared, &mut stream).await {
+            Ok(connected) => connected,
+            Err(ConnectFailure::Draining) => return reject(&shared, &stream, connect_status::DRAINING).await,
+            Err(ConnectFailure::Failed(why) | ConnectFailure::Silent(why)) => {
+                tracing::debug!(%from, why, "failed to connect to task for another node");
+                return reject(&shared, &stream, connect_status::FAILED).await;
+            }
+        };
+        if copy::write_all(&stream, &[connect_status::CONNECTED]).await.is_ok() {
+            relay(&shared, stream, task, counted).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = relay => {}
+        () = permit.evicted() => {}
+    }
+}
+
+async fn reject(shared: &Shared, stream: &TcpStream, status: u8) {
+    stats::add(&shared.stats.served_rejected, 1);
+    let _ = copy::write_all(stream, &[status]).await;
+}
+
+enum Task {
+    Tcp(TcpStream),
+    Udp(Box<Upstream>),
+}
+
+async fn relay(shared: &Shared, mut stream: TcpStream, task: Task, mut counted: ConnectionGuard) {
+    let counters = shared.stats.task(counted.task());
+    let _open = Open::new(&counters);
+    let task = match task {
+        Task::Tcp(task) => task,
+        Task::Udp(upstream) => return udp::far(shared, upstream, stream, counted, &counters).await,
+    };
+    // This node only counts the exchanges. The client's node decides whether to move the connection.
+    let (none, watch) = (AtomicU64::default(), Watch::default());
+    let tokens = counted.http_token().into_iter().chain([Arc::clone(&shared.tunneled)]);
+    watch.count_for(Some(Arc::clone(&counters)), tokens.collect());
+    let bytes = ByteCounts { there: &none, back: &none };
+    if copy::relay(&mut stream, task, &mut counted, &watch, bytes, |_| false).await != Ended::Done {
+        client::reset(&stream);
+    }
+}
+
+/// Reads the request and connects to its task. The route is checked first, so requests for unknown
+/// tasks leave no state.
+async fn accept(shared: &Shared, stream: &mut TcpStream) -> Result<(Task, ConnectionGuard), ConnectFailure> {
+    let read = async {
+        let mut message = vec![0; stream.read_u8().await?.into()];
+        stream.read_exact(&mut message).await?;
+        codec::decode::<ConnectRequest>(&message).map_err(io::Error::other)
+    };
+    let request = timeout(REQUEST_TIMEOUT, read).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let request = request.map_err(|error| ConnectFailure::Failed(error.to_string()))?;
+    if shared.flows.is_draining(request.task) || shared.presence() == Presence::Stopped {
+        return Err(ConnectFailure::Draining);
+    }
+    let route = timeout(ROUTE_TIMEOUT, route(shared, &request)).await.ok().flatten().ok_or_else(|| {
+        let ConnectRequest { task, port, .. } = request;
+        ConnectFailure::Failed(format!("task {task} does not accept traffic on port {port} on this node"))
+    })?;
+    let counted = shared.flows.enter(request.task).map_err(|_| ConnectFailure::Draining)?;
+    let task = match request.protocol {
+        Protocol::Tcp => Task::Tcp(connect_local(shared, &route, &request, LAST_CONNECT_TIMEOUT).await?),
+        Protocol::Udp => Task::Udp(connect_local(shared, &route, &request, LAST_CONNECT_TIMEOUT).await?),
+        Protocol::Sctp => return Err(ConnectFailure::Failed(listen::NO_SCTP.into())),
+    };
+    Ok((task, counted))
+}
+
+/// Waits for a route that publishes the requested task and port. Other destinations are never served.
+async fn route(shared: &Shared, request: &ConnectRequest) -> Option<Arc<Route>> {
+    let mut changed = shared.changed.subscribe();
+    loop {
+        if let Some(route) = shared.table().serving(request.task, request.protocol, request.port) {
+            return Some(Arc::clone(route));
+        }
+        changed.changed().await.ok()?;
+    }
+}

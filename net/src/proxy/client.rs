@@ -1,0 +1,466 @@
+//! The daemon's side of its proxies: starts one when necessary, and keeps all of them up to date.
+//!
+//! Each session sends the difference between the newest state and what its proxy has. A slow proxy
+//! therefore skips intermediate states, and nothing queues up for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Write as _};
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use parking_lot::Mutex;
+use shoal_agent::dns::ContainerResolver;
+use shoal_agent::feed::{Subscriber, View};
+use shoal_agent::mesh::{Exclusions, OpenConnections, Route, RouteChange, RouteOwner, Routes};
+use shoal_model::{AttachmentId, Backoff, NodeId, TaskId};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::UnixStream;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::Config;
+use super::dirs::SocketDir;
+use super::messages::{
+    self, Answer, Call, HEARTBEAT_INTERVAL, Hello, QUERY, Query, Response, SESSION, ToDaemon, ToProxy,
+};
+use crate::dns::DnsStats;
+use crate::handover;
+use crate::host::namespace::Namespace;
+use crate::mesh::{Addresses, Leader, MeshStats};
+use crate::runtime::threads::EventThread;
+
+/// Time after which a silent proxy is replaced. It is long, because that ends its connections.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+/// Queries block their caller.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(10));
+const END_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of a proxy's calls in progress.
+const CALLS_MAX: usize = 256;
+
+/// Returns the command that runs [`run`](super::run) in this process's program.
+pub type Launcher = Arc<dyn Fn() -> Command + Send + Sync>;
+
+/// What the daemon provides to its proxies.
+pub struct Daemon {
+    pub launcher: Launcher,
+    pub addresses: Arc<dyn Addresses>,
+    pub leader: Arc<dyn Leader>,
+    /// Receives the overlay namespace, or the reason why there is none, whenever a proxy is ready.
+    pub set_namespace: Box<dyn Fn(Result<Namespace, String>) + Send + Sync>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum End {
+    Stop,
+    Leave,
+}
+
+/// What the proxies should know. Clones share unchanged data.
+#[derive(Clone, Default)]
+struct Desired {
+    /// `None` until the daemon has routes. A proxy keeps those of the previous daemon meanwhile.
+    routes: Option<OrdMap<RouteOwner, Arc<Route>>>,
+    catalog: Option<View>,
+    exclusions: Option<Exclusions>,
+    resolvers: OrdMap<AttachmentId, ContainerResolver>,
+    /// The number of restarts that each peer has announced.
+    restarts: OrdMap<NodeId, u64>,
+    end: Option<End>,
+}
+
+impl Desired {
+    /// Returns the messages for a proxy that knows `sent`.
+    fn since(&self, sent: &Self, catalog: &mut Subscriber) -> Vec<ToProxy> {
+        let mut messages = Vec::new();
+        // A new proxy starts to serve with its first routes, so they come after the rest.
+        let updates = self.catalog.as_ref().map(|view| catalog.updates(view, 0)).filter(|it| !it.is_empty());
+        messages.extend(updates.map(ToProxy::Catalog));
+        messages.extend(
+            self.exclusions.clone().filter(|_| self.exclusions != sent.exclusions).map(ToProxy::Exclusions),
+        );
+        messages.extend(
+            changes(&sent.resolvers, &self.resolvers)
+                .map(|(id, _, now)| ToProxy::Resolver(*id, now.cloned())),
+        );
+        messages
+            .extend(changes(&sent.restarts, &self.restarts).map(|(node, ..)| ToProxy::PeerRestarting(*node)));
+        let routes = match (&sent.routes, &self.routes) {
+            (_, None) => Vec::new(),
+            (None, Some(all)) => vec![Routes::Complete(all.values().cloned().collect())],
+            (Some(before), Some(all)) => {
+                let change = |(_, before, after): (_, Option<&Arc<Route>>, Option<&Arc<Route>>)| {
+                    RouteChange { before: before.cloned(), after: after.cloned() }
+                };
+                Routes::of(&changes(before, all).map(change).collect::<Vec<_>>())
+            }
+        };
+        messages.extend((!routes.is_empty()).then_some(ToProxy::Routes(routes)));
+        messages.extend(self.end.filter(|_| self.end != sent.end).map(|end| match end {
+            End::Stop => ToProxy::Stop,
+            End::Leave => ToProxy::Leave,
+        }));
+        messages
+    }
+}
+
+/// Returns each changed key with its old and new value.
+fn changes<'a, K: Ord, V: PartialEq>(
+    before: &'a OrdMap<K, V>,
+    after: &'a OrdMap<K, V>,
+) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)> {
+    before.diff(after).map(|item| match item {
+        DiffItem::Add(key, value) => (key, None, Some(value)),
+        DiffItem::Update { old: (key, old), new: (_, new) } => (key, Some(old), Some(new)),
+        DiffItem::Remove(key, value) => (key, Some(value), None),
+    })
+}
+
+#[derive(Default)]
+struct Proxies {
+    /// The process IDs of the proxies with a session, and of the one that accepts clients.
+    connected: BTreeSet<u32>,
+    active: Option<u32>,
+    /// Why no proxy is active.
+    error: String,
+}
+
+struct Shared {
+    config: Config,
+    daemon: Daemon,
+    dir: SocketDir,
+    desired: watch::Sender<Desired>,
+    proxies: watch::Sender<Proxies>,
+    /// The last statistics of each proxy. Those of proxies that have exited still count, because a
+    /// counter that decreases would look like a reset.
+    counted: Mutex<BTreeMap<u32, MeshStats>>,
+}
+
+/// Handle to a node's proxies. Dropping it leaves them running.
+pub struct ProxyClient {
+    shared: Arc<Shared>,
+    _thread: EventThread,
+}
+
+impl ProxyClient {
+    /// Connects to the node's proxies in the background.
+    ///
+    /// # Errors
+    /// Fails if their directory or a thread cannot be created.
+    pub fn start(config: Config, daemon: Daemon) -> io::Result<Self> {
+        let (dir, (desired, proxies, counted)) = (SocketDir::of(&config)?, Default::default());
+        let shared = Arc::new(Shared { config, daemon, dir, desired, proxies, counted });
+        let thread = EventThread::start("proxy")?;
+        thread.runtime().spawn(supervise(Arc::clone(&shared), messages::fingerprint(Some(&shared.config))?));
+        Ok(Self { shared, _thread: thread })
+    }
+
+    pub fn follow(&self, changes: &[RouteChange]) {
+        self.shared.desired.send_modify(|desired| {
+            let routes = desired.routes.get_or_insert_default();
+            for change in changes {
+                match (&change.before, &change.after) {
+                    (_, Some(route)) => routes.insert(route.owner, Arc::clone(route)),
+                    (before, None) => before.as_ref().and_then(|route| routes.remove(&route.owner)),
+                };
+            }
+        });
+    }
+
+    pub fn set_catalog(&self, view: &View) {
+        self.shared.desired.send_modify(|desired| desired.catalog = Some(view.clone()));
+    }
+
+    pub fn set_exclusions(&self, exclusions: &Exclusions) {
+        self.shared.desired.send_modify(|desired| desired.exclusions = Some(exclusions.clone()));
+    }
+
+    pub fn set_resolver(&self, id: AttachmentId, resolver: Option<ContainerResolver>) {
+        self.shared.desired.send_modify(|desired| {
+            match resolver {
+                Some(resolver) => desired.resolvers.insert(id, resolver),
+                None => desired.resolvers.remove(&id),
+            };
+        });
+    }
+
+    /// Makes clients prefer other tasks to those of a node whose daemon is about to stop or restart.
+    pub fn peer_restarting(&self, node: NodeId) {
+        self.shared.desired.send_modify(|desired| *desired.restarts.entry(node).or_default() += 1);
+    }
+
+    /// Returns the statistics of all proxies together. Blocks briefly.
+    #[must_use]
+    pub fn stats(&self) -> MeshStats {
+        let (connected, active, error) = self.shared.proxies();
+        let mut counted = self.shared.counted.lock();
+        for pid in &connected {
+            if let Ok(Answer::Mesh(stats)) = self.shared.query(*pid, Query::Mesh) {
+                counted.insert(*pid, stats);
+            }
+        }
+        let mut total = active.and_then(|pid| counted.get(&pid).cloned()).unwrap_or_default();
+        for (pid, stats) in counted.iter_mut().filter(|(pid, _)| Some(**pid) != active) {
+            if !connected.contains(pid) {
+                stats.close();
+            }
+            total.add(stats);
+        }
+        if active.is_none() {
+            // The entries of a proxy that crashes repeatedly must not accumulate.
+            counted.retain(|pid, _| connected.contains(pid));
+            total.warning = error;
+        }
+        total
+    }
+
+    /// Returns the statistics of the DNS server. Blocks briefly.
+    #[must_use]
+    pub fn names(&self) -> DnsStats {
+        match self.shared.proxies().1.map(|pid| self.shared.query(pid, Query::Names)) {
+            Some(Ok(Answer::Names(stats))) => stats,
+            _ => DnsStats::default(),
+        }
+    }
+
+    /// Stops new traffic to a local task, and returns the connections that it still has.
+    pub async fn drain(&self, task: TaskId) -> OpenConnections {
+        self.count(self.shared.proxies().0, Query::Drain(task)).await
+    }
+
+    /// Adds up the answers of these proxies. One that is too busy to answer may have a request.
+    async fn count(&self, proxies: BTreeSet<u32>, query: Query) -> OpenConnections {
+        let shared = Arc::clone(&self.shared);
+        let add = move |sum: OpenConnections, pid| {
+            let open = match shared.query(pid, query) {
+                Ok(Answer::Open(open)) => open,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    OpenConnections { requests: 1, all: 1 }
+                }
+                _ => OpenConnections::default(),
+            };
+            OpenConnections {
+                requests: sum.requests.saturating_add(open.requests),
+                all: sum.all.saturating_add(open.all),
+            }
+        };
+        let counted =
+            tokio::task::spawn_blocking(move || proxies.into_iter().fold(OpenConnections::default(), add));
+        counted.await.unwrap_or_default()
+    }
+
+    /// Closes the published ports to new clients, and waits a few seconds for the requests that need
+    /// this daemon's tunnel. The proxies exit when nothing depends on them.
+    pub async fn stop(&self) {
+        let (proxies, ..) = self.shared.proxies();
+        let finished = async {
+            self.end(End::Stop).await;
+            while self.count(proxies.clone(), Query::TunneledRequests).await.requests > 0 {
+                sleep(RETRY.min_delay()).await;
+            }
+        };
+        let _ = timeout(END_TIMEOUT, finished).await;
+    }
+
+    /// Makes the proxies close their connections, clean up the host and exit.
+    pub async fn leave(&self) {
+        if timeout(END_TIMEOUT, self.end(End::Leave)).await.is_err() {
+            tracing::warn!("failed to confirm that the proxy has removed its rules from this host");
+        }
+    }
+
+    async fn end(&self, end: End) {
+        self.shared.desired.send_modify(|desired| desired.end = desired.end.or(Some(end)));
+        let _ = self.shared.proxies.subscribe().wait_for(|proxies| proxies.connected.is_empty()).await;
+    }
+}
+
+impl Shared {
+    fn proxies(&self) -> (BTreeSet<u32>, Option<u32>, String) {
+        let proxies = self.proxies.borrow();
+        (proxies.connected.clone(), proxies.active, proxies.error.clone())
+    }
+
+    fn query(&self, pid: u32, query: Query) -> io::Result<Answer> {
+        // A non-blocking connect fails instead of waiting when a frozen proxy's queue is full.
+        let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM.nonblocking(), None)?;
+        socket.connect(&socket2::SockAddr::unix(self.dir.socket(pid))?)?;
+        socket.set_nonblocking(false)?;
+        socket.set_read_timeout(Some(QUERY_TIMEOUT))?;
+        (&socket).write_all(&[&[QUERY], &messages::encode(&query)?[..]].concat())?;
+        messages::receive_blocking(&mut &socket)
+    }
+
+    async fn connect(&self, pid: u32) -> io::Result<(UnixStream, Hello)> {
+        let mut stream = UnixStream::connect(self.dir.socket(pid)).await?;
+        handover::require_same_user(&stream)?;
+        stream.write_u8(SESSION).await?;
+        let hello = timeout(HELLO_TIMEOUT, messages::receive(&mut stream)).await??;
+        Ok((stream, hello))
+    }
+
+    fn launch(&self) -> io::Result<Child> {
+        // Whoever reads a pipe or terminal would wait for the proxy, or be gone before it.
+        let log = std::fs::metadata("/proc/self/fd/2").map(|log| log.file_type());
+        let log =
+            if log.is_ok_and(|it| it.is_file() || it.is_socket()) { Stdio::inherit() } else { Stdio::null() };
+        let mut command = (self.daemon.launcher)();
+        let mut child =
+            command.current_dir("/").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).spawn()?;
+        // If the write fails, the proxy exits.
+        let _ = child.stdin.take().map(|mut input| input.write_all(&messages::encode(&self.config)?));
+        Ok(child)
+    }
+
+    fn fail(&self, error: String) {
+        tracing::warn!(error, "the proxy is unavailable");
+        self.proxies.send_modify(|proxies| proxies.error = error);
+    }
+}
+
+/// Keeps a session with every proxy, and starts one if none has this daemon's program and settings.
+async fn supervise(shared: Arc<Shared>, fingerprint: Vec<u8>) {
+    let (mut sessions, mut backoff) = (JoinSet::new(), RETRY);
+    let (mut starting, mut children) = (None::<Child>, Vec::<Child>::new());
+    let mut active_since = Instant::now();
+    while shared.desired.borrow().end.is_none() {
+        children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+        let (known, mut is_taken) = (shared.proxies().0, false);
+        for pid in shared.dir.list().into_iter().filter(|pid| !known.contains(pid)) {
+            let Ok((stream, hello)) = shared.connect(pid).await else { continue };
+            is_taken |= hello.is_taken;
+            if hello.is_taken {
+                continue;
+            }
+            let is_active = !hello.is_retired && hello.fingerprint == fingerprint;
+            if !hello.is_retired && (is_active || hello.overlay.is_ok()) {
+                let open = |fd| {
+                    Namespace::open(Path::new(&format!("/proc/{pid}/fd/{fd}"))).map_err(|it| it.to_string())
+                };
+                // The tunnel resumes without waiting for the successor, which gets the same namespace.
+                (shared.daemon.set_namespace)(hello.overlay.and_then(open));
+            }
+            shared.proxies.send_modify(|proxies| {
+                proxies.connected.insert(pid);
+                proxies.active = is_active.then_some(pid).or(proxies.active);
+            });
+            if is_active {
+                active_since = Instant::now();
+                children.extend(starting.take());
+            }
+            sessions.spawn(session(Arc::clone(&shared), pid, stream));
+        }
+        let pause = match (shared.proxies().1, starting.as_mut().map(Child::try_wait)) {
+            (Some(_), _) if !is_taken => SILENCE_MAX,
+            (None, Some(Ok(None))) => START_POLL_INTERVAL,
+            (None, Some(exited)) => {
+                starting = None;
+                let status =
+                    exited.ok().flatten().map(|status| format!(" with {status}")).unwrap_or_default();
+                shared.fail(format!("failed to start the proxy: it has ended{status}"));
+                backoff.next_delay()
+            }
+            // The proxy may not have noticed the exit of the previous daemon yet.
+            _ if is_taken => {
+                let delay = backoff.next_delay();
+                if delay > HELLO_TIMEOUT {
+                    shared.fail("another daemon on this host uses the proxy: stop it".into());
+                }
+                delay
+            }
+            _ => match shared.launch() {
+                Ok(child) => {
+                    starting = Some(child);
+                    START_POLL_INTERVAL
+                }
+                Err(error) => {
+                    shared.fail(format!("failed to start the proxy: {error}"));
+                    backoff.next_delay()
+                }
+            },
+        };
+        let was_active = shared.proxies().1.is_some();
+        tokio::select! {
+            biased;
+            Some(_) = sessions.join_next() => {}
+            () = sleep(pause) => {}
+        }
+        if was_active && shared.proxies().1.is_none() && shared.desired.borrow().end.is_none() {
+            shared.fail("lost the connection to the proxy; connecting again".into());
+            if active_since.elapsed() > RETRY.max_delay() {
+                backoff.reset();
+            }
+            sleep(backoff.next_delay()).await;
+        }
+    }
+    sessions.join_all().await;
+}
+
+async fn session(shared: Arc<Shared>, pid: u32, mut stream: UnixStream) {
+    let ((mut reader, mut writer), (calls, mut called)) =
+        (stream.split(), mpsc::channel::<(u64, Call)>(CALLS_MAX));
+    let read = async {
+        while let Ok(Ok(message)) = timeout(SILENCE_MAX, messages::receive(&mut reader)).await {
+            if let ToDaemon::Call(number, call) = message {
+                // Without a response, the call times out.
+                let _ = calls.try_send((number, call));
+            }
+        }
+    };
+    let respond = async |number: u64, call: Call| {
+        let response = match call {
+            Call::Locate(task) => shared.daemon.addresses.of(task).await.map(Response::Location),
+            Call::Wake(service) => shared.daemon.leader.wake(service).await.map(Response::Hold),
+        };
+        ToProxy::Response(number, response)
+    };
+    let write = async {
+        let (mut desired, mut catalog) = (shared.desired.subscribe(), Subscriber::new(NodeId::default()));
+        // Earlier announcements of restarts are out of date.
+        let mut sent = Desired { restarts: desired.borrow().restarts.clone(), ..Desired::default() };
+        let (mut responses, mut heartbeat_at) = (FuturesUnordered::new(), Instant::now());
+        desired.mark_changed();
+        loop {
+            let messages = tokio::select! {
+                biased;
+                () = sleep_until(heartbeat_at) => {
+                    heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
+                    vec![ToProxy::Heartbeat]
+                }
+                Some(response) = responses.next() => vec![response],
+                Some((number, call)) = called.recv(), if responses.len() < CALLS_MAX => {
+                    responses.push(respond(number, call));
+                    continue;
+                }
+                Ok(()) = desired.changed() => {
+                    let now = desired.borrow_and_update().clone();
+                    now.since(&std::mem::replace(&mut sent, now.clone()), &mut catalog)
+                }
+            };
+            for message in messages {
+                if messages::send(&mut writer, &message).await.is_err() {
+                    return;
+                }
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        () = read => {}
+        () = write => {}
+    }
+    shared.proxies.send_modify(|proxies| {
+        proxies.connected.remove(&pid);
+        proxies.active.take_if(|active| *active == pid);
+    });
+}
