@@ -298,7 +298,7 @@ const MESH_HISTOGRAMS: [(&str, &str, PortHistogramFn); 2] = [
 const MESH_GAUGES: [(&str, &str, PortMetricFn); 3] = [
     ("shoal_mesh_open_connections", "Number of open client connections", |p| p.open),
     ("shoal_mesh_backends", "Number of tasks that receive the port's traffic", |p| p.backends as u64),
-    ("shoal_mesh_port_unavailable", "Whether this node failed to listen on the port", |p| {
+    ("shoal_mesh_port_unavailable", "Whether this node is unable to serve the port", |p| {
         u64::from(!p.error.is_empty())
     }),
 ];
@@ -400,9 +400,8 @@ fn overlay(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
     for (reason, count) in &stats.dropped {
         ConstCounter::new(*count).encode(encoder.encode_family(&[("reason", *reason)])?)?;
     }
-    let help = "Number of packets rejected by this host's firewall rules because they crossed networks, \
-         had a source address outside their network, were unsolicited external traffic, or left an \
-         internal network";
+    let help = "Number of overlay packets rejected by the kernel's rules because they crossed networks, \
+         had a source address outside their network, or were sent to the gateway of another network";
     let mut encoder =
         out.0.encode_descriptor("shoal_overlay_refused_packets", help, None, MetricType::Counter)?;
     for (reason, count) in &stats.refused {
@@ -411,7 +410,7 @@ fn overlay(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
     out.counter("shoal_overlay_malformed", "Number of malformed overlay packets received", stats.malformed)?;
     out.gauge(
         "shoal_overlay_unready",
-        "Whether this host's overlay firewall rules or routes are not set up correctly",
+        "Whether this host's overlay rules, routes or tunnel are not set up correctly",
         u64::from(!stats.error.is_empty()),
     )
 }
@@ -426,7 +425,7 @@ fn names(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
     )?;
     out.counter(
         "shoal_names_forwarded",
-        "Number of DNS queries forwarded to the host's DNS servers",
+        "Number of DNS queries forwarded to the engine's resolver or the host's DNS servers",
         stats.forwarded,
     )?;
     out.counter(

@@ -17,7 +17,7 @@ responses! {
         /// Connection requests from other nodes that were rejected.
         #[serde(rename = "RefusedToOthers")]
         pub rejected_peer_connections: u64,
-        /// Connections that were closed because their task had to stop.
+        /// Connections that were reset because their task's node failed.
         #[serde(rename = "CutConnections")]
         pub aborted_connections: u64,
     }

@@ -143,8 +143,8 @@ registry! {
         /// How published ports distribute traffic over tasks.
         BALANCE: Balance = "shoal.balance",
             Service, values::BALANCE, default "round-robin";
-        /// How long connections may stay open before a task is stopped. The default applies to
-        /// published ports. For connections within overlay networks, it is 10 seconds.
+        /// How long open connections may delay the stop signal of a task. The default applies to
+        /// HTTP/1 requests on published ports. For other connections, it is 10 seconds.
         DRAIN: Duration = "shoal.drain",
             Service, values::DRAIN_TIMEOUT, default "60s";
         /// How long a stopping task keeps serving its overlay addresses, for proxies that poll the
@@ -343,7 +343,7 @@ registry! {
         /// The node that has created a cluster container.
         CLUSTER_CONTAINER_NODE: String = "shoal.container.node",
             Engine, text("a node ID");
-        /// The overlay network that a bridge network belongs to.
+        /// The cluster network that an engine's network belongs to.
         BRIDGE_NETWORK: String = "shoal.network.id",
             Engine, text("a network ID");
         /// The move that has created a volume.
