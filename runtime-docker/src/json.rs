@@ -75,7 +75,7 @@ pub fn fold_connect_request(request: &mut Value) -> Result<(), AmbiguousKey> {
 }
 
 fn fold_endpoint(settings: &mut Value) -> Result<(), AmbiguousKey> {
-    fold(settings, "Aliases IPAMConfig NetworkID")?;
+    fold(settings, "Aliases DriverOpts IPAMConfig NetworkID")?;
     fold_at(settings, "/IPAMConfig", "IPv4Address IPv6Address LinkLocalIPs")
 }
 
