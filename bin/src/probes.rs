@@ -271,12 +271,12 @@ mod tests {
                 let response = format!("HTTP/1.1 {code} secret\r\nLocation: /\r\n\r\nsecret");
                 stream.write_all(response.as_bytes()).await.unwrap();
             };
-            let (status, ()) = tokio::join!(probe_check()(Arc::clone(&check), Vec::new()), serving);
+            let (status, ()) = tokio::join!(probe_check()(Arc::clone(&check), Vec::new(), None), serving);
             assert_eq!(status.health, health, "{status:?}");
             assert!(status.output.contains(&format!(": {code} ")) && !status.output.contains("secret"));
         }
         let silent = http(format!("http://{address}"), false, Duration::from_millis(20));
-        assert_eq!(probe(&silent, &[]).await, critical("the check timed out".into()));
+        assert_eq!(probe(&silent, &[], None).await, critical("the check timed out".into()));
     }
 
     #[tokio::test]
@@ -292,7 +292,7 @@ mod tests {
         ] {
             let tcp =
                 check(CheckKind::Tcp { address: format!("{host}:{port}"), interval: LONG, timeout: LONG });
-            assert_eq!(probe(&tcp, &overlay).await.health, health, "{host} {overlay:?}");
+            assert_eq!(probe(&tcp, &overlay, None).await.health, health, "{host} {overlay:?}");
         }
     }
 
@@ -302,7 +302,7 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         for (host, health) in [("localhost", Health::Critical), ("127.0.0.1", Health::Passing)] {
             let tcp = CheckKind::Tcp { address: format!("{host}:{port}"), interval: LONG, timeout: LONG };
-            assert_eq!(probe(&Check { is_confined: true, ..check(tcp) }, &[]).await.health, health);
+            assert_eq!(probe(&Check { is_confined: true, ..check(tcp) }, &[], None).await.health, health);
         }
     }
 
@@ -310,7 +310,7 @@ mod tests {
     async fn untrusted_certificate_passes_only_with_skip_verify() {
         let url = format!("https://localhost:{}/", start_server(&authority("other")).await);
         for (skips, health) in [(true, Health::Passing), (false, Health::Critical)] {
-            assert_eq!(probe(&http(url.clone(), skips, LONG), &[]).await.health, health);
+            assert_eq!(probe(&http(url.clone(), skips, LONG), &[], None).await.health, health);
         }
     }
 }

@@ -59,7 +59,7 @@ fn mesh_streams_are_served_while_actor_thread_is_blocked() {
         runtime.block_on(async {
             let (caller, _) = world.node(2, Role::Worker);
             for _ in 0..2 {
-                let (mut tx, mut rx) = caller.open(&to, Kind::Connect, vec![1], WAIT).await.unwrap();
+                let (mut tx, mut rx) = caller.open(&to, Kind::VolumeData, vec![1], WAIT).await.unwrap();
                 tx.send(Kind::FromNode, vec![7]).await.unwrap();
                 responses.send(rx.recv().await.unwrap().unwrap().body).unwrap();
                 let () = may_go.recv().unwrap();
@@ -183,7 +183,7 @@ fn round_trip_time_is_reported_for_open_connection() {
         let (_server, to) = world.node(1, Role::Manager);
         let (caller, _) = world.node(2, Role::Worker);
         assert_eq!(caller.round_trips(), []);
-        let (mut tx, mut rx) = caller.open(&to, Kind::Connect, vec![1], WAIT).await.unwrap();
+        let (mut tx, mut rx) = caller.open(&to, Kind::VolumeData, vec![1], WAIT).await.unwrap();
         tx.send(Kind::FromNode, vec![7]).await.unwrap();
         rx.recv().await.unwrap().unwrap();
         let measured = caller.round_trips();
@@ -199,7 +199,7 @@ fn peer_address_stays_ipv4_on_wildcard_listener() {
         let (_server, to) = world.node(1, Role::Manager);
         let (all, credentials) = ("0.0.0.0:0".parse().unwrap(), world.credentials(2, Role::Worker));
         let (caller, _) = world.bound(Some(all), None, Scope::new(), Some(credentials));
-        let _open = caller.open(&to, Kind::Connect, vec![1], WAIT).await.unwrap();
+        let _open = caller.open(&to, Kind::VolumeData, vec![1], WAIT).await.unwrap();
         assert_eq!(caller.proven_addr(to.node_id.unwrap()), Some(to.addr));
     });
 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use bollard::models::ContainerCreateBody;
 use shoal_model::{
-    LogDriver, ResourceRequirements, Resources, ServiceId, Slot, TaskId, TaskSpec, TaskStatus, Ulimit,
+    ContainerSpec, LogDriver, ResourceRequirements, Resources, ServiceId, Slot, TaskId, TaskSpec, TaskStatus,
+    Ulimit,
 };
 
 use super::container as container_of;

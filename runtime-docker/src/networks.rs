@@ -229,31 +229,68 @@ pub(crate) fn connected_to(container: &ContainerInspectResponse) -> BTreeSet<Str
 
 #[cfg(test)]
 mod tests {
-    use shoal_model::Network;
+    use std::sync::Arc;
+
+    use shoal_model::{Network, NetworkAttachment, NetworkKind, ServiceId, Slot, TaskId, TaskSpec};
 
     use super::*;
 
-    #[test]
-    fn bridge_has_the_mtu_of_its_network() {
-        let option = |mtu| {
-            let network = NetworkInfo { kind: NetworkKind::Overlay { mtu }, ..Network::default().info() };
-            let request = bridge_request(&network, "back", &SystemInfo::default()).unwrap();
-            request.options.unwrap().remove("com.docker.network.driver.mtu")
-        };
-        assert_eq!((option(None), option(Some(1230))), (None, Some("1230".to_owned())));
+    fn network(kind: NetworkKind) -> NetworkInfo {
+        let pools = vec![Pool::new("10.1.0.0/24".parse().unwrap(), None).unwrap()];
+        NetworkInfo { id: NetworkId::from_u128(1), kind, pools, ..Network::default().info() }
+    }
+
+    /// Returns the endpoint of a task whose spec has the driver option `key` with the value "user".
+    fn endpoint(network: NetworkInfo, key: &str, cap_drop: &[&str]) -> EndpointSettings {
+        let mut attachment = NetworkAttachment::new(network.id, Vec::new());
+        attachment.driver_options.insert(key.to_owned(), "user".to_owned());
+        let mut spec = TaskSpec { networks: vec![attachment], ..TaskSpec::default() };
+        spec.container.cap_drop = cap_drop.iter().map(ToString::to_string).collect();
+        let task =
+            Task::new(TaskId::from_u128(7), ServiceId::from_u128(3), "web", Slot::Replica(1), Arc::new(spec));
+        settings(
+            &task,
+            &TaskNetwork { network: Arc::new(network), aliases: Vec::new(), addresses: Vec::new() },
+        )
+    }
+
+    fn option(endpoint: EndpointSettings) -> EndpointOption {
+        endpoint.driver_opts.unwrap()[EndpointOption::KEY].parse().unwrap()
     }
 
     #[test]
-    fn port_protection_is_relaxed_only_for_the_nftables_backend() {
-        let mode = |driver: Option<&str>, internal| {
-            let engine = serde_json::from_value(serde_json::json!({"FirewallBackend": {"Driver": driver}}));
-            let network = NetworkInfo { internal, ..Network::default().info() };
-            let request = bridge_request(&network, "back", &engine.unwrap());
-            request.map(|request| request.options?.remove("com.docker.network.bridge.gateway_mode_ipv4"))
-        };
-        assert_eq!(mode(None, true).unwrap(), None);
-        assert_eq!(mode(Some("iptables+firewalld"), false).unwrap(), None);
-        assert_eq!(mode(Some("nftables+firewalld"), false).unwrap().unwrap(), "nat-unprotected");
-        assert!(mode(Some("nftables"), true).unwrap_err().to_string().contains("firewall-backend"));
+    fn overlay_uses_the_driver_and_may_overlap_other_networks() {
+        let network = NetworkInfo { internal: true, ..network(NetworkKind::default()) };
+        let request = overlay_request(&network, "back");
+        assert_eq!((request.driver.as_deref(), request.internal), (Some(NETWORK_DRIVER), Some(true)));
+        let pool = request.ipam.unwrap().config.unwrap().remove(0);
+        let texts = [pool.subnet, pool.ip_range, pool.gateway].map(Option::unwrap);
+        assert_eq!(texts, ["10.1.0.0/24", "10.1.0.0/24", "10.1.0.1"]);
+    }
+
+    #[test]
+    fn endpoint_has_the_mtu_of_its_network() {
+        let mtu = |mtu| option(endpoint(network(NetworkKind::Overlay { mtu }), "other", &[])).mtu;
+        assert_eq!((mtu(None), mtu(Some(1230))), (1500, 1230));
+    }
+
+    #[test]
+    fn task_cannot_override_the_endpoint_option() {
+        let network = network(NetworkKind::default());
+        for (cap_drop, has_random_ports) in [(&[][..], false), (&["CAP_NET_RAW"], true)] {
+            let option = option(endpoint(network.clone(), EndpointOption::KEY, cap_drop));
+            assert_eq!(option, EndpointOption::new(&network, has_random_ports));
+        }
+        assert_eq!(endpoint(network, "other", &[]).driver_opts.unwrap()["other"], "user");
+    }
+
+    #[test]
+    fn only_overlay_endpoints_mark_a_container() {
+        let local = LocalNetwork { driver: "macvlan".into(), config_from: None, options: BTreeMap::new() };
+        for (kind, expected) in [(NetworkKind::default(), true), (NetworkKind::Local(local.into()), false)] {
+            let endpoint = endpoint(network(kind), "other", &[]);
+            let container = serde_json::json!({"NetworkSettings": {"Networks": {"back": endpoint}}});
+            assert_eq!(has_overlay(&serde_json::from_value(container).unwrap()), expected);
+        }
     }
 }

@@ -56,23 +56,43 @@ fn link(text: &str) -> Option<(String, String)> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
-    fn only_running_container_with_own_network_has_namespace() {
-        let of = |status: &str, mode: &str| {
+    fn links_and_exit_are_read_from_the_container() {
+        let of = |status: &str| {
             let links = ["db:Database", "/cache:/web/redis", "plain"];
-            let container = serde_json::json!({
-                "State": {"Status": status},
-                "HostConfig": {"NetworkMode": mode},
-                "NetworkSettings": {"SandboxKey": "/run/netns/1", "Networks": {"back": {"Links": links}}},
-            });
+            let container = json!({"State": {"Status": status}, "NetworkSettings": {"Networks": {"back": {"Links": links}}}});
             resolver(serde_json::from_value(container).unwrap())
         };
         let links = [("database".into(), "db".into()), ("redis".into(), "cache".into())].into();
-        let namespace = Some("/run/netns/1".into());
-        assert_eq!(of("running", "back"), ContainerResolver { namespace, has_exited: false, links });
-        assert_eq!([of("running", "host").namespace, of("created", "back").namespace], [None, None]);
-        assert!(of("exited", "back").has_exited);
+        assert_eq!(of("running"), ContainerResolver { has_exited: false, links });
+        assert!(of("exited").has_exited && !of("created").has_exited);
+    }
+
+    #[test]
+    fn only_a_restart_that_lacked_the_driver_is_repeated() {
+        let not_found = r#"could not resolve driver shoal in registry: plugin "shoal" not found"#;
+        let refused = "dial unix /run/docker/plugins/shoal.sock: connect: connection refused";
+        for (policy, is_running, error, expected) in [
+            ("always", false, not_found, true),
+            ("unless-stopped", false, refused, true),
+            ("on-failure", false, not_found, true),
+            ("no", false, not_found, false),
+            ("", false, not_found, false),
+            ("always", true, not_found, false),
+            ("always", false, "", false),
+            ("always", false, r#"plugin "weave" not found"#, false),
+        ] {
+            let container = json!({
+                "State": {"Running": is_running, "Error": error},
+                "HostConfig": {"RestartPolicy": {"Name": policy}},
+            });
+            let container = serde_json::from_value(container).unwrap();
+            assert_eq!(has_missed_restart(&container), expected, "{policy} {is_running} {error}");
+        }
+        assert!(!has_missed_restart(&ContainerInspectResponse::default()));
     }
 }

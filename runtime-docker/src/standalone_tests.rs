@@ -28,6 +28,11 @@ fn fields(value: Value) -> Map<String, Value> {
     folded(value).as_object().cloned().unwrap()
 }
 
+/// Returns the driver options of an endpoint in the network of [`membership`].
+fn options(id: u128) -> Value {
+    json!({"shoal.endpoint": format!("{} 1500 10.{id}.0.1 fd00::1", NetworkId::from_u128(id))})
+}
+
 #[test]
 fn networks_are_read_from_mode_and_endpoints() {
     let names = |request: Value| wanted(&request).into_iter().map(|one| one.network).collect::<Vec<_>>();
@@ -56,7 +61,7 @@ fn custom_hostname_is_alias_in_each_network() {
 }
 
 #[test]
-fn create_request_gets_addresses_dns_and_label() {
+fn create_request_gets_addresses_and_label_and_keeps_its_dns_settings() {
     let id = NetworkId::from_u128(1).to_string();
     let request = json!({"Image": "x", "labels": {"a": "b"},
         "HostConfig": {"networkmode": id, "Dns": ["9.9.9.9"]},
@@ -69,10 +74,11 @@ fn create_request_gets_addresses_dns_and_label() {
     attach_on_create(&mut request, &attachment).unwrap();
     let expected = json!({"Image": "x",
         "Labels": {"a": "b", "shoal.attachment": AttachmentId::from_u128(7).to_string()},
-        "HostConfig": {"NetworkMode": "back", "Dns": ["10.1.0.1", "10.2.0.1", "9.9.9.9"], "DnsOptions": ["timeout:5"]},
+        "HostConfig": {"NetworkMode": "back", "Dns": ["9.9.9.9"]},
         "NetworkingConfig": {"EndpointsConfig": {
-            "back": {"Aliases": ["www"], "IPAMConfig": {"IPv4Address": "10.1.0.3", "IPv6Address": "fd00::3"}},
-            "more": {"IPAMConfig": {"IPv4Address": "10.2.0.4"}}}}});
+            "back": {"Aliases": ["www"], "IPAMConfig": {"IPv4Address": "10.1.0.3", "IPv6Address": "fd00::3"},
+                "DriverOpts": options(1)},
+            "more": {"IPAMConfig": {"IPv4Address": "10.2.0.4"}, "DriverOpts": options(2)}}}});
     assert_eq!(Value::Object(request), expected);
 }
 
@@ -90,9 +96,27 @@ fn address_that_was_not_allocated_is_rejected() {
     }
     let fixed = json!({"IPAMConfig": {"IPv4Address": "10.1.0.3"}});
     assert_eq!(static_addresses(&fixed), back.addresses);
-    assert_eq!(enter(fixed.clone(), &back).unwrap(), fixed);
+    let expected = json!({"IPAMConfig": {"IPv4Address": "10.1.0.3"}, "DriverOpts": options(1)});
+    assert_eq!(enter(fixed, &back).unwrap(), expected);
     let empty_settings = json!({"IPAMConfig": {"IPv4Address": "", "LinkLocalIPs": []}});
-    assert_eq!(enter(empty_settings, &back).unwrap(), json!({"IPAMConfig": {"IPv4Address": "10.1.0.3"}}));
+    assert_eq!(enter(empty_settings, &back).unwrap(), expected);
+}
+
+#[test]
+fn container_cannot_override_the_endpoint_option() {
+    let attachment = attachment(vec![membership(1, "back", &["10.1.0.3"])]);
+    let (mut forged, mut expected) = (options(2), options(1));
+    (forged["other"], expected["other"]) = (json!("kept"), json!("kept"));
+    // The engine ignores the case of field names.
+    for field in ["DriverOpts", "driveropts"] {
+        let mut request = fields(json!({"NetworkingConfig": {"EndpointsConfig": {"back": {field: forged}}}}));
+        attach_on_create(&mut request, &attachment).unwrap();
+        assert_eq!(
+            request["NetworkingConfig"]["EndpointsConfig"]["back"],
+            json!({"IPAMConfig": {"IPv4Address": "10.1.0.3"}, "DriverOpts": expected}),
+            "{field}"
+        );
+    }
 }
 
 #[test]

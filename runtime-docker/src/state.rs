@@ -216,13 +216,4 @@ mod tests {
         let found: Vec<_> = addresses(&container).iter().map(ToString::to_string).collect();
         assert_eq!(found, ["10.128.16.3", "10.128.0.3", "fd00::3"]);
     }
-
-    #[test]
-    fn overlay_address_precedes_address_from_local_driver() {
-        let container = serde_json::json!({"NetworkSettings": {"Networks": {
-            "lan": {"IPAddress": "192.168.1.9"},
-            "web": {"IPAddress": "10.128.0.3", "IPAMConfig": {"IPv4Address": "10.128.0.3"}},
-        }}});
-        assert_eq!(addresses(&serde_json::from_value(container).unwrap())[0].to_string(), "10.128.0.3");
-    }
 }

@@ -125,6 +125,17 @@ mod tests {
     }
 
     #[test]
+    fn task_traffic_from_before_the_daemon_started_is_not_counted() {
+        let (mut traffic, [old, new]) = (Traffic::default(), [1, 2].map(TaskId::from_u128));
+        let mut requests = |tasks: &[(TaskId, PortStats)]| -> Vec<_> {
+            let samples = traffic.of_tasks(tasks, Duration::from_secs(10));
+            samples.values().map(|sample| sample.get(Metric::Requests)).collect()
+        };
+        assert_eq!(requests(&[(old, port(500, 0, 0))]), [Some(0.0)]);
+        assert_eq!(requests(&[(old, port(510, 0, 0)), (new, port(20, 0, 0))]), [Some(1.0), Some(2.0)]);
+    }
+
+    #[test]
     fn rates_are_computed_since_previous_sample() {
         let (mut traffic, ten) = (Traffic::default(), Duration::from_secs(10));
         assert_eq!(traffic.sample(&[port(100, 50, 1_000_000)], ten), []);

@@ -133,19 +133,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("resolv.conf");
         let upstreams = Upstreams::new(path.clone(), 53);
-        let none = BTreeSet::new();
-        assert!(upstreams.servers(&none).is_empty());
+        assert!(upstreams.servers(None).is_empty());
         fs::write(&path, "nameserver 10.0.0.1\nnameserver 10.0.0.2\n").unwrap();
         // The file is checked at most once per second.
-        assert!(upstreams.servers(&none).is_empty());
+        assert!(upstreams.servers(None).is_empty());
         tokio::time::advance(RELOAD_INTERVALS.0).await;
         let [one, two] = ["10.0.0.1:53", "10.0.0.2:53"].map(|text| text.parse().unwrap());
-        assert_eq!(upstreams.servers(&none), [one, two]);
+        assert_eq!(upstreams.servers(None), [one, two]);
         upstreams.prefer(two);
-        assert_eq!(upstreams.servers(&none), [two, one]);
-        assert_eq!(upstreams.servers(&BTreeSet::from([two.ip()])), [one]);
+        assert_eq!(upstreams.servers(None), [two, one]);
+        assert_eq!(upstreams.servers(Some(two.ip())), [one]);
         fs::remove_file(&path).unwrap();
         tokio::time::advance(RELOAD_INTERVALS.0).await;
-        assert!(upstreams.servers(&none).is_empty());
+        assert!(upstreams.servers(None).is_empty());
     }
 }

@@ -6,17 +6,19 @@ use std::time::Duration;
 use hickory_server::proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_server::proto::rr::{Name, RData, RecordType};
 use proptest::prelude::*;
-use shoal_agent::feed::{InstanceKey, InstanceRecord, Key, Record, Update, View};
-use shoal_agent::mesh::{Backend, Backends, Options, Route, RouteNetwork, RouteOwner};
+use shoal_agent::feed::{GrantedNetwork, InstanceKey, InstanceRecord, Key, Record, Update, View};
+use shoal_agent::mesh::{Backend, Backends, Options, Reach, Route, RouteNetwork, RouteOwner};
 use shoal_model::{
     NetworkId, NetworkInfo, NodeId, Pool, PortConfig, PortMode, Protocol, ServiceId, Slot, TaskId,
 };
 use tempfile::TempDir;
-use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::forward::{read_message, write_message};
 use super::*;
+use crate::host::namespace::inside;
+use crate::host::rtnetlink::Rtnetlink;
 
 const PORT: u16 = 20053;
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,6 +51,7 @@ fn route(number: u8, name: &str, virt: Option<u8>, tasks: u8) -> Route {
         addr: String::new(),
         slot: Slot::Replica(host.into()),
         addresses: vec![(id, vec![ip(number, host)])],
+        reach: Reach::Up,
     };
     Route {
         owner: RouteOwner::Service(ServiceId::from_u128(u128::from(number) << 8 | name.len() as u128)),
@@ -82,7 +85,8 @@ fn example(number: u8) -> Arc<NameTable> {
     table([route(number, "web", Some(4), 2), route(number, "many", None, 200)])
 }
 
-/// A DNS server that listens at a network's gateway and has its own `resolv.conf`.
+/// A DNS server with its own `resolv.conf`. It serves outside clients at `.1` of its network, and the
+/// test's own namespace stands in for the overlay namespace.
 struct TestServer {
     server: DnsServer,
     network: u8,
@@ -100,15 +104,14 @@ impl TestServer {
         let lines = upstreams.iter().map(|address| format!("nameserver {address}\n"));
         std::fs::write(&path, lines.collect::<String>()).unwrap();
         let config = Config {
-            gateway_port: PORT,
             outside_port: PORT,
-            outside: None,
+            outside: Some(ip(number, 1)),
             consul: vec![(ip(number, 2), PORT).into()],
             resolv_conf: path,
             upstream_port: PORT,
         };
-        let server = DnsServer::start_with_limits(config, bounds).unwrap();
-        server.set_addresses(BTreeMap::from([(ip(number, 1), network(number))]));
+        let server =
+            DnsServer::start_with_limits(config, Some(Namespace::current().unwrap()), bounds).unwrap();
         server.set_table(example(number));
         let served = Self { server, network: number, dir };
         served.is_up(ip(number, 1)).await;
@@ -117,12 +120,7 @@ impl TestServer {
 
     /// Waits until the server listens on `address`.
     async fn is_up(&self, address: IpAddr) {
-        let up = async {
-            while TcpStream::connect((address, PORT)).await.is_err() {
-                sleep(Duration::from_millis(5)).await;
-            }
-        };
-        timeout(TEST_TIMEOUT, up).await.expect("the server should be listening");
+        until_listening((address, PORT).into(), true).await;
     }
 
     async fn client(&self) -> Client {
@@ -139,6 +137,37 @@ async fn connect(from: IpAddr, server: IpAddr) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind((from, 0).into()).unwrap();
     socket.connect((server, PORT).into()).await.unwrap()
+}
+
+async fn until_listening(at: SocketAddr, is_listening: bool) {
+    let wait = async {
+        while TcpStream::connect(at).await.is_ok() != is_listening {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    assert!(timeout(TEST_TIMEOUT, wait).await.is_ok(), "expected listening at {at} to be {is_listening}");
+}
+
+/// Returns a catalog in which these networks have grants. Their gateways are at `.3`.
+fn granted(networks: &[u8]) -> View {
+    let record = |number: &u8| {
+        let network = GrantedNetwork { gateways: vec![ip(*number, 3)], host_name: None };
+        (Key::Network(NetworkId::from_u128((*number).into())), Some(Arc::new(Record::Network(network))))
+    };
+    let mut view = catalog(1);
+    view.apply(Update { changes: networks.iter().map(record).collect(), completes: None });
+    view
+}
+
+fn gateway(network: u8) -> SocketAddr {
+    (ip(network, 3), GATEWAY_PORT).into()
+}
+
+async fn gateway_client(network: u8) -> Client {
+    until_listening(gateway(network), true).await;
+    let socket = UdpSocket::bind((ip(network, 5), 0)).await.unwrap();
+    socket.connect(gateway(network)).await.unwrap();
+    Client(socket)
 }
 
 /// A UDP DNS client bound to a container address.
@@ -212,13 +241,13 @@ fn upstream_response(question: &[u8], upstream: Upstream) -> Vec<u8> {
     answer
 }
 
-async fn upstream(at: IpAddr, upstream: Upstream) {
-    upstream_at((at, PORT).into(), upstream).await;
+fn upstream(at: IpAddr, upstream: Upstream) {
+    upstream_at(None, (at, PORT).into(), upstream);
 }
 
-async fn upstream_at(at: SocketAddr, upstream: Upstream) {
-    let datagrams = UdpSocket::bind(at).await.unwrap();
-    let connections = TcpListener::bind(at).await.unwrap();
+fn upstream_at(namespace: Option<&Namespace>, at: SocketAddr, upstream: Upstream) {
+    let (datagrams, connections) =
+        inside(namespace, || Ok((listen::bind_udp(at)?, crate::bind_tcp(at)?))).unwrap();
     tokio::spawn(async move {
         let mut buffer = [0; 4096];
         loop {
@@ -314,7 +343,7 @@ async fn large_response_is_truncated_over_udp_but_not_tcp() {
 
 #[tokio::test]
 async fn external_queries_are_forwarded_unchanged() {
-    upstream(ip(12, 200), Upstream::Answers).await;
+    upstream(ip(12, 200), Upstream::Answers);
     let served = TestServer::new(12, &[ip(12, 200)]).await;
     let client = served.client().await;
     let mut bytes = with_max_payload(99, "example.com.", 4096);
@@ -331,15 +360,14 @@ async fn external_queries_are_forwarded_unchanged() {
 }
 
 #[tokio::test]
-async fn internal_network_resolves_only_cluster_names() {
-    upstream(ip(61, 200), Upstream::Answers).await;
+async fn gateway_never_forwards_queries() {
+    upstream(ip(61, 200), Upstream::Answers);
     let served = TestServer::new(61, &[ip(61, 200)]).await;
-    let internal = Arc::new(NetworkInfo { internal: true, ..(*network(62)).clone() });
-    served.server.set_addresses(BTreeMap::from([(ip(62, 1), internal)]));
-    served.server.set_table(example(62));
-    served.is_up(ip(62, 1)).await;
-    let client = Client::new(ip(62, 5), ip(62, 1)).await;
-    assert_eq!(addresses(&client.answer("web.", RecordType::A).await), [ip(62, 4)]);
+    served.server.update_consul(|zone| zone.view = granted(&[61]));
+    let client = gateway_client(61).await;
+    assert_eq!(addresses(&client.answer("web.", RecordType::A).await), [ip(61, 4)]);
+    let catalog = client.answer("db.service.consul.", RecordType::A).await;
+    assert_eq!(addresses(&catalog), [IpAddr::from([10, 0, 0, 0])]);
     let foreign = client.answer("example.com.", RecordType::A).await;
     assert_eq!(
         (foreign.metadata.response_code, served.server.stats().forwarded),
@@ -360,8 +388,8 @@ async fn address_order_rotates_when_a_and_aaaa_queries_alternate() {
 
 #[tokio::test]
 async fn silent_or_failing_upstream_is_skipped() {
-    upstream(ip(13, 200), Upstream::Silent).await;
-    upstream(ip(13, 202), Upstream::Truncates).await;
+    upstream(ip(13, 200), Upstream::Silent);
+    upstream(ip(13, 202), Upstream::Truncates);
     let bounds = Limits { upstream_timeout: Duration::from_millis(200), ..Limits::default() };
     // Nothing listens on the second address.
     let served = TestServer::within(13, &[ip(13, 200), ip(13, 201), ip(13, 202)], bounds).await;
@@ -377,8 +405,8 @@ async fn silent_or_failing_upstream_is_skipped() {
     }
     assert!(started.elapsed() < bounds.upstream_timeout, "{:?}", started.elapsed());
 
-    upstream(ip(14, 200), Upstream::Fails).await;
-    upstream(ip(14, 201), Upstream::Silent).await;
+    upstream(ip(14, 200), Upstream::Fails);
+    upstream(ip(14, 201), Upstream::Silent);
     let served = TestServer::within(14, &[ip(14, 200), ip(14, 201)], bounds).await;
     let client = served.client().await;
     // The failure is relayed once all attempts on the silent server have timed out.
@@ -386,42 +414,6 @@ async fn silent_or_failing_upstream_is_skipped() {
     assert_eq!(client.query(&bytes).await.unwrap(), upstream_response(&bytes, Upstream::Fails));
     assert!(started.elapsed() >= bounds.upstream_timeout * 2);
     assert_eq!(served.server.stats().upstream_responses, 1);
-}
-
-#[tokio::test]
-async fn custom_upstreams_apply_only_to_their_container() {
-    upstream(ip(22, 200), Upstream::Answers).await;
-    upstream(ip(22, 201), Upstream::Truncates).await;
-    let served = TestServer::new(22, &[ip(22, 200)]).await;
-    let client = served.client().await;
-    let bytes = question(5, "example.com.", RecordType::A);
-    let task = TaskId::from_u128(5);
-    served.server.set_custom_servers(task, vec![ip(22, 5)], vec![ip(22, 201)]);
-    assert_eq!(client.query(&bytes).await.unwrap(), upstream_response(&bytes, Upstream::Truncates));
-    let other = Client::new(ip(22, 6), ip(22, 1)).await;
-    assert_eq!(other.query(&bytes).await.unwrap(), upstream_response(&bytes, Upstream::Answers));
-    served.server.set_custom_servers(task, vec![ip(22, 5)], Vec::new());
-    assert_eq!(client.query(&bytes).await.unwrap(), upstream_response(&bytes, Upstream::Answers));
-}
-
-#[test]
-fn custom_upstreams_end_when_the_address_is_reassigned() {
-    let (mut custom, [task, container]) = (CustomServers::default(), [1, 2].map(TaskId::from_u128));
-    custom.set(task, vec![ip(1, 5)], vec![ip(9, 9)]);
-    custom.assign(task, &[ip(1, 5)]);
-    custom.assign(container, &[ip(1, 6)]);
-    assert_eq!(custom.servers(ip(1, 5)), Some(vec![ip(9, 9)]));
-    custom.assign(container, &[ip(1, 5)]);
-    assert_eq!(custom.servers(ip(1, 5)), None);
-}
-
-#[test]
-fn custom_upstreams_in_other_networks_are_omitted() {
-    let mut custom = CustomServers::default();
-    custom.set_networks(vec![network(1), network(2)]);
-    let mapped = "::ffff:127.2.0.7".parse().unwrap();
-    custom.set(TaskId::from_u128(1), vec![ip(1, 5)], vec![ip(1, 7), ip(2, 7), mapped, ip(9, 9)]);
-    assert_eq!(custom.servers(ip(1, 5)), Some(vec![ip(1, 7), ip(9, 9)]));
 }
 
 #[tokio::test]
@@ -437,7 +429,7 @@ async fn query_fails_immediately_without_upstream() {
     let stats = served.server.stats();
     assert_eq!((stats.failures, stats.forwarded), (1, 0));
     // An upstream that is added later is used.
-    upstream(ip(15, 200), Upstream::Answers).await;
+    upstream(ip(15, 200), Upstream::Answers);
     std::fs::write(served.dir.path().join("resolv.conf"), "nameserver 127.15.0.200\n").unwrap();
     sleep(Duration::from_millis(1100)).await;
     let bytes = question(1, "example.com.", RecordType::A);
@@ -446,7 +438,7 @@ async fn query_fails_immediately_without_upstream() {
 
 #[tokio::test]
 async fn forwarded_queries_are_limited_per_source_and_in_total() {
-    upstream(ip(16, 200), Upstream::Silent).await;
+    upstream(ip(16, 200), Upstream::Silent);
     let bounds =
         Limits { upstream_timeout: Duration::from_millis(300), forwards: (3, 2), ..Limits::default() };
     let served = TestServer::within(16, &[ip(16, 200)], bounds).await;
@@ -474,40 +466,41 @@ async fn forwarded_queries_are_limited_per_source_and_in_total() {
 
 #[test]
 fn ipv6_sources_in_a_network_share_one_limit() {
-    let is_one_client = |addresses: [&str; 3]| {
-        let [address, first, second] = addresses.map(|text| text.parse().unwrap());
-        let gateway =
-            ListenAddress { address, network: Some(network(1)), namespace: None, is_consul_only: false };
-        gateway.client(first) == gateway.client(second)
+    let is_one_client = |addresses: [&str; 2]| {
+        let gateway = ListenAddress::Gateway(network(1).id);
+        let [first, second] = addresses.map(|text| gateway.client(text.parse().unwrap()));
+        first == second
     };
-    assert!(is_one_client(["fd00::1", "fd00::5", "fd00::6"]));
-    assert!(!is_one_client(["127.1.0.1", "127.1.0.5", "127.1.0.6"]));
+    assert!(is_one_client(["fd00::5", "fd00::6"]));
+    assert!(!is_one_client(["127.1.0.5", "127.1.0.6"]));
 }
 
 #[tokio::test]
 async fn gateway_serves_only_its_own_network() {
     let served = TestServer::new(17, &[]).await;
-    let outsider = Client::new(ip(18, 5), ip(17, 1)).await;
-    let answer = outsider.answer("web.", RecordType::A).await;
-    assert_eq!((answer.metadata.response_code, answer.answers.len()), (ResponseCode::Refused, 0));
-    assert_eq!(served.server.stats().refused, 1);
-    // Services in other networks are not visible.
+    served.server.update_consul(|zone| zone.view = granted(&[17]));
     served.server.set_table(table([route(17, "web", Some(4), 1), route(18, "other", Some(4), 1)]));
-    let client = served.client().await;
-    assert_eq!(client.answer("other.", RecordType::A).await.metadata.response_code, ResponseCode::ServFail);
-    assert_eq!(addresses(&client.answer("web.", RecordType::A).await), [ip(17, 4)]);
+    // The address of a task in another network does not reveal that network's names.
+    let forged = UdpSocket::bind((ip(18, 5), 0)).await.unwrap();
+    forged.connect(gateway(17)).await.unwrap();
+    for client in [gateway_client(17).await, Client(forged)] {
+        assert_eq!(
+            client.answer("other.", RecordType::A).await.metadata.response_code,
+            ResponseCode::ServFail
+        );
+        assert_eq!(addresses(&client.answer("web.", RecordType::A).await), [ip(17, 4)]);
+    }
 }
 
 #[tokio::test]
 async fn outside_address_resolves_names_in_all_networks() {
     let config = Config {
-        gateway_port: PORT,
         outside_port: PORT,
         outside: Some(ip(19, 53)),
         resolv_conf: "/dev/null".into(),
         ..Config::default()
     };
-    let server = DnsServer::start(config).unwrap();
+    let server = DnsServer::start(config, None).unwrap();
     server.set_table(table([route(19, "web", Some(4), 1), route(20, "other", Some(4), 1)]));
     let served = TestServer { server, network: 19, dir: tempfile::tempdir().unwrap() };
     served.is_up(ip(19, 53)).await;
@@ -588,38 +581,32 @@ async fn tcp_connections_are_limited_and_idle_ones_are_closed() {
 }
 
 #[tokio::test]
-async fn listen_addresses_can_be_added_and_removed() {
-    let served = TestServer::new(24, &[]).await;
-    // One address is in use, and another is not assigned to this host.
-    let taken = UdpSocket::bind((ip(25, 1), PORT)).await.unwrap();
-    let elsewhere: IpAddr = [192, 0, 2, 1].into();
-    let gateways = [(ip(24, 1), network(24)), (ip(25, 1), network(25)), (elsewhere, network(26))];
-    served.server.set_addresses(BTreeMap::from(gateways));
-    let errors = || {
-        let errors = served.server.stats().addresses.into_iter().filter(|address| !address.error.is_empty());
-        errors.map(|address| address.address).collect::<Vec<_>>()
-    };
-    let fails = async {
-        while errors().is_empty() {
+async fn address_in_use_is_reported_until_it_is_free() {
+    let taken = UdpSocket::bind((ip(26, 1), PORT)).await.unwrap();
+    let config = Config { outside_port: PORT, outside: Some(ip(26, 1)), ..Config::default() };
+    let server = DnsServer::start(config, None).unwrap();
+    let becomes = async |has_error: bool| {
+        while server.stats().addresses[0].error.is_empty() == has_error {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(TEST_TIMEOUT, fails).await.unwrap();
-    assert_eq!(errors(), [ip(25, 1)]);
+    timeout(TEST_TIMEOUT, becomes(true)).await.unwrap();
+    assert_eq!(server.stats().addresses[0].address, ip(26, 1));
     drop(taken);
-    served.is_up(ip(25, 1)).await;
-    assert_eq!(errors(), Vec::<IpAddr>::new());
-    served.server.set_table(example(25));
-    let client = Client::new(ip(25, 5), ip(25, 1)).await;
-    assert_eq!(addresses(&client.answer("web.", RecordType::A).await), [ip(25, 4)]);
+    timeout(TEST_TIMEOUT, becomes(false)).await.unwrap();
+    until_listening((ip(26, 1), PORT).into(), true).await;
+}
 
-    served.server.set_addresses(BTreeMap::from([(ip(25, 1), network(25))]));
-    let gone = async {
-        while UdpSocket::bind((ip(24, 1), PORT)).await.is_err() {
-            sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(TEST_TIMEOUT, gone).await.unwrap();
+#[tokio::test]
+async fn gateways_can_be_added_and_removed() {
+    let served = TestServer::new(24, &[]).await;
+    served.server.set_table(example(25));
+    served.server.update_consul(|zone| zone.view = granted(&[24, 25]));
+    until_listening(gateway(24), true).await;
+    let client = gateway_client(25).await;
+    assert_eq!(addresses(&client.answer("web.", RecordType::A).await), [ip(25, 4)]);
+    served.server.update_consul(|zone| zone.view = granted(&[25]));
+    until_listening(gateway(24), false).await;
     assert_eq!(addresses(&client.answer("web.", RecordType::A).await), [ip(25, 4)]);
 }
 
@@ -632,14 +619,14 @@ async fn stop_closes_all_sockets() {
     assert!(timeout(TEST_TIMEOUT, read_message(&mut stream)).await.unwrap().is_err());
     assert!(TcpStream::connect((ip(27, 1), PORT)).await.is_err());
     // Calls after the stop do nothing.
-    served.server.set_addresses(BTreeMap::from([(ip(27, 1), network(27))]));
+    served.server.update_consul(|zone| zone.view = granted(&[27]));
     served.server.stop();
     assert!(served.server.stats().addresses.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_clients_get_their_own_responses() {
-    upstream(ip(28, 200), Upstream::Answers).await;
+    upstream(ip(28, 200), Upstream::Answers);
     let served = Arc::new(TestServer::new(28, &[ip(28, 200)]).await);
     let query = |host: u8| {
         let served = Arc::clone(&served);
@@ -729,53 +716,34 @@ proptest! {
     }
 }
 
-const THREAD_NAMESPACE: &str = "/proc/thread-self/ns/net";
-
-/// Moves the test's thread into a new network namespace, in which it acts as a container. Returns
-/// `false` without root.
-fn enter_new_namespace(test: &str) -> bool {
-    if let Err(error) = nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET) {
-        println!("skipped: {test} needs root ({error})");
-        return false;
-    }
-    crate::host::tools::run("ip", &["link", "set", "lo", "up"], "").unwrap();
-    true
+/// Creates the namespace of a container with the given engine resolver. Returns `None` without root.
+fn container(test: &str, engine: Upstream) -> Option<Namespace> {
+    let namespace =
+        Namespace::create().inspect_err(|error| println!("skipped: {test} needs root ({error})")).ok()?;
+    namespace.enter(|| Rtnetlink::open()?.set_up("lo")).unwrap();
+    upstream_at(Some(&namespace), redirect::ENGINE.into(), engine);
+    Some(namespace)
 }
 
-async fn container_client() -> Client {
-    let socket = UdpSocket::bind("0.0.0.0:0").await.unwrap();
+async fn container_client(namespace: &Namespace) -> Client {
+    let socket = namespace.enter(|| listen::bind_udp((Ipv4Addr::UNSPECIFIED, 0).into())).unwrap();
     socket.connect(redirect::ENGINE).await.unwrap();
     Client(socket)
 }
 
 #[tokio::test]
-async fn one_thread_opens_sockets_in_all_namespaces() {
-    let (thread, mut used) = (NamespaceThread::start(1).unwrap(), Vec::new());
-    for id in [1, 2].map(AttachmentId::from_u128) {
-        if !enter_new_namespace("one_thread_opens_sockets_in_all_namespaces") {
-            return;
-        }
-        let namespace = Namespace::open(id, Path::new(THREAD_NAMESPACE), thread.clone()).unwrap();
-        let observe = || Ok((std::thread::current().id(), std::fs::read_link(THREAD_NAMESPACE)?));
-        let (thread_id, entered) = namespace.run(observe).await.unwrap();
-        assert_eq!(entered, std::fs::read_link(THREAD_NAMESPACE).unwrap());
-        used.push(thread_id);
-    }
-    assert_eq!(used[0], used[1]);
-}
-
-#[tokio::test]
 async fn container_at_its_forwarding_limit_does_not_block_others() {
     let limits = Limits { forwards: (3, 2), ..Limits::default() };
-    let (server, mut clients) =
-        (DnsServer::start_with_limits(Config::default(), limits).unwrap(), Vec::new());
-    for (id, engine) in [(1, Upstream::Silent), (2, Upstream::Answers)] {
-        if !enter_new_namespace("container_at_its_forwarding_limit_does_not_block_others") {
+    let server = DnsServer::start_with_limits(Config::default(), None, limits).unwrap();
+    server.set_table(Arc::default());
+    let (mut clients, mut interceptions) = (Vec::new(), Vec::new());
+    for engine in [Upstream::Silent, Upstream::Answers] {
+        let Some(namespace) = container("container_at_its_forwarding_limit_does_not_block_others", engine)
+        else {
             return;
-        }
-        upstream_at(redirect::ENGINE.into(), engine).await;
-        server.serve_container(AttachmentId::from_u128(id), Some(Path::new(THREAD_NAMESPACE))).unwrap();
-        clients.push(container_client().await);
+        };
+        clients.push(container_client(&namespace).await);
+        interceptions.push(server.intercept(namespace, Vec::new()).unwrap());
     }
     let bytes = question(1, "example.com.", RecordType::A);
     for _ in 0..10 {
@@ -787,21 +755,22 @@ async fn container_at_its_forwarding_limit_does_not_block_others() {
 }
 
 #[tokio::test]
-async fn container_queries_are_intercepted_until_server_stops() {
-    let server = DnsServer::start(Config::default()).unwrap();
-    if !enter_new_namespace("container_queries_are_intercepted_until_server_stops") {
+async fn container_queries_are_intercepted_until_it_leaves() {
+    let Some(namespace) = container("container_queries_are_intercepted_until_it_leaves", Upstream::Answers)
+    else {
         return;
-    }
-    upstream_at(redirect::ENGINE.into(), Upstream::Answers).await;
-    let id = AttachmentId::from_u128(7);
-    let own = Route { owner: RouteOwner::Container(id), ..route(90, "box", None, 1) };
+    };
+    let server = DnsServer::start(Config::default(), None).unwrap();
+    let own = Route { owner: RouteOwner::Container(AttachmentId::from_u128(7)), ..route(90, "box", None, 1) };
     server.set_table(table([own, route(91, "hidden", None, 1)]));
-    server.serve_container(id, Some(Path::new(THREAD_NAMESPACE))).unwrap();
+    let interception = server.intercept(namespace.clone(), vec![(network(90).id, ip(90, 5))]).unwrap();
 
-    let udp =
-        async |name: &str| container_client().await.query(&question(7, name, RecordType::A)).await.unwrap();
+    let udp = async |name: &str| {
+        container_client(&namespace).await.query(&question(7, name, RecordType::A)).await.unwrap()
+    };
     let tcp = async |name: &str| {
-        let mut stream = TcpStream::connect(redirect::ENGINE).await.unwrap();
+        let socket = namespace.enter(TcpSocket::new_v4).unwrap();
+        let mut stream = socket.connect(redirect::ENGINE.into()).await.unwrap();
         write_message(&mut stream, &question(7, name, RecordType::A)).await.unwrap();
         read_message(&mut stream).await.unwrap()
     };
@@ -812,8 +781,11 @@ async fn container_queries_are_intercepted_until_server_stops() {
     for name in ["hidden.", "example.com."] {
         assert_eq!([udp(name).await, tcp(name).await], [from_engine(name), from_engine(name)]);
     }
-    server.stop();
-    assert_eq!(tcp("box.").await, from_engine("box."));
+    interception.set_endpoints(vec![(network(91).id, ip(91, 6))]);
+    assert_eq!(addresses(&Message::from_vec(&udp("hidden.").await).unwrap()), [ip(91, 5)]);
+    assert_eq!(udp("box.").await, from_engine("box."));
+    drop(interception);
+    assert_eq!(tcp("hidden.").await, from_engine("hidden."));
 }
 
 /// Returns a catalog in which the service `db` has `count` instances.
@@ -848,12 +820,7 @@ async fn consul_listener_serves_only_its_zone_and_only_while_it_exists() {
     }
     assert_eq!(host.answer("web.", RecordType::A).await.metadata.response_code, ResponseCode::ServFail);
     served.server.update_consul(|zone| zone.view = View::default());
-    let closed = async {
-        while TcpStream::connect((ip(71, 2), PORT)).await.is_ok() {
-            sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(TEST_TIMEOUT, closed).await.expect("the listener should close");
+    until_listening((ip(71, 2), PORT).into(), false).await;
 }
 
 #[tokio::test]

@@ -290,7 +290,10 @@ mod tests {
         let (kind, body) = next_message(&mut rest).unwrap();
         let read = read_flow(body).unwrap();
         assert_eq!((kind, read.family), (NEW, 2));
-        assert_eq!((read.to, read.reply_source), (IpAddr::from([10, 0, 0, 2]), IpAddr::from([10, 0, 0, 3])));
+        assert_eq!(
+            (read.to, read.reply_source),
+            (SocketAddr::from(([10, 0, 0, 2], 53)), IpAddr::from([10, 0, 0, 3]))
+        );
         let name =
             [tuple(TUPLE_ORIGINAL, [10, 0, 0, 9], [10, 0, 0, 2], 17), encode_attribute(ID, &[1, 2, 3, 4])]
                 .concat();

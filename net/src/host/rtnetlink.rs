@@ -350,11 +350,10 @@ mod tests {
     }
 
     #[test]
-    fn kernel_routes_and_neighbors_can_be_listed() {
+    fn routes_of_the_kernel_and_of_missing_tables_are_not_listed() {
         let kernel = Rtnetlink::open().unwrap();
         let local = kernel.routes(AddressFamily::Inet, 255).unwrap();
-        assert!(local.iter().any(|route| route.target == Target::Local), "{local:?}");
-        // Listing a table that does not exist returns no routes.
+        assert!(local.iter().all(|route| !route.destination.addr().is_loopback()), "{local:?}");
         assert_eq!(kernel.routes(AddressFamily::Inet, 987_654).unwrap(), BTreeSet::new());
         kernel.proxied().unwrap();
     }
@@ -367,10 +366,7 @@ mod tests {
             return;
         }
         let kernel = Rtnetlink::open().unwrap();
-        let mut up = LinkMessage::default();
-        up.header.index = 1;
-        (up.header.flags, up.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
-        kernel.change(Message::NewLink(up), 0).unwrap();
+        kernel.set_up("lo").unwrap();
         let wanted: BTreeSet<Route> = [
             ("10.1.0.2/32", Target::Local),
             ("10.1.0.0/16", Target::Device("lo".into())),
@@ -388,12 +384,19 @@ mod tests {
         };
         assert_eq!(read(), wanted);
         for family in FAMILIES {
-            kernel.add_rule(family, 5300, None).unwrap();
-            kernel.add_rule(family, 5300, None).unwrap();
-            kernel.add_rule(family, 5301, Some(5301)).unwrap();
+            let ours = |table| -> Vec<u32> {
+                kernel.rules(family, table).unwrap().iter().filter(|rule| rule.1).map(|rule| rule.0).collect()
+            };
+            for _ in 0..2 {
+                kernel.deliver_marked(family, 5300).unwrap();
+                assert_eq!(ours(5300), [5300]);
+            }
+            // The rule moves ahead of one that a VPN adds later.
+            kernel.change(Message::NewRule(mark_rule(family, 52, 100)), NLM_F_CREATE).unwrap();
+            kernel.deliver_marked(family, 5300).unwrap();
+            assert_eq!(ours(5300), [99]);
             kernel.clear_table(family, 5300);
-            assert!(kernel.delete_rule(family, 5300).is_err());
-            kernel.delete_rule(family, 5301).unwrap();
+            assert_eq!((ours(5300), ours(52)), (vec![], vec![100]));
         }
         assert_eq!(read(), BTreeSet::new());
         let address = "fd00::9".parse().unwrap();

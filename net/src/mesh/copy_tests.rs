@@ -1,76 +1,20 @@
-//! Tests half-closes, resets and backpressure, between two sockets and between a socket and a
-//! stream.
+//! Tests half-closes, resets, backpressure and moves between two sockets.
 
-use std::time::Duration;
-
-use shoal_model::{BoxFuture, TaskId};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use shoal_model::TaskId;
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpListener;
-use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::super::flows::Flows;
+use super::super::table::BackendChanges;
 use super::*;
-use crate::transport::quic::STREAM_BYTES;
 
+const TASK: TaskId = TaskId::from_u128(1);
 /// More than the buffers between two sockets can hold.
 const LARGE: usize = 64 << 20;
 /// A write that takes longer than this counts as blocked.
 const BLOCKED_AFTER: Duration = Duration::from_millis(300);
-
-/// Sends the chunks of a stream in one direction.
-type ChunkSender = mpsc::Sender<Result<Bytes, String>>;
-
-/// The sending half of a mock stream, with a notification for when the receiver is dropped.
-#[derive(Debug)]
-struct MockTx(Option<ChunkSender>, Arc<Notify>);
-
-impl Tx for MockTx {
-    fn write(&mut self, bytes: Bytes) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            let chunks = self.0.as_ref().ok_or("the stream is finished")?;
-            chunks.send(Ok(bytes)).await.map_err(|_| "the reader was dropped".to_owned())
-        })
-    }
-
-    fn finish(&mut self) -> Result<(), String> {
-        self.0.take().map(drop).ok_or_else(|| "the stream is finished".to_owned())
-    }
-
-    fn reset(&mut self) {
-        if let Some(chunks) = self.0.take() {
-            tokio::spawn(async move { chunks.send(Err("reset".into())).await });
-        }
-    }
-
-    fn stopped(&self) -> BoxFuture<'static, ()> {
-        let gone = Arc::clone(&self.1);
-        Box::pin(async move { gone.notified().await })
-    }
-}
-
-/// The receiving half of a mock stream.
-#[derive(Debug)]
-struct MockRx(mpsc::Receiver<Result<Bytes, String>>, Arc<Notify>);
-
-impl Drop for MockRx {
-    fn drop(&mut self) {
-        self.1.notify_one();
-    }
-}
-
-impl Rx for MockRx {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, String>> {
-        Box::pin(async move { self.0.recv().await.transpose() })
-    }
-}
-
-fn stream() -> (MockTx, MockRx) {
-    let (tx, rx) = mpsc::channel(4);
-    let gone = Arc::new(Notify::new());
-    (MockTx(Some(tx), Arc::clone(&gone)), MockRx(rx, gone))
-}
 
 async fn sockets() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -79,32 +23,15 @@ async fn sockets() -> (TcpStream, TcpStream) {
     (dialled.unwrap(), accepted.unwrap().0)
 }
 
-/// Starts a relay between a task socket and a mock stream.
-async fn with_stream() -> (TcpStream, MockTx, MockRx, JoinHandle<()>) {
-    with_stream_and(Arc::new(UnreadLimit::new(u64::MAX))).await
-}
-
-async fn with_stream_and(unread: Arc<UnreadLimit>) -> (TcpStream, MockTx, MockRx, JoinHandle<()>) {
-    let (task, near) = sockets().await;
-    let ((to_task, rx), (tx, from_task)) = (stream(), stream());
-    let counted = Flows::default().enter(TaskId::from_u128(1)).unwrap();
-    let passes = tokio::spawn(async move {
-        far(&unread, near, Box::new(tx), Box::new(rx), Bytes::new(), counted, Arc::default()).await;
-    });
-    (task, to_task, from_task, passes)
-}
-
 /// Starts a relay between a client socket and a local task socket.
 async fn with_sockets() -> (TcpStream, TcpStream, JoinHandle<Ended>) {
     let ((client, mut front), (task, back)) = (sockets().await, sockets().await);
     let passes = tokio::spawn(async move {
-        let mut counted = Flows::default().enter(TaskId::from_u128(1)).unwrap();
+        let mut counted = Flows::default().enter(TASK).unwrap();
         let (there, back_bytes, watch) =
             (AtomicU64::default(), AtomicU64::default(), Watch::of(Arc::default()));
         let bytes = ByteCounts { there: &there, back: &back_bytes };
-        let (unread, mut back) = (UnreadLimit::new(u64::MAX), Destination::Local(back));
-        let ended =
-            super::client(&unread, &mut front, &mut back, &mut counted, &watch, bytes, |_| false).await;
+        let ended = relay(&mut front, back, &mut counted, &watch, bytes, |_| false).await;
         if ended == Ended::Broken {
             reset(&front);
         }
@@ -121,21 +48,6 @@ async fn is_reset(mut socket: TcpStream) -> bool {
     socket.read(&mut [0; 8]).await.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset)
 }
 
-/// Returns whether `socket` is reset after any pending data has been read.
-async fn is_reset_after_data(mut socket: TcpStream) -> bool {
-    let ended = socket.read_to_end(&mut Vec::new()).await;
-    ended.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset)
-}
-
-/// Reads the stream to its end.
-async fn rest(rx: &mut MockRx) -> Result<Vec<u8>, String> {
-    let mut all = Vec::new();
-    while let Some(bytes) = rx.read().await? {
-        all.extend_from_slice(&bytes);
-    }
-    Ok(all)
-}
-
 /// Writes until the socket blocks. Returns the number of bytes written.
 async fn fill(socket: &mut TcpStream) -> usize {
     let (part, mut sent) = (vec![7; 64 << 10], 0);
@@ -149,57 +61,23 @@ async fn fill(socket: &mut TcpStream) -> usize {
 }
 
 #[tokio::test]
-async fn stream_half_close_leaves_other_direction_open() {
-    let (mut task, mut to_task, mut from_task, passes) = with_stream().await;
-    to_task.write(Bytes::from_static(b"all that I ask")).await.unwrap();
-    to_task.finish().unwrap();
-    let mut on_request_bytes = String::new();
-    task.read_to_string(&mut on_request_bytes).await.unwrap();
-    assert_eq!(on_request_bytes, "all that I ask");
-    task.write_all(b"an answer").await.unwrap();
-    drop(task);
-    assert_eq!(rest(&mut from_task).await.unwrap(), b"an answer");
-    passes.await.unwrap();
-}
-
-#[tokio::test]
-async fn task_half_close_leaves_other_direction_open() {
-    let (mut task, mut to_task, mut from_task, passes) = with_stream().await;
-    task.write_all(b"no more").await.unwrap();
-    task.shutdown().await.unwrap();
-    assert_eq!(rest(&mut from_task).await.unwrap(), b"no more");
-    to_task.write(Bytes::from_static(b"and yet")).await.unwrap();
-    to_task.finish().unwrap();
-    let mut received = String::new();
-    task.read_to_string(&mut received).await.unwrap();
-    assert_eq!(received, "and yet");
-    passes.await.unwrap();
-}
-
-#[tokio::test]
-async fn reset_propagates_between_stream_and_socket() {
-    let (task, mut to_task, _from_task, passes) = with_stream().await;
-    to_task.reset();
-    assert!(is_reset(task).await, "the task should see a reset");
-    passes.await.unwrap();
-    let (task, _to_task, mut from_task, passes) = with_stream().await;
-    reset_connection(task);
-    assert!(rest(&mut from_task).await.is_err(), "the stream should end with an error");
-    passes.await.unwrap();
-}
-
-#[tokio::test]
-async fn half_close_and_reset_propagate_between_sockets() {
-    let (mut client, mut task, passes) = with_sockets().await;
-    for (from, to) in [(0, 1), (1, 0)] {
-        let both = [&mut client, &mut task];
-        both[from].write_all(b"the last word").await.unwrap();
-        both[from].shutdown().await.unwrap();
-        let mut received = String::new();
-        both[to].read_to_string(&mut received).await.unwrap();
-        assert_eq!(received, "the last word");
+async fn half_close_leaves_other_direction_open() {
+    for first in [0, 1] {
+        let (client, task, passes) = with_sockets().await;
+        let mut both = [client, task];
+        for from in [first, 1 - first] {
+            both[from].write_all(b"the last word").await.unwrap();
+            both[from].shutdown().await.unwrap();
+            let mut received = String::new();
+            both[1 - from].read_to_string(&mut received).await.unwrap();
+            assert_eq!(received, "the last word");
+        }
+        assert_eq!(passes.await.unwrap(), Ended::Done);
     }
-    assert_eq!(passes.await.unwrap(), Ended::Done);
+}
+
+#[tokio::test]
+async fn reset_propagates_in_both_directions() {
     let (client, task, passes) = with_sockets().await;
     reset_connection(client);
     assert!(is_reset(task).await, "the task should see a reset");
@@ -212,13 +90,6 @@ async fn half_close_and_reset_propagate_between_sockets() {
 
 #[tokio::test]
 async fn slow_reader_blocks_sender_without_data_loss() {
-    let (mut task, to_task, mut from_task, passes) = with_stream().await;
-    let sent = fill(&mut task).await;
-    assert!(sent < LARGE, "an unread stream should block the sender, but {sent} bytes were sent");
-    drop(task);
-    drop(to_task);
-    assert_eq!(rest(&mut from_task).await.unwrap().len(), sent);
-    passes.await.unwrap();
     let (mut client, mut task, passes) = with_sockets().await;
     let sent = fill(&mut task).await;
     assert!(sent < LARGE, "a stalled client should block the sender, but {sent} bytes were sent");
@@ -230,50 +101,11 @@ async fn slow_reader_blocks_sender_without_data_loss() {
     assert_eq!(passes.await.unwrap(), Ended::Done);
 }
 
-/// Sends to a task that does not read, until the stream blocks.
-async fn fill_task(to_task: &mut MockTx) {
-    let part = Bytes::from(vec![7; 64 << 10]);
-    while timeout(BLOCKED_AFTER, to_task.write(part.clone())).await.is_ok() {}
-}
-
-#[tokio::test]
-async fn relay_to_stalled_task_ends_when_client_leaves() {
-    let (task, mut to_task, from_task, passes) = with_stream().await;
-    fill_task(&mut to_task).await;
-    assert!(!passes.is_finished());
-    drop(from_task);
-    passes.await.unwrap();
-    drop(task);
-}
-
-#[tokio::test]
-async fn longest_stalled_connection_is_evicted() {
-    // Enough memory for one stalled connection.
-    let unread = Arc::new(UnreadLimit::new(4 * u64::from(STREAM_BYTES)));
-    let mut all = Vec::new();
-    for _ in 0..2 {
-        let mut one = with_stream_and(Arc::clone(&unread)).await;
-        fill_task(&mut one.1).await;
-        all.push(one);
-    }
-    let (second, first) = (all.pop().unwrap(), all.pop().unwrap());
-    first.3.await.unwrap();
-    assert!(!second.3.is_finished() && unread.aborted() == 1);
-    assert!(is_reset_after_data(first.0).await, "the task should see a reset");
-}
-
 #[tokio::test]
 async fn client_reset_is_detected_while_write_is_blocked() {
-    let (mut client, mut front) = sockets().await;
-    let ((tx, _to_task), (_from_task, rx)) = (stream(), stream());
-    let passes = tokio::spawn(async move {
-        let (unread, watch, bytes) = (UnreadLimit::new(u64::MAX), Watch::default(), AtomicU64::default());
-        let mut counted = Flows::default().enter(TaskId::from_u128(1)).unwrap();
-        let mut task = Destination::Remote(Box::new(tx), Box::new(rx), Bytes::new());
-        let bytes = ByteCounts { there: &bytes, back: &bytes };
-        super::client(&unread, &mut front, &mut task, &mut counted, &watch, bytes, |_| false).await
-    });
-    fill(&mut client).await;
+    let (mut client, _task, passes) = with_sockets().await;
+    let sent = fill(&mut client).await;
+    assert!(sent < LARGE && !passes.is_finished(), "a stalled task should block the sender");
     reset_connection(client);
     assert_eq!(passes.await.unwrap(), Ended::Broken);
 }
@@ -307,28 +139,43 @@ async fn time_to_first_byte_is_recorded_once_per_exchange() {
     assert_eq!(counters.first_byte.read().count(), 2);
 }
 
-/// Begins a handover while a connection has sent `request`. Returns how it ends, and after how long.
-async fn handed_over(request: &[u8], response_after: Duration) -> (Ended, Duration) {
+const RESPONSE_TIME: Duration = Duration::from_secs(90);
+
+/// Applies `changes` while a connection waits for the response to `request`. Returns how and when it
+/// leaves its task, if it is unwilling to move until `stays_for` has passed.
+async fn left(request: &[u8], changes: &BackendChanges, stays_for: Duration) -> Option<(Ended, Duration)> {
     let (flows, watch, over) = (Flows::default(), Watch::default(), AtomicBool::new(false));
-    let (mut counted, started) = (flows.enter(TaskId::from_u128(1)).unwrap(), Instant::now());
+    let (mut counted, started) = (flows.enter(TASK).unwrap(), Instant::now());
     watch.on_request_bytes(request);
-    flows.close(DrainSignal::Handover);
+    flows.drain(TASK);
+    flows.follow(changes);
     let task = async {
-        tokio::time::sleep(response_after).await;
+        tokio::time::sleep(RESPONSE_TIME).await;
         watch.on_response(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
-        std::future::pending().await
+        tokio::time::sleep(Duration::from_secs(3_600)).await;
     };
     tokio::select! {
         biased;
-        ended = leave(&mut counted, &watch, &over, |_| false) => (ended, started.elapsed()),
-        never = task => never,
+        ended = leave(&mut counted, &watch, &over, |_| started.elapsed() >= stays_for) => Some((ended, started.elapsed())),
+        () = task => None,
     }
 }
 
+const TLS_HELLO: &[u8] = b"\x16\x03\x01 TLS\r\n\r\n";
+
 #[tokio::test(start_paused = true)]
-async fn handover_waits_for_http_response_but_not_for_other_protocols() {
-    use super::super::flows::HANDOVER_GRACE;
-    let slow = HANDOVER_GRACE * 2;
-    assert_eq!(handed_over(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n", slow).await, (Ended::Reusable, slow));
-    assert_eq!(handed_over(b"\x16\x03\x01 TLS\r\n\r\n", slow).await, (Ended::Broken, HANDOVER_GRACE));
+async fn drain_moves_http_after_its_response_and_never_ends_other_protocols() {
+    let (removed, later) =
+        (BackendChanges { removed: [TASK].into(), ..BackendChanges::default() }, RESPONSE_TIME * 2);
+    assert_eq!(left(HTTP_REQUEST, &removed, Duration::ZERO).await, Some((Ended::Reusable, RESPONSE_TIME)));
+    assert_eq!(left(HTTP_REQUEST, &removed, later).await, Some((Ended::Reusable, later)));
+    assert_eq!(left(TLS_HELLO, &removed, Duration::ZERO).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn connections_to_an_abandoned_task_end_at_once() {
+    let abandoned = BackendChanges { abandoned: [TASK].into(), ..BackendChanges::default() };
+    for request in [HTTP_REQUEST, TLS_HELLO] {
+        assert_eq!(left(request, &abandoned, Duration::MAX).await, Some((Ended::Broken, Duration::ZERO)));
+    }
 }

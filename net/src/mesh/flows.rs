@@ -285,55 +285,55 @@ mod tests {
     const TASK: TaskId = TaskId::from_u128(1);
     const NODE: NodeId = NodeId::from_u128(2);
 
-    #[tokio::test(start_paused = true)]
-    async fn drain_rejects_new_connections_and_waits_for_open_ones() {
-        let flows = Flows::default();
-        let (one, two) = (flows.enter(TASK).unwrap(), flows.enter(TASK).unwrap());
-        let (idle, open) = flows.drain(TASK);
-        assert_eq!((open, flows.enter(TASK).unwrap_err()), (2, Draining));
-        let mut idle = tokio::spawn(idle);
-        drop(one);
-        assert!(tokio::time::timeout(Duration::from_secs(5), &mut idle).await.is_err());
-        drop(two);
-        idle.await.unwrap();
-        assert!(flows.enter(TASK).is_err(), "connections should be refused after the drain finishes");
+    fn tasks() -> std::collections::BTreeSet<TaskId> {
+        [TASK].into()
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn closing_signal_reaches_all_connections_and_is_final() {
+    #[test]
+    fn drain_rejects_new_connections_and_counts_open_ones() {
         let flows = Flows::default();
-        let mut before = flows.enter(TASK).unwrap();
-        flows.close(DrainSignal::Closing);
-        assert_eq!(flows.closing(), Some(DrainSignal::Closing));
-        before.closed().await;
-        let after = flows.enter(TASK).unwrap();
-        assert_eq!((before.signal(), after.signal()), (DrainSignal::Closing, DrainSignal::Closing));
-        flows.follow(&BackendChanges { removed: [TASK].into(), ..BackendChanges::default() });
-        assert_eq!(after.signal(), DrainSignal::Closing, "removing a task should not change the signal");
-        assert_eq!(flows.abort_all(), 2);
-        before.cut().await;
+        let (http, opaque) = (flows.enter(TASK).unwrap(), flows.enter(TASK).unwrap());
+        let token = http.http_token();
+        assert_eq!(flows.drain(TASK), OpenConnections { requests: 1, all: 2 });
+        assert_eq!((flows.enter(TASK).unwrap_err(), opaque.signal()), (Draining, DrainSignal::Active));
+        drop((http, token));
+        assert_eq!(flows.drain(TASK), OpenConnections { requests: 0, all: 1 });
+        drop(opaque);
+        assert!(flows.enter(TASK).is_err(), "connections should be refused after the drain finishes");
+        assert_eq!(flows.drain(TASK), OpenConnections::default());
+    }
+
+    #[test]
+    fn signal_follows_the_routes_until_the_task_is_abandoned() {
+        let flows = Flows::default();
+        let open = flows.enter(TASK).unwrap();
+        let removed = || BackendChanges { removed: tasks(), ..BackendChanges::default() };
+        let added = || BackendChanges { added: tasks(), ..BackendChanges::default() };
+        for (changes, expected) in [
+            (removed(), DrainSignal::Draining),
+            (added(), DrainSignal::Active),
+            (BackendChanges { abandoned: tasks(), ..removed() }, DrainSignal::Abort),
+            (removed(), DrainSignal::Abort),
+            (added(), DrainSignal::Abort),
+        ] {
+            flows.follow(&changes);
+            assert_eq!(open.signal(), expected, "{changes:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
     async fn peer_restart_moves_only_connections_that_were_open() {
         let flows = Flows::default();
         let mut before = flows.enter(TASK).unwrap();
-        flows.restarting(NODE, [TASK].into_iter());
+        flows.restarting(NODE);
+        flows.vacate(vec![TASK]);
         let after = flows.enter(TASK).unwrap();
         assert_eq!(
             (before.next_signal().await, after.signal()),
             (DrainSignal::Draining, DrainSignal::Active)
         );
+        assert_eq!(before.task_signal(), DrainSignal::Active, "UDP flows should stay");
         assert_eq!(flows.load(TASK, NODE), (2, true));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn handover_closes_flows_after_grace_period() {
-        let (flows, started) = (Flows::default(), Instant::now());
-        let mut flow = flows.enter(TASK).unwrap();
-        flows.close(DrainSignal::Handover);
-        flow.closed().await;
-        assert_eq!(started.elapsed(), HANDOVER_GRACE);
     }
 
     #[tokio::test(start_paused = true)]
@@ -356,7 +356,7 @@ mod tests {
         let flows = Flows::default();
         let mut one = flows.enter(TASK).unwrap();
         assert!(tokio::time::timeout(Duration::from_secs(1), one.cut()).await.is_err());
-        assert_eq!(flows.cut(TASK), 1);
+        flows.abort_all();
         one.cut().await;
         flows.failed(TASK);
         assert_eq!(flows.load(TASK, NODE), (1, true));
@@ -364,7 +364,7 @@ mod tests {
         assert_eq!(flows.load(TASK, NODE), (1, false));
         flows.silent(NODE);
         assert_eq!(flows.load(TASK, NODE), (1, true));
-        flows.record_response(NODE);
+        tokio::time::advance(FAILURE_COOLDOWN).await;
         assert_eq!(flows.load(TASK, NODE), (1, false));
         drop(one);
         assert!(flows.lock().tasks.is_empty(), "unused entries should be removed");

@@ -166,3 +166,79 @@ impl Targets {
         Some(Self { transparent: all.into_iter().next().map(|(target, _)| target), direct })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use shoal_agent::mesh::{Backend, Backends, Options, Reach, RouteNetwork, RouteOwner};
+    use shoal_model::{Network, NetworkInfo, NodeId, Pool, Protocol, ServiceId, Slot};
+
+    use super::*;
+
+    const TASK: TaskId = TaskId::from_u128(1);
+
+    fn ips(texts: &[&str]) -> Vec<IpAddr> {
+        texts.iter().map(|text| text.parse().unwrap()).collect()
+    }
+
+    /// Builds a route whose task has the overlay addresses `10.1.0.3` and `fd00::3`.
+    fn route(internal: bool) -> Route {
+        let pools =
+            ["10.1.0.0/24", "fd00::/64"].map(|subnet| Pool::new(subnet.parse().unwrap(), None).unwrap());
+        let network = Arc::new(NetworkInfo { internal, pools: pools.into(), ..Network::default().info() });
+        let backend = Backend {
+            task: TASK,
+            node: NodeId::from_u128(1),
+            addr: String::new(),
+            slot: Slot::Replica(1),
+            addresses: vec![(network.id, ips(&["fd00::3", "10.1.0.3"]))],
+            reach: Reach::Up,
+        };
+        Route {
+            owner: RouteOwner::Service(ServiceId::from_u128(1)),
+            name: "web".into(),
+            ports: Vec::new(),
+            options: Options::default(),
+            backends: vec![backend].into(),
+            networks: vec![RouteNetwork { network, aliases: Vec::new(), addresses: Vec::new() }],
+            others: Backends::default(),
+        }
+    }
+
+    fn request(client: &str) -> ConnectRequest {
+        let (client, server) =
+            (SocketAddr::new(client.parse().unwrap(), 5000), ([192, 0, 2, 1], 8080).into());
+        ConnectRequest { task: TASK, port: 80, protocol: Protocol::Tcp, client, server }
+    }
+
+    #[test]
+    fn client_address_is_used_only_on_the_path_of_the_replies() {
+        let overlay = Namespace::current().unwrap();
+        let target = |ip: &str| Target {
+            addr: SocketAddr::new(ip.parse().unwrap(), 80),
+            namespace: ["10.1.0.3", "fd00::3"].contains(&ip).then(|| overlay.clone()),
+        };
+        let (v4, both): (&[&str], &[&str]) = (&["172.18.0.2"], &["fd18::2", "172.18.0.2"]);
+        for (on_host, is_internal, client, transparent, direct) in [
+            (v4, false, "192.0.2.7", Some("172.18.0.2"), "172.18.0.2"),
+            (v4, false, "::ffff:192.0.2.7", Some("172.18.0.2"), "172.18.0.2"),
+            (v4, false, "2001:db8::7", Some("fd00::3"), "172.18.0.2"),
+            (both, false, "2001:db8::7", Some("fd18::2"), "172.18.0.2"),
+            // These clients have addresses in the task's overlay network.
+            (v4, false, "10.1.0.77", None, "172.18.0.2"),
+            (both, false, "fd00::77", None, "172.18.0.2"),
+            (&[], true, "192.0.2.7", None, "10.1.0.3"),
+            (&[], true, "2001:db8::7", None, "10.1.0.3"),
+        ] {
+            let targets = Targets::of(&ips(on_host), Some(&overlay), &route(is_internal), &request(client));
+            let expected = Targets { transparent: transparent.map(target), direct: target(direct) };
+            assert_eq!(targets, Some(expected), "{client} to {on_host:?}");
+        }
+    }
+
+    #[test]
+    fn overlay_addresses_are_unreachable_without_the_namespace() {
+        let of = |on_host| Targets::of(&ips(on_host), None, &route(false), &request("2001:db8::7"));
+        assert_eq!(of(&[]), None);
+        assert_eq!(of(&["172.18.0.2"]).unwrap().transparent, None);
+    }
+}

@@ -247,7 +247,7 @@ mod tests {
     #[tokio::test]
     async fn source_holding_all_permits_loses_one_to_a_new_source() {
         let permits = Permits::new(1_000);
-        for greedy in [ip(1).into(), Source::Node(NodeId::from_u128(1))] {
+        for greedy in [ip(1).into(), Source::Node(ip(3))] {
             let mut all: Vec<_> = std::iter::from_fn(|| permits.connection(greedy)).collect();
             let mut other = permits.connection(ip(2).into()).unwrap();
             assert!(all[0].evicted().now_or_never().is_some() && other.evicted().now_or_never().is_none());

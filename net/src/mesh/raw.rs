@@ -169,6 +169,8 @@ fn checksum(parts: &[&[u8]]) -> [u8; 2] {
 
 #[cfg(test)]
 mod tests {
+    use std::net::{SocketAddr, UdpSocket};
+
     use super::*;
 
     /// Validates a message per RFC 792 and RFC 768. Returns the quoted source, destination and
@@ -176,7 +178,7 @@ mod tests {
     fn read_v4(packet: &[u8]) -> (SocketAddr, SocketAddr, u16) {
         assert_eq!(packet[..2], [3, 3]);
         assert_eq!(
-            (checksum(packet), checksum(&packet[8..28])),
+            (checksum(&[packet]), checksum(&[&packet[8..28]])),
             ([0, 0], [0, 0]),
             "both checksums should be valid"
         );
@@ -225,5 +227,35 @@ mod tests {
         assert_eq!(allowed(&mut state, start), BURST as usize);
         assert_eq!(allowed(&mut state, start + REFILL / 2), 0);
         assert_eq!(allowed(&mut state, start + REFILL), BURST as usize);
+    }
+
+    #[test]
+    fn checksum_folds_carries_and_pads_the_last_byte() {
+        // The example in RFC 1071.
+        let bytes = [0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7];
+        assert_eq!([checksum(&[&bytes]), checksum(&[&bytes[..2], &[], &bytes[2..]])], [[0x22, 0x0d]; 2]);
+        assert_eq!(checksum(&[&bytes, &[0x01]]), [0x21, 0x0d]);
+        assert_eq!(checksum(&[&[0xff; 4], &[0, 1]]), [0xff, 0xfe]);
+    }
+
+    #[test]
+    fn kernel_accepts_the_checksum_of_replies() {
+        for ip in [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()] {
+            let server = SocketAddr::new(ip, 53);
+            let (Ok(client), Ok(_)) =
+                (UdpSocket::bind((ip, 0)), open(Domain::for_address(server), Protocol::UDP))
+            else {
+                println!("skipped: kernel_accepts_the_checksum_of_replies needs root and {ip}");
+                continue;
+            };
+            client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+            let (raw, mut buffer) = (RawSockets::new(None), vec![0; 65_535]);
+            for length in [0, 1, 2, 1_501, 65_000] {
+                let payload = vec![0xfe; length];
+                raw.reply((client.local_addr().unwrap(), server), &payload).unwrap();
+                assert_eq!(client.recv_from(&mut buffer).unwrap(), (length, server));
+                assert_eq!(buffer[..length], payload);
+            }
+        }
     }
 }

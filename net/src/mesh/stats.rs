@@ -275,4 +275,57 @@ mod tests {
             }
         }
     }
+
+    fn port(service: &str, published: u16, count: u64) -> PortStats {
+        let mut connect = LatencyHistogram { sum_us: count, ..LatencyHistogram::default() };
+        connect.counts[1] = count;
+        PortStats {
+            service: service.into(),
+            published,
+            accepted: count,
+            open: count,
+            refused: count,
+            retries: count,
+            moved: count,
+            dropped: count,
+            connect,
+            first_byte: connect,
+            responses: count,
+            errors: count,
+            bytes_in: count,
+            bytes_out: count,
+            ..PortStats::default()
+        }
+    }
+
+    fn mesh(count: u64, ports: Vec<PortStats>, tasks: &[(u128, u64)]) -> MeshStats {
+        MeshStats {
+            ports,
+            tasks: tasks.iter().map(|(id, count)| (TaskId::from_u128(*id), port("", 0, *count))).collect(),
+            served: count,
+            served_rejected: count,
+            cut: count,
+            evicted: count,
+            kept: count,
+            warning: String::new(),
+        }
+    }
+
+    #[test]
+    fn older_proxy_counts_for_current_ports_and_for_tasks_with_connections() {
+        let mut sum = mesh(1, vec![port("web", 80, 1), port("new", 81, 1)], &[(1, 1)]);
+        let ports = vec![port("web", 80, 2), port("old", 81, 2), port("web", 82, 2)];
+        sum.add(&MeshStats { warning: "stale".into(), ..mesh(2, ports, &[(1, 2), (2, 2), (3, 0)]) });
+        assert_eq!(sum, mesh(3, vec![port("web", 80, 3), port("new", 81, 1)], &[(1, 3), (2, 2)]));
+    }
+
+    #[test]
+    fn exited_proxy_keeps_its_totals_but_has_no_open_connections() {
+        let mut sum = mesh(1, vec![port("web", 80, 1)], &[(1, 1)]);
+        let mut older = mesh(2, vec![port("web", 80, 2)], &[(1, 2), (2, 2)]);
+        older.close();
+        sum.add(&older);
+        assert_eq!(sum.ports, [PortStats { open: 1, ..port("web", 80, 3) }]);
+        assert_eq!(sum.tasks, [(TaskId::from_u128(1), PortStats { open: 1, ..port("", 0, 3) })]);
+    }
 }

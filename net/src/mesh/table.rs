@@ -190,7 +190,7 @@ impl Table {
 
 #[cfg(test)]
 mod tests {
-    use shoal_agent::mesh::{Backend, Backends};
+    use shoal_agent::mesh::{Backend, Backends, Options};
     use shoal_model::{AttachmentId, PortConfig, ServiceId, Slot};
 
     use super::*;
@@ -205,6 +205,7 @@ mod tests {
             addr: String::new(),
             slot: Slot::Replica(1),
             addresses: Vec::new(),
+            reach: Reach::Up,
         };
         let tasks = (1..3).flat_map(|node| ports.iter().map(move |port| task((node, port))));
         let port = |number: &u16| PortConfig {
@@ -233,8 +234,14 @@ mod tests {
         ] {
             let (mut route, id) = (Route::clone(&route(1, &[30_000])), AttachmentId::from_u128(7));
             let (task, node) = (id.as_task(), NodeId::from_u128(node));
-            let backend =
-                Backend { task, node, addr: addr.into(), slot: Slot::Replica(1), addresses: Vec::new() };
+            let backend = Backend {
+                task,
+                node,
+                addr: addr.into(),
+                slot: Slot::Replica(1),
+                addresses: Vec::new(),
+                reach: Reach::Up,
+            };
             (route.owner, route.backends) = (RouteOwner::Container(id), vec![backend].into());
             let (table, ..) =
                 Table::default().with(&[RouteChange { before: None, after: Some(Arc::new(route)) }], HERE);
@@ -274,5 +281,58 @@ mod tests {
         let serving =
             |node, port| table.serving(task(node), Protocol::Tcp, port).map(|route| route.name.as_str());
         assert_eq!((serving(1, 80), serving(1, 81), serving(2, 80)), (Some("s2"), None, None));
+    }
+
+    /// A route's backends, and its other tasks.
+    type Tasks<'a> = (&'a [u128], &'a [(u128, Reach)]);
+
+    /// Returns the removed, added and abandoned tasks.
+    fn changes(before: Tasks<'_>, after: Option<Tasks<'_>>) -> [Vec<u128>; 3] {
+        let task = |task, reach| Backend {
+            task: TaskId::from_u128(task),
+            node: NodeId::from_u128(task),
+            addr: String::new(),
+            slot: Slot::Replica(1),
+            addresses: Vec::new(),
+            reach,
+        };
+        let with = |(backends, others): Tasks<'_>| {
+            Arc::new(Route {
+                backends: backends.iter().map(|id| task(*id, Reach::Up)).collect(),
+                others: others.iter().map(|(id, reach)| task(*id, *reach)).collect(),
+                ..Route::clone(&route(1, &[80]))
+            })
+        };
+        let change = RouteChange { before: Some(with(before)), after: after.map(with) };
+        let BackendChanges { removed, added, abandoned } = Table::default().with(&[change], HERE).1;
+        [removed, added, abandoned].map(|tasks| tasks.iter().map(|task| task.as_u128()).collect())
+    }
+
+    #[test]
+    fn stopping_task_is_removed_but_never_abandoned() {
+        let stopping: Tasks<'_> = (&[2], &[(1, Reach::Up)]);
+        assert_eq!(changes((&[1], &[]), Some(stopping)), [vec![1], vec![2], vec![]]);
+        assert_eq!(changes(stopping, Some((&[2], &[]))), [[0; 0]; 3]);
+        assert_eq!(changes((&[1], &[]), None), [vec![1], vec![], vec![]]);
+    }
+
+    #[test]
+    fn task_on_interrupted_node_is_removed_only_once_there_is_another() {
+        let down: Tasks<'_> = (&[], &[(1, Reach::Down)]);
+        assert_eq!(changes((&[1], &[]), Some(down)), [[0; 0]; 3]);
+        assert_eq!(changes(down, Some((&[1], &[]))), [vec![], vec![1], vec![]]);
+        assert_eq!(changes(down, Some((&[2], down.1))), [vec![1], vec![2], vec![]]);
+        assert_eq!(changes((&[1, 2], &[]), Some((&[2], down.1))), [vec![1], vec![], vec![]]);
+    }
+
+    #[test]
+    fn task_on_failed_node_is_abandoned_when_it_is_replaced_or_deleted() {
+        let (down, replaced): (Tasks<'_>, Tasks<'_>) =
+            ((&[], &[(1, Reach::Down)]), (&[], &[(1, Reach::Abandoned)]));
+        for (before, after) in
+            [(down, Some(replaced)), ((&[1], &[]), Some(replaced)), (down, Some((&[], &[]))), (down, None)]
+        {
+            assert_eq!(changes(before, after)[2], [1], "{before:?} to {after:?}");
+        }
     }
 }

@@ -460,11 +460,11 @@ pub(super) async fn far(
 mod tests {
     use futures_util::FutureExt as _;
     use proptest::prelude::*;
-    use shoal_model::{BoxFuture, TaskId};
+    use shoal_model::{BoxFuture, NodeId, ServiceId, TaskId};
 
     use super::super::flows::Flows as TaskFlows;
     use super::super::permits::Permits;
-    use super::super::unread::DATAGRAMS_DIVISOR as MEMORY_DIVISOR;
+    use super::super::{Addresses, Config, Leader, LoadBalancer, Location};
     use super::*;
 
     proptest! {
@@ -485,75 +485,93 @@ mod tests {
         }
     }
 
-    #[test]
-    fn datagrams_over_queue_limit_are_dropped_and_counted() {
-        let counters = PortCounters::default();
-        let key = (SocketAddr::from(([192, 0, 2, 1], 7)), None);
+    /// Knows no task and no leader.
+    struct Empty;
+
+    impl Addresses for Empty {
+        fn of(&self, _: TaskId) -> BoxFuture<'_, Result<Location, String>> {
+            Box::pin(std::future::pending())
+        }
+    }
+
+    impl Leader for Empty {
+        fn wake(&self, _: ServiceId) -> BoxFuture<'_, Result<Option<Duration>, String>> {
+            Box::pin(std::future::pending())
+        }
+    }
+
+    /// Returns a mesh without routes, a listener, and the addresses of a client's flow.
+    fn start() -> (LoadBalancer, Arc<Listener>, Ends) {
+        let addr = SocketAddr::from(([127, 0, 0, 1], 0));
+        let config = Config {
+            node: NodeId::from_u128(1),
+            addr,
+            addresses: Arc::new(Empty),
+            leader: Arc::new(Empty),
+            threads: 1,
+            at: Vec::new(),
+            overlay: None,
+            ingress: None,
+        };
+        let bind = || DatagramSocket::bind(client::socket(addr, Type::DGRAM)?, addr);
+        let socket = crate::handover::open("test", bind).unwrap();
+        let ends = (SocketAddr::new(addr.ip(), 9), socket.local_addr().unwrap());
+        let listener = Listener {
+            entrance: Entrance::Bound,
+            socket,
+            raw: RawSockets::new(None),
+            flows: Mutex::default(),
+        };
+        (LoadBalancer::start(config).unwrap(), Arc::new(listener), ends)
+    }
+
+    #[tokio::test]
+    async fn datagrams_over_queue_limit_are_dropped_and_counted() {
+        let ((mesh, listener, ends), counters) = (start(), Arc::new(PortCounters::default()));
         let (queue, mut rx) = Queue::new();
-        let flows = BTreeMap::from([(key, queue)]);
-        let dropped = || counters.dropped.load(std::sync::atomic::Ordering::Relaxed);
-        let pass = |datagram: &Bytes| enqueue(&flows, key, datagram.clone(), &counters);
-        let (short, long) = (Bytes::from_static(b"a"), Bytes::from(vec![0; QUEUE.1 / 4]));
-        assert!((0..QUEUE.0 + 2).all(|_| pass(&short).is_none()));
-        assert_eq!(dropped(), 2, "datagrams over the count limit should be dropped");
+        listener.flows.lock().insert(ends, (queue, Arc::clone(&counters)));
+        let dropped_after = |count, length| {
+            (0..count).for_each(|_| listener.receive(&mesh.shared, ends, vec![0; length].into()));
+            counters.dropped.load(std::sync::atomic::Ordering::Relaxed)
+        };
+        assert_eq!(dropped_after(QUEUE.0 + 2, 1), 2, "datagrams over the count limit should be dropped");
         while rx.try_recv().is_ok() {}
-        assert!((0..7).all(|_| pass(&long).is_none()));
-        assert_eq!(dropped(), 5, "datagrams over the byte limit should be dropped");
-        drop(rx);
-        // A datagram for a closed flow is returned so that it can start a new flow.
-        assert_eq!((pass(&short), dropped()), (Some(short.clone()), 5));
+        assert_eq!(dropped_after(7, QUEUE.1 / 4), 5, "datagrams over the byte limit should be dropped");
+        let permit = mesh.shared.permits.flow(ends.0.ip()).unwrap();
+        drop(Client { listener: Arc::clone(&listener), ends, rx, permit });
+        assert!(listener.flows.lock().is_empty(), "the next datagram should start a new flow");
     }
 
-    /// A stream whose peer neither reads nor writes.
-    #[derive(Debug)]
-    struct Stuck;
-
-    impl Tx for Stuck {
-        fn write(&mut self, _: Bytes) -> BoxFuture<'_, Result<(), String>> {
-            Box::pin(std::future::pending())
-        }
-
-        fn finish(&mut self) -> Result<(), String> {
-            Ok(())
-        }
-
-        fn reset(&mut self) {}
-
-        fn stopped(&self) -> BoxFuture<'static, ()> {
-            Box::pin(std::future::pending())
-        }
-    }
-
-    impl Rx for Stuck {
-        fn read(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, String>> {
-            Box::pin(std::future::pending())
-        }
+    /// Returns a connection with small buffers, and the listener that never accepts it.
+    fn stuck() -> (TcpStream, socket2::Socket) {
+        let addr = SocketAddr::from(([127, 0, 0, 1], 0));
+        let [stream, listener] =
+            [(); 2].map(|()| socket2::Socket::new(socket2::Domain::IPV4, Type::STREAM, None).unwrap());
+        listener.set_recv_buffer_size(4096).unwrap();
+        listener.bind(&addr.into()).unwrap();
+        listener.listen(1).unwrap();
+        stream.set_send_buffer_size(4096).unwrap();
+        stream.connect(&listener.local_addr().unwrap()).unwrap();
+        stream.set_nonblocking(true).unwrap();
+        (TcpStream::from_std(stream.into()).unwrap(), listener)
     }
 
     #[tokio::test(start_paused = true)]
     async fn blocked_flow_ends_on_timeout_or_eviction() {
-        let (permits, flows) = (Permits::new(4), TaskFlows::default());
+        let ((mesh, listener, ends), permits, flows) = (start(), Permits::new(4), TaskFlows::default());
         for is_needed in [false, true] {
-            let (queue, rx) = Queue::new();
-            assert!(queue.push(Bytes::from_static(b"never taken")));
-            let at = IpAddr::from([127, 0, 0, 1]);
-            let mut client = Client {
-                socket: Arc::new(Inheritable::new("test", Socket::bind(Some(at), 0).unwrap()).unwrap()),
-                addr: (at, 9).into(),
-                dst_ip: None,
-                rx,
-                permit: permits.flow(at).unwrap(),
-            };
-            let way = Destination::Remote(Box::new(Stuck), Box::new(Stuck), Bytes::new());
-            let counted = flows.enter(TaskId::from_u128(1)).unwrap();
+            let ((queue, rx), (stream, _peer)) = (Queue::new(), stuck());
+            assert!((0..4).all(|_| queue.push(vec![0; 60_000].into())));
+            let permit = permits.flow(ends.0.ip()).unwrap();
+            let mut client = Client { listener: Arc::clone(&listener), ends, rx, permit };
+            let (way, counted) = (Destination::Remote(stream), flows.enter(TaskId::from_u128(1)).unwrap());
             let (started_at, counters) = (Instant::now(), PortCounters::default());
             let others = async {
                 tokio::time::sleep(WRITE_TIMEOUT / 5).await;
-                if is_needed { permits.flow(at) } else { None }
+                if is_needed { permits.flow(ends.0.ip()) } else { None }
             };
-            let unread = UnreadLimit::new(1 << 30);
             let (ended, _other) =
-                tokio::join!(relay(&mut client, way, &unread, counted, &counters, None), others);
+                tokio::join!(relay(&mesh.shared, &mut client, way, counted, &counters, None), others);
             let most = if is_needed { WRITE_TIMEOUT / 2 } else { WRITE_TIMEOUT * 2 };
             assert!(ended == Ended::Silent && started_at.elapsed() < most, "{:?}", started_at.elapsed());
         }
@@ -561,9 +579,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn oldest_partial_datagram_is_evicted_at_limit() {
-        let unread = UnreadLimit::new(2 * MEMORY_DIVISOR * DATAGRAM_BYTES_MAX as u64);
-        let started = || Datagrams::new(Box::new(Stuck), Bytes::from_static(&[1, 0, 7]), &unread);
-        let (mut first, mut second, mut third) = (started(), started(), started());
+        let limit = Arc::new(EvictingLimit::new(2));
+        let [(mut first, _a), (mut second, _b), (mut third, _c)] =
+            [stuck(), stuck(), stuck()].map(|(stream, peer)| {
+                (Datagrams { buffer: BytesMut::from(&[1, 0, 7][..]), ..Datagrams::new(stream, &limit) }, peer)
+            });
         assert!(first.next().now_or_never().is_none() && second.next().now_or_never().is_none());
         assert!(third.next().now_or_never().is_none());
         assert_eq!(first.next().now_or_never().map(|ended| ended.is_err()), Some(true));

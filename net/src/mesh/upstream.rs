@@ -364,32 +364,31 @@ mod tests {
         let addr = task.local_addr().unwrap();
         let socket = UdpSocket::bind("127.0.0.2:0").await.unwrap();
         socket.connect(addr).await.unwrap();
-        let upstream =
-            Upstream::open(clients, id, addr, Some(TransparentSocket::of(clients, socket))).await.unwrap();
+        let (target, transparent) =
+            (Target { addr, namespace: None }, TransparentSocket::of(clients, socket));
+        let upstream = Upstream::open(clients, id, target, Some(transparent)).unwrap();
         (task, upstream)
     }
 
     async fn seen(task: &UdpSocket, upstream: &mut Upstream) -> SocketAddr {
-        upstream.send(b"hello").await;
+        upstream.send(&Bytes::from_static(b"hello")).await;
         task.recv_from(&mut [0; 10]).await.unwrap().1
     }
 
     #[tokio::test(start_paused = true)]
     async fn probe_result_is_shared_between_flows() {
         let (clients, id) = (Arc::<TransparentProxy>::default(), TaskId::from_u128(1));
-        // Prevent the test from changing the host's kernel rules.
-        clients.rules_reinstalled().await;
         let (task, mut upstream) = flow(&clients, id).await;
         let first = seen(&task, &mut upstream).await;
         assert_eq!(first.ip().to_string(), "127.0.0.2");
         advance(REPLY_TIMEOUT).await;
         let second = seen(&task, &mut upstream).await;
         assert_eq!(second.ip().to_string(), "127.0.0.1", "the host's address should be tried next");
-        assert_eq!(clients.found(id, Protocol::Udp), None);
+        assert_eq!(clients.found((id, Protocol::Udp, true)), None);
         // A late reply on the first socket is delivered and makes the choice final.
         task.send_to(b"late", first).await.unwrap();
         assert_eq!(upstream.receive().await.unwrap(), "late");
-        assert_eq!(clients.found(id, Protocol::Udp), Some(SourceAddress::Client));
+        assert_eq!(clients.found((id, Protocol::Udp, true)), Some(SourceAddress::Client));
         task.send_to(b"later", second).await.unwrap();
         assert_eq!(upstream.receive().await.unwrap(), "later");
         assert_eq!(seen(&task, &mut upstream).await, first);
@@ -404,15 +403,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn reply_on_host_address_is_cached_for_udp_only() {
         let (clients, id) = (Arc::<TransparentProxy>::default(), TaskId::from_u128(1));
-        clients.rules_reinstalled().await;
         let (task, mut upstream) = flow(&clients, id).await;
         seen(&task, &mut upstream).await;
         advance(REPLY_TIMEOUT).await;
         let direct = seen(&task, &mut upstream).await;
         task.send_to(b"here", direct).await.unwrap();
         assert_eq!(upstream.receive().await.unwrap(), "here");
-        assert_eq!(clients.found(id, Protocol::Udp), Some(SourceAddress::Host));
-        assert_eq!(clients.found(id, Protocol::Tcp), None, "the UDP probe result should not apply to TCP");
+        assert_eq!(clients.found((id, Protocol::Udp, true)), Some(SourceAddress::Host));
+        assert_eq!(
+            clients.found((id, Protocol::Tcp, true)),
+            None,
+            "the UDP probe result should not apply to TCP"
+        );
         assert_eq!(seen(&task, &mut upstream).await, direct);
     }
 }

@@ -183,7 +183,7 @@ mod tests {
         assert!(!read(&first.concat(), &mut counts).unwrap());
         let last = [counter("shoal", "refused_entering", 1 << 40), message(DONE, 0, 0, &[])];
         assert!(read(&last.concat(), &mut counts).unwrap());
-        assert_eq!(counts, [0, 7, 1 << 40, 0]);
+        assert_eq!(counts, [0, 7, 1 << 40]);
         let refused = message(ERROR, 0, 1, &[]);
         assert!(read(&refused, &mut counts).is_err());
     }
@@ -199,8 +199,8 @@ mod tests {
                 let mut count = 0;
                 for step in steps {
                     count += step;
-                    tally.update([count, 0, count, 0]);
-                    prop_assert_eq!(tally.totals(), [all + count, 0, all + count, 0]);
+                    tally.update([count, 0, count]);
+                    prop_assert_eq!(tally.totals(), [all + count, 0, all + count]);
                 }
                 all += count;
                 if is_known {
@@ -210,7 +210,7 @@ mod tests {
                     tally.update(Counts::default());
                 }
             }
-            prop_assert_eq!(tally.totals(), [all, 0, all, 0]);
+            prop_assert_eq!(tally.totals(), [all, 0, all]);
         }
     }
 }

@@ -164,46 +164,33 @@ pub(super) fn bridge_filter() -> bool {
 
 #[cfg(test)]
 mod tests {
-    use nix::errno::Errno;
-    use nix::sched::{CloneFlags, unshare};
-
     use super::*;
+    use crate::host::namespace::Namespace;
 
     #[test]
-    fn bridge_is_up_only_once_it_accepts_routes() {
-        if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
-            println!("skipped: bridge_is_up_only_once_it_accepts_routes needs root ({error})");
+    fn stale_routes_are_removed_and_those_of_the_driver_are_kept() {
+        let Ok(namespace) = Namespace::create() else {
+            println!("skipped: stale_routes_are_removed_and_those_of_the_driver_are_kept needs root");
             return;
-        }
-        let route =
-            Route { destination: "10.1.0.3/32".parse().unwrap(), target: Target::Device("br0".into()) };
-        let add_route = || Rtnetlink::open().unwrap().replace_route(&route, TABLE);
-        assert!(!is_up("br0"));
-        run("ip", &["link", "add", "br0", "type", "bridge"], "").unwrap();
-        assert_eq!(add_route().unwrap_err().raw_os_error(), Some(Errno::ENETDOWN as i32));
-        assert!(exists("br0") && !is_up("br0"));
-        // The bridge has no ports and therefore no carrier, as before its first container starts.
-        run("ip", &["link", "set", "br0", "up"], "").unwrap();
-        add_route().unwrap();
-        assert!(is_up("br0"));
-    }
-
-    #[test]
-    fn missing_bridge_does_not_block_other_routes() {
-        if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
-            println!("skipped: missing_bridge_does_not_block_other_routes needs root ({error})");
-            return;
-        }
-        let [first, second] = [1, 2].map(|number| Route {
-            destination: format!("10.{number}.0.3/32").parse().unwrap(),
-            target: Target::Device(format!("{BRIDGE_PREFIX}{number}")),
-        });
-        let (mut kernel, wanted) = (Kernel::default(), BTreeSet::from([first.clone(), second.clone()]));
-        for (number, expected) in [(2, BTreeSet::from([second])), (1, wanted.clone())] {
-            run("ip", &["link", "add", &format!("{BRIDGE_PREFIX}{number}"), "up", "type", "bridge"], "")
-                .unwrap();
-            kernel.set_routes(&wanted, false).unwrap();
-            assert_eq!(Rtnetlink::open().unwrap().routes(first.family(), TABLE).unwrap(), expected);
-        }
+        };
+        let route = |to: &str, target| Route { destination: to.parse().unwrap(), target };
+        let [first, second] = ["10.1.0.2/32", "10.1.0.9/32"].map(|to| route(to, Target::Local));
+        let container = route("10.1.0.3/32", Target::Device("br0".into()));
+        let test = || {
+            prepare()?;
+            let netlink = Rtnetlink::open()?;
+            netlink.add_bridge("br0", [2, 0, 0, 0, 0, 1])?;
+            netlink.set_up("br0")?;
+            netlink.replace_route(&container, MAIN_TABLE)?;
+            // The second tracker belongs to a restarted daemon.
+            let mut daemons = [Kernel::default(), Kernel::default()];
+            for (daemon, wanted) in [(0, &first), (1, &second), (1, &first)] {
+                daemons[daemon].set_routes(BTreeSet::from([wanted.clone()]))?;
+                let expected = BTreeSet::from([wanted.clone(), container.clone()]);
+                assert_eq!(netlink.routes(AddressFamily::Inet, MAIN_TABLE)?, expected);
+            }
+            Ok(())
+        };
+        namespace.enter(test).unwrap();
     }
 }

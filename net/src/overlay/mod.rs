@@ -547,7 +547,9 @@ fn here(inner: &OverlayState, desired: &DesiredState) -> LocalNetworks {
 
 #[cfg(test)]
 mod tests {
-    use shoal_agent::mesh::{Backend, Backends, Options, Route, RouteNetwork, RouteOwner};
+    use std::net::IpAddr;
+
+    use shoal_agent::mesh::{Backend, Backends, Options, Reach, Route, RouteNetwork, RouteOwner};
     use shoal_model::{Pool, ServiceId, Slot};
 
     use super::*;
@@ -578,6 +580,7 @@ mod tests {
             addr: "192.0.2.1:7300".into(),
             slot: Slot::Replica(at as u64 + 1),
             addresses: vec![(network.id, vec![ip(text)])],
+            reach: Reach::Up,
         };
         let after = Route {
             owner: RouteOwner::Service(ServiceId::from_u128(service)),
@@ -593,28 +596,5 @@ mod tests {
             others: Backends::default(),
         };
         RouteChange { before: None, after: Some(Arc::new(after)) }
-    }
-
-    #[test]
-    fn reassigned_address_does_not_inherit_preserved_ports() {
-        let mut desired = DesiredState::default();
-        for (task, address, ports) in [
-            (1, "10.1.0.3", SourcePorts::Preserved),
-            (2, "10.1.0.3", SourcePorts::Random),
-            (3, "10.1.0.3", SourcePorts::Preserved),
-            (4, "10.1.0.4", SourcePorts::Preserved),
-        ] {
-            let network = TaskNetwork { network: info(1), aliases: Vec::new(), addresses: vec![ip(address)] };
-            desired.tasks.insert(TaskId::from_u128(task), (vec![network], ports));
-        }
-        assert_eq!(desired.preserved_ports(), BTreeSet::from([ip("10.1.0.4")]));
-    }
-
-    #[test]
-    fn handshake_scan_is_scheduled_only_if_it_precedes_the_next_check() {
-        assert_eq!(handshake_scan_delay(true, POLL_INTERVAL), Some(HANDSHAKE_GRACE));
-        assert_eq!(handshake_scan_delay(false, POLL_INTERVAL), None);
-        assert_eq!(handshake_scan_delay(true, RETRY_AFTER), None);
-        assert_eq!(handshake_scan_delay(true, Duration::ZERO), None);
     }
 }

@@ -310,14 +310,19 @@ mod tests {
             bridge_filter,
             device: true,
             round_robin_offset: 0,
-            consul_networks: BTreeSet::new(),
-            preserved_ports: BTreeSet::new(),
         }
     }
 
-    fn internal() -> LocalNetworks {
-        let network = NetworkInfo { internal: true, ..(*info(1)).clone() };
-        LocalNetworks { networks: BTreeMap::from([(network.id, Arc::new(network))]), ..here(true) }
+    /// Returns the lines of a base chain, starting with its hook and policy.
+    fn chain<'a>(text: &'a str, name: &str) -> Vec<&'a str> {
+        let body = text.split_once(&format!("  chain {name} {{\n")).unwrap().1;
+        body.lines().take_while(|line| *line != "  }").map(str::trim).collect()
+    }
+
+    fn dual_stack() -> LocalNetworks {
+        let (mut here, pool) = (here(true), Pool::new("fd00::/64".parse().unwrap(), None).unwrap());
+        Arc::make_mut(here.networks.values_mut().next().unwrap()).pools.push(pool);
+        here
     }
 
     #[test]
@@ -329,29 +334,39 @@ mod tests {
         assert!(text.contains("dnat ip to numgen inc mod 2 map { 0 : 10.1.0.3, 1 : 10.1.0.4 }"), "{text}");
         assert!(text.contains("set ip_dead { type ipv4_addr; elements = { 10.1.0.9 } }"), "{text}");
         assert!(text.contains("elements = { 10.1.0.3 . 10.1.0.3 }"), "{text}");
-        assert!(!text.contains("ct status dnat ip saddr 10.1.0.0/16 oifname"), "{text}");
-        assert!(text.contains("ip daddr 10.1.0.1 udp dport 53 redirect to :"), "{text}");
+        assert!(!text.contains("ct status dnat oifname"), "{text}");
         let text = rules(&LocalNetworks { round_robin_offset: 3, ..here(false) }, &table).whole();
         assert!(text.contains("map { 0 : 10.1.0.4, 1 : 10.1.0.3 }"), "{text}");
-        assert!(text.contains("ct status dnat ip saddr 10.1.0.0/16 oifname \"shl-"), "{text}");
+        assert!(text.contains("ct status dnat oifname \"shl-*\" masquerade"), "{text}");
     }
 
     #[test]
-    fn consul_ports_are_redirected_only_in_networks_with_grants() {
-        let text = |network| {
-            let here = LocalNetworks { consul_networks: BTreeSet::from([info(network).id]), ..internal() };
-            rules(&here, &OverlayTable::default()).whole()
-        };
-        for rule in ["tcp dport 8500 redirect to :15850", "udp dport 8600 redirect to :15353"] {
-            assert!(
-                text(1).contains(&format!("ip daddr 10.1.0.1 {rule}")) && !text(2).contains(rule),
-                "{rule}"
-            );
-        }
-        assert!(text(1).contains("ip daddr 10.1.0.1 tcp dport 15850 ct status dnat accept"));
-        let from_elsewhere =
-            format!("iifname != \"{}\" ip daddr 10.1.0.1 tcp dport 15850 counter", info(1).bridge());
-        assert!(text(1).contains(&from_elsewhere) && !text(2).contains(&from_elsewhere));
+    fn clients_of_a_virtual_ip_wait_for_a_replacement() {
+        let (mut table, mut replacing) = (OverlayTable::default(), change(1, "10.1.0.2", &[]));
+        Arc::make_mut(replacing.after.as_mut().unwrap()).options.is_replacing = true;
+        table.follow(&replacing);
+        let waiting = rules(&here(true), &table);
+        let text = waiting.whole();
+        assert!(text.contains("set ip_waiting { type ipv4_addr; elements = { 10.1.0.2 } }"), "{text}");
+        assert!(text.contains("set ip_dead { type ipv4_addr; }"), "{text}");
+        assert_eq!(chain(&text, "input")[1], "ip daddr @ip_waiting drop");
+        table.follow(&change(1, "10.1.0.2", &["10.1.0.3"]));
+        let update = rules(&here(true), &table).change(&waiting).unwrap();
+        assert!(update.contains("delete element inet shoal ip_waiting { 10.1.0.2 }"), "{update}");
+    }
+
+    #[test]
+    fn consul_ports_are_open_only_at_the_gateway_of_the_own_network() {
+        let text = rules(&here(true), &OverlayTable::default()).whole();
+        let expected = [
+            "ct state established,related accept".to_owned(),
+            format!("iifname \"{}\" ip daddr 10.1.0.1 accept", info(1).id.bridge()),
+            format!(
+                "iifname \"shl-*\" meta l4proto {{ tcp, udp }} th dport {{ 8500, 8600 }} {}",
+                reject(DropReason::Entering)
+            ),
+        ];
+        assert!(chain(&text, "input").ends_with(&expected.each_ref().map(String::as_str)), "{text}");
     }
 
     #[test]
@@ -393,42 +408,33 @@ mod tests {
 
     #[test]
     fn drop_rules_are_counted_by_reason() {
-        let text = rules(&internal(), &OverlayTable::default()).whole();
+        let text = rules(&here(true), &OverlayTable::default()).whole();
         for why in DropReason::ALL {
             let name = why.counter();
             assert!(text.contains(&format!("  counter {name} {{ packets 0 bytes 0 }}")), "{text}");
             assert!(text.contains(&format!(" counter name \"{name}\" drop")), "{text}");
         }
-        let drops = text.lines().filter(|line| line.ends_with(" drop") && !line.contains("redirect"));
-        assert!(drops.into_iter().all(|line| line.contains("counter name")), "{text}");
-    }
-
-    #[test]
-    fn masquerading_does_not_capture_requests_to_the_host() {
-        let text = rules(&here(false), &OverlayTable::default()).whole();
-        let position = |rule: &str| text.find(rule).unwrap_or_else(|| panic!("{rule}: {text}"));
-        let bridge = info(1).bridge();
-        for (condition, protocol) in [
-            ("ip daddr @ip_self".to_owned(), "meta l4proto { tcp, udp }"),
-            (format!("ip saddr 10.1.0.0/16 oifname \"{bridge}\""), "meta l4proto { tcp, udp }"),
-            (format!("oifname != \"{DEVICE}\""), "ip saddr != @ip_preserved meta l4proto { tcp, udp }"),
-        ] {
-            let remapped = position(&format!("{condition} {protocol} {REMAP}"));
-            assert!(remapped < position(&format!("{condition} masquerade\n")), "{text}");
-        }
+        let is_refusal = |line: &&str| !line.contains("redirect") && !line.contains("_waiting");
+        let mut drops = text.lines().filter(|line| line.ends_with(" drop")).filter(is_refusal);
+        assert!(drops.all(|line| line.contains("counter name")), "{text}");
     }
 
     #[test]
     fn spoofed_sources_are_dropped_before_routing() {
         let text = source_rules(&here(true));
-        let (from, foreign) = (format!("iifname \"{}\"", info(1).bridge()), reject(DropReason::Foreign));
+        let (from, foreign) = (format!("iifname \"{}\"", info(1).id.bridge()), reject(DropReason::Foreign));
         for rule in [
             "hook prerouting".to_owned(),
             format!("{from} ip saddr != 10.1.0.0/16 {foreign}"),
             // The network has no IPv6 subnet, but its containers can still send IPv6 packets.
             format!("{from} ip6 saddr != fe80::/10 ip6 saddr != :: {foreign}"),
-            format!("ip6 saddr @ip6_all ip6 saddr . ip6 saddr != @ip6_self {foreign}"),
-            format!("iifname != \"lo\" ip saddr @ip_all {foreign}"),
+        ] {
+            assert!(text.contains(&rule), "{rule}: {text}");
+        }
+        let text = source_rules(&dual_stack());
+        for rule in [
+            format!("{from} ip6 saddr != fd00::/64 ip6 saddr != fe80::/10 ip6 saddr != :: {foreign}"),
+            format!("{from} ip6 saddr fd00::/64 ip6 saddr . ip6 saddr != @ip6_self {foreign}"),
         ] {
             assert!(text.contains(&rule), "{rule}: {text}");
         }
@@ -444,24 +450,30 @@ mod tests {
     }
 
     #[test]
-    fn internal_network_blocks_outbound_traffic() {
-        assert!(!rules(&here(true), &OverlayTable::default()).whole().contains("name \"refused_leaving"));
-        let text = rules(&internal(), &OverlayTable::default()).whole();
-        let (input, forward) = text.split_once("chain input").unwrap().1.split_once("chain forward").unwrap();
-        assert!(input.contains("ip daddr 10.1.0.1 udp dport 15353 ct status dnat accept"), "{input}");
-        assert!([input, forward].iter().all(|chain| chain.contains(&reject(DropReason::Leaving))), "{text}");
-        assert!(text.contains("set ip_open { type ipv4_addr; flags interval; }"), "{text}");
-        assert!(text.contains("set ip_all { type ipv4_addr; flags interval; elements = { 10.1.0.0/16 } }"));
+    fn packets_are_forwarded_only_within_a_network_and_through_the_tunnel() {
+        let mut here = here(true);
+        here.networks.insert(info(2).id, info(2));
+        let text = rules(&here, &OverlayTable::default()).whole();
+        let [first, second] =
+            [1, 2].map(|id| format!("iifname \"{0}\" oifname \"{0}\" accept", info(id).id.bridge()));
+        let expected: [&str; 7] = [
+            "type filter hook forward priority -10; policy drop;",
+            r#"iifname "shoal0" oifname "shl-*" accept"#,
+            r#"iifname "shl-*" oifname "shoal0" meta nfproto ipv6 accept"#,
+            // Containers must not reach the proxies of other nodes.
+            r#"iifname "shl-*" oifname "shoal0" ip daddr != 240.0.0.0/5 accept"#,
+            &first,
+            &second,
+            &reject(DropReason::CrossNetwork),
+        ];
+        assert_eq!(chain(&text, "forward"), expected);
     }
 
     #[test]
-    fn routes_cover_local_tasks_virtual_ips_and_subnets() {
+    fn routes_cover_virtual_ips_and_subnets() {
         let mut table = OverlayTable::default();
         table.follow(&change(1, "10.1.0.2", &["10.1.0.3"]));
-        let mut here = here(true);
-        let pool = Pool::new("fd00::/64".parse().unwrap(), None).unwrap();
-        Arc::make_mut(here.networks.values_mut().next().unwrap()).pools.push(pool);
-        let bridge = here.networks.values().next().unwrap().bridge();
+        let here = dual_stack();
         let to = |destination: &str, device: &str| {
             let target = Target::Device(device.to_owned());
             Route { destination: destination.parse().unwrap(), target }
@@ -469,7 +481,6 @@ mod tests {
         let expected = [
             to("fd00::/64", DEVICE),
             to("10.1.0.0/16", DEVICE),
-            to("10.1.0.3/32", &bridge),
             Route { destination: "10.1.0.2/32".parse().unwrap(), target: Target::Local },
         ];
         assert_eq!(routes(&here, &table), BTreeSet::from(expected));

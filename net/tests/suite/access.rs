@@ -23,7 +23,6 @@ async fn send(endpoint: &Endpoint, to: &Peer, kind: Kind) -> Result<(), CallErro
     if matches!(
         kind,
         Kind::Session
-            | Kind::Connect
             | Kind::Packets
             | Kind::Engine
             | Kind::ImageContent
@@ -77,7 +76,6 @@ fn may(role: Role, kind: Kind) -> bool {
         | Kind::Clock
         | Kind::ImagesInUse
         | Kind::Gossip
-        | Kind::Connect
         | Kind::VolumeData
         | Kind::Packets => true,
         _ => role == Role::Manager,
@@ -192,7 +190,6 @@ pub async fn worker_cannot_serve_requests_meant_for_managers(test_net: Arc<dyn T
                         | Kind::Clock
                         | Kind::Diagnose
                         | Kind::Restarting
-                        | Kind::Connect
                         | Kind::Packets
                         | Kind::Engine
                         | Kind::History
@@ -301,7 +298,7 @@ pub async fn ca_rotation_keeps_streams_and_disconnects_old_root_peers(test_net: 
     let former = world.credentials(9, Role::Manager);
     let (intruder, _) = world.endpoint(Some(former.clone()));
     let (mut tx, mut rx) = caller.open(&to, Kind::Session, vec![], WAIT).await.unwrap();
-    let (mut other_tx, mut other_rx) = manager.open(&back, Kind::Connect, vec![], WAIT).await.unwrap();
+    let (mut other_tx, mut other_rx) = manager.open(&back, Kind::VolumeData, vec![], WAIT).await.unwrap();
     let (_forged, mut forged) = intruder.open(&to, Kind::Session, vec![], WAIT).await.unwrap();
     let change = next_root(&world.ca.to_root_ca(), CLUSTER, None, Timestamp(NOW), 0).unwrap();
     let next = change.next.unwrap();

@@ -106,7 +106,7 @@ fn every_field_from_a_worker_is_listed_in_worker_input_doc() {
         ("Instance", names::<v1::Instance>()),
         ("Diagnose", names::<v1::Finding>()),
         ("Restore", names::<v1::RestoreReply>()),
-        ("Connect", names::<v1::ConnectRequest>()),
+        ("ConnectRequest", names::<v1::ConnectRequest>()),
     ];
     let fields = messages.iter().flat_map(|(message, names)| names.iter().map(move |name| (*message, *name)));
     let missing: Vec<_> = fields

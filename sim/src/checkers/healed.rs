@@ -1,10 +1,9 @@
 //! Checks that the cluster has recovered after the last fault.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_actors::api::NodeApi as _;
-use shoal_agent::mesh::{Route, RouteTable};
+use shoal_agent::mesh::{LocalRoutes, RouteTable};
 use shoal_model::{NodeState, Role, TaskState};
 use shoal_raft::RaftHandle;
 use shoal_state::store::State;
@@ -76,13 +75,16 @@ pub fn healed(hosts: &[Host]) -> Option<String> {
         .or_else(|| hosts.iter().find_map(|host| stale_routes(host, state)))
 }
 
-/// Reports a host whose routes differ from those in the cluster state.
+/// Reports a host whose routes differ from those in the cluster state. It may omit the backends that
+/// the state marks as impaired, but no others.
 fn stale_routes(host: &Host, state: &State) -> Option<String> {
     let known = host.mesh.get()?.routes();
-    let wanted: Vec<_> = RouteTable::new(state).routes().cloned().collect();
-    let differs = |(known, wanted): (&Arc<Route>, &Arc<Route>)| known != wanted;
-    let other = known.len() != wanted.len() || known.iter().zip(&wanted).any(differs);
-    other.then(|| format!("h{} has routes {known:?}, expected {wanted:?}", host.number))
+    let (mut local, mut wanted) = (LocalRoutes::default(), BTreeMap::new());
+    for routes in RouteTable::new(state).complete() {
+        local.update(routes).apply_to(&mut wanted);
+    }
+    let differs = !known.iter().eq(wanted.values());
+    differs.then(|| format!("h{} has routes {known:?}, expected {:?}", host.number, wanted.values()))
 }
 
 /// Reports a task that runs on the host but should not, or should run but does not.

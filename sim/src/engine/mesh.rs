@@ -295,7 +295,7 @@ mod tests {
     #[tokio::test]
     async fn bridges_that_are_released_before_the_detach_are_reported() {
         let (mesh, id) = (SimMesh::default(), AttachmentId::from_u128(7));
-        mesh.attach(id.as_task(), &[], SourcePorts::Preserved).await.unwrap();
+        mesh.attach(id.as_task(), &[]).await.unwrap();
         mesh.releases_bridges(id);
         assert_eq!(mesh.take_violations().len(), 1);
         mesh.detach(id.as_task());

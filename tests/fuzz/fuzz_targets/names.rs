@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock};
 
 use libfuzzer_sys::fuzz_target;
 use shoal_agent::dns::NameTable;
-use shoal_agent::mesh::{Backend, Options, Route, RouteNetwork, RouteOwner};
+use shoal_agent::mesh::{Backend, Options, Reach, Route, RouteNetwork, RouteOwner};
 use shoal_model::{NetworkId, NetworkInfo, NodeId, Pool, PortConfig, PortMode, Protocol, ServiceId, Slot, TaskId};
 
 static TABLE: LazyLock<NameTable> = LazyLock::new(|| {
@@ -33,6 +33,7 @@ static TABLE: LazyLock<NameTable> = LazyLock::new(|| {
         addr: String::new(),
         slot: Slot::Replica(1),
         addresses: vec![(id, vec![address("10.0.0.3"), address("fd00::3")])],
+        reach: Reach::Up,
     };
     let port = PortConfig {
         name: "http".into(),

@@ -402,7 +402,9 @@ async fn static_address_is_unique_and_passes_to_a_compose_replacement() {
         let request = json!({"Container": name, "EndpointConfig": endpoint(address)});
         assert_eq!(fixture.post("/networks/back/connect", request).await.status, status, "{name} {address}");
     }
-    assert_eq!(fixture.worker.received("POST /networks/").unwrap()["EndpointConfig"], endpoint("10.9.0.7"));
+    let (mut expected, back) = (endpoint("10.9.0.7"), fixture.fake.now().network_named("back").unwrap().id);
+    expected["DriverOpts"] = json!({"shoal.endpoint": format!("{back} 1500 10.9.0.1")});
+    assert_eq!(fixture.worker.received("POST /networks/").unwrap()["EndpointConfig"], expected);
     body["NetworkingConfig"] = json!({"EndpointsConfig": {"back": endpoint("10.9.0.7")}});
     assert_eq!(fixture.create("new", body).await.spec.addresses, [std::net::IpAddr::from([10, 9, 0, 7])]);
     assert_eq!(fixture.fake.now().attachments().count(), 0, "the old container should be disconnected");

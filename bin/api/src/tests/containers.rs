@@ -36,6 +36,13 @@ impl Fixture {
         self.fake.now().attachments().cloned().collect()
     }
 
+    /// Returns the settings that the engine gets for the first container in `back`.
+    fn first_endpoint(&self) -> Value {
+        let id = self.fake.now().network_named("back").unwrap().id;
+        json!({"Aliases": ["www"], "IPAMConfig": {"IPv4Address": "10.128.0.2"},
+            "DriverOpts": {"shoal.endpoint": format!("{id} 1500 10.128.0.1")}})
+    }
+
     async fn call(&self, path: &str, body: &Value) -> Reply {
         self.server.call("POST", path, &body.to_string()).await
     }
@@ -70,11 +77,8 @@ async fn container_is_created_with_allocated_address() {
     let mut fixture = Fixture::new().await;
     let received = fixture.make().await;
     let id = fixture.attachments()[0].id.to_string();
-    assert_eq!(
-        received["HostConfig"],
-        json!({"NetworkMode": "back", "Dns": ["10.128.0.1"], "DnsOptions": ["timeout:5"]})
-    );
-    let endpoint = json!({"Aliases": ["www"], "IPAMConfig": {"IPv4Address": "10.128.0.2"}});
+    assert_eq!(received["HostConfig"], json!({"NetworkMode": "back"}));
+    let endpoint = fixture.first_endpoint();
     assert_eq!(received["NetworkingConfig"]["EndpointsConfig"], json!({"back": endpoint}));
     assert_eq!((&received["Image"], &received["Labels"]), (&json!("x"), &json!({"shoal.attachment": id})));
     let attachments = fixture.attachments();
@@ -257,7 +261,7 @@ async fn container_can_connect_and_disconnect() {
     });
     assert_eq!(reply.status, 200, "{reply:?}");
     assert!(received.0.starts_with("POST /v1.41/networks/back/connect "), "{}", received.0);
-    let settings = json!({"Aliases": ["www"], "IPAMConfig": {"IPv4Address": "10.128.0.2"}});
+    let settings = fixture.first_endpoint();
     assert_eq!(received.1, json!({"Container": "box", "EndpointConfig": settings}));
     assert_eq!(fixture.attachments()[0].name, "box");
 

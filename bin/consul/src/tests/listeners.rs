@@ -64,6 +64,9 @@ async fn listeners_follow_the_setting_and_the_networks() {
     let (consul, _stop) = start(HostListener { addr: host, tls: None });
     let network = ApiNetwork { id: NetworkId::from_u128(7), gateway: gateway.ip(), host_name: None };
     consul.manager.agent.send_modify(|agent| agent.networks.push(network.clone()));
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    assert!(TcpStream::connect(gateway).await.is_err(), "a gateway should wait for its namespace");
+    consul.manager.agent.send_modify(|agent| agent.overlay = Some(shoal_net::Namespace::current().unwrap()));
 
     let stream = connect(gateway).await;
     let client = stream.local_addr().unwrap().ip();

@@ -21,7 +21,7 @@ use std::time::Duration;
 use shoal_agent::alerts::{Alert, AlertId};
 use shoal_agent::container_reports::ContainerReport;
 use shoal_agent::image::{ImageOffer, ImageRequest};
-use shoal_agent::mesh::{Backend, Options, Route, RouteNetwork, RouteOwner, Routes};
+use shoal_agent::mesh::{Backend, Options, Reach, Route, RouteNetwork, RouteOwner, Routes};
 use shoal_agent::metrics::{Sample, Subject};
 use shoal_agent::task::{CreateFailure, EngineCreated, Input};
 use shoal_model::version::{ShoalVersion, TooOld};

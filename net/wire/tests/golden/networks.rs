@@ -9,6 +9,7 @@ pub(crate) fn backend(task: u128) -> Backend {
         addr: "10.0.0.2:2377".into(),
         slot: Slot::Replica(1),
         addresses: vec![(NetworkId::from_u128(9), vec!["10.128.0.3".parse().unwrap()])],
+        reach: Reach::Up,
     }
 }
 
@@ -45,6 +46,7 @@ pub(crate) fn route() -> Route {
             drain_delay: Duration::ZERO,
             proxy_header: true,
             balance: Balance::RoundRobin,
+            is_replacing: true,
         },
         backends: vec![backend(5)].into(),
         networks: vec![RouteNetwork {
@@ -52,7 +54,7 @@ pub(crate) fn route() -> Route {
             aliases: vec!["www".into()],
             addresses: vec!["10.128.0.2".parse().unwrap()],
         }],
-        others: vec![backend(6)].into(),
+        others: vec![Backend { reach: Reach::Abandoned, ..backend(6) }].into(),
     }
 }
 

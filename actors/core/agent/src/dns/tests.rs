@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use shoal_model::*;
 
 use super::*;
-use crate::mesh::{Backend, Backends, Options, Route, RouteChange, RouteNetwork, RouteOwner};
+use crate::mesh::{Backend, Backends, Options, Reach, Route, RouteChange, RouteNetwork, RouteOwner};
 
 fn network_id(number: u8) -> NetworkId {
     NetworkId::from_u128(number.into())
@@ -58,6 +58,7 @@ fn task(id: u8, slot: Slot, networks: &[u8]) -> Backend {
         addr: String::new(),
         slot,
         addresses,
+        reach: Reach::Up,
     }
 }
 
@@ -599,23 +600,6 @@ fn attached(id: u8, name: &str, networks: &[u8], aliases: &[&str]) -> Route {
 }
 
 #[test]
-fn internal_network_forwards_dns_only_for_standalone_container_with_external_access() {
-    let internal = Arc::new(NetworkInfo { internal: true, ..(*network(2)).clone() });
-    let in_both = attached(73, "task", &[2, 1], &[]);
-    let task = Route { owner: RouteOwner::Service(ServiceId::from_u128(73)), ..in_both };
-    let routes = [attached(71, "inside", &[2], &[]), attached(72, "both", &[2, 1], &[]), task];
-    let table = table(routes.map(|mut route| {
-        route.networks[0].network = Arc::clone(&internal);
-        route
-    }));
-    assert_eq!(
-        [71, 72, 73, 74].map(|host| table.may_forward(v4(2, host), &internal)),
-        [false, true, false, false]
-    );
-    assert!(table.may_forward(v4(1, 73), &network(1)));
-}
-
-#[test]
 fn standalone_container_resolves_by_name_and_alias_but_has_no_task_names() {
     let table = table([attached(71, "Box", &[1, 2], &["crate"])]);
     let a = |name: &str| table.answer(&scope(&[2]), name, QueryKind::A, 0);
@@ -647,6 +631,15 @@ fn service_takes_precedence_over_container_with_same_name() {
 }
 
 #[test]
+fn virtual_ip_without_backends_resolves_only_during_a_replacement() {
+    for (is_replacing, expected) in [(false, Answer::Empty), (true, addresses([(2, 10)]))] {
+        let mut web = route(1, "web", &[(2, 10)], &[]);
+        web.options.is_replacing = is_replacing;
+        assert_eq!(table([web]).answer(&scope(&[2]), "web", QueryKind::A, 0), expected);
+    }
+}
+
+#[test]
 fn shared_alias_does_not_resolve_to_stopped_containers() {
     let mut stopped = attached(73, "db-3", &[1], &["db"]);
     stopped.others = std::mem::take(&mut stopped.backends);
@@ -667,7 +660,7 @@ fn link_alias_resolves_only_for_the_linking_container_within_its_networks() {
     let links = [("database", "db-1"), ("db", "db-1"), ("other", "secret")];
     let links = links.map(|(alias, target)| (alias.to_owned(), target.to_owned())).into();
     table.set_resolver(web, Some(ContainerResolver { links, ..ContainerResolver::default() }));
-    let target = |client, name| table.link_target(client, &table.container_scope(client), name);
+    let target = |client, name| table.link_target(client, &scope(&[1]), name);
     assert_eq!(target(web, "Database."), Some("db-1"));
     assert_eq!([target(db, "database"), target(web, "db"), target(web, "other")], [None; 3]);
 }

@@ -117,6 +117,7 @@ mod tests {
             addr: String::new(),
             slot: Slot::Replica(1),
             addresses: Vec::new(),
+            reach: Reach::Up,
         };
         Arc::new(Route {
             owner: OWNER,
@@ -138,6 +139,53 @@ mod tests {
         let tasks = [1, 2].map(|task| (NodeId::from_u128(1), TaskId::from_u128(task))).into();
         let filtered = Exclusions { tasks, ..Exclusions::default() }.apply(&route([1, 2]));
         assert_eq!((ids(&filtered.backends), ids(&filtered.others)), (vec![2], vec![1]));
+    }
+
+    /// Builds a route with the tasks 1 and 2, of which those in `impaired` are on impaired nodes.
+    fn with_impaired(impaired: &[u128]) -> Arc<Route> {
+        let healthy = route([1, 2]);
+        let backend = |it: &Arc<Backend>| {
+            let reach = if impaired.contains(&it.task.as_u128()) { Reach::Impaired } else { Reach::Up };
+            Backend { reach, ..Backend::clone(it) }
+        };
+        Arc::new(Route { backends: healthy.backends.iter().map(backend).collect(), ..Route::clone(&healthy) })
+    }
+
+    fn silent(nodes: &[u128]) -> Exclusions {
+        Exclusions { nodes: nodes.iter().copied().map(NodeId::from_u128).collect(), ..Exclusions::default() }
+    }
+
+    fn reaches(backends: &Backends) -> Vec<(u128, Reach)> {
+        backends.iter().map(|backend| (backend.task.as_u128(), backend.reach)).collect()
+    }
+
+    #[test]
+    fn impaired_backend_gets_traffic_only_without_a_healthy_one() {
+        for (impaired, down, backends, others) in [
+            (&[1][..], &[][..], vec![2], vec![(1, Reach::Impaired)]),
+            (&[1, 2], &[], vec![1, 2], vec![]),
+            (&[1], &[2], vec![1], vec![(2, Reach::Down)]),
+            (&[1], &[1], vec![2], vec![(1, Reach::Down)]),
+        ] {
+            let served = silent(down).apply(&with_impaired(impaired));
+            assert_eq!((ids(&served.backends), reaches(&served.others)), (backends, others));
+        }
+    }
+
+    #[test]
+    fn served_route_does_not_depend_on_earlier_exclusions() {
+        let all = [&[][..], &[1], &[2], &[1, 2]];
+        for (route, before) in all.into_iter().flat_map(|it| all.map(|before| (with_impaired(it), before))) {
+            for after in all {
+                let (mut local, mut served) = (LocalRoutes::default(), BTreeMap::new());
+                local.exclude(silent(before));
+                local.update(Routes::Complete(vec![Arc::clone(&route)])).apply_to(&mut served);
+                if let Some(update) = local.exclude(silent(after)) {
+                    update.apply_to(&mut served);
+                }
+                assert_eq!(served[&OWNER], silent(after).apply(&route), "{before:?}, then {after:?}");
+            }
+        }
     }
 
     proptest! {

@@ -42,10 +42,6 @@ fn drain_is_delayed_only_for_services_that_a_proxy_polls() {
 }
 
 #[test]
-fn drain_label_overrides_default_timeout_for_direct_connections() {
-    let direct = |pairs| options(pairs).drain_direct().as_secs();
-    assert_eq!(
-        (direct(&[]), direct(&[("shoal.drain", "60s")]), direct(&[("shoal.drain", "5")])),
-        (10, 60, 5)
-    );
+fn drain_label_counts_as_set_even_with_the_default_value() {
+    assert!(!options(&[]).is_drain_set && options(&[("shoal.drain", "60s")]).is_drain_set);
 }

@@ -20,6 +20,7 @@ fn backend(task: u128, node: u128) -> Backend {
         addr: String::new(),
         slot: Slot::Replica(task as u64),
         addresses: Vec::new(),
+        reach: Reach::Up,
     }
 }
 
@@ -70,6 +71,16 @@ impl Followed {
     fn backends(&self) -> Vec<TaskId> {
         self.table.routes().flat_map(|route| route.backends.iter().map(|backend| backend.task)).collect()
     }
+
+    /// Returns the only route, after checking that it equals a rebuilt one.
+    fn route(&self) -> &Route {
+        assert_eq!(self.table.complete(), RouteTable::new(&self.cluster.state).complete());
+        self.table.routes().next().unwrap()
+    }
+
+    fn reach(&self, task: u128) -> Option<Reach> {
+        self.route().task(TaskId::from_u128(task)).map(|task| task.reach)
+    }
 }
 
 #[test]
@@ -84,7 +95,106 @@ fn task_receives_traffic_from_running_until_shutdown() {
     assert_eq!(followed.backends(), ids(&[7]));
     assert!(!followed.write(vec![Write::TaskDesired(id, TaskState::Shutdown)]).is_empty());
     assert_eq!(followed.backends(), ids(&[]));
-    assert!(followed.write(vec![status(TaskState::Shutdown)]).is_empty());
+    assert_eq!(followed.reach(7), Some(Reach::Up), "open connections should still reach the task");
+    followed.write(vec![status(TaskState::Shutdown)]);
+    assert_eq!(followed.reach(7), None);
+}
+
+fn node_status(node: u128, state: NodeState, condition: Option<NodeCondition>) -> Write {
+    let status = NodeStatus { state, conditions: condition.into_iter().collect(), ..NodeStatus::default() };
+    Write::NodeStatus(NodeId::from_u128(node), status)
+}
+
+fn task_status(task: u128, state: TaskState) -> Write {
+    Write::TaskStatus(TaskId::from_u128(task), TaskStatus { state, ..TaskStatus::default() })
+}
+
+fn stop(task: u128) -> Write {
+    Write::TaskDesired(TaskId::from_u128(task), TaskState::Shutdown)
+}
+
+fn update(service: u128, state: UpdateState) -> Write {
+    Write::ServiceUpdate(ServiceId::from_u128(service), Some(UpdateStatus::new(state, Timestamp(0))))
+}
+
+/// Returns a write that creates a task without a node.
+fn pending(id: u128, service: u128) -> Write {
+    Write::TaskCreate(Task { node_id: None, ..task(id, service, 1, TaskState::Pending) }.into())
+}
+
+/// Returns a cluster in which service 1 has the running task 7 on node 1.
+fn single_replica() -> Followed {
+    let mut followed = Followed::new();
+    followed.write(vec![
+        Write::ServiceCreate(Box::new(service(1, 80))),
+        Write::TaskCreate(task(7, 1, 1, TaskState::Running).into()),
+    ]);
+    followed
+}
+
+#[test]
+fn reach_follows_the_node_and_the_desired_state() {
+    let mut followed = single_replica();
+    for (write, reach, is_backend) in [
+        (node_status(1, NodeState::Ready, Some(NodeCondition::EngineHung)), Reach::Impaired, true),
+        (node_status(1, NodeState::Ready, None), Reach::Up, true),
+        (node_status(1, NodeState::Ready, Some(NodeCondition::EngineDown)), Reach::Impaired, true),
+        (node_status(1, NodeState::Down, Some(NodeCondition::EngineDown)), Reach::Down, false),
+        (stop(7), Reach::Abandoned, false),
+        (node_status(1, NodeState::Ready, None), Reach::Up, false),
+    ] {
+        followed.write(vec![write]);
+        assert_eq!((followed.reach(7), followed.backends() == ids(&[7])), (Some(reach), is_backend));
+    }
+}
+
+/// Applies each write to [`single_replica`], and checks whether the service is then being replaced.
+fn assert_replacing(steps: Vec<(Write, bool)>) {
+    let mut followed = single_replica();
+    for (step, (write, expected)) in steps.into_iter().enumerate() {
+        followed.write(vec![write]);
+        assert_eq!(followed.route().options.is_replacing, expected, "step {step}");
+    }
+}
+
+#[test]
+fn service_is_replacing_from_the_stop_of_its_last_task_until_the_next_one_runs() {
+    assert_replacing(vec![
+        (update(1, UpdateState::Updating), false),
+        (Write::TaskCreate(task(8, 1, 2, TaskState::Assigned).into()), false),
+        (stop(7), true),
+        (task_status(7, TaskState::Shutdown), true),
+        (task_status(8, TaskState::Running), false),
+    ]);
+}
+
+#[test]
+fn service_is_not_replacing_if_clients_could_wait_in_vain() {
+    let replacement = || pending(8, 1);
+    assert_replacing(vec![(task_status(7, TaskState::Failed), false), (replacement(), false)]);
+    assert_replacing(vec![
+        (stop(7), false),
+        (replacement(), true),
+        (task_status(7, TaskState::Shutdown), false),
+    ]);
+    assert_replacing(vec![
+        (stop(7), false),
+        (replacement(), true),
+        (node_status(1, NodeState::Down, None), false),
+    ]);
+    assert_replacing(vec![(stop(7), false), (replacement(), true), (stop(8), false)]);
+    assert_replacing(vec![
+        (task_status(7, TaskState::Shutdown), false),
+        (update(1, UpdateState::Updating), false),
+        (replacement(), true),
+        (update(1, UpdateState::Completed), false),
+    ]);
+}
+
+#[test]
+fn removal_of_an_unassigned_replacement_ends_the_wait() {
+    let remove = Write::TaskRemove(TaskId::from_u128(8));
+    assert_replacing(vec![(stop(7), false), (pending(8, 1), true), (remove, false)]);
 }
 
 /// Returns a write that sets a rollout whose old revision covers spec versions up to `last`.
@@ -499,9 +609,11 @@ fn any_write() -> impl Strategy<Value = Write> {
             .prop_map(move |(id, state)| Write::TaskStatus(TaskId::from_u128(id), text(state))),
         (10u128..20).prop_map(|id| Write::TaskDesired(TaskId::from_u128(id), TaskState::Shutdown)),
         (10u128..20).prop_map(|id| Write::TaskRemove(TaskId::from_u128(id))),
-        (1u128..4, node).prop_map(|(id, state)| {
-            Write::NodeStatus(NodeId::from_u128(id), NodeStatus { state, ..NodeStatus::default() })
-        }),
+        (1u128..4, node, prop::option::of(Just(NodeCondition::EngineHung)))
+            .prop_map(|(id, state, condition)| node_status(id, state, condition)),
+        (10u128..20, 1u128..4).prop_map(|(id, service)| pending(id, service)),
+        (1u128..4, prop::sample::select(vec![UpdateState::Updating, UpdateState::Completed]))
+            .prop_map(|(id, state)| update(id, state)),
         (1u128..4).prop_map(|id| Write::NodeRemove(NodeId::from_u128(id))),
         (1u128..4, 0u64..3, any::<bool>()).prop_map(|(id, last, is_green)| {
             let green = RolloutStage::GreenLive { since: Timestamp(0) };

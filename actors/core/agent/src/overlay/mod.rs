@@ -184,7 +184,7 @@ mod tests {
     use shoal_model::{NetworkInfo, Pool, ServiceId, Slot};
 
     use super::*;
-    use crate::mesh::{Options, Route, RouteNetwork};
+    use crate::mesh::{Options, Reach, Route, RouteNetwork};
 
     const HERE: NodeId = NodeId::from_u128(1);
     const THERE: NodeId = NodeId::from_u128(2);
@@ -200,6 +200,7 @@ mod tests {
             addr: "192.0.2.1:7300".into(),
             slot: Slot::Replica(task.try_into().unwrap()),
             addresses: vec![(NetworkId::from_u128(network), vec![ip(address)])],
+            reach: Reach::Up,
         }
     }
 
@@ -253,6 +254,26 @@ mod tests {
         assert_eq!(into(NodeId::from_u128(3), "10.1.0.2", "10.1.0.1"), Err(Dropped::Spoofed));
         assert_eq!(into(THERE, "10.2.0.3", "10.1.0.1"), Err(Dropped::CrossNetwork));
         assert_eq!(into(THERE, "10.1.0.2", "10.1.0.2"), Err(Dropped::Elsewhere));
+    }
+
+    #[test]
+    fn only_the_proxy_of_the_sending_node_reaches_this_proxy() {
+        let tasks = vec![backend(1, HERE, 1, "10.1.0.1"), backend(2, THERE, 1, "10.1.0.2")];
+        let table = table(&[route(1, &[], tasks, vec![])]);
+        let [here, there, third] =
+            [HERE, THERE, NodeId::from_u128(3)].map(|node| IpAddr::from(node.tunnel_address()));
+        assert_eq!(table.ingress(HERE, THERE, there, here), Ok(()));
+        for (from, to, why) in [
+            (third, here, Dropped::Spoofed),
+            (here, here, Dropped::Spoofed),
+            (ip("10.1.0.2"), here, Dropped::Spoofed),
+            (there, ip("10.1.0.1"), Dropped::Spoofed),
+            (there, third, Dropped::Spoofed),
+            (ip("10.1.0.2"), third, Dropped::Unassigned),
+        ] {
+            assert_eq!(table.ingress(HERE, THERE, from, to), Err(why), "{from} to {to}");
+        }
+        assert_eq!(table.egress(HERE, ip("10.1.0.1"), there).err(), Some(Dropped::Unassigned));
     }
 
     #[test]

@@ -118,6 +118,17 @@ fn removed_node_id_cannot_be_reused() {
 }
 
 #[test]
+fn node_cannot_take_the_tunnel_address_of_another() {
+    let (mut state, twin) = (with(vec![Write::NodeCreate(node(1))]), node(1 + 134_217_689));
+    assert_eq!(twin.id.tunnel_address(), node(1).id.tunnel_address());
+    assert_eq!(
+        state.apply(2, 1, command(vec![Write::NodeCreate(twin.clone())])),
+        Err(ApplyError::NodeIdCollides(twin.id))
+    );
+    state.apply(3, 1, command(vec![Write::NodeRemove(node(1).id), Write::NodeCreate(twin)])).unwrap();
+}
+
+#[test]
 fn observed_task_state_never_moves_backwards() {
     let mut state = with(vec![Write::TaskCreate(task(1, 1).into())]);
     let id = TaskId::from_u128(1);
