@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ImageStore {
@@ -21,6 +21,8 @@ pub struct Engine {
     pub image_store: ImageStore,
     /// The engine's `node-generic-resources`, such as `gpu=A` or `ssd=3`.
     pub generic_resources: Vec<String>,
+    /// Further entries of the engine's `daemon.json`.
+    pub settings: Map<String, Value>,
 }
 
 impl Engine {
@@ -55,6 +57,9 @@ impl Engine {
         };
         if !self.generic_resources.is_empty() {
             config["node-generic-resources"] = json!(self.generic_resources);
+        }
+        for (name, value) in &self.settings {
+            config[name] = value.clone();
         }
         config
     }

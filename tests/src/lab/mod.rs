@@ -152,7 +152,8 @@ impl Lab {
         numbers.iter().try_for_each(|&number| self.host_mut(number).await_engine())
     }
 
-    fn boot(&mut self, number: usize) -> Result<()> {
+    /// Boots a powered-off host without starting its engine or its node.
+    pub fn boot(&mut self, number: usize) -> Result<()> {
         self.hosts[number - 1].boot(&self.dir)?;
         self.switch.connect(number, self.host(number).inside())
     }

@@ -13,6 +13,7 @@ mod catalog;
 mod cleanup;
 mod clients;
 mod conditions;
+mod connections;
 mod corruption;
 mod daemon_downtime;
 mod dashboard;
@@ -31,6 +32,8 @@ mod floods;
 mod form;
 mod handover;
 mod health;
+mod host_engines;
+mod host_networks;
 mod images;
 mod intruders;
 mod jobs;
@@ -111,6 +114,9 @@ fn main() -> ExitCode {
         streams::SCENARIOS,
         leaders::SCENARIOS,
         loss::SCENARIOS,
+        connections::SCENARIOS,
+        host_engines::SCENARIOS,
+        host_networks::SCENARIOS,
         networks::SCENARIOS,
         network_dns::SCENARIOS,
         network_attachments::SCENARIOS,
