@@ -86,6 +86,11 @@ impl Cases {
         of_cases.chain(self.allowed.iter().map(|(_, id)| *id)).collect()
     }
 
+    /// Returns the paths that may differ because of one difference.
+    pub(super) fn allowed_for(&self, difference: &str) -> Vec<&'static str> {
+        self.allowed.iter().filter(|(_, id)| *id == difference).map(|(path, _)| *path).collect()
+    }
+
     /// Returns the paths that may differ for a spec that includes `cases`.
     pub(super) fn allowed_with(&self, cases: &[&Case]) -> Vec<&'static str> {
         let applies = |id| {

@@ -1,10 +1,11 @@
 //! Sends the same specs and operations to Docker Swarm and to Shoal, and compares whether they are
-//! accepted, what is stored, and how the containers are configured.
+//! accepted, what is stored, how the containers are configured, and what they observe.
 //!
 //! `cases.txt` has the inputs and the allowed differences, which must match the tables in
 //! `docs/reference/swarm-differences.md`.
 
 mod cases;
+mod observations;
 mod pair;
 mod side;
 
@@ -25,6 +26,7 @@ use super::{eventually, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("swarm_differential_cases", each_case),
     ours("swarm_differential_sequences", sequences).long(),
+    ours("swarm_differential_observations", observed).light(),
     ours("swarm_differential_generic_resources", generic_resources),
 ];
 
@@ -61,6 +63,11 @@ fn sequences(lab: &mut Lab, _: Peer) -> Result<()> {
     let pair = start(lab)?;
     seeds::from_env("SHOAL_SWARM_SEEDS")?
         .try_for_each(|seed| pair.check_seed(seed).with_context(|| format!("SHOAL_SWARM_SEEDS={seed}")))
+}
+
+fn observed(lab: &mut Lab, _: Peer) -> Result<()> {
+    start(lab)?;
+    observations::check(lab, [(Peer::Swarm, 1), (Peer::Shoal, 2)])
 }
 
 fn generic_resources(lab: &mut Lab, _: Peer) -> Result<()> {
