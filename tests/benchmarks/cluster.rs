@@ -12,7 +12,7 @@ use shoal_tests::lab::Lab;
 use shoal_tests::requirements;
 
 const HOSTS: usize = 5;
-const USAGE: &str = "bench_cluster [--runs N] [--only failures|create|fairness|reroute|worker-cut|leader-cut|engine|engine-busy|join|memory|stack|lists|exec|logs|events]... [--peer shoal|swarm]";
+const USAGE: &str = "bench_cluster [--runs N] [--only failures|create|fairness|network|reroute|worker-cut|leader-cut|engine|engine-busy|join|memory|stack|lists|exec|logs|events]... [--peer shoal|swarm]";
 
 fn main() -> ExitCode {
     match bench() {

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::{Value, json};
 
 use super::table::{Row, ratio, spread};
-use super::{failures, tools};
+use super::{failures, networks, tools};
 use crate::cluster::{Cluster, POLL, Peer, Role};
 use crate::lab::{Lab, binary};
 use crate::measure::{self, Failover};
@@ -53,9 +53,10 @@ pub struct Metric {
 /// The measurements that `--only failures` selects.
 pub const FAILURES: [&str; 5] = ["reroute", "worker-cut", "leader-cut", "engine", "engine-busy"];
 
-pub const BENCHMARKS: [Metric; 14] = [
+pub const BENCHMARKS: [Metric; 15] = [
     Metric { name: "create", take: create },
     Metric { name: "fairness", take: fairness },
+    Metric { name: "network", take: networks::start },
     Metric { name: "reroute", take: failures::reroute },
     Metric { name: "worker-cut", take: worker_cut },
     Metric { name: "leader-cut", take: leader_cut },
@@ -89,7 +90,7 @@ pub(super) fn times(
 }
 
 /// Returns the spec of the benchmark service, whose tasks only sleep.
-fn spec(replicas: usize, constraint: Option<&str>) -> Value {
+pub(super) fn spec(replicas: usize, constraint: Option<&str>) -> Value {
     let constraints: Vec<_> = constraint.into_iter().collect();
     json!({
         "Name": SERVICE,

@@ -2,6 +2,7 @@
 
 mod definitions;
 mod failures;
+mod networks;
 mod table;
 mod tools;
 
