@@ -149,12 +149,18 @@ impl Shared {
 }
 
 /// A minimal client for PostgreSQL's simple query protocol, without authentication.
-struct Connection(BufReader<TcpStream>);
+#[derive(Debug)]
+pub struct Connection(BufReader<TcpStream>);
 
 impl Connection {
     fn open(server: SocketAddr) -> Result<Self> {
         let stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
+        Self::over(stream)
+    }
+
+    /// Starts a session on a connected stream.
+    pub fn over(stream: TcpStream) -> Result<Self> {
         let mut connection = Self(BufReader::new(stream));
         // The startup message has no type, and begins with protocol version 3.0.
         connection.request(b"", b"\0\x03\0\0user\0postgres\0\0")?;
@@ -162,7 +168,7 @@ impl Connection {
     }
 
     /// Runs a statement in its own transaction. Returns the rows of a query with one column.
-    fn query(&mut self, sql: &str) -> Result<Vec<String>> {
+    pub fn query(&mut self, sql: &str) -> Result<Vec<String>> {
         self.request(b"Q", format!("{sql}\0").as_bytes())
     }
 
