@@ -65,6 +65,7 @@ pub(crate) fn spawn(program: &Path, args: &[String], log: &Path) -> Outcome<Proc
 /// Fields of `/proc/PID/stat`.
 struct Stat {
     state: char,
+    threads: u64,
     start_ticks: u64,
 }
 
@@ -78,14 +79,16 @@ fn parse_stat(text: &str) -> Option<Stat> {
     let (_, rest) = text.rsplit_once(')')?;
     let mut fields = rest.split_ascii_whitespace();
     let state = fields.next()?.chars().next()?;
-    let start_ticks = fields.nth(18)?.parse().ok()?;
-    Some(Stat { state, start_ticks })
+    let threads = fields.nth(16)?.parse().ok()?;
+    let start_ticks = fields.nth(1)?.parse().ok()?;
+    Some(Stat { state, threads, start_ticks })
 }
 
 /// Returns whether the process is still running. The start time guards against PID reuse.
 pub(crate) fn is_running(process: ProcessId) -> bool {
-    stat(process.pid)
-        .is_some_and(|stat| stat.start_ticks == process.start_ticks && !matches!(stat.state, 'Z' | 'X'))
+    // The main thread becomes a zombie while the other threads still hold the process's files.
+    let has_exited = |stat: &Stat| matches!(stat.state, 'Z' | 'X') && stat.threads <= 1;
+    stat(process.pid).is_some_and(|stat| stat.start_ticks == process.start_ticks && !has_exited(&stat))
 }
 
 fn is_node(process: ProcessId) -> bool {
@@ -129,15 +132,20 @@ async fn stop_all(ours: &[ProcessId], first: Signal, grace: Duration) -> usize {
 
 /// Stops all processes whose environment contains `mark` (`NAME=VALUE`). Returns their number.
 pub(crate) async fn stop_marked(mark: &str, grace: Duration) -> usize {
+    stop_matching(|pid| has_variable(pid, mark), grace).await
+}
+
+/// Stops all other processes whose ID satisfies `is_wanted`. Returns their number.
+pub(super) async fn stop_matching(is_wanted: impl Fn(i32) -> bool, grace: Duration) -> usize {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
     let own = std::process::id();
-    let marked: Vec<ProcessId> = pids
-        .filter(|pid| u32::try_from(*pid).is_ok_and(|pid| pid != own) && has_variable(*pid, mark))
+    let matching: Vec<ProcessId> = pids
+        .filter(|pid| u32::try_from(*pid).is_ok_and(|pid| pid != own) && is_wanted(*pid))
         .filter_map(|pid| Some(ProcessId { pid, start_ticks: stat(pid)?.start_ticks }))
         .collect();
-    stop_all(&marked, Signal::TERM, grace).await;
-    marked.len()
+    stop_all(&matching, Signal::TERM, grace).await;
+    matching.len()
 }
 
 fn has_variable(pid: i32, mark: &str) -> bool {
@@ -161,7 +169,7 @@ mod tests {
     fn stat_is_parsed_despite_parentheses_in_name() {
         let text = "7 (a) R 1 (x)) S 1 7 7 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 4242 1 1";
         let stat = parse_stat(text).expect("the arguments should parse");
-        assert_eq!((stat.state, stat.start_ticks), ('S', 4242));
+        assert_eq!((stat.state, stat.threads, stat.start_ticks), ('S', 1, 4242));
         assert!(parse_stat("nonsense").is_none());
     }
 

@@ -8,7 +8,7 @@ use shoal_model::labels::CLUSTER_CONTAINER_NODE;
 
 use super::cluster::wait_for_api;
 use super::layout::{ClusterRecord, Layout, ProcessId};
-use super::{daemon, demo, engine, start};
+use super::{daemon, demo, engine, proxies, start};
 use crate::args::{ConvergeArgs, DownArgs};
 use crate::client::{Client, encode, filters};
 use crate::compose::STACK_LABEL;
@@ -42,21 +42,23 @@ pub(crate) async fn down(flags: &DownArgs) -> Outcome {
     restart_exited(&layout, &mut record).await;
     let mut volumes = remove_services(&layout).await;
     // A node cannot remove its networks while containers use them.
-    match remove_cluster_containers(&record).await {
-        Ok(mounted) => volumes.extend(mounted),
-        Err(error) => print_status!("failed to remove cluster containers: {error}"),
+    if record.nodes.iter().filter_map(|node| node.process).any(daemon::is_running) {
+        match remove_cluster_containers(&record).await {
+            Ok(mounted) => volumes.extend(mounted),
+            Err(error) => print_status!("failed to remove cluster containers: {error}"),
+        }
     }
     let all_left = leave(&layout, &record).await;
     stop_nodes(&record).await;
-    remove_leftovers(&layout, &record, all_left).await?;
+    volumes.extend(remove_leftovers(&layout, &record, all_left).await?);
     layout.remove()?;
     output::print("Cluster stopped and removed.");
     print_remaining_volumes(&record, &volumes).await;
     Ok(())
 }
 
-/// Restarts nodes that have exited. They leave containers, networks and firewall rules behind,
-/// which only a node can fully clean up.
+/// Restarts nodes that have exited. They leave a proxy, containers, networks and secret files
+/// behind, which only a node can fully clean up.
 async fn restart_exited(layout: &Layout, record: &mut ClusterRecord) {
     let has_ended = |process: &ProcessId| !daemon::is_running(*process);
     let ended: Vec<usize> = (0..record.nodes.len())
@@ -190,33 +192,46 @@ async fn stop_nodes(record: &ClusterRecord) {
     }
 }
 
-async fn remove_leftovers(layout: &Layout, record: &ClusterRecord, all_left: bool) -> Outcome {
+/// Removes what the stopped nodes have left behind, and returns the volumes of cluster containers.
+async fn remove_leftovers(layout: &Layout, record: &ClusterRecord, all_left: bool) -> Outcome<Vec<String>> {
+    proxies::stop(layout).await;
     let processes = daemon::stop_marked(&demo::mark(layout.root()), TASK_GRACE).await;
     if processes > 0 {
         output::print(&format!("Stopped {processes} leftover processes"));
     }
-    let Some(engine) = engine::client(&record.engine) else { return Ok(()) };
-    let removed = async {
-        let tasks = engine::remove_containers(&engine, record, engine::TASK_NODE_LABEL).await?;
-        Ok(tasks.len() + engine::remove_containers(&engine, record, CLUSTER_CONTAINER_NODE.key).await?.len())
-    };
-    match removed.await {
-        Ok(0) => {}
-        Ok(count) => output::print(&format!("Removed {count} leftover containers")),
-        // Fail so that the cluster's state file is kept and the next `down` can find the
-        // containers.
-        Err(CliError::Client(error)) if error.is_unreachable() => {
-            let message = format!(
-                "{error}\nThe nodes are stopped. To remove their containers, run `shoal down` \
-                 again when the engine is reachable."
-            );
-            return Err(CliError::Failed(message));
+    let Some(engine) = engine::client(&record.engine) else { return Ok(Vec::new()) };
+    let mut driver = None;
+    if engine::has_overlays(&engine).await {
+        match proxies::start_driver().await {
+            Ok(started) => driver = Some(started),
+            Err(error) => print_status!("failed to start the network driver: {error}"),
         }
-        Err(error) => return Err(error),
     }
-    if !all_left {
-        engine::remove_networks(&engine).await?;
+    let removed = remove_from_engine(&engine, record, all_left).await;
+    daemon::stop(driver.as_slice(), TASK_GRACE).await;
+    proxies::remove_namespace();
+    // Fail so that the cluster's state file is kept and the next `down` can find the containers.
+    removed.map_err(|error| match error {
+        CliError::Client(error) if error.is_unreachable() => CliError::Failed(format!(
+            "{error}\nThe nodes are stopped. To remove their containers, run `shoal down` again when \
+             the engine is reachable."
+        )),
+        error => error,
+    })
+}
+
+async fn remove_from_engine(engine: &Client, record: &ClusterRecord, all_left: bool) -> Outcome<Vec<String>> {
+    let tasks = engine::remove_containers(engine, record, engine::TASK_NODE_LABEL).await?.len();
+    if tasks > 0 {
+        output::print(&format!("Removed {}", output::counted(tasks, "leftover container")));
     }
-    engine::remove_image(&engine).await;
-    Ok(())
+    let volumes = remove_cluster_containers(record).await?;
+    if !all_left || tasks > 0 {
+        engine::remove_networks(engine).await?;
+    }
+    if record.owns_gateway {
+        engine::remove_gateway(engine).await;
+    }
+    engine::remove_image(engine).await;
+    Ok(volumes)
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use hyper::Method;
 use serde_json::Value;
 use shoal_model::labels::BRIDGE_NETWORK;
+use shoal_model::{GATEWAY_BRIDGE, NETWORK_DRIVER};
 
 use super::image::{DIGEST_LABEL, IMAGE, Image, PROGRAM};
 use super::layout::ClusterRecord;
@@ -149,7 +150,26 @@ pub(crate) async fn remove_containers(
     Ok(removed)
 }
 
-/// Removes the unused bridges of overlay networks. A node recreates a bridge if it needs it.
+/// Returns whether the engine has a network that depends on Shoal's network driver.
+pub(super) async fn has_overlays(engine: &Client) -> bool {
+    let found = engine.get(&format!("/networks?{}", filters(&[("driver", &[NETWORK_DRIVER])]))).await;
+    found.is_ok_and(|found| !items(&found).is_empty())
+}
+
+pub(super) async fn lacks_gateway(engine: &Client) -> bool {
+    engine.get(&format!("/networks/{GATEWAY_BRIDGE}")).await.is_err_and(|error| error.is_not_found())
+}
+
+/// Removes the gateway bridge and its firewall rules. The engine refuses if containers use it.
+pub(super) async fn remove_gateway(engine: &Client) {
+    if let Err(error) = engine.delete(&format!("/networks/{GATEWAY_BRIDGE}")).await
+        && !error.is_not_found()
+    {
+        print_status!("failed to remove network {GATEWAY_BRIDGE} from the engine: {error}");
+    }
+}
+
+/// Removes the engine's unused instances of cluster networks. A node recreates one if it needs it.
 pub(crate) async fn remove_networks(engine: &Client) -> Outcome {
     let found = engine.get(&format!("/networks?{}", filters(&[("label", &[NETWORK_LABEL])]))).await?;
     for network in items(&found) {

@@ -46,16 +46,20 @@ pub(crate) struct ClusterRecord {
     pub(crate) metrics_port: u16,
     /// Runtime in the format of `--engine`.
     pub(crate) engine: String,
+    /// Whether the engine had no gateway bridge before this cluster, so that `down` may remove it.
+    #[serde(default)]
+    pub(crate) owns_gateway: bool,
     pub(crate) nodes: Vec<NodeRecord>,
 }
 
 impl ClusterRecord {
-    pub(crate) fn new(flags: &UpArgs, engine: String) -> Self {
+    pub(crate) fn new(flags: &UpArgs, engine: String, owns_gateway: bool) -> Self {
         Self {
             version: RECORD_VERSION,
             port: flags.port,
             metrics_port: flags.metrics_port,
             engine,
+            owns_gateway,
             nodes: vec![NodeRecord::default(); usize::from(NODES)],
         }
     }
@@ -185,7 +189,14 @@ mod tests {
     fn record() -> ClusterRecord {
         let mut nodes = vec![NodeRecord::default(); 3];
         nodes[1].process = Some(ProcessId { pid: 7, start_ticks: 9 });
-        ClusterRecord { version: 1, port: 2377, metrics_port: 9421, engine: "process".into(), nodes }
+        ClusterRecord {
+            version: 1,
+            port: 2377,
+            metrics_port: 9421,
+            engine: "process".into(),
+            owns_gateway: false,
+            nodes,
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ mod down;
 pub(super) mod engine;
 pub(super) mod image;
 mod layout;
+mod proxies;
 mod start;
 
 pub(crate) use down::{down, volumes};

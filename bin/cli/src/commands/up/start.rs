@@ -58,7 +58,11 @@ async fn new_record(flags: &UpArgs, layout: &Layout) -> Outcome<ClusterRecord> {
         }
         None => output::print(&format!("Containers run on the Docker engine {engine}.")),
     }
-    Ok(ClusterRecord::new(flags, engine))
+    let owns_gateway = match engine::client(&engine) {
+        Some(client) => engine::lacks_gateway(&client).await,
+        None => false,
+    };
+    Ok(ClusterRecord::new(flags, engine, owns_gateway))
 }
 
 /// Adds the log location and recovery hints to an error.
@@ -243,7 +247,7 @@ mod tests {
     fn daemon_accepts_generated_flags() {
         let parent = tempfile::tempdir().expect("a temporary directory should be created");
         let layout = Layout::open(parent.path()).expect("the directory should open");
-        let record = ClusterRecord::new(&flags(4000), "unix:///var/run/docker.sock".into());
+        let record = ClusterRecord::new(&flags(4000), "unix:///var/run/docker.sock".into(), false);
         let mut args = vec!["node".into()];
         args.extend(node_flags(&layout, &record, 2).into_iter().map(Into::into));
         let config = NodeConfig::load(&args, &std::collections::BTreeMap::new())
@@ -271,7 +275,7 @@ mod tests {
         // Occupy the first port that is checked, so that other programs cannot affect the result.
         let taken = UdpSocket::bind("127.0.0.1:0").expect("the socket should bind");
         let port = taken.local_addr().expect("the socket should have an address").port();
-        let error = check_ports(&ClusterRecord::new(&flags(port), PROCESS.into()))
+        let error = check_ports(&ClusterRecord::new(&flags(port), PROCESS.into(), false))
             .expect_err("the port should be in use")
             .to_string();
         assert!(error.contains(&format!("127.0.0.1:{port}")) && error.contains("--port"), "{error}");
