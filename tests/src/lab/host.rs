@@ -8,6 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::namespace::Namespace;
+use super::proxy::PROXY_DIR;
 use super::{Engine, container_processes, network};
 use crate::http::Api;
 use crate::{sh, wait};
@@ -35,10 +36,10 @@ impl Host {
     pub(super) fn start(lab: &Path, group: &str, number: usize, engine_setup: Engine) -> Result<Self> {
         let dir = lab.join(format!("h{number}"));
         std::fs::create_dir_all(&dir)?;
-        // Each host gets its own /run/docker, so that the engines do not share runtime state. The
-        // lab's resolv.conf makes DNS lookups fail immediately instead of timing out.
+        // Each host gets its own runtime state of the engine and the proxy, which a reboot discards.
+        // The lab's resolv.conf makes DNS lookups fail immediately instead of timing out.
         let script = format!(
-            "for dir in /run/docker /run/containerd; do mkdir -p $dir; mount -t tmpfs none $dir; done
+            "for dir in /run/docker /run/containerd {PROXY_DIR}; do mkdir -p $dir; mount -t tmpfs none $dir; done
              mount --bind {} /etc/resolv.conf",
             lab.join("resolv.conf").display()
         );
@@ -203,12 +204,14 @@ impl Host {
         self.start_engine()
     }
 
-    /// Suspends the node, the engine and all containers, like a paused virtual machine.
+    /// Suspends the node, its proxies, the engine and all containers, like a paused virtual machine.
     pub fn pause(&self, duration: Duration) -> Result<()> {
         let signal = |pid, signal| {
             let _ = Pid::from_raw(pid).map(|pid| kill_process(pid, signal));
         };
         self.freeze_node(true)?;
+        let proxies = self.proxies()?;
+        self.signal_processes("STOP", &proxies)?;
         self.hang_engine(true)?;
         let processes = container_processes(&self.group).into_iter();
         let pids: Vec<_> = processes.filter(|it| it.host == self.number).map(|it| it.pid).collect();
@@ -220,6 +223,7 @@ impl Host {
             signal(pid, Signal::CONT);
         }
         self.hang_engine(false)?;
+        self.signal_processes("CONT", &proxies)?;
         self.freeze_node(false)
     }
 

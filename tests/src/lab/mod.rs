@@ -15,6 +15,7 @@ mod network;
 mod node;
 mod process;
 mod processes;
+mod proxy;
 mod reset;
 mod systemd;
 mod wan;
@@ -258,7 +259,7 @@ impl Lab {
     }
 
     /// Restores the initial state: a healthy network, running engines that are empty and in no
-    /// swarm, and no nodes. Much faster than creating a new lab.
+    /// swarm, and no nodes or proxies. Much faster than creating a new lab.
     ///
     /// # Errors
     /// Returns an error if a step fails. The lab must then be discarded.

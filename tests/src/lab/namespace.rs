@@ -100,10 +100,15 @@ impl Namespace {
     /// Like [`Self::in_network`], but in the network namespace of process `pid` on this host, such
     /// as a container's.
     pub fn in_network_of<T: Send>(&self, pid: u64, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        Self::enter_network(&format!("/proc/{}/root/proc/{pid}/ns/net", self.pid), work)
+        Self::enter_network(&self.path(&format!("/proc/{pid}/ns/net")), work)
     }
 
-    fn enter_network<T: Send>(path: &str, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    /// Returns the path through which this process reaches the absolute path `inside`.
+    pub(super) fn path(&self, inside: &str) -> String {
+        format!("/proc/{}/root{inside}", self.pid)
+    }
+
+    pub(super) fn enter_network<T: Send>(path: &str, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         let net = std::fs::File::open(path)?;
         thread::scope(|scope| {
             // Use a temporary thread, because switching back to the original namespace could fail.

@@ -119,7 +119,7 @@ impl Host {
         Ok(())
     }
 
-    /// Kills the node with SIGKILL.
+    /// Kills the daemon with SIGKILL. Its proxy keeps running.
     ///
     /// # Errors
     /// Returns an error if no node was started or it has already exited.
@@ -147,7 +147,7 @@ impl Host {
         self.inside().signal(signal, &self.node_pid_file())
     }
 
-    /// Suspends or resumes the node, to simulate CPU starvation.
+    /// Suspends or resumes the daemon, but not its proxy, to simulate a hang.
     pub fn freeze_node(&self, freeze: bool) -> Result<()> {
         self.inside().suspend(freeze, &self.node_pid_file(), self.node.as_ref())
     }
@@ -189,52 +189,67 @@ impl Host {
         self.node.is_some()
     }
 
-    /// Returns the node's resident memory in bytes.
+    /// Returns the resident memory of the daemon and its proxies in bytes. The pages of the program
+    /// count once for each process that has used them.
     pub fn node_memory(&self) -> Result<u64> {
-        self.memory(&self.node_pid_file(), "VmRSS:")
+        self.node_total(|pid| self.memory(pid, "VmRSS:"))
     }
 
-    /// Returns the node's private memory in bytes: its resident heap, stacks and modified data.
-    /// Unlike the mapped program and libraries, the kernel cannot share or drop these pages.
+    /// Returns the private memory of the daemon and its proxies in bytes: their resident heap, stacks
+    /// and modified data. Unlike the mapped program and libraries, the kernel cannot share or drop
+    /// these pages.
     pub fn node_private_memory(&self) -> Result<u64> {
-        self.private_memory("node")
+        self.node_total(|pid| self.memory(pid, "RssAnon:"))
     }
 
     /// Like [`Self::node_private_memory`], for the process in `NAME.pid` in the host's directory.
     pub fn private_memory(&self, name: &str) -> Result<u64> {
-        self.memory(&self.dir().join(format!("{name}.pid")), "RssAnon:")
+        self.memory(self.pid_of(name)?, "RssAnon:")
     }
 
-    /// Measures the node's CPU usage over `watched`, as a fraction of one core.
+    /// Measures the CPU usage of the daemon and its proxies over `watched`, as a fraction of one core.
     pub fn node_cpu_usage(&self, watched: Duration) -> Result<f64> {
         let (before, started) = (self.node_cpu_time()?, Instant::now());
         std::thread::sleep(watched);
-        Ok((self.node_cpu_time()? - before).div_duration_f64(started.elapsed()))
+        Ok(self.node_cpu_time()?.saturating_sub(before).div_duration_f64(started.elapsed()))
     }
 
-    /// Returns the CPU time that the node has used since it started.
+    /// Returns the CPU time that the daemon and its proxies have used since they started.
     pub fn node_cpu_time(&self) -> Result<Duration> {
-        let pid = std::fs::read_to_string(self.node_pid_file())?;
-        let stat = self.inside().run(&["cat", &format!("/proc/{}/stat", pid.trim())])?;
-        // Skip the process name, which may contain spaces. utime and stime are the 12th and 13th
-        // fields after it, in units of 10 ms.
-        let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-        let ticks = fields
-            .get(11..13)
-            .context("/proc/PID/stat has no utime and stime fields")?
-            .iter()
-            .map(|ticks| ticks.parse::<u64>());
-        Ok(Duration::from_millis(ticks.sum::<Result<u64, _>>()? * 10))
+        let ticks = self.node_total(|pid| {
+            let stat = self.process_file(pid, "stat")?;
+            // Skip the process name, which may contain spaces. utime and stime are the 12th and 13th
+            // fields after it, in units of 10 ms.
+            let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
+            let times = fields.get(11..13).context("/proc/PID/stat has no utime and stime fields")?;
+            Ok(times.iter().map(|ticks| ticks.parse::<u64>()).sum::<Result<u64, _>>()?)
+        })?;
+        Ok(Duration::from_millis(ticks * 10))
     }
 
     /// Returns the Docker daemon's resident memory in bytes.
     pub fn engine_memory(&self) -> Result<u64> {
-        self.memory(&self.dir().join("engine.pid"), "VmRSS:")
+        self.memory(self.pid_of("engine")?, "VmRSS:")
     }
 
-    fn memory(&self, pid_file: &std::path::Path, field: &str) -> Result<u64> {
-        let pid = std::fs::read_to_string(pid_file)?;
-        let status = self.inside().run(&["cat", &format!("/proc/{}/status", pid.trim())])?;
+    /// Adds up a measurement of the daemon and its proxies, except those that exit meanwhile.
+    fn node_total(&self, measure: impl Fn(u32) -> Result<u64>) -> Result<u64> {
+        let proxies: u64 = self.proxies()?.into_iter().filter_map(|pid| measure(pid).ok()).sum();
+        Ok(measure(self.pid_of("node")?)? + proxies)
+    }
+
+    fn pid_of(&self, name: &str) -> Result<u32> {
+        Ok(std::fs::read_to_string(self.dir().join(format!("{name}.pid")))?.trim().parse()?)
+    }
+
+    /// Reads a file in `/proc` for a process on this host.
+    pub(super) fn process_file(&self, pid: u32, name: &str) -> Result<String> {
+        let path = format!("/proc/{pid}/{name}");
+        std::fs::read_to_string(self.inside().path(&path)).with_context(|| format!("failed to read {path}"))
+    }
+
+    fn memory(&self, pid: u32, field: &str) -> Result<u64> {
+        let status = self.process_file(pid, "status")?;
         let line = status
             .lines()
             .find_map(|line| line.strip_prefix(field))

@@ -97,7 +97,7 @@ impl<'host> Systemd<'host> {
     pub fn install(host: &'host Host, package: &Path) -> Result<Self> {
         requirements::command("dpkg", "dpkg")?;
         let units = stub_units(host)?;
-        for unit in [NAME, "shoal-node.socket"] {
+        for unit in [NAME, "shoal-node.socket", "shoal-network.service"] {
             std::os::unix::fs::symlink(Path::new("/lib/systemd/system").join(unit), units.join(unit))?;
         }
         std::fs::write(units.join("default.target"), "[Unit]\n")?;
