@@ -143,10 +143,7 @@ fn from_zero(cluster: &Cluster<'_>) -> Result<(Vec<Duration>, Vec<Duration>)> {
         let labels = ["--label", "shoal.scale=0..3", "--label", "shoal.scale.requests=1000"];
         let constraint = ["--constraint", "node.hostname==h5", "--publish", &publish];
         traffic::create(cluster, &program, "serve", (&name, 0), &[&labels[..], &constraint].concat())?;
-        wait::until("the published port to open", START_MAX, Duration::from_millis(50), || {
-            let port = cluster.api(1).get(&format!("/shoal/v1/ports?service={name}"))?;
-            wait::seen(port["Ports"][0]["Error"] == "", || port.to_string())
-        })?;
+        cluster.lab.host(1).await_published(u16::try_from(port)?)?;
         woken.push(first_response(cluster, 1, &format!("127.0.0.1:{port}"), Instant::now())?);
     }
     Ok((own, woken))

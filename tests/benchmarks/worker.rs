@@ -1,4 +1,5 @@
 //! Measures the memory and CPU use of a worker with 50 tasks, idle and after a typical workload.
+//! The figures cover the daemon and its proxy.
 //! For comparison, also measures how much dockerd's memory grows as a Swarm worker.
 //!
 //! Run `bench_worker` as root. Build with the release settings: `cargo build --profile dist -p
@@ -32,8 +33,9 @@ fn main() -> Result<()> {
 fn measure(lab: &mut Lab) -> Result<()> {
     let megabytes = |bytes: u64| Some(format!("{:.1} MB", bytes as f64 / 1e6));
     let after = "after traffic, DNS queries, logs, an update and a leader failure";
-    let mut idle_private = Row::new(&format!("private memory with {TASKS} tasks"), "≤ 10 MB");
-    let mut busy_private = Row::new(&format!("private memory {after}"), "≤ 10 MB");
+    let mut idle_private = Row::new(&format!("private memory with {TASKS} tasks"), "≤ 15 MB");
+    let mut busy_private = Row::new(&format!("private memory {after}"), "≤ 15 MB");
+    let mut attached = Row::new("private memory after that, with the tasks in an overlay network", "≤ 15 MB");
     let mut idle = Row::new(&format!("resident memory with {TASKS} tasks"), "");
     let mut busy = Row::new(&format!("resident memory {after}"), "");
     let mut time = Row::new(&format!("total CPU usage with {TASKS} idle tasks"), "");
@@ -57,7 +59,12 @@ fn measure(lab: &mut Lab) -> Result<()> {
     work(&mut cluster)?;
     busy_private.shoal = megabytes(cluster.lab.host(WORKER).node_private_memory()?);
     busy.shoal = megabytes(cluster.lab.host(WORKER).node_memory()?);
-    println!("{}", Table { rows: vec![idle_private, busy_private, idle, busy, time, more] }.markdown());
+    attach_tasks(&cluster)?;
+    attached.shoal = megabytes(cluster.lab.host(WORKER).node_private_memory()?);
+    println!(
+        "{}",
+        Table { rows: vec![idle_private, busy_private, attached, idle, busy, time, more] }.markdown()
+    );
     Ok(())
 }
 
@@ -65,6 +72,16 @@ fn idle_tasks(cluster: &Cluster<'_>) -> Result<()> {
     cluster.create(1, "idle", TASKS, &[&HERE[..], &["--limit-memory", "64m"]].concat())?;
     cluster.await_running("idle", TASKS, &[], START_MAX)?;
     sleep(Duration::from_secs(5));
+    Ok(())
+}
+
+/// Replaces the idle tasks with tasks in an overlay network, in each of which the proxy serves DNS.
+fn attach_tasks(cluster: &Cluster<'_>) -> Result<()> {
+    cluster.docker(1, &["service", "rm", "idle"])?;
+    cluster.await_running("idle", 0, &[], START_MAX)?;
+    cluster.create(1, "attached", TASKS - 2, &[&HERE[..], &["--network", "back"]].concat())?;
+    cluster.await_running("attached", TASKS - 2, &[], START_MAX)?;
+    sleep(Duration::from_secs(20));
     Ok(())
 }
 

@@ -95,7 +95,11 @@ impl<'lab> System<'lab> {
     /// Returns the private memory on each of the hosts after an idle period, in bytes.
     pub(crate) fn idle_memory(&self, hosts: &[usize]) -> Result<Vec<u64>> {
         std::thread::sleep(SETTLE);
-        hosts.iter().map(|&host| self.lab.host(host).private_memory(self.kind.program())).collect()
+        let memory = |host: &Host| match self.kind {
+            Kind::Shoal => host.node_private_memory(),
+            Kind::Consul | Kind::Etcd => host.private_memory(self.kind.program()),
+        };
+        hosts.iter().map(|&host| memory(self.lab.host(host))).collect()
     }
 
     pub(crate) fn leader(&mut self) -> Result<usize> {

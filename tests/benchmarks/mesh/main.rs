@@ -42,8 +42,8 @@ const HAPROXY: u16 = 9080;
 const NGINX: u16 = 9081;
 const BARE: u16 = 9082;
 const MTLS: u16 = 9443;
-/// Approximate maximum number of connections that one node can forward to another.
-const IDLE_MAX: usize = 16_000;
+/// The client's connections must fit into its host's range of ephemeral ports.
+const IDLE_MAX: usize = 25_000;
 const START_MAX: Duration = Duration::from_secs(30);
 
 /// Measurements as (name, URL path, wrk flags). Entries without flags measure throughput with

@@ -79,7 +79,7 @@ fn bench(mut args: impl Iterator<Item = String>) -> Result<()> {
     if let Some(missing) = requirements::missing() {
         bail!("this benchmark needs {missing}");
     }
-    // The daemons inherit the limit, and each published port uses several descriptors.
+    // The fake workers inherit the limit.
     shoal_net::limits::open_files::raise_limit();
     let mut lab = Lab::up(3)?;
     for host in WATCHED {

@@ -49,12 +49,13 @@ impl Watch {
     pub(crate) fn start(cluster: &Cluster<'_>, host: usize) -> Result<Self> {
         let api = cluster.api(host);
         let of = cluster.lab.host(host);
-        let (names, rules) = of.inside().in_network(|| {
+        let names = of.inside().in_network(|| {
             let names = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
             names.connect((of.address(), DNS_PORT))?;
             names.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-            Ok((names, rules().context("failed to subscribe to nftables changes")?))
+            Ok(names)
         })?;
+        let rules = of.in_overlay(rules).context("failed to subscribe to nftables changes")?;
         Ok(Self { names, rules, api })
     }
 
