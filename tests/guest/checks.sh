@@ -60,8 +60,7 @@ deploy_stack() {
 
 open_firewall() {
   expect 'ufw allow 2377/udp' shoal doctor
-  expect 'ufw allow 8080/tcp' shoal doctor
-  for port in 2377/udp 8080/tcp 9323/tcp; do ufw allow "$port" >/dev/null; done
+  for port in 2377/udp 9323/tcp; do ufw allow "$port" >/dev/null; done
   expect 'shoal backup key' shoal doctor
   shoal backup key >/dev/null
   shoal doctor --strict
@@ -95,13 +94,15 @@ out_of_memory() {
 }
 
 daemon_restart() {
-  local before
+  local before proxy
   before=$(container app_web)
+  proxy=$(pgrep -x shoal-proxy)
   systemctl restart shoal-node
-  # A reload replaces the firewall's chains, and the node must restore its exceptions.
+  # A reload replaces the firewall's chains, and the proxy must restore its rules.
   ufw reload >/dev/null
   eventually client_reaches_web
   [ "$(container app_web)" = "$before" ] || die "the restart of the daemon replaced the container"
+  [ "$(pgrep -x shoal-proxy)" = "$proxy" ] || die "the restart of the daemon replaced the proxy"
 }
 
 daemon_stopped() {

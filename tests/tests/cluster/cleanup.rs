@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use shoal_model::GATEWAY_BRIDGE;
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Host, Lab, address};
 use shoal_tests::runner::Scenario;
@@ -16,7 +17,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("subnet_held_by_down_node_is_not_reallocated", subnet_of_down_node).light().long(),
     ours("subnet_conflict_is_reported_on_tasks", subnet_conflict).light(),
     ours("leaving_cluster_restores_host_state", leave_cluster),
-    ours("unpublished_ports_leave_no_kernel_rules", unpublish_port),
+    ours("unpublished_port_is_removed_from_kernel_rules", unpublish_port),
 ];
 
 const POLL: Duration = Duration::from_millis(200);
@@ -126,29 +127,39 @@ fn subnet_conflict(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-/// Returns a snapshot of the engine's networks and containers and of the kernel's rules, routes and
-/// interfaces. Omits docker0 routes, which appear with the first container, and the empty raw table
-/// that Engine 28 leaves.
+/// Returns a snapshot of the engine's networks and containers, of the kernel's rules, routes and
+/// interfaces, and of the proxies with their namespaces and plugin socket. Omits docker0 routes, which
+/// appear with the first container, and the empty raw table that Engine 28 leaves.
 pub(crate) fn traces(host: &Host) -> Result<String> {
     let engine = host.engine_socket().display().to_string();
     let script = format!(
         "docker -H unix://{engine} network ls --format '{{{{.Name}}}}' | sort; docker -H unix://{engine} ps -aq;
          nft list tables | grep -v ' raw$'; iptables-save | grep '^-' | sort; ip6tables-save | grep '^-' | sort;
-         ip rule; ip -6 rule; ip -brief link | cut -d@ -f1 | cut -d' ' -f1 | sort; ip route show table all | grep -v docker0 | sort"
+         ip rule; ip -6 rule; ip -brief link | cut -d@ -f1 | cut -d' ' -f1 | sort; ip route show table all | grep -v docker0 | sort;
+         find /run/docker /run/shoal-proxy -name shoal.sock -o -name '*.ns'"
     );
-    host.inside().script(&script)
+    let proxies: Vec<_> = host.proxies()?.iter().map(|pid| format!("proxy {pid}")).collect();
+    Ok(format!("{}\n{}", host.inside().script(&script)?.trim_end(), proxies.join("\n")))
 }
 
-pub(crate) fn ensure_state_restored(lab: &Lab, host: usize, before: &str) -> Result<()> {
-    let now = traces(lab.host(host))?;
-    let (old, new): (Vec<&str>, Vec<&str>) = (before.lines().collect(), now.lines().collect());
-    let left: Vec<_> = new.iter().filter(|line| !old.contains(line)).collect();
-    ensure!(left.is_empty(), "h{host} has networks, containers or kernel state left over: {left:#?}");
-    Ok(())
+/// Returns the lines of [`traces`] that `before` does not have.
+pub(crate) fn leftovers(host: &Host, before: &str) -> Result<Vec<String>> {
+    let is_new = |line: &&str| !before.lines().any(|old| old == *line);
+    Ok(traces(host)?.lines().filter(is_new).map(str::to_owned).collect())
 }
 
-/// Publishes a web page on port 8080 and requests it between all pairs of hosts, which installs the
-/// rules that preserve client addresses.
+/// Checks a host whose node has left its cluster. As in Swarm, the engine keeps its gateway bridge.
+fn ensure_state_restored(lab: &Lab, host: usize, before: &str) -> Result<()> {
+    // The proxy exits just after it has confirmed its cleanup.
+    wait::until(&format!("the state of h{host} to be restored"), Duration::from_secs(5), POLL, || {
+        let mut left = leftovers(lab.host(host), before)?;
+        left.retain(|line| !line.contains(GATEWAY_BRIDGE) || line.contains("shoal"));
+        wait::seen(left.is_empty(), || format!("{left:#?}"))
+    })
+    .map(drop)
+}
+
+/// Publishes a web page on port 8080 and requests it between all pairs of hosts.
 fn publish_and_request_page(cluster: &Cluster<'_>, hosts: usize) -> Result<()> {
     let service = [
         "service",
@@ -170,24 +181,22 @@ fn publish_and_request_page(cluster: &Cluster<'_>, hosts: usize) -> Result<()> {
             wait::seen(response.status == 200, || response.text())
         })?;
     }
-    // The backend varies, so repeat until the task on h1 has served a request from another host.
-    wait::until("the client address to be preserved", START_MAX, POLL, || {
-        cluster.lab.host(2).http(&format!("{}:8080", address(1)), "/index.html")?;
-        let rules = traces(cluster.lab.host(1))?;
-        wait::seen(rules.contains("shoal_clients"), || rules.clone())
-    })
-    .map(drop)
+    ensure_contains(&traces(cluster.lab.host(1))?, "shoal_ports")
 }
 
+/// The rules that all ports share stay until the node leaves, because open connections need them.
 fn unpublish_port(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let before: Vec<String> = (1..=3).map(|host| traces(lab.host(host))).collect::<Result<_>>()?;
     let cluster = form(lab, peer, 1, 2)?;
     publish_and_request_page(&cluster, 3)?;
     cluster.docker(1, &["service", "rm", "page"])?;
     for host in 1..=3 {
-        wait::until("the host's state to be restored", CLEANUP_TIMEOUT, POLL, || {
-            ensure_state_restored(cluster.lab, host, &before[host - 1])
+        wait::until("the port's rules to be removed", CLEANUP_TIMEOUT, POLL, || {
+            let rules = cluster.lab.host(host).port_rules()?;
+            wait::seen(!rules.contains(". 8080"), || rules)
         })?;
+        let response = cluster.lab.host(4).http(&format!("{}:8080", address(host)), "/index.html");
+        let outcome = response.map_or_else(|error| format!("{error:#}"), |response| response.text());
+        ensure_contains(&outcome, "Connection refused")?;
     }
     Ok(())
 }

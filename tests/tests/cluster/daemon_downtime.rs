@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
-use shoal_tests::lab::{Lab, docker};
+use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
-use shoal_tests::{sh, wait};
+use shoal_tests::wait;
 
 use super::faults;
 use super::mesh::{self, at, lost};
@@ -85,7 +85,7 @@ fn traffic_outlives_daemon(lab: &mut Lab, peer: Peer) -> Result<()> {
         check_restart_keeps_connections(&mut cluster, host)
             .with_context(|| format!("the restart check failed for the node on h{host}"))?;
     }
-    check_kernel_keeps_routing(&mut cluster)
+    check_local_traffic_continues(&mut cluster)
 }
 
 /// Checks that restarting the node on `host` keeps the tasks and the open connections between them,
@@ -120,12 +120,7 @@ fn check_restart_keeps_connections(cluster: &mut Cluster<'_>, host: usize) -> Re
     }
     let late = late.end()?;
     println!("requests started during the restart: {late}");
-    // ARP resolution gives up after three seconds, and a node restart on a busy machine can take
-    // longer, so allow "No route to host" errors.
-    let explained = late["reasons"]
-        .as_object()
-        .is_some_and(|reasons| reasons.keys().all(|reason| reason.starts_with("No route to host")));
-    ensure!(explained, "requests started during the restart were lost: {late}");
+    ensure!(lost(&late) == 0, "requests started during the restart were lost: {late}");
     wait::until("the service name to work again", START_MAX, POLL, || {
         let found = lookup(cluster, from, "far")?;
         wait::seen(found == [address.clone()], || format!("{found:?}"))
@@ -133,25 +128,25 @@ fn check_restart_keeps_connections(cluster: &mut Cluster<'_>, host: usize) -> Re
     mesh::await_response(cluster, 1, host, 8080)
 }
 
-/// Checks that the kernel keeps routing between containers on the same host while its node is down.
-fn check_kernel_keeps_routing(cluster: &mut Cluster<'_>) -> Result<()> {
+/// Checks that names, virtual IPs and published ports of local tasks work while the daemon is down.
+fn check_local_traffic_continues(cluster: &mut Cluster<'_>) -> Result<()> {
     let requester = container(cluster, 2, "asks")?;
-    let near = format!("http://{}:80/", cluster.virtual_address("near")?);
     cluster.kill(2)?;
-    let stats = load(cluster, (2, &requester), &near, &["requests=40", "clients=4"])?;
-    println!("via the virtual IP to a task on the same host: {stats}");
-    ensure!(lost(&stats) == 0, "the virtual IP stopped working while the daemon was down: {stats}");
-    println!("DNS lookup while the daemon is down: {:?}", lookup(cluster, (2, &requester), "near"));
-    let script =
-        format!("echo | timeout 10 nc {} 80 2>&1; echo ended with $?", cluster.virtual_address("far")?);
-    let mut command = docker(&cluster.lab.host(2).engine_socket());
-    let output = sh::run(command.args(["exec", &requester, "sh", "-c", &script]), mesh::LOAD_TIMEOUT)?;
-    println!("via the virtual IP to a task on another host, after {:?}: {}", output.took, output.text());
-    let here = mesh::load(cluster, 1, &at(2, 8080), &["requests=3"])?;
-    ensure!(
-        lost(&here) == 3,
-        "expected the published port to be unreachable while the daemon is down: {here}"
-    );
+    let ensure_served = || -> Result<()> {
+        let flags = ["requests=40", "clients=4"];
+        let stats = load(cluster, (2, &requester), "http://near:80/", &flags)?;
+        ensure!(lost(&stats) == 0, "the service name stopped working while the daemon was down: {stats}");
+        let stats = mesh::load(cluster, 1, &at(2, 8082), &flags)?;
+        ensure!(lost(&stats) == 0, "the published port stopped working while the daemon was down: {stats}");
+        Ok(())
+    };
+    ensure_served()?;
+    // The first client waits for the daemon. The port then closes, so that clients use another node.
+    wait::until("the port without local tasks to close", START_MAX, POLL, || {
+        let stats = mesh::load(cluster, 1, &at(2, 8080), &["requests=1"])?;
+        wait::seen(is_connection_refused(&stats["reasons"].to_string()), || stats.to_string())
+    })?;
+    ensure_served()?;
     mesh::await_response(cluster, 1, 3, 8080)?;
     cluster.restart(2)?;
     cluster.await_ready(1, 3)?;

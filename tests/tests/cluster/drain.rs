@@ -1,5 +1,5 @@
-//! Connection draining: connections to a stopping task continue until they end or the service's
-//! drain timeout expires.
+//! Connection draining: connections to a stopping task continue until they end. After the
+//! service's drain timeout, the task gets its stop signal and closes the remaining ones itself.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -20,7 +20,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("upgraded_connection_lasts_until_drain_timeout", upgraded_connections).light().long(),
     ours("removed_service_completes_requests_via_port", removal_via_port).light(),
     ours("removed_service_completes_requests_via_dns_name", removal_via_dns_name).long(),
-    ours("short_drain_timeout_resets_connections", short_drain_timeout).light(),
+    ours("short_drain_timeout_stops_task_with_open_connections", short_drain_timeout).light(),
 ];
 
 const POLL: Duration = Duration::from_millis(100);
@@ -94,52 +94,46 @@ fn open_echo_connections(cluster: &Cluster<'_>) -> Result<Vec<JoinHandle<End>>> 
     Ok(open_echo_connections)
 }
 
-/// Checks that all connections were reset. Returns their end times since `started_at`, in ascending
-/// order.
-fn await_resets(open_echo_connections: Vec<JoinHandle<End>>, started_at: Instant) -> Result<Vec<Duration>> {
+/// Checks that the task's exit has closed all connections. Returns their end times since
+/// `started_at`, in ascending order.
+fn await_ends(open_echo_connections: Vec<JoinHandle<End>>, started_at: Instant) -> Result<Vec<Duration>> {
     let mut all = Vec::new();
     for talk in open_echo_connections {
         let (at, kind) = talk.join().ok().context("a client panicked")?;
-        ensure!(kind == ErrorKind::ConnectionReset, "expected a connection reset, got {kind}");
+        let is_stuck = matches!(kind, ErrorKind::WouldBlock | ErrorKind::TimedOut);
+        ensure!(!is_stuck, "the client was not told that its connection has ended");
         all.push(at.saturating_duration_since(started_at));
     }
     all.sort();
-    println!("connections reset after {all:?}");
+    println!("connections ended after {all:?}");
     Ok(all)
 }
 
-/// Returns the total number of connections that both nodes have reset after a drain timeout.
-fn reset_count(cluster: &Cluster<'_>) -> Result<u64> {
-    let mut all = 0;
+/// Checks that neither node's proxy has reset a connection itself.
+fn ensure_none_cut(cluster: &Cluster<'_>) -> Result<()> {
     for host in [1, 2] {
         let found = cluster.api(host).get("/shoal/v1/ports")?;
-        all +=
-            found["CutConnections"].as_u64().with_context(|| format!("missing CutConnections in {found}"))?;
+        ensure!(found["CutConnections"] == 0, "h{host} has reset connections: {found}");
     }
-    Ok(all)
+    Ok(())
 }
 
 fn upgraded_connections(lab: &mut Lab, peer: Peer) -> Result<()> {
     const DRAIN: Duration = Duration::from_secs(8);
     let cluster = form(lab, peer, "8s")?;
     let open_echo_connections = open_echo_connections(&cluster)?;
-    let count = open_echo_connections.len() as u64;
     let kept = mesh::request(&cluster, CLIENT, &mesh::at(1, PORT), &["clients=4", "keep"])?;
     let started_at = Instant::now();
     cluster.update(1, "web", &["--env-add", "A=1"])?;
-    let ends = await_resets(open_echo_connections, started_at)?;
+    let ends = await_ends(open_echo_connections, started_at)?;
     // Tasks are updated one at a time, so the second task's connections last two drain timeouts.
     let (first, last) =
-        (ends.first().context("no connection was reset")?, ends.last().context("no connection was reset")?);
+        (ends.first().context("no connection has ended")?, ends.last().context("no connection has ended")?);
     for (what, end, least) in [("first", first, DRAIN), ("second", last, DRAIN * 2)] {
-        ensure!(*end >= least, "the {what} task's connections were reset too early, after {end:?}");
-        ensure!(*end < least + LATE_MAX, "the {what} task's connections were reset too late, after {end:?}");
+        ensure!(*end >= least, "the {what} task's connections ended too early, after {end:?}");
+        ensure!(*end < least + LATE_MAX, "the {what} task's connections ended too late, after {end:?}");
     }
-    ensure!(
-        reset_count(&cluster)? == count,
-        "the nodes counted {} resets, expected {count}",
-        reset_count(&cluster)?
-    );
+    ensure_none_cut(&cluster)?;
     let stats = kept.end()?;
     ensure!(lost(&stats) == 0, "other clients lost requests: {stats}");
     Ok(())
@@ -176,8 +170,7 @@ fn removal_via_port(lab: &mut Lab, peer: Peer) -> Result<()> {
         let none = mesh::load(&cluster, CLIENT, &mesh::at(host, PORT), &["requests=2"])?;
         ensure!(lost(&none) == 2, "expected h{host} to stop serving the removed service: {none}");
     }
-    ensure!(reset_count(&cluster)? == 0, "connections were reset instead of drained");
-    Ok(())
+    ensure_none_cut(&cluster)
 }
 
 fn removal_via_dns_name(lab: &mut Lab, peer: Peer) -> Result<()> {
@@ -211,15 +204,15 @@ fn short_drain_timeout(lab: &mut Lab, peer: Peer) -> Result<()> {
         std::thread::sleep(POLL * 5);
         let started_at = Instant::now();
         cluster.docker(1, end)?;
-        let ends = await_resets(open_echo_connections, started_at)?;
+        let ends = await_ends(open_echo_connections, started_at)?;
         let (earliest, latest) = (
-            ends.first().context("no connection was reset")?,
-            ends.last().context("no connection was reset")?,
+            ends.first().context("no connection has ended")?,
+            ends.last().context("no connection has ended")?,
         );
-        ensure!(*earliest >= DRAIN, "connections were reset too early, after {earliest:?}");
-        ensure!(*latest < DRAIN + LATE_MAX, "connections were reset too late, after {latest:?}");
+        ensure!(*earliest >= DRAIN, "connections ended too early, after {earliest:?}");
+        ensure!(*latest < DRAIN + LATE_MAX, "connections ended too late, after {latest:?}");
         let stats = slow.end()?;
-        println!("slow requests that were reset: {stats}");
+        println!("slow requests that were cut off: {stats}");
         ensure!(
             lost(&stats) == 4 && stats["slowest_ms"].as_u64() < Some(20_000),
             "expected all 4 requests to be cut off within 20 s: {stats}"
@@ -232,5 +225,5 @@ fn short_drain_timeout(lab: &mut Lab, peer: Peer) -> Result<()> {
             await_response(&cluster, CLIENT, 2, PORT)?;
         }
     }
-    Ok(())
+    ensure_none_cut(&cluster)
 }

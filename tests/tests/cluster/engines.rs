@@ -9,7 +9,7 @@ use shoal_tests::runner::Scenario;
 use shoal_tests::{requirements, sh, wait};
 
 use super::networks::{container, form, inside};
-use super::{START_MAX, ensure_contains, ours};
+use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("overlay_works_behind_default_deny_firewalls", firewalls),
@@ -36,11 +36,11 @@ table inet host {
 END";
 
 /// Creates the network `NAME-net` and the web server `NAME`, with one task on each of two hosts.
-fn deploy(cluster: &Cluster<'_>, name: &str, network_flags: &str) -> Result<()> {
+fn deploy(cluster: &Cluster<'_>, name: &str, network_flags: &str, flags: &str) -> Result<()> {
     let network = format!("network create --driver overlay {network_flags} {name}-net");
     let service = format!(
         "service create --init --detach --no-resolve-image --mode global --restart-delay 1s \
-         --name {name} --network {name}-net busybox:latest httpd -f -h /www"
+         --name {name} --network {name}-net {flags} busybox:latest httpd -f -h /www"
     );
     for command in [network, service] {
         cluster.docker(1, &command.split_whitespace().collect::<Vec<_>>())?;
@@ -82,10 +82,15 @@ fn firewalls(lab: &mut Lab, peer: Peer) -> Result<()> {
     };
     load_firewalls(lab)?;
     let cluster = form(lab, peer, 1, 1)?;
-    deploy(&cluster, "web", "")?;
-    deploy(&cluster, "private", "--internal")?;
+    deploy(&cluster, "web", "", "--publish 8080:80")?;
+    deploy(&cluster, "private", "--internal", "")?;
     await_connected(&cluster, "web")?;
     await_connected(&cluster, "private")?;
+    // As in Swarm, a published port needs no rule in the INPUT chain. Both tasks get a request.
+    let published = format!("{}:8080", address(1));
+    eventually("responses from the published port", || {
+        (0..4).try_for_each(|_| cluster.lab.host(3).http(&published, "/").map(drop))
+    })?;
 
     // On h1, the reload also removes the engine's rules, and a second firewall is enabled.
     cluster
@@ -105,9 +110,10 @@ fn firewalls(lab: &mut Lab, peer: Peer) -> Result<()> {
         }
     }
     cluster.docker(2, &["swarm", "leave"])?;
-    let rules = cluster.lab.host(2).inside().script("nft list table inet host; iptables-save")?;
+    let rules =
+        cluster.lab.host(2).inside().script("nft list table inet host; iptables-save; ip6tables-save")?;
     ensure!(
-        !rules.contains("shl-") && rules.contains("reject"),
+        !rules.contains("shoal") && rules.contains("reject"),
         "leaving must remove Shoal's firewall rules and keep the host's: {rules}"
     );
     Ok(())
@@ -125,7 +131,7 @@ fn upgrade(lab: &mut Lab, peer: Peer) -> Result<()> {
     let newer = newer_engine()?;
     lab.reinstall_engine(2, Engine::default())?;
     let cluster = form(lab, peer, 1, 1)?;
-    deploy(&cluster, "web", "--attachable")?;
+    deploy(&cluster, "web", "--attachable", "")?;
     // A standalone container keeps the bridge in use while the task is replaced.
     cluster.docker(2, &["create", "--network", "web-net", "busybox:latest", "true"])?;
     await_connected(&cluster, "web")?;
@@ -138,8 +144,5 @@ fn upgrade(lab: &mut Lab, peer: Peer) -> Result<()> {
     for host in [1, 2] {
         ensure_no_direct_access(&cluster, host, "web")?;
     }
-    // On a bridge created by the newer engine, an engine option replaces Shoal's firewall rule.
-    let raw = cluster.lab.host(1).inside().script("iptables -t raw -S")?;
-    ensure!(!raw.contains("PREROUTING -i shoal0"), "expected no raw PREROUTING rule for shoal0 on h1: {raw}");
     Ok(())
 }

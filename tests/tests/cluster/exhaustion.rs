@@ -1,24 +1,23 @@
 //! Resource exhaustion attacks. Other clients must keep working and node memory must stay bounded.
 
-use std::net::{SocketAddr, UdpSocket};
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use shoal_model::{Protocol as Layer4, TaskId};
+use shoal_model::{NodeId, Protocol as Layer4, TaskId};
+use shoal_net::Kind;
 use shoal_net::pki::identity::Credentials;
-use shoal_net::transport::{Rx, Tx};
-use shoal_net::{Endpoint, Kind, Peer as Node};
 use shoal_tests::cluster::{Cluster, Peer};
-use shoal_tests::lab::{Lab, address};
+use shoal_tests::lab::{Lab, NODE_PORT, address};
 use shoal_tests::runner::Scenario;
 use shoal_wire::v1::{ConnectRequest, connect_status};
 use shoal_wire::{Protocol, codec};
-use tokio::task::JoinSet;
 
 use super::intruders::speaker::Speaker;
-use super::intruders::{Claims, at, block_on_new_runtime, config, credentials};
+use super::intruders::{at, block_on_new_runtime, config, credentials};
 use super::mesh::{await_response, create, create_of, load, lost, send_datagrams};
 use super::{START_MAX, ours};
 
@@ -52,27 +51,39 @@ fn worker_exhausts_resources(lab: &mut Lab, peer: Peer) -> Result<()> {
     let before = cluster.lab.host(2).node_memory()?;
 
     let stolen = Arc::new(credentials(cluster.lab.host(3))?);
-    let victim = Node { node_id: Some(cluster.node(1, 2)?.id.parse()?), addr: at(2)? };
+    let (victim, id) = (at(2)?, cluster.node(1, 2)?.id.parse::<NodeId>()?);
     let tasks = cluster.tasks(1, "echo")?;
     let task =
         tasks.iter().find(|task| task["Status"]["State"] == "running").context("no echo task is running")?;
     let task: TaskId = task["ID"].as_str().context("the task has no ID")?.parse()?;
     let host = cluster.lab.host(3);
+    await_response(&cluster, 1, 3, 8080)?;
+    // Each flow is a connection between the proxies, and so needs a descriptor in this process.
+    shoal_net::limits::open_files::raise_limit();
+    // The forged source of a flow is the victim's host or another client.
+    let (own, elsewhere) = host.in_overlay(|| {
+        let proxy = SocketAddr::from((id.tunnel_address(), NODE_PORT));
+        let own = EPHEMERAL_PORTS.map(|port| SocketAddr::new(victim.ip(), port));
+        let elsewhere = (1_024..10_000).map(|port| SocketAddr::from(([198, 51, 100, 7], port)));
+        Ok((open_udp_flows(proxy, task, own)?, open_udp_flows(proxy, task, elsewhere)?))
+    })?;
+    println!("{} flows with the host's address and {} others", own.len(), elsewhere.len());
+    ensure!(!own.is_empty() && !elsewhere.is_empty(), "the attack did not open any flows");
     std::thread::scope(|scope| -> Result<()> {
         let ((taken, is_taken), (go, may_go)) = (channel(), channel());
-        let attack = hold_resources(stolen, victim, task, taken, may_go);
+        let attack = hold_fragments(stolen, victim, taken, may_go);
         let attack = scope.spawn(|| host.inside().in_network(|| block_on_new_runtime(attack)));
         let held =
             is_taken.recv_timeout(START_MAX * 3).context("the attack did not acquire any resources")?;
         let grown = cluster.lab.host(2).node_memory()?.saturating_sub(before);
         println!("{held}; the node's memory grew by {} MiB", grown >> 20);
         let stats = load(&cluster, 1, &super::mesh::at(2, 8080), &["requests=20", "clients=2", "each"])?;
-        let own = send_datagrams(&cluster, 2, &format!("{}:5353", address(1)), "10")?;
+        let local = send_datagrams(&cluster, 2, &format!("{}:5353", address(1)), "10")?;
         drop(go);
         attack.join().map_err(|_| anyhow::anyhow!("the attack panicked"))??;
         ensure!(grown <= MEMORY_MAX, "the node's memory grew by {grown} bytes, limit {MEMORY_MAX}");
         ensure!(lost(&stats) == 0, "another client's requests failed: {stats}");
-        ensure!(lost(&own) == 0, "datagrams from a local process were lost: {own}");
+        ensure!(lost(&local) == 0, "datagrams from a local process were lost: {local}");
         Ok(())
     })?;
     let ended = cluster.lab.exited_nodes();
@@ -117,72 +128,59 @@ fn stalled_udp_task(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.lab.docker(2, &["unpause", container]).map(drop)
 }
 
-/// Ties up the victim's resources with incomplete messages, and with UDP flows to `task` whose
-/// forged source is the victim's host or another client. Holds them until the sender of `may_go` is
-/// dropped.
-async fn hold_resources(
+/// Ties up the victim's memory with incomplete messages, until the sender of `may_go` is dropped.
+async fn hold_fragments(
     stolen: Arc<Credentials>,
-    victim: Node,
-    task: TaskId,
+    victim: SocketAddr,
     taken: Sender<String>,
     may_go: Receiver<()>,
 ) -> Result<()> {
     let (mut parts, mut bytes) = (Vec::new(), 0);
-    for (protocol, kind) in [(Protocol::Mesh, Kind::Connect), (Protocol::Overlay, Kind::Packets)] {
-        let speaker = Speaker::member(config()?.transport()?, stolen.clone(), protocol, victim.addr).await;
+    for (protocol, kind) in [(Protocol::Mesh, Kind::VolumeData), (Protocol::Overlay, Kind::Packets)] {
+        let speaker = Speaker::member(config()?.transport()?, stolen.clone(), protocol, victim).await;
         let speaker = speaker.context("the node rejected the compromised worker's connection")?;
         let (left, streams) = speaker.hoard(kind, 4 << 10, 2_000).await;
         bytes += left;
         parts.push((speaker, streams));
     }
-    let own = EPHEMERAL_PORTS.map(|port| SocketAddr::new(victim.addr.ip(), port));
-    let own = open_udp_flows(&stolen, victim, task, own).await?;
-    let elsewhere = (1_024..10_000).map(|port| SocketAddr::from(([198, 51, 100, 7], port)));
-    let elsewhere = open_udp_flows(&stolen, victim, task, elsewhere).await?;
-    let (own_count, count) = (own.len(), elsewhere.len());
-    let held =
-        format!("{bytes} bytes of fragments, {own_count} flows with the host's address and {count} others");
+    let held = format!("{bytes} bytes of fragments");
     taken.send(held).context("the test stopped waiting for the attack to acquire resources")?;
     while may_go.try_recv() == Err(TryRecvError::Empty) {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    drop((parts, own, elsewhere));
+    drop(parts);
     Ok(())
 }
 
-/// Opens UDP flows to a task on behalf of `clients` until the node rejects them. Returns the open
-/// streams.
-async fn open_udp_flows(
-    stolen: &Arc<Credentials>,
-    to: Node,
+/// Asks another node's proxy for UDP flows to a task on behalf of `clients`, until it rejects them.
+/// Returns the connections of the open flows. Must be called in the overlay namespace.
+fn open_udp_flows(
+    proxy: SocketAddr,
     task: TaskId,
     clients: impl Iterator<Item = SocketAddr>,
-) -> Result<Vec<(Box<dyn Tx>, Box<dyn Rx>)>> {
-    let endpoint = Endpoint::bind(config()?, Arc::new(Claims))?;
-    endpoint.set_credentials(Some(stolen.clone()));
-    let (mut held, mut refused, mut connecting) = (Vec::new(), 0, JoinSet::new());
-    let server = "198.51.100.1:1".parse()?;
-    for client in clients {
-        let request = ConnectRequest { task, port: 80, protocol: Layer4::Udp, client, server };
-        let (endpoint, body) = (endpoint.clone(), codec::encode(&request)?);
-        connecting.spawn(async move {
-            let opened = endpoint.open_raw(&to, Kind::Connect, body, ATTEMPT_TIMEOUT).await;
-            let (tx, mut rx, mut first) = opened.ok()?;
-            if first.is_empty() {
-                first = rx.read().await.ok()??;
-            }
-            (first.first() == Some(&connect_status::CONNECTED)).then_some((tx, rx))
-        });
-        if connecting.len() >= CONCURRENCY {
-            match connecting.join_next().await.and_then(Result::ok).flatten() {
-                Some(stream) => held.push(stream),
-                None => refused += 1,
-            }
-        }
-        if refused >= CONCURRENCY {
+) -> Result<Vec<TcpStream>> {
+    let server: SocketAddr = "198.51.100.1:1".parse()?;
+    let ask = |client: &SocketAddr| -> Result<TcpStream> {
+        let request = ConnectRequest { task, port: 80, protocol: Layer4::Udp, client: *client, server };
+        let mut message = codec::encode(&request)?;
+        message.insert(0, message.len().try_into()?);
+        let mut stream = TcpStream::connect_timeout(&proxy, ATTEMPT_TIMEOUT)?;
+        stream.set_read_timeout(Some(ATTEMPT_TIMEOUT))?;
+        stream.write_all(&message)?;
+        Ok(stream)
+    };
+    let is_connected = |mut stream: &TcpStream| {
+        let mut status = [0];
+        stream.read_exact(&mut status).is_ok() && status == [connect_status::CONNECTED]
+    };
+    let (clients, mut held) = (Vec::from_iter(clients), Vec::new());
+    for batch in clients.chunks(CONCURRENCY) {
+        let mut streams: Vec<TcpStream> = batch.iter().map_while(|client| ask(client).ok()).collect();
+        streams.retain(is_connected);
+        if streams.is_empty() {
             break;
         }
+        held.append(&mut streams);
     }
-    held.extend(connecting.join_all().await.into_iter().flatten());
     Ok(held)
 }

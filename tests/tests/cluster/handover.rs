@@ -21,7 +21,7 @@ use super::{START_MAX, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("node_restart_fails_no_request", restart_under_load),
-    ours("ports_close_if_no_daemon_takes_over", no_successor).light().long(),
+    ours("only_published_ports_stay_open_if_no_daemon_takes_over", no_successor).light().long(),
     ours("systemd_restart_keeps_ports_and_stop_closes_them", with_systemd).light(),
 ];
 
@@ -141,26 +141,39 @@ fn ensure_refused(host: &Host, to: &str) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a waiting client is reset when the new daemon fails to start.
+/// Checks that a client waiting for the daemon is reset when the new one fails to start, while the
+/// proxy keeps serving local tasks. Only a deliberate stop closes their ports.
 fn no_successor(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 0)?;
     mesh::create(&cluster, "web", 1, &["--publish", "8080:80"])?;
     mesh::await_response(&cluster, 1, 1, 8080)?;
     let host = cluster.lab.host_mut(1);
-    let published = host.address_with(8080);
+    let (published, metrics) = (host.address_with(8080), host.metrics_address());
     host.stop_node_with("TERM")?;
     let mut client =
-        connect(host, &published)?.context("the port closed before the next daemon could start")?;
+        connect(host, &metrics)?.context("the port closed before the next daemon could start")?;
     ensure!(host.start_node(&["--no-such-flag"]).is_err(), "the node started with an invalid flag");
     client.set_read_timeout(Some(START_MAX))?;
     let response = client.write_all(b"GET / HTTP/1.0\r\n\r\n").and_then(|()| client.read(&mut [0]));
     let is_reset = response.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConnectionReset);
     ensure!(is_reset, "expected the waiting client to be reset, got {response:?}");
-    wait::until("the port to close", START_MAX, POLL, || ensure_refused(host, &published))?;
+    wait::until("the metrics port to close", START_MAX, POLL, || ensure_refused(host, &metrics))?;
+    let status = host.http(&published, "/").context("the published port closed without a daemon")?.status;
+    ensure!(status == 200, "the published port returned status {status}");
     host.start_node(&[])?;
-    mesh::await_response(&cluster, 1, 1, 8080)?;
+    // The proxy responds in any case, but only the daemon's list shows that it has a session.
+    wait::until("the daemon to connect to its proxy", START_MAX, POLL, || {
+        let port = mesh::port(&cluster, 1, "web")?;
+        wait::seen(port["Backends"] == 1, || port.to_string())
+    })?;
     cluster.lab.host_mut(1).stop_node()?;
-    ensure_refused(cluster.lab.host(1), &published)
+    let host = cluster.lab.host(1);
+    wait::until("the proxy to close the port and exit", Duration::from_secs(5), POLL, || {
+        ensure_refused(host, &published)?;
+        let proxies = host.proxies()?;
+        wait::seen(proxies.is_empty(), || format!("the proxies {proxies:?} are running"))
+    })
+    .map(drop)
 }
 
 fn with_systemd(lab: &mut Lab, _: Peer) -> Result<()> {

@@ -175,12 +175,10 @@ impl Handler for Claims {
         _: Caller,
         _: Kind,
         _: Vec<u8>,
-        mut tx: FrameSender,
+        _: FrameSender,
         _: FrameReceiver,
     ) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            let _ = tx.begin().await;
-        })
+        Box::pin(std::future::ready(()))
     }
 }
 

@@ -21,7 +21,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("udp_flows_move_off_a_drained_task", udp_flows_during_drain).long(),
     ours("task_sees_tcp_client_address", tcp_client_address),
     ours("task_sees_udp_client_address", udp_client_address).long(),
-    ours("udp_flow_recovers_from_broken_return_path", udp_reply_rules_deleted).long(),
+    ours("udp_flow_recovers_from_broken_return_path", udp_return_path_broken).long(),
     ours("traffic_avoids_a_lost_node", lost_node),
 ];
 
@@ -505,7 +505,7 @@ fn udp_client_address(lab: &mut Lab, peer: Peer) -> Result<()> {
     for name in ["second", "first"] {
         cluster.docker(1, &["network", "create", "--driver", "overlay", name])?;
     }
-    // A task in several networks is reached through the network that has its default route.
+    // A task in overlay networks is reached through the gateway bridge, which has its default route.
     let both = ["--network", "second", "--network", "first"];
     start_udp_services(
         &cluster,
@@ -548,10 +548,12 @@ fn udp_client_address(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-/// Deletes the firewall and routing rules that carry UDP replies back to the client. Flows must
-/// fall back to the host's bridge address as their source, and the node must restore the rules. A
-/// task that never replies still sees the client's address.
-fn udp_reply_rules_deleted(lab: &mut Lab, peer: Peer) -> Result<()> {
+/// Breaks the path of UDP replies to the proxy. If a firewall drops them, flows must fall back to the
+/// host's bridge address as their source. If the routing rule is deleted, the proxy must restore it.
+/// A task that never replies still sees the client's address.
+fn udp_return_path_broken(lab: &mut Lab, peer: Peer) -> Result<()> {
+    // A failure would leave the firewall behind.
+    lab.discard_after_use();
     let cluster = Cluster::form(lab, peer, 1, 2)?;
     start_udp_services(
         &cluster,
@@ -572,51 +574,43 @@ fn udp_reply_rules_deleted(lab: &mut Lab, peer: Peer) -> Result<()> {
         println!("{what}: {stats}");
         Ok(stats)
     };
-    let rules = || -> Result<String> {
-        let found = host.run(&["nft", "list", "table", "inet", "shoal_clients"])?;
-        Ok(found + &host.run(&["ip", "rule", "show", "pref", "5301"])?)
-    };
-    let ensure_continued = |what: &str, stats: &Value| -> Result<()> {
-        let longest = stats["longest_ms"].as_u64();
-        ensure!(
-            longest > Some(1_500) && longest < Some(4_000),
-            "the flow to `{what}` should pause for 1.5 to 4 s: {stats}"
-        );
-        Ok(())
-    };
     let known = || -> Result<()> {
         let stats = send_datagrams(&cluster, 3, &format!("{}:5355", address(1)), "1")?;
         ensure!(has_only_source(&stats, &client), "the client address was not preserved: {stats}");
         Ok(())
     };
     wait::until("an echo with the client's address", START_MAX, POLL, known)?;
-    let before = rules()?;
-    for (what, at, port, broken) in
-        [("far", 2, 5353, "nft delete table inet shoal_clients"), ("near", 1, 5354, "ip rule del pref 5301")]
-    {
-        host.script(broken)?;
+    host.script(&format!(
+        "nft 'add table ip strict; \
+         add chain ip strict replies {{ type filter hook prerouting priority -200; }}; \
+         add rule ip strict replies iifname docker0 ip daddr {client} drop'"
+    ))?;
+    for (what, at, port) in [("far", 2, 5353), ("near", 1, 5354)] {
         let first = stats(what, at, port, "5")?;
         ensure!(
             has_only_source(&first, BRIDGE),
             "`{what}` should see the bridge address as the source: {first}"
         );
-        ensure_continued(what, &first)?;
+        let longest = first["longest_ms"].as_u64();
+        ensure!(
+            longest > Some(1_500) && longest < Some(4_000),
+            "the flow to `{what}` should pause for 1.5 to 4 s: {first}"
+        );
         let next = stats(what, at, port, "1")?;
         ensure!(
             has_only_source(&next, BRIDGE),
             "{what}: a later flow should also come from the bridge address: {next}"
         );
         ensure!(next["longest_ms"].as_u64() < Some(1_000), "{what}: a later flow was interrupted: {next}");
-        let after = rules()?;
-        ensure!(after == before, "the rules were not restored: expected\n{before}\ngot\n{after}");
     }
-    // This task has replied before, so the node only restores the rules, and the task still sees
-    // the client's address.
+    host.run(&["nft", "delete", "table", "ip", "strict"])?;
+    // This task has replied before, so its flow waits for the rule, and keeps the client's address.
     known()?;
-    host.run(&["nft", "delete", "table", "inet", "shoal_clients"])?;
+    let before = host.script("ip rule; ip rule delete table 5301")?;
     let sink = LoadGenerator::start(stream(2, 5356, "eof"))?;
-    let known = stats("known", 1, 5355, "5")?;
-    ensure_continued("known", &known)?;
+    let known = stats("known", 1, 5355, "8")?;
+    let after = host.script("ip rule")?;
+    ensure!(after == before, "the rules were not restored: expected\n{before}\ngot\n{after}");
     ensure!(
         has_only_source(&known, &client),
         "a task that had replied before saw the wrong client address: {known}"

@@ -77,7 +77,7 @@ fn standalone_containers(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
 
     // Connect an existing container to the network, then disconnect it.
-    mesh::run(&cluster, 2, "late", &["--dns", "10.128.0.1"])?;
+    mesh::run(&cluster, 2, "late", &[])?;
     cluster.docker(2, &["network", "connect", "--alias", "tard", "back", "late"])?;
     for name in ["late", "tard"] {
         await_response(&cluster, (1, "one"), &format!("http://{name}:80/"))?;
@@ -141,8 +141,10 @@ fn connected_later(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["restart", "-t", "0", "proxy"])?;
     resolves(&cluster, &[("db", 1), ("far", 0)])?;
 
-    // The engine's resolver takes over while the daemon is down.
+    // The proxy serves all names while the daemon is down. Without it, the engine's resolver takes over.
     cluster.kill(1)?;
+    resolves(&cluster, &[("neighbor", 1), ("db", 1), ("database", 1)])?;
+    cluster.lab.host(1).kill_proxies()?;
     resolves(&cluster, &[("neighbor", 1)])?;
     cluster.restart(1)?;
     cluster.await_ready(1, 2)?;

@@ -47,8 +47,8 @@ fn overlay_options(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
 
     // A response to a half-closed connection needs the conntrack entry of the virtual IP.
-    let path = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
-    ensure_contains(&cluster.lab.host(1).inside().run(&["cat", path])?, "3600")
+    let read = "cat /proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
+    ensure_contains(&cluster.lab.host(1).overlay_script(read)?, "3600")
 }
 
 fn macvlan(lab: &mut Lab, peer: Peer) -> Result<()> {

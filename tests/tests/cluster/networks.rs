@@ -251,12 +251,10 @@ fn cross_host_traffic(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(all.len() == 6, "expected six task addresses: {all:?}");
     let address = cluster.virtual_address("web")?;
     for filter in ["1", "0"] {
-        // Test with `bridge-nf-call-iptables` on and off, because hosts differ in whether bridged
-        // packets pass through iptables.
+        // Bridged packets pass through netfilter only on hosts with the module `br_netfilter`.
         for host in 1..=3 {
-            let setting = format!("net.bridge.bridge-nf-call-iptables={filter}");
-            let mut set = cluster.lab.host(host).inside().command(["sysctl", "-qw", &setting]);
-            sh::run_checked(&mut set, PROPAGATION_TIMEOUT)?;
+            let setting = format!("sysctl -qw net.bridge.bridge-nf-call-iptables={filter}");
+            cluster.lab.host(host).overlay_script(&setting)?;
         }
         std::thread::sleep(Duration::from_secs(6));
         for host in 1..=3 {
@@ -317,21 +315,19 @@ fn unanswered_connection(lab: &mut Lab, peer: Peer) -> Result<()> {
         let stats = load(&cluster, (1, &client), "http://web:80/", &["requests=4", "each"])?;
         wait::seen(servers(&stats) == 2, || stats.to_string())
     })?;
-    let h2 = cluster.lab.host(2).inside();
-    h2.script(
+    let h2 = cluster.lab.host(2);
+    h2.overlay_script(
         "nft 'add table inet blackhole; \
          add chain inet blackhole forward { type filter hook forward priority -20; }; \
          add rule inet blackhole forward tcp dport 80 tcp flags syn counter drop'",
     )?;
     let requests = request(&cluster, (1, &client), "http://web:80/", &["pause=50"])?;
-    let removed = wait::until("a dropped SYN", START_MAX, POLL, || {
-        let rules = h2.run(&["nft", "list", "table", "inet", "blackhole"])?;
+    wait::until("a dropped SYN", START_MAX, POLL, || {
+        let rules = h2.overlay_script("nft list table inet blackhole")?;
         wait::seen(!rules.contains("packets 0 "), || rules)
-    })
-    .and_then(|_| cluster.set_availability(2, "drain"));
-    let stats = removed.and_then(|()| requests.end());
-    h2.run(&["nft", "delete", "table", "inet", "blackhole"])?;
-    let stats = stats?;
+    })?;
+    cluster.set_availability(2, "drain")?;
+    let stats = requests.end()?;
     ensure!(lost(&stats) == 0, "the connection attempt did not move to the other task: {stats}");
     Ok(())
 }
@@ -340,10 +336,11 @@ fn internal_network(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 1)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "--internal", "back"])?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "front"])?;
-    // Act as the upstream DNS server, to detect which queries the node forwards.
-    let upstream = cluster.lab.host(1).inside().in_network(|| Ok(UdpSocket::bind("127.0.0.77:53")?))?;
+    // Act as the upstream DNS server on a host outside the cluster, to detect forwarded queries.
+    let server = shoal_tests::lab::address(3);
+    let upstream = cluster.lab.host(3).inside().in_network(|| Ok(UdpSocket::bind((server.as_str(), 53))?))?;
     upstream.set_nonblocking(true)?;
-    let flags = ["--network", "back", "--dns", "127.0.0.77", "--constraint", "node.hostname==h1"];
+    let flags = ["--network", "back", "--dns", server.as_str(), "--constraint", "node.hostname==h1"];
     create(&cluster, "inside", 1, &flags)?;
     create(&cluster, "both", 1, &[&flags[..], &["--network", "front"]].concat())?;
     create(&cluster, "web", 2, &["--network", "back", "--publish", "8080:80"])?;
@@ -354,8 +351,12 @@ fn internal_network(lab: &mut Lab, peer: Peer) -> Result<()> {
         wait::seen(lost(&stats) == 0 && servers(&stats) == 2, || stats.to_string())
     })?;
 
-    let gateway = cluster.api(1).get("/networks/back")?["IPAM"]["Config"][0]["Gateway"].take();
-    for host in [gateway.as_str().context("the network has no gateway")?, &shoal_tests::lab::address(1)] {
+    // Even with a default route, which the task lacks, nothing leads out of the network.
+    let (gateway, pid) = (gateway(&cluster, "back")?, process_id(&cluster, &inside_only)?);
+    let routes = in_task(&cluster, &pid, "ip route")?;
+    ensure!(!routes.contains("default"), "a task in an internal network has a default route: {routes}");
+    in_task(&cluster, &pid, &format!("ip route add default via {gateway}"))?;
+    for host in [&gateway, &shoal_tests::lab::address(1)] {
         let script = format!("printf 'GET / HTTP/1.0\\r\\n\\r\\n' | timeout 1 nc {host} 8080");
         let output = sh::run(&mut inside(&cluster, 1, &inside_only, &["sh", "-c", &script]), LOAD_TIMEOUT)?;
         ensure!(
@@ -363,10 +364,6 @@ fn internal_network(lab: &mut Lab, peer: Peer) -> Result<()> {
             "a task in an internal network reached the published port at {host}"
         );
     }
-    ensure!(
-        rejected(&cluster, "leaving")? > 0.0,
-        "expected the metric to count packets dropped when leaving an internal network"
-    );
 
     for (container, is_forwarded) in [(&inside_only, false), (&both, true)] {
         let lookup = ["sh", "-c", "timeout 1 nslookup leak.example.test"];
@@ -387,7 +384,10 @@ fn network_isolation(lab: &mut Lab, peer: Peer) -> Result<()> {
     create(&cluster, "b", 2, &["--network", "two"])?;
     create(&cluster, "both", 2, &["--network", "one", "--network", "two"])?;
     let a = container(&cluster, 1, "a")?;
+    let (gateway, pid) = (gateway(&cluster, "one")?, process_id(&cluster, &a)?);
     for address in addresses(&cluster, "b")?.into_iter().chain([cluster.virtual_address("b")?]) {
+        // The default route leads to the host, which has no route to any overlay network.
+        in_task(&cluster, &pid, &format!("ip route add {address} via {gateway}"))?;
         ensure_unreachable(&cluster, (1, &a), &address)?;
     }
     let crossed = rejected(&cluster, "crossing")?;
@@ -415,34 +415,37 @@ fn network_isolation(lab: &mut Lab, peer: Peer) -> Result<()> {
     // subnet.
     let output = cluster.lab.docker(1, &["inspect", &a])?;
     let inspected: Value = serde_json::from_str(&output.text())?;
-    let (pid, own) = (
-        &inspected[0]["State"]["Pid"],
-        inspected[0]["NetworkSettings"]["Networks"]["one"]["IPAddress"].as_str(),
-    );
+    let own = inspected[0]["NetworkSettings"]["Networks"]["one"]["IPAddress"].as_str();
     let victim = addresses(&cluster, "a")?.into_iter().find(|address| Some(address.as_str()) != own);
     let victim = victim.context("expected service `a` to have a second task")?;
     let before = rejected(&cluster, "foreign")?;
     for borrowed in ["10.128.9.9", "198.51.100.9"] {
         let script =
             format!("ip addr add {borrowed}/32 dev eth0 && ! busybox ping -c2 -W1 -I {borrowed} {victim}");
-        let args = ["nsenter", "--target", &pid.to_string(), "--net", "sh", "-c", &script];
-        let output = sh::run(&mut cluster.lab.host(1).inside().command(args), LOAD_TIMEOUT)?;
+        let output = in_task(&cluster, &pid, &script)?;
         ensure!(
-            output.ok() && output.text().contains("100% packet loss"),
-            "expected pings with the spoofed source {borrowed} to be dropped: {}",
-            output.text()
+            output.contains("100% packet loss"),
+            "expected pings with the spoofed source {borrowed} to be dropped: {output}"
         );
     }
     let after = rejected(&cluster, "foreign")?;
     ensure!(after > before, "dropped spoofed packets were not counted: {before} before, {after} after");
-    // The host must not respond to a spoofed address either: its response would enter that network.
-    let (host, other) = (shoal_tests::lab::address(1), addresses(&cluster, "b")?.remove(0));
-    let script = format!("ip addr add {other}/32 dev eth0 && ! busybox ping -c2 -W1 -I {other} {host}");
-    let args = ["nsenter", "--target", &pid.to_string(), "--net", "sh", "-c", &script];
-    let output = sh::run(&mut cluster.lab.host(1).inside().command(args), LOAD_TIMEOUT)?;
-    ensure!(output.ok(), "expected spoofed pings to the host to fail: {}", output.text());
-    ensure!(rejected(&cluster, "foreign")? > after, "spoofed packets for the host were not dropped");
+    // The gateway must not respond to a spoofed address either: its response would enter that network.
+    let other = addresses(&cluster, "b")?.remove(0);
+    let script = format!("ip addr add {other}/32 dev eth0 && ! busybox ping -c2 -W1 -I {other} {gateway}");
+    in_task(&cluster, &pid, &script).context("expected spoofed pings to the gateway to fail")?;
+    ensure!(rejected(&cluster, "foreign")? > after, "spoofed packets for the gateway were not dropped");
     Ok(())
+}
+
+fn gateway(cluster: &Cluster<'_>, network: &str) -> Result<String> {
+    let found = cluster.api(1).get(&format!("/networks/{network}"))?;
+    Ok(found["IPAM"]["Config"][0]["Gateway"].as_str().context("the network has no gateway")?.to_owned())
+}
+
+/// Runs a script with h1's programs and privileges in the network namespace of the process `pid`.
+fn in_task(cluster: &Cluster<'_>, pid: &str, script: &str) -> Result<String> {
+    cluster.lab.host(1).inside().run(&["nsenter", "--target", pid, "--net", "sh", "-c", script])
 }
 
 /// Returns the process ID of a container on h1.
@@ -539,6 +542,10 @@ fn rejections(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["network", "rm", "hosts"])?;
     rejected(&["--subnet", "10.8.0.0/31", "tiny"], "IPAM.Config")?;
     create(&cluster, "web", 1, &["--network", "one"])?;
+    let (host, links) = (cluster.lab.host(1), "ip -brief address; ip -4 route show table all");
+    ensure_contains(&host.overlay_script(links)?, " 10.9.0.1/")?;
+    let on_host = host.inside().script(links)?;
+    ensure!(!on_host.contains("10.9.0.") && !on_host.contains("shl-"), "the host has the overlay: {on_host}");
     let kept = cluster.docker_fails(1, &["network", "rm", "one"])?;
     ensure_contains(&kept, "in use by service 'web'")?;
     let unknown = cluster.docker_fails(
@@ -552,17 +559,12 @@ fn rejections(lab: &mut Lab, peer: Peer) -> Result<()> {
         let output = cluster.try_docker(1, &["network", "rm", "one"])?;
         wait::seen(output.ok(), || output.text())
     })?;
-    // The network's bridge and rules must be removed from the host.
-    wait::until("the network's bridge and rules to be removed", STOP_MAX, POLL, || {
+    wait::until("the network's bridge and routes to be removed", STOP_MAX, POLL, || {
         let output =
             cluster.lab.docker(1, &["network", "ls", "--filter", "label=shoal.network.id", "--quiet"])?;
-        let rules = sh::run(
-            &mut cluster.lab.host(1).inside().command(["nft", "list", "tables"]),
-            PROPAGATION_TIMEOUT,
-        )?;
-        let clean = output.text().trim().is_empty()
-            && !rules.text().lines().any(|table| table.trim() == "table inet shoal");
-        wait::seen(clean, || format!("{} {}", output.text(), rules.text()))
+        let left = host.overlay_script(links)?;
+        let clean = output.text().trim().is_empty() && !left.contains("10.9.0.") && !left.contains("shl-");
+        wait::seen(clean, || format!("{} {left}", output.text()))
     })?;
     Ok(())
 }
@@ -602,20 +604,22 @@ fn add_and_remove_network(lab: &mut Lab, peer: Peer) -> Result<()> {
 fn rule_flush_and_daemon_crash(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = form(lab, peer, 1, 1)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
-    create(&cluster, "web", 4, &["--network", "back", "--label", "shoal.failure.delay=never"])?;
+    let flags = ["--network", "back", "--publish", "8080:80", "--label", "shoal.failure.delay=never"];
+    create(&cluster, "web", 4, &flags)?;
     let from = container(&cluster, 2, "web")?;
     let address = cluster.virtual_address("web")?;
     let url = format!("http://{address}:80/");
     await_response(&cluster, (2, &from), &url)?;
-    for command in [
-        &["nft", "delete", "table", "inet", "shoal"][..],
-        &["ip", "route", "flush", "table", "5300"],
-        &["iptables", "-F", "DOCKER-USER"],
-    ] {
-        sh::run_checked(&mut cluster.lab.host(2).inside().command(command), PROPAGATION_TIMEOUT)?;
-    }
-    wait::until("the rules to be restored", Duration::from_secs(15), POLL, || {
-        let stats = load(&cluster, (2, &from), &url, &["requests=16", "each"])?;
+    mesh::await_response(&cluster, 3, 2, 8080)?;
+    cluster.lab.host(2).inside().script(
+        "nft delete table inet shoal_ports; ip rule delete table 5301
+         iptables -w -S | sed -n '/shoal-ingress/s/^-A/-D/p' | xargs -L1 iptables -w",
+    )?;
+    let stats = load(&cluster, (2, &from), &url, &["requests=16", "each"])?;
+    ensure!(lost(&stats) == 0 && servers(&stats) > 1, "the overlay depends on the host's rules: {stats}");
+    wait::until("the published port's rules to be restored", Duration::from_secs(15), POLL, || {
+        ensure_contains(&cluster.lab.host(2).inside().script("ip rule")?, "lookup 5301")?;
+        let stats = mesh::load(&cluster, 3, &mesh::at(2, 8080), &["requests=16", "each"])?;
         wait::seen(lost(&stats) == 0 && servers(&stats) > 1, || stats.to_string())
     })?;
     // Local traffic keeps working while the daemon is down.

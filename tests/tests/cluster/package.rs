@@ -17,12 +17,13 @@ pub(crate) const SCENARIOS: &[Scenario] =
 
 const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/build");
 const BUILD_TIMEOUT: Duration = Duration::from_secs(300);
-const FILES: [&str; 10] = [
+const FILES: [&str; 11] = [
     "/usr/bin/shoal",
     "/usr/lib/shoal/node",
     "/etc/shoal/node.toml",
     "/usr/lib/systemd/system/shoal-node.service",
     "/usr/lib/systemd/system/shoal-node.socket",
+    "/usr/lib/systemd/system/shoal-network.service",
     "/usr/share/bash-completion/completions/shoal",
     "/usr/share/man/man8/shoal-node.8.gz",
     "/usr/share/doc/shoal/copyright",
@@ -69,6 +70,10 @@ fn install_and_purge(lab: &mut Lab, _: Peer) -> Result<()> {
     ensure!(inode()? == before, "the restart recreated the socket");
     systemd.run(&["dpkg", "--remove", "shoal"])?;
     ensure!(systemd.run(&request).is_err(), "the node is still running after the package was removed");
+    wait::until("the proxies to exit", Duration::from_secs(10), Duration::from_millis(100), || {
+        let proxies = host.proxies()?;
+        wait::seen(proxies.is_empty(), || format!("{proxies:?}"))
+    })?;
     systemd.run(&["test", "-d", "/var/lib/shoal"])?;
     systemd.run(&["dpkg", "--purge", "shoal"])?;
     systemd

@@ -136,8 +136,9 @@ fn check_while_port_in_use(cluster: &Cluster<'_>) -> Result<()> {
         ensure!(lost(&stats) == 0, "requests through h{host} were lost: {stats}");
         ensure_contains(&stats["servers"].to_string(), "task ")?;
     }
-    let line = port_row(cluster, 2, "web")?;
-    ensure_contains(&line, "port 8080 of this host: Address already in use")?;
+    super::eventually("h2 to report the conflict", || {
+        ensure_contains(&port_row(cluster, 2, "web")?, "another program listens on [::]:8080")
+    })?;
     super::eventually("the service to show the port's problem", || {
         let tasks = cluster.docker(1, &["service", "ps", "--no-trunc", "web"])?;
         ensure_contains(&tasks, "cannot serve port 8080/tcp on node h2")

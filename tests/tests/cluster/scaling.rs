@@ -140,10 +140,7 @@ fn wake_from_zero(lab: &mut Lab, peer: Peer) -> Result<()> {
         Ok(started.elapsed())
     };
     // The port opens as soon as the worker receives the service's route.
-    wait::until("the port to open although the service has no tasks", START_MAX, POLL, || {
-        let open = port(&cluster, 2, "web")?;
-        wait::seen(open["Error"] == "" && !open.is_null(), || open.to_string())
-    })?;
+    cluster.lab.host(2).await_published(8080)?;
     eprintln!(
         "the first response arrived {:?} after the first request, including the program's startup",
         first()?

@@ -28,7 +28,7 @@ const INGRESS_HOSTS: [(&str, usize); 2] = [("local", 2), ("remote", 1)];
 const PORT: u16 = 8080;
 /// A transfer size that exceeds all buffers on the path.
 const LARGE: u64 = 64 << 20;
-/// Upper bound on buffered bytes: four socket buffers and one QUIC stream.
+/// Upper bound on buffered bytes: the socket buffers of three TCP connections.
 const BUFFERED_MAX: u64 = 40 << 20;
 
 /// Forms a cluster with one task on h2, published on h1 and h2.

@@ -1,20 +1,22 @@
 //! Tests the local demo cluster of `shoal up` and `shoal down`.
 
+use std::net::UdpSocket;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use shoal_tests::cluster::Peer;
-use shoal_tests::lab::{Host, Lab, binary};
+use shoal_tests::lab::{Host, Lab, NODE_PORT, binary};
 use shoal_tests::runner::Scenario;
-use shoal_tests::{sh, wait};
+use shoal_tests::sh;
 
-use super::cleanup::{ensure_state_restored, traces};
-use super::{STOP_MAX, ensure_contains, ours};
+use super::cleanup::{leftovers, traces};
+use super::{ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("shoal_up_serves_demo_and_down_cleans_up", up_and_down),
     ours("shoal_down_cleans_up_after_killed_nodes", down_after_kill).long(),
+    ours("shoal_down_cleans_up_after_nodes_that_cannot_start", down_without_nodes).long(),
 ];
 
 /// Timeout for starting three nodes, building an image and deploying a service.
@@ -35,6 +37,7 @@ fn dir(host: &Host) -> PathBuf {
 
 fn up_and_down(lab: &mut Lab, _: Peer) -> Result<()> {
     let host = lab.host(1);
+    let before = traces(host)?;
     let run = |args: &[&str]| shoal(host, args);
     let engine = format!("unix://{}", host.engine_socket().display());
     let output = run(&["up", "--engine", &engine, "--replicas", "4"])?;
@@ -49,28 +52,56 @@ fn up_and_down(lab: &mut Lab, _: Peer) -> Result<()> {
         ensure!(page.starts_with("demo."), "expected a demo task's name from {address}, got {page}");
     }
     ensure_contains(&run(&["up", "--engine", &engine])?, "A cluster is already running in")?;
-    run(&["down"])?;
-    wait::until("an engine without containers", STOP_MAX, Duration::from_millis(200), || {
-        let left = lab.docker(1, &["ps", "--all", "--quiet"])?.text();
-        wait::seen(left.trim().is_empty(), || left.clone())
-    })?;
+    down(host, &before)
+}
+
+/// Runs `shoal down`, and checks that the host has nothing but the traces in `before`.
+fn down(host: &Host, before: &str) -> Result<()> {
+    ensure!(!leftovers(host, before)?.is_empty(), "the cluster did not change the host");
+    let output = shoal(host, &["down"])?;
+    let left = leftovers(host, before)?;
+    ensure!(left.is_empty(), "`shoal down` has left {left:#?}: {output}");
     ensure!(!dir(host).exists(), "the demo's directory was not removed");
     Ok(())
 }
 
-/// Runs `shoal down` after two of three nodes were killed, so there is no quorum.
+/// Starts the demo cluster with tasks in an overlay network.
+fn up_with_overlay(host: &Host) -> Result<()> {
+    let engine = format!("unix://{}", host.engine_socket().display());
+    shoal(host, &["up", "--engine", &engine, "--replicas", "4"])?;
+    let docker = format!("docker --host unix://{}/node1/shoal.sock", dir(host).display());
+    host.inside().script(&format!(
+        "{docker} network create --driver overlay back
+         {docker} service create --detach --init --no-resolve-image --name web --mode global \
+         --network back busybox:latest sleep 1d"
+    ))?;
+    eventually("three tasks in the network", || {
+        ensure_contains(&host.inside().script(&format!("{docker} service ls --filter name=web"))?, "3/3")
+    })
+}
+
+/// Kills two of three daemons, so that there is no quorum, and the proxy of one of them.
 fn down_after_kill(lab: &mut Lab, _: Peer) -> Result<()> {
     let host = lab.host(1);
     let before = traces(host)?;
-    let engine = format!("unix://{}", host.engine_socket().display());
-    shoal(host, &["up", "--engine", &engine, "--replicas", "4"])?;
-    ensure!(
-        traces(host)? != before,
-        "the running cluster did not change the host, so the cleanup check is ineffective"
-    );
-    host.inside().script("pkill -KILL --full 'node[23]'")?;
-    shoal(host, &["down"])?;
-    ensure_state_restored(lab, 1, &before)?;
-    ensure!(!dir(host).exists(), "the demo's directory was not removed");
-    Ok(())
+    up_with_overlay(host)?;
+    host.inside().run(&["pkill", "-KILL", "--full", "data-dir .*/node[23]/|^node proxy .*/node[2]/"])?;
+    down(host, &before)
+}
+
+/// Kills all daemons and one proxy. The daemons then fail to start, so none of them can clean up.
+fn down_without_nodes(lab: &mut Lab, _: Peer) -> Result<()> {
+    let host = lab.host(1);
+    let before = traces(host)?;
+    up_with_overlay(host)?;
+    host.inside().run(&["pkill", "-KILL", "--full", "data-dir .*/node[123]/|^node proxy .*/node[1]/"])?;
+    let _ports = eventually("the nodes' ports", || {
+        host.inside().in_network(|| {
+            Ok(ADDRESSES
+                .map(|ip| UdpSocket::bind((ip, NODE_PORT)))
+                .into_iter()
+                .collect::<Result<Vec<_>, _>>()?)
+        })
+    })?;
+    down(host, &before)
 }

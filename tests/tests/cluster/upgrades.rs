@@ -42,14 +42,11 @@ fn upgrade(lab: &mut Lab, peer: Peer) -> Result<()> {
     let clients = Clients::start(&apis);
     let mut responded = 0;
     for host in 1..=5 {
-        // Skip the node being upgraded: it refuses connections while it restarts, which load
-        // balancers handle.
-        let others = (1..=5).filter(|other| *other != host);
-        let asking = others
+        let asking = (1..=5)
             .map(|other| request(&cluster, other, &at(other, PORT), &["pause=10"]))
             .collect::<Result<Vec<_>>>()?;
         thread::sleep(Duration::from_millis(500));
-        cluster.lab.host_mut(host).stop_node()?;
+        cluster.lab.host_mut(host).stop_node_with("TERM")?;
         cluster.lab.host_mut(host).use_node(Some(later.clone()));
         cluster.restart(host)?;
         cluster.await_ready(host % 3 + 1, 5)?;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use hickory_server::proto::op::{Edns, Message};
 use hickory_server::proto::rr::{Record, RecordType};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use shoal_tests::cluster::POLL;
 use shoal_tests::http::{self, HttpResponse};
@@ -196,5 +197,12 @@ impl Drop for Server {
     fn drop(&mut self) {
         self.process.kill().ok();
         self.process.wait().ok();
+        // Shoal's proxy would keep the DNS port. Its socket is named after its process ID.
+        for file in std::fs::read_dir(self.dir.path().join("data/proxy")).into_iter().flatten().flatten() {
+            let pid = file.file_name().to_str().and_then(|name| name.strip_suffix(".sock")?.parse().ok());
+            if let Some(pid) = pid.and_then(Pid::from_raw) {
+                kill_process(pid, Signal::KILL).ok();
+            }
+        }
     }
 }

@@ -68,7 +68,7 @@ fn clients(lab: &mut Lab, peer: Peer) -> Result<()> {
     })
 }
 
-/// The gateway is an address of the host, so only a firewall rule keeps other clients from it.
+/// The gateway needs no token, so not even the programs on its host may reach it.
 fn gateway_serves_only_its_network(cluster: &Cluster<'_>) -> Result<()> {
     let task = cluster.docker(WORKER, &["ps", "--quiet", "--filter", "name=web"])?;
     let url = "http://10.93.0.1:8500/v1/catalog/services";
@@ -78,7 +78,7 @@ fn gateway_serves_only_its_network(cluster: &Cluster<'_>) -> Result<()> {
             "web",
         )
     })?;
-    let listener = SocketAddr::from(([10, 93, 0, 1], shoal_net::overlay::CONSUL_GATEWAY_PORT));
+    let listener = SocketAddr::from(([10, 93, 0, 1], 8500));
     let connect = || Ok(TcpStream::connect_timeout(&listener, Duration::from_secs(1)).is_ok());
     ensure!(!cluster.lab.host(WORKER).inside().in_network(connect)?, "the host has reached {listener}");
     Ok(())
