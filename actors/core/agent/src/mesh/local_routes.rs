@@ -74,8 +74,7 @@ impl LocalRoutes {
             return None;
         }
         let before = std::mem::replace(&mut self.exclusions, exclusions);
-        let affected =
-            self.routes().filter(|route| before.backends(route) != self.exclusions.backends(route));
+        let affected = self.routes().filter(|route| before.apply(route) != self.exclusions.apply(route));
         let changed: Vec<_> = affected.map(|route| self.exclusions.apply(route)).collect();
         (!changed.is_empty()).then_some(Routes::Changed { changed, removed: Vec::new() })
     }

@@ -79,6 +79,10 @@ impl RouteTable {
                 let service = state.task(id).map(|task| RouteOwner::Service(task.service_id));
                 if let Some(owner) = service.or_else(|| self.owners.get(&id).copied()) {
                     touch_task(owner, id);
+                } else {
+                    // A deleted task that was in no route may have been the awaited replacement.
+                    let waiting = self.routes.values().filter(|route| route.options.is_replacing);
+                    waiting.for_each(|route| touch_task(route.owner, id));
                 }
                 let hostname = RouteOwner::Hostname(id);
                 if state.task(id).is_some_and(|task| has_hostname(task))
