@@ -323,18 +323,22 @@ impl DockerController {
         let id = self.find(task).await?;
         crate::other_writers::check_volumes(self.docker()?, of, self.node, self.started_at).await?;
         // Inspect the container, because the health check may be inherited from the image.
-        config::check_health_command(&self.inspect_state(task).await?)?;
-        let docker = self.docker()?;
-        let start = || within(CHANGE_TIMEOUT, docker.start_container(&id, None::<StartContainerOptions>));
-        let mut result = start().await;
-        if result.as_ref().is_err_and(|failure| is_missing_network(of, failure)) {
-            // A user, or another node on this engine, has removed the network because it was empty.
-            let _networks = self.bridges.create_for_task(docker, &of.networks).await?;
-            result = start().await;
+        let mut container = self.inspect_state(task).await?;
+        config::check_health_command(&container)?;
+        // An earlier call may have timed out after the start. A job must not run twice.
+        if state::from_inspect(&container).0 == RunState::Created {
+            let docker = self.docker()?;
+            let start = || within(CHANGE_TIMEOUT, docker.start_container(&id, None::<StartContainerOptions>));
+            let mut result = start().await;
+            if result.as_ref().is_err_and(|failure| is_missing_network(of, failure)) {
+                // A user, or another node on this engine, has removed the network because it was empty.
+                let _networks = self.bridges.create_for_task(docker, &of.networks).await?;
+                result = start().await;
+            }
+            let result = result.map_err(|failure| self.start_failure(task, failure));
+            self.forget_absent(task, result)?;
+            container = self.inspect_state(task).await?;
         }
-        let result = result.map_err(|failure| self.start_failure(task, failure));
-        self.forget_absent(task, result)?;
-        let container = self.inspect_state(task).await?;
         let (_, mut status) = state::from_inspect(&container);
         if of.ports.iter().any(|port| port.mode == PortMode::Host && port.published_port == 0) {
             status.ports = state::assigned_ports(&container, &of.ports);
