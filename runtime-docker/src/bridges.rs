@@ -14,7 +14,7 @@ use std::time::Duration;
 use bollard::Docker;
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum, Network};
 use bollard::query_parameters::{
-    InspectNetworkOptions, ListContainersOptionsBuilder, ListNetworksOptions, ListNetworksOptionsBuilder,
+    ListContainersOptionsBuilder, ListNetworksOptions, ListNetworksOptionsBuilder,
 };
 use ipnet::IpNet;
 use shoal_agent::task::ControllerError;
@@ -324,11 +324,12 @@ enum Lookup {
 /// for its old containers.
 async fn find_network(docker: &Docker, network: &NetworkInfo) -> Result<Lookup, ControllerError> {
     let (plain, id) = (network.name.to_string(), network.id.to_string());
-    let call = docker.inspect_network(&plain, None::<InspectNetworkOptions>);
-    let named = match within(INSPECT_TIMEOUT, call).await {
-        Err(failure) if failure.status() == Some(404) => None,
-        found => Some(found.map_err(Failure::unavailable)?),
-    };
+    // Inspecting would also match the IDs that start with a name such as `db`.
+    let filters = HashMap::from([("name", vec![plain.clone()])]);
+    let options = ListNetworksOptionsBuilder::default().filters(&filters).build();
+    let similar =
+        within(INSPECT_TIMEOUT, docker.list_networks(Some(options))).await.map_err(Failure::unavailable)?;
+    let named = similar.into_iter().find(|found| found.name.as_ref() == Some(&plain));
     let owner = named.as_ref().map(|found| found.labels.as_ref()?.get(labels::NETWORK_ID));
     match owner {
         Some(Some(owner)) if *owner == id => return Ok(Lookup::Is(plain)),
