@@ -260,27 +260,32 @@ async fn send(
             }
         };
         let (Some(shared), Some(tunnel)) = (shared.upgrade(), tunnel.upgrade()) else { return };
-        if stream.is_none() {
-            // A node behind NAT can only be reached at the address from which it has connected.
-            let addr =
-                shared.nodes.seen_at(node).filter(|_| !is_retry).unwrap_or_else(|| *tunnel.addr.lock());
-            let peer = Peer { node_id: Some(node), addr };
-            match shared.endpoint.open_raw(&peer, Kind::Packets, Vec::new(), CONNECT_TIMEOUT).await {
-                Ok((tx, rx, _)) => {
-                    backoff.reset();
-                    stream = Some((tx, rx));
-                }
-                Err(error) => {
-                    tracing::debug!(%node, %error, "failed to open tunnel to node");
+        if let Some((tx, _)) = &mut stream {
+            // If the node's daemon has restarted since the last batch, this one needs a new stream.
+            if tx.write(bytes.clone()).await.is_ok() {
+                continue;
+            }
+            stream = None;
+        }
+
+        // A node behind NAT can only be reached at the address from which it has connected.
+        let addr = shared.nodes.seen_at(node).filter(|_| !is_retry).unwrap_or_else(|| *tunnel.addr.lock());
+        let peer = Peer { node_id: Some(node), addr };
+        match shared.endpoint.open_raw(&peer, Kind::Packets, Vec::new(), CONNECT_TIMEOUT).await {
+            Ok((tx, rx, _)) => {
+                backoff.reset();
+                stream = Some((tx, rx));
+            }
+            Err(error) => {
+                tracing::debug!(%node, %error, "failed to open tunnel to node");
+                add(&tunnel.counters.lost, packets);
+                is_retry = !is_retry;
+                // Batches queued during the backoff are stale, so drop them too.
+                tokio::time::sleep(backoff.next_delay()).await;
+                while let Ok((packets, _)) = batches.try_recv() {
                     add(&tunnel.counters.lost, packets);
-                    is_retry = !is_retry;
-                    // Batches queued during the backoff are stale, so drop them too.
-                    tokio::time::sleep(backoff.next_delay()).await;
-                    while let Ok((packets, _)) = batches.try_recv() {
-                        add(&tunnel.counters.lost, packets);
-                    }
-                    continue;
                 }
+                continue;
             }
         }
         if let Some((tx, _)) = &mut stream
