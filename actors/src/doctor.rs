@@ -158,7 +158,7 @@ impl MemberDoctor {
         let dns = mesh.map(|mesh| mesh.names()).into_iter().flat_map(|stats| stats.addresses);
         let dns =
             dns.filter(|it| !it.error.is_empty()).map(|it| format!("DNS on {}: {}", it.address, it.error));
-        let overlay = mesh.map(|mesh| mesh.overlay().error).into_iter().chain([warning]);
+        let overlay = mesh.map(|mesh| mesh.overlay().error).filter(|error| !error.is_empty());
         let usage = raft.as_ref().map(|raft| raft.state().usage()).filter(|usage| usage.is_nearly_full());
         MemberFacts {
             is_manager: raft.is_some(),
@@ -178,7 +178,8 @@ impl MemberDoctor {
             root_expiry: credentials.root_expiry(),
             ports: ports.collect(),
             port_errors,
-            network_errors: overlay.filter(|error| !error.is_empty()).chain(dns).collect(),
+            network_errors: overlay.into_iter().chain(dns).collect(),
+            mesh_warning: warning,
             peers,
             backups: self.backup_facts().await,
         }

@@ -174,7 +174,7 @@ pub fn real(settings: proxy::Settings, launcher: Launcher) -> MeshFactory {
 async fn keep_gateway(controller: Arc<dyn Controller>, overlay: Arc<Overlay>) {
     loop {
         let pause = match overlay.ready().await {
-            Ok(()) if !shoal_net::has_interface(GATEWAY_BRIDGE) => match controller.create_gateway().await {
+            Ok(()) if !shoal_net::has_interface(GATEWAY_BRIDGE) => match create_gateway(&*controller).await {
                 Ok(()) => GATEWAY_INTERVAL,
                 Err(error) => {
                     tracing::debug!(%error, "failed to create the gateway bridge");
@@ -185,6 +185,14 @@ async fn keep_gateway(controller: Arc<dyn Controller>, overlay: Arc<Overlay>) {
         };
         sleep_until(timer_slots::end_of(pause)).await;
     }
+}
+
+async fn create_gateway(controller: &dyn Controller) -> std::io::Result<()> {
+    let interface = controller.create_gateway().await.map_err(std::io::Error::other)?;
+    // A user may have created the network with another interface name. The proxy must find it without
+    // the engine.
+    let other = interface.filter(|interface| interface != GATEWAY_BRIDGE);
+    other.map_or(Ok(()), |interface| shoal_net::add_alternative_name(&interface, GATEWAY_BRIDGE))
 }
 
 struct Containers(Arc<dyn Controller>);

@@ -23,6 +23,8 @@ pub(crate) fn launcher(config: &NodeConfig) -> Launcher {
         // `/proc/self/exe` is the running binary, even after an upgrade has replaced the file.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("node").args(&args);
+        // The proxy needs no setting, and must not keep a join token.
+        command.env_remove("SHOAL_JOIN");
         command
     })
 }

@@ -62,6 +62,7 @@ pub mod transport;
 pub use host::addresses::{address_of_interface, has_interface, own_addresses};
 pub use host::bind::{bind_tcp, bind_with_retry};
 pub use host::inspect;
+pub use host::links::add_alternative_name;
 pub use host::namespace::{Namespace, inside};
 pub use host::sockets::inbound_connections;
 pub use pki::identity::Identity;

@@ -630,7 +630,7 @@ impl Controller for DockerController {
         })
     }
 
-    fn create_gateway(&self) -> BoxFuture<'_, Result<(), ControllerError>> {
+    fn create_gateway(&self) -> BoxFuture<'_, Result<Option<String>, ControllerError>> {
         Box::pin(async { networks::create_gateway(self.docker()?).await.map_err(Failure::unavailable) })
     }
 

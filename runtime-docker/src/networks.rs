@@ -117,12 +117,17 @@ fn overlay_request(network: &NetworkInfo, name: &str) -> NetworkCreateRequest {
 }
 
 /// Creates the gateway bridge with the options that the engine would use, unless it exists.
-pub(crate) async fn create_gateway(docker: &Docker) -> Result<(), Failure> {
+/// Returns the interface of an existing one.
+pub(crate) async fn create_gateway(docker: &Docker) -> Result<Option<String>, Failure> {
     // Old engines would create a second network with the same name.
     match within(INSPECT_TIMEOUT, docker.inspect_network(GATEWAY_BRIDGE, None::<InspectNetworkOptions>)).await
     {
         Err(failure) if failure.status() == Some(404) => {}
-        inspected => return inspected.map(drop),
+        inspected => {
+            let found = inspected?;
+            let named = found.options.unwrap_or_default().remove("com.docker.network.bridge.name");
+            return Ok(named.or_else(|| Some(format!("br-{}", found.id?.get(..12)?))));
+        }
     }
     let options = [("name", GATEWAY_BRIDGE), ("enable_icc", "false"), ("enable_ip_masquerade", "true")];
     let option =
@@ -133,7 +138,7 @@ pub(crate) async fn create_gateway(docker: &Docker) -> Result<(), Failure> {
         options: Some(options.map(option).into()),
         ..NetworkCreateRequest::default()
     };
-    within(CHANGE_TIMEOUT, docker.create_network(request)).await.map(drop)
+    within(CHANGE_TIMEOUT, docker.create_network(request)).await.map(|_| None)
 }
 
 /// Returns a container's addresses in the gateway bridge, which its own description omits.

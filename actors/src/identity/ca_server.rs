@@ -219,6 +219,7 @@ impl CaServer {
                         && state.node_keys(id).is_some_and(|keys| keys.contains(&key));
                 if is_retry { Ok(true) } else { Err(JoinRejection::IdInUse(id)) }
             }
+            Err(ProposeError::Rejected(ApplyError::NodeIdCollides(id))) => Err(JoinRejection::IdInUse(id)),
             Err(ProposeError::Rejected(ApplyError::NodeRemoved(id))) => Err(JoinRejection::Removed(id)),
             Err(error) => Err(JoinRejection::Unavailable(error.to_string())),
         }

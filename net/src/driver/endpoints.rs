@@ -240,7 +240,7 @@ impl Endpoints {
         for (sandbox, since) in std::mem::take(&mut self.pending) {
             let Err(error) = self.configure(&sandbox) else { continue };
             let is_missing = error.kind() == io::ErrorKind::NotFound;
-            if is_due && since.elapsed() >= SWEEP_INTERVAL {
+            if is_due && since.elapsed() >= if is_missing { SANDBOX_TIMEOUT } else { SWEEP_INTERVAL } {
                 tracing::warn!(%error, sandbox = %sandbox.display(), "failed to serve DNS inside container");
             }
             if since.elapsed() < SANDBOX_TIMEOUT {

@@ -187,6 +187,11 @@ pub fn claim<T: Inherit>(name: &str) -> Option<T> {
     T::inherit(fd).inspect_err(|error| tracing::warn!(name, %error, "failed to use inherited socket")).ok()
 }
 
+/// Like [`open`], but creates nothing.
+pub(crate) fn inherited<T: Inherit>(name: &str) -> Option<Inheritable<T>> {
+    Inheritable::new(name, claim(name)?).ok()
+}
+
 /// Returns the inherited socket named `name`, or else the result of `create`.
 ///
 /// # Errors

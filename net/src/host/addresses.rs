@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use nix::ifaddrs::getifaddrs;
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::sys::socket::SockaddrStorage;
 
 /// Returns this host's addresses, except for IPv6 link-local ones.
@@ -37,16 +37,27 @@ pub fn has_interface(name: &str) -> bool {
     nix::net::if_::if_nametoindex(name).is_ok()
 }
 
+/// Returns the addresses of all interfaces with their prefixes, unfiltered.
+pub(crate) fn all_networks() -> io::Result<Vec<IpNet>> {
+    Ok(getifaddrs()?.filter_map(|found| network(&found)).collect())
+}
+
 /// Returns the addresses of all interfaces, unfiltered.
 pub(crate) fn all_addresses() -> io::Result<BTreeSet<IpAddr>> {
-    Ok(getifaddrs()?.filter_map(|found| ip(found.address.as_ref()?)).collect())
+    Ok(all_networks()?.iter().map(IpNet::addr).collect())
+}
+
+fn network(found: &InterfaceAddress) -> Option<IpNet> {
+    IpNet::with_netmask(ip(found.address.as_ref()?)?, ip(found.netmask.as_ref()?)?).ok()
 }
 
 /// Returns the addresses of the interface `name` with their prefixes, except for link-local ones.
 pub(crate) fn networks_of(name: &str) -> io::Result<Vec<IpNet>> {
-    let found = getifaddrs()?.filter(|found| found.interface_name == name).filter_map(|found| {
-        IpNet::with_netmask(ip(found.address.as_ref()?)?, ip(found.netmask.as_ref()?)?).ok()
-    });
+    // `name` may be an alternative name.
+    let primary =
+        nix::net::if_::if_nametoindex(name).and_then(nix::net::if_::if_indextoname).unwrap_or_default();
+    let found = getifaddrs()?.filter(|found| found.interface_name.as_bytes() == primary.as_bytes());
+    let found = found.filter_map(|found| network(&found));
     Ok(found.filter(|net| !matches!(net.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local())).collect())
 }
 

@@ -6,7 +6,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use socket2::{Domain, Socket, Type};
+use socket2::{Domain, SockFilter, Socket, Type};
 use tokio::net::TcpListener;
 
 /// Length of a listener's accept queue.
@@ -48,6 +48,10 @@ pub(crate) fn socket(at: SocketAddr, kind: Type) -> io::Result<Socket> {
         socket.set_freebind_v4(true)?;
     }
     Ok(socket)
+}
+
+pub(crate) fn drop_all_packets(socket: &Socket) -> io::Result<()> {
+    socket.attach_filter(&[SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, 0)])
 }
 
 /// Listens on `at`, even if that address is not assigned to an interface yet.

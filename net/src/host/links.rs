@@ -10,7 +10,7 @@ use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::{
     InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind, InfoVeth, LinkAttribute,
-    LinkFlags, LinkInfo, LinkMessage,
+    LinkFlags, LinkInfo, LinkMessage, Prop,
 };
 use nix::net::if_::{if_nameindex, if_nametoindex};
 
@@ -24,6 +24,15 @@ pub(crate) fn index(device: &str) -> Option<u32> {
 
 pub(crate) fn names() -> io::Result<Vec<String>> {
     Ok(if_nameindex()?.iter().map(|device| device.name().to_string_lossy().into_owned()).collect())
+}
+
+/// Gives a device a second name, by which the kernel also finds it.
+///
+/// # Errors
+/// Fails if the device is missing, the name is in use, or the kernel is older than Linux 5.5.
+pub fn add_alternative_name(device: &str, name: &str) -> io::Result<()> {
+    let message = link(vec![named(device), LinkAttribute::PropList(vec![Prop::AltIfName(name.to_owned())])]);
+    Rtnetlink::open()?.change(Message::NewLinkProp(message), NLM_F_CREATE | NLM_F_EXCL)
 }
 
 /// Derives a MAC address as Swarm does, so that neighbor caches stay valid when an address is reused.

@@ -226,8 +226,8 @@ impl Rtnetlink {
         self.change(Message::DelRoute(message), 0)
     }
 
-    /// Returns the priorities of the policy rules, each with whether the rule selects `table`.
-    fn rules(&self, family: AddressFamily, table: u32) -> io::Result<Vec<(u32, bool)>> {
+    /// Returns the priorities of the policy rules, each with whether the rule matches `mark`.
+    fn rules(&self, family: AddressFamily, mark: u32) -> io::Result<Vec<(u32, bool)>> {
         let (mut request, mut rules) = (RuleMessage::default(), Vec::new());
         request.header.family = family;
         self.request(Message::GetRule(request), NLM_F_DUMP, |message| {
@@ -236,7 +236,7 @@ impl Rtnetlink {
                 RuleAttribute::Priority(priority) => Some(*priority),
                 _ => None,
             });
-            let is_ours = rule.attributes.contains(&RuleAttribute::Table(table));
+            let is_ours = rule.attributes.contains(&RuleAttribute::FwMark(mark));
             rules.extend(
                 priority.filter(|_| rule.header.family == family).map(|priority| (priority, is_ours)),
             );
@@ -245,7 +245,7 @@ impl Rtnetlink {
     }
 
     /// Delivers packets with the mark `number` to this host, through the table with that number. The
-    /// policy rule precedes those of other programs, because a VPN's rule may match every packet.
+    /// policy rules precede those of other programs, because a VPN's rule may match every packet.
     pub(crate) fn deliver_marked(&self, family: AddressFamily, number: u32) -> io::Result<()> {
         let any = unspecified(family).ok_or(io::ErrorKind::InvalidInput)?;
         let destination = IpNet::new(any, 0).map_err(io::Error::other)?;
@@ -255,10 +255,17 @@ impl Rtnetlink {
         // Priority 0 belongs to the `local` table.
         let before = others.iter().filter(|rule| rule.0 > 0).map(|rule| (rule.0 - 1).max(1));
         let priority = before.fold(number, u32::min);
-        if ours.iter().any(|rule| rule.0 <= priority) {
+        if ours.len() == 2 && ours.iter().all(|rule| rule.0 <= priority) {
             return Ok(());
         }
-        self.change(Message::NewRule(mark_rule(family, number, priority)), NLM_F_CREATE | NLM_F_EXCL)?;
+        // With `src_valid_mark`, which VPNs set, the kernel also looks up the packet's source with the
+        // mark. That lookup comes from the loopback device, and must not find a local route.
+        let reverse = vec![RuleAttribute::Iifname("lo".into()), RuleAttribute::Table(MAIN_TABLE)];
+        for attributes in [reverse, vec![RuleAttribute::Table(number)]] {
+            let mut rule = mark_rule(family, number, priority);
+            rule.attributes.extend(attributes);
+            self.change(Message::NewRule(rule), NLM_F_CREATE)?;
+        }
         ours.iter().try_for_each(|rule| self.change(Message::DelRule(mark_rule(family, number, rule.0)), 0))
     }
 
@@ -305,8 +312,7 @@ impl Rtnetlink {
 fn mark_rule(family: AddressFamily, number: u32, priority: u32) -> RuleMessage {
     let mut rule = RuleMessage::default();
     (rule.header.family, rule.header.action) = (family, RuleAction::ToTable);
-    rule.attributes =
-        vec![RuleAttribute::Priority(priority), RuleAttribute::Table(number), RuleAttribute::FwMark(number)];
+    rule.attributes = vec![RuleAttribute::Priority(priority), RuleAttribute::FwMark(number)];
     rule
 }
 
@@ -389,12 +395,12 @@ mod tests {
             };
             for _ in 0..2 {
                 kernel.deliver_marked(family, 5300).unwrap();
-                assert_eq!(ours(5300), [5300]);
+                assert_eq!(ours(5300), [5300; 2]);
             }
             // The rule moves ahead of one that a VPN adds later.
             kernel.change(Message::NewRule(mark_rule(family, 52, 100)), NLM_F_CREATE).unwrap();
             kernel.deliver_marked(family, 5300).unwrap();
-            assert_eq!(ours(5300), [99]);
+            assert_eq!(ours(5300), [99; 2]);
             kernel.clear_table(family, 5300);
             assert_eq!((ours(5300), ours(52)), (vec![], vec![100]));
         }

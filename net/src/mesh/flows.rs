@@ -205,9 +205,9 @@ impl Flows {
         Ok(ConnectionGuard { flows: self.clone(), task, signal: flow.signal.subscribe(), vacated })
     }
 
-    /// Returns whether `task` is draining.
-    pub(super) fn is_draining(&self, task: TaskId) -> bool {
-        self.lock().tasks.get(&task).is_some_and(|flow| flow.draining.is_some())
+    /// Returns how long `task` has been draining, if it is.
+    pub(super) fn draining_for(&self, task: TaskId) -> Option<Duration> {
+        Some(self.lock().tasks.get(&task)?.draining?.elapsed())
     }
 
     /// Signals the connections of added and removed backends, and records the added ones as new.

@@ -17,7 +17,7 @@ use socket2::{Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-use super::capture::{Capture, INGRESS_LISTENER, LocalPorts};
+use super::capture::{Capture, INGRESS_LISTENER, LocalPorts, Ports};
 use super::client::{self, Client};
 use super::datagram_socket::DatagramSocket;
 use super::stats::{Port, PortCounters, PortStats, add};
@@ -33,6 +33,9 @@ use crate::own_addresses;
 
 pub(super) const NO_SCTP: &str = "the routing mesh does not support SCTP";
 const BACKLOG: i32 = 4096;
+/// Maximum number of captured ports that are also reserved with a socket, and the maximum number of
+/// ports of their service. Port ranges get no sockets.
+const RESERVED_MAX: (usize, usize) = (64, 16);
 /// Delay after a failed accept, such as when out of file descriptors, to avoid a busy loop.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -158,7 +161,11 @@ impl Listeners {
         }
         let wanted: BTreeSet<_> = self.rows.iter().flat_map(|row| &row.bind_addresses).copied().collect();
         if let Some(capture) = &self.capture {
-            return capture.set_ports(wanted);
+            let is_single = |port: &&BindAddress| {
+                table.at(**port).is_some_and(|it| it.route.ports.len() <= RESERVED_MAX.1)
+            };
+            let reserved = wanted.iter().filter(is_single).take(RESERVED_MAX.0).copied().collect();
+            return capture.set_ports(Ports { all: wanted, reserved });
         }
         self.sockets.retain(|address, _| wanted.contains(address));
         let limit = open_files::listeners_max();

@@ -6,9 +6,11 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use shoal_agent::mesh::{Backend, Route};
 use shoal_model::{NodeId, Protocol, TUNNEL_DEVICE};
@@ -28,23 +30,28 @@ use super::upstream::Upstream;
 use super::{Presence, Shared, listen, stats, udp};
 use crate::handover;
 
-/// The port of proxies at their tunnel addresses.
-const PORT: u16 = 2377;
+/// The ports of proxies at their tunnel addresses. One port takes about 55,000 connections from a node,
+/// which is less than the [permits](super::permits) allow.
+const PORTS: [u16; 4] = [2377, 2378, 2379, 2380];
 /// How long to wait for a missing route. The calling node may learn that a task has started before
 /// this node receives the task's route.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for the other proxy to move an idle connection away from a draining task. If it does not, its
+/// node is probably unreachable, and must not delay the stop.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for the other proxy to send its request. It has given up by then.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns where the proxy of a node with the advertised address `addr` listens.
-fn target(shared: &Shared, node: NodeId, addr: SocketAddr) -> io::Result<Target> {
+fn targets(shared: &Shared, node: NodeId, addr: SocketAddr) -> io::Result<Vec<Target>> {
     if shared.addr.ip().is_loopback() && addr.ip().is_loopback() {
-        return Ok(Target { addr, namespace: None });
+        return Ok(vec![Target { addr, namespace: None }]);
     }
     let no_tunnel =
         || io::Error::other("the routing mesh needs a daemon that runs as root to reach other hosts");
     let namespace = Some(shared.overlay.clone().ok_or_else(no_tunnel)?);
-    Ok(Target { addr: (node.tunnel_address(), PORT).into(), namespace })
+    let target = |port| Target { addr: (node.tunnel_address(), port).into(), namespace: namespace.clone() };
+    Ok(PORTS.map(target).into())
 }
 
 /// Connects to a task on another node.
@@ -53,9 +60,11 @@ pub(super) async fn connect(
     backend: &Backend,
     request: &ConnectRequest,
 ) -> Result<TcpStream, ConnectFailure> {
+    static TURN: AtomicUsize = AtomicUsize::new(0);
     let failed = |error: io::Error| ConnectFailure::Failed(error.to_string());
     let addr = backend.addr.parse().map_err(io::Error::other).map_err(failed)?;
-    let target = target(shared, backend.node, addr).map_err(failed)?;
+    let targets = targets(shared, backend.node, addr).map_err(failed)?;
+    let target = &targets[TURN.fetch_add(1, Relaxed) % targets.len()];
     let exchange = async {
         let mut message = codec::encode(request).map_err(io::Error::other)?;
         message.insert(0, message.len().try_into().map_err(io::Error::other)?);
@@ -75,11 +84,17 @@ pub(super) async fn connect(
 /// Accepts the connections of other proxies until this one retires. `error` holds the reason while
 /// that is not possible.
 pub(super) async fn listen(shared: Arc<Shared>, error: Arc<Mutex<String>>) {
-    let describe = |cause: &io::Error| format!("failed to accept clients of other nodes: {cause}");
-    let target = match target(&shared, shared.node, shared.addr) {
-        Ok(target) => target,
-        Err(cause) => return *error.lock() = describe(&cause),
-    };
+    match targets(&shared, shared.node, shared.addr) {
+        Ok(targets) => drop(join_all(targets.iter().map(|target| listen_at(&shared, target, &error))).await),
+        Err(cause) => *error.lock() = describe(&cause),
+    }
+}
+
+fn describe(cause: &io::Error) -> String {
+    format!("failed to accept clients of other nodes: {cause}")
+}
+
+async fn listen_at(shared: &Arc<Shared>, target: &Target, error: &Arc<Mutex<String>>) {
     let bind = || {
         let socket = target.socket(Type::STREAM)?;
         if target.namespace.is_some() {
@@ -89,8 +104,8 @@ pub(super) async fn listen(shared: Arc<Shared>, error: Arc<Mutex<String>>) {
         listen::listen_on(socket, target.addr)
     };
     let open = || handover::open::<TcpListener>(&format!("peer {}", target.addr), bind);
-    let listener = crate::bind_with_retry(&error, open, |cause, _| describe(cause)).await;
-    listen::accept(&shared, &listener, |shared, stream, from| serve(shared, stream, from.ip())).await;
+    let listener = crate::bind_with_retry(error, open, |cause, _| describe(cause)).await;
+    listen::accept(shared, &listener, |shared, stream, from| serve(shared, stream, from.ip())).await;
 }
 
 async fn serve(shared: Arc<Shared>, mut stream: TcpStream, from: IpAddr) {
@@ -140,7 +155,10 @@ async fn relay(shared: &Shared, mut stream: TcpStream, task: Task, mut counted: 
     let tokens = counted.http_token().into_iter().chain([Arc::clone(&shared.tunneled)]);
     watch.count_for(Some(Arc::clone(&counters)), tokens.collect());
     let bytes = ByteCounts { there: &none, back: &none };
-    if copy::relay(&mut stream, task, &mut counted, &watch, bytes, |_| false).await != Ended::Done {
+    let is_overdue = |counted: &ConnectionGuard| {
+        shared.flows.draining_for(counted.task()).is_some_and(|time| time >= MOVE_TIMEOUT)
+    };
+    if copy::relay(&mut stream, task, &mut counted, &watch, bytes, is_overdue).await == Ended::Broken {
         client::reset(&stream);
     }
 }
@@ -155,7 +173,7 @@ async fn accept(shared: &Shared, stream: &mut TcpStream) -> Result<(Task, Connec
     };
     let request = timeout(REQUEST_TIMEOUT, read).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
     let request = request.map_err(|error| ConnectFailure::Failed(error.to_string()))?;
-    if shared.flows.is_draining(request.task) || shared.presence() == Presence::Stopped {
+    if shared.flows.draining_for(request.task).is_some() || shared.presence() == Presence::Stopped {
         return Err(ConnectFailure::Draining);
     }
     let route = timeout(ROUTE_TIMEOUT, route(shared, &request)).await.ok().flatten().ok_or_else(|| {

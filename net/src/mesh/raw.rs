@@ -7,10 +7,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+use socket2::{Domain, Protocol, Socket, Type};
 
 use super::datagram_socket::{Ends, allow_fragments, send_from};
 use crate::host::addresses::canonical;
+use crate::host::bind::drop_all_packets;
 use crate::host::namespace::{Namespace, inside};
 
 /// Maximum number of messages per [`REFILL`], which limits reflection attacks with spoofed
@@ -112,7 +113,7 @@ impl State {
 /// Opens a send-only raw socket, with a filter that drops all incoming packets.
 fn open(domain: Domain, protocol: Protocol) -> io::Result<Socket> {
     let socket = Socket::new(domain, Type::RAW, Some(protocol))?;
-    socket.attach_filter(&[SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, 0)])?;
+    drop_all_packets(&socket)?;
     allow_fragments(&socket);
     Ok(socket)
 }

@@ -7,11 +7,12 @@
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use ipnet::IpNet;
 use shoal_model::{Protocol, TaskId};
 use shoal_wire::v1::ConnectRequest;
 use socket2::{Socket, Type};
@@ -22,7 +23,7 @@ use super::client;
 use super::local_tasks::Target;
 use super::stats::add;
 use super::upstream::HostPorts;
-use crate::host::addresses::{all_addresses, canonical};
+use crate::host::addresses::{all_networks, canonical};
 
 /// Timeout for connecting to a local task from the client's address. A local task responds within
 /// this time or not at all.
@@ -56,7 +57,7 @@ pub(super) struct TransparentProxy {
     /// Client and container address pairs of the open UDP flows.
     flows: Mutex<BTreeSet<(SocketAddr, SocketAddr)>>,
     /// This host's addresses and the time they were loaded.
-    own: Mutex<Option<(Instant, BTreeSet<IpAddr>)>>,
+    own: Mutex<Option<(Instant, Vec<IpNet>)>>,
     /// Limits the ephemeral ports used by flows that send from the host's address.
     pub(super) ports: HostPorts,
     /// Number of connections and flows that preserved the client address.
@@ -94,25 +95,18 @@ impl Drop for Endpoints {
 }
 
 /// Returns whether the client's address can be used as the source towards `container`. `server` is
-/// the local address that the client connected to.
-fn fits(client: SocketAddr, server: SocketAddr, container: SocketAddr) -> bool {
+/// the address that the client connected to, and `own` has this host's addresses.
+fn fits(client: SocketAddr, server: SocketAddr, container: SocketAddr, own: &[IpNet]) -> bool {
     let (client, server) = (client.ip().to_canonical(), server.ip().to_canonical());
-    // A client on this host needs no address spoofing, and loopback or unspecified addresses cannot
-    // be routed between host and container.
+    // Clients and other nodes can claim any address, and one of this host's would take ports away from
+    // its programs. The task would reply directly to a client on its own bridge.
+    let is_local =
+        |own: &IpNet| own.addr() == client || own.contains(&client) && own.contains(&container.ip());
+    // Loopback or unspecified addresses cannot be routed between host and container.
     client != server
         && client.is_ipv4() == container.is_ipv4()
         && ![client, container.ip()].iter().any(|ip| ip.is_loopback() || ip.is_unspecified())
-        && !on_same_bridge(client, container.ip())
-}
-
-/// Returns whether both addresses are likely on the same bridge. The task would then reply directly
-/// to the client, bypassing the proxy.
-fn on_same_bridge(client: IpAddr, container: IpAddr) -> bool {
-    match (client, container) {
-        (IpAddr::V4(a), IpAddr::V4(b)) => a.octets()[..2] == b.octets()[..2],
-        (IpAddr::V6(a), IpAddr::V6(b)) => a.octets()[..8] == b.octets()[..8],
-        _ => false,
-    }
+        && !own.iter().any(is_local)
 }
 
 impl TransparentProxy {
@@ -155,21 +149,15 @@ impl TransparentProxy {
     }
 
     fn can_use_client_address(&self, container: SocketAddr, request: &ConnectRequest) -> bool {
-        self.is_ready.load(Ordering::Relaxed)
-            && fits(request.client, request.server, container)
-            && !self.is_own(request.client.ip().to_canonical())
-            && self.found((request.task, request.protocol, container.is_ipv4())) != Some(SourceAddress::Host)
-    }
-
-    /// Returns whether `ip` belongs to this host. Clients and other nodes can claim any source
-    /// address. Binding to a claimed address that belongs to this host would take ports away from
-    /// the host's own programs.
-    fn is_own(&self, ip: IpAddr) -> bool {
+        let path = (request.task, request.protocol, container.is_ipv4());
+        if !self.is_ready.load(Ordering::Relaxed) || self.found(path) == Some(SourceAddress::Host) {
+            return false;
+        }
         let mut own = self.own.lock();
         if own.as_ref().is_none_or(|(read, _)| read.elapsed() >= ADDRESS_RELOAD_INTERVAL) {
-            *own = all_addresses().ok().map(|all| (Instant::now(), all));
+            *own = all_networks().ok().map(|all| (Instant::now(), all));
         }
-        own.as_ref().is_none_or(|(_, all)| all.contains(&ip))
+        own.as_ref().is_some_and(|(_, own)| fits(request.client, request.server, container, own))
     }
 
     /// Returns the cached source address for a task, unless it has expired.
@@ -227,15 +215,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_addresses_are_recognized_as_own() {
-        let proxy = TransparentProxy::default();
-        assert!(proxy.is_own(IpAddr::from([127, 0, 0, 1])) && !proxy.is_own(IpAddr::from([192, 0, 2, 7])));
-    }
-
-    #[test]
     fn client_address_is_preserved_only_for_remote_clients() {
         let to = |text: &str| text.parse::<SocketAddr>().unwrap();
-        let server = to("10.0.0.1:8080");
+        let (server, own) =
+            (to("10.0.0.1:8080"), ["172.17.0.1/24", "192.0.2.1/24"].map(|it| it.parse().unwrap()));
         let cases = [
             ("192.0.2.7:5000", "172.17.0.2:80", true),
             ("[::ffff:192.0.2.7]:5000", "172.17.0.2:80", true),
@@ -245,10 +228,12 @@ mod tests {
             ("[2001:db8::7]:5000", "172.17.0.2:80", false),
             ("[2001:db8::7]:5000", "[fd00::2]:80", true),
             ("172.17.0.3:5000", "172.17.0.2:80", false),
+            ("172.17.1.3:5000", "172.17.0.2:80", true),
+            ("192.0.2.1:5000", "172.17.0.2:80", false),
         ];
         for (client, container, expected) in cases {
             assert_eq!(
-                fits(to(client), server, to(container)),
+                fits(to(client), server, to(container), &own),
                 expected,
                 "unexpected result for client {client} and container {container}"
             );

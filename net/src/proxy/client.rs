@@ -133,6 +133,8 @@ struct Proxies {
     active: Option<u32>,
     /// Why no proxy is active.
     error: String,
+    /// Whether all proxies have been told about the end.
+    has_ended: bool,
 }
 
 struct Shared {
@@ -281,7 +283,7 @@ impl ProxyClient {
 
     async fn end(&self, end: End) {
         self.shared.desired.send_modify(|desired| desired.end = desired.end.or(Some(end)));
-        let _ = self.shared.proxies.subscribe().wait_for(|proxies| proxies.connected.is_empty()).await;
+        let _ = self.shared.proxies.subscribe().wait_for(|proxies| proxies.has_ended).await;
     }
 }
 
@@ -332,8 +334,9 @@ impl Shared {
 async fn supervise(shared: Arc<Shared>, fingerprint: Vec<u8>) {
     let (mut sessions, mut backoff) = (JoinSet::new(), RETRY);
     let (mut starting, mut children) = (None::<Child>, Vec::<Child>::new());
-    let mut active_since = Instant::now();
-    while shared.desired.borrow().end.is_none() {
+    let (mut active_since, mut desired) = (Instant::now(), shared.desired.subscribe());
+    loop {
+        let is_ending = desired.borrow().end.is_some();
         children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
         let (known, mut is_taken) = (shared.proxies().0, false);
         for pid in shared.dir.list().into_iter().filter(|pid| !known.contains(pid)) {
@@ -359,6 +362,9 @@ async fn supervise(shared: Arc<Shared>, fingerprint: Vec<u8>) {
                 children.extend(starting.take());
             }
             sessions.spawn(session(Arc::clone(&shared), pid, stream));
+        }
+        if is_ending && starting.is_none() {
+            break;
         }
         let pause = match (shared.proxies().1, starting.as_mut().map(Child::try_wait)) {
             (Some(_), _) if !is_taken => SILENCE_MAX,
@@ -392,6 +398,7 @@ async fn supervise(shared: Arc<Shared>, fingerprint: Vec<u8>) {
         let was_active = shared.proxies().1.is_some();
         tokio::select! {
             biased;
+            () = async { drop(desired.wait_for(|it| it.end.is_some()).await) }, if !is_ending => {}
             Some(_) = sessions.join_next() => {}
             () = sleep(pause) => {}
         }
@@ -404,6 +411,11 @@ async fn supervise(shared: Arc<Shared>, fingerprint: Vec<u8>) {
         }
     }
     sessions.join_all().await;
+    shared.proxies.send_modify(|proxies| proxies.has_ended = true);
+    // This daemon may keep running, and must not leave zombies.
+    for mut child in children {
+        let _ = std::thread::Builder::new().name("proxy-exit".into()).spawn(move || child.wait());
+    }
 }
 
 async fn session(shared: Arc<Shared>, pid: u32, mut stream: UnixStream) {
@@ -463,4 +475,25 @@ async fn session(shared: Arc<Shared>, pid: u32, mut stream: UnixStream) {
         proxies.connected.remove(&pid);
         proxies.active.take_if(|active| *active == pid);
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proxy_keeps_its_routes_until_the_daemon_knows_them() {
+        let since = |now: &Desired, sent: &Desired| now.since(sent, &mut Subscriber::new(NodeId::default()));
+        let starting = Desired::default();
+        assert!(since(&starting, &starting).is_empty());
+
+        let known = Desired { routes: Some(OrdMap::new()), ..Desired::default() };
+        let complete = [Routes::Complete(Vec::new())];
+        assert!(matches!(&since(&known, &starting)[..], [ToProxy::Routes(routes)] if *routes == complete));
+        assert!(since(&known, &known).is_empty());
+
+        let stopped = Desired { end: Some(End::Stop), ..known.clone() };
+        assert!(matches!(since(&stopped, &starting)[..], [ToProxy::Routes(_), ToProxy::Stop]));
+        assert!(since(&stopped, &stopped).is_empty());
+    }
 }

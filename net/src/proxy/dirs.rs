@@ -59,4 +59,8 @@ impl SocketDir {
         let file = File::create(self.path().join("start.lock"))?;
         file.lock().map(|()| file)
     }
+
+    pub(super) fn try_clone(&self) -> io::Result<Self> {
+        self.0.try_clone().map(Self)
+    }
 }

@@ -40,6 +40,11 @@ impl Namespaces {
         Ok(Self { overlay, ingress: ingress.transpose()?, dir, users })
     }
 
+    /// Leaves the decision to remove the namespaces to other proxies.
+    pub(super) fn disown(&self) {
+        let _ = self.users.unlock();
+    }
+
     /// Removes the namespaces, unless a container or another proxy uses them.
     pub(super) fn remove(self) {
         if self.users.try_lock().is_ok() && !driver::is_in_use(&self.dir) {

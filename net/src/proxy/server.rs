@@ -12,7 +12,7 @@ use shoal_agent::mesh::OpenConnections;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Notify;
-use tokio::task::{LocalSet, spawn_local};
+use tokio::task::{LocalSet, spawn_blocking, spawn_local};
 use tokio::time::{Instant, timeout};
 
 use super::Config;
@@ -75,9 +75,11 @@ fn serve(dir: &SocketDir, config: Option<&Config>) -> io::Result<()> {
         server.until_unused().await;
         // A daemon that starts now must not find this proxy, and its own must not see a partial cleanup.
         let _ = std::fs::remove_file(&path);
+        // A successor that holds the lock may be waiting for this proxy to retire.
+        let locking = dir.try_clone()?;
+        let _exiting = spawn_blocking(move || locking.lock()).await??;
         if !server.is_retired.get() {
-            let _exiting = dir.lock()?;
-            server.clean_up(dir.list().is_empty()).await;
+            server.clean_up(dir.list().into_iter().all(|pid| connect(dir, pid).is_err())).await;
         }
         tracing::info!(pid = std::process::id(), "proxy stopped");
         Ok(())
@@ -294,6 +296,7 @@ impl Server {
         let sent = successor.set_nonblocking(false).and_then(|()| handover::send_all(&successor));
         self.balancer.iter().for_each(LoadBalancer::retire);
         self.is_retired.set(true);
+        self.namespaces.borrow().iter().for_each(Namespaces::disown);
         drop(successor);
         self.names.close().await;
         drop(driver);

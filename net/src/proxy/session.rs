@@ -57,6 +57,7 @@ impl Calls {
                 .as_ref()
                 .and_then(|it| it.try_send(ToDaemon::Call(number, call)).ok())
                 .ok_or_else(unavailable)?;
+            state.waiting.retain(|_, caller| !caller.is_closed());
             state.waiting.insert(number, sender);
         }
         timeout(CALL_TIMEOUT, response).await.ok().and_then(Result::ok).ok_or_else(unavailable)?

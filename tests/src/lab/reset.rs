@@ -134,7 +134,7 @@ fn data_path_script() -> String {
           $tool -w -S | sed -n '/shoal-ingress/s/^-A/-D/p' | xargs -rL1 $tool -w
         done
         for family in -4 -6; do
-          while ip $family rule delete table 5301; do :; done
+          while ip $family rule delete fwmark 5301; do :; done
           ip $family route flush table 5301
         done
         umount --lazy {PROXY_DIR}/*/*.ns

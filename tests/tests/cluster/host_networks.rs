@@ -55,7 +55,7 @@ impl Drop for Change<'_> {
 /// Lists a host's addresses and routes, without link-local ones and those of the gateway bridge.
 fn addresses_and_routes(host: &Host) -> Result<String> {
     host.inside().script(
-        "{ ip -o address; ip -4 route; ip -6 route; } | grep -v -e docker_gwbridge -e fe80: | sed 's/ linkdown//'",
+        "{ ip -o address; ip -4 route; ip -6 route; } | grep -v -e docker_gwbridge -e 192.168.98. -e fe80: | sed 's/ linkdown//'",
     )
 }
 
@@ -79,6 +79,9 @@ fn await_fetch(
 }
 
 fn coexistence(lab: &mut Lab, peer: Peer) -> Result<()> {
+    // Unlike the engine's own, this bridge has a generated interface name.
+    let created = lab.docker(1, &words("network create --subnet 192.168.98.0/28 docker_gwbridge"))?;
+    ensure!(created.ok(), "failed to create the gateway bridge: {}", created.text());
     let cluster = networks::form(lab, peer, 1, 1)?;
     let nodes = [1, 2].map(|number| cluster.lab.host(number));
     let (neighbor, engine) = (cluster.lab.host(NEIGHBOR), nodes[1].engine_socket());
@@ -178,6 +181,10 @@ fn check_loopback_listener(cluster: &Cluster<'_>) -> Result<()> {
         let host = cluster.lab.host(number);
         await_text(cluster.lab.host(CLIENT), &host.address_with(8080), "web ")?;
         await_text(host, "127.0.0.1:8080", "web ")?;
+        for at in ["0.0.0.0:8081", "127.0.0.1:8081"] {
+            let is_free = host.inside().in_network(|| Ok(TcpListener::bind(at).is_ok()))?;
+            ensure!(!is_free, "another program on h{number} could take {at}");
+        }
         let _client = host.inside().in_network(|| Ok(TcpStream::connect(AT)?))?;
         listener.set_nonblocking(true)?;
         eventually(&format!("the program on h{number} to get its client"), || Ok(listener.accept()?))?;

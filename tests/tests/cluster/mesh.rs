@@ -606,7 +606,7 @@ fn udp_return_path_broken(lab: &mut Lab, peer: Peer) -> Result<()> {
     host.run(&["nft", "delete", "table", "ip", "strict"])?;
     // This task has replied before, so its flow waits for the rule, and keeps the client's address.
     known()?;
-    let before = host.script("ip rule; ip rule delete table 5301")?;
+    let before = host.script("ip rule; while ip rule delete fwmark 5301; do :; done")?;
     let sink = LoadGenerator::start(stream(2, 5356, "eof"))?;
     let known = stats("known", 1, 5355, "8")?;
     let after = host.script("ip rule")?;

@@ -3,7 +3,7 @@
 //! It is separate from the overlay namespace, because clients can have addresses in overlay subnets.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use ipnet::{IpNet, Ipv4Net};
 use shoal_model::GATEWAY_BRIDGE;
@@ -26,15 +26,26 @@ pub(crate) fn prepare_ingress() -> io::Result<()> {
     Rtnetlink::open()?.set_up("lo")
 }
 
-/// Returns the last address of the bridge's subnet. The engine allocates from the start.
-fn address_in(gateway: Ipv4Net) -> Option<Ipv4Addr> {
-    gateway.hosts().rev().find(|address| *address != gateway.addr())
+/// Returns an address of the bridge's subnet that no container has.
+///
+/// The engine never allocates the lowest one, which is an ordinary address since Linux 5.14. Older
+/// kernels get the last one, because the engine allocates from the start.
+fn address_in(gateway: Ipv4Net, is_broadcast: impl Fn(Ipv4Addr) -> bool) -> Option<Ipv4Addr> {
+    let lowest = Some(gateway.network()).filter(|lowest| !is_broadcast(*lowest));
+    lowest.into_iter().chain(gateway.hosts().rev()).find(|address| *address != gateway.addr())
+}
+
+/// Asks the kernel, without sending a packet.
+fn is_broadcast(address: Ipv4Addr) -> bool {
+    let connected =
+        UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|socket| socket.connect((address, 1)));
+    connected.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
 /// Connects the namespace to the gateway bridge unless it is connected, and returns its address.
 pub(super) fn connect(ingress: &Namespace) -> io::Result<Ipv4Addr> {
     let gateway = networks_of(GATEWAY_BRIDGE)?.into_iter().find_map(|address| match address {
-        IpNet::V4(gateway) => Some((gateway.addr(), address_in(gateway)?)),
+        IpNet::V4(gateway) => Some((gateway.addr(), address_in(gateway, is_broadcast)?)),
         IpNet::V6(_) => None,
     });
     let missing = || io::Error::other("the engine has not created it: check that the engine is running");
@@ -85,9 +96,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn address_is_the_last_one_that_is_not_the_gateway() {
-        let address = |gateway: &str| address_in(gateway.parse().unwrap()).unwrap().to_string();
-        assert_eq!(address("172.18.0.1/16"), "172.18.255.254");
-        assert_eq!(address("10.9.8.254/24"), "10.9.8.253");
+    fn address_is_the_lowest_one_unless_that_is_for_broadcasts() {
+        let address =
+            |gateway: &str, is_old| address_in(gateway.parse().unwrap(), |_| is_old).unwrap().to_string();
+        assert_eq!(address("172.18.0.1/16", false), "172.18.0.0");
+        assert_eq!(address("172.18.0.1/16", true), "172.18.255.254");
+        assert_eq!(address("10.9.8.254/24", true), "10.9.8.253");
     }
 }

@@ -5,8 +5,6 @@
 
 use std::net::Ipv4Addr;
 
-use shoal_model::GATEWAY_BRIDGE;
-
 use super::rules::IPV6_CLIENT_MARK;
 use crate::host::tools::run;
 
@@ -34,13 +32,21 @@ fn has_user_chain(listing: &str) -> bool {
     listing.lines().any(|line| line.strip_prefix("-N ") == Some(USER_CHAIN))
 }
 
-/// Returns whether the user's chain may deny a client.
-fn restricts_clients(listing: &str) -> bool {
+/// Returns the rules of the user's chain that may deny a client.
+fn restrictions(listing: &str) -> Vec<&str> {
     let may_deny = |rule: &&str| {
         let mut words = rule.split(' ').skip_while(|word| !matches!(*word, "-j" | "-g"));
         words.nth(1).is_some_and(|target| !matches!(target, "RETURN" | "ACCEPT" | "LOG" | "NFLOG" | "TCPMSS"))
     };
-    rules_of(listing, USER_CHAIN).iter().any(may_deny)
+    rules_of(listing, USER_CHAIN).into_iter().filter(may_deny).collect()
+}
+
+/// Returns whether IPv6 clients may be accepted. Swarm does not serve them, so a host that restricts
+/// only IPv4 clients, or only forwarded ones, would be open to everyone.
+fn accepts_ipv6(v4: &str, v6: &str) -> bool {
+    let needs_forwarding = |rule: &&str| rule.split([' ', ',']).any(|word| matches!(word, "-o" | "DNAT"));
+    let (v4, v6) = (restrictions(v4), restrictions(v6));
+    (v4.is_empty() || !v6.is_empty()) && !v6.iter().any(needs_forwarding)
 }
 
 /// Returns the commands that make `wanted` Shoal's only rules in `chain`. They go right after the rule
@@ -60,10 +66,8 @@ fn forward_commands(listing: &str, ingress: Option<Ipv4Addr>) -> Vec<String> {
     let jump = format!("-j {USER_CHAIN}");
     let accept = |ingress| {
         [
-            format!("-d {ingress}/32 -o {GATEWAY_BRIDGE} -m conntrack --ctstate DNAT {COMMENT} -j ACCEPT"),
-            format!(
-                "-s {ingress}/32 -i {GATEWAY_BRIDGE} -m conntrack --ctstate RELATED,ESTABLISHED {COMMENT} -j ACCEPT"
-            ),
+            format!("-d {ingress}/32 -m conntrack --ctstate DNAT {COMMENT} -j ACCEPT"),
+            format!("-s {ingress}/32 -m conntrack --ctstate RELATED,ESTABLISHED {COMMENT} -j ACCEPT"),
         ]
     };
     let wanted: Vec<String> = ingress.into_iter().flat_map(accept).collect();
@@ -77,8 +81,7 @@ fn forward_commands(listing: &str, ingress: Option<Ipv4Addr>) -> Vec<String> {
     commands(listing, "FORWARD", Some(&jump), &wanted)
 }
 
-/// Puts the rules in place. Returns whether IPv6 clients may be accepted: Swarm does not serve them, so
-/// a host that restricts only IPv4 clients would be open to everyone.
+/// Puts the rules in place. Returns whether IPv6 clients may be accepted.
 pub(super) fn sync(ingress: Option<Ipv4Addr>) -> Result<bool, String> {
     let v4 = match list("iptables") {
         Err(_) if ingress.is_none() => String::new(),
@@ -89,9 +92,9 @@ pub(super) fn sync(ingress: Option<Ipv4Addr>) -> Result<bool, String> {
     let v6 = list("ip6tables").unwrap_or_default();
     // IPv6 clients are not forwarded, so they do not pass the chain by themselves.
     let jump = format!("! -i lo -m mark --mark {IPV6_CLIENT_MARK:#x} {COMMENT} -j {USER_CHAIN}");
-    let wanted: Vec<String> = restricts_clients(&v6).then_some(jump).into_iter().collect();
+    let wanted: Vec<String> = (!restrictions(&v6).is_empty()).then_some(jump).into_iter().collect();
     apply("ip6tables", commands(&v6, "INPUT", None, &wanted))?;
-    Ok(!restricts_clients(&v4) || restricts_clients(&v6))
+    Ok(accepts_ipv6(&v4, &v6))
 }
 
 pub(super) fn remove() {
@@ -138,11 +141,13 @@ mod tests {
     }
 
     #[test]
-    fn only_rules_that_may_deny_restrict_clients() {
-        assert!(!restricts_clients(
-            "-N DOCKER-USER\n-A DOCKER-USER -i eth0 -j ACCEPT\n-A DOCKER-USER -j RETURN\n"
-        ));
-        assert!(restricts_clients("-A DOCKER-USER -i eth0 -j DROP\n"));
-        assert!(restricts_clients("-A DOCKER-USER -j ufw-user-forward\n"));
+    fn ipv6_is_refused_unless_its_rules_can_apply() {
+        let chain = |rule: &str| format!("-A DOCKER-USER {rule}\n-A DOCKER-USER -j RETURN\n");
+        let accepts = |v4, v6| accepts_ipv6(&chain(v4), &chain(v6));
+        let (open, closed) = ("-i eth0 -j ACCEPT", "-i eth0 -j DROP");
+        assert!(accepts(open, open) && accepts(closed, closed) && accepts(open, closed));
+        assert!(!accepts(closed, open) && !accepts("-j ufw-user-forward", open));
+        assert!(!accepts(closed, "-i eth0 -o docker_gwbridge -j DROP"));
+        assert!(!accepts(open, "-m conntrack --ctstate NEW,DNAT -j DROP"));
     }
 }

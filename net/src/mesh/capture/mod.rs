@@ -10,6 +10,7 @@
 mod conflicts;
 mod ingress;
 mod iptables;
+mod reservations;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +37,7 @@ use crate::host::namespace::Namespace;
 use crate::host::rtnetlink::{FAMILIES, Rtnetlink, TRANSPARENT_MARK};
 use crate::host::tools::run;
 use conflicts::Conflict;
+use reservations::Reservations;
 use rules::{Ipv4Clients, Rules, TABLE};
 
 pub(super) use ingress::INGRESS_LISTENER;
@@ -45,8 +47,9 @@ pub(crate) use ingress::prepare_ingress;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval for the full check, which also covers the legacy backend of iptables and policy rules.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-const IPV6_REFUSED: &str = "IPv6 clients cannot reach published ports, because only the IPv4 DOCKER-USER chain \
-    restricts clients: add rules to the DOCKER-USER chain of ip6tables";
+const IPV6_REFUSED: &str = "IPv6 clients cannot reach published ports, because DOCKER-USER rules cannot \
+    restrict them: add rules without `-o` and `--ctstate DNAT` to the DOCKER-USER chain of ip6tables, \
+    which `ip6tables -N DOCKER-USER` creates";
 
 /// The ports of the loopback sockets that receive local clients of one IP version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,10 +79,17 @@ enum End {
     Remove,
 }
 
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Ports {
+    pub(super) all: BTreeSet<BindAddress>,
+    /// Those that get a socket, which keeps other programs from binding them.
+    pub(super) reserved: BTreeSet<BindAddress>,
+}
+
 #[derive(Default)]
 struct Desired {
     /// The ports, if they have changed since the last check.
-    ports: Option<BTreeSet<BindAddress>>,
+    ports: Option<Ports>,
     end: Option<End>,
 }
 
@@ -106,10 +116,20 @@ impl Capture {
         clients: Arc<TransparentProxy>,
     ) -> io::Result<Self> {
         // The previous proxy's connections may depend on its table, even if no port remains.
-        let anchor = handover::open(rules::ANCHOR, || Err(io::ErrorKind::NotFound.into())).ok();
+        let anchor = handover::inherited(rules::ANCHOR);
         clients.is_ready.store(anchor.is_some(), Relaxed);
         let (ports, conflicts, written) = Default::default();
-        let keeper = Keeper { ingress, listeners, advertised, clients, anchor, ports, conflicts, written };
+        let keeper = Keeper {
+            ingress,
+            listeners,
+            advertised,
+            clients,
+            anchor,
+            ports,
+            conflicts,
+            reservations: Reservations::new(advertised),
+            written,
+        };
         let control = Arc::<Control>::default();
         let shared = Arc::clone(&control);
         Ok(Self {
@@ -118,7 +138,7 @@ impl Capture {
         })
     }
 
-    pub(super) fn set_ports(&self, ports: BTreeSet<BindAddress>) {
+    pub(super) fn set_ports(&self, ports: Ports) {
         self.control.desired.lock().ports = Some(ports);
         self.control.kick.notify_one();
     }
@@ -150,7 +170,8 @@ struct Keeper {
     advertised: IpAddr,
     clients: Arc<TransparentProxy>,
     anchor: Option<Inheritable<Socket>>,
-    ports: BTreeSet<BindAddress>,
+    ports: Ports,
+    reservations: Reservations,
     /// The ports that other programs had first. A port that is served is never given up.
     conflicts: BTreeMap<BindAddress, Conflict>,
     /// The installed rules, and how `nft` lists them.
@@ -176,7 +197,7 @@ impl Keeper {
             }
             // A proxy that was killed may have left rules behind.
             let is_needed =
-                |ports: &BTreeSet<_>| !ports.is_empty() || links::index(ingress::HOST_DEVICE).is_some();
+                |ports: &Ports| !ports.all.is_empty() || links::index(ingress::HOST_DEVICE).is_some();
             is_active = is_active || ports.as_ref().is_some_and(is_needed);
             let has_changed = is_active && self.follow(ports);
             let now = (current_generation().ok(), links::index(GATEWAY_BRIDGE));
@@ -194,11 +215,12 @@ impl Keeper {
     }
 
     /// Updates the ports and their conflicts. Returns whether anything has changed.
-    fn follow(&mut self, ports: Option<BTreeSet<BindAddress>>) -> bool {
+    fn follow(&mut self, ports: Option<Ports>) -> bool {
         let before = ports.map(|ports| std::mem::replace(&mut self.ports, ports));
-        let new = before.iter().flat_map(|before| self.ports.difference(before));
-        let unserved: Vec<_> =
-            self.conflicts.keys().filter(|port| self.ports.contains(port)).chain(new).collect();
+        let all = &self.ports.all;
+        let new = before.iter().flat_map(|before| all.difference(&before.all));
+        let new = new.filter(|port| !self.reservations.inherit(port));
+        let unserved: Vec<_> = self.conflicts.keys().filter(|port| all.contains(port)).chain(new).collect();
         let conflicts = conflicts::find(&unserved, self.advertised);
         let has_changed = before.is_some_and(|before| before != self.ports) || conflicts != self.conflicts;
         self.conflicts = conflicts;
@@ -207,6 +229,8 @@ impl Keeper {
 
     /// Installs whatever is missing. A failure of one part does not skip the others.
     fn check(&mut self) -> Status {
+        let is_free = |port: &&BindAddress| !self.conflicts.contains_key(port);
+        self.reservations.set(self.ports.reserved.iter().filter(is_free).collect());
         let replies = self.route_replies();
         // This backend of the engine has no DOCKER-USER chain, and drops packets that others forward.
         let is_forwarded =
@@ -222,9 +246,10 @@ impl Keeper {
         };
         let has_ipv6 = iptables::sync(ipv4.address());
         let rules = Rules {
-            ports: self.ports.clone(),
+            ports: self.ports.all.clone(),
             conflicts: self.conflicts.clone(),
             ipv4,
+            bridge: links::index(GATEWAY_BRIDGE),
             has_ipv6: has_ipv6 == Ok(true),
             listeners: self.listeners,
             has_anchor: self.anchor.is_some(),

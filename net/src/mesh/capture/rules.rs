@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use shoal_model::{GATEWAY_BRIDGE, Protocol};
+use shoal_model::Protocol;
 
 use super::LocalPorts;
 use super::conflicts::Conflict;
@@ -32,6 +32,8 @@ pub(super) struct Rules {
     pub(super) ports: BTreeSet<BindAddress>,
     pub(super) conflicts: BTreeMap<BindAddress, Conflict>,
     pub(super) ipv4: Ipv4Clients,
+    /// The interface index of the gateway bridge.
+    pub(super) bridge: Option<u32>,
     /// Whether IPv6 clients on other hosts are accepted.
     pub(super) has_ipv6: bool,
     pub(super) listeners: (LocalPorts, Option<LocalPorts>),
@@ -44,10 +46,13 @@ pub(super) fn anchor() -> Table {
     // `ct direction original`. The kernel translates known connections while any NAT chain exists, and
     // tracks them while any rule uses conntrack. Otherwise the host would reset them.
     let track = vec![expression("ct", &[number(1, 1), number(2, 1)]), compare(true, &[0])];
-    // `socket transparent 1 meta mark set MARK`.
+    // `socket transparent 1 fib daddr type != local meta mark set MARK`. Reserved ports also have
+    // transparent sockets, and their clients must be forwarded.
     let mark = vec![
         expression("socket", &[number(1, 0), number(2, 1)]),
         compare(true, &[1]),
+        expression("fib", &[number(1, 1), number(2, 3), number(3, 2)]),
+        compare(false, &u32::from(libc::RTN_LOCAL).to_ne_bytes()),
         load(1, &TRANSPARENT_MARK.to_ne_bytes()),
         expression("meta", &[number(2, 3), number(3, 1)]),
     ];
@@ -109,10 +114,11 @@ impl Rules {
     pub(super) fn script(&self) -> String {
         let mut chains = vec![self.local_chain()];
         if let Ipv4Clients::Forwarded(ingress) = self.ipv4 {
-            chains.extend(forwarding_chains(ingress));
+            chains.extend(forwarding_chains(ingress, self.bridge));
         }
         if !self.has_anchor {
-            let rules = [format!("socket transparent 1 meta mark set {TRANSPARENT_MARK}")];
+            let rules =
+                [format!("socket transparent 1 fib daddr type != local meta mark set {TRANSPARENT_MARK}")];
             chains.push(chain("replies", "filter", "prerouting", REPLIES_PRIORITY, &rules));
         }
         let (sets, chains) = (self.sets(true) + &self.sets(false), chains.concat());
@@ -154,7 +160,7 @@ fn published(ip: &str) -> [String; 2] {
     ]
 }
 
-fn forwarding_chains(ingress: Ipv4Addr) -> [String; 4] {
+fn forwarding_chains(ingress: Ipv4Addr, bridge: Option<u32>) -> [String; 4] {
     // NAT precedes the kernel's check for loopback addresses that arrive from the network.
     let skipped =
         ["fib daddr type != local", "ip daddr 127.0.0.0/8", "ip daddr . meta l4proto . th dport @ip_taken"];
@@ -164,8 +170,12 @@ fn forwarding_chains(ingress: Ipv4Addr) -> [String; 4] {
     // connection.
     let invalid = published("ip").map(|port| format!("ct state invalid {port} drop"));
     // The engine does the same for containers on its other bridges.
-    let masquerade = [format!("ip daddr {ingress} iifname \"{GATEWAY_BRIDGE}\" masquerade")];
-    let direct = [format!("ip daddr {ingress} ct status dnat accept"), format!("ip daddr {ingress} drop")];
+    let masquerade =
+        Vec::from_iter(bridge.map(|bridge| format!("ip daddr {ingress} iif {bridge} masquerade")));
+    // After `conntrack -F`, a packet of the proxy can create its connection's entry in reverse.
+    let known = |bridge| ["status dnat", "direction reply"].map(|ct| format!("oif {bridge} ct {ct} accept"));
+    let direct = bridge.into_iter().flat_map(known).chain(["drop".into()]);
+    let direct = Vec::from_iter(direct.map(|rule| format!("ip daddr {ingress} {rule}")));
     [
         chain("translate", "nat", "prerouting", -101, &translate),
         chain("input", "filter", "input", -10, &invalid),
@@ -190,7 +200,15 @@ mod tests {
         let ports =
             [port(Protocol::Tcp, 80, None), port(Protocol::Udp, 53, Some([192, 0, 2, 1].into()))].into();
         let listeners = (LocalPorts { tcp: 1, udp: 2 }, None);
-        Rules { ports, conflicts: BTreeMap::new(), ipv4, has_ipv6: true, listeners, has_anchor: true }
+        Rules {
+            ports,
+            conflicts: BTreeMap::new(),
+            ipv4,
+            bridge: Some(3),
+            has_ipv6: true,
+            listeners,
+            has_anchor: true,
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use shoal_model::units::format_duration;
-use shoal_model::{Pool, Timestamp};
+use shoal_model::{GATEWAY_BRIDGE, Pool, Timestamp};
 
 use super::{
     Certificate, Check, Finding, MemberFacts, Membership, NodeFacts, PeerFacts, Reachability, Status,
@@ -92,7 +92,7 @@ pub(super) fn networking(facts: &NodeFacts) -> Vec<Finding> {
         check.fail(
             format!("cannot serve {} of {}: {}", error.ports(), error.service, error.cause),
             format!(
-                "Stop the program that uses the port (ss -lntup sport = :{}), or publish another port",
+                "If a program uses the port (ss -lntup sport = :{}), stop it or publish another port",
                 error.port
             ),
         );
@@ -108,7 +108,10 @@ pub(super) fn networking(facts: &NodeFacts) -> Vec<Finding> {
     }
     for (local, Pool { subnet: taken, .. }) in host.iter().flat_map(|host| &host.engine_pools) {
         for (name, Pool { subnet, .. }) in &facts.overlays {
-            if subnet.contains(taken) || taken.contains(subnet) {
+            // Containers have an interface in the gateway bridge. Other networks only conflict in the engine.
+            if subnet == taken
+                || local == GATEWAY_BRIDGE && (subnet.contains(taken) || taken.contains(subnet))
+            {
                 check.warn(
                     format!(
                         "containers in network {name} cannot start on this node, because its subnet \
@@ -118,6 +121,10 @@ pub(super) fn networking(facts: &NodeFacts) -> Vec<Finding> {
                 );
             }
         }
+    }
+    if !member.mesh_warning.is_empty() {
+        check
+            .warn(&member.mesh_warning, "Fix the cause that the message names, if these clients need access");
     }
     for error in &member.network_errors {
         check.fail(error, "Fix the cause that the message names. The node retries by itself");

@@ -72,6 +72,8 @@ pub struct MemberFacts {
     pub port_errors: Vec<PortError>,
     /// Errors in setting up overlay networks and the DNS server.
     pub network_errors: Vec<String>,
+    /// Why some clients cannot reach any published port. Empty if all can.
+    pub mesh_warning: String,
     pub peers: Vec<PeerFacts>,
     /// `None` on a worker.
     pub backups: Option<BackupFacts>,

@@ -78,6 +78,7 @@ fn findings(change: impl FnOnce(&mut HostFacts, &mut MemberFacts)) -> Vec<Findin
         ports: vec![web],
         port_errors: Vec::new(),
         network_errors: Vec::new(),
+        mesh_warning: String::new(),
         peers: vec![peer(responding(1, 0))],
         backups: Some(BackupFacts {
             has_key: true,

@@ -214,9 +214,9 @@ pub trait Controller: Send + Sync + 'static {
     }
 
     /// Creates the runtime's part of the data path unless it exists: the gateway bridge of a Docker
-    /// engine.
-    fn create_gateway(&self) -> BoxFuture<'_, Result<(), ControllerError>> {
-        Box::pin(std::future::ready(Ok(())))
+    /// engine. Returns the name of its interface if the bridge existed.
+    fn create_gateway(&self) -> BoxFuture<'_, Result<Option<String>, ControllerError>> {
+        Box::pin(std::future::ready(Ok(None)))
     }
 
     /// Removes all cluster networks from the runtime. Called when the node leaves, after its tasks

@@ -5,6 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::NodeId;
+
 /// Minimum number of usable addresses in a subnet: the gateway, one service and one task.
 const ADDRESSES_MIN: u128 = 3;
 /// Minimum number of allocatable addresses in an IP range, excluding the gateway.
@@ -46,7 +48,9 @@ impl Pool {
         }
         let is_valid = !subnet.network().is_loopback()
             && !subnet.network().is_multicast()
-            && !subnet.network().is_unspecified();
+            && !subnet.network().is_unspecified()
+// The nodes' tunnel addresses are in this range.
+&& !matches!(subnet.network(), IpAddr::V4(first) if first >= NodeId::TUNNEL_RANGE.0);
         if !is_valid {
             return Err(format!("subnet {subnet} is reserved and cannot be used for containers"));
         }
