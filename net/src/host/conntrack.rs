@@ -102,18 +102,39 @@ pub(crate) fn forget(
     // A failed scan leaves `handshakes` empty. Otherwise the pending handshakes would make the
     // caller repeat the failing scan forever.
     let earlier = std::mem::take(handshakes);
+    let mut waiting = Handshakes::default();
+    let forgotten = delete_flows(
+        |flow| is_stale(flow.to, flow.reply_source),
+        |stale| {
+            let due;
+            (due, waiting) = earlier.take_due(stale, Instant::now());
+            due
+        },
+    );
+    *handshakes = waiting;
+    forgotten
+}
+
+/// Like [`forget`], but without a grace period. The first argument of `is_stale` is whether the flow is
+/// a TCP connection attempt.
+pub(crate) fn forget_now(is_stale: impl Fn(bool, SocketAddr, IpAddr) -> bool) -> io::Result<usize> {
+    delete_flows(|flow| is_stale(flow.is_tcp, flow.to, flow.reply_source), |stale| stale)
+}
+
+fn delete_flows(
+    is_stale: impl Fn(&Flow) -> bool,
+    take_due: impl FnOnce(Vec<Flow>) -> Vec<Flow>,
+) -> io::Result<usize> {
     let until = Instant::now() + PASS_TIMEOUT;
     let socket = open()?;
     let mut stale = Vec::new();
     all(&socket, until, |flow| {
-        if stale.len() < DELETIONS_MAX && is_stale(flow.to, flow.reply_source) {
+        if stale.len() < DELETIONS_MAX && is_stale(&flow) {
             stale.push(flow);
         }
     })?;
-    let due;
-    (due, *handshakes) = earlier.take_due(stale, Instant::now());
     let mut forgotten = 0;
-    for flow in &due {
+    for flow in &take_due(stale) {
         if Instant::now() > until {
             break;
         }

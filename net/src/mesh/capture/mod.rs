@@ -30,7 +30,7 @@ use super::table::BindAddress;
 use super::transparent_proxy::TransparentProxy;
 use crate::handover::{self, Inheritable};
 use crate::host::addresses::all_addresses;
-use crate::host::conntrack::{self, Handshakes};
+use crate::host::conntrack;
 use crate::host::generation::current_generation;
 use crate::host::links;
 use crate::host::namespace::Namespace;
@@ -308,17 +308,17 @@ fn is_routable_ipv6(address: &IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if !address.is_loopback() && !address.is_unicast_link_local())
 }
 
-/// Deletes the conntrack entries of UDP flows that began under other rules. NAT only considers a
-/// flow's first packet, so a client that keeps sending would never notice the change.
+/// Deletes the conntrack entries of UDP flows and connection attempts that began under other rules. NAT
+/// only considers a flow's first packet, so a client that keeps sending would never notice the change.
 fn forget_flows(rules: &Rules) {
     let (Some(ingress), Ok(own)) = (rules.ipv4.address(), all_addresses()) else { return };
-    let is_stale = |to: SocketAddr, translated: IpAddr| {
+    let is_stale = |is_tcp, to: SocketAddr, translated: IpAddr| {
         let is_external = to.is_ipv4() && !to.ip().is_loopback() && own.contains(&to.ip());
-        is_external && rules.serves(Protocol::Udp, to) != (translated == ingress)
+        let protocol = if is_tcp { Protocol::Tcp } else { Protocol::Udp };
+        is_external && rules.serves(protocol, to) != (translated == ingress)
     };
-    // Connection attempts are only deleted by a second call with the same `Handshakes`.
-    if let Err(error) = conntrack::forget(&mut Handshakes::default(), is_stale) {
-        tracing::debug!(%error, "failed to delete stale UDP flows");
+    if let Err(error) = conntrack::forget_now(is_stale) {
+        tracing::debug!(%error, "failed to delete stale flows");
     }
 }
 
