@@ -246,7 +246,8 @@ impl Rtnetlink {
 
     /// Delivers packets with the mark `number` to this host, through the table with that number. The
     /// policy rules precede those of other programs, because a VPN's rule may match every packet.
-    pub(crate) fn deliver_marked(&self, family: AddressFamily, number: u32) -> io::Result<()> {
+    /// Returns whether the rules had to be added or moved.
+    pub(crate) fn deliver_marked(&self, family: AddressFamily, number: u32) -> io::Result<bool> {
         let any = unspecified(family).ok_or(io::ErrorKind::InvalidInput)?;
         let destination = IpNet::new(any, 0).map_err(io::Error::other)?;
         self.replace_route(&Route { destination, target: Target::Local }, number)?;
@@ -256,7 +257,7 @@ impl Rtnetlink {
         let before = others.iter().filter(|rule| rule.0 > 0).map(|rule| (rule.0 - 1).max(1));
         let priority = before.fold(number, u32::min);
         if ours.len() == 2 && ours.iter().all(|rule| rule.0 <= priority) {
-            return Ok(());
+            return Ok(false);
         }
         // With `src_valid_mark`, which VPNs set, the kernel also looks up the packet's source with the
         // mark. That lookup comes from the loopback device, and must not find a local route.
@@ -266,7 +267,9 @@ impl Rtnetlink {
             rule.attributes.extend(attributes);
             self.change(Message::NewRule(rule), NLM_F_CREATE)?;
         }
-        ours.iter().try_for_each(|rule| self.change(Message::DelRule(mark_rule(family, number, rule.0)), 0))
+        ours.iter()
+            .try_for_each(|rule| self.change(Message::DelRule(mark_rule(family, number, rule.0)), 0))?;
+        Ok(true)
     }
 
     /// Undoes [`Self::deliver_marked`].

@@ -54,6 +54,8 @@ pub(super) struct TransparentProxy {
     pub(super) is_ready: AtomicBool,
     /// Cached source address to use for each path. Their replies may take different routes.
     found: Mutex<BTreeMap<Path, (SourceAddress, Instant)>>,
+    /// How often the host's rules have been repaired.
+    repairs: AtomicU64,
     /// Client and container address pairs of the open UDP flows.
     flows: Mutex<BTreeSet<(SocketAddr, SocketAddr)>>,
     /// This host's addresses and the time they were loaded.
@@ -115,10 +117,13 @@ impl TransparentProxy {
         if !self.can_use_client_address(target.addr, request) {
             return None;
         }
+        let repairs = self.repairs.load(Ordering::Relaxed);
         let stream = match timeout(RESPONSE_TIMEOUT, open(target, canonical(request.client))).await {
             Ok(Ok(stream)) => stream,
             // The connect failed outright, so this is not a problem with the return path.
             Ok(Err(_)) => return None,
+            // The cause may be gone already.
+            Err(_) if repairs != self.repairs.load(Ordering::Relaxed) => return None,
             Err(_) => {
                 tracing::debug!(task = %request.task, "task does not respond to the client's source address; using the host's address");
                 self.record_source((request.task, Protocol::Tcp, target.addr.is_ipv4()), SourceAddress::Host);
@@ -173,6 +178,12 @@ impl TransparentProxy {
             found.retain(|_, (_, since)| since.elapsed() < SOURCE_CACHE_TTL);
         }
         found.insert(path, (source, Instant::now()));
+    }
+
+    /// Tries the clients' addresses again, because the host has been repaired.
+    pub(super) fn forget_failures(&self) {
+        self.repairs.fetch_add(1, Ordering::Relaxed);
+        self.found.lock().retain(|_, (source, _)| *source == SourceAddress::Client);
     }
 }
 

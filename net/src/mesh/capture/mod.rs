@@ -269,8 +269,11 @@ impl Keeper {
         }
         let kernel = Rtnetlink::open()?;
         // The host may lack IPv6.
-        let _ = kernel.deliver_marked(AddressFamily::Inet6, TRANSPARENT_MARK);
-        kernel.deliver_marked(AddressFamily::Inet, TRANSPARENT_MARK)
+        let is_repaired = kernel.deliver_marked(AddressFamily::Inet6, TRANSPARENT_MARK).unwrap_or(false);
+        if kernel.deliver_marked(AddressFamily::Inet, TRANSPARENT_MARK)? || is_repaired {
+            self.clients.forget_failures();
+        }
+        Ok(())
     }
 
     /// Writes the table unless it is in place.
