@@ -153,6 +153,8 @@ struct Followed {
     task: Option<Arc<PortCounters>>,
     /// Held while the connection is plain HTTP/1, so that a drain waits for its requests.
     http_tokens: Vec<Arc<()>>,
+    /// Whether the task has closed the connection, and all of its data has been passed on.
+    has_task_closed: bool,
 }
 
 impl Followed {
@@ -181,7 +183,7 @@ impl Watch {
     /// as the connection is plain HTTP/1.
     pub(super) fn count_for(&self, task: Option<Arc<PortCounters>>, http_tokens: Vec<Arc<()>>) {
         let mut followed = self.lock();
-        (followed.task, followed.http_tokens) = (task, http_tokens);
+        (followed.task, followed.http_tokens, followed.has_task_closed) = (task, http_tokens, false);
         followed.is_opaque();
     }
 
@@ -208,8 +210,15 @@ impl Watch {
         self.lock().exchanges.is_idle()
     }
 
+    /// Returns whether an HTTP connection only waits for its client to close it.
+    fn is_complete(&self) -> bool {
+        let mut followed = self.lock();
+        followed.has_task_closed && !followed.is_opaque()
+    }
+
     /// Propagates a half-close to `stream` and wakes the task that waits for idleness.
-    fn finish(&self, stream: &WriteHalf<'_>, over: &AtomicBool) {
+    fn finish(&self, from: Side, stream: &WriteHalf<'_>, over: &AtomicBool) {
+        self.lock().has_task_closed |= from == Side::Task;
         finish(stream, over);
         self.idle.notify_one();
     }
@@ -311,7 +320,7 @@ async fn between(
         }
         bulk = count == BUFFER_BYTES;
     }
-    watch.finish(&to, over);
+    watch.finish(side, &to, over);
     Ok(())
 }
 
@@ -335,12 +344,17 @@ async fn leave(
             return Ended::Reusable;
         }
         let is_draining = signal == DrainSignal::Draining;
+        // An unreachable client never closes, and must not delay the task's stop.
+        if is_draining && watch.is_complete() && should_move(counted) {
+            return Ended::Done;
+        }
+        let is_waiting = is_draining && (watch.is_idle() || watch.is_complete());
         is_due = tokio::select! {
             biased;
             _ = counted.next_signal() => false,
             () = watch.idle.notified(), if is_draining => false,
             // The reason to stay may end without a signal.
-            () = async { tokio::time::sleep(REBALANCE_INTERVAL).await }, if is_draining && watch.is_idle() => false,
+            () = async { tokio::time::sleep(REBALANCE_INTERVAL).await }, if is_waiting => false,
             () = watch.rebalance.notified(), if !is_draining => true,
         };
     }
