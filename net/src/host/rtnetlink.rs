@@ -401,7 +401,9 @@ mod tests {
                 assert_eq!(ours(5300), [5300; 2]);
             }
             // The rule moves ahead of one that a VPN adds later.
-            kernel.change(Message::NewRule(mark_rule(family, 52, 100)), NLM_F_CREATE).unwrap();
+            let mut rule = mark_rule(family, 52, 100);
+            rule.attributes.push(RuleAttribute::Table(52));
+            kernel.change(Message::NewRule(rule), NLM_F_CREATE).unwrap();
             kernel.deliver_marked(family, 5300).unwrap();
             assert_eq!(ours(5300), [99; 2]);
             kernel.clear_table(family, 5300);
