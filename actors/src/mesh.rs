@@ -233,7 +233,7 @@ impl Leader for Managers {
     }
 }
 
-/// What the daemon itself needs to know about the routes.
+/// The route data that the daemon itself uses.
 #[derive(Default)]
 struct Known {
     routes: BTreeMap<RouteOwner, Arc<Route>>,

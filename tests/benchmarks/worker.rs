@@ -1,5 +1,5 @@
 //! Measures the memory and CPU use of a worker with 50 tasks, idle and after a typical workload.
-//! The figures cover the daemon and its proxy.
+//! The measurements include the daemon and its proxy.
 //! For comparison, also measures how much dockerd's memory grows as a Swarm worker.
 //!
 //! Run `bench_worker` as root. Build with the release settings: `cargo build --profile dist -p

@@ -51,7 +51,7 @@ const CALLS_MAX: usize = 256;
 /// Returns the command that runs [`run`](super::run) in this process's program.
 pub type Launcher = Arc<dyn Fn() -> Command + Send + Sync>;
 
-/// What the daemon provides to its proxies.
+/// The services that the daemon provides to its proxies.
 pub struct Daemon {
     pub launcher: Launcher,
     pub addresses: Arc<dyn Addresses>,
@@ -66,7 +66,7 @@ enum End {
     Leave,
 }
 
-/// What the proxies should know. Clones share unchanged data.
+/// The desired state of the proxies. Clones share unchanged data.
 #[derive(Clone, Default)]
 struct Desired {
     /// `None` until the daemon has routes. A proxy keeps those of the previous daemon meanwhile.
@@ -312,7 +312,7 @@ impl Shared {
     }
 
     fn launch(&self) -> io::Result<Child> {
-        // Whoever reads a pipe or terminal would wait for the proxy, or be gone before it.
+        // The reader of a pipe or terminal would wait for the proxy to exit, or exit before it.
         let log = std::fs::metadata("/proc/self/fd/2").map(|log| log.file_type());
         let log =
             if log.is_ok_and(|it| it.is_file() || it.is_socket()) { Stdio::inherit() } else { Stdio::null() };

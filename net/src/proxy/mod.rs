@@ -2,7 +2,7 @@
 //!
 //! It serves published ports, DNS and the engine's network driver, and owns the network namespaces. The
 //! daemon starts it, and sends it the routes over a Unix socket. Without a daemon, it keeps serving
-//! what it knows.
+//! the last routes that it received.
 //!
 //! When the daemon's program or settings change, it starts another proxy, which takes over the
 //! listeners. The old one is *retired*: it accepts no clients, but still follows the routes, and exits

@@ -86,7 +86,7 @@ impl Leader for Calls {
     }
 }
 
-/// What the proxy has learned from all sessions.
+/// The routes and names received in all sessions.
 #[derive(Default)]
 pub(super) struct Tables {
     routes: BTreeMap<RouteOwner, Arc<Route>>,

@@ -227,7 +227,7 @@ impl Keeper {
         has_changed
     }
 
-    /// Installs whatever is missing. A failure of one part does not skip the others.
+    /// Installs the missing rules. A failure of one part does not skip the others.
     fn check(&mut self) -> Status {
         let is_free = |port: &&BindAddress| !self.conflicts.contains_key(port);
         self.reservations.set(self.ports.reserved.iter().filter(is_free).collect());

@@ -35,7 +35,7 @@ pub(in crate::cluster) async fn replace_copy(
     let exact = reference.exact();
     let reply = call(context, holder, Method::GET, &inspect_path(&exact), engines::LIST_TIMEOUT).await;
     let copy: Value = fleet::parse(reply).map_err(|error| error.message)?;
-    // A stranger may have published an image under the name of a local build.
+    // A third party may have published an image under the name of a local build.
     if reference.is_id() || copy["RepoDigests"][0].is_null() {
         return Err("it is not from a registry".to_owned());
     }
