@@ -12,6 +12,10 @@ use shoal_model::EndpointOption;
 use super::endpoints::{EndpointId, Endpoints};
 use crate::host::links::mac_address;
 
+const NOT_ATTACHED: &str = "the cluster has not attached this container, because the request went to \
+    the engine's socket instead of Shoal's: run `export DOCKER_HOST=unix:///run/shoal/shoal.sock` (the \
+    default path), remove the container if the command created it, and repeat the command";
+
 /// The fields of all requests about an endpoint.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -21,6 +25,15 @@ struct Request {
     interface: Option<Interface>,
     options: Option<BTreeMap<String, Value>>,
     sandbox_key: Option<PathBuf>,
+}
+
+impl Request {
+    /// Fails for a container that was attached without Shoal. The engine has chosen its addresses
+    /// without knowing those on other hosts, and no manager has checked that the network is attachable.
+    fn option(&self) -> io::Result<EndpointOption> {
+        let option = self.options.as_ref().and_then(|options| options.get(EndpointOption::KEY)?.as_str());
+        option.ok_or_else(|| io::Error::other(NOT_ATTACHED))?.parse().map_err(io::Error::other)
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -53,12 +66,7 @@ pub(super) fn handle(endpoints: &mut Endpoints, path: &str, body: &[u8]) -> Valu
 }
 
 fn create(endpoints: &mut Endpoints, request: Request) -> io::Result<Value> {
-    let option = request.options.as_ref().and_then(|options| options.get(EndpointOption::KEY)?.as_str());
-    let option = option.ok_or_else(|| {
-        io::Error::other(
-            "the cluster has not attached this container to the overlay network: use Shoal's socket",
-        )
-    })?;
+    let option = request.option()?;
     let interface = request.interface.unwrap_or_default();
     let addresses: Vec<IpNet> = [interface.address, interface.address_ipv6]
         .iter()
@@ -66,7 +74,7 @@ fn create(endpoints: &mut Endpoints, request: Request) -> io::Result<Value> {
         .collect();
     let first = addresses.first().ok_or_else(|| io::Error::other("the endpoint has no address"))?;
     let mac = mac_address(first.addr()).map(|byte| format!("{byte:02x}")).join(":");
-    endpoints.create(request.id, option.parse().map_err(io::Error::other)?, addresses)?;
+    endpoints.create(request.id, option, addresses)?;
     // The engine rejects a response with a value that it has set itself.
     Ok(if interface.mac_address.is_empty() { json!({"Interface": {"MacAddress": mac}}) } else { json!({}) })
 }
@@ -82,4 +90,16 @@ fn join(endpoints: &mut Endpoints, request: Request) -> io::Result<Value> {
         "InterfaceName": {"SrcName": request.id.container_device(), "DstPrefix": "eth"},
         "StaticRoutes": router.into_iter().flat_map(route).collect::<Vec<_>>(),
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoint_without_the_option_is_rejected_with_the_remedy() {
+        let request = json!({"EndpointID": "0123456789abcdef", "Options": {"other": "x"}});
+        let error = Request::deserialize(request).unwrap().option().unwrap_err().to_string();
+        assert!(error.contains("DOCKER_HOST=unix:///run/shoal/shoal.sock"), "{error}");
+    }
 }

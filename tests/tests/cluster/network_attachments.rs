@@ -62,6 +62,9 @@ fn standalone_containers(lab: &mut Lab, peer: Peer) -> Result<()> {
         rejected(host, &["--network", "back", "--ip", "10.7.0.9"], "IPAMConfig.IPv4Address")?;
         rejected(host, &["--network", "nowhere"], "network nowhere not found")?;
     }
+    let direct = cluster.lab.docker(1, &["run", "--rm", "--network", "back", "busybox:latest", "true"])?;
+    ensure!(!direct.ok(), "the engine's socket has attached a container");
+    ensure_contains(&direct.text(), "DOCKER_HOST=")?;
     ensure_contains(&cluster.docker_fails(1, &["network", "rm", "back"])?, "in use by service 'web'")?;
 
     // A service keeps a name that a container shares, also on the container's node. Only the
