@@ -101,7 +101,16 @@ fn standalone_containers(lab: &mut Lab, peer: Peer) -> Result<()> {
     await_response(&cluster, (3, "two"), "http://one:80/")?;
     await_response(&cluster, (1, "one"), "http://two:80/")?;
 
+    // A stopped container starts again after its engine has pruned the network.
     cluster.docker(1, &["service", "rm", "web"])?;
+    cluster.docker(3, &["stop", "-t", "0", "two"])?;
+    wait::until("the engine to prune the network", STOP_MAX, POLL, || {
+        let output = cluster.lab.docker(3, &["network", "prune", "--force"])?.text();
+        wait::seen(output.contains("back"), || output)
+    })?;
+    cluster.docker(3, &["start", "two"])?;
+    await_response(&cluster, (1, "one"), "http://deux:80/")?;
+
     cluster.docker(3, &["rm", "--force", "two"])?;
     wait::until("the network removal to be blocked by the container", STOP_MAX, POLL, || {
         let output = cluster.docker_fails(1, &["network", "rm", "back"])?;

@@ -1,4 +1,4 @@
-//! Container creation and renaming, and network connect and disconnect.
+//! Container creation, start and renaming, and network connect and disconnect.
 //!
 //! For cluster networks, the managers allocate an attachment with the container's addresses.
 //! Requests for other networks are passed to the engine.
@@ -11,18 +11,19 @@ use axum::body::Body;
 use bytes::Bytes;
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use shoal_actors::api::{ApiError, LocalState};
 use shoal_agent::attach::{self, AttachRequest};
-use shoal_model::{Attachment, AttachmentId, NetworkRequest, TaskNetwork};
+use shoal_model::{Attachment, AttachmentId, NetworkRequest, NodeId, TaskNetwork};
 use shoal_runtime_docker as runtime;
 
 use super::container_views::with_body;
 use super::networks::{inspect_engine_network, reject_cluster_bridge};
 use super::socket_mounts;
 use crate::context::Context;
-use crate::engine::engines;
+use crate::engine::identities::may_have_instance;
 use crate::engine::proxy::{self, EngineOf};
+use crate::engine::{engines, remote};
 use crate::http::body::{self, HttpResponse};
 use crate::http::error::HttpError;
 use crate::http::query::{Query, escape};
@@ -61,6 +62,13 @@ impl Host {
         }
     }
 
+    fn node(self, context: &Context) -> Option<NodeId> {
+        match self.engine {
+            EngineOf::ThisNode => context.api.local().node_id,
+            EngineOf::Node(node) | EngineOf::LogsOf(node) => Some(node),
+        }
+    }
+
     async fn get(self, context: &Context, path: &str) -> Result<(StatusCode, Bytes), HttpError> {
         match self.engine {
             EngineOf::ThisNode => {
@@ -81,12 +89,19 @@ struct Container {
     /// `None` unless the user set a hostname.
     hostname: Option<String>,
     is_task: bool,
+    /// The whole response.
+    description: Value,
 }
 
 impl Container {
     /// Returns the container's ID and name.
     fn names(&self) -> (String, String) {
         (self.id.clone(), self.name.clone())
+    }
+
+    /// Returns the container's endpoint settings in a network, or null if it is not connected.
+    fn endpoint(&self, network: &str) -> &Value {
+        &self.description["NetworkSettings"]["Networks"][network]
     }
 }
 
@@ -285,13 +300,14 @@ async fn inspect(context: &Context, host: Host, name_or_id: &str) -> Result<Opti
             "failed to inspect container {name_or_id}: unexpected engine response (status {status})"
         ))
     };
-    let container: Value = crate::engine::remote::parse(&bytes, INSPECT_VALUES_MAX).unwrap_or_default();
+    let container: Value = remote::parse(&bytes, INSPECT_VALUES_MAX).unwrap_or_default();
     let text = |field: &str| container[field].as_str().map(ToOwned::to_owned).ok_or_else(invalid);
     Ok(Some(Container {
         id: text("Id")?,
         name: text("Name")?.trim_start_matches('/').to_owned(),
         hostname: runtime::hostname(&container),
         is_task: runtime::is_task(&container),
+        description: container,
     }))
 }
 
@@ -310,10 +326,80 @@ async fn container_of(
     host: Host,
     request: &Map<String, Value>,
 ) -> Result<Option<Container>, HttpError> {
-    match request.get("Container").and_then(Value::as_str) {
-        Some(name_or_id) if host.has_engine(context) => inspect(context, host, name_or_id).await,
-        _ => Ok(None),
+    let name_or_id = request.get("Container").and_then(Value::as_str);
+    let Some(name_or_id) = name_or_id.filter(|_| host.has_engine(context)) else { return Ok(None) };
+    let Some(container) = inspect(context, host, name_or_id).await? else { return Ok(None) };
+    // A network that cannot be restored must not prevent a forced disconnect.
+    let _ = restore_networks(context, host, &container).await;
+    Ok(Some(container))
+}
+
+/// Prepares a container for `POST /containers/{id}/start` or `restart`. Repeating a failed start would
+/// be too late, because the engine then closes the container's streams and applies `--rm`.
+pub(crate) async fn prepare_start(context: &Context, host: Host, name_or_id: &str) -> Result<(), HttpError> {
+    let Some(node) = host.node(context).filter(|_| host.has_engine(context)) else { return Ok(()) };
+    if context.api.state().is_ok_and(|state| state.attachments_of_node(node).next().is_none()) {
+        return Ok(());
     }
+    match inspect(context, host, name_or_id).await {
+        Ok(Some(container)) => restore_networks(context, host, &container).await,
+        // The engine reports the problem in its response to the start.
+        _ => Ok(()),
+    }
+}
+
+/// Restores the instances of a stopped container's cluster networks, which a prune on the engine's own
+/// socket removes. The container remembers the ID of the old instance, so it is also connected again.
+async fn restore_networks(context: &Context, host: Host, container: &Container) -> Result<(), HttpError> {
+    let description = &container.description;
+    if container.is_task || description["State"]["Running"] == true || !may_have_instance(description) {
+        return Ok(());
+    }
+    let Ok((StatusCode::OK, listed)) = host.get(context, "/networks").await else { return Ok(()) };
+    let listed: Vec<Value> = remote::parse(&listed, INSPECT_VALUES_MAX)?;
+    let is_lost = |name: &&String| {
+        // The ID is empty until the first start.
+        let id = &container.endpoint(name)["NetworkID"];
+        !listed.iter().any(|network| network["Name"] == **name && (*id == "" || network["Id"] == *id))
+    };
+    let connected = description["NetworkSettings"]["Networks"].as_object().into_iter().flat_map(Map::keys);
+    let lost: Vec<&String> = connected.filter(is_lost).collect();
+    if lost.is_empty() {
+        return Ok(());
+    }
+    let Some(attachment) = attachment_of(context, host, container).await else { return Ok(()) };
+    enter_again(context, host, container.names(), &attachment).await?;
+    for name in lost {
+        let Some(membership) = attachment_in(&attachment, name) else { continue };
+        let settings =
+            runtime::enter(container.endpoint(name).clone(), membership).map_err(HttpError::internal)?;
+        let content = json!({"Container": container.id, "EndpointConfig": settings}).to_string();
+        let path = format!("/networks/{}/connect", escape(name));
+        // The engine replaces an endpoint whose network is gone.
+        let request = engines::request(Method::POST, &path, content.into())?;
+        let status = proxy::send_to(context, host.engine, request).await?.status();
+        if !status.is_success() {
+            tracing::warn!(%status, container = container.name, network = name, "failed to reconnect container");
+        }
+    }
+    Ok(())
+}
+
+/// Repeats an attachment's request with the given container ID and name. The managers check the name,
+/// and the node creates the instances that its engine lacks.
+async fn enter_again(
+    context: &Context,
+    host: Host,
+    container: (String, String),
+    attachment: &Attachment,
+) -> Result<(), HttpError> {
+    let wanted = |membership: &TaskNetwork| NetworkRequest {
+        network: membership.network.id.to_string(),
+        aliases: Vec::new(),
+    };
+    enter(context, host, container, attachment.networks.iter().map(wanted).collect(), Vec::new())
+        .await
+        .map(drop)
 }
 
 /// Rewrites the request path to use `network`, the network's name on the engine.
@@ -460,13 +546,8 @@ pub(crate) async fn rename(
     let (Some(name), Some(container), Some(attachment)) = (name, container, attachment) else {
         return proxy::forward_to(context, host.engine, request).await;
     };
-    let wanted = |membership: &TaskNetwork| NetworkRequest {
-        network: membership.network.id.to_string(),
-        aliases: Vec::new(),
-    };
     // Check with the managers first. They reject a name that a deployer's service has claimed.
-    let known = (container.id.clone(), name);
-    enter(context, host, known, attachment.networks.iter().map(wanted).collect(), Vec::new()).await?;
+    enter_again(context, host, (container.id.clone(), name), &attachment).await?;
     let response = proxy::forward_to(context, host.engine, request).await;
     if !response.as_ref().is_ok_and(|response| response.status().is_success())
         && let Err(error) = host

@@ -11,6 +11,7 @@ use shoal_model::{AuditKind, NodeId, ObjectId, Task, TaskId};
 use shoal_state::store::State;
 
 use super::container_views;
+use super::containers::{self, Host};
 use crate::context::Context;
 use crate::context::execs::RemoteExec;
 use crate::engine::proxy::{self, EngineOf};
@@ -128,6 +129,9 @@ async fn standalone(
     action: &[&str],
 ) -> Result<HttpResponse, HttpError> {
     let access = describe_access(&request, action, &format!("container {name:.100}"));
+    if matches!((request.method().as_str(), action), ("POST", ["start" | "restart"])) {
+        containers::prepare_start(context, Host::LOCAL, name).await?;
+    }
     let response = proxy::forward(context, request).await?;
     if action == ["json"] {
         return container_views::describe(context, EngineOf::ThisNode, response).await;

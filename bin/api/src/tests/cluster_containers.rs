@@ -379,6 +379,12 @@ async fn container_on_a_worker_connects_to_an_overlay() {
     fixture.worker.on(&format!("GET /containers/{id}/json"), 200, described);
     let shown = fixture.get("/containers/web/json").await.json();
     assert_eq!(shown["NetworkSettings"]["Networks"]["back"]["NetworkID"], network);
+    // The worker's engine has lost the network.
+    fixture.worker.on("GET /networks", 200, json!([]));
+    fixture.worker.on(&format!("POST /containers/{id}/start"), 200, json!({}));
+    fixture.worker.requests.lock().clear();
+    assert_eq!(fixture.post("/containers/web/start", json!({})).await.status, 200);
+    assert_eq!(fixture.worker.received("POST /networks/back/connect").unwrap()["Container"], id);
     assert_eq!(fixture.post(&path("disconnect"), json!({"Container": "web"})).await.status, 200);
     assert_eq!(fixture.fake.now().attachments().count(), 0);
 }

@@ -364,3 +364,31 @@ async fn service_with_the_alias_of_a_container_gets_a_warning() {
     let created = fixture.call("/services/create", &service("web")).await;
     assert!(created.json()["Warnings"].to_string().contains("also has the name"), "{created:?}");
 }
+
+#[tokio::test]
+async fn start_reconnects_only_a_container_whose_network_was_pruned() {
+    let mut fixture = Fixture::new().await;
+    fixture.make().await;
+    let stopped = json!({"Id": "c0ffee", "Name": "/box",
+        "NetworkSettings": {"Networks": {"back": {"NetworkID": "old", "Aliases": ["www"]}}}});
+    let endpoint = fixture.first_endpoint();
+    let ok = |body: &Value| http_response("200 OK", &body.to_string());
+    for (action, networks, is_lost) in [
+        ("start", json!([]), true),
+        ("restart", json!([{"Name": "back", "Id": "new"}]), true),
+        ("start", json!([{"Name": "back", "Id": "old"}]), false),
+    ] {
+        let path = format!("/containers/box/{action}");
+        let (reply, last) = tokio::join!(fixture.server.call("POST", &path, ""), async {
+            fixture.engine.respond(&ok(&stopped)).await;
+            fixture.engine.respond(&ok(&networks)).await;
+            if is_lost {
+                let (head, body) = fixture.engine.respond_with_body(&ok(&json!({}))).await;
+                assert!(head.starts_with("POST /networks/back/connect "), "{head}");
+                assert_eq!(body, json!({"Container": "c0ffee", "EndpointConfig": endpoint}));
+            }
+            fixture.engine.respond(&http_response("204 No Content", "")).await
+        });
+        assert!(reply.status == 204 && last.starts_with(&format!("POST {path} ")), "{last}");
+    }
+}

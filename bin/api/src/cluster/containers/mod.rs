@@ -94,6 +94,9 @@ async fn container(
         ("POST", ["update"]) => {
             return detached(Box::pin(change::update(Arc::clone(context), found, request))).await;
         }
+        ("POST", ["start" | "restart"]) => {
+            containers::prepare_start(context, host_of(context, &found)?, &found.id).await?;
+        }
         ("POST", ["exec"]) => {
             let (parts, incoming) = request.into_parts();
             let exec = json::object(&body::read(incoming).await?, "Privileged")?;
