@@ -653,3 +653,7 @@ impl Controller for DockerController {
         Some(self)
     }
 }
+
+#[cfg(test)]
+#[path = "controller_tests.rs"]
+mod tests;
