@@ -250,7 +250,8 @@ impl DockerController {
         match result {
             Ok(made) => {
                 self.remember(task.id, &made.id);
-                networks::connect(docker, task, &made.id, names, &BTreeSet::new()).await?;
+                networks::connect(docker, task, networks::others(task), &made.id, names, &BTreeSet::new())
+                    .await?;
                 Ok(ContainerStatus { container_id: made.id, ..ContainerStatus::default() })
             }
             Err(failure) if failure.status() == Some(409) => self.existing(task, failure, names).await,
@@ -308,8 +309,8 @@ impl DockerController {
                 let (run, status) = state::from_inspect(&container);
                 if run == RunState::Created {
                     let connected_networks = networks::connected_to(&container);
-                    let docker = self.docker()?;
-                    networks::connect(docker, task, &status.container_id, names, &connected_networks).await?;
+                    let (docker, others, id) = (self.docker()?, networks::others(task), &status.container_id);
+                    networks::connect(docker, task, others, id, names, &connected_networks).await?;
                 }
                 Ok(status)
             }
@@ -332,7 +333,10 @@ impl DockerController {
             let mut result = start().await;
             if result.as_ref().is_err_and(|failure| is_missing_network(of, failure)) {
                 // A user, or another node on this engine, has removed the network because it was empty.
-                let _networks = self.bridges.create_for_task(docker, &of.networks).await?;
+                let bridges = self.bridges.create_for_task(docker, &of.networks).await?;
+                // After a failed start, an old engine keeps the IDs of the networks that it has found,
+                // and a prune goes on to remove those too. Connecting replaces such an endpoint.
+                networks::connect(docker, of, &of.networks, &id, &bridges.names, &BTreeSet::new()).await?;
                 result = start().await;
             }
             let result = result.map_err(|failure| self.start_failure(task, failure));

@@ -100,3 +100,20 @@ async fn network_is_created_although_another_id_or_name_starts_with_its_name() {
     assert_eq!(created.unwrap().names, networks::Names::new());
     assert_eq!(fixture.changes(), ["/networks/create"]);
 }
+
+#[tokio::test]
+async fn task_starts_after_a_prune_of_its_networks() {
+    // The container has the ID of the removed network `front` until it is connected again.
+    let mut is_stale = true;
+    let fixture = Fixture::new(&["front", "back"], move |request| {
+        is_stale &= request != "POST /networks/front/connect";
+        match request {
+            "POST /containers/c1/start" if is_stale => (404, json!({"message": "network f00 not found"})),
+            "GET /networks" => (200, json!([])),
+            "POST /networks/create" => (201, json!({"Id": "f01", "Warning": ""})),
+            _ => container("created"),
+        }
+    });
+    fixture.controller.start(&fixture.task).await.unwrap();
+    assert_eq!(fixture.changes().iter().filter(|path| *path == "/networks/create").count(), 2);
+}

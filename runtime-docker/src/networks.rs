@@ -191,15 +191,21 @@ pub(crate) fn first(task: &Task) -> Option<(String, NetworkingConfig)> {
     Some((name, NetworkingConfig { endpoints_config: Some(endpoints) }))
 }
 
-/// Connects a container to its task's networks other than the first.
+/// Returns the networks other than the [`first`].
+pub(crate) fn others(task: &Task) -> &[TaskNetwork] {
+    task.networks.get(1..).unwrap_or_default()
+}
+
+/// Connects a container to some of its task's networks.
 pub(crate) async fn connect(
     docker: &Docker,
     task: &Task,
+    memberships: &[TaskNetwork],
     container: &str,
     names: &Names,
     connected_networks: &BTreeSet<String>,
 ) -> Result<(), ControllerError> {
-    for membership in task.networks.iter().skip(1) {
+    for membership in memberships {
         let name = names.get(&membership.network.id).map_or(&*membership.network.name, String::as_str);
         if connected_networks.contains(name) {
             continue;
