@@ -88,7 +88,9 @@ fn standalone_containers(lab: &mut Lab, peer: Peer) -> Result<()> {
     await_response(&cluster, (2, "late"), "http://two:80/")?;
     cluster.docker(2, &["rename", "late", "later"])?;
     await_response(&cluster, (1, "one"), "http://later:80/")?;
-    cluster.docker(2, &["network", "disconnect", "back", "later"])?;
+    let disconnect = ["network", "disconnect", "back", "later"];
+    cluster.docker(2, &disconnect)?;
+    ensure_contains(&cluster.docker_fails(2, &disconnect)?, "is not connected to network back")?;
     wait::until("the name to stop resolving", PROPAGATION_TIMEOUT, POLL, || {
         let found = lookup(&cluster, (1, "one"), "later")?;
         wait::seen(found.is_empty(), || format!("{found:?}"))

@@ -14,19 +14,20 @@ use hyper::{Method, Request, Response, StatusCode};
 use serde_json::{Map, Value, json};
 use shoal_actors::api::{ApiError, LocalState};
 use shoal_agent::attach::{self, AttachRequest};
-use shoal_model::{Attachment, AttachmentId, NetworkRequest, NodeId, TaskNetwork};
+use shoal_model::{Attachment, AttachmentId, NetworkRequest, NodeId, SHORT_ID_LEN, TaskNetwork};
 use shoal_runtime_docker as runtime;
 
 use super::container_views::with_body;
 use super::networks::{inspect_engine_network, reject_cluster_bridge};
-use super::socket_mounts;
+use super::{network_instances, socket_mounts};
 use crate::context::Context;
-use crate::engine::identities::may_have_instance;
+use crate::engine::identities::{engine_networks, may_have_instance};
 use crate::engine::proxy::{self, EngineOf};
 use crate::engine::{engines, remote};
 use crate::http::body::{self, HttpResponse};
 use crate::http::error::HttpError;
 use crate::http::query::{Query, escape};
+use crate::lookup;
 
 /// Timeout for inspecting a container on another node.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -319,8 +320,8 @@ fn connect_request(bytes: &[u8]) -> Result<Map<String, Value>, HttpError> {
     Ok(if let Value::Object(fields) = request { fields } else { Map::new() })
 }
 
-/// Inspects the container named in a connect or disconnect request. Returns `None` if it does not
-/// exist.
+/// Inspects the container named in a connect or disconnect request. Returns `None` if the request is
+/// left to the engine.
 async fn container_of(
     context: &Context,
     host: Host,
@@ -328,7 +329,13 @@ async fn container_of(
 ) -> Result<Option<Container>, HttpError> {
     let name_or_id = request.get("Container").and_then(Value::as_str);
     let Some(name_or_id) = name_or_id.filter(|_| host.has_engine(context)) else { return Ok(None) };
-    let Some(container) = inspect(context, host, name_or_id).await? else { return Ok(None) };
+    let Some(container) = inspect(context, host, name_or_id).await? else {
+        // A forced disconnect removes an endpoint that has outlived its container.
+        let is_forced =
+            request.iter().any(|(key, value)| key.eq_ignore_ascii_case("Force") && *value == true);
+        let missing = HttpError::not_found(format!("No such container: {name_or_id}"));
+        return if is_forced { Ok(None) } else { Err(missing) };
+    };
     // A network that cannot be restored must not prevent a forced disconnect.
     let _ = restore_networks(context, host, &container).await;
     Ok(Some(container))
@@ -425,6 +432,17 @@ fn attachment_in<'a>(attachment: &'a Attachment, network: &str) -> Option<&'a Ta
     attachment.networks.iter().find(|membership| runtime::is_named(membership, network))
 }
 
+/// Returns the engine's name for `wanted`, if this node knows it as a cluster network.
+async fn instance_name(context: &Context, host: Host, wanted: &str) -> Option<String> {
+    let local = if host.engine == EngineOf::ThisNode { engine_networks(context).await } else { Vec::new() };
+    if let Some(instance) = network_instances::find(&local, wanted) {
+        return instance["Name"].as_str().map(ToOwned::to_owned);
+    }
+    let name = lookup::network(&context.api.state().ok()?, wanted).ok()?.spec.name.clone();
+    // A shorter prefix could be the name of one of the engine's networks.
+    (name == wanted || wanted.len() >= SHORT_ID_LEN).then_some(name)
+}
+
 /// Forwards a request for a non-cluster network to the engine.
 async fn pass_on(
     context: &Arc<Context>,
@@ -451,7 +469,6 @@ pub(crate) async fn connect(
     let mut wanted = connect_request(&bytes)?;
     let settings = wanted.remove("EndpointConfig").unwrap_or_default();
     let aliases = runtime::aliases(&settings);
-    // Unknown containers and non-cluster networks are left to the engine.
     let Some(container) = container_of(context, host, &wanted).await? else {
         return pass_on(context, host, parts, bytes, network).await;
     };
@@ -512,13 +529,21 @@ pub(crate) async fn disconnect(
     let (mut parts, incoming) = request.into_parts();
     let bytes = body::read(incoming).await?;
     let wanted = connect_request(&bytes)?;
-    let attachment = match container_of(context, host, &wanted).await? {
-        Some(container) => attachment_of(context, host, &container).await,
-        None => None,
+    let Some(container) = container_of(context, host, &wanted).await?.filter(|it| !it.is_task) else {
+        return pass_on(context, host, parts, bytes, network).await;
     };
+    let attachment = attachment_of(context, host, &container).await;
     let membership = attachment.as_ref().and_then(|attachment| attachment_in(attachment, network));
     let (Some(attachment), Some(membership)) = (&attachment, membership) else {
-        return pass_on(context, host, parts, bytes, network).await;
+        if let Some(name) = instance_name(context, host, network).await {
+            // The engine may have no instance, and would then report that the network does not exist.
+            if container.endpoint(&name).is_null() {
+                let problem = format!("container {} is not connected to network {name}", container.id);
+                return Err(HttpError::internal(problem));
+            }
+            renamed(&mut parts, &name, "disconnect")?;
+        }
+        return proxy::forward_read_to(context, host.engine, parts, bytes).await;
     };
     renamed(&mut parts, &membership.network.name, "disconnect")?;
     let response = proxy::forward_read_to(context, host.engine, parts, bytes).await?;

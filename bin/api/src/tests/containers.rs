@@ -392,3 +392,22 @@ async fn start_reconnects_only_a_container_whose_network_was_pruned() {
         assert!(reply.status == 204 && last.starts_with(&format!("POST {path} ")), "{last}");
     }
 }
+
+#[tokio::test]
+async fn disconnect_without_a_connection_fails_as_in_swarm() {
+    let mut fixture = Fixture::new().await;
+    let labels =
+        json!({"shoal.network.id": fixture.fake.now().network_named("back").unwrap().id.to_string()});
+    let (path, body) = ("/networks/back/disconnect", json!({"Container": "box"}).to_string());
+    for (is_manager, networks) in [(true, json!([])), (false, json!([{"Name": "back", "Labels": labels}]))] {
+        fixture.fake.local(|local| local.is_manager = is_manager);
+        let (reply, _) = tokio::join!(fixture.server.call("POST", path, &body), async {
+            fixture.engine.respond(&described("box", "{}")).await;
+            fixture.engine.respond(&http_response("200 OK", &networks.to_string())).await
+        });
+        assert_eq!(reply.message(), "container c0ffee is not connected to network back");
+    }
+    let none = http_response("404 Not Found", "{}");
+    let (reply, _) = tokio::join!(fixture.server.call("POST", path, &body), fixture.engine.respond(&none));
+    assert_eq!((reply.status, reply.message().as_str()), (404, "No such container: box"));
+}
