@@ -202,8 +202,10 @@ pub(crate) async fn list(context: &Context, path: &str, query: &Query) -> Result
         (Err(error), None) => return Err(error),
         (Err(_), Some(_)) => Vec::new(),
     };
-    let mut shown = Vec::new();
+    let (mut shown, mut ingress) = (Vec::new(), None);
     if is_worker(context) {
+        // A worker does not learn whether the predefined network was removed or replaced.
+        ingress = fits_ingress(&filters).then(ingress_json);
         // The engine applies the filters to the instances, whose properties differ.
         let all =
             if query.get("filters").is_some() { engine_networks(context).await } else { networks.clone() };
@@ -215,7 +217,6 @@ pub(crate) async fn list(context: &Context, path: &str, query: &Query) -> Result
     }
     // Hide the networks of a Docker Swarm, or clients would take them for those of this cluster.
     networks.retain(|network| network["Labels"].get(BRIDGE_LABEL).is_none() && network["Scope"] != SCOPE);
-    let mut ingress = None;
     if let Some(Snapshot { state, .. }) = &snapshot {
         ingress = matches_ingress(&filters, state).then(ingress_json);
         shown.extend(state.networks().filter(|it| fits(&filters, state, it)).cloned());
@@ -233,8 +234,11 @@ pub(crate) async fn list(context: &Context, path: &str, query: &Query) -> Result
 
 /// Returns whether the predefined `ingress` network is listed and matches `filters`.
 pub(crate) fn matches_ingress(filters: &Filters, state: &State) -> bool {
-    has_predefined_ingress(state)
-        && filters.any("driver", |driver| driver == DRIVER)
+    has_predefined_ingress(state) && fits_ingress(filters)
+}
+
+fn fits_ingress(filters: &Filters) -> bool {
+    filters.any("driver", |driver| driver == DRIVER)
         && filters.any("scope", |scope| scope == SCOPE)
         && filters.any("type", |kind| kind == "builtin")
         && filters.any("id", |part| INGRESS.contains(part))
@@ -346,10 +350,13 @@ pub(crate) async fn inspect(
     Ok(snapshot.mark(body::json(StatusCode::OK, &json)))
 }
 
-/// Describes a cluster network that this worker has containers in.
+/// Describes `ingress`, or a cluster network that this worker has containers in.
 async fn inspect_on_worker(context: &Context, wanted: &str) -> Option<types::Network> {
     if !is_worker(context) {
         return None;
+    }
+    if wanted == INGRESS {
+        return Some(ingress_json());
     }
     let networks = engine_networks(context).await;
     let id = instances::find(&networks, wanted)?["Id"].as_str()?;
@@ -368,7 +375,9 @@ pub(crate) async fn remove(
         return Ok(removed);
     }
     reject_cluster_bridge(context, wanted).await?;
-    if is_worker(context) && instances::find(&engine_networks(context).await, wanted).is_some() {
+    if is_worker(context)
+        && (wanted == INGRESS || instances::find(&engine_networks(context).await, wanted).is_some())
+    {
         return Err(ApiError::NotManager.into());
     }
     proxy::forward(context, request).await

@@ -237,7 +237,7 @@ async fn non_cluster_network_requests_are_proxied() {
 }
 
 #[tokio::test]
-async fn worker_lists_engine_networks_but_cannot_create_overlay() {
+async fn worker_lists_engine_networks_and_ingress_but_cannot_create_overlay() {
     let mut engine = MockEngine::start();
     let fake = Fake::manager();
     fake.local(|local| local.is_manager = false);
@@ -246,7 +246,8 @@ async fn worker_lists_engine_networks_but_cannot_create_overlay() {
     assert!(reply.status == 503 && reply.message().contains("Worker nodes"), "{reply:?}");
     let canned = http_response("200 OK", r#"[{"Name":"bridge"}]"#);
     let (list, _) = tokio::join!(server.call("GET", "/networks", ""), engine.respond(&canned));
-    assert_eq!(list.json(), json!([{"Name": "bridge"}]));
+    let ingress = server.call("GET", "/networks/ingress", "").await.json();
+    assert_eq!((&ingress["Ingress"], list.json()), (&json!(true), json!([{"Name": "bridge"}, ingress])));
 }
 
 #[tokio::test]
@@ -256,6 +257,7 @@ async fn worker_shows_the_cluster_identity_of_its_networks() {
     let body = json!({"Name": "back", "Driver": "overlay", "Attachable": true, "Labels": {"a": "b"}});
     let id = id_with_engine(&server, &mut engine, &body).await;
     let expected = server.call("GET", "/networks/back", "").await.json();
+    let ingress = server.call("GET", "/networks/ingress", "").await.json();
     fake.local(|local| local.is_manager = false);
     let name = format!("back.{id}");
     let instance = json!({"Name": name, "Id": "f01", "Driver": "shoal", "Labels": {"shoal.network.id": id}});
@@ -275,7 +277,7 @@ async fn worker_shows_the_cluster_identity_of_its_networks() {
         assert_eq!(parsed(get(&format!("/networks/{wanted}"), &[&networks, &instance]).await), expected);
     }
     let overlays = format!("/networks?filters={}", filters(r#"{"driver":["overlay"]}"#));
-    assert_eq!(parsed(get(&overlays, &[&json!([]), &networks]).await), json!([expected]));
+    assert_eq!(parsed(get(&overlays, &[&json!([]), &networks]).await), json!([ingress, expected]));
 
     let container = json!({"NetworkSettings": {"Networks": {name.as_str(): {"NetworkID": "f01"}}}});
     let shown = json!({"NetworkSettings": {"Networks": {"back": {"NetworkID": id}}}});
