@@ -50,6 +50,14 @@ struct Target {
     id: NodeId,
     name: String,
     addr: Option<SocketAddr>,
+    /// The report of an entry whose host has joined again. Such an entry is not contacted.
+    stale: Option<Vec<Finding>>,
+}
+
+/// Returns whether a member is dead, and a living one has its address. Only managers report it.
+fn is_replaced(view: &[gossip::Member], id: NodeId) -> bool {
+    let old = gossip::find(view, id).filter(|old| !old.alive);
+    old.is_some_and(|old| view.iter().any(|new| new.alive && new.addr == old.addr))
 }
 
 /// Gathers facts about the host for `shoal doctor`. The argument is whether the node uses IPv6.
@@ -136,7 +144,10 @@ impl MemberDoctor {
     /// `error` is the node's own status message, which explains a missing session best.
     async fn facts(&self, error: &str) -> MemberFacts {
         let targets = self.other_nodes();
-        let probes = targets.iter().filter_map(|target| Some(self.probe(target, target.addr?)));
+        let probes = targets
+            .iter()
+            .filter(|target| target.stale.is_none())
+            .filter_map(|target| Some(self.probe(target, target.addr?)));
         let probes: Vec<_> = probes.take(PEERS_MAX).collect();
         let peers = futures_util::future::join_all(probes).await;
         let session = self.session.borrow().clone();
@@ -223,8 +234,9 @@ impl MemberDoctor {
     fn other_nodes(&self) -> Vec<Target> {
         let mut names: BTreeMap<NodeId, (String, Option<SocketAddr>)> = BTreeMap::new();
         let managers = self.addresses.managers();
-        if let Some(raft) = self.raft.get() {
-            for node in raft.state().nodes() {
+        let state = self.raft.get().map(|raft| raft.state());
+        if let Some(state) = &state {
+            for node in state.nodes() {
                 let addr = node.description.as_ref().and_then(|description| description.addr.parse().ok());
                 names.insert(node.id, (node.name().to_owned(), addr));
             }
@@ -232,15 +244,17 @@ impl MemberDoctor {
             let view = self.membership.view();
             let neighbors = view.iter().filter(|member| !member.forgotten).map(|member| member.node_id);
             let known = neighbors.chain(managers.iter().map(|manager| manager.node_id));
-            names.extend(
-                known.filter(|id| !self.endpoint.is_banned(*id)).map(|id| (id, (String::new(), None))),
-            );
+            let known = known.filter(|id| !self.endpoint.is_banned(*id) && !is_replaced(&view, *id));
+            names.extend(known.map(|id| (id, (String::new(), None))));
         }
         names.remove(&self.node);
         let target = |(id, (name, addr)): (NodeId, (String, Option<SocketAddr>))| Target {
             id,
             name: if name.is_empty() { format!("node {id}") } else { name },
             addr: self.addresses.addr_of(id).or(addr),
+            stale: state
+                .as_ref()
+                .and_then(|state| doctor::stale_entry(state.node(id)?, state.nodes().map(|node| &**node))),
         };
         let mut targets: Vec<_> = names.into_iter().map(target).collect();
         targets.sort_by_key(|target| !managers.iter().any(|manager| manager.node_id == target.id));
@@ -295,10 +309,13 @@ impl MemberDoctor {
 
     async fn report_of(
         &self,
-        Target { id, name, addr }: Target,
+        Target { id, name, addr, stale }: Target,
         body: &[u8],
         deadline: Instant,
     ) -> NodeReport {
+        if let Some(findings) = stale {
+            return NodeReport { name, findings };
+        }
         let request = async {
             let addr = addr.ok_or_else(|| CallError::Unreachable("its address is unknown".to_owned()))?;
             let peer = Peer { node_id: Some(id), addr };

@@ -83,6 +83,15 @@ fn network_faults(lab: &mut Lab, peer: Peer) -> Result<()> {
     await_problem(&cluster, 1, &[], "h2 error connectivity", cluster.lab.host(3).address())?;
     cluster.lab.heal_all()?;
 
+    // A host that joins again leaves an entry, which is the only problem on any node.
+    cluster.docker(3, &["swarm", "leave"])?;
+    cluster.join(3, Role::Worker, 1)?;
+    eventually("only the stale entry to be reported", || {
+        let problems = problems(&cluster, 1, &[])?;
+        ensure!(matches!(&problems[..], [only] if only.contains("is stale")), "{problems:#?}");
+        Ok(())
+    })?;
+
     let environment = format!("LD_PRELOAD={library} FAKETIME=+30s DONT_FAKE_MONOTONIC=1");
     let script = format!("#!/bin/sh\nexec env {environment} {} \"$@\"\n", binary("node")?.display());
     std::fs::write(&wrapper, script)?;

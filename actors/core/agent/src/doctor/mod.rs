@@ -10,6 +10,7 @@ mod host;
 mod tests;
 
 use serde::{Deserialize, Serialize};
+use shoal_model::{Node, Role};
 
 pub use facts::{
     BackupFacts, Certificate, DaemonFacts, Disk, DiskSpace, EngineDetails, EngineSwarm, FirewallRules,
@@ -175,6 +176,29 @@ pub fn unchecked(status: Status, reason: &str) -> Vec<Finding> {
         "Try again in 10 s, or run `shoal doctor --local` on that node",
     );
     limit(check.problems)
+}
+
+/// Returns the report for the entry of a host that has joined again as another node, or `None` if `node`
+/// is no such entry.
+#[must_use]
+pub fn stale_entry<'a>(node: &Node, mut all: impl Iterator<Item = &'a Node>) -> Option<Vec<Finding>> {
+    let old = node.description.as_ref().filter(|_| node.is_down())?;
+    let is_successor = |other: &&Node| {
+        let Some(new) = &other.description else { return false };
+        // Different hosts can have the same name, but then they usually were members at the same time.
+        let is_same_host = !old.addr.is_empty() && new.addr == old.addr
+            || new.hostname == old.hostname && other.meta.created_at >= node.status.since;
+        is_same_host && other.meta.created_at > node.meta.created_at
+    };
+    let (id, successor) = (node.id, all.find(is_successor)?.id);
+    let demote =
+        if node.spec.role == Role::Manager { format!("shoal node demote {id} && ") } else { String::new() };
+    let mut check = Check::new("cluster");
+    check.warn(
+        format!("the entry {id} is stale, because its host has joined again as node {successor}"),
+        format!("Run `{demote}shoal node rm {id}`"),
+    );
+    Some(check.problems)
 }
 
 /// Limits the number and the size of findings, which may come from a worker.

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
-use shoal_model::{NodeId, Pool, Protocol, Timestamp};
+use shoal_model::{NodeDescription, NodeId, NodeState, Pool, Protocol, Timestamp};
 
 use super::*;
 use crate::port_errors::PortError;
@@ -307,6 +307,38 @@ fn nftables_port_is_reported_only_if_it_is_certainly_blocked() {
     }
     let found = blocked("", &table("inet firewalld", "accept", "jump zone")).concat();
     assert!(found.contains("firewall-cmd --permanent --add-port=8080/tcp"), "{found}");
+}
+
+#[test]
+fn entry_is_stale_only_if_it_is_down_and_its_host_has_joined_again() {
+    let node = |joined_at: u64, hostname: &str, addr: &str| {
+        let description =
+            NodeDescription { hostname: hostname.into(), addr: addr.into(), ..Default::default() };
+        let id = NodeId::from_u128(joined_at.into());
+        let mut node = Node { id, description: Some(description), ..Node::default() };
+        node.meta.created_at = Timestamp(joined_at);
+        node
+    };
+    let remedy = |old: &Node, new: &Node| Some(stale_entry(old, [old, new].into_iter())?.remove(0).remedy);
+    let mut old = node(10, "h2", "10.0.0.2:2377");
+    let again = node(30, "h2", "10.0.0.2:2377");
+    assert_eq!(remedy(&old, &again), None);
+    (old.status.state, old.status.since) = (NodeState::Down, Timestamp(20));
+    for (new, is_stale) in [
+        (node(15, "renamed", "10.0.0.2:2377"), true),
+        (node(30, "h2", "10.0.0.9:2377"), true),
+        (node(15, "h2", "10.0.0.9:2377"), false),
+        (node(30, "h3", "10.0.0.3:2377"), false),
+        (node(5, "h2", "10.0.0.2:2377"), false),
+    ] {
+        assert_eq!(
+            remedy(&old, &new),
+            is_stale.then(|| format!("Run `shoal node rm {}`", old.id)),
+            "{new:?}"
+        );
+    }
+    old.spec.role = Role::Manager;
+    assert!(remedy(&old, &again).unwrap().contains("shoal node demote"));
 }
 
 proptest! {
