@@ -6,7 +6,8 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use rustix::net::sockopt;
-use shoal_agent::doctor::{FirewallRules, GATEWAY_BRIDGE, Link};
+use shoal_agent::doctor::{FirewallRules, Link};
+use shoal_model::GATEWAY_BRIDGE;
 
 use super::tools::run;
 

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
+use shoal_model::GATEWAY_BRIDGE;
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Lab, address};
 
@@ -16,7 +17,6 @@ use crate::eventually;
 use crate::host_networks::{docker, words};
 
 const SCRIPT: &str = include_str!("observe.sh");
-const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 const NETWORKS: [(&str, &str); 3] = [
     ("front", "--subnet 10.201.1.0/24 --attachable"),
     ("back", "--subnet 10.201.2.0/25"),

@@ -9,9 +9,6 @@ use shoal_model::{NodeId, Pool, Protocol, Timestamp};
 
 use crate::port_errors::PortError;
 
-/// The engine's bridge through which containers in overlay networks reach everything else.
-pub const GATEWAY_BRIDGE: &str = "docker_gwbridge";
-
 /// Everything that a running daemon observes.
 #[derive(Debug, Clone)]
 pub struct NodeFacts {
@@ -138,7 +135,7 @@ pub struct HostFacts {
     pub uplink_mtu: Option<u32>,
     /// The bridges that have containers.
     pub bridges: Vec<Link>,
-    /// The names and pools of the engine's own networks, including [`GATEWAY_BRIDGE`].
+    /// The names and pools of the engine's own networks, including [`shoal_model::GATEWAY_BRIDGE`].
     pub engine_pools: Vec<(String, Pool)>,
     pub disks: Vec<Disk>,
     /// The TLS certificates that the operator has configured.

@@ -1,11 +1,9 @@
 //! Checks of the engine, the kernel, MTUs and disks.
 
+use shoal_model::GATEWAY_BRIDGE;
 use shoal_model::units::format_size;
 
-use super::{
-    Check, Disk, EngineDetails, Finding, GATEWAY_BRIDGE, HostFacts, MemberFacts, PeerFacts, Reachability,
-    Status,
-};
+use super::{Check, Disk, EngineDetails, Finding, HostFacts, MemberFacts, PeerFacts, Reachability, Status};
 
 const ENGINE_VERSION_MIN: (u32, u32) = (20, 10);
 const ENGINE_MAJOR_TESTED: u32 = 28;

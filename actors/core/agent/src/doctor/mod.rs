@@ -14,8 +14,8 @@ use shoal_model::{Node, Role};
 
 pub use facts::{
     BackupFacts, Certificate, DaemonFacts, Disk, DiskSpace, EngineDetails, EngineSwarm, FirewallRules,
-    GATEWAY_BRIDGE, HostFacts, KernelFacts, Link, MemberFacts, Membership, NodeFacts, PeerFacts, Port,
-    Reachability, TaskContainer, Unit,
+    HostFacts, KernelFacts, Link, MemberFacts, Membership, NodeFacts, PeerFacts, Port, Reachability,
+    TaskContainer, Unit,
 };
 
 /// Maximum number of findings in another node's report.

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
-use shoal_model::{NodeDescription, NodeId, NodeState, Pool, Protocol, Timestamp};
+use shoal_model::{GATEWAY_BRIDGE, NodeDescription, NodeId, NodeState, Pool, Protocol, Timestamp};
 
 use super::*;
 use crate::port_errors::PortError;
