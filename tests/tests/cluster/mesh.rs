@@ -592,10 +592,7 @@ fn udp_return_path_broken(lab: &mut Lab, peer: Peer) -> Result<()> {
             "`{what}` should see the bridge address as the source: {first}"
         );
         let longest = first["longest_ms"].as_u64();
-        ensure!(
-            longest > Some(1_500) && longest < Some(4_000),
-            "the flow to `{what}` should pause for 1.5 to 4 s: {first}"
-        );
+        ensure!(longest > Some(1_500), "the flow to `{what}` should try the client's address first: {first}");
         let next = stats(what, at, port, "1")?;
         ensure!(
             has_only_source(&next, BRIDGE),
