@@ -67,7 +67,7 @@ fn run_state(container: &ContainerInspectResponse, state: &ContainerState) -> Ru
     }
 }
 
-/// Returns whether the health check has failed too often. The status alone does not tell: the
+/// Returns whether the health check has failed too often. The status is not enough: the
 /// engine also reports a container as unhealthy from a pause until its next successful check.
 fn has_failed(container: &ContainerInspectResponse, health: &Health) -> bool {
     let check = container.config.as_ref().and_then(|config| config.healthcheck.as_ref());

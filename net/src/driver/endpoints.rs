@@ -257,8 +257,7 @@ impl Endpoints {
         pause
     }
 
-    /// Removes what belongs to containers that ended without a request of the engine, and the bridges
-    /// without endpoints.
+    /// Removes the endpoints and DNS sockets that the engine has abandoned, and unused bridges.
     fn sweep(&mut self) -> io::Result<()> {
         let has_ended = |sandbox: &&PathBuf| {
             Namespace::open(sandbox).is_err_and(|it| it.kind() == io::ErrorKind::NotFound)

@@ -44,7 +44,7 @@ const BIND_INTERVAL: Duration = Duration::from_millis(500);
 /// Time for the engine's requests to finish when the driver stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the driver should do.
+/// The driver's desired state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mode {
     Serve,

@@ -103,7 +103,7 @@ impl Session {
         }
     }
 
-    /// Returns how the server sees the client, if its response says so.
+    /// Returns the client's address as the server sees it, if the response includes it.
     fn receive(&mut self, text: &str) -> Result<String> {
         match self {
             Self::Opaque(stream) => {
@@ -252,7 +252,7 @@ fn await_proxies(host: &Host, is_expected: impl Fn(&[u32]) -> bool) -> Result<()
     })
 }
 
-/// Covers what takes longer than the timeouts of the cluster, but not longer than those of TCP.
+/// Covers interruptions that exceed the cluster's timeouts, but not those of TCP.
 fn interruptions(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = form(lab, peer)?;
     create_servers(&cluster)?;

@@ -66,7 +66,7 @@ pub(crate) fn labels_of(container: &Value) -> &Value {
     container.get("Labels").unwrap_or_else(|| &container["Config"]["Labels"])
 }
 
-/// What is known about the networks of one engine.
+/// Maps the networks of one engine to cluster networks.
 #[derive(Clone, Copy)]
 pub(crate) struct Identities<'a> {
     /// `None` on a worker.
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn container_shows_the_cluster_network_whatever_its_instance_is_called() {
+    fn container_shows_the_cluster_network_for_both_instance_names() {
         for name in ["back".to_owned(), format!("back.{BACK}")] {
             let networks = [json!({"Name": name, "Labels": {BRIDGE_LABEL: BACK.to_string()}})];
             let identities = Identities { state: None, networks: &networks };

@@ -20,7 +20,7 @@ use super::permissions::enable_consul_api;
 
 pub(super) const WORKER: NodeId = NodeId::from_u128(2);
 
-/// A request prefix, and what such a request causes.
+/// A request prefix, and a callback for matching requests.
 type Effect = (String, Box<dyn Fn() + Send>);
 
 /// An engine that responds by method and path prefix, and otherwise with 404.

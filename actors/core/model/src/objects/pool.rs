@@ -20,8 +20,7 @@ const PREFIX_MIN_V6: u8 = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
     pub subnet: IpNet,
-    /// The address that every node uses in this subnet, as gateway and DNS server for its
-    /// containers.
+    /// The address of the network's bridge, which is the same on every node.
     pub gateway: IpAddr,
     /// The sub-range to allocate addresses from. `None` means the whole subnet.
     pub range: Option<IpNet>,

@@ -46,7 +46,7 @@ pub(super) struct Draft {
     /// The volumes that the cluster does not have yet.
     pub(super) volumes: Vec<ClusterVolume>,
     pub(super) request: CreateRequest,
-    /// The ways in which the container may differ from what the client expects.
+    /// Warnings about differences between the container and the client's request.
     pub(super) warnings: Vec<String>,
 }
 
@@ -333,7 +333,7 @@ impl Resolver<'_> {
         Ok(if self.is_rescheduled || wanted == found.name { found.name } else { found.id })
     }
 
-    /// Resolves the mounts. Returns the volumes to record. `is_client` tells whether the only mount
+    /// Resolves the mounts. Returns the volumes to record. `is_client` is true if the only mount
     /// is the cluster socket.
     async fn storage(&mut self, is_client: bool) -> Result<Vec<ClusterVolume>, HttpError> {
         let storage = Storage::of(&self.body["HostConfig"])?;

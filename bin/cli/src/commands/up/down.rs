@@ -192,7 +192,7 @@ async fn stop_nodes(record: &ClusterRecord) {
     }
 }
 
-/// Removes what the stopped nodes have left behind, and returns the volumes of cluster containers.
+/// Cleans up after the stopped nodes, and returns the volumes of cluster containers.
 async fn remove_leftovers(layout: &Layout, record: &ClusterRecord, all_left: bool) -> Outcome<Vec<String>> {
     proxies::stop(layout).await;
     let processes = daemon::stop_marked(&demo::mark(layout.root()), TASK_GRACE).await;
