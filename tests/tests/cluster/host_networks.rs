@@ -246,7 +246,15 @@ fn check_user_chain(cluster: &Cluster<'_>) -> Result<()> {
         Ok(())
     })?;
     await_text(client, &cluster.lab.host(1).address_with(8080), "web ")?;
-    drop(closed);
+    // A flush also removes the engine's jump to the chain.
+    let saved = host.dir().join("forward.rules");
+    host.inside().script(&format!("iptables-save -t filter >{}; iptables -w -F", saved.display()))?;
+    let restore = Change::new(host, "true", &format!("iptables-restore -w <{}", saved.display()))?;
+    eventually("the service to report the flush", || {
+        ensure_contains(&cluster.docker(1, &["service", "ps", "--no-trunc", "web"])?, "firewall reload")
+    })?;
+    ensure!(!is_open(&ports[0])?, "{} is open after the rule was flushed", ports[0]);
+    drop((restore, closed));
     ports.iter().try_for_each(|to| await_text(client, to, "web "))
 }
 

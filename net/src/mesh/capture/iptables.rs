@@ -58,43 +58,75 @@ fn commands(listing: &str, chain: &str, after: Option<&str>, wanted: &[String]) 
     if ours == wanted && rules[position..].starts_with(&ours) {
         return Vec::new();
     }
-    let deletes = ours.iter().map(|rule| format!("-D {chain} {rule}"));
-    deletes.chain(wanted.iter().rev().map(|rule| format!("-I {chain} {} {rule}", position + 1))).collect()
+    // The first rule can be the jump that protects the others, so it goes last and comes first.
+    let deletes = ours.iter().rev().map(|rule| format!("-D {chain} {rule}"));
+    let inserts = wanted.iter().zip(position + 1..).map(|(rule, at)| format!("-I {chain} {at} {rule}"));
+    deletes.chain(inserts).collect()
 }
 
-fn forward_commands(listing: &str, ingress: Option<Ipv4Addr>) -> Vec<String> {
+/// With `is_flushed`, only open connections are accepted. The jump to the user's chain is then not
+/// restored, because its absence is the only trace of the flush.
+fn forward_commands(listing: &str, ingress: Option<Ipv4Addr>, is_flushed: bool) -> Vec<String> {
     let jump = format!("-j {USER_CHAIN}");
-    let accept = |ingress| {
-        [
-            format!("-d {ingress}/32 -m conntrack --ctstate DNAT {COMMENT} -j ACCEPT"),
-            format!("-s {ingress}/32 -m conntrack --ctstate RELATED,ESTABLISHED {COMMENT} -j ACCEPT"),
-        ]
-    };
-    let wanted: Vec<String> = ingress.into_iter().flat_map(accept).collect();
     // A firewall reload can restore the user's chain without the engine's jump to it.
-    if !wanted.is_empty() && has_user_chain(listing) && !rules_of(listing, "FORWARD").contains(&jump.as_str())
-    {
-        let listing = format!("-A FORWARD {jump}\n{listing}");
-        return [vec![format!("-I FORWARD {jump}")], commands(&listing, "FORWARD", Some(&jump), &wanted)]
-            .concat();
-    }
-    commands(listing, "FORWARD", Some(&jump), &wanted)
+    let lacks_jump = has_user_chain(listing) && !rules_of(listing, "FORWARD").contains(&jump.as_str());
+    let state = if is_flushed { "RELATED,ESTABLISHED" } else { "DNAT" };
+    let rules = |ingress| {
+        let accept = [
+            format!("-d {ingress}/32 -m conntrack --ctstate {state} {COMMENT} -j ACCEPT"),
+            format!("-s {ingress}/32 -m conntrack --ctstate RELATED,ESTABLISHED {COMMENT} -j ACCEPT"),
+        ];
+        (lacks_jump && !is_flushed).then(|| format!("{COMMENT} {jump}")).into_iter().chain(accept)
+    };
+    commands(listing, "FORWARD", Some(&jump), &Vec::from_iter(ingress.into_iter().flat_map(rules)))
 }
 
-/// Puts the rules in place. Returns whether IPv6 clients may be accepted.
-pub(super) fn sync(ingress: Option<Ipv4Addr>) -> Result<bool, String> {
-    let v4 = match list("iptables") {
-        Err(_) if ingress.is_none() => String::new(),
-        listed => listed?,
-    };
-    apply("iptables", forward_commands(&v4, ingress))?;
-    // The host may lack IPv6.
-    let v6 = list("ip6tables").unwrap_or_default();
-    // IPv6 clients are not forwarded, so they do not pass the chain by themselves.
-    let jump = format!("! -i lo -m mark --mark {IPV6_CLIENT_MARK:#x} {COMMENT} -j {USER_CHAIN}");
-    let wanted: Vec<String> = (!restrictions(&v6).is_empty()).then_some(jump).into_iter().collect();
-    apply("ip6tables", commands(&v6, "INPUT", None, &wanted))?;
-    Ok(accepts_ipv6(&v4, &v6))
+/// Which clients on other hosts may be accepted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Accepted {
+    All,
+    Ipv4,
+    /// The user's restrictions were lost in a flush. Swarm's ports would be closed as well.
+    None,
+}
+
+/// The host's iptables rules.
+#[derive(Debug, Default)]
+pub(super) struct Firewall {
+    /// Whether the user's chain could deny a client when it was last in effect.
+    was_restricted: bool,
+}
+
+impl Firewall {
+    /// Returns whether the user's restrictions have disappeared together with the jump to them. A user
+    /// who deletes a rule leaves the jump in place, and an engine restores it when it starts.
+    fn is_flushed(&mut self, listing: &str) -> bool {
+        let has_jump = rules_of(listing, "FORWARD").iter().any(|rule| rule.ends_with(USER_CHAIN));
+        let is_restricted = !restrictions(listing).is_empty();
+        self.was_restricted = is_restricted || self.was_restricted && !has_jump;
+        self.was_restricted && !is_restricted
+    }
+
+    /// Puts the rules in place.
+    pub(super) fn sync(&mut self, ingress: Option<Ipv4Addr>) -> Result<Accepted, String> {
+        let v4 = match list("iptables") {
+            Err(_) if ingress.is_none() => String::new(),
+            listed => listed?,
+        };
+        let is_flushed = self.is_flushed(&v4);
+        apply("iptables", forward_commands(&v4, ingress, is_flushed))?;
+        // The host may lack IPv6.
+        let v6 = list("ip6tables").unwrap_or_default();
+        // IPv6 clients are not forwarded, so they do not pass the chain by themselves.
+        let jump = format!("! -i lo -m mark --mark {IPV6_CLIENT_MARK:#x} {COMMENT} -j {USER_CHAIN}");
+        let wanted: Vec<String> = (!restrictions(&v6).is_empty()).then_some(jump).into_iter().collect();
+        apply("ip6tables", commands(&v6, "INPUT", None, &wanted))?;
+        Ok(match (is_flushed, accepts_ipv6(&v4, &v6)) {
+            (true, _) => Accepted::None,
+            (false, true) => Accepted::All,
+            (false, false) => Accepted::Ipv4,
+        })
+    }
 }
 
 pub(super) fn remove() {
@@ -117,17 +149,16 @@ mod tests {
         let listing = |rules: &[String]| {
             rules.iter().fold("-N DOCKER-USER\n".to_owned(), |text, rule| text + "-A FORWARD " + rule + "\n")
         };
-        for command in forward_commands(&listing(&rules), INGRESS) {
+        for command in forward_commands(&listing(&rules), INGRESS, false) {
             match command.split_at("-I FORWARD ".len()) {
                 ("-D FORWARD ", rule) => rules.retain(|it| it != rule),
-                (_, rule) if rule.starts_with('-') => rules.insert(0, rule.into()),
                 (_, rule) => {
                     let (position, rule) = rule.split_once(' ').unwrap();
                     rules.insert(position.parse::<usize>().unwrap() - 1, rule.into());
                 }
             }
         }
-        assert_eq!(forward_commands(&listing(&rules), INGRESS), Vec::<String>::new());
+        assert_eq!(forward_commands(&listing(&rules), INGRESS, false), Vec::<String>::new());
         rules.into_iter().map(|rule| if rule.contains(COMMENT) { "ours".into() } else { rule }).collect()
     }
 
@@ -137,7 +168,33 @@ mod tests {
             ("-j DOCKER-USER", "-j DOCKER-FORWARD", format!("-d 10.0.0.1/32 {COMMENT} -j ACCEPT"));
         assert_eq!(synced(&["-j f2b", user, engine]), ["-j f2b", user, "ours", "ours", engine]);
         assert_eq!(synced(&[&stale, user, engine, &stale]), [user, "ours", "ours", engine]);
-        assert_eq!(synced(&[engine]), [user, "ours", "ours", engine]);
+    }
+
+    #[test]
+    fn missing_jump_is_restored_until_the_engine_adds_its_own() {
+        let (user, own) = ("-j DOCKER-USER", format!("{COMMENT} -j DOCKER-USER"));
+        let restored = forward_commands("-N DOCKER-USER\n", INGRESS, false);
+        assert_eq!((restored.len(), &restored[0]), (3, &format!("-I FORWARD 1 {own}")));
+        assert_eq!(synced(&[user, &own]), [user, "ours", "ours"]);
+    }
+
+    #[test]
+    fn only_a_flush_of_restrictions_closes_the_ports() {
+        let (empty, jump) = ("-N DOCKER-USER\n", "-N DOCKER-USER\n-A FORWARD -j DOCKER-USER\n");
+        let (rule, mut firewall) = ("-A DOCKER-USER -i eth0 -j DROP\n", Firewall::default());
+        for (listing, is_flushed, event) in [
+            ("", false, "a flush without restrictions"),
+            (&format!("{jump}{rule}"), false, "a new rule"),
+            (jump, false, "its deletion"),
+            (&format!("{jump}{rule}"), false, "a new rule"),
+            ("", true, "nft flush ruleset"),
+            (empty, true, "a new chain"),
+            (&format!("{empty}{rule}"), false, "the restored rule"),
+            (empty, true, "iptables -F"),
+            (jump, false, "an engine restart"),
+        ] {
+            assert_eq!(firewall.is_flushed(listing), is_flushed, "after {event}");
+        }
     }
 
     #[test]

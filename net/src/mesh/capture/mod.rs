@@ -37,6 +37,7 @@ use crate::host::namespace::Namespace;
 use crate::host::rtnetlink::{FAMILIES, Rtnetlink, TRANSPARENT_MARK};
 use crate::host::tools::run;
 use conflicts::Conflict;
+use iptables::{Accepted, Firewall};
 use reservations::Reservations;
 use rules::{Ipv4Clients, Rules, TABLE};
 
@@ -50,6 +51,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const IPV6_REFUSED: &str = "IPv6 clients cannot reach published ports, because DOCKER-USER rules cannot \
     restrict them: add rules without `-o` and `--ctstate DNAT` to the DOCKER-USER chain of ip6tables, \
     which `ip6tables -N DOCKER-USER` creates";
+const FLUSHED: &str = "new clients are refused, because a firewall reload has removed the rules in \
+    DOCKER-USER: restore them, or restart the Docker Engine to serve the port without them";
 
 /// The ports of the loopback sockets that receive local clients of one IP version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,7 +121,7 @@ impl Capture {
         // The previous proxy's connections may depend on its table, even if no port remains.
         let anchor = handover::inherited(rules::ANCHOR);
         clients.is_ready.store(anchor.is_some(), Relaxed);
-        let (ports, conflicts, written) = Default::default();
+        let (ports, conflicts, firewall, written) = Default::default();
         let keeper = Keeper {
             ingress,
             listeners,
@@ -128,6 +131,7 @@ impl Capture {
             ports,
             conflicts,
             reservations: Reservations::new(advertised),
+            firewall,
             written,
         };
         let control = Arc::<Control>::default();
@@ -176,6 +180,7 @@ struct Keeper {
     conflicts: BTreeMap<BindAddress, Conflict>,
     /// The installed rules, and how `nft` lists them.
     written: Option<(Rules, String)>,
+    firewall: Firewall,
 }
 
 impl Keeper {
@@ -244,21 +249,22 @@ impl Keeper {
             (Err(_), Some((rules, _))) if rules.ipv4 != Ipv4Clients::Local => rules.ipv4,
             (Err(_), _) => Ipv4Clients::Refused,
         };
-        let has_ipv6 = iptables::sync(ipv4.address());
+        let accepted = self.firewall.sync(ipv4.address());
         let rules = Rules {
             ports: self.ports.all.clone(),
             conflicts: self.conflicts.clone(),
             ipv4,
             bridge: links::index(GATEWAY_BRIDGE),
-            has_ipv6: has_ipv6 == Ok(true),
+            accepted: *accepted.as_ref().unwrap_or(&Accepted::Ipv4),
             listeners: self.listeners,
             has_anchor: self.anchor.is_some(),
         };
         let written = self.write(rules);
         self.clients.is_ready.store(replies.is_ok() && written.is_ok(), Relaxed);
         let is_ipv6_host = || all_addresses().is_ok_and(|all| all.iter().any(is_routable_ipv6));
-        let warning = (has_ipv6 == Ok(false) && is_ipv6_host()).then_some(IPV6_REFUSED);
-        let error = written.and(address).and(has_ipv6).err();
+        let warning = (accepted == Ok(Accepted::Ipv4) && is_ipv6_host()).then_some(IPV6_REFUSED);
+        let flushed = (accepted == Ok(Accepted::None)).then(|| FLUSHED.to_owned());
+        let error = written.and(address).and(accepted).err().or(flushed);
         Status { error, conflicts: self.conflicts.clone(), warning }
     }
 

@@ -7,6 +7,7 @@ use shoal_model::Protocol;
 
 use super::LocalPorts;
 use super::conflicts::Conflict;
+use super::iptables::Accepted;
 use crate::host::owned_table::{Chain, INET, PREROUTING, Table, compare, expression, load, number};
 use crate::host::rtnetlink::TRANSPARENT_MARK;
 use crate::mesh::table::BindAddress;
@@ -34,8 +35,7 @@ pub(super) struct Rules {
     pub(super) ipv4: Ipv4Clients,
     /// The interface index of the gateway bridge.
     pub(super) bridge: Option<u32>,
-    /// Whether IPv6 clients on other hosts are accepted.
-    pub(super) has_ipv6: bool,
+    pub(super) accepted: Accepted,
     pub(super) listeners: (LocalPorts, Option<LocalPorts>),
     /// Whether the [`anchor`] exists.
     pub(super) has_anchor: bool,
@@ -114,7 +114,7 @@ impl Rules {
     pub(super) fn script(&self) -> String {
         let mut chains = vec![self.local_chain()];
         if let Ipv4Clients::Forwarded(ingress) = self.ipv4 {
-            chains.extend(forwarding_chains(ingress, self.bridge));
+            chains.extend(forwarding_chains(ingress, self.bridge, self.accepted != Accepted::None));
         }
         if !self.has_anchor {
             let rules =
@@ -131,7 +131,7 @@ impl Rules {
     fn local_chain(&self) -> String {
         let mut rules: Vec<String> =
             ["ct direction reply return", "ct status dnat return"].map(String::from).into();
-        let is_open = [("ipv4", self.ipv4 == Ipv4Clients::Local), ("ipv6", self.has_ipv6)];
+        let is_open = [("ipv4", self.ipv4 == Ipv4Clients::Local), ("ipv6", self.accepted == Accepted::All)];
         let closed = is_open.iter().filter(|(_, is_open)| !is_open);
         rules.extend(closed.map(|(version, _)| format!("meta nfproto {version} iif != lo return")));
         rules.push("fib daddr type != local return".into());
@@ -160,12 +160,15 @@ fn published(ip: &str) -> [String; 2] {
     ]
 }
 
-fn forwarding_chains(ingress: Ipv4Addr, bridge: Option<u32>) -> [String; 4] {
+/// Unless `is_open`, only the connections that are already translated are forwarded.
+fn forwarding_chains(ingress: Ipv4Addr, bridge: Option<u32>, is_open: bool) -> [String; 4] {
     // NAT precedes the kernel's check for loopback addresses that arrive from the network.
     let skipped =
         ["fib daddr type != local", "ip daddr 127.0.0.0/8", "ip daddr . meta l4proto . th dport @ip_taken"];
     let mut translate: Vec<_> = skipped.iter().map(|condition| format!("{condition} return")).collect();
-    translate.extend(published("ip").map(|port| format!("{port} dnat ip to {ingress}")));
+    if is_open {
+        translate.extend(published("ip").map(|port| format!("{port} dnat ip to {ingress}")));
+    }
     // A packet that conntrack does not recognize is not translated, and the host would reset its
     // connection.
     let invalid = published("ip").map(|port| format!("ct state invalid {port} drop"));
@@ -205,7 +208,7 @@ mod tests {
             conflicts: BTreeMap::new(),
             ipv4,
             bridge: Some(3),
-            has_ipv6: true,
+            accepted: Accepted::All,
             listeners,
             has_anchor: true,
         }
