@@ -34,7 +34,9 @@ pub(super) async fn forward(shared: &Shared, container: Option<&Container>, ques
         }
         None => query_upstreams(shared, question).await,
     };
-    if let Some(answer) = answer {
+    // Until the daemon has sent the cluster's names, the absence of one is only a temporary failure.
+    let is_unknown = !*shared.has_table.borrow() && question.may_be_cluster_name();
+    if let Some(answer) = answer.filter(|answer| !(is_unknown && message::is_missing_name(answer))) {
         return answer;
     }
     count(&shared.stats.failures);

@@ -113,6 +113,11 @@ impl Question {
         self.transport
     }
 
+    /// Returns whether the name has the usual form of a service's name or of its tasks' name.
+    pub(super) fn may_be_cluster_name(&self) -> bool {
+        self.name.iter().skip_while(|label| label.eq_ignore_ascii_case(b"tasks")).count() == 1
+    }
+
     /// Returns the maximum UDP response size that the client accepts.
     pub(super) fn response_bytes_max(&self) -> usize {
         self.request.max_payload().into()
@@ -245,11 +250,17 @@ impl Question {
     }
 }
 
+fn has_code(answer: &[u8], codes: &[ResponseCode]) -> bool {
+    answer.get(3).is_some_and(|byte| codes.iter().any(|code| byte & 0x0f == code.low()))
+}
+
 /// Returns whether `answer` is an error for which the next upstream server should be tried.
 pub(super) fn should_try_next_server(answer: &[u8]) -> bool {
-    let code = answer.get(3).map_or(0, |byte| byte & 0x0f);
-    let is = |other: ResponseCode| code == other.low();
-    is(ResponseCode::ServFail) || is(ResponseCode::Refused) || is(ResponseCode::NotImp)
+    has_code(answer, &[ResponseCode::ServFail, ResponseCode::Refused, ResponseCode::NotImp])
+}
+
+pub(super) fn is_missing_name(answer: &[u8]) -> bool {
+    has_code(answer, &[ResponseCode::NXDomain])
 }
 
 fn record(name: &Name, data: RData) -> Record {

@@ -229,6 +229,7 @@ enum Upstream {
     Answers,
     Truncates,
     Fails,
+    LacksName,
     Silent,
 }
 
@@ -236,7 +237,11 @@ enum Upstream {
 fn upstream_response(question: &[u8], upstream: Upstream) -> Vec<u8> {
     let mut answer = question.to_vec();
     answer[2] |= if upstream == Upstream::Truncates { 0x82 } else { 0x80 };
-    answer[3] = if upstream == Upstream::Fails { 0x82 } else { 0x80 };
+    answer[3] = match upstream {
+        Upstream::Fails => 0x82,
+        Upstream::LacksName => 0x83,
+        _ => 0x80,
+    };
     answer.extend_from_slice(b"as it is");
     answer
 }
@@ -752,6 +757,27 @@ async fn container_at_its_forwarding_limit_does_not_block_others() {
     let rejected = clients[0].answer("example.com.", RecordType::A).await;
     assert_eq!(rejected.metadata.response_code, ResponseCode::ServFail);
     assert_eq!(clients[1].query(&bytes).await.unwrap(), upstream_response(&bytes, Upstream::Answers));
+}
+
+#[tokio::test]
+async fn cluster_names_fail_temporarily_until_the_first_table() {
+    let Some(namespace) =
+        container("cluster_names_fail_temporarily_until_the_first_table", Upstream::LacksName)
+    else {
+        return;
+    };
+    let server = DnsServer::start(Config::default(), None).unwrap();
+    let _interception = server.intercept(namespace.clone(), Vec::new()).unwrap();
+    let code = async |name: &str| {
+        let socket = namespace.enter(TcpSocket::new_v4).unwrap();
+        let mut stream = socket.connect(redirect::ENGINE.into()).await.unwrap();
+        write_message(&mut stream, &question(7, name, RecordType::A)).await.unwrap();
+        ResponseCode::from_low(read_message(&mut stream).await.unwrap()[3] & 0x0f)
+    };
+    assert_eq!([code("db.").await, code("tasks.db.").await], [ResponseCode::ServFail; 2]);
+    assert_eq!(code("db.example.com.").await, ResponseCode::NXDomain);
+    server.set_table(Arc::default());
+    assert_eq!(code("db.").await, ResponseCode::NXDomain);
 }
 
 #[tokio::test]
