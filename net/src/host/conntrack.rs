@@ -102,45 +102,46 @@ pub(crate) fn forget(
     // A failed scan leaves `handshakes` empty. Otherwise the pending handshakes would make the
     // caller repeat the failing scan forever.
     let earlier = std::mem::take(handshakes);
-    let mut waiting = Handshakes::default();
-    let forgotten = delete_flows(
-        |flow| is_stale(flow.to, flow.reply_source),
-        |stale| {
-            let due;
-            (due, waiting) = earlier.take_due(stale, Instant::now());
-            due
-        },
-    );
+    let pass = Pass::start()?;
+    let stale = pass.list(|flow| is_stale(flow.to, flow.reply_source))?;
+    let (due, waiting) = earlier.take_due(stale, Instant::now());
     *handshakes = waiting;
-    forgotten
+    pass.delete(&due)
 }
 
 /// Like [`forget`], but without a grace period. The first argument of `is_stale` is whether the flow is
 /// a TCP connection attempt.
 pub(crate) fn forget_now(is_stale: impl Fn(bool, SocketAddr, IpAddr) -> bool) -> io::Result<usize> {
-    delete_flows(|flow| is_stale(flow.is_tcp, flow.to, flow.reply_source), |stale| stale)
+    let pass = Pass::start()?;
+    pass.delete(&pass.list(|flow| is_stale(flow.is_tcp, flow.to, flow.reply_source))?)
 }
 
-fn delete_flows(
-    is_stale: impl Fn(&Flow) -> bool,
-    take_due: impl FnOnce(Vec<Flow>) -> Vec<Flow>,
-) -> io::Result<usize> {
-    let until = Instant::now() + PASS_TIMEOUT;
-    let socket = open()?;
-    let mut stale = Vec::new();
-    all(&socket, until, |flow| {
-        if stale.len() < DELETIONS_MAX && is_stale(&flow) {
-            stale.push(flow);
-        }
-    })?;
-    let mut forgotten = 0;
-    for flow in &take_due(stale) {
-        if Instant::now() > until {
-            break;
-        }
-        forgotten += usize::from(delete_flow(&socket, flow)?);
+/// One round of listing and deleting flows, with a shared time limit.
+struct Pass {
+    socket: Socket,
+    until: Instant,
+}
+
+impl Pass {
+    fn start() -> io::Result<Self> {
+        Ok(Self { socket: open()?, until: Instant::now() + PASS_TIMEOUT })
     }
-    Ok(forgotten)
+
+    fn list(&self, is_stale: impl Fn(&Flow) -> bool) -> io::Result<Vec<Flow>> {
+        let mut stale = Vec::new();
+        all(&self.socket, self.until, |flow| {
+            if stale.len() < DELETIONS_MAX && is_stale(&flow) {
+                stale.push(flow);
+            }
+        })?;
+        Ok(stale)
+    }
+
+    /// Returns the number of flows that still existed.
+    fn delete(&self, flows: &[Flow]) -> io::Result<usize> {
+        let in_time = flows.iter().take_while(|_| Instant::now() <= self.until);
+        in_time.map(|flow| delete_flow(&self.socket, flow).map(usize::from)).sum()
+    }
 }
 
 /// Visits every [`Flow`]. Dumps IPv4 and IPv6 together because the kernel walks its whole table for
