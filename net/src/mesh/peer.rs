@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use nix::sys::socket::{setsockopt, sockopt};
 use parking_lot::Mutex;
 use shoal_agent::mesh::{Backend, Route};
 use shoal_model::{NodeId, Protocol, TUNNEL_DEVICE};
@@ -70,6 +71,10 @@ pub(super) async fn connect(
         message.insert(0, message.len().try_into().map_err(io::Error::other)?);
         let socket = target.socket(Type::STREAM)?;
         client::prepare(&socket)?;
+        if target.namespace.is_some() {
+            // Sends the request with the SYN, which saves a round trip. Old kernels lack the option.
+            let _ = setsockopt(&socket, sockopt::TcpFastOpenConnect, &true);
+        }
         let mut stream = client::begin(socket, target.addr).await?;
         copy::write_all(&stream, &message).await?;
         io::Result::Ok((stream.read_u8().await?, stream))

@@ -20,7 +20,7 @@ use crate::host::tools::run;
 
 /// Settings of a new namespace, which would otherwise inherit some from the host. Those of IPv6 are
 /// missing if the kernel has it disabled.
-const SETTINGS: [(&str, &str); 17] = [
+const SETTINGS: [(&str, &str); 18] = [
     // Forwarding starts with the rules that isolate the networks.
     ("ipv4/ip_forward", "0"),
     ("ipv4/conf/all/rp_filter", "0"),
@@ -40,6 +40,9 @@ const SETTINGS: [(&str, &str); 17] = [
     // All proxied connections to a node have the same addresses and destination port.
     ("ipv4/ip_local_port_range", "10000 65535"),
     ("ipv4/tcp_tw_reuse", "1"),
+    // TCP Fast Open for clients and all listeners. It needs no cookies, because the tunnel
+    // authenticates the source.
+    ("ipv4/tcp_fastopen", "1543"),
     // They resume soon after a daemon restart, instead of backing off exponentially.
     ("ipv4/tcp_thin_linear_timeouts", "1"),
     ("ipv4/tcp_slow_start_after_idle", "0"),
