@@ -49,7 +49,8 @@ impl DatagramSocket {
         self.0.local_addr()
     }
 
-    pub(super) async fn receive(&self) -> io::Result<(Ends, Bytes)> {
+    /// Receives a datagram. Calls `on_empty` if it has to wait for one.
+    pub(super) async fn receive(&self, on_empty: impl Fn()) -> io::Result<(Ends, Bytes)> {
         let receive = |buffer: &mut Vec<u8>| {
             let (mut slices, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(libc::sockaddr_in6));
             let message = recvmsg::<SockaddrStorage>(
@@ -57,7 +58,8 @@ impl DatagramSocket {
                 &mut slices,
                 Some(&mut control),
                 MsgFlags::empty(),
-            )?;
+            )
+            .inspect_err(|_| on_empty())?;
             let to = message.cmsgs()?.find_map(|control| match control {
                 ControlMessageOwned::Ipv4OrigDstAddr(to) => Some(SocketAddr::from(SockaddrIn::from(to))),
                 ControlMessageOwned::Ipv6OrigDstAddr(to) => Some(SockaddrIn6::from(to).into()),

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -42,6 +44,10 @@ const DRAINING_TIMEOUTS: (Duration, Duration) = (Duration::from_millis(250), Dur
 const QUEUE: (usize, usize) = (64, 256 << 10);
 /// Timeout for a blocked write to the task or to the peer node. The flow ends when it expires.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of flows that start until the listener's socket is empty again. Starting a flow costs
+/// far more than dropping a datagram, so a flood of new flows would fill the socket, and delay the
+/// clients of all ports by seconds.
+const BURST_MAX: usize = 2_048;
 
 /// Maximum number of flows per listener that stay with a proxy when it retires. The kernel searches
 /// their sockets linearly.
@@ -79,6 +85,8 @@ struct Listener {
     socket: Inheritable<DatagramSocket>,
     raw: RawSockets,
     flows: Mutex<BTreeMap<Ends, (Queue, Arc<PortCounters>)>>,
+    /// The number of new clients since the socket was last empty.
+    burst: AtomicUsize,
 }
 
 impl Listener {
@@ -93,7 +101,9 @@ impl Listener {
             return self.raw.reject(ends, length);
         };
         add(&counters.bytes_in, length as u64);
-        let Some(permit) = shared.permits.flow(ends.0.ip()) else { return add(&counters.refused, 1) };
+        let has_time = self.burst.fetch_add(1, Relaxed) < BURST_MAX;
+        let permit = has_time.then(|| shared.permits.flow(ends.0.ip())).flatten();
+        let Some(permit) = permit else { return add(&counters.refused, 1) };
         let (queue, rx) = Queue::new();
         queue.push(datagram);
         flows.insert(ends, (queue, Arc::clone(&counters)));
@@ -124,7 +134,7 @@ impl Listener {
                     biased;
                     () = queue.tx.closed() => return,
                     // An error is an ICMP message from the client's host.
-                    received = socket.receive() => if let Ok((_, datagram)) = received { queue.push(datagram); },
+                    received = socket.receive(|| {}) => if let Ok((_, datagram)) = received { queue.push(datagram); },
                 }
             }
         });
@@ -135,11 +145,12 @@ impl Listener {
 /// Serves a UDP socket until the proxy retires or the future is dropped.
 pub(super) async fn serve(shared: Arc<Shared>, entrance: Entrance, socket: Inheritable<DatagramSocket>) {
     let raw = RawSockets::new(entrance.namespace().cloned());
-    let listener = Arc::new(Listener { entrance, socket, raw, flows: Mutex::default() });
+    let listener =
+        Arc::new(Listener { entrance, socket, raw, flows: Mutex::default(), burst: AtomicUsize::new(0) });
     let receive_all = async {
         shared.informed().await;
         loop {
-            match listener.socket.receive().await {
+            match listener.socket.receive(|| listener.burst.store(0, Relaxed)).await {
                 Ok((ends, datagram)) => listener.receive(&shared, ends, datagram),
                 Err(error) => {
                     tracing::debug!(%error, "failed to receive datagram");
@@ -521,6 +532,7 @@ mod tests {
             socket,
             raw: RawSockets::new(None),
             flows: Mutex::default(),
+            burst: AtomicUsize::new(0),
         };
         (LoadBalancer::start(config).unwrap(), Arc::new(listener), ends)
     }
@@ -532,7 +544,7 @@ mod tests {
         listener.flows.lock().insert(ends, (queue, Arc::clone(&counters)));
         let dropped_after = |count, length| {
             (0..count).for_each(|_| listener.receive(&mesh.shared, ends, vec![0; length].into()));
-            counters.dropped.load(std::sync::atomic::Ordering::Relaxed)
+            counters.dropped.load(Relaxed)
         };
         assert_eq!(dropped_after(QUEUE.0 + 2, 1), 2, "datagrams over the count limit should be dropped");
         while rx.try_recv().is_ok() {}

@@ -8,7 +8,7 @@ use shoal_tests::lab::{Lab, address};
 use shoal_tests::runner::Scenario;
 
 use super::mesh::{create_of, lost, send_datagrams};
-use super::{START_MAX, ours};
+use super::{START_MAX, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("udp_flood_does_not_exhaust_file_descriptors", udp_flood),
@@ -54,6 +54,12 @@ fn udp_flood(lab: &mut Lab, peer: Peer) -> Result<()> {
         "not all nodes are ready after the flood: {:?}",
         cluster.nodes(2)?
     );
+    // On a busy machine, the proxy or the task may still be working through the flood.
+    eventually("the first response after the flood", || {
+        let stats = send_datagrams(&cluster, 5, &format!("{at}:5353"), "1")?;
+        ensure!(lost(&stats) == 0, "{stats}");
+        Ok(())
+    })?;
     // The flood's flows are inactive, so a real client can still open new ones.
     let stats = send_datagrams(&cluster, 5, &format!("{at}:5353"), "20")?;
     ensure!(lost(&stats) == 0, "a legitimate client lost datagrams after the flood: {stats}");
