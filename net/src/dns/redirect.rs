@@ -30,7 +30,7 @@ const DESTINATION_NAT: u32 = 1;
 pub(super) fn install(udp_port: u16, tcp_port: u16) -> io::Result<Socket> {
     let rules = vec![rule(UDP, udp_port), rule(TCP, tcp_port)];
     let chains = vec![Chain { name: "dns", kind: "nat", hook: OUTPUT, priority: PRIORITY, rules }];
-    Table { family: IPV4, name: "shoal", chains }.install_anyway()
+    Table { family: IPV4, name: "shoal", chains }.install()
 }
 
 /// Encodes `ip saddr != SERVER ip daddr ENGINE PROTOCOL dport 53 dnat to SERVER:PORT`.

@@ -12,14 +12,20 @@ use netlink_packet_route::link::{
     InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind, InfoVeth, LinkAttribute,
     LinkFlags, LinkInfo, LinkMessage, Prop,
 };
-use nix::net::if_::{if_nameindex, if_nametoindex};
+use nix::net::if_::{if_indextoname, if_nameindex, if_nametoindex};
 
 use super::namespace::Namespace;
 use super::rtnetlink::{Rtnetlink, family};
 
 /// Returns a device's index, which changes when the device is created again.
-pub(crate) fn index(device: &str) -> Option<u32> {
+#[must_use]
+pub fn index(device: &str) -> Option<u32> {
     if_nametoindex(device).ok()
+}
+
+/// Resolves an [alternative name](add_alternative_name), which firewall rules cannot match.
+pub(crate) fn primary_name(device: &str) -> Option<String> {
+    if_indextoname(index(device)?).ok()?.into_string().ok()
 }
 
 pub(crate) fn names() -> io::Result<Vec<String>> {

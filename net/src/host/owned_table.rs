@@ -24,9 +24,7 @@ const APPEND: u16 = 0x800;
 const NESTED: u16 = 0x8000;
 const OWNER: u32 = 2;
 
-pub(crate) const INET: u8 = 1;
 pub(crate) const IPV4: u8 = 2;
-pub(crate) const PREROUTING: u32 = 0;
 pub(crate) const OUTPUT: u32 = 3;
 
 /// A base chain. Each rule is a list of [expressions](expression).
@@ -46,15 +44,11 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Creates the table in the calling thread's namespace, until the returned socket is closed.
+    /// Creates the table in the calling thread's namespace, until the returned socket is closed. On an
+    /// older kernel, creates or replaces an ordinary table.
     pub(crate) fn install(&self) -> io::Result<Socket> {
         // Name and flags.
-        self.commit(vec![self.change(NEW_TABLE, 0, &[number(2, OWNER)])])
-    }
-
-    /// Like [`Self::install`], but creates or replaces an ordinary table on an older kernel.
-    pub(crate) fn install_anyway(&self) -> io::Result<Socket> {
-        match self.install() {
+        match self.commit(vec![self.change(NEW_TABLE, 0, &[number(2, OWNER)])]) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EINVAL)) => {
                 self.commit([NEW_TABLE, DELETE_TABLE, NEW_TABLE].map(|kind| self.change(kind, 0, &[])).into())
             }

@@ -238,6 +238,13 @@ fn restarts(lab: &mut Lab, peer: Peer) -> Result<()> {
         host.stop_node_with("TERM")?;
         sessions.survive(&format!("a second upgrade of h{number}"), || host.start_node(&[]).map(drop))?;
         await_proxies(host, |all| all.len() == 2)?;
+        let saved = host.dir().join("saved.nft").display().to_string();
+        host.inside()
+            .script(&format!(
+                "{{ echo flush ruleset; nft list tables | grep shoal | xargs -L1 nft list; }} >{saved}
+             unshare --net nft -f {saved} && nft --check -f {saved}"
+            ))
+            .context("a saved ruleset does not load at boot or on a reload")?;
         host.inside().run(&["nft", "flush", "ruleset"])?;
         sessions.survive(&format!("a firewall reload on h{number}"), || Ok(()))?;
     }

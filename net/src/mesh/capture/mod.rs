@@ -24,11 +24,9 @@ use std::time::{Duration, Instant};
 use netlink_packet_route::AddressFamily;
 use parking_lot::{Condvar, Mutex};
 use shoal_model::{GATEWAY_BRIDGE, Protocol};
-use socket2::Socket;
 
 use super::table::BindAddress;
 use super::transparent_proxy::TransparentProxy;
-use crate::handover::{self, Inheritable};
 use crate::host::addresses::all_addresses;
 use crate::host::conntrack;
 use crate::host::generation::current_generation;
@@ -118,16 +116,14 @@ impl Capture {
         advertised: IpAddr,
         clients: Arc<TransparentProxy>,
     ) -> io::Result<Self> {
-        // The previous proxy's connections may depend on its table, even if no port remains.
-        let anchor = handover::inherited(rules::ANCHOR);
-        clients.is_ready.store(anchor.is_some(), Relaxed);
+        // The previous proxy's rules are in place until the first check.
+        clients.is_ready.store(links::index(ingress::HOST_DEVICE).is_some(), Relaxed);
         let (ports, conflicts, firewall, written) = Default::default();
         let keeper = Keeper {
             ingress,
             listeners,
             advertised,
             clients,
-            anchor,
             ports,
             conflicts,
             reservations: Reservations::new(advertised),
@@ -173,7 +169,6 @@ struct Keeper {
     listeners: (LocalPorts, Option<LocalPorts>),
     advertised: IpAddr,
     clients: Arc<TransparentProxy>,
-    anchor: Option<Inheritable<Socket>>,
     ports: Ports,
     reservations: Reservations,
     /// The ports that other programs had first. A port that is served is never given up.
@@ -254,10 +249,9 @@ impl Keeper {
             ports: self.ports.all.clone(),
             conflicts: self.conflicts.clone(),
             ipv4,
-            bridge: links::index(GATEWAY_BRIDGE),
+            bridge: links::primary_name(GATEWAY_BRIDGE),
             accepted: *accepted.as_ref().unwrap_or(&Accepted::Ipv4),
             listeners: self.listeners,
-            has_anchor: self.anchor.is_some(),
         };
         let written = self.write(rules);
         self.clients.is_ready.store(replies.is_ok() && written.is_ok(), Relaxed);
@@ -269,10 +263,7 @@ impl Keeper {
     }
 
     /// Makes the replies to transparent sockets reach the proxy.
-    fn route_replies(&mut self) -> io::Result<()> {
-        if self.anchor.is_none() {
-            self.anchor = handover::open(rules::ANCHOR, || rules::anchor().install()).ok();
-        }
+    fn route_replies(&self) -> io::Result<()> {
         let kernel = Rtnetlink::open()?;
         // The host may lack IPv6.
         let is_repaired = kernel.deliver_marked(AddressFamily::Inet6, TRANSPARENT_MARK).unwrap_or(false);
@@ -295,13 +286,14 @@ impl Keeper {
         }
         self.written = None;
         run("nft", &["-f", "-"], &rules.script())?;
+        self.clients.forget_failures();
         forget_flows(&rules);
         self.written = Some((rules, list()?));
         Ok(())
     }
 
     fn remove(self) {
-        if self.written.is_none() && self.anchor.is_none() {
+        if self.written.is_none() && links::index(ingress::HOST_DEVICE).is_none() {
             return;
         }
         let _ = run("nft", &["delete", "table", "inet", TABLE], "");

@@ -1,36 +1,48 @@
-//! Holds published ports on the node's address and on loopback, as Swarm does.
+//! Holds published ports on the host's addresses, as Swarm does.
 //!
 //! The rules need no socket. Without one, however, another program or the engine could bind the port
-//! later. It would receive the host's own clients, and wait for the others in vain.
+//! later. It would receive the host's own clients, and wait for the others in vain. The sockets also
+//! discard the packets of open connections while a firewall reload has removed the rules. The host would
+//! otherwise reset those connections.
 //!
 //! A wildcard socket would also match packets that the host only forwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
+use ipnet::IpNet;
 use shoal_model::Protocol;
 use socket2::{Socket, Type};
 
 use crate::handover::{self, Inheritable};
+use crate::host::addresses::all_networks;
 use crate::host::bind::drop_all_packets;
 use crate::mesh::client;
 use crate::mesh::table::BindAddress;
 use crate::mesh::transparent_proxy::set_transparent;
 
+/// Maximum number of the host's IPv4 addresses to hold. The kernel lists the engine's bridges last.
+const ADDRESSES_MAX: usize = 6;
+
 pub(super) struct Reservations {
-    advertised: IpAddr,
+    addresses: BTreeSet<IpAddr>,
     held: BTreeMap<BindAddress, Vec<Inheritable<Socket>>>,
 }
 
 impl Reservations {
-    pub(super) const fn new(advertised: IpAddr) -> Self {
-        Self { advertised, held: BTreeMap::new() }
+    pub(super) fn new(advertised: IpAddr) -> Self {
+        let all = all_networks().unwrap_or_default();
+        let first = all.iter().map(IpNet::addr).filter(IpAddr::is_ipv4).take(ADDRESSES_MAX);
+        Self {
+            addresses: first.chain([advertised, Ipv6Addr::LOCALHOST.into()]).collect(),
+            held: BTreeMap::new(),
+        }
     }
 
     /// Returns the addresses to hold for `port`, with the names of their sockets.
     fn addresses(&self, port: &BindAddress) -> impl Iterator<Item = (SocketAddr, String)> + use<> {
-        let all = || vec![self.advertised, Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+        let all = || Vec::from_iter(self.addresses.iter().copied());
         let BindAddress { protocol, number, address } = *port;
         let addresses = address.filter(|it| !it.is_unspecified()).map_or_else(all, |own| vec![own]);
         addresses.into_iter().map(move |ip| {
@@ -64,7 +76,6 @@ fn reserve(port: &BindAddress, at: SocketAddr) -> io::Result<Socket> {
     let socket = client::socket(at, if is_tcp { Type::STREAM } else { Type::DGRAM })?;
     // The rules then do not take it for another program.
     set_transparent(&socket, at)?;
-    // While a firewall reload has removed the rules, clients retransmit.
     drop_all_packets(&socket)?;
     socket.set_reuse_address(is_tcp)?;
     socket.bind(&at.into())?;

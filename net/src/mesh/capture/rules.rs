@@ -1,6 +1,10 @@
 //! The host's nftables rules for published ports.
+//!
+//! Users save the whole ruleset and load it at boot or on a reload. It is loaded in one transaction, so
+//! nothing here may make that fail, such as an interface index or a table with an owner.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use shoal_model::Protocol;
@@ -8,15 +12,12 @@ use shoal_model::Protocol;
 use super::LocalPorts;
 use super::conflicts::Conflict;
 use super::iptables::Accepted;
-use crate::host::owned_table::{Chain, INET, PREROUTING, Table, compare, expression, load, number};
 use crate::host::rtnetlink::TRANSPARENT_MARK;
 use crate::mesh::table::BindAddress;
 
 pub(super) const TABLE: &str = "shoal_ports";
-pub(super) const ANCHOR: &str = "shoal_connections";
 /// The mark of packets from IPv6 clients, for which iptables consults `DOCKER-USER`.
 pub(super) const IPV6_CLIENT_MARK: u32 = TRANSPARENT_MARK + 1;
-const REPLIES_PRIORITY: i32 = -150;
 
 /// How IPv4 clients on other hosts and in containers reach the proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,40 +34,10 @@ pub(super) struct Rules {
     pub(super) ports: BTreeSet<BindAddress>,
     pub(super) conflicts: BTreeMap<BindAddress, Conflict>,
     pub(super) ipv4: Ipv4Clients,
-    /// The interface index of the gateway bridge.
-    pub(super) bridge: Option<u32>,
+    /// The primary name of the gateway bridge.
+    pub(super) bridge: Option<String>,
     pub(super) accepted: Accepted,
     pub(super) listeners: (LocalPorts, Option<LocalPorts>),
-    /// Whether the [`anchor`] exists.
-    pub(super) has_anchor: bool,
-}
-
-/// Returns the table with what open connections need, which `nft flush ruleset` cannot remove.
-pub(super) fn anchor() -> Table {
-    // `ct direction original`. The kernel translates known connections while any NAT chain exists, and
-    // tracks them while any rule uses conntrack. Otherwise the host would reset them.
-    let track = vec![expression("ct", &[number(1, 1), number(2, 1)]), compare(true, &[0])];
-    // `socket transparent 1 fib daddr type != local meta mark set MARK`. Reserved ports also have
-    // transparent sockets, and their clients must be forwarded.
-    let mark = vec![
-        expression("socket", &[number(1, 0), number(2, 1)]),
-        compare(true, &[1]),
-        expression("fib", &[number(1, 1), number(2, 3), number(3, 2)]),
-        compare(false, &u32::from(libc::RTN_LOCAL).to_ne_bytes()),
-        load(1, &TRANSPARENT_MARK.to_ne_bytes()),
-        expression("meta", &[number(2, 3), number(3, 1)]),
-    ];
-    let chains = vec![
-        Chain { name: "translate", kind: "nat", hook: PREROUTING, priority: -99, rules: vec![track] },
-        Chain {
-            name: "replies",
-            kind: "filter",
-            hook: PREROUTING,
-            priority: REPLIES_PRIORITY,
-            rules: vec![mark],
-        },
-    ];
-    Table { family: INET, name: ANCHOR, chains }
 }
 
 impl Rules {
@@ -114,14 +85,19 @@ impl Rules {
     pub(super) fn script(&self) -> String {
         let mut chains = vec![self.local_chain()];
         if let Ipv4Clients::Forwarded(ingress) = self.ipv4 {
-            chains.extend(forwarding_chains(ingress, self.bridge, self.accepted != Accepted::None));
+            chains.extend(forwarding_chains(
+                ingress,
+                self.bridge.as_deref(),
+                self.accepted != Accepted::None,
+            ));
         }
-        if !self.has_anchor {
-            let rules =
-                [format!("socket transparent 1 fib daddr type != local meta mark set {TRANSPARENT_MARK}")];
-            chains.push(chain("replies", "filter", "prerouting", REPLIES_PRIORITY, &rules));
-        }
-        let (sets, chains) = (self.sets(true) + &self.sets(false), chains.concat());
+        // Reserved ports also have transparent sockets, and their clients must be forwarded.
+        let mark = format!("socket transparent 1 fib daddr type != local meta mark set {TRANSPARENT_MARK}");
+        chains.push(chain("replies", "filter", "prerouting", -150, &[mark]));
+        let sets = self.sets(true) + &self.sets(false);
+        // This shows in a listing without the sets' elements that a saved copy has replaced the table.
+        let digest = BuildHasherDefault::<DefaultHasher>::new().hash_one(&sets);
+        let chains = chains.concat() + &format!("  chain ports_{digest:x} {{\n  }}\n");
         format!(
             "add table inet {TABLE}\ndelete table inet {TABLE}\ntable inet {TABLE} {{\n{sets}{chains}}}\n"
         )
@@ -161,7 +137,7 @@ fn published(ip: &str) -> [String; 2] {
 }
 
 /// Unless `is_open`, only the connections that are already translated are forwarded.
-fn forwarding_chains(ingress: Ipv4Addr, bridge: Option<u32>, is_open: bool) -> [String; 4] {
+fn forwarding_chains(ingress: Ipv4Addr, bridge: Option<&str>, is_open: bool) -> [String; 4] {
     // NAT precedes the kernel's check for loopback addresses that arrive from the network.
     let skipped =
         ["fib daddr type != local", "ip daddr 127.0.0.0/8", "ip daddr . meta l4proto . th dport @ip_taken"];
@@ -174,9 +150,10 @@ fn forwarding_chains(ingress: Ipv4Addr, bridge: Option<u32>, is_open: bool) -> [
     let invalid = published("ip").map(|port| format!("ct state invalid {port} drop"));
     // The engine does the same for containers on its other bridges.
     let masquerade =
-        Vec::from_iter(bridge.map(|bridge| format!("ip daddr {ingress} iif {bridge} masquerade")));
+        Vec::from_iter(bridge.map(|bridge| format!("ip daddr {ingress} iifname {bridge:?} masquerade")));
     // After `conntrack -F`, a packet of the proxy can create its connection's entry in reverse.
-    let known = |bridge| ["status dnat", "direction reply"].map(|ct| format!("oif {bridge} ct {ct} accept"));
+    let known =
+        |bridge| ["status dnat", "direction reply"].map(|ct| format!("oifname {bridge:?} ct {ct} accept"));
     let direct = bridge.into_iter().flat_map(known).chain(["drop".into()]);
     let direct = Vec::from_iter(direct.map(|rule| format!("ip daddr {ingress} {rule}")));
     [
@@ -207,10 +184,9 @@ mod tests {
             ports,
             conflicts: BTreeMap::new(),
             ipv4,
-            bridge: Some(3),
+            bridge: Some("docker_gwbridge".into()),
             accepted: Accepted::All,
             listeners,
-            has_anchor: true,
         }
     }
 
