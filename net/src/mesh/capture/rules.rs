@@ -105,8 +105,14 @@ impl Rules {
 
     /// Builds the chain that passes packets for the host to the proxy's loopback sockets.
     fn local_chain(&self) -> String {
-        let mut rules: Vec<String> =
-            ["ct direction reply return", "ct status dnat return"].map(String::from).into();
+        // If the proxy's response is the first packet that conntrack sees of a UDP flow, the client's
+        // packets count as replies. Real replies have a socket that waits for them.
+        let skipped = [
+            "ct direction reply meta l4proto != udp",
+            "ct direction reply socket transparent 0",
+            "ct status dnat",
+        ];
+        let mut rules = Vec::from(skipped.map(|condition| format!("{condition} return")));
         let is_open = [("ipv4", self.ipv4 == Ipv4Clients::Local), ("ipv6", self.accepted == Accepted::All)];
         let closed = is_open.iter().filter(|(_, is_open)| !is_open);
         rules.extend(closed.map(|(version, _)| format!("meta nfproto {version} iif != lo return")));
