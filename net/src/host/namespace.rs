@@ -80,9 +80,18 @@ impl Namespace {
         })
     }
 
-    /// Creates an empty namespace.
+    /// Creates an empty namespace without the host's ARP and reverse path filters, which it would
+    /// otherwise inherit.
     pub(crate) fn create() -> io::Result<Self> {
-        let create = || unshare(CloneFlags::CLONE_NEWNET).map_err(Into::into).and_then(|()| Self::current());
+        let create = || {
+            unshare(CloneFlags::CLONE_NEWNET)?;
+            for name in ["rp_filter", "arp_ignore", "arp_filter"] {
+                ["all", "default", "lo"]
+                    .iter()
+                    .try_for_each(|device| set_sysctl(&format!("ipv4/conf/{device}/{name}"), "0"))?;
+            }
+            Self::current()
+        };
         std::thread::Builder::new().spawn(create)?.join().map_err(|_| io::Error::other("thread panicked"))?
     }
 

@@ -20,15 +20,9 @@ use crate::host::tools::run;
 
 /// Settings of a new namespace, which would otherwise inherit some from the host. Those of IPv6 are
 /// missing if the kernel has it disabled.
-const SETTINGS: [(&str, &str); 18] = [
+const SETTINGS: [(&str, &str); 12] = [
     // Forwarding starts with the rules that isolate the networks.
     ("ipv4/ip_forward", "0"),
-    ("ipv4/conf/all/rp_filter", "0"),
-    ("ipv4/conf/default/rp_filter", "0"),
-    ("ipv4/conf/all/arp_ignore", "0"),
-    ("ipv4/conf/default/arp_ignore", "0"),
-    ("ipv4/conf/all/arp_filter", "0"),
-    ("ipv4/conf/default/arp_filter", "0"),
     // A redirect would reveal the backend behind a virtual IP.
     ("ipv4/conf/all/send_redirects", "0"),
     ("ipv4/conf/default/send_redirects", "0"),
