@@ -178,6 +178,9 @@ fn reject(why: DropReason) -> String {
 fn source_rules(here: &LocalNetworks) -> String {
     let mut text =
         "  chain sources {\n    type filter hook prerouting priority -300; policy accept;\n".to_owned();
+    // Outside clients cause the connections between proxies, and must not fill the conntrack table.
+    let (nodes, length) = NodeId::TUNNEL_RANGE;
+    let _ = writeln!(text, "    iifname \"{DEVICE}\" ip daddr {nodes}/{length} notrack accept");
     // Replies to an IPv6 client of a published port. They can arrive through any of the task's networks.
     let _ = writeln!(
         text,
@@ -202,7 +205,8 @@ fn source_rules(here: &LocalNetworks) -> String {
             let _ = writeln!(text, "    iifname \"{bridge}\" {unassigned} {foreign}");
         }
     }
-    text + "  }\n"
+    text.push_str("  }\n  chain untracked {\n    type filter hook output priority -300; policy accept;\n");
+    text + &format!("    oifname \"{DEVICE}\" ip daddr {nodes}/{length} notrack\n  }}\n")
 }
 
 fn prerouting_rules() -> String {
