@@ -13,9 +13,10 @@ use socket2::{Domain, Socket, Type};
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 
-use super::redirect::{self, SERVER};
+use super::redirect::{self, ENGINE, SERVER};
 use super::{ListenAddress, Shared, listen};
 use crate::handover::{self, Inheritable};
+use crate::host::conntrack;
 use crate::host::namespace::Namespace;
 
 /// A running container with overlay networks.
@@ -58,7 +59,8 @@ impl Interception {
             let udp = handover::open(&name("udp"), || listen::bind_udp(at))?;
             let tcp = handover::open(&name("tcp"), || crate::bind_tcp(at))?;
             let ports = (udp.local_addr()?.port(), tcp.local_addr()?.port());
-            let rules = handover::open(&name("rules"), || redirect::install(ports.0, ports.1))?;
+            let install = || redirect::install(ports.0, ports.1).inspect(|_| forget_flows());
+            let rules = handover::open(&name("rules"), install)?;
             Ok((udp, tcp, rules))
         })?;
         let container = Arc::new(Container { namespace, endpoints: RwLock::new(endpoints) });
@@ -74,6 +76,16 @@ impl Interception {
     /// Replaces the networks whose names the container can resolve.
     pub(crate) fn set_endpoints(&self, endpoints: Vec<(NetworkId, IpAddr)>) {
         *self.container.endpoints.write() = endpoints;
+    }
+}
+
+/// Applies a new redirect to the resolvers in a running container that keep their UDP socket.
+fn forget_flows() {
+    // A scan takes milliseconds, and a new container has no flows.
+    if std::fs::read("/proc/sys/net/netfilter/nf_conntrack_count").is_ok_and(|count| count != b"0\n")
+        && let Err(error) = conntrack::forget_now(|is_tcp, to, _| !is_tcp && to == ENGINE.into())
+    {
+        tracing::debug!(%error, "failed to delete stale DNS flows");
     }
 }
 

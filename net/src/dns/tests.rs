@@ -810,8 +810,12 @@ async fn container_queries_are_intercepted_until_it_leaves() {
     interception.set_endpoints(vec![(network(91).id, ip(91, 6))]);
     assert_eq!(addresses(&Message::from_vec(&udp("hidden.").await).unwrap()), [ip(91, 5)]);
     assert_eq!(udp("box.").await, from_engine("box."));
+    let kept = container_client(&namespace).await;
+    kept.answer("hidden.", RecordType::A).await;
     drop(interception);
     assert_eq!(tcp("hidden.").await, from_engine("hidden."));
+    let _interception = server.intercept(namespace.clone(), vec![(network(91).id, ip(91, 6))]).unwrap();
+    assert_eq!(addresses(&kept.answer("hidden.", RecordType::A).await), [ip(91, 5)]);
 }
 
 /// Returns a catalog in which the service `db` has `count` instances.
