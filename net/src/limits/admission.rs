@@ -40,7 +40,7 @@ const LOAD_THRESHOLD: (usize, usize) = (64, 256);
 
 /// The unit for per-host limits: an IPv4 address or an IPv6 /64 prefix, since one host can use a
 /// whole /64.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RemoteHost {
     V4(u32),
     V6(u64),

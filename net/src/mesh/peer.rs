@@ -26,7 +26,7 @@ use super::client::{self, ConnectFailure, LAST_CONNECT_TIMEOUT, Open, connect_lo
 use super::copy::{self, ByteCounts, Ended, Watch};
 use super::flows::ConnectionGuard;
 use super::local_tasks::Target;
-use super::permits::Source;
+use super::permits::{ConnectionPermit, Source};
 use super::upstream::Upstream;
 use super::{Presence, Shared, listen, stats, udp};
 use crate::handover;
@@ -115,11 +115,11 @@ async fn listen_at(shared: &Arc<Shared>, target: &Target, error: &Arc<Mutex<Stri
 
 async fn serve(shared: Arc<Shared>, mut stream: TcpStream, from: IpAddr) {
     stats::add(&shared.stats.served, 1);
-    let Some(mut permit) = shared.permits.connection(Source::Node(from)) else {
+    let Some((request, mut permit)) = admit(&shared, &mut stream, from).await else {
         return reject(&shared, &stream, connect_status::FAILED).await;
     };
     let relay = async {
-        let (task, counted) = match accept(&shared, &mut stream).await {
+        let (task, counted) = match accept(&shared, &request).await {
             Ok(connected) => connected,
             Err(ConnectFailure::Draining) => return reject(&shared, &stream, connect_status::DRAINING).await,
             Err(ConnectFailure::Failed(why) | ConnectFailure::Silent(why)) => {
@@ -168,27 +168,47 @@ async fn relay(shared: &Shared, mut stream: TcpStream, task: Task, mut counted: 
     }
 }
 
-/// Reads the request and connects to its task. The route is checked first, so requests for unknown
-/// tasks leave no state.
-async fn accept(shared: &Shared, stream: &mut TcpStream) -> Result<(Task, ConnectionGuard), ConnectFailure> {
+/// Reads the request of the proxy at `from`, and takes a permit for its client.
+async fn admit(
+    shared: &Shared,
+    stream: &mut TcpStream,
+    from: IpAddr,
+) -> Option<(ConnectRequest, ConnectionPermit)> {
+    let mut permit = shared.permits.connection(Source::Node(from, None))?;
     let read = async {
-        let mut message = vec![0; stream.read_u8().await?.into()];
-        stream.read_exact(&mut message).await?;
-        codec::decode::<ConnectRequest>(&message).map_err(io::Error::other)
+        let mut message = vec![0; stream.read_u8().await.ok()?.into()];
+        stream.read_exact(&mut message).await.ok()?;
+        codec::decode::<ConnectRequest>(&message).ok()
     };
-    let request = timeout(REQUEST_TIMEOUT, read).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-    let request = request.map_err(|error| ConnectFailure::Failed(error.to_string()))?;
+    let request = tokio::select! {
+        biased;
+        request = timeout(REQUEST_TIMEOUT, read) => request.ok()??,
+        () = permit.evicted() => return None,
+    };
+    if request.protocol == Protocol::Tcp {
+        drop(permit);
+        permit = shared.permits.connection(Source::behind(from, request.client.ip()))?;
+    }
+    Some((request, permit))
+}
+
+/// Connects to the requested task. The route is checked first, so requests for unknown tasks leave no
+/// state.
+async fn accept(
+    shared: &Shared,
+    request: &ConnectRequest,
+) -> Result<(Task, ConnectionGuard), ConnectFailure> {
     if shared.flows.draining_for(request.task).is_some() || shared.presence() == Presence::Stopped {
         return Err(ConnectFailure::Draining);
     }
-    let route = timeout(ROUTE_TIMEOUT, route(shared, &request)).await.ok().flatten().ok_or_else(|| {
+    let route = timeout(ROUTE_TIMEOUT, route(shared, request)).await.ok().flatten().ok_or_else(|| {
         let ConnectRequest { task, port, .. } = request;
         ConnectFailure::Failed(format!("task {task} does not accept traffic on port {port} on this node"))
     })?;
     let counted = shared.flows.enter(request.task).map_err(|_| ConnectFailure::Draining)?;
     let task = match request.protocol {
-        Protocol::Tcp => Task::Tcp(connect_local(shared, &route, &request, LAST_CONNECT_TIMEOUT).await?),
-        Protocol::Udp => Task::Udp(connect_local(shared, &route, &request, LAST_CONNECT_TIMEOUT).await?),
+        Protocol::Tcp => Task::Tcp(connect_local(shared, &route, request, LAST_CONNECT_TIMEOUT).await?),
+        Protocol::Udp => Task::Udp(connect_local(shared, &route, request, LAST_CONNECT_TIMEOUT).await?),
         Protocol::Sctp => return Err(ConnectFailure::Failed(listen::NO_SCTP.into())),
     };
     Ok((task, counted))

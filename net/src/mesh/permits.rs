@@ -8,6 +8,7 @@
 //! client sends again after a response, which a spoofer never receives. Unestablished flows are
 //! evicted first, oldest first.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,8 +36,18 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) enum Source {
     /// A client of this node.
     Client(RemoteHost),
-    /// The proxy with this address, on behalf of its clients.
-    Node(IpAddr),
+    /// The proxy with this address, on behalf of a group of its TCP clients. Its UDP flows, which may be
+    /// spoofed, and its unread requests have no group.
+    Node(IpAddr, Option<u8>),
+}
+
+impl Source {
+    /// Returns the source for a TCP client of another node. The number of groups is fixed, because that
+    /// node can claim any client address.
+    pub(super) fn behind(node: IpAddr, client: IpAddr) -> Self {
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(RemoteHost::of(client));
+        Self::Node(node, Some(hash.to_le_bytes()[0]))
+    }
 }
 
 impl From<IpAddr> for Source {
@@ -247,7 +258,7 @@ mod tests {
     #[tokio::test]
     async fn source_holding_all_permits_loses_one_to_a_new_source() {
         let permits = Permits::new(1_000);
-        for greedy in [ip(1).into(), Source::Node(ip(3))] {
+        for greedy in [ip(1).into(), Source::behind(ip(3), ip(1))] {
             let mut all: Vec<_> = std::iter::from_fn(|| permits.connection(greedy)).collect();
             let mut other = permits.connection(ip(2).into()).unwrap();
             assert!(all[0].evicted().now_or_never().is_some() && other.evicted().now_or_never().is_none());
