@@ -335,6 +335,8 @@ async fn supervise(shared: Arc<Shared>, fingerprint: Vec<u8>) {
     let (mut sessions, mut backoff) = (JoinSet::new(), RETRY);
     let (mut starting, mut children) = (None::<Child>, Vec::<Child>::new());
     let (mut active_since, mut desired) = (Instant::now(), shared.desired.subscribe());
+    // The last proxy that was found serving clients.
+    let mut serving = None;
     loop {
         let is_ending = desired.borrow().end.is_some();
         children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
@@ -346,6 +348,7 @@ async fn supervise(shared: Arc<Shared>, fingerprint: Vec<u8>) {
                 continue;
             }
             let is_active = !hello.is_retired && hello.fingerprint == fingerprint;
+            serving = (!hello.is_retired && hello.has_routes).then_some(pid).or(serving);
             if !hello.is_retired && (is_active || hello.overlay.is_ok()) {
                 let open = |fd| {
                     Namespace::open(Path::new(&format!("/proc/{pid}/fd/{fd}"))).map_err(|it| it.to_string())
@@ -383,6 +386,12 @@ async fn supervise(shared: Arc<Shared>, fingerprint: Vec<u8>) {
                     shared.fail("another daemon on this host uses the proxy: stop it".into());
                 }
                 delay
+            }
+            // Without cached routes, a successor could serve nothing until there is a leader.
+            _ if desired.borrow().routes.is_none()
+                && serving.is_some_and(|pid| shared.proxies().0.contains(&pid)) =>
+            {
+                RETRY.min_delay()
             }
             _ => match shared.launch() {
                 Ok(child) => {

@@ -33,6 +33,7 @@ pub(super) struct Hello {
     /// Identifies the proxy's program and settings.
     pub(super) fingerprint: Vec<u8>,
     pub(super) is_retired: bool,
+    pub(super) has_routes: bool,
     /// Whether another daemon has a session, in which case this one ends.
     pub(super) is_taken: bool,
     /// The proxy's descriptor of the overlay namespace, or the reason why it has none.

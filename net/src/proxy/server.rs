@@ -249,6 +249,7 @@ impl Server {
         let hello = Hello {
             fingerprint: self.fingerprint.clone(),
             is_retired: self.is_retired.get(),
+            has_routes: self.tables.borrow().has_routes,
             is_taken,
             overlay,
         };

@@ -91,7 +91,7 @@ impl Leader for Calls {
 pub(super) struct Tables {
     routes: BTreeMap<RouteOwner, Arc<Route>>,
     names: NameTable,
-    has_routes: bool,
+    pub(super) has_routes: bool,
 }
 
 pub(super) struct Session<'a> {
