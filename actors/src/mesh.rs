@@ -172,26 +172,29 @@ pub fn real(settings: proxy::Settings, launcher: Launcher) -> MeshFactory {
 /// Creates the engine's gateway bridge whenever it is missing. Published ports depend on it, and
 /// `docker network prune` removes it while no container uses it.
 async fn keep_gateway(controller: Arc<dyn Controller>, overlay: Arc<Overlay>) {
+    let mut known = None;
     loop {
-        let pause = match overlay.ready().await {
-            Ok(()) if !shoal_net::has_interface(GATEWAY_BRIDGE) => match create_gateway(&*controller).await {
-                Ok(()) => GATEWAY_INTERVAL,
+        let (is_ready, index) = (overlay.ready().await.is_ok(), shoal_net::interface_index(GATEWAY_BRIDGE));
+        let mut pause = GATEWAY_INTERVAL;
+        // The runtime must see each new bridge, so that it can restore its settings.
+        if is_ready && (index.is_none() || index != known) {
+            match create_gateway(&*controller, index.is_some()).await {
+                Ok(()) => known = index,
                 Err(error) => {
                     tracing::debug!(%error, "failed to create the gateway bridge");
-                    GATEWAY_INTERVAL * 2
+                    pause *= 2;
                 }
-            },
-            _ => GATEWAY_INTERVAL,
-        };
+            }
+        }
         sleep_until(timer_slots::end_of(pause)).await;
     }
 }
 
-async fn create_gateway(controller: &dyn Controller) -> std::io::Result<()> {
+async fn create_gateway(controller: &dyn Controller, has_name: bool) -> std::io::Result<()> {
     let interface = controller.create_gateway().await.map_err(std::io::Error::other)?;
     // A user may have created the network with another interface name. The proxy must find it without
     // the engine.
-    let other = interface.filter(|interface| interface != GATEWAY_BRIDGE);
+    let other = interface.filter(|interface| !has_name && interface != GATEWAY_BRIDGE);
     other.map_or(Ok(()), |interface| shoal_net::add_alternative_name(&interface, GATEWAY_BRIDGE))
 }
 

@@ -59,10 +59,10 @@ pub mod proxy;
 pub mod runtime;
 pub mod transport;
 
-pub use host::addresses::{address_of_interface, has_interface, own_addresses};
+pub use host::addresses::{address_of_interface, own_addresses};
 pub use host::bind::{bind_tcp, bind_with_retry};
 pub use host::inspect;
-pub use host::links::add_alternative_name;
+pub use host::links::{add_alternative_name, index as interface_index};
 pub use host::namespace::{Namespace, inside};
 pub use host::sockets::inbound_connections;
 pub use pki::identity::Identity;

@@ -69,6 +69,7 @@ pub struct DockerController {
     docker: OnceLock<Docker>,
     known: Mutex<BTreeMap<TaskId, Known>>,
     pub(crate) bridges: Arc<Bridges>,
+    gateway: networks::Gateway,
     /// Per-task locks, held while the container is created or removed.
     creating: Mutex<BTreeMap<TaskId, Arc<tokio::sync::Mutex<()>>>>,
     pub(crate) images: Images,
@@ -99,6 +100,7 @@ impl DockerController {
             bridges: Arc::default(),
             creating: Mutex::default(),
             images: Images::default(),
+            gateway: networks::Gateway::default(),
             promised: Reservations::default(),
             files: Files::new(node),
             ids: IdMapCache::default(),
@@ -635,7 +637,7 @@ impl Controller for DockerController {
     }
 
     fn create_gateway(&self) -> BoxFuture<'_, Result<Option<String>, ControllerError>> {
-        Box::pin(async { networks::create_gateway(self.docker()?).await.map_err(Failure::unavailable) })
+        Box::pin(async { self.gateway.create(self.docker()?).await.map_err(Failure::unavailable) })
     }
 
     fn prune_networks<'a>(

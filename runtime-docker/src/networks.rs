@@ -13,6 +13,7 @@ use bollard::models::{
     NetworkConnectRequest, NetworkCreateRequest, NetworkingConfig,
 };
 use bollard::query_parameters::InspectNetworkOptions;
+use parking_lot::Mutex;
 use shoal_agent::task::ControllerError;
 use shoal_model::{
     EndpointOption, GATEWAY_BRIDGE, LocalNetwork, NETWORK_DRIVER, NetworkId, NetworkInfo, Pool, Task,
@@ -116,29 +117,50 @@ fn overlay_request(network: &NetworkInfo, name: &str) -> NetworkCreateRequest {
     }
 }
 
-/// Creates the gateway bridge with the options that the engine would use, unless it exists.
-/// Returns the interface of an existing one.
-pub(crate) async fn create_gateway(docker: &Docker) -> Result<Option<String>, Failure> {
-    // Old engines would create a second network with the same name.
-    match within(INSPECT_TIMEOUT, docker.inspect_network(GATEWAY_BRIDGE, None::<InspectNetworkOptions>)).await
-    {
-        Err(failure) if failure.status() == Some(404) => {}
-        inspected => {
-            let found = inspected?;
-            let named = found.options.unwrap_or_default().remove("com.docker.network.bridge.name");
-            return Ok(named.or_else(|| Some(format!("br-{}", found.id?.get(..12)?))));
-        }
+/// The engine's gateway bridge. A prune removes it while no container uses it.
+#[derive(Default)]
+pub(crate) struct Gateway {
+    /// The settings that it last had, such as a subnet and an MTU that the user has chosen.
+    settings: Mutex<Option<NetworkCreateRequest>>,
+}
+
+impl Gateway {
+    /// Creates the bridge unless it exists. Returns the interface of an existing one.
+    pub(crate) async fn create(&self, docker: &Docker) -> Result<Option<String>, Failure> {
+        let inspect = docker.inspect_network(GATEWAY_BRIDGE, None::<InspectNetworkOptions>);
+        // Old engines would create a second network with the same name.
+        let found = match within(INSPECT_TIMEOUT, inspect).await {
+            Err(failure) if failure.status() == Some(404) => {
+                // The settings are tried once, because another network may have taken the subnet.
+                let request = self.settings.lock().take().unwrap_or_else(default_gateway);
+                return within(CHANGE_TIMEOUT, docker.create_network(request)).await.map(|_| None);
+            }
+            inspected => inspected?,
+        };
+        let named = found.options.as_ref().and_then(|all| all.get("com.docker.network.bridge.name")).cloned();
+        *self.settings.lock() = Some(NetworkCreateRequest {
+            enable_ipv6: found.enable_ipv6,
+            internal: found.internal,
+            ipam: found.ipam,
+            options: found.options,
+            labels: found.labels,
+            ..default_gateway()
+        });
+        Ok(named.or_else(|| Some(format!("br-{}", found.id?.get(..12)?))))
     }
+}
+
+/// Returns the settings with which the engine would create the gateway bridge.
+fn default_gateway() -> NetworkCreateRequest {
     let options = [("name", GATEWAY_BRIDGE), ("enable_icc", "false"), ("enable_ip_masquerade", "true")];
     let option =
         |(name, value): (&str, &str)| (format!("com.docker.network.bridge.{name}"), value.to_owned());
-    let request = NetworkCreateRequest {
+    NetworkCreateRequest {
         name: GATEWAY_BRIDGE.to_owned(),
         driver: Some("bridge".to_owned()),
         options: Some(options.map(option).into()),
         ..NetworkCreateRequest::default()
-    };
-    within(CHANGE_TIMEOUT, docker.create_network(request)).await.map(|_| None)
+    }
 }
 
 /// Returns a container's addresses in the gateway bridge, which its own description omits.

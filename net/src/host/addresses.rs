@@ -31,12 +31,6 @@ pub fn address_of_interface(name: &str) -> Option<IpAddr> {
     found.first().copied()
 }
 
-/// Returns whether this host has a network interface named `name`.
-#[must_use]
-pub fn has_interface(name: &str) -> bool {
-    nix::net::if_::if_nametoindex(name).is_ok()
-}
-
 /// Returns the addresses of all interfaces with their prefixes, unfiltered.
 pub(crate) fn all_networks() -> io::Result<Vec<IpNet>> {
     Ok(getifaddrs()?.filter_map(|found| network(&found)).collect())

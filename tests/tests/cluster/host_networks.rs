@@ -84,6 +84,7 @@ fn coexistence(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(created.ok(), "failed to create the gateway bridge: {}", created.text());
     let cluster = networks::form(lab, peer, 1, 1)?;
     let nodes = [1, 2].map(|number| cluster.lab.host(number));
+    check_gateway_prune(&cluster)?;
     let (neighbor, engine) = (cluster.lab.host(NEIGHBOR), nodes[1].engine_socket());
     let engine = format!("docker --host unix://{}", engine.display());
     let mut changes = vec![
@@ -208,6 +209,17 @@ fn check_traffic(cluster: &Cluster<'_>) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Checks that the gateway bridge of h1 returns with its subnet after a prune.
+fn check_gateway_prune(cluster: &Cluster<'_>) -> Result<()> {
+    let host = cluster.lab.host(1);
+    // The node adds this name once it has inspected the network.
+    let await_bridge =
+        || eventually("the bridge", || host.inside().run(&words("ip address show docker_gwbridge")));
+    await_bridge()?;
+    ensure_contains(&cluster.lab.docker(1, &words("network prune --force"))?.text(), "docker_gwbridge")?;
+    ensure_contains(&await_bridge()?, "192.168.98.1/28")
 }
 
 /// Checks that containers of any network reach the programs and the published ports of their host.
