@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
+use std::io::ErrorKind::{HostUnreachable, NotFound, PermissionDenied};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,10 +15,9 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use shoal_model::{BRIDGE_PREFIX, EndpointOption, GATEWAY_BRIDGE};
+use shoal_model::{BRIDGE_PREFIX, EndpointOption};
 
 use crate::dns::{DnsServer, Interception};
-use crate::host::addresses::networks_of;
 use crate::host::links;
 use crate::host::namespace::{Namespace, set_sysctl};
 use crate::host::rtnetlink::{MAIN_TABLE, Route, Rtnetlink, Target};
@@ -30,7 +30,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 const SANDBOX_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How long to poll at that interval. Later, the sweep looks for the namespace.
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(60);
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The engine's ID of an endpoint, abbreviated so that it fits into a device name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -63,8 +63,6 @@ struct Endpoint {
     addresses: Vec<IpNet>,
     /// The path of the container's namespace, while the endpoint is joined.
     sandbox: Option<PathBuf>,
-    /// Whether the container routes external IPv6 addresses through this endpoint.
-    has_routes: bool,
 }
 
 impl Endpoint {
@@ -129,7 +127,7 @@ impl Endpoints {
             self.all.iter().filter(|(_, it)| has_address(it)).map(|(id, _)| id.clone()).collect();
         stale.iter().try_for_each(|id| self.delete(id))?;
 
-        let endpoint = Endpoint { option, addresses, sandbox: None, has_routes: false };
+        let endpoint = Endpoint { option, addresses, sandbox: None };
         self.store(id.clone(), endpoint.clone())?;
         let (host, bridge, port) = (Namespace::current()?, endpoint.option.network.bridge(), id.port());
         let created = self.overlay.enter(|| {
@@ -146,28 +144,19 @@ impl Endpoints {
         created.inspect_err(|_| drop(self.delete(&id)))
     }
 
-    /// Records an endpoint's container. Returns the router for external IPv6 addresses, if the container
-    /// needs one to respond to clients of published ports.
-    pub(super) fn join(&mut self, id: &EndpointId, sandbox: PathBuf) -> io::Result<Option<IpAddr>> {
+    /// Records an endpoint's container.
+    pub(super) fn join(&mut self, id: &EndpointId, sandbox: PathBuf) -> io::Result<()> {
         let mut endpoint = self.all.get(id).cloned().ok_or_else(|| io::Error::other("unknown endpoint"))?;
-        let has_router = || {
-            self.of(&sandbox).any(|other| other.has_routes)
-                || networks_of(GATEWAY_BRIDGE).is_ok_and(|all| all.iter().any(|it| it.addr().is_ipv6()))
-        };
-        let router = endpoint.option.gateways.iter().copied().find(IpAddr::is_ipv6);
-        let router = router.filter(|_| !endpoint.option.is_internal && !has_router());
-        (endpoint.sandbox, endpoint.has_routes) = (Some(sandbox.clone()), router.is_some());
+        endpoint.sandbox = Some(sandbox.clone());
         self.store(id.clone(), endpoint)?;
         match self.configure(&sandbox) {
             // The rules of the container's previous endpoint may still be going away.
-            Err(error)
-                if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) =>
-            {
+            Err(error) if matches!(error.kind(), NotFound | HostUnreachable | PermissionDenied) => {
                 self.pending.insert(sandbox, Instant::now());
             }
             configured => configured?,
         }
-        Ok(router)
+        Ok(())
     }
 
     pub(super) fn leave(&mut self, id: &EndpointId) -> io::Result<()> {
@@ -178,6 +167,8 @@ impl Endpoints {
             self.release(&sandbox);
         } else if let Some(interception) = self.interceptions.get(&sandbox) {
             interception.set_endpoints(self.addresses_of(&sandbox));
+            // The IPv6 route may lead through this endpoint.
+            self.pending.insert(sandbox, Instant::now());
         }
         self.all.get(id).cloned().map_or(Ok(()), |endpoint| self.store(id.clone(), endpoint))
     }
@@ -208,7 +199,8 @@ impl Endpoints {
         self.of(sandbox).flat_map(addresses).collect()
     }
 
-    /// Sets up DNS and source ports in a container. Fails with `NotFound` if it has no namespace yet.
+    /// Sets up DNS, source ports and routes in a container. Fails with `NotFound` if it has no namespace
+    /// yet, and with `HostUnreachable` if it has no interface yet.
     fn configure(&mut self, sandbox: &Path) -> io::Result<()> {
         let (namespace, addresses) = (Namespace::open(sandbox)?, self.addresses_of(sandbox));
         match self.interceptions.get(sandbox).filter(|it| *it.namespace() == namespace) {
@@ -222,7 +214,10 @@ impl Endpoints {
             let rules = random_port_rules(self.of(sandbox).flat_map(|endpoint| &endpoint.addresses));
             namespace.enter(|| run("nft", &["-f", "-"], &rules).map_err(io::Error::other))?;
         }
-        Ok(())
+        // A container without an IPv6 gateway needs this to respond to clients of published ports.
+        let external = self.of(sandbox).map(|endpoint| &endpoint.option).filter(|it| !it.is_internal);
+        let router = external.flat_map(|option| &option.gateways).find(|gateway| gateway.is_ipv6());
+        router.map_or(Ok(()), |router| namespace.enter(|| Rtnetlink::open()?.add_fallback_route(*router)))
     }
 
     /// Closes everything that would keep a container's namespace alive.
@@ -239,7 +234,11 @@ impl Endpoints {
         let mut pause = SWEEP_INTERVAL;
         for (sandbox, since) in std::mem::take(&mut self.pending) {
             let Err(error) = self.configure(&sandbox) else { continue };
-            let is_missing = error.kind() == io::ErrorKind::NotFound;
+            // The container has disabled IPv6.
+            if error.kind() == HostUnreachable && since.elapsed() >= SWEEP_INTERVAL {
+                continue;
+            }
+            let is_missing = error.kind() == NotFound;
             if is_due && since.elapsed() >= if is_missing { SANDBOX_TIMEOUT } else { SWEEP_INTERVAL } {
                 tracing::warn!(%error, sandbox = %sandbox.display(), "failed to serve DNS inside container");
             }
@@ -259,9 +258,7 @@ impl Endpoints {
 
     /// Removes the endpoints and DNS sockets that the engine has abandoned, and unused bridges.
     fn sweep(&mut self) -> io::Result<()> {
-        let has_ended = |sandbox: &&PathBuf| {
-            Namespace::open(sandbox).is_err_and(|it| it.kind() == io::ErrorKind::NotFound)
-        };
+        let has_ended = |sandbox: &&PathBuf| Namespace::open(sandbox).is_err_and(|it| it.kind() == NotFound);
         for sandbox in Vec::from_iter(self.interceptions.keys().filter(has_ended).cloned()) {
             self.release(&sandbox);
         }

@@ -80,16 +80,10 @@ fn create(endpoints: &mut Endpoints, request: Request) -> io::Result<Value> {
 }
 
 fn join(endpoints: &mut Endpoints, request: Request) -> io::Result<Value> {
-    /// All global and unique local addresses. With a default route, the engine would not connect the
-    /// container to its gateway bridge.
-    const EXTERNAL: [&str; 2] = ["2000::/3", "fc00::/7"];
     let sandbox = request.sandbox_key.ok_or_else(|| io::Error::other("the request has no sandbox"))?;
-    let router = endpoints.join(&request.id, sandbox)?;
-    let route = |router| EXTERNAL.map(|to| json!({"Destination": to, "RouteType": 0, "NextHop": router}));
-    Ok(json!({
-        "InterfaceName": {"SrcName": request.id.container_device(), "DstPrefix": "eth"},
-        "StaticRoutes": router.into_iter().flat_map(route).collect::<Vec<_>>(),
-    }))
+    endpoints.join(&request.id, sandbox)?;
+    // With a gateway or a default route here, the engine would not connect its gateway bridge.
+    Ok(json!({"InterfaceName": {"SrcName": request.id.container_device(), "DstPrefix": "eth"}}))
 }
 
 #[cfg(test)]

@@ -27,6 +27,8 @@ use socket2::SockRef;
 
 /// Read timeout for kernel responses.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Above the kernel's default of 1024, which the engine's routes have.
+const FALLBACK_METRIC: u32 = 4096;
 
 /// The packet mark of replies to transparent sockets, and the number of their routing table.
 pub(crate) const TRANSPARENT_MARK: u32 = 5301;
@@ -217,6 +219,17 @@ impl Rtnetlink {
     pub(crate) fn replace_route(&self, route: &Route, table: u32) -> io::Result<()> {
         let mut message = route.message(table)?;
         message.header.protocol = RouteProtocol::Boot;
+        self.change(Message::NewRoute(message), NLM_F_CREATE | NLM_F_REPLACE)
+    }
+
+    /// Adds a default route that applies only if there is no other. Fails with `HostUnreachable` while no
+    /// device leads to `gateway`.
+    pub(crate) fn add_fallback_route(&self, gateway: IpAddr) -> io::Result<()> {
+        let mut message = RouteMessage::default();
+        message.header.address_family = family(gateway);
+        (message.header.kind, message.header.protocol) = (RouteType::Unicast, RouteProtocol::Boot);
+        message.attributes =
+            vec![RouteAttribute::Gateway(gateway.into()), RouteAttribute::Priority(FALLBACK_METRIC)];
         self.change(Message::NewRoute(message), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
