@@ -93,7 +93,8 @@ impl Rules {
         }
         // Reserved ports also have transparent sockets, and their clients must be forwarded.
         let mark = format!("socket transparent 1 fib daddr type != local meta mark set {TRANSPARENT_MARK}");
-        chains.push(chain("replies", "filter", "prerouting", -150, &[mark]));
+        // This follows iptables' mangle table, in which `CONNMARK --restore-mark` would erase the mark.
+        chains.push(chain("replies", "filter", "prerouting", -140, &[mark]));
         let sets = self.sets(true) + &self.sets(false);
         // This shows in a listing without the sets' elements that a saved copy has replaced the table.
         let digest = BuildHasherDefault::<DefaultHasher>::new().hash_one(&sets);
