@@ -3,6 +3,7 @@
 //! They accept forwarded clients right after `DOCKER-USER`, and before the engine's rules would drop
 //! them. The engine inserts its rules at the top of the chain, so their position needs checking.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use super::rules::IPV6_CLIENT_MARK;
@@ -47,6 +48,15 @@ fn accepts_ipv6(v4: &str, v6: &str) -> bool {
     let needs_forwarding = |rule: &&str| rule.split([' ', ',']).any(|word| matches!(word, "-o" | "DNAT"));
     let (v4, v6) = (restrictions(v4), restrictions(v6));
     (v4.is_empty() || !v6.is_empty()) && !v6.iter().any(needs_forwarding)
+}
+
+/// Returns the ports that rules of the user match together with the destination `address`.
+fn ports_at(listing: &str, address: Ipv4Addr) -> BTreeSet<u16> {
+    let destination = format!(" -d {address}/32 ");
+    let rules = listing.lines().filter(|rule| rule.contains(&destination) && !rule.starts_with("-A DOCKER "));
+    rules
+        .filter_map(|rule| rule.split(' ').skip_while(|word| *word != "--dport").nth(1)?.parse().ok())
+        .collect()
 }
 
 /// Returns the commands that make `wanted` Shoal's only rules in `chain`. They go right after the rule
@@ -95,6 +105,8 @@ pub(super) enum Accepted {
 pub(super) struct Firewall {
     /// Whether the user's chain could deny a client when it was last in effect.
     was_restricted: bool,
+    /// The ports whose rules name the address to which Swarm forwards clients, as ufw-docker's do.
+    pub(super) swarm_ports: BTreeSet<u16>,
 }
 
 impl Firewall {
@@ -114,6 +126,9 @@ impl Firewall {
             listed => listed?,
         };
         let is_flushed = self.is_flushed(&v4);
+        // Swarm's ingress namespace has the second address of the gateway bridge.
+        let swarm = ingress.map(|ingress| Ipv4Addr::from_bits(ingress.to_bits().saturating_add(2)));
+        self.swarm_ports = swarm.map(|address| ports_at(&v4, address)).unwrap_or_default();
         apply("iptables", forward_commands(&v4, ingress, is_flushed))?;
         // The host may lack IPv6.
         let v6 = list("ip6tables").unwrap_or_default();
@@ -176,6 +191,14 @@ mod tests {
         let restored = forward_commands("-N DOCKER-USER\n", INGRESS, false);
         assert_eq!((restored.len(), &restored[0]), (3, &format!("-I FORWARD 1 {own}")));
         assert_eq!(synced(&[user, &own]), [user, "ours", "ours"]);
+    }
+
+    #[test]
+    fn rules_for_an_address_are_found_outside_the_engines_chain() {
+        let listing = "-A ufw-user-forward -d 172.18.0.2/32 -p tcp -m tcp --dport 80 -j ACCEPT
+-A ufw-user-forward -d 172.18.0.3/32 -p tcp -m tcp --dport 81 -j ACCEPT
+-A DOCKER -d 172.18.0.2/32 ! -i docker_gwbridge -p tcp -m tcp --dport 82 -j ACCEPT";
+        assert_eq!(ports_at(listing, Ipv4Addr::new(172, 18, 0, 2)), [80].into());
     }
 
     #[test]

@@ -49,6 +49,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const IPV6_REFUSED: &str = "IPv6 clients cannot reach published ports, because DOCKER-USER rules cannot \
     restrict them: add rules without `-o` and `--ctstate DNAT` to the DOCKER-USER chain of ip6tables, \
     which `ip6tables -N DOCKER-USER` creates";
+const SWARM_RULE: &str = "a firewall rule for a published port has no effect, because it names the address of \
+    Swarm's ingress namespace in docker_gwbridge: match only the port, for example with \
+    `ufw route allow proto tcp to any port PORT`";
 const FLUSHED: &str = "new clients are refused, because a firewall reload has removed the rules in \
     DOCKER-USER: restore them, or restart the Docker Engine to serve the port without them";
 
@@ -257,6 +260,9 @@ impl Keeper {
         self.clients.is_ready.store(replies.is_ok() && written.is_ok(), Relaxed);
         let is_ipv6_host = || all_addresses().is_ok_and(|all| all.iter().any(is_routable_ipv6));
         let warning = (accepted == Ok(Accepted::Ipv4) && is_ipv6_host()).then_some(IPV6_REFUSED);
+        let has_swarm_rule =
+            self.ports.all.iter().any(|port| self.firewall.swarm_ports.contains(&port.number));
+        let warning = has_swarm_rule.then_some(SWARM_RULE).or(warning);
         let flushed = (accepted == Ok(Accepted::None)).then(|| FLUSHED.to_owned());
         let error = written.and(address).and(accepted).err().or(flushed);
         Status { error, conflicts: self.conflicts.clone(), warning }
