@@ -135,7 +135,7 @@ fn update_changes_only_given_fields() {
     let flags = update_flags(
         "shoal service update --image bb:2 --args 'sleep 2' --force --env-add A=2 --env-add C=3 --env-rm B --label-rm l1 \
          --label-add l2=w --constraint-rm node.role==worker --constraint-add node.role==manager --mount-rm /v \
-         --mount-add type=bind,source=/other,target=/data --publish-rm 53/udp --publish-add mode=host,target=80,published=9090 \
+         --mount-add type=bind,source=/other,target=/data --publish-rm 53/udp --publish-rm 80 --publish-add mode=host,target=80,published=9090 \
          --group-add wheel --placement-pref-rm spread=node.labels.z --replicas 5 --limit-memory 128m --no-healthcheck \
          --network-rm front --network-add name=back,alias=db --network-add third --endpoint-mode dnsrr web",
     );
@@ -247,8 +247,10 @@ fn bind_address_labels_track_their_ports() {
          --publish-add ::1:9:9 web",
     );
     update(&mut changed, &flags, &[]).expect("the update should be accepted");
-    let golden = json!({"a": "b", "shoal.publish.81/tcp": "10.0.0.0/8,192.0.2.7", "shoal.publish.83/tcp": "192.0.2.7",
-        "shoal.publish.9/tcp": "::1"});
+    let golden = json!({"a": "b", "shoal.publish.81/tcp": "10.0.0.0/8,192.0.2.7", "shoal.publish.82/tcp": "10.0.0.0/8",
+        "shoal.publish.83/tcp": "192.0.2.7", "shoal.publish.9/tcp": "::1"});
+    let published = super::placement::ports(&changed).into_iter().map(|port| port["PublishedPort"].clone());
+    assert_eq!(Vec::from_iter(published), [8080, 9, 81, 82, 83]);
     assert_eq!(changed["Labels"], golden);
 
     // A label without a protocol is removed only with the last port of that number.

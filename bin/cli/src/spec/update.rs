@@ -66,12 +66,12 @@ pub(crate) fn update(spec: &mut Value, flags: &UpdateArgs, env_add: &[String]) -
     let removes =
         |port: &Value| flags.publish_rm.iter().any(|rm| target(port) == (u64::from(rm.0), rm.1.as_str()));
     let added = || flags.publish_add.iter().flat_map(items);
-    let replaces = |port: &Value| added().any(|new| target(new) == target(port));
+    let replaces = |port: &Value| added().any(|new| is_same_port(new, port));
     let mut changed = placement::ports(spec);
     changed.retain(|port| removes(port) || replaces(port));
     edit_list(spec, "EndpointSpec/Ports", |list| {
         list.retain(|kept| !removes(kept));
-        replace(list, added().cloned(), |a, b| target(a) == target(b));
+        replace(list, added().cloned(), is_same_port);
     });
     placement::into_labels(spec, &changed);
     shared::apply(spec, &flags.shared)
@@ -95,6 +95,13 @@ fn variable(line: &Value) -> &str {
 
 fn target(port: &Value) -> (u64, &str) {
     (port["TargetPort"].as_u64().unwrap_or_default(), port["Protocol"].as_str().unwrap_or("tcp"))
+}
+
+/// Returns whether two entries describe one published port. A target can have several.
+fn is_same_port(a: &Value, b: &Value) -> bool {
+    let published = |port: &Value| port["PublishedPort"].as_u64().unwrap_or_default();
+    let is_same_target = if published(a) == 0 { target(a) == target(b) } else { target(a).1 == target(b).1 };
+    published(a) == published(b) && is_same_target
 }
 
 fn edit_strings(spec: &mut Value, path: &str, add: &[String], remove: &[String]) {
