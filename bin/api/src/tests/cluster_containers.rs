@@ -375,10 +375,11 @@ async fn container_on_a_worker_connects_to_an_overlay() {
         WORKER
     );
     let described = json!({"Id": id, "Name": "/web", "Config": {},
-        "NetworkSettings": {"Networks": {"back": {"NetworkID": "bridge"}}}});
+        "NetworkSettings": {"Networks": {"back": {"NetworkID": "bridge", "Gateway": ""}}}});
     fixture.worker.on(&format!("GET /containers/{id}/json"), 200, described);
     let shown = fixture.get("/containers/web/json").await.json();
     assert_eq!(shown["NetworkSettings"]["Networks"]["back"]["NetworkID"], network);
+    assert_eq!(shown["NetworkSettings"]["Networks"]["back"]["Gateway"], shown["Node"]["IP"]);
     // The worker's engine has lost the network.
     fixture.worker.on("GET /networks", 200, json!([]));
     fixture.worker.on(&format!("POST /containers/{id}/start"), 200, json!({}));

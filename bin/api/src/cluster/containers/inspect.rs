@@ -92,6 +92,15 @@ fn correct(state: &State, found: &Found, container: &mut Value) -> Result<(), Ht
         bindings.dedup();
     }
     Identities::of_state(state).translate_container(container, found.task.is_some());
+    // The client asked for a bridge network. From inside a container, Testcontainers connects to published
+    // ports at its gateway, which an overlay lacks.
+    if let Some(ip) = ip.filter(|_| found.record.is_some()) {
+        for endpoint in json::values_mut(container, "/NetworkSettings/Networks") {
+            if let Some(gateway) = endpoint.get_mut("Gateway").filter(|gateway| *gateway == "") {
+                *gateway = json!(ip);
+            }
+        }
+    }
     container["Node"] = found.node.and_then(|node| state.node(node)).map_or(Value::Null, |node| {
         let description = node.description.clone().unwrap_or_default();
         let mut labels = description.engine.labels;
