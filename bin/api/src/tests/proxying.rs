@@ -49,7 +49,8 @@ impl MockEngine {
     pub(super) async fn respond_with_body(&mut self, answer: &str) -> (String, serde_json::Value) {
         let mut stream = self.next().await;
         let head = read_until(&mut stream, "\r\n\r\n").await;
-        let length = head.lines().find_map(|line| line.strip_prefix("Content-Length: ")?.parse().ok());
+        let lowercase = head.to_lowercase();
+        let length = lowercase.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
         let mut body = vec![0; length.unwrap_or_default()];
         with_timeout(stream.read_exact(&mut body)).await.unwrap();
         stream.write_all(answer.as_bytes()).await.unwrap();
