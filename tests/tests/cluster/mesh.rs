@@ -252,7 +252,7 @@ fn bind_addresses(lab: &mut Lab, peer: Peer) -> Result<()> {
     await_response_from(&cluster, 1, &format!("{second}:9000"), "host")?;
     await_response_from(&cluster, 2, "127.0.0.1:9000", "")?;
 
-    let update = ["service", "update", "--publish-add"];
+    let update = ["service", "update", "--publish-rm", "80", "--publish-add"];
     let shoal = |port: &str, name: &str| cluster.try_shoal(1, &[&update[..], &[port, name]].concat());
     let rejected = shoal("8080:80", "inner")?;
     ensure_contains(&rejected.text(), "already in use by service 'outer'")?;
