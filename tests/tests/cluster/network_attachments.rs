@@ -64,7 +64,10 @@ fn standalone_containers(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     let direct = cluster.lab.docker(1, &["run", "--rm", "--network", "back", "busybox:latest", "true"])?;
     ensure!(!direct.ok(), "the engine's socket has attached a container");
-    ensure_contains(&direct.text(), "DOCKER_HOST=")?;
+    // Engine 20.10 fails to choose an IPv6 address before it calls the driver.
+    if !direct.text().contains("invalid bit range") {
+        ensure_contains(&direct.text(), "DOCKER_HOST=")?;
+    }
     ensure_contains(&cluster.docker_fails(1, &["network", "rm", "back"])?, "in use by service 'web'")?;
 
     // A service keeps a name that a container shares, also on the container's node. Only the
