@@ -2,11 +2,12 @@
 //!
 //! The target sends the number of the last pass that it completed. The source responds with every
 //! entry, and with the data that the target lacks according to the source's [`Index`] of that pass.
-//! The target reads back what it writes. After the final pass, both sides walk their trees again:
+//! After an interruption, the target lists the segments that it has instead, and those are not sent
+//! again. The target reads back what it writes. After the final pass, both sides walk their trees again:
 //! the target compares all metadata, and the source checks that nothing has changed.
 
 use std::collections::BTreeMap;
-use std::fs::Metadata;
+use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
@@ -90,23 +91,80 @@ struct Sender<'a> {
     settled_at: i128,
 }
 
+/// An entry of the target's listing: the fingerprints of a path and of one segment. Zeros end the listing.
+type Listed = [[u8; 16]; 2];
+
+/// Sends the listing of the segments in `root`.
+fn send_listing(root: &Path, ids: &IdMap, pipe: &mut Pipe) -> io::Result<()> {
+    walk(root, ids, |found| {
+        let Kind::File { size } = found.entry.kind else { return pipe.check() };
+        let (key, file, mut offset) = (fingerprint(&[&found.entry.path]), found.open()?, 0);
+        while let Some(extent) = next_extent(&file, offset, size)? {
+            offset = extent.start;
+            while offset < extent.end {
+                let (fingerprint, data) = read_segment(&file, offset, extent.end)?;
+                let listed: Listed = [key, fingerprint].map(u128::to_le_bytes);
+                pipe.send(listed.as_flattened())?;
+                offset += data.len() as u64;
+            }
+        }
+        Ok(())
+    })?;
+    pipe.send(Listed::default().as_flattened())
+}
+
+/// Reads the target's listing. Segments that do not fit into an index are sent again.
+fn receive_listing(pipe: &mut Pipe) -> io::Result<Index> {
+    let (mut files, mut bytes) = (BTreeMap::<u128, Vec<u128>>::new(), 0);
+    loop {
+        let [key, segment] = [take(pipe)?, take(pipe)?].map(u128::from_le_bytes);
+        if key == 0 {
+            break;
+        }
+        if bytes < INDEX_BYTES_MAX {
+            let segments = files.entry(key).or_default();
+            bytes += size_of::<u128>() + if segments.is_empty() { INDEX_ENTRY_BYTES } else { 0 };
+            segments.push(segment);
+        }
+    }
+    let entry = |(key, mut segments): (u128, Vec<u128>)| {
+        segments.sort_unstable();
+        (key, Sent { stamp: None, segments: segments.into() })
+    };
+    Ok(Index { pass: 0, entries: files.into_iter().map(entry).collect() })
+}
+
+/// Returns the fingerprint and the data of the segment at `offset`, in an extent that ends at `end`.
+fn read_segment(file: &File, offset: u64, end: u64) -> io::Result<(u128, Vec<u8>)> {
+    let to_boundary = SEGMENT_BYTES as u64 - offset % SEGMENT_BYTES as u64;
+    let mut data = vec![0; to_boundary.min(end - offset) as usize];
+    read_at(file, &mut data, offset)?;
+    Ok((fingerprint(&[&offset.to_le_bytes(), &data]), data))
+}
+
+/// Returns the error that makes the leader continue with live passes.
+fn interrupted() -> io::Error {
+    io::Error::new(ErrorKind::BrokenPipe, "an earlier pass was interrupted")
+}
+
 /// Sends one pass, except for the closing [`Record::Result`], and returns its index.
 pub(super) fn send(
     root: &Path,
     ids: &IdMap,
     labels: BTreeMap<String, String>,
-    mut previous: Index,
+    previous: Index,
     is_final: bool,
     pipe: &mut Pipe,
 ) -> io::Result<Index> {
     let base = u64::from_le_bytes(take(pipe)?);
-    if base != previous.pass || base == 0 {
-        if is_final {
-            // Copying everything again would keep the tasks stopped for too long.
-            return Err(invalid("the earlier passes were interrupted: start the move again"));
-        }
-        previous = Index::default();
-    }
+    let previous = match base {
+        // Reading everything again would keep the tasks stopped for too long.
+        0 if is_final => return Err(interrupted()),
+        0 => receive_listing(pipe)?,
+        _ if base == previous.pass => previous,
+        // This pass fails on the target too, so the next one starts with a listing.
+        _ => return Err(interrupted()),
+    };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     if !is_final {
         // A write through a memory mapping updates the change time only if its page was clean.
@@ -204,11 +262,8 @@ impl Sender<'_> {
             }
             offset = extent.start;
             while offset < extent.end {
-                let to_boundary = SEGMENT_BYTES as u64 - offset % SEGMENT_BYTES as u64;
-                let mut data = vec![0; to_boundary.min(extent.end - offset) as usize];
-                read_at(&file, &mut data, offset)?;
-                let (fingerprint, end) =
-                    (fingerprint(&[&offset.to_le_bytes(), &data]), offset + data.len() as u64);
+                let (fingerprint, data) = read_segment(&file, offset, extent.end)?;
+                let end = offset + data.len() as u64;
                 if known.binary_search(&fingerprint).is_err() {
                     self.send(&Record::Data { offset, fingerprint, data })?;
                 } else {
@@ -259,6 +314,9 @@ pub(super) fn receive(
 ) -> io::Result<Received> {
     let unexpected = || invalid("unexpected record from the source");
     pipe.send(&base.to_le_bytes())?;
+    if base == 0 && !is_final {
+        send_listing(root, ids, pipe)?;
+    }
     pipe.flush()?;
     let Record::Begin(labels) = next(pipe)? else { return Err(unexpected()) };
     let mut tree = Tree::new(root, true)?;

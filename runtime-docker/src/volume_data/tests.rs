@@ -195,7 +195,23 @@ fn final_pass_fails_if_staged_copy_was_changed_or_earlier_passes_are_lost() {
     pair.pass(false).unwrap();
     fs::write(pair.target.path().join("file"), "other data").unwrap();
     assert!(pair.pass(true).unwrap_err().to_string().contains("differs from the original"));
-    assert!(pair.pass(true).unwrap_err().to_string().contains("start the move again"));
+    assert!(pair.pass(true).unwrap_err().to_string().contains("was interrupted"));
+}
+
+#[test]
+fn pass_after_an_interruption_sends_only_the_missing_segments() {
+    let mut pair = Pair::new();
+    populate(pair.source.path());
+    fs::write(pair.source.path().join("table"), vec![7; 16 * SEGMENT_BYTES]).unwrap();
+    pair.pass(false).unwrap();
+    // The target has lost the end of one file, and the source has restarted.
+    let partial = File::options().write(true).open(pair.target.path().join("table")).unwrap();
+    partial.set_len(14 * SEGMENT_BYTES as u64 + 1).unwrap();
+    pair.index = Index::default();
+    assert_eq!(pair.pass(false).unwrap_err().kind(), ErrorKind::BrokenPipe);
+    assert_eq!(pair.pass(false).unwrap() / SEGMENT_BYTES, 2);
+    pair.pass(true).unwrap();
+    assert_eq!(contents(pair.target.path()), contents(pair.source.path()));
 }
 
 #[test]
