@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rand::RngCore as _;
 use rand_chacha::ChaCha12Rng;
 use shoal_control::volume_moves::{MoveAction, MoveJob, finish_job, next_action};
-use shoal_model::{ContainerSpec, MoveId, MoveWrite, NodeId, VolumeMove};
+use shoal_model::{Backoff, ContainerSpec, MoveId, MoveWrite, NodeId, VolumeMove};
 use shoal_net::{Endpoint, Peer};
 use shoal_raft::RaftHandle;
 use shoal_state::storage::{CopyPass, VolumeError, images_of_move};
@@ -36,8 +36,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const LIVE_PASSES_MAX: usize = 4;
 /// A pass that is this short leaves so few changes that the tasks can be stopped.
 const SHORT_PASS: Duration = Duration::from_secs(2);
-/// Number of times that a live pass is repeated if a node is unreachable.
-const RETRIES_MAX: usize = 3;
+/// Delay before a live pass is repeated because a node or its engine did not respond.
+const PASS_RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
+/// Number of such repetitions, which take about 8 minutes. A node that is not ready pauses the move
+/// instead, and the count then starts over.
+const RETRIES_MAX: usize = 20;
+/// Maximum number of final passes that one leader starts. Each stops the tasks.
+const FINAL_PASSES_MAX: usize = 5;
 /// Maximum duration of the final pass, during which the tasks are stopped.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const REPLY_BYTES_MAX: usize = 16 << 10;
@@ -105,17 +110,24 @@ struct Driver<'a> {
 
 impl Driver<'_> {
     async fn run(&self) {
+        let mut final_passes = 0;
         while let Some((moving, action)) = self.next() {
             match &action {
                 MoveAction::Wait => self.until_changed(&action).await,
                 MoveAction::Commit(writes) => self.commit(writes.clone()).await,
                 MoveAction::Run(job) => {
-                    let result = tokio::select! {
+                    final_passes += usize::from(*job == MoveJob::Sync);
+                    let mut result = tokio::select! {
                         biased;
                         () = self.until_changed(&action) => continue,
                         result = Box::pin(self.run_job(&moving, *job)) => result,
                         () = self.report_progress() => continue,
                     };
+                    if let (MoveJob::Sync, Err(VolumeError::Unavailable(cause))) = (job, &result)
+                        && final_passes >= FINAL_PASSES_MAX
+                    {
+                        result = Err(VolumeError::Conflict(format!("the last pass keeps failing: {cause}")));
+                    }
                     let error = result.as_ref().err().map(ToString::to_string);
                     tracing::info!(id = %self.id, volumes = ?moving.volumes, ?job, error, "volume move job ended");
                     let now = (self.mover.clock)();
@@ -184,7 +196,7 @@ impl Driver<'_> {
         match job {
             MoveJob::Copy => return self.copy_live(moving).await,
             MoveJob::Sync => {
-                let late = |_| unavailable("timed out copying the last changes");
+                let late = |_| VolumeError::Conflict("timed out copying the last changes".into());
                 timeout(SYNC_TIMEOUT, self.copy(moving, true)).await.map_err(late)??;
             }
             MoveJob::Retire | MoveJob::Discard => {}
@@ -209,7 +221,7 @@ impl Driver<'_> {
     }
 
     async fn copy_live(&self, moving: &VolumeMove) -> Result<(), VolumeError> {
-        let (mut passes, mut retries, mut fetched) = (0, 0, Vec::new());
+        let (mut passes, mut retries, mut fetched, mut backoff) = (0, 0, Vec::new(), PASS_RETRY);
         while passes < LIVE_PASSES_MAX {
             let started_at = Instant::now();
             let pass = async {
@@ -221,7 +233,7 @@ impl Driver<'_> {
                 Ok(()) => passes += 1,
                 Err(VolumeError::Unavailable(_)) if retries < RETRIES_MAX => {
                     retries += 1;
-                    sleep(JOB_RETRY_DELAY).await;
+                    sleep(backoff.next_delay()).await;
                 }
                 Err(error) => return Err(error),
             }

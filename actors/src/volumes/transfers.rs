@@ -137,6 +137,8 @@ impl VolumeTransfers {
                 Ok(())
             }
             VolumeCall::Receive { pass, source, addr, ticket } => {
+                // The tasks have run on the source again, so a published copy is outdated.
+                self.published.lock().retain(|it| it.1 != pass.volume);
                 let peer = Peer { node_id: Some(source), addr: addr.parse().map_err(unavailable)? };
                 let body = codec::encode(&ticket).map_err(unavailable)?;
                 let opened = self.endpoint.open(&peer, Kind::VolumeData, body, OPEN_TIMEOUT).await;

@@ -13,8 +13,8 @@ use shoal_model::{
     VolumeMove, VolumePin, VolumeScope, sanitize_text,
 };
 use shoal_state::storage::{
-    MOVES_MAX, VolumeError, is_pinned_by, is_pinned_to, is_queued, mounts, node_names, overlaps,
-    pinned_services, tasks_on, users,
+    MOVES_MAX, VolumeError, awaited_node, is_pinned_by, is_pinned_to, is_queued, mounts, node_names,
+    overlaps, pinned_services, tasks_on, users,
 };
 use shoal_state::store::{State, Write};
 
@@ -169,13 +169,14 @@ pub fn next_action(state: &State, moving: &VolumeMove, now: Timestamp) -> MoveAc
         Some(node) if node.status.state == NodeState::Ready => MoveAction::Run(job),
         Some(_) => MoveAction::Wait,
     };
-    if moving.phase.is_undecided()
-        && let Err(error) = check_nodes(state, moving)
-    {
-        return commit(MovePhase::Aborting, &error.to_string());
+    let removed = [moving.source, moving.target].into_iter().find(|id| state.node(*id).is_none());
+    if let Some(node) = removed.filter(|_| moving.phase.is_undecided()) {
+        return commit(MovePhase::Aborting, &MoveError::NodeDown(name_of(state, node)).to_string());
     }
+    let is_paused = awaited_node(state, moving).is_some();
     match moving.phase {
-        MovePhase::Copying if is_queued(state, moving) => MoveAction::Wait,
+        MovePhase::Copying if is_paused || is_queued(state, moving) => MoveAction::Wait,
+        MovePhase::Syncing if is_paused => commit(MovePhase::Copying, ""),
         MovePhase::Copying => MoveAction::Run(MoveJob::Copy),
         MovePhase::Syncing => stop_tasks(state, moving, now),
         MovePhase::Starting if is_pinned_to(state, moving, moving.source) => {
@@ -204,8 +205,10 @@ pub fn finish_job(
     result: Result<(), VolumeError>,
     now: Timestamp,
 ) -> Option<Write> {
-    let recheck = || check_source(state, moving).and_then(|()| check_nodes(state, moving));
+    let recheck = || check_source(state, moving);
     let (next, problem) = match (job, result) {
+        (MoveJob::Copy | MoveJob::Sync, _) if awaited_node(state, moving).is_some() => return None,
+        (MoveJob::Sync, Err(VolumeError::Unavailable(_))) => (MovePhase::Copying, Ok(())),
         (MoveJob::Copy, Ok(())) => {
             // The copy may have taken hours. Do not stop tasks that could not start on the target.
             let verdicts = verdicts(state, &mut Scheduler::new(state), moving, now);

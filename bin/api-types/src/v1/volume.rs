@@ -57,8 +57,8 @@ responses! {
         pub source: String,
         /// The name of the node that receives the volumes.
         pub target: String,
-        /// `queued`, `copying`, `syncing`, `starting`, `retiring`, `completed`, `aborting` or
-        /// `failed`.
+        /// `queued`, `copying`, `paused`, `syncing`, `starting`, `retiring`, `completed`, `aborting`
+        /// or `failed`.
         pub state: String,
         /// The cause of a failure, or a warning about a completed move. Otherwise empty.
         pub message: String,

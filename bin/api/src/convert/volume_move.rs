@@ -9,14 +9,18 @@ use crate::clock;
 
 pub(crate) fn move_json(state: &State, moving: &VolumeMove) -> v1::VolumeMove {
     let name = |id: NodeId| state.node(id).map_or_else(|| id.to_string(), |node| node.name().to_owned());
-    let is_queued = storage::is_queued(state, moving);
+    let (phase, message) = match storage::awaited_node(state, moving) {
+        Some(node) => ("paused", format!("waiting for node {}", node.name())),
+        None if storage::is_queued(state, moving) => ("queued", moving.message.clone()),
+        None => (moving.phase.as_str(), moving.message.clone()),
+    };
     v1::VolumeMove {
         id: moving.id.to_string(),
         volumes: moving.volumes.iter().cloned().collect(),
         source: name(moving.source),
         target: name(moving.target),
-        state: if is_queued { "queued" } else { moving.phase.as_str() }.to_owned(),
-        message: moving.message.clone(),
+        state: phase.to_owned(),
+        message,
         copied_bytes: moving.copied_bytes,
         retired_volumes: moving.volumes.iter().map(|volume| moving.retired_name(volume)).collect(),
         created_at: clock::text(moving.created_at),

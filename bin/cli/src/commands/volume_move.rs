@@ -94,10 +94,11 @@ async fn follow(client: &Client, started: &VolumeMove, is_quiet: bool) -> Outcom
     }
 }
 
-fn progress(VolumeMove { state, source, target, copied_bytes, .. }: &VolumeMove) -> String {
+fn progress(VolumeMove { state, source, target, copied_bytes, message, .. }: &VolumeMove) -> String {
     match state.as_str() {
         "queued" => "waiting for an earlier move".to_owned(),
         "copying" => format!("copying from {source} to {target} ({})", format_size(*copied_bytes as f64)),
+        "paused" => format!("{message}; `shoal volume cancel` ends the move"),
         "syncing" => "stopping the tasks, copying the last changes and verifying".to_owned(),
         "starting" => format!("starting the tasks on {target}"),
         "retiring" => format!("renaming the old copy on {source}"),

@@ -191,7 +191,8 @@ fn volume_move_survives_node_failure_at_every_step() {
     let interruptions =
         faults.map(|fault| [SOURCE, TARGET].map(|host| Interruption::Fault(fault, Some(host))));
     let ends = interrupt_every_step(interruptions.as_flattened());
-    assert!(ends.contains(&MovePhase::Completed) && ends.contains(&MovePhase::Failed));
+    // The first steps precede the creation of the volume on the target.
+    assert_eq!(ends[..18], [MovePhase::Completed; 18], "{ends:?}");
 }
 
 #[test]

@@ -9,7 +9,7 @@ use super::{MoveId, NodeId, Timestamp};
 /// The progress of a move.
 ///
 /// ```text
-/// Copying -> Syncing -> Starting -> Retiring -> Completed
+/// Copying <> Syncing -> Starting -> Retiring -> Completed
 ///    |          |          |
 ///    |          |          +----------+ pinned back, in full or in part
 ///    |          |          v          v
@@ -22,7 +22,8 @@ use super::{MoveId, NodeId, Timestamp};
 pub enum MovePhase {
     /// The data is copied while the tasks run.
     Copying,
-    /// The tasks are stopped, and the remaining changes are copied and verified.
+    /// The tasks are stopped, and the remaining changes are copied and verified. An interruption
+    /// returns the move to `Copying`, so that the tasks run again.
     Syncing,
     /// The volumes are pinned to the target, where the tasks start.
     Starting,
@@ -50,7 +51,7 @@ impl MovePhase {
         matches!(
             (self, next),
             (Self::Copying, Self::Syncing | Self::Aborting)
-                | (Self::Syncing, Self::Starting | Self::Aborting)
+                | (Self::Syncing, Self::Copying | Self::Starting | Self::Aborting)
                 | (Self::Starting, Self::Retiring | Self::Aborting | Self::Failed)
                 | (Self::Retiring, Self::Completed)
                 | (Self::Aborting, Self::Failed)

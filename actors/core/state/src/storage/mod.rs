@@ -16,7 +16,7 @@ mod summary;
 pub use location::pin_change;
 pub use location::{Requirement, VolumeConflict, pinned_volumes, requirement};
 pub use location::{node_names, unavailable_message};
-pub use moves::{MOVES_MAX, images_of_move, is_moving_to, is_queued};
+pub use moves::{MOVES_MAX, awaited_node, images_of_move, is_moving_to, is_queued};
 pub use moves::{is_being_renamed, is_pinned_to, is_task_held, overlaps, pinned_services, tasks_on};
 pub use pin::{PinError, PinRequest, creators, pin, unpin, users};
 pub use store::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use shoal_model::{ContainerSpec, MovePhase, NodeId, Task, TaskId, VolumeMove};
+use shoal_model::{ContainerSpec, MovePhase, Node, NodeId, NodeState, Task, TaskId, VolumeMove};
 
 use super::location::{mounts, pinned_volumes};
 use crate::store::State;
@@ -19,6 +19,13 @@ pub fn is_queued(state: &State, moving: &VolumeMove) -> bool {
     };
     let mut earlier = state.volume_moves().filter(|it| (it.index, it.id) < (moving.index, moving.id));
     moving.phase == MovePhase::Copying && earlier.any(|it| it.phase.is_undecided() && shares_node(it))
+}
+
+/// Returns the source or the target if the move has to wait for that node.
+#[must_use]
+pub fn awaited_node<'a>(state: &'a State, moving: &VolumeMove) -> Option<&'a Arc<Node>> {
+    let nodes = [moving.source, moving.target].into_iter().filter_map(|id| state.node(id));
+    nodes.filter(|_| moving.phase.is_undecided()).find(|node| node.status.state != NodeState::Ready)
 }
 
 /// Returns the images that the target needs, each with a task that runs it. The specs contain only

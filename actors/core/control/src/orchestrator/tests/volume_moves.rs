@@ -77,10 +77,31 @@ fn task_is_stopped_during_final_copy_and_then_starts_on_target() {
 }
 
 #[test]
-fn interrupted_move_restarts_task_on_source() {
-    let interruptions: [fn(&mut World, MoveId); 3] = [
+fn interrupted_move_runs_task_on_source_and_resumes() {
+    let interruptions: [fn(&mut World, MoveId); 2] = [
+        |world, id| world.end_job(id, MoveJob::Sync, Err(VolumeError::Unavailable("no response".into()))),
+        |world, id| {
+            world.node_state(n(1), NodeState::Down);
+            assert_eq!(world.next_job(id), None);
+            world.node_state(n(1), NodeState::Ready);
+        },
+    ];
+    for interrupt in interruptions {
+        let (mut world, id) = copied();
+        world.next_job(id);
+        interrupt(&mut world, id);
+        assert_eq!((world.next_job(id), world.placement(S)), (Some(MoveJob::Copy), vec![3]));
+        world.end_job(id, MoveJob::Copy, Ok(()));
+        world.end_job(id, MoveJob::Sync, Ok(()));
+        world.next_job(id);
+        assert_eq!(world.placement(S), [1]);
+    }
+}
+
+#[test]
+fn failed_move_restarts_task_on_source() {
+    let interruptions: [fn(&mut World, MoveId); 2] = [
         |world, id| world.end_job(id, MoveJob::Sync, Err(VolumeError::Disk("full".into()))),
-        |world, _| world.node_state(n(1), NodeState::Down),
         |world, _| world.cluster.try_commit(Vec::new(), cancel_moves(&world.state, "s900").unwrap()).unwrap(),
     ];
     for interrupt in interruptions {
