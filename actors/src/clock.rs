@@ -11,9 +11,11 @@ use tokio::time::Instant;
 
 pub type Clock = Arc<dyn Fn() -> Timestamp + Send + Sync>;
 
-/// The leader's clock corrects drift by at most 1/`SLEW` of the elapsed time. An offset of one hour
-/// is corrected in under three days.
+/// The leader's clock corrects drift by at most 1/`SLEW` of the elapsed time.
 const SLEW: u32 = 64;
+/// A larger difference from the wall clock is not drift: the wall clock has been set.
+const DRIFT_MAX: Duration = Duration::from_secs(5);
+const STEP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[must_use]
 pub fn system_clock() -> Clock {
@@ -50,6 +52,14 @@ impl LeaderClock {
     pub fn begin(&self) {
         let reading = Reading { nanos: nanos((self.wall)()), at: Instant::now() };
         *self.last.lock() = Some(reading);
+    }
+
+    /// Waits until the wall clock has been set. The caller then has to restart all delays, and to call
+    /// [`Self::begin`].
+    pub async fn wall_stepped(&self) {
+        while u128::from(self.now().0.abs_diff((self.wall)().0)) <= DRIFT_MAX.as_millis() {
+            tokio::time::sleep(STEP_POLL_INTERVAL).await;
+        }
     }
 
     /// Returns a read-only handle to this clock.
@@ -91,6 +101,20 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn step_is_noticed_in_both_directions_but_drift_is_not() {
+        for (offset, is_step) in [(4_000, false), (-4_000, false), (7_200_000, true), (-60_000, true)] {
+            let (start, shift) = (Instant::now(), Arc::new(AtomicU64::new(1 << 40)));
+            let base = Arc::clone(&shift);
+            let wall = move || Timestamp(base.load(Ordering::Relaxed) + start.elapsed().as_millis() as u64);
+            let clock = LeaderClock::new(Arc::new(wall));
+            clock.begin();
+            shift.store((1_u64 << 40).saturating_add_signed(offset), Ordering::Relaxed);
+            let stepped = tokio::time::timeout(Duration::from_secs(600), clock.wall_stepped()).await;
+            assert_eq!(stepped.is_ok(), is_step, "{offset} ms");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn leader_clock_slews_and_never_goes_back() {

@@ -2,15 +2,20 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use actix::Recipient;
 use shoal_faults::{Bug, is_injected};
+use shoal_model::Backoff;
 use shoal_raft::RaftHandle;
+use shoal_state::store::Command;
 
 use super::actor::SetLeading;
 use super::term::while_leading;
 use crate::clock::LeaderClock;
 use crate::peer_addresses::PeerAddresses;
+
+const BARRIER_RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 pub(crate) struct Announcer {
     pub(crate) raft: RaftHandle,
@@ -62,10 +67,21 @@ impl Announcer {
             }
         }
         self.record_leader();
-        self.clock.begin();
-        self.announce(Some(term));
-        let _announced = Announced(self);
-        std::future::pending().await
+        loop {
+            self.clock.begin();
+            self.announce(Some(term));
+            let announced = Announced(self);
+            // The actors start over as under a new leader, so that the step shortens no delay.
+            self.clock.wall_stepped().await;
+            tracing::warn!("the system time was changed; restarting the leader's timers");
+            drop(announced);
+            // Their last proposals must be in the state before they decide again.
+            let barrier = || Command { term: Some(term), at: self.clock.reading()(), ..Command::default() };
+            let mut backoff = BARRIER_RETRY;
+            while self.raft.propose(barrier()).await.is_err() {
+                tokio::time::sleep(backoff.next_delay()).await;
+            }
+        }
     }
 
     fn announce(&self, term: Option<u64>) {

@@ -15,9 +15,14 @@ use super::job_run::{self, Previous};
 use super::pass::ReconcilePass;
 use super::slot::SlotTasks;
 
-/// Maximum plausible clock skew. If the schedule's `decided` time is further in the future than
-/// this, it is reset.
-const CLOCK_SKEW_MAX: Duration = Duration::from_secs(86_400);
+/// A schedule waits for a clock that is behind its last decision by up to this much.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(600);
+
+/// Returns whether the clock has been set back so far that the schedule must continue from `now`. As in
+/// cron, a job that was run early is not repeated, and a frequent one does not wait for the old time.
+fn is_set_back(schedule: &Schedule, decided: Timestamp, now: Timestamp) -> bool {
+    decided > now.plus(CLOCK_SKEW_MAX) && schedule.next_after(now) != Some(decided)
+}
 
 /// Reconciles a scheduled job: advances its active runs and starts the next one if it is due.
 pub(super) fn follow(
@@ -33,7 +38,7 @@ pub(super) fn follow(
         None => adopted(service, slots),
     };
     let idle = work(pass, service, options, slots, &mut status);
-    if status.schedule != schedule.text || status.decided > pass.now.plus(CLOCK_SKEW_MAX) {
+    if status.schedule != schedule.text || is_set_back(schedule, status.decided, pass.now) {
         // A new schedule does not catch up on times before it was set.
         status.schedule.clone_from(&schedule.text);
         status.decided = pass.now;
@@ -145,7 +150,10 @@ fn decide(status: &mut ScheduleStatus, schedule: &Schedule, forced: u64, now: Ti
     if due.earlier > 0 {
         status.skip(SkipReason::Missed, due.earlier, due.last_earlier);
     }
-    let skip = if schedule.late.is_some_and(|most| now.since(due.at) > most) {
+    // A run is due again if the clock was set back and then corrected.
+    let skip = if status.runs.iter().any(|run| run.due == due.at) {
+        Some(SkipReason::Missed)
+    } else if schedule.late.is_some_and(|most| now.since(due.at) > most) {
         Some(SkipReason::Late)
     } else if schedule.overlap == Overlap::Forbid && active > 0 {
         Some(SkipReason::Busy)

@@ -233,6 +233,39 @@ fn job_deadline_error_says_why_task_was_not_scheduled() {
 }
 
 #[test]
+fn clock_that_is_set_back_neither_repeats_an_early_run_nor_stops_the_schedule() {
+    for (minutes, added) in [(5, 0), (50, 0), (170, 1)] {
+        let mut world = hourly(&[]);
+        for _ in 0..4 {
+            next_hour(&mut world);
+            end(&mut world, TaskState::Complete);
+        }
+        let started = |world: &World| world.state.schedule(S).unwrap().started;
+        let (before, now) = (started(&world), Timestamp(world.now.0 - minutes * 60_000));
+        world.cluster.now = now;
+        world.elect();
+        world.act();
+        next_hour(&mut world);
+        assert_eq!(started(&world), before + added, "{minutes} minutes back");
+    }
+}
+
+#[test]
+fn run_is_not_repeated_after_a_slow_clock_is_corrected() {
+    let mut world = hourly(&[]);
+    for _ in 0..4 {
+        next_hour(&mut world);
+        end(&mut world, TaskState::Complete);
+    }
+    for now in [Timestamp(world.now.0 - 10_000_000), Timestamp(world.now.0 + 60_000)] {
+        world.cluster.now = now;
+        world.elect();
+        world.act();
+    }
+    assert_eq!(world.state.schedule(S).unwrap().started, 4);
+}
+
+#[test]
 fn forced_run_waits_for_active_run_when_overlap_is_forbidden() {
     let mut world = hourly(&[("shoal.schedule.overlap", "forbid")]);
     next_hour(&mut world);
