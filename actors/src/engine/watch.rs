@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use shoal_agent::task::{Controller, EngineHealth, EngineMonitor, EngineProbe};
@@ -21,6 +22,7 @@ pub(crate) async fn watch_health(
     controller: Arc<dyn Controller>,
     runner: TaskRunnerHandle,
     publish: watch::Sender<Option<EngineHealth>>,
+    is_disk_full: Arc<AtomicBool>,
     time_scale: TimeScale,
 ) {
     let mut monitor = EngineMonitor::default();
@@ -32,7 +34,12 @@ pub(crate) async fn watch_health(
             let end = Instant::now() + time_scale.of(EngineMonitor::INTERVAL);
             let result = timeout_at(end, &mut probe).await.ok();
             monitor.record(result.unwrap_or(EngineProbe::Pending));
-            let health = monitor.health();
+            let health = match monitor.health() {
+                Some(EngineHealth::Healthy) if is_disk_full.load(Ordering::Relaxed) => {
+                    Some(EngineHealth::DiskFull)
+                }
+                health => health,
+            };
             if publish.send_if_modified(|known| std::mem::replace(known, health) != health) {
                 match health.and_then(EngineHealth::condition) {
                     Some(condition) => tracing::warn!("{condition}"),

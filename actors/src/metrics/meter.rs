@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use shoal_agent::metrics_cache::{NodeMetrics, REPORT_ITEMS_MAX};
@@ -65,13 +66,14 @@ impl HostReader {
     /// Creates a reader that reports disk usage for `dir` and the engine's data directory.
     pub(crate) fn new(
         dir: PathBuf,
+        is_disk_full: Arc<AtomicBool>,
         engine: Option<Arc<dyn EngineConnector>>,
         mesh: Option<Arc<dyn Mesh>>,
     ) -> Self {
         Self {
             sampler: Some(Sampler::new(Path::new("/"))),
             traffic: Traffic::default(),
-            disks: DiskWatch::new(dir),
+            disks: DiskWatch::new(dir, is_disk_full),
             engine,
             mesh,
             measured: Instant::now(),

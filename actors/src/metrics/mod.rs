@@ -24,6 +24,7 @@ use shoal_model::{NodeId, Timestamp};
 
 use crate::metrics::history::History;
 
+pub(crate) use disk_watch::starts_on_full_disk;
 pub(crate) use meter::{HostReader, MetricsReader};
 pub use meter::{MetricsCallback, port_errors};
 pub(crate) use reader::HistoryReader;

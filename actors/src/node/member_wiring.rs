@@ -34,7 +34,7 @@ use crate::images::{ClusterImages, Images, TransferStats, remove_unused_images};
 use crate::inputs::{Expander, Inputs};
 use crate::manager_client::ManagerClient;
 use crate::mesh::{ClusterController, MeshParts};
-use crate::metrics::{HistoryReader, HostReader, Metrics, MetricsReader, Recorder};
+use crate::metrics::{HistoryReader, HostReader, Metrics, MetricsReader, Recorder, starts_on_full_disk};
 use crate::peer_addresses::PeerAddresses;
 use crate::role::{RoleSlot, WhileManager};
 use crate::routing::{Prober, Routing};
@@ -132,7 +132,18 @@ impl<'a> Wiring<'a> {
         let runner =
             TaskRunnerHandle::start(controller.clone(), store.clone(), parts.clock.clone(), parts.limits);
         let (publish_health, health) = watch::channel(None);
-        scope.spawn(watch_health(controller.clone(), runner.clone(), publish_health, parts.time_scale));
+        let is_disk_full = match parts.measures.as_ref().map(|measures| &measures.source) {
+            Some(MetricsSource::Host { dir }) => starts_on_full_disk(dir.clone()).await,
+            _ => false,
+        };
+        let is_disk_full = Arc::new(is_disk_full.into());
+        scope.spawn(watch_health(
+            controller.clone(),
+            runner.clone(),
+            publish_health,
+            Arc::clone(&is_disk_full),
+            parts.time_scale,
+        ));
         let (publish_volumes, volumes) = watch::channel(None);
         scope.spawn(watch_volumes(controller.clone(), publish_volumes));
         let described = describe(controller.clone(), &base, &parts.labels);
@@ -140,7 +151,19 @@ impl<'a> Wiring<'a> {
             publish.send_replace(first);
         }
         scope.spawn(watch_description(controller.clone(), base, parts.labels.clone(), publish));
-        Ok((data_plane, Runtime { controller, runner, store, health, description, volumes, image_transfers }))
+        Ok((
+            data_plane,
+            Runtime {
+                controller,
+                runner,
+                store,
+                health,
+                is_disk_full,
+                description,
+                volumes,
+                image_transfers,
+            },
+        ))
     }
 
     async fn start_data_plane(
@@ -348,6 +371,7 @@ impl<'a> Wiring<'a> {
             let meter = match &measures.source {
                 MetricsSource::Host { dir } => MetricsReader::Host(Box::new(HostReader::new(
                     dir.clone(),
+                    Arc::clone(&runtime.is_disk_full),
                     parts.engine.clone(),
                     data_plane.mesh.clone(),
                 ))),

@@ -588,7 +588,8 @@ fn discovery(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
 
 fn engine(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
     let Some(member) = node.member() else { return Ok(()) };
-    let is_up = *member.runtime.health.borrow() == Some(EngineHealth::Healthy);
+    let is_up =
+        matches!(*member.runtime.health.borrow(), Some(EngineHealth::Healthy | EngineHealth::DiskFull));
     out.gauge("shoal_node_engine_up", "Whether this node's container engine is available", is_up.into())
 }
 

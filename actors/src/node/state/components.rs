@@ -1,6 +1,7 @@
 //! The components that run on every member.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use shoal_agent::task::{Controller, EngineHealth};
 use shoal_control::dispatcher::VolumeList;
@@ -33,6 +34,8 @@ pub(crate) struct Runtime {
     pub(crate) runner: TaskRunnerHandle,
     pub(crate) store: Arc<dyn TaskStore>,
     pub(crate) health: watch::Receiver<Option<EngineHealth>>,
+    /// Set by the metrics recorder, and reported with the health.
+    pub(crate) is_disk_full: Arc<AtomicBool>,
     pub(crate) description: watch::Receiver<NodeDescription>,
     pub(crate) volumes: watch::Receiver<Option<VolumeList>>,
     pub(crate) image_transfers: Arc<TransferStats>,

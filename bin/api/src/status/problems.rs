@@ -149,7 +149,8 @@ fn budget_problem(usage: StateUsage) -> Option<(Severity, String)> {
 
 fn node_problem(state: &State, node: &Node) -> Option<String> {
     match node.status.state {
-        NodeState::Ready => None,
+        NodeState::Ready if node.status.conditions.is_empty() => None,
+        NodeState::Ready => Some(format!("accepts no new tasks: {}", node.status.message())),
         _ if node.status.is_degraded() => Some(format!("is not ready: {}", node.status.message())),
         NodeState::Unknown => Some("has not reported its status yet".to_owned()),
         NodeState::Disconnected => Some(

@@ -24,7 +24,9 @@ pub(crate) fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
     if context.allows(Permission::Administer) {
         add_buttons(&mut page, &node);
     }
-    if node.status.state != NodeState::Ready && !node.status.message().is_empty() {
+    if (node.status.state != NodeState::Ready || !node.status.conditions.is_empty())
+        && !node.status.message().is_empty()
+    {
         page.block("message", alert(Tone::Bad, capitalized(&node.status.message())));
     }
     let containers = counted(state.containers_of_node(node.id).count(), "cluster container");

@@ -18,6 +18,8 @@ pub enum EngineHealth {
     Healthy,
     Down,
     Hung,
+    /// The engine responds, but new containers would lack disk space.
+    DiskFull,
 }
 
 impl EngineHealth {
@@ -27,6 +29,7 @@ impl EngineHealth {
             Self::Healthy => None,
             Self::Down => Some(NodeCondition::EngineDown),
             Self::Hung => Some(NodeCondition::EngineHung),
+            Self::DiskFull => Some(NodeCondition::DiskFull),
         }
     }
 }

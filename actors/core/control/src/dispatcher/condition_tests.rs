@@ -119,6 +119,18 @@ fn hung_engine_condition_is_kept_after_leader_change() {
 }
 
 #[test]
+fn node_with_a_full_disk_stays_ready_but_gets_no_tasks() {
+    let mut leader = Leader::new(&[]);
+    for (health, is_schedulable) in [(EngineHealth::DiskFull, false), (EngineHealth::Healthy, true)] {
+        leader.receive(id(WORKER), Incoming::Engine(health));
+        leader.run(2);
+        leader.change_leader();
+        assert_eq!(leader.cluster.state.node(id(WORKER)).unwrap().is_schedulable(), is_schedulable);
+    }
+    assert_eq!(leader.history, [Ready; 3]);
+}
+
+#[test]
 fn flapping_engine_reports_are_rate_limited() {
     let mut leader = Leader::new(&[]);
     for health in [EngineHealth::Down, EngineHealth::Healthy].repeat(100) {

@@ -18,7 +18,7 @@ const AWAITING_ENGINE: &str = "waiting for the container engine";
 /// Returns the engine health that an earlier session recorded in `conditions`.
 pub(super) fn recorded_health(conditions: &BTreeSet<NodeCondition>) -> Option<EngineHealth> {
     let is_recorded = |health: &EngineHealth| health.condition().is_some_and(|it| conditions.contains(&it));
-    [EngineHealth::Down, EngineHealth::Hung].into_iter().find(is_recorded)
+    [EngineHealth::Down, EngineHealth::Hung, EngineHealth::DiskFull].into_iter().find(is_recorded)
 }
 
 impl Dispatcher {
@@ -32,7 +32,11 @@ impl Dispatcher {
         let (Some(session), Some(known)) = (self.sessions.get(&node), self.status(state, node)) else {
             return;
         };
-        if known.is_degraded() && known.since <= now && now.since(known.since) < HOLD {
+        if known.is_connected()
+            && !known.conditions.is_empty()
+            && known.since <= now
+            && now.since(known.since) < HOLD
+        {
             return;
         }
         let is_reachable = session.reachability.is_reachable;
@@ -42,12 +46,14 @@ impl Dispatcher {
             .filter(|_| !is_injected(Bug::EngineHealthIgnored));
         let network = (is_reachable == Some(false)).then_some(NodeCondition::Unreachable);
         let conditions: BTreeSet<_> = engine.into_iter().chain(network).collect();
-        let status = if !conditions.is_empty() {
+        let status = if conditions.iter().any(|condition| *condition != NodeCondition::DiskFull) {
             NodeStatus::degraded(conditions, now)
         } else if is_reachable.is_none() {
             NodeStatus::new(NodeState::Unknown, StatusReason::None, now)
         } else if session.engine.is_none() && known.state != NodeState::Ready {
             NodeStatus::new(NodeState::Disconnected, AWAITING_ENGINE, now)
+        } else if !conditions.is_empty() {
+            NodeStatus { conditions, ..NodeStatus::new(NodeState::Ready, StatusReason::None, now) }
         } else {
             NodeStatus::new(NodeState::Ready, "session open", now)
         };

@@ -100,6 +100,7 @@ pub(super) fn blocks_update(state: &State, service: &Service, task: &Task) -> bo
 /// Returns whether a change to a node can affect its tasks.
 pub(super) fn differs(before: &Node, now: &Node) -> bool {
     before.status.state != now.status.state
+        || before.status.conditions != now.status.conditions
         || (now.status.state != NodeState::Ready && before.status != now.status)
         || before.spec != now.spec
         || before.role != now.role

@@ -186,6 +186,7 @@ impl Scheduler {
     fn confirm(&mut self, state: &State, pass: &mut PlacementPass<'_>, outcome: &mut Outcome) {
         let given: Vec<_> =
             pass.group.tasks.iter().filter_map(|(id, waiting)| Some((*id, waiting.node?))).collect();
+        pass.demand.is_tied = true;
         for (id, node_id) in given {
             if self.held.contains_key(&id) {
                 continue;
@@ -212,6 +213,7 @@ impl Scheduler {
                 self.assign(state, pass, id, slot, CONFIRMED, outcome);
             }
         }
+        pass.demand.is_tied = false;
     }
 
     /// Places tasks that are not bound to a node.

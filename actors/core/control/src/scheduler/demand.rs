@@ -118,6 +118,8 @@ pub struct Demand {
     pub(super) seed: u128,
     /// Whether drained and paused nodes are eligible.
     pub(super) ignores_availability: bool,
+    /// Whether the task cannot run on another node, so that a full disk must not keep it down.
+    pub(super) is_tied: bool,
 }
 
 impl Demand {
@@ -149,6 +151,7 @@ impl Demand {
             overcommit: 0.0,
             seed: 0,
             ignores_availability: false,
+            is_tied: false,
         }
     }
 

@@ -11,6 +11,7 @@ use super::demand::Demand;
 use super::filter::Filter;
 use super::node_info::NodeTable;
 use super::score::Score;
+use crate::readiness::accepts_tied_tasks;
 
 /// The reason one filter rejects one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,6 +104,7 @@ impl NodeTable {
             failed.for_each(|rule| reject(rule.rejection.clone()));
             match filter {
                 Filter::Ready if demand.ignores_availability && node.status.state == NodeState::Ready => {}
+                Filter::Ready if demand.is_tied && accepts_tied_tasks(node) => {}
                 Filter::Ready => not_ready(node).into_iter().for_each(reject),
                 Filter::Resources => {
                     self.missing_resources(slot as usize, demand).into_iter().for_each(reject)
@@ -179,6 +181,9 @@ impl NodeTable {
 fn not_ready(node: &Node) -> Option<String> {
     if node.status.is_degraded() {
         return Some(format!("is not ready: {}", node.status.message()));
+    }
+    if accepts_tied_tasks(node) && !node.status.conditions.is_empty() {
+        return Some(format!("accepts no new tasks: {}", node.status.message()));
     }
     let state = match node.status.state {
         NodeState::Unknown => Some("has not connected yet"),

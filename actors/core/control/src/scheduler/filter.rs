@@ -12,6 +12,7 @@ use super::bits::Bits;
 use super::demand::Demand;
 use super::explain::cpus;
 use super::node_info::NodeTable;
+use crate::readiness::accepts_tied_tasks;
 
 /// Maximum number of expressions or names that a message quotes for one filter.
 const SUBJECTS_MAX: usize = 4;
@@ -246,6 +247,9 @@ impl NodeTable {
         match filter {
             Filter::Ready if demand.ignores_availability => {
                 left.intersect(&self.select(|_, node| node.status.state == NodeState::Ready));
+            }
+            Filter::Ready if demand.is_tied => {
+                left.intersect(&self.select(|_, node| accepts_tied_tasks(node)));
             }
             Filter::Ready => left.intersect(&self.ready),
             Filter::Resources => {

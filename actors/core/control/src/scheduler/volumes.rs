@@ -29,13 +29,14 @@ impl Scheduler {
         id: TaskId,
         outcome: &Outcome,
     ) -> Result<(), VolumeConflict> {
-        (pass.demand.volume, pass.pins) = (None, Vec::new());
+        (pass.demand.volume, pass.demand.is_tied, pass.pins) = (None, false, Vec::new());
         let state = outcome.with_pins.as_ref().unwrap_or(state);
         let (Some(service), Some(task)) = (state.service(pass.demand.service), state.task(id)) else {
             return Ok(());
         };
         let found = requirement(state, service, task)?;
         pass.demand.volume = VolumeNodes::of(&Ok(found.clone()));
+        pass.demand.is_tied = found.pins.iter().any(|(_, is_new)| !is_new);
         pass.pins = found.pins;
         Ok(())
     }
@@ -71,7 +72,7 @@ impl Scheduler {
             }
             false
         });
-        (pass.demand.volume, pass.pins) = (None, Vec::new());
+        (pass.demand.volume, pass.demand.is_tied, pass.pins) = (None, false, Vec::new());
         tasks
     }
 

@@ -49,10 +49,12 @@ pub enum NodeCondition {
     EngineDown,
     EngineHung,
     Unreachable,
+    /// The node stays ready, because it still serves its tasks, images and volumes.
+    DiskFull,
 }
 
 impl NodeCondition {
-    pub const ALL: [Self; 3] = [Self::EngineDown, Self::EngineHung, Self::Unreachable];
+    pub const ALL: [Self; 4] = [Self::EngineDown, Self::EngineHung, Self::Unreachable, Self::DiskFull];
 
     /// Returns the name used in the API and in metrics.
     #[must_use]
@@ -61,6 +63,7 @@ impl NodeCondition {
             Self::EngineDown => "EngineDown",
             Self::EngineHung => "EngineHung",
             Self::Unreachable => "Unreachable",
+            Self::DiskFull => "DiskFull",
         }
     }
 
@@ -70,6 +73,7 @@ impl NodeCondition {
             Self::EngineDown => "the container engine is not running",
             Self::EngineHung => "the container engine is not responding",
             Self::Unreachable => "other nodes cannot connect to the advertised address",
+            Self::DiskFull => "the disk of the engine or of the daemon is nearly full",
         }
     }
 
@@ -84,6 +88,7 @@ impl NodeCondition {
                 "Open the node's UDP port (default 2377) in the firewall, or forward it through NAT \
                  and start the node with --advertise set to the external address"
             }
+            Self::DiskFull => "Free some space on the node, for example with `docker system prune`",
         }
     }
 }

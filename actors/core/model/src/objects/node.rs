@@ -46,8 +46,8 @@ pub enum NodeState {
     Down,
     /// The node's session is alive, and it can run tasks and receive traffic.
     Ready,
-    /// The node is cut off from the leader or has a [condition](NodeCondition). Its tasks
-    /// are kept.
+    /// The node is cut off from the leader or has a [condition](NodeCondition) other than a full
+    /// disk. Its tasks are kept.
     Disconnected,
 }
 
@@ -194,7 +194,9 @@ impl Node {
     /// Returns whether new tasks may be placed on the node.
     #[must_use]
     pub fn is_schedulable(&self) -> bool {
-        self.status.state == NodeState::Ready && self.spec.availability == Availability::Active
+        self.status.state == NodeState::Ready
+            && self.status.conditions.is_empty()
+            && self.spec.availability == Availability::Active
     }
 }
 

@@ -390,9 +390,16 @@ impl Applying<'_> {
 
     fn node_status(&mut self, id: NodeId, status: NodeStatus) -> Result<(), ApplyError> {
         let before = self.state.nodes.get(&id).map(|node| node.status.state);
-        let was_degraded = self.state.nodes.get(&id).is_some_and(|node| node.status.is_degraded());
+        let was_degraded = self
+            .state
+            .nodes
+            .get(&id)
+            .is_some_and(|node| node.status.is_connected() && !node.status.conditions.is_empty());
         let description = match (before, status.state) {
             _ if status.is_degraded() => Some(format!("is not ready: {}", status.message())),
+            (_, NodeState::Ready) if !status.conditions.is_empty() => {
+                Some(format!("accepts no new tasks: {}", status.message()))
+            }
             (_, NodeState::Ready) if was_degraded => Some("is ready again".to_owned()),
             (Some(NodeState::Down), NodeState::Ready) => Some("is back".to_owned()),
             (Some(NodeState::Down) | None, _) => None,

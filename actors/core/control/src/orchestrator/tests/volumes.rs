@@ -21,6 +21,19 @@ fn database() -> World {
     world
 }
 
+#[test]
+fn full_disk_keeps_away_new_tasks_but_not_those_of_its_volume() {
+    let mut world = database();
+    let conditions = [shoal_model::NodeCondition::DiskFull].into();
+    let status = NodeStatus { conditions, ..world.state.node(n(3)).unwrap().status.clone() };
+    world.write(Write::NodeStatus(n(3), status));
+    let crashed = world.live()[0].id;
+    world.report(crashed, TaskState::Failed);
+    world.create(OTHER, ServiceMode::Replicated { replicas: 4 }, spec("a"));
+    world.settle();
+    assert_eq!((world.placement(S), world.placement(OTHER).contains(&3)), (vec![3], false));
+}
+
 fn on_host(host: &str) -> TaskSpec {
     let mut task = with_volume("data");
     task.placement.constraints.push(format!("node.hostname=={host}").parse().unwrap());
