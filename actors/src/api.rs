@@ -38,8 +38,7 @@ pub enum LocalState {
     Active,
     /// A manager that is waiting for the unlock key to decrypt its data directory.
     Locked,
-    /// Membership is no longer valid (node removed or certificate expired). The node must leave and
-    /// join again.
+    /// The node was removed from the cluster. It must leave and join again.
     Error,
 }
 

@@ -10,13 +10,15 @@ use shoal_model::{
     Cluster, KeyDigest, Node, NodeDescription, NodeId, NodeSpec, NodeState, NodeStatus, ObjectId, Role,
     Timestamp,
 };
-use shoal_net::Caller;
 use shoal_net::limits::RateLimiter;
 use shoal_net::pki::ca::{self, CertificateAuthority};
 use shoal_net::pki::identity::key_digest;
+use shoal_net::{Caller, Identity};
 use shoal_state::backup::Awaited;
 use shoal_state::store::{ApplyError, Command, Expect, State, Write};
-use shoal_wire::v1::{JoinRejection, JoinRequest, JoinResponse, Joined, ManagerAddr, RenewRequest};
+use shoal_wire::v1::{
+    JoinRejection, JoinRequest, JoinResponse, Joined, ManagerAddr, ReissueRequest, RenewRequest,
+};
 use tokio::time::Instant;
 
 use crate::clock::Clock;
@@ -232,13 +234,39 @@ impl CaServer {
             .identity
             .zip(caller.key)
             .ok_or_else(|| JoinRejection::Unavailable("a client certificate is required".into()))?;
-        let id = identity.node_id;
+        self.replace(caller, (identity.node_id, identity.role), proven, &request.csr_der).await
+    }
+
+    /// Replaces an expired certificate with one for the same key, which only the node can use.
+    pub async fn reissue(&self, caller: &Caller, request: ReissueRequest) -> JoinResponse {
+        check_size("csr", request.csr_der.len(), CSR_BYTES_MAX)?;
+        if !self.bad_tokens.lock().allows(caller.addr.ip(), Instant::now()) {
+            return Err(JoinRejection::Unavailable("too many requests without a certificate".into()));
+        }
+        let key =
+            ca::requested_key(&request.csr_der).map_err(|error| JoinRejection::BadCsr(error.to_string()))?;
+        self.replace(caller, (request.node_id, Role::Worker), key, &request.csr_der).await
+    }
+
+    /// Issues a certificate to a member that has proven the possession of a key, and that has presented
+    /// at least the role `had`.
+    async fn replace(
+        &self,
+        caller: &Caller,
+        (id, had): (NodeId, Role),
+        proven: KeyDigest,
+        csr_der: &[u8],
+    ) -> JoinResponse {
         self.raft.read_index().await.map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
         let state = self.raft.state();
         let cluster = state
             .cluster()
             .ok_or_else(|| JoinRejection::Unavailable("the cluster is not initialized".into()))?;
         let node = state.node(id).ok_or(JoinRejection::Removed(id))?;
+        // Any key passes for a node without a record, so such a node needs a valid certificate.
+        if caller.identity.is_none() && state.node_keys(id).is_none() {
+            return Err(JoinRejection::Unavailable("the node has no recorded key".into()));
+        }
         if let Err(error) = state.verify_peer(id, &proven, Role::Worker) {
             tracing::warn!(%error, addr = %caller.addr, "certificate renewal rejected");
             return Err(JoinRejection::Unavailable(error.to_string()));
@@ -247,8 +275,8 @@ impl CaServer {
         if state.recovery().and_then(|recovery| recovery.awaited(id)) == Some(Awaited::Report) {
             return Err(JoinRejection::Unavailable("the node has not reported since the restore".into()));
         }
-        let role = if is_injected(Bug::RoleNeverChanges) { identity.role } else { node.spec.role };
-        if role == Role::Worker && (identity.role == Role::Manager || node.role == Role::Manager) {
+        let role = if is_injected(Bug::RoleNeverChanges) { had } else { node.spec.role };
+        if role == Role::Worker && (had == Role::Manager || node.role == Role::Manager) {
             // A node with a worker certificate discards its Raft log, so the node must be removed
             // from the voters before it gets that certificate.
             let gone = self.raft.remove_voter(id).await;
@@ -256,7 +284,7 @@ impl CaServer {
                 JoinRejection::Unavailable(format!("failed to remove the node from the raft voters: {error}"))
             })?;
         }
-        let joined = sign(&state, cluster, (id, role), &request.csr_der, (self.clock)())?;
+        let joined = sign(&state, cluster, (id, role), csr_der, (self.clock)())?;
         let mut command = Command { at: (self.clock)(), ..Command::default() };
         if node.role != role {
             command.expects.push(Expect::SpecVersion(ObjectId::Node(id), node.meta.spec_version));
@@ -264,7 +292,7 @@ impl CaServer {
         }
         command.writes.push(Write::NodeKey { node: id, proven, issued: issued_key(&joined)? });
         self.raft.propose(command).await.map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
-        if identity.role == Role::Manager && self.raft.voters().len() > 1 {
+        if had == Role::Manager && self.raft.voters().len() > 1 {
             tokio::time::sleep(KEY_PROPAGATION_TIME).await;
         }
         tracing::info!(node = %id, %role, "certificate renewed");
@@ -280,13 +308,30 @@ pub(crate) fn sign(
     csr_der: &[u8],
     now: Timestamp,
 ) -> Result<Joined, JoinRejection> {
+    sign_as(
+        state,
+        cluster,
+        Identity { node_id, role, cluster_id: cluster.id, as_of: state.applied() },
+        csr_der,
+        now,
+    )
+}
+
+/// Issues a certificate with exactly this identity.
+pub(super) fn sign_as(
+    state: &State,
+    cluster: &Cluster,
+    identity: Identity,
+    csr_der: &[u8],
+    now: Timestamp,
+) -> Result<Joined, JoinRejection> {
+    let Identity { node_id, role, .. } = identity;
     let bad = |error: ca::CaError| JoinRejection::BadCsr(error.to_string());
     // During a CA rotation, certificates are issued by the next root.
     let next = state.root_rotation().and_then(|rotation| rotation.next.as_ref());
     let root = next.map_or(&cluster.root_ca, |next| &next.ca);
     let ca = CertificateAuthority::load(root).map_err(bad)?;
     let until = now.plus(cluster.spec.ca.node_cert_expiry);
-    let identity = shoal_net::Identity { node_id, role, cluster_id: cluster.id, as_of: state.applied() };
     let mut cert_der = ca.sign(csr_der, &identity, now, until).map_err(bad)?;
     let managers = state
         .nodes()

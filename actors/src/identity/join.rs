@@ -7,9 +7,11 @@ use shoal_model::{Availability, NodeId, Timestamp};
 use shoal_net::pki::ca::JoinToken;
 use shoal_net::pki::identity::{Credentials, NodeKey};
 use shoal_net::{CallError, Endpoint, Peer};
-use shoal_wire::v1::{JoinRejection, JoinRequest, JoinResponse, Joined, RenewRequest};
+use shoal_state::store::State;
+use shoal_wire::v1::{JoinRejection, JoinRequest, JoinResponse, Joined, ReissueRequest, RenewRequest};
 use shoal_wire::{Kind, codec};
 
+use super::ca_server::sign_as;
 use crate::clock::Clock;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -97,9 +99,18 @@ pub async fn join(
     }
 }
 
-/// Renews the certificate, authenticating with the current one. Generates a new key unless
-/// `keep_key` is set. A manager that returns an unusable certificate is skipped, so that this node
-/// keeps a certificate that its peers accept.
+/// Returns a certificate that a manager issues to itself with the CA key in its `state`, for the key and
+/// identity that it has. Without it, managers whose certificates have expired could not elect a leader.
+/// It grants nothing new, because peers also check the recorded key and role.
+pub(super) fn extend(state: &State, current: &Credentials, now: Timestamp) -> Option<(Credentials, Joined)> {
+    let key = current.node_key().ok()?;
+    let joined = sign_as(state, state.cluster()?, *current.identity(), &key.csr().ok()?, now).ok()?;
+    accept(key, joined, now).and_then(|new| follows(current, new)).ok()
+}
+
+/// Renews the certificate, authenticating with the current one, or with its key if it has expired.
+/// Generates a new key unless it has expired or `keep_key` is set. A manager that returns an unusable
+/// certificate is skipped, so that this node keeps a certificate that its peers accept.
 ///
 /// # Errors
 /// See [`JoinError`].
@@ -111,14 +122,22 @@ pub async fn renew(
     clock: &Clock,
 ) -> Result<(Credentials, Joined), JoinError> {
     let mut failures = Vec::new();
+    let pin = current.trust().map(|trust| trust.issuer).filter(|_| !current.is_valid_at(clock()));
     for peer in managers {
-        let key = if keep_key { current.node_key() } else { NodeKey::generate() };
+        let key = if keep_key || pin.is_some() { current.node_key() } else { NodeKey::generate() };
         let key = key.map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
         let csr_der = key.csr().map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
-        let body = codec::encode(&RenewRequest { csr_der })
-            .map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
+        let body = match pin {
+            Some(_) => codec::encode(&ReissueRequest { node_id: current.identity().node_id, csr_der }),
+            None => codec::encode(&RenewRequest { csr_der }),
+        };
+        let body = body.map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
+        let response = match pin {
+            Some(pin) => endpoint.join_call(peer.addr, pin, Kind::Reissue, body, RESPONSE_TIMEOUT).await,
+            None => endpoint.call(peer, Kind::Renew, body, RESPONSE_TIMEOUT).await,
+        };
         let mut fail = |why: String| failures.push(format!("{}: {why}", peer.addr));
-        match endpoint.call(peer, Kind::Renew, body, RESPONSE_TIMEOUT).await {
+        match response {
             Err(error) => fail(error.to_string()),
             Ok(response) => match decode(&response) {
                 Err(error) => fail(error.to_string()),
@@ -163,8 +182,7 @@ fn accept(key: NodeKey, joined: Joined, now: Timestamp) -> Result<(Credentials, 
             "the certificate was issued for a different node, role or cluster".into(),
         ));
     }
-    // Peers reject a certificate outside its validity period, even in a renewal request, so this
-    // node could not replace such a certificate.
+    // Peers would reject the certificate.
     if !credentials.is_valid_at(now) {
         let reason = "the certificate is expired or not yet valid: the clocks of the manager and this node \
              differ by hours; synchronize both clocks, for example with NTP";

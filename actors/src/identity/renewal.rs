@@ -1,4 +1,5 @@
-//! Renews the node's certificate before it expires, and after a role change or CA rotation.
+//! Renews the node's certificate before it expires, after a long outage, and after a role change or
+//! CA rotation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use shoal_net::{Endpoint, Peer};
 use shoal_raft::RaftHandle;
 use tokio::sync::{Notify, watch};
 
-use super::join::{JoinError, renew};
+use super::join::{JoinError, extend, renew};
 use super::keys::Installed;
 use super::stored::StoredMember;
 use crate::agent_status::AgentStatus;
@@ -47,7 +48,12 @@ impl Renewal {
         let keep_key = !self.stored.installed.lock().is_written;
         let managers = self.addresses.candidates().into_iter();
         let managers: Vec<_> = managers.map(|(id, addr)| Peer { node_id: Some(id), addr }).collect();
-        let (credentials, joined) = renew(endpoint, &managers, &current, keep_key, &self.clock).await?;
+        let now = (self.clock)();
+        let raft = self.raft.get().filter(|_| !current.is_valid_at(now));
+        let (credentials, joined) = match raft.and_then(|raft| extend(&raft.state(), &current, now)) {
+            Some(extended) => extended,
+            None => renew(endpoint, &managers, &current, keep_key, &self.clock).await?,
+        };
         let writing = self.stored.writing.lock().await;
         let written = self.stored.store_identity(&credentials).await;
         *self.stored.installed.lock() = Installed { is_written: written.is_ok(), is_shown: false };
@@ -90,7 +96,7 @@ impl Renewal {
                 let credentials = self.stored.credentials.lock().clone();
                 let now = clock();
                 let due = credentials.renew_at();
-                if (now >= due || is_requested || self.is_promoted_since())
+                if (now >= due || !credentials.is_valid_at(now) || is_requested || self.is_promoted_since())
                     && !is_injected(Bug::CertificateNeverRenewed)
                 {
                     match self.renew().await {

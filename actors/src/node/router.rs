@@ -186,11 +186,15 @@ impl Handler for Router {
                 authorize(member, &from, kind, &body).await?;
             }
             match (kind, kind.protocol()) {
-                (Kind::Join | Kind::Renew, _) => {
+                (Kind::Join | Kind::Renew | Kind::Reissue, _) => {
                     let response: JoinResponse = match manager {
                         None => Err(JoinRejection::Unavailable("this node is not a manager".into())),
                         Some(manager) if kind == Kind::Join => match codec::decode::<JoinRequest>(&body) {
                             Ok(request) => manager.ca.join(request, &from).await,
+                            Err(error) => Err(JoinRejection::BadCsr(error.to_string())),
+                        },
+                        Some(manager) if kind == Kind::Reissue => match codec::decode(&body) {
+                            Ok(request) => manager.ca.reissue(&from, request).await,
                             Err(error) => Err(JoinRejection::BadCsr(error.to_string())),
                         },
                         Some(manager) => match codec::decode::<RenewRequest>(&body) {

@@ -152,6 +152,16 @@ impl CertificateAuthority {
     }
 }
 
+/// Returns the digest of the key in a CSR, as [`key_digest`](super::identity::key_digest) does for a
+/// certificate.
+///
+/// # Errors
+/// Fails if the CSR is malformed, or not signed with that key.
+pub fn requested_key(csr_der: &[u8]) -> Result<shoal_model::KeyDigest, CaError> {
+    let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(csr_der))?;
+    Ok(sha256(rcgen::PublicKeyData::der_bytes(&request.public_key)))
+}
+
 /// Returns a certificate's subject name, preserving its string encodings.
 fn name_of(cert_der: &[u8]) -> Result<DistinguishedName, CaError> {
     let malformed = || CaError::Generate(rcgen::Error::CouldNotParseCertificate);

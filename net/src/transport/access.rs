@@ -30,7 +30,7 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
     }
     match kind {
         Kind::Hello | Kind::Reauthenticate => false,
-        Kind::Join => true,
+        Kind::Join | Kind::Reissue => true,
         Kind::Renew
         | Kind::Session
         | Kind::Attach
@@ -246,7 +246,8 @@ mod tests {
     fn peer_without_certificate_may_only_join() {
         for protocol in Protocol::ALL {
             for kind in Kind::ALL {
-                let open = protocol == Protocol::Join && matches!(kind, Kind::Hello | Kind::Join);
+                let open =
+                    protocol == Protocol::Join && matches!(kind, Kind::Hello | Kind::Join | Kind::Reissue);
                 assert_eq!(
                     allowed(None, protocol, *kind),
                     open,

@@ -149,6 +149,7 @@ pub(crate) const fn is_stream(kind: Kind) -> bool {
         Kind::Hello
         | Kind::Join
         | Kind::Renew
+        | Kind::Reissue
         | Kind::Reauthenticate
         | Kind::RaftAppend
         | Kind::RaftVote

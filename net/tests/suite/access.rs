@@ -59,6 +59,7 @@ fn may(role: Role, kind: Kind) -> bool {
         _ if kind.protocol() == Protocol::Peer => false,
         Kind::Join
         | Kind::Renew
+        | Kind::Reissue
         | Kind::Session
         | Kind::Attach
         | Kind::ContainerRecords
@@ -98,7 +99,7 @@ pub async fn each_role_can_send_only_allowed_kinds(test_net: Arc<dyn TestNetwork
             if result.is_ok() { allowed += 1 } else { denied += 1 }
         }
     }
-    assert_eq!((allowed, denied), (21 + 35, 2 * Kind::ALL.len() - 56));
+    assert_eq!((allowed, denied), (22 + 36, 2 * Kind::ALL.len() - 58));
 }
 
 pub async fn call_rate_limit_is_per_node_and_kind(test_net: Arc<dyn TestNetwork>) {
@@ -149,7 +150,7 @@ pub async fn caller_without_certificate_can_only_join(test_net: Arc<dyn TestNetw
     let pin = world.pin();
     for kind in Kind::ALL {
         let result = caller.join_call(to.addr, pin, *kind, vec![1], WAIT).await;
-        assert_eq!(result.is_ok(), *kind == Kind::Join, "{kind:?}: {result:?}");
+        assert_eq!(result.is_ok(), matches!(kind, Kind::Join | Kind::Reissue), "{kind:?}: {result:?}");
         assert!(send(&caller, &to, *kind).await.is_err(), "{kind:?}");
     }
 }

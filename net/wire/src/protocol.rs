@@ -97,6 +97,8 @@ kinds! {
     /// `v1::RenewRequest` → `v1::JoinResponse`. Renews the caller's certificate, which it must
     /// present.
     Renew = 3 in Join,
+    /// `v1::ReissueRequest` → `v1::JoinResponse`. Replaces a certificate that has expired.
+    Reissue = 117 in Join,
     /// `v1::NodeSignature` → `v1::NodeSignature`. Reauthenticates both ends with newer
     /// certificates. Valid on any connection.
     Reauthenticate = 4 in Join,

@@ -73,6 +73,7 @@ fn every_field_from_a_worker_is_listed_in_worker_input_doc() {
         ("Hello", names::<v1::Hello>()),
         ("Join", names::<v1::JoinRequest>()),
         ("Renew", names::<v1::RenewRequest>()),
+        ("Reissue", names::<v1::ReissueRequest>()),
         ("Reauthenticate", names::<v1::NodeSignature>()),
         ("Session", names::<v1::SessionRequest>()),
         ("FromNode", names::<v1::FromNode>()),

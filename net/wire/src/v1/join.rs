@@ -50,6 +50,15 @@ pub struct RenewRequest {
     pub csr_der: Vec<u8>,
 }
 
+/// Request for a new certificate for a key that the node already has. Its signature authorizes it,
+/// because an expired certificate cannot open a connection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReissueRequest {
+    pub node_id: NodeId,
+    /// Certificate signing request, DER.
+    pub csr_der: Vec<u8>,
+}
+
 /// A node's new certificate and the cluster information that it needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
@@ -95,5 +104,5 @@ pub enum JoinRejection {
     TooOld(TooOld),
 }
 
-/// Response to `JoinRequest` and `RenewRequest`.
+/// Response to `JoinRequest`, `RenewRequest` and `ReissueRequest`.
 pub type JoinResponse = Result<Joined, JoinRejection>;

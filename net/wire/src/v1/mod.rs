@@ -30,7 +30,7 @@ pub use dispatch::{
 };
 pub use feed::{FeedRequest, FeedUpdate};
 pub use input::{InputRequest, InputResponse};
-pub use join::{Hello, JoinRejection, JoinRequest, JoinResponse, Joined, RenewRequest};
+pub use join::{Hello, JoinRejection, JoinRequest, JoinResponse, Joined, ReissueRequest, RenewRequest};
 pub use mesh::{ConnectRequest, PeerStatus, WakeRequest, WakeResponse, connect_status};
 pub use metrics::{NodeMetrics, Plot};
 pub use peer::{

@@ -46,6 +46,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("join response", bytes(&JoinResponse::Ok(joined))),
         ("join refusal", bytes(&JoinResponse::Err(JoinRejection::TooMany))),
         ("renew request", bytes(&RenewRequest { csr_der: vec![1, 2] })),
+        ("reissue request", bytes(&ReissueRequest { node_id: NodeId::from_u128(1), csr_der: vec![1, 2] })),
         ("propose request", bytes(&ProposeRequest { id: 11, command: command() })),
         ("propose expectation of a role", bytes(&ProposeRequest { id: 14, command: expects_role })),
         (

@@ -12,11 +12,14 @@ use shoal_net::{
     Caller, Endpoint, EndpointConfig, FrameReceiver, FrameSender, Handler, Identity, Kind, Peer, Rejection,
 };
 use shoal_sim::address::address;
+use shoal_sim::faults::{Fault, ScheduledFault};
 use shoal_sim::hooks::clock;
 use shoal_sim::world::World;
 use shoal_state::store::{Command, State, Write};
 use shoal_wire::codec;
-use shoal_wire::v1::{JoinRejection, JoinRequest, JoinResponse, MembershipRequest, RenewRequest};
+use shoal_wire::v1::{
+    JoinRejection, JoinRequest, JoinResponse, MembershipRequest, ReissueRequest, RenewRequest,
+};
 use tokio::time::sleep;
 
 use super::{assert_recovers, leader, replace_root, run, world};
@@ -196,6 +199,44 @@ fn nodes_without_registered_keys_register_them_on_renewal() {
         let state = state(&world);
         assert!(state.nodes().all(|node| state.node_keys(node.id).is_some()));
         assert_recovers(&world).await;
+        world.end().await.unwrap();
+    });
+}
+
+#[test]
+fn certificate_is_reissued_only_for_the_key_of_a_member() {
+    run(async || {
+        let mut world = world(3, Duration::from_secs(10));
+        world.form().await.unwrap();
+        let (thief, known) = (outsider(&world, 250), state(&world));
+        let pin = known.cluster().unwrap().tokens.worker.parse::<JoinToken>().unwrap().ca_digest();
+        for node_id in known.nodes().map(|node| node.id).chain([NodeId::from_u128(7)]) {
+            let request = ReissueRequest { node_id, csr_der: NodeKey::generate().unwrap().csr().unwrap() };
+            let request = codec::encode(&request).unwrap();
+            let response = thief.join_call(address(1), pin, Kind::Reissue, request, TIMEOUT).await.unwrap();
+            assert!(codec::decode::<JoinResponse>(&response).unwrap().is_err());
+        }
+        thief.shutdown().await;
+        world.end().await.unwrap();
+    });
+}
+
+#[test]
+fn cluster_returns_after_all_certificates_have_expired() {
+    run(async || {
+        let mut world = world(5, Duration::from_secs(10));
+        world.form().await.unwrap();
+        let ids = |world: &World| Vec::from_iter(state(world).nodes().map(|node| node.id));
+        let (before, duration) = (ids(&world), Duration::from_secs(2));
+        world.hosts.iter().for_each(|host| host.clock.set_offset(200 * 86_400_000));
+        let outage = Vec::from_iter((1..=5).map(|host| ScheduledFault {
+            at: Duration::ZERO,
+            duration,
+            fault: Fault::Kill(host),
+        }));
+        world.run_scenario(&outage, tokio::time::Instant::now(), &std::cell::Cell::new(false)).await.unwrap();
+        assert_recovers(&world).await;
+        assert_eq!(ids(&world), before);
         world.end().await.unwrap();
     });
 }

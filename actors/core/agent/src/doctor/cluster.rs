@@ -217,7 +217,8 @@ pub(super) fn certificates(facts: &NodeFacts) -> Vec<Finding> {
     if member.certificate_expiry <= now {
         check.fail(
             "the node certificate has expired",
-            format!("Check this host's clock. If it is correct: {REJOIN}"),
+            "Check this host's clock, and start the managers. Unless the node was removed, it renews its \
+             certificate once they have a leader",
         );
     } else if member.certificate_renewal.plus(RENEWAL_GRACE) <= now {
         check.warn(

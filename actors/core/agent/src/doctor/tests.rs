@@ -157,7 +157,7 @@ fn each_fault_causes_one_problem_with_a_remedy() {
         (|_, member| member.peers = vec![peer(responding(2, -5_000))], "warning clock", "5 s behind"),
         (|_, member| member.peers = vec![peer(responding(2, i64::MAX))], "error clock", "ahead of"),
         (|_, member| member.certificate_renewal = NOW.minus(DAY), "warning certificates", "20 days"),
-        (|_, member| member.certificate_expiry = NOW, "error certificates", "join again"),
+        (|_, member| member.certificate_expiry = NOW, "error certificates", "start the managers"),
         (|_, member| member.root_expiry = Some(NOW.plus(DAY)), "warning certificates", "--rotate"),
         (|host, _| host.certificates[0].expiry = Ok(NOW), "error certificates", "api.pem has expired"),
         (|_, member| backups(member).last_error = Some("no space".into()), "error backups", "no space"),
