@@ -171,6 +171,15 @@ impl Plan {
             groups.push(group);
         }
         let contents = contents(snapshot, &groups, stacks.is_empty(), &mut findings);
+        let is_locked = |settings: &Value| settings["Spec"]["EncryptionConfig"]["AutoLockManagers"] == true;
+        let copies_secrets = contents.iter().any(|it| it.noun == "secrets" && it.existing.is_none());
+        if copies_secrets && is_locked(&snapshot.source.settings) && !is_locked(&snapshot.target.settings) {
+            let (from, to) = (snapshot.source.side, snapshot.target.side);
+            findings.problem(format!(
+                "autolock protects the secrets in {from}, but is off in {to}: run `docker swarm update \
+                 --autolock=true` against {to}, or turn it off in {from}"
+            ));
+        }
         let labels = node_labels(snapshot, &groups, &mut findings);
         if stacks.is_empty() {
             let is_moved = |name: &str| groups.iter().any(|group| group.networks.contains_key(name));

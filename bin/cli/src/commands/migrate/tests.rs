@@ -67,6 +67,19 @@ fn plan(snapshot: &Snapshot) -> Plan {
     Plan::new(snapshot, &[])
 }
 
+#[test]
+fn secrets_do_not_leave_autolock_silently() {
+    for (source, target, problems) in [(true, false, 1), (true, true, 0), (false, false, 0), (false, true, 0)]
+    {
+        let mut snapshot = snapshot(Side::Shoal);
+        let settings = |is_locked| json!({"Spec": {"EncryptionConfig": {"AutoLockManagers": is_locked}}});
+        (snapshot.source.settings, snapshot.target.settings) = (settings(source), settings(target));
+        assert_eq!(plan(&snapshot).problems().count(), 0, "there is nothing to protect");
+        snapshot.source.secrets.push(json!({"ID": "id", "Spec": {"Name": "key"}}));
+        assert_eq!(plan(&snapshot).problems().filter(|it| it.contains("autolock")).count(), problems);
+    }
+}
+
 fn translated(snapshot: &Snapshot) -> Definition {
     let plan = plan(snapshot);
     assert_eq!(plan.problems().next(), None);
