@@ -22,6 +22,7 @@ use shoal_api_types::SystemVersion;
 use shoal_api_types::v1::Diagnosis;
 use shoal_model::labels::MIGRATE_RUN;
 use shoal_stack::api::{Request, dry_run, warnings};
+use tokio::signal::unix::{SignalKind, signal};
 
 use self::apply::{Run, service_path};
 use self::plan::{Group, Plan, join};
@@ -33,6 +34,9 @@ use crate::error::{CliError, ClientError, Outcome};
 use crate::host::Host;
 use crate::output::{self, counted, number};
 use crate::spec::json::object;
+
+/// Time for the cleanup after a signal.
+const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) async fn run(shoal: &Client, args: &MigrateArgs) -> Outcome {
     let to = if args.back { Side::Swarm } else { Side::Shoal };
@@ -83,14 +87,20 @@ pub(crate) async fn run(shoal: &Client, args: &MigrateArgs) -> Outcome {
     if !args.yes && !plan.is_empty() {
         confirm(&plan)?;
     }
+    let mut terminate = signal(SignalKind::terminate()).map_err(CliError::failed)?;
     tokio::select! {
-        result = Box::pin(perform(&run, &plan, &snapshot)) => result,
-        _ = tokio::signal::ctrl_c() => Err(CliError::NotConverged(
-            "interrupted: the stacks of the current step may be down. Run the command again to continue, \
-             or in the other direction to return them"
-                .into(),
-        )),
+        result = Box::pin(perform(&run, &plan, &snapshot)) => return result,
+        _ = tokio::signal::ctrl_c() => {}
+        _ = terminate.recv() => {}
     }
+    if !matches!(tokio::time::timeout(INTERRUPT_TIMEOUT, secrets::remove_own(&run)).await, Ok(Ok(()))) {
+        print_status!("warning: failed to remove the temporary services {}{}-*", secrets::READER, run.id);
+    }
+    Err(CliError::NotConverged(
+        "interrupted: the stacks of the current step may be down. Run the command again to continue, or in \
+         the other direction to return them"
+            .into(),
+    ))
 }
 
 async fn perform(run: &Run, plan: &Plan, snapshot: &Snapshot) -> Outcome {

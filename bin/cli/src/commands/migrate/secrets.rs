@@ -34,6 +34,8 @@ const SUBCOMMAND: &str = "migrate-reader";
 const DIRECTORY: &str = "/run/secrets";
 /// How long the task runs if this command dies before it can remove it.
 const LIFETIME: Duration = Duration::from_secs(120);
+/// Time for a concurrent run to read the secrets from its running task.
+const READ_TIME: Duration = Duration::from_secs(5);
 /// Maximum number of secrets that one task mounts.
 const BATCH: usize = 64;
 /// How long to retry the removal of the image, which fails until the container is gone.
@@ -64,16 +66,46 @@ pub(super) fn is_reader(service: &Value) -> bool {
     name(service).starts_with(READER) && service["Spec"]["Labels"].get(MIGRATE_RUN.key).is_some()
 }
 
-/// Removes the temporary services that killed runs have left behind, once their tasks have ended.
+/// Removes the temporary services that killed runs have left behind.
 pub(super) async fn remove_leftovers(run: &Run, cluster: &Cluster) {
-    let client = run.clusters.client(cluster.side);
     for service in cluster.services.iter().filter(|service| is_reader(service)) {
-        // A concurrent run may still need this one. It is deleted when its networks move.
-        let is_needed = run.clusters.to == Side::Shoal && network_cleanup::networks(service).next().is_some();
-        if !is_needed && cluster.tasks_of(service).next().is_some() && !cluster.tasks_of(service).any(may_run)
-        {
-            let _ = client.delete(&service_path(id(service))).await;
-            remove_image(client, text(service, "/Spec/TaskTemplate/ContainerSpec/Labels/image")).await;
+        let has_networks = network_cleanup::networks(service).next().is_some();
+        let tasks = || cluster.tasks_of(service);
+        let has_ended = tasks().next().is_some() && !tasks().any(may_run);
+        // A concurrent run may still need one with networks. It is deleted when they move.
+        let is_left = if has_networks {
+            run.clusters.to != Side::Shoal && has_ended
+        } else {
+            has_ended || tasks().any(is_running)
+        };
+        if is_left {
+            if !has_ended {
+                tokio::time::sleep(READ_TIME).await;
+            }
+            remove(run.clusters.client(cluster.side), service).await;
+        }
+    }
+}
+
+/// Removes the services in which this run has mounted secrets.
+pub(super) async fn remove_own(run: &Run) -> Outcome {
+    let client = run.clusters.client(run.clusters.to.other());
+    let has_secrets =
+        |service: &&Value| service.pointer("/Spec/TaskTemplate/ContainerSpec/Secrets").is_some();
+    for service in get_list::<Value>(client, "/services").await?.iter().filter(has_secrets) {
+        if is_reader(service) && service["Spec"]["Labels"][MIGRATE_RUN.key] == run.id {
+            remove(client, service).await;
+        }
+    }
+    Ok(())
+}
+
+async fn remove(client: &Client, service: &Value) {
+    match client.delete(&service_path(id(service))).await {
+        Ok(_) => remove_image(client, text(service, "/Spec/TaskTemplate/ContainerSpec/Labels/image")).await,
+        Err(ClientError::Rejected { status: 404, .. }) => {}
+        Err(error) => {
+            print_status!("warning: failed to remove the temporary service {}: {error}", name(service))
         }
     }
 }
