@@ -167,6 +167,7 @@ async fn start(config: &NodeConfig) -> anyhow::Result<(DataDir, Node, Vec<ApiLis
         .with_context(|| format!("failed to use the data directory {}", config.data_dir.display()))?;
     let open = || std::future::ready(DataDir::open_for_node(&config.data_dir));
     let dir = retry_while_disk_full(&config.data_dir, |_| {}, open).await?;
+    crate::reserve::adjust(&config.data_dir);
     // Do not raise the open file limit for the process runtime, whose tasks would inherit it.
     if config.engine != Engine::Process {
         shoal_net::limits::open_files::raise_limit();

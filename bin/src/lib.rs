@@ -12,4 +12,5 @@ pub mod priority;
 mod probes;
 mod process_logs;
 pub mod proxy;
+mod reserve;
 pub mod task_cache;

@@ -23,8 +23,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 const POLL: Duration = Duration::from_millis(100);
 const CACHES: [&str; 3] = ["tasks.redb", "routes.bin", "metrics"];
 /// Files that may be corrupt without preventing the node from starting. The caches are not listed.
-const OPTIONAL: [&str; 6] =
-    ["address.bin", "engine-directory", "node.lock", "reset.key", "identity/node.crt", "raft/committed"];
+const OPTIONAL: [&str; 7] = [
+    "address.bin",
+    "engine-directory",
+    "node.lock",
+    "reserve",
+    "reset.key",
+    "identity/node.crt",
+    "raft/committed",
+];
 
 #[derive(Debug, Clone, Copy)]
 enum Damage {

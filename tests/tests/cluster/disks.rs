@@ -90,6 +90,11 @@ fn start_on_full_disk(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("web", 3, &[], START_MAX)?;
     cluster.kill(VICTIM)?;
     fill(&cluster, VICTIM)?;
+    // The first start uses the reserved space.
+    cluster.restart(VICTIM)?;
+    cluster.await_ready(VICTIM, 3)?;
+    cluster.kill(VICTIM)?;
+    fill(&cluster, VICTIM)?;
     // The node must stop cleanly while it waits for space.
     for _ in 0..2 {
         cluster.restart(VICTIM)?;
