@@ -89,11 +89,9 @@ fn start_on_full_disk(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.create(1, "web", 3, &[])?;
     cluster.await_running("web", 3, &[], START_MAX)?;
     cluster.kill(VICTIM)?;
-    fill(&cluster, VICTIM)?;
-    // The first start uses the reserved space.
-    cluster.restart(VICTIM)?;
-    cluster.await_ready(VICTIM, 3)?;
-    cluster.kill(VICTIM)?;
+    let dir = cluster.lab.host(VICTIM).node_data().display().to_string();
+    // An earlier start has used up the reserved space.
+    cluster.lab.host(VICTIM).inside().script(&format!("rm {dir}/reserve"))?;
     fill(&cluster, VICTIM)?;
     // The node must stop cleanly while it waits for space.
     for _ in 0..2 {
@@ -116,7 +114,6 @@ fn start_on_full_disk(lab: &mut Lab, peer: Peer) -> Result<()> {
         &std::fs::read_to_string(cluster.lab.host(VICTIM).node_log())?,
         "resumes automatically when space is freed",
     )?;
-    let dir = cluster.lab.host(VICTIM).node_data().display().to_string();
     cluster.lab.host(VICTIM).inside().script(&format!("rm {dir}/filler"))?;
     println!("ready {:?} after space was freed", cluster.await_ready(1, 3)?);
     wait::until("the manager to become reachable", START_MAX, Duration::from_millis(100), || {
@@ -124,5 +121,14 @@ fn start_on_full_disk(lab: &mut Lab, peer: Peer) -> Result<()> {
         wait::seen(node.reachability.as_deref() == Some("reachable"), || format!("{node:?}"))
     })?;
     cluster.docker(VICTIM, &["service", "scale", "--detach", "web=4"])?;
-    cluster.await_running("web", 4, &[], START_MAX).map(drop)
+    cluster.await_running("web", 4, &[], START_MAX)?;
+
+    // One start reserves space again, with which the next one does not have to wait.
+    cluster.kill(VICTIM)?;
+    cluster.restart(VICTIM)?;
+    cluster.await_ready(VICTIM, 3)?;
+    cluster.kill(VICTIM)?;
+    fill(&cluster, VICTIM)?;
+    cluster.restart(VICTIM)?;
+    cluster.await_ready(VICTIM, 3).map(drop)
 }
