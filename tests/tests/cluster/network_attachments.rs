@@ -113,6 +113,12 @@ fn standalone_containers(lab: &mut Lab, peer: Peer) -> Result<()> {
         let output = cluster.lab.docker(3, &["network", "prune", "--force"])?.text();
         wait::seen(output.contains("back"), || output)
     })?;
+    // The prune has also removed this network. An engine that creates it at the same moment as the node
+    // fails the start.
+    wait::until("the gateway bridge to return", START_MAX, POLL, || {
+        let inspected = cluster.lab.docker(3, &["network", "inspect", "docker_gwbridge"])?;
+        wait::seen(inspected.ok(), || inspected.text())
+    })?;
     cluster.docker(3, &["start", "two"])?;
     await_response(&cluster, (1, "one"), "http://deux:80/")?;
 
