@@ -2,9 +2,9 @@
 //!
 //! The target sends the number of the last pass that it completed. The source responds with every
 //! entry, and with the data that the target lacks according to the source's [`Index`] of that pass.
-//! After an interruption, the target lists the segments that it has instead, and those are not sent
-//! again. The target reads back what it writes. After the final pass, both sides walk their trees again:
-//! the target compares all metadata, and the source checks that nothing has changed.
+//! After an interruption, the target sends a listing of its segments instead, and the source skips
+//! them. The target reads back each segment that it writes. After the final pass, both sides scan the
+//! volume again: the target compares all metadata, and the source checks that nothing has changed.
 
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata};

@@ -177,7 +177,7 @@ fn deploy(cluster: &Cluster<'_>, connections: usize) -> Result<Vec<Group>> {
             let start = || Group::start((path, protocol), server, size, Arc::clone(&tls));
             groups.push(match index {
                 2 => cluster.lab.host(ENTRY).inside().in_network_of(pid, start)?,
-                // The server cannot tell two connections from one address and port apart.
+                // The server cannot distinguish two connections with the same source address and port.
                 3 => cluster.lab.host(ENTRY).inside().in_network(start)?,
                 _ => cluster.lab.host(CLIENT).inside().in_network(start)?,
             });

@@ -110,8 +110,8 @@ pub(super) struct Firewall {
 }
 
 impl Firewall {
-    /// Returns whether the user's restrictions have disappeared together with the jump to them. A user
-    /// who deletes a rule leaves the jump in place, and an engine restores it when it starts.
+    /// Returns whether both the user's restrictions and the jump to them were removed. Deleting a single
+    /// rule keeps the jump, and the engine restores the jump at startup.
     fn is_flushed(&mut self, listing: &str) -> bool {
         let has_jump = rules_of(listing, "FORWARD").iter().any(|rule| rule.ends_with(USER_CHAIN));
         let is_restricted = !restrictions(listing).is_empty();
