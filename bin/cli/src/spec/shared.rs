@@ -5,6 +5,7 @@ use std::path::Path;
 
 use clap::ValueEnum;
 use serde_json::{Value, json};
+use shoal_model::capability_name;
 use shoal_model::labels::{DEVICES, GPUS, PRIVILEGED, SHM_SIZE};
 
 use super::json::{edit_list, edit_map, put, put_if_some};
@@ -149,7 +150,9 @@ fn capabilities(spec: &mut Value, flags: &SharedArgs) {
         ("TaskTemplate/ContainerSpec/CapabilityDrop", &flags.cap_drop, &flags.cap_add),
     ] {
         edit_list(spec, path, |list| {
-            list.retain(|kept| !remove.iter().any(|name| *kept == **name));
+            let is_same =
+                |kept: &Value, name| kept.as_str().map(capability_name) == Some(capability_name(name));
+            list.retain(|kept| !remove.iter().any(|name| is_same(kept, name)));
             let new: Vec<Value> = add.iter().map(|name| Value::from(name.as_str())).collect();
             list.extend(new.into_iter().filter(|name| !list.contains(name)).collect::<Vec<_>>());
         });
