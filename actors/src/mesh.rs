@@ -11,7 +11,7 @@ use std::time::Duration;
 use shoal_agent::dns::{ContainerResolver, NameTable};
 use shoal_agent::feed::View;
 use shoal_agent::image::ImageSource;
-use shoal_agent::mesh::{Exclusions, Options, Route, RouteOwner, Routes};
+use shoal_agent::mesh::{Exclusions, Options, Perimeter, Route, RouteOwner, Routes};
 use shoal_agent::task::{
     Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
     StandaloneContainers,
@@ -60,6 +60,12 @@ pub trait Mesh: Send + Sync + 'static {
     fn set_catalog(&self, _view: &View) {}
     /// Removes the nodes and tasks that this node has found dead from the `.consul` zone.
     fn set_exclusions(&self, _exclusions: &Exclusions) {}
+    /// Sets what tenants' tasks may reach on the nodes. None starts before the first call.
+    fn set_perimeter(&self, _perimeter: Perimeter) {}
+    /// Returns this host's addresses for the perimeter.
+    fn host_addresses(&self) -> Option<Vec<IpAddr>> {
+        None
+    }
     /// Returns the addresses of a name in an overlay network.
     fn lookup(&self, _network: NetworkId, _name: &str) -> Vec<IpAddr> {
         Vec::new()
@@ -299,6 +305,14 @@ impl Mesh for RealMesh {
 
     fn set_exclusions(&self, exclusions: &Exclusions) {
         self.proxy.set_exclusions(exclusions);
+    }
+
+    fn set_perimeter(&self, perimeter: Perimeter) {
+        self.proxy.set_perimeter(perimeter);
+    }
+
+    fn host_addresses(&self) -> Option<Vec<IpAddr>> {
+        Some(shoal_net::own_addresses().ok()?.into_iter().filter(|it| !it.is_loopback()).collect())
     }
 
     fn lookup(&self, network: NetworkId, name: &str) -> Vec<IpAddr> {

@@ -36,7 +36,7 @@ use crate::probe::Prober;
 use crate::processes::Processes;
 use crate::volume_data::VolumeData;
 use crate::volumes::{self, VolumeEvents};
-use crate::{config, describe, labels, networks, state, wait};
+use crate::{config, confinement, describe, labels, networks, state, wait};
 
 /// Effectively disables the client library's timeout. Each call has its own timeout, and streams
 /// may run indefinitely.
@@ -222,8 +222,9 @@ impl DockerController {
         let file = |number| self.files.path(task.id, number);
         let mut body = config::container(task, self.node, &*self.own, &file)?;
         let docker = self.docker()?;
-        let image = Box::pin(self.images.get(docker, task, progress)).await?;
+        let mut image = Box::pin(self.images.get(docker, task, progress)).await?;
         config::set_image(&mut body, task, &image.reference);
+        Box::pin(confinement::apply(docker, task, &mut image, &mut body)).await?;
         let _promise = self.promised.assign(docker, task, &mut body).await?;
         let bridges = self.bridges.create_for_task(docker, &task.networks).await?;
         networks::rename(&mut body, task, &bridges.names);
@@ -361,6 +362,11 @@ impl DockerController {
         // The engine also returns 404 for a missing network or executable.
         let gone = failure.message().to_lowercase().contains("no such container");
         match failure.status() {
+            // The network driver withholds the interfaces of a tenant's task until it has its
+            // rules.
+            _ if failure.message().contains("failed to get link by name") => ControllerError::Unavailable(
+                format!("the task's networks are not ready: {}", failure.message()),
+            ),
             Some(404) if !gone => ControllerError::Task(failure.message()),
             _ => failure.into_change_error(task),
         }

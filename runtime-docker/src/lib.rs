@@ -41,6 +41,7 @@ mod bridges;
 mod call;
 mod cluster;
 mod config;
+mod confinement;
 mod controller;
 mod describe;
 mod files;

@@ -194,7 +194,8 @@ fn settings(task: &Task, membership: &TaskNetwork) -> EndpointSettings {
     let mut options: HashMap<_, _> =
         attachment.into_iter().flat_map(|it| it.driver_options.clone()).collect();
     if membership.is_overlay() {
-        let option = EndpointOption::new(&membership.network, task.spec.container.drops_net_raw());
+        let tenant = task.spec.confinement.as_ref().map(|it| it.tenant.clone());
+        let option = EndpointOption::new(&membership.network, tenant);
         options.insert(EndpointOption::KEY.to_owned(), option.to_string());
     }
     EndpointSettings {
@@ -264,7 +265,9 @@ pub(crate) fn connected_to(container: &ContainerInspectResponse) -> BTreeSet<Str
 mod tests {
     use std::sync::Arc;
 
-    use shoal_model::{Network, NetworkAttachment, NetworkKind, ServiceId, Slot, TaskId, TaskSpec};
+    use shoal_model::{
+        Confinement, Network, NetworkAttachment, NetworkKind, ServiceId, Slot, TaskId, TaskSpec,
+    };
 
     use super::*;
 
@@ -274,11 +277,11 @@ mod tests {
     }
 
     /// Returns the endpoint of a task whose spec has the driver option `key` with the value "user".
-    fn endpoint(network: NetworkInfo, key: &str, cap_drop: &[&str]) -> EndpointSettings {
+    fn endpoint(network: NetworkInfo, key: &str, tenant: Option<String>) -> EndpointSettings {
         let mut attachment = NetworkAttachment::new(network.id, Vec::new());
         attachment.driver_options.insert(key.to_owned(), "user".to_owned());
         let mut spec = TaskSpec { networks: vec![attachment], ..TaskSpec::default() };
-        spec.container.cap_drop = cap_drop.iter().map(ToString::to_string).collect();
+        spec.confinement = tenant.map(|tenant| Arc::new(Confinement { tenant, ..Confinement::default() }));
         let task =
             Task::new(TaskId::from_u128(7), ServiceId::from_u128(3), "web", Slot::Replica(1), Arc::new(spec));
         settings(
@@ -303,25 +306,25 @@ mod tests {
 
     #[test]
     fn endpoint_has_the_mtu_of_its_network() {
-        let mtu = |mtu| option(endpoint(network(NetworkKind::Overlay { mtu }), "other", &[])).mtu;
+        let mtu = |mtu| option(endpoint(network(NetworkKind::Overlay { mtu }), "other", None)).mtu;
         assert_eq!((mtu(None), mtu(Some(1230))), (1500, 1230));
     }
 
     #[test]
     fn task_cannot_override_the_endpoint_option() {
         let network = network(NetworkKind::default());
-        for (cap_drop, has_random_ports) in [(&[][..], false), (&["CAP_NET_RAW"], true)] {
-            let option = option(endpoint(network.clone(), EndpointOption::KEY, cap_drop));
-            assert_eq!(option, EndpointOption::new(&network, has_random_ports));
+        for tenant in [None, Some("shop".to_owned())] {
+            let option = option(endpoint(network.clone(), EndpointOption::KEY, tenant.clone()));
+            assert_eq!(option, EndpointOption::new(&network, tenant));
         }
-        assert_eq!(endpoint(network, "other", &[]).driver_opts.unwrap()["other"], "user");
+        assert_eq!(endpoint(network, "other", None).driver_opts.unwrap()["other"], "user");
     }
 
     #[test]
     fn only_overlay_endpoints_mark_a_container() {
         let local = LocalNetwork { driver: "macvlan".into(), config_from: None, options: BTreeMap::new() };
         for (kind, expected) in [(NetworkKind::default(), true), (NetworkKind::Local(local.into()), false)] {
-            let endpoint = endpoint(network(kind), "other", &[]);
+            let endpoint = endpoint(network(kind), "other", None);
             let container = serde_json::json!({"NetworkSettings": {"Networks": {"back": endpoint}}});
             assert_eq!(has_overlay(&serde_json::from_value(container).unwrap()), expected);
         }

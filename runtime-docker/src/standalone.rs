@@ -142,7 +142,7 @@ pub fn enter(settings: Value, membership: &TaskNetwork) -> Result<Value, String>
     let mut options = take(&mut settings, "DriverOpts");
     options.insert(
         EndpointOption::KEY.to_owned(),
-        json!(EndpointOption::new(&membership.network, false).to_string()),
+        json!(EndpointOption::new(&membership.network, None).to_string()),
     );
     settings.insert("DriverOpts".to_owned(), Value::Object(options));
     Ok(Value::Object(settings))

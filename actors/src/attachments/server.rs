@@ -3,15 +3,11 @@
 use shoal_agent::attach::{self, AttachError};
 use shoal_model::NodeId;
 use shoal_raft::{ProposeError, RaftHandle};
-use shoal_state::auth::Sequence;
-use shoal_state::store::{ApplyError, Command, Write};
+use shoal_state::store::Command;
 use shoal_wire::v1::{AttachRequest, AttachResponse, Outcome};
 
 use crate::clock::Clock;
 use crate::manager_client::SUSPENDED;
-
-/// Maximum number of attempts to commit an attachment while deployers make concurrent changes.
-const ATTACH_ATTEMPTS: u32 = 4;
 
 #[derive(Clone)]
 pub(crate) struct AttachmentServer {
@@ -22,22 +18,6 @@ pub(crate) struct AttachmentServer {
 impl AttachmentServer {
     /// Handles a node's attachment request for its standalone containers.
     pub(crate) async fn attach(&self, node: NodeId, request: &AttachRequest) -> AttachResponse {
-        for _ in 0..ATTACH_ATTEMPTS {
-            match self.try_attach(node, request).await {
-                Outcome::Rejected(ApplyError::ConcurrentChange) => {}
-                response => return response,
-            }
-            let writes = vec![Write::Sequence(Sequence::Priority)];
-            if let Err(error) =
-                self.raft.propose(Command { at: (self.clock)(), writes, ..Command::default() }).await
-            {
-                return Outcome::Unavailable(error.to_string());
-            }
-        }
-        Outcome::Conflict(ApplyError::ConcurrentChange.to_string())
-    }
-
-    async fn try_attach(&self, node: NodeId, request: &AttachRequest) -> AttachResponse {
         // Another manager may have handled the node's previous request. Catch up with the leader
         // first, so that the local state includes that request's result.
         if let Err(error) = self.raft.read_index().await {

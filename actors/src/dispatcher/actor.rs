@@ -2,13 +2,13 @@
 //! [`Dispatcher`] and the nodes' streams, and proposes its commands to Raft.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use actix::prelude::*;
-use shoal_agent::mesh::Routes;
+use shoal_agent::mesh::{Perimeter, Routes};
 use shoal_control::dispatcher::{
     Change, Dispatcher, Hello, Message as ToSend, Output, ReportsOverflow, SessionError, SessionId,
 };
@@ -20,6 +20,7 @@ use shoal_net::limits::LogLimit;
 use shoal_net::pki::life_proof;
 use shoal_net::runtime::timer_slots;
 use shoal_net::{Endpoint, PacketWatch};
+use shoal_state::store::State;
 use shoal_wire::codec;
 use shoal_wire::v1::{FromNode, ManagerAddr, NodeSignature, SessionReply, SessionRequest, ToNode};
 use tokio::sync::mpsc;
@@ -62,6 +63,8 @@ const DESCRIPTION_ITEMS_MAX: usize = 512;
 struct Stream {
     session: SessionId,
     outbox: mpsc::Sender<Outgoing>,
+    /// Whether the node has been sent the current perimeter.
+    has_perimeter: bool,
 }
 
 struct Leading {
@@ -74,6 +77,11 @@ struct Leading {
     next_tick: Instant,
     packets: PacketWatch,
     checkpoints: Checkpoints,
+    /// The addresses that each node has reported for its host.
+    addresses: BTreeMap<NodeId, Vec<IpAddr>>,
+    perimeter: Perimeter,
+    /// Whether the state or `addresses` may have changed since `perimeter` was computed.
+    is_perimeter_stale: bool,
 }
 
 impl Leading {
@@ -83,6 +91,24 @@ impl Leading {
             // The node is slow or gone. Its next session starts with a full assignment set.
             tracing::info!(%node, "closing session: the node is not reading messages fast enough");
             self.close(node, stream.session);
+        }
+    }
+
+    /// Sends the perimeter to the nodes that lack it. Calling this only on a tick batches the
+    /// changes.
+    fn send_perimeter(&mut self, state: &State) {
+        if state.tenants().iter().next().is_none() {
+            return;
+        }
+        let current =
+            std::mem::take(&mut self.is_perimeter_stale).then(|| Perimeter::of(state, &self.addresses));
+        let is_changed = current.as_ref().is_some_and(|current| *current != self.perimeter);
+        current.into_iter().for_each(|current| self.perimeter = current);
+        let lacks = |stream: &mut Stream| !std::mem::replace(&mut stream.has_perimeter, true) || is_changed;
+        for node in
+            Vec::from_iter(self.streams.iter_mut().filter_map(|(node, it)| lacks(it).then_some(*node)))
+        {
+            self.send(node, Outgoing::Other(ToNode::Perimeter(self.perimeter.clone())));
         }
     }
 
@@ -159,7 +185,7 @@ impl DispatcherActor {
             return SessionReply::Elsewhere(None);
         }
         self.stopping.remove(&node);
-        leading.streams.insert(node, Stream { session, outbox });
+        leading.streams.insert(node, Stream { session, outbox, has_perimeter: false });
         leading.checkpoints.forget(node);
         let (generation, heartbeat) = (leading.generation, leading.dispatcher.heartbeat());
         // Defer the initial messages so that the reply is sent first.
@@ -202,6 +228,12 @@ impl DispatcherActor {
             // Ignore the report, because managers never issue a certificate with this many trusted
             // roots.
             FromNode::Trust(trust) if trust.roots.len() > ROOTS_MAX => return,
+            FromNode::Addresses(addresses) => {
+                leading
+                    .addresses
+                    .insert(node, addresses.iter().copied().take(Perimeter::ADDRESSES_MAX).collect());
+                leading.is_perimeter_stale = true;
+            }
             _ => {}
         }
         let (challenges, endpoint) = (&self.challenges, &self.parts.endpoint);
@@ -211,7 +243,7 @@ impl DispatcherActor {
                 endpoint.credentials().and_then(|own| life_proof::signer(&own, &challenge, proof, now));
             signer == Some(about)
         };
-        let incoming = convert::incoming(message, is_proven);
+        let Some(incoming) = convert::incoming(message, is_proven) else { return };
         match leading.dispatcher.receive(&state, node, incoming, now) {
             Ok(rejected) => {
                 self.parts.metrics.reports.inc_by(reports);
@@ -322,6 +354,7 @@ impl DispatcherActor {
         for (node, checkpoint) in leading.checkpoints.due(&state, leading.streams.keys().copied()) {
             leading.send(node, Outgoing::Other(ToNode::Checkpoint(checkpoint)));
         }
+        leading.send_perimeter(&state);
         leading.next_tick = timer_slots::end_of(leading.dispatcher.next_tick(now));
         let tick = leading.next_tick.saturating_duration_since(Instant::now());
         let generation = leading.generation;
@@ -383,6 +416,9 @@ impl Handler<SetLeading> for DispatcherActor {
             next_tick: Instant::now(),
             packets: PacketWatch::default(),
             checkpoints: Checkpoints::default(),
+            addresses: BTreeMap::new(),
+            perimeter: Perimeter::default(),
+            is_perimeter_stale: true,
         });
         self.tick(ctx);
     }
@@ -408,6 +444,7 @@ impl Handler<Committed> for DispatcherActor {
             Committed::Missed => Change::Unknown,
             Committed::Events(events) => Change::Events(events),
         };
+        leading.is_perimeter_stale = true;
         leading.dispatcher.observe(&state, change, now);
         self.flush(ctx);
     }

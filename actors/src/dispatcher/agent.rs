@@ -247,6 +247,7 @@ impl Agent {
         let mut last_response = Instant::now();
         let mut next_heartbeat = Instant::now();
         let mut describe = tokio::time::interval_at(Instant::now() + DESCRIBE_INTERVAL, DESCRIBE_INTERVAL);
+        let mut list_addresses = tokio::time::interval(DESCRIBE_INTERVAL);
         let mut deadline = Instant::now() + silence;
         // The stream first yields all reports that have not been acknowledged yet.
         let mut reports = self.runner.reports();
@@ -359,6 +360,12 @@ impl Agent {
                         None => Ok(()),
                     }
                 }
+                _ = list_addresses.tick() => {
+                    match self.routing.as_ref().and_then(|routing| routing.mesh().host_addresses()) {
+                        Some(addresses) => send(&mut tx, &FromNode::Addresses(addresses)).await,
+                        None => Ok(()),
+                    }
+                }
                 _ = describe.tick() => {
                     let description = self.description.borrow().clone();
                     send(&mut tx, &FromNode::Described(Box::new(description))).await
@@ -420,6 +427,12 @@ impl Agent {
             }
             ToNode::Checkpoint(checkpoint) => {
                 let _ = self.updates.send(ClusterUpdate::Checkpoint(checkpoint)).await;
+                Ok(())
+            }
+            ToNode::Perimeter(perimeter) => {
+                if let Some(routing) = &self.routing {
+                    routing.mesh().set_perimeter(perimeter);
+                }
                 Ok(())
             }
             ToNode::ManagerKeys(keys) => {

@@ -60,13 +60,13 @@ pub(super) fn routes(routes: &Routes) -> Option<Outgoing> {
     }
 }
 
-/// Converts a message from the wire. `is_proven` verifies a node's signature over the liveness
-/// challenge with the given number.
+/// Converts a message from the wire, unless it is only for the actor. `is_proven` verifies a node's
+/// signature over the liveness challenge with the given number.
 pub(super) fn incoming(
     message: FromNode,
     is_proven: impl FnOnce(u64, NodeId, &NodeSignature) -> bool,
-) -> Incoming {
-    match message {
+) -> Option<Incoming> {
+    Some(match message {
         FromNode::Beat(number) => Incoming::Heartbeat(number),
         FromNode::Reports { number, reports } => {
             let reports = reports.into_iter().map(|report| (report.task_id, report.status)).collect();
@@ -84,5 +84,6 @@ pub(super) fn incoming(
             let is_reachable = proof.is_some_and(|proof| is_proven(number, node, &proof));
             Incoming::Probed { number, node, is_reachable }
         }
-    }
+        FromNode::Addresses(_) => return None,
+    })
 }

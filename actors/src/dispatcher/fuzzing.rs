@@ -13,7 +13,7 @@ pub fn session(mut data: &[u8]) {
     while let Some((len, rest)) = data.split_first_chunk() {
         let (frame, rest) = rest.split_at(rest.len().min(u16::from_le_bytes(*len).into()));
         if let Ok(message) = FromNode::decode(frame) {
-            leader.receive(incoming(message, |_, _, _| true));
+            incoming(message, |_, _, _| true).into_iter().for_each(|it| leader.receive(it));
         } else if let Ok(request) = codec::decode::<SessionRequest>(frame) {
             leader.open(request.description);
         }

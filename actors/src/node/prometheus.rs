@@ -10,11 +10,11 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use shoal_agent::task::EngineHealth;
-use shoal_model::{NodeCondition, NodeState, TaskState};
+use shoal_model::{NodeCondition, NodeState, TaskState, Timestamp};
 use shoal_net::mesh::{LATENCY_BUCKETS_US, LatencyHistogram, PortStats};
 use shoal_net::overlay::PeerStats;
-use shoal_state::storage;
 use shoal_state::store::State;
+use shoal_state::{storage, tenancy};
 
 use super::{Node, NodeParts};
 use crate::peering::PeerStatus;
@@ -568,6 +568,7 @@ fn raft(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
         "Number of requests to other managers that received no response",
         stats.rpcs_failed,
     )?;
+    tenants(out, &raft.state(), (node.0.clock)())?;
     store(out, &raft.state())
 }
 
@@ -670,6 +671,25 @@ fn containers(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
     for status in ["pending", "creating", "created", "running", "exited", "unreachable"] {
         let count = statuses.iter().filter(|found| **found == status).count();
         ConstGauge::new(count as i64).encode(encoder.encode_family(&[("state", status)])?)?;
+    }
+    Ok(())
+}
+
+fn tenants(out: &mut MetricsWriter<'_>, state: &State, now: Timestamp) -> fmt::Result {
+    let tenants: Vec<_> = state.tenants().iter().map(|it| (it, tenancy::usage(state, it, now))).collect();
+    for (name, help, is_limit) in [
+        ("shoal_tenant_usage", "Amount of a quota that a tenant uses", false),
+        ("shoal_tenant_limit", "Limit of a tenant's quota", true),
+    ] {
+        let mut encoder = out.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for (tenant, usage) in &tenants {
+            for (&quota, &used) in usage {
+                let amount = if is_limit { tenant.limit(quota) } else { used } as f64;
+                let labels = [("tenant", tenant.name.as_str()), ("quota", quota.name())];
+                let value = if quota == tenancy::Quota::Cpu { amount / 1e9 } else { amount };
+                ConstGauge::new(value).encode(encoder.encode_family(&labels)?)?;
+            }
+        }
     }
     Ok(())
 }

@@ -88,6 +88,10 @@ impl Routing {
         self.updated.notify_one();
     }
 
+    pub(crate) fn mesh(&self) -> &dyn Mesh {
+        &*self.mesh
+    }
+
     /// Records that the daemon of `node` is about to restart.
     pub(crate) fn peer_restarting(&self, node: NodeId) {
         self.restarts.lock().announce(node, Instant::now());

@@ -25,9 +25,8 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
-use http_body_util::BodyExt as _;
 use hyper::header::CONTENT_TYPE;
-use hyper::{HeaderMap, Method, Request};
+use hyper::{Method, Request};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_api_types::ServiceUpdated;
@@ -39,7 +38,6 @@ use shoal_state::store::State;
 use tower::ServiceExt as _;
 
 use crate::access::redact;
-pub use crate::access::stack_of_task;
 pub use crate::clock::now;
 pub use crate::context::Context;
 use crate::convert::{NodeView, node_json, service_json, written_spec_json};
@@ -49,7 +47,6 @@ pub use crate::handlers::history::{object as history_object, subject as history_
 pub use crate::handlers::nodes::resolve as resolve_node;
 pub use crate::handlers::services::resolve as resolve_service;
 pub use crate::handlers::tasks::resolve as resolve_task;
-use crate::handlers::{nodes, services};
 pub use crate::http::body::{
     Buffered, discard as discard_body, queued as streaming_body, read_within as read_body,
 };
@@ -108,7 +105,7 @@ impl Context {
     #[must_use]
     pub fn visible_spec(&self, spec: &ServiceSpec) -> Value {
         let mut json = written_spec_json(spec);
-        if redact::is_needed(self, Some(&spec.labels)) {
+        if redact::is_needed(self) {
             crate::convert::redact::service_spec(&mut json);
         }
         serde_json::to_value(json).unwrap_or_default()
@@ -135,13 +132,8 @@ impl Context {
         edit: impl FnOnce(&mut Value),
     ) -> Result<Vec<String>, HttpError> {
         let spec = edited_spec(&service_json(service, state, None), edit)?;
-        let query = Query::parse(Some(&format!("version={}&{options}", service.meta.spec_version)))?;
-        let response =
-            services::update(self, &service.id.to_string(), &query, &HeaderMap::new(), spec.as_bytes())
-                .await?;
-        let body =
-            response.into_body().collect().await.map_err(|error| HttpError::internal(error.to_string()))?;
-        let updated: ServiceUpdated = serde_json::from_slice(&body.to_bytes()).unwrap_or_default();
+        let path = format!("/services/{}/update?version={}&{options}", service.id, service.meta.spec_version);
+        let updated: ServiceUpdated = self.call(Method::POST, &path, Some(&spec)).await?;
         Ok(updated.warnings.unwrap_or_default())
     }
 
@@ -150,7 +142,7 @@ impl Context {
     /// # Errors
     /// Same as that endpoint.
     pub async fn remove_service(&self, service: &Service) -> Result<(), HttpError> {
-        services::remove(self, &service.id.to_string()).await.map(drop)
+        self.call::<Value>(Method::DELETE, &format!("/services/{}", service.id), None).await.map(drop)
     }
 
     /// Applies `edit` to a node's spec in Docker's JSON format, and submits the result like
@@ -160,14 +152,14 @@ impl Context {
     /// Same as that endpoint.
     pub async fn update_node(&self, node: &Node, edit: impl FnOnce(&mut Value)) -> Result<(), HttpError> {
         let spec = edited_spec(&node_json(node, &NodeView::default()), edit)?;
-        let query = Query::parse(Some(&format!("version={}", node.meta.spec_version)))?;
-        nodes::update(self, &node.id.to_string(), &query, spec.as_bytes()).await.map(drop)
+        let path = format!("/nodes/{}/update?version={}", node.id, node.meta.spec_version);
+        self.call::<Value>(Method::POST, &path, Some(&spec)).await.map(drop)
     }
 }
 
-/// Returns the `Spec` field of `object` as JSON text, after applying `edit`.
-fn edited_spec(object: &impl serde::Serialize, edit: impl FnOnce(&mut Value)) -> Result<String, HttpError> {
+/// Returns the `Spec` field of `object`, after applying `edit`.
+fn edited_spec(object: &impl serde::Serialize, edit: impl FnOnce(&mut Value)) -> Result<Value, HttpError> {
     let mut object = serde_json::to_value(object).map_err(|error| HttpError::internal(error.to_string()))?;
     edit(&mut object["Spec"]);
-    Ok(object["Spec"].to_string())
+    Ok(object["Spec"].take())
 }

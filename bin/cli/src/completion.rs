@@ -6,7 +6,7 @@ use clap::Parser as _;
 use clap_complete::CompletionCandidate;
 use clap_complete::env::Shells;
 use serde::de::DeserializeOwned;
-use shoal_api_types::v1::{ApiToken, Container, PeerDatacenter, User, Volume};
+use shoal_api_types::v1::{ApiToken, Container, PeerDatacenter, Tenant, User, Volume};
 use shoal_api_types::{Network, Node, Service};
 
 use crate::client::Client;
@@ -54,6 +54,10 @@ pub(crate) fn tokens() -> Vec<CompletionCandidate> {
 
 pub(crate) fn users() -> Vec<CompletionCandidate> {
     named("/shoal/v1/users", |user: &User| &user.name)
+}
+
+pub(crate) fn tenants() -> Vec<CompletionCandidate> {
+    named("/shoal/v1/tenants", |tenant: &Tenant| &tenant.name)
 }
 
 pub(crate) fn peers() -> Vec<CompletionCandidate> {

@@ -68,7 +68,7 @@ use tokio::sync::OnceCell;
 
 use self::commands::{
     audit, backup, container, content, dial_stdio, discovery, doctor, exec, history, man, migrate, network,
-    node, peer, plan, port, remote, service, stack, swarm, system, token, top, ui, up, user, volume,
+    node, peer, plan, port, remote, service, stack, swarm, system, tenant, token, top, ui, up, user, volume,
 };
 use args::{BackupCommand, Cli, CliCommand, StackCommand, SwarmCommand, VolumeCommand};
 pub use client::Client;
@@ -153,7 +153,7 @@ async fn explain_rejection(client: &Client, status: u16, message: String) -> Str
         (401, Host::Tls(_)) => format!("failed to authenticate to {host}: {message}"),
         // Docker also uses 403 for conflicts, such as a network that is in use.
         (403, Host::Tls(_)) if message.contains("missing permission") => {
-            format!("{message}\nRun `shoal whoami` to see your role and stacks.")
+            format!("{message}\nRun `shoal whoami` to see your role and tenant.")
         }
         // A plain Docker engine also rejects cluster requests with 503, but its error message would
         // mislead a Shoal user.
@@ -196,6 +196,7 @@ async fn run_subcommand<'a>(
         CliCommand::Backup(subcommand) => backup::run(client().await?, subcommand).await,
         CliCommand::Token(subcommand) => token::run(client().await?, subcommand).await,
         CliCommand::Remote(subcommand) => remote::run(client().await?, subcommand).await,
+        CliCommand::Tenant(subcommand) => tenant::run(client().await?, subcommand).await,
         CliCommand::User(subcommand) => user::run(client().await?, subcommand).await,
         CliCommand::Whoami { format } => user::whoami(client().await?, format).await,
         CliCommand::Audit(args) => audit::run(client().await?, &args).await,

@@ -12,11 +12,11 @@ function numberLines() {
 text.addEventListener("input", numberLines);
 
 // The draft outlives the session, so that the text is still there after the next login. It includes
-// `base`, so that changes by others are still reported as a conflict, and `limited`, so that a
-// deployer's text keeps a deployer's rights. dashboard.js removes it after a deployment or a logout.
+// `base`, so that changes by others are still reported as a conflict. dashboard.js removes it after
+// a deployment or a logout.
 const { form } = text;
 const draftKey = `draft:${form.dataset.draft}`;
-const fields = [...form.querySelectorAll("[name=text], [name=name], [name=base], [name=limited]")];
+const fields = [...form.querySelectorAll("[name=text], [name=name], [name=base]")];
 const served = Object.fromEntries(fields.map((field) => [field.name, field.defaultValue]));
 
 // Storage may be disabled or full. The editor then works without a draft.

@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::sse::{event, produce};
-use crate::ui::{Html, empty_state, markup};
+use crate::ui::{Html, markup};
 use crate::visit::Visit;
 use crate::{revisions, secure_response};
 
@@ -46,11 +46,7 @@ const STDERR: u8 = 2;
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Renders the log viewer. `kind` is `service` or `task`.
-pub(crate) fn viewer(visit: &Visit, kind: &str, id: &str, is_allowed: bool) -> Html {
-    if !is_allowed {
-        let hint = "Deployers can read only the logs of their own stacks.";
-        return markup!(r#"<div class="panel">{}</div>"#, empty_state("No access to these logs", hint));
-    }
+pub(crate) fn viewer(visit: &Visit, kind: &str, id: &str) -> Html {
     markup!(
         r#"<section class="panel" aria-label="Logs">
           <header>

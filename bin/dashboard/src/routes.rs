@@ -9,7 +9,7 @@ use shoal_model::ContentKind::{Config, Secret};
 
 use crate::pages::{
     Outcome, audit, backups, catalog, containers, contents, events, jobs, keys, map, networks, node, nodes,
-    overview, peers, service, services, stacks, task, users, volumes,
+    overview, peers, service, services, stacks, task, tenants, users, volumes,
 };
 use crate::ui::Page;
 use crate::visit::Visit;
@@ -46,6 +46,7 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
         ["keys"] => keys::show(visit).await,
         ["peers"] => peers::show(visit).await,
         ["backups"] => backups::show(visit).await,
+        ["tenants"] => tenants::show(visit).await,
         ["users"] => users::show(visit).await,
         ["audit"] => audit::show(visit).await,
         _ => Err(HttpError::no_route()),

@@ -125,7 +125,7 @@ pub(super) async fn open(
 ) -> Result<mpsc::Receiver<Bytes>, HttpError> {
     let state = context.api.state()?;
     let task = resolve_task(&state, query.get("task").unwrap_or_default())?;
-    context.require_exec(&state, &task).await?;
+    context.require_exec(&state, &task)?;
     let location = ContainerLocation::of(&context, &task)?;
     let size = |name, default: u16, (min, max): (u16, u16)| {
         query.get(name).and_then(|text| text.parse().ok()).unwrap_or(default).clamp(min, max)

@@ -40,6 +40,7 @@ pub(crate) use container::Interception;
 use listen::Listeners;
 use message::{Question, Read, Reply, Transport};
 use resolv::Upstreams;
+pub(crate) use resolv::host_resolvers;
 use stats::count;
 
 use crate::host::namespace::Namespace;

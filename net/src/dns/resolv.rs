@@ -3,14 +3,16 @@
 use parking_lot::Mutex;
 
 use std::fs;
-use std::io::Read as _;
+use std::io::{self, Read as _};
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+
+use super::{PORT, RESOLV_CONF};
 
 /// Maximum number of `nameserver` lines used, as in the C library's resolver.
 const SERVERS_MAX: usize = 3;
@@ -82,14 +84,25 @@ impl Upstreams {
     }
 
     fn read(&self) -> String {
-        let mut bytes = Vec::new();
-        let read =
-            fs::File::open(&self.path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
-        if let Err(error) = read {
+        read(&self.path).unwrap_or_else(|error| {
             tracing::warn!(path = %self.path.display(), %error, "failed to read the host's DNS configuration");
-        }
-        String::from_utf8_lossy(&bytes).into_owned()
+            String::new()
+        })
     }
+}
+
+/// Returns the servers to which the engine's resolver may forward. It reads systemd's file if the
+/// host uses systemd's local resolver.
+pub(crate) fn host_resolvers() -> impl Iterator<Item = IpAddr> {
+    let texts =
+        [RESOLV_CONF, "/run/systemd/resolve/resolv.conf"].into_iter().flat_map(|path| read(path.as_ref()));
+    texts.flat_map(|text| servers(&text, PORT)).map(|server| server.ip())
+}
+
+fn read(path: &Path) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    fs::File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// Parses the `nameserver` lines of a `resolv.conf` file.

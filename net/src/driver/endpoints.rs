@@ -4,7 +4,7 @@
 //! file, from which a later proxy continues. The kernel deletes the pair with the container's
 //! namespace, so a file without its device is obsolete.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
 use std::io;
 use std::io::ErrorKind::{HostUnreachable, NotFound, PermissionDenied};
@@ -15,8 +15,11 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use shoal_agent::mesh::Perimeter;
 use shoal_model::{BRIDGE_PREFIX, EndpointOption};
+use tokio::sync::watch;
 
+use super::firewall::{OVERLAY_GROUP, Surroundings};
 use crate::dns::{DnsServer, Interception};
 use crate::host::links;
 use crate::host::namespace::{Namespace, set_sysctl};
@@ -31,6 +34,8 @@ const SANDBOX_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How long to poll at that interval. Later, the sweep looks for the namespace.
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval for looking for new addresses of the host, while it has a tenant's task.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The engine's ID of an endpoint, abbreviated so that it fits into a device name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -50,6 +55,12 @@ impl EndpointId {
     /// Returns the name of the end that the engine moves into the container.
     pub(super) fn container_device(&self) -> String {
         format!("veth{}", self.0)
+    }
+
+    /// Returns the name that this end has until a tenant's task has its rules. The engine cannot
+    /// find it meanwhile, and fails instead of starting the task.
+    fn held_device(&self) -> String {
+        format!("held{}", self.0)
     }
 
     fn port(&self) -> String {
@@ -84,11 +95,22 @@ pub(super) struct Endpoints {
     /// Sandboxes that could not be configured yet, with the time of the first attempt.
     pending: BTreeMap<PathBuf, Instant>,
     swept_at: Option<Instant>,
+    perimeter: watch::Receiver<Option<Arc<Perimeter>>>,
+    /// `None` until the perimeter is known. Running tasks keep their rules meanwhile.
+    surroundings: Option<Surroundings>,
+    surveyed_at: Instant,
+    /// The sandboxes whose rules are from earlier surroundings.
+    outdated: VecDeque<PathBuf>,
 }
 
 impl Endpoints {
     /// Reads the endpoints that earlier proxies have created.
-    pub(super) fn load(dir: &Path, overlay: Namespace, names: Arc<DnsServer>) -> io::Result<Self> {
+    pub(super) fn load(
+        dir: &Path,
+        overlay: Namespace,
+        names: Arc<DnsServer>,
+        perimeter: watch::Receiver<Option<Arc<Perimeter>>>,
+    ) -> io::Result<Self> {
         let dir = dir.join(DIR);
         fs::create_dir_all(&dir)?;
         let read = |file: fs::DirEntry| {
@@ -98,7 +120,19 @@ impl Endpoints {
         };
         let all: BTreeMap<_, _> = fs::read_dir(&dir)?.flatten().filter_map(read).collect();
         let pending = all.values().filter_map(|it| Some((it.sandbox.clone()?, Instant::now()))).collect();
-        Ok(Self { dir, overlay, names, all, interceptions: BTreeMap::new(), pending, swept_at: None })
+        Ok(Self {
+            dir,
+            overlay,
+            names,
+            all,
+            interceptions: BTreeMap::new(),
+            pending,
+            swept_at: None,
+            perimeter,
+            surroundings: None,
+            surveyed_at: Instant::now(),
+            outdated: VecDeque::new(),
+        })
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -130,10 +164,11 @@ impl Endpoints {
         let endpoint = Endpoint { option, addresses, sandbox: None };
         self.store(id.clone(), endpoint.clone())?;
         let (host, bridge, port) = (Namespace::current()?, endpoint.option.network.bridge(), id.port());
+        let device = if endpoint.option.tenant.is_some() { id.held_device() } else { id.container_device() };
         let created = self.overlay.enter(|| {
             let kernel = Rtnetlink::open()?;
             ensure_bridge(&kernel, &bridge, &endpoint.option.gateways)?;
-            kernel.add_veth(&port, &id.container_device(), &host, endpoint.option.mtu.into())?;
+            kernel.add_veth(&port, &device, &host, endpoint.option.mtu.into())?;
             // The port needs no address, and would otherwise announce one.
             let _ = set_sysctl(&format!("ipv6/conf/{port}/disable_ipv6"), "1");
             kernel.plug(&port, &bridge)?;
@@ -147,6 +182,9 @@ impl Endpoints {
     /// Records an endpoint's container.
     pub(super) fn join(&mut self, id: &EndpointId, sandbox: PathBuf) -> io::Result<()> {
         let mut endpoint = self.all.get(id).cloned().ok_or_else(|| io::Error::other("unknown endpoint"))?;
+        if endpoint.option.tenant.is_some() {
+            self.survey()?;
+        }
         endpoint.sandbox = Some(sandbox.clone());
         self.store(id.clone(), endpoint)?;
         match self.configure(&sandbox) {
@@ -199,20 +237,53 @@ impl Endpoints {
         self.of(sandbox).flat_map(addresses).collect()
     }
 
-    /// Sets up DNS, source ports and routes in a container. Fails with `NotFound` if it has no namespace
-    /// yet, and with `HostUnreachable` if it has no interface yet.
+    /// Returns the owner of a tenant's task, or `None` for another container.
+    fn tenant(&self, sandbox: &Path) -> Option<&str> {
+        self.of(sandbox).find_map(|endpoint| endpoint.option.tenant.as_deref())
+    }
+
+    fn confined(&self) -> impl Iterator<Item = &PathBuf> {
+        self.all.values().filter(|it| it.option.tenant.is_some()).filter_map(|it| it.sandbox.as_ref())
+    }
+
+    /// Reads the surroundings, and queues all tasks of tenants for new rules if they have changed.
+    fn survey(&mut self) -> io::Result<()> {
+        self.surveyed_at = Instant::now();
+        let perimeter = self.perimeter.borrow_and_update().clone();
+        let surroundings = perimeter.map(Surroundings::read).transpose()?;
+        if surroundings != self.surroundings {
+            // Those that already wait stay in front, so that frequent changes cannot starve them.
+            let mut others = BTreeSet::from_iter(self.confined().cloned());
+            self.outdated.retain(|sandbox| others.remove(sandbox));
+            self.outdated.extend(others);
+            self.surroundings = surroundings;
+        }
+        Ok(())
+    }
+
+    /// Installs the rules of a tenant's task, and only then lets the engine have its interfaces.
+    fn confine(&self, sandbox: &Path, namespace: &Namespace) -> io::Result<()> {
+        let Some((surroundings, tenant)) = self.surroundings.as_ref().zip(self.tenant(sandbox)) else {
+            return Ok(());
+        };
+        namespace
+            .enter(|| run("nft", &["-f", "-"], &surroundings.rules(tenant)).map_err(io::Error::other))?;
+        let kernel = Rtnetlink::open()?;
+        let mut joined = self.all.iter().filter(|(_, it)| it.sandbox.as_deref() == Some(sandbox));
+        joined.try_for_each(|(id, _)| kernel.rename(&id.held_device(), &id.container_device(), OVERLAY_GROUP))
+    }
+
+    /// Sets up a tenant's rules, DNS and routes in a container. Fails with `NotFound` if it has no
+    /// namespace yet, and with `HostUnreachable` if it has no interface yet.
     fn configure(&mut self, sandbox: &Path) -> io::Result<()> {
         let (namespace, addresses) = (Namespace::open(sandbox)?, self.addresses_of(sandbox));
+        self.confine(sandbox, &namespace)?;
         match self.interceptions.get(sandbox).filter(|it| *it.namespace() == namespace) {
             Some(interception) => interception.set_endpoints(addresses),
             None => {
                 let interception = self.names.intercept(namespace.clone(), addresses)?;
                 self.interceptions.insert(sandbox.to_owned(), interception);
             }
-        }
-        if self.of(sandbox).any(|endpoint| endpoint.option.has_random_ports) {
-            let rules = random_port_rules(self.of(sandbox).flat_map(|endpoint| &endpoint.addresses));
-            namespace.enter(|| run("nft", &["-f", "-"], &rules).map_err(io::Error::other))?;
         }
         // A container without an IPv6 gateway needs this to respond to clients of published ports.
         let external = self.of(sandbox).map(|endpoint| &endpoint.option).filter(|it| !it.is_internal);
@@ -228,10 +299,28 @@ impl Endpoints {
         }
     }
 
+    /// Makes the next task with outdated rules pending. Returns the time until the next call.
+    fn follow_surroundings(&mut self) -> Duration {
+        if self.confined().next().is_none() {
+            return SWEEP_INTERVAL;
+        }
+        let is_due =
+            self.surveyed_at.elapsed() >= SURVEY_INTERVAL || self.perimeter.has_changed().unwrap_or(false);
+        if is_due && let Err(error) = self.survey() {
+            tracing::warn!(%error, "failed to list the host's addresses");
+        }
+        // One at a time, because a starting container cannot wait for all of them.
+        let Some(sandbox) = self.outdated.pop_front() else { return SURVEY_INTERVAL };
+        if self.tenant(&sandbox).is_some() {
+            self.pending.entry(sandbox).or_insert_with(Instant::now);
+        }
+        Duration::ZERO
+    }
+
     /// Configures new containers, and cleans up if that is due. Returns the time until the next call.
     pub(super) fn maintain(&mut self) -> Duration {
         let is_due = self.swept_at.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL);
-        let mut pause = SWEEP_INTERVAL;
+        let mut pause = self.follow_surroundings();
         for (sandbox, since) in std::mem::take(&mut self.pending) {
             let Err(error) = self.configure(&sandbox) else { continue };
             // The container has disabled IPv6.
@@ -240,7 +329,7 @@ impl Endpoints {
             }
             let is_missing = error.kind() == NotFound;
             if is_due && since.elapsed() >= if is_missing { SANDBOX_TIMEOUT } else { SWEEP_INTERVAL } {
-                tracing::warn!(%error, sandbox = %sandbox.display(), "failed to serve DNS inside container");
+                tracing::warn!(%error, sandbox = %sandbox.display(), "failed to set up the rules and DNS of a container");
             }
             if since.elapsed() < SANDBOX_TIMEOUT {
                 pause = pause.min(if is_missing { SANDBOX_POLL_INTERVAL } else { RETRY_INTERVAL });
@@ -287,30 +376,6 @@ fn ensure_bridge(kernel: &Rtnetlink, bridge: &str, gateways: &[IpAddr]) -> io::R
     }
     kernel.set_up(bridge)?;
     gateways.iter().try_for_each(|gateway| kernel.add_address(bridge, (*gateway).into()))
-}
-
-/// Returns the `nft` script for [`EndpointOption::has_random_ports`], given a container's overlay
-/// addresses. The host's NAT keeps the source ports that it sees.
-fn random_port_rules<'a>(addresses: impl Iterator<Item = &'a IpNet>) -> String {
-    let exempt = |address: &IpNet| {
-        format!(
-            "    {} daddr {} return\n",
-            if address.addr().is_ipv4() { "ip" } else { "ip6" },
-            address.trunc()
-        )
-    };
-    let exempt: String = addresses.map(exempt).collect();
-    format!(
-        "add table inet shoal_ports
-delete table inet shoal_ports
-table inet shoal_ports {{
-  chain postrouting {{
-    type nat hook postrouting priority 90; policy accept;
-{exempt}    oif != lo meta l4proto {{ tcp, udp }} masquerade to :32768-65535 fully-random
-  }}
-}}
-"
-    )
 }
 
 #[cfg(test)]

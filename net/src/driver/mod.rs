@@ -5,6 +5,7 @@
 //! traffic and the container's published ports are then entirely the engine's business.
 
 mod endpoints;
+mod firewall;
 mod protocol;
 
 use std::convert::Infallible;
@@ -23,6 +24,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
+use shoal_agent::mesh::Perimeter;
 use shoal_model::NETWORK_DRIVER;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Notify, watch};
@@ -60,7 +62,9 @@ struct Shared {
     names: Arc<DnsServer>,
     /// `None` while another process serves the engine.
     endpoints: Mutex<Option<Endpoints>>,
-    /// Notified after each request.
+    /// `None` until a daemon has sent it.
+    perimeter: watch::Sender<Option<Arc<Perimeter>>>,
+    /// Notified after each request, and when the perimeter changes.
     changed: Notify,
 }
 
@@ -77,8 +81,8 @@ pub(crate) struct Driver {
 impl Driver {
     /// Starts serving the engine. The endpoints are recorded in `dir`.
     pub(crate) fn start(dir: &Path, overlay: Namespace, names: Arc<DnsServer>) -> io::Result<Self> {
-        let (endpoints, changed) = Default::default();
-        let shared = Arc::new(Shared { dir: dir.to_owned(), overlay, names, endpoints, changed });
+        let (endpoints, perimeter, changed) = Default::default();
+        let shared = Arc::new(Shared { dir: dir.to_owned(), overlay, names, endpoints, perimeter, changed });
         let (thread, (mode, modes)) = (EventThread::start("driver")?, watch::channel(Mode::Serve));
         let task = thread.runtime().spawn(run(Arc::clone(&shared), modes));
         Ok(Self { shared, mode, task, listener: None, _thread: thread })
@@ -88,6 +92,13 @@ impl Driver {
     pub(crate) fn set_yielding(&self, is_yielding: bool) {
         let wanted = if is_yielding { Mode::Yield } else { Mode::Serve };
         self.mode.send_if_modified(|mode| std::mem::replace(mode, wanted) != wanted);
+    }
+
+    /// Updates the rules of tenants' tasks in the background.
+    pub(crate) fn set_perimeter(&self, mut perimeter: Perimeter) {
+        self.shared.perimeter.borrow().iter().for_each(|earlier| perimeter.complete_from(earlier));
+        self.shared.perimeter.send_replace(Some(Arc::new(perimeter)));
+        self.shared.changed.notify_one();
     }
 
     /// Returns whether any container depends on this process.
@@ -143,8 +154,8 @@ async fn run(shared: Arc<Shared>, mut modes: watch::Receiver<Mode>) -> Option<In
         let started = handover::open("driver", || bind(&shared.dir)).and_then(|listener| {
             let mut endpoints = shared.endpoints.lock();
             if endpoints.is_none() {
-                *endpoints =
-                    Some(Endpoints::load(&shared.dir, shared.overlay.clone(), Arc::clone(&shared.names))?);
+                let (names, perimeter) = (Arc::clone(&shared.names), shared.perimeter.subscribe());
+                *endpoints = Some(Endpoints::load(&shared.dir, shared.overlay.clone(), names, perimeter)?);
             }
             Ok(listener)
         });

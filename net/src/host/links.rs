@@ -103,6 +103,15 @@ impl Rtnetlink {
         self.change(Message::SetLink(message), 0)
     }
 
+    /// Renames a device that is down, and moves it to a group that firewall rules can match. Does
+    /// nothing if the device is missing.
+    pub(crate) fn rename(&self, device: &str, name: &str, group: u32) -> io::Result<()> {
+        let Some(index) = index(device) else { return Ok(()) };
+        let mut message = link(vec![named(name), LinkAttribute::Group(group)]);
+        message.header.index = index;
+        self.change(Message::SetLink(message), 0)
+    }
+
     pub(crate) fn set_mac(&self, device: &str, mac: [u8; 6]) -> io::Result<()> {
         self.change(Message::SetLink(link(vec![named(device), LinkAttribute::Address(mac.into())])), 0)
     }

@@ -18,7 +18,7 @@ use imbl::ordmap::DiffItem;
 use parking_lot::Mutex;
 use shoal_agent::dns::ContainerResolver;
 use shoal_agent::feed::{Subscriber, View};
-use shoal_agent::mesh::{Exclusions, OpenConnections, Route, RouteChange, RouteOwner, Routes};
+use shoal_agent::mesh::{Exclusions, OpenConnections, Perimeter, Route, RouteChange, RouteOwner, Routes};
 use shoal_model::{AttachmentId, Backoff, NodeId, TaskId};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
@@ -73,6 +73,7 @@ struct Desired {
     routes: Option<OrdMap<RouteOwner, Arc<Route>>>,
     catalog: Option<View>,
     exclusions: Option<Exclusions>,
+    perimeter: Option<Arc<Perimeter>>,
     resolvers: OrdMap<AttachmentId, ContainerResolver>,
     /// The number of restarts that each peer has announced.
     restarts: OrdMap<NodeId, u64>,
@@ -88,6 +89,13 @@ impl Desired {
         messages.extend(updates.map(ToProxy::Catalog));
         messages.extend(
             self.exclusions.clone().filter(|_| self.exclusions != sent.exclusions).map(ToProxy::Exclusions),
+        );
+        messages.extend(
+            self.perimeter
+                .as_deref()
+                .filter(|_| self.perimeter != sent.perimeter)
+                .cloned()
+                .map(ToProxy::Perimeter),
         );
         messages.extend(
             changes(&sent.resolvers, &self.resolvers)
@@ -185,6 +193,10 @@ impl ProxyClient {
 
     pub fn set_exclusions(&self, exclusions: &Exclusions) {
         self.shared.desired.send_modify(|desired| desired.exclusions = Some(exclusions.clone()));
+    }
+
+    pub fn set_perimeter(&self, perimeter: Perimeter) {
+        self.shared.desired.send_modify(|desired| desired.perimeter = Some(Arc::new(perimeter)));
     }
 
     pub fn set_resolver(&self, id: AttachmentId, resolver: Option<ContainerResolver>) {

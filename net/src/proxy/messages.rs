@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_agent::dns::ContainerResolver;
 use shoal_agent::feed::Update;
-use shoal_agent::mesh::{Exclusions, OpenConnections, Routes};
+use shoal_agent::mesh::{Exclusions, OpenConnections, Perimeter, Routes};
 use shoal_model::{AttachmentId, NodeId, ServiceId, TaskId};
 use shoal_wire::codec::{self, RECORD_BYTES_MAX};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -56,6 +56,7 @@ pub(super) enum ToProxy {
     PeerRestarting(NodeId),
     /// The response to the call with this number.
     Response(u64, Result<Response, String>),
+    Perimeter(Perimeter),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

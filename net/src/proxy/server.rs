@@ -261,8 +261,8 @@ impl Server {
             self.balancer.iter().for_each(|balancer| balancer.set_presence(self.presence()));
         };
         set_ended(None);
-        let Self { names, balancer, calls, tables, .. } = self;
-        let session = Session { names, balancer: balancer.as_ref(), calls, tables };
+        let Self { names, balancer, driver, calls, tables, .. } = self;
+        let session = Session { names, balancer: balancer.as_ref(), driver, calls, tables };
         set_ended(Some(session.run(&mut stream, &hello).await));
         self.changed.notify_one();
         // The daemon waits for the end of the stream, which the exit of this process causes.

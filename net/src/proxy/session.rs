@@ -17,6 +17,7 @@ use tokio::time::{Instant, timeout};
 
 use super::messages::{self, Call, Hello, Response, ToDaemon, ToProxy};
 use crate::dns::DnsServer;
+use crate::driver::Driver;
 use crate::mesh::{Addresses, Leader, LoadBalancer, Location, RESTART_TIMEOUT};
 
 /// Maximum number of messages that wait to be sent.
@@ -97,6 +98,7 @@ pub(super) struct Tables {
 pub(super) struct Session<'a> {
     pub(super) names: &'a DnsServer,
     pub(super) balancer: Option<&'a LoadBalancer>,
+    pub(super) driver: &'a RefCell<Option<Driver>>,
     pub(super) calls: &'a Calls,
     pub(super) tables: &'a RefCell<Tables>,
 }
@@ -153,6 +155,11 @@ impl Session<'_> {
                 tables.names.set_resolver(id, resolver);
                 if tables.has_routes {
                     self.names.set_table(Arc::new(tables.names.clone()));
+                }
+            }
+            ToProxy::Perimeter(perimeter) => {
+                if let Some(driver) = &*self.driver.borrow() {
+                    driver.set_perimeter(perimeter);
                 }
             }
             ToProxy::PeerRestarting(node) => self.balancer.iter().for_each(|it| it.peer_restarting(node)),

@@ -26,6 +26,7 @@ pub(crate) fn unsupported_features(task: &Task) -> Vec<&'static str> {
             "host access",
             HostAccess::from_labels(&container.labels).is_ok_and(|it| !it.required_permissions().is_empty()),
         ),
+        ("confinement to a tenant", task.spec.confinement.is_some()),
         ("oom score", container.oom_score_adj != 0),
         ("network isolation", has_own_network),
         ("mounts", !container.mounts.is_empty()),

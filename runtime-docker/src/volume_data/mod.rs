@@ -107,6 +107,24 @@ pub(crate) fn directory(volume: &Volume) -> Result<PathBuf, VolumeError> {
     )))
 }
 
+/// Returns a volume, or `None` if it does not exist.
+pub(crate) async fn find(docker: &Docker, name: &str) -> Result<Option<Volume>, VolumeError> {
+    // The name becomes part of a URL.
+    let is_valid = (2..=255).contains(&name.len())
+        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
+    if !is_valid {
+        return Err(VolumeError::Invalid(format!(
+            "invalid volume name {name:?}: expected 2 to 255 letters, digits, '_', '.' or '-'"
+        )));
+    }
+    match within(CHANGE_TIMEOUT, docker.inspect_volume(name)).await {
+        Ok(volume) => Ok(Some(volume)),
+        Err(failure) if failure.status() == Some(404) => Ok(None),
+        Err(failure) => Err(engine_error(&failure)),
+    }
+}
+
 fn labels_of(volume: &Volume) -> Labels {
     volume.labels.clone().into_iter().collect()
 }
@@ -121,20 +139,7 @@ impl VolumeData {
     }
 
     async fn find(&self, name: &str) -> Result<Option<Volume>, VolumeError> {
-        // The name becomes part of a URL.
-        let is_valid = (2..=255).contains(&name.len())
-            && name.starts_with(|first: char| first.is_ascii_alphanumeric())
-            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
-        if !is_valid {
-            return Err(VolumeError::Invalid(format!(
-                "invalid volume name {name:?}: expected 2 to 255 letters, digits, '_', '.' or '-'"
-            )));
-        }
-        match within(CHANGE_TIMEOUT, self.docker.inspect_volume(name)).await {
-            Ok(volume) => Ok(Some(volume)),
-            Err(failure) if failure.status() == Some(404) => Ok(None),
-            Err(failure) => Err(engine_error(&failure)),
-        }
+        find(&self.docker, name).await
     }
 
     /// Runs `access` on the directory of a volume. Volumes without one have no stamp.

@@ -1,8 +1,12 @@
 //! Backups, and restores after the loss of all managers.
 
 use std::fs;
+use std::io::Write as _;
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
 use shoal_tests::clients::services;
 use shoal_tests::cluster::{Cluster, Peer, Role};
 use shoal_tests::engine;
@@ -24,6 +28,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("held_cron_job_is_resumed_with_a_warning", resume).light().long(),
     ours("container_of_wiped_node_blocks_its_volume_until_removed", wiped_node_rejoins).light().long(),
     ours("full_state_rejects_growth_and_survives_restart_and_restore", full_state).light().long(),
+    ours("tenant_at_every_limit_leaves_the_cluster_working", full_tenant).light().long(),
 ];
 
 const DATA: [&str; 2] = ["--mount", "source=data,target=/data"];
@@ -222,7 +227,7 @@ fn wiped_node_rejoins(lab: &mut Lab, peer: Peer) -> Result<()> {
     fs::remove_dir_all(cluster.lab.host(2).node_data())?;
     cluster.shoal(1, &["node", "rm", "--force", "h2"])?;
     // The engine reports creation times in seconds.
-    std::thread::sleep(std::time::Duration::from_secs(1));
+    std::thread::sleep(Duration::from_secs(1));
     cluster.start(2)?;
     cluster.join(2, Role::Worker, 1)?;
     eventually("the volume to be pinned", || cluster.shoal(1, &["volume", "pin", "data", "h2"]))?;
@@ -287,4 +292,76 @@ fn full_state(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.shoal(1, &["swarm", "update", "--state-budget", "default"])?;
     ensure!(create(&cluster, "another")?.ok(), "raising the budget did not make room");
     Ok(())
+}
+
+fn full_tenant(lab: &mut Lab, peer: Peer) -> Result<()> {
+    const MEMORY_BYTES_MAX: u64 = 256 << 20;
+    let mut cluster = Cluster::form(lab, peer, 1, 0)?;
+    cluster.create(1, "blog_db", 1, &["--reserve-memory", "64m", "--restart-delay", "1s"])?;
+    cluster.await_tasks("blog_db", 1)?;
+    cluster.api(1).post("/shoal/v1/remote", &json!({}))?;
+    let user = json!({"Name": "dan", "Role": "deployer", "Stacks": ["shop"]});
+    let token = cluster.api(1).post("/shoal/v1/users", &user)?["Token"].clone();
+    cluster.shoal(1, &["tenant", "update", "shop", "--quota", "task-memory=8g"])?;
+    let is_over = |cluster: &Cluster<'_>, quota: &str, command: &str| {
+        let output = cluster.docker_fails(1, &command.split(' ').collect::<Vec<_>>())?;
+        ensure_contains(&output, &format!("quota {quota} of tenant shop exceeded"))
+    };
+
+    for n in 0..20 {
+        cluster.docker(1, &["network", "create", "--driver", "overlay", &format!("shop_{n}")])?;
+    }
+    let ports: Vec<_> = (1..=20).map(|port| format!("--publish={port}")).collect();
+    let flags = ["--network=shop_0", "--reserve-cpu=4", "--reserve-memory=8g"];
+    cluster.create(
+        1,
+        "shop_big",
+        1,
+        &flags.into_iter().chain(ports.iter().map(String::as_str)).collect::<Vec<_>>(),
+    )?;
+    cluster.create(1, "shop_many", 99, &["--network=shop_1", "--constraint=node.hostname==none"])?;
+    let file = cluster.lab.dir().join("large-config");
+    fs::write(&file, vec![b'x'; 990_000])?;
+    let config = |n| format!("config create shop_{n} {}", file.display());
+    (0..16).try_for_each(|n| cluster.docker(1, &config(n).split(' ').collect::<Vec<_>>()).map(drop))?;
+    let is_full = |cluster: &Cluster<'_>| {
+        is_over(cluster, "state", &config(16))?;
+        is_over(cluster, "networks", "network create --driver overlay shop_20")?;
+        is_over(cluster, "tasks", "service scale --detach shop_many=100")?;
+        is_over(cluster, "cpu", "service update --detach --reserve-cpu 0.1 shop_many")?;
+        is_over(cluster, "memory", "service update --detach --reserve-memory 8m shop_many")?;
+        is_over(cluster, "ports", "service update --detach --publish-add 21 shop_many")
+    };
+    is_full(&cluster)?;
+
+    let unread = |_| {
+        let mut stream = UnixStream::connect(cluster.socket(1))?;
+        let token = token.as_str().unwrap_or_default();
+        write!(stream, "GET /configs HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {token}\r\n\r\n")?;
+        Ok(stream)
+    };
+    let streams: Vec<_> = (0..128).map(unread).collect::<Result<_>>()?;
+    let crashed = cluster.docker(1, &["ps", "--quiet", "--filter", "name=blog_db"])?;
+    cluster.lab.docker(1, &["kill", &crashed])?;
+    for _ in 0..20 {
+        let memory = cluster.lab.host(1).node_private_memory()?;
+        ensure!(memory < MEMORY_BYTES_MAX, "the manager uses {} MiB", memory >> 20);
+        std::thread::sleep(Duration::from_millis(250));
+    }
+    eventually("the replacement of the crashed task", || {
+        let running = cluster.docker(1, &["ps", "--quiet", "--filter", "name=blog_db"])?;
+        ensure!(!running.is_empty() && running != crashed, "found {running:?}");
+        Ok(())
+    })?;
+    drop(streams);
+
+    let backup = Backup::take(&cluster)?;
+    cluster.kill(1)?;
+    cluster.restart(1)?;
+    eventually("the quotas after a restart", || is_full(&cluster))?;
+    cluster.kill(1)?;
+    fs::remove_dir_all(cluster.lab.host(1).node_data())?;
+    cluster.start(1)?;
+    cluster.shoal(1, &backup.args("restore"))?;
+    eventually("the quotas after a restore", || is_full(&cluster))
 }

@@ -72,7 +72,7 @@ fn deploy_diagnose_and_roll_back(lab: &mut Lab, peer: Peer) -> Result<()> {
     let escalating = FILE.replace("init: true", "volumes: ['/:/host']");
     preview(browser, &escalating)?;
     await_text(browser, "Line 4: services.web.volumes")?;
-    await_text(browser, "missing permission administer")?;
+    await_text(browser, "the bind mount of / is not allowed")?;
     browser.wait_for("the cursor in the editor", "document.activeElement.id === 'text'")?;
     ensure!(
         browser.script("document.getElementById('text').value")? == escalating,

@@ -70,6 +70,7 @@ mod schedules;
 mod services;
 mod stacks;
 mod streams;
+mod tenants;
 mod traefik;
 mod up;
 mod upgrades;
@@ -104,6 +105,7 @@ fn main() -> ExitCode {
         proxies::SCENARIOS,
         rolling_updates::SCENARIOS,
         roles::SCENARIOS,
+        tenants::SCENARIOS,
         role_cycles::SCENARIOS,
         rollouts::SCENARIOS,
         scaling::SCENARIOS,

@@ -469,11 +469,13 @@ while True:
 udp = socket(AF_INET, SOCK_DGRAM); udp.bind(('', 8092)); udp.sendto(b'x', to)";
 
     shoal_tests::requirements::command("python3", "python3")?;
-    let cluster = form(lab, peer, 1, 1)?;
+    let cluster = form(lab, peer, 1, 0)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "one"])?;
-    let flags = ["--network", "one", "--constraint", "node.hostname==h1"];
-    create(&cluster, "trusted", 1, &flags)?;
-    create(&cluster, "untrusted", 1, &[&flags[..], &["--cap-drop", "NET_RAW"]].concat())?;
+    cluster.shoal(1, &["tenant", "create", "shop", "--stack", "shop", "--allow", "network:one"])?;
+    for name in ["trusted", "shop_web"] {
+        cluster.create(1, name, 1, &["--network", "one"])?;
+        cluster.await_running(name, 1, &[], START_MAX)?;
+    }
     let pid = |service| process_id(&cluster, &container(&cluster, 1, service)?);
     let observed_ports = |service| -> Result<Vec<u16>> {
         let (pid, server) = (pid(service)?, shoal_tests::lab::address(2));
@@ -486,11 +488,11 @@ udp = socket(AF_INET, SOCK_DGRAM); udp.bind(('', 8092)); udp.sendto(b'x', to)";
         })?;
         Ok(output.split_whitespace().map(str::parse).collect::<Result<_, _>>()?)
     };
-    let ports = observed_ports("untrusted")?;
+    let ports = observed_ports("shop_web")?;
     ensure!(ports.len() == 2 && ports.iter().all(|port| *port > 32767), "expected random ports: {ports:?}");
     let ports = observed_ports("trusted")?;
     ensure!(ports == [8092, 8092], "expected the task's own ports: {ports:?}");
-    ensure_host_port_is_not_captured(&cluster, &pid("untrusted")?)
+    ensure_host_port_is_not_captured(&cluster, &pid("shop_web")?)
 }
 
 /// The task with the process `pid` on h1 connects from port 8091 to a client on h2. That client's

@@ -89,8 +89,8 @@ fn context_and_failover(lab: &mut Lab, peer: Peer) -> Result<()> {
     laptop.check(&admin(1, "user renew ci --expires-in 1h -o next.dockercontext"), 0, "the earlier ones")?;
     laptop.check("docker info", 0, "switch to the new ones")?;
     laptop.check("shoal --context next.dockercontext node ls", 0, "shoal user renew ci")?;
-    laptop.check(&admin(1, "user update ci --stack-add blog"), 0, "ci")?;
-    laptop.check("shoal whoami", 0, "blog, shop")?;
+    laptop.check(&admin(1, "tenant update shop --stack-add blog"), 0, "ci")?;
+    laptop.check("shoal tenant inspect shop", 0, "blog, shop")?;
 
     std::fs::write(format!("{}/stack.yml", laptop.home()), STACK)?;
     let deploy = laptop.start("deploy", "shoal stack deploy -c stack.yml shop; echo deployed")?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use serde_json::json;
 use shoal_tests::cluster::{Cluster, Peer};
-use shoal_tests::lab::Lab;
+use shoal_tests::lab::{Lab, binary};
 use shoal_tests::runner::Scenario;
 use shoal_tests::{requirements, sh};
 
@@ -42,7 +42,10 @@ fn roles(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     let mut command = host.inside().command(["env", "--chdir"]);
     command.arg(dir.path()).args(["bash", "-c", include_str!("roles.sh")]);
-    command.env("SOCKET", cluster.socket(1)).env("MANAGER", cluster.lab.host(2).address());
+    command
+        .env("SHOAL", binary("shoal")?)
+        .env("SOCKET", cluster.socket(1))
+        .env("MANAGER", cluster.lab.host(2).address());
     let output = sh::run(&mut command, SCRIPT_TIMEOUT)?;
     ensure!(output.ok(), "the script exited with {:?}: {}", output.code, output.text());
     Ok(())

@@ -1,5 +1,6 @@
 # The steps of roles.rs. SOCKET is the API of the first manager, and MANAGER the address of the
-# second. The directories vera and dan have the credentials of a viewer and a deployer.
+# second. SHOAL is the CLI. The directories vera and dan have the credentials of a viewer and a
+# deployer.
 set -eEuo pipefail
 trap 'echo "failed at line $LINENO" >&2' ERR
 
@@ -47,11 +48,17 @@ status=0; PORT=3376 as dan exec "$own" sh -c 'exit 7' || status=$?; [ $status = 
 prints true https dan /shoal/v1/consul/v1/kv/shop/color -X PUT -d blue
 
 # Everything else.
-stack /:/host | prints 'missing permission administer' as dan stack deploy --detach -c - shop
-stack data:/data | prints 'missing permission deploy:blog' as dan stack deploy --detach -c - blog
+stack /:/host | prints 'bind mount of / is not allowed' as dan stack deploy --detach -c - shop
+stack data:/data | prints 'may change only its own objects' as dan stack deploy --detach -c - blog
 PORT=3376 prints 'missing permission administer' as dan run --rm --privileged busybox true
-prints 'missing permission deploy:blog' as dan exec "$other" true
-prints 'missing permission logs:blog' as dan service logs blog_web
+prints 'No such container' as dan exec "$other" true
+prints 'no such task or service' as dan service logs blog_web
+for list in ps 'service ls' 'network ls' 'volume ls' 'secret ls' 'events --since 1h --until 0s'; do
+  # shellcheck disable=SC2086
+  for port in 2376 3376; do seen=$(PORT=$port as dan $list); [[ $seen != *blog* ]]; done
+done
+PORT=3376 prints shop_web as dan ps
+prints '"DesiredState"' as dan inspect "$(root service ps -q shop_web)"
 prints 'missing permission' as vera cp "$own:/run/secrets/key" -
 prints 'missing permission deploy' as vera service scale --detach shop_web=0
 prints 'missing grant' https dan /shoal/v1/consul/v1/kv/blog/color -X PUT -d red
@@ -66,11 +73,38 @@ prints '"db_url":"<hidden>"' https vera /shoal/v1/consul/v1/health/service/meta
 prints '"db_url":"hunter2"' curl -sS --unix-socket "$SOCKET" http://node/shoal/v1/consul/v1/health/service/meta
 root service rm meta
 
-# A volume with the stack's prefix that belongs to someone else.
-root service create --detach --name old --constraint node.hostname==h3 --init --mount src=shop_old,dst=/v busybox sleep 1d
-eventually prints '"Copies":[{' https dan /shoal/v1/volumes/shop_old
-root service rm old
-stack old:/old | prints 'exists without the label' as dan stack deploy --detach -c - shop
+# A running stack with a proxy network and an external secret is handed to a tenant.
+wiki() {
+  cat <<YAML
+version: "3.8"
+services:
+  web:
+    image: $1
+    command: [sh, -c, "cat /run/secrets/db >/data/seen; echo started; exec sleep 1d"]
+    init: true
+    networks: [proxy]
+    ports: ["8098:80"]
+    secrets: [db]
+    volumes: ["data:/data"]
+    deploy: {labels: {traefik.http.routers.wiki.rule: Host(\`wiki.example.com\`)}}
+networks: {proxy: {external: true}}
+secrets: {db: {external: true}}
+volumes: {data: {}}
+YAML
+}
+shoal() { "$SHOAL" -H "unix://$SOCKET" "$@"; }
+root network create --driver overlay proxy
+root secret create db key.txt
+wiki busybox | root stack deploy --detach -c - wiki
+root service update --detach --cap-add NET_ADMIN wiki_web
+add=(shoal user add ci --role deployer --stack wiki)
+obstacles=$(! "${add[@]}" 2>&1)
+eval "$(grep -o 'shoal service update .*' <<<"$obstacles")"
+eval "add+=($(grep -o -- '--allow .*' <<<"$obstacles" | paste -sd ' '))"
+eventually "${add[@]}"
+prints 'port:8098, host:wiki.example.com, network:proxy, secret:db' shoal tenant inspect wiki
+wiki busybox:latest | sed s/started/released/ | "$SHOAL" --context ci.dockercontext stack deploy -c - wiki
+eventually prints released "$SHOAL" --context ci.dockercontext service logs wiki_web
 
 # Removing the user through one manager ends its streams on another.
 prints '"Kind":"exec"' https dan /shoal/v1/audit

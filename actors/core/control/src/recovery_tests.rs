@@ -12,6 +12,7 @@ use shoal_state::backup::*;
 use shoal_state::root_rotation::next_step;
 use shoal_state::storage::pin_change;
 use shoal_state::store::{Command, NewTask, State, Write};
+use shoal_state::tenancy::Tenant;
 use shoal_state::testkit::{Cluster, assign, cluster_record, root_change, service};
 
 use crate::orchestrator::Orchestrator;
@@ -194,6 +195,24 @@ fn restored_state_has_one_manager_and_higher_indexes() {
     assert!(epoch(&restored, Timestamp(1)) > first, "a slow clock should not lower the index");
     let copy = State::from_records(restored.records()).unwrap();
     assert_eq!((copy.recovery(), copy.backup_key()), (restored.recovery(), restored.backup_key()));
+}
+
+#[test]
+fn service_belongs_to_its_tenant_whether_the_backup_or_a_checkpoint_has_it() {
+    let mut lost = new_cluster();
+    let tenant = Tenant { name: "shop".into(), stacks: ["shop".into()].into(), ..Tenant::default() };
+    lost.write_later(Write::Tenant(tenant.into()));
+    let old = lost.create_service(1, "shop_old", |_| {});
+    let backup = lost.clone();
+    let [new, foreign] = [(2, "shop_new"), (3, "blog_new")].map(|(id, name)| {
+        let service = lost.create_service(id, name, |_| {});
+        lost.run(id, service, A);
+        service
+    });
+    let mut cluster = backup.restored();
+    cluster.report_from(&lost, A);
+    assert!(cluster.state.service(foreign).is_some());
+    assert!(cluster.state.tenants().objects("shop").eq([old, new].map(ObjectId::Service)));
 }
 
 #[test]

@@ -2,8 +2,8 @@
 //!
 //! - `tables`: the data that each feature stores.
 //! - [`store`]: the [`State`](store::State), its queries, and the commands that change it.
-//! - [`auth`], [`catalog`], [`kv`], [`peering`], [`discovery`], [`storage`] and [`backup`]: the
-//!   rules of each feature. They read the state and return writes.
+//! - [`auth`], [`catalog`], [`kv`], [`peering`], [`discovery`], [`storage`], [`backup`] and
+//!   [`tenancy`]: the rules of each feature. They read the state and return writes.
 //! - [`apply`]: the only code that changes the state.
 //!
 //! The feature `testkit` adds a cluster builder and the invariant checker.
@@ -44,6 +44,7 @@ pub mod root_rotation;
 pub mod storage;
 pub mod store;
 mod tables;
+pub mod tenancy;
 #[cfg(any(test, feature = "testkit"))]
 pub mod testkit;
 pub mod traffic;

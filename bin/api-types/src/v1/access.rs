@@ -1,4 +1,5 @@
-//! Types for `/shoal/v1/remote`, `/shoal/v1/users`, `/shoal/v1/whoami` and `/shoal/v1/audit`.
+//! Types for `/shoal/v1/remote`, `/shoal/v1/users`, `/shoal/v1/tenants`, `/shoal/v1/whoami` and
+//! `/shoal/v1/audit`.
 
 use super::responses;
 use crate::object;
@@ -30,10 +31,8 @@ responses! {
         pub name: String,
         /// `viewer`, `deployer` or `administrator`.
         pub role: String,
-        /// The stacks that a deployer may change.
-        pub stacks: Vec<String>,
-        /// Other networks to which a deployer may connect services.
-        pub networks: Vec<String>,
+        /// The tenant of a deployer.
+        pub tenant: Option<String>,
         /// The user's grants in the Consul API, including those of the role.
         pub grants: Vec<String>,
         /// When the credentials were issued. Null for a local user or an external certificate.
@@ -56,17 +55,45 @@ responses! {
         pub key: String,
         /// The addresses and the CA certificate of the API.
         pub remote: RemoteAccess,
-        /// Existing services that give the user more access than the role should have.
+        /// The tenant of a new deployer.
+        pub tenant: Option<Tenant>,
+        /// Consequences of creating or changing the tenant.
         pub warnings: Vec<String>,
         /// When the credentials that a renewal has replaced expire. Null for a new user.
         pub previous_expires_at: Option<String>,
     }
 
-    /// The result of changing a user.
-    pub struct UpdateUserResponse {
-        /// The changed user.
-        pub user: User,
-        /// Services in the added stacks that give the user more access than the role should have.
+    /// The owner of some stacks.
+    pub struct Tenant {
+        /// The tenant's name.
+        pub name: String,
+        /// Its stacks. Each reserves the names that start with `STACK_`.
+        pub stacks: Vec<String>,
+        /// The names of its deployers.
+        pub users: Vec<String>,
+        /// The shared things that it may use, as `KIND:VALUE`.
+        pub grants: Vec<String>,
+        /// Its limits and usage.
+        pub quotas: Vec<Quota>,
+    }
+
+    /// A limit of a tenant. Amounts are counts, bytes or, for `cpu`, billionths of a core.
+    pub struct Quota {
+        /// The quantity, such as `tasks` or `memory`.
+        pub name: String,
+        /// The maximum amount.
+        pub limit: u64,
+        /// The amount in use.
+        pub usage: u64,
+        /// The usage and the limit with their units, such as `1GiB/8GiB`.
+        pub summary: String,
+    }
+
+    /// The result of creating or changing a tenant.
+    pub struct TenantResponse {
+        /// The tenant after the change.
+        pub tenant: Tenant,
+        /// Consequences of the change.
         pub warnings: Vec<String>,
     }
 
@@ -111,9 +138,14 @@ object! {
         name: String,
         /// `viewer`, `deployer` or `administrator`.
         role: String,
-        /// The stacks that a deployer may change. A deployer needs from 1 to 64.
+        /// The tenant of a deployer. By default, that of `Stacks`, or a new one that is named after
+        /// the first stack.
+        tenant: String,
+        /// Stacks that the tenant adopts.
         stacks: Vec<String>,
-        /// Other networks to which a deployer may connect services. At most 64.
+        /// Grants to add to the tenant, as `KIND:VALUE`.
+        tenant_grants: Vec<String>,
+        /// Shared networks to grant to the tenant.
         networks: Vec<String>,
         /// Additional grants in the Consul API, of the form `KIND:PATTERN:ACCESS`.
         grants: Vec<String>,
@@ -128,14 +160,8 @@ object! {
     UpdateUserRequest {
         /// `viewer`, `deployer` or `administrator`. By default, the current role.
         role: String,
-        /// Stacks to add.
-        stacks_add: Vec<String>,
-        /// Stacks to remove.
-        stacks_remove: Vec<String>,
-        /// Networks to add.
-        networks_add: Vec<String>,
-        /// Networks to remove.
-        networks_remove: Vec<String>,
+        /// The tenant of a deployer. By default, the current one.
+        tenant: String,
         /// Grants in the Consul API to add.
         grants_add: Vec<String>,
         /// Grants to remove. Those of the role cannot be removed.
@@ -151,5 +177,26 @@ object! {
         expires_in: String,
         /// How long the earlier credentials still work at most. By default, `7d`. `0` revokes them.
         overlap: String,
+    }
+}
+
+object! {
+    /// The settings of a new tenant, or changes to an existing one.
+    #[cfg_attr(test, derive(utoipa::ToSchema))]
+    TenantRequest {
+        /// The name of a new tenant.
+        name: String,
+        /// Stacks to adopt. They need not exist yet. A tenant has from 1 to 64.
+        stacks_add: Vec<String>,
+        /// Stacks to return to the administrators.
+        stacks_remove: Vec<String>,
+        /// Grants to add, as `KIND:VALUE`. A tenant has at most 1,024.
+        grants_add: Vec<String>,
+        /// Grants to remove.
+        grants_remove: Vec<String>,
+        /// Limits to set, as `NAME=LIMIT`, such as `memory=16g`.
+        quotas: Vec<String>,
+        /// Only checks the request, and returns its result.
+        dry_run: bool,
     }
 }

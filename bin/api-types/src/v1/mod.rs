@@ -36,8 +36,8 @@ mod tokens;
 mod volume;
 
 pub use access::{
-    AuditRecord, CreateUserRequest, CreateUserResponse, EXPIRY_HEADER, EnableRemoteRequest, RemoteAccess,
-    RenewUserRequest, UpdateUserRequest, UpdateUserResponse, User,
+    AuditRecord, CreateUserRequest, CreateUserResponse, EXPIRY_HEADER, EnableRemoteRequest, Quota,
+    RemoteAccess, RenewUserRequest, Tenant, TenantRequest, TenantResponse, UpdateUserRequest, User,
 };
 pub use backups::{
     BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, BackupObject,

@@ -476,7 +476,7 @@ fn token_operations(schemas: &mut Schemas) -> Vec<Operation> {
 fn access_operations(schemas: &mut Schemas) -> Vec<Operation> {
     use super::{
         AuditRecord, CreateUserRequest, CreateUserResponse, EnableRemoteRequest, RemoteAccess,
-        RenewUserRequest, UpdateUserRequest, UpdateUserResponse, User,
+        RenewUserRequest, UpdateUserRequest, User,
     };
     const INVALID: (u16, &str) = (400, "The request is invalid.");
     const CHANGE_ERRORS: &[(u16, &str)] = &[
@@ -510,7 +510,11 @@ fn access_operations(schemas: &mut Schemas) -> Vec<Operation> {
         Operation::new("get", "/users", "listUsers", "List the users", schemas.list::<User>()),
         Operation {
             request: Some(schemas.one::<CreateUserRequest>()),
-            errors: &[INVALID, (409, "The name is taken, or the TLS API is disabled."), NOT_A_MANAGER],
+            errors: &[
+                INVALID,
+                (409, "The name is taken, the tenant has obstacles, or the TLS API is disabled."),
+                NOT_A_MANAGER,
+            ],
             ..Operation::new(
                 "post",
                 "/users",
@@ -525,7 +529,7 @@ fn access_operations(schemas: &mut Schemas) -> Vec<Operation> {
             path: "/users/{name}/update",
             request: Some(schemas.one::<UpdateUserRequest>()),
             errors: CHANGE_ERRORS,
-            ..named("post", "updateUser", "Change a user", schemas.one::<UpdateUserResponse>())
+            ..named("post", "updateUser", "Change a user", schemas.one::<User>())
         },
         Operation {
             path: "/users/{name}/renew",
@@ -549,6 +553,39 @@ fn access_operations(schemas: &mut Schemas) -> Vec<Operation> {
                 "List audit records, oldest first",
                 schemas.list::<AuditRecord>(),
             )
+        },
+    ]
+}
+
+fn tenant_operations(schemas: &mut Schemas) -> Vec<Operation> {
+    use super::{Tenant, TenantRequest, TenantResponse};
+    const ERRORS: &[(u16, &str)] = &[
+        (400, "The request is invalid."),
+        (404, "The tenant does not exist."),
+        (409, "The message lists the obstacles and their remedies."),
+        NOT_A_MANAGER,
+    ];
+    let named = |method, id, summary, response| Operation {
+        parameters: vec![required(json!({
+            "name": "name", "in": "path", "description": "The tenant's name.", "schema": {"type": "string"},
+        }))],
+        errors: ERRORS,
+        ..Operation::new(method, "/tenants/{name}", id, summary, response)
+    };
+    let (request, changed) = (schemas.one::<TenantRequest>(), schemas.one::<TenantResponse>());
+    vec![
+        Operation::new("get", "/tenants", "listTenants", "List the tenants", schemas.list::<Tenant>()),
+        Operation {
+            request: Some(request.clone()),
+            errors: ERRORS,
+            ..Operation::new("post", "/tenants", "createTenant", "Create a tenant", changed.clone())
+        },
+        named("get", "inspectTenant", "Inspect a tenant", schemas.one::<Tenant>()),
+        named("delete", "removeTenant", "Remove a tenant without users", json!({"type": "object"})),
+        Operation {
+            path: "/tenants/{name}/update",
+            request: Some(request),
+            ..named("post", "updateTenant", "Change a tenant", changed)
         },
     ]
 }
@@ -644,7 +681,14 @@ fn document() -> Value {
     let mut schemas = Schemas::default();
     let error = schemas.one::<ErrorResponse>();
     let mut paths = json!({});
-    let groups = [operations, peer_operations, token_operations, access_operations, backup_operations];
+    let groups = [
+        operations,
+        peer_operations,
+        token_operations,
+        access_operations,
+        tenant_operations,
+        backup_operations,
+    ];
     for operation in groups.into_iter().flat_map(|group| group(&mut schemas)) {
         paths[format!("/shoal/v1{}", operation.path)][operation.method] = operation.to_json(&error);
     }

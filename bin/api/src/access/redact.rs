@@ -1,4 +1,4 @@
-//! Hides confidential values from users who may not deploy an object's stack.
+//! Hides confidential values from viewers, and those of engines from deployers too.
 
 use std::borrow::Cow;
 
@@ -11,12 +11,11 @@ use hyper::header::CONTENT_LENGTH;
 use serde_json::{Value, json};
 use shoal_api_types as types;
 use shoal_api_types::Map;
-use shoal_model::labels::{STACK_LABEL, stack_of};
-use shoal_model::{Service, Task};
+use shoal_model::Service;
 use shoal_state::auth::{HIDDEN, Permission};
 use shoal_state::store::State;
 
-use super::stack_of_task;
+use super::engine_view;
 use crate::context::Context;
 use crate::convert::redact::{labels, service_spec, variable};
 use crate::engine::remote;
@@ -30,62 +29,62 @@ const HEALTH_LOG: &str = "/State/Health/Log";
 /// Maximum length of an event, in bytes.
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
-/// Returns whether the client may not see the confidential values of an object with these labels.
-pub(crate) fn is_needed(context: &Context, labels: Option<&Map>) -> bool {
-    !context.allows(Permission::Deploy(labels.and_then(stack_of)))
+/// Returns whether the client may not see confidential values.
+pub(crate) fn is_needed(context: &Context) -> bool {
+    !context.allows(Permission::Deploy)
 }
 
 /// Returns a service's labels as the client sees them. Filters must use these, or they would
 /// confirm a guessed value.
 pub(crate) fn visible_labels<'a>(context: &Context, service: &'a Service) -> Cow<'a, Map> {
     let mut visible = Cow::Borrowed(&service.spec.labels);
-    if is_needed(context, Some(&visible)) {
+    if is_needed(context) {
         labels(visible.to_mut());
     }
     visible
 }
 
-pub(crate) fn is_task_hidden(context: &Context, state: &State, task: &Task) -> bool {
-    !context.allows(Permission::Administer) && !context.allows(Permission::Deploy(stack_of_task(state, task)))
-}
-
-/// Redacts each spec of a service according to its own stack, which may have changed.
 pub(crate) fn service(context: &Context, mut service: types::Service) -> types::Service {
-    let is_foreign = is_needed(context, service.spec.as_ref().and_then(|spec| spec.labels.as_ref()));
-    for spec in [&mut service.spec, &mut service.previous_spec].into_iter().flatten() {
-        if is_foreign || is_needed(context, spec.labels.as_ref()) {
-            service_spec(spec);
-        }
+    if is_needed(context) {
+        [&mut service.spec, &mut service.previous_spec].into_iter().flatten().for_each(service_spec);
     }
     service
 }
 
 pub(crate) fn content(context: &Context, mut content: types::Content) -> types::Content {
-    if let Some(spec) = content.spec.as_mut().filter(|spec| is_needed(context, spec.labels.as_ref())) {
+    if let Some(spec) = content.spec.as_mut().filter(|_| is_needed(context)) {
         spec.data = spec.data.as_ref().map(|_| STANDARD.encode(HIDDEN));
     }
     content
 }
 
-/// Redacts an engine's description of a container, or of one or more volumes. The deployer of a
-/// container's stack keeps the results of its health check, which it needs for diagnosis.
+/// Redacts an engine's response to `GET /SEGMENTS`. A deployer gets only its tenant's objects, but
+/// keeps the results of health checks, which it needs for diagnosis.
 pub(crate) async fn engine_response(
     context: &Context,
+    segments: &[&str],
     response: HttpResponse,
 ) -> Result<HttpResponse, HttpError> {
     let status = response.status();
     if !status.is_success() {
         return Ok(response);
     }
-    let bytes = body::collect(response.into_body(), ENGINE_BYTES_MAX).await?;
+    let (head, content) = response.into_parts();
+    let bytes = body::collect(content, ENGINE_BYTES_MAX).await?;
     let mut value: Value = remote::parse(&bytes, VALUES_MAX)?;
-    let is_own = context.allows(Permission::Deploy(value["Config"]["Labels"][STACK_LABEL].as_str()));
-    let checks = value.pointer(HEALTH_LOG).filter(|_| is_own).cloned();
-    engine_value(&mut value);
+    if context.tenant().is_some() {
+        engine_view::filter(&context.api.state()?, segments, &mut value)?;
+    }
+    let checks = value.pointer(HEALTH_LOG).filter(|_| !is_needed(context)).cloned();
+    if matches!(segments, ["containers", _, "json"] | ["volumes", ..]) {
+        engine_value(&mut value);
+    }
     if let Some((redacted, checks)) = value.pointer_mut(HEALTH_LOG).zip(checks) {
         *redacted = checks;
     }
-    Ok(body::json(status, &value))
+    let mut response = HttpResponse::from_parts(head, value.to_string().into());
+    response.headers_mut().remove(CONTENT_LENGTH);
+    Ok(response)
 }
 
 fn engine_value(value: &mut Value) {
@@ -116,12 +115,18 @@ fn engine_value(value: &mut Value) {
     }
 }
 
-/// Removes the events of exec instances, which have the command and its arguments.
-pub(crate) fn events(mut response: HttpResponse) -> HttpResponse {
+/// Removes the events of exec instances, which have the command and its arguments, and those
+/// outside a tenant's `view`.
+pub(crate) fn events(view: Option<State>, mut response: HttpResponse) -> HttpResponse {
+    if !response.status().is_success() {
+        return response;
+    }
     response.headers_mut().remove(CONTENT_LENGTH);
-    let is_kept = |line: &&[u8]| {
+    let is_kept = move |line: &&[u8]| {
         let event: Value = serde_json::from_slice(line).unwrap_or_default();
-        event.is_object() && !event["Action"].as_str().is_some_and(|action| action.starts_with("exec_"))
+        event.is_object()
+            && view.as_ref().is_none_or(|view| engine_view::has_event(view, &event))
+            && !event["Action"].as_str().is_some_and(|action| action.starts_with("exec_"))
     };
     response.map(|body| {
         let mut rest = BytesMut::new();
@@ -131,7 +136,7 @@ pub(crate) fn events(mut response: HttpResponse) -> HttpResponse {
             if rest.len() > EVENT_BYTES_MAX {
                 return Err(axum::Error::new("an event is too long"));
             }
-            Ok(lines.split_inclusive(|byte| *byte == b'\n').filter(is_kept).collect::<Vec<_>>().concat())
+            Ok(lines.split_inclusive(|byte| *byte == b'\n').filter(&is_kept).collect::<Vec<_>>().concat())
         }))
     })
 }

@@ -1,25 +1,31 @@
 //! The rule for each route. Administrators may send every request, and other roles only those that
 //! a rule allows.
 
-use shoal_state::auth::Permission::{self, Administer, DeployAny, View};
+use shoal_state::auth::Permission::{self, Administer, Deploy, View};
 
-/// The permission that a request needs. Handlers check those that depend on an object's stack.
+/// The permission that a request needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rule {
     /// Needs no credentials.
     Public,
-    Needs(Permission<'static>),
+    Needs(Permission),
     /// Needs [`Administer`], and is audited because the response has confidential data.
     Confidential,
     /// Needs [`View`]. The response comes from an engine, so it must be redacted.
     Redacted,
+    /// Needs [`View`]. The response comes from an engine, and has objects of all owners.
+    Filtered,
+    /// Needs [`View`] of the whole cluster.
+    Unfiltered,
+    /// Needs [`Administer`]. Others get 404, because `docker inspect` tries every kind of object.
+    Hidden,
     /// Needs [`View`]. The stream comes from an engine, so it must be filtered.
     Events,
-    /// Needs [`DeployAny`], and applies only to cluster networks, never to those of an engine.
+    /// Needs [`Deploy`], and applies only to cluster networks, never to those of an engine.
     ClusterNetwork,
-    /// A container's logs, which need [`Permission::Logs`] for its stack.
-    ContainerLogs,
-    /// A new exec instance, which needs [`Permission::Deploy`] for the task's stack.
+    /// Needs [`View`]. A deployer's request goes directly to the container of one of its tasks.
+    Container,
+    /// A new exec instance, which needs [`Deploy`].
     Exec,
     /// An existing exec instance, which only the user who created it may use.
     OwnExec,
@@ -47,20 +53,21 @@ fn dashboard_rule(method: &str, segments: &[&str]) -> Rule {
 fn docker_rule(method: &str, segments: &[&str]) -> Option<Rule> {
     Some(match (method, segments) {
         ("GET" | "HEAD", ["_ping"])
-        | ("GET", ["version" | "info" | "swarm"])
-        | ("GET", ["nodes" | "services" | "tasks" | "networks" | "secrets" | "configs"])
-        | ("GET", ["nodes" | "services" | "tasks" | "networks" | "secrets" | "configs", _])
-        | ("GET", ["services" | "tasks", _, "logs"])
-        | ("GET", ["containers", "json"] | ["containers", _, "stats"]) => Rule::Needs(View),
+        | ("GET", ["version" | "swarm"])
+        | ("GET", ["nodes" | "services" | "tasks" | "secrets" | "configs"])
+        | ("GET", ["nodes" | "services" | "tasks" | "secrets" | "configs", _])
+        | ("GET", ["services" | "tasks", _, "logs"]) => Rule::Needs(View),
+        ("GET", ["info" | "networks"] | ["networks", _] | ["containers", "json"]) => Rule::Filtered,
         ("GET", ["events"]) => Rule::Events,
-        ("GET", ["containers", _, "json"] | ["volumes"] | ["volumes", _]) => Rule::Redacted,
-        ("GET", ["containers", _, "logs"]) => Rule::ContainerLogs,
+        ("GET", ["volumes"] | ["volumes", _]) => Rule::Redacted,
+        ("GET", ["containers", _, "json" | "logs" | "stats"]) => Rule::Container,
+        ("GET", ["images" | "plugins", _, .., "json"]) => Rule::Hidden,
 
         // The Docker CLI resolves image tags with this request, as a service update does.
         ("GET", ["distribution", .., "json"])
         | ("POST", ["services" | "secrets" | "configs", "create"])
         | ("POST", ["services" | "secrets" | "configs", _, "update"])
-        | ("DELETE", ["services" | "secrets" | "configs", _]) => Rule::Needs(DeployAny),
+        | ("DELETE", ["services" | "secrets" | "configs", _]) => Rule::Needs(Deploy),
         ("POST", ["networks", "create"]) | ("DELETE", ["networks", _]) => Rule::ClusterNetwork,
         ("POST", ["containers", _, "exec"]) => Rule::Exec,
         ("POST", ["exec", _, "start" | "resize"]) | ("GET", ["exec", _, "json"]) => Rule::OwnExec,
@@ -78,12 +85,13 @@ fn docker_rule(method: &str, segments: &[&str]) -> Option<Rule> {
 fn shoal_rule(method: &str, segments: &[&str]) -> Option<Rule> {
     Some(match (method, segments) {
         ("GET", ["whoami" | "remote" | "audit" | "overview" | "history" | "explain" | "schedules"])
-        | ("GET", ["ports" | "names" | "containers" | "engines" | "volumes" | "volume-moves"])
-        | ("GET", ["volumes", _])
+        | ("GET", ["ports" | "names" | "containers" | "volumes" | "volume-moves" | "tenants"])
+        | ("GET", ["volumes" | "tenants", _])
         // The manager checks each Consul request against the user's grants.
         | (_, ["consul", ..]) => Rule::Needs(View),
 
-        ("POST", ["plan" | "apply"]) => Rule::Needs(DeployAny),
+        ("GET", ["engines"]) => Rule::Unfiltered,
+        ("POST", ["plan" | "apply"]) => Rule::Needs(Deploy),
 
         ("GET", ["backups", _] | ["volumes", _, "archive"]) => Rule::Confidential,
         ("GET", ["doctor" | "peers"])
@@ -92,7 +100,8 @@ fn shoal_rule(method: &str, segments: &[&str]) -> Option<Rule> {
         | ("POST" | "DELETE", ["remote"])
         | ("POST", ["managers" | "backup-key" | "volume-moves"])
         | ("POST", ["explain", "container"] | ["restore", "verify" | "follow" | "resume"])
-        | ("POST", ["users", _, "update" | "renew"])
+        | ("POST", ["users", _, "update" | "renew"] | ["tenants"] | ["tenants", _, "update"])
+        | ("DELETE", ["tenants", _])
         | ("POST", ["peers", _] | ["peers", _, "token" | "exports"])
         | ("POST", ["volumes", _, "pin" | "unpin" | "cancel"])
         | ("PUT", ["volumes", _, "archive"]) => Rule::Needs(Administer),

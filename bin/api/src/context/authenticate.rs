@@ -10,11 +10,11 @@ use shoal_actors::api::{Freshness, NodeApi};
 use shoal_model::Timestamp;
 use shoal_net::limits::{ConcurrencyLimit, RateLimiter};
 use shoal_net::pki::sha256;
-use shoal_state::auth::{Role, User};
+use shoal_state::auth::User;
 use tokio::time::Instant;
 
 use super::sessions::{Host, Sessions, session_in};
-use super::{Caller, Context};
+use super::{Caller, Context, Rights};
 use crate::clock;
 use crate::http::error::HttpError;
 
@@ -124,7 +124,7 @@ impl Authenticator {
         context: &Context,
         credential: Credential,
     ) -> Result<Arc<User>, HttpError> {
-        let (api, host) = (&context.api, context.identity.connection.host());
+        let (api, host) = (&context.server.node, context.identity.connection.host());
         let find = || self.find(api, credential, host);
         // An unknown user may have just been created through another manager.
         let needs_read = match find()? {
@@ -153,16 +153,16 @@ impl Authenticator {
         Err(HttpError::unauthorized(format!("{problem}: ask an administrator for new ones")))
     }
 
-    /// Returns whether a connection that has authenticated with `credential` as `role` may stay
+    /// Returns whether a connection that has authenticated with `credential` and `rights` may stay
     /// open.
     pub(super) fn is_valid(
         self: &Arc<Self>,
         api: &Arc<dyn NodeApi>,
         credential: Credential,
-        role: &Role,
+        rights: &Rights,
         host: Host,
     ) -> bool {
-        matches!(self.find(api, credential, host), Ok(Lookup::Valid(user)) if user.role == *role)
+        matches!(self.find(api, credential, host), Ok(Lookup::Valid(user)) if Rights::of(&user, &**api) == *rights)
             && self.is_current(api)
     }
 
@@ -236,8 +236,8 @@ impl Context {
     /// # Errors
     /// 401 if the user was removed or its role has changed, and 503 without a majority.
     pub async fn confirm_user(&self) -> Result<(), HttpError> {
-        let Some(user) = self.user().filter(|_| !self.identity.is_probe) else { return Ok(()) };
-        if !self.server.authenticator.confirm(&self.api).await {
+        let Some(user) = self.user() else { return Ok(()) };
+        if !self.server.authenticator.confirm(&self.server.node).await {
             return Err(no_majority());
         }
         let current = self.server.authenticator.verify(self, Credential::Token(user.token)).await?;

@@ -1,10 +1,12 @@
 //! The client of a request, and its permissions.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::Arc;
 
 use nix::unistd::Uid;
 use rustls::pki_types::CertificateDer;
+use shoal_actors::api::NodeApi;
 use shoal_model::{AuditKind, AuditRecord, Author};
 use shoal_net::pki::sha256;
 use shoal_state::auth::{Permission, Role, User};
@@ -25,6 +27,18 @@ pub(crate) enum Caller {
     /// A client with a certificate from `--api-ca`, with the name in it. It is an administrator.
     Certificate(String),
     User(Arc<User>),
+}
+
+/// A user's role and the stacks of its tenant. Its connections and exec instances end when these
+/// change.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Rights(Role, Option<BTreeSet<String>>);
+
+impl Rights {
+    pub(crate) fn of(user: &User, node: &dyn NodeApi) -> Self {
+        let stacks = |name| Some(node.state().ok()?.tenants().get(name)?.stacks.clone());
+        Self(user.role.clone(), user.role.tenant().and_then(stacks))
+    }
 }
 
 impl Caller {
@@ -77,13 +91,24 @@ impl Context {
         self.user().filter(|_| !self.allows(Permission::Administer))
     }
 
+    /// Returns the token digest and the current rights of the client's user.
+    pub(crate) fn exec_owner(&self) -> Option<([u8; 32], Rights)> {
+        self.user().map(|user| (user.token, Rights::of(user, &*self.server.node)))
+    }
+
+    /// Returns the tenant of a deployer.
+    #[must_use]
+    pub fn tenant(&self) -> Option<&str> {
+        self.user()?.role.tenant()
+    }
+
     #[must_use]
     pub fn is_authenticated(&self) -> bool {
         self.identity.caller.role().is_some()
     }
 
     #[must_use]
-    pub fn allows(&self, permission: Permission<'_>) -> bool {
+    pub fn allows(&self, permission: Permission) -> bool {
         self.identity.caller.role().is_some_and(|role| role.allows(permission))
     }
 
@@ -91,20 +116,15 @@ impl Context {
     ///
     /// # Errors
     /// 403 with the name of the permission. The denial is recorded in the audit log.
-    pub fn require(&self, permission: Permission<'_>) -> Result<(), HttpError> {
+    pub fn require(&self, permission: Permission) -> Result<(), HttpError> {
         if self.allows(permission) { Ok(()) } else { Err(self.deny(permission, &self.identity.request_line)) }
     }
 
     /// Records a denial and returns its error. `reason` must not contain confidential values.
-    pub(crate) fn deny(&self, permission: Permission<'_>, reason: impl Display) -> HttpError {
-        self.record_denial(format!("{reason}: missing permission {permission}"));
-        self.forbidden(permission, reason)
-    }
-
-    pub(crate) fn forbidden(&self, permission: Permission<'_>, reason: impl Display) -> HttpError {
+    pub(crate) fn deny(&self, permission: Permission, reason: impl Display) -> HttpError {
         let problem = format!("{reason}: missing permission {permission}");
+        self.record_denial(problem.clone());
         HttpError::forbidden(match self.user() {
-            Some(_) if self.identity.is_probe => format!("{problem} (checked with a deployer's rights)"),
             Some(user) => format!("{problem} (user {} has the role {})", user.name, user.role),
             None => problem,
         })
@@ -112,9 +132,6 @@ impl Context {
 
     /// Adds a denial to the audit log. If a user causes too many, only the daemon's log has them.
     pub(crate) fn record_denial(&self, description: String) {
-        if self.identity.is_probe {
-            return;
-        }
         let user = self.user();
         if self.server.authenticator.allows_record(user) {
             self.spawn_record(AuditKind::Denial, None, description);

@@ -11,12 +11,12 @@ use parking_lot::Mutex;
 use shoal_actors::api::NodeApi;
 use shoal_net::limits::Permit;
 use shoal_net::limits::admission::RemoteHost;
-use shoal_state::auth::{Role, User};
+use shoal_state::auth::User;
 use tokio::sync::{Notify, watch};
 
 use super::authenticate::{Authenticator, Credential};
 use super::sessions::Host;
-use crate::context::Context;
+use crate::context::{Context, Rights};
 use crate::http::error::HttpError;
 
 /// Interval at which the credential of an open connection is checked.
@@ -25,7 +25,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 struct Binding {
     credential: Credential,
-    role: Role,
+    rights: Rights,
     _permit: Permit<[u8; 32]>,
 }
 
@@ -69,7 +69,8 @@ impl Connection {
         let _ = self.is_revoked.subscribe().wait_for(|is_revoked| *is_revoked).await;
     }
 
-    /// Makes the connection last only as long as `credential` is valid and the user keeps its role.
+    /// Makes the connection last only as long as `credential` is valid and the user keeps its
+    /// rights.
     ///
     /// # Errors
     /// 429 if the user has too many connections.
@@ -79,20 +80,21 @@ impl Connection {
         credential: Credential,
         user: &User,
     ) -> Result<(), HttpError> {
+        let rights = Rights::of(user, &*context.server.node);
         let mut bound = self.bound.lock();
         if let Some(bound) = bound.as_mut().filter(|it| it.credential == credential) {
-            bound.role.clone_from(&user.role);
+            bound.rights = rights;
             return Ok(());
         }
         let permit = context.server.authenticator.connections.take(user.token).ok_or_else(|| {
             HttpError::too_many(format!("user {} has too many open connections: close some", user.name))
         })?;
-        if bound.replace(Binding { credential, role: user.role.clone(), _permit: permit }).is_none() {
+        if bound.replace(Binding { credential, rights, _permit: permit }).is_none() {
             self.authenticated.notify_one();
             tokio::spawn(monitor(
                 Arc::downgrade(self),
                 Arc::clone(&context.server.authenticator),
-                Arc::clone(&context.api),
+                Arc::clone(&context.server.node),
             ));
         }
         Ok(())
@@ -103,8 +105,8 @@ async fn monitor(connection: Weak<Connection>, authenticator: Arc<Authenticator>
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(connection) = connection.upgrade() else { return };
-        let bound = connection.bound.lock().as_ref().map(|it| (it.credential, it.role.clone()));
-        if bound.is_some_and(|(it, role)| !authenticator.is_valid(&api, it, &role, connection.host())) {
+        let bound = connection.bound.lock().as_ref().map(|it| (it.credential, it.rights.clone()));
+        if bound.is_some_and(|(it, rights)| !authenticator.is_valid(&api, it, &rights, connection.host())) {
             connection.is_revoked.send_replace(true);
             return;
         }

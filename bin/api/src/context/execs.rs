@@ -7,7 +7,8 @@ use std::collections::{HashMap, VecDeque};
 
 use parking_lot::Mutex;
 use shoal_model::NodeId;
-use shoal_state::auth::Role;
+
+use super::Rights;
 
 /// Maximum number of tracked exec instances. The oldest are evicted first.
 const ENTRIES_MAX: usize = 4_096;
@@ -19,8 +20,8 @@ pub(crate) struct RemoteExec {
     pub(crate) id: String,
     /// The ID of its container.
     pub(crate) container: String,
-    /// The token digest and the role of the user who created it, if a user did.
-    pub(crate) owner: Option<([u8; 32], Role)>,
+    /// The token digest and the rights of the user who created it, if a user did.
+    pub(crate) owner: Option<([u8; 32], Rights)>,
 }
 
 /// Remote exec instances by the ID that clients use.

@@ -10,6 +10,7 @@ pub(crate) mod lookups;
 mod records;
 mod server_state;
 mod sessions;
+mod tenant_api;
 mod unread;
 mod user_queues;
 
@@ -22,13 +23,16 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng as _};
 use shoal_actors::api::{Freshness, NodeApi};
-use shoal_state::store::State;
+use shoal_net::pki::sha256;
+use shoal_state::store::{Command, Expect, State, Write};
 use tokio::sync::watch;
 
 pub(crate) use self::authenticate::TOKEN_PREFIX;
-pub(crate) use self::caller::Caller;
+pub(crate) use self::caller::{Caller, Rights};
 use self::connection::Connection;
 pub(crate) use self::server_state::{Routers, ServerState};
+use self::tenant_api::TenantApi;
+use crate::clock;
 use crate::http::body::HttpResponse;
 use crate::http::error::HttpError;
 use crate::http::listen::Access;
@@ -42,7 +46,8 @@ const LEADER_READS_MAX: usize = 2;
 /// Everything that a handler needs besides the request. Cheap to clone.
 #[derive(Clone)]
 pub struct Context {
-    /// The node that serves the request. In a dry run, it works on a copy of the state.
+    /// The node that serves the request. In a dry run, it works on a copy of the state. For a
+    /// deployer, it has only the tenant's part of the state.
     pub api: Arc<dyn NodeApi>,
     pub(crate) server: Arc<ServerState>,
     pub(crate) identity: Identity,
@@ -62,9 +67,6 @@ pub(crate) struct Identity {
     pub(crate) request_line: Arc<str>,
     /// Whether the request has added a record to the audit log.
     is_recorded: Arc<AtomicBool>,
-    /// Whether `caller` is a substitute that checks a dry run with fewer rights. Its denials are
-    /// not audited.
-    is_probe: bool,
 }
 
 /// The state that the calls of one dry run share.
@@ -105,7 +107,6 @@ impl Context {
             access: Access::Full,
             request_line: Arc::default(),
             is_recorded: Arc::default(),
-            is_probe: false,
         };
         Self { api: Arc::clone(&server.node), server: Arc::new(server), identity, dry_run: None, stop }
     }
@@ -118,12 +119,22 @@ impl Context {
     /// Returns a context for one request of `caller`.
     pub(crate) fn for_request(&self, caller: Caller, request_line: String) -> Self {
         let request_line = request_line.into();
-        self.with(Identity { caller, request_line, is_recorded: Arc::default(), ..self.identity.clone() })
+        let mut context = self.with(Identity {
+            caller,
+            request_line,
+            is_recorded: Arc::default(),
+            ..self.identity.clone()
+        });
+        if let Some(tenant) = context.tenant().map(str::to_owned) {
+            context.api = Arc::new(TenantApi { node: Arc::clone(&self.server.node), tenant });
+        }
+        context
     }
 
-    /// Returns a context whose dry runs have the rights of `caller`.
-    pub(crate) fn for_probe(&self, caller: Caller) -> Self {
-        self.with(Identity { caller, is_probe: true, ..self.identity.clone() })
+    /// Returns a command of this client. That of a deployer can change only its tenant's objects.
+    pub(crate) fn command(&self, mut expects: Vec<Expect>, writes: Vec<Write>) -> Command {
+        expects.extend(self.tenant().map(|tenant| Expect::Tenant(tenant.to_owned())));
+        Command { term: None, at: clock::now(), expects, writes }
     }
 
     /// Returns a context for the same client without the restrictions of its listener.
@@ -134,7 +145,12 @@ impl Context {
     /// Returns a context for a dry run, which reads and writes `cluster` and seeds its random
     /// numbers with `seed`.
     pub(crate) fn planning(&self, cluster: Arc<dyn NodeApi>, seed: u64, is_validating: bool) -> Self {
-        let dry_run = DryRun { seed, is_validating, rng: Mutex::new(StdRng::seed_from_u64(seed)) };
+        // A tenant that knows the seed of another owner's plan must not get the same IDs.
+        let rng = match self.tenant() {
+            Some(tenant) => StdRng::from_seed(sha256(format!("{seed} {tenant}").as_bytes())),
+            None => StdRng::seed_from_u64(seed),
+        };
+        let dry_run = DryRun { seed, is_validating, rng: Mutex::new(rng) };
         Self { api: cluster, dry_run: Some(Arc::new(dry_run)), ..self.with_full_access() }
     }
 

@@ -8,7 +8,7 @@ use shoal_state::store::{Command, Write};
 use tokio::task::JoinHandle;
 
 use super::{Context, WRITE_TIMEOUT};
-use crate::{audit, clock};
+use crate::audit;
 
 impl Context {
     /// Records an action on `object` that no write of this request describes, such as opening a
@@ -28,17 +28,13 @@ impl Context {
     ) -> JoinHandle<()> {
         self.set_recorded();
         let api = Arc::clone(&self.server.node);
-        let author = self.client();
+        let (author, command) = (self.client(), self.command(Vec::new(), Vec::new()));
         tokio::spawn(async move {
             let state = api.state().unwrap_or_default();
             let name = object.map(|object| audit::object_name(object, &state, &state)).unwrap_or_default();
             let record = author.await.record(kind, name, description);
             shoal_actors::audit::log(&record);
-            let command = Command {
-                at: clock::now(),
-                writes: vec![Write::audit(object, record)],
-                ..Command::default()
-            };
+            let command = Command { writes: vec![Write::audit(object, record)], ..command };
             let _ = tokio::time::timeout(WRITE_TIMEOUT, api.propose(command)).await;
         })
     }

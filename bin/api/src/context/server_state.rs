@@ -17,7 +17,7 @@ use super::engine_facts::FactsCache;
 use super::execs::Execs;
 use super::lookups::LookupCache;
 use super::unread::UnreadResponses;
-use super::user_queues::{PlanQueue, UserQueues};
+use super::user_queues::PlanQueue;
 use crate::http::body::HttpResponse;
 use crate::http::client::Engine;
 use crate::http::rejections::Rejections;
@@ -44,7 +44,6 @@ pub(crate) struct ServerState {
     pub(crate) engine_facts: FactsCache,
     pub(crate) unread: UnreadResponses,
     pub(crate) plan_queue: PlanQueue,
-    pub(crate) change_queues: UserQueues,
     /// Random number generator for IDs and generated names.
     pub(crate) rng: Mutex<StdRng>,
 }

@@ -1,4 +1,4 @@
-//! Limits the concurrent plans and changes of deployers.
+//! Limits the concurrent plans of deployers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -13,14 +13,14 @@ const PLANS_MAX: usize = 4;
 /// Runs one request per user at a time. The number of waiting requests is bounded by the limit on
 /// each user's connections.
 #[derive(Debug, Default)]
-pub(crate) struct UserQueues {
+struct UserQueues {
     /// Keyed by token digest.
     users: Mutex<BTreeMap<[u8; 32], Weak<Semaphore>>>,
 }
 
 impl UserQueues {
     /// Waits for the user's turn, which lasts until the permit is dropped.
-    pub(crate) async fn enter(&self, user: &User) -> Option<OwnedSemaphorePermit> {
+    async fn enter(&self, user: &User) -> Option<OwnedSemaphorePermit> {
         self.queue_of(user).acquire_owned().await.ok()
     }
 

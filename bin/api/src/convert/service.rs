@@ -222,6 +222,7 @@ fn task_spec(path: &str, json: types::TaskSpec, state: &State) -> Result<TaskSpe
         networks,
         engine_network,
         lease: None,
+        confinement: None,
         force_update: count(&at("ForceUpdate"), json.force_update, u64::MAX)?,
         notation: Notation::default(),
     })

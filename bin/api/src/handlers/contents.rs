@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use shoal_model::labels::stack_of;
 use shoal_model::{Content, ContentId, ContentKind, Meta, ObjectId};
-use shoal_state::auth::Permission;
 use shoal_state::store::{Expect, State, Write};
 
 use crate::access::redact;
@@ -140,10 +138,7 @@ pub(crate) async fn update(
     let json = decode_update(bytes, "Spec")?;
     let snapshot = context.read().await?;
     let content = resolve(&snapshot.state, kind, wanted)?;
-    // Check this first, because the response reveals whether the request has the right data.
-    context.require(Permission::Deploy(stack_of(&content.spec.labels)))?;
-    let mut versions = snapshot.state.content_versions(kind, content.spec.version().0);
-    versions.retain(|it| context.allows(Permission::Deploy(stack_of(&it.spec.labels))));
+    let versions = snapshot.state.content_versions(kind, content.spec.version().0);
     let deployed = versions.iter().find(|version| !version.spec.is_manual_rotation());
     let labels = changed_labels(&content, deployed.map(|version| &version.spec), json)?;
     let unchanged = Expect::SpecVersion(ObjectId::Content(content.id), version);

@@ -19,7 +19,7 @@ use shoal_agent::metrics_cache::MetricsCache;
 use shoal_control::dry_run::object_of;
 use shoal_model::{Attachment, EngineImage, NodeId, ObjectId, ServiceId, UnlockKey};
 use shoal_net::mesh::MeshStats;
-use shoal_state::store::{Command, State, Write};
+use shoal_state::store::{Command, Expect, State, Write};
 
 /// Raft index at which a dry run starts. It makes the versions of planned objects independent of
 /// concurrent commits and distinct from all real versions.
@@ -49,11 +49,11 @@ impl PlannedCluster {
     }
 
     /// Applies `command` to the copy of the state and records its writes.
-    pub(crate) fn write(&self, command: Command) -> Result<u64, ApiError> {
+    fn write(&self, command: Command) -> Result<u64, ApiError> {
         let (state, changes) = &mut *self.planned.lock();
         let index = state.applied() + 1;
-        let (needs, writes) =
-            (command.expects.iter().map(object_of).collect::<Vec<_>>(), command.writes.clone());
+        let objects = command.expects.iter().filter(|it| !matches!(it, Expect::Tenant(_))).map(object_of);
+        let (needs, writes) = (objects.collect::<Vec<_>>(), command.writes.clone());
         state.apply(index, 0, command)?;
         changes.needs.extend(needs);
         changes.writes.extend(writes);

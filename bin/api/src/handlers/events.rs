@@ -45,7 +45,7 @@ pub(crate) async fn stream(
     let until = query.get("until").map(|text| parse_time("until", text, now)).transpose()?;
     let since = query.get("since").map(|text| parse_time("since", text, now)).transpose()?;
     // Subscribe before calling the engine, so that events in between are buffered in the channel.
-    context.server.journal.attach(&context.api);
+    context.server.journal.attach(&context.server.node);
     let own = context.api.state().is_ok().then(|| context.server.journal.read(since));
     let engine = if context.server.engine.is_configured() {
         *request.uri_mut() = engine_uri(request.uri().path(), &query, now)?;

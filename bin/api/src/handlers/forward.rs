@@ -210,8 +210,7 @@ async fn register_exec(
     if remote_id.len() > ID_CHARS || !is_hex(&remote_id) {
         return Err(remote::invalid("malformed exec ID"));
     }
-    let (id, owner) =
-        (context.random_engine_id(), context.user().map(|user| (user.token, user.role.clone())));
+    let (id, owner) = (context.random_engine_id(), context.exec_owner());
     context
         .server
         .execs

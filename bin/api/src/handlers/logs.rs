@@ -11,9 +11,7 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{Request, Response, StatusCode, Uri};
-use shoal_model::labels::stack_of;
 use shoal_model::{ServiceId, Task, TaskId, TaskState};
-use shoal_state::auth::Permission;
 use shoal_state::store::State;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -21,7 +19,7 @@ use tokio::time::timeout;
 
 use super::forward::container_id;
 use super::{services, tasks};
-use crate::access::{redact, stack_of_task};
+use crate::access::redact;
 use crate::clock;
 use crate::context::Context;
 use crate::engine::log_frames::{LogFormat, LogLines, notice};
@@ -62,13 +60,6 @@ enum Of {
 }
 
 impl Of {
-    fn stack(self, state: &State) -> Option<&str> {
-        match self {
-            Self::Service(id) => stack_of(&state.service(id)?.spec.labels),
-            Self::Task(id) => stack_of_task(state, state.task(id)?),
-        }
-    }
-
     /// Returns the selected tasks, oldest first.
     fn tasks(self, state: &State) -> Vec<Arc<Task>> {
         let mut tasks: Vec<Arc<Task>> = match self {
@@ -186,7 +177,6 @@ fn response(
     wanted: LogOptions,
     (state, is_terminal): (State, bool),
 ) -> Result<HttpResponse, HttpError> {
-    context.require(Permission::Logs(of.stack(&state)))?;
     let is_typed = version_of(uri.path()).is_some_and(|version| version >= MULTIPLEXED_TYPE_SINCE);
     let (parts, queue) = mpsc::channel(QUEUE);
     let collector =
@@ -316,10 +306,8 @@ impl LogCollector {
             let node = task.node_id.ok_or(Missing::Nothing)?;
             let options = task.spec.log_driver.iter().flat_map(|driver| driver.options.keys());
             // The driver's details can contain environment values.
-            let is_visible =
-                context.api.state().is_ok_and(|it| !redact::is_task_hidden(&context, &it, &task));
             let has_details = wanted.details
-                && is_visible
+                && !redact::is_needed(&context)
                 && options.into_iter().any(|key| DRIVER_DETAILS.contains(&key.as_str()));
             let name = context.api.state().ok().and_then(|state| Some(state.node(node)?.name().to_owned()));
             let name = name.unwrap_or_else(|| node.to_string());

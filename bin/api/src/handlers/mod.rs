@@ -31,6 +31,7 @@ pub(super) mod swarm;
 pub(super) mod system;
 pub(super) mod task_containers;
 pub(super) mod tasks;
+pub(super) mod tenants;
 pub(super) mod tokens;
 pub(super) mod users;
 pub(super) mod volume_moves;

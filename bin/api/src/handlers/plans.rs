@@ -26,8 +26,6 @@ use tower::ServiceExt as _;
 use super::dry_run_cluster::{Changes, PlannedCluster};
 use super::nodes;
 use super::plan_file::{self, Content};
-use crate::access::confinement;
-use crate::access::writes::{Attempt, authorize};
 use crate::clock;
 use crate::context::Context;
 use crate::convert::dry_run::{dry_run_json, name_of};
@@ -102,8 +100,7 @@ async fn run(context: &Context, request: Request<Body>) -> Result<HttpResponse, 
     if let Some(plan) = &wanted.plan {
         let Content { command, names } = plan_file::open(state, plan)?;
         check_unchanged(state, &command.expects, &names)?;
-        authorize(&planning, &command.writes, Attempt::First).await?;
-        cluster.write(command)?;
+        planning.commit(command.expects, command.writes).await??;
     }
     let mut bytes_left = if is_trusted { usize::MAX } else { RESPONSE_BYTES_MAX };
     let mut responses = Vec::with_capacity(calls.len());
@@ -274,7 +271,6 @@ pub(crate) async fn apply(context: &Context, request: Request<Body>) -> Result<H
     let state = context.read().await?.state;
     let Content { command, names } = plan_file::open(&state, &plan)?;
     check_unchanged(&state, &command.expects, &names)?;
-    confinement::check_plan(context, &state, &command.writes)?;
     let services = command.writes.iter().filter_map(|write| service_json(write, &state)).collect();
     let drained_nodes = command.writes.iter().filter_map(|write| drained_json(write, &state)).collect();
     let expects = command.expects.clone();

@@ -70,7 +70,7 @@ async fn store(
     let version = state.cluster().ok_or(ApiError::NotInCluster)?.meta.spec_version;
     let (unchanged, write) =
         (Expect::SpecVersion(ObjectId::Cluster, version), Write::RemoteApi(Box::new(settings)));
-    context.propose_described_if(vec![unchanged], write, ObjectId::Cluster, description).await?;
+    context.propose_described_if(vec![unchanged], vec![write], ObjectId::Cluster, description).await?;
     Ok(body::json(StatusCode::OK, &remote_json(&context.api.state()?)))
 }
 

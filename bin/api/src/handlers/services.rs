@@ -9,7 +9,7 @@ use shoal_control::admission::{
     AdmissionError, Base, Facts, ImageFact, ServiceRequest, Target, Update, admit,
 };
 use shoal_control::orchestrator::{TaskCounts, task_counts};
-use shoal_model::labels::{UPDATE_PROMOTE, stack_of};
+use shoal_model::labels::UPDATE_PROMOTE;
 use shoal_model::{
     EngineNetwork, ObjectId, Promote, RegistryAuth, Secret, Service, ServiceId, ServiceMode, ServiceSpec,
 };
@@ -136,23 +136,24 @@ pub(crate) async fn update(
     let (version, refresh, base) = (query.version("service")?, images::refresh(query)?, base(query)?);
     if is_rollback(query)? {
         // Clients still send a body, but it may be incomplete.
-        let (snapshot, service) = read_own(context, id).await?;
-        let request = ServiceRequest::Rollback { target: Target { id: service?.id, version } };
+        let snapshot = context.read().await?;
+        let request =
+            ServiceRequest::Rollback { target: Target { id: resolve(&snapshot.state, id)?.id, version } };
         return Ok(updated(submit(context, &snapshot, request).await?));
     }
     let (mut json, unknown) = decode_with_warning::<types::ServiceSpec>(bytes, "Spec")?;
     let (promotion, specifies_replicas) = (take_promotion(&mut json)?, specifies_replicas(&json));
-    let (snapshot, service) = read_own(context, id).await?;
+    let snapshot = context.read().await?;
+    // As in Swarm, an invalid spec is reported before a failed lookup.
+    let service = resolve(&snapshot.state, id);
     if let Ok(service) = &service {
         swarm_conflicts::check_service(context, &json, Some(&service.spec)).await?;
     }
     check_network_scopes(context, &json, &snapshot.state).await?;
     let (spec, mut warnings) = convert_spec(context, json, headers, &snapshot.state)?;
-    // Unlike `docker stack deploy`, `docker service update` sends this parameter.
-    let is_edit = query.get("registryAuthFrom") == Some("spec");
     let target = Target { id: service?.id, version };
     let skips_unchanged = query.flag("ifChanged");
-    let update = Update { spec, base, refresh, specifies_replicas, is_edit, skips_unchanged };
+    let update = Update { spec, base, refresh, specifies_replicas, skips_unchanged };
     if let Some(how) = promotion {
         return Ok(updated(
             submit(context, &snapshot, ServiceRequest::Promote { target, update, how }).await?,
@@ -187,24 +188,6 @@ async fn check_network_scopes(
     }
 }
 
-/// Reads the state and looks up a service in it. As in Swarm, the caller reports an invalid spec
-/// before a failed lookup.
-///
-/// # Errors
-/// 403 if the client may not change the service. Any later response could reveal whether a guessed
-/// spec is right.
-async fn read_own(
-    context: &Context,
-    id: &str,
-) -> Result<(Snapshot, Result<Arc<Service>, HttpError>), HttpError> {
-    let snapshot = context.read().await?;
-    let service = resolve(&snapshot.state, id);
-    if let Ok(service) = &service {
-        context.require(Permission::Deploy(stack_of(&service.spec.labels)))?;
-    }
-    Ok((snapshot, service))
-}
-
 /// Admits and commits a request, and returns its warnings.
 async fn submit(
     context: &Context,
@@ -212,10 +195,17 @@ async fn submit(
     request: ServiceRequest,
 ) -> Result<Vec<String>, HttpError> {
     let mut facts = Facts { now: clock::now(), is_fresh: snapshot.is_fresh(), image: ImageFact::Pending };
-    let admitted = match admit(&snapshot.state, context, request.clone(), &facts) {
+    let admit = |facts: &Facts| {
+        admit(&snapshot.state, context.tenant(), request.clone(), facts).inspect_err(|error| {
+            if let AdmissionError::Denied(reason) = error {
+                context.record_denial(reason.clone());
+            }
+        })
+    };
+    let admitted = match admit(&facts) {
         Err(AdmissionError::NeedsImage(lookup)) => {
             facts.image = images::resolve(context, &lookup).await?;
-            admit(&snapshot.state, context, request, &facts)?
+            admit(&facts)?
         }
         decided => decided?,
     };

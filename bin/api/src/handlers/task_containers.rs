@@ -1,4 +1,4 @@
-//! Logs and exec instances of containers, for users who are limited to some stacks.
+//! The requests of deployers to the containers of their tenant's tasks.
 //!
 //! These requests go directly to the container of the task that was authorized. The regular
 //! handlers would look up the name again, and could find another container.
@@ -8,12 +8,12 @@ use std::sync::Arc;
 use axum::extract::Request;
 use hyper::Uri;
 use serde_json::Value;
-use shoal_model::Task;
+use shoal_model::{Task, TaskId};
 use shoal_runtime_docker::json::fold;
 use shoal_state::auth::Permission;
 use shoal_state::store::State;
 
-use crate::access::stack_of_task;
+use crate::access::engine_view;
 use crate::context::Context;
 use crate::engine::proxy::{self, EngineOf};
 use crate::handlers::forward::{self, Target};
@@ -25,37 +25,31 @@ use crate::http::query::Query;
 const EXEC_FIELDS: &str =
     "AttachStderr AttachStdin AttachStdout Cmd ConsoleSize DetachKeys Env Tty User WorkingDir";
 
-/// Returns whether the user has created the exec instance `id` in its current role.
+/// Returns whether the user has created the exec instance `id` with its current rights.
 pub(crate) fn owns_exec(context: &Context, id: &str) -> bool {
     let owner = context.server.execs.get(id).and_then(|exec| exec.owner);
-    context.user().zip(owner).is_some_and(|(user, (token, role))| user.token == token && user.role == role)
+    owner.is_some() && owner == context.exec_owner()
 }
 
-/// Returns whether the request may go to any container. Details can contain environment values.
-pub(crate) fn may_read_any_log(context: &Context, uri: &Uri) -> bool {
-    context.allows(Permission::Logs(None)) && !has_details(uri)
-}
-
-/// The engine uses the first of several values, so any one of them counts.
-fn has_details(uri: &Uri) -> bool {
+/// Returns whether a request for logs asks for details, which can contain environment values. The
+/// engine uses the first of several values, so any one of them counts.
+pub(crate) fn has_details(uri: &Uri) -> bool {
     let is_details = |pair| Query::parse(Some(pair)).map_or(true, |query| query.flag("details"));
     uri.query().unwrap_or_default().split(['&', ';']).any(is_details)
 }
 
-/// `GET /containers/{id}/logs`
-pub(crate) async fn logs(
+/// `GET /containers/{id}/{action}`
+pub(crate) async fn read(
     context: &Arc<Context>,
     id: &str,
     request: Request,
+    action: &str,
 ) -> Result<HttpResponse, HttpError> {
-    let (state, task) = find_task(context, id, Permission::Logs(None))?;
-    let stack = stack_of_task(&state, &task);
-    context.require(if has_details(request.uri()) {
-        Permission::Deploy(stack)
-    } else {
-        Permission::Logs(stack)
-    })?;
-    relay(context, &task, request, "logs").await
+    // `docker inspect` tries containers first, but a task ID should resolve to the task itself.
+    if action == "json" && id.parse::<TaskId>().is_ok() {
+        return Err(engine_view::not_found(&["containers", id]));
+    }
+    relay(context, &find_task(context, id)?.1, request, action).await
 }
 
 /// `POST /containers/{id}/exec`
@@ -66,8 +60,8 @@ pub(crate) async fn exec(
 ) -> Result<HttpResponse, HttpError> {
     let (parts, incoming) = request.into_parts();
     let bytes = body::read(incoming).await?;
-    let (state, task) = find_task(context, id, Permission::Administer)?;
-    context.require_exec(&state, &task).await?;
+    let (state, task) = find_task(context, id)?;
+    context.require_exec(&state, &task)?;
     let mut exec = serde_json::from_slice(&bytes).unwrap_or_default();
     fold(&mut exec, &format!("Privileged {EXEC_FIELDS}"))?;
     let Value::Object(mut fields) = exec else {
@@ -81,17 +75,9 @@ pub(crate) async fn exec(
     relay(context, &task, proxy::with_body(parts, Value::Object(fields).to_string().into()), "exec").await
 }
 
-/// Finds the task of a container. Any other container needs the permission `otherwise`.
-fn find_task(
-    context: &Context,
-    id: &str,
-    otherwise: Permission<'_>,
-) -> Result<(State, Arc<Task>), HttpError> {
+fn find_task(context: &Context, id: &str) -> Result<(State, Arc<Task>), HttpError> {
     let state = context.api.state()?;
-    let task = forward::find(&state, id)?;
-    let task = task.ok_or_else(|| {
-        context.deny(otherwise, format_args!("container {id} does not exist or is not a task"))
-    })?;
+    let task = forward::find(&state, id)?.ok_or_else(|| engine_view::not_found(&["containers", id]))?;
     Ok((state, task))
 }
 

@@ -60,7 +60,7 @@ pub(crate) async fn list(
     let (state, specs, context) = (snapshot.state.clone(), SpecCache::default(), context.clone());
     let problems = context.api.node_metrics().port_problems(&state);
     let tasks = tasks.into_iter().map(move |task| {
-        let listed = specs.task_json(&task, &state, redact::is_task_hidden(&context, &state, &task));
+        let listed = specs.task_json(&task, &state, redact::is_needed(&context));
         listed.map(|mut listed| {
             add_port_problem(&mut listed.rest, &task, &problems);
             listed
@@ -75,7 +75,7 @@ pub(crate) async fn inspect(context: &Context, id: &str) -> Result<HttpResponse,
     let task = resolve(&snapshot.state, id)?;
     let mut json = task_json(&task, &snapshot.state);
     add_port_problem(&mut json, &task, &context.api.node_metrics().port_problems(&snapshot.state));
-    if redact::is_task_hidden(context, &snapshot.state, &task) {
+    if redact::is_needed(context) {
         json.labels.iter_mut().for_each(convert::redact::labels);
         json.spec.iter_mut().for_each(convert::redact::task_spec);
     }

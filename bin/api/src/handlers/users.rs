@@ -1,6 +1,5 @@
 //! `/shoal/v1/users`, `/shoal/v1/whoami` and `/shoal/v1/audit`.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,8 +14,8 @@ use shoal_state::store::{State, Write};
 
 use super::events::parse_time;
 use super::remote::remote_json;
+use super::tenants;
 use super::tokens::{LIFETIME_DAYS_MAX, grants_json, parse_lifetime};
-use crate::access::confinement;
 use crate::clock;
 use crate::context::{Context, TOKEN_PREFIX};
 use crate::http::body::{self, HttpResponse};
@@ -27,8 +26,6 @@ use crate::http::query::Query;
 
 const DEFAULT_LIFETIME: &str = "90d";
 const DEFAULT_OVERLAP: &str = "7d";
-/// Maximum number of a deployer's stacks, and of its networks.
-const NAMES_MAX: usize = 64;
 const DEFAULT_AUDIT_LIMIT: usize = 100;
 
 /// `GET /shoal/v1/users`
@@ -78,18 +75,66 @@ pub(crate) async fn create(context: &Context, bytes: &[u8]) -> Result<HttpRespon
             "invalid name \"root\": expected a name other than a local account's",
         ));
     }
-    let stacks = parse_names("Stacks", request.stacks.unwrap_or_default())?;
-    let networks = parse_names("Networks", request.networks.unwrap_or_default())?;
-    let role = parse_role(request.role.as_deref().unwrap_or_default(), stacks, networks)?;
-    let grants = Grants([role.grants().0, parse_grants("Grants", request.grants)?.0].concat());
     let state = context.read().await?.state;
+    let change = tenant_change(context, &state, &request)?;
+    let tenant = change.as_ref().map(|it| it.tenant.name.clone()).or(request.tenant);
+    let role = parse_role(request.role.as_deref().unwrap_or_default(), tenant)?;
+    let grants = Grants([role.grants().0, parse_grants("Grants", request.grants)?.0].concat());
     let Issued { user, token, mut response } =
         issue(context, &state, (name, role, Arc::new(grants)), request.expires_in.as_deref())?;
-    let description = format!("created user {} as {}", user.name, describe(&response.user));
-    let write = Write::Token(TokenWrite::CreateUser(token, Box::new(user)));
-    context.propose_described(write, ObjectId::Cluster, description).await?;
-    response.warnings = confinement::warnings(&state, &response.user.stacks);
+    let mut description = format!("created user {} as {}", user.name, describe(&response.user));
+    let mut writes = vec![Write::Token(TokenWrite::CreateUser(token, Box::new(user)))];
+    if let Some(change) = change {
+        if state.tenants().get(&change.tenant.name) != Some(&change.tenant) {
+            description = format!("{description}, and {}", change.description);
+            writes.insert(0, Write::Tenant(change.tenant.into()));
+        }
+        (response.tenant, response.warnings) = (Some(change.response.tenant), change.response.warnings);
+    }
+    context.propose_described_if(Vec::new(), writes, ObjectId::Cluster, description).await?;
     Ok(body::json(StatusCode::OK, &response))
+}
+
+/// Returns the tenant of a new deployer, with the stacks and grants that the request adds to it.
+fn tenant_change(
+    context: &Context,
+    state: &State,
+    request: &v1::CreateUserRequest,
+) -> Result<Option<tenants::Change>, HttpError> {
+    let v1::CreateUserRequest { role, tenant, stacks, tenant_grants, networks, .. } = request.clone();
+    let networks = networks.into_iter().flatten().map(|name| format!("network:{name}"));
+    let grants: Vec<_> = networks.chain(tenant_grants.unwrap_or_default()).collect();
+    let stacks = stacks.unwrap_or_default();
+    if role.as_deref() != Some("deployer") {
+        let field = [("Stacks", &stacks), ("TenantGrants", &grants)].into_iter().find(|it| !it.1.is_empty());
+        return field
+            .map_or(Ok(None), |(field, _)| Err(HttpError::field(field, "only a deployer has these")));
+    }
+    let base = match (tenant, stacks.first()) {
+        (Some(name), Some(_)) if state.tenants().get(&name).is_none() => tenants::new(state, &name)?,
+        (Some(name), _) => tenants::find(state, &name)?.clone(),
+        (None, Some(stack)) => match state.tenants().of_stack(stack) {
+            // Otherwise the user, or the tenant's other users, would silently get more stacks.
+            Some(owner) if owner.stacks != stacks.iter().cloned().collect() => {
+                let (name, all) = (&owner.name, Vec::from_iter(owner.stacks.clone()).join(", "));
+                return Err(HttpError::conflict(format!(
+                    "stack {stack} belongs to tenant {name}, whose stacks are {all}: to add the user to it, pass \
+                     --tenant {name}"
+                )));
+            }
+            Some(owner) => owner.clone(),
+            None => {
+                auth::check_token_name(stack).map_err(|problem| HttpError::field("Stacks", problem))?;
+                tenants::new(state, stack)?
+            }
+        },
+        (None, None) => {
+            return Err(HttpError::field("Stacks", "missing value: a deployer needs a stack or a tenant"));
+        }
+    };
+    let added =
+        v1::TenantRequest { stacks_add: Some(stacks), grants_add: Some(grants), ..Default::default() };
+    tenants::prepare(context, state, base, added).map(Some)
 }
 
 /// `POST /shoal/v1/users/{name}/renew`
@@ -156,56 +201,29 @@ pub(crate) async fn update(context: &Context, name: &str, bytes: &[u8]) -> Resul
     let (base, token) = find_changeable(&state, name)?;
     let old = user_json(base, token);
     let role_name = request.role.unwrap_or(old.role);
-    // A user that stops being a deployer loses its stacks and networks.
-    let kept = |names: &[String]| if role_name == "deployer" { names.to_vec() } else { Vec::new() };
-    let stacks = edit(("StacksRemove", request.stacks_remove), kept(&old.stacks), request.stacks_add)?;
-    let networks =
-        edit(("NetworksRemove", request.networks_remove), kept(&old.networks), request.networks_add)?;
-    let role =
-        parse_role(&role_name, parse_names("StacksAdd", stacks)?, parse_names("NetworksAdd", networks)?)?;
-    let extra = old.grants.get(base.role.grants().0.len()..).unwrap_or_default().to_vec();
-    let added = grants_json(&parse_grants("GrantsAdd", request.grants_add)?);
-    let extra = edit(("GrantsRemove", request.grants_remove), extra, Some(added))?;
-    let grants = Arc::new(Grants([role.grants().0, parse_grants("GrantsAdd", Some(extra))?.0].concat()));
+    let tenant = request.tenant.or_else(|| old.tenant.filter(|_| role_name == "deployer"));
+    tenant.iter().try_for_each(|name| tenants::find(&state, name).map(drop))?;
+    let role = parse_role(&role_name, tenant)?;
+    let mut extra = old.grants.iter().skip(base.role.grants().0.len()).cloned().collect();
+    let parse = |text: &str| text.parse().map(|grants| grants_json(&grants));
+    tenants::edit(&mut extra, "Grants", (request.grants_add, request.grants_remove), parse, usize::MAX)?;
+    let extra = parse_grants("Grants", Some(Vec::from_iter(extra)))?;
+    let grants = Arc::new(Grants([role.grants().0, extra.0].concat()));
 
     let updated = User { role: role.clone(), ..base.clone() };
     let user = user_json(&updated, &Token { grants: Arc::clone(&grants), ..token.clone() });
-    let added: Vec<_> = user.stacks.iter().filter(|it| !old.stacks.contains(it)).cloned().collect();
     if role != base.role || grants != token.grants {
         let description =
             format!("updated user {name} to {}, with grants {}", describe(&user), user.grants.join(", "));
         let write = TokenWrite::UpdateUser { base: Box::new(base.clone()), role, grants, at: clock::now() };
         context.propose_described(Write::Token(write), ObjectId::Cluster, description).await?;
     }
-    let warnings = confinement::warnings(&state, &added);
-    Ok(body::json(StatusCode::OK, &v1::UpdateUserResponse { user, warnings }))
-}
-
-/// Removes and adds items. Removing an unknown one fails, because a typo would leave access in
-/// place.
-fn edit(
-    (field, removed): (&str, Option<Vec<String>>),
-    mut items: Vec<String>,
-    added: Option<Vec<String>>,
-) -> Result<Vec<String>, HttpError> {
-    let removed = removed.unwrap_or_default();
-    if let Some(unknown) = removed.iter().find(|it| !items.contains(it)) {
-        let expected =
-            if items.is_empty() { "none".to_owned() } else { format!("one of {}", items.join(", ")) };
-        return Err(HttpError::field(field, format!("invalid value {unknown:?}: expected {expected}")));
-    }
-    items.retain(|it| !removed.contains(it));
-    let mut seen = BTreeSet::new();
-    Ok(items.into_iter().chain(added.unwrap_or_default()).filter(|it| seen.insert(it.clone())).collect())
+    Ok(body::json(StatusCode::OK, &user))
 }
 
 /// Describes a user's role for an audit record.
-fn describe(v1::User { role, stacks, networks, .. }: &v1::User) -> String {
-    let list = |prefix: &str, names: &[String]| match names {
-        [] => String::new(),
-        names => format!(" {prefix} {}", names.join(", ")),
-    };
-    format!("{role}{}{}", list("of", stacks), list("in networks", networks))
+fn describe(v1::User { role, tenant, .. }: &v1::User) -> String {
+    tenant.as_ref().map_or_else(|| role.clone(), |tenant| format!("{role} of {tenant}"))
 }
 
 /// `DELETE /shoal/v1/users/{name}`
@@ -266,33 +284,22 @@ fn parse_grants(field: &str, grants: Option<Vec<String>>) -> Result<Grants, Http
     grants.unwrap_or_default().join(",").parse().map_err(|problem: String| HttpError::field(field, problem))
 }
 
-fn parse_role(name: &str, stacks: BTreeSet<String>, networks: BTreeSet<String>) -> Result<Role, HttpError> {
-    let role = match name {
-        "viewer" => Role::Viewer,
-        "administrator" => Role::Administrator,
-        "deployer" if stacks.is_empty() => {
-            return Err(HttpError::field("Stacks", "missing value: a deployer needs at least one stack"));
+fn parse_role(name: &str, tenant: Option<String>) -> Result<Role, HttpError> {
+    match (name, tenant) {
+        ("viewer", None) => Ok(Role::Viewer),
+        ("administrator", None) => Ok(Role::Administrator),
+        ("deployer", Some(tenant)) => Ok(Role::Deployer { tenant }),
+        ("deployer", None) => {
+            Err(HttpError::field("Tenant", "missing value: a deployer needs a tenant (--tenant)"))
         }
-        "deployer" => return Ok(Role::Deployer { stacks, networks }),
-        other => {
-            let problem = format!("invalid role {other:?}: expected viewer, deployer or administrator");
-            return Err(HttpError::field("Role", problem));
+        ("viewer" | "administrator", Some(_)) => {
+            Err(HttpError::field("Tenant", format!("only a deployer has a tenant, but the role is {name}")))
         }
-    };
-    match [("Stacks", stacks), ("Networks", networks)].iter().find(|(_, names)| !names.is_empty()) {
-        Some((field, _)) => {
-            Err(HttpError::field(field, format!("only a deployer has these, but the role is {role}")))
-        }
-        None => Ok(role),
+        _ => Err(HttpError::field(
+            "Role",
+            format!("invalid role {name:?}: expected viewer, deployer or administrator"),
+        )),
     }
-}
-
-fn parse_names(field: &str, names: Vec<String>) -> Result<BTreeSet<String>, HttpError> {
-    if names.len() > NAMES_MAX {
-        return Err(HttpError::field(field, format!("too many names: the maximum is {NAMES_MAX}")));
-    }
-    names.iter().try_for_each(|it| auth::check_token_name(it)).map_err(|it| HttpError::field(field, it))?;
-    Ok(names.into_iter().collect())
 }
 
 fn find<'a>(state: &'a State, name: &str) -> Result<(&'a User, &'a Token), HttpError> {
@@ -302,7 +309,7 @@ fn find<'a>(state: &'a State, name: &str) -> Result<(&'a User, &'a Token), HttpE
 }
 
 /// Finds a user, unless a node may still report that it was revoked or changed after the backup.
-fn find_changeable<'a>(state: &'a State, name: &str) -> Result<(&'a User, &'a Token), HttpError> {
+pub(super) fn find_changeable<'a>(state: &'a State, name: &str) -> Result<(&'a User, &'a Token), HttpError> {
     let (user, token) = find(state, name)?;
     let is_restored = state.recovery().is_some_and(|recovery| token.created_at < recovery.restored_at);
     if is_restored && state.awaited_nodes().any(|(_, awaited)| awaited == Awaited::Report) {
@@ -315,17 +322,10 @@ fn find_changeable<'a>(state: &'a State, name: &str) -> Result<(&'a User, &'a To
 }
 
 fn user_json(user: &User, token: &Token) -> v1::User {
-    let (stacks, networks) = match &user.role {
-        Role::Deployer { stacks, networks } => {
-            (Vec::from_iter(stacks.clone()), Vec::from_iter(networks.clone()))
-        }
-        Role::Viewer | Role::Administrator => Default::default(),
-    };
     v1::User {
         name: user.name.clone(),
         role: user.role.to_string(),
-        stacks,
-        networks,
+        tenant: user.role.tenant().map(str::to_owned),
         grants: grants_json(&token.grants),
         created_at: Some(clock::text(token.created_at)),
         expires_at: token.expires_at.map(clock::text),

@@ -148,7 +148,8 @@ impl From<ApplyError> for HttpError {
             ApplyError::StaleTerm { .. } => {
                 Self::unavailable(format!("the leader changed during the request, try again: {error}"))
             }
-            ApplyError::ConcurrentChange => Self::unavailable(error.to_string()),
+            ApplyError::Denied(reason) => Self::forbidden(reason),
+            ApplyError::TenantConflict(reason) => Self::conflict(reason),
             ApplyError::Peering(error) => error.into(),
             ApplyError::Token(error) => error.into(),
             ApplyError::NoSuchNetwork(_) => Self::not_found(error.to_string()),

@@ -17,7 +17,7 @@ use shoal_state::auth::Permission;
 use tokio::sync::oneshot;
 
 use crate::access::rules::{self, Rule};
-use crate::access::{read_only, redact};
+use crate::access::{engine_view, read_only, redact};
 use crate::context::extract::Ctx;
 use crate::context::{Caller, Context};
 use crate::handlers::{networks, task_containers};
@@ -172,32 +172,52 @@ async fn restricted(
     let is_unambiguous = matches!(segments[..], ["ui" | "shoal", ..])
         || segments.iter().all(|segment| read_only::is_plain(segment));
     let rule = rule.filter(|_| is_unambiguous).unwrap_or(Rule::Confidential);
+    let is_tenant = context.tenant().is_some();
     let permission = match rule {
-        Rule::Public | Rule::Redacted | Rule::Events | Rule::ContainerLogs => Permission::View,
+        Rule::Unfiltered if is_tenant => Permission::Administer,
         Rule::Needs(permission) => permission,
-        Rule::ClusterNetwork | Rule::Exec => Permission::DeployAny,
-        Rule::OwnExec if task_containers::owns_exec(context, path.id()) => Permission::DeployAny,
+        Rule::ClusterNetwork | Rule::Exec => Permission::Deploy,
+        Rule::OwnExec if task_containers::owns_exec(context, path.id()) => Permission::Deploy,
         Rule::OwnExec | Rule::Confidential => Permission::Administer,
+        Rule::Public | Rule::Redacted | Rule::Filtered | Rule::Unfiltered => Permission::View,
+        Rule::Hidden | Rule::Events | Rule::Container => Permission::View,
     };
     if let Err(error) = context.require(permission) {
         return reject(request, error).await;
     }
-    match rule {
-        Rule::Public | Rule::Needs(_) | Rule::OwnExec | Rule::Confidential => next.run(request).await,
-        Rule::Redacted => redact::engine_response(context, next.run(request).await).await.into_response(),
-        Rule::Events => redact::events(next.run(request).await),
-        Rule::ContainerLogs if task_containers::may_read_any_log(context, &uri) => next.run(request).await,
-        // The remaining requests bypass the router, and with it these two steps.
-        _ if is_cross_site_call(request.headers()) => reject(request, HttpError::cross_site()).await,
-        _ => {
+    let view = || is_tenant.then(|| context.api.state().unwrap_or_default());
+    let is_hidden = match segments[..] {
+        ["volumes", name] => view().is_some_and(|view| !engine_view::has_volume(&view, Some(name))),
+        _ => rule == Rule::Hidden,
+    };
+    let response = match rule {
+        _ if is_hidden => return reject(request, engine_view::not_found(&segments)).await,
+        Rule::Events => redact::events(view(), next.run(request).await),
+        Rule::Container if !is_tenant && task_containers::has_details(&uri) => {
+            reject(request, context.deny(Permission::Deploy, "reading the details of logs")).await
+        }
+        Rule::Container if !is_tenant => next.run(request).await,
+        Rule::Container | Rule::Exec | Rule::ClusterNetwork => {
+            // These requests bypass the router, and with it these two steps.
+            if is_cross_site_call(request.headers()) {
+                return reject(request, HttpError::cross_site()).await;
+            }
             *request.uri_mut() = uri;
             match rule {
-                Rule::ContainerLogs => task_containers::logs(context, path.id(), request).await,
+                Rule::Container => task_containers::read(context, path.id(), request, path.segment(2)).await,
                 Rule::Exec => task_containers::exec(context, path.id(), request).await,
                 _ => change_cluster_network(context, path.id(), request).await,
             }
             .into_response()
         }
+        _ => next.run(request).await,
+    };
+    match (rule, path.segment(2)) {
+        (Rule::Filtered, _) if !is_tenant => response,
+        (Rule::Filtered | Rule::Redacted, _) | (Rule::Container, "json") => {
+            redact::engine_response(context, &segments, response).await.into_response()
+        }
+        _ => response,
     }
 }
 
@@ -210,9 +230,7 @@ async fn change_cluster_network(
         return networks::create_cluster_network(context, &body::read(request.into_body()).await?).await;
     }
     let removed = networks::remove_cluster_network(context, id).await?;
-    removed.ok_or_else(|| {
-        context.deny(Permission::Administer, format_args!("network {id} is not a cluster network"))
-    })
+    removed.ok_or_else(|| engine_view::not_found(&["networks", id]))
 }
 
 /// Reads the body first, or a client that is still sending would see a broken pipe instead of the

@@ -16,7 +16,7 @@ use crate::handlers::containers::Host;
 use crate::handlers::{
     backups, container_list, container_views, containers, contents, doctor, events, explain, forward,
     history, logs, names, networks, nodes, overview, peers, plans, ports, prune, remote, schedules, services,
-    swarm, system, tasks, tokens, users, volume_moves, volumes,
+    swarm, system, tasks, tenants, tokens, users, volume_moves, volumes,
 };
 use crate::http::body::HttpResponse;
 use crate::http::error::HttpError;
@@ -290,7 +290,7 @@ fn shoal_routes(routes: Routes) -> Routes {
         )
 }
 
-/// Adds the endpoints for remote access, users and the audit log.
+/// Adds the endpoints for remote access, users, tenants and the audit log.
 fn access_routes(routes: Routes) -> Routes {
     routes
         .route(
@@ -316,6 +316,20 @@ fn access_routes(routes: Routes) -> Routes {
         .route(
             "/shoal/v1/users/{name}/renew",
             post(async |c: Call| users::renew(&c.context, c.path.segment(3), &c.body).await),
+        )
+        .route(
+            "/shoal/v1/tenants",
+            get(async |c: Call| tenants::list(&c.context).await)
+                .post(async |c: Call| tenants::create(&c.context, &c.body).await),
+        )
+        .route(
+            "/shoal/v1/tenants/{name}",
+            get(async |c: Call| tenants::inspect(&c.context, c.path.segment(3)).await)
+                .delete(async |c: Call| tenants::remove(&c.context, c.path.segment(3)).await),
+        )
+        .route(
+            "/shoal/v1/tenants/{name}/update",
+            post(async |c: Call| tenants::update(&c.context, c.path.segment(3), &c.body).await),
         )
         .route("/shoal/v1/whoami", get(async |c: Call| users::whoami(&c.context).await))
         .route("/shoal/v1/audit", get(async |c: Call| users::audit(&c.context, &c.query).await))

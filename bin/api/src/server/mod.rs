@@ -131,7 +131,6 @@ pub async fn serve(
         engine_facts: Default::default(),
         unread: Default::default(),
         plan_queue: Default::default(),
-        change_queues: Default::default(),
         rng: Mutex::new(StdRng::from_os_rng()),
     };
     let context = Arc::new(Context::new(state, stop));

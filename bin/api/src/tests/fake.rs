@@ -43,7 +43,7 @@ pub(super) struct Faults {
     pub(super) broken_engines: Vec<NodeId>,
     /// A write of another client, which commits just before the next proposal.
     pub(super) concurrent_write: Option<Write>,
-    /// The next proposal waits at this barrier twice before it commits.
+    /// The next change waits at this barrier twice before it commits.
     pub(super) pause: Option<Arc<Barrier>>,
 }
 
@@ -362,7 +362,9 @@ impl NodeApi for Fake {
         if faults.no_leader {
             return Err(ApiError::NoLeader("2 of 3 managers are unreachable".into()));
         }
-        if let Some(barrier) = faults.pause {
+        // The record of an earlier denial is proposed in the background.
+        let is_change = command.writes.iter().any(|write| !matches!(write, Write::Audit(..)));
+        if let Some(barrier) = faults.pause.filter(|_| is_change) {
             self.faults(|faults| faults.pause = None);
             barrier.wait().await;
             barrier.wait().await;

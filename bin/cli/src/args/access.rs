@@ -1,4 +1,4 @@
-//! Arguments of `shoal remote`, `shoal user` and `shoal audit`.
+//! Arguments of `shoal remote`, `shoal user`, `shoal tenant` and `shoal audit`.
 
 use std::path::PathBuf;
 
@@ -54,7 +54,7 @@ pub enum UserCommand {
     /// Create a user, write its credentials to a Docker context file, and print its token.
     #[command(visible_alias = "create")]
     Add(UserAdd),
-    /// Change a user's role, stacks, networks or grants. Its credentials stay the same.
+    /// Change a user's role, tenant or grants. Its credentials stay the same.
     Update(UserUpdate),
     /// Issue new credentials for a user. The earlier ones keep working for a while.
     Renew {
@@ -101,10 +101,16 @@ pub struct UserAdd {
     /// Role of the user.
     #[arg(long, value_parser = ["viewer", "deployer", "administrator"])]
     pub role: String,
-    /// Stack that a deployer may change (repeatable).
-    #[arg(long, required_if_eq("role", "deployer"), add = ArgValueCandidates::new(completion::stacks))]
+    /// Stack that a deployer may change. Creates its tenant if it has none (repeatable).
+    #[arg(long, add = ArgValueCandidates::new(completion::stacks))]
     pub stack: Vec<String>,
-    /// Network outside its stacks to which a deployer may connect services (repeatable).
+    /// Tenant of a deployer [default: the tenant of the stacks].
+    #[arg(long, add = ArgValueCandidates::new(completion::tenants))]
+    pub tenant: Option<String>,
+    /// Grant to add to the tenant, such as port:8080 or secret:db_password (repeatable).
+    #[arg(long, value_name = "KIND:VALUE")]
+    pub allow: Vec<String>,
+    /// Shared network that the tenant may join. Short for --allow network:NETWORK (repeatable).
     #[arg(long, add = ArgValueCandidates::new(completion::networks))]
     pub network: Vec<String>,
     /// Additional grant in the Consul API, such as key:app/*:write (repeatable).
@@ -125,24 +131,92 @@ pub struct UserUpdate {
     /// New role of the user.
     #[arg(long, group = "change", value_parser = ["viewer", "deployer", "administrator"])]
     pub role: Option<String>,
-    /// Add a stack that the deployer may change (repeatable).
-    #[arg(long, group = "change", value_name = "STACK", add = ArgValueCandidates::new(completion::stacks))]
-    pub stack_add: Vec<String>,
-    /// Remove a stack (repeatable).
-    #[arg(long, group = "change", value_name = "STACK", add = ArgValueCandidates::new(completion::stacks))]
-    pub stack_rm: Vec<String>,
-    /// Add a network to which the deployer may connect services (repeatable).
-    #[arg(long, group = "change", value_name = "NETWORK", add = ArgValueCandidates::new(completion::networks))]
-    pub network_add: Vec<String>,
-    /// Remove a network (repeatable).
-    #[arg(long, group = "change", value_name = "NETWORK", add = ArgValueCandidates::new(completion::networks))]
-    pub network_rm: Vec<String>,
+    /// New tenant of a deployer. To change its stacks, use `shoal tenant update`.
+    #[arg(long, group = "change", add = ArgValueCandidates::new(completion::tenants))]
+    pub tenant: Option<String>,
     /// Add a grant in the Consul API (repeatable).
     #[arg(long, group = "change", value_name = "GRANT")]
     pub grant_add: Vec<String>,
     /// Remove a grant (repeatable).
     #[arg(long, group = "change", value_name = "GRANT")]
     pub grant_rm: Vec<String>,
+}
+
+/// Subcommands of `tenant`.
+#[derive(Debug, Subcommand)]
+pub enum TenantCommand {
+    /// Create a tenant, which adopts the objects of its stacks.
+    #[command(visible_alias = "add")]
+    Create {
+        /// Tenant name.
+        name: String,
+        /// Stack of the tenant, which need not exist yet (repeatable) [default: the tenant's name].
+        #[arg(long, add = ArgValueCandidates::new(completion::stacks))]
+        stack: Vec<String>,
+        /// Grants and quotas.
+        #[command(flatten)]
+        settings: TenantSettings,
+    },
+    /// Change a tenant's stacks, grants or quotas.
+    Update {
+        /// Tenant name.
+        #[arg(add = ArgValueCandidates::new(completion::tenants))]
+        name: String,
+        /// Adopt a stack (repeatable).
+        #[arg(long, alias = "stack", value_name = "STACK", add = ArgValueCandidates::new(completion::stacks))]
+        stack_add: Vec<String>,
+        /// Return a stack to the administrators (repeatable).
+        #[arg(long, value_name = "STACK", add = ArgValueCandidates::new(completion::stacks))]
+        stack_rm: Vec<String>,
+        /// Remove a grant (repeatable).
+        #[arg(long, value_name = "KIND:VALUE")]
+        revoke: Vec<String>,
+        /// Grants and quotas.
+        #[command(flatten)]
+        settings: TenantSettings,
+    },
+    /// List tenants with their usage.
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Output options.
+        #[command(flatten)]
+        list: ListArgs,
+    },
+    /// Display the stacks, users, grants and quotas of tenants.
+    Inspect {
+        /// Tenant names.
+        #[arg(required = true, add = ArgValueCandidates::new(completion::tenants))]
+        names: Vec<String>,
+        /// Output format.
+        #[arg(long, value_enum, default_value_t)]
+        format: Format,
+    },
+    /// Remove tenants without users. Their stacks keep running, and return to the administrators.
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// Tenant names.
+        #[arg(required = true, add = ArgValueCandidates::new(completion::tenants))]
+        names: Vec<String>,
+    },
+}
+
+/// Flags of `tenant create` and `tenant update`.
+#[derive(Debug, Args)]
+pub struct TenantSettings {
+    /// Add a grant: port, host, network, secret, config, volume, label, resource or outbound, such
+    /// as port:8080 (repeatable).
+    #[arg(long, value_name = "KIND:VALUE")]
+    pub allow: Vec<String>,
+    /// Set a limit: tasks, cpu, memory, state, networks, ports, volumes, changes, task-memory or
+    /// task-pids, such as memory=16g (repeatable).
+    #[arg(long, value_name = "NAME=LIMIT")]
+    pub quota: Vec<String>,
+    /// Show the result or the obstacles, and change nothing.
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Output format.
+    #[arg(long, value_enum, default_value_t)]
+    pub format: Format,
 }
 
 /// Flags of the commands that issue a user's credentials.

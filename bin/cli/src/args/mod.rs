@@ -26,7 +26,10 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
-pub use access::{AuditArgs, Credentials, RemoteCommand, RemoteEnable, UserAdd, UserCommand, UserUpdate};
+pub use access::{
+    AuditArgs, Credentials, RemoteCommand, RemoteEnable, TenantCommand, TenantSettings, UserAdd, UserCommand,
+    UserUpdate,
+};
 pub use backup::{BackupCommand, BackupFile};
 pub use container::{ContainerCommand, PlanContainerCommand, RunArgs};
 pub use content::{ContentCommand, ContentCreate};
@@ -127,6 +130,9 @@ pub enum CliCommand {
     /// Manage the users and CI jobs that have remote access.
     #[command(subcommand)]
     User(UserCommand),
+    /// Manage tenants, which own stacks and isolate them.
+    #[command(subcommand)]
+    Tenant(TenantCommand),
     /// Show the user and role that you are connected as.
     Whoami {
         /// Output format.

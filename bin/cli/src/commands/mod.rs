@@ -25,6 +25,7 @@ pub(crate) mod service;
 pub(crate) mod stack;
 pub(crate) mod swarm;
 pub(crate) mod system;
+pub(crate) mod tenant;
 pub(crate) mod token;
 pub(crate) mod top;
 pub(crate) mod ui;

@@ -9,11 +9,10 @@ use serde::Serialize;
 use serde_json::json;
 use shoal_api_types::Node;
 use shoal_api_types::v1::{
-    CreateUserRequest, CreateUserResponse, RemoteAccess, RenewUserRequest, UpdateUserRequest,
-    UpdateUserResponse, User,
+    CreateUserRequest, CreateUserResponse, RemoteAccess, RenewUserRequest, UpdateUserRequest, User,
 };
 
-use super::remote;
+use super::{remote, tenant};
 use crate::args::{Credentials, ListArgs, UserAdd, UserCommand, UserUpdate};
 use crate::client::{Client, encode};
 use crate::connection::MANAGER_PROBE;
@@ -59,8 +58,7 @@ pub(crate) async fn whoami(client: &Client, format: Format) -> Outcome {
     let mut lines = vec![
         ("User", user.name.clone()),
         ("Role", user.role.clone()),
-        ("Stacks", user.stacks.join(", ")),
-        ("Networks", user.networks.join(", ")),
+        ("Tenant", user.tenant.clone().unwrap_or_default()),
         ("Grants", user.grants.join(", ")),
         ("Expires", user.expires_at.clone().unwrap_or_default()),
         ("Host", client.host().to_string()),
@@ -83,17 +81,13 @@ fn ls(users: &[WithJson<User>], list: ListArgs) {
         vec![
             user.name.clone(),
             user.role.clone(),
-            user.stacks.join(","),
-            user.networks.join(","),
+            user.tenant.clone().unwrap_or_default(),
             age,
             expiry.to_owned(),
         ]
     };
     let rows: Vec<_> = users.iter().map(row).collect();
-    output::print(&output::untruncated_table(
-        &["NAME", "ROLE", "STACKS", "NETWORKS", "ISSUED", "EXPIRES"],
-        &rows,
-    ));
+    output::print(&output::untruncated_table(&["NAME", "ROLE", "TENANT", "ISSUED", "EXPIRES"], &rows));
 }
 
 async fn add(client: &Client, flags: &UserAdd) -> Outcome {
@@ -101,39 +95,25 @@ async fn add(client: &Client, flags: &UserAdd) -> Outcome {
         name: Some(flags.name.clone()),
         role: Some(flags.role.clone()),
         stacks: Some(flags.stack.clone()),
+        tenant: flags.tenant.clone(),
+        tenant_grants: Some(flags.allow.clone()),
         networks: Some(flags.network.clone()),
         grants: Some(flags.grant.clone()),
         expires_in: Some(flags.credentials.expires_in.clone()),
     };
-    issue(client, &flags.name, &flags.credentials, (PATH, &request)).await?;
-    warn_about_missing_networks(client, &flags.network).await;
-    Ok(())
+    issue(client, &flags.name, &flags.credentials, (PATH, &request)).await
 }
 
 async fn update(client: &Client, path: &str, flags: UserUpdate) -> Outcome {
     let request = UpdateUserRequest {
         role: flags.role,
-        stacks_add: Some(flags.stack_add),
-        stacks_remove: Some(flags.stack_rm),
-        networks_add: Some(flags.network_add.clone()),
-        networks_remove: Some(flags.network_rm),
+        tenant: flags.tenant,
         grants_add: Some(flags.grant_add),
         grants_remove: Some(flags.grant_rm),
     };
-    let updated: UpdateUserResponse = client.post_as(&format!("{path}/update"), &request).await?;
-    output::print(&updated.user.name);
-    updated.warnings.iter().for_each(|warning| print_status!("warning: {warning}"));
-    warn_about_missing_networks(client, &flags.network_add).await;
+    let updated: User = client.post_as(&format!("{path}/update"), &request).await?;
+    output::print(&updated.name);
     Ok(())
-}
-
-async fn warn_about_missing_networks(client: &Client, networks: &[String]) {
-    for network in networks {
-        let found = client.get(&format!("/networks/{}", encode(network))).await;
-        if found.is_err_and(|error| error.is_not_found()) {
-            print_status!("warning: network {network} does not exist yet");
-        }
-    }
 }
 
 /// Sends a request that issues credentials, writes them to a file, and prints the token.
@@ -156,6 +136,7 @@ async fn issue(
     })?;
     let saved = async { save(client.post_as(url, request).await?, hosts, file) };
     let issued = saved.await.inspect_err(|_| drop(std::fs::remove_file(&path)))?;
+    issued.tenant.iter().for_each(|it| print_status!("{}", tenant::describe(it)));
     issued.warnings.iter().for_each(|warning| print_status!("warning: {warning}"));
     if flags.format == Format::Json {
         let file = path.to_string_lossy();

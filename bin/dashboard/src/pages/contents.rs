@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use shoal_api::extension::{HttpError, Permission, Role, escape};
+use shoal_api::extension::{HttpError, Permission, escape};
 use shoal_api_types::{self as types, ContentCreated, ContentSpec};
 use shoal_model::labels::{STACK_LABEL, stack_of};
 use shoal_model::{Content, ContentId, ContentKind, Service};
@@ -107,10 +107,10 @@ pub(crate) fn list(visit: &Visit, kind: ContentKind) -> Page {
         ContentKind::Config => "Configuration files that are stored in the cluster.",
     });
     page.table(visit, table(kind, items(&visit.state, kind)));
-    if visit.context.allows(Permission::DeployAny) {
-        let stack = match visit.context.user().map(|user| &user.role) {
-            Some(Role::Deployer { stacks, .. }) => {
-                Field::select("stack", "Stack", &stacks.iter().map(String::as_str).collect::<Vec<_>>())
+    if visit.context.allows(Permission::Deploy) {
+        let stack = match visit.context.tenant().and_then(|name| visit.state.tenants().get(name)) {
+            Some(tenant) => {
+                Field::select("stack", "Stack", &tenant.stacks.iter().map(String::as_str).collect::<Vec<_>>())
             }
             _ => Field::text("stack", "Stack")
                 .hint("Optional. Its deployers can then use it, and it is removed with the stack."),
@@ -172,7 +172,7 @@ pub(crate) async fn show(visit: &Visit, kind: ContentKind, name: &str) -> Result
             .column("Used by", |it| cells::services(users.get(&it.id).into_iter().flatten().copied()))
             .column("Created", |it| Cell::time(it.meta.created_at)),
     );
-    if !visit.context.allows(Permission::Deploy(stack)) {
+    if !visit.context.allows(Permission::Deploy) {
         return Ok(page);
     }
     let consequence =
@@ -209,7 +209,7 @@ fn usage(kind: ContentKind, name: &str, stack: Option<&str>) -> Html {
 
 pub(crate) async fn perform(visit: &Visit, kind: ContentKind, name: &str) -> Result<Outcome, HttpError> {
     let newest = newest(&visit.state, kind, name)?;
-    visit.context.require(Permission::Deploy(stack_of(&newest.spec.labels)))?;
+    visit.context.require(Permission::Deploy)?;
     match visit.action() {
         "update" if visit.base() != newest.id.to_string() => Err(HttpError::conflict(format!(
             "someone else created {} meanwhile, so nothing was changed: submit again to replace it",

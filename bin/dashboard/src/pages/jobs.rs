@@ -103,7 +103,7 @@ pub(crate) fn show(visit: &Visit) -> Page {
     let mut jobs: Vec<_> = state.services().filter(|service| service.spec.mode.is_job()).collect();
     jobs.sort_by_cached_key(|job| natural_order(&job.spec.name));
     let run = |job: &&Arc<Service>| {
-        let button = service::can_deploy(visit, job).then(|| run_button(job).field("name", &job.spec.name));
+        let button = service::can_deploy(visit).then(|| run_button(job).field("name", &job.spec.name));
         button.map(|button| Cell::html(button.html())).unwrap_or_default()
     };
     let table = Table::new("jobs", jobs, |job| job.id.to_string())

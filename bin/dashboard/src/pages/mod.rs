@@ -20,6 +20,7 @@ pub(crate) mod services;
 pub(crate) mod stacks;
 pub(crate) mod task;
 pub(crate) mod tasks;
+pub(crate) mod tenants;
 pub(crate) mod users;
 pub(crate) mod volumes;
 

@@ -1,6 +1,6 @@
 //! The page of a task: its status, log, metrics and a shell in its container.
 
-use shoal_api::extension::{HttpError, Permission, resolve_task, stack_of_task};
+use shoal_api::extension::{HttpError, resolve_task};
 use shoal_api::status::{node_name, task_message};
 use shoal_model::{Task, TaskState};
 
@@ -24,17 +24,14 @@ pub(crate) fn show(visit: &Visit, id: &str) -> Result<Page, HttpError> {
     }
     page.cards(cards(visit, &task));
     // The tab of an open shell stays when its task ends, so that the last output remains visible.
-    let has_shell = context.allows_exec(state, &task)
+    let has_shell = context.allows_exec(&task)
         && (task.status.state == TaskState::Running || visit.parameter("tab") == "shell");
     let tabs = ["Logs", "Details", "Metrics", "Shell"];
     match page.tabs(visit, &links::task(task.id), &tabs[..tabs.len() - usize::from(!has_shell)]) {
         "Details" => page.panel("details", "Details", details(visit, &task)),
         "Metrics" => page.block("metrics", charts::placeholder("task", &task.id.to_string())),
         "Shell" => page.panel("shell", "Shell", shell(&task)),
-        _ => {
-            let is_allowed = context.allows(Permission::Logs(stack_of_task(state, &task)));
-            page.block("logs", logs::viewer(visit, "task", &task.id.to_string(), is_allowed))
-        }
+        _ => page.block("logs", logs::viewer(visit, "task", &task.id.to_string())),
     };
     Ok(page)
 }

@@ -27,9 +27,7 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
     let table = Table::new("users", &users, |user| user.name.clone())
         .column("Name", |user| Cell::text(&user.name))
         .column("Role", |user| Cell::text(&user.role))
-        .column("Stacks", |user| cells::names(&user.stacks))
-        .wide_only()
-        .column("Shared networks", |user| cells::names(&user.networks))
+        .column("Tenant", |user| cells::names(user.tenant.as_slice()))
         .wide_only()
         .column("Status", |user| Cell::status(if user.expired { "expired" } else { "active" }))
         .column("Expires", |user| cells::time(user.expires_at.as_deref().unwrap_or_default()))
@@ -54,15 +52,15 @@ fn revoke_button(name: &str) -> Html {
 }
 
 fn create_form() -> Form {
-    let roles = "A viewer reads everything except confidential values. A deployer also manages some stacks. \
+    let roles = "A viewer reads everything except confidential values. A deployer sees and manages only its tenant's stacks. \
                  An administrator is root on every node.";
     Form::new("create", "Create user")
         .field(Field::text("name", "Name").required())
         .field(Field::select("role", "Role", &["viewer", "deployer", "administrator"]).hint(roles))
         .field(Field::text("stacks", "Stacks").hint("For a deployer: its stacks, separated by commas."))
         .field(
-            Field::text("networks", "Shared networks")
-                .hint("For a deployer: other networks that its services may join."),
+            Field::text("allow", "Grants")
+                .hint("For a deployer: what its tenant may also use, such as network:proxy, port:8080."),
         )
         .field(Field::text("ExpiresIn", "Expires in").value("90d").required())
 }
@@ -75,9 +73,9 @@ pub(crate) async fn perform(visit: &Visit) -> Result<Outcome, HttpError> {
                 name: Some(name.to_owned()),
                 role: Some(visit.field("role")?.to_owned()),
                 stacks: Some(visit.words("stacks")),
-                networks: Some(visit.words("networks")),
+                tenant_grants: Some(visit.words("allow")),
                 expires_in: Some(visit.field("ExpiresIn")?.trim().to_owned()),
-                grants: None,
+                ..CreateUserRequest::default()
             };
             Ok(Outcome::Show(Box::new(credentials(&visit.post(PATH, request).await?))))
         }
@@ -98,8 +96,7 @@ fn credentials(created: &CreateUserResponse) -> Page {
     let addresses = remote.endpoints.iter().map(|endpoint| code(&format!("https://{endpoint}/ui/")));
     let details = Details::default()
         .row("Role", &user.role)
-        .row("Stacks", user.stacks.join(", "))
-        .row("Shared networks", user.networks.join(", "))
+        .row("Tenant", user.tenant.clone().unwrap_or_default())
         .row("Expires", user.expires_at.clone().unwrap_or_default())
         .row("Log in at", Html::join(addresses, " "))
         .row(

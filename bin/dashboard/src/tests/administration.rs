@@ -27,7 +27,7 @@ async fn revoked_user_is_logged_out() {
     browser.become_user("administrator", "").await;
     browser.get("/ui/audit?kind=change").await.expect(200, &["created user administrator"]);
     let invalid = [("do", "create"), ("name", "ci"), ("role", "deployer"), ("ExpiresIn", "1h")];
-    browser.post("/ui/users", &invalid).await.expect(400, &["at least one stack", r#"value="ci""#]);
+    browser.post("/ui/users", &invalid).await.expect(400, &["needs a stack or a tenant", r#"value="ci""#]);
     browser.get("/ui/session").await.expect(204, &[]);
     browser.post("/ui/users", &[("do", "revoke"), ("name", "administrator")]).await;
     browser.get("/ui/session").await.expect(401, &[]);
@@ -35,7 +35,7 @@ async fn revoked_user_is_logged_out() {
 }
 
 #[tokio::test]
-async fn new_user_gets_certificates_and_is_listed_with_shared_networks() {
+async fn new_deployer_gets_certificates_and_a_tenant_with_its_grants() {
     let mut browser = Browser::start().await;
     browser.become_user("administrator", "").await;
     let fields = [
@@ -43,13 +43,14 @@ async fn new_user_gets_certificates_and_is_listed_with_shared_networks() {
         ("name", "ci"),
         ("role", "deployer"),
         ("stacks", "shop"),
-        ("networks", "proxy"),
+        ("allow", "network:proxy"),
         ("ExpiresIn", "1h"),
     ];
     let expected =
         ["Download ca.pem", "Download cert.pem", "BEGIN CERTIFICATE", "PRIVATE KEY", "shoal user add"];
     browser.post("/ui/users", &fields).await.expect(200, &expected);
-    browser.get("/ui/users").await.expect(200, &[">proxy<"]);
+    browser.get("/ui/users").await.expect(200, &[">shop<"]);
+    browser.get("/ui/tenants").await.expect(200, &[">shop<", "0/100", ">network:proxy<"]);
 }
 
 #[tokio::test]

@@ -37,6 +37,7 @@ async fn cluster() -> (Arc<Fake>, Server) {
             },
             "TaskTemplate": {
                 "ContainerSpec": { "Image": "i", "Env": [format!("PASSWORD={value}")] },
+                "Networks": [{ "Target": "none" }],
                 "LogDriver": { "Name": "splunk", "Options": { "splunk-token": value } },
             },
         })
@@ -63,16 +64,27 @@ async fn user(server: &Server, name: &str, stacks: &[&str]) -> String {
 #[tokio::test]
 async fn confidential_values_are_shown_only_to_deployers_of_the_stack() {
     let (fake, server) = cluster().await;
-    let task = fake.now().tasks().next().unwrap().id;
     let mut paths =
         ["", "services", "jobs", "map", "events", "networks", "nodes/host1"].map(String::from).to_vec();
     paths.extend(TABS.map(|tab| format!("services/shop_web?tab={tab}")));
-    paths.extend([
-        format!("tasks/{task}"),
-        format!("tasks/{task}?tab=details"),
-        "charts?service=shop_web".into(),
-    ]);
-    for (name, stacks, expected) in [("vera", &[][..], 0), ("bob", &["blog"], 0), ("dana", &["shop"], 2)] {
+    paths.push("charts?service=shop_web".into());
+    for (name, stacks, expected) in [("vera", &[][..], 0), ("dana", &["shop"], 2)] {
+        if expected > 0 {
+            // A tenant cannot have this log driver.
+            for revision in [3, 4] {
+                let mut service = server.call("GET", "/services/shop_web", "").await.json();
+                let task = &mut service["Spec"]["TaskTemplate"];
+                task["LogDriver"].take();
+                task["ContainerSpec"]["Env"][0] = format!("PASSWORD={CONFIDENTIAL}-{revision}").into();
+                let path = format!("/services/shop_web/update?version={}", service["Version"]["Index"]);
+                post(&server, &path, service["Spec"].take()).await;
+            }
+            let tenant =
+                json!({"Name": "shop", "StacksAdd": stacks, "GrantsAdd": ["label:shoal.heal.webhook"]});
+            post(&server, "/shoal/v1/tenants", tenant).await;
+        }
+        let task = fake.now().tasks().next().unwrap().id;
+        let paths = [&paths[..], &[format!("tasks/{task}"), format!("tasks/{task}?tab=details")]].concat();
         let user = user(&server, name, stacks).await;
         let mut revealing = Vec::new();
         for path in &paths {
@@ -122,12 +134,34 @@ async fn viewer_gets_no_buttons_and_its_actions_are_denied() {
 }
 
 #[tokio::test]
-async fn logs_of_another_stack_are_denied() {
-    let (_, server) = cluster().await;
+async fn pages_of_a_deployer_have_nothing_of_other_owners() {
+    let (fake, server) = cluster().await;
     let deployer = user(&server, "bob", &["blog"]).await;
-    for path in ["/ui/logs?service=shop_web", "/ui/logs/download?service=shop_web"] {
-        let denied = server.request_with("GET", path, &deployer, "").await;
-        assert!(denied.status == 403 && text(&denied).contains("missing permission"), "{denied:?}");
+    user(&server, "sam", &["shop2"]).await;
+    for stack in ["blog", "shop2"] {
+        let (name, labels) = (format!("{stack}_a"), json!({ "com.docker.stack.namespace": stack }));
+        post(&server, "/networks/create", json!({ "Name": name, "Driver": "overlay" })).await;
+        post(&server, "/secrets/create", json!({ "Name": name, "Data": "YQ==" })).await;
+        post(&server, "/configs/create", json!({ "Name": name, "Data": "YQ==" })).await;
+        let task = json!({ "ContainerSpec": { "Image": "i" }, "Networks": [{ "Target": name }] });
+        post(&server, "/services/create", json!({ "Name": name, "Labels": labels, "TaskTemplate": task }))
+            .await;
+    }
+    let get = async |path: &str| server.request_with("GET", &format!("/ui/{path}"), &deployer, "").await;
+    let listing = ["services", "stacks", "networks", "secrets", "configs", "nodes/host1", "tenants"];
+    let others = ["", "map", "events", "jobs", "containers", "nodes", "volumes", "audit"];
+    for path in listing.into_iter().chain(others) {
+        let reply = get(path).await;
+        let page = text(&reply);
+        assert!(reply.status == 200 && !page.contains("shop"), "{path}: {page}");
+        assert!(page.contains("blog") || !listing.contains(&path), "{path}: {page}");
+    }
+    let task = fake.now().tasks().find(|task| &*task.service_name == "shop_web").unwrap().id;
+    let of_task = [format!("tasks/{task}"), format!("shell?task={task}")];
+    let named =
+        ["services/shop_web", "stacks/shop2", "logs?service=shop_web", "logs/download?service=shop_web"];
+    for path in of_task.iter().map(String::as_str).chain(named) {
+        assert_eq!(get(path).await.status, 404, "{path}");
     }
 }
 

@@ -219,47 +219,35 @@ async fn deployer_sees_denials_at_their_line() {
     let mut browser = Browser::start().await;
     browser.become_user("deployer", "shop").await;
     let text = FILE.replace("image: db:1", "image: db:1\n    volumes: [/:/host]");
-    browser.preview(NEW, &text).await.expect(403, &["Line 8</a>", "missing permission administer"]);
+    browser.preview(NEW, &text).await.expect(403, &["Line 8</a>", "the bind mount of / is not allowed"]);
     let text = FILE.replace("image: db:1", "image: db:1\n    privileged: true");
     browser.preview(NEW, &text).await.expect(200, &["Line 8: services.db.privileged: ignored"]);
     browser.deploy(NEW, FILE).await;
     browser.deploy(EDIT, &FILE.replace("one", "two")).await;
     let editor = browser.post(NEW, &[("do", "preview"), ("name", "other"), ("text", FILE)]).await;
-    assert_eq!(editor.expect(403, &["deploy:other"]).text_area(), FILE);
+    assert_eq!(editor.expect(403, &["only its own objects"]).text_area(), FILE);
     browser.post("/ui/stacks/shop", &[("do", "remove")]).await.expect(303, &[]);
 }
 
+/// A deployer could hide a setting in the saved file, and wait for an administrator's next edit.
 #[tokio::test]
-async fn administrator_edits_a_file_of_a_deployer_with_the_rights_of_a_deployer() {
+async fn administrator_cannot_deploy_more_from_the_file_of_a_tenant_than_its_deployer() {
     let mut browser = Browser::start().await;
-    let with_mount = FILE.replace("image: db:1", "image: db:1\n    volumes: [/:/host]");
     browser.become_user("deployer", "shop").await;
     browser.deploy(NEW, FILE).await;
-    let trusted = json!({STACK_LABEL: "shop", "shoal.saved-by": "administrator"});
-    let forged = json!({"Name": "shop_forged", "Labels": trusted, "Data": "YQ=="}).to_string();
-    let deployer = std::mem::take(&mut browser.authorization);
-    assert_eq!(browser.server.request_with("POST", "/configs/create", &deployer, &forged).await.status, 403);
-
+    browser.authorization.clear();
     browser.deploy(EDIT, &FILE.replace("web:1", "web:2")).await;
-    let assert_limited = async || {
-        let expected = ["the bind mount of / is not allowed", "Use my administrator rights"];
-        assert_eq!(browser.preview(EDIT, &with_mount).await.expect(403, &expected).text_area(), with_mount);
-    };
-    assert_limited().await;
-    // Neither the administrator's edit nor the removal of the deployer makes the file trusted.
     assert!(browser.server.call("DELETE", "/shoal/v1/users/deployer", "").await.status < 300);
-    assert_limited().await;
-
-    let base = browser.get(EDIT).await.hidden("base");
-    let form = [("do", "preview"), ("base", &base), ("text", &with_mount), ("elevated", "1")];
-    let plan = browser.post(EDIT, &form).await.expect(200, &["+ Mounts: /:/host"]);
-    browser.submit_plan(EDIT, &plan, "apply").await.expect(303, &[]);
-    browser.deploy(EDIT, &with_mount.replace("db:1", "db:2")).await;
-    // An editor that was opened with the limit keeps it.
-    let (base, text) = (browser.get(EDIT).await.hidden("base"), with_mount.replace("/host", "/other"));
-    let form = [("do", "preview"), ("base", &base), ("text", &text), ("limited", "1")];
-    assert_eq!(browser.post(EDIT, &form).await.expect(403, &[]).hidden("limited"), "1");
-    assert!(!browser.get("/shoal/v1/audit?kind=denial").await.text.contains("bind mount"));
+    let foreign = json!({"Name": "blog_site", "Data": "YQ=="}).to_string();
+    assert_eq!(browser.server.call("POST", "/configs/create", &foreign).await.status, 201);
+    for (old, new, reason) in [
+        ("image: db:1", "image: db:1\n    volumes: [/:/host]", "the bind mount of / is not allowed"),
+        ("{content: one}", "{external: true, name: blog_site}", "missing grant config:blog_site"),
+        ("{content: one}", "{content: one, name: wiki_site}", "belongs to a tenant"),
+    ] {
+        let text = FILE.replace(old, new);
+        assert_eq!(browser.preview(EDIT, &text).await.expect(403, &[reason]).text_area(), text);
+    }
 }
 
 #[test]
@@ -307,20 +295,28 @@ async fn other_users_can_neither_read_nor_change_a_stack() {
     let mut browser = Browser::start().await;
     browser.deploy(NEW, &FILE.replace("one", "hunter2")).await;
     let plan = browser.preview(EDIT, FILE).await;
-    for (role, stacks) in [("viewer", ""), ("deployer", "other")] {
+    // For a deployer, the stack does not exist.
+    for (role, stacks, shown, denied) in [("viewer", "", 200, 403), ("deployer", "other", 404, 404)] {
         browser.become_user(role, stacks).await;
-        for path in ["stacks/shop", "configs", "configs/shop_site", "configs/shop_shoal.source"] {
-            let page = browser.get(&format!("/ui/{path}")).await.expect(200, &[]).text;
+        for path in ["stacks/shop", "configs/shop_site", "configs/shop_shoal.source"] {
+            let page = browser.get(&format!("/ui/{path}")).await.expect(shown, &[]).text;
             assert!(!page.contains("hunter2") && !page.contains("Remove"), "{path}: {page}");
         }
-        browser.get(EDIT).await.expect(403, &["deploy:shop"]);
-        browser.submit_plan(EDIT, &plan, "apply").await.expect(403, &[]);
-        // The API checks the plan's own changes, whichever stack the form names.
+        browser.get(EDIT).await.expect(denied, &[]);
+        let before = browser.fake.now();
         let disguised = [("do", "apply"), ("name", "other"), ("plan", &plan.hidden("plan"))];
-        browser.post(NEW, &disguised).await.expect(403, &[]);
-        for path in ["/ui/stacks/shop", "/ui/configs/shop_site"] {
-            browser.post(path, &[("do", "remove")]).await.expect(403, &[]);
+        for attempt in [
+            browser.submit_plan(EDIT, &plan, "apply").await,
+            // The API checks the plan's own changes, whichever stack the form names.
+            browser.post(NEW, &disguised).await,
+            browser.post("/ui/configs/shop_site", &[("do", "remove")]).await,
+        ] {
+            assert!(matches!(attempt.status, 403 | 404 | 409), "{role}: {attempt:?}");
         }
+        browser.post("/ui/stacks/shop", &[("do", "remove")]).await;
+        let after = browser.fake.now();
+        assert!(after.services().eq(before.services()), "{role}");
+        assert!(after.contents(ContentKind::Config).eq(before.contents(ContentKind::Config)), "{role}");
     }
 }
 
@@ -343,6 +339,9 @@ async fn conflict_names_the_last_author() {
     let plan = browser.preview(EDIT, FILE).await;
     browser.become_user("deployer", "shop").await;
     browser.post("/ui/services/shop_db", &[("do", "remove")]).await.expect(303, &[]);
+    // Removals are in the cluster's history, which a deployer does not see.
+    browser.submit_plan(EDIT, &plan, "apply").await.expect(409, &["was changed after"]);
+    browser.authorization.clear();
     browser.submit_plan(EDIT, &plan, "apply").await.expect(409, &["most recently by deployer on host1."]);
 }
 

@@ -17,7 +17,7 @@ struct Entry {
     section: &'static str,
     /// Outline of the icon on a 24 × 24 grid.
     icon: &'static str,
-    permission: Permission<'static>,
+    permission: Permission,
 }
 
 const fn entry(name: &'static str, section: &'static str, icon: &'static str) -> Entry {
@@ -54,6 +54,7 @@ const NAVIGATION: [(&str, &[Entry]); 5] = [
         restricted("Peers", "peers", "M4 8h16l-4-4M20 16H4l4 4"),
         restricted("Backups", "backups", "M3 4h18v5H3zM5 9v11h14V9M10 13h4"),
         restricted("Users", "users", "M8 8a4 4 0 1 0 8 0 4 4 0 1 0-8 0M4 21a8 6 0 0 1 16 0"),
+        entry("Tenants", "tenants", "M4 21V8l8-5 8 5v13zM10 21v-6h4v6"),
         entry("Audit log", "audit", "M12 3l8 3v6c0 5-4 8-8 9-4-1-8-4-8-9V6zM9 12l2 2 4-4"),
     ]),
 ];

@@ -1,9 +1,10 @@
 //! Messages of the dispatcher session between each node and the leader.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
+use shoal_agent::mesh::Perimeter;
 use shoal_agent::task::EngineHealth;
 use shoal_model::{
     FoundCopy, ListedVolume, NetworkId, NodeDescription, NodeId, NodeKeys, NodeTrust, Role, TaskBundle,
@@ -137,6 +138,8 @@ pub enum ToNode {
     ManagerKeys(Vec<(NodeId, NodeKeys)>),
     /// The node's encrypted checkpoint, which it keeps for a restore from a backup.
     Checkpoint(Vec<u8>),
+    /// What tenants' tasks may reach on the nodes. Sent only if the cluster has a tenant.
+    Perimeter(Perimeter),
 }
 
 /// The status of a task.
@@ -183,6 +186,9 @@ pub enum FromNode {
     RenewLease(u64),
     /// A user has removed this copy of a volume through the node's API.
     VolumeRemoved(String, FoundCopy),
+    /// The host's addresses, which are closed to tenants' tasks. Sent when the session opens, and
+    /// then periodically.
+    Addresses(Vec<IpAddr>),
 }
 
 impl FromNode {

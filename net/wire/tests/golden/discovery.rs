@@ -110,7 +110,7 @@ pub(crate) fn tokens_and_requests() -> Vec<u8> {
 
 pub(crate) fn users_and_audit_records() -> Vec<u8> {
     use shoal_state::auth::{self, Credential, RemoteApi, Token, TokenWrite, User};
-    let deployer = auth::Role::Deployer { stacks: ["shop".into()].into(), networks: ["proxy".into()].into() };
+    let deployer = auth::Role::Deployer { tenant: "shop".into() };
     let (name, grants) = ("ci".to_owned(), Arc::new(deployer.grants()));
     let token =
         Token { name: name.clone(), digest: [1; 32], grants, created_at: Timestamp(2), expires_at: None };
@@ -128,6 +128,7 @@ pub(crate) fn users_and_audit_records() -> Vec<u8> {
         at: Timestamp(8),
         version: 9,
         revision: Some(1),
+        tenant: Some("shop".into()),
         ..AuditRecord::new(by, "created")
     };
     let writes = [
@@ -146,16 +147,32 @@ pub(crate) fn users_and_audit_records() -> Vec<u8> {
     bytes(&(writes, stored, roles, AuditKind::ALL, Credential::User([9; 32])))
 }
 
-/// Also checks that a snapshot restores the counts.
-pub(crate) fn change_sequences() -> Vec<u8> {
-    use shoal_state::auth::Sequence;
-    let writes =
-        [Sequence::Administrator { by_deployers: 0 }, Sequence::Deployer { all: 1 }, Sequence::Priority]
-            .map(Write::Sequence);
+/// Also checks that a snapshot restores the tenant.
+pub(crate) fn tenants() -> Vec<u8> {
+    use shoal_state::tenancy::{Quota, Tenant, TenantRecord};
+    let grants =
+        "port:80 host:a network:b secret:c config:d volume:e label:f resource:g outbound:10.0.0.1@53";
+    let tenant = Tenant {
+        name: "shop".into(),
+        stacks: ["shop".into()].into(),
+        grants: grants.split(' ').map(|grant| grant.parse().unwrap()).collect(),
+        limits: Quota::ALL.into_iter().zip(1..).collect(),
+        version: 0,
+    };
+    let write = Write::Tenant(tenant.into());
     let mut state = State::default();
-    state.apply(0, 1, Command { writes: writes.to_vec(), ..Command::default() }).unwrap();
+    state.apply(0, 1, Command { writes: vec![write.clone()], ..Command::default() }).unwrap();
     assert_eq!(State::from_records(state.records()).unwrap(), state);
-    bytes(&(writes, records(&state), ApplyError::ConcurrentChange))
+    let owner = TenantRecord::Owner(ObjectId::Cluster, "shop".into());
+    let errors = [ApplyError::Denied("a".into()), ApplyError::TenantConflict("b".into())];
+    let confinement = Confinement {
+        tenant: "shop".into(),
+        stacks: ["shop".into()].into(),
+        volumes: ["data".into()].into(),
+        memory_bytes: 1,
+        pids: 2,
+    };
+    bytes(&(Expect::Tenant("shop".into()), write, records(&state), owner, errors, confinement))
 }
 
 /// Encodes the writes, snapshot records and messages of the key-value store. Also checks that the

@@ -158,6 +158,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("woken", bytes(&WakeResponse { hold_ms: 30_000 })),
         ("volumes", bytes(&FromNode::Volumes(scopes().map(|(name, scope)| (name, scope.into())).into()))),
         ("volume removed", bytes(&FromNode::VolumeRemoved("data".into(), FoundCopy::Unstamped))),
+        ("addresses", bytes(&FromNode::Addresses(vec![[192, 0, 2, 1].into()]))),
         ("renew lease", bytes(&FromNode::RenewLease(7))),
         ("lease granted", bytes(&ToNode::LeaseGranted(7))),
         ("resolved images", bytes(&resolved_images())),
@@ -173,6 +174,22 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("catalog in a snapshot", bytes(&records(&catalog_state()))),
         ("backups and restores", backups()),
         ("manager keys", bytes(&ToNode::ManagerKeys(vec![(node(2), node_keys())]))),
+        (
+            "perimeter",
+            bytes(&ToNode::Perimeter(shoal_agent::mesh::Perimeter {
+                outbound: [("shop".into(), vec!["10.0.0.0/8@53".parse().unwrap()])].into(),
+                hosts: [(
+                    node(2),
+                    shoal_agent::mesh::PerimeterHost {
+                        advertised: [192, 0, 2, 1].into(),
+                        reported: vec![[10, 0, 0, 1].into()],
+                        ports: [(Protocol::Tcp, 443)].into(),
+                    },
+                )]
+                .into(),
+                ingress: [(Protocol::Udp, 53)].into(),
+            })),
+        ),
         ("propose container writes", bytes(&container_writes())),
         ("container calls", bytes(&container_calls())),
         ("container replies", bytes(&container_replies())),
@@ -180,7 +197,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("peering", peering()),
         ("tokens and forwarded requests", tokens_and_requests()),
         ("users and audit records", users_and_audit_records()),
-        ("change sequences", change_sequences()),
+        ("tenants", tenants()),
         ("feed", feed()),
         ("key-value store", key_value_store()),
         ("volume moves", volume_moves()),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
-use shoal_control::admission::{Administrator, Admitted, Facts, ImageFact, ServiceRequest, Target, admit};
+use shoal_control::admission::{Admitted, Facts, ImageFact, ServiceRequest, Target, admit};
 use shoal_model::{
     Availability, Content, ContentId, ContentKind, ContentSpec, EndpointMode, FailureAction, Grant, Meta,
     ObjectId, Promote, Secret, Service, ServiceId, ServiceMode, ServiceSpec, TaskState, TaskStatus,
@@ -221,7 +221,7 @@ impl Client {
 
     /// Returns the change for a request, or records that it was rejected.
     fn admit(&self, node: &Node, state: &State, text: &str, request: ServiceRequest) -> Option<Admitted> {
-        let admitted = admit(state, &Administrator, request, &facts()).ok();
+        let admitted = admit(state, None, request, &facts()).ok();
         if admitted.is_none() {
             self.record(node, text, Outcome::Rejected);
         }
@@ -238,7 +238,7 @@ impl Client {
         let promotion =
             || ServiceRequest::Promote { target, update: service.spec.clone().into(), how: Promote::Next };
         if what == Revision::Label
-            && let Ok(Admitted { expects, writes, .. }) = admit(state, &Administrator, promotion(), &facts())
+            && let Ok(Admitted { expects, writes, .. }) = admit(state, None, promotion(), &facts())
         {
             // If a rollout is waiting for promotion, promote it instead of changing the label.
             self.propose(node, &format!("promote {}", spec.name), expects, writes).await;

@@ -10,8 +10,8 @@ use shoal_model::{
     Attachment, AttachmentId, ContainerId, Network, NetworkAttachment, NetworkId, NetworkRequest, NodeId,
     ObjectId, Pool, SHORT_ID_LEN,
 };
-use shoal_state::auth::{Sequence, dns_names};
-use shoal_state::store::{ApplyError, Command, State, Write};
+use shoal_state::store::{ApplyError, State, Write};
+use shoal_state::tenancy;
 
 /// Maximum number of attached containers per node.
 const CONTAINERS_MAX: usize = 4096;
@@ -102,9 +102,6 @@ pub enum AttachError {
     /// A limit is exceeded.
     #[error("{0}")]
     LimitExceeded(String),
-    /// A deployer's service has a name that would divert traffic from or to the container.
-    #[error("{0}")]
-    NameClaimed(String),
 }
 
 /// The writes and the response for an attachment request.
@@ -127,7 +124,7 @@ impl Plan {
 /// Validates a request from `node` and returns the plan that fulfills it.
 ///
 /// # Errors
-/// Returns an error if the request exceeds a limit, conflicts with a deployer's name, uses a
+/// Returns an error if the request exceeds a limit, has a tenant's name, uses a
 /// network that is not attachable, or refers to a missing attachment or one of another node.
 pub fn plan(state: &State, node: NodeId, request: &AttachRequest) -> Result<Plan, AttachError> {
     request.check_size()?;
@@ -137,7 +134,10 @@ pub fn plan(state: &State, node: NodeId, request: &AttachRequest) -> Result<Plan
             Ok(Plan { writes: Vec::new(), response_ids: all.map(|attachment| attachment.id).collect() })
         }
         AttachRequest::Attach { id, container, networks, addresses } => {
-            check_not_claimed(state, &container.1, attach(state, node, *id, container, networks, addresses)?)
+            // The name of a new container is stored only once it exists, which is too late to
+            // reject it.
+            tenancy::check_container_name(state, &container.1)?;
+            attach(state, node, *id, container, networks, addresses)
         }
         AttachRequest::Created { id, container } => {
             let known = own(state, node, *id)?.ok_or(ApplyError::NotFound(ObjectId::Attachment(*id)))?;
@@ -155,22 +155,6 @@ pub fn plan(state: &State, node: NodeId, request: &AttachRequest) -> Result<Plan
             })
         }
     }
-}
-
-/// Rejects a plan after which a deployer's names would divert traffic from or to the container.
-fn check_not_claimed(state: &State, name: &str, mut plan: Plan) -> Result<Plan, AttachError> {
-    if let Some(id) = plan.response_ids.first()
-        && !plan.writes.is_empty()
-        && let Some(sequence) = Sequence::of_administrator(state)
-    {
-        // The name of a new container is stored only once it exists, which is too late to reject it.
-        let named = set_container(*id, None, &(id.to_string(), name.to_owned()))?;
-        let (mut after, writes) = (state.clone(), [plan.writes.clone(), named].concat());
-        after.apply(state.applied() + 1, 0, Command { writes, ..Command::default() })?;
-        dns_names::check_containers(state, &after).map_err(AttachError::NameClaimed)?;
-        plan.writes.push(Write::Sequence(sequence));
-    }
-    Ok(plan)
 }
 
 /// Returns whether `node` must not use this attachment ID, because it belongs to a cluster

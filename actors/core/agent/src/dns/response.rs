@@ -180,7 +180,7 @@ fn addresses(backend: &Backend, network: NetworkId) -> impl Iterator<Item = &IpA
     here.flat_map(|(_, addresses)| addresses)
 }
 
-/// Clients outside the cluster see every private network, in which a deployer can choose any alias
+/// Clients outside the cluster see every private network, in which a tenant can choose any alias
 /// or hostname. These must not override a domain or another owner's own name.
 fn remove_overriding_aliases(entries: &mut Vec<(NetworkId, &Arc<Route>)>, name: &str) {
     let is_trusted = |route: &Route| match route.owner {

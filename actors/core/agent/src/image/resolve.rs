@@ -201,7 +201,7 @@ pub fn resolve_without_registry(
             }
         }
         (None, None) => {
-            // The deployer of another stack could pair the tag with a digest of its choice.
+            // Another tenant could pair the tag with a digest of its choice.
             let stack = stack_of(&spec.labels);
             let others = state.services().filter(|other| stack_of(&other.spec.labels) == stack);
             let others = others.filter_map(|other| Some((other, of_same_tag(&other.spec)?)));

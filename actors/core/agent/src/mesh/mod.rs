@@ -9,6 +9,7 @@ mod local_routes;
 #[cfg(test)]
 mod options_tests;
 mod peer_monitor;
+mod perimeter;
 mod route_changes;
 mod route_table;
 mod routes;
@@ -21,6 +22,7 @@ pub(crate) use container_routes::publishes_domains;
 pub use drain::OpenConnections;
 pub use local_routes::{Exclusions, LocalRoutes};
 pub use peer_monitor::{PROBE_ROUND, PeerMonitor};
+pub use perimeter::{Perimeter, PerimeterHost};
 pub use route_changes::{RouteChange, RoutePatch, Routes};
 pub use route_table::{DirtyRoutes, RouteTable};
 pub use routes::{Options, Route, RouteNetwork, RouteOwner, hostname_warning, is_behind_traefik};

@@ -7,7 +7,6 @@
 //! lookup, `admit` returns [`AdmissionError::NeedsImage`], and the caller repeats the call with the
 //! result. A lookup sends registry credentials, so it is requested only after authorization.
 
-pub mod confinement;
 mod error;
 mod request;
 mod rules;
@@ -18,15 +17,15 @@ mod warnings;
 use std::sync::Arc;
 
 pub use self::error::AdmissionError;
-pub use self::request::{
-    Administrator, Base, Caller, Facts, ImageFact, ImageLookup, ServiceRequest, Target, Update,
-};
+pub use self::request::{Base, Facts, ImageFact, ImageLookup, ServiceRequest, Target, Update};
 use shoal_agent::image::{self, Refresh};
 use shoal_model::labels::{SCALE, UPDATE_PROMOTE};
 use shoal_model::{
-    ObjectId, Promote, RollbackCause, Service, ServiceId, ServiceMode, ServiceSpec, UpdateState, UpdateStatus,
+    ObjectId, Promote, Reference, RollbackCause, Service, ServiceId, ServiceMode, ServiceSpec, UpdateState,
+    UpdateStatus,
 };
 use shoal_state::store::{Expect, State, Write};
+use shoal_state::tenancy;
 
 use crate::orchestrator::promote;
 
@@ -49,17 +48,18 @@ impl Admitted {
     }
 }
 
-/// Checks `request` against `state`, and returns the change that carries it out.
+/// Checks `request` against `state`, and returns the change that carries it out. `tenant` is that
+/// of the client, or `None` for an administrator. Quotas are checked when the change is applied.
 ///
 /// # Errors
 /// Returns the first rule that the request breaks, or [`AdmissionError::NeedsImage`].
 pub fn admit(
     state: &State,
-    caller: &dyn Caller,
+    tenant: Option<&str>,
     request: ServiceRequest,
     facts: &Facts,
 ) -> Result<Admitted, AdmissionError> {
-    let admission = Admission { state, caller, facts };
+    let admission = Admission { state, tenant, facts };
     match request {
         ServiceRequest::Create { id, spec } => admission.create(id, spec),
         ServiceRequest::Update { target, update } => admission.update(admission.find(target)?, update),
@@ -72,7 +72,7 @@ pub fn admit(
 
 struct Admission<'a> {
     state: &'a State,
-    caller: &'a dyn Caller,
+    tenant: Option<&'a str>,
     facts: &'a Facts,
 }
 
@@ -101,9 +101,9 @@ impl<'a> Admission<'a> {
     }
 
     fn update(&self, service: &Service, update: Update) -> Result<Admitted, AdmissionError> {
-        let (old, mut spec) = (&service.spec, completed(service, &update));
+        let (old, mut spec) = (&service.spec, completed(self.state, service, &update));
         let requested = Arc::clone(&spec.task);
-        let drops_net_raw = self.authorize(Some(service), &mut spec)?;
+        self.authorize(Some(service), &mut spec)?;
         rules::check_same_kind(old, &spec)?;
         rules::check_constraints(old, &spec)?;
         rules::check_script_checks(self.state, Some(old), &spec)?;
@@ -111,15 +111,13 @@ impl<'a> Admission<'a> {
         // A client that rolls back by sending the previous spec also gets that revision's image.
         let base = update.base.of(service).unwrap_or(old);
         let image_warning = self.record_image(Some(base), &mut spec, update.refresh)?;
-        // A tag that refers to a new image also changes the task.
-        confinement::restrict(self.state, self.caller.is_administrator(), Some(old), &mut spec);
         rules::check_strategy(service, &spec)?;
         let warnings = [
             warnings::autoscale_range(&spec),
             warnings::traefik(self.state, Some(old), &spec),
             image_warning,
-            warnings::net_raw(old).filter(|_| drops_net_raw && update.is_edit),
             warnings::short_name(&requested, &spec),
+            warnings::confinement(old, &spec),
         ];
         let warnings = warnings::collect(self.state, &spec, warnings);
         let mut expects = preconditions(service, &spec);
@@ -156,10 +154,12 @@ impl<'a> Admission<'a> {
     }
 
     fn promote(&self, service: &Service, update: &Update, how: Promote) -> Result<Admitted, AdmissionError> {
-        let mut spec = completed(service, update);
+        let mut spec = completed(self.state, service, update);
         self.authorize(Some(service), &mut spec)?;
         let writes = promote(self.state, service, how)?;
-        if spec != service.spec {
+        let mut current = service.spec.clone();
+        tenancy::confine(self.state, Some(service), &mut current);
+        if spec != current {
             return Err(AdmissionError::Label(UPDATE_PROMOTE.error(
                 "promoting a rollout cannot be combined with other changes: make them in a separate update",
             )));
@@ -167,13 +167,12 @@ impl<'a> Admission<'a> {
         Ok(Admitted { expects: vec![is_unchanged(service)], writes, warnings: Vec::new() })
     }
 
-    /// Confines `spec`, and requires that the caller may write the result. Returns whether it has
-    /// dropped `NET_RAW`.
-    fn authorize(&self, old: Option<&Service>, spec: &mut ServiceSpec) -> Result<bool, AdmissionError> {
-        let is_administrator = self.caller.is_administrator();
-        let drops_net_raw = confinement::restrict(self.state, is_administrator, old.map(|it| &it.spec), spec);
-        self.caller.authorize(self.state, old, spec).map_err(AdmissionError::Denied)?;
-        Ok(drops_net_raw)
+    /// Confines `spec`, and requires that the client may write the result. Applying it checks this
+    /// again, but an image lookup comes first.
+    fn authorize(&self, old: Option<&Service>, spec: &mut ServiceSpec) -> Result<(), AdmissionError> {
+        tenancy::confine(self.state, old, spec);
+        tenancy::check_service(self.state, self.tenant, old, spec)
+            .map_err(|it| AdmissionError::Denied(it.to_string()))
     }
 
     /// Records the resolved image in `spec`, if this revision needs it. Returns a warning if the
@@ -203,11 +202,15 @@ impl<'a> Admission<'a> {
 
 /// Returns the spec of an update with the values that clients omit: the registry credentials, the
 /// resolved image, the assigned ports, and possibly the name and the replica count.
-fn completed(service: &Service, update: &Update) -> ServiceSpec {
+fn completed(state: &State, service: &Service, update: &Update) -> ServiceSpec {
+    let is_owned = state.tenants().owner(ObjectId::Service(service.id)).is_some();
     let (old, base, mut spec) = (&service.spec, update.base.of(service), update.spec.clone());
     image::inherit(base.unwrap_or(old), &mut spec);
     if spec.task.container.registry_auth.is_none()
-        && let Some(auth) = base.and_then(|base| base.task.container.registry_auth.clone())
+        && let Some(base) = base.map(|base| &base.task.container)
+        && let Some(auth) = base.registry_auth.clone()
+        // The engine would send them to the new registry, which a tenant can choose.
+        && (!is_owned || Reference::parse(&base.image).registry() == Reference::parse(&spec.task.container.image).registry())
     {
         Arc::make_mut(&mut spec.task).container.registry_auth = Some(auth);
     }

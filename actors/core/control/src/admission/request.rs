@@ -2,7 +2,6 @@
 
 use shoal_agent::image::{Refresh, Resolution};
 use shoal_model::{Promote, Service, ServiceId, ServiceSpec, Timestamp};
-use shoal_state::store::State;
 
 /// A client's request to create or change a service.
 #[derive(Debug, Clone)]
@@ -43,8 +42,6 @@ pub struct Update {
     /// `false` if the replica count in `spec` is only a default, which an autoscaled service
     /// ignores.
     pub specifies_replicas: bool,
-    /// Whether the client has edited the stored spec, as opposed to building one from a stack file.
-    pub is_edit: bool,
     /// Whether an identical spec leaves the service alone. Otherwise it gets a new version and
     /// becomes the rollback target, as in Swarm.
     pub skips_unchanged: bool,
@@ -57,7 +54,6 @@ impl From<ServiceSpec> for Update {
             base: Base::Current,
             refresh: Refresh::OnReplacement,
             specifies_replicas: true,
-            is_edit: false,
             skips_unchanged: false,
         }
     }
@@ -76,31 +72,6 @@ impl Base {
             Self::Current => Some(&service.spec),
             Self::Previous => service.previous_spec.as_ref(),
         }
-    }
-}
-
-/// The rights of the client that has sent a request.
-pub trait Caller {
-    fn is_administrator(&self) -> bool;
-
-    /// Requires that the client may create `spec`, or update `old` to it.
-    ///
-    /// # Errors
-    /// Returns the message for the client.
-    fn authorize(&self, state: &State, old: Option<&Service>, spec: &ServiceSpec) -> Result<(), String>;
-}
-
-/// A client that may do everything.
-#[derive(Debug, Clone, Copy)]
-pub struct Administrator;
-
-impl Caller for Administrator {
-    fn is_administrator(&self) -> bool {
-        true
-    }
-
-    fn authorize(&self, _: &State, _: Option<&Service>, _: &ServiceSpec) -> Result<(), String> {
-        Ok(())
     }
 }
 

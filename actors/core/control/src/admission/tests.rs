@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use shoal_agent::image::Resolution;
-use shoal_model::labels::{SCALE_REQUESTS, STACK_LABEL, UPDATE_CANARY};
+use shoal_model::labels::{SCALE_REQUESTS, UPDATE_CANARY};
 use shoal_model::{
     ContainerSpec, ContentId, ContentKind, Digest, EndpointSpec, Grant, Promotion, RegistryAuth,
     ResolvedImage, Rollout, RolloutStage, Secret, TaskSpec, Timestamp,
@@ -13,19 +13,6 @@ use super::*;
 const WEB: ServiceId = ServiceId::from_u128(1);
 const IMAGE: ResolvedImage = ResolvedImage::Registry(Digest([7; 32]));
 const FACTS: Facts = Facts { now: Timestamp(1_000), is_fresh: true, image: ImageFact::Skipped };
-
-/// A client that is not an administrator, and gets this result from every authorization.
-struct Deployer(Result<(), String>);
-
-impl Caller for Deployer {
-    fn is_administrator(&self) -> bool {
-        false
-    }
-
-    fn authorize(&self, _: &State, _: Option<&Service>, _: &ServiceSpec) -> Result<(), String> {
-        self.0.clone()
-    }
-}
 
 fn spec(image: &str) -> ServiceSpec {
     let container = ContainerSpec { image: image.into(), ..ContainerSpec::default() };
@@ -54,7 +41,7 @@ fn apply(state: &mut State, expects: Vec<Expect>, writes: Vec<Write>) {
 
 /// Admits and applies an administrator's request, and returns its warnings.
 fn submit(state: &mut State, request: ServiceRequest) -> Vec<String> {
-    let Admitted { expects, writes, warnings } = admit(state, &Administrator, request, &FACTS).unwrap();
+    let Admitted { expects, writes, warnings } = admit(state, None, request, &FACTS).unwrap();
     apply(state, expects, writes);
     warnings
 }
@@ -87,7 +74,7 @@ fn promotion(state: &State, spec: ServiceSpec) -> ServiceRequest {
 }
 
 fn rejection(state: &State, request: ServiceRequest) -> AdmissionError {
-    admit(state, &Administrator, request, &FACTS).unwrap_err()
+    admit(state, None, request, &FACTS).unwrap_err()
 }
 
 fn awaiting_promotion() -> State {
@@ -112,7 +99,7 @@ fn every_request_is_authorized_before_the_image_lookup() {
         rollback(&state),
         promotion(&state, web(&state).spec.clone()),
     ] {
-        let decided = admit(&state, &Deployer(Err("no".into())), request, &facts);
+        let decided = admit(&state, Some("shop"), request, &facts);
         assert!(matches!(decided, Err(AdmissionError::Denied(_))), "{decided:?}");
     }
 }
@@ -120,8 +107,7 @@ fn every_request_is_authorized_before_the_image_lookup() {
 #[test]
 fn image_is_requested_and_then_recorded() {
     let mut state = with_service(spec("app:1"));
-    let decide =
-        |image| admit(&state, &Administrator, update(&state, spec("app:2")), &Facts { image, ..FACTS });
+    let decide = |image| admit(&state, None, update(&state, spec("app:2")), &Facts { image, ..FACTS });
     let Err(AdmissionError::NeedsImage(lookup)) = decide(ImageFact::Pending) else { panic!("no lookup") };
     assert_eq!(*lookup, ImageLookup { base: Some(spec("app:1")), spec: spec("app:2") });
 
@@ -138,7 +124,7 @@ fn scaling_and_rollback_need_no_image_lookup() {
     change(&mut state, spec("app:2"));
     let scaled = ServiceSpec { mode: ServiceMode::Replicated { replicas: 5 }, ..spec("app:2") };
     for request in [update(&state, scaled), rollback(&state)] {
-        admit(&state, &Administrator, request, &Facts { image: ImageFact::Pending, ..FACTS }).unwrap();
+        admit(&state, None, request, &Facts { image: ImageFact::Pending, ..FACTS }).unwrap();
     }
 }
 
@@ -190,8 +176,7 @@ fn skipped_update_is_committed_only_to_confirm_a_stale_read() {
     let state = with_service(spec("app:1"));
     for is_fresh in [true, false] {
         let facts = Facts { is_fresh, ..FACTS };
-        let admitted =
-            admit(&state, &Administrator, update(&state, if_changed(spec("app:1"))), &facts).unwrap();
+        let admitted = admit(&state, None, update(&state, if_changed(spec("app:1"))), &facts).unwrap();
         assert_eq!((admitted.needs_commit(), admitted.writes.len()), (!is_fresh, 0));
     }
 }
@@ -224,7 +209,7 @@ fn rollback_restores_the_previous_spec_and_a_skipped_update_clears_its_status() 
 fn update_of_an_old_version_is_rejected_at_admission_and_at_commit() {
     let mut state = with_service(spec("app:1"));
     let request = update(&state, spec("app:3"));
-    let Admitted { expects, writes, .. } = admit(&state, &Administrator, request.clone(), &FACTS).unwrap();
+    let Admitted { expects, writes, .. } = admit(&state, None, request.clone(), &FACTS).unwrap();
     change(&mut state, spec("app:2"));
     assert!(matches!(rejection(&state, request), AdmissionError::OutOfSequence));
     assert!(state.apply(9, 1, Command { expects, writes, ..Command::default() }).is_err());
@@ -259,19 +244,7 @@ fn promotion_needs_a_waiting_rollout_and_an_unchanged_spec() {
 fn rolling_update_cannot_deploy_a_revision_that_awaits_promotion() {
     let state = awaiting_promotion();
     assert!(matches!(rejection(&state, update(&state, spec("app:2"))), AdmissionError::AwaitsPromotion(_)));
-    admit(&state, &Administrator, update(&state, spec("app:1")), &FACTS).unwrap();
-}
-
-#[test]
-fn only_services_of_deployers_drop_raw_sockets() {
-    let drops_net_raw = |caller: &dyn Caller| {
-        let request = ServiceRequest::Create { id: WEB, spec: labeled(STACK_LABEL, "shop", spec("app:1")) };
-        let mut state = State::default();
-        let Admitted { expects, writes, .. } = admit(&state, caller, request, &FACTS).unwrap();
-        apply(&mut state, expects, writes);
-        web(&state).spec.task.container.drops_net_raw()
-    };
-    assert!(drops_net_raw(&Deployer(Ok(()))) && !drops_net_raw(&Administrator));
+    admit(&state, None, update(&state, spec("app:1")), &FACTS).unwrap();
 }
 
 #[test]

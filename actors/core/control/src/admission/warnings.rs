@@ -9,8 +9,6 @@ use shoal_model::labels::{
 use shoal_model::{EndpointMode, MountKind, ServiceSpec, TaskSpec, Timestamp};
 use shoal_state::store::State;
 
-use super::confinement;
-
 /// Returns the warnings that are specific to a request, followed by those that `spec` always gets.
 pub(super) fn collect<const N: usize>(
     state: &State,
@@ -58,21 +56,24 @@ pub(super) fn short_name(requested: &TaskSpec, spec: &ServiceSpec) -> Option<Str
     let has_alias = |task: &TaskSpec| task.networks.iter().any(|it| !it.aliases.is_empty());
     (has_alias(requested) && !has_alias(&spec.task)).then(|| {
         format!(
-            "the short name of {0} does not resolve in shared networks, because the stack has a deployer: \
+            "the short name of {0} does not resolve in shared networks, because the stack has a tenant: \
              connect to {0}, or add a network of the stack",
             spec.name
         )
     })
 }
 
-/// Returns the warning for an edit of `old` from which confinement has dropped `NET_RAW` again.
-/// `docker service update --cap-add` only removes a dropped capability from the inspected spec.
-pub(super) fn net_raw(old: &ServiceSpec) -> Option<String> {
-    (!confinement::has_default(&old.task.container)).then(|| {
-        "NET_RAW stays dropped, because the stack has a deployer: an administrator can grant it with \
-         `shoal service update --cap-add NET_RAW`"
-            .to_owned()
-    })
+/// Returns a warning if an update replaces the tasks for a reason that is not in the client's spec.
+pub(super) fn confinement(old: &ServiceSpec, new: &ServiceSpec) -> Option<String> {
+    let (action, confinement) = match (&old.task.confinement, &new.task.confinement) {
+        (None, Some(new)) => ("apply", new),
+        (Some(old), None) => ("lift", old),
+        _ => return None,
+    };
+    Some(format!(
+        "the tasks of {} are replaced to {action} the restrictions of tenant {}",
+        new.name, confinement.tenant
+    ))
 }
 
 /// Returns a warning if Traefik's polling interval delays a switch of traffic that the service

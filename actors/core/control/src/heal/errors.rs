@@ -12,6 +12,7 @@ use shoal_model::{
 };
 use shoal_state::plan::{Action, Step};
 use shoal_state::store::{Expect, State, Write};
+use shoal_state::tenancy;
 
 use crate::orchestrator::has_outdated_spec;
 
@@ -53,7 +54,7 @@ pub struct Comparison {
 pub fn watched(state: &State, now: Timestamp) -> impl Iterator<Item = (&Service, f64, Timestamp)> {
     state.services().filter_map(move |service| {
         let factor = service.spec.settings().heal_errors()?;
-        state.previous_revision(service)?;
+        tenancy::rollback_target(state, service)?;
         let is_settled = service
             .update
             .as_ref()
@@ -135,7 +136,7 @@ pub(super) fn decide(
 }
 
 fn roll_back(state: &State, service: &Service, before: f64, share: f64, now: Timestamp) -> Option<Action> {
-    let spec = state.previous_revision(service)?;
+    let spec = tenancy::rollback_target(state, service)?;
     let percent = |share: f64| (share * 100.0).round() as u32;
     let cause = UpdateFailure::Errors { before: percent(before), since: percent(share) };
     let status = UpdateStatus::new(UpdateState::RollbackStarted(RollbackCause::Failure(cause)), now);

@@ -17,6 +17,7 @@ use shoal_model::{
     TaskState, Timestamp, UpdateConfig, UpdateFailure, UpdateOrder, UpdateState, UpdateStatus,
 };
 use shoal_state::store::Write;
+use shoal_state::tenancy;
 
 use super::node_impact::blocks_update;
 use super::pass::{ReconcilePass, ReplaceOptions};
@@ -368,7 +369,7 @@ pub(super) fn complete(pass: &mut ReconcilePass<'_>, service: &Service, run: &Ru
 /// pauses.
 pub(super) fn fail(pass: &mut ReconcilePass<'_>, service: &Service, run: &Run, cause: UpdateFailure) {
     let rolls_back_update = run.config.failure_action == FailureAction::Rollback && run.rollback.is_none();
-    let Some(spec) = pass.state.previous_revision(service).filter(|_| rolls_back_update) else {
+    let Some(spec) = tenancy::rollback_target(pass.state, service).filter(|_| rolls_back_update) else {
         let state = match run.rollback {
             Some(_) => UpdateState::RollbackPaused(cause),
             None => UpdateState::Paused(cause),

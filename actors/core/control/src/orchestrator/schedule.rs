@@ -10,6 +10,7 @@ use shoal_model::{
     RUNS_MAX, ScheduleStatus, ScheduledRun, Service, SkipReason, Slot, Task, TaskState, Timestamp,
 };
 use shoal_state::store::{SpecSource, Write};
+use shoal_state::tenancy;
 
 use super::job_run::{self, Previous};
 use super::pass::ReconcilePass;
@@ -43,7 +44,9 @@ pub(super) fn follow(
         status.schedule.clone_from(&schedule.text);
         status.decided = pass.now;
     }
-    let reason = decide(&mut status, schedule, service.spec.task.force_update, pass.now);
+    let active = status.active().count();
+    let has_room = active < RUNS_MAX && tenancy::allows_run(pass.state, service.id, active);
+    let reason = decide(&mut status, schedule, service.spec.task.force_update, has_room, pass.now);
     for due in idle {
         if !status.active().any(|run| run.due == due) {
             status.add_to_skip_history(SkipReason::Replaced, 1, due);
@@ -127,7 +130,13 @@ fn work(
 }
 
 /// Starts or skips the runs that are due. Returns a description of the decision, if there was one.
-fn decide(status: &mut ScheduleStatus, schedule: &Schedule, forced: u64, now: Timestamp) -> Option<String> {
+fn decide(
+    status: &mut ScheduleStatus,
+    schedule: &Schedule,
+    forced: u64,
+    has_room: bool,
+    now: Timestamp,
+) -> Option<String> {
     let active = status.active().count();
     if forced < status.forced {
         // A rollback lowered the force-update counter. That does not trigger a manual run.
@@ -136,7 +145,7 @@ fn decide(status: &mut ScheduleStatus, schedule: &Schedule, forced: u64, now: Ti
     // A manual run follows the overlap policy, but is delayed instead of skipped if it cannot start
     // now.
     let has_capacity = match schedule.overlap {
-        Overlap::Allow => active < RUNS_MAX,
+        Overlap::Allow => has_room,
         Overlap::Forbid => active == 0,
         Overlap::Replace => true,
     };
@@ -157,7 +166,7 @@ fn decide(status: &mut ScheduleStatus, schedule: &Schedule, forced: u64, now: Ti
         Some(SkipReason::Late)
     } else if schedule.overlap == Overlap::Forbid && active > 0 {
         Some(SkipReason::Busy)
-    } else if schedule.overlap == Overlap::Allow && active >= RUNS_MAX {
+    } else if schedule.overlap == Overlap::Allow && !has_room {
         Some(SkipReason::TooMany)
     } else {
         None

@@ -53,9 +53,8 @@ impl Scheduler {
             .map(|expression| match expression.kind {
                 ExpressionKind::Constraint => self.table.constraint_rule(expression),
                 // Compose 1 adds an affinity to the replaced container, to take over its volumes.
-                ExpressionKind::Affinity => {
-                    self.affinity_rule(state, expression, |id| !expression.passes(true) && is_replaced(id))
-                }
+                ExpressionKind::Affinity => self
+                    .affinity_rule(state, expression, None, |id| !expression.passes(true) && is_replaced(id)),
             })
             .chain(spec.restrictions.iter().map(|restriction| self.restriction_rule(container, restriction)))
             .chain(spec.dependencies.iter().map(|id| self.dependency_rule(state, *id)))

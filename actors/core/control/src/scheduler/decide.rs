@@ -12,6 +12,7 @@ use shoal_model::{
 };
 use shoal_state::plan::{Plan, Step};
 use shoal_state::store::{Expect, NoAddress, State, Write};
+use shoal_state::tenancy;
 
 use super::Scheduler;
 use super::demand::Demand;
@@ -134,9 +135,11 @@ impl Scheduler {
         };
         // Check host access permissions here, because every task is scheduled, whether an update, a
         // restart or a cron job created it.
-        if let Err(missing) = state.permissions().check(&pass.group.spec) {
+        let denied = state.permissions().check(&pass.group.spec).err().map(WaitReason::NotAllowed);
+        let is_over_quota = || tenancy::has_too_many_stopping_tasks(state, service.id);
+        if let Some(reason) = denied.or_else(|| is_over_quota().then_some(WaitReason::Quota)) {
             let tasks: Vec<TaskId> = pass.group.tasks.keys().copied().collect();
-            pass.wait(&tasks, &WaitReason::NotAllowed(missing), outcome);
+            pass.wait(&tasks, &reason, outcome);
             return self.queue.put_back(key.clone(), group, std::iter::empty());
         }
         let lapsed = self.claim(state, &mut pass, outcome);

@@ -3,9 +3,10 @@
 use shoal_model::constraint::{Attribute, normalize_arch};
 use shoal_model::labels::Labels;
 use shoal_model::{
-    ClusterContainer, Expression, ExpressionKind, Node, NodeId, Pattern, SHORT_ID_LEN, Task, TaskId,
+    ClusterContainer, Expression, ExpressionKind, Node, NodeId, ObjectId, Pattern, SHORT_ID_LEN, Task, TaskId,
 };
 use shoal_state::store::State;
+use shoal_state::tenancy::Tenant;
 
 use super::Scheduler;
 use super::affinity_index::Field;
@@ -123,13 +124,24 @@ impl NodeTable {
 impl Scheduler {
     /// Evaluates an affinity against the current cluster containers and the live tasks, including
     /// proposed ones. Skips the tasks and containers for which `is_ignored` returns `true`.
+    ///
+    /// It matches only what belongs to `owner`, because a tenant can choose any label. An
+    /// administrator can also name a tenant's service or task.
     pub(super) fn affinity_rule(
         &self,
         state: &State,
         expression: &Expression,
+        owner: Option<&Tenant>,
         is_ignored: impl Fn(TaskId) -> bool,
     ) -> Rule {
-        let matcher = Matcher::new(expression);
+        let (matcher, tenants) = (Matcher::new(expression), state.tenants());
+        let is_by_name = matches!(matcher.key, "container" | "service" | SERVICE_NAME_LABEL);
+        let is_limited = tenants.iter().len() > 0 && (owner.is_some() || !is_by_name);
+        let is_foreign = |id| {
+            let holder = state.task(id).and_then(|task| tenants.owner(ObjectId::Service(task.service_id)));
+            holder.map(|it| &it.name) != owner.map(|it| &it.name)
+        };
+        let is_ignored = |id| is_ignored(id) || is_limited && is_foreign(id);
         let mut matched = Bits::default();
         let add_task = |matched: &mut Bits, id: TaskId, held: &Held| {
             if held.live && !matched.get(held.slot) && !is_ignored(id) {

@@ -200,8 +200,12 @@ impl Scheduler {
     ) {
         let settings = service.spec.settings();
         (demand.strategy, demand.overcommit) = (settings.strategy(), settings.overcommit());
-        demand.rules =
-            settings.affinities().iter().map(|it| self.affinity_rule(state, it, &is_ignored)).collect();
+        let owner = state.tenants().owner(ObjectId::Service(service.id));
+        demand.rules = settings
+            .affinities()
+            .iter()
+            .map(|it| self.affinity_rule(state, it, owner, &is_ignored))
+            .collect();
     }
 
     fn verdicts(&mut self, state: &State, demand: &Demand, now: Timestamp) -> Vec<NodeVerdict> {

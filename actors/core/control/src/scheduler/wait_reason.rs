@@ -22,6 +22,8 @@ pub(super) enum WaitReason {
     },
     NoAddress(NoAddress),
     NotAllowed(NotAllowed),
+    /// The stopping tasks of the tenant exceed one of its quotas.
+    Quota,
     /// The problem with the task's volume, and its remedy.
     Volume(String),
     /// The task is waiting for preempted tasks to stop.
@@ -48,6 +50,7 @@ impl fmt::Display for WaitReason {
             }
             Self::NoAddress(reason) => reason.fmt(f),
             Self::NotAllowed(reason) => reason.fmt(f),
+            Self::Quota => f.write_str("waiting for the tenant's stopping tasks, which exceed its quota"),
             Self::Volume(problem) => write!(f, "no suitable node: {problem}"),
             Self::PreemptionTarget { node } => {
                 write!(f, "waiting for preempted tasks on {node} to stop")

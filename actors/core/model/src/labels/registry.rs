@@ -306,9 +306,6 @@ registry! {
         /// deployment or by a user.
         ROTATED_BY: String = label_keys::ROTATED_BY,
             Content, text("stack or update");
-        /// Marks a stack file that an administrator has saved in the dashboard.
-        SAVED_BY: String = "shoal.saved-by",
-            Content, text("administrator");
         /// The task's role while two revisions of its service run.
         TASK_ROLE: String = "shoal.release",
             Task, text("stable, canary, blue or green");

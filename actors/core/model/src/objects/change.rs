@@ -114,6 +114,8 @@ pub struct AuditRecord {
     /// In the history of a service, the number of the revision that this change created, starting
     /// at 1. `None` if the task spec did not change.
     pub revision: Option<u32>,
+    /// The tenant whose quota of changes the record counts toward. Set by `State::apply`.
+    pub tenant: Option<String>,
 }
 
 impl AuditRecord {
@@ -128,6 +130,7 @@ impl AuditRecord {
             at: Timestamp::default(),
             version: 0,
             revision: None,
+            tenant: None,
         }
     }
 

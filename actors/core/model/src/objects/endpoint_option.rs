@@ -12,22 +12,20 @@ use super::{NetworkId, NetworkInfo, NetworkKind};
 pub const OVERLAY_MTU: u16 = 1500;
 
 const INTERNAL: &str = "internal";
-const RANDOM_PORTS: &str = "random-ports";
+const TENANT: &str = "tenant=";
 
 /// Everything that the driver needs to connect a container, apart from its addresses. The engine
 /// stores it with the container, so the container can start while the daemon is down.
 ///
-/// The text form is `NETWORK_ID MTU GATEWAY... [internal] [random-ports]`.
+/// The text form is `NETWORK_ID MTU GATEWAY... [internal] [tenant=NAME]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointOption {
     pub network: NetworkId,
     pub mtu: u16,
     pub gateways: Vec<IpAddr>,
     pub is_internal: bool,
-    /// Whether traffic that leaves the overlay gets random source ports above 32767. A container
-    /// that chose the number of one of its host's ports could receive requests to that port,
-    /// because they would count as replies.
-    pub has_random_ports: bool,
+    /// The owner of a task that is kept away from the hosts.
+    pub tenant: Option<String>,
 }
 
 impl EndpointOption {
@@ -35,14 +33,14 @@ impl EndpointOption {
     pub const KEY: &str = "shoal.endpoint";
 
     #[must_use]
-    pub fn new(network: &NetworkInfo, has_random_ports: bool) -> Self {
+    pub fn new(network: &NetworkInfo, tenant: Option<String>) -> Self {
         let mtu = if let NetworkKind::Overlay { mtu } = network.kind { mtu } else { None };
         Self {
             network: network.id,
             mtu: mtu.unwrap_or(OVERLAY_MTU),
             gateways: network.pools.iter().map(|pool| pool.gateway).collect(),
             is_internal: network.internal,
-            has_random_ports,
+            tenant,
         }
     }
 }
@@ -51,8 +49,10 @@ impl fmt::Display for EndpointOption {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.network, self.mtu)?;
         self.gateways.iter().try_for_each(|gateway| write!(f, " {gateway}"))?;
-        let flags = [(self.is_internal, INTERNAL), (self.has_random_ports, RANDOM_PORTS)];
-        flags.iter().filter(|(is_set, _)| *is_set).try_for_each(|(_, flag)| write!(f, " {flag}"))
+        if self.is_internal {
+            write!(f, " {INTERNAL}")?;
+        }
+        self.tenant.iter().try_for_each(|tenant| write!(f, " {TENANT}{tenant}"))
     }
 }
 
@@ -65,13 +65,12 @@ impl FromStr for EndpointOption {
         let mut words = text.split(' ');
         let network = words.next().and_then(|word| word.parse().ok()).ok_or_else(invalid)?;
         let mtu = words.next().and_then(|word| word.parse().ok()).ok_or_else(invalid)?;
-        let mut option =
-            Self { network, mtu, gateways: Vec::new(), is_internal: false, has_random_ports: false };
+        let mut option = Self { network, mtu, gateways: Vec::new(), is_internal: false, tenant: None };
         for word in words {
-            match word {
-                INTERNAL => option.is_internal = true,
-                RANDOM_PORTS => option.has_random_ports = true,
-                _ => option.gateways.push(word.parse().map_err(|_| invalid())?),
+            match word.strip_prefix(TENANT) {
+                Some(tenant) => option.tenant = Some(tenant.to_owned()),
+                None if word == INTERNAL => option.is_internal = true,
+                None => option.gateways.push(word.parse().map_err(|_| invalid())?),
             }
         }
         if option.gateways.is_empty() { Err(invalid()) } else { Ok(option) }
@@ -84,10 +83,10 @@ mod tests {
 
     #[test]
     fn option_round_trips_through_text() {
-        for (is_internal, has_random_ports) in [(false, false), (true, false), (false, true), (true, true)] {
+        for (is_internal, tenant) in [(false, None), (true, None), (true, Some("internal".to_owned()))] {
             let gateways = vec!["10.1.0.1".parse().unwrap(), "fd00::1".parse().unwrap()];
             let network = NetworkId::from_u128(7);
-            let option = EndpointOption { network, mtu: 1400, gateways, is_internal, has_random_ports };
+            let option = EndpointOption { network, mtu: 1400, gateways, is_internal, tenant };
             assert_eq!(option.to_string().parse(), Ok(option));
         }
     }

@@ -7,6 +7,7 @@ mod bundle;
 mod change;
 mod cluster;
 mod cluster_container;
+mod confinement;
 mod content;
 mod endpoint_option;
 mod expression;
@@ -58,6 +59,7 @@ pub use cluster_container::{
     NodeRestriction, Restore, RestrictionCause, SHORT_ID_LEN, STABLE_ID_LABEL, is_engine_id,
 };
 pub use condition::{NodeCondition, StatusReason};
+pub use confinement::{Confinement, Outbound, tool_label_prefix};
 pub use content::{Content, ContentKind, ContentSpec};
 pub use endpoint_option::{EndpointOption, OVERLAY_MTU};
 pub use expression::{Expression, ExpressionError, ExpressionKind, Pattern};

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::constraint::{Attribute, Constraint};
 use super::label_keys::SCHEDULE;
 use super::{
-    EngineNetwork, Grant, Meta, NetworkAttachment, NetworkId, Notation, Platform, Privileges, ResolvedImage,
-    ResourceRequirements, Secret, ServiceId, ServiceNetwork, UpdateStatus,
+    Confinement, EngineNetwork, Grant, Meta, NetworkAttachment, NetworkId, Notation, Platform, Privileges,
+    ResolvedImage, ResourceRequirements, Secret, ServiceId, ServiceNetwork, UpdateStatus,
 };
 
 /// Determines how many tasks a service runs.
@@ -227,13 +227,6 @@ impl ContainerSpec {
         self == other || (super::is_same_image(self, other) && self.normalized() == other.normalized())
     }
 
-    /// Returns whether the container drops the capability `NET_RAW` by name. Every task in a
-    /// deployer's stack does, so nodes treat the traffic of such containers as untrusted.
-    #[must_use]
-    pub fn drops_net_raw(&self) -> bool {
-        self.cap_drop.iter().any(|name| capability_name(name) == "NET_RAW")
-    }
-
     /// Returns a canonical form without the image or any differences that do not affect a running
     /// container.
     fn normalized(&self) -> Self {
@@ -361,6 +354,8 @@ pub struct TaskSpec {
     /// Lease duration for `shoal.failure.at-most-one`: the node stops the task this long after it
     /// last renewed its lease with the leader. Set by `State::apply` from the service's labels.
     pub lease: Option<Duration>,
+    /// The restrictions of the tenant that owns the service. Set by `State::apply`.
+    pub confinement: Option<Arc<Confinement>>,
     /// Counter that is incremented to replace tasks when nothing else has changed.
     pub force_update: u64,
     /// How the client wrote the enclosing service spec. It is part of the revision, so that a task
@@ -562,7 +557,7 @@ impl Service {
 pub fn needs_new_containers(a: &TaskSpec, b: &TaskSpec) -> bool {
     #[rustfmt::skip]
     let TaskSpec {
-        container, resources, log_driver, networks, engine_network, lease, force_update,
+        container, resources, log_driver, networks, engine_network, lease, confinement, force_update,
         restart: _, placement: _, notation: _,
     } = a;
     !container.is_equivalent_to(&b.container)
@@ -571,6 +566,7 @@ pub fn needs_new_containers(a: &TaskSpec, b: &TaskSpec) -> bool {
         || (*networks != b.networks && by_network(networks) != by_network(&b.networks))
         || *engine_network != b.engine_network
         || *lease != b.lease
+        || confinement.as_ref().map(|it| &it.tenant) != b.confinement.as_ref().map(|it| &it.tenant)
         || *force_update != b.force_update
 }
 

@@ -247,6 +247,7 @@ impl Applying<'_> {
             self.renew(object, &mut network.meta, changed_at);
             self.state.retired.remove(&network.id);
             self.state.networks.insert(network.id, Arc::new(network));
+            self.restore_owner(object);
         }
     }
 
@@ -293,8 +294,16 @@ impl Applying<'_> {
         self.state.addresses.extend(vips_of(&service));
         self.state.services_by_name.insert(service.spec.name.clone(), id);
         self.state.services.insert(id, Arc::new(service));
+        self.restore_owner(object);
         self.change_recovery(|recovery| _ = recovery.held.insert(id));
         true
+    }
+
+    /// Gives an object that is newer than the backup to the tenant that has reserved its name.
+    fn restore_owner(&mut self, object: ObjectId) {
+        if self.state.tenants.owner(object).is_none() {
+            crate::tenancy::assign_owner(self.state, object);
+        }
     }
 
     fn merge_task(&mut self, task: Arc<Task>) {

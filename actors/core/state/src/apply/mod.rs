@@ -10,6 +10,7 @@ mod networks;
 mod restore;
 mod services;
 mod tasks;
+mod tenants;
 mod volume_moves;
 mod volumes;
 
@@ -18,14 +19,15 @@ use std::sync::Arc;
 pub use self::restore::Restoration;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::{
-    AuditRecord, Availability, CHANGES_MAX, CLUSTER_CHANGES_MAX, Content, ContentId, ContentSpec, Meta, Node,
-    NodeId, NodeState, NodeStatus, ObjectId, Service, ServiceId, Slot, Timestamp,
+    AuditKind, AuditRecord, Availability, CHANGES_MAX, CLUSTER_CHANGES_MAX, Content, ContentId, ContentSpec,
+    Meta, Node, NodeId, NodeState, NodeStatus, ObjectId, Service, ServiceId, Slot, Timestamp,
 };
 
 use crate::catalog::datacenter;
 use crate::kv::Results;
 use crate::store::addresses::vips_of;
 use crate::store::{Applied, ApplyError, Command, Event, EventKind, Expect, State, Write};
+use crate::tenancy;
 
 struct Applying<'a> {
     state: &'a mut State,
@@ -37,6 +39,11 @@ struct Applying<'a> {
     next_discovery_index: u64,
     /// The services whose index this command raises, even if their entries stay the same.
     raised_services: Vec<String>,
+    /// The tenant whose user has sent the command.
+    author: Option<String>,
+    /// Whether the rules of tenants apply. The leader only acts on objects that have passed them,
+    /// and a restore must not lose objects.
+    is_checked: bool,
 }
 
 impl State {
@@ -70,7 +77,14 @@ impl State {
     /// `before` is a copy of the state.
     fn apply_writes(&mut self, index: u64, command: Command, before: &Self) -> Result<Applied, ApplyError> {
         let only_kv = command.writes.iter().all(|write| matches!(write, Write::Kv(_)));
+        let is_restore = command.writes.iter().any(|write| matches!(write, Write::Backup(_)));
+        let author = command
+            .expects
+            .into_iter()
+            .find_map(|it| if let Expect::Tenant(name) = it { Some(name) } else { None });
         let mut applying = Applying {
+            is_checked: author.is_some() || command.term.is_none() && !is_restore,
+            author,
             next_discovery_index: self.discovery_index() + 1,
             state: self,
             index,
@@ -83,6 +97,7 @@ impl State {
             applying.write(write)?;
         }
         if !only_kv {
+            applying.finish_tenancy(before)?;
             applying.update_catalog(before);
             applying.end_invalid_sessions(before);
         }
@@ -126,6 +141,8 @@ impl State {
                 let is_ready = self.nodes.get(node).is_some_and(|node| node.status.state == NodeState::Ready);
                 if is_ready { Ok(()) } else { Err(ApplyError::OutOfSequence(object)) }
             }
+            // Each write is checked when it is applied.
+            Expect::Tenant(_) => Ok(()),
             Expect::Role(node, role) => {
                 let has = self.nodes.get(node).is_some_and(|node| node.role == *role);
                 if has { Ok(()) } else { Err(ApplyError::OutOfSequence(ObjectId::Node(*node))) }
@@ -157,7 +174,23 @@ impl Applying<'_> {
         }
     }
 
-    fn write(&mut self, write: Write) -> Result<(), ApplyError> {
+    fn write(&mut self, mut write: Write) -> Result<(), ApplyError> {
+        match &mut write {
+            Write::ServiceCreate(service) => tenancy::confine(self.state, None, &mut service.spec),
+            Write::ServiceSpec(id, spec) => {
+                let old = self.service(*id)?;
+                tenancy::confine(self.state, Some(&old), spec);
+                // Only an administrator can lift the restrictions of a tenant that was removed.
+                if !self.is_checked && spec.task.confinement.is_none() && old.spec.task.confinement.is_some()
+                {
+                    Arc::make_mut(&mut spec.task).confinement.clone_from(&old.spec.task.confinement);
+                }
+            }
+            _ => {}
+        }
+        if self.is_checked {
+            tenancy::check_write(self.state, self.author.as_deref(), &write)?;
+        }
         match write {
             Write::Cluster(mut cluster) => {
                 let kind = match &self.state.cluster {
@@ -181,17 +214,25 @@ impl Applying<'_> {
                 Ok(())
             }
             Write::Backup(write) => self.backup(*write),
-            Write::Token(write) => Ok(self.state.tokens.apply(write)?),
-            Write::Sequence(sequence) => {
-                self.state.change_counts.advance(sequence, self.at).map_err(ApplyError::from)
+            Write::Token(write) => {
+                // The user would join a later tenant with that name.
+                if let Some(name) = write.tenant().filter(|name| self.state.tenants.get(name).is_none()) {
+                    return Err(ApplyError::TenantConflict(format!("tenant {name} was removed")));
+                }
+                Ok(self.state.tokens.apply(write)?)
             }
+            Write::Tenant(tenant) => self.tenant(*tenant),
             Write::RemoteApi(settings) => {
                 self.state.remote_api = Some(settings.into());
                 self.touch_cluster();
                 Ok(())
             }
             Write::Audit(object, record) => {
-                self.audit(object, *record);
+                let is_action =
+                    object.is_some() && matches!(record.kind, AuditKind::Change | AuditKind::Exec);
+                let tenant = self.author.clone().filter(|_| is_action);
+                tenant.iter().try_for_each(|it| tenancy::check_changes(self.state, it, self.at))?;
+                self.audit(object, AuditRecord { tenant, ..*record });
                 Ok(())
             }
             Write::Peer(write) => {
@@ -511,6 +552,7 @@ impl Applying<'_> {
         content.meta = self.fresh();
         self.state.contents_by_name.insert(key, id);
         self.state.contents.insert(id, Arc::new(content));
+        tenancy::assign_owner(self.state, ObjectId::Content(id));
         self.event(ObjectId::Content(id), EventKind::Created);
         Ok(())
     }

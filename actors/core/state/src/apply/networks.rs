@@ -10,6 +10,7 @@ use shoal_model::{
 use super::{ApplyError, Applying};
 use crate::store::EventKind;
 use crate::store::addresses::attachment_addresses;
+use crate::tenancy;
 
 impl Applying<'_> {
     pub(super) fn network_create(&mut self, mut network: Network) -> Result<(), ApplyError> {
@@ -25,6 +26,7 @@ impl Applying<'_> {
         }
         network.meta = self.fresh();
         self.state.networks.insert(id, Arc::new(network));
+        tenancy::assign_owner(self.state, ObjectId::Network(id));
         self.event(ObjectId::Network(id), EventKind::Created);
         Ok(())
     }

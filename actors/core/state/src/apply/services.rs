@@ -10,8 +10,8 @@ use shoal_model::{
 };
 
 use super::{ApplyError, Applying};
-use crate::auth::stacks::assigned_stack;
 use crate::store::EventKind;
+use crate::tenancy;
 
 /// Returns the rollback target after the spec changes from `before` to `now`. `former` is the
 /// current target. During a rollout, a change that does not affect the tasks is not a new revision,
@@ -111,6 +111,7 @@ impl Applying<'_> {
         service.task_spec_version = self.index;
         self.state.services_by_name.insert(name, id);
         self.state.services.insert(id, Arc::new(service));
+        tenancy::assign_owner(self.state, ObjectId::Service(id));
         self.event(ObjectId::Service(id), EventKind::Created);
         Ok(())
     }
@@ -236,12 +237,6 @@ impl Applying<'_> {
 
     pub(super) fn rollout(&mut self, id: ServiceId, rollout: Option<Rollout>) -> Result<(), ApplyError> {
         let mut service = self.service(id)?;
-        // These changes affect the rollback target of the next update, which a role may not allow.
-        if self.state.rollouts.get(&id).map(Rollout::keeps_old) != rollout.as_ref().map(Rollout::keeps_old)
-            && assigned_stack(self.state, &service.spec.labels).is_some()
-        {
-            self.state.change_counts.invalidate_deployers();
-        }
         match rollout {
             Some(rollout) => self.state.rollouts.insert(id, rollout),
             None => self.state.rollouts.remove(&id),

@@ -78,7 +78,7 @@ impl Applying<'_> {
     ) -> Result<InlineTask, ApplyError> {
         let of = |spec: &ServiceSpec, version| (Arc::clone(&spec.task), version, spec.endpoint.host_ports());
         let service = self.service(id);
-        let (spec, spec_version, ports) = match source {
+        let (mut spec, spec_version, ports) = match source {
             SpecSource::Inline(task) => return Ok(*task),
             SpecSource::Service => service.map(|service| of(&service.spec, service.meta.spec_version))?,
             SpecSource::Run(first) => of(&service?.spec, first),
@@ -93,8 +93,14 @@ impl Applying<'_> {
                 of(previous, rollout.old_until.saturating_sub(1))
             }
         };
+        // An earlier revision can be from before the tenant adopted the service.
+        let service = self.service(id)?;
+        let confinement = &service.spec.task.confinement;
+        if confinement.is_some() && spec.confinement != *confinement {
+            Arc::make_mut(&mut spec).confinement.clone_from(confinement);
+        }
         Ok(InlineTask {
-            service_name: self.service(id)?.spec.name.as_str().into(),
+            service_name: service.spec.name.as_str().into(),
             node_id: if let Slot::Node(node) = slot { Some(node) } else { None },
             spec,
             spec_version,

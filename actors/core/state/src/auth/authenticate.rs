@@ -138,12 +138,20 @@ pub fn may_revoke(old: &State, new: &State) -> bool {
     new.tokens().revokes_any_of(old.tokens())
         || old.peers().names().any(|name| exports(old, name) != exports(new, name))
         || old.has_consul_api() != new.has_consul_api()
+        || !old.tenants().shares_tenants(new.tenants())
 }
 
 fn token(state: &State, digest: &[u8; 32], now: Timestamp) -> Result<(Principal, Arc<Grants>), Denied> {
     let token = state.tokens().with_digest(digest).filter(|token| !token.is_expired(now));
     let token = token.ok_or(Denied::InvalidToken)?;
-    Ok((Principal::Token(token.name.clone()), Arc::clone(&token.grants)))
+    let mut grants = Arc::clone(&token.grants);
+    if let Some(tenant) =
+        state.tokens().user(digest).and_then(|user| state.tenants().get(user.role.tenant()?))
+    {
+        let own = tenant.names().filter_map(|name| format!("service:{name}:read").parse().ok());
+        Arc::make_mut(&mut grants).0.extend(own.flat_map(|it: Grants| it.0));
+    }
+    Ok((Principal::Token(token.name.clone()), grants))
 }
 
 fn peer(state: &State, name: &str) -> Result<Caller, Denied> {

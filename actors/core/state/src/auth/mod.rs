@@ -3,9 +3,6 @@
 //! gives it permissions in the Docker API and the dashboard.
 
 mod authenticate;
-pub mod dns_names;
-mod sequence;
-pub mod stacks;
 #[cfg(test)]
 pub(crate) mod tests;
 

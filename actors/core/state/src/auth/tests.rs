@@ -12,6 +12,7 @@ use shoal_model::{
 use super::*;
 use crate::discovery::Source;
 use crate::store::{ApplyError, Command, State, Write};
+use crate::tenancy::Tenant;
 use crate::testkit::catalog::setting;
 
 const NODE: NodeId = NodeId::from_u128(1);
@@ -66,6 +67,7 @@ fn cluster() -> State {
             addresses: Vec::new(),
         },
         create_token("app", "s"),
+        create_tenant("shop"),
     ] {
         apply(&mut state, write).unwrap();
     }
@@ -208,8 +210,13 @@ fn tokens_are_unique_and_survive_a_snapshot() {
     assert_eq!(State::from_records(state.records()).unwrap().tokens(), state.tokens());
 }
 
-fn deployer(stack: &str) -> Role {
-    Role::Deployer { stacks: [stack.to_owned()].into(), networks: [].into() }
+fn deployer(tenant: &str) -> Role {
+    Role::Deployer { tenant: tenant.into() }
+}
+
+/// Creates a tenant with one stack of the same name.
+pub(crate) fn create_tenant(name: &str) -> Write {
+    Write::Tenant(Box::new(Tenant { name: name.into(), stacks: [name.into()].into(), ..Tenant::default() }))
 }
 
 pub(crate) fn create_user(name: &str, secret: &str) -> Write {
@@ -220,22 +227,11 @@ pub(crate) fn create_user(name: &str, secret: &str) -> Write {
 
 #[test]
 fn roles_have_exactly_their_permissions() {
-    use Permission::{Administer, Deploy, DeployAny, Logs, View};
-    let (own, other) = (Some("shop"), Some("shop_admin"));
-    let all = [
-        View,
-        Logs(own),
-        Logs(other),
-        Logs(None),
-        DeployAny,
-        Deploy(own),
-        Deploy(other),
-        Deploy(None),
-        Administer,
-    ];
+    use Permission::{Administer, Deploy, View};
+    let all = [View, Deploy, Administer];
     let allowed = |role: Role| all.into_iter().filter(|it| role.allows(*it)).collect::<Vec<_>>();
-    assert_eq!(allowed(Role::Viewer), all[..4]);
-    assert_eq!(allowed(deployer("shop")), [View, Logs(own), DeployAny, Deploy(own)]);
+    assert_eq!(allowed(Role::Viewer), [View]);
+    assert_eq!(allowed(deployer("shop")), [View, Deploy]);
     assert_eq!(allowed(Role::Administrator), all);
     assert!(Role::Viewer.grants().keys(Access::Read).next().is_none());
 }

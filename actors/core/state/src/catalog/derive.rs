@@ -33,7 +33,7 @@ pub(crate) fn after_command(before: &State, after: &State, events: &[Event]) -> 
     }
     let mut derivation = Derivation::new(before, after, is_on);
     let is_switched = is_on != stores_managed(before) || after.has_consul_api() != before.has_consul_api();
-    if is_switched || before.catalog().nodes.is_empty() {
+    if is_switched || !before.tenants().shares_tenants(after.tenants()) || before.catalog().nodes.is_empty() {
         derivation.mark_all();
     } else {
         events.iter().for_each(|event| derivation.mark(event.object));

@@ -20,8 +20,7 @@ use std::collections::BTreeMap;
 pub(crate) use derive::{after_command, derive_all};
 pub use plan::plan;
 pub use read::{read, topic};
-pub use settings::{check_settings, configured_names, reject_script_checks, service_environment};
-pub use workload::is_confined;
+pub use settings::{configured_names, reject_script_checks, service_environment};
 
 pub use crate::tables::catalog::*;
 

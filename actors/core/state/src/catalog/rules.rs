@@ -140,7 +140,7 @@ impl<'a> Rules<'a> {
         }
         let mut services = self.state.services().filter(|it| !it.spec.endpoint.ports.is_empty());
         if self.catalog.keys_of_service(name, true).next().is_none()
-            && !services.any(|service| Publication::of_service(service).publishes(name))
+            && !services.any(|service| Publication::of_service(self.state, service).publishes(name))
         {
             return Ok(());
         }

@@ -55,14 +55,6 @@ pub fn configured_names<'a>(env: &'a [String], labels: &[&'a Labels]) -> Vec<&'a
         .collect()
 }
 
-/// Returns the `SERVICE_CHECK_*` settings, with their values.
-#[must_use]
-pub fn check_settings<'a>(env: &'a [String], labels: &[&'a Labels]) -> Vec<(&'a str, &'a str)> {
-    pairs(env, labels)
-        .filter(|(name, _)| split_key(name).is_some_and(|(_, key)| key.starts_with("check_")))
-        .collect()
-}
-
 /// Rejects the settings that would run a script as a check.
 ///
 /// # Errors

@@ -1,14 +1,15 @@
 //! Tasks and containers, and the managed instances that their published ports result in.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use shoal_model::labels::FAILOVER;
 use shoal_model::{
-    Attachment, AttachmentId, ClusterContainer, ContainerHealth, ContainerId, ContainerState, EngineNetwork,
-    Node, NodeState, PortConfig, PortMode, Protocol, SHORT_ID_LEN, Service, Task, TaskId, TaskNetwork,
-    TaskSpec, TaskState,
+    Attachment, AttachmentId, ClusterContainer, Confinement, ContainerHealth, ContainerId, ContainerState,
+    Node, NodeState, ObjectId, PortConfig, PortMode, Protocol, SHORT_ID_LEN, Service, Task, TaskId,
+    TaskNetwork, TaskSpec, TaskState, tool_label_prefix,
 };
 
 use super::settings::Settings;
@@ -17,8 +18,8 @@ use super::{
     CatalogNode, Check, CheckSpec, CheckStatus, Health, Indexes, Instance, Origin, OverlayAddress,
     ServiceDefinition,
 };
-use crate::auth::stacks::assigned_stack;
 use crate::store::State;
+use crate::tables::tenancy::Tenant;
 use crate::traffic::{published_hostname, receives_traffic};
 
 #[derive(Clone, Copy)]
@@ -44,42 +45,61 @@ pub(super) struct Publication<'a> {
     settings: Settings<'a>,
     /// One for each container port and protocol.
     ports: Vec<&'a PortConfig>,
+    /// The owner, whose names are the only ones that the settings can choose.
+    tenant: Option<Cow<'a, Tenant>>,
 }
 
 impl<'a> Publication<'a> {
     fn new(name: &'a str, settings: Settings<'a>, ports: impl Iterator<Item = &'a PortConfig>) -> Self {
         let mut seen = BTreeSet::new();
         let ports = ports.filter(|port| seen.insert((port.target_port, port.protocol))).collect();
-        Self { default_name: name, settings, ports }
+        Self { default_name: name, settings, ports, tenant: None }
     }
 
     /// Describes a task with this spec and these host-mode ports.
     fn of_task(
+        state: &'a State,
         service: &'a Service,
         spec: &'a TaskSpec,
         ports: impl Iterator<Item = &'a PortConfig>,
     ) -> Self {
         let settings = Settings::new(&spec.container.env, &[&spec.container.labels, &service.spec.labels]);
-        Self::new(
-            &service.spec.name,
-            settings,
-            ports.chain(service.spec.endpoint.ports_in(PortMode::Ingress)),
-        )
+        let ports = ports.chain(service.spec.endpoint.ports_in(PortMode::Ingress));
+        let former = |it: &Confinement| Cow::Owned(Tenant { stacks: it.stacks.clone(), ..Tenant::default() });
+        let owner = state.tenants().owner(ObjectId::Service(service.id)).map(Cow::Borrowed);
+        let tenant = owner.or_else(|| spec.confinement.as_deref().map(former));
+        Self { tenant, ..Self::new(&service.spec.name, settings, ports) }
     }
 
     /// Describes the next task of a service.
-    pub(super) fn of_service(service: &'a Service) -> Self {
-        Self::of_task(service, &service.spec.task, service.spec.endpoint.ports_in(PortMode::Host))
+    pub(super) fn of_service(state: &'a State, service: &'a Service) -> Self {
+        Self::of_task(state, service, &service.spec.task, service.spec.endpoint.ports_in(PortMode::Host))
+    }
+
+    fn configured_name(&self, port: Option<u16>) -> Option<&'a str> {
+        self.settings
+            .name(port)
+            .filter(|name| self.tenant.as_ref().is_none_or(|tenant| tenant.has_name(name)))
+    }
+
+    /// Traefik and Fabio read their routes from tags.
+    fn tags(&self, port: u16) -> Vec<String> {
+        let mut tags = self.settings.tags(port);
+        if let Some(tenant) = &self.tenant {
+            let is_route = |tag: &str| tool_label_prefix(tag).is_some() || tag.starts_with("urlprefix-");
+            tags.retain(|tag| !is_route(tag.trim_start()) || tenant.has_label(tag));
+        }
+        tags
     }
 
     fn base_name(&self) -> &'a str {
-        self.settings.name(None).unwrap_or(self.default_name)
+        self.configured_name(None).unwrap_or(self.default_name)
     }
 
     /// Returns each port that is not ignored, with the name of its service.
     fn services(&self) -> impl Iterator<Item = (&'a PortConfig, String)> {
         self.ports.iter().filter(|port| !self.settings.is_ignored(port.target_port)).map(|port| {
-            let name = match self.settings.name(Some(port.target_port)) {
+            let name = match self.configured_name(Some(port.target_port)) {
                 Some(name) => name.to_owned(),
                 None if self.ports.len() > 1 => format!("{}-{}", self.base_name(), port.target_port),
                 None => self.base_name().to_owned(),
@@ -155,6 +175,7 @@ impl<'a> Workload<'a> {
     fn publication(&self) -> Option<Publication<'a>> {
         match self.kind {
             Kind::Task(task) => Some(Publication::of_task(
+                self.state,
                 self.state.service(task.service_id)?,
                 &task.spec,
                 task.ports.iter(),
@@ -203,7 +224,7 @@ impl<'a> Workload<'a> {
             let mut service = ServiceDefinition {
                 id: format!("{}:{container}:{}", node.name, port.target_port),
                 name,
-                tags: settings.tags(port.target_port),
+                tags: publication.tags(port.target_port),
                 address: published.ip().to_string(),
                 port: published.port(),
                 meta: settings.meta(port.target_port),
@@ -264,7 +285,7 @@ impl<'a> Workload<'a> {
         port: &PortConfig,
         published: SocketAddr,
     ) -> Option<Check> {
-        // A deployer could publish the number of a host program's port, and send requests to that
+        // A tenant could publish the number of a host program's port, and send requests to that
         // program from inside the host's firewall.
         let is_untrusted = self.is_untrusted();
         // An ingress port leads to any task of the service, so the task's own address is preferred.
@@ -293,12 +314,11 @@ impl<'a> Workload<'a> {
         })
     }
 
-    /// Returns whether a deployer controls the workload, or can have created it and since been removed.
+    /// Returns whether a tenant controls the workload, or has created it and since been removed.
     fn is_untrusted(&self) -> bool {
         let Kind::Task(task) = self.kind else { return false };
-        let service = self.state.service(task.service_id);
-        is_confined(&task.spec)
-            || service.is_some_and(|it| assigned_stack(self.state, &it.spec.labels).is_some())
+        task.spec.confinement.is_some()
+            || self.state.tenants().owner(ObjectId::Service(task.service_id)).is_some()
     }
 
     /// Returns the address of a port on the host, or `None` until the port has a number.
@@ -317,15 +337,6 @@ impl<'a> Workload<'a> {
         let address = bound.find(|it| !is_own_bound && !it.is_unspecified()).unwrap_or(own);
         (number != 0).then_some(SocketAddr::new(address, number))
     }
-}
-
-/// Returns whether a task has the restrictions of a deployer's: it drops `NET_RAW` by name, and uses
-/// neither the default bridge nor the host's network.
-#[must_use]
-pub fn is_confined(task: &TaskSpec) -> bool {
-    let TaskSpec { container, networks, engine_network, .. } = task;
-    let is_isolated = !networks.is_empty() || *engine_network == Some(EngineNetwork::None);
-    container.drops_net_raw() && is_isolated
 }
 
 /// Returns the last component of an image's repository, or `None` for an image ID.

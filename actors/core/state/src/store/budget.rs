@@ -16,9 +16,9 @@ use crate::tables::catalog::CatalogWrite;
 use crate::tables::kv::{KvWrite, Verb};
 
 /// The size of a record's numbers, allocations and index entries.
-const RECORD_BYTES: u64 = 384;
+pub(crate) const RECORD_BYTES: u64 = 384;
 /// The size that is reserved for a replica without a task, and for each of its networks.
-const TASK_BYTES: u64 = 512;
+pub(crate) const TASK_BYTES: u64 = 512;
 const TASK_NETWORK_BYTES: u64 = 128;
 /// The share of the budget from which the size is reported as a problem.
 const ALERT_PERCENT: u64 = 80;
@@ -205,7 +205,7 @@ impl State {
             | Write::RemoteApi(_)
             | Write::Backup(_)
             | Write::Audit(..)
-            | Write::Sequence(_) => Rule::Exempt,
+            | Write::Tenant(_) => Rule::Exempt,
         }
     }
 

@@ -14,11 +14,12 @@ use shoal_model::{
 };
 
 use super::{ContainerWrite, NewTask};
-use crate::tables::auth::{RemoteApi, Sequence, TokenWrite};
+use crate::tables::auth::{RemoteApi, TokenWrite};
 use crate::tables::backup::BackupWrite;
 use crate::tables::catalog::CatalogWrite;
 use crate::tables::kv::KvWrite;
 use crate::tables::peering::PeerWrite;
+use crate::tables::tenancy::Tenant;
 
 /// A precondition of a command. If any fails, the whole command is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +35,8 @@ pub enum Expect {
     Placeable(NodeId, u64),
     /// The node's certificate still carries this role.
     Role(NodeId, Role),
+    /// The command is from a user of this tenant, and changes only its objects.
+    Tenant(String),
 }
 
 /// A single change to the state. Preconditions are expressed separately with `Expect`.
@@ -201,9 +204,9 @@ pub enum Write {
     /// author is a client. It follows the writes that it describes. Records of removed objects go
     /// to the cluster's history.
     Audit(Option<ObjectId>, Box<AuditRecord>),
-    /// Counts the command as a change that was checked against other stacks. Rejected if a
-    /// conflicting change was committed after that check.
-    Sequence(Sequence),
+    /// Creates or replaces a tenant, which adopts the objects of its stacks. A tenant without
+    /// stacks is removed, and its objects return to the administrators.
+    Tenant(Box<Tenant>),
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -247,7 +250,6 @@ impl Write {
             | Self::NodeKey { .. }
             | Self::NodeKeysReset
             | Self::JobRerun(_)
-            | Self::Sequence(_)
             | Self::Detach { .. }
             | Self::Rollout(..) => FIXED,
             Self::TaskCreate(task) => FIXED + task.text_bytes()?,
@@ -290,6 +292,7 @@ impl Write {
             | Self::NodeVolumes { .. }
             | Self::VolumeMove(_)
             | Self::Backup(_)
+            | Self::Tenant(_)
             | Self::RemoteApi(_)
             | Self::RootRotate(_) => return None,
         })

@@ -5,7 +5,7 @@ use shoal_model::units::format_size_floor;
 use shoal_model::version::TooOld;
 use shoal_model::{ContentKind, NetworkId, NodeId, ObjectId, Protocol};
 
-use crate::tables::auth::{ConcurrentChange, TokenError};
+use crate::tables::auth::TokenError;
 use crate::tables::catalog::CatalogError;
 use crate::tables::kv::KvError;
 use crate::tables::peering::PeeringError;
@@ -89,9 +89,12 @@ pub enum ApplyError {
     Token(#[from] TokenError),
     #[error(transparent)]
     Catalog(#[from] CatalogError),
-    /// The command must be checked again. See [`crate::auth::Sequence`].
-    #[error("too many concurrent changes by other users: nothing was changed, try again")]
-    ConcurrentChange,
+    /// A tenant's profile, quota or reserved names do not allow the change.
+    #[error("{0}")]
+    Denied(String),
+    /// A tenant cannot be created or changed.
+    #[error("{0}")]
+    TenantConflict(String),
     /// Holds the budget in bytes. See [`State::usage`](super::State::usage).
     #[error(
         "the cluster state would exceed its budget of {}: remove unused services, secrets, configs or \
@@ -99,10 +102,4 @@ pub enum ApplyError {
         format_size_floor(*.0)
     )]
     OverBudget(u64),
-}
-
-impl From<ConcurrentChange> for ApplyError {
-    fn from(_: ConcurrentChange) -> Self {
-        Self::ConcurrentChange
-    }
 }

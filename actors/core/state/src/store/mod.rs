@@ -2,7 +2,7 @@
 
 pub(crate) mod addresses;
 mod bridges;
-mod budget;
+pub(crate) mod budget;
 mod builder;
 mod command;
 pub(crate) mod containers;
@@ -19,7 +19,7 @@ pub(crate) mod task_specs;
 #[cfg(test)]
 mod tests;
 mod version_gate;
-mod weight;
+pub(crate) mod weight;
 
 pub use addresses::NoAddress;
 pub use budget::StateUsage;

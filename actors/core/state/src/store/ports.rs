@@ -65,7 +65,10 @@ impl State {
         id: Option<ServiceId>,
         ports: &mut [PortConfig],
     ) -> Result<(), ApplyError> {
-        if ports.iter().all(|port| port.published_port == 0 && !is_open(port)) {
+        let before =
+            id.and_then(|id| self.service(id)).map_or(&[][..], |service| &service.spec.endpoint.ports);
+        // Most updates keep their ports, and need not visit the other services.
+        if ports == before || ports.iter().all(|port| port.published_port == 0 && !is_open(port)) {
             return Ok(());
         }
         let others = || self.services().filter(|service| Some(service.id) != id);
@@ -88,8 +91,11 @@ impl State {
             return Err(ApplyError::PortTaken { published, protocol: port.protocol, owner });
         }
         published().for_each(|port| numbers.take(port.published_port, port));
-        let before =
-            id.and_then(|id| self.service(id)).map_or(&[][..], |service| &service.spec.endpoint.ports);
+        // A tenant must not be assigned the port that another owner's rollback would restore.
+        if self.tenants.iter().len() > 0 && ports.iter().any(is_open) {
+            let previous = others().filter_map(|service| service.previous_spec.as_ref());
+            previous.flat_map(|it| &it.endpoint.ports).for_each(|it| numbers.take(it.published_port, it));
+        }
         // Resume each search where the last one for the same protocol and bind addresses ended.
         let mut from: BTreeMap<(Protocol, &[IpNet]), u16> = BTreeMap::new();
         let mut chosen = Vec::new();
@@ -104,7 +110,9 @@ impl State {
                 Some(number) => number,
                 None => {
                     *first = (*first..=*DYNAMIC_PORTS.end())
-                        .find(|number| numbers.is_free(*number, port))
+                        .find(|number| {
+                            numbers.is_free(*number, port) && self.tenants.of_port(*number).is_none()
+                        })
                         .ok_or(ApplyError::NoPortLeft)?;
                     *first
                 }

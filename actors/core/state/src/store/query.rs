@@ -57,8 +57,7 @@ impl State {
     /// Returns the target of an automatic rollback, which is the service's previous spec. Returns
     /// `None` if there is none, if its task spec equals the current one, or if it needs a removed
     /// secret or config, or a permission that the cluster no longer grants.
-    #[must_use]
-    pub fn previous_revision(&self, service: &Service) -> Option<ServiceSpec> {
+    pub(crate) fn previous_revision(&self, service: &Service) -> Option<ServiceSpec> {
         let former = service.previous_spec.as_ref().filter(|former| former.task != service.spec.task)?;
         self.permissions().check(&former.task).ok()?;
         let mut grants = former.task.container.grants.iter();
@@ -314,8 +313,11 @@ impl State {
     /// the newest.
     #[must_use]
     pub fn content_versions(&self, kind: ContentKind, name: &str) -> Vec<&Arc<Content>> {
-        let mut versions: Vec<_> = self.contents(kind).filter(|it| it.spec.version().0 == name).collect();
-        versions.sort_by_key(|content| std::cmp::Reverse(content.spec.version().1));
+        let rest = self.contents_by_name.range((kind, name.to_owned())..);
+        let similar = rest.take_while(|(key, _)| key.0 == kind && key.1.starts_with(name));
+        let similar = similar.filter_map(|(_, id)| self.content(*id));
+        let mut versions: Vec<_> = similar.filter(|it| it.spec.version().0 == name).collect();
+        versions.sort_by_key(|content| (std::cmp::Reverse(content.spec.version().1), content.id));
         versions
     }
 

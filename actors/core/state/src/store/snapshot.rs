@@ -16,11 +16,12 @@ use shoal_model::{
 use super::containers::ContainerRecord;
 use super::{State, task_specs};
 use crate::difference::Difference;
-use crate::tables::auth::{ChangeCounts, RemoteApi, TokenRecord};
+use crate::tables::auth::{RemoteApi, TokenRecord};
 use crate::tables::backup::{BackupKey, Recovery};
 use crate::tables::catalog::CatalogRecord;
 use crate::tables::kv;
 use crate::tables::peering::PeerRecord;
+use crate::tables::tenancy::TenantRecord;
 
 /// A part of the state. [`StateBuilder`](super::StateBuilder) turns a list of them back into the
 /// state. New variants must be appended.
@@ -73,7 +74,7 @@ pub enum Record {
     Token(TokenRecord),
     RemoteApi(Arc<RemoteApi>),
     Audit(Arc<AuditRecord>),
-    ChangeCounts(ChangeCounts),
+    Tenant(TenantRecord),
     BackupKey(BackupKey),
     /// When a node that holds the backup key first stopped being a manager.
     BackupKeyExposed(Timestamp),
@@ -135,7 +136,7 @@ impl State {
             tokens,
             remote_api,
             audit_log,
-            change_counts,
+            tenants,
             backup_key,
             backup_key_exposed,
             recovery,
@@ -188,7 +189,7 @@ impl State {
         list.nest(tokens.records_not_in(&other.tokens), Record::Token);
         list.option(remote_api, &other.remote_api, Record::RemoteApi);
         list.nest(audit_log.records_not_in(&other.audit_log), Record::Audit);
-        list.value(change_counts, &other.change_counts, Record::ChangeCounts);
+        list.nest(tenants.records_not_in(&other.tenants), Record::Tenant);
         list.option(backup_key, &other.backup_key, Record::BackupKey);
         list.option(backup_key_exposed, &other.backup_key_exposed, Record::BackupKeyExposed);
         list.option(recovery, &other.recovery, Record::Recovery);

@@ -17,11 +17,12 @@ use shoal_model::{
 use super::addresses::{addresses_of, holds};
 use super::containers::Containers;
 use super::task_specs::{self, TaskSpecs};
-use crate::tables::auth::{AuditLog, ChangeCounts, RemoteApi, Tokens};
+use crate::tables::auth::{AuditLog, RemoteApi, Tokens};
 use crate::tables::backup::{BackupKey, Recovery};
 use crate::tables::catalog::Catalog;
 use crate::tables::kv::{Kv, Results};
 use crate::tables::peering::Peers;
+use crate::tables::tenancy::Tenants;
 
 /// The replicated state of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -81,7 +82,7 @@ pub struct State {
     pub(crate) tokens: Tokens,
     pub(crate) remote_api: Option<Arc<RemoteApi>>,
     pub(crate) audit_log: AuditLog,
-    pub(crate) change_counts: ChangeCounts,
+    pub(crate) tenants: Tenants,
     pub(crate) backup_key: Option<BackupKey>,
     /// When a node that holds the backup key first stopped being a manager.
     pub(crate) backup_key_exposed: Option<Timestamp>,
@@ -142,8 +143,9 @@ impl State {
         &self.audit_log
     }
 
-    pub(crate) fn change_counts(&self) -> ChangeCounts {
-        self.change_counts
+    #[must_use]
+    pub fn tenants(&self) -> &Tenants {
+        &self.tenants
     }
 
     #[must_use]

@@ -119,7 +119,7 @@ impl Write {
             | Self::Backup(..)
             | Self::RemoteApi(..)
             | Self::Audit(..)
-            | Self::Sequence(..) => None,
+            | Self::Tenant(..) => None,
         }
     }
 }

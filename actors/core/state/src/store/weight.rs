@@ -11,7 +11,7 @@ use serde::{Serialize, ser};
 const ELEMENT_BYTES: u64 = 32;
 
 /// Returns the estimated size of what `value` keeps on the heap, in bytes.
-pub(super) fn weigh<T: Serialize + ?Sized>(value: &T) -> u64 {
+pub(crate) fn weigh<T: Serialize + ?Sized>(value: &T) -> u64 {
     match value.serialize(Scale(0)) {
         Ok(Weight::Other(bytes)) => bytes,
         Ok(Weight::Byte) | Err(_) => 0,

@@ -8,3 +8,4 @@ pub(crate) mod backup;
 pub(crate) mod catalog;
 pub(crate) mod kv;
 pub(crate) mod peering;
+pub(crate) mod tenancy;

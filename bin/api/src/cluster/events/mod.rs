@@ -49,7 +49,7 @@ pub(super) async fn stream(context: &Arc<Context>, target: &Target) -> Result<Ht
     let (query, filters, now) = (target.query()?, Arc::new(target.filters()?), clock::now());
     let until = query.get("until").map(|text| parse_time("until", text, now)).transpose()?;
     let since = query.get("since").map(|text| parse_time("since", text, now)).transpose()?;
-    context.server.journal.attach(&context.api);
+    context.server.journal.attach(&context.server.node);
     let (past, journal) = context.server.journal.read(since);
     let fleet = Fleet::current(context).await?;
     // Engines know neither the image names of cluster containers nor the IDs of cluster networks.

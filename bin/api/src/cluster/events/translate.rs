@@ -53,7 +53,7 @@ impl Event {
         let attribute = |name: &str| self.actor.attributes.as_ref()?.get(name);
         let record = attribute("name").and_then(|name| state.container_named(name));
         self.action == "create"
-            && attribute(CLUSTER_CONTAINER_ID.key).is_some()
+            && attribute(CLUSTER_CONTAINER_ID.key).is_some_and(|id| !id.is_empty())
             && record.is_none_or(|it| it.state.exists() || it.node.is_none())
     }
 }

@@ -130,22 +130,20 @@ async fn updated_user_keeps_its_credentials_and_gets_the_new_rights() {
     let update = async |body| team.call(ROOT, "POST", "/shoal/v1/users/dan/update", &body).await;
     let deploy =
         async |stack| team.call(&team.deployer, "POST", "/services/create", &service(stack, "web")).await;
-    for invalid in [
-        json!({"StacksRemove": ["shpo"]}),
-        json!({"StacksRemove": ["shop"]}),
-        json!({"GrantsRemove": ["service:*:read"]}),
-        json!({"Role": "viewer", "StacksAdd": ["blog"]}),
-    ] {
+    for invalid in [json!({"GrantsRemove": ["node:*:read"]}), json!({"Role": "viewer", "Tenant": "shop"})] {
         assert_eq!(update(invalid.clone()).await.status, 400, "{invalid}");
     }
     let grant = "key:blog/*:write";
-    update(json!({"StacksAdd": ["blog"], "StacksRemove": ["shop"], "GrantsAdd": [grant]})).await;
+    assert_eq!(update(json!({"Tenant": "blog"})).await.status, 404);
+    team.call(ROOT, "POST", "/shoal/v1/tenants", &json!({"Name": "blog", "StacksAdd": ["blog"]})).await;
+    update(json!({"Tenant": "blog", "GrantsAdd": [grant]})).await;
     assert_eq!((deploy("shop").await.status, deploy("blog").await.status), (403, 201));
 
     update(json!({"Role": "administrator"})).await;
-    let viewer = update(json!({"Role": "viewer"})).await.json()["User"].clone();
+    let viewer = update(json!({"Role": "viewer"})).await.json();
     assert_eq!(viewer["Grants"], json!(["service:*:read", "node:*:read", grant]));
-    assert_eq!((&viewer["Networks"], deploy("blog").await.status), (&json!([]), 403));
+    assert_eq!((&viewer["Tenant"], deploy("blog").await.status), (&Value::Null, 403));
+    assert_eq!(update(json!({"Role": "deployer"})).await.status, 400, "the tenant is not remembered");
 }
 
 #[tokio::test]
@@ -230,7 +228,7 @@ async fn invalid_settings_are_rejected_with_the_field_name() {
         ("users", "Role", json!({"Name": "a", "Role": "owner"})),
         ("users", "Stacks", json!({"Name": "a", "Role": "deployer"})),
         ("users", "Stacks", json!({"Name": "a", "Role": "deployer", "Stacks": ["*"]})),
-        ("users", "Networks", json!({"Name": "a", "Role": "viewer", "Networks": ["proxy"]})),
+        ("users", "TenantGrants", json!({"Name": "a", "Role": "viewer", "Networks": ["proxy"]})),
         ("users", "Grants", json!({"Name": "a", "Role": "viewer", "Grants": ["key"]})),
         ("users", "ExpiresIn", json!({"Name": "a", "Role": "viewer", "ExpiresIn": "never"})),
         ("remote", "Port", json!({"Port": 0})),
@@ -268,7 +266,8 @@ async fn audit_log_lists_changes_and_denials_by_user() {
     assert_eq!(summary(&team.deployer, "").await, own);
     assert_eq!(summary(ROOT, "?user=ada").await, ["ada | change | DELETE /volumes/data"]);
     assert!(
-        all.iter().any(|it| it.ends_with("created user dan as deployer of shop in networks proxy")),
+        all.iter()
+            .any(|it| it.ends_with("dan as deployer of shop, and created tenant shop: shop, network:proxy")),
         "{all:?}"
     );
     assert_denied(&team.get(&team.deployer, "/shoal/v1/audit?user=ada").await, &[]);
@@ -359,8 +358,8 @@ async fn change_that_succeeds_only_after_a_concurrent_one_is_audited() {
     let team = Team::new().await;
     let old = team.create(ROOT, "services", &service("shop", "web")).await;
     team.fake.faults(|faults| faults.concurrent_write = Some(Write::ServiceRemove(old.parse().unwrap())));
-    team.create(&team.deployer, "services", &service("shop", "web")).await;
-    let records = team.get(ROOT, "/shoal/v1/audit?user=dan&kind=change").await.json();
+    team.create(&team.administrator, "services", &service("shop", "web")).await;
+    let records = team.get(ROOT, "/shoal/v1/audit?user=ada&kind=change").await.json();
     assert_eq!(records[0]["Object"], "service shop_web", "{records}");
 }
 

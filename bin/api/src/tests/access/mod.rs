@@ -1,9 +1,9 @@
 //! Tests of users, roles and the audit log.
 
 mod credentials;
-mod deployer;
-mod races;
+mod non_interference;
 mod routes;
+mod tenants;
 mod unread;
 mod viewer;
 
@@ -16,7 +16,8 @@ use super::fake::{Fake, OWN};
 use super::harness::{Reply, Server};
 use super::proxying::MockEngine;
 
-/// A cluster with one user of each role. The deployer has the stack `shop` and the network `proxy`.
+/// A cluster with one user of each role. The deployer's tenant `shop` has the stack `shop` and a
+/// grant for the network `proxy`.
 struct Team {
     fake: Arc<Fake>,
     server: Server,

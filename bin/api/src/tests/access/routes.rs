@@ -20,8 +20,11 @@ const VIEWER: &str = "HEAD /_ping, GET /_ping, GET /version, GET /info, GET /eve
     GET /shoal/v1/audit, GET /shoal/v1/containers, GET /shoal/v1/engines, GET /shoal/v1/explain, \
     GET /shoal/v1/history, GET /shoal/v1/names, GET /shoal/v1/overview, GET /shoal/v1/ports, \
     GET /shoal/v1/remote, GET /shoal/v1/schedules, GET /shoal/v1/volume-moves, GET /shoal/v1/volumes, \
-    GET /shoal/v1/volumes/{name}, GET /shoal/v1/whoami";
-/// The additional routes of a deployer. Their handlers check the object's stack.
+    GET /shoal/v1/volumes/{name}, GET /shoal/v1/whoami, GET /shoal/v1/tenants, \
+    GET /shoal/v1/tenants/{name}";
+/// The routes of a viewer that cannot be limited to one tenant.
+const UNFILTERED: &str = "GET /shoal/v1/engines";
+/// The additional routes of a deployer. The state machine checks the object's owner.
 const DEPLOYER: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply, \
     POST /services/create, POST /services/{id}/update, DELETE /services/{id}, DELETE /services/create, \
     POST /secrets/create, POST /secrets/{id}/update, DELETE /secrets/{id}, DELETE /secrets/create, \
@@ -29,12 +32,12 @@ const DEPLOYER: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply, \
     POST /networks/create, DELETE /networks/{id}, DELETE /networks/create, DELETE /networks/prune";
 /// Requests that the router's fallback would pass to an engine.
 const ENGINE: &str = "POST /build, POST /commit, POST /auth, POST /session, POST /grpc, GET /system/df, \
-    GET /plugins, POST /plugins/pull, GET /images/json, GET /images/app/json, GET /images/get, POST /images/load, \
+    GET /plugins, POST /plugins/pull, GET /images/json, GET /images/get, POST /images/load, \
     POST /images/create, DELETE /images/app, GET /distribution/../json, POST /volumes/create, \
     POST /volumes/prune, DELETE /volumes/data, POST /containers/prune, DELETE /containers/c, \
     POST /containers/c/start, POST /containers/c/kill, POST /containers/c/update, POST /containers/c/attach, \
     GET /containers/c/attach/ws, GET /containers/c/archive, PUT /containers/c/archive, GET /containers/c/export, \
-    GET /containers/c/top, GET /containers/c/changes, POST /containers/c/exec, POST /exec/e/start, GET /exec/e/json, \
+    GET /containers/c/top, GET /containers/c/changes, POST /exec/e/start, GET /exec/e/json, \
     GET /v1.41.0/info, GET /v1.41/v1.41/info, GET //info, GET /volumes/..%2Fcontainers%2Fc%2Fexport, \
     GET /containers/c%2Fexport%3F/json, GET /containers/../json, GET /shoal/v1/unknown, GET /shoal/v2/whoami";
 
@@ -86,13 +89,20 @@ async fn every_route_admits_exactly_its_roles_on_both_endpoints() {
             assert_eq!(is_denied(server, &team.viewer, &route).await, !views, "viewer: {route}");
             assert_eq!(
                 is_denied(server, &team.deployer, &route).await,
-                !views && !deploys,
+                !views && !deploys || lists(UNFILTERED, &route),
                 "deployer: {route}"
             );
             let (method, path) = example(&route);
             let unknown = super::call(server, &"shoal_0".to_owned(), method, &path, &Value::Null).await;
             assert_eq!(unknown.status, 401, "{route}");
         }
+        for token in [&team.viewer, &team.deployer] {
+            assert_eq!(super::call(server, token, "GET", "/images/app/json", &Value::Null).await.status, 404);
+        }
+        assert_denied(
+            &super::call(server, &team.viewer, "POST", "/containers/c/exec", &json!({})).await,
+            &[],
+        );
         for request in ENGINE.split(", ") {
             for token in [&team.viewer, &team.deployer] {
                 let (method, path) = example(request);

@@ -1,7 +1,8 @@
 //! Tests that confidential values are hidden from those who may not deploy their stack.
 
 use serde_json::{Value, json};
-use shoal_model::labels::STACK_LABEL;
+use shoal_model::{ContainerStatus, TaskStatus};
+use shoal_state::store::Write;
 
 use super::{ROOT, Team, assert_denied, call, content, service, with};
 use crate::tests::harness::Server;
@@ -40,17 +41,17 @@ async fn confidential_values_are_visible_only_to_deployers_of_their_stack() {
         "/swarm",
     ] {
         assert!(reveals(&team.get(&team.administrator, path).await.body), "{path}");
-        for token in [&team.viewer, &team.deployer] {
-            let reply = team.get(token, path).await;
-            assert!(reply.status == 200 && !reveals(&reply.body), "{path}: {}", reply.json());
-        }
+        let reply = team.get(&team.viewer, path).await;
+        assert!(reply.status == 200 && !reveals(&reply.body), "{path}: {}", reply.json());
+        assert!(!reveals(&team.get(&team.deployer, path).await.body), "{path}");
         let calls = json!({"Calls": [{"Method": "GET", "Path": path}]});
         assert!(!reveals(&team.call(&team.deployer, "POST", "/shoal/v1/plan", &calls).await.body), "{path}");
     }
     let shown = team.get(&team.viewer, "/services/blog_db").await.json();
     assert_eq!(shown["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"], json!(["PASSWORD=<hidden>"]));
 
-    team.create(ROOT, "services", &confidential_service("shop")).await;
+    let own = json!({"TaskTemplate": {"ContainerSpec": {"Env": ["PASSWORD=hunter2"]}}});
+    team.create(ROOT, "services", &with(service("shop", "db"), own)).await;
     team.create(ROOT, "configs", &content("shop", "settings")).await;
     for path in ["/services/shop_db", "/tasks", "/configs/shop_settings"] {
         assert!(reveals(&team.get(&team.deployer, path).await.body), "{path}");
@@ -62,11 +63,11 @@ async fn update_does_not_confirm_a_guessed_value() {
     let team = Team::new().await;
     team.create(ROOT, "services", &confidential_service("blog")).await;
     team.create(ROOT, "secrets", &content("blog", "key")).await;
-    assert_denied(&team.update(&team.deployer, "/services/blog_db", "", |_| {}).await, &["deploy:blog"]);
+    assert_eq!(team.update(&team.deployer, "/services/blog_db", "", |_| {}).await.status, 404);
     for guess in ["aHVudGVyMg==", "eA=="] {
         let reply =
             team.update(&team.deployer, "/secrets/blog_key", "", |spec| spec["Data"] = guess.into()).await;
-        assert_denied(&reply, &["deploy:blog"]);
+        assert_eq!(reply.status, 404);
     }
 }
 
@@ -87,16 +88,18 @@ async fn label_filter_does_not_confirm_a_guessed_value() {
 async fn health_check_output_is_visible_only_to_deployers_of_its_stack() {
     let (team, mut engine) = (Team::new().await, MockEngine::start());
     let server = Server::start(&team.fake, Some(&engine.socket())).await;
-    for (token, stack, is_visible) in
-        [(&team.deployer, "shop", true), (&team.deployer, "blog", false), (&team.viewer, "shop", false)]
-    {
-        let health = json!({"Log": [{"Output": "hunter2"}]});
-        let body =
-            json!({"Config": {"Labels": {STACK_LABEL: stack}}, "State": {"Health": health}}).to_string();
+    team.fake.set_engine(crate::tests::fake::OWN, &engine.socket());
+    team.create(ROOT, "services", &service("shop", "web")).await;
+    let (task, id) = (team.fake.now().tasks().next().unwrap().clone(), "c".repeat(64));
+    let container = Some(ContainerStatus { container_id: id.clone(), ..ContainerStatus::default() });
+    team.fake.apply(vec![Write::TaskStatus(task.id, TaskStatus { container, ..task.status.clone() })]);
+    for (token, name, is_visible) in [(&team.deployer, "shop_web.1", true), (&team.viewer, "c", false)] {
+        let body = json!({"Id": id, "State": {"Health": {"Log": [{"Output": "hunter2"}]}}}).to_string();
         let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-        let inspect = call(&server, token, "GET", "/containers/c/json", &Value::Null);
+        let path = format!("/containers/{name}/json");
+        let inspect = call(&server, token, "GET", &path, &Value::Null);
         let (reply, _) = tokio::join!(inspect, engine.respond(&response));
-        assert_eq!((reply.status, reveals(&reply.body)), (200, is_visible), "{stack}");
+        assert_eq!((reply.status, reveals(&reply.body)), (200, is_visible), "{name}");
     }
 }
 
@@ -138,7 +141,7 @@ async fn deployer_reads_only_the_logs_of_its_stacks() {
         team.create(ROOT, "services", &service(stack, "web")).await;
     }
     for path in ["/services/blog_web/logs", "/tasks/blog_web.1/logs", "/containers/blog_web.1/logs"] {
-        assert_denied(&team.get(&team.deployer, &format!("{path}?stdout=1")).await, &["logs:blog"]);
+        assert_eq!(team.get(&team.deployer, &format!("{path}?stdout=1")).await.status, 404, "{path}");
     }
     assert_eq!(team.get(&team.deployer, "/services/shop_web/logs?stdout=1").await.status, 200);
     assert_eq!(team.get(&team.viewer, "/services/blog_web/logs?stdout=1").await.status, 200);

@@ -3,15 +3,15 @@
 
 use serde_json::Value;
 use shoal_api::extension::{HttpError, Permission, resolve_service};
-use shoal_model::labels::{UPDATE_PROMOTE, stack_of};
+use shoal_model::labels::UPDATE_PROMOTE;
 use shoal_model::{Service, ServiceMode};
 
 use crate::pages::{Outcome, image_name, jobs};
 use crate::ui::{Button, Field, Form, Page, markup};
 use crate::visit::Visit;
 
-pub(in crate::pages) fn can_deploy(visit: &Visit, service: &Service) -> bool {
-    visit.context.allows(Permission::Deploy(stack_of(&service.spec.labels)))
+pub(in crate::pages) fn can_deploy(visit: &Visit) -> bool {
+    visit.context.allows(Permission::Deploy)
 }
 
 /// Adds the buttons of the page header.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_agent::metrics::format;
-use shoal_api::extension::{HttpError, Permission, now, resolve_service};
+use shoal_api::extension::{HttpError, now, resolve_service};
 use shoal_api::status::count;
 use shoal_control::orchestrator::has_outdated_spec;
 use shoal_control::scheduler::{NodeVerdict, Scheduler};
@@ -40,14 +40,13 @@ pub(crate) fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
     let mut tabs = vec!["Runs", "Tasks", "Logs", "Metrics", "Configuration", "Revisions", "Settings"];
     tabs.retain(|&tab| match tab {
         "Runs" => service.spec.mode.is_job(),
-        "Settings" => can_deploy(visit, &service),
+        "Settings" => can_deploy(visit),
         _ => true,
     });
     match page.tabs(visit, &services::url(&service), &tabs) {
         "Runs" => jobs::add_runs(page.cards(cards(visit, &service)), visit, &service),
         "Logs" => {
-            let is_allowed = visit.context.allows(Permission::Logs(stack_of(&service.spec.labels)));
-            page.block("logs", logs::viewer(visit, "service", &service.id.to_string(), is_allowed));
+            page.block("logs", logs::viewer(visit, "service", &service.id.to_string()));
         }
         "Metrics" => add_metrics(&mut page, visit, &service),
         "Configuration" => configuration::add(&mut page, state, visit.context.visible_spec(&service.spec)),
@@ -73,7 +72,7 @@ fn header(visit: &Visit, service: &Service) -> Page {
         page.crumb(stack, &links::stack(stack));
     }
     page.badge(status(services::health(&visit.state, service))).subtitle(summary(service));
-    if can_deploy(visit, service) {
+    if can_deploy(visit) {
         actions::add_buttons(&mut page, service);
     }
     if let Some(message) = update_message(&visit.state, service) {

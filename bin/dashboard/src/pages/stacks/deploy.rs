@@ -30,7 +30,7 @@ pub(crate) async fn perform(visit: &Visit, stack: Option<&str>) -> Result<Outcom
     let is_new = stack.is_none();
     let stack = stack.map_or_else(|| visit.field("name").map(str::trim), Ok)?;
     check_name(stack).map_err(HttpError::invalid)?;
-    visit.context.require(Permission::Deploy(Some(stack)))?;
+    visit.context.require(Permission::Deploy)?;
     if source::revision(&visit.state, stack) != visit.base() {
         return Err(HttpError::conflict(match is_new {
             true => format!("the stack {stack} already exists: choose another name, or edit that stack"),
@@ -44,13 +44,13 @@ pub(crate) async fn perform(visit: &Visit, stack: Option<&str>) -> Result<Outcom
         }));
     }
     match visit.action() {
-        "preview" => tokio::time::timeout(PREVIEW_TIMEOUT, Box::pin(preview(visit, stack, is_new)))
-            .await
-            .map_err(|_| {
+        "preview" => {
+            tokio::time::timeout(PREVIEW_TIMEOUT, Box::pin(preview(visit, stack))).await.map_err(|_| {
                 HttpError::invalid(
                     "failed to plan the deployment in time: try again, or deploy it with the CLI",
                 )
-            })?,
+            })?
+        }
         "apply" => {
             apply(visit, stack).await?;
             // The fragment names the draft that the browser must remove.
@@ -61,10 +61,8 @@ pub(crate) async fn perform(visit: &Visit, stack: Option<&str>) -> Result<Outcom
     }
 }
 
-async fn preview(visit: &Visit, stack: &str, is_new: bool) -> Result<Outcome, HttpError> {
-    let limited = source::limited_context(visit, stack).filter(|_| !is_new && !editor::is_elevated(visit));
-    let context = limited.as_ref().unwrap_or(&visit.context);
-    let (client, text) = (Client::new(context), visit.text("text"));
+async fn preview(visit: &Visit, stack: &str) -> Result<Outcome, HttpError> {
+    let (client, text) = (Client::new(&visit.context), visit.text("text"));
     let mut project = source::load(stack, &text).await?;
     if project.services.is_empty() {
         return Err(HttpError::invalid("the file has no services: add one, or remove the stack on its page"));
@@ -74,7 +72,7 @@ async fn preview(visit: &Visit, stack: &str, is_new: bool) -> Result<Outcome, Ht
     std::mem::take(&mut project.warnings).into_iter().for_each(|warning| client.warn(warning));
     let changes = Changes::prepare(&client, stack, project, true).await.map_err(http_error)?;
     let response =
-        changes.plan(&client, source::save(context, &visit.state, stack, &text)).await.map_err(http_error)?;
+        changes.plan(&client, source::save(&visit.state, stack, &text)).await.map_err(http_error)?;
     response.responses.iter().flat_map(|it| warnings(&it.body)).for_each(|warning| client.warn(warning));
     // The requests that create networks come first in a plan.
     let created = changes.networks.iter().zip(&response.responses);

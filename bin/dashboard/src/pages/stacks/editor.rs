@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use askama::Template;
-use shoal_api::extension::{HttpError, Permission, Role};
+use shoal_api::extension::{HttpError, Permission};
 use shoal_stack::compose::UNTRUSTED_FILE_NAME;
 
 use super::{NEW, source};
@@ -44,8 +44,6 @@ struct Editor<'a> {
     user: String,
     /// Whether the text comes from the browser, so that it supersedes the draft.
     is_submitted: bool,
-    /// Whether an administrator has chosen to use its own rights. `None` if there is no such choice.
-    is_elevated: Option<bool>,
 }
 
 impl Editor<'_> {
@@ -73,11 +71,6 @@ pub(super) fn list(items: impl ExactSizeIterator<Item = Html>) -> Html {
     markup!("<ul>{}</ul>", items.map(|item| markup!("<li>{}</li>", item)).collect::<Html>())
 }
 
-/// Returns whether the form asks for the rights of an administrator instead of a deployer.
-pub(super) fn is_elevated(visit: &Visit) -> bool {
-    visit.form.get("elevated").is_some()
-}
-
 /// Shows the editor for `stack`, or for a new one.
 pub(crate) async fn show(visit: &Visit, stack: Option<&str>) -> Result<Page, HttpError> {
     let mut page = Page::new(stack.map_or_else(|| "New stack".to_owned(), |stack| format!("Edit {stack}")));
@@ -89,14 +82,12 @@ pub(crate) async fn show(visit: &Visit, stack: Option<&str>) -> Result<Page, Htt
         // Nothing may fail from here on, or the user's text would be lost.
         _ if !visit.action().is_empty() => visit.text("text"),
         Some(stack) => initial_text(visit, stack, &mut page).await?,
-        None => visit.context.require(Permission::DeployAny).map(|()| EXAMPLE.to_owned())?,
+        None => visit.context.require(Permission::Deploy).map(|()| EXAMPLE.to_owned())?,
     };
-    let suggestions: Vec<&String> = match visit.context.user().map(|user| &user.role) {
-        Some(Role::Deployer { stacks, .. }) => {
-            stacks.iter().filter(|it| source::revision(&visit.state, it).is_empty()).collect()
-        }
-        _ => Vec::new(),
-    };
+    let tenant = visit.context.tenant().and_then(|name| visit.state.tenants().get(name));
+    let stacks = tenant.into_iter().flat_map(|tenant| &tenant.stacks);
+    let suggestions: Vec<&String> =
+        stacks.filter(|it| source::revision(&visit.state, it).is_empty()).collect();
     let name = visit.form.get("name").or_else(|| suggestions.first().map(|name| name.as_str()));
     let errors: Vec<_> = visit.error.iter().flat_map(|error| error.message.lines()).map(locate).collect();
     let editor = Editor {
@@ -114,7 +105,6 @@ pub(crate) async fn show(visit: &Visit, stack: Option<&str>) -> Result<Page, Htt
         draft: stack.unwrap_or(NEW),
         user: crate::owner(&visit.context).unwrap_or_default(),
         is_submitted: !visit.action().is_empty(),
-        is_elevated: stack.and_then(|it| source::limited_context(visit, it)).map(|_| is_elevated(visit)),
     };
     page.block("editor", Html::of(&editor));
     Ok(page)
@@ -131,7 +121,7 @@ fn error(&(line, message): &(Option<usize>, &str)) -> Html {
 
 /// Returns the saved file or a generated one, with a warning if it may not match the stack.
 async fn initial_text(visit: &Visit, stack: &str, page: &mut Page) -> Result<String, HttpError> {
-    visit.context.require(Permission::Deploy(Some(stack)))?;
+    visit.context.require(Permission::Deploy)?;
     let saved = source::find(&visit.state, stack);
     let Some(saved) = saved.filter(|_| visit.parameter("from") != "services") else {
         if source::revision(&visit.state, stack).is_empty() {

@@ -74,7 +74,7 @@ impl<'a> Stack<'a> {
 pub(crate) fn list(visit: &Visit) -> Page {
     let mut page = Page::new("Stacks");
     page.subtitle("Applications that are deployed from a Compose file.");
-    let hint = if visit.context.allows(Permission::DeployAny) {
+    let hint = if visit.context.allows(Permission::Deploy) {
         page.action(link_button("New stack", &format!("/ui/stacks/{NEW}"), true));
         markup!("Select New stack to paste a Compose file, or run {}.", code("shoal stack deploy"))
     } else {

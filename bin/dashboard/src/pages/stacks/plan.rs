@@ -68,13 +68,12 @@ impl Preview<'_> {
     fn buttons(&self, visit: &Visit, is_destructive: bool) -> Html {
         let plan = json!(self.plan).to_string();
         let fields = [("name", self.stack), (BASE, visit.base()), ("text", &self.text), ("plan", &plan)];
-        let rights = ["limited", "elevated"].map(|name| Some((name, visit.form.get(name)?)));
         let hidden = |(name, value): (&str, &str)| {
             markup!(r#"<input type="hidden" name="{}" value="{}">"#, name, value)
         };
         markup!(
             r#"<form method="post" class="actions">{}<button name="do" value="edit">Back to editor</button><button name="do" value="apply" class="primary{}">Deploy</button></form>"#,
-            fields.into_iter().chain(rights.into_iter().flatten()).map(hidden).collect::<Html>(),
+            fields.into_iter().map(hidden).collect::<Html>(),
             if is_destructive { " danger" } else { "" },
         )
     }

@@ -10,16 +10,16 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
-use shoal_api::extension::{Context, HttpError, Permission};
+use shoal_api::extension::HttpError;
 use shoal_api_types::{Network, Service};
-use shoal_model::labels::{SAVED_BY, STACK_LABEL, stack_of};
+use shoal_model::labels::{STACK_LABEL, stack_of};
 use shoal_model::{AuditRecord, Author, Content, ContentKind, ObjectId};
 use shoal_stack::api::{Request, WithJson, get_list};
 use shoal_stack::changes::Changes;
 use shoal_stack::compose::{self, Export, Project};
 use shoal_stack::objects::list_in_stack;
-use shoal_state::auth::stacks::assigned_stacks;
 use shoal_state::store::State;
+use shoal_state::tenancy::STACK_FILE_SUFFIX as SUFFIX;
 use tokio::sync::Semaphore;
 
 use super::Stack;
@@ -28,7 +28,6 @@ use crate::pages::contents::config_data;
 use crate::ui::hash;
 use crate::visit::Visit;
 
-const SUFFIX: &str = "_shoal.source";
 /// Limits how long the editor takes to open if the registry is slow.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limits the number of files that are processed at once, each of which can take seconds.
@@ -87,11 +86,8 @@ pub(super) async fn read(visit: &Visit, source: &Content) -> Result<String, Http
 }
 
 /// Returns the requests that save `text` as the stack's file.
-pub(super) fn save(context: &Context, state: &State, stack: &str, text: &str) -> Vec<Request> {
-    let mut labels = json!({STACK_LABEL: stack});
-    if context.allows(Permission::Administer) {
-        labels[SAVED_BY.key] = "administrator".into();
-    }
+pub(super) fn save(state: &State, stack: &str, text: &str) -> Vec<Request> {
+    let labels = json!({STACK_LABEL: stack});
     let spec = json!({"Name": format!("{stack}{SUFFIX}"), "Labels": labels, "Data": STANDARD.encode(text)});
     let remove = find(state, stack).map(|old| Request::delete(format!("/configs/{}", old.id)));
     remove.into_iter().chain([Request::post("/configs/create", spec)]).collect()
@@ -99,17 +95,6 @@ pub(super) fn save(context: &Context, state: &State, stack: &str, text: &str) ->
 
 pub(super) fn is_source_name(stack: &str, name: &str) -> bool {
     name.strip_suffix(SUFFIX) == Some(stack)
-}
-
-/// Returns a context with a deployer's rights if an administrator edits a stack whose file a deployer
-/// may have prepared. The deployer could otherwise hide a bind mount in the file, and wait for the
-/// administrator to make an unrelated change.
-pub(super) fn limited_context(visit: &Visit, stack: &str) -> Option<Context> {
-    // The form remembers the decision, because the deployer may be gone before the text is submitted.
-    let is_untrusted = visit.form.get("limited") == Some("1")
-        || assigned_stacks(&visit.state).any(|it| it == stack)
-        || find(&visit.state, stack).is_some_and(|it| !it.spec.labels.contains_key(SAVED_BY.key));
-    visit.context.as_deployer_of(stack).filter(|_| is_untrusted)
 }
 
 /// Returns the names of the services that were created, changed or removed after `text` was saved,
@@ -136,9 +121,7 @@ pub(super) async fn changed_since(visit: &Visit, stack: &str, source: &Content, 
 
 /// Returns the names of the services that deploying `project` would create, change or remove.
 async fn affected_services(visit: &Visit, stack: &str, project: Project) -> Option<BTreeSet<String>> {
-    // Even a dry run sends the services' registry credentials to the registries in the file.
-    let limited = limited_context(visit, stack);
-    let client = Client::new(limited.as_ref().unwrap_or(&visit.context));
+    let client = Client::new(&visit.context);
     let changes = Changes::prepare(&client, stack, project, true).await.ok()?;
     let forecast = changes.plan(&client, Vec::new()).await.ok()?.forecast?;
     Some(forecast.objects.into_iter().filter(|it| it.kind == "service").map(|it| it.name).collect())

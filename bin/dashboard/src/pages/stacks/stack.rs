@@ -62,7 +62,7 @@ fn header(visit: &Visit, stack: &Stack<'_>) -> Page {
     let (state, name) = (&visit.state, stack.name);
     let mut page = Page::new(name);
     page.crumb("Stacks", "/ui/stacks").badge(status(stack.health(state)));
-    if visit.context.allows(Permission::Deploy(Some(name))) {
+    if visit.context.allows(Permission::Deploy) {
         let consequence = "Its services, networks, secrets, configs and saved file are removed. Volumes and \
                            their data are kept.";
         page.action(
@@ -119,14 +119,11 @@ fn progress(visit: &Visit, service: &Arc<Service>) -> Option<Html> {
 /// Returns the Logs button, and the buttons that resolve an update that waits for the user.
 fn buttons(visit: &Visit, service: &Service, failed: Option<TaskId>) -> Html {
     let name = &service.spec.name;
-    let mut buttons = Vec::new();
-    if visit.context.allows(Permission::Logs(stack_of(&service.spec.labels))) {
-        let url = failed.map_or_else(|| format!("{}?tab=logs", links::service(name)), links::task);
-        buttons.push(link_button("Logs", &url, false));
-    }
+    let url = failed.map_or_else(|| format!("{}?tab=logs", links::service(name)), links::task);
+    let mut buttons = vec![link_button("Logs", &url, false)];
     let is_waiting =
         service.update.as_ref().is_some_and(|it| it.state.awaits_promotion() || it.state.is_paused());
-    if is_waiting && service::can_deploy(visit, service) {
+    if is_waiting && service::can_deploy(visit) {
         buttons.extend(service::rollout_buttons(service).into_iter().map(|it| it.field("name", name).html()));
     }
     Html::from_iter(buttons)
@@ -170,7 +167,7 @@ pub(crate) async fn perform(visit: &Visit, name: &str) -> Result<Outcome, HttpEr
 }
 
 async fn remove(visit: &Visit, name: &str) -> Result<Outcome, HttpError> {
-    visit.context.require(Permission::Deploy(Some(name)))?;
+    visit.context.require(Permission::Deploy)?;
     let client = Client::new(&visit.context);
     let objects = Object::all(&client, name).await.map_err(http_error)?;
     for (done, object) in objects.iter().enumerate() {

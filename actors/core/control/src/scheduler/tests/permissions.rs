@@ -1,13 +1,15 @@
-//! Tests for tasks whose host access the cluster no longer allows.
+//! Tests for tasks whose host access the cluster no longer allows, or whose tenant is over
+//! its quota.
 
 use std::sync::Arc;
 
 use shoal_model::labels::ALLOW;
 use shoal_model::{
-    Cluster, ClusterId, ClusterSpec, JoinTokens, Meta, NodeId, RootCa, Service, ServiceSpec, Slot, Task,
-    TaskSpec, TaskState,
+    Cluster, ClusterId, ClusterSpec, EngineNetwork, JoinTokens, Meta, NodeId, RootCa, Service, ServiceSpec,
+    Slot, Task, TaskId, TaskSpec, TaskState,
 };
 use shoal_state::store::{State, Write};
+use shoal_state::tenancy::{Quota, Tenant};
 
 use super::cluster::{NOW, apply, node, service, task};
 use crate::scheduler::Scheduler;
@@ -60,6 +62,34 @@ fn automatic_rollback_does_not_restore_withdrawn_host_access() {
     apply(&mut state, vec![Write::ServiceSpec(web.id, plain)]);
     for (permissions, can_roll_back) in [("pid", true), ("", false)] {
         apply(&mut state, vec![allow(permissions)]);
-        assert_eq!(state.previous_revision(state.service(web.id).unwrap()).is_some(), can_roll_back);
+        assert_eq!(
+            shoal_state::tenancy::rollback_target(&state, state.service(web.id).unwrap()).is_some(),
+            can_roll_back
+        );
     }
+}
+
+#[test]
+fn tasks_wait_while_the_stopping_ones_of_their_tenant_exceed_its_quota() {
+    let spec = TaskSpec { engine_network: Some(EngineNetwork::None), ..TaskSpec::default() };
+    let (mut state, mut web) = (State::default(), service(1, spec, None));
+    web.spec.name = "shop_web".into();
+    let limits = [(Quota::Tasks, 1)].into();
+    let tenant = Tenant { name: "shop".into(), stacks: ["shop".into()].into(), limits, ..Tenant::default() };
+    apply(&mut state, vec![Write::NodeCreate(node(1).into()), Write::Tenant(tenant.into())]);
+    apply(&mut state, vec![Write::ServiceCreate(web.clone().into())]);
+    let schedule = |state: &mut State, number| {
+        for step in Scheduler::new(state).decide(state, NOW).steps {
+            apply(state, step.writes);
+        }
+        state.task(TaskId::from_u128(number)).unwrap().status.state
+    };
+    for (number, expected) in [(1, TaskState::Assigned), (2, TaskState::Assigned), (3, TaskState::Pending)] {
+        let earlier = state.tasks().map(|task| Write::TaskDesired(task.id, TaskState::Shutdown));
+        let writes = earlier.chain([Write::TaskCreate(task(number, &web).into())]).collect();
+        apply(&mut state, writes);
+        assert_eq!(schedule(&mut state, number), expected);
+    }
+    apply(&mut state, vec![Write::TaskRemove(TaskId::from_u128(1))]);
+    assert_eq!(schedule(&mut state, 3), TaskState::Assigned);
 }

@@ -2,8 +2,9 @@ use Health::{Critical, Passing};
 use shoal_model::labels::STACK_LABEL;
 
 use super::*;
-use crate::auth::tests::create_user;
+use crate::auth::tests::create_tenant;
 use crate::catalog::reject_script_checks;
+use crate::tenancy::Tenant;
 
 #[test]
 fn script_settings_are_detected_and_never_become_checks_or_metadata() {
@@ -352,16 +353,15 @@ fn index_does_not_reveal_a_node_without_a_grant() {
 #[test]
 fn check_of_an_untrusted_task_does_not_probe_its_host() {
     let host_mode = || PortConfig { mode: PortMode::Host, ..port(9090, 9090) };
-    for (port, has_deployer, engine_network, has_overlay) in [
+    for (port, has_tenant, engine_network, has_overlay) in [
         (host_mode(), false, None, true),
         (port(9090, 9090), false, Some(EngineNetwork::None), false),
         (host_mode(), true, None, true),
         (port(9090, 9090), true, None, false),
     ] {
-        let mut service = service(1, "web", vec![port], &["SERVICE_CHECK_HTTP=/quit"]);
+        let mut service = service(1, "shop_web", vec![port], &["SERVICE_CHECK_HTTP=/quit"]);
         service.spec.labels.insert(STACK_LABEL.into(), "shop".into());
         let task = Arc::make_mut(&mut service.spec.task);
-        task.container.cap_drop.extend((!has_deployer).then(|| "CAP_NET_RAW".to_owned()));
         task.engine_network = engine_network;
         task.networks.retain(|_| has_overlay);
         let mut writes = new_task(1, 1, 1);
@@ -369,10 +369,18 @@ fn check_of_an_untrusted_task_does_not_probe_its_host() {
             *ports = service.spec.endpoint.ports_in(PortMode::Host).cloned().collect();
         }
         let mut cluster = Cluster::with_consul_api();
-        cluster.write_all(Vec::from_iter(has_deployer.then(|| create_user("dan", "secret"))));
+        cluster.write(create_tenant("shop"));
         cluster.write_all([vec![Write::ServiceCreate(Box::new(service))], writes].concat());
+        if !has_tenant {
+            // The tenant's code keeps running after its removal.
+            cluster.write(Write::Tenant(Box::new(Tenant {
+                name: "shop".into(),
+                version: 1,
+                ..Tenant::default()
+            })));
+        }
         cluster.write_all(vec![task_status(1, TaskState::Running)]);
-        assert_eq!(cluster.names(), ["web"]);
+        assert_eq!(cluster.names(), ["shop_web"]);
         let probes = cluster.state.catalog().checks().filter(|check| check.spec.kind.is_run_by_node());
         let networks: Vec<_> = probes.map(|check| check.network).collect();
         assert_eq!(networks, Vec::from_iter(has_overlay.then_some(Some(NETWORK))));

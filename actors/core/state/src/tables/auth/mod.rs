@@ -4,14 +4,10 @@ mod audit;
 mod model;
 mod remote;
 mod roles;
-mod sequence;
 mod tokens;
 
 pub use audit::{AUDIT_RECORDS_MAX, AuditLog};
 pub use model::{Caller, Credential, Denied, Principal, Token};
 pub use remote::RemoteApi;
 pub use roles::{HIDDEN, Permission, Role, User};
-pub use sequence::{ChangeCounts, Sequence};
 pub use tokens::{TokenError, TokenRecord, TokenWrite, Tokens, check_token_name};
-
-pub(crate) use sequence::ConcurrentChange;

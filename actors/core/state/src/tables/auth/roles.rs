@@ -1,6 +1,5 @@
 //! Users, their roles, and the permissions that each role has.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -15,49 +14,39 @@ pub const HIDDEN: &str = "<hidden>";
 pub enum Role {
     /// Reads the cluster's objects and all logs, but no confidential values.
     Viewer,
-    /// Reads the cluster's objects, and manages some stacks without gaining access to hosts.
+    /// Sees and manages only the objects of one tenant.
     Deployer {
-        stacks: BTreeSet<String>,
-        /// Names of networks outside these stacks that their services may join.
-        networks: BTreeSet<String>,
+        tenant: String,
     },
     Administrator,
 }
 
-/// The right to perform a class of requests. A stack of `None` stands for objects outside any
-/// stack.
+/// The right to perform a class of requests, on the objects that the user can see.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Permission<'a> {
-    /// Reading objects without their confidential values.
+pub enum Permission {
+    /// Reading logs, and objects without their confidential values.
     View,
-    /// Reading the logs of a stack.
-    Logs(Option<&'a str>),
-    /// Changing a stack, reading its confidential values, and running commands in its tasks.
-    Deploy(Option<&'a str>),
-    /// [`Self::Deploy`] for at least one stack. The changes themselves are checked separately.
-    DeployAny,
+    /// Changing stacks, reading their confidential values, and running commands in their tasks.
+    Deploy,
     Administer,
 }
 
 impl Role {
     #[must_use]
-    pub fn allows(&self, permission: Permission<'_>) -> bool {
-        match (self, permission) {
-            (Self::Administrator, _)
-            | (_, Permission::View)
-            | (Self::Viewer, Permission::Logs(_))
-            | (Self::Deployer { .. }, Permission::DeployAny) => true,
-            (Self::Deployer { stacks, .. }, Permission::Logs(stack) | Permission::Deploy(stack)) => {
-                stack.is_some_and(|stack| stacks.contains(stack))
-            }
-            (Self::Viewer, Permission::Deploy(_) | Permission::DeployAny) | (_, Permission::Administer) => {
-                false
-            }
-        }
+    pub const fn allows(&self, permission: Permission) -> bool {
+        matches!(
+            (self, permission),
+            (Self::Administrator, _) | (_, Permission::View) | (Self::Deployer { .. }, Permission::Deploy)
+        )
+    }
+
+    #[must_use]
+    pub fn tenant(&self) -> Option<&str> {
+        if let Self::Deployer { tenant } = self { Some(tenant) } else { None }
     }
 
     /// Returns the role's grants in the Consul API. Only administrators have keys, because values
-    /// may be confidential.
+    /// may be confidential. A deployer also gets its tenant's services when it authenticates.
     #[must_use]
     pub fn grants(&self) -> Grants {
         if *self == Self::Administrator {
@@ -67,7 +56,8 @@ impl Role {
             resource: kind(NamePattern::Prefix(String::new())),
             access: Access::Read,
         };
-        Grants(vec![read(Resource::Service), read(Resource::Node)])
+        let services = self.tenant().is_none().then(|| read(Resource::Service));
+        Grants(services.into_iter().chain([read(Resource::Node)]).collect())
     }
 }
 
@@ -106,15 +96,12 @@ impl fmt::Display for Role {
     }
 }
 
-/// Formats the permission as errors name it, such as `deploy:shop`.
-impl fmt::Display for Permission<'_> {
+impl fmt::Display for Permission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::View => f.write_str("view"),
-            Self::Logs(stack) => write!(f, "logs:{}", stack.unwrap_or("*")),
-            Self::Deploy(Some(stack)) => write!(f, "deploy:{stack}"),
-            Self::DeployAny => f.write_str("deploy"),
-            Self::Deploy(None) | Self::Administer => f.write_str("administer"),
-        }
+        f.write_str(match self {
+            Self::View => "view",
+            Self::Deploy => "deploy",
+            Self::Administer => "administer",
+        })
     }
 }

@@ -43,6 +43,17 @@ pub enum TokenWrite {
     },
 }
 
+impl TokenWrite {
+    /// Returns the tenant that a user joins.
+    pub(crate) fn tenant(&self) -> Option<&str> {
+        match self {
+            Self::CreateUser(_, user) => user.role.tenant(),
+            Self::UpdateUser { role, .. } => role.tenant(),
+            Self::Create(_) | Self::Remove(_) | Self::RenewUser { .. } => None,
+        }
+    }
+}
+
 /// The reason that a [`TokenWrite`] was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TokenError {

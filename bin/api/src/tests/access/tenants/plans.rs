@@ -3,25 +3,56 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use shoal_model::labels::STACK_LABEL;
-use shoal_model::{ContentKind, Network, NetworkId, NodeId, NodeState, Role, VolumeCopy, VolumeScope};
-use shoal_state::store::Write;
+use shoal_model::{ContentKind, Network, NetworkId};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::{bind_mount, ok, spy, task, volume};
-use crate::access::writes::check_new_ids;
-use crate::tests::access::{ROOT, Team, assert_denied, content, network, service, with};
-use crate::tests::proxying::MockEngine;
+use super::*;
+use crate::commit::check_new_ids;
+use crate::tests::access::{content, network};
+
+impl Team {
+    /// Returns the response to a request for a plan that creates these services.
+    async fn plan(&self, token: &Token, services: &[Value]) -> Value {
+        let calls = Vec::from_iter(services.iter().map(|it| json!({"Path": "/services/create", "Body": it})));
+        self.call(token, "POST", "/shoal/v1/plan?forecast=1", &json!({"Calls": calls})).await.json()
+    }
+
+    async fn apply(&self, token: &Token, planned: &Value) -> Reply {
+        self.call(token, "POST", "/shoal/v1/apply", &planned["Plan"]).await
+    }
+}
 
 #[tokio::test]
-async fn plan_of_an_administrator_is_rejected_if_a_deployer_has_since_taken_its_name() {
+async fn plan_from_before_an_adoption_gets_the_profile_of_the_tenant() {
     let team = Team::new().await;
-    team.create(ROOT, "networks", &json!({"Name": "proxy", "Driver": "overlay"})).await;
-    let calls = json!({"Calls": [{"Path": "/services/create", "Body": service("pay", "db")}]});
-    let plan = team.call(ROOT, "POST", "/shoal/v1/plan?forecast=1", &calls).await.json()["Plan"].take();
-    team.create(ROOT, "services", &spy("proxy", "pay_db")).await;
-    let reply = team.call(ROOT, "POST", "/shoal/v1/apply", &plan).await;
-    assert!(reply.status == 409 && reply.message().contains("shop_spy"), "{reply:?}");
+    let plain = team.plan(ROOT, &[service("blog", "web")]).await;
+    let privileged = team.plan(ROOT, &[service_with("blog", "agent", [bind_mount()])]).await;
+    let nested = team.plan(ROOT, &[service("blog_pay", "db")]).await;
+    let bo = team.add_deployer("bo", "blog").await;
+    for token in [ROOT, &bo] {
+        assert_rejected(&team.apply(token, &privileged).await, 403, &["bind mount"]);
+        assert_rejected(&team.apply(token, &nested).await, 403, &["stack blog_pay"]);
+    }
+    assert_ok(&team.apply(ROOT, &plain).await);
+    assert!(team.fake.now().service_named("blog_web").unwrap().spec.task.confinement.is_some());
+}
+
+#[tokio::test]
+async fn plans_are_checked_when_made_and_when_applied() {
+    let team = Team::new().await;
+    let dan = &team.deployer;
+    team.limit("tasks=1").await;
+    for second in [service_with("shop", "b", [bind_mount()]), service("shop", "b"), service("blog", "b")] {
+        assert_eq!(team.plan(dan, &[service("shop", "a"), second]).await["Answers"][1]["Status"], 403);
+    }
+    let stolen = team.plan(ROOT, &[service("blog", "web")]).await;
+    assert_rejected(&team.apply(dan, &stolen).await, 403, &["only its own objects"]);
+    let preview = team.call(dan, "POST", "/shoal/v1/plan?forecast=1", &json!({"Plan": stolen["Plan"]})).await;
+    assert_rejected(&preview, 403, &["only its own objects"]);
+    let first = team.plan(dan, &[service("shop", "a")]).await;
+    let second = team.plan(dan, &[service("shop", "b")]).await;
+    assert_ok(&team.apply(dan, &first).await);
+    assert_rejected(&team.apply(dan, &second).await, 403, &["quota tasks"]);
 }
 
 #[tokio::test]
@@ -69,27 +100,6 @@ async fn plan_responses_are_limited_in_size() {
 }
 
 #[tokio::test]
-async fn plans_are_checked_when_made_and_when_applied() {
-    let team = Team::new().await;
-    let plan = async |token, spec: Value| {
-        let calls = json!([{"Path": "/networks/create", "Body": network("shop", "n")}, {"Path": "/services/create", "Body": spec}]);
-        team.call(token, "POST", "/shoal/v1/plan?forecast=1", &json!({"Calls": calls})).await.json()
-    };
-    let safe = with(service("shop", "web"), task(json!({"Networks": [{"Target": "shop_n"}]})));
-    let dangerous = with(safe.clone(), bind_mount());
-    assert_eq!(plan(&team.deployer, dangerous.clone()).await["Answers"][1]["Status"], 403);
-    let stolen = plan(ROOT, dangerous).await["Plan"].take();
-    assert_denied(&team.call(&team.deployer, "POST", "/shoal/v1/apply", &stolen).await, &["bind mount"]);
-    let preview = json!({"Plan": stolen});
-    assert_denied(
-        &team.call(&team.deployer, "POST", "/shoal/v1/plan?forecast=1", &preview).await,
-        &["bind mount"],
-    );
-    let own = plan(&team.deployer, safe).await["Plan"].take();
-    assert_eq!(team.call(&team.deployer, "POST", "/shoal/v1/apply", &own).await.status, 200);
-}
-
-#[tokio::test]
 async fn repeated_plan_seed_cannot_reuse_the_id_of_an_object() {
     let team = Team::new().await;
     let dan = &team.deployer;
@@ -118,7 +128,7 @@ async fn repeated_plan_seed_cannot_reuse_the_id_of_an_object() {
     team.call(dan, "DELETE", "/services/shop_a", &Value::Null).await;
     let reply = apply(&first).await;
     assert!(reply.status == 409 && reply.message().contains("ID is still in use"), "{reply:?}");
-    team.fake.apply(team.fake.now().tasks().map(|task| Write::TaskRemove(task.id)).collect());
+    team.remove_tasks();
     assert_eq!(apply(&first).await.status, 200);
 }
 
@@ -148,25 +158,4 @@ async fn new_network_cannot_have_the_bridge_name_of_another() {
         let create = Write::NetworkCreate(Box::new(Network { id, ..Network::default() }));
         assert_eq!(check_new_ids(&team.fake.now(), &[create]).is_ok(), is_allowed);
     }
-}
-
-#[tokio::test]
-async fn plan_checks_a_volume_on_another_node() {
-    let (team, mut engine, other) = (Team::new().await, MockEngine::start(), NodeId::from_u128(2));
-    team.fake.add_node(other, "host2", Role::Worker, NodeState::Ready);
-    team.fake.set_engine(other, &engine.socket());
-    let copy = VolumeCopy { scope: VolumeScope::Local, stamp: None, created_by: None };
-    team.fake.apply(vec![Write::NodeVolumes {
-        node: other,
-        added: vec![("shop_data".into(), copy)],
-        removed: vec![],
-    }]);
-    let spec = with(service("shop", "db"), volume("shop_data", Value::Null));
-    let (calls, found) = (
-        json!({"Calls": [{"Path": "/services/create", "Body": spec}]}),
-        ok(&json!({"Labels": {STACK_LABEL: "shop"}})),
-    );
-    let (reply, _) =
-        tokio::join!(team.call(&team.deployer, "POST", "/shoal/v1/plan", &calls), engine.respond(&found));
-    assert_eq!(reply.json()["Answers"][0]["Status"], 201, "{}", reply.json());
 }

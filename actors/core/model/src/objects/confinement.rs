@@ -1,0 +1,83 @@
+//! The restrictions that nodes apply to the tasks of a tenant.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+/// The prefixes of the labels on which Shoal, Docker and well-known tools with access to the Docker
+/// API act.
+const TOOL_LABELS: [&str; 16] = [
+    "caddy",
+    "com.centurylinklabs.",
+    "com.df.",
+    "com.docker.",
+    "docker-volume-backup.",
+    "easyhaproxy.",
+    "gantry.",
+    "homepage.",
+    "io.portainer.",
+    "kuma.",
+    "ofelia.",
+    "prometheus",
+    "shepherd.",
+    "shoal.",
+    "swarm.",
+    "traefik.",
+];
+
+/// Returns the prefix of `key` if a privileged tool acts on that label. Ignores case.
+#[must_use]
+pub fn tool_label_prefix(key: &str) -> Option<&'static str> {
+    let has_prefix =
+        |prefix: &&str| key.get(..prefix.len()).is_some_and(|it| it.eq_ignore_ascii_case(prefix));
+    TOOL_LABELS.into_iter().find(has_prefix)
+}
+
+/// What a node needs to know about the tenant that owns a task.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Confinement {
+    pub tenant: String,
+    /// The tenant's stacks. An existing volume must have the label of one, unless it is granted.
+    pub stacks: BTreeSet<String>,
+    /// The granted volumes. A name can contain the template for the task's slot.
+    pub volumes: BTreeSet<String>,
+    /// The memory limit of a task whose spec has none.
+    pub memory_bytes: u64,
+    /// The process limit of a task whose spec has none.
+    pub pids: u64,
+}
+
+/// A destination that a tenant's tasks may reach. The text form is `ADDRESS[/LENGTH][@PORT]`, such
+/// as `10.0.0.5@5432` or `169.254.0.0/16`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Outbound {
+    pub range: IpNet,
+    /// The TCP or UDP port, or `None` for all traffic.
+    pub port: Option<u16>,
+}
+
+impl fmt::Display for Outbound {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.range.prefix_len() == self.range.max_prefix_len() {
+            true => write!(f, "{}", self.range.addr())?,
+            false => write!(f, "{}", self.range)?,
+        }
+        self.port.map_or(Ok(()), |port| write!(f, "@{port}"))
+    }
+}
+
+impl FromStr for Outbound {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let invalid = || format!("invalid destination {text:?}: expected ADDRESS[/LENGTH][@PORT]");
+        let (range, port) = text.split_once('@').map_or((text, None), |(range, port)| (range, Some(port)));
+        let range = range.parse().or_else(|_| range.parse::<IpAddr>().map(IpNet::from));
+        let port = port.map(|it| it.parse().ok().filter(|port| *port != 0).ok_or_else(invalid));
+        Ok(Self { range: range.map_err(|_| invalid())?.trunc(), port: port.transpose()? })
+    }
+}

@@ -1,0 +1,138 @@
+//! The node as a tenant's users see it. Handlers cannot disclose what they do not get.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use shoal_actors::api::{
+    ApiError, BackupApi, ContainerApi, EngineApi, EventStream, Freshness, InitOptions, JoinOptions, Local,
+    MonitoringApi, NodeApi, PeeringApi,
+};
+use shoal_actors::engine::EngineConnection;
+use shoal_agent::attach::AttachRequest;
+use shoal_agent::metrics::{Plot, Point, Subject};
+use shoal_agent::metrics_cache::MetricsCache;
+use shoal_model::{Attachment, EngineImage, NodeId, ServiceId, UnlockKey};
+use shoal_net::mesh::MeshStats;
+use shoal_state::store::{Command, State};
+
+pub(super) struct TenantApi {
+    pub(super) node: Arc<dyn NodeApi>,
+    pub(super) tenant: String,
+}
+
+fn unavailable<T>() -> Result<T, ApiError> {
+    Err(ApiError::Invalid("this operation is not available to a tenant".to_owned()))
+}
+
+#[async_trait]
+impl NodeApi for TenantApi {
+    fn local(&self) -> Local {
+        self.node.local()
+    }
+
+    async fn init(&self, _: InitOptions) -> Result<NodeId, ApiError> {
+        unavailable()
+    }
+
+    async fn join(&self, _: JoinOptions) -> Result<NodeId, ApiError> {
+        unavailable()
+    }
+
+    async fn leave(&self, _: bool) -> Result<(), ApiError> {
+        unavailable()
+    }
+
+    async fn set_managers(&self, _: Vec<String>) -> Result<Vec<(NodeId, SocketAddr)>, ApiError> {
+        unavailable()
+    }
+
+    async fn unlock(&self, _: UnlockKey) -> Result<(), ApiError> {
+        unavailable()
+    }
+
+    fn state(&self) -> Result<State, ApiError> {
+        Ok(self.node.state()?.view_of(&self.tenant))
+    }
+
+    async fn read(&self) -> Result<(State, Freshness), ApiError> {
+        self.node.read().await.map(|(state, freshness)| (state.view_of(&self.tenant), freshness))
+    }
+
+    async fn propose(&self, command: Command) -> Result<u64, ApiError> {
+        // A denied command would still take space in the log of every manager.
+        let mut state = self.node.state()?;
+        state.apply(state.applied() + 1, 0, command.clone()).map_err(ApiError::Rejected)?;
+        self.node.propose(command).await
+    }
+
+    /// Events have only IDs, which handlers look up in the view.
+    fn events(&self) -> Result<EventStream, ApiError> {
+        self.node.events()
+    }
+
+    fn leader(&self) -> Option<NodeId> {
+        self.node.leader()
+    }
+
+    fn reachable_managers(&self) -> Vec<NodeId> {
+        self.node.reachable_managers()
+    }
+}
+
+#[async_trait]
+impl ContainerApi for TenantApi {
+    async fn attach(&self, _: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
+        unavailable()
+    }
+}
+
+#[async_trait]
+impl EngineApi for TenantApi {
+    async fn engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
+        self.node.engine_of(node).await
+    }
+
+    async fn log_engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
+        self.node.log_engine_of(node).await
+    }
+
+    async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError> {
+        self.node.find_image(name, node).await
+    }
+}
+
+impl PeeringApi for TenantApi {}
+
+impl BackupApi for TenantApi {}
+
+#[async_trait]
+impl MonitoringApi for TenantApi {
+    fn mesh(&self) -> MeshStats {
+        let (view, MeshStats { mut ports, mut tasks, .. }) =
+            (self.state().unwrap_or_default(), self.node.mesh());
+        ports.retain(|port| view.service_named(&port.service).is_some());
+        tasks.retain(|(task, _)| view.task(*task).is_some());
+        MeshStats { ports, tasks, ..MeshStats::default() }
+    }
+
+    /// The cache returns only what concerns the state that it is given.
+    fn node_metrics(&self) -> MetricsCache {
+        self.node.node_metrics()
+    }
+
+    async fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64> {
+        self.node.external_metrics(urls).await
+    }
+
+    async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {
+        let view = self.state()?;
+        let is_own = plot.subject.service(&view).is_some_and(|id| view.service(id).is_some());
+        if is_own || matches!(plot.subject, Subject::Node(_)) {
+            self.node.history(plot).await
+        } else {
+            Ok(Vec::new())
+        }
+    }
+}

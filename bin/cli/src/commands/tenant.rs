@@ -1,0 +1,86 @@
+//! The `shoal tenant` commands.
+
+use shoal_api_types::v1::{Tenant, TenantRequest, TenantResponse};
+
+use crate::args::{ListArgs, TenantCommand, TenantSettings};
+use crate::client::{Client, encode};
+use crate::error::Outcome;
+use crate::objects::get_list;
+use crate::output::{self, Format};
+
+const PATH: &str = "/shoal/v1/tenants";
+/// The quotas that `tenant ls` shows.
+const LISTED: [&str; 6] = ["tasks", "cpu", "memory", "state", "networks", "ports"];
+
+pub(crate) async fn run(client: &Client, subcommand: TenantCommand) -> Outcome {
+    let path = |name: &str| format!("{PATH}/{}", encode(name));
+    match subcommand {
+        TenantCommand::Create { name, stack, settings } => {
+            let stacks_add = Some(if stack.is_empty() { vec![name.clone()] } else { stack });
+            let request = TenantRequest { name: Some(name), stacks_add, ..TenantRequest::default() };
+            change(client, PATH, request, settings).await?;
+        }
+        TenantCommand::Update { name, stack_add, stack_rm, revoke, settings } => {
+            let (stacks_add, stacks_remove, grants_remove) = (Some(stack_add), Some(stack_rm), Some(revoke));
+            let request =
+                TenantRequest { stacks_add, stacks_remove, grants_remove, ..TenantRequest::default() };
+            change(client, &format!("{}/update", path(&name)), request, settings).await?;
+        }
+        TenantCommand::Ls { list } => ls(&get_list(client, PATH).await?, list),
+        TenantCommand::Inspect { names, format } => {
+            let mut found: Vec<Tenant> = Vec::new();
+            for name in names {
+                found.push(client.get_as(&path(&name)).await?);
+            }
+            let text = || found.iter().map(describe).collect::<Vec<_>>().join("\n\n");
+            output::print(&if format == Format::Json { output::json(&found) } else { text() });
+        }
+        TenantCommand::Rm { names } => {
+            for name in names {
+                client.delete(&path(&name)).await?;
+                output::print(&name);
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn change(client: &Client, path: &str, request: TenantRequest, settings: TenantSettings) -> Outcome {
+    let TenantSettings { allow, quota, dry_run, format } = settings;
+    let request =
+        TenantRequest { grants_add: Some(allow), quotas: Some(quota), dry_run: Some(dry_run), ..request };
+    let TenantResponse { tenant, warnings } = client.post_as(path, &request).await?;
+    output::print(&if format == Format::Json { output::json(&tenant) } else { describe(&tenant) });
+    warnings.iter().for_each(|warning| print_status!("warning: {warning}"));
+    if dry_run {
+        print_status!("This was a dry run. Nothing was changed.");
+    }
+    Ok(())
+}
+
+pub(super) fn describe(Tenant { name, stacks, users, grants, quotas }: &Tenant) -> String {
+    let quotas: Vec<_> = quotas.iter().map(|quota| format!("{} {}", quota.name, quota.summary)).collect();
+    let lists = [("Stacks", stacks), ("Users", users), ("Grants", grants), ("Quotas", &quotas)];
+    let lists = lists
+        .into_iter()
+        .filter(|(_, items)| !items.is_empty())
+        .map(|(title, items)| (title, items.join(", ")));
+    output::fields(&[("Tenant", name.clone())].into_iter().chain(lists).collect::<Vec<_>>())
+}
+
+fn ls(tenants: &[Tenant], list: ListArgs) {
+    if list.quiet {
+        return tenants.iter().for_each(|tenant| output::print(&tenant.name));
+    }
+    if list.format == Format::Json {
+        return output::print(&output::json(&tenants));
+    }
+    let row = |tenant: &Tenant| {
+        let quotas =
+            tenant.quotas.iter().filter(|it| LISTED.contains(&&*it.name)).map(|it| it.summary.clone());
+        [tenant.name.clone(), tenant.stacks.join(",")].into_iter().chain(quotas).collect()
+    };
+    let rows: Vec<Vec<_>> = tenants.iter().map(row).collect();
+    let header = ["NAME", "STACKS", "TASKS", "CPU", "MEMORY", "STATE", "NETWORKS", "PORTS"];
+    output::print(&output::untruncated_table(&header, &rows));
+}

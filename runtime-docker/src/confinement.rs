@@ -1,0 +1,231 @@
+//! Restricts the containers of tenants' tasks. The network driver restricts their traffic.
+
+use bollard::Docker;
+use bollard::models::{ContainerCreateBody, HostConfig, Mount, MountType, Volume};
+use shoal_agent::task::ControllerError;
+use shoal_model::labels::STACK_LABEL;
+use shoal_model::{Confinement, Slot, Task, capability_name, tool_label_prefix};
+use shoal_state::storage::VolumeError;
+
+use crate::call::{Failure, INSPECT_TIMEOUT, within};
+use crate::images::{self, LocalImage};
+use crate::{labels, volume_data};
+
+/// With `NET_RAW`, a task could forge packets. With `MKNOD`, it could keep its volume from moving.
+const DROPPED: [&str; 2] = ["NET_RAW", "MKNOD"];
+/// The only log driver that fills the disk by default.
+const JSON_FILE: &str = "json-file";
+const LOG_LIMITS: [(&str, &str); 2] = [("max-size", "10m"), ("max-file", "3")];
+
+/// Applies the task's confinement, if it has one, to the request that creates its container.
+///
+/// # Errors
+/// Returns [`ControllerError::Task`] if the task mounts a volume that is not its tenant's.
+pub(crate) async fn apply(
+    docker: &Docker,
+    task: &Task,
+    image: &mut LocalImage,
+    body: &mut ContainerCreateBody,
+) -> Result<(), ControllerError> {
+    let Some(confinement) = &task.spec.confinement else { return Ok(()) };
+    let host = body.host_config.get_or_insert_default();
+    restrict(host, task, confinement);
+    let engine_driver = match host.log_config.as_ref().and_then(|config| config.typ.as_ref()) {
+        Some(_) => None,
+        None => within(INSPECT_TIMEOUT, docker.info()).await.map_err(Failure::unavailable)?.logging_driver,
+    };
+    limit_log(host, engine_driver);
+    for mount in host.mounts.iter_mut().flatten().filter(|mount| mount.typ == Some(MountType::VOLUME)) {
+        let Some(name) = mount.source.clone().filter(|name| !is_granted(confinement, task.slot, name)) else {
+            continue;
+        };
+        let found = volume_data::find(docker, &name).await.map_err(|error| match error {
+            VolumeError::Unavailable(cause) => ControllerError::Unavailable(cause),
+            error => ControllerError::Task(error.to_string()),
+        })?;
+        claim(confinement, &name, found.as_ref(), mount).map_err(|problem| {
+            ControllerError::Task(format!(
+                "failed to mount volume {name}: it {problem}; an administrator can allow it with \
+                 `shoal tenant update {} --allow volume:{name}`",
+                confinement.tenant
+            ))
+        })?;
+    }
+    let Some((id, inherited)) = images::inspect(docker, &image.reference).await? else {
+        return Err(ControllerError::Unavailable("the image was removed before it could be used".into()));
+    };
+    // The tag must not move to an image with other labels.
+    image.expected_id.get_or_insert(id);
+    mask_labels(body, task, inherited);
+    Ok(())
+}
+
+fn restrict(host: &mut HostConfig, task: &Task, confinement: &Confinement) {
+    host.cap_add.iter_mut().for_each(|added| added.retain(|it| !DROPPED.contains(&&*capability_name(it))));
+    host.cap_drop.get_or_insert_default().extend(DROPPED.map(|name| format!("CAP_{name}")));
+    let limit = |value: u64| i64::try_from(value).ok().filter(|value| *value > 0);
+    host.memory = host.memory.or_else(|| limit(confinement.memory_bytes));
+    host.pids_limit = host.pids_limit.or_else(|| limit(confinement.pids));
+    // The default bridge is shared with other containers, and has no rules that close the host.
+    if task.networks.is_empty() {
+        host.network_mode = Some("none".to_owned());
+    }
+}
+
+fn limit_log(host: &mut HostConfig, engine_driver: Option<String>) {
+    let mut log = host.log_config.clone().unwrap_or_default();
+    log.typ = log.typ.or(engine_driver);
+    let options = log.config.get_or_insert_default();
+    if log.typ.as_deref() == Some(JSON_FILE) && !options.contains_key("max-size") {
+        for (key, value) in LOG_LIMITS {
+            options.entry(key.to_owned()).or_insert_with(|| value.to_owned());
+        }
+        host.log_config = Some(log);
+    }
+}
+
+/// `name` is the result of expanding the mount's templates.
+fn is_granted(confinement: &Confinement, slot: Slot, name: &str) -> bool {
+    let slot = match slot {
+        Slot::Replica(number) => number.to_string(),
+        Slot::Node(node) => node.to_string(),
+    };
+    confinement.volumes.iter().any(|granted| granted.replace("{{.Task.Slot}}", &slot) == name)
+}
+
+/// Checks that an existing volume is the tenant's, or makes the engine label a new one as such.
+fn claim(
+    confinement: &Confinement,
+    name: &str,
+    found: Option<&Volume>,
+    mount: &mut Mount,
+) -> Result<(), String> {
+    let is_own = |stack: Option<&String>| stack.is_some_and(|stack| confinement.stacks.contains(stack));
+    if let Some(volume) = found {
+        let mut flags = volume.options.get("o").into_iter().flat_map(|flags| flags.split(','));
+        if flags.any(|flag| matches!(flag.trim(), "bind" | "rbind")) {
+            return Err("stands for a path on the host".to_owned());
+        }
+        if !is_own(volume.labels.get(STACK_LABEL)) {
+            return Err(format!("exists without the label {STACK_LABEL} of one of the tenant's stacks"));
+        }
+    }
+    let labels = mount.volume_options.get_or_insert_default().labels.get_or_insert_default();
+    if found.is_none() && !is_own(labels.get(STACK_LABEL)) {
+        // Of nested stacks, the innermost one is the last.
+        let stack = confinement.stacks.iter().rfind(|stack| name.starts_with(&format!("{stack}_")));
+        let stack = stack.ok_or("does not start with the name of one of the tenant's stacks")?;
+        labels.insert(STACK_LABEL.to_owned(), stack.clone());
+    }
+    Ok(())
+}
+
+/// Overrides the image's labels on which privileged tools act. The engine cannot remove them.
+fn mask_labels(body: &mut ContainerCreateBody, task: &Task, inherited: Vec<String>) {
+    let own = body.labels.get_or_insert_default();
+    for key in inherited.into_iter().filter(|key| tool_label_prefix(key).is_some()) {
+        // The API shows this label instead of the image.
+        let value = if key == labels::IMAGE { task.spec.container.image.clone() } else { String::new() };
+        own.entry(key).or_insert(value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use serde_json::{Value, from_value, json};
+    use shoal_model::{ServiceId, TaskId};
+
+    use super::*;
+
+    fn confinement() -> Confinement {
+        Confinement {
+            stacks: ["shop".into(), "shop_admin".into()].into(),
+            volumes: ["old".into(), "db-{{.Task.Slot}}".into()].into(),
+            memory_bytes: 1 << 30,
+            pids: 100,
+            ..Confinement::default()
+        }
+    }
+
+    fn task() -> Task {
+        Task::new(TaskId::from_u128(7), ServiceId::from_u128(3), "shop_web", Slot::Replica(2), Arc::default())
+    }
+
+    #[test]
+    fn task_loses_capabilities_and_the_default_bridge_and_keeps_its_own_limits() {
+        let mut host =
+            from_value(json!({"CapAdd": ["net_raw", "CAP_MKNOD", "CAP_CHOWN"], "PidsLimit": 5})).unwrap();
+        restrict(&mut host, &task(), &confinement());
+        let expected = json!({
+            "CapAdd": ["CAP_CHOWN"], "CapDrop": ["CAP_NET_RAW", "CAP_MKNOD"],
+            "Memory": 1 << 30, "PidsLimit": 5, "NetworkMode": "none",
+        });
+        assert_eq!(json!(host), expected);
+    }
+
+    #[test]
+    fn only_an_unlimited_json_file_log_gets_limits() {
+        let limited = |files| json!({"Type": JSON_FILE, "Config": {"max-size": "10m", "max-file": files}});
+        let (own, local) =
+            (json!({"Type": JSON_FILE, "Config": {"max-size": "1g"}}), json!({"Type": "local"}));
+        for (log, engine_driver, expected) in [
+            (Value::Null, JSON_FILE, limited("3")),
+            (Value::Null, "journald", Value::Null),
+            (json!({"Type": JSON_FILE, "Config": {"max-file": "5"}}), "journald", limited("5")),
+            (own.clone(), JSON_FILE, own),
+            (local.clone(), JSON_FILE, local),
+        ] {
+            let mut host = from_value(json!({"LogConfig": log})).unwrap();
+            limit_log(&mut host, Some(engine_driver.into()));
+            assert_eq!(json!(host.log_config), expected);
+        }
+    }
+
+    #[test]
+    fn grant_with_a_template_covers_only_the_slot_of_the_task() {
+        let granted =
+            ["old", "db-2", "db-1", "older"].map(|name| is_granted(&confinement(), task().slot, name));
+        assert_eq!(granted, [true, true, false, false]);
+    }
+
+    #[test]
+    fn existing_volume_needs_a_stack_of_the_tenant_and_no_host_path() {
+        for (stack, flags, is_allowed) in [
+            (Some("shop"), "", true),
+            (Some("blog"), "", false),
+            (None, "", false),
+            (Some("shop"), "ro, rbind", false),
+        ] {
+            let labels = stack.map(|stack| (STACK_LABEL.to_owned(), stack.to_owned())).into_iter().collect();
+            let volume = Volume { labels, options: [("o".into(), flags.into())].into(), ..Volume::default() };
+            let result = claim(&confinement(), "shop_data", Some(&volume), &mut Mount::default());
+            assert_eq!(result.is_ok(), is_allowed, "{stack:?} {flags}");
+        }
+    }
+
+    #[test]
+    fn new_volume_gets_a_stack_of_the_tenant() {
+        let stack = |name, labels: Value| {
+            let mut mount = from_value(json!({"VolumeOptions": {"Labels": labels}})).unwrap();
+            claim(&confinement(), name, None, &mut mount).ok()?;
+            mount.volume_options?.labels?.remove(STACK_LABEL)
+        };
+        assert_eq!(stack("shop_admin_data", Value::Null).unwrap(), "shop_admin");
+        assert_eq!(stack("shop_admin_data", json!({STACK_LABEL: "shop"})).unwrap(), "shop");
+        assert_eq!(stack("shop_data", json!({STACK_LABEL: "blog"})).unwrap(), "shop");
+        assert_eq!(stack("shopping", Value::Null), None);
+    }
+
+    #[test]
+    fn tool_labels_of_the_image_are_emptied() {
+        let mut body = from_value(json!({"Labels": {"traefik.enable": "true"}})).unwrap();
+        let inherited = ["traefik.enable", "Traefik.x", labels::RESOURCES, "maintainer"];
+        mask_labels(&mut body, &task(), inherited.map(String::from).into());
+        assert_eq!(
+            json!(body.labels),
+            json!({"traefik.enable": "true", "Traefik.x": "", (labels::RESOURCES): ""})
+        );
+    }
+}
