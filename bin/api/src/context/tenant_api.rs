@@ -117,7 +117,7 @@ impl MonitoringApi for TenantApi {
         MeshStats { ports, tasks, ..MeshStats::default() }
     }
 
-    /// The cache returns only what concerns the state that it is given.
+    /// Queries of the cache are limited to the objects in the state that they receive.
     fn node_metrics(&self) -> MetricsCache {
         self.node.node_metrics()
     }

@@ -38,4 +38,4 @@ pub use node_status::DeclaredNode;
 pub use pending::Batch;
 pub use reports::{ReportRejection, Reports, TEXT_BYTES_MAX, shorten};
 pub use session::{Hello, SessionError, SessionId};
-pub use volumes::{VolumeList, is_volume_list_full, truncate_volumes};
+pub use volumes::{VolumeList, truncate_volumes};

@@ -40,13 +40,6 @@ pub fn truncate_volumes(volumes: &mut VolumeList) -> usize {
     before - volumes.len()
 }
 
-/// Returns whether [`truncate_volumes`] may have removed names from the end of a node's list.
-#[must_use]
-pub fn is_volume_list_full(state: &State, node: NodeId) -> bool {
-    let has_stamp = |name| state.volume(name).is_some_and(|it| it.found_on(node).stamp().is_some());
-    is_full(state.volumes_of_node(node).map(|name| size(name, has_stamp(name))))
-}
-
 fn is_full(sizes: impl Iterator<Item = usize>) -> bool {
     sizes.sum::<usize>() + NAME_BYTES_MAX + ENTRY_BYTES + STAMP_BYTES > LIST_BYTES_MAX
 }
