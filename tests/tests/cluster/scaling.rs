@@ -224,38 +224,40 @@ fn history_after_node_loss(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 1)?;
     create(&cluster, "web", 2, &["--constraint", "node.hostname==h4"])?;
     cluster.await_running("web", 2, &[], START_MAX)?;
-    // Returns the timestamp of the oldest sample in the history served by host `at`.
-    let oldest = |cluster: &Cluster<'_>, at: usize, of: &[&str]| -> Result<String> {
+    // Returns the timestamps of the samples in the history served by host `at`.
+    let times = |cluster: &Cluster<'_>, at: usize, of: &[&str]| -> Result<Vec<String>> {
         let known =
             cluster.shoal(at, &[&["history"], of, &["--points", "1000", "--format", "json"]].concat())?;
         let known: Value = serde_json::from_str(&known)?;
-        let first = known["Metrics"]["memory"][0]["Time"].as_str().map(str::to_owned);
-        first.with_context(|| format!("the response has no memory history: {known}"))
+        let samples = known["Metrics"]["memory"].as_array().into_iter().flatten();
+        Ok(samples.filter_map(|sample| sample["Time"].as_str().map(str::to_owned)).collect())
     };
     let (service, node) = (["web"], ["--node", "h4"]);
-    let all = wait::until("metrics of the service and its node", METRICS_TIMEOUT, POLL, || {
-        Ok((oldest(&cluster, 2, &service)?, oldest(&cluster, 2, &node)?))
-    })?;
-    let before = all.0;
+    // Managers get the first report at different times, so only one of them may have the first
+    // sample.
+    let before = wait::until("metrics of the service and its node", METRICS_TIMEOUT, POLL, || {
+        let second = |of| times(&cluster, 2, of)?.into_iter().nth(1).context("there is no second sample");
+        Ok((second(&service)?, second(&node)?))
+    })?
+    .0;
+    let has = |cluster: &Cluster<'_>, at: usize, of: &[&str], time: &String| {
+        let known = times(cluster, at, of)?;
+        wait::seen(known.contains(time), || format!("got {known:?}, expected {time}"))
+    };
     cluster.kill(4)?;
     cluster.kill(1)?;
     // Every manager stores the service history. A node's own history is available again once that
     // node is back up.
     wait::until("the service's history on another manager", START_MAX, POLL, || {
-        let known = oldest(&cluster, 3, &service)?;
-        wait::seen(known == before.0, || format!("got {known}, expected {}", before.0))
+        has(&cluster, 3, &service, &before.0)
     })?;
     cluster.restart(4)?;
-    wait::until("the history of the lost node", START_MAX, POLL, || {
-        let known = oldest(&cluster, 3, &node)?;
-        wait::seen(known == before.1, || format!("got {known}, expected {}", before.1))
-    })?;
+    wait::until("the history of the lost node", START_MAX, POLL, || has(&cluster, 3, &node, &before.1))?;
     // h4 was a worker when the samples were taken, so after its promotion it must get the service
     // history from other managers.
     cluster.docker(3, &["node", "promote", "h4"])?;
     wait::until("the service's history on a new manager", START_MAX, POLL, || {
-        let known = oldest(&cluster, 4, &service)?;
-        wait::seen(known == before.0, || format!("got {known}, expected {}", before.0))
+        has(&cluster, 4, &service, &before.0)
     })
     .map(drop)
 }
