@@ -33,6 +33,8 @@ const ADDRESS: &str = "address.bin";
 const LISTEN: &str = "listen.bin";
 /// The node's encrypted checkpoint.
 pub(crate) const CHECKPOINT: &str = "checkpoint.bin";
+/// The encrypted routes and certificates of an ingress node.
+pub(crate) const INGRESS: &str = "ingress.bin";
 /// The first index of the restored cluster that the node follows.
 pub(crate) const EPOCH: &str = "epoch.bin";
 /// The highest epoch of a restored cluster that has run next to the node's own.
@@ -286,6 +288,7 @@ impl Files {
         self.disk.remove(ROUTES_FILE).await?;
         self.disk.remove(CATALOG_FILE).await?;
         self.disk.remove(CHECKPOINT).await?;
+        self.disk.remove(INGRESS).await?;
         for name in [KEY_FILE, CERT_FILE, CA_FILE] {
             self.disk.remove(&in_identity(name)).await?;
         }

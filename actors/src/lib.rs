@@ -59,6 +59,7 @@ mod error;
 mod files;
 pub mod identity;
 mod images;
+mod ingress;
 mod inputs;
 pub mod leader;
 mod manager_client;

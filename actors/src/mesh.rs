@@ -11,7 +11,7 @@ use std::time::Duration;
 use shoal_agent::dns::{ContainerResolver, NameTable};
 use shoal_agent::feed::View;
 use shoal_agent::image::ImageSource;
-use shoal_agent::mesh::{Exclusions, Options, Perimeter, Route, RouteOwner, Routes};
+use shoal_agent::mesh::{Exclusions, IngressConfig, Options, Perimeter, Route, RouteOwner, Routes};
 use shoal_agent::task::{
     Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
     StandaloneContainers,
@@ -62,6 +62,8 @@ pub trait Mesh: Send + Sync + 'static {
     fn set_exclusions(&self, _exclusions: &Exclusions) {}
     /// Sets what tenants' tasks may reach on the nodes. None starts before the first call.
     fn set_perimeter(&self, _perimeter: Perimeter) {}
+    /// Sets the HTTP routes and certificates that this node serves.
+    fn set_ingress(&self, _config: &IngressConfig) {}
     /// Returns this host's addresses for the perimeter.
     fn host_addresses(&self) -> Option<Vec<IpAddr>> {
         None
@@ -198,8 +200,8 @@ async fn keep_gateway(controller: Arc<dyn Controller>, overlay: Arc<Overlay>) {
 
 async fn create_gateway(controller: &dyn Controller, has_name: bool) -> std::io::Result<()> {
     let interface = controller.create_gateway().await.map_err(std::io::Error::other)?;
-    // A user may have created the network with another interface name. The proxy must find it without
-    // the engine.
+    // A user may have created the network with another interface name. The proxy must find it
+    // without the engine.
     let other = interface.filter(|interface| !has_name && interface != GATEWAY_BRIDGE);
     other.map_or(Ok(()), |interface| shoal_net::add_alternative_name(&interface, GATEWAY_BRIDGE))
 }
@@ -309,6 +311,10 @@ impl Mesh for RealMesh {
 
     fn set_perimeter(&self, perimeter: Perimeter) {
         self.proxy.set_perimeter(perimeter);
+    }
+
+    fn set_ingress(&self, config: &IngressConfig) {
+        self.proxy.set_ingress(config);
     }
 
     fn host_addresses(&self) -> Option<Vec<IpAddr>> {

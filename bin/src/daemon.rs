@@ -229,6 +229,7 @@ async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
         api_sockets: api_sockets(config)?,
         probe: Some(crate::probes::probe_check()),
         inspect_host: Some(crate::doctor::inspect_host(config)),
+        acme: Some(Arc::new(crate::acme::Client)),
         measures: Some(MetricsConfig {
             file: config.data_dir.join(METRICS_FILE),
             source: MetricsSource::Host { dir: config.data_dir.clone() },

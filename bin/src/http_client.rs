@@ -1,5 +1,5 @@
 //! HTTP and HTTPS client for external URLs. It fetches autoscaling metrics, such as a queue length
-//! or a Prometheus query result, and calls webhooks.
+//! or a Prometheus query result, and calls webhooks, certificate authorities and DNS providers.
 //!
 //! It does not follow redirects. Paths and queries may contain credentials, so errors and logs
 //! include only the host.
@@ -10,10 +10,10 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::header::{CONTENT_TYPE, HOST};
+use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
 use hyper::http::request::Builder;
 use hyper::http::uri::Scheme;
-use hyper::{Method, Request, Uri};
+use hyper::{Method, Request, Response, Uri};
 use hyper_rustls::{ConfigBuilderExt as _, HttpsConnector, MaybeHttpsStream};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
@@ -101,7 +101,7 @@ pub(crate) async fn tls_config() -> Result<Arc<ClientConfig>, String> {
 async fn open(
     uri: &Uri,
     host: &str,
-    destinations: Destinations,
+    (destinations, tls): (Destinations, Option<Arc<ClientConfig>>),
 ) -> Result<MaybeHttpsStream<TokioIo<TcpStream>>, String> {
     let is_https = uri.scheme() == Some(&Scheme::HTTPS);
     let port = uri.port_u16().unwrap_or(if is_https { 443 } else { 80 });
@@ -109,7 +109,11 @@ async fn open(
     if !is_https {
         return Ok(MaybeHttpsStream::Http(stream));
     }
-    handshake(stream, tls_config().await?, host).await
+    let tls = match tls {
+        Some(tls) => tls,
+        None => tls_config().await?,
+    };
+    handshake(stream, tls, host).await
 }
 
 /// Performs a TLS handshake with the server `host` on an open connection.
@@ -140,26 +144,37 @@ async fn send(
     body: String,
     destinations: Destinations,
 ) -> Result<Bytes, String> {
-    let uri: Uri = url.parse().map_err(|error: hyper::http::uri::InvalidUri| error.to_string())?;
+    let request = if body.is_empty() { request } else { request.header(CONTENT_TYPE, "application/json") };
+    let request = request.uri(url).body(Bytes::from(body)).map_err(|error| error.to_string())?;
+    let response = exchange(request, destinations, None).await?;
+    if !response.status().is_success() {
+        return Err(format!("the server returned {}", response.status()));
+    }
+    Ok(response.into_body())
+}
+
+/// Sends a request with an absolute URI on a new connection. `tls` replaces the system's roots.
+pub(crate) async fn exchange(
+    request: Request<Bytes>,
+    destinations: Destinations,
+    tls: Option<Arc<ClientConfig>>,
+) -> Result<Response<Bytes>, String> {
+    let (mut head, body) = request.into_parts();
+    let uri = head.uri.clone();
     let host = uri.host().ok_or("the URL has no host")?;
     let text = |error: &dyn std::error::Error| error.to_string();
-    let stream = open(&uri, host, destinations).await?;
+    let stream = open(&uri, host, (destinations, tls)).await?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(stream).await.map_err(|error| text(&error))?;
     // The connection task ends when `sender` is dropped.
     tokio::spawn(connection);
     let authority = uri.authority().map_or(host, |authority| authority.as_str());
-    let mut request = request.uri(origin_form(&uri)).header(HOST, authority);
-    if !body.is_empty() {
-        request = request.header(CONTENT_TYPE, "application/json");
-    }
-    let request = request.body(Full::new(Bytes::from(body))).map_err(|error| text(&error))?;
-    let response = sender.send_request(request).await.map_err(|error| text(&error))?;
-    if !response.status().is_success() {
-        return Err(format!("the server returned {}", response.status()));
-    }
-    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-    Ok(body.map_err(|error| error.to_string())?.to_bytes())
+    head.headers.insert(HOST, HeaderValue::try_from(authority).map_err(|error| text(&error))?);
+    head.uri = Uri::try_from(origin_form(&uri)).map_err(|error| text(&error))?;
+    let response = sender.send_request(Request::from_parts(head, Full::new(body))).await;
+    let (head, body) = response.map_err(|error| text(&error))?.into_parts();
+    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(|error| error.to_string())?;
+    Ok(Response::from_parts(head, body.to_bytes()))
 }
 
 /// Parses a plain number, or the first value of a Prometheus query response.

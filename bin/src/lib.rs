@@ -2,6 +2,7 @@
 //!
 //! [`daemon::run`] is the entry point. The `shoal` CLI is in the `shoal-cli` package.
 
+mod acme;
 pub mod daemon;
 mod doctor;
 mod engine;

@@ -4,8 +4,8 @@
 //!   are opaque to it, and [`transport::access`] defines which roles may send which kind.
 //! - [`pki`] implements the cluster CA, node certificates and join tokens.
 //! - `gossip` tracks cluster members and their addresses.
-//! - `mesh` routes published ports to tasks, `driver` connects containers to overlay networks,
-//!   `overlay` carries their packets between hosts, and `dns` resolves service names.
+//! - `mesh` routes published ports and HTTP requests to tasks, `driver` connects containers to overlay
+//!   networks, `overlay` carries their packets between hosts, and `dns` resolves service names.
 //! - [`proxy`] runs `mesh`, `driver` and `dns` in a process that outlives the daemon.
 //! - [`handover`] passes open sockets from a process to its successor.
 //!

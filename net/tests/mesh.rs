@@ -141,6 +141,7 @@ impl Node {
             backends: Backends::default(),
             networks: Vec::new(),
             others: Backends::default(),
+            http: Default::default(),
         });
         let mesh = LoadBalancer::start(config).unwrap();
         mesh.follow(&[RouteChange { before: None, after: Some(Arc::clone(&route)) }]);

@@ -23,7 +23,7 @@ use shoal_net::{Endpoint, PacketWatch};
 use shoal_state::store::State;
 use shoal_wire::codec;
 use shoal_wire::v1::{FromNode, ManagerAddr, NodeSignature, SessionReply, SessionRequest, ToNode};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use crate::clock::Clock;
@@ -34,6 +34,7 @@ use shoal_raft::RaftHandle;
 
 use super::checkpoints::Checkpoints;
 use super::convert::{self, Outgoing};
+use super::ingress::IngressFeed;
 use super::probe::Challenges;
 
 pub struct DispatcherParts {
@@ -51,6 +52,8 @@ pub struct DispatcherParts {
     /// Whether this process has seen a leader, including itself. If it has not, this manager's
     /// first term as leader is treated as a cold start of the cluster.
     pub has_known_leader: Arc<AtomicBool>,
+    /// Receives the log index as of which all live ingress nodes have their routes and challenges.
+    pub ingress_index: watch::Sender<u64>,
 }
 
 /// Maximum number of trusted roots that a node may report.
@@ -82,6 +85,7 @@ struct Leading {
     perimeter: Perimeter,
     /// Whether the state or `addresses` may have changed since `perimeter` was computed.
     is_perimeter_stale: bool,
+    ingress: IngressFeed,
 }
 
 impl Leading {
@@ -187,6 +191,7 @@ impl DispatcherActor {
         self.stopping.remove(&node);
         leading.streams.insert(node, Stream { session, outbox, has_perimeter: false });
         leading.checkpoints.forget(node);
+        leading.ingress.start_session(node);
         let (generation, heartbeat) = (leading.generation, leading.dispatcher.heartbeat());
         // Defer the initial messages so that the reply is sent first.
         ctx.run_later(Duration::ZERO, move |actor, ctx| {
@@ -228,6 +233,10 @@ impl DispatcherActor {
             // Ignore the report, because managers never issue a certificate with this many trusted
             // roots.
             FromNode::Trust(trust) if trust.roots.len() > ROOTS_MAX => return,
+            FromNode::IngressApplied(index) => {
+                leading.ingress.confirm(node, *index);
+                self.parts.ingress_index.send_replace(leading.ingress.served_index(&state));
+            }
             FromNode::Addresses(addresses) => {
                 leading
                     .addresses
@@ -304,6 +313,10 @@ impl DispatcherActor {
                 Output::Close(node) => drop(leading.streams.remove(&node)),
             }
         }
+        let sessions = leading.streams.keys().copied();
+        for (node, update) in leading.ingress.updates(&state, leading.dispatcher.http_routes(), sessions) {
+            leading.send(node, Outgoing::Other(ToNode::Ingress(update)));
+        }
         self.parts.metrics.sessions.set(leading.dispatcher.sessions() as i64);
         let Some(mut batch) = leading.dispatcher.next_batch(&state, now) else { return };
         let generation = leading.generation;
@@ -355,6 +368,9 @@ impl DispatcherActor {
             leading.send(node, Outgoing::Other(ToNode::Checkpoint(checkpoint)));
         }
         leading.send_perimeter(&state);
+        // A node that is declared down no longer delays the validation of a challenge.
+        let served = leading.ingress.served_index(&state);
+        self.parts.ingress_index.send_if_modified(|index| std::mem::replace(index, served) != served);
         leading.next_tick = timer_slots::end_of(leading.dispatcher.next_tick(now));
         let tick = leading.next_tick.saturating_duration_since(Instant::now());
         let generation = leading.generation;
@@ -419,6 +435,7 @@ impl Handler<SetLeading> for DispatcherActor {
             addresses: BTreeMap::new(),
             perimeter: Perimeter::default(),
             is_perimeter_stale: true,
+            ingress: IngressFeed::default(),
         });
         self.tick(ctx);
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use shoal_agent::mesh::Routes;
+use shoal_agent::mesh::{IngressUpdate, Routes};
 use shoal_agent::task::{Controller, EngineHealth, Lease};
 use shoal_control::dispatcher::VolumeList;
 use shoal_model::time_scale::TimeScale;
@@ -24,6 +24,7 @@ use super::leader_search::LeaderSearch;
 use super::network_cleanup::NetworkCleanup;
 use super::probe::{self, ProbeRequest};
 use crate::agent_status::AgentStatus;
+use crate::ingress::LocalIngress;
 use crate::peer_addresses::PeerAddresses;
 use crate::routing::Routing;
 use crate::task_runner::TaskRunnerHandle;
@@ -82,6 +83,7 @@ pub struct Agent {
     pub incarnation: u64,
     pub updates: mpsc::Sender<ClusterUpdate>,
     pub routing: Option<Arc<Routing>>,
+    pub ingress: Option<Arc<LocalIngress>>,
     /// Scales the session timeout.
     pub time_scale: TimeScale,
     /// Used to clean up removed networks on this host.
@@ -253,6 +255,7 @@ impl Agent {
         let mut reports = self.runner.reports();
         // A full assignment set may arrive in several parts. These are the tasks received so far.
         let mut incomplete: Vec<Arc<Task>> = Vec::new();
+        let mut ingress_changes = Vec::new();
         let controller = Arc::clone(&self.controller);
         let mut clearing = NetworkCleanup::new(move |removed| {
             let controller = Arc::clone(&controller);
@@ -283,6 +286,14 @@ impl Agent {
                                 routing.update(routes);
                             }
                             Ok(())
+                        }
+                        Some(Incoming::Message(ToNode::Ingress(IngressUpdate { changes, completes }))) => {
+                            ingress_changes.extend(changes);
+                            let changes = completes.map(|index| (index, std::mem::take(&mut ingress_changes)));
+                            match changes.and_then(|(index, it)| self.ingress.as_ref()?.update(it).then_some(index)) {
+                                Some(index) => send(&mut tx, &FromNode::IngressApplied(index)).await,
+                                None => Ok(()),
+                            }
                         }
                         Some(Incoming::Message(ToNode::NetworksRemoved(networks))) => {
                             clearing.add(networks);
@@ -419,7 +430,7 @@ impl Agent {
                     }
                 }
             }
-            ToNode::NetworksRemoved(_) | ToNode::Probe { .. } | ToNode::Renew => Ok(()),
+            ToNode::NetworksRemoved(_) | ToNode::Probe { .. } | ToNode::Renew | ToNode::Ingress(_) => Ok(()),
             ToNode::Cluster { managers, role, removed } => {
                 self.addresses.set_managers(&managers);
                 let _ = self.updates.send(ClusterUpdate::Member { role, removed }).await;

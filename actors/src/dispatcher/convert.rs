@@ -84,6 +84,6 @@ pub(super) fn incoming(
             let is_reachable = proof.is_some_and(|proof| is_proven(number, node, &proof));
             Incoming::Probed { number, node, is_reachable }
         }
-        FromNode::Addresses(_) => return None,
+        FromNode::Addresses(_) | FromNode::IngressApplied(_) => return None,
     })
 }

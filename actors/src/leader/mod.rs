@@ -11,6 +11,7 @@
 mod actor;
 pub(crate) mod announce;
 pub mod autoscaler;
+pub mod certificates;
 pub(crate) mod container_jobs;
 pub mod healer;
 pub mod orchestrator;

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use shoal_agent::metrics_cache::{NodeMetrics, REPORT_ITEMS_MAX};
-use shoal_agent::port_errors::PortError;
+use shoal_agent::port_errors::{INGRESS_NAME, PortError};
 use shoal_model::Metric;
 use shoal_net::mesh::PortStats;
 
@@ -90,7 +90,9 @@ impl HostReader {
         let elapsed = self.measured.elapsed();
         self.measured = Instant::now();
         let stats = self.mesh.as_ref().map(|mesh| mesh.stats()).unwrap_or_default();
-        let traffic = self.traffic.sample(&stats.ports, elapsed);
+        // The traffic of the ingress is counted by service, and not for its ports.
+        let ports = stats.ports.iter().filter(|port| port.service != INGRESS_NAME).chain(&stats.routes);
+        let traffic = self.traffic.sample(ports, elapsed);
         // Sampling reads many small kernel files, so it runs on a blocking thread.
         let mut sampler = self.sampler.take().unwrap_or_else(|| Sampler::new(Path::new("/")));
         let processes: Vec<_> = running.iter().map(|task| (task.id, task.pid)).collect();

@@ -66,7 +66,11 @@ impl Traffic {
 
     /// Returns each service's traffic in the `elapsed` time since the previous call. Services that
     /// are new since then or had no traffic are omitted.
-    pub(super) fn sample(&mut self, ports: &[PortStats], elapsed: Duration) -> Vec<(String, Sample)> {
+    pub(super) fn sample<'a>(
+        &mut self,
+        ports: impl IntoIterator<Item = &'a PortStats>,
+        elapsed: Duration,
+    ) -> Vec<(String, Sample)> {
         let mut now: BTreeMap<String, Counters> = BTreeMap::new();
         for port in ports {
             now.entry(port.service.clone()).or_default().add(port);

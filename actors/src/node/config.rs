@@ -17,6 +17,7 @@ use crate::discovery::ProbeCheck;
 use crate::doctor::InspectHost;
 use crate::engine::EngineConnector;
 use crate::leader::autoscaler::FetchMetric;
+use crate::leader::certificates::Acme;
 use crate::leader::healer::SendWebhook;
 use crate::mesh::MeshFactory;
 use crate::metrics::MetricsCallback;
@@ -66,6 +67,8 @@ pub struct NodeConfig {
     pub probe: Option<ProbeCheck>,
     /// `None` if the node does not run on a real host.
     pub inspect_host: Option<InspectHost>,
+    /// Obtains the certificates of the ingress. If `None`, this node obtains none while it leads.
+    pub acme: Option<Arc<dyn Acme>>,
     /// Metrics configuration. If `None`, no metrics are collected.
     pub measures: Option<MetricsConfig>,
     /// Multiplier for heartbeats and timeouts. Must be the same on all nodes of the cluster.

@@ -33,6 +33,7 @@ use crate::error::internal;
 use crate::identity::{CaServer, PeerCheck};
 use crate::leader::announce::Announcer;
 use crate::leader::autoscaler::{self, Waker};
+use crate::leader::certificates::CertificateLoop;
 use crate::leader::healer::HealerLoop;
 use crate::leader::recovery::{OwnReport, ReportCollector};
 use crate::leader::volume_moves::VolumeMover;
@@ -141,7 +142,13 @@ impl Wiring<'_> {
         );
         let mut secret = [0; 32];
         self.rng(Purpose::Challenges).fill_bytes(&mut secret);
+        let (ingress_index, served) = watch::channel(0);
+        if let Some(acme) = parts.acme.clone() {
+            let (raft, clock, registering) = (raft.clone(), parts.clock.clone(), Default::default());
+            scope.spawn(CertificateLoop { raft, clock, acme, served, registering }.run());
+        }
         let dispatcher = DispatcherActor::new(DispatcherParts {
+            ingress_index,
             raft: raft.clone(),
             clock: clock.reading(),
             addresses: member.addresses.clone(),

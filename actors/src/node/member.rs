@@ -153,6 +153,9 @@ impl Member {
         if let Some(routing) = &self.data_plane.routing {
             routing.flush().await;
         }
+        if let Some(ingress) = &self.data_plane.ingress {
+            ingress.flush().await;
+        }
         if !is_injected(Bug::AsyncTasksLeaked) {
             self.scope.abort();
         }

@@ -31,6 +31,7 @@ use crate::error::{ApiError, internal};
 use crate::files::{EPOCH, Saved};
 use crate::identity::{Renewal, StoredMember};
 use crate::images::{ClusterImages, Images, TransferStats, remove_unused_images};
+use crate::ingress::LocalIngress;
 use crate::inputs::{Expander, Inputs};
 use crate::manager_client::ManagerClient;
 use crate::mesh::{ClusterController, MeshParts};
@@ -186,6 +187,9 @@ impl<'a> Wiring<'a> {
         if let Some((view, _)) = self.parts.data.catalog_cache(self.node).load().await {
             mesh.set_catalog(&view);
         }
+        let ingress =
+            LocalIngress::start(mesh.clone(), self.parts.data.disk(), Arc::clone(&self.stored)).await;
+        self.scope.spawn(Arc::clone(&ingress).run_cache_writer());
         let routing = Routing::start(mesh.clone(), self.parts.data.route_cache(self.node)).await;
         // Containers keep running across a daemon restart, so restore their networks without
         // waiting for a manager.
@@ -201,7 +205,7 @@ impl<'a> Wiring<'a> {
                 });
             }
         }
-        Ok(DataPlane { mesh: Some(mesh), routing: Some(routing) })
+        Ok(DataPlane { mesh: Some(mesh), routing: Some(routing), ingress: Some(ingress) })
     }
 
     /// Starts the session with the leader, and the probes that replace it while there is none.
@@ -229,6 +233,7 @@ impl<'a> Wiring<'a> {
             incarnation,
             updates,
             routing: data_plane.routing.clone(),
+            ingress: data_plane.ingress.clone(),
             time_scale: parts.time_scale,
             controller: runtime.controller.clone(),
         }

@@ -73,6 +73,7 @@ use crate::engine::EngineConnector;
 use crate::error::{internal, propose_error};
 use crate::files::Files;
 use crate::identity::{Renewal, StoredMember};
+use crate::leader::certificates::Acme;
 use crate::mesh::MeshFactory;
 use crate::metrics::definitions::ActorMetrics;
 use crate::peer_addresses::PeerAddresses;
@@ -103,6 +104,7 @@ struct NodeParts {
     api_sockets: Option<ApiSockets>,
     probe: Option<ProbeCheck>,
     inspect_host: Option<InspectHost>,
+    acme: Option<Arc<dyn Acme>>,
     measures: Option<MetricsConfig>,
     time_scale: TimeScale,
     actor_thread: ActorThread,

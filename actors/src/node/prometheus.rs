@@ -1,6 +1,7 @@
 //! Prometheus metrics that are collected at scrape time: Raft, store, tasks, networking and
 //! process.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::Ordering;
 
@@ -13,6 +14,7 @@ use shoal_agent::task::EngineHealth;
 use shoal_model::{NodeCondition, NodeState, TaskState, Timestamp};
 use shoal_net::mesh::{LATENCY_BUCKETS_US, LatencyHistogram, PortStats};
 use shoal_net::overlay::PeerStats;
+use shoal_state::ingress;
 use shoal_state::store::State;
 use shoal_state::{storage, tenancy};
 
@@ -348,7 +350,55 @@ fn mesh(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
             ConstGauge::new(i64::try_from(of(port)).unwrap_or(i64::MAX)).encode(encoder)
         })?;
     }
-    Ok(())
+    routes(out, &stats.routes)
+}
+
+/// The counters of the ingress, labeled by service.
+const ROUTE_COUNTERS: [(&str, &str, PortMetricFn); 4] = [
+    ("shoal_ingress_requests", "Number of requests that this node's ingress has responded to", |it| {
+        it.responses
+    }),
+    ("shoal_ingress_errors", "Number of responses with a status of 500 or above", |it| it.errors),
+    ("shoal_ingress_refused", "Number of requests that no task has accepted", |it| it.refused),
+    ("shoal_ingress_retries", "Number of failed attempts to send a request to a task", |it| it.retries),
+];
+
+fn routes(out: &mut MetricsWriter<'_>, routes: &[PortStats]) -> fmt::Result {
+    for (name, help, of) in ROUTE_COUNTERS {
+        let mut encoder = out.0.encode_descriptor(name, help, None, MetricType::Counter)?;
+        for route in routes {
+            ConstCounter::new(of(route))
+                .encode(encoder.encode_family(&[("service", route.service.as_str())])?)?;
+        }
+    }
+    let (name, help) =
+        ("shoal_ingress_first_byte_seconds", "Time from a request's head to its response's head");
+    let mut encoder = out.0.encode_descriptor(name, help, None, MetricType::Histogram)?;
+    routes.iter().try_for_each(|it| {
+        histogram(&it.first_byte, encoder.encode_family(&[("service", it.service.as_str())])?)
+    })
+}
+
+fn ingress(out: &mut MetricsWriter<'_>, state: &State, now: Timestamp) -> fmt::Result {
+    let routes = state.ingress().enabled().map(|_| ingress::routes(state)).unwrap_or_default();
+    let invalid = routes.iter().filter(|route| route.action.is_err()).count() as u64;
+    out.gauge("shoal_ingress_invalid_routes", "Number of routes that reject their requests", invalid)?;
+    let alerts = ingress::alerts(state, &routes, now).len() as u64;
+    out.gauge(
+        "shoal_ingress_certificate_alerts",
+        "Number of certificates that fail or are about to expire",
+        alerts,
+    )?;
+    let (name, help) =
+        ("shoal_ingress_certificate_expiry_timestamp_seconds", "Expiry of a certificate that is in use");
+    let mut encoder = out.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    let hosts = routes.iter().filter(|route| route.is_https).flat_map(|route| route.rule.hosts());
+    let used = hosts.filter_map(|host| ingress::serving(state, host, now));
+    let expiries: BTreeMap<_, _> =
+        used.filter_map(|(name, it)| Some((name, it.issued.as_ref()?.not_after))).collect();
+    expiries.into_iter().try_for_each(|(name, at)| {
+        ConstGauge::new((at.0 / 1_000) as i64).encode(encoder.encode_family(&[("name", name.as_str())])?)
+    })
 }
 
 fn histogram(times: &LatencyHistogram, mut encoder: MetricEncoder<'_>) -> fmt::Result {
@@ -569,6 +619,7 @@ fn raft(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
         stats.rpcs_failed,
     )?;
     tenants(out, &raft.state(), (node.0.clock)())?;
+    ingress(out, &raft.state(), (node.0.clock)())?;
     store(out, &raft.state())
 }
 

@@ -65,6 +65,7 @@ impl Node {
             api_sockets: config.api_sockets,
             probe: config.probe,
             inspect_host: config.inspect_host,
+            acme: config.acme,
             measures: config.measures,
             time_scale: config.time_scale,
             actor_thread: ActorThread::here(),

@@ -70,6 +70,7 @@ impl Machine {
             api_sockets: None,
             probe: None,
             inspect_host: None,
+            acme: None,
             measures: None,
             time_scale: TimeScale::DEFAULT,
         };

@@ -56,6 +56,7 @@ mod tests {
             backends: Backends::default(),
             networks: Vec::new(),
             others: Backends::default(),
+            http: Default::default(),
         })]
     }
 
@@ -70,7 +71,7 @@ mod tests {
         cache(&dir, 1).save(routes()).await.unwrap();
         assert_eq!(cache(&dir, 1).load().await, Some(routes()));
         assert_eq!(cache(&dir, 2).load().await, None);
-        let golden = b"\x00\x01\x01\x00\x06\x03web\x00\x3c\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00";
+        let golden = b"\x00\x01\x01\x00\x06\x03web\x00\x3c\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00";
         assert_eq!(&std::fs::read(dir.path().join(ROUTES_FILE)).unwrap()[SHA256_OUTPUT_LEN..], golden);
     }
 

@@ -2,8 +2,8 @@
 //!
 //! [`run`] parses a command line with the definitions in [`args`] and dispatches it to a module in
 //! `commands`. Commands send their requests through [`client`], and decode the responses with the
-//! types in `shoal-api-types`. `connection` selects and reaches the nodes, `shoal-stack` loads stack
-//! files, `spec` converts flags to service specs, and `progress` displays a rollout.
+//! types in `shoal-api-types`. `connection` selects and reaches the nodes, `shoal-stack` loads
+//! stack files, `spec` converts flags to service specs, and `progress` displays a rollout.
 //!
 //! # Layers
 //!
@@ -67,8 +67,9 @@ use shoal_stack::{compose, parse, versions};
 use tokio::sync::OnceCell;
 
 use self::commands::{
-    audit, backup, container, content, dial_stdio, discovery, doctor, exec, history, man, migrate, network,
-    node, peer, plan, port, remote, service, stack, swarm, system, tenant, token, top, ui, up, user, volume,
+    audit, backup, certificate, container, content, dial_stdio, discovery, doctor, exec, history, ingress,
+    man, migrate, network, node, peer, plan, port, remote, service, stack, swarm, system, tenant, token, top,
+    ui, up, user, volume,
 };
 use args::{BackupCommand, Cli, CliCommand, StackCommand, SwarmCommand, VolumeCommand};
 pub use client::Client;
@@ -215,6 +216,11 @@ async fn run_subcommand<'a>(
         CliCommand::Apply(args) => plan::apply(client().await?, &args).await,
         CliCommand::Exec(flags) => exec::run(client().await?, &flags).await,
         CliCommand::Port(subcommand) => port::run(client().await?, subcommand).await,
+        CliCommand::Ingress(subcommand) => ingress::run(client().await?, subcommand).await,
+        CliCommand::Route(args::RouteCommand::Ls { list }) => {
+            ingress::list_routes(client().await?, list).await
+        }
+        CliCommand::Certificate(subcommand) => certificate::run(client().await?, subcommand).await,
         CliCommand::History(args) => history::run(client().await?, &args).await,
         CliCommand::Doctor(args) => doctor::run(client().await?, &args).await,
         CliCommand::Top(args) => top::run(client().await?, args).await,

@@ -49,7 +49,8 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 
 /// Formats one line for each name and its value.
 pub(crate) fn fields(lines: &[(&str, String)]) -> String {
-    lines.iter().map(|(name, value)| format!("{name:<12}{}\n", sanitize(value))).collect()
+    let width = lines.iter().map(|(name, _)| name.len() + 1).fold(12, usize::max);
+    lines.iter().map(|(name, value)| format!("{name:<width$}{}\n", sanitize(value))).collect()
 }
 
 /// Number of spaces between columns.

@@ -8,8 +8,8 @@ use shoal_api::extension::HttpError;
 use shoal_model::ContentKind::{Config, Secret};
 
 use crate::pages::{
-    Outcome, audit, backups, catalog, containers, contents, events, jobs, keys, map, networks, node, nodes,
-    overview, peers, service, services, stacks, task, tenants, users, volumes,
+    Outcome, audit, backups, catalog, containers, contents, events, ingress, jobs, keys, map, networks, node,
+    nodes, overview, peers, service, services, stacks, task, tenants, users, volumes,
 };
 use crate::ui::Page;
 use crate::visit::Visit;
@@ -30,6 +30,7 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
         ["nodes", name] => node::show(visit, name),
         ["map"] => Ok(map::show(visit)),
         ["networks"] => Ok(networks::show(visit)),
+        ["routes"] => Ok(ingress::show(visit)),
         ["events"] => Ok(events::show(visit)),
         ["stacks"] => Ok(stacks::list(visit)),
         ["stacks", stacks::NEW] => stacks::editor::show(visit, None).await,

@@ -72,6 +72,7 @@ fn route(number: u8, name: &str, virt: Option<u8>, tasks: u8) -> Route {
             addresses: virt.map(|host| ip(number, host)).into_iter().collect(),
         }],
         others: Backends::default(),
+        http: Default::default(),
     }
 }
 
@@ -85,8 +86,8 @@ fn example(number: u8) -> Arc<NameTable> {
     table([route(number, "web", Some(4), 2), route(number, "many", None, 200)])
 }
 
-/// A DNS server with its own `resolv.conf`. It serves outside clients at `.1` of its network, and the
-/// test's own namespace stands in for the overlay namespace.
+/// A DNS server with its own `resolv.conf`. It serves outside clients at `.1` of its network, and
+/// the test's own namespace stands in for the overlay namespace.
 struct TestServer {
     server: DnsServer,
     network: u8,
@@ -721,7 +722,8 @@ proptest! {
     }
 }
 
-/// Creates the namespace of a container with the given engine resolver. Returns `None` without root.
+/// Creates the namespace of a container with the given engine resolver. Returns `None` without
+/// root.
 fn container(test: &str, engine: Upstream) -> Option<Namespace> {
     let namespace =
         Namespace::create().inspect_err(|error| println!("skipped: {test} needs root ({error})")).ok()?;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::marker::PhantomData;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,11 +17,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::copy::{self, ByteCounts, Ended, Watch};
-use super::flows::{ConnectionGuard, DrainSignal};
+use super::flows::{ConnectionGuard, DrainSignal, Draining};
 use super::local_tasks::{Target, Targets};
 use super::permits::ConnectionPermit;
 use super::stats::{PortCounters, add};
-use super::table::{BindAddress, Published};
+use super::table::{BindAddress, Table};
 use super::upstream::Upstream;
 use super::wake::{self, WakeRequests};
 use super::{Presence, Shared, peer, proxy_protocol};
@@ -209,7 +210,8 @@ async fn relay(shared: Arc<Shared>, Client { mut stream, from, server, counters 
         }
         let turn = previous.map_or_else(|| counters.rotation.next_turn(), SelectionCause::MovingFrom);
         let started_at = Instant::now();
-        let Some((upstream, mut counted)) = find(&shared, bind_address, &counters, turn, from, server).await
+        let Some((upstream, mut counted)) =
+            find(&shared, &PortClient::new(from, server), &counters, turn).await
         else {
             add(&counters.refused, 1);
             // An idle keep-alive connection is closed normally, as a server would close it.
@@ -340,28 +342,100 @@ impl RetryState {
     }
 }
 
-/// Connects to the next task that accepts the connection. Returns `None` if no task does.
-pub(super) async fn find<L: Local>(
-    shared: &Arc<Shared>,
-    bind_address: BindAddress,
-    counters: &PortCounters,
-    turn: SelectionCause,
+/// Something that needs a task: a client of a published port, or an HTTP request.
+pub(super) trait Connector: Sync {
+    type Connection;
+    const PROTOCOL: Protocol;
+
+    /// Returns the route and the container port, or `None` if they no longer exist.
+    fn target(&self, table: &Table) -> Option<(Arc<Route>, u16)>;
+
+    fn connect(
+        &self,
+        shared: &Arc<Shared>,
+        attempt: Attempt<'_>,
+    ) -> impl Future<Output = Result<Self::Connection, ConnectFailure>> + Send;
+}
+
+/// One attempt to connect to a task.
+#[derive(Clone, Copy)]
+pub(super) struct Attempt<'a> {
+    pub(super) route: &'a Route,
+    pub(super) backend: &'a Backend,
+    /// The port in the task's container.
+    pub(super) port: u16,
+    within: Duration,
+}
+
+impl Attempt<'_> {
+    /// Opens a connection for a client that has connected to `server`.
+    pub(super) async fn open<L: Local>(
+        self,
+        shared: &Shared,
+        (client, server): (SocketAddr, SocketAddr),
+    ) -> Result<Destination<L>, ConnectFailure> {
+        let Self { route, backend, port, within } = self;
+        let request = ConnectRequest { task: backend.task, port, protocol: L::PROTOCOL, client, server };
+        if backend.node == shared.node {
+            return connect_local(shared, route, &request, within).await.map(Destination::Local);
+        }
+        let late = |_| ConnectFailure::Silent("timed out waiting for a response".into());
+        timeout(within, peer::connect(shared, backend, &request))
+            .await
+            .map_err(late)?
+            .map(Destination::Remote)
+    }
+}
+
+/// A client of a published port, whose connections to local tasks have the type `L`.
+pub(super) struct PortClient<L> {
     client: SocketAddr,
     server: SocketAddr,
-) -> Option<(Destination<L>, ConnectionGuard)> {
+    local: PhantomData<fn() -> L>,
+}
+
+impl<L> PortClient<L> {
+    pub(super) const fn new(client: SocketAddr, server: SocketAddr) -> Self {
+        Self { client, server, local: PhantomData }
+    }
+}
+
+impl<L: Local> Connector for PortClient<L> {
+    type Connection = Destination<L>;
+    const PROTOCOL: Protocol = L::PROTOCOL;
+
+    fn target(&self, table: &Table) -> Option<(Arc<Route>, u16)> {
+        table.at(BindAddress::of(L::PROTOCOL, self.server)).map(|it| (Arc::clone(&it.route), it.target))
+    }
+
+    async fn connect(
+        &self,
+        shared: &Arc<Shared>,
+        attempt: Attempt<'_>,
+    ) -> Result<Destination<L>, ConnectFailure> {
+        attempt.open(shared, (self.client, self.server)).await
+    }
+}
+
+/// Connects to the next task that accepts the connection. Returns `None` if no task does.
+pub(super) async fn find<C: Connector>(
+    shared: &Arc<Shared>,
+    connector: &C,
+    counters: &PortCounters,
+    turn: SelectionCause,
+) -> Option<(C::Connection, ConnectionGuard)> {
     let mut tried: Vec<TaskId> = Vec::new();
     let (mut tries, mut retry) = (0, RetryState::new());
     let mut changed = shared.changed.subscribe();
     while tries < TRIES_MAX {
         changed.mark_unchanged();
-        let table = shared.table();
-        let Published { route, target, .. } = table.at(bind_address)?;
+        let (route, port) = connector.target(&shared.table())?;
         let load = |backend: &Backend| {
             let (open, failed) = shared.flows.load(backend.task, backend.node);
             let failed = failed || backend.node != shared.node && shared.presence() == Presence::Away;
             Load { open, failed, tried: tried.contains(&backend.task) || !shared.can_reach(backend) }
         };
-        let Some(backend) = choose(route, load, shared.node, turn) else {
+        let Some(backend) = choose(&route, load, shared.node, turn) else {
             let should_continue = match route.owner {
                 _ if shared.presence() >= Presence::Gone => return None,
                 RouteOwner::Service(_) if route.options.is_replacing => {
@@ -384,17 +458,15 @@ pub(super) async fn find<L: Local>(
             }
             continue;
         };
-        let request = ConnectRequest {
-            task: backend.task,
-            port: *target,
-            protocol: bind_address.protocol,
-            client,
-            server,
-        };
         // UDP has no accept queue, so it does not need the longer timeout.
-        let is_last = tried.len() + 1 >= route.backends.len() && bind_address.protocol == Protocol::Tcp;
+        let is_last = tried.len() + 1 >= route.backends.len() && C::PROTOCOL == Protocol::Tcp;
         let within = if is_last { LAST_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
-        match connect(shared, route, backend, &request, retry.limit(backend.task, within)).await {
+        let attempt = Attempt { route: &route, backend, port, within: retry.limit(backend.task, within) };
+        let connected = match shared.flows.enter(backend.task) {
+            Ok(counted) => connector.connect(shared, attempt).await.map(|connection| (connection, counted)),
+            Err(Draining) => Err(ConnectFailure::Draining),
+        };
+        match connected {
             Ok(found) => return Some(found),
             Err(ConnectFailure::Draining) => retry.draining = true,
             Err(ConnectFailure::Failed(why)) => {
@@ -422,24 +494,8 @@ pub(super) async fn find<L: Local>(
     None
 }
 
-async fn connect<L: Local>(
-    shared: &Arc<Shared>,
-    route: &Route,
-    backend: &Backend,
-    request: &ConnectRequest,
-    within: Duration,
-) -> Result<(Destination<L>, ConnectionGuard), ConnectFailure> {
-    let counted = shared.flows.enter(backend.task).map_err(|_| ConnectFailure::Draining)?;
-    if backend.node == shared.node {
-        return Ok((Destination::Local(connect_local(shared, route, request, within).await?), counted));
-    }
-    let late = |_| ConnectFailure::Silent("timed out waiting for a response".into());
-    let stream = timeout(within, peer::connect(shared, backend, request)).await.map_err(late)??;
-    Ok((Destination::Remote(stream), counted))
-}
-
-/// Returns the addresses of a task on this node. A cluster container is reached through the port that
-/// its engine publishes, because the container's own address can change with every start.
+/// Returns the addresses of a task on this node. A cluster container is reached through the port
+/// that its engine publishes, because the container's own address can change with every start.
 async fn targets(shared: &Shared, route: &Route, request: &ConnectRequest) -> Result<Targets, String> {
     if !route.is_container() {
         let addresses = shared.local_tasks.addresses(request.task).await;

@@ -168,9 +168,12 @@ impl ConnectionGuard {
     }
 
     /// Resolves when the connection must be aborted.
-    pub(super) async fn cut(&mut self) {
-        if self.signal.wait_for(|(signal, _)| *signal == DrainSignal::Abort).await.is_err() {
-            std::future::pending::<()>().await;
+    pub(super) fn cut(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut signal = self.signal.clone();
+        async move {
+            if signal.wait_for(|(signal, _)| *signal == DrainSignal::Abort).await.is_err() {
+                std::future::pending::<()>().await;
+            }
         }
     }
 }
@@ -354,7 +357,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn abort_reaches_connections_and_recorded_failures_expire() {
         let flows = Flows::default();
-        let mut one = flows.enter(TASK).unwrap();
+        let one = flows.enter(TASK).unwrap();
         assert!(tokio::time::timeout(Duration::from_secs(1), one.cut()).await.is_err());
         flows.abort_all();
         one.cut().await;

@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_agent::mesh::{Route, RouteChange};
+use shoal_agent::mesh::{Route, RouteChange, RouteOwner};
 use shoal_model::Protocol;
 use shoal_model::labels::addresses_to_bind;
 use socket2::{Socket, Type};
@@ -23,7 +23,7 @@ use super::datagram_socket::DatagramSocket;
 use super::stats::{Port, PortCounters, PortStats, add};
 use super::table::{BindAddress, Published};
 use super::transparent_proxy::set_transparent;
-use super::{Presence, Shared, peer, udp};
+use super::{Presence, Shared, ingress, peer, udp};
 use crate::handover::{self, Inherit, Inheritable};
 use crate::host::addresses::canonical;
 use crate::host::conntrack::original_destination;
@@ -155,7 +155,8 @@ impl Listeners {
         if self.is_retired {
             return;
         }
-        // The engine publishes a cluster container's ports on its own node, so that node has no row.
+        // The engine publishes a cluster container's ports on its own node, so that node has no
+        // row.
         if self.peers.is_none() && table.has_ports() {
             self.peers = Some(Listener::start(shared, peer::listen));
         }
@@ -201,6 +202,9 @@ impl Listeners {
         let is_open = match shared.presence() {
             _ if protocol == Protocol::Sctp => false,
             Presence::Connected | Presence::Away => true,
+            Presence::Gone if route.owner == RouteOwner::Ingress => {
+                shared.table().local_http_targets().any(|task| !shared.local_tasks.has_exited(task))
+            }
             Presence::Gone => route
                 .backends
                 .iter()
@@ -263,10 +267,13 @@ impl Listeners {
 /// the ports and, for a container, the node are unchanged.
 pub(super) fn affects_only_tasks(change: &RouteChange) -> bool {
     let (Some(before), Some(after)) = (&change.before, &change.after) else {
-        return change.before.iter().chain(&change.after).all(|route| route.ports.is_empty());
+        return change.before.iter().chain(&change.after).all(|route| !route.has_clients());
     };
     let node = |route: &Route| route.container().map(|backend| backend.node);
-    before.name == after.name && before.ports == after.ports && node(before) == node(after)
+    before.name == after.name
+        && before.ports == after.ports
+        && before.http.ports == after.http.ports
+        && node(before) == node(after)
 }
 
 /// How clients arrive at a socket.
@@ -285,8 +292,8 @@ impl Entrance {
         if let Self::Forwarded(namespace) = self { Some(namespace) } else { None }
     }
 
-    /// Returns the address that a client has used and the counters of its port, given the destination
-    /// that its packets have now. Returns `None` if no port is published there.
+    /// Returns the address that a client has used and the counters of its port, given the
+    /// destination that its packets have now. Returns `None` if no port is published there.
     pub(super) fn find_port(
         &self,
         shared: &Shared,
@@ -391,13 +398,18 @@ async fn accept_clients(shared: &Arc<Shared>, entrance: Entrance, listener: &Tcp
                 .local_addr()
                 .ok()
                 .and_then(|local| entrance.find_port(&shared, Protocol::Tcp, (from, local)));
-            let Some((server, _, counters)) = found else { return client::reset(&stream) };
+            let Some((server, (.., owner), counters)) = found else { return client::reset(&stream) };
             add(&counters.accepted, 1);
             let Some(permit) = shared.permits.connection(from.ip().into()) else {
                 add(&counters.refused, 1);
                 return client::reset(&stream);
             };
-            client::serve(shared, Client { stream, from, server, counters }, permit).await;
+            let client = Client { stream, from, server, counters };
+            if owner == RouteOwner::Ingress {
+                // Boxed, so that the clients of published ports do not reserve its memory.
+                return Box::pin(ingress::serve(shared, client, permit)).await;
+            }
+            client::serve(shared, client, permit).await;
         }
     };
     accept(shared, listener, serve).await;

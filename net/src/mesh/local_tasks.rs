@@ -33,7 +33,8 @@ pub struct Location {
 }
 
 impl Location {
-    /// Returns whether the container is known to have exited. Another one may have its addresses now.
+    /// Returns whether the container is known to have exited. Another one may have its addresses
+    /// now.
     fn has_exited(&self) -> bool {
         let pid = self.pid.and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
         pid.is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
@@ -129,10 +130,11 @@ impl Target {
 /// The two ways to reach a task for one client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Targets {
-    /// An address on the path of the task's replies to the client, which can therefore be the source.
+    /// An address on the path of the task's replies to the client, which can therefore be the
+    /// source.
     pub(super) transparent: Option<Target>,
-    /// An address to connect to from the proxy's own. IPv4 is preferred, because many programs listen
-    /// on nothing else.
+    /// An address to connect to from the proxy's own. IPv4 is preferred, because many programs
+    /// listen on nothing else.
     pub(super) direct: Target,
 }
 
@@ -201,6 +203,7 @@ mod tests {
             backends: vec![backend].into(),
             networks: vec![RouteNetwork { network, aliases: Vec::new(), addresses: Vec::new() }],
             others: Backends::default(),
+            http: Default::default(),
         }
     }
 

@@ -1,12 +1,15 @@
 //! The routing mesh, which proxies this node's published ports to tasks on any node.
 //!
 //! Each client connection goes to the next available task: directly to a local container, or over a
-//! TCP connection to the proxy of the task's node. The overlay tunnel carries that connection, so it
-//! only pauses while a daemon is down. A failed connect is transparently retried on another task.
+//! TCP connection to the proxy of the task's node. The overlay tunnel carries that connection, so
+//! it only pauses while a daemon is down. A failed connect is transparently retried on another
+//! task.
 //!
-//! A task that is about to stop is drained: new connections are rejected, and keep-alive connections
-//! move to other tasks. The node that runs the task decides when draining is over, so no other node
-//! can delay the stop.
+//! A task that is about to stop is drained: new connections are rejected, and keep-alive
+//! connections move to other tasks. The node that runs the task decides when draining is over, so
+//! no other node can delay the stop.
+//!
+//! The HTTP ingress selects a task for each request in the same way.
 
 mod capture;
 mod client;
@@ -14,6 +17,7 @@ mod copy;
 mod datagram_socket;
 mod flows;
 pub(crate) mod http;
+mod ingress;
 mod listen;
 mod local_tasks;
 mod peer;
@@ -36,7 +40,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use shoal_agent::mesh::{Backend, OpenConnections, RouteChange, RouteOwner};
+use shoal_agent::mesh::{Backend, IngressConfig, OpenConnections, RouteChange, RouteOwner};
 use shoal_model::{NodeId, TaskId};
 use tokio::sync::watch;
 
@@ -51,6 +55,7 @@ use table::Table;
 
 pub(crate) use capture::prepare_ingress;
 pub use client::RESTART_TIMEOUT;
+pub use ingress::DASHBOARD_CLIENT_HEADER;
 pub use local_tasks::{Addresses, Location};
 pub use stats::{LATENCY_BUCKETS_US, LatencyHistogram, MeshStats, PortStats};
 pub use wake::Leader;
@@ -113,6 +118,7 @@ pub(crate) struct Shared {
     wake_requests: wake::WakeRequests,
     open_ports: listen::OpenPorts,
     stats: stats::Counters,
+    ingress: ingress::Ingress,
 }
 
 impl Shared {
@@ -129,7 +135,8 @@ impl Shared {
         backend.node == self.node || self.presence() < Presence::Gone
     }
 
-    /// Resolves when the first routes have arrived. Until then, clients wait in the listeners' queues.
+    /// Resolves when the first routes have arrived. Until then, clients wait in the listeners'
+    /// queues.
     async fn informed(&self) {
         let _ = self.changed.subscribe().wait_for(|changes| *changes > 0).await;
     }
@@ -170,6 +177,7 @@ impl LoadBalancer {
             wake_requests: wake::WakeRequests::new(config.leader),
             open_ports: listen::OpenPorts::default(),
             stats: stats::Counters::default(),
+            ingress: ingress::Ingress::new(config.threads),
         });
         let listeners = Listeners::new(&shared, config.at, config.ingress);
         let listeners = Mutex::new(listeners.inspect_err(|_| shared.threads.stop())?);
@@ -190,6 +198,7 @@ impl LoadBalancer {
         // Signal after updating the table, so that a connection that leaves a task cannot pick it
         // again.
         shared.flows.follow(&changed);
+        shared.ingress.close_idle(|task| changed.removed.contains(&task));
         self.locate_tasks();
         if !is_first && changes.iter().all(listen::affects_only_tasks) {
             listeners.apply_task_changes(changes);
@@ -199,16 +208,37 @@ impl LoadBalancer {
         }
     }
 
-    /// Looks up the local backends before their first client, because the daemon may be down by then.
+    /// Serves these HTTP routes and certificates. Open connections and requests are not affected.
+    pub fn set_ingress(&self, config: &IngressConfig) {
+        let (shared, mut listeners) = (&self.shared, self.listeners.lock());
+        shared.ingress.configure(config);
+        let table = shared.table();
+        let change =
+            RouteChange { before: table.route(RouteOwner::Ingress).cloned(), after: ingress::ports(config) };
+        if change.before != change.after {
+            *shared.table.write() = Arc::new(table.with(&[change], shared.node).0);
+            listeners.follow(shared);
+        }
+    }
+
+    /// Makes the idle connections to these tasks move to others.
+    fn vacate(&self, tasks: Vec<TaskId>) {
+        self.shared.flows.vacate(tasks.clone());
+        self.shared.ingress.close_idle(|task| tasks.contains(&task));
+    }
+
+    /// Looks up the local backends before their first client, because the daemon may be down by
+    /// then.
     fn locate_tasks(&self) {
         for task in self.shared.table().local_targets() {
             self.shared.local_tasks.prefetch(task, self.shared.threads.next());
         }
     }
 
-    /// Follows changes that have no event: the host's addresses, and tasks that exit while the daemon
-    /// is gone. Must be called every few seconds.
+    /// Follows changes that have no event: the host's addresses, and tasks that exit while the
+    /// daemon is gone. Must be called every few seconds.
     pub fn refresh(&self) {
+        self.shared.ingress.close_idle(|_| false);
         self.locate_tasks();
         let mut listeners = self.listeners.lock();
         if listeners.has_address_filters() || self.shared.presence() == Presence::Gone {
@@ -221,7 +251,7 @@ impl LoadBalancer {
         if presence != before && presence.max(before) >= Presence::Gone {
             self.listeners.lock().follow(&self.shared);
             if presence >= Presence::Gone {
-                self.shared.flows.vacate(self.shared.table().tasks_on(|node| node != self.shared.node));
+                self.vacate(self.shared.table().tasks_on(|node| node != self.shared.node));
             }
         }
     }
@@ -229,6 +259,7 @@ impl LoadBalancer {
     /// Stops new traffic to a local task, and returns the connections that it still has.
     #[must_use]
     pub fn drain(&self, task: TaskId) -> OpenConnections {
+        self.shared.ingress.close_idle(|other| other == task);
         self.shared.flows.drain(task)
     }
 
@@ -242,13 +273,14 @@ impl LoadBalancer {
     pub fn stats(&self) -> MeshStats {
         let (ports, warning) = self.listeners.lock().stats();
         let (kept, evicted) = (self.shared.clients.kept.load(Relaxed), self.shared.permits.evicted());
-        MeshStats { kept, evicted, warning, ..self.shared.stats.read(ports) }
+        let routes = self.shared.ingress.stats(&self.shared.table());
+        MeshStats { kept, evicted, warning, routes, ..self.shared.stats.read(ports) }
     }
 
     /// Prefers other tasks to those of a node whose daemon is about to stop or restart.
     pub fn peer_restarting(&self, node: NodeId) {
         self.shared.flows.restarting(node);
-        self.shared.flows.vacate(self.shared.table().tasks_on(|other| other == node));
+        self.vacate(self.shared.table().tasks_on(|other| other == node));
     }
 
     /// Stops accepting clients and changing the host's rules, because a newer proxy does that now.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_agent::mesh::SelectionCause;
+use shoal_model::TaskId;
 use tokio::time::Instant;
 
 /// Minimum average interval between moves of keep-alive connections to another task. Moves are
@@ -32,7 +33,12 @@ impl Default for Rotation {
 
 impl Rotation {
     pub(super) fn next_turn(&self) -> SelectionCause {
-        SelectionCause::New(self.connections.fetch_add(1, Ordering::Relaxed))
+        self.next_turn_preferring(None)
+    }
+
+    pub(super) fn next_turn_preferring(&self, task: Option<TaskId>) -> SelectionCause {
+        let count = self.connections.fetch_add(1, Ordering::Relaxed);
+        task.map_or(SelectionCause::New(count), |task| SelectionCause::Sticky(task, count))
     }
 
     /// Whether a keep-alive connection may move to the next task now. Counts the move if so.

@@ -112,6 +112,9 @@ pub struct MeshStats {
     /// Traffic served by each local task, across all published ports and entry nodes. Only the
     /// counters are set.
     pub tasks: Vec<(TaskId, PortStats)>,
+    /// The requests that have entered through this node's HTTP ingress, by service. `accepted`
+    /// counts requests, and `open` those in progress. The port numbers are 0.
+    pub routes: Vec<PortStats>,
     /// Connection requests from other nodes for local tasks.
     pub served: u64,
     /// Connection requests from other nodes that were rejected, for example because the task was
@@ -148,8 +151,9 @@ impl MeshStats {
     /// Adds the counters of an older proxy, for the ports and tasks that still exist.
     pub(crate) fn add(&mut self, older: &Self) {
         let key = |port: &PortStats| (port.protocol, port.published, port.service.clone());
-        let ports: BTreeMap<_, _> = older.ports.iter().map(|port| (key(port), port)).collect();
-        for port in &mut self.ports {
+        let ports: BTreeMap<_, _> =
+            older.ports.iter().chain(&older.routes).map(|port| (key(port), port)).collect();
+        for port in self.ports.iter_mut().chain(&mut self.routes) {
             ports.get(&key(port)).into_iter().for_each(|older| port.add(older));
         }
         for (id, served) in &older.tasks {
@@ -169,7 +173,7 @@ impl MeshStats {
     /// Marks all connections as closed, because their proxy has exited.
     pub(crate) fn close(&mut self) {
         let tasks = self.tasks.iter_mut().map(|(_, task)| task);
-        self.ports.iter_mut().chain(tasks).for_each(|counters| counters.open = 0);
+        self.ports.iter_mut().chain(&mut self.routes).chain(tasks).for_each(|counters| counters.open = 0);
     }
 }
 
@@ -189,6 +193,28 @@ pub(super) struct PortCounters {
     pub(super) bytes_in: AtomicU64,
     pub(super) bytes_out: AtomicU64,
     pub(super) rotation: Rotation,
+}
+
+impl PortCounters {
+    /// Returns `stats` with the current values of the counters.
+    pub(super) fn read(&self, stats: PortStats) -> PortStats {
+        let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        PortStats {
+            accepted: get(&self.accepted),
+            open: get(&self.open),
+            refused: get(&self.refused),
+            retries: get(&self.retries),
+            moved: get(&self.moved),
+            dropped: get(&self.dropped),
+            connect: self.connect.read(),
+            first_byte: self.first_byte.read(),
+            responses: get(&self.responses),
+            errors: get(&self.errors),
+            bytes_in: get(&self.bytes_in),
+            bytes_out: get(&self.bytes_out),
+            ..stats
+        }
+    }
 }
 
 /// The key for a published port's counters. It is independent of the bind addresses.
@@ -226,29 +252,15 @@ impl Counters {
 
     pub(super) fn read(&self, ports: Vec<(Port, PortStats)>) -> MeshStats {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let count = |counted: &PortCounters, stats: PortStats| PortStats {
-            accepted: get(&counted.accepted),
-            open: get(&counted.open),
-            refused: get(&counted.refused),
-            retries: get(&counted.retries),
-            moved: get(&counted.moved),
-            dropped: get(&counted.dropped),
-            connect: counted.connect.read(),
-            first_byte: counted.first_byte.read(),
-            responses: get(&counted.responses),
-            errors: get(&counted.errors),
-            bytes_in: get(&counted.bytes_in),
-            bytes_out: get(&counted.bytes_out),
-            ..stats
-        };
         let tasks =
-            self.tasks.lock().iter().map(|(id, task)| (*id, count(task, PortStats::default()))).collect();
+            self.tasks.lock().iter().map(|(id, task)| (*id, task.read(PortStats::default()))).collect();
         MeshStats {
             tasks,
+            routes: Vec::new(),
             kept: 0,
             evicted: 0,
             warning: String::new(),
-            ports: ports.into_iter().map(|(port, stats)| count(&self.port(port), stats)).collect(),
+            ports: ports.into_iter().map(|(port, stats)| self.port(port).read(stats)).collect(),
             served: get(&self.served),
             served_rejected: get(&self.served_rejected),
             cut: get(&self.cut),
@@ -301,6 +313,7 @@ mod tests {
     fn mesh(count: u64, ports: Vec<PortStats>, tasks: &[(u128, u64)]) -> MeshStats {
         MeshStats {
             ports,
+            routes: Vec::new(),
             tasks: tasks.iter().map(|(id, count)| (TaskId::from_u128(*id), port("", 0, *count))).collect(),
             served: count,
             served_rejected: count,

@@ -64,7 +64,7 @@ impl BackendChanges {
             }
         }
         // Connections stay with a task on an interrupted node for as long as there is no other.
-        if let Some(route) = change.after.as_ref().filter(|route| !route.ports.is_empty()) {
+        if let Some(route) = change.after.as_ref().filter(|route| route.has_clients()) {
             for task in route.others.iter() {
                 if task.reach == Reach::Down && route.backends.is_empty() {
                     self.removed.remove(&task.task);
@@ -150,7 +150,17 @@ impl Table {
     }
 
     pub(super) fn has_ports(&self) -> bool {
-        self.routes.values().any(|route| !route.ports.is_empty())
+        self.routes.values().any(|route| route.has_clients())
+    }
+
+    pub(super) fn route(&self, owner: RouteOwner) -> Option<&Arc<Route>> {
+        self.routes.get(&owner)
+    }
+
+    /// Returns the local tasks that are backends of HTTP routes.
+    pub(super) fn local_http_targets(&self) -> impl Iterator<Item = TaskId> {
+        let has_http = |owner| self.routes.get(owner).is_some_and(|route| !route.http.ports.is_empty());
+        self.here.iter().filter(move |(_, owner)| has_http(*owner)).map(|(task, _)| *task)
     }
 
     pub(super) fn has(&self, owner: RouteOwner) -> bool {
@@ -166,7 +176,7 @@ impl Table {
     /// Returns the local tasks that are backends of published ports.
     pub(super) fn local_targets(&self) -> impl Iterator<Item = TaskId> {
         let has_ports =
-            |owner| self.routes.get(owner).is_some_and(|it| !it.ports.is_empty() && !it.is_container());
+            |owner| self.routes.get(owner).is_some_and(|it| it.has_clients() && !it.is_container());
         self.here.iter().filter(move |(_, owner)| has_ports(*owner)).map(|(task, _)| *task)
     }
 
@@ -183,8 +193,12 @@ impl Table {
 
     /// Returns the route of a local task, if the route targets the given container port.
     pub(super) fn serving(&self, task: TaskId, protocol: Protocol, port: u16) -> Option<&Arc<Route>> {
-        let route = self.routes.get(self.here.get(&task)?)?;
-        route.ports.iter().any(|p| p.protocol == protocol && p.target_port == port).then_some(route)
+        let is_preview =
+            |route: &&Arc<Route>| route.http.previews.as_ref().is_some_and(|it| it.contains(&task));
+        let live = self.here.get(&task).and_then(|owner| self.routes.get(owner));
+        let route = live.or_else(|| self.routes.values().find(is_preview))?;
+        let is_published = route.ports.iter().any(|p| p.protocol == protocol && p.target_port == port);
+        (is_published || protocol == Protocol::Tcp && route.http.ports.contains(&port)).then_some(route)
     }
 }
 
@@ -222,6 +236,7 @@ mod tests {
             backends: tasks.collect(),
             networks: Vec::new(),
             others: Backends::default(),
+            http: Default::default(),
         })
     }
 

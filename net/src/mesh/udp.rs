@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::client::{self, Destination, Open};
+use super::client::{self, Destination, Open, PortClient};
 use super::datagram_socket::{BUFFER, DATAGRAM_BYTES_MAX, DatagramSocket, Ends, send_from};
 use super::flows::{ConnectionGuard, DrainSignal};
 use super::listen::Entrance;
@@ -44,9 +44,9 @@ const DRAINING_TIMEOUTS: (Duration, Duration) = (Duration::from_millis(250), Dur
 const QUEUE: (usize, usize) = (64, 256 << 10);
 /// Timeout for a blocked write to the task or to the peer node. The flow ends when it expires.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of flows that start until the listener's socket is empty again. Starting a flow costs
-/// far more than dropping a datagram, so a flood of new flows would fill the socket, and delay the
-/// clients of all ports by seconds.
+/// Maximum number of flows that start until the listener's socket is empty again. Starting a flow
+/// costs far more than dropping a datagram, so a flood of new flows would fill the socket, and
+/// delay the clients of all ports by seconds.
 const BURST_MAX: usize = 2_048;
 
 /// Maximum number of flows per listener that stay with a proxy when it retires. The kernel searches
@@ -120,8 +120,8 @@ impl Listener {
         }
     }
 
-    /// Keeps a flow in this proxy after a newer one has taken over the listener. The kernel prefers a
-    /// connected socket to the listener.
+    /// Keeps a flow in this proxy after a newer one has taken over the listener. The kernel prefers
+    /// a connected socket to the listener.
     fn retain(&self, (client, server): Ends, queue: Queue) -> io::Result<()> {
         let socket = inside(self.entrance.namespace(), || client::socket(server, Type::DGRAM))?;
         set_transparent(&socket, server)?;
@@ -202,13 +202,14 @@ async fn flow(
             && changed.changed().await.is_ok()
         {}
     };
+    let connector = PortClient::<Box<Upstream>>::new(from, server);
     let serve = async {
         loop {
             let (started_at, turn) = (Instant::now(), counters.rotation.next_turn());
             let found = tokio::select! {
                 biased;
                 () = client.permit.lost() => return,
-                found = client::find::<Box<Upstream>>(&shared, bind_address, &counters, turn, from, server) => found,
+                found = client::find(&shared, &connector, &counters, turn) => found,
             };
             let Some((way, counted)) = found else {
                 add(&counters.refused, 1);
@@ -445,7 +446,7 @@ pub(super) async fn far(
     shared: &Shared,
     mut upstream: Box<Upstream>,
     stream: TcpStream,
-    mut counted: ConnectionGuard,
+    counted: ConnectionGuard,
     served: &PortCounters,
 ) {
     let mut datagrams = Datagrams::new(stream, &shared.partial_datagrams);

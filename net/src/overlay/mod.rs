@@ -1,10 +1,11 @@
-//! The daemon's side of the overlay networks: the tunnel to other hosts, and kernel rules and routes.
+//! The daemon's side of the overlay networks: the tunnel to other hosts, and kernel rules and
+//! routes.
 //!
-//! All of it is in the overlay namespace, in which the network driver keeps a bridge for each network.
-//! This module routes the networks' remote addresses into a TUN device, whose packets travel over QUIC
-//! to the right node, and maintains the NAT rules from virtual IPs to tasks. The tunnel also carries
-//! the connections between the nodes' proxies. It has no connection state, and the rules and routes
-//! persist, so a daemon restart is only a pause.
+//! All of it is in the overlay namespace, in which the network driver keeps a bridge for each
+//! network. This module routes the networks' remote addresses into a TUN device, whose packets
+//! travel over QUIC to the right node, and maintains the NAT rules from virtual IPs to tasks. The
+//! tunnel also carries the connections between the nodes' proxies. It has no connection state, and
+//! the rules and routes persist, so a daemon restart is only a pause.
 
 mod device;
 mod drop_counters;
@@ -594,6 +595,7 @@ mod tests {
                 addresses: vec![ip(address)],
             }],
             others: Backends::default(),
+            http: Default::default(),
         };
         RouteChange { before: None, after: Some(Arc::new(after)) }
     }

@@ -353,6 +353,12 @@ impl Credentials {
         &self.roots
     }
 
+    /// Returns a symmetric key for `purpose` that only the holder of the private key can compute.
+    #[must_use]
+    pub fn derive_key(&self, purpose: &str) -> ring::hmac::Tag {
+        ring::hmac::sign(&ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &self.key_der), purpose.as_bytes())
+    }
+
     pub(crate) fn key(&self) -> PrivateKeyDer<'static> {
         PrivatePkcs8KeyDer::from(self.key_der.clone()).into()
     }

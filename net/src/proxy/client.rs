@@ -18,7 +18,9 @@ use imbl::ordmap::DiffItem;
 use parking_lot::Mutex;
 use shoal_agent::dns::ContainerResolver;
 use shoal_agent::feed::{Subscriber, View};
-use shoal_agent::mesh::{Exclusions, OpenConnections, Perimeter, Route, RouteChange, RouteOwner, Routes};
+use shoal_agent::mesh::{
+    Exclusions, IngressConfig, OpenConnections, Perimeter, Route, RouteChange, RouteOwner, Routes,
+};
 use shoal_model::{AttachmentId, Backoff, NodeId, TaskId};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
@@ -74,6 +76,7 @@ struct Desired {
     catalog: Option<View>,
     exclusions: Option<Exclusions>,
     perimeter: Option<Arc<Perimeter>>,
+    ingress: Option<IngressConfig>,
     resolvers: OrdMap<AttachmentId, ContainerResolver>,
     /// The number of restarts that each peer has announced.
     restarts: OrdMap<NodeId, u64>,
@@ -113,7 +116,16 @@ impl Desired {
                 Routes::of(&changes(before, all).map(change).collect::<Vec<_>>())
             }
         };
-        messages.extend((!routes.is_empty()).then_some(ToProxy::Routes(routes)));
+        let ingress = self.ingress.as_ref().map(|config| config.changes_since(sent.ingress.as_ref()));
+        let mut last = [
+            ingress.filter(|it| !it.is_empty()).map(ToProxy::Ingress),
+            (!routes.is_empty()).then_some(ToProxy::Routes(routes)),
+        ];
+        // Later, an HTTP route must not arrive before the tasks of its service.
+        if sent.routes.is_some() {
+            last.reverse();
+        }
+        messages.extend(last.into_iter().flatten());
         messages.extend(self.end.filter(|_| self.end != sent.end).map(|end| match end {
             End::Stop => ToProxy::Stop,
             End::Leave => ToProxy::Leave,
@@ -199,6 +211,10 @@ impl ProxyClient {
         self.shared.desired.send_modify(|desired| desired.perimeter = Some(Arc::new(perimeter)));
     }
 
+    pub fn set_ingress(&self, config: &IngressConfig) {
+        self.shared.desired.send_modify(|desired| desired.ingress = Some(config.clone()));
+    }
+
     pub fn set_resolver(&self, id: AttachmentId, resolver: Option<ContainerResolver>) {
         self.shared.desired.send_modify(|desired| {
             match resolver {
@@ -208,7 +224,8 @@ impl ProxyClient {
         });
     }
 
-    /// Makes clients prefer other tasks to those of a node whose daemon is about to stop or restart.
+    /// Makes clients prefer other tasks to those of a node whose daemon is about to stop or
+    /// restart.
     pub fn peer_restarting(&self, node: NodeId) {
         self.shared.desired.send_modify(|desired| *desired.restarts.entry(node).or_default() += 1);
     }
@@ -273,8 +290,8 @@ impl ProxyClient {
         counted.await.unwrap_or_default()
     }
 
-    /// Closes the published ports to new clients, and waits a few seconds for the requests that need
-    /// this daemon's tunnel. The proxies exit when nothing depends on them.
+    /// Closes the published ports to new clients, and waits a few seconds for the requests that
+    /// need this daemon's tunnel. The proxies exit when nothing depends on them.
     pub async fn stop(&self) {
         let (proxies, ..) = self.shared.proxies();
         let finished = async {
@@ -365,7 +382,8 @@ async fn supervise(shared: Arc<Shared>, fingerprint: Vec<u8>) {
                 let open = |fd| {
                     Namespace::open(Path::new(&format!("/proc/{pid}/fd/{fd}"))).map_err(|it| it.to_string())
                 };
-                // The tunnel resumes without waiting for the successor, which gets the same namespace.
+                // The tunnel resumes without waiting for the successor, which gets the same
+                // namespace.
                 (shared.daemon.set_namespace)(hello.overlay.and_then(open));
             }
             shared.proxies.send_modify(|proxies| {

@@ -1,8 +1,8 @@
 //! The messages between a daemon and its proxies.
 //!
-//! A connection starts with one byte that selects its purpose. Each message then has a 32-bit length.
-//! A daemon also talks to the retired proxies of earlier versions, so variants are only appended, and
-//! a proxy ignores messages that it cannot decode.
+//! A connection starts with one byte that selects its purpose. Each message then has a 32-bit
+//! length. A daemon also talks to the retired proxies of earlier versions, so variants are only
+//! appended, and a proxy ignores messages that it cannot decode.
 
 use std::io::{self, Read};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_agent::dns::ContainerResolver;
 use shoal_agent::feed::Update;
-use shoal_agent::mesh::{Exclusions, OpenConnections, Perimeter, Routes};
+use shoal_agent::mesh::{Exclusions, IngressChange, OpenConnections, Perimeter, Routes};
 use shoal_model::{AttachmentId, NodeId, ServiceId, TaskId};
 use shoal_wire::codec::{self, RECORD_BYTES_MAX};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -57,6 +57,8 @@ pub(super) enum ToProxy {
     /// The response to the call with this number.
     Response(u64, Result<Response, String>),
     Perimeter(Perimeter),
+    /// Changes to the HTTP ingress, which are applied together.
+    Ingress(Vec<IngressChange>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use shoal_agent::dns::NameTable;
 use shoal_agent::feed::View;
-use shoal_agent::mesh::{Route, RouteOwner, Routes};
+use shoal_agent::mesh::{IngressConfig, Route, RouteOwner, Routes};
 use shoal_model::{BoxFuture, ServiceId, TaskId};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
@@ -92,6 +92,7 @@ impl Leader for Calls {
 pub(super) struct Tables {
     routes: BTreeMap<RouteOwner, Arc<Route>>,
     names: NameTable,
+    ingress: IngressConfig,
     pub(super) has_routes: bool,
 }
 
@@ -162,6 +163,11 @@ impl Session<'_> {
                     driver.set_perimeter(perimeter);
                 }
             }
+            ToProxy::Ingress(changes) => {
+                let config = &mut self.tables.borrow_mut().ingress;
+                config.apply(changes);
+                self.balancer.iter().for_each(|balancer| balancer.set_ingress(config));
+            }
             ToProxy::PeerRestarting(node) => self.balancer.iter().for_each(|it| it.peer_restarting(node)),
             ToProxy::Response(number, response) => {
                 if let Some(caller) = self.calls.0.lock().waiting.remove(&number) {
@@ -178,7 +184,8 @@ impl Session<'_> {
             updates.into_iter().flat_map(|it| it.apply_to(&mut tables.routes)).collect();
         changes.iter().for_each(|change| tables.names.apply(change));
         tables.has_routes = true;
-        // Update DNS first, so that a lookup never returns a task that the mesh has already dropped.
+        // Update DNS first, so that a lookup never returns a task that the mesh has already
+        // dropped.
         self.names.set_table(Arc::new(tables.names.clone()));
         // Hostname routes are only for DNS. Their tasks are also covered by their service's route.
         changes.retain(|change| !change.is_hostname_route());

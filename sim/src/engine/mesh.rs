@@ -10,7 +10,7 @@ use std::time::Duration;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::mesh::{Mesh, MeshFactory};
-use shoal_agent::mesh::{Load, Options, Route, RouteOwner, Routes, SelectionCause, choose};
+use shoal_agent::mesh::{IngressConfig, Load, Options, Route, RouteOwner, Routes, SelectionCause, choose};
 use shoal_model::time_scale::TimeScale;
 use shoal_model::{AttachmentId, BoxFuture, NodeId, Task, TaskId, TaskNetwork};
 use shoal_net::mesh::MeshStats;
@@ -29,6 +29,7 @@ const CONNECTION_DURATION: (Duration, Duration) = (Duration::from_millis(50), Du
 struct MeshState {
     node: NodeId,
     routes: BTreeMap<RouteOwner, Arc<Route>>,
+    ingress: IngressConfig,
     options: BTreeMap<TaskId, Options>,
     open: BTreeMap<TaskId, u32>,
     draining: BTreeMap<TaskId, Instant>,
@@ -64,6 +65,11 @@ impl SimMesh {
     #[must_use]
     pub fn routes(&self) -> Vec<Arc<Route>> {
         self.lock().routes.values().cloned().collect()
+    }
+
+    #[must_use]
+    pub fn ingress(&self) -> IngressConfig {
+        self.lock().ingress.clone()
     }
 
     /// Returns the violations found since the last call.
@@ -130,6 +136,10 @@ impl Mesh for SimMesh {
             let options: Vec<_> = change.options_on(inner.node).collect();
             inner.options.extend(options);
         }
+    }
+
+    fn set_ingress(&self, config: &IngressConfig) {
+        self.lock().ingress = config.clone();
     }
 
     fn attach<'a>(&'a self, task: TaskId, _: &'a [TaskNetwork]) -> BoxFuture<'a, Result<(), String>> {

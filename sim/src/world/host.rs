@@ -10,6 +10,7 @@ use anyhow::{anyhow, ensure};
 use shoal_actors::api::{ApiError, LocalState, NodeApi as _};
 use shoal_actors::backup::BackupConfig;
 use shoal_actors::clock::Clock;
+use shoal_actors::leader::certificates::Acme;
 use shoal_actors::node::{MetricsConfig, Node, NodeConfig, Storage};
 use shoal_actors::task_runner::Limits;
 use shoal_agent::task::Controller;
@@ -78,6 +79,8 @@ pub struct Host {
     pub records: Records,
     /// Source of the node's metrics, or `None` if it collects none.
     pub measures: Option<MetricsConfig>,
+    /// The CA from which the node orders certificates while it is the leader.
+    pub acme: Option<Arc<dyn Acme>>,
     fabric: Fabric,
     trace: Trace,
     seed: u64,
@@ -155,6 +158,7 @@ impl Host {
             backups: SimDisk::instant(),
             records,
             measures: None,
+            acme: None,
             fabric,
             trace,
             seed,
@@ -236,6 +240,7 @@ impl Host {
             api_sockets: None,
             probe: None,
             inspect_host: None,
+            acme: self.acme.clone(),
             measures: self.measures.clone(),
             time_scale: self.fabric.time_scale(),
         };

@@ -93,6 +93,7 @@ async fn node(engine: &Engine, dir: &Path, address: IpAddr, number: u16) -> Resu
         api_sockets: None,
         probe: None,
         inspect_host: None,
+        acme: None,
         measures: None,
         time_scale: TimeScale::DEFAULT,
     };

@@ -56,6 +56,7 @@ static TABLE: LazyLock<NameTable> = LazyLock::new(|| {
         backends: vec![backend].into(),
         networks: vec![membership],
         others: Vec::new().into(),
+        http: Default::default(),
     };
     NameTable::new(&BTreeMap::from([(owner, Arc::new(route))]))
 });

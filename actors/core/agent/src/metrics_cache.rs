@@ -8,14 +8,13 @@ use serde::{Deserialize, Serialize};
 use shoal_faults::{Bug, is_injected};
 use shoal_model::labels::SILENCE;
 use shoal_model::{
-    AlertKind, Metric, NodeId, NodeState, PortMode, Role, Service, ServiceId, Task, TaskId, TaskState,
-    Timestamp,
+    AlertKind, Metric, NodeId, NodeState, Role, ServiceId, Task, TaskId, TaskState, Timestamp,
 };
 use shoal_state::store::State;
 
 use crate::alerts::{Alert, AlertId};
 use crate::metrics::{SAMPLE_INTERVAL, Sample, Subject};
-use crate::port_errors::{PortError, PortProblem};
+use crate::port_errors::{INGRESS_NAME, PortError, PortProblem};
 
 /// Maximum number of entries in each list of a report: tasks, service traffic and alerts.
 pub const REPORT_ITEMS_MAX: usize = 2_000;
@@ -125,10 +124,6 @@ fn named(state: &State, own: Option<NodeId>, node: NodeId, alert: &Alert) -> Opt
     (!is_silenced(labels, alert.id.kind.metric())).then(|| Alert { name, ..alert.clone() })
 }
 
-fn is_published(service: &Service) -> bool {
-    service.spec.endpoint.ports_in(PortMode::Ingress).next().is_some()
-}
-
 /// Fills in zero traffic, which nodes omit for tasks that have never had a client.
 pub fn with_traffic(sample: &Sample) -> Sample {
     sample.or(&TRAFFIC.into_iter().fold(Sample::default(), |zeros, metric| zeros.with(metric, 0.0)))
@@ -209,6 +204,13 @@ impl MetricsCache {
         PortProblem::collect(state, reports)
     }
 
+    /// Returns when a node has last reported, and why it cannot serve the ports of the ingress.
+    #[must_use]
+    pub fn ingress_status(&self, node: NodeId) -> Option<(Timestamp, Option<&PortError>)> {
+        let (at, metrics) = self.nodes.get(&node)?;
+        Some((*at, metrics.port_errors.iter().find(|error| error.service == INGRESS_NAME)))
+    }
+
     /// Returns the total traffic of a service's running tasks. Returns an empty sample if one of
     /// their nodes has no report, because a partial sum would look like a drop in traffic.
     fn served(&self, state: &State, service: ServiceId, sums: Sums) -> Sample {
@@ -265,7 +267,7 @@ impl MetricsCache {
         let refused = self.refused(state, &served);
         let has_reports = !self.nodes.is_empty();
         for service in state.services() {
-            if has_reports && is_published(service) {
+            if has_reports && state.is_published(&service.spec) {
                 let traffic = self.served(state, service.id, served.remove(&service.id).unwrap_or_default());
                 let traffic = traffic.with(Metric::Refused, refused.get(&service.id).copied().unwrap_or(0.0));
                 let sum = sums.entry(service.id).or_default();
@@ -286,6 +288,7 @@ impl MetricsCache {
 
 #[cfg(test)]
 mod tests {
+    use shoal_model::Service;
     use shoal_model::labels::SILENCE;
     use shoal_model::{
         EndpointSpec, Node, NodeStatus, PortConfig, ServiceMode, ServiceSpec, Slot, TaskSpec, TaskStatus,

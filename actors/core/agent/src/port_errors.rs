@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use shoal_model::{NodeId, PortMode, Protocol, ServiceId, sanitize_text};
 use shoal_state::store::State;
 
+/// The name under which the ports of the HTTP ingress are listed. No service can have it.
+pub const INGRESS_NAME: &str = "(ingress)";
 /// Maximum number of services in a node's report.
 pub const SERVICES_MAX: usize = 64;
 /// Maximum length of a cause or a service name in a report.

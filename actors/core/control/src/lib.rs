@@ -6,6 +6,7 @@
 //! - [`dispatcher`] and [`liveness`]: node sessions and failure detection.
 //! - [`containers`] and [`volume_moves`]: cluster containers, and moves of local volumes.
 //! - [`autoscale`] and [`heal`]: autoscaling and self-healing.
+//! - [`certificates`]: the orders and renewals of the ingress's certificates.
 //! - [`dry_run`]: predicts the effects of a change by running the other modules.
 
 #![forbid(unsafe_code)]
@@ -13,6 +14,7 @@
 pub mod admission;
 pub mod autoscale;
 mod batch;
+pub mod certificates;
 pub mod containers;
 pub mod dispatcher;
 pub mod dry_run;

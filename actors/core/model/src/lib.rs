@@ -4,12 +4,14 @@
 //! - The crate root exports the objects, such as [`Service`], [`Task`] and [`Node`].
 //! - [`labels`] and [`units`]: the settings in `shoal.*` labels, and the syntax of their values.
 //! - [`template`], [`directives`] and [`grants`]: the other small languages that users write.
+//! - [`ingress`]: the HTTP routes that services declare.
 //! - [`version`]: Shoal's version, by which nodes check their compatibility.
 
 #![forbid(unsafe_code)]
 
 pub mod directives;
 pub mod grants;
+pub mod ingress;
 pub mod labels;
 pub mod node_address;
 mod objects;

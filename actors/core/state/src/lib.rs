@@ -2,8 +2,8 @@
 //!
 //! - `tables`: the data that each feature stores.
 //! - [`store`]: the [`State`](store::State), its queries, and the commands that change it.
-//! - [`auth`], [`catalog`], [`kv`], [`peering`], [`discovery`], [`storage`], [`backup`] and
-//!   [`tenancy`]: the rules of each feature. They read the state and return writes.
+//! - [`auth`], [`catalog`], [`kv`], [`peering`], [`discovery`], [`storage`], [`backup`],
+//!   [`ingress`] and [`tenancy`]: the rules of each feature. They read the state and return writes.
 //! - [`apply`]: the only code that changes the state.
 //!
 //! The feature `testkit` adds a cluster builder and the invariant checker.
@@ -36,6 +36,7 @@ mod difference;
 pub mod dirty_set;
 pub mod discovery;
 pub mod failure_policy;
+pub mod ingress;
 pub mod kv;
 pub mod peering;
 pub mod plan;

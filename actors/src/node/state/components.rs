@@ -15,6 +15,7 @@ use crate::discovery::DiscoveryClient;
 use crate::doctor::MemberDoctor;
 use crate::engine::Engines;
 use crate::images::{Images, TransferStats};
+use crate::ingress::LocalIngress;
 use crate::mesh::Mesh;
 use crate::metrics::HistoryReader;
 use crate::routing::Routing;
@@ -26,6 +27,7 @@ use crate::volumes::VolumeTransfers;
 pub(crate) struct DataPlane {
     pub(crate) mesh: Option<Arc<dyn Mesh>>,
     pub(crate) routing: Option<Arc<Routing>>,
+    pub(crate) ingress: Option<Arc<LocalIngress>>,
 }
 
 /// The container runtime, the task runner, and the latest observations of the engine.

@@ -24,6 +24,7 @@ mod doctor;
 mod engines;
 mod explain;
 mod history;
+mod ingress;
 mod managers;
 #[cfg(test)]
 mod openapi;
@@ -51,6 +52,9 @@ pub use explain::{
     BoundTask, ContainerExplanation, Explanation, NodeEvaluation, PendingTask, Placement, Score, SpreadGroup,
 };
 pub use history::{Change, History, MetricPoint};
+pub use ingress::{
+    Certificate, CertificateRequest, HttpRoute, Ingress, IngressNode, IngressRequest, IngressResponse,
+};
 pub use managers::ManagersRequest;
 pub use overview::{Gauge, NodeOverview, Overview, Problem, ServiceOverview, TaskSlots};
 pub use peers::{AddPeerRequest, PeerDatacenter, PeerExportsRequest, PeerTokenRequest, PeerTokenResponse};

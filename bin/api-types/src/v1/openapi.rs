@@ -5,16 +5,18 @@ use utoipa::ToSchema;
 use utoipa::openapi::{Components, ComponentsBuilder};
 
 use super::{
-    AddPeerRequest, ApiToken, ApplyResponse, CancelMovesResponse, Container, ContainerExplanation,
-    CreateTokenRequest, CreateTokenResponse, Diagnosis, ErrorResponse, Explanation, History, ManagersRequest,
-    MoveRequest, MoveResponse, Overview, PeerDatacenter, PeerExportsRequest, PeerTokenRequest,
-    PeerTokenResponse, PinRequest, PinResponse, Plan, PlanRequest, PlanResponse, PublishedPorts, Schedule,
-    ServiceAddresses, UnpinResponse, Volume, VolumeMove,
+    AddPeerRequest, ApiToken, ApplyResponse, CancelMovesResponse, Certificate, CertificateRequest, Container,
+    ContainerExplanation, CreateTokenRequest, CreateTokenResponse, Diagnosis, ErrorResponse, Explanation,
+    History, HttpRoute, Ingress, IngressRequest, IngressResponse, ManagersRequest, MoveRequest, MoveResponse,
+    Overview, PeerDatacenter, PeerExportsRequest, PeerTokenRequest, PeerTokenResponse, PinRequest,
+    PinResponse, Plan, PlanRequest, PlanResponse, PublishedPorts, Schedule, ServiceAddresses, UnpinResponse,
+    Volume, VolumeMove,
 };
 use crate::Peer;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/openapi.json");
 
+const INVALID: (u16, &str) = (400, "The request is invalid.");
 const NOT_A_MANAGER: (u16, &str) = (503, "The node is not a manager, or the cluster is unavailable.");
 const NO_SERVICE: (u16, &str) = (404, "The service does not exist.");
 const NO_VOLUME: (u16, &str) = (404, "The volume does not exist.");
@@ -362,7 +364,6 @@ fn operations(schemas: &mut Schemas) -> Vec<Operation> {
 }
 
 fn peer_operations(schemas: &mut Schemas) -> Vec<Operation> {
-    const INVALID: (u16, &str) = (400, "The request is invalid.");
     const NO_PEER: (u16, &str) = (404, "The peer does not exist.");
     let name = required(json!({
         "name": "name", "in": "path", "description": "The peer's datacenter name.", "schema": {"type": "string"},
@@ -478,7 +479,6 @@ fn access_operations(schemas: &mut Schemas) -> Vec<Operation> {
         AuditRecord, CreateUserRequest, CreateUserResponse, EnableRemoteRequest, RemoteAccess,
         RenewUserRequest, UpdateUserRequest, User,
     };
-    const INVALID: (u16, &str) = (400, "The request is invalid.");
     const CHANGE_ERRORS: &[(u16, &str)] = &[
         INVALID,
         (404, "The user does not exist."),
@@ -590,6 +590,64 @@ fn tenant_operations(schemas: &mut Schemas) -> Vec<Operation> {
     ]
 }
 
+fn ingress_operations(schemas: &mut Schemas) -> Vec<Operation> {
+    const ERRORS: &[(u16, &str)] =
+        &[INVALID, (404, "The object does not exist."), (409, "A limit prevents the change."), NOT_A_MANAGER];
+    let named = |method, path, id, summary, response| Operation {
+        parameters: vec![json!({
+            "name": "name",
+            "in": "path",
+            "required": true,
+            "description": "The certificate's name.",
+            "schema": {"type": "string"},
+        })],
+        errors: ERRORS,
+        ..Operation::new(method, path, id, summary, response)
+    };
+    let (changed, certificates) = (schemas.one::<IngressResponse>(), schemas.list::<Certificate>());
+    vec![
+        Operation::new(
+            "get",
+            "/ingress",
+            "inspectIngress",
+            "Show the HTTP ingress",
+            schemas.one::<Ingress>(),
+        ),
+        Operation {
+            request: Some(schemas.one::<IngressRequest>()),
+            errors: &[INVALID, NOT_A_MANAGER],
+            ..Operation::new("post", "/ingress", "updateIngress", "Change the HTTP ingress", changed)
+        },
+        Operation::new("get", "/routes", "listRoutes", "List the HTTP routes", schemas.list::<HttpRoute>()),
+        Operation::new(
+            "get",
+            "/certificates",
+            "listCertificates",
+            "List the certificates",
+            certificates.clone(),
+        ),
+        Operation {
+            request: Some(schemas.one::<CertificateRequest>()),
+            errors: ERRORS,
+            ..Operation::new("post", "/certificates", "addCertificate", "Add a certificate", certificates)
+        },
+        named(
+            "post",
+            "/certificates/{name}/renew",
+            "renewCertificate",
+            "Renew a certificate now",
+            json!({"type": "object"}),
+        ),
+        named(
+            "delete",
+            "/certificates/{name}",
+            "removeCertificate",
+            "Remove a certificate",
+            json!({"type": "object"}),
+        ),
+    ]
+}
+
 fn backup_operations(schemas: &mut Schemas) -> Vec<Operation> {
     use super::{
         Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, RestoreStatus, ResumeRequest,
@@ -687,6 +745,7 @@ fn document() -> Value {
         token_operations,
         access_operations,
         tenant_operations,
+        ingress_operations,
         backup_operations,
     ];
     for operation in groups.into_iter().flat_map(|group| group(&mut schemas)) {

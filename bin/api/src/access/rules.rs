@@ -87,6 +87,7 @@ fn shoal_rule(method: &str, segments: &[&str]) -> Option<Rule> {
         ("GET", ["whoami" | "remote" | "audit" | "overview" | "history" | "explain" | "schedules"])
         | ("GET", ["ports" | "names" | "containers" | "volumes" | "volume-moves" | "tenants"])
         | ("GET", ["volumes" | "tenants", _])
+        | ("GET", ["ingress" | "routes" | "certificates"])
         // The manager checks each Consul request against the user's grants.
         | (_, ["consul", ..]) => Rule::Needs(View),
 
@@ -101,7 +102,8 @@ fn shoal_rule(method: &str, segments: &[&str]) -> Option<Rule> {
         | ("POST", ["managers" | "backup-key" | "volume-moves"])
         | ("POST", ["explain", "container"] | ["restore", "verify" | "follow" | "resume"])
         | ("POST", ["users", _, "update" | "renew"] | ["tenants"] | ["tenants", _, "update"])
-        | ("DELETE", ["tenants", _])
+        | ("POST", ["ingress" | "certificates"] | ["certificates", _, "renew"])
+        | ("DELETE", ["tenants" | "certificates", _])
         | ("POST", ["peers", _] | ["peers", _, "token" | "exports"])
         | ("POST", ["volumes", _, "pin" | "unpin" | "cancel"])
         | ("PUT", ["volumes", _, "archive"]) => Rule::Needs(Administer),
@@ -120,8 +122,8 @@ pub(crate) fn is_change(method: &str, segments: &[&str]) -> bool {
     !matches!(method, "GET" | "HEAD" | "OPTIONS") && !has_no_lasting_effect
 }
 
-/// Returns whether a request can change a host or disclose confidential data without a commit, which
-/// would fail on a manager that has missed a revocation.
+/// Returns whether a request can change a host or disclose confidential data without a commit,
+/// which would fail on a manager that has missed a revocation.
 pub(crate) fn needs_quorum(method: &str, segments: &[&str]) -> bool {
     match (method, segments) {
         // `GET /swarm` returns the join tokens.

@@ -29,8 +29,8 @@ const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 const CONNECTIONS_PER_USER: usize = 128;
 /// Maximum number of recorded denials and logins per minute, in total and per user.
 const RECORDS_PER_MINUTE: (usize, usize) = (1_000, 200);
-/// Maximum number of recorded authentication failures per minute, in total and per host. Clients with
-/// revoked credentials often retry.
+/// Maximum number of recorded authentication failures per minute, in total and per host. Clients
+/// with revoked credentials often retry.
 const FAILURES_PER_MINUTE: (usize, usize) = (50, 5);
 /// Maximum number of unknown credentials per second that cause a linearizable read, in total and
 /// per host.
@@ -98,6 +98,7 @@ impl Authenticator {
         headers: &mut HeaderMap,
         accepts_session: bool,
     ) -> Result<Caller, HttpError> {
+        context.identity.connection.accept_forwarded(&*context.server.node, headers);
         let is_open = |id: &_| {
             self.sessions.lock().token(id, context.identity.connection.host(), Instant::now()).is_some()
         };

@@ -13,8 +13,8 @@ use shoal_state::auth::{Permission, Role, User};
 use x509_parser::x509::X509Name;
 
 use super::Context;
-use crate::http::certificates::CA_NAME;
 use crate::http::error::HttpError;
+use crate::http::tls::CA_NAME;
 
 /// The identity of a client.
 #[derive(Debug, Clone)]

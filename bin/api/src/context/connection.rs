@@ -7,10 +7,13 @@ use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use hyper::HeaderMap;
 use parking_lot::Mutex;
 use shoal_actors::api::NodeApi;
 use shoal_net::limits::Permit;
 use shoal_net::limits::admission::RemoteHost;
+use shoal_net::mesh::DASHBOARD_CLIENT_HEADER;
+use shoal_net::pki::sha256;
 use shoal_state::auth::User;
 use tokio::sync::{Notify, watch};
 
@@ -32,7 +35,8 @@ struct Binding {
 /// The authentication state of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Connection {
-    peer: Option<IpAddr>,
+    /// The client's address, which an ingress node can replace with that of its own client.
+    peer: Mutex<Option<IpAddr>>,
     /// The client of the latest authenticated request. HTTP/1 has one request at a time.
     bound: Mutex<Option<Binding>>,
     /// Signals the first authenticated request.
@@ -43,16 +47,30 @@ pub(crate) struct Connection {
 impl Connection {
     /// Creates the state for a connection from `peer`, which is `None` for a Unix socket.
     pub(crate) fn new(peer: Option<IpAddr>) -> Arc<Self> {
-        Arc::new(Self { peer, ..Self::default() })
+        Arc::new(Self { peer: Mutex::new(peer), ..Self::default() })
+    }
+
+    /// Removes the header in which an ingress node names its client, and uses that address if the
+    /// header has the cluster's key. An ingress node sends only one client's requests on a
+    /// connection.
+    pub(super) fn accept_forwarded(&self, api: &dyn NodeApi, headers: &mut HeaderMap) {
+        let client = headers.remove(DASHBOARD_CLIENT_HEADER).and_then(|header| {
+            let ((key, address), state) = (header.to_str().ok()?.split_once(' ')?, api.state().ok()?);
+            let is_valid = sha256(key.as_bytes()) == sha256(&state.ingress().enabled()?.dashboard_key.0);
+            address.parse().ok().filter(|_| is_valid)
+        });
+        if client.is_some() {
+            *self.peer.lock() = client;
+        }
     }
 
     pub(super) fn host(&self) -> Host {
-        self.peer.map(RemoteHost::of)
+        self.peer.lock().map(RemoteHost::of)
     }
 
     /// Describes the peer for audit records.
     pub(super) fn origin(&self) -> String {
-        self.peer.map_or_else(|| "the local socket".to_owned(), |peer| peer.to_canonical().to_string())
+        self.peer.lock().map_or_else(|| "the local socket".to_owned(), |peer| peer.to_canonical().to_string())
     }
 
     pub(super) fn uses_session(&self) -> bool {

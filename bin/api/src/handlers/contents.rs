@@ -157,6 +157,9 @@ pub(crate) async fn remove(
     if ids.is_empty() {
         ids.push(resolve(&snapshot.state, kind, wanted)?.id);
     }
+    if let Some(user) = shoal_state::ingress::user_of_secret(&snapshot.state, &ids) {
+        return Err(HttpError::conflict(format!("secret {wanted} is in use by {user}")));
+    }
     let expects = ids.iter().map(|id| Expect::Exists(ObjectId::Content(*id))).collect();
     context.propose(expects, ids.into_iter().map(Write::ContentRemove).collect()).await?;
     Ok(body::empty(StatusCode::NO_CONTENT))

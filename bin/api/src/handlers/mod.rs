@@ -1,6 +1,7 @@
 //! Endpoint handlers, grouped by resource.
 
 pub(super) mod backups;
+pub(super) mod certificates;
 pub(super) mod container_list;
 pub(super) mod container_views;
 pub(super) mod containers;
@@ -12,6 +13,7 @@ pub(super) mod events;
 pub(super) mod explain;
 pub(super) mod forward;
 pub(super) mod history;
+pub(super) mod ingress;
 pub(super) mod logs;
 pub(super) mod names;
 mod network_instances;

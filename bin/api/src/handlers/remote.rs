@@ -6,16 +6,16 @@ use hyper::StatusCode;
 use shoal_actors::api::ApiError;
 use shoal_api_types::v1;
 use shoal_model::{ObjectId, PortConfig};
+use shoal_net::pki::web;
 use shoal_state::auth::RemoteApi;
 use shoal_state::store::{Expect, State, Write};
 
 use crate::context::Context;
 use crate::convert::pem;
 use crate::http::body::{self, HttpResponse};
-use crate::http::certificates;
-use crate::http::certificates::is_host;
 use crate::http::decode::decode;
 use crate::http::error::HttpError;
+use crate::http::tls::{CA_NAME, is_host};
 
 /// The port that Docker uses for TLS.
 const DEFAULT_PORT: u16 = 2376;
@@ -39,7 +39,8 @@ pub(crate) async fn enable(context: &Context, bytes: &[u8]) -> Result<HttpRespon
         names: request.names.or_else(|| old.map(|it| it.names.clone())).unwrap_or_default(),
         ca: match old.filter(|_| !rotates) {
             Some(old) => old.ca.clone(),
-            None => certificates::create_ca(state.cluster().ok_or(ApiError::NotInCluster)?.id)?,
+            None => web::create_ca(CA_NAME, state.cluster().ok_or(ApiError::NotInCluster)?.id)
+                .map_err(HttpError::internal)?,
         },
     };
     validate(&settings)?;

@@ -214,7 +214,7 @@ fn warnings(before: &State, after: &State, tenant: &Tenant, adopted: &[ObjectId]
             TenantGrant::Network(name) if after.network_named(name).is_none() => {
                 format!("network {name} does not exist yet")
             }
-            TenantGrant::Label(key) if key.starts_with("traefik") => {
+            TenantGrant::Label(key) if key.starts_with("traefik") && after.ingress().traefik().is_none() => {
                 format!("with {grant}, the tenant can intercept the other services behind Traefik")
             }
             _ => continue,

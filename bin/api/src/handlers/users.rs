@@ -19,7 +19,6 @@ use super::tokens::{LIFETIME_DAYS_MAX, grants_json, parse_lifetime};
 use crate::clock;
 use crate::context::{Context, TOKEN_PREFIX};
 use crate::http::body::{self, HttpResponse};
-use crate::http::certificates;
 use crate::http::decode::decode;
 use crate::http::error::HttpError;
 use crate::http::query::Query;
@@ -178,7 +177,8 @@ fn issue(
             "failed to issue credentials: remote access is not enabled; run `shoal remote enable`",
         )
     })?;
-    let (certificate, key) = certificates::for_user(&settings.ca, &name)?;
+    let (certificate, key) =
+        shoal_net::pki::web::for_user(&settings.ca, &name).map_err(HttpError::internal)?;
     let (secret, created_at) = (format!("{TOKEN_PREFIX}{}", context.random_engine_id()), clock::now());
     let user = User::new(name.clone(), role, sha256(secret.as_bytes()), sha256(certificate.der()));
     let expires_at = Some(created_at.plus(lifetime));

@@ -163,6 +163,7 @@ impl From<ApplyError> for HttpError {
                 Self::forbidden(error.to_string())
             }
             ApplyError::PortTaken { .. }
+            | ApplyError::InvalidRoute(_)
             | ApplyError::ContainerPortTaken { .. }
             | ApplyError::NoPortLeft
             | ApplyError::SubnetTaken { .. }
@@ -207,6 +208,7 @@ impl From<AdmissionError> for HttpError {
             | AdmissionError::Contradiction(_)
             | AdmissionError::ScriptCheck(_)
             | AdmissionError::ContentRemoved { .. }
+            | AdmissionError::Route(_)
             | AdmissionError::Label(_) => StatusCode::BAD_REQUEST,
             AdmissionError::Denied(_) => StatusCode::FORBIDDEN,
             AdmissionError::NotFound(_) => StatusCode::NOT_FOUND,

@@ -3,7 +3,6 @@
 pub mod accept;
 pub(crate) mod body;
 pub(crate) mod case_insensitive;
-pub(crate) mod certificates;
 pub(crate) mod client;
 pub(crate) mod cross_site;
 pub(crate) mod decode;

@@ -36,6 +36,15 @@ fn file_error(path: &Path, reason: impl ToString) -> TlsError {
     TlsError::File { path: path.to_owned(), reason: reason.to_string() }
 }
 
+/// Common name of the CA of the TLS API. It stays the same when the CA is replaced, so that clients
+/// keep offering their certificates.
+pub(crate) const CA_NAME: &str = "Shoal API CA";
+
+/// Returns whether `name` is a host name or an IP address that a certificate can have.
+pub(crate) fn is_host(name: &str) -> bool {
+    rustls::pki_types::ServerName::try_from(name).is_ok()
+}
+
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let found: Vec<_> = CertificateDer::pem_file_iter(path)
         .and_then(Iterator::collect)

@@ -14,9 +14,9 @@ use crate::context::extract::{Call, Ctx};
 use crate::engine::proxy;
 use crate::handlers::containers::Host;
 use crate::handlers::{
-    backups, container_list, container_views, containers, contents, doctor, events, explain, forward,
-    history, logs, names, networks, nodes, overview, peers, plans, ports, prune, remote, schedules, services,
-    swarm, system, tasks, tenants, tokens, users, volume_moves, volumes,
+    backups, certificates, container_list, container_views, containers, contents, doctor, events, explain,
+    forward, history, ingress, logs, names, networks, nodes, overview, peers, plans, ports, prune, remote,
+    schedules, services, swarm, system, tasks, tenants, tokens, users, volume_moves, volumes,
 };
 use crate::http::body::HttpResponse;
 use crate::http::error::HttpError;
@@ -29,7 +29,8 @@ pub(super) const OBJECTS: [&str; 5] = ["nodes", "services", "tasks", "secrets", 
 
 /// Returns all routes of the API.
 pub(crate) fn api() -> Routes {
-    let tables = [engine_routes, swarm_routes, object_routes, log_routes, shoal_routes, access_routes];
+    let tables =
+        [engine_routes, swarm_routes, object_routes, log_routes, shoal_routes, ingress_routes, access_routes];
     let routes = tables.into_iter().fold(Routes::new(unmatched), |routes, add| add(routes));
     // The only route that also handles `HEAD`.
     let ping = async |context: Ctx, method: Method| system::ping(&context, &method).await;
@@ -287,6 +288,29 @@ fn shoal_routes(routes: Routes) -> Routes {
         .route(
             "/shoal/v1/volumes/{name}/unpin",
             post(async |c: Call| volumes::unpin(&c.context, c.path.segment(3)).await),
+        )
+}
+
+fn ingress_routes(routes: Routes) -> Routes {
+    routes
+        .route(
+            "/shoal/v1/ingress",
+            get(async |c: Call| ingress::inspect(&c.context).await)
+                .post(async |c: Call| ingress::update(&c.context, &c.body).await),
+        )
+        .route("/shoal/v1/routes", get(async |c: Call| ingress::list_routes(&c.context).await))
+        .route(
+            "/shoal/v1/certificates",
+            get(async |c: Call| certificates::list(&c.context).await)
+                .post(async |c: Call| certificates::add(&c.context, &c.body).await),
+        )
+        .route(
+            "/shoal/v1/certificates/{name}",
+            delete(async |c: Call| certificates::remove(&c.context, c.path.segment(3)).await),
+        )
+        .route(
+            "/shoal/v1/certificates/{name}/renew",
+            post(async |c: Call| certificates::renew(&c.context, c.path.segment(3)).await),
         )
 }
 

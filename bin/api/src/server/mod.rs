@@ -64,12 +64,14 @@ pub struct ServeOptions {
     pub grace: Duration,
     /// Counters of rejected requests.
     pub rejections: Rejections,
-    /// The routes under `/ui` and `/shoal/v1/consul`, built with [`extension`](crate::extension). The
-    /// router must not have a fallback. By default it is empty, and those paths respond with 404.
+    /// The routes under `/ui` and `/shoal/v1/consul`, built with [`extension`](crate::extension).
+    /// The router must not have a fallback. By default it is empty, and those paths respond with
+    /// 404.
     pub extensions: Router,
     /// Whether to query the engine for a Docker Swarm, and reject changes that conflict with it.
     pub checks_swarm: bool,
-    /// The address on which a manager serves the TLS API once it is enabled. `None` never serves it.
+    /// The address on which a manager serves the TLS API once it is enabled. `None` never serves
+    /// it.
     pub remote_ip: Option<IpAddr>,
 }
 
@@ -181,7 +183,7 @@ impl Server {
                 Some(Either::Left(connection(stream, context, Arc::new(permit.into()), clients.server.grace)))
             }
             Accepted::Tls(client) => {
-                let ticket = clients.admission.enter(client.peer.ip())?;
+                let ticket = clients.admit(client.peer.ip())?;
                 Some(Either::Right(Arc::clone(&clients).serve_tls(client, ticket)))
             }
         })
@@ -201,6 +203,22 @@ struct Clients {
 }
 
 impl Clients {
+    /// Admits a connection that has not authenticated yet. A node that serves the dashboard's host
+    /// name gets the higher limits, because it connects for many clients, and limits each of them
+    /// itself.
+    fn admit(&self, from: IpAddr) -> Option<AdmissionPermit> {
+        self.admission.enter(from).or_else(|| {
+            let state = self.server.context.api.state().ok()?;
+            let settings = state.ingress().enabled().filter(|it| it.dashboard_host.is_some())?;
+            let nodes = state.nodes().filter(|node| settings.runs_on(node));
+            let mut addresses =
+                nodes.filter_map(|node| node.description.as_ref()?.addr.parse::<SocketAddr>().ok());
+            addresses.find(|addr| addr.ip() == from.to_canonical())?;
+            self.admission.expect(from);
+            self.admission.enter(from)
+        })
+    }
+
     /// Serves a TLS connection. Until the client has authenticated, with a certificate from the
     /// administrators' CA or in a request, it holds `ticket` and can be evicted.
     async fn serve_tls(self: Arc<Self>, client: TlsClient, mut ticket: AdmissionPermit) {

@@ -13,10 +13,9 @@ use tokio::time::Instant;
 
 use super::Server;
 use crate::context::Context;
-use crate::http::certificates::{self, is_host};
 use crate::http::listen::{Access, ApiListener};
 use crate::http::shutdown::stopped;
-use crate::http::tls;
+use crate::http::tls::{self, is_host};
 
 /// Interval at which the listeners are compared with the settings, and a failed one is retried.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -100,7 +99,8 @@ fn endpoints(context: &Context, ip: IpAddr) -> Vec<Endpoint> {
 fn bind(endpoint: &Endpoint) -> Result<ApiListener, Box<dyn std::error::Error + Send + Sync>> {
     // Bind first, so that a port that stays in use does not cause a new key on every attempt.
     let socket = shoal_net::handover::listen(endpoint.addr)?;
-    let (certificate, key) = certificates::for_server(&endpoint.ca, endpoint.hosts.clone())?;
+    let (certificate, key) =
+        shoal_net::pki::web::for_server(&endpoint.ca, "Shoal manager", endpoint.hosts.clone())?;
     let verifier = Arc::new(tls::KeyVerifier::new(&endpoint.ca.cert_der));
     let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
     let acceptor = tls::acceptor_of(verifier, vec![certificate.der().clone()], key)?;

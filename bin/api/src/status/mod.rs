@@ -2,6 +2,7 @@
 //! `/shoal/v1`.
 
 mod containers;
+pub mod ingress;
 mod problems;
 
 use shoal_agent::metrics_cache::MetricsCache;

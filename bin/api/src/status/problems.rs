@@ -11,6 +11,7 @@ use shoal_model::units::format_size_floor;
 use shoal_model::{
     Metric, Node, NodeId, NodeState, Role, RollbackCause, Service, Task, TaskState, UpdateState,
 };
+use shoal_state::ingress;
 use shoal_state::storage::{DataFault, data_fault, is_pinned_by};
 use shoal_state::store::{State, StateUsage};
 
@@ -142,8 +143,41 @@ pub fn problems(
         let text = format!("– {alert}{}", revision.unwrap_or_default());
         add_problem(Severity::Warning, about.unwrap_or(About::Cluster), key, text);
     }
+    found.extend(ingress_problems(state, cache));
     found.sort();
     found
+}
+
+fn ingress_problems(state: &State, cache: &MetricsCache) -> Vec<Problem> {
+    let Some(settings) = state.ingress().enabled() else { return Vec::new() };
+    let routes = ingress::routes(state);
+    let of_routes = routes.iter().filter_map(|route| {
+        let text = format!("rejects the requests of route {}: {}", route.name, route.action.as_ref().err()?);
+        let name = route.service.and_then(|id| state.service(id)).map(|service| service.spec.name.clone());
+        let key = format!("{}-route-{}", route.service.unwrap_or_default(), route.name);
+        Some(Problem {
+            severity: Severity::Critical,
+            about: name.map_or(About::Cluster, About::Service),
+            text,
+            key,
+        })
+    });
+    let of_certificates = ingress::alerts(state, &routes, clock::now()).into_iter().map(|alert| Problem {
+        severity: if alert.is_critical { Severity::Critical } else { Severity::Warning },
+        about: About::Cluster,
+        text: format!("– {}", alert.text),
+        key: format!("certificate-{}", alert.name),
+    });
+    let of_nodes = state.nodes().filter(|node| settings.runs_on(node)).filter_map(|node| {
+        let error = cache.ingress_status(node.id)?.1?;
+        Some(Problem {
+            severity: Severity::Critical,
+            about: About::Node(node_name(node), node.id),
+            text: format!("cannot serve the ingress on port {}: {}", error.port, error.cause),
+            key: format!("{}-ingress", node.id),
+        })
+    });
+    of_routes.chain(of_certificates).chain(of_nodes).collect()
 }
 
 /// Returns the node's name, or its ID if it has not reported a name yet.

@@ -207,8 +207,8 @@ pub struct TenantSettings {
     /// as port:8080 (repeatable).
     #[arg(long, value_name = "KIND:VALUE")]
     pub allow: Vec<String>,
-    /// Set a limit: tasks, cpu, memory, state, networks, ports, volumes, changes, task-memory or
-    /// task-pids, such as memory=16g (repeatable).
+    /// Set a limit: tasks, cpu, memory, state, networks, ports, routes, volumes, changes,
+    /// task-memory or task-pids, such as memory=16g (repeatable).
     #[arg(long, value_name = "NAME=LIMIT")]
     pub quota: Vec<String>,
     /// Show the result or the obstacles, and change nothing.

@@ -8,6 +8,7 @@ mod backup;
 mod container;
 mod content;
 mod discovery;
+mod ingress;
 mod local;
 mod migrate;
 mod network;
@@ -34,6 +35,7 @@ pub use backup::{BackupCommand, BackupFile};
 pub use container::{ContainerCommand, PlanContainerCommand, RunArgs};
 pub use content::{ContentCommand, ContentCreate};
 pub use discovery::{CatalogCommand, KvCommand, ReadArgs, TokenCommand, WriteArgs};
+pub use ingress::{CertificateCommand, IngressCommand, IngressSettings, RouteCommand};
 pub use local::{DemoServerArgs, DownArgs, TopArgs, UiArgs, UpArgs};
 pub use migrate::MigrateArgs;
 pub use network::{NetworkCommand, NetworkCreate};
@@ -149,6 +151,15 @@ pub enum CliCommand {
     /// Show the published ports of a node.
     #[command(subcommand)]
     Port(PortCommand),
+    /// Manage the HTTP ingress, which serves host names over HTTPS.
+    #[command(subcommand)]
+    Ingress(IngressCommand),
+    /// Show the routes of the HTTP ingress.
+    #[command(subcommand)]
+    Route(RouteCommand),
+    /// Manage the certificates of the HTTP ingress.
+    #[command(subcommand)]
+    Certificate(CertificateCommand),
     /// Show up to a month of metrics and changes for a service, node or task. Without a name, show
     /// all changes.
     History(HistoryArgs),

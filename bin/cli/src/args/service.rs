@@ -239,8 +239,9 @@ pub struct CreateArgs {
     #[arg(long, value_name = "MOUNT", value_parser = values::mount)]
     pub mount: Vec<Value>,
     /// Publish a port or range: [ADDRESS:]8080:80[/udp], or
-    /// target=80[,published=8080][,protocol=tcp][,mode=host][,host-ip=ADDRESS]… (repeatable).
-    #[arg(long, short, value_name = "PORT", value_parser = values::ports)]
+    /// target=80[,published=8080][,protocol=tcp][,mode=host][,host-ip=ADDRESS]…, or serve a host
+    /// name through the ingress: HOST[/PATH]:PORT/https (repeatable).
+    #[arg(long, short, value_name = "PORT", value_parser = values::published)]
     pub publish: Vec<Value>,
     /// Attach to a network: NAME, or name=NAME,alias=NAME… (repeatable).
     #[arg(long, value_name = "NETWORK", value_parser = values::network)]
@@ -355,12 +356,13 @@ pub struct UpdateArgs {
     /// Remove a mount by its target path (repeatable).
     #[arg(long, value_name = "TARGET")]
     pub mount_rm: Vec<String>,
-    /// Add or update a published port (repeatable).
-    #[arg(long, value_name = "PORT", value_parser = values::ports)]
+    /// Add or update a published port, or a route such as app.example.com:8000/https (repeatable).
+    #[arg(long, value_name = "PORT", value_parser = values::published)]
     pub publish_add: Vec<Value>,
-    /// Remove a published port by its target port, such as 80 or 80/udp (repeatable).
-    #[arg(long, value_name = "TARGET", value_parser = values::target_port)]
-    pub publish_rm: Vec<(u16, String)>,
+    /// Remove a published port by its target port, such as 80 or 80/udp, or a route by its
+    /// HOST[/PATH] (repeatable).
+    #[arg(long, value_name = "TARGET", value_parser = values::unpublished)]
+    pub publish_rm: Vec<values::Unpublished>,
     /// Attach to a network or update its aliases: NAME, or name=NAME,alias=NAME… (repeatable).
     #[arg(long, value_name = "NETWORK", value_parser = values::network)]
     pub network_add: Vec<Value>,

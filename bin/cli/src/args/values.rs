@@ -1,10 +1,40 @@
 //! Parsers for structured service flags, such as mounts, ports and placement preferences.
 
 use serde_json::{Map, Value, json};
+use shoal_model::PublishedHost;
 use shoal_stack::json::put;
 pub(crate) use shoal_stack::ports::{ports, target_port};
 
 use crate::parse;
+
+/// Returns whether a value of `--publish` starts with a host name instead of an address or a port.
+fn is_route(text: &str) -> bool {
+    let host = text.split([':', '/']).next().unwrap_or_default();
+    let is_name = host.contains('.') && host.contains(|it: char| it.is_alphabetic()) && !host.contains('=');
+    is_name || text.contains("://") || text.ends_with("/http") || text.ends_with("/https")
+}
+
+/// Parses a port or a range into a list of ports, or a route into its text.
+pub(crate) fn published(text: &str) -> Result<Value, String> {
+    if is_route(text) { Ok(text.parse::<PublishedHost>()?.to_string().into()) } else { ports(text) }
+}
+
+/// A value of `--publish-rm`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Unpublished {
+    /// A target port and its protocol.
+    Port(u16, String),
+    /// A host name and a path, in the form of [`PublishedHost::address`].
+    Route(String),
+}
+
+pub(crate) fn unpublished(text: &str) -> Result<Unpublished, String> {
+    if !is_route(text) && !text.starts_with("localhost") {
+        return target_port(text).map(|(port, protocol)| Unpublished::Port(port, protocol));
+    }
+    let route = if text.contains(':') { text.parse::<PublishedHost>() } else { format!("{text}:80").parse() };
+    Ok(Unpublished::Route(route?.address()))
+}
 
 /// Parses `SERVICE=REPLICAS`.
 pub(crate) fn scale(text: &str) -> Result<(String, u64), String> {

@@ -3,6 +3,7 @@
 pub(crate) mod audit;
 pub(crate) mod backup;
 pub(crate) mod ca;
+pub(crate) mod certificate;
 pub(crate) mod container;
 pub(crate) mod content;
 pub(crate) mod dial_stdio;
@@ -12,6 +13,7 @@ mod drain;
 pub(crate) mod exec;
 pub(crate) mod explain;
 pub(crate) mod history;
+pub(crate) mod ingress;
 pub(crate) mod logs;
 pub(crate) mod man;
 pub(crate) mod migrate;

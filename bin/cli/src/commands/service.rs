@@ -7,8 +7,8 @@ use serde_json::Value;
 use shoal_api_types::v1::Schedule;
 use shoal_api_types::{Mount, Network, NetworkTarget, Port, Service, ServiceCreated, ServiceSpec, Task};
 use shoal_model::labels::{
-    FAILURE_DELAY, HEAL_WEBHOOK, JOB_DEADLINE, PLACEMENT_STRATEGY, PRIORITY, SCALE, SCHEDULE, UPDATE_PROMOTE,
-    UPDATE_STRATEGY,
+    FAILURE_DELAY, HEAL_WEBHOOK, JOB_DEADLINE, PLACEMENT_STRATEGY, PRIORITY, ROUTE, SCALE, SCHEDULE,
+    UPDATE_PROMOTE, UPDATE_STRATEGY,
 };
 use shoal_stack::references;
 use tokio::time::{Instant, sleep};
@@ -71,7 +71,11 @@ async fn create(client: &Client, flags: &CreateArgs) -> Outcome {
         return Ok(());
     }
     let goal = if spec.is_job() { Goal::Finished } else { Goal::Stable };
-    Watch::new(client, id, name, &flags.converge).for_new_service().until(goal).await
+    Watch::new(client, id, name, &flags.converge).for_new_service().until(goal).await?;
+    if spec.labels().contains_key(ROUTE.key) {
+        super::ingress::print_urls(client, name).await;
+    }
+    Ok(())
 }
 
 /// Adds and removes secrets or configs in a specification. Added names resolve to their latest
@@ -180,7 +184,6 @@ pub(crate) fn table(services: &[Service]) -> String {
                 None if service.awaits_promotion() => " (awaiting promotion)".to_owned(),
                 None => String::new(),
             };
-            let ports: Vec<String> = service.ports().iter().map(|port| port_of(spec, port)).collect();
             let image = service.spec().image();
             vec![
                 service.id().chars().take(12).collect(),
@@ -188,7 +191,7 @@ pub(crate) fn table(services: &[Service]) -> String {
                 mode_name(spec).to_owned(),
                 format!("{}/{}{done}", service.running_tasks(), service.desired_tasks()),
                 image.split('@').next().unwrap_or_default().to_owned(),
-                ports.join(", "),
+                published(service),
             ]
         })
         .collect();
@@ -204,6 +207,13 @@ fn mode_name(spec: &ServiceSpec) -> &'static str {
         _ if spec.is_job() => "global job",
         _ => "",
     }
+}
+
+/// Formats a service's ports and the routes in Shoal's label.
+fn published(service: &Service) -> String {
+    let ports = service.ports().iter().map(|port| port_of(service.spec(), port));
+    let routes = service.spec().labels().get(ROUTE.key).into_iter().flat_map(|routes| routes.split(','));
+    Vec::from_iter(ports.chain(routes.map(|route| route.trim().to_owned()))).join(", ")
 }
 
 fn port_of(spec: &ServiceSpec, port: &Port) -> String {
@@ -328,7 +338,7 @@ fn describe(service: &Service, networks: &[Network], tasks: &[Task]) -> String {
         ("Arguments", spec.args().join(" ")),
         ("Mounts", spec.mounts().iter().map(mount).collect::<Vec<_>>().join(", ")),
         ("Constraints", spec.constraints().join(" ")),
-        ("Ports", service.ports().iter().map(|port| port_of(spec, port)).collect::<Vec<_>>().join(", ")),
+        ("Ports", published(service)),
         ("Networks", attachments.collect::<Vec<_>>().join(", ")),
         ("Endpoint", service.endpoint_mode().to_owned()),
         ("Autoscaling", settings(spec, SCALE.key)),

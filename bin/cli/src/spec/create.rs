@@ -46,6 +46,7 @@ pub(crate) fn create(flags: &CreateArgs, env: Vec<String>) -> Outcome<Value> {
     settings::apply(&mut spec, &flags.settings);
     edit_map(&mut spec, "Labels", &flags.label, &[]);
     edit_map(&mut spec, "TaskTemplate/ContainerSpec/Labels", &flags.container_label, &[]);
+    super::routes::edit(&mut spec, &flags.publish, &[])?;
     placement::into_labels(&mut spec, &[]);
     shared::apply(&mut spec, &flags.shared)?;
     Ok(spec)

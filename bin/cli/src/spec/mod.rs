@@ -1,6 +1,7 @@
 //! Builds and updates service specifications, in Docker's JSON format, from CLI flags.
 
 mod create;
+mod routes;
 mod settings;
 mod shared;
 mod update;

@@ -3,8 +3,9 @@
 use serde_json::Value;
 
 use super::json::{edit_list, edit_map, put, put_if_some};
-use super::{placement, settings, shared};
+use super::{placement, routes, settings, shared};
 use crate::args::UpdateArgs;
+use crate::args::values::Unpublished;
 use crate::error::{CliError, Outcome};
 use crate::output::items;
 use crate::parse;
@@ -63,8 +64,11 @@ pub(crate) fn update(spec: &mut Value, flags: &UpdateArgs, env_add: &[String]) -
         list.retain(|kept| !flags.network_rm.iter().any(|network| kept["Target"] == **network));
         replace(list, flags.network_add.iter().cloned(), |a, b| a["Target"] == b["Target"]);
     });
-    let removes =
-        |port: &Value| flags.publish_rm.iter().any(|rm| target(port) == (u64::from(rm.0), rm.1.as_str()));
+    routes::edit(spec, &flags.publish_add, &flags.publish_rm)?;
+    let removes = |port: &Value| {
+        let is_target = |rm: &_| matches!(rm, Unpublished::Port(number, protocol) if target(port) == ((*number).into(), protocol));
+        flags.publish_rm.iter().any(is_target)
+    };
     let added = || flags.publish_add.iter().flat_map(items);
     let replaces = |port: &Value| added().any(|new| is_same_port(new, port));
     let mut changed = placement::ports(spec);

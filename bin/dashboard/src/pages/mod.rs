@@ -7,6 +7,7 @@ mod cells;
 pub(crate) mod containers;
 pub(crate) mod contents;
 pub(crate) mod events;
+pub(crate) mod ingress;
 pub(crate) mod jobs;
 pub(crate) mod keys;
 pub(crate) mod map;

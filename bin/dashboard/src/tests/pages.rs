@@ -107,6 +107,7 @@ async fn untrusted_text_is_escaped_on_every_page() {
         "nodes",
         "nodes/host1",
         "networks",
+        "routes",
         "events",
         "services/%3Cscript%3E",
         "?q=%22%3E%3Cscript%3E",

@@ -94,13 +94,17 @@ impl Tone {
     /// Returns the tone for a status word, such as `running` or `failed`.
     pub(crate) fn of(status: &str) -> Self {
         match status {
-            "running" | "ready" | "healthy" | "passing" | "active" | "done" | "succeeded" => Self::Good,
-            "starting" | "updating" | "notice" | "canary" | "scheduled" => Self::Info,
-            "waiting" | "restarting" | "degraded" | "paused" | "drained" | "disconnected" | "unknown"
-            | "warning" | "rolling back" | "rolled back" | "awaiting promotion" => Self::Warning,
-            "failed" | "unhealthy" | "unreachable" | "lost" | "down" | "critical" | "expired" | "denied" => {
-                Self::Bad
+            "running" | "ready" | "healthy" | "passing" | "active" | "done" | "succeeded" | "valid" => {
+                Self::Good
             }
+            "starting" | "updating" | "notice" | "canary" | "scheduled" | "pending" | "renewing" => {
+                Self::Info
+            }
+            "waiting" | "restarting" | "degraded" | "paused" | "drained" | "disconnected" | "unknown"
+            | "warning" | "rolling back" | "rolled back" | "awaiting promotion" | "no tasks"
+            | "no certificate" => Self::Warning,
+            "failed" | "unhealthy" | "unreachable" | "lost" | "down" | "critical" | "expired" | "denied"
+            | "invalid" => Self::Bad,
             _ => Self::Neutral,
         }
     }

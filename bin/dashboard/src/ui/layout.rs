@@ -41,6 +41,7 @@ const NAVIGATION: [(&str, &[Entry]); 5] = [
         entry("Nodes", "nodes", "M3 4h18v6H3zM3 14h18v6H3zM7 7h.01M7 17h.01"),
         entry("Map", "map", "M3 6l6-2 6 2 6-2v14l-6 2-6-2-6 2zM9 4v14M15 6v14"),
         entry("Networks", "networks", "M9 3h6v5H9zM3 16h6v5H3zM15 16h6v5h-6zM12 8v4M6 16v-4h12v4"),
+        entry("Routes", "routes", "M3 12h6M9 12l5-6h7M9 12l5 6h7M18 3l3 3-3 3M18 15l3 3-3 3"),
         entry("Volumes", "volumes", "M4 6a8 3 0 1 0 16 0A8 3 0 1 0 4 6v12a8 3 0 0 0 16 0V6M4 12a8 3 0 0 0 16 0"),
     ]),
     ("Configuration", &[

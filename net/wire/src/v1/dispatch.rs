@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
-use shoal_agent::mesh::Perimeter;
+use shoal_agent::mesh::{IngressUpdate, Perimeter};
 use shoal_agent::task::EngineHealth;
 use shoal_model::{
     FoundCopy, ListedVolume, NetworkId, NodeDescription, NodeId, NodeKeys, NodeTrust, Role, TaskBundle,
@@ -140,6 +140,9 @@ pub enum ToNode {
     Checkpoint(Vec<u8>),
     /// What tenants' tasks may reach on the nodes. Sent only if the cluster has a tenant.
     Perimeter(Perimeter),
+    /// The routes and certificates of the ingress. Every session gets one, which is empty unless
+    /// the node serves the ingress.
+    Ingress(IngressUpdate),
 }
 
 /// The status of a task.
@@ -189,6 +192,8 @@ pub enum FromNode {
     /// The host's addresses, which are closed to tenants' tasks. Sent when the session opens, and
     /// then periodically.
     Addresses(Vec<IpAddr>),
+    /// The node serves the ingress as of this log index.
+    IngressApplied(u64),
 }
 
 impl FromNode {

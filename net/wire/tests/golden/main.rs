@@ -7,6 +7,7 @@
 
 mod containers;
 mod discovery;
+mod ingress;
 mod networks;
 mod objects;
 mod operations;

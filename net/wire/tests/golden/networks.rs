@@ -55,6 +55,7 @@ pub(crate) fn route() -> Route {
             addresses: vec!["10.128.0.2".parse().unwrap()],
         }],
         others: vec![Backend { reach: Reach::Abandoned, ..backend(6) }].into(),
+        http: Default::default(),
     }
 }
 

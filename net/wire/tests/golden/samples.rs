@@ -198,6 +198,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("tokens and forwarded requests", tokens_and_requests()),
         ("users and audit records", users_and_audit_records()),
         ("tenants", tenants()),
+        ("ingress", ingress::ingress()),
         ("feed", feed()),
         ("key-value store", key_value_store()),
         ("volume moves", volume_moves()),

@@ -186,7 +186,7 @@ fn remove_overriding_aliases(entries: &mut Vec<(NetworkId, &Arc<Route>)>, name: 
     let is_trusted = |route: &Route| match route.owner {
         RouteOwner::Service(_) => route.name.eq_ignore_ascii_case(name),
         RouteOwner::Container(_) => true,
-        RouteOwner::Hostname(_) => false,
+        RouteOwner::Hostname(_) | RouteOwner::Ingress => false,
     };
     let is_owner = |route: &Route| is_trusted(route) && route.name.eq_ignore_ascii_case(name);
     if name.contains('.') || entries.iter().any(|(_, route)| is_owner(route)) {
@@ -228,7 +228,8 @@ impl NameTable {
         }
     }
 
-    /// Returns the addresses of `name` in a network. For a service, they include those of its tasks.
+    /// Returns the addresses of `name` in a network. For a service, they include those of its
+    /// tasks.
     #[must_use]
     pub fn lookup(&self, network: NetworkId, name: &str) -> Vec<IpAddr> {
         let addresses = |name: &str| match self.answer(&Scope::one(network), name, QueryKind::Any, 0) {

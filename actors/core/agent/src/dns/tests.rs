@@ -78,6 +78,7 @@ fn route(id: u8, name: &str, networks: &[(u8, u8)], aliases: &[&str]) -> Route {
         backends: Backends::default(),
         networks: networks.iter().map(entry).collect(),
         others: Backends::default(),
+        http: Default::default(),
     }
 }
 
@@ -386,6 +387,7 @@ fn number_of(route: &Route) -> u8 {
         RouteOwner::Service(id) => u8::try_from(id.as_u128()).unwrap(),
         RouteOwner::Container(id) => u8::try_from(id.as_u128()).unwrap(),
         RouteOwner::Hostname(id) => u8::try_from(id.as_u128()).unwrap(),
+        RouteOwner::Ingress => 0,
     }
 }
 

@@ -22,6 +22,9 @@ pub enum SelectionCause {
     New(usize),
     /// A keep-alive connection that moves away from this task between two requests.
     MovingFrom(TaskId),
+    /// A request whose session is with this task. If it is unavailable, the request counts as
+    /// `New`.
+    Sticky(TaskId, usize),
 }
 
 /// Selects a backend on node `here` according to the route's [`Balance`]. Backends that failed
@@ -35,20 +38,21 @@ pub fn choose(
 ) -> Option<&Backend> {
     let balance = route.options.balance;
     let counts_load = match turn {
-        SelectionCause::New(_) => balance == Balance::LeastConnections,
+        SelectionCause::New(_) | SelectionCause::Sticky(..) => balance == Balance::LeastConnections,
         SelectionCause::MovingFrom(_) => balance != Balance::PerRequest,
     };
     let ranked = route.backends.iter().filter_map(|backend| {
         let load = load(backend);
         let is_remote = balance == Balance::Local && backend.node != here;
-        let rank = (load.failed, is_remote, if counts_load { load.open } else { 0 });
+        let leaves_session = matches!(turn, SelectionCause::Sticky(task, _) if task != backend.task);
+        let rank = (load.failed, leaves_session, is_remote, if counts_load { load.open } else { 0 });
         (!load.tried).then_some((rank, &**backend))
     });
     let mut best: Vec<_> = ranked.collect();
     let lowest = best.iter().map(|(rank, _)| *rank).min()?;
     best.retain(|(rank, _)| *rank == lowest);
     let at = match turn {
-        SelectionCause::New(count) => count,
+        SelectionCause::New(count) | SelectionCause::Sticky(_, count) => count,
         // Pick the task after the current one. Using the port's round-robin counter would advance
         // it twice for a client that sends one request per connection, and skip backends.
         SelectionCause::MovingFrom(task) => best.partition_point(|(_, backend)| backend.task <= task),

@@ -109,5 +109,6 @@ fn route(
         backends: backends.into(),
         networks: memberships.iter().filter(|it| it.is_overlay()).map(network).collect(),
         others: others.into(),
+        http: Default::default(),
     }
 }

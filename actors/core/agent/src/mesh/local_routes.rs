@@ -126,6 +126,7 @@ mod tests {
             backends: tasks.into_iter().map(backend).collect(),
             networks: Vec::new(),
             others: Backends::default(),
+            http: Default::default(),
         })
     }
 

@@ -5,6 +5,7 @@ mod backends;
 mod choose;
 mod container_routes;
 mod drain;
+mod ingress;
 mod local_routes;
 #[cfg(test)]
 mod options_tests;
@@ -20,9 +21,12 @@ pub use backends::{Backend, BackendChange, Backends, Reach};
 pub use choose::{Load, SelectionCause, choose, should_move_to};
 pub(crate) use container_routes::publishes_domains;
 pub use drain::OpenConnections;
+pub use ingress::{Dashboard, IngressChange, IngressConfig, IngressUpdate, Listeners, PROBE_TOKEN};
 pub use local_routes::{Exclusions, LocalRoutes};
 pub use peer_monitor::{PROBE_ROUND, PeerMonitor};
 pub use perimeter::{Perimeter, PerimeterHost};
 pub use route_changes::{RouteChange, RoutePatch, Routes};
 pub use route_table::{DirtyRoutes, RouteTable};
-pub use routes::{Options, Route, RouteNetwork, RouteOwner, hostname_warning, is_behind_traefik};
+pub use routes::{
+    HttpTargets, Options, Route, RouteNetwork, RouteOwner, hostname_warning, is_behind_traefik,
+};

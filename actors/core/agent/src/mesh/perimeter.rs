@@ -43,6 +43,12 @@ impl Perimeter {
         let hosts = state.nodes().filter_map(|node| host(node)).collect();
         let outbound = state.tenants().iter().map(|it| (it.name.clone(), it.outbound().collect())).collect();
         let mut perimeter = Self { hosts, ingress: Ports::new(), outbound };
+        if let Some(settings) = state.ingress().enabled() {
+            for node in state.nodes().filter(|node| settings.runs_on(node)) {
+                let ports = settings.ports().map(|port| (Protocol::Tcp, port));
+                perimeter.hosts.entry(node.id).and_modify(|host| host.ports.extend(ports));
+            }
+        }
         for service in state.services() {
             let endpoint = &service.spec.endpoint;
             endpoint.ports_in(PortMode::Ingress).for_each(|port| perimeter.open(None, port));

@@ -1,10 +1,11 @@
 //! The leader's route table, updated incrementally from state changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_model::{ObjectId, TaskId};
 use shoal_state::dirty_set::DirtySet;
+use shoal_state::ingress::{self, HttpRoute};
 use shoal_state::store::{EventKind, State};
 use shoal_state::traffic::has_hostname;
 
@@ -19,6 +20,10 @@ pub struct RouteTable {
     routes: BTreeMap<RouteOwner, Arc<Route>>,
     /// The route owner of each task. Needed because deleted tasks are no longer in the state.
     owners: BTreeMap<TaskId, RouteOwner>,
+    /// The HTTP routes. They are replaced whenever the ingress may have changed.
+    http_routes: Arc<[Arc<HttpRoute>]>,
+    /// The container ports to which the HTTP routes send requests.
+    http_ports: BTreeMap<RouteOwner, BTreeSet<u16>>,
 }
 
 impl RouteTable {
@@ -40,6 +45,7 @@ impl RouteTable {
         let hostnames =
             state.tasks().filter(|task| has_hostname(task)).map(|task| RouteOwner::Hostname(task.id));
         let owners = services.chain(containers).chain(hostnames).chain(self.routes.keys().copied());
+        let owners = owners.chain([RouteOwner::Ingress]);
         owners.map(|owner| (owner, DirtySet::All)).collect()
     }
 
@@ -54,8 +60,22 @@ impl RouteTable {
         self.routes.values()
     }
 
+    /// Returns the HTTP routes, which are none while the ingress is off.
+    #[must_use]
+    pub const fn http_routes(&self) -> &Arc<[Arc<HttpRoute>]> {
+        &self.http_routes
+    }
+
     /// Adds the routes that an event on `object` may affect to `dirty`.
     pub fn touch(&self, state: &State, object: ObjectId, kind: EventKind, dirty: &mut DirtyRoutes) {
+        let affects_ingress = match object {
+            ObjectId::Service(_) => kind != EventKind::StatusChanged && state.ingress().enabled().is_some(),
+            ObjectId::Cluster => state.ingress().settings.is_some(),
+            _ => false,
+        };
+        if affects_ingress {
+            dirty.insert(RouteOwner::Ingress, DirtySet::All);
+        }
         let mut touch_task = |owner: RouteOwner, task: TaskId| {
             if self.routes.contains_key(&owner) {
                 dirty.entry(owner).or_default().add(task);
@@ -116,8 +136,24 @@ impl RouteTable {
 
     /// Recomputes the dirty routes. Returns the changes as messages of bounded size.
     pub fn renew(&mut self, state: &State, dirty: &DirtyRoutes) -> Vec<Routes> {
-        let changes = dirty.iter().filter_map(|(owner, tasks)| self.recompute_route(state, *owner, tasks));
+        let retargeted =
+            if dirty.contains_key(&RouteOwner::Ingress) { self.renew_http(state) } else { BTreeSet::new() };
+        let dirty = dirty.iter().filter(|(owner, _)| !retargeted.contains(owner));
+        let dirty = dirty.chain(retargeted.iter().map(|owner| (owner, &DirtySet::All)));
+        let changes = dirty.filter_map(|(owner, tasks)| self.recompute_route(state, *owner, tasks));
         Routes::of(&changes.collect::<Vec<_>>())
+    }
+
+    /// Recomputes the HTTP routes. Returns the services whose target ports have changed.
+    fn renew_http(&mut self, state: &State) -> BTreeSet<RouteOwner> {
+        let routes = state.ingress().enabled().map(|_| ingress::routes(state));
+        self.http_routes = routes.into_iter().flatten().map(Arc::new).collect();
+        let before = std::mem::take(&mut self.http_ports);
+        for (service, port) in self.http_routes.iter().flat_map(|route| route.targets()) {
+            self.http_ports.entry(RouteOwner::Service(service)).or_default().insert(port);
+        }
+        let owners = before.keys().chain(self.http_ports.keys());
+        owners.filter(|owner| before.get(owner) != self.http_ports.get(owner)).copied().collect()
     }
 
     /// Recomputes and stores one route. Returns `None` if it is unchanged.
@@ -132,7 +168,11 @@ impl RouteTable {
                 }
                 Some(route)
             }
-            _ => Route::for_owner(state, owner),
+            _ => Route::for_owner(
+                state,
+                owner,
+                self.http_ports.get(&owner).into_iter().flatten().copied().collect(),
+            ),
         };
         let after = after.map(Arc::new);
         let change = RouteChange { before, after };

@@ -15,7 +15,9 @@ use shoal_model::{
     ServiceNetwork, ServiceSpec, Slot, Task, TaskId, TaskNetwork, TaskState,
 };
 use shoal_state::store::State;
-use shoal_state::traffic::{is_chosen_by_node, published_hostname, receives_traffic};
+use shoal_state::traffic::{
+    is_chosen_by_node, is_eligible_for_traffic, published_hostname, receives_traffic,
+};
 
 use super::backends::{Backend, Backends, Reach};
 
@@ -94,6 +96,18 @@ pub enum RouteOwner {
     /// A task's hostname. The route only adds a DNS name, and the service's route handles the
     /// task's traffic and addresses.
     Hostname(TaskId),
+    /// The HTTP ingress. Each of its nodes adds this route to its own table, for the ports.
+    Ingress,
+}
+
+/// How the HTTP ingress reaches a service.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HttpTargets {
+    /// The container ports to which HTTP routes send requests.
+    pub ports: Vec<u16>,
+    /// The running tasks of a blue-green update that awaits promotion. `None` without such an
+    /// update.
+    pub previews: Option<Vec<TaskId>>,
 }
 
 /// The ports, networks and backends of a service or container, as sent to every node.
@@ -109,6 +123,7 @@ pub struct Route {
     pub networks: Vec<RouteNetwork>,
     /// Tasks that have a node but receive no traffic, such as starting or stopping ones.
     pub others: Backends,
+    pub http: HttpTargets,
 }
 
 /// Returns a warning if [`Route::for_hostname`] withholds the hostnames of a service's tasks.
@@ -133,13 +148,18 @@ pub fn hostname_warning(state: &State, spec: &ServiceSpec) -> Option<String> {
 }
 
 impl Route {
-    /// Builds a service's route. Returns `None` if it has no ingress ports and no networks.
+    /// Builds a service's route, without the ports of HTTP routes. Returns `None` if it has no
+    /// ingress ports and no networks.
     #[must_use]
     pub fn of(state: &State, service: &Service) -> Option<Self> {
+        Self::with_http_ports(state, service, Vec::new())
+    }
+
+    fn with_http_ports(state: &State, service: &Service, http_ports: Vec<u16>) -> Option<Self> {
         let on_mesh = service.spec.endpoint.ports_in(PortMode::Ingress);
         let ports: Vec<PortConfig> = on_mesh.filter(|port| port.published_port != 0).cloned().collect();
         let networks = networks(state, service);
-        if ports.is_empty() && networks.is_empty() {
+        if ports.is_empty() && networks.is_empty() && http_ports.is_empty() {
             return None;
         }
         let mut route = Self {
@@ -150,11 +170,16 @@ impl Route {
             backends: Backends::default(),
             networks,
             others: Backends::default(),
+            http: HttpTargets { ports: http_ports, previews: None },
         };
-        if state
-            .rollout(service.id)
-            .is_some_and(|rollout| matches!(rollout.stage, RolloutStage::Canary { .. }))
-        {
+        if state.serves_traefik_labels(&service.spec) && !DRAIN_DELAY.is_set(&service.spec.labels) {
+            route.options.drain_delay = Duration::ZERO;
+        }
+        let stage = state.rollout(service.id).map(|rollout| rollout.stage);
+        if matches!(stage, Some(RolloutStage::BlueLive { .. })) && !route.http.ports.is_empty() {
+            route.http.previews = Some(Vec::new());
+        }
+        if matches!(stage, Some(RolloutStage::Canary { .. })) {
             // Balance per request, so that keep-alive clients reach the canary. Otherwise it could
             // be promoted without having served a request.
             route.options.balance = Balance::PerRequest;
@@ -166,8 +191,8 @@ impl Route {
         Some(route)
     }
 
-    /// Updates [`Options::is_replacing`] after the route's tasks have changed. A service whose tasks
-    /// crash or have never started does not count, because its clients could wait in vain.
+    /// Updates [`Options::is_replacing`] after the route's tasks have changed. A service whose
+    /// tasks crash or have never started does not count, because its clients could wait in vain.
     pub(super) fn set_replacing(&mut self, state: &State, service: &Service) {
         let tasks = || state.tasks_of_service(service.id);
         let is_stopping =
@@ -186,8 +211,14 @@ impl Route {
         let here = task.and_then(|task| Some((task, state.node(task.node_id?)?)));
         let takes = here.is_some_and(|(task, node)| receives_traffic(state, task, node));
         let has_address = here.is_some_and(|(task, _)| {
-            task.occupies_node() && !(task.networks.is_empty() && self.ports.is_empty())
+            task.occupies_node() && (!task.networks.is_empty() || self.has_clients())
         });
+        if let Some(previews) = &mut self.http.previews {
+            previews.retain(|task| *task != id);
+            if !takes && here.is_some_and(|(task, node)| is_eligible_for_traffic(task, node)) {
+                previews.insert(previews.partition_point(|task| *task < id), id);
+            }
+        }
         for (is_listed, backends) in [(takes, &mut self.backends), (!takes && has_address, &mut self.others)]
         {
             match here.filter(|_| is_listed) {
@@ -226,6 +257,7 @@ impl Route {
             backends: backends.into(),
             networks: memberships.iter().map(network).collect(),
             others: others.into(),
+            http: HttpTargets::default(),
         })
     }
 
@@ -236,9 +268,27 @@ impl Route {
         !matches!(self.owner, RouteOwner::Service(_))
     }
 
-    pub(super) fn for_owner(state: &State, owner: RouteOwner) -> Option<Self> {
+    /// Returns whether the proxies send clients to the route's tasks.
+    #[must_use]
+    pub const fn has_clients(&self) -> bool {
+        !self.ports.is_empty() || !self.http.ports.is_empty()
+    }
+
+    /// Returns the route whose backends are the new tasks of a blue-green update, if one awaits
+    /// promotion.
+    #[must_use]
+    pub fn preview(&self) -> Option<Self> {
+        let backends = self.http.previews.as_ref()?.iter().filter_map(|task| self.others.get(*task));
+        Some(Self {
+            backends: backends.filter(|it| it.reach < Reach::Down).cloned().collect(),
+            ..self.clone()
+        })
+    }
+
+    pub(super) fn for_owner(state: &State, owner: RouteOwner, http_ports: Vec<u16>) -> Option<Self> {
         match owner {
-            RouteOwner::Service(id) => Self::of(state, state.service(id)?),
+            RouteOwner::Ingress => None,
+            RouteOwner::Service(id) => Self::with_http_ports(state, state.service(id)?, http_ports),
             RouteOwner::Container(id) => Self::for_container(state, id),
             RouteOwner::Hostname(id) => Self::for_hostname(state, id),
         }
@@ -246,8 +296,8 @@ impl Route {
 
     /// Returns whether both routes are equal apart from their tasks.
     pub(super) fn differs_only_in_tasks(&self, other: &Self) -> bool {
-        (&self.name, &self.ports, &self.options, &self.networks)
-            == (&other.name, &other.ports, &other.options, &other.networks)
+        (&self.name, &self.ports, &self.options, &self.networks, &self.http)
+            == (&other.name, &other.ports, &other.options, &other.networks, &other.http)
     }
 
     /// Returns the approximate encoded size in bytes.

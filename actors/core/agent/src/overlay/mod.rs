@@ -226,6 +226,7 @@ mod tests {
                 addresses: vips.iter().map(|text| ip(text)).collect(),
             }],
             others: others.into(),
+            http: Default::default(),
         })
     }
 

@@ -14,6 +14,8 @@ pub enum AdmissionError {
     NeedsImage(Box<ImageLookup>),
     #[error("{0}")]
     Denied(String),
+    #[error("{0}")]
+    Route(String),
     #[error("service {0} not found")]
     NotFound(ServiceId),
     #[error("rpc error: code = Unknown desc = update out of sequence")]

@@ -85,6 +85,7 @@ impl<'a> Admission<'a> {
     fn create(&self, id: ServiceId, mut spec: ServiceSpec) -> Result<Admitted, AdmissionError> {
         let requested = Arc::clone(&spec.task);
         self.authorize(None, &mut spec)?;
+        rules::check_routes(self.state, id, &spec)?;
         rules::check_script_checks(self.state, None, &spec)?;
         let image_warning = self.record_image(None, &mut spec, Refresh::Always)?;
         let warnings = [
@@ -93,7 +94,7 @@ impl<'a> Admission<'a> {
             warnings::short_name(&requested, &spec),
             image_warning,
         ];
-        let warnings = warnings::collect(self.state, &spec, warnings);
+        let warnings = warnings::collect(self.state, id, &spec, warnings);
         let mut expects = contents_exist(&spec);
         expects.push(Expect::Absent(ObjectId::Service(id)));
         let writes = vec![Write::ServiceCreate(Box::new(Service::new(id, spec)))];
@@ -106,6 +107,7 @@ impl<'a> Admission<'a> {
         self.authorize(Some(service), &mut spec)?;
         rules::check_same_kind(old, &spec)?;
         rules::check_constraints(old, &spec)?;
+        rules::check_routes(self.state, service.id, &spec)?;
         rules::check_script_checks(self.state, Some(old), &spec)?;
         rules::check_contents(self.state, &spec)?;
         // A client that rolls back by sending the previous spec also gets that revision's image.
@@ -119,7 +121,7 @@ impl<'a> Admission<'a> {
             warnings::short_name(&requested, &spec),
             warnings::confinement(old, &spec),
         ];
-        let warnings = warnings::collect(self.state, &spec, warnings);
+        let warnings = warnings::collect(self.state, service.id, &spec, warnings);
         let mut expects = preconditions(service, &spec);
         let is_rewritten = spec.task.notation.overrides != old.task.notation.overrides;
         if update.skips_unchanged && spec == *old && !is_rewritten && !spec.settings().reruns_on_update() {
@@ -144,7 +146,7 @@ impl<'a> Admission<'a> {
         rules::check_same_kind(&service.spec, &spec)?;
         rules::check_contents(self.state, &spec)?;
         let warnings = [warnings::autoscale_range(&spec), warnings::short_name(&requested, &spec)];
-        let warnings = warnings::collect(self.state, &spec, warnings);
+        let warnings = warnings::collect(self.state, service.id, &spec, warnings);
         let expects = preconditions(service, &spec);
         let mut writes = replace_spec(service, spec);
         // This status selects the service's rollback config and marks the update as a rollback.

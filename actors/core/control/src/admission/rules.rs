@@ -2,9 +2,10 @@
 
 use std::mem::discriminant;
 
-use shoal_model::{Service, ServiceSpec};
-use shoal_state::catalog;
+use shoal_model::labels::{ROUTE, ServiceSettings, has_routes};
+use shoal_model::{Service, ServiceId, ServiceSpec};
 use shoal_state::store::State;
+use shoal_state::{catalog, tenancy};
 
 use super::error::AdmissionError;
 
@@ -34,6 +35,18 @@ pub(super) fn check_constraints(old: &ServiceSpec, new: &ServiceSpec) -> Checked
         new.task.placement.constraints.iter().partition(|it| before.contains(it));
     let missed = kept.iter().find(|kept| added.iter().any(|added| added.contradicts(kept)));
     missed.map_or(Ok(()), |missed| Err(AdmissionError::Contradiction(missed.to_string())))
+}
+
+/// Rejects invalid and conflicting routes, and settings that depend on traffic which Traefik hides.
+pub(super) fn check_routes(state: &State, id: ServiceId, spec: &ServiceSpec) -> Checked {
+    tenancy::check_routes(state, id, spec).map_err(|error| AdmissionError::Route(error.to_string()))?;
+    let is_changed = state.service(id).is_none_or(|old| old.spec.labels != spec.labels);
+    if is_changed && has_routes(&spec.labels) && !ROUTE.is_set(&spec.labels) && !state.is_published(spec) {
+        let mut unrouted = spec.clone();
+        unrouted.labels.retain(|key, _| !key.to_ascii_lowercase().starts_with("traefik."));
+        ServiceSettings::parse(&unrouted).map_err(AdmissionError::Label)?;
+    }
+    Ok(())
 }
 
 /// Rejects Registrator's script checks while the Consul API is on. While it is off, they may be

@@ -6,12 +6,14 @@ use shoal_model::labels::{
     SCALE, ScaleOptions, Strategy, container_label_warning, read_only_socket_warning, rollout_label_warning,
     start_first_warning,
 };
-use shoal_model::{EndpointMode, MountKind, ServiceSpec, TaskSpec, Timestamp};
+use shoal_model::{EndpointMode, MountKind, Service, ServiceId, ServiceSpec, TaskSpec, Timestamp};
 use shoal_state::store::State;
+use shoal_state::{ingress, tenancy};
 
 /// Returns the warnings that are specific to a request, followed by those that `spec` always gets.
 pub(super) fn collect<const N: usize>(
     state: &State,
+    id: ServiceId,
     spec: &ServiceSpec,
     specific: [Option<String>; N],
 ) -> Vec<String> {
@@ -23,7 +25,9 @@ pub(super) fn collect<const N: usize>(
         read_only_socket(spec),
         takeover_warning(state, spec),
     ];
-    specific.into_iter().chain(general).flatten().collect()
+    let owner = tenancy::service_owner(state, state.service(id).map(AsRef::as_ref), spec);
+    let routes = ingress::warnings(state, owner, &Service::new(id, spec.clone()));
+    specific.into_iter().chain(general).flatten().chain(routes).collect()
 }
 
 fn read_only_socket(spec: &ServiceSpec) -> Option<String> {
@@ -95,7 +99,8 @@ fn delayed_by_traefik(state: &State, spec: &ServiceSpec) -> Option<&'static str>
         key.starts_with("traefik.") && (key.contains(".sticky") || value == "api@internal")
     };
     let has_virtual_ip = spec.endpoint.mode != EndpointMode::Dnsrr && !spec.task.networks.is_empty();
-    if !is_behind_traefik(&spec.labels) || !has_virtual_ip || spec.labels.iter().any(is_exempt) {
+    let is_polled = is_behind_traefik(&spec.labels) && !state.serves_traefik_labels(spec);
+    if !is_polled || !has_virtual_ip || spec.labels.iter().any(is_exempt) {
         return None;
     }
     if spec.settings().rollout().strategy == Strategy::BlueGreen {

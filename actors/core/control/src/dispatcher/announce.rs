@@ -7,6 +7,7 @@ use shoal_agent::mesh::DirtyRoutes;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::{NetworkId, NodeId, NodeState, Timestamp};
 use shoal_state::dirty_set::DirtySet;
+use shoal_state::ingress::HttpRoute;
 use shoal_state::store::State;
 
 use super::changes::Changes;
@@ -101,6 +102,12 @@ impl Dispatcher {
             self.send(node, Message::Closed);
             self.end(node);
         }
+    }
+
+    /// Returns the HTTP routes. The list is replaced whenever the ingress may have changed.
+    #[must_use]
+    pub const fn http_routes(&self) -> &Arc<[Arc<HttpRoute>]> {
+        self.routes.http_routes()
     }
 
     /// Sends the changed routes to every node.

@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use rand::RngCore;
 use shoal_faults::{Bug, is_injected};
-use shoal_model::{
-    ObjectId, PortMode, Service, Slot, Task, TaskId, TaskState, TaskStatus, Timestamp, has_latest_spec,
-};
+use shoal_model::{ObjectId, Service, Slot, Task, TaskId, TaskState, TaskStatus, Timestamp, has_latest_spec};
 use shoal_state::plan::Plan;
 use shoal_state::store::{Expect, NewTask, SpecSource, State, Write};
 
@@ -31,7 +29,7 @@ pub const STOP_LIMIT: Duration = Duration::from_secs(60);
 
 /// Returns how long a task's connections may drain before it is stopped.
 fn drain_timeout(service: &Service) -> Duration {
-    let published = service.spec.endpoint.ports_in(PortMode::Ingress).next().is_some();
+    let published = shoal_model::labels::is_published(&service.spec);
     let options = shoal_agent::mesh::Options::of(&service.spec);
     if published { options.drain } else { options.drain_delay }
 }

@@ -20,7 +20,8 @@ pub(super) fn memory_threshold(spec: &ServiceSpec) -> Result<Option<f64>, LabelE
 
 pub(super) fn error_factor(spec: &ServiceSpec) -> Result<Option<f64>, LabelError> {
     let Some(factor) = HEAL_ERRORS.get(&spec.labels)? else { return Ok(None) };
-    if !spec.endpoint.ports_in(PortMode::Ingress).any(|port| port.protocol == Protocol::Tcp) {
+    let has_port = spec.endpoint.ports_in(PortMode::Ingress).any(|port| port.protocol == Protocol::Tcp);
+    if !has_port && !super::scale::has_routes(&spec.labels) {
         let problem = "responses are counted at published TCP ports: publish a TCP port in ingress mode";
         return Err(HEAL_ERRORS.error(problem));
     }

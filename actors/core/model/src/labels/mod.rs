@@ -48,8 +48,8 @@ pub use reference::{reference_page, reference_text};
 pub use registry::*;
 pub use rollout::Strategy;
 pub use rollout::{RolloutSettings, StepSize, StrategyKind, rollout_label_warning};
-pub use scale::is_published;
 pub use scale::{ExternalMetric, ScaleOptions};
+pub use scale::{has_routes, is_published};
 pub use service::ServiceSettings;
 pub use stack::{STACK_LABEL, stack_of};
 pub use validate::{

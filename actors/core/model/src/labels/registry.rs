@@ -10,7 +10,7 @@ use super::values::{self, text};
 use super::{Device, Entry, FailureDelay, Gpus, Label, Overlap, Scope, StepSize, StrategyKind};
 use crate::grants::Grants;
 use crate::objects::strategy::Strategy;
-use crate::objects::{Balance, Expression, Promote, label_keys};
+use crate::objects::{Balance, Expression, Promote, PublishedHost, label_keys};
 use crate::version::ShoalVersion;
 
 /// Common prefix of all labels.
@@ -26,10 +26,12 @@ pub const UPDATE_PREFIX: &str = "shoal.update.";
 pub(super) const RESERVED_PREFIXES: [&str; 5] =
     ["shoal.drain.", "shoal.failure.", "shoal.heal.", "shoal.placement.", VOLUME_DISPOSABLE.key];
 /// Keys that users are likely to guess, and the labels to suggest instead.
-pub(super) const SYNONYMS: [(&str, &str); 4] = [
+pub(super) const SYNONYMS: [(&str, &str); 6] = [
     ("shoal.autoscale", SCALE.key),
     ("shoal.canary", UPDATE_CANARY.key),
     ("shoal.cron", SCHEDULE.key),
+    ("shoal.host", ROUTE.key),
+    ("shoal.publish", ROUTE.key),
     ("shoal.webhook", HEAL_WEBHOOK.key),
 ];
 /// Heading of the reference section for labels that only Shoal sets.
@@ -162,6 +164,26 @@ registry! {
         DOMAIN_ALIASES: bool = "shoal.domain-aliases",
             Network, values::ALLOW;
     }
+    "Ingress" => {
+        /// Serves the service on host names, once `shoal ingress enable` has been run. Set by
+        /// `--publish HOST:PORT/https`.
+        ROUTE: Vec<PublishedHost> = "shoal.route",
+            Service, values::ROUTES;
+        /// The middlewares of all of the service's routes, in order. Needs `shoal.route`.
+        ROUTE_MIDDLEWARES: Vec<String> = "shoal.route.middlewares",
+            Service, values::MIDDLEWARES;
+        /// Keeps each client of the routes with one task, by a cookie.
+        ROUTE_STICKY: bool = "shoal.route.sticky",
+            Service, values::BOOLEAN, default "false";
+        /// Another name for the first host in `shoal.route`. It reaches the new tasks of a
+        /// blue-green update before they are promoted.
+        ROUTE_PREVIEW: String = "shoal.route.preview",
+            Service, values::HOST_NAME;
+        /// Adds a node to the ingress or removes it, whatever `shoal ingress update --nodes`
+        /// selects.
+        INGRESS: bool = "shoal.ingress",
+            Node, values::BOOLEAN;
+    }
     "Scheduling, images and volumes" => {
         /// Tasks with a higher priority are placed first, and may preempt tasks with a lower one.
         PRIORITY: i32 = "shoal.priority",
@@ -285,15 +307,15 @@ registry! {
             Cluster, values::VERSION;
     }
     "Migration" => {
-        /// Set by `shoal migrate` on a service that runs in the other cluster, or is moving. Records
-        /// the settings needed to start it again.
+        /// Set by `shoal migrate` on a service that runs in the other cluster, or is moving.
+        /// Records the settings needed to start it again.
         MIGRATE_STANDBY: String = "shoal.migrate.standby",
             Service, text("a JSON object");
         /// Set by `shoal migrate` on the objects that it is working on.
         MIGRATE_RUN: String = "shoal.migrate.run",
             Service | Network, text("a random ID");
-        /// Set by `shoal migrate --back`. Names the constraint that it added to keep a Swarm service
-        /// with its volume, which the next migration removes.
+        /// Set by `shoal migrate --back`. Names the constraint that it added to keep a Swarm
+        /// service with its volume, which the next migration removes.
         MIGRATE_CONSTRAINT: String = "shoal.migrate.constraint",
             Service, text("a constraint");
     }

@@ -132,7 +132,14 @@ impl ScaleOptions {
     }
 }
 
-/// Returns whether the service publishes a port through the routing mesh, which measures traffic.
+/// Returns whether the service has a port in the routing mesh or an HTTP route. Both measure its
+/// traffic.
 pub fn is_published(spec: &ServiceSpec) -> bool {
-    spec.endpoint.ports_in(PortMode::Ingress).next().is_some()
+    spec.endpoint.ports_in(PortMode::Ingress).next().is_some() || has_routes(&spec.labels)
+}
+
+/// Returns whether the labels have an HTTP route, in Shoal's or Traefik's notation.
+pub fn has_routes(labels: &Labels) -> bool {
+    let is_rule = |key: &String| key.to_ascii_lowercase().starts_with("traefik.http.routers.");
+    super::ROUTE.is_set(labels) || labels.keys().any(is_rule)
 }

@@ -6,8 +6,8 @@ use super::registry::UPDATE_PREFIX;
 use super::validate::validate;
 use super::{
     AT_MOST_ONE, FAILURE_DELAY, HEAL_WEBHOOK, JOB_RERUN, JobOptions, LabelError, PLACEMENT_AFFINITY,
-    PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY, PRIORITY, PROGRESS_DEADLINE, REBALANCE, RolloutSettings,
-    ScaleOptions, Scope, heal,
+    PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY, PRIORITY, PROGRESS_DEADLINE, REBALANCE, ROUTE,
+    ROUTE_MIDDLEWARES, ROUTE_PREVIEW, ROUTE_STICKY, RolloutSettings, ScaleOptions, Scope, heal,
 };
 use crate::labels::starts_first;
 use crate::objects::strategy::Strategy;
@@ -44,6 +44,7 @@ impl<'a> ServiceSettings<'a> {
         RolloutSettings::of(spec)?;
         super::mounts::validate(spec)?;
         check_failure_policy(spec)?;
+        check_routes(spec)?;
         if let Some(options) = ScaleOptions::from_labels(&spec.labels)? {
             options.fit(spec)?;
         }
@@ -137,6 +138,26 @@ impl<'a> ServiceSettings<'a> {
     pub fn webhook(self) -> Option<String> {
         HEAL_WEBHOOK.stored(&self.spec.labels)
     }
+}
+
+fn check_routes(spec: &ServiceSpec) -> Result<(), LabelError> {
+    let Some(routes) = ROUTE.get(&spec.labels)? else {
+        let options = [ROUTE_MIDDLEWARES.key, ROUTE_STICKY.key, ROUTE_PREVIEW.key];
+        let unused = options.into_iter().find(|key| spec.labels.contains_key(*key));
+        return unused
+            .map_or(Ok(()), |key| Err(LabelError::new(key, format!("has no effect without {ROUTE}"))));
+    };
+    for (at, route) in routes.iter().enumerate() {
+        if routes[..at].iter().any(|it| (it.address(), it.is_https) == (route.address(), route.is_https)) {
+            return Err(ROUTE.error(format!("{} is listed twice: remove one route", route.address())));
+        }
+        if ROUTE_PREVIEW.stored(&spec.labels).is_some_and(|host| host == route.host) {
+            return Err(
+                ROUTE_PREVIEW.error(format!("{} is also in {ROUTE}: choose another name", route.host))
+            );
+        }
+    }
+    Ok(())
 }
 
 fn check_failure_policy(spec: &ServiceSpec) -> Result<(), LabelError> {

@@ -12,9 +12,13 @@ use super::job::{self, Overlap};
 use super::rollout::{self, StepSize, StrategyKind};
 use crate::grants::Grants;
 use crate::labels::{Device, Gpus, PERMISSIONS, bind_address};
-use crate::objects::limits::{DURATION_MAX, EXPRESSIONS_MAX, MEMORY_BYTES_MAX, PLACEMENTS_MAX, REPLICAS_MAX};
+use crate::objects::limits::{
+    DURATION_MAX, EXPRESSIONS_MAX, MEMORY_BYTES_MAX, PLACEMENTS_MAX, REPLICAS_MAX, ROUTES_MAX,
+};
 use crate::objects::strategy::Strategy;
-use crate::objects::{AlertKind, Balance, Expression, ExpressionKind, Promote, is_datacenter_name};
+use crate::objects::{
+    AlertKind, Balance, Expression, ExpressionKind, Promote, PublishedHost, is_datacenter_name,
+};
 use crate::units;
 use crate::version::ShoalVersion;
 
@@ -199,6 +203,15 @@ pub(super) const GRANTS: ValueType<Grants> =
 pub(super) const HOST_NAME: ValueType<String> = simple("host name", "a host name, such as consul", |text| {
     crate::objects::is_host_name(text).then(|| text.to_ascii_lowercase())
 });
+pub(super) const ROUTES: ValueType<Vec<PublishedHost>> =
+    detailed("up to 64 routes, such as app.example.com:8000/https,example.com/api:9000/https", |text| {
+        list(text, "routes", ROUTES_MAX, str::parse)
+    });
+pub(super) const MIDDLEWARES: ValueType<Vec<String>> =
+    simple("value", "a list of middleware names, such as office,auth", |text| {
+        let is_name = |name: &&str| name.split('@').all(crate::objects::is_word);
+        text.split(',').map(|name| Some(name.trim()).filter(is_name).map(str::to_owned)).collect()
+    });
 pub(super) const DATACENTER: ValueType<String> = simple(
     "datacenter",
     "up to 63 lowercase letters, digits, - and _, other than addr, node, query and service",

@@ -12,6 +12,8 @@ mod content;
 mod endpoint_option;
 mod expression;
 mod future;
+mod http_path;
+mod http_route;
 mod ids;
 mod image;
 mod local_address;
@@ -64,6 +66,8 @@ pub use content::{Content, ContentKind, ContentSpec};
 pub use endpoint_option::{EndpointOption, OVERLAY_MTU};
 pub use expression::{Expression, ExpressionError, ExpressionKind, Pattern};
 pub use future::BoxFuture;
+pub use http_path::{normalize_path, other_path_readings};
+pub use http_route::{PublishedHost, covers_host, is_in_zone, parse_host, wildcard_of};
 pub use ids::{
     AttachmentId, ClusterId, ContainerId, ContentId, ID_LEN, MoveId, NetworkId, NodeId, ParseIdError,
     ServiceId, TaskId, VolumeId,

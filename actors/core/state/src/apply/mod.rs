@@ -5,6 +5,7 @@ mod backup;
 mod budget_tests;
 mod catalog;
 mod containers;
+mod ingress;
 mod kv;
 mod networks;
 mod restore;
@@ -190,6 +191,13 @@ impl Applying<'_> {
         }
         if self.is_checked {
             tenancy::check_write(self.state, self.author.as_deref(), &write)?;
+            match &write {
+                Write::ServiceCreate(service) => {
+                    tenancy::check_routes(self.state, service.id, &service.spec)?
+                }
+                Write::ServiceSpec(id, spec) => tenancy::check_routes(self.state, *id, spec)?,
+                _ => {}
+            }
         }
         match write {
             Write::Cluster(mut cluster) => {
@@ -222,6 +230,7 @@ impl Applying<'_> {
                 Ok(self.state.tokens.apply(write)?)
             }
             Write::Tenant(tenant) => self.tenant(*tenant),
+            Write::Ingress(write) => self.ingress(*write),
             Write::RemoteApi(settings) => {
                 self.state.remote_api = Some(settings.into());
                 self.touch_cluster();
@@ -510,7 +519,8 @@ impl Applying<'_> {
         if self.state.nodes.contains_key(&node.id) {
             return Err(ApplyError::Exists(ObjectId::Node(node.id)));
         }
-        // A node chooses its ID, and with another node's address it would receive that node's clients.
+        // A node chooses its ID, and with another node's address it would receive that node's
+        // clients.
         if self.state.nodes.keys().any(|other| other.tunnel_address() == node.id.tunnel_address()) {
             return Err(ApplyError::NodeIdCollides(node.id));
         }

@@ -205,6 +205,7 @@ impl State {
             | Write::RemoteApi(_)
             | Write::Backup(_)
             | Write::Audit(..)
+            | Write::Ingress(_)
             | Write::Tenant(_) => Rule::Exempt,
         }
     }

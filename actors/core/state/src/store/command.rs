@@ -17,6 +17,7 @@ use super::{ContainerWrite, NewTask};
 use crate::tables::auth::{RemoteApi, TokenWrite};
 use crate::tables::backup::BackupWrite;
 use crate::tables::catalog::CatalogWrite;
+use crate::tables::ingress::IngressWrite;
 use crate::tables::kv::KvWrite;
 use crate::tables::peering::PeerWrite;
 use crate::tables::tenancy::Tenant;
@@ -207,6 +208,8 @@ pub enum Write {
     /// Creates or replaces a tenant, which adopts the objects of its stacks. A tenant without
     /// stacks is removed, and its objects return to the administrators.
     Tenant(Box<Tenant>),
+    /// Changes the settings, the ACME account or a certificate of the ingress.
+    Ingress(Box<IngressWrite>),
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -293,6 +296,7 @@ impl Write {
             | Self::VolumeMove(_)
             | Self::Backup(_)
             | Self::Tenant(_)
+            | Self::Ingress(_)
             | Self::RemoteApi(_)
             | Self::RootRotate(_) => return None,
         })

@@ -102,4 +102,7 @@ pub enum ApplyError {
         format_size_floor(*.0)
     )]
     OverBudget(u64),
+    /// A route is invalid, or conflicts with another route or with a port of the ingress.
+    #[error("{0}")]
+    InvalidRoute(String),
 }

@@ -71,10 +71,22 @@ impl State {
         if ports == before || ports.iter().all(|port| port.published_port == 0 && !is_open(port)) {
             return Ok(());
         }
+        let of_ingress = self.ingress.settings.iter().flat_map(|settings| settings.ports());
+        let of_ingress: Vec<_> =
+            of_ingress.map(|number| PortConfig { published_port: number, ..PortConfig::default() }).collect();
+        if let Some(port) = ports.iter().find(|port| of_ingress.iter().any(|other| clash(port, other))) {
+            return Err(ApplyError::InvalidRoute(format!(
+                "port {} is used by the ingress: publish a host name, as in app.example.com:{}/https, or \
+                 another port",
+                port.published_port, port.target_port
+            )));
+        }
         let others = || self.services().filter(|service| Some(service.id) != id);
         let mut numbers = Numbers::default();
         let of_containers = self.containers().chain(self.obsolete_containers()).flat_map(|it| &it.ports);
-        for port in others().flat_map(|service| &service.spec.endpoint.ports).chain(of_containers) {
+        for port in
+            others().flat_map(|service| &service.spec.endpoint.ports).chain(of_containers).chain(&of_ingress)
+        {
             numbers.take(port.published_port, port);
         }
         let published = || ports.iter().filter(|port| port.published_port != 0);

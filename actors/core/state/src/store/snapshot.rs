@@ -19,6 +19,7 @@ use crate::difference::Difference;
 use crate::tables::auth::{RemoteApi, TokenRecord};
 use crate::tables::backup::{BackupKey, Recovery};
 use crate::tables::catalog::CatalogRecord;
+use crate::tables::ingress::IngressRecord;
 use crate::tables::kv;
 use crate::tables::peering::PeerRecord;
 use crate::tables::tenancy::TenantRecord;
@@ -79,6 +80,7 @@ pub enum Record {
     /// When a node that holds the backup key first stopped being a manager.
     BackupKeyExposed(Timestamp),
     Recovery(Arc<Recovery>),
+    Ingress(IngressRecord),
 }
 
 impl State {
@@ -137,6 +139,7 @@ impl State {
             remote_api,
             audit_log,
             tenants,
+            ingress,
             backup_key,
             backup_key_exposed,
             recovery,
@@ -193,6 +196,7 @@ impl State {
         list.option(backup_key, &other.backup_key, Record::BackupKey);
         list.option(backup_key_exposed, &other.backup_key_exposed, Record::BackupKeyExposed);
         list.option(recovery, &other.recovery, Record::Recovery);
+        list.nest(ingress.records_not_in(&other.ingress), Record::Ingress);
         list
     }
 

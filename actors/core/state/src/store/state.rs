@@ -20,6 +20,7 @@ use super::task_specs::{self, TaskSpecs};
 use crate::tables::auth::{AuditLog, RemoteApi, Tokens};
 use crate::tables::backup::{BackupKey, Recovery};
 use crate::tables::catalog::Catalog;
+use crate::tables::ingress::Ingress;
 use crate::tables::kv::{Kv, Results};
 use crate::tables::peering::Peers;
 use crate::tables::tenancy::Tenants;
@@ -83,6 +84,7 @@ pub struct State {
     pub(crate) remote_api: Option<Arc<RemoteApi>>,
     pub(crate) audit_log: AuditLog,
     pub(crate) tenants: Tenants,
+    pub(crate) ingress: Ingress,
     pub(crate) backup_key: Option<BackupKey>,
     /// When a node that holds the backup key first stopped being a manager.
     pub(crate) backup_key_exposed: Option<Timestamp>,
@@ -146,6 +148,11 @@ impl State {
     #[must_use]
     pub fn tenants(&self) -> &Tenants {
         &self.tenants
+    }
+
+    #[must_use]
+    pub fn ingress(&self) -> &Ingress {
+        &self.ingress
     }
 
     #[must_use]

@@ -119,6 +119,7 @@ impl Write {
             | Self::Backup(..)
             | Self::RemoteApi(..)
             | Self::Audit(..)
+            | Self::Ingress(..)
             | Self::Tenant(..) => None,
         }
     }

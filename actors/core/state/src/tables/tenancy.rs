@@ -30,7 +30,7 @@ pub struct Tenant {
 pub enum TenantGrant {
     /// An ingress port, for all protocols. Nobody else may publish it.
     Port(u16),
-    /// A name in shared networks, the catalog and Traefik's rules. It can start with `*.`.
+    /// A name in routes, shared networks and the catalog. It can start with `*.`.
     Host(String),
     Network(String),
     /// A secret, with all its versions.
@@ -57,6 +57,8 @@ pub enum Quota {
     Networks,
     /// Published ports.
     Ports,
+    /// HTTP routes, each counted once for each of its host names.
+    Routes,
     /// Named volumes, which share a node's report with those of other owners.
     Volumes,
     /// Audit records of changes and exec sessions in the last seven days.
@@ -90,6 +92,16 @@ impl Tenant {
 
     pub(crate) fn has_name(&self, name: &str) -> bool {
         self.names().any(|pattern| matches(&pattern, name))
+    }
+
+    /// Returns whether a host name or wildcard is granted. A stack's prefix does not count, because
+    /// a public name can start with it.
+    #[must_use]
+    pub fn has_host(&self, host: &str) -> bool {
+        let rest = self.grants.range(TenantGrant::Host(String::new())..);
+        let mut patterns =
+            rest.map_while(|grant| if let TenantGrant::Host(it) = grant { Some(it) } else { None });
+        patterns.any(|pattern| matches(pattern, host))
     }
 
     /// Returns the node and link-local addresses that the tenant's tasks may reach.
@@ -274,13 +286,14 @@ impl Tenants {
 }
 
 impl Quota {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Tasks,
         Self::Cpu,
         Self::Memory,
         Self::State,
         Self::Networks,
         Self::Ports,
+        Self::Routes,
         Self::Volumes,
         Self::Changes,
         Self::TaskMemory,
@@ -295,6 +308,7 @@ impl Quota {
             Self::State => ("state", 16 << 20),
             Self::Networks => ("networks", 20),
             Self::Ports => ("ports", 20),
+            Self::Routes => ("routes", 100),
             Self::Volumes => ("volumes", 50),
             Self::Changes => ("changes", 10_000),
             Self::TaskMemory => ("task-memory", 2 << 30),

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use shoal_model::ingress::{Declaration, traefik_hosts};
 use shoal_model::labels::{Labels, STACK_LABEL, stack_of};
 use shoal_model::{ContentKind, ObjectId, Service, ServiceSpec, Timestamp};
 
-use super::profile::{Check, Problem, is_external, routed_hosts, volume_sources};
+use super::profile::{Check, Problem, is_external, volume_sources};
 use super::{confine, usage};
 use crate::store::State;
 use crate::tables::tenancy::{Quota, Tenant, TenantGrant, matches};
@@ -70,12 +71,14 @@ pub fn adopt(state: &State, mut tenant: Tenant) -> Tenant {
         |it: &&Arc<Service>| stack_of(&it.spec.labels).is_some_and(|it| gained.stacks.contains(it));
     for ServiceSpec { labels, task, endpoint, .. } in state.services().filter(is_gained).map(|it| &it.spec) {
         let ports = endpoint.ports.iter().map(|port| format!("port:{}", port.published_port));
-        let hosts = routed_hosts(labels).chain(routed_hosts(&task.container.labels));
+        let routers = Declaration::of(labels, None).routers;
+        let hosts = traefik_hosts(labels).chain(traefik_hosts(&task.container.labels)).map(|(_, host)| host);
+        let hosts = hosts.chain(routers.iter().flat_map(|router| router.rule.hosts()));
         let volumes = volume_sources(task)
             .map(|it| &*it.source)
             .filter(|it| gained.has_name(it) && !is_external(state, it));
         let texts = ports
-            .chain(hosts.map(|(_, host)| format!("host:{host}")))
+            .chain(hosts.map(|host| format!("host:{host}")))
             .chain(volumes.map(|it| format!("volume:{it}")));
         tenant.grants.extend(texts.filter_map(|text| text.parse().ok()));
         let used = task.container.grants.iter().map(|it| ObjectId::Content(it.content));

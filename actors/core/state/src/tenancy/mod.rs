@@ -18,8 +18,9 @@ pub use adoption::{Obstacle, adopt, register};
 use profile::{Check, Problem};
 pub(crate) use quota::check_growth;
 pub use quota::{allows_run, check_changes, has_too_many_stopping_tasks, usage};
-use shoal_model::{Confinement, ContentSpec, NetworkId, ObjectId, Service, ServiceSpec};
+use shoal_model::{Confinement, ContentSpec, NetworkId, ObjectId, Service, ServiceId, ServiceSpec};
 
+use crate::ingress;
 use crate::store::{ApplyError, ContainerChange, State, Write};
 pub use crate::tables::tenancy::*;
 
@@ -39,7 +40,8 @@ fn content_owner<'a>(state: &'a State, spec: &ContentSpec) -> Option<&'a Tenant>
 }
 
 /// Returns the owner of a service that is created, or changed from `old`.
-fn service_owner<'a>(state: &'a State, old: Option<&Service>, spec: &ServiceSpec) -> Option<&'a Tenant> {
+#[must_use]
+pub fn service_owner<'a>(state: &'a State, old: Option<&Service>, spec: &ServiceSpec) -> Option<&'a Tenant> {
     match old {
         Some(old) => state.tenants.owner(ObjectId::Service(old.id)),
         None => state.tenants.reserving(&spec.name),
@@ -107,6 +109,15 @@ pub fn check_service(
 ) -> Result<(), ApplyError> {
     let owner = service_owner(state, old, spec);
     check(state, author, owner, |check| check.service(old, spec))
+}
+
+/// Requires that the new routes of a service are valid, and that no other service of its owner has
+/// them.
+///
+/// # Errors
+/// [`ApplyError::InvalidRoute`] with the label.
+pub fn check_routes(state: &State, id: ServiceId, spec: &ServiceSpec) -> Result<(), ApplyError> {
+    ingress::check_service(state, service_owner(state, state.service(id).map(AsRef::as_ref), spec), id, spec)
 }
 
 /// Requires that a standalone container may have this name.
@@ -196,6 +207,7 @@ pub fn rollback_target(state: &State, service: &Service) -> Option<ServiceSpec> 
     let mut spec = state.previous_revision(service)?;
     confine(state, Some(service), &mut spec);
     check_service(state, None, Some(service), &spec).ok()?;
+    check_routes(state, service.id, &spec).ok()?;
     if let Some(tenant) = service_owner(state, Some(service), &spec) {
         let mut after = state.clone();
         after.services.insert(service.id, Arc::new(Service { spec: spec.clone(), ..service.clone() }));

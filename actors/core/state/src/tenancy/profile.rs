@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_model::ingress::{Declaration, traefik_hosts};
 use shoal_model::labels::{self as keys, LABEL_PREFIX, Labels, STACK_LABEL, stack_of};
 use shoal_model::{
     Attachment, ClusterContainer, ContainerSpec, ContentKind, EngineNetwork, Grant, LogDriver, Mount,
@@ -15,12 +16,12 @@ use shoal_model::{
 use super::owns_network;
 use crate::catalog::configured_names;
 use crate::store::{DYNAMIC_PORTS, State};
-use crate::tables::tenancy::{SLOT_TEMPLATE, Tenant, TenantGrant, matches};
+use crate::tables::tenancy::{SLOT_TEMPLATE, Tenant, TenantGrant};
 
 /// The service labels that affect only the service itself. The others send requests from managers,
 /// preempt other tasks, or select host addresses and other nodes' images.
 #[rustfmt::skip]
-const SERVICE_LABELS: [&str; 36] = [
+const SERVICE_LABELS: [&str; 40] = [
     STACK_LABEL, "com.docker.stack.image", keys::AT_MOST_ONE.key, keys::BALANCE.key, keys::DRAIN.key,
     keys::DRAIN_DELAY.key, keys::FAILOVER.key, keys::FAILURE_DELAY.key, keys::HEAL_ERRORS.key,
     keys::HEAL_MEMORY.key, keys::JOB_DEADLINE.key, keys::JOB_RERUN.key, keys::MIGRATE_CONSTRAINT.key,
@@ -30,6 +31,7 @@ const SERVICE_LABELS: [&str; 36] = [
     keys::SCALE_REQUESTS.key, keys::SCHEDULE.key, keys::SCHEDULE_LATE.key, keys::SCHEDULE_OVERLAP.key,
     keys::SCHEDULE_ZONE.key, keys::SILENCE.key, keys::UPDATE_CANARY.key, keys::UPDATE_KEEP.key,
     keys::UPDATE_PROMOTION.key, keys::UPDATE_STRATEGY.key, keys::UPDATE_WATCH.key, keys::VOLUME_DISPOSABLE.key,
+    keys::ROUTE.key, keys::ROUTE_MIDDLEWARES.key, keys::ROUTE_PREVIEW.key, keys::ROUTE_STICKY.key,
 ];
 /// Docker's default capabilities, without `NET_RAW` and `MKNOD`. They can be added after dropping
 /// `ALL`.
@@ -97,15 +99,6 @@ pub(super) fn recorded<'a>(state: &'a State, source: &'a str) -> impl Iterator<I
 /// Returns whether a mount can use a volume whose data is outside the engine, such as a host path.
 pub(super) fn is_external(state: &State, source: &str) -> bool {
     recorded(state, source).flat_map(|it| it.copies.values()).any(|copy| copy.scope == VolumeScope::Shared)
-}
-
-/// Returns the host names in Traefik's rules.
-pub(super) fn routed_hosts(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
-    let is_rule = |key: &str| matches("traefik.*", key) && matches("*.rule", key);
-    labels.iter().filter(move |(key, _)| is_rule(key)).flat_map(|(key, rule)| {
-        let lists = rule.split("Host(").skip(1).filter_map(|rest| rest.split(')').next());
-        lists.flat_map(|list| list.split(['`', '"']).skip(1).step_by(2)).map(move |host| (key.as_str(), host))
-    })
 }
 
 impl<'a> Check<'a> {
@@ -204,6 +197,7 @@ impl<'a> Check<'a> {
         self.identity("Spec.", name, labels);
         self.labels("Spec.Labels", labels, |key| SERVICE_LABELS.contains(&key), None);
         endpoint.ports.iter().for_each(|port| self.port(old, port));
+        self.routes(labels);
         let container = &task.container;
         // Applications also use `SERVICE_NAME` for other purposes. The catalog ignores a name that
         // a tenant does not have.
@@ -239,6 +233,28 @@ impl<'a> Check<'a> {
             self.forbid(!pools.is_empty(), "IPAM", "choosing a subnet", "");
             for key in options.keys() {
                 self.forbid(!is_listed(key, "encrypted com.docker.network.driver.mtu"), "Options", key, "");
+            }
+        }
+    }
+
+    /// Requires that a tenant's routes match only its hosts, and that no other route names them.
+    fn routes(&mut self, labels: &Labels) {
+        if !keys::has_routes(labels) {
+            return;
+        }
+        for router in Declaration::of(labels, self.state.ingress.traefik()).routers {
+            let (field, undo) =
+                (format!("Spec.Labels.{:.100}", router.label), format!("--label-rm {}", router.label));
+            let is_unlimited = self.owner.is_some() && router.rule.claims().is_none();
+            self.forbid(is_unlimited, &field, "a rule that is not limited by Host", &undo);
+            for host in router.rule.hosts() {
+                if let Some(tenant) = self.owner {
+                    if !tenant.has_host(host) {
+                        self.require(TenantGrant::Host(host.into()), &field, &format!("the name {host}"));
+                    }
+                } else if let Some(holder) = self.state.tenants.iter().find(|tenant| tenant.has_host(host)) {
+                    self.deny(&field, &format!("host {host} belongs to tenant {}", holder.name), &undo);
+                }
             }
         }
     }
@@ -286,7 +302,7 @@ impl<'a> Check<'a> {
                 self.require(TenantGrant::Label(pattern), &field, "the label");
             }
         }
-        routed_hosts(labels)
+        traefik_hosts(labels)
             .for_each(|(key, host)| self.shared_name(&format!("{field}.{key:.100}"), host, ""));
     }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use shoal_model::ingress::count_routes;
 use shoal_model::units::{format_size_floor, parse_size};
 use shoal_model::{
     ObjectId, Service, ServiceId, ServiceMode, Task, TaskSpec, TaskState, Timestamp, has_latest_spec,
@@ -112,6 +113,7 @@ fn add_service(amounts: &mut Amounts, state: &State, service: &Service) -> u64 {
         amounts.add(Quota::Volumes, wanted.saturating_sub(recorded(state, &mount.source).count() as u64));
     }
     amounts.add(Quota::Ports, spec.endpoint.ports.len() as u64);
+    amounts.add(Quota::Routes, count_routes(&spec.labels) as u64);
     slots.saturating_mul(TASK_BYTES + weigh(&spec.task.networks)).saturating_add(weigh(spec))
 }
 

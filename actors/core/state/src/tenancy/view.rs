@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use shoal_model::{ContentKind, ObjectId, ServiceId};
+use shoal_model::{ContentKind, ObjectId, ServiceId, covers_host};
 
 use super::profile::volumes_from;
 use crate::store::State;
 use crate::store::addresses::vips_of;
+use crate::tables::ingress::Ingress;
 use crate::tables::tenancy::{SLOT_TEMPLATE, Tenant, TenantGrant};
 
 fn copy<K: Ord + Clone, V: Clone>(to: &mut OrdMap<K, V>, from: &OrdMap<K, V>, key: K) {
@@ -27,6 +28,7 @@ impl State {
             nodes: self.nodes.clone(),
             drains: self.drains.clone(),
             remote_api: self.remote_api.clone(),
+            ingress: Ingress { settings: self.ingress.settings.clone(), ..Ingress::default() },
             // A user can list only its own records.
             audit_log: self.audit_log.clone(),
             ..Self::default()
@@ -47,6 +49,11 @@ impl State {
         let shared = tenant.grants.iter().flat_map(|grant| self.granted(grant));
         shared.filter(|it| self.tenants.owner(*it).is_none()).for_each(|object| view.show(self, object));
         view.show_volumes(self, tenant);
+        let certificates = self.ingress.certificates.iter().filter(|(name, certificate)| {
+            let mut names = certificate.issued.iter().flat_map(|issued| &issued.names).chain([*name]);
+            names.any(|name| tenant.has_host(name) || tenant.names().any(|own| covers_host(name, &own)))
+        });
+        view.ingress.certificates = certificates.map(|(name, it)| (name.clone(), Arc::clone(it))).collect();
         view
     }
 

@@ -6,6 +6,7 @@ use std::fmt;
 
 use serde_json::{Value, json};
 use shoal_api_types::v1::Diagnosis;
+use shoal_model::ingress::{Declaration, TraefikSettings};
 use shoal_model::labels::{LABEL_PREFIX, SCHEDULE};
 use shoal_stack::api::Request;
 
@@ -54,8 +55,8 @@ pub(super) struct Plan {
     pub(super) labels: Vec<NodeLabels>,
     pub(super) contents: Vec<Content>,
     pub(super) groups: Vec<Group>,
-    /// The services that an earlier run has started without seeing their tasks run. Maps the name to
-    /// the number of tasks that ran in the source.
+    /// The services that an earlier run has started without seeing their tasks run. Maps the name
+    /// to the number of tasks that ran in the source.
     pub(super) unconfirmed: BTreeMap<String, usize>,
     /// Findings that belong to no group.
     pub(super) findings: Findings,
@@ -112,8 +113,9 @@ impl Member {
         !is_standby(&self.source["Spec"])
     }
 
-    /// Returns whether the service has yet to start in the target. A service is created there before
-    /// it stops in the source, so a standby service without a counterpart was removed on purpose.
+    /// Returns whether the service has yet to start in the target. A service is created there
+    /// before it stops in the source, so a standby service without a counterpart was removed on
+    /// purpose.
     fn is_pending(&self) -> bool {
         self.is_active() || self.target.as_ref().is_some_and(|target| is_standby(&target["Spec"]))
     }
@@ -397,6 +399,25 @@ fn check_service(snapshot: &Snapshot, member: &Member, findings: &mut Findings) 
     service::check_storage(snapshot, &member.source, &member.definition, findings);
     if to == Side::Swarm {
         service::check_for_swarm(&member.source, &member.definition, findings);
+    } else {
+        check_traefik_labels(name, spec, findings);
+    }
+}
+
+/// Names the labels that work with Traefik, but not with the ingress that can replace it.
+fn check_traefik_labels(name: &str, spec: &Value, findings: &mut Findings) {
+    let labels = serde_json::from_value(spec["Labels"].clone()).unwrap_or_default();
+    let declaration = Declaration::of(
+        &labels,
+        Some(&TraefikSettings { exposes_by_default: true, ..TraefikSettings::default() }),
+    );
+    let unsupported = declaration.invalid.iter().chain(declaration.problems()).map(ToString::to_string);
+    let shared =
+        declaration.routers.iter().flat_map(|router| &router.middlewares).filter(|it| it.ends_with("@file"));
+    let shared =
+        shared.map(|name| format!("middleware {name}: define it with `shoal ingress update --middleware`"));
+    for problem in unsupported.chain(shared).collect::<BTreeSet<_>>() {
+        findings.warning(format!("{name}: before the ingress can replace Traefik: {problem}"));
     }
 }
 

@@ -5,13 +5,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Method;
 use serde_json::{Value, json};
+use shoal_api_types::v1::{HttpRoute, Ingress, IngressRequest};
+use shoal_model::labels::ROUTE;
 
 use super::engine::PROCESS;
 use super::image::{IMAGE, PROGRAM};
 use crate::args::ConvergeArgs;
 use crate::client::Client;
+use crate::commands::ingress;
 use crate::error::{CliError, Outcome};
 use crate::host::Host;
+use crate::objects::get_list;
 use crate::output;
 use crate::output::{number, text};
 use crate::progress::{Goal, Watch};
@@ -19,6 +23,10 @@ use crate::progress::{Goal, Watch};
 pub(crate) const NAME: &str = "demo";
 /// Port that the demo containers listen on.
 pub(crate) const PORT: u16 = 8080;
+/// Browsers and curl resolve all names below `localhost` to this machine.
+const HOST: &str = "demo.localhost";
+/// The first candidates for the ingress's HTTP and HTTPS ports, which need no privileges.
+const INGRESS_PORTS: (u16, u16) = (8880, 8443);
 /// Timeout for a request to the demo, which is only slow while its tasks are starting.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const LINE_CHARS_MAX: usize = 80;
@@ -30,18 +38,34 @@ pub(crate) fn mark(root: &std::path::Path) -> String {
     format!("SHOAL_DEMO_DIR={}", root.display())
 }
 
-/// Candidate published ports for the demo, tried in order.
-const PORTS: std::ops::Range<u16> = PORT..PORT + 100;
-
-/// Returns the first free port in `PORTS`.
-pub(crate) fn free_port() -> Outcome<u16> {
+/// Returns the first free port of the hundred that start at `first`.
+fn free_port(first: u16) -> Outcome<u16> {
     let is_free = |port: &u16| std::net::TcpListener::bind(("0.0.0.0", *port)).is_ok();
-    PORTS.into_iter().find(is_free).ok_or_else(|| {
+    let last = first + 99;
+    (first..=last).find(is_free).ok_or_else(|| {
         CliError::Failed(format!(
-            "no free port for the demo between {PORT} and {}: use --no-demo to skip it",
-            PORTS.end - 1
+            "no free port for the demo between {first} and {last}: use --no-demo to skip it"
         ))
     })
+}
+
+/// Enables the ingress with the local CA, unless it has been set up before.
+pub(crate) async fn enable_ingress(client: &Client) -> Outcome {
+    if client.get_as::<Ingress>(ingress::PATH).await?.root_certificate.is_empty() {
+        let (http_port, https_port) = (Some(free_port(INGRESS_PORTS.0)?), Some(free_port(INGRESS_PORTS.1)?));
+        let (enabled, acme_directory) = (Some(true), Some(String::new()));
+        let request =
+            IngressRequest { enabled, http_port, https_port, acme_directory, ..IngressRequest::default() };
+        client.post_as::<Value>(ingress::PATH, &request).await?;
+    }
+    Ok(())
+}
+
+/// Returns the URLs at which the ingress serves the demo.
+pub(crate) async fn urls(client: &Client) -> Outcome<Vec<String>> {
+    let mut routes: Vec<HttpRoute> = get_list(client, ingress::ROUTES_PATH).await?;
+    routes.retain(|route| route.service == NAME && route.status != "off");
+    Ok(routes.into_iter().flat_map(|route| route.urls).collect())
 }
 
 /// Returns the demo service's published port, if it has one.
@@ -68,6 +92,7 @@ pub(crate) fn spec(engine: &str, replicas: u64, program: &str, (mark, published)
     // Plain processes listen on arbitrary free ports, so there is no target port to publish.
     if engine != PROCESS {
         spec["EndpointSpec"] = json!({"Ports": [{"TargetPort": PORT, "PublishedPort": published}]});
+        spec["Labels"] = json!({ROUTE.key: format!("{HOST}:{PORT}/http,{HOST}:{PORT}/https")});
     }
     spec
 }
@@ -77,7 +102,7 @@ pub(crate) async fn deploy(client: &Client, spec: impl Fn(u16) -> Value) -> Outc
     let id = match client.get(&format!("/services/{NAME}")).await {
         Ok(service) => text(&service, "/ID").to_owned(),
         Err(error) if error.is_not_found() => {
-            let published = free_port()?;
+            let published = free_port(PORT)?;
             if published != PORT {
                 output::print(&format!("Port {PORT} is in use. The demo uses port {published} instead."));
             }

@@ -174,6 +174,7 @@ async fn deploy(layout: &Layout, record: &ClusterRecord, replicas: u64) -> Outco
             output::print(&format!("Building image {} ({} MiB)", image::IMAGE, image.tar.len() >> 20));
             engine::import(&engine, image).await?;
         }
+        demo::enable_ingress(&layout.client(0)).await?;
     }
     let mark = demo::mark(layout.root());
     let program = demo::program()?;
@@ -227,6 +228,10 @@ async fn summary(layout: &Layout, record: &ClusterRecord, flags: &UpArgs) -> Out
             for (index, port) in asked {
                 let (name, at) = (if index == 0 { "Demo" } else { "" }, addr(index, port));
                 lines.push((name, format!("http://{at} {}", demo::response(&at).await)));
+            }
+            let urls = demo::urls(&layout.client(0)).await?;
+            if !urls.is_empty() {
+                lines.push(("Ingress", format!("{} (signed by `{shoal} certificate root`)", urls.join(" "))));
             }
         }
         None => lines.push(("Processes", "ps -C shoal -o pid,args".to_owned())),

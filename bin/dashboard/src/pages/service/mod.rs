@@ -71,7 +71,7 @@ fn header(visit: &Visit, service: &Service) -> Page {
     if let Some(stack) = stack_of(&service.spec.labels) {
         page.crumb(stack, &links::stack(stack));
     }
-    page.badge(status(services::health(&visit.state, service))).subtitle(summary(service));
+    page.badge(status(services::health(&visit.state, service))).subtitle(summary(&visit.state, service));
     if can_deploy(visit) {
         actions::add_buttons(&mut page, service);
     }
@@ -84,7 +84,7 @@ fn header(visit: &Visit, service: &Service) -> Page {
     page
 }
 
-fn summary(service: &Service) -> Html {
+fn summary(state: &State, service: &Service) -> Html {
     let mode = match service.spec.mode {
         ServiceMode::Replicated { replicas } => counted(replicas as usize, "replica"),
         ServiceMode::Global => "One task per node".to_owned(),
@@ -95,7 +95,10 @@ fn summary(service: &Service) -> Html {
     };
     let ports = &service.spec.endpoint.ports;
     let ports = if ports.is_empty() { Html::default() } else { markup!(" on {}", code(&ports_text(ports))) };
-    markup!("{} of {}{}", mode, code(&image_name(&service.spec.task.container.image)), ports)
+    let urls = shoal_api::status::ingress::urls_of(state, service.id);
+    let urls =
+        if urls.is_empty() { Html::default() } else { markup!(" at {}", super::ingress::url_links(&urls)) };
+    markup!("{} of {}{}{}", mode, code(&image_name(&service.spec.task.container.image)), ports, urls)
 }
 
 /// Describes an update that is in progress, is paused, or was rolled back automatically.

@@ -1,6 +1,7 @@
 //! Tests that a tenant can manage its stacks, and can neither change nor see anything else.
 
 mod adoption;
+mod ingress;
 mod names;
 mod plans;
 mod profile;

@@ -1,0 +1,167 @@
+//! What an ingress node needs to serve HTTP routes, and the messages that keep its copy up to date.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use shoal_model::{Secret, ServiceId};
+use shoal_state::ingress::{Challenge, HttpRoute, Issued};
+use shoal_state::store::State;
+
+/// The challenge token to which ingress nodes respond with the cluster's ID, for `shoal doctor`.
+pub const PROBE_TOKEN: &str = "shoal-cluster";
+
+/// The settings of an ingress node's listeners.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Listeners {
+    pub http_port: u16,
+    pub https_port: u16,
+    pub trusted_proxies: Vec<IpNet>,
+    pub accepts_proxy_protocol: bool,
+    pub has_access_log: bool,
+    pub dashboard: Option<Dashboard>,
+}
+
+/// How to reach the dashboard on the managers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Dashboard {
+    /// The addresses of their TLS APIs.
+    pub managers: Vec<SocketAddr>,
+    /// The root of their certificates, in DER format.
+    pub root: Vec<u8>,
+    /// Proves to a manager that a client's address comes from an ingress node.
+    pub key: Secret,
+}
+
+/// A route's service and name.
+type RouteKey = (Option<ServiceId>, String);
+
+/// The configuration of the ingress. Clones share unchanged entries. The default is that of a node
+/// that does not serve it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IngressConfig {
+    pub listeners: Option<Arc<Listeners>>,
+    pub routes: OrdMap<RouteKey, Arc<HttpRoute>>,
+    pub certificates: OrdMap<String, Arc<Issued>>,
+    /// The responses to HTTP-01 challenges, by token.
+    pub challenges: OrdMap<String, String>,
+}
+
+/// Sets or removes a part of an [`IngressConfig`]. New variants must be appended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IngressChange {
+    Clear,
+    Listeners(Option<Arc<Listeners>>),
+    Route(RouteKey, Option<Arc<HttpRoute>>),
+    Certificate(String, Option<Arc<Issued>>),
+    Challenge(String, Option<String>),
+}
+
+/// A message from the leader to an ingress node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IngressUpdate {
+    pub changes: Vec<IngressChange>,
+    /// In the last part of an update, the log index that the result matches. Earlier parts are not
+    /// served.
+    pub completes: Option<u64>,
+}
+
+fn differences<'a, K: Ord + Clone, V: PartialEq + Clone>(
+    before: &'a OrdMap<K, V>,
+    after: &'a OrdMap<K, V>,
+    change: fn(K, Option<V>) -> IngressChange,
+) -> impl Iterator<Item = IngressChange> {
+    before.diff(after).map(move |item| match item {
+        DiffItem::Add(key, value) | DiffItem::Update { new: (key, value), .. } => {
+            change(key.clone(), Some(value.clone()))
+        }
+        DiffItem::Remove(key, _) => change(key.clone(), None),
+    })
+}
+
+fn set<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, key: K, value: Option<V>) {
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    };
+}
+
+impl Listeners {
+    /// Returns `None` if the ingress is off.
+    #[must_use]
+    pub fn of(state: &State) -> Option<Self> {
+        let settings = state.ingress().enabled()?;
+        let api = state.remote_api().filter(|api| api.is_enabled && settings.dashboard_host.is_some());
+        let dashboard = api.map(|api| {
+            let managers =
+                state.nodes().filter(|node| node.manager.is_some() && !node.is_down()).filter_map(|node| {
+                    let addr: SocketAddr = node.description.as_ref()?.addr.parse().ok()?;
+                    Some(SocketAddr::new(addr.ip(), api.port))
+                });
+            Dashboard {
+                managers: managers.collect(),
+                root: api.ca.cert_der.clone(),
+                key: settings.dashboard_key.clone(),
+            }
+        });
+        Some(Self {
+            http_port: settings.http_port,
+            https_port: settings.https_port,
+            trusted_proxies: settings.trusted_proxies.clone(),
+            accepts_proxy_protocol: settings.accepts_proxy_protocol,
+            has_access_log: settings.has_access_log,
+            dashboard,
+        })
+    }
+}
+
+impl IngressConfig {
+    /// Returns the configuration of the ingress nodes.
+    #[must_use]
+    pub fn of(state: &State, routes: &[Arc<HttpRoute>]) -> Self {
+        let Some(listeners) = Listeners::of(state) else { return Self::default() };
+        let stored = || state.ingress().certificates.iter();
+        let challenges = stored().filter_map(|(_, it)| match it.order.as_ref()?.challenge.as_ref()? {
+            Challenge::Http { token, response } => Some((token.clone(), response.clone())),
+            Challenge::Dns(_) => None,
+        });
+        let probe = state.cluster().map(|cluster| (PROBE_TOKEN.to_owned(), cluster.id.to_string()));
+        Self {
+            listeners: Some(Arc::new(listeners)),
+            routes: routes.iter().map(|it| ((it.service, it.name.clone()), Arc::clone(it))).collect(),
+            certificates: stored()
+                .filter_map(|(name, it)| Some((name.clone(), it.issued.clone()?)))
+                .collect(),
+            challenges: challenges.chain(probe).collect(),
+        }
+    }
+
+    /// Returns the changes for a receiver that has `known`, or an unknown configuration.
+    #[must_use]
+    pub fn changes_since(&self, known: Option<&Self>) -> Vec<IngressChange> {
+        let Some(known) = known else {
+            return [vec![IngressChange::Clear], self.changes_since(Some(&Self::default()))].concat();
+        };
+        let listeners =
+            (self.listeners != known.listeners).then(|| IngressChange::Listeners(self.listeners.clone()));
+        let routes = differences(&known.routes, &self.routes, IngressChange::Route);
+        let certificates = differences(&known.certificates, &self.certificates, IngressChange::Certificate);
+        let challenges = differences(&known.challenges, &self.challenges, IngressChange::Challenge);
+        listeners.into_iter().chain(routes).chain(certificates).chain(challenges).collect()
+    }
+
+    pub fn apply(&mut self, changes: Vec<IngressChange>) {
+        for change in changes {
+            match change {
+                IngressChange::Clear => *self = Self::default(),
+                IngressChange::Listeners(listeners) => self.listeners = listeners,
+                IngressChange::Route(key, route) => set(&mut self.routes, key, route),
+                IngressChange::Certificate(name, issued) => set(&mut self.certificates, name, issued),
+                IngressChange::Challenge(token, response) => set(&mut self.challenges, token, response),
+            }
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! The HTTP routes that a service declares, in Shoal's labels or in Traefik's.
+//!
+//! Both notations produce a [`Declaration`], which depends on no other object. The state resolves
+//! its references to other services and to shared middlewares.
+//!
+//! ```
+//! use shoal_model::ingress::Declaration;
+//! use shoal_model::labels::Labels;
+//!
+//! let labels = Labels::from([("shoal.route".into(), "app.example.com/api:8000/https".into())]);
+//! let declaration = Declaration::of(&labels, None);
+//! assert_eq!(declaration.routers[0].rule.to_string(), "Host(`app.example.com`) && PathPrefix(`/api`)");
+//! ```
+
+mod declaration;
+mod fields;
+mod middleware;
+mod router;
+mod rule;
+#[cfg(test)]
+mod tests;
+mod traefik;
+
+pub use declaration::{Declaration, count_routes};
+pub use middleware::{Cors, Definition, ForwardAuth, Headers, Middleware, parse_middlewares};
+pub use router::{Backend, BackendRef, Plain, Router, Scheme, StickyCookie};
+pub use rule::{Regex, RequestView, Rule, parse_range};
+pub use traefik::{TraefikSettings, traefik_hosts};

@@ -1,0 +1,92 @@
+//! A route as one service declares it.
+
+use serde::{Deserialize, Serialize};
+
+use super::Rule;
+use crate::labels::LabelError;
+
+/// How a route treats requests over plain HTTP. Among equal routes, the first variant wins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Plain {
+    Serve,
+    /// Redirects them to HTTPS.
+    Redirect,
+    /// Serves those that no other route redirects. Such a router often lacks the middlewares of its
+    /// HTTPS twin, because Traefik's entry point has redirected its requests.
+    Fallback,
+    /// Does not match them.
+    Skip,
+}
+
+/// The protocol of a backend.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Scheme {
+    /// HTTP/1.1, or HTTP/2 without TLS for gRPC requests.
+    #[default]
+    Http,
+    /// HTTP/2 without TLS.
+    H2c,
+    Https,
+}
+
+/// The cookie that keeps a client with one task.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StickyCookie {
+    pub name: String,
+    /// The text that follows the value, such as `; Path=/`.
+    pub attributes: String,
+}
+
+/// How requests are sent to a service's tasks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backend {
+    pub port: u16,
+    pub scheme: Scheme,
+    /// Whether the `Host` header is replaced with `localhost` and the port.
+    pub replaces_host: bool,
+    pub sticky: Option<StickyCookie>,
+    /// Whether the new revision of a blue-green update gets the requests before its promotion.
+    pub is_preview: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BackendRef {
+    Own(Backend),
+    /// A Traefik service that another service defines.
+    Named(String),
+    /// The route's middlewares respond to every request.
+    None,
+}
+
+/// A route whose references are not resolved yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Router {
+    pub name: String,
+    /// The key of the label that has the rule.
+    pub label: String,
+    pub rule: Rule,
+    /// The matching route with the highest priority gets a request.
+    pub priority: i64,
+    /// Whether a label has set `priority`.
+    pub has_own_priority: bool,
+    pub is_https: bool,
+    pub plain: Plain,
+    /// Wildcard names whose certificates the route should use.
+    pub wildcards: Vec<String>,
+    pub middlewares: Vec<String>,
+    /// The backend, or why the route rejects its requests.
+    pub backend: Result<BackendRef, LabelError>,
+}
+
+impl Router {
+    /// Returns a host on which both routes match the same requests with the same priority, so that
+    /// one of them would never get any.
+    #[must_use]
+    pub fn conflict_with(&self, other: &Self) -> Option<&str> {
+        let serves_plain = |router: &Self| matches!(router.plain, Plain::Serve | Plain::Fallback);
+        let shares_scheme = self.is_https && other.is_https || serves_plain(self) && serves_plain(other);
+        let (own, others) = (self.rule.claims().filter(|_| shares_scheme)?, other.rule.claims()?);
+        let is_tie = self.priority == other.priority || !self.has_own_priority && !other.has_own_priority;
+        own.into_iter().find(|claim| is_tie && others.contains(claim)).map(|(host, _)| host)
+    }
+}

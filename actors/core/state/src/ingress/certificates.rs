@@ -1,0 +1,257 @@
+//! Decides which certificates the routes need, when they may be ordered, and when to alert.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_model::units::format_duration;
+use shoal_model::{
+    Content, ContentId, ContentKind, ObjectId, Timestamp, covers_host, is_in_zone, wildcard_of,
+};
+
+use super::HttpRoute;
+use crate::store::State;
+use crate::tables::ingress::{Certificate, IngressSettings, Issued, Source};
+use crate::tables::tenancy::Quota;
+
+/// Precedes the name of a secret in the key of the certificate that it holds.
+pub const SECRET_PREFIX: &str = "secret:";
+/// The top-level domains for which no public CA issues certificates.
+const PRIVATE_ZONES: [&str; 9] =
+    ["corp", "example", "home", "home.arpa", "internal", "invalid", "lan", "local", "test"];
+/// Let's Encrypt allows five failed validations for a name in an hour.
+const ORDERS_MAX: (usize, Duration) = (4, Duration::from_secs(3_600));
+/// Let's Encrypt issues five certificates for a name in a week. One is left for a scheduled
+/// renewal.
+const ISSUES_MAX: (usize, Duration) = (4, Duration::from_secs(7 * 86_400));
+/// The remaining validity from which a certificate that Shoal cannot renew causes an alert.
+const EXPIRY_WARNING: Duration = Duration::from_secs(21 * 86_400);
+
+const QUOTA_REMEDY: &str = "the tenant's certificates have reached its quota of routes: an administrator can \
+    raise it, or remove unused ones with `shoal certificate rm`";
+
+/// How a certificate is obtained.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Method {
+    Local,
+    Http,
+    Dns,
+}
+
+impl IngressSettings {
+    /// Returns how the certificate of a name is obtained, or why that is not possible.
+    fn method(&self, name: &str) -> Result<Method, &'static str> {
+        let Some(directory) = &self.acme.directory else { return Ok(Method::Local) };
+        let is_private = !name.trim_start_matches("*.").contains('.')
+            || PRIVATE_ZONES.iter().any(|zone| is_in_zone(name, zone));
+        let is_public_ca = directory.contains(".api.letsencrypt.org/");
+        let mut zones = self.acme.dns.iter().flat_map(|dns| &dns.zones);
+        if is_in_zone(name, "localhost") || is_private && is_public_ca {
+            Ok(Method::Local)
+        } else if zones.any(|zone| is_in_zone(name, zone)) {
+            Ok(Method::Dns)
+        } else if name.starts_with('*') {
+            Err("a wildcard needs DNS-01: run `shoal ingress update --dns-provider PROVIDER --dns-zone ZONE \
+                 --dns-secret SECRET`, or `shoal certificate add`")
+        } else {
+            Ok(Method::Http)
+        }
+    }
+}
+
+impl Issued {
+    #[must_use]
+    pub fn lifetime(&self) -> Duration {
+        self.not_after.since(self.not_before)
+    }
+}
+
+/// Returns when the oldest of the latest `count` events stops counting, or zero if there are fewer.
+fn window_end(times: &[Timestamp], (count, window): (usize, Duration)) -> Timestamp {
+    times.iter().rev().nth(count - 1).map(|oldest| oldest.plus(window)).unwrap_or_default()
+}
+
+fn record(times: &mut Vec<Timestamp>, now: Timestamp, (count, _): (usize, Duration)) {
+    times.push(now);
+    times.drain(..times.len().saturating_sub(count));
+}
+
+impl Certificate {
+    /// Returns the earliest time at which the leader may start or continue an order.
+    #[must_use]
+    pub fn next_attempt(&self, settings: &IngressSettings) -> Timestamp {
+        let failure =
+            self.failure.as_ref().filter(|it| it.settings.is_none_or(|version| version == settings.version));
+        let allowed = if self.order.is_some() { Timestamp::default() } else { self.next_order() };
+        failure.map_or(allowed, |failure| failure.retry_at.max(allowed))
+    }
+
+    /// Returns when the limit on failed validations allows another order.
+    #[must_use]
+    pub fn next_order(&self) -> Timestamp {
+        window_end(&self.ordered_at, ORDERS_MAX)
+    }
+
+    /// Returns when the limit on duplicate certificates allows a renewal that is not due.
+    #[must_use]
+    pub fn next_early_renewal(&self) -> Timestamp {
+        window_end(&self.issued_at, ISSUES_MAX)
+    }
+
+    /// Returns until when the record of the orders must be kept.
+    #[must_use]
+    pub fn orders_count_until(&self) -> Timestamp {
+        window_end(&self.ordered_at, (1, ORDERS_MAX.1))
+    }
+
+    pub fn count_order(&mut self, now: Timestamp) {
+        record(&mut self.ordered_at, now, ORDERS_MAX);
+    }
+
+    /// Replaces the certificate, and schedules its renewal for two thirds of its lifetime.
+    pub fn set_issued(&mut self, issued: Issued, now: Timestamp) {
+        if matches!(issued.source, Source::Acme(_)) {
+            record(&mut self.issued_at, now, ISSUES_MAX);
+        }
+        // A certificate that is due on arrival must not cause a series of orders.
+        let earliest = now.plus(issued.not_after.since(now) / 3);
+        (self.renew_at, self.check_at) =
+            (issued.not_before.plus(issued.lifetime() / 3 * 2).max(earliest), now);
+        (self.issued, self.order, self.failure) = (Some(Arc::new(issued)), None, None);
+        self.ordered_at.clear();
+    }
+
+    /// Returns the certificate, unless it has expired.
+    #[must_use]
+    pub fn valid(&self, now: Timestamp) -> Option<&Issued> {
+        self.issued.as_deref().filter(|issued| now < issued.not_after)
+    }
+}
+
+/// Returns the newest version of a secret that no tenant owns.
+///
+/// # Errors
+/// Returns a message that names the secret.
+pub fn admin_secret<'a>(state: &'a State, name: &str) -> Result<&'a Content, String> {
+    match state.content_versions(ContentKind::Secret, name).first() {
+        Some(secret) if state.tenants.owner(ObjectId::Content(secret.id)).is_none() => Ok(*secret),
+        Some(_) => Err(format!("secret {name} belongs to a tenant: use one with another name")),
+        None => Err(format!("secret {name} not found")),
+    }
+}
+
+/// Returns the part of the ingress that reads one of these versions of secrets, with the remedy.
+#[must_use]
+pub fn user_of_secret(state: &State, versions: &[ContentId]) -> Option<String> {
+    let is_among =
+        |name: &String| admin_secret(state, name).is_ok_and(|secret| versions.contains(&secret.id));
+    if let Some((name, _)) = supplied(state).find(|(_, it)| it.secrets.iter().any(is_among)) {
+        return Some(format!("a certificate: run `shoal certificate rm {name}` first"));
+    }
+    let dns = state.ingress.settings.as_ref()?.acme.dns.as_ref()?;
+    is_among(&dns.secret).then(|| "the ingress: run `shoal ingress update --dns-provider=` first".to_owned())
+}
+
+fn supplied(state: &State) -> impl Iterator<Item = (&String, &Arc<Certificate>)> {
+    let rest = state.ingress.certificates.range(SECRET_PREFIX.to_owned()..);
+    rest.take_while(|(key, _)| key.starts_with(SECRET_PREFIX))
+}
+
+/// Returns the key and the record of the valid certificate that serves a host. One from a secret
+/// comes first, then the host's own, and then a wildcard.
+#[must_use]
+pub fn serving<'a>(state: &'a State, host: &str, now: Timestamp) -> Option<(&'a String, &'a Certificate)> {
+    let own = [Some(host.to_owned()), wildcard_of(host)].into_iter().flatten();
+    let own = own.filter_map(|name| state.ingress.certificates.get_key_value(&name));
+    let covers = |it: &Certificate| {
+        it.valid(now).is_some_and(|it| it.names.iter().any(|name| covers_host(name, host)))
+    };
+    supplied(state).chain(own).map(|(key, it)| (key, &**it)).find(|(_, it)| covers(it))
+}
+
+/// Returns the names for which Shoal must keep a certificate of its own, each with how to obtain
+/// it.
+#[must_use]
+pub fn needs(
+    state: &State,
+    routes: &[HttpRoute],
+    now: Timestamp,
+) -> BTreeMap<String, Result<Method, &'static str>> {
+    let Some(settings) = state.ingress.enabled() else { return BTreeMap::new() };
+    let secure = || routes.iter().filter(|route| route.is_https);
+    let mut names: BTreeSet<&str> = secure().flat_map(|route| route.rule.hosts()).collect();
+    // A client that connects to an address sends no name by which to select a certificate.
+    names.retain(|name| name.parse::<IpAddr>().is_err());
+    let wildcards = secure().flat_map(|route| &route.wildcards);
+    names.extend(wildcards.filter(|name| settings.method(name).is_ok()).map(String::as_str));
+    let has_wildcard = |name: &str| {
+        let Some(wildcard) = wildcard_of(name).filter(|wildcard| wildcard != name) else { return false };
+        let is_current = |issued: &Issued| match &issued.source {
+            Source::Acme(directory) => settings.acme.directory.as_ref() == Some(directory),
+            source => *source == Source::Imported,
+        };
+        let stored = state.ingress.certificates.get(&wildcard);
+        // Browsers reject a wildcard directly below a top-level domain.
+        name.matches('.').count() > 1
+            && (names.contains(wildcard.as_str()) && settings.method(&wildcard).is_ok()
+                || stored.is_some_and(|it| it.valid(now).is_some_and(is_current) && now < it.renew_at))
+    };
+    let is_supplied = |name: &str| serving(state, name, now).is_some_and(|(_, it)| !it.secrets.is_empty());
+    let needed = names.iter().filter(|name| !has_wildcard(name) && !is_supplied(name));
+    let mut needs: BTreeMap<_, _> = needed.map(|name| ((*name).to_owned(), settings.method(name))).collect();
+    // Otherwise, a tenant that keeps changing its names would use up the CA's limits for the
+    // cluster.
+    let stored = &state.ingress.certificates;
+    let mut new = Vec::from_iter(needs.iter_mut().filter(|(name, _)| !stored.contains_key(*name)));
+    for tenant in state.tenants.iter() {
+        let own = Vec::from_iter(new.extract_if(.., |(name, _)| tenant.has_host(name)));
+        let used = stored.keys().take_while(|_| !own.is_empty()).filter(|name| tenant.has_host(name)).count();
+        let room = usize::try_from(tenant.limit(Quota::Routes)).unwrap_or(usize::MAX).saturating_sub(used);
+        own.into_iter().skip(room).for_each(|(_, method)| *method = Err(QUOTA_REMEDY));
+    }
+    needs
+}
+
+/// A certificate that needs the operator's attention.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Alert {
+    /// The certificate's key.
+    pub name: String,
+    /// Whether clients have no valid certificate, or soon will have none.
+    pub is_critical: bool,
+    pub text: String,
+}
+
+/// Returns the failures and approaching expiries of the certificates in use.
+#[must_use]
+pub fn alerts(state: &State, routes: &[HttpRoute], now: Timestamp) -> Vec<Alert> {
+    let of_secrets = supplied(state).filter(|_| state.ingress.enabled().is_some());
+    let of_secrets =
+        of_secrets.map(|(key, _)| (key.clone(), Err("update the secret with `shoal secret update`")));
+    let alert = |(name, method): (String, Result<Method, &str>)| {
+        let certificate = state.ingress.certificates.get(&name);
+        let issued = certificate.and_then(|it| it.issued.as_deref());
+        let left = issued.map(|issued| issued.not_after.since(now));
+        let is_urgent = issued
+            .zip(left)
+            .is_none_or(|(issued, left)| left < (issued.lifetime() / 6).min(EXPIRY_WARNING / 3));
+        let cause = match (certificate.and_then(|it| it.failure.as_ref()), method) {
+            (Some(failure), _) => &failure.cause,
+            (None, Err(remedy)) if left.is_none_or(|left| left < EXPIRY_WARNING) => remedy,
+            (None, Ok(_)) if is_urgent && issued.is_some() => "it has not been renewed yet",
+            _ => return None,
+        };
+        let status = match left {
+            None => "is missing".to_owned(),
+            Some(Duration::ZERO) => "has expired".to_owned(),
+            Some(left) => format!("expires in {}", format_duration(left)),
+        };
+        Some(Alert {
+            text: format!("the certificate of {name} {status}: {cause}"),
+            name,
+            is_critical: is_urgent,
+        })
+    };
+    needs(state, routes, now).into_iter().chain(of_secrets).filter_map(alert).collect()
+}

@@ -1,0 +1,265 @@
+use std::time::Duration;
+
+use shoal_model::ingress::Middleware;
+use shoal_model::labels::STACK_LABEL;
+use shoal_model::{Secret, Service, ServiceId, Timestamp};
+
+use super::*;
+use crate::auth::tests::create_tenant;
+use crate::store::{ApplyError, Command};
+use crate::testkit::Cluster;
+use crate::testkit::catalog::{port, service};
+
+const DAY: Duration = Duration::from_secs(86_400);
+const NOW: Timestamp = Timestamp(1_000_000_000_000);
+
+fn attempt(cluster: &mut Cluster, write: Write) -> Result<(), ApplyError> {
+    cluster.apply(Command { at: cluster.now, writes: vec![write], ..Command::default() }).map(drop)
+}
+
+fn configure(cluster: &mut Cluster, change: impl FnOnce(&mut IngressSettings)) -> Result<(), ApplyError> {
+    let mut settings = IngressSettings::clone(&cluster.state.ingress.settings.clone().unwrap_or_default());
+    change(&mut settings);
+    attempt(cluster, IngressWrite::Settings(settings).into())
+}
+
+/// Returns a cluster that reads Traefik's labels, with the tenant `shop` and its host
+/// `shop.example.com`.
+fn cluster() -> Cluster {
+    let mut cluster = Cluster::without_consul_api();
+    cluster.write(create_tenant("shop"));
+    let mut tenant = cluster.state.tenants.get("shop").unwrap().clone();
+    tenant
+        .grants
+        .extend(["network:net", "label:traefik.*", "host:shop.example.com"].map(|it| it.parse().unwrap()));
+    cluster.write(Write::Tenant(tenant.into()));
+    configure(&mut cluster, |it| (it.is_enabled, it.reads_traefik_labels) = (true, true)).unwrap();
+    cluster
+}
+
+/// Creates a service. A label that starts with a dot is one of Traefik's.
+fn deploy(cluster: &mut Cluster, name: &str, labels: &[&str]) -> Result<(), ApplyError> {
+    let mut new: Service = service(cluster.state.services().count() as u128 + 1, name, Vec::new(), &[]);
+    new.spec.labels.extend(name.split_once('_').map(|(stack, _)| (STACK_LABEL.into(), stack.into())));
+    let required = [".services.own.loadbalancer.server.port=80", "traefik.enable=true"];
+    let required = required.iter().filter(|_| labels.iter().any(|label| label.starts_with('.')));
+    for (key, value) in labels.iter().chain(required).map(|label| label.split_once('=').unwrap()) {
+        let prefix = if key.starts_with('.') { "traefik.http" } else { "" };
+        new.spec.labels.insert(format!("{prefix}{key}"), value.into());
+    }
+    crate::tenancy::confine(&cluster.state, None, &mut new.spec);
+    attempt(cluster, Write::ServiceCreate(new.into()))
+}
+
+fn action(cluster: &Cluster, service: u128) -> Result<Action, String> {
+    routes(&cluster.state)
+        .into_iter()
+        .find(|it| it.service == Some(ServiceId::from_u128(service)))
+        .unwrap()
+        .action
+}
+
+fn store(cluster: &mut Cluster, name: &str, change: impl FnOnce(&mut Certificate)) {
+    let mut certificate = Certificate::default();
+    let (names, source) = (vec![name.to_owned()], Source::Acme(LETS_ENCRYPT.into()));
+    let (not_before, not_after) = (NOW, NOW.plus(DAY * 90));
+    let issued = Issued {
+        chain: Vec::new(),
+        key: Secret::default(),
+        names,
+        issuer: String::new(),
+        not_before,
+        not_after,
+        source,
+    };
+    certificate.set_issued(issued, NOW);
+    change(&mut certificate);
+    cluster.write(IngressWrite::Certificate(name.into(), certificate).into());
+}
+
+#[test]
+fn conflicting_route_is_rejected_in_either_notation_with_its_owner() {
+    let mut cluster = cluster();
+    deploy(&mut cluster, "blog", &["shoal.route=a.example.com:80"]).unwrap();
+    for label in ["shoal.route=A.example.com:81", ".routers.a.rule=Host(`a.example.com`)"] {
+        let error = deploy(&mut cluster, "wiki", &[label]).unwrap_err().to_string();
+        assert!(error.contains("a.example.com is already routed to service blog"), "{error}");
+    }
+    let error = configure(&mut cluster, |it| it.dashboard_host = Some("a.example.com".into())).unwrap_err();
+    assert!(error.to_string().contains("routed to service blog"), "{error}");
+    deploy(&mut cluster, "wiki", &["shoal.route=a.example.com/wiki:80"]).unwrap();
+    deploy(&mut cluster, "rest", &["shoal.route=*.example.com:80"]).unwrap();
+    let names = Vec::from_iter(routes(&cluster.state).into_iter().map(|route| route.name));
+    assert_eq!(names, ["https://a.example.com/wiki", "https://a.example.com", "https://*.example.com"]);
+}
+
+#[test]
+fn ingress_and_services_cannot_have_the_same_port() {
+    let mut cluster = cluster();
+    let publish = |number| Write::ServiceCreate(service(1, "proxy", vec![port(number, 80)], &[]).into());
+    assert!(attempt(&mut cluster, publish(443)).is_err());
+    attempt(&mut cluster, publish(8443)).unwrap();
+    let error = configure(&mut cluster, |it| it.https_port = 8443).unwrap_err();
+    assert!(error.to_string().contains("already published by service proxy"), "{error}");
+}
+
+#[test]
+fn route_fails_closed_until_its_middleware_is_defined() {
+    let mut cluster = cluster();
+    deploy(&mut cluster, "blog", &[".routers.a.rule=Host(`a.test`)", ".routers.a.middlewares=office@file"])
+        .unwrap();
+    assert!(action(&cluster, 1).unwrap_err().contains("middleware office@file is not defined"));
+    let mut define = |key: &str, value: &str| {
+        configure(&mut cluster, |it| it.middlewares = [(key.into(), value.into())].into()).unwrap();
+        action(&cluster, 1)
+    };
+    assert!(
+        define("office.chain.middlewares", "office").unwrap_err().contains("no chain that contains itself")
+    );
+    assert_eq!(define("office.ipallowlist.sourcerange", "10.0.0.0/8").unwrap().middlewares.len(), 1);
+}
+
+#[test]
+fn tenant_cannot_match_or_take_other_hosts() {
+    let mut cluster = cluster();
+    for label in [
+        "shoal.route=blog.example.com:80",
+        "shoal.route=*.example.com:80",
+        ".routers.a.rule=PathPrefix(`/`)",
+        ".routers.a.rule=HostRegexp(`.+`)",
+        ".routers.a.rule=Host(`shop.example.com`) || Path(`/login`)",
+        ".routers.a.rule=!Host(`shop.example.com`)",
+    ] {
+        assert!(matches!(deploy(&mut cluster, "shop_web", &[label]), Err(ApplyError::Denied(_))), "{label}");
+    }
+    let error = deploy(&mut cluster, "blog", &["shoal.route=shop.example.com/blog:80"]).unwrap_err();
+    assert!(error.to_string().contains("belongs to tenant shop"), "{error}");
+    deploy(&mut cluster, "shop_web", &["shoal.route=shop.example.com:80"]).unwrap();
+}
+
+#[test]
+fn references_stay_within_one_owner() {
+    let mut cluster = cluster();
+    let labels = [
+        ".routers.a.rule=Host(`shop.example.com`)",
+        ".routers.a.service=admin",
+        ".middlewares.auth.headers.customrequestheaders.x-user=root",
+    ];
+    deploy(&mut cluster, "shop_web", &labels).unwrap();
+    let labels =
+        [".routers.a.rule=Host(`a.test`)", ".routers.a.service=admin", ".routers.a.middlewares=auth"];
+    deploy(&mut cluster, "blog", &[&labels[..], &[".services.admin.loadbalancer.server.port=81"]].concat())
+        .unwrap();
+    assert!(action(&cluster, 1).unwrap_err().contains("service admin is not defined"));
+    assert!(action(&cluster, 2).unwrap_err().contains("middleware auth is not defined"));
+
+    let check = |address| {
+        [
+            ".routers.a.middlewares=check".to_owned(),
+            format!(".middlewares.check.forwardauth.address={address}"),
+        ]
+    };
+    for (at, address) in
+        ["http://blog:80", "http://169.254.169.254/", "http://shop_web:80"].into_iter().enumerate()
+    {
+        let (rule, [used, defined]) =
+            (format!(".routers.a.rule=Host(`shop.example.com`) && Path(`/{at}`)"), check(address));
+        deploy(&mut cluster, &format!("shop_{at}"), &[&rule, &used, &defined]).unwrap();
+    }
+    assert!(action(&cluster, 3).is_err() && action(&cluster, 4).is_err());
+    let own = action(&cluster, 5).unwrap().middlewares;
+    assert!(matches!(&own[..], [Middleware::ForwardAuth(it)] if it.service == Some(ServiceId::from_u128(1))));
+}
+
+#[test]
+fn each_name_gets_its_method_unless_a_wildcard_covers_it() {
+    let mut cluster = cluster();
+    let label = "shoal.route=a.example.org:80,b.localhost:80,c.internal:80,plain.example.org:80/http,\
+                 *.example.net:80,d.example.net:80";
+    deploy(&mut cluster, "blog", &[label]).unwrap();
+    let methods = |cluster: &Cluster| {
+        let needs = needs(&cluster.state, &routes(&cluster.state), NOW);
+        Vec::from_iter(needs.into_iter().map(|(name, method)| format!("{name} {:?}", method.ok())))
+    };
+    let common = ["a.example.org Some(Http)", "b.localhost Some(Local)", "c.internal Some(Local)"];
+    assert_eq!(
+        methods(&cluster),
+        [&["*.example.net None"][..], &common, &["d.example.net Some(Http)"]].concat()
+    );
+    let (provider, zones) = (DnsProvider::Rfc2136(String::new()), vec!["example.net".into()]);
+    let dns = DnsSettings { provider, zones, secret: String::new(), delay: DAY };
+    configure(&mut cluster, |it| it.acme.dns = Some(dns)).unwrap();
+    assert_eq!(methods(&cluster), [&["*.example.net Some(Dns)"][..], &common].concat());
+}
+
+#[test]
+fn alert_names_the_cause_and_becomes_critical_before_the_expiry() {
+    let mut cluster = cluster();
+    deploy(&mut cluster, "blog", &["shoal.route=a.example.org:80,b.example.org:80"]).unwrap();
+    let failure = Failure { cause: "connection refused".into(), count: 1, retry_at: NOW, settings: None };
+    store(&mut cluster, "a.example.org", |it| it.failure = Some(failure));
+    store(&mut cluster, "b.example.org", |_| {});
+    let on_day = |day| alerts(&cluster.state, &routes(&cluster.state), NOW.plus(DAY * day));
+    assert!(matches!(&on_day(61)[..], [it] if !it.is_critical && it.text.ends_with("connection refused")));
+    assert!(matches!(&on_day(85)[..], [a, b] if a.is_critical && b.text.ends_with("not been renewed yet")));
+}
+
+#[test]
+fn settings_and_certificates_survive_a_snapshot() {
+    let mut cluster = cluster();
+    store(&mut cluster, "a.example.org", |_| {});
+    assert_eq!(State::from_records(cluster.state.records()).unwrap().ingress, cluster.state.ingress);
+    let stale = IngressWrite::Certificate("a.example.org".into(), Certificate::default());
+    assert!(matches!(attempt(&mut cluster, stale.into()), Err(ApplyError::OutOfSequence(_))));
+}
+
+#[test]
+fn shared_middleware_reveals_no_credentials_to_a_tenant() {
+    let mut cluster = cluster();
+    deploy(&mut cluster, "shop_web", &["shoal.route=shop.example.com:80", "shoal.route.middlewares=key"])
+        .unwrap();
+    let mut define = |key: &str, value: &str| {
+        configure(&mut cluster, |it| it.middlewares = [(key.into(), value.into())].into()).unwrap();
+        action(&cluster, 1)
+    };
+    assert!(define("key.headers.customrequestheaders.x-api-key", "hunter2").is_err());
+    let login = define("key.basicauth.users", "a:{SHA}qUqP5cyxm6YcTAhz05Hph5gvu9M=").unwrap();
+    assert!(matches!(login.middlewares[..], [Middleware::BasicAuth { removes_header: true, .. }]));
+}
+
+#[test]
+fn unused_certificates_count_toward_the_quota_of_their_tenant() {
+    let mut cluster = cluster();
+    let mut tenant = cluster.state.tenants.get("shop").unwrap().clone();
+    tenant.grants.extend("host:*.shop.example.com".parse());
+    tenant.limits.insert(crate::tenancy::Quota::Routes, 2);
+    cluster.write(Write::Tenant(tenant.into()));
+    store(&mut cluster, "old.shop.example.com", |_| {});
+    deploy(&mut cluster, "shop_web", &["shoal.route=a.shop.example.com:80,b.shop.example.com:80"]).unwrap();
+    let needs = needs(&cluster.state, &routes(&cluster.state), NOW);
+    assert_eq!(Vec::from_iter(needs.values().map(Result::is_ok)), [true, false]);
+}
+
+#[test]
+fn wildcard_of_another_ca_does_not_prevent_orders() {
+    let mut cluster = cluster();
+    deploy(&mut cluster, "blog", &["shoal.route=a.example.org:80"]).unwrap();
+    store(&mut cluster, "*.example.org", |_| {});
+    assert!(needs(&cluster.state, &routes(&cluster.state), NOW).is_empty());
+    configure(&mut cluster, |it| it.acme.directory = Some("https://ca.test".into())).unwrap();
+    assert_eq!(needs(&cluster.state, &routes(&cluster.state), NOW).len(), 1);
+}
+
+#[test]
+fn duplicate_from_before_the_switch_is_reported() {
+    let mut cluster = cluster();
+    configure(&mut cluster, |it| it.reads_traefik_labels = false).unwrap();
+    for name in ["blog", "wiki"] {
+        deploy(&mut cluster, name, &[".routers.a.rule=Host(`a.test`)"]).unwrap();
+    }
+    configure(&mut cluster, |it| it.reads_traefik_labels = true).unwrap();
+    assert!(
+        action(&cluster, 1).is_ok()
+            && action(&cluster, 2).unwrap_err().starts_with("service blog has the same")
+    );
+}

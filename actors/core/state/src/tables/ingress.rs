@@ -1,0 +1,286 @@
+//! The settings of the HTTP ingress, its ACME account and its certificates.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use imbl::OrdMap;
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use shoal_model::ingress::TraefikSettings;
+use shoal_model::labels::{INGRESS, Labels};
+use shoal_model::{ContentId, Node, Role, RootCa, Secret, Timestamp};
+
+use crate::difference::Difference;
+
+/// The directory of Let's Encrypt, which is the default CA.
+pub const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IngressSettings {
+    /// The number of changes. A write must have the stored value.
+    pub version: u64,
+    pub changed_at: Timestamp,
+    pub is_enabled: bool,
+    /// Whether workers serve the ingress too, and therefore get its private keys.
+    pub includes_workers: bool,
+    pub http_port: u16,
+    pub https_port: u16,
+    /// The peers whose forwarding headers are kept.
+    pub trusted_proxies: Vec<IpNet>,
+    /// Whether a trusted proxy may start its connections with a PROXY protocol header.
+    pub accepts_proxy_protocol: bool,
+    pub has_access_log: bool,
+    pub reads_traefik_labels: bool,
+    pub traefik: TraefikSettings,
+    /// The shared middlewares, as `NAME.KIND.OPTION` in lowercase.
+    pub middlewares: Labels,
+    pub dashboard_host: Option<String>,
+    /// The random text with which ingress nodes pass the addresses of the dashboard's clients.
+    pub dashboard_key: Secret,
+    pub acme: AcmeSettings,
+    /// Signs the certificates of development names. It is unrelated to the nodes' CA.
+    pub local_ca: RootCa,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AcmeSettings {
+    /// The CA's directory URL. With `None`, the local CA issues all certificates.
+    pub directory: Option<String>,
+    /// The account's contact address, or empty.
+    pub email: String,
+    /// The certificates in PEM format with which the CA's server is verified. Empty for the
+    /// system's.
+    pub roots: String,
+    pub dns: Option<DnsSettings>,
+}
+
+/// How the records of DNS-01 challenges are published.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DnsSettings {
+    pub provider: DnsProvider,
+    /// The names in these zones use DNS-01.
+    pub zones: Vec<String>,
+    /// The name of the secret with the provider's credentials.
+    pub secret: String,
+    /// The time for a record to reach all name servers of its zone.
+    pub delay: Duration,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DnsProvider {
+    /// Holds the primary name server, as `host:port`.
+    Rfc2136(String),
+    /// Holds the base URL of the API.
+    Cloudflare(String),
+}
+
+impl Default for IngressSettings {
+    fn default() -> Self {
+        Self {
+            version: 0,
+            changed_at: Timestamp::default(),
+            is_enabled: false,
+            includes_workers: false,
+            http_port: 80,
+            https_port: 443,
+            trusted_proxies: Vec::new(),
+            accepts_proxy_protocol: false,
+            has_access_log: false,
+            reads_traefik_labels: false,
+            traefik: TraefikSettings::default(),
+            middlewares: Labels::new(),
+            dashboard_host: None,
+            dashboard_key: Secret::default(),
+            acme: AcmeSettings {
+                directory: Some(LETS_ENCRYPT.into()),
+                email: String::new(),
+                roots: String::new(),
+                dns: None,
+            },
+            local_ca: RootCa::default(),
+        }
+    }
+}
+
+impl IngressSettings {
+    /// Returns whether a node serves the ingress.
+    #[must_use]
+    pub fn runs_on(&self, node: &Node) -> bool {
+        let by_role = self.includes_workers || node.spec.role == Role::Manager;
+        self.is_enabled && INGRESS.stored(&node.spec.labels).unwrap_or(by_role)
+    }
+
+    /// Returns the TCP ports that the ingress uses, which are none while it is off.
+    pub fn ports(&self) -> impl Iterator<Item = u16> {
+        [self.http_port, self.https_port].into_iter().filter(|_| self.is_enabled)
+    }
+
+    /// Returns the settings for Traefik's labels, if the ingress reads them.
+    #[must_use]
+    pub fn traefik(&self) -> Option<&TraefikSettings> {
+        (self.is_enabled && self.reads_traefik_labels).then_some(&self.traefik)
+    }
+
+    /// Returns the URL of a host and path, without a default port.
+    #[must_use]
+    pub fn url(&self, is_https: bool, address: (&str, &str)) -> String {
+        let (scheme, port, default) =
+            if is_https { ("https", self.https_port, 443) } else { ("http", self.http_port, 80) };
+        let port = if port == default { String::new() } else { format!(":{port}") };
+        format!("{scheme}://{}{port}{}", address.0, address.1)
+    }
+}
+
+/// An account at an ACME CA.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AcmeAccount {
+    pub directory: String,
+    pub email: String,
+    /// The account's URL and key, in the format of the ACME client.
+    pub credentials: Secret,
+}
+
+/// Where a certificate comes from.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Source {
+    Local,
+    /// Holds the CA's directory URL.
+    Acme(String),
+    /// Another ACME client has obtained it.
+    Imported,
+    /// Holds the versions of the secrets that it was read from.
+    Secrets(Vec<ContentId>),
+}
+
+/// A certificate with its private key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Issued {
+    /// In DER format, starting with the server's own certificate.
+    pub chain: Vec<Vec<u8>>,
+    /// In DER format: PKCS #8, PKCS #1 or SEC1.
+    pub key: Secret,
+    /// The lowercase host names and addresses that it is valid for.
+    pub names: Vec<String>,
+    /// The common name of the CA.
+    pub issuer: String,
+    pub not_before: Timestamp,
+    pub not_after: Timestamp,
+    pub source: Source,
+}
+
+/// An ACME order in progress, with everything that another leader needs to complete it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Order {
+    /// The directory URL of its CA.
+    pub directory: String,
+    pub url: String,
+    /// The key of the future certificate, in PKCS #8 format.
+    pub key: Secret,
+    /// `None` if the CA has validated the name recently.
+    pub challenge: Option<Challenge>,
+}
+
+/// What proves the control of a name (RFC 8555, section 8).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Challenge {
+    Http {
+        token: String,
+        response: String,
+    },
+    /// Holds the value of the TXT record.
+    Dns(String),
+}
+
+/// The last failure to obtain a certificate.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failure {
+    pub cause: String,
+    /// The number of consecutive failures.
+    pub count: u32,
+    pub retry_at: Timestamp,
+    /// The version of the settings whose replacement allows an earlier retry. `None` if the CA has
+    /// set the time.
+    pub settings: Option<u64>,
+}
+
+/// A certificate and the progress of obtaining or renewing it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Certificate {
+    /// The index of the last write, or 0 if it is not stored.
+    pub version: u64,
+    pub issued: Option<Arc<Issued>>,
+    /// The names of the secrets with the chain and the key. Empty if Shoal obtains the certificate.
+    pub secrets: Vec<String>,
+    pub renew_at: Timestamp,
+    /// When to ask the CA for its renewal window (RFC 9773).
+    pub check_at: Timestamp,
+    pub order: Option<Order>,
+    /// The times of the latest orders since the last success, oldest first.
+    pub ordered_at: Vec<Timestamp>,
+    /// The times at which the CA has issued the latest certificates, oldest first.
+    pub issued_at: Vec<Timestamp>,
+    pub failure: Option<Failure>,
+}
+
+/// A change to the ingress. New variants must be appended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IngressWrite {
+    Settings(IngressSettings),
+    Account(Option<AcmeAccount>),
+    /// Stores a certificate under a host name or `secret:NAME`. Rejected unless it has the stored
+    /// version.
+    Certificate(String, Certificate),
+    /// Removes a certificate. Rejected unless it has this version.
+    RemoveCertificate(String, u64),
+}
+
+/// A part of the ingress in a snapshot. New variants must be appended.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum IngressRecord {
+    Settings(Arc<IngressSettings>),
+    Account(Arc<AcmeAccount>),
+    Certificate(String, Arc<Certificate>),
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Ingress {
+    /// `None` if the ingress was never configured.
+    pub settings: Option<Arc<IngressSettings>>,
+    pub account: Option<Arc<AcmeAccount>>,
+    pub certificates: OrdMap<String, Arc<Certificate>>,
+}
+
+impl Ingress {
+    /// Returns the settings, if the ingress is on.
+    #[must_use]
+    pub fn enabled(&self) -> Option<&IngressSettings> {
+        self.settings.as_deref().filter(|settings| settings.is_enabled)
+    }
+
+    /// Returns the settings for Traefik's labels, if the ingress reads them.
+    #[must_use]
+    pub fn traefik(&self) -> Option<&TraefikSettings> {
+        self.settings.as_ref()?.traefik()
+    }
+
+    /// Returns the records that are missing or different in `other`.
+    pub(crate) fn records_not_in<'a>(&'a self, other: &'a Self) -> Difference<'a, IngressRecord> {
+        let Self { settings, account, certificates } = self;
+        let mut list = Difference::new();
+        list.option(settings, &other.settings, IngressRecord::Settings);
+        list.option(account, &other.account, IngressRecord::Account);
+        list.map(certificates, &other.certificates, |name, it| {
+            IngressRecord::Certificate(name.clone(), it.clone())
+        });
+        list
+    }
+
+    /// Adds a record from a snapshot.
+    pub(crate) fn restore(&mut self, record: IngressRecord) {
+        match record {
+            IngressRecord::Settings(settings) => self.settings = Some(settings),
+            IngressRecord::Account(account) => self.account = Some(account),
+            IngressRecord::Certificate(name, certificate) => _ = self.certificates.insert(name, certificate),
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Sends the ingress's routes and certificates to the nodes that serve it, and to no others.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use shoal_agent::mesh::{IngressChange, IngressConfig, IngressUpdate, Listeners};
+use shoal_model::NodeId;
+use shoal_state::ingress::HttpRoute;
+use shoal_state::store::State;
+use shoal_wire::codec;
+
+/// The size at which an update continues in another message.
+const PART_BYTES: usize = 1 << 20;
+
+/// What a node's session has been sent.
+struct Sent {
+    /// Whether that was the feed's configuration, and not the empty one.
+    is_ingress: bool,
+    /// The indexes of the last update, and of the last one that the node has confirmed.
+    index: u64,
+    confirmed: u64,
+}
+
+#[derive(Default)]
+pub(super) struct IngressFeed {
+    routes: Arc<[Arc<HttpRoute>]>,
+    config: IngressConfig,
+    /// The log index of the state from which `config` was computed.
+    index: u64,
+    /// The log index at which the nodes were last compared with `sent`.
+    checked: Option<u64>,
+    sent: BTreeMap<NodeId, Sent>,
+}
+
+fn split(changes: Vec<IngressChange>, index: u64) -> Vec<IngressUpdate> {
+    let (mut parts, mut open, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for change in changes {
+        if bytes >= PART_BYTES {
+            parts.push(IngressUpdate { changes: std::mem::take(&mut open), completes: None });
+            bytes = 0;
+        }
+        bytes += codec::encode(&change).map_or(0, |encoded| encoded.len());
+        open.push(change);
+    }
+    parts.push(IngressUpdate { changes: open, completes: Some(index) });
+    parts
+}
+
+impl IngressFeed {
+    /// Makes the next update of a node a complete one.
+    pub(super) fn start_session(&mut self, node: NodeId) {
+        self.sent.remove(&node);
+        self.checked = None;
+    }
+
+    pub(super) fn confirm(&mut self, node: NodeId, index: u64) {
+        self.sent.entry(node).and_modify(|sent| sent.confirmed = index);
+    }
+
+    /// Returns the messages that are due. `sessions` has the nodes with an open session.
+    pub(super) fn updates(
+        &mut self,
+        state: &State,
+        routes: &Arc<[Arc<HttpRoute>]>,
+        sessions: impl Iterator<Item = NodeId>,
+    ) -> Vec<(NodeId, IngressUpdate)> {
+        let is_rerouted = !Arc::ptr_eq(routes, &self.routes);
+        let is_quiet = state.ingress().settings.is_none() && self.checked.is_some();
+        if !is_rerouted && (is_quiet || self.checked == Some(state.applied())) {
+            return Vec::new();
+        }
+        self.checked = Some(state.applied());
+        let mut changes = Vec::new();
+        if is_rerouted || Listeners::of(state).as_ref() != self.config.listeners.as_deref() {
+            let config = IngressConfig::of(state, routes);
+            changes = config.changes_since(Some(&self.config));
+            (self.routes, self.config, self.index) = (Arc::clone(routes), config, state.applied());
+        }
+        let changes = if changes.is_empty() { Vec::new() } else { split(changes, self.index) };
+        let (mut updates, mut before) = (Vec::new(), std::mem::take(&mut self.sent));
+        for node in sessions {
+            let is_ingress =
+                state.ingress().enabled().zip(state.node(node)).is_some_and(|(it, node)| it.runs_on(node));
+            let sent = before.remove(&node).filter(|sent| sent.is_ingress == is_ingress);
+            let parts = match (&sent, is_ingress) {
+                (Some(_), true) => changes.clone(),
+                (Some(_), false) => Vec::new(),
+                (None, true) => split(self.config.changes_since(None), self.index),
+                (None, false) => split(vec![IngressChange::Clear], self.index),
+            };
+            let mut sent = sent.unwrap_or(Sent { is_ingress, index: 0, confirmed: 0 });
+            sent.index = if parts.is_empty() { sent.index } else { self.index };
+            self.sent.insert(node, sent);
+            updates.extend(parts.into_iter().map(|part| (node, part)));
+        }
+        updates
+    }
+
+    /// Returns the log index as of which all ingress nodes that are not down serve it.
+    pub(super) fn served_index(&self, state: &State) -> u64 {
+        let Some(settings) = state.ingress().enabled() else { return 0 };
+        let index = |node| match self.sent.get(&node) {
+            Some(sent) if sent.confirmed >= sent.index => self.index,
+            sent => sent.map_or(0, |sent| sent.confirmed),
+        };
+        let live = state.nodes().filter(|node| settings.runs_on(node) && !node.is_down());
+        live.map(|node| index(node.id)).min().unwrap_or_default()
+    }
+}

@@ -1,0 +1,147 @@
+//! A node's copy of the ingress's routes and certificates, which it serves with or without a
+//! leader.
+//!
+//! The cache on disk is encrypted with a key that is derived from the node's own. With autolock, a
+//! manager's key is itself encrypted.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::rand::{SecureRandom as _, SystemRandom};
+use serde::{Deserialize, Serialize};
+use shoal_agent::mesh::{IngressChange, IngressConfig};
+use shoal_model::{Backoff, Secret};
+use shoal_raft::disk::Disk;
+use shoal_wire::codec;
+use tokio::sync::watch;
+
+use crate::cache_file::{self, SAVE_BYTES_PER_SECOND};
+use crate::files::INGRESS;
+use crate::identity::StoredMember;
+use crate::mesh::Mesh;
+
+/// The delay that batches changes into one write, and that grows after a failure.
+const SAVE_DELAY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
+/// Timeout for the final write when the node stops.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Serialize, Deserialize)]
+enum Stored {
+    V1 { nonce: [u8; NONCE_LEN], sealed: Secret },
+}
+
+pub struct LocalIngress {
+    mesh: Arc<dyn Mesh>,
+    disk: Arc<dyn Disk>,
+    member: Arc<StoredMember>,
+    config: watch::Sender<IngressConfig>,
+    /// The configuration in the file, with a tag of the key that encrypts it.
+    saved: tokio::sync::Mutex<(IngressConfig, Vec<u8>)>,
+}
+
+impl LocalIngress {
+    /// Starts serving the cached configuration, if there is one.
+    pub(crate) async fn start(
+        mesh: Arc<dyn Mesh>,
+        disk: Arc<dyn Disk>,
+        member: Arc<StoredMember>,
+    ) -> Arc<Self> {
+        let ingress =
+            Self { mesh, disk, member, config: watch::Sender::default(), saved: Default::default() };
+        if let Some(cached) = ingress.load().await {
+            tracing::info!(routes = cached.routes.len(), "serving cached HTTP routes");
+            ingress.mesh.set_ingress(&cached);
+            ingress.config.send_replace(cached.clone());
+            *ingress.saved.lock().await = (cached, ingress.key_tag());
+        }
+        Arc::new(ingress)
+    }
+
+    /// Applies an update from the leader. Returns whether this node serves the ingress.
+    pub(crate) fn update(&self, changes: Vec<IngressChange>) -> bool {
+        self.config.send_modify(|config| config.apply(changes));
+        let config = self.config.borrow();
+        self.mesh.set_ingress(&config);
+        config.listeners.is_some()
+    }
+
+    fn key(&self) -> io::Result<LessSafeKey> {
+        let key = self.member.credentials.lock().derive_key("ingress cache");
+        UnboundKey::new(&CHACHA20_POLY1305, key.as_ref())
+            .map(LessSafeKey::new)
+            .map_err(|_| io::Error::other("invalid key"))
+    }
+
+    fn key_tag(&self) -> Vec<u8> {
+        self.member.credentials.lock().derive_key("ingress cache tag").as_ref().to_vec()
+    }
+
+    async fn load(&self) -> Option<IngressConfig> {
+        let Stored::V1 { nonce, mut sealed } = cache_file::load(&*self.disk, INGRESS).await?;
+        let opened =
+            self.key().ok()?.open_in_place(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut sealed.0);
+        let config = opened.ok().and_then(|content| codec::decode_record(content).ok());
+        if config.is_none() {
+            tracing::warn!("failed to decrypt the cached HTTP routes; waiting for a leader");
+            let _ = self.disk.remove(INGRESS).await;
+        }
+        config
+    }
+
+    /// Writes the cache if the configuration or the node's key has changed. Returns the number of
+    /// bytes.
+    async fn save(&self) -> io::Result<usize> {
+        let mut saved = self.saved.lock().await;
+        let (config, tag) = (self.config.borrow().clone(), self.key_tag());
+        let bytes = match config.listeners {
+            _ if config == saved.0 && (tag == saved.1 || config.listeners.is_none()) => return Ok(0),
+            None => self.disk.remove(INGRESS).await.map(|()| 0)?,
+            Some(_) => {
+                let (mut nonce, mut sealed) =
+                    ([0; NONCE_LEN], codec::encode_record(&config).map_err(io::Error::other)?);
+                let failed = |_| io::Error::other("failed to encrypt the file");
+                SystemRandom::new().fill(&mut nonce).map_err(failed)?;
+                self.key()?
+                    .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut sealed)
+                    .map_err(failed)?;
+                cache_file::save(&*self.disk, INGRESS, Stored::V1 { nonce, sealed: Secret(sealed) }).await?
+            }
+        };
+        *saved = (config, tag);
+        Ok(bytes)
+    }
+
+    /// Keeps the cache up to date. Runs until it is cancelled.
+    pub(crate) async fn run_cache_writer(self: Arc<Self>) {
+        let (mut config, mut renewals) = (self.config.subscribe(), self.member.trust.subscribe());
+        config.mark_changed();
+        loop {
+            tokio::select! {
+                biased;
+                _ = config.changed() => {}
+                _ = renewals.changed() => {}
+            }
+            let mut backoff = SAVE_DELAY;
+            let bytes = loop {
+                tokio::time::sleep(backoff.next_delay()).await;
+                match self.save().await {
+                    Ok(bytes) => break bytes,
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to write the cache of HTTP routes; retrying")
+                    }
+                }
+            };
+            tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / SAVE_BYTES_PER_SECOND)).await;
+        }
+    }
+
+    /// Writes pending changes before the node stops.
+    pub(crate) async fn flush(&self) {
+        let saved = tokio::time::timeout(FLUSH_TIMEOUT, self.save()).await;
+        if let Err(error) = saved.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            tracing::warn!(%error, "failed to write the cache of HTTP routes");
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! Types for `/shoal/v1/ingress`, `/shoal/v1/routes` and `/shoal/v1/certificates`.
+
+use std::collections::BTreeMap;
+
+use super::responses;
+use crate::object;
+
+responses! {
+    /// The settings of the HTTP ingress, and the nodes that serve it.
+    pub struct Ingress {
+        /// Whether nodes serve the routes.
+        pub enabled: bool,
+        /// `managers` or `all`. The node label `shoal.ingress` overrides it.
+        pub placement: String,
+        /// The TCP port for plain HTTP.
+        #[serde(rename = "HTTPPort")]
+        pub http_port: u16,
+        /// The TCP port for HTTPS.
+        #[serde(rename = "HTTPSPort")]
+        pub https_port: u16,
+        /// The address ranges whose forwarding headers are kept.
+        pub trusted_proxies: Vec<String>,
+        /// Whether trusted proxies may use the PROXY protocol.
+        pub proxy_protocol: bool,
+        /// Whether each request is logged.
+        pub access_log: bool,
+        /// Whether Traefik's labels define routes.
+        pub traefik_labels: bool,
+        /// Whether a service needs no `traefik.enable=true` for that.
+        pub traefik_exposed_by_default: bool,
+        /// Another label that it needs, as `KEY=VALUE`, or empty.
+        pub traefik_constraint: String,
+        /// The names of the entry points that stand for the HTTP port.
+        #[serde(rename = "TraefikHTTPEntryPoints")]
+        pub traefik_http_entry_points: Vec<String>,
+        /// The names of the entry points that stand for the HTTPS port.
+        #[serde(rename = "TraefikHTTPSEntryPoints")]
+        pub traefik_https_entry_points: Vec<String>,
+        /// Whether Traefik routers on the HTTPS port redirect plain requests.
+        pub traefik_redirect: bool,
+        /// The names of the shared middlewares. Their options can hold credentials, and are
+        /// omitted.
+        pub middlewares: Vec<String>,
+        /// The dashboard's host name, or empty.
+        pub dashboard_host: String,
+        /// The directory URL of the ACME CA. Empty if the local CA issues all certificates.
+        #[serde(rename = "ACMEDirectory")]
+        pub acme_directory: String,
+        /// The contact address of the ACME account, or empty.
+        #[serde(rename = "ACMEEmail")]
+        pub acme_email: String,
+        /// `cloudflare`, `rfc2136:HOST:PORT`, or empty.
+        #[serde(rename = "DNSProvider")]
+        pub dns_provider: String,
+        /// The zones whose names use DNS-01.
+        #[serde(rename = "DNSZones")]
+        pub dns_zones: Vec<String>,
+        /// The name of the secret with the DNS provider's credentials.
+        #[serde(rename = "DNSSecret")]
+        pub dns_secret: String,
+        /// The time for a DNS record to reach all name servers, such as `10s`.
+        #[serde(rename = "DNSDelay")]
+        pub dns_delay: String,
+        /// The certificate of the local CA in PEM format. Empty if the ingress was never set up.
+        pub root_certificate: String,
+        /// The nodes that should serve the ingress.
+        pub nodes: Vec<IngressNode>,
+    }
+
+    /// A node that should serve the ingress.
+    pub struct IngressNode {
+        /// The node's name.
+        pub name: String,
+        /// Its advertised IP address.
+        pub address: String,
+        /// `ready`, `failed`, `down`, or `starting` until it reports after a change of the
+        /// settings.
+        pub status: String,
+        /// Why it has failed, or empty.
+        pub error: String,
+    }
+
+    /// The result of changing the settings of the ingress.
+    pub struct IngressResponse {
+        /// The new settings.
+        pub ingress: Ingress,
+        /// The routes under these settings.
+        pub routes: Vec<HttpRoute>,
+        /// Labels that have no effect, routes that reject their requests, and other problems.
+        pub warnings: Vec<String>,
+    }
+
+    /// A route of the HTTP ingress.
+    pub struct HttpRoute {
+        /// The service that declares the route. Empty for the dashboard.
+        pub service: String,
+        /// The route's name, which is unique within the service.
+        pub name: String,
+        /// A URL for each host that the rule names.
+        #[serde(rename = "URLs")]
+        pub urls: Vec<String>,
+        /// The requests that match, in Traefik's notation.
+        pub rule: String,
+        /// The matching route with the highest priority gets a request.
+        pub priority: i64,
+        /// `SERVICE:PORT`, `dashboard`, or empty if no task gets the requests.
+        pub target: String,
+        /// The number of the target's running tasks.
+        pub tasks: u64,
+        /// `ready`, `no tasks`, `no certificate`, `invalid`, or `off` while the ingress is off.
+        pub status: String,
+        /// Why the route is invalid or has no certificate, or empty.
+        pub error: String,
+    }
+
+    /// A certificate of the HTTP ingress, without its key.
+    pub struct Certificate {
+        /// A host name, or `secret:NAME` for a certificate from a secret.
+        pub name: String,
+        /// The host names that it is valid for.
+        pub hosts: Vec<String>,
+        /// `acme`, `local`, `imported` or `secret`.
+        pub source: String,
+        /// The common name of its CA. Empty if it has not been issued yet.
+        pub issuer: String,
+        /// `valid`, `pending`, `renewing`, `failed`, `expired`, or `unused` if no route needs it.
+        pub status: String,
+        /// The end of its validity, if it has been issued.
+        pub expires_at: Option<String>,
+        /// When Shoal next tries to obtain or renew it.
+        pub renews_at: Option<String>,
+        /// The cause of the last failure, or empty.
+        pub error: String,
+    }
+}
+
+object! {
+    /// Changes the settings of the ingress. Omitted fields keep their values.
+    #[cfg_attr(test, derive(utoipa::ToSchema))]
+    IngressRequest {
+        /// Whether nodes serve the routes.
+        enabled: bool,
+        /// `managers` or `all`.
+        placement: String,
+        /// The TCP port for plain HTTP. Initially 80.
+        #[serde(rename = "HTTPPort")]
+        http_port: u16,
+        /// The TCP port for HTTPS. Initially 443.
+        #[serde(rename = "HTTPSPort")]
+        https_port: u16,
+        /// The addresses and ranges whose forwarding headers are kept.
+        trusted_proxies: Vec<String>,
+        /// Whether trusted proxies may use the PROXY protocol.
+        proxy_protocol: bool,
+        /// Whether each request is logged.
+        access_log: bool,
+        /// Whether Traefik's labels define routes.
+        traefik_labels: bool,
+        /// Whether a service needs no `traefik.enable=true` for that.
+        traefik_exposed_by_default: bool,
+        /// Another label that it needs, as `KEY=VALUE`, or empty for none.
+        traefik_constraint: String,
+        /// The names of the entry points that stand for the HTTP port.
+        #[serde(rename = "TraefikHTTPEntryPoints")]
+        traefik_http_entry_points: Vec<String>,
+        /// The names of the entry points that stand for the HTTPS port.
+        #[serde(rename = "TraefikHTTPSEntryPoints")]
+        traefik_https_entry_points: Vec<String>,
+        /// Whether Traefik routers on the HTTPS port redirect plain requests.
+        traefik_redirect: bool,
+        /// Values by `NAME.KIND.OPTION`. They replace the shared middlewares with these names.
+        middlewares_add: BTreeMap<String, String>,
+        /// The names of shared middlewares to remove.
+        middlewares_remove: Vec<String>,
+        /// The dashboard's host name, or empty for none.
+        dashboard_host: String,
+        /// The directory URL of the ACME CA, or empty to use only the local CA.
+        #[serde(rename = "ACMEDirectory")]
+        acme_directory: String,
+        /// The contact address of the ACME account, or empty for none.
+        #[serde(rename = "ACMEEmail")]
+        acme_email: String,
+        /// The roots of the CA's server in PEM format, or empty for those of the system.
+        #[serde(rename = "ACMERoots")]
+        acme_roots: String,
+        /// `cloudflare[:API_URL]`, `rfc2136:HOST[:PORT]`, or empty to turn DNS-01 off.
+        #[serde(rename = "DNSProvider")]
+        dns_provider: String,
+        /// The zones whose names use DNS-01.
+        #[serde(rename = "DNSZones")]
+        dns_zones: Vec<String>,
+        /// The name of the secret with the DNS provider's credentials.
+        #[serde(rename = "DNSSecret")]
+        dns_secret: String,
+        /// The time for a DNS record to reach all name servers. Initially `10s`.
+        #[serde(rename = "DNSDelay")]
+        dns_delay: String,
+        /// Returns the result without changing anything.
+        dry_run: bool,
+    }
+}
+
+object! {
+    /// Adds a certificate. Exactly one field is required.
+    #[cfg_attr(test, derive(utoipa::ToSchema))]
+    CertificateRequest {
+        /// The names of one or two secrets that together hold a chain and its key in PEM format.
+        secrets: Vec<String>,
+        /// A chain and its key in PEM format, which Shoal renews through ACME.
+        #[serde(rename = "PEM")]
+        pem: String,
+    }
+}

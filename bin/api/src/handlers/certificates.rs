@@ -1,0 +1,142 @@
+//! `/shoal/v1/certificates`: the certificates of the HTTP ingress.
+
+use hyper::StatusCode;
+use shoal_actors::leader::certificates::load_secrets;
+use shoal_api_types::v1;
+use shoal_model::units::format_duration;
+use shoal_model::{ObjectId, Timestamp};
+use shoal_net::pki::web;
+use shoal_state::ingress::{self, Certificate, IngressWrite, Issued, Method, SECRET_PREFIX, Source};
+use shoal_state::store::State;
+
+use crate::context::Context;
+use crate::http::body::{self, HttpResponse};
+use crate::http::decode::decode;
+use crate::http::error::HttpError;
+use crate::{clock, status};
+
+/// Maximum number of host names in an imported certificate, which is the limit of Let's Encrypt.
+const NAMES_MAX: usize = 100;
+
+/// `GET /shoal/v1/certificates`
+pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    Ok(snapshot.mark(body::list(status::ingress::certificates(&snapshot.state).into_iter())))
+}
+
+/// `POST /shoal/v1/certificates`: returns the certificates that it has stored.
+pub(crate) async fn add(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
+    let (request, state) = (decode::<v1::CertificateRequest>(bytes, "")?, context.read().await?.state);
+    let (field, secrets, issued) = match (request.secrets, request.pem) {
+        (Some(secrets), None) if (1..=2).contains(&secrets.len()) => {
+            ("Secrets", secrets.clone(), load_secrets(&state, &secrets))
+        }
+        (None, Some(pem)) => ("PEM", Vec::new(), web::parse(pem.as_bytes(), Source::Imported)),
+        _ => {
+            return Err(HttpError::field(
+                "Secrets",
+                "invalid request: expected one or two secrets, or else PEM",
+            ));
+        }
+    };
+    let now = clock::now();
+    let issued =
+        issued.and_then(|issued| check(issued, now)).map_err(|problem| HttpError::field(field, problem))?;
+    let stored = |name: &str| state.ingress().certificates.get(name).map(AsRef::as_ref);
+    // An import does not replace a certificate of a public CA that lasts at least as long.
+    let is_better = |name: &String| {
+        stored(name)
+            .and_then(|it| it.valid(now))
+            .is_none_or(|old| old.source == Source::Local || old.not_after < issued.not_after)
+    };
+    let names: Vec<_> = match secrets.first() {
+        Some(secret) => vec![format!("{SECRET_PREFIX}{secret}")],
+        None => issued.names.iter().filter(|name| is_better(name)).cloned().collect(),
+    };
+    let write = |name: &String| {
+        let mut certificate =
+            Certificate { secrets: secrets.clone(), ..stored(name).cloned().unwrap_or_default() };
+        certificate.set_issued(issued.clone(), now);
+        IngressWrite::Certificate(name.clone(), certificate).into()
+    };
+    if let Some(name) = names.first() {
+        let (writes, description) = (names.iter().map(write).collect(), format!("added certificate {name}"));
+        context.propose_described_if(Vec::new(), writes, ObjectId::Cluster, description).await?;
+    }
+    let all = status::ingress::certificates(&context.api.state()?);
+    Ok(body::list(all.into_iter().filter(move |it| names.contains(&it.name))))
+}
+
+fn check(issued: Issued, now: Timestamp) -> Result<Issued, String> {
+    if issued.not_after <= now {
+        Err(format!("the certificate expired at {}", clock::text(issued.not_after)))
+    } else if issued.source == Source::Imported && issued.issuer.starts_with("(STAGING)") {
+        Err("the certificate is from the staging CA of Let's Encrypt, which no client trusts".to_owned())
+    } else if issued.source == Source::Imported && issued.names.len() > NAMES_MAX {
+        Err(format!("too many host names: expected at most {NAMES_MAX}"))
+    } else {
+        Ok(issued)
+    }
+}
+
+fn find<'a>(state: &'a State, name: &str) -> Result<&'a Certificate, HttpError> {
+    let found = state.ingress().certificates.get(name).map(AsRef::as_ref);
+    found.ok_or_else(|| {
+        HttpError::not_found(format!("certificate {name} not found: see `shoal certificate ls`"))
+    })
+}
+
+/// Returns how the certificate of a name is obtained, if a route needs it.
+fn need(state: &State, name: &str) -> Option<Result<Method, &'static str>> {
+    ingress::needs(state, &ingress::routes(state), clock::now()).remove(name)
+}
+
+/// `POST /shoal/v1/certificates/{name}/renew`: makes the next order due, within the CA's limits.
+pub(crate) async fn renew(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+    let (state, now) = (context.read().await?.state, clock::now());
+    let failed = |cause: &str| HttpError::conflict(format!("failed to renew certificate {name}: {cause}"));
+    let method = need(&state, name).transpose().map_err(failed)?;
+    let mut certificate = find(&state, name)?.clone();
+    let Some(method) = method else {
+        let is_own = certificate.secrets.is_empty();
+        return Err(failed(if is_own {
+            "no route uses it"
+        } else {
+            "update its secret with `shoal secret update`"
+        }));
+    };
+    let by_ca = certificate.failure.iter().filter(|it| it.settings.is_none()).map(|it| it.retry_at);
+    let early = certificate
+        .valid(now)
+        .filter(|_| now < certificate.renew_at)
+        .map(|_| certificate.next_early_renewal());
+    let allowed = by_ca.chain(early).fold(certificate.next_order(), Timestamp::max);
+    if method != Method::Local && now < allowed {
+        return Err(failed(&format!(
+            "the CA's rate limits allow the next order in {}",
+            format_duration(allowed.since(now))
+        )));
+    }
+    // The CA's renewal window must not postpone the order again.
+    (certificate.renew_at, certificate.check_at, certificate.failure) = (now, now, None);
+    let write = IngressWrite::Certificate(name.to_owned(), certificate).into();
+    context
+        .propose_described(write, ObjectId::Cluster, format!("requested the renewal of certificate {name}"))
+        .await?;
+    Ok(body::json(StatusCode::OK, &serde_json::Map::new()))
+}
+
+/// `DELETE /shoal/v1/certificates/{name}`
+pub(crate) async fn remove(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+    let state = context.read().await?.state;
+    let version = find(&state, name)?.version;
+    // Its record counts the orders, and clients would have no certificate until the next one.
+    if need(&state, name).is_some_and(|method| method.is_ok()) {
+        return Err(HttpError::conflict(format!(
+            "failed to remove certificate {name}: a route uses it; to replace it, run `shoal certificate renew {name}`"
+        )));
+    }
+    let write = IngressWrite::RemoveCertificate(name.to_owned(), version).into();
+    context.propose_described(write, ObjectId::Cluster, format!("removed certificate {name}")).await?;
+    Ok(body::json(StatusCode::OK, &serde_json::Map::new()))
+}

@@ -1,0 +1,147 @@
+//! Describes the routes, certificates and nodes of the HTTP ingress.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use shoal_agent::metrics_cache::MetricsCache;
+use shoal_api_types::v1;
+use shoal_control::orchestrator::task_counts;
+use shoal_model::{Node, ServiceId, Timestamp};
+use shoal_state::ingress::{self, Certificate, HttpRoute, IngressSettings, Method, Source, Upstream};
+use shoal_state::store::State;
+
+use crate::clock;
+
+/// The time after a change of the settings from which a node's report reflects it.
+const APPLY_DELAY: Duration = Duration::from_secs(1);
+
+/// Returns the status of each node that should serve the ingress.
+#[must_use]
+pub fn nodes(state: &State, cache: &MetricsCache) -> Vec<v1::IngressNode> {
+    let Some(settings) = state.ingress().enabled() else { return Vec::new() };
+    let describe = |node: &Node| {
+        let (status, error) = match cache.ingress_status(node.id) {
+            _ if node.is_down() => ("down", String::new()),
+            Some((at, _)) if at < settings.changed_at.plus(APPLY_DELAY) => ("starting", String::new()),
+            Some((_, Some(error))) => ("failed", format!("port {}: {}", error.port, error.cause)),
+            Some((_, None)) => ("ready", String::new()),
+            None => ("starting", String::new()),
+        };
+        let addr = node.description.as_ref().and_then(|it| it.addr.parse::<SocketAddr>().ok());
+        let address = addr.map(|addr| addr.ip().to_string()).unwrap_or_default();
+        v1::IngressNode { name: node.name().to_owned(), address, status: status.into(), error }
+    };
+    let mut nodes: Vec<_> =
+        state.nodes().filter(|node| settings.runs_on(node)).map(|it| describe(it)).collect();
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    nodes
+}
+
+fn urls(settings: &IngressSettings, route: &HttpRoute) -> Vec<String> {
+    let url = |host| settings.url(route.is_https, (host, route.rule.path()));
+    route.rule.hosts().into_iter().map(url).collect()
+}
+
+/// Returns the URLs of a service's valid routes, which are none while the ingress is off.
+#[must_use]
+pub fn urls_of(state: &State, service: ServiceId) -> Vec<String> {
+    let (Some(settings), Some(service)) = (state.ingress().enabled(), state.service(service)) else {
+        return Vec::new();
+    };
+    let owner = state.tenants().owner(shoal_model::ObjectId::Service(service.id));
+    let mut routes = ingress::routes_of(state, owner, service);
+    routes.retain(|route| matches!(&route.action, Ok(it) if it.upstream != Upstream::None));
+    let has_https = routes.iter().any(|route| route.is_https);
+    let shown = routes.iter().filter(|route| route.is_https == has_https);
+    Vec::from_iter(shown.flat_map(|route| urls(settings, route)).collect::<BTreeSet<_>>())
+}
+
+/// Returns all routes, sorted by their first URL.
+#[must_use]
+pub fn routes(state: &State) -> Vec<v1::HttpRoute> {
+    let (settings, now) = (state.ingress().settings.clone().unwrap_or_default(), clock::now());
+    let all = ingress::routes(state);
+    let alerts =
+        BTreeMap::from_iter(ingress::alerts(state, &all, now).into_iter().map(|it| (it.name, it.text)));
+    let name = |id| state.service(id).map(|service| service.spec.name.clone()).unwrap_or_default();
+    let describe = |route: &HttpRoute| {
+        let (target, tasks) = match route.action.as_ref().map(|action| &action.upstream) {
+            Ok(Upstream::Service(id, backend)) => {
+                let running = state.service(*id).map_or(0, |service| task_counts(state, service).running);
+                (format!("{}:{}", name(*id), backend.port), Some(running))
+            }
+            Ok(Upstream::Dashboard) => (ingress::DASHBOARD_ROUTE.to_owned(), None),
+            Ok(Upstream::None) | Err(_) => (String::new(), None),
+        };
+        let lacks_certificate = |host: &&str| {
+            route.is_https && host.parse::<IpAddr>().is_err() && ingress::serving(state, host, now).is_none()
+        };
+        let (status, error) = match (&route.action, route.rule.hosts().into_iter().find(lacks_certificate)) {
+            (Err(error), _) => ("invalid", error.clone()),
+            _ if !settings.is_enabled => ("off", String::new()),
+            (_, Some(host)) => ("no certificate", alerts.get(host).cloned().unwrap_or_default()),
+            _ if tasks == Some(0) => ("no tasks", String::new()),
+            _ => ("ready", String::new()),
+        };
+        v1::HttpRoute {
+            service: route.service.map(name).unwrap_or_default(),
+            name: route.name.clone(),
+            urls: urls(&settings, route),
+            rule: route.rule.to_string(),
+            priority: route.priority,
+            target,
+            tasks: tasks.unwrap_or_default(),
+            status: status.into(),
+            error,
+        }
+    };
+    let mut routes: Vec<_> = all.iter().map(describe).collect();
+    routes.sort_by_cached_key(|it| it.urls.first().and_then(|url| Some(url.split_once("://")?.1.to_owned())));
+    routes
+}
+
+/// Returns the stored certificates and those that routes still need, sorted by name.
+#[must_use]
+pub fn certificates(state: &State) -> Vec<v1::Certificate> {
+    let (settings, now) = (state.ingress().settings.clone().unwrap_or_default(), clock::now());
+    let (stored, new) = (&state.ingress().certificates, Certificate::default());
+    let routes = ingress::routes(state);
+    let needs = ingress::needs(state, &routes, now);
+    let hosts = routes.iter().filter(|route| route.is_https).flat_map(|route| route.rule.hosts());
+    let used: BTreeSet<_> = hosts.filter_map(|host| Some(ingress::serving(state, host, now)?.0)).collect();
+    let describe = |name: &String| {
+        let (certificate, need) = (stored.get(name).map_or(&new, AsRef::as_ref), needs.get(name).copied());
+        let issued = certificate.issued.as_deref();
+        let source = match issued.map(|issued| &issued.source) {
+            Some(Source::Secrets(_)) => "secret",
+            Some(Source::Imported) => "imported",
+            Some(Source::Local) => "local",
+            None if need == Some(Ok(Method::Local)) => "local",
+            Some(Source::Acme(_)) | None => "acme",
+        };
+        let failure = certificate.failure.as_ref().map(|failure| failure.cause.as_str());
+        let error = failure.or_else(|| need?.err()).unwrap_or_default();
+        let status = match issued {
+            Some(issued) if issued.not_after <= now => "expired",
+            _ if need.is_none() && !used.contains(name) => "unused",
+            None if !error.is_empty() => "failed",
+            None => "pending",
+            Some(_) if matches!(need, Some(Ok(_))) && certificate.renew_at <= now => "renewing",
+            Some(_) => "valid",
+        };
+        let renews_at = certificate.renew_at.max(certificate.next_attempt(&settings));
+        let is_planned = matches!(need, Some(Ok(_))) && renews_at > Timestamp::default();
+        v1::Certificate {
+            name: name.clone(),
+            hosts: issued.map_or_else(|| vec![name.clone()], |issued| issued.names.clone()),
+            source: source.into(),
+            issuer: issued.map(|issued| issued.issuer.clone()).unwrap_or_default(),
+            status: status.into(),
+            expires_at: issued.map(|issued| clock::text(issued.not_after)),
+            renews_at: is_planned.then(|| clock::text(renews_at)),
+            error: error.to_owned(),
+        }
+    };
+    stored.keys().chain(needs.keys()).collect::<BTreeSet<_>>().into_iter().map(describe).collect()
+}

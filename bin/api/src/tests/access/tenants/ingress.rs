@@ -1,0 +1,81 @@
+//! Tests of the settings, routes and certificates of the HTTP ingress.
+
+use serde_json::{Value, json};
+use shoal_model::ClusterId;
+use shoal_net::pki::web;
+
+use super::*;
+
+const INGRESS: &str = "/shoal/v1/ingress";
+const CERTIFICATES: &str = "/shoal/v1/certificates";
+
+fn pem_for(host: &str) -> Value {
+    let ca = web::create_ca("Test CA", ClusterId::from_u128(1)).unwrap();
+    let (certificate, key) = web::for_server(&ca, "site", vec![host.to_owned()]).unwrap();
+    json!({"PEM": certificate.pem() + &key.serialize_pem()})
+}
+
+#[tokio::test]
+async fn invalid_setting_is_named_and_changes_nothing() {
+    let team = Team::new().await;
+    for (field, request) in [
+        ("Placement", json!({"Placement": "workers"})),
+        ("HTTPPort", json!({"HTTPPort": 443})),
+        ("TrustedProxies", json!({"TrustedProxies": ["proxy"]})),
+        ("TrustedProxies", json!({"ProxyProtocol": true})),
+        ("DashboardHost", json!({"DashboardHost": "*.example.com"})),
+        ("ACMEDirectory", json!({"ACMEDirectory": "http://ca.test"})),
+        ("ACMEEmail", json!({"ACMEEmail": "ann"})),
+        ("ACMERoots", json!({"ACMERoots": "root"})),
+        ("DNSProvider", json!({"DNSZones": ["example.com"]})),
+        ("DNSSecret", json!({"DNSProvider": "cloudflare", "DNSZones": ["example.com"], "DNSSecret": "none"})),
+        ("MiddlewaresAdd", json!({"MiddlewaresAdd": {"a.ratelimit.average": "1"}})),
+        ("MiddlewaresRemove", json!({"MiddlewaresRemove": ["a"]})),
+    ] {
+        assert_rejected(&team.call(ROOT, "POST", INGRESS, &request).await, 400, &[&format!("{field}: ")]);
+    }
+    assert_ok(&team.call(ROOT, "POST", INGRESS, &json!({"Enabled": true, "DryRun": true})).await);
+    assert_eq!(team.fake.now().ingress().settings, None);
+}
+
+#[tokio::test]
+async fn users_see_no_credentials_and_deployers_only_their_own_hosts() {
+    let team = Team::new().await;
+    let users = json!({"login.basicauth.users": "ann:$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/"});
+    assert_ok(&team.call(ROOT, "POST", INGRESS, &json!({"Enabled": true, "MiddlewaresAdd": users})).await);
+    team.grant(&["host:shop.example.com"]).await;
+    for stack in ["shop", "blog"] {
+        let labels = [
+            label("shoal.route", &format!("{stack}.example.com:80")),
+            label("shoal.route.middlewares", "login"),
+        ];
+        team.create(ROOT, "services", &service_with(stack, "web", labels)).await;
+        assert_ok(&team.call(ROOT, "POST", CERTIFICATES, &pem_for(&format!("{stack}.example.com"))).await);
+    }
+    for path in [INGRESS, "/shoal/v1/routes", CERTIFICATES, "/shoal/v1/audit", "/shoal/v1/overview"] {
+        let [all, own] = [team.get(ROOT, path).await, team.get(&team.deployer, path).await]
+            .map(|it| it.json().to_string());
+        assert!(!all.contains("apr1") && !all.contains("PRIVATE") && !own.contains("blog"), "{all} {own}");
+    }
+    for path in ["/shoal/v1/routes", CERTIFICATES] {
+        assert_rejected(&team.get(&team.deployer, path).await, 200, &["shop.example.com"]);
+    }
+}
+
+#[tokio::test]
+async fn certificate_in_use_is_neither_removed_nor_replaced_by_a_shorter_one() {
+    let (team, pem) = (Team::new().await, pem_for("blog.example.com"));
+    assert_ok(&team.call(ROOT, "POST", INGRESS, &json!({"Enabled": true})).await);
+    team.create(
+        ROOT,
+        "services",
+        &service_with("blog", "web", [label("shoal.route", "blog.example.com:80")]),
+    )
+    .await;
+    assert_eq!(team.call(ROOT, "POST", CERTIFICATES, &pem).await.json()[0]["Status"], "valid");
+    assert_eq!(team.call(ROOT, "POST", CERTIFICATES, &pem).await.json(), json!([]));
+    let path = format!("{CERTIFICATES}/blog.example.com");
+    assert_rejected(&team.remove(ROOT, &path).await, 409, &["a route uses it"]);
+    assert_ok(&team.remove(ROOT, "/services/blog_web").await);
+    assert_ok(&team.remove(ROOT, &path).await);
+}

@@ -1,0 +1,181 @@
+//! The `shoal certificate` commands.
+
+use std::path::Path;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+use shoal_api_types::v1::{Certificate, CertificateRequest, Ingress};
+use tokio::time::{Instant, sleep};
+
+use super::{content, ingress};
+use crate::args::CertificateCommand;
+use crate::client::{Client, encode};
+use crate::error::{CliError, ClientError, Outcome};
+use crate::objects::get_list;
+use crate::output::{self, Format, items};
+
+const PATH: &str = "/shoal/v1/certificates";
+/// How long `renew` waits for the result, and how often it checks.
+const RENEW_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(crate) async fn run(client: &Client, subcommand: CertificateCommand) -> Outcome {
+    match subcommand {
+        CertificateCommand::Ls { list } => {
+            let certificates: Vec<Certificate> = get_list(client, PATH).await?;
+            if list.quiet {
+                certificates.iter().for_each(|it| output::print(&output::sanitize(&it.name)));
+            } else {
+                output::print(&if list.format == Format::Json {
+                    output::json(&certificates)
+                } else {
+                    table(&certificates)
+                });
+            }
+        }
+        CertificateCommand::Add { secret, key_secret } => {
+            let request = CertificateRequest {
+                secrets: Some([secret].into_iter().chain(key_secret).collect()),
+                pem: None,
+            };
+            output::print(&table(&client.post_as::<Vec<_>>(PATH, &request).await?));
+        }
+        CertificateCommand::Import { file } => import(client, &file).await?,
+        CertificateCommand::Renew { name, detach } => {
+            client.post(&format!("{PATH}/{}/renew", encode(&name)), &json!({})).await?;
+            if !detach {
+                await_renewal(client, &name).await?;
+            }
+        }
+        CertificateCommand::Rm { names } => {
+            for name in names {
+                client.delete(&format!("{PATH}/{}", encode(&name))).await?;
+                output::print(&name);
+            }
+        }
+        CertificateCommand::Root => {
+            match client.get_as::<Ingress>(ingress::PATH).await?.root_certificate.as_str() {
+                "" => return Err(CliError::failed("there is no local CA: run `shoal ingress enable`")),
+                certificate => output::print(certificate),
+            }
+        }
+    }
+    Ok(())
+}
+
+fn table(certificates: &[Certificate]) -> String {
+    let minute =
+        |at: &Option<String>| at.as_deref().and_then(|at| at.get(..16)).unwrap_or_default().replace('T', " ");
+    let row = |it: &Certificate| {
+        let name = if it.source == "secret" {
+            format!("{} ({})", it.name, it.hosts.join(", "))
+        } else {
+            it.name.clone()
+        };
+        let (expires, renews) = (minute(&it.expires_at), minute(&it.renews_at));
+        vec![name, it.source.clone(), it.issuer.clone(), it.status.clone(), expires, renews, it.error.clone()]
+    };
+    let headings = ["NAME", "SOURCE", "ISSUER", "STATUS", "EXPIRES (UTC)", "NEXT ORDER (UTC)", "ERROR"];
+    output::untruncated_table(&headings, &Vec::from_iter(certificates.iter().map(row)))
+}
+
+async fn await_renewal(client: &Client, name: &str) -> Outcome {
+    let (deadline, failed) = (Instant::now() + RENEW_TIMEOUT, format!("failed to renew certificate {name}"));
+    print_status!("Waiting for the certificate of {name}");
+    while Instant::now() < deadline {
+        match get_list::<Certificate>(client, PATH).await?.into_iter().find(|it| it.name == name) {
+            Some(it) if !it.error.is_empty() => {
+                return Err(CliError::failed(format!("{failed}: {}", it.error)));
+            }
+            Some(it) if it.status == "valid" => {
+                output::print(&table(&[it]));
+                return Ok(());
+            }
+            Some(it) if it.status != "unused" => sleep(POLL_INTERVAL).await,
+            _ => return Err(CliError::failed(format!("{failed}: no route uses it"))),
+        }
+    }
+    Err(CliError::NotConverged("the order is still in progress: see `shoal certificate ls`".into()))
+}
+
+/// Returns a member whose name has any case, which differs between Traefik's versions.
+fn member<'a>(object: &'a Value, name: &str) -> &'a Value {
+    let mut members = object.as_object().into_iter().flatten();
+    members.find(|(key, _)| key.eq_ignore_ascii_case(name)).map_or(&Value::Null, |(_, value)| value)
+}
+
+/// Returns the main name and the PEM text of each certificate in `acme.json`. Traefik 1 lists them
+/// at the top, and later versions for each resolver.
+fn parse_acme_json(bytes: &[u8]) -> Result<Vec<(String, String)>, String> {
+    // A parser's message could quote a key.
+    let file: Value =
+        serde_json::from_slice(bytes).map_err(|error| format!("invalid JSON in line {}", error.line()))?;
+    let resolvers = file.as_object().into_iter().flat_map(|resolvers| resolvers.values()).chain([&file]);
+    let parse = |entry: &Value| {
+        let name = member(member(entry, "domain"), "main").as_str().unwrap_or_default().to_owned();
+        let part = |field| String::from_utf8(STANDARD.decode(member(entry, field).as_str()?).ok()?).ok();
+        let pem = part("certificate").zip(part("key")).map(|(chain, key)| format!("{chain}\n{key}"));
+        Ok((
+            name.clone(),
+            pem.ok_or_else(|| format!("invalid entry {name:?}: expected a certificate and a key in Base64"))?,
+        ))
+    };
+    let entries = resolvers
+        .flat_map(|it| items(member(it, "certificates")))
+        .map(parse)
+        .collect::<Result<Vec<_>, String>>()?;
+    if entries.is_empty() {
+        Err("no certificate found: expected Traefik's acme.json".into())
+    } else {
+        Ok(entries)
+    }
+}
+
+async fn import(client: &Client, file: &Path) -> Outcome {
+    let entries = parse_acme_json(&content::read(file)?)
+        .map_err(|error| CliError::failed(format!("{}: {error}", file.display())))?;
+    let (mut imported, mut rejected) = (Vec::new(), 0);
+    for (name, pem) in &entries {
+        match client
+            .post_as::<Vec<Certificate>>(PATH, &CertificateRequest { secrets: None, pem: Some(pem.clone()) })
+            .await
+        {
+            Ok(stored) if stored.is_empty() => {
+                print_status!("skipped {name}: the cluster's certificate lasts at least as long")
+            }
+            Ok(stored) => imported.extend(stored),
+            // Traefik keeps the expired certificates of names that are no longer in use.
+            Err(CliError::Client(ClientError::Rejected { status: 400, message })) => {
+                print_status!("warning: skipped {name}: {}", message.trim_start_matches("PEM: "));
+                rejected += 1;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    if rejected == entries.len() {
+        return Err(CliError::failed("failed to import certificates: the file has no valid one"));
+    }
+    output::print(&table(&imported));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn acme_json_of_each_traefik_version_is_read() {
+        let expected = Ok(vec![("a.test".to_owned(), "chain\nkey".to_owned())]);
+        let parse = |file: Value| parse_acme_json(file.to_string().as_bytes());
+        let entry = json!({"domain": {"main": "a.test"}, "certificate": "Y2hhaW4=", "key": "a2V5"});
+        assert_eq!(
+            parse(json!({"le": {"Account": {}, "Certificates": [entry]}, "new": {"Certificates": null}})),
+            expected
+        );
+        let entry = json!({"Domain": {"Main": "a.test"}, "Certificate": "Y2hhaW4=", "Key": "a2V5"});
+        assert_eq!(parse(json!({"Account": {}, "Certificates": [entry]})), expected);
+        assert!(parse(json!({"le": {}})).unwrap_err().starts_with("no certificate found"));
+    }
+}

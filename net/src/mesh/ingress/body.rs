@@ -1,0 +1,219 @@
+//! The bodies of requests and responses, and the record of a connection's progress.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::header::{CONTENT_TYPE, EXPECT, HeaderValue, X_CONTENT_TYPE_OPTIONS};
+use hyper::http::request::Parts;
+use hyper::{Request, StatusCode, Version};
+use shoal_model::BoxFuture;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::time::{Sleep, sleep, timeout};
+
+use super::exchange::is_grpc;
+use crate::mesh::stats::{PortCounters, add};
+
+/// How long a client may send no part of a request's body. The whole body has no limit.
+const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long an upload waits for a task's `100 Continue`, which not every server sends.
+const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the rest of a rejected upload is read.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) type ResponseBody = UnsyncBoxBody<Bytes, io::Error>;
+pub(super) type Response = hyper::Response<ResponseBody>;
+pub(super) type PolledFrame = Poll<Option<io::Result<Frame<Bytes>>>>;
+
+pub(super) fn text(status: StatusCode, text: String) -> Response {
+    let mut response = Response::new(Full::from(text).map_err(|never| match never {}).boxed_unsync());
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}
+
+/// Returns a response that has only its status, and reveals nothing about the cluster.
+pub(super) fn status(status: StatusCode) -> Response {
+    text(status, format!("{status}\n"))
+}
+
+/// The counters of a request: those of its service on this node, and those of its task if that is
+/// local.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Meters(pub(super) [Option<Arc<PortCounters>>; 2]);
+
+impl Meters {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &PortCounters> {
+        self.0.iter().flatten().map(AsRef::as_ref)
+    }
+}
+
+/// The body of a client's request. The default is empty.
+#[derive(Default)]
+pub(super) struct RequestBody {
+    incoming: Option<Incoming>,
+    /// Whether the client may pause without a limit, as in a gRPC stream.
+    may_pause: bool,
+    /// Whether the client waits for `100 Continue`, which the first read sends.
+    awaits_continue: bool,
+    /// Delays the first read.
+    approval: Option<BoxFuture<'static, ()>>,
+    idle: Option<Pin<Box<Sleep>>>,
+    pub(super) meters: Meters,
+}
+
+impl RequestBody {
+    pub(super) fn new(incoming: Incoming, head: &Parts) -> Self {
+        let mut body = Self::default();
+        if !incoming.is_end_stream() {
+            (body.incoming, body.may_pause) = (Some(incoming), is_grpc(head));
+            body.awaits_continue = head.version == Version::HTTP_11 && head.headers.contains_key(EXPECT);
+        }
+        body
+    }
+
+    /// Lets a client that waits for `100 Continue` start its upload only once the task has sent
+    /// one.
+    pub(super) fn await_approval(request: &mut Request<Self>) {
+        if !request.body().awaits_continue {
+            return;
+        }
+        let approved = Arc::new(Notify::new());
+        let notified = Arc::clone(&approved).notified_owned();
+        hyper::ext::on_informational(request, move |response| {
+            if response.status() == StatusCode::CONTINUE {
+                approved.notify_one();
+            }
+        });
+        request.body_mut().approval = Some(Box::pin(async { _ = timeout(CONTINUE_TIMEOUT, notified).await }));
+    }
+}
+
+impl Drop for RequestBody {
+    /// Reads the rest of a rejected upload. Otherwise the connection would be reset, and many
+    /// clients would report that instead of the response.
+    fn drop(&mut self) {
+        let is_arriving =
+            |incoming: &Incoming| !incoming.is_end_stream() && !self.may_pause && !self.awaits_continue;
+        let Some(mut incoming) = self.incoming.take().filter(is_arriving) else { return };
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(async move {
+                timeout(DISCARD_TIMEOUT, async { while let Some(Ok(_)) = incoming.frame().await {} }).await
+            });
+        }
+    }
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
+        if let Some(approval) = &mut self.approval {
+            ready!(approval.as_mut().poll(cx));
+        }
+        (self.approval, self.awaits_continue) = (None, false);
+        let Some(incoming) = &mut self.incoming else { return Poll::Ready(None) };
+        let Poll::Ready(frame) = Pin::new(incoming).poll_frame(cx) else {
+            if self.may_pause {
+                return Poll::Pending;
+            }
+            ready!(self.idle.get_or_insert_with(|| Box::pin(sleep(BODY_IDLE_TIMEOUT))).as_mut().poll(cx));
+            return Poll::Ready(Some(Err(io::ErrorKind::TimedOut.into())));
+        };
+        self.idle = None;
+        // Trailers are dropped, because some servers merge them into the headers that were checked.
+        let data = frame.transpose().map_err(io::Error::other)?.and_then(|frame| frame.into_data().ok());
+        data.iter().for_each(|data| self.meters.iter().for_each(|it| add(&it.bytes_in, data.len() as u64)));
+        self.incoming.take_if(|_| data.is_none());
+        Poll::Ready(data.map(|data| Ok(Frame::data(data))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.incoming.as_ref().is_none_or(Incoming::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.incoming.as_ref().map_or_else(|| SizeHint::with_exact(0), Incoming::size_hint)
+    }
+}
+
+/// What the requests of one connection are doing.
+#[derive(Debug, Default)]
+pub(super) struct Activity {
+    /// The number of requests in progress.
+    pub(super) requests: AtomicUsize,
+    /// The number of responses that wait for the client to read.
+    pub(super) blocked: AtomicUsize,
+    /// Increases when a request starts or ends, and with each part of a response.
+    pub(super) progress: AtomicU64,
+}
+
+/// Counts a request as in progress until its response has been sent, and is the body of that
+/// response.
+pub(super) struct Tracked {
+    activity: Arc<Activity>,
+    body: ResponseBody,
+    is_blocked: bool,
+}
+
+impl Tracked {
+    pub(super) fn start(activity: &Arc<Activity>) -> Self {
+        activity.requests.fetch_add(1, Relaxed);
+        activity.progress.fetch_add(1, Relaxed);
+        Self { activity: Arc::clone(activity), body: ResponseBody::default(), is_blocked: false }
+    }
+
+    pub(super) fn with(mut self, body: ResponseBody) -> Self {
+        self.body = body;
+        self.set_blocked(true);
+        self
+    }
+
+    fn set_blocked(&mut self, is_blocked: bool) {
+        match (std::mem::replace(&mut self.is_blocked, is_blocked), is_blocked) {
+            (false, true) => self.activity.blocked.fetch_add(1, Relaxed),
+            (true, false) => self.activity.blocked.fetch_sub(1, Relaxed),
+            _ => 0,
+        };
+        self.activity.progress.fetch_add(is_blocked.into(), Relaxed);
+    }
+}
+
+impl Drop for Tracked {
+    fn drop(&mut self) {
+        self.set_blocked(false);
+        self.activity.requests.fetch_sub(1, Relaxed);
+        self.activity.progress.fetch_add(1, Relaxed);
+    }
+}
+
+impl Body for Tracked {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
+        let frame = Pin::new(&mut self.body).poll_frame(cx);
+        // The server asks for the next frame once the client has made room for it.
+        self.set_blocked(frame.is_ready());
+        frame
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

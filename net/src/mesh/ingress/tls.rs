@@ -1,0 +1,118 @@
+//! The TLS settings for clients, and for the servers that the ingress connects to.
+
+use std::io;
+use std::sync::{Arc, OnceLock};
+
+use hyper_rustls::ConfigBuilderExt as _;
+use parking_lot::RwLock;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::ring::{Ticketer, default_provider};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use rustls::{
+    ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
+    WantsVerifier,
+};
+
+use super::site::Site;
+use crate::pki::web;
+
+#[derive(Debug)]
+struct Resolver {
+    site: Arc<RwLock<Arc<Site>>>,
+    /// A self-signed certificate for other names, so that their clients can get a response.
+    fallback: Arc<CertifiedKey>,
+}
+
+impl ResolvesServerCert for Resolver {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let site = self.site.read().clone();
+        let own = hello.server_name().and_then(|name| site.certificate(name.trim_end_matches('.')));
+        own.or_else(|| Some(Arc::clone(&self.fallback)))
+    }
+}
+
+pub(super) fn server(site: Arc<RwLock<Arc<Site>>>) -> io::Result<Arc<ServerConfig>> {
+    let resolver = Resolver { site, fallback: Arc::new(web::placeholder().map_err(io::Error::other)?) };
+    let builder = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        .with_safe_default_protocol_versions();
+    let mut config =
+        builder.map_err(io::Error::other)?.with_no_client_auth().with_cert_resolver(Arc::new(resolver));
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    (config.ticketer, config.send_tls13_tickets) = (Ticketer::new().map_err(io::Error::other)?, 1);
+    Ok(Arc::new(config))
+}
+
+fn client() -> io::Result<ConfigBuilder<ClientConfig, WantsVerifier>> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
+    builder.with_safe_default_protocol_versions().map_err(io::Error::other)
+}
+
+/// Returns the settings for a server whose certificate is from this root.
+pub(super) fn client_trusting(root: &[u8]) -> io::Result<Arc<ClientConfig>> {
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from(root)).map_err(io::Error::other)?;
+    Ok(Arc::new(client()?.with_root_certificates(roots).with_no_client_auth()))
+}
+
+/// Returns the settings for a server outside the cluster, with the system's roots.
+pub(super) async fn public_client() -> io::Result<Arc<ClientConfig>> {
+    static CONFIG: tokio::sync::OnceCell<Arc<ClientConfig>> = tokio::sync::OnceCell::const_new();
+    let load = || Ok(Arc::new(client()?.with_native_roots()?.with_no_client_auth()));
+    CONFIG.get_or_try_init(|| async { tokio::task::spawn_blocking(load).await? }).await.cloned()
+}
+
+/// Returns the settings for a task. Its certificate is not verified, because the mesh has connected
+/// to the task itself, on this host or through the authenticated tunnel.
+pub(super) fn task_client(is_http2: bool) -> io::Result<Arc<ClientConfig>> {
+    static CONFIGS: [OnceLock<Arc<ClientConfig>>; 2] = [OnceLock::new(), OnceLock::new()];
+    let cached = &CONFIGS[usize::from(is_http2)];
+    if let Some(config) = cached.get() {
+        return Ok(Arc::clone(config));
+    }
+    let verifier = Arc::new(AnyCertificate(default_provider().signature_verification_algorithms));
+    let mut config = client()?.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
+    config.alpn_protocols = vec![if is_http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
+    config.resumption = rustls::client::Resumption::disabled();
+    Ok(Arc::clone(cached.get_or_init(|| Arc::new(config))))
+}
+
+#[derive(Debug)]
+struct AnyCertificate(WebPkiSupportedAlgorithms);
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, certificate, signature, &self.0)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signature, &self.0)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
+    }
+}

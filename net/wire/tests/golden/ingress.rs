@@ -1,0 +1,79 @@
+//! The records and messages of the HTTP ingress.
+
+use shoal_agent::mesh::{IngressConfig, IngressUpdate};
+use shoal_state::ingress::*;
+
+use super::*;
+
+const MIDDLEWARES: &str = "a.addprefix.prefix=/a b.basicauth.users=a:{SHA}qUqP5cyxm6YcTAhz05Hph5gvu9M= c.compress=true \
+    d.forwardauth.address=https://a.test/b e.headers.accesscontrolalloworiginlist=* f.ipallowlist.sourcerange=::1 \
+    g.redirectregex.regex=a g.redirectregex.replacement=b h.redirectscheme.scheme=https i.replacepath.path=/a \
+    j.stripprefix.prefixes=/a";
+const RULE: &str = "Host(`a`) && !HostRegexp(`b`) || Path(`/c`) || PathPrefix(`/d`) || PathRegexp(`e`) || Method(`GET`) \
+    || Header(`f`, `g`) || HeaderRegexp(`h`, `i`) || Query(`j`, `k`) || QueryRegexp(`l`, `m`) || ClientIP(`::1`)";
+
+/// Also checks that a snapshot restores the records.
+pub(crate) fn ingress() -> Vec<u8> {
+    let mut settings =
+        IngressSettings { is_enabled: true, reads_traefik_labels: true, ..IngressSettings::default() };
+    settings.middlewares = MIDDLEWARES
+        .split(' ')
+        .filter_map(|it| it.split_once('='))
+        .map(|(key, value)| (key.into(), value.into()))
+        .collect();
+    let (provider, zones, delay) =
+        (DnsProvider::Rfc2136("a:53".into()), vec!["b".into()], Duration::from_secs(1));
+    settings.acme.dns = Some(DnsSettings { provider, zones, secret: "c".into(), delay });
+    let (key, challenge) =
+        (Secret(vec![1]), Some(Challenge::Http { token: "d".into(), response: "e".into() }));
+    let (chain, names, source) = (vec![vec![2]], vec!["a".into()], Source::Acme("f".into()));
+    let issued = Issued {
+        chain,
+        key: key.clone(),
+        names,
+        issuer: "g".into(),
+        not_before: Timestamp(3),
+        not_after: Timestamp(4),
+        source,
+    };
+    let certificate = Certificate {
+        issued: Some(Arc::new(issued)),
+        order: Some(Order { directory: "f".into(), url: "h".into(), key: key.clone(), challenge }),
+        failure: Some(Failure { cause: "i".into(), count: 5, retry_at: Timestamp(6), settings: Some(7) }),
+        ..Certificate::default()
+    };
+    let mut service = shoal_state::testkit::service(1, "web");
+    let labels = [
+        ("shoal.route", "b/c:80"),
+        ("shoal.route.middlewares", "a,b,c,d,e,f,g,h,i,j"),
+        ("shoal.route.sticky", "true"),
+        ("traefik.enable", "true"),
+        ("traefik.http.routers.a.rule", RULE),
+    ];
+    service.spec.labels = labels.map(|(key, value)| (key.into(), value.into())).into();
+    let writes = vec![
+        IngressWrite::Settings(settings).into(),
+        IngressWrite::Account(Some(AcmeAccount {
+            directory: "f".into(),
+            email: "j".into(),
+            credentials: key,
+        }))
+        .into(),
+        IngressWrite::Certificate("a".into(), certificate).into(),
+        Write::ServiceCreate(service.into()),
+    ];
+    let mut state = State::default();
+    state.apply(0, 1, Command { writes: writes.clone(), ..Command::default() }).unwrap();
+    assert_eq!(decoded(&records(&state)), state);
+    let config = IngressConfig::of(&state, &Vec::from_iter(routes(&state).into_iter().map(Arc::new)));
+    assert!(
+        config.routes.values().any(|route| route.action.as_ref().is_ok_and(|it| it.middlewares.len() == 10))
+    );
+    let update = ToNode::Ingress(IngressUpdate { changes: config.changes_since(None), completes: Some(8) });
+    let rest = (
+        IngressWrite::RemoveCertificate("a".into(), 9),
+        ApplyError::InvalidRoute("k".into()),
+        FromNode::IngressApplied(8),
+    );
+    bytes(&(writes, records(&state), update, rest))
+}
