@@ -1,5 +1,6 @@
 //! Regression scenarios for cluster-wide failures that random runs rarely produce.
 
+mod certificates;
 mod node_keys;
 mod tenants;
 mod volume_moves;

@@ -1,7 +1,7 @@
 //! Integration tests of the simulator. They share one binary, which shortens the build.
 //!
 //! The long simulations are ignored by default. Run them with `cargo test --workspace --test
-//! simulations -- --ignored`. CI skips the three slowest, which `tests/pre-release` runs.
+//! simulations -- --ignored`. CI skips the slowest, which `tests/pre-release` runs.
 #![allow(clippy::unwrap_used)]
 
 mod bugs;
