@@ -35,6 +35,7 @@ pub mod cluster;
 pub mod consul;
 pub mod engine;
 pub mod http;
+pub mod ingress;
 pub mod instances;
 pub mod lab;
 pub mod load_generator;

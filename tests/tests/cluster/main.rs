@@ -35,6 +35,7 @@ mod health;
 mod host_engines;
 mod host_networks;
 mod images;
+mod ingress;
 mod intruders;
 mod jobs;
 mod leaderless;
@@ -99,6 +100,7 @@ fn main() -> ExitCode {
         &upgrades::scenarios(),
         postgres_ha::SCENARIOS,
         traefik::SCENARIOS,
+        ingress::SCENARIOS,
         migration::SCENARIOS,
         database::SCENARIOS,
         one_host::SCENARIOS,

@@ -51,6 +51,9 @@ fn up_and_down(lab: &mut Lab, _: Peer) -> Result<()> {
         let page = host.http(&format!("{address}:8080"), "/")?.text();
         ensure!(page.starts_with("demo."), "expected a demo task's name from {address}, got {page}");
     }
+    ensure_contains(&output, "https://demo.localhost:8443")?;
+    let curl = ["curl", "--silent", "--insecure", "--noproxy", "*", "https://demo.localhost:8443"];
+    ensure_contains(&host.inside().run(&curl)?, "demo.")?;
     ensure_contains(&run(&["up", "--engine", &engine])?, "A cluster is already running in")?;
     down(host, &before)
 }
