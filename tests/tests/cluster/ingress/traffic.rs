@@ -8,9 +8,10 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::ingress::{self, PYTHON, Response, SCRIPT, await_ok, create_python, curl, h2load, shoal};
 use shoal_tests::lab::{self, Lab, Process};
-use shoal_tests::{traffic, wait};
+use shoal_tests::wait;
 
 use super::CLIENT;
+use crate::mesh::TRAFFIC;
 use crate::{ensure_contains, eventually};
 
 const URL: &str = "https://app.localhost/";
@@ -139,7 +140,7 @@ pub(super) fn million_requests(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     shoal(&cluster, "ingress enable")?;
     let flags = [&PUBLISH[..], &["--replicas=4", "--update-parallelism=2"]].concat();
-    ingress::create(&cluster, "app", &flags, &traffic::program()?, &["serve", "80"])?;
+    ingress::create(&cluster, "app", &flags, TRAFFIC, &["serve", "80"])?;
     await_ok(cluster.lab.host(CLIENT), 1, URL, &["--insecure"])?;
     let (done, failed, mut rounds) = (&AtomicU64::new(0), &AtomicU64::new(0), 0);
     let client = cluster.lab.host(CLIENT).inside().pid();
@@ -149,6 +150,7 @@ pub(super) fn million_requests(lab: &mut Lab, peer: Peer) -> Result<()> {
             let load = load.inspect_err(|_| done.store(REQUESTS, Ordering::Relaxed))?;
             done.fetch_add(load.succeeded + load.failed, Ordering::Relaxed);
             failed.fetch_add(load.failed, Ordering::Relaxed);
+            println!("h2load {flags}: {load:?}");
         }
         anyhow::Ok(())
     };
