@@ -21,9 +21,10 @@ const ROUNDS: usize = 3;
 const PROXIES: [(&str, u16); 4] = [("Shoal", 443), ("Traefik", 1443), ("Caddy", 2443), ("HAProxy", 3443)];
 /// Measurements, each with its flags for h2load.
 const CASES: [(&str, &str); 3] = [
-    ("HTTP/1.1 requests/s, 32 connections", "--h1 -c 32"),
-    ("HTTP/2 requests/s, 8 × 16 streams", "-c 8 -m 16"),
-    ("TLS handshakes/s, 32 concurrent", "--h1 -c 32 -H Connection:close"),
+    ("HTTP/1.1 requests/s, 32 connections", "--h1 -c 32 -D 3 --warm-up-time 1"),
+    ("HTTP/2 requests/s, 8 × 16 streams", "-c 8 -m 16 -D 3 --warm-up-time 1"),
+    // With a duration, h2load never stops reconnecting.
+    ("TLS handshakes/s, 32 concurrent", "--h1 -c 32 -n 1920 -H Connection:close"),
 ];
 const HAPROXY_DEFAULTS: &str =
     "defaults\n mode http\n timeout connect 5s\n timeout client 60s\n timeout server 60s\n";
@@ -37,9 +38,8 @@ fn main() -> Result<()> {
         let mut results = PROXIES.map(|_| Vec::new());
         for _ in 0..ROUNDS {
             for ((name, port), results) in PROXIES.iter().zip(&mut results) {
-                let (url, flags) =
-                    (format!("https://{HOST}:{port}/"), format!("{flags} -D 3 --warm-up-time 1"));
-                let load = h2load(host.inside().pid(), &host.address_with(*port), &url, &flags)?;
+                let url = format!("https://{HOST}:{port}/");
+                let load = h2load(host.inside().pid(), &host.address_with(*port), &url, flags)?;
                 ensure!(load.failed == 0, "{} requests to {name} failed", load.failed);
                 results.push(load.per_second);
             }
