@@ -183,7 +183,7 @@ async fn serve_http(
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Continue,
-    /// Tells the client to send no further requests.
+    /// Starts a graceful shutdown.
     Finish,
     Close,
 }

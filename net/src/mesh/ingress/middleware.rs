@@ -22,7 +22,7 @@ pub(super) struct Context<'a> {
     pub(super) listeners: &'a Listeners,
 }
 
-/// What a middleware does with the response.
+/// A middleware's pending change to the response.
 enum Step<'a> {
     Headers { headers: &'a Headers, allowed_origin: Option<HeaderValue>, is_secure: bool },
     Compress { policy: compress::Policy<'a>, is_accepted: bool },

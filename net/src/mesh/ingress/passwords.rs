@@ -72,7 +72,7 @@ impl Passwords {
 }
 
 fn matches(hash: &str, password: &[u8]) -> bool {
-    // Comparing digests takes a time that says nothing about the hash.
+    // Digests are compared, so that the timing does not leak the hash.
     let is_equal = |a: &str, b: &str| sha256(a.as_bytes()) == sha256(b.as_bytes());
     if let Some((salt, sum)) = hash.strip_prefix("$apr1$").and_then(|rest| rest.split_once('$')) {
         is_equal(&apr1(password, salt.as_bytes()), sum)

@@ -133,7 +133,7 @@ impl Sender {
     }
 }
 
-/// What a connection can be reused for.
+/// Identifies interchangeable connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
     pub(super) task: TaskId,

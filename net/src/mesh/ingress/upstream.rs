@@ -281,7 +281,7 @@ async fn send(
     Err(StatusCode::BAD_GATEWAY)
 }
 
-/// Removes what belongs to the connection on which a response has arrived.
+/// Removes a response's hop-by-hop headers, and normalizes its length.
 fn detach<B>(response: &mut hyper::Response<B>) {
     let (has_no_content, headers) = (response.status() == StatusCode::NO_CONTENT, response.headers_mut());
     // HTTP/2 clients reject a repeated length, and one without content.
