@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use async_trait::async_trait;
 use shoal_agent::attach::AttachRequest;
@@ -17,6 +18,7 @@ use shoal_model::{
 use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
 use shoal_state::backup::{BackupKey, BackupName};
+use shoal_state::protection::Destination;
 use shoal_state::storage::VolumeStore;
 use shoal_state::store::{Command, Event, State};
 use tokio::sync::broadcast::error::RecvError;
@@ -26,6 +28,7 @@ use crate::backup::{Backup, BackupFile, BackupStatus, FileStream};
 use crate::engine::EngineConnection;
 pub use crate::error::ApiError;
 use crate::peering::PeerStatus;
+use crate::repository::{Repository, Snapshot};
 pub use crate::socket_mounts::ApiSockets;
 
 /// This node's cluster membership state, using Docker's terms.
@@ -302,6 +305,28 @@ pub trait BackupApi: Send + Sync {
     /// Makes this node leave its working cluster for the restored one that is calling it.
     async fn follow_restore(&self) -> Result<(), ApiError> {
         Err(ApiError::NotInCluster)
+    }
+    /// Returns the repository at a destination. Available on every node, also outside a cluster.
+    fn open_repository(
+        &self,
+        _destination: &Destination,
+        _key: &BackupKey,
+    ) -> Result<Box<dyn Repository>, ApiError> {
+        Err(ApiError::NotManager)
+    }
+    /// Creates the repository at a destination, and checks that all ready managers can use it.
+    async fn check_destination(&self, _destination: Destination, _key: BackupKey) -> Result<(), ApiError> {
+        Err(ApiError::NotManager)
+    }
+    /// Creates the volume `name` on `node` from a snapshot, and counts the bytes that have arrived.
+    async fn restore_volume(
+        &self,
+        _snapshot: &Snapshot,
+        _node: NodeId,
+        _name: String,
+        _bytes: &Arc<AtomicU64>,
+    ) -> Result<(), ApiError> {
+        Err(ApiError::NotManager)
     }
     /// Returns why nodes have not reported to a restored cluster. Only the leader knows this.
     fn recovery_problems(&self) -> BTreeMap<NodeId, String> {

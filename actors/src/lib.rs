@@ -20,6 +20,7 @@
 //! - [`peering`] connects to other datacenters.
 //! - `containers`, `attachments`, `volumes`, `images`, [`backup`] and `doctor` have the components
 //!   of one feature each. A component holds only the handles that it uses, and never the node.
+//! - [`repository`] defines the interface to the destination of backups.
 //! - [`metrics`] collects resource metrics and stores their history.
 //!
 //! # Example
@@ -68,6 +69,7 @@ pub mod metrics;
 pub mod node;
 pub mod peer_addresses;
 pub mod peering;
+pub mod repository;
 mod role;
 pub mod routing;
 mod socket_mounts;

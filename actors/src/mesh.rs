@@ -572,6 +572,10 @@ impl Controller for ClusterController {
         self.runtime.volume_store()
     }
 
+    fn replica_store(&self) -> Option<Arc<dyn shoal_state::storage::ReplicaStore>> {
+        self.runtime.replica_store()
+    }
+
     fn standalone(&self) -> Option<&dyn StandaloneContainers> {
         self.runtime.standalone()
     }

@@ -25,7 +25,8 @@ use shoal_net::runtime::timer_slots;
 use shoal_net::{EndpointConfig, EventThread, handover};
 use shoal_raft::check_version;
 use shoal_raft::disk::retry_while_disk_full;
-use shoal_runtime_docker::DockerController;
+use shoal_runtime_docker::{DockerController, Freezer};
+pub use shoal_runtime_docker::{WATCH_PAUSE, watch_pause};
 use shoal_runtime_process::ProcessController;
 pub use shoal_runtime_process::write_logs;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -55,6 +56,10 @@ const PROCESSES: &str = "processes";
 const PROCESS_MARKER: &str = "containers-visible";
 /// File in the data directory that lists the images that this node has added to its engine.
 const FETCHED_IMAGES: &str = "fetched-images.json";
+/// File in the data directory that lists the cgroups of the containers that are paused.
+const PAUSED_CONTAINERS: &str = "paused-containers";
+/// Subdirectory of the data directory for restic's cache.
+const RESTIC_CACHE: &str = "restic-cache";
 /// Name of the read-only socket in the data directory, used if the API has no Unix socket.
 const READ_ONLY_SOCKET: &str = "shoal.sock.ro";
 /// Internal subcommand that writes the logs of process-runtime tasks. It takes the log directory as
@@ -230,6 +235,7 @@ async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
         probe: Some(crate::probes::probe_check()),
         inspect_host: Some(crate::doctor::inspect_host(config)),
         acme: Some(Arc::new(crate::acme::Client)),
+        open_repository: Some(crate::restic::open_repository(config.data_dir.join(RESTIC_CACHE))),
         measures: Some(MetricsConfig {
             file: config.data_dir.join(METRICS_FILE),
             source: MetricsSource::Host { dir: config.data_dir.clone() },
@@ -284,11 +290,13 @@ async fn controller(config: &NodeConfig, hostname: &str) -> anyhow::Result<Contr
             let path = path.to_str().context("--engine: the path is not UTF-8")?.to_owned();
             let marker = config.data_dir.join(PROCESS_MARKER);
             let (fetched, threshold) = (config.data_dir.join(FETCHED_IMAGES), config.image_cleanup);
+            let freezer =
+                Arc::new(Freezer::new(config.data_dir.join(PAUSED_CONTAINERS), "/proc/self/exe".into()));
             Ok(Arc::new(move |node| -> Arc<dyn Controller> {
                 let runtime = DockerController::connect(&path, node).with_process_marker(marker.clone());
                 let runtime =
                     runtime.with_image_cleanup(fetched.clone(), threshold, shoal_config::disk_space);
-                Arc::new(runtime.with_addresses(shoal_net::own_addresses))
+                Arc::new(runtime.with_addresses(shoal_net::own_addresses).with_freezer(Arc::clone(&freezer)))
             }))
         }
         Engine::Process => {

@@ -14,4 +14,5 @@ mod probes;
 mod process_logs;
 pub mod proxy;
 mod reserve;
+mod restic;
 pub mod task_cache;

@@ -180,6 +180,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="ShoalCertificateNotRenewed", job="shoal", instance="h1"}', value: 1}
           - {labels: '{alertname="ShoalBackupMissing", job="shoal", instance="h1"}', value: 1}
+  - name: the backup of a volume fails
+    interval: 1m
+    input_series:
+      - series: 'shoal_volume_protection_alerts{job="shoal", instance="h1"}'
+        values: 1x30
+      - series: 'shoal_raft_is_leader{job="shoal", instance="h1"}'
+        values: 1x30
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", alertname="ShoalVolumeProtectionFailing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="ShoalVolumeProtectionFailing"}', value: 1}
   - name: the engine is down and tasks fail
     interval: 1m
     input_series:

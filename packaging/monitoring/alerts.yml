@@ -113,6 +113,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no recent backup"
           description: "Backups start once `shoal backup key` has been run. `shoal doctor` shows other causes."
+      - alert: ShoalVolumeProtectionFailing
+        expr: max by (job) (shoal_volume_protection_alerts and on (job, instance) shoal_raft_is_leader == 1) > 0
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} replicas or off-site backups fail or are too old"
+          description: "`shoal doctor` shows the causes."
       - alert: ShoalTasksPending
         expr: max by (job) (shoal_store_tasks_pending and on (job, instance) shoal_raft_is_leader == 1) > 0
         for: 15m

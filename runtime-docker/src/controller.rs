@@ -24,17 +24,18 @@ use shoal_model::{
     BoxFuture, ContainerSpec, ContainerStatus, ListedVolume, NetworkId, NodeDescription, NodeId, PortMode,
     Task, TaskId,
 };
-use shoal_state::storage::VolumeStore;
+use shoal_state::storage::{ReplicaStore, VolumeStore};
 
 use crate::bridges::Bridges;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 use crate::files::Files;
+use crate::freezer::Freezer;
 use crate::generic::Reservations;
 use crate::id_map::IdMapCache;
 use crate::images::{self, Cleanup, Images, MeasureDisk};
 use crate::probe::Prober;
 use crate::processes::Processes;
-use crate::volume_data::VolumeData;
+use crate::volume_data::{Replicas, VolumeData};
 use crate::volumes::{self, VolumeEvents};
 use crate::{config, confinement, describe, labels, networks, state, wait};
 
@@ -84,7 +85,8 @@ pub struct DockerController {
     processes: Processes,
     volume_events: VolumeEvents,
     restamped: Arc<tokio::sync::Notify>,
-    volume_data: OnceLock<Arc<dyn VolumeStore>>,
+    volume_data: OnceLock<(Arc<VolumeData>, Arc<Replicas>)>,
+    freezer: Option<Arc<Freezer>>,
 }
 
 impl DockerController {
@@ -112,6 +114,7 @@ impl DockerController {
             volume_events: VolumeEvents::default(),
             restamped: Arc::default(),
             volume_data: OnceLock::new(),
+            freezer: None,
         }
     }
 
@@ -121,6 +124,22 @@ impl DockerController {
     #[must_use]
     pub fn with_process_marker(self, path: PathBuf) -> Self {
         Self { processes: Processes::with_marker(path, &self.socket), ..self }
+    }
+
+    /// Sets the freezer that pauses containers for recovery points. Without it, only volumes that
+    /// no container writes to can have them.
+    #[must_use]
+    pub fn with_freezer(self, freezer: Arc<Freezer>) -> Self {
+        Self { freezer: Some(freezer), ..self }
+    }
+
+    fn volume_stores(&self) -> Option<&(Arc<VolumeData>, Arc<Replicas>)> {
+        let docker = self.docker().ok()?;
+        Some(self.volume_data.get_or_init(|| {
+            let data =
+                VolumeData::new(docker.clone(), self.node, Arc::clone(&self.restamped), self.freezer.clone());
+            (Arc::new(data.clone()), Arc::new(Replicas::new(data)))
+        }))
     }
 
     /// Sets the function that lists this host's addresses, used for ports that are restricted to
@@ -594,10 +613,11 @@ impl Controller for DockerController {
     }
 
     fn volume_store(&self) -> Option<Arc<dyn VolumeStore>> {
-        let docker = self.docker().ok()?;
-        Some(Arc::clone(self.volume_data.get_or_init(|| {
-            Arc::new(VolumeData::new(docker.clone(), self.node, Arc::clone(&self.restamped)))
-        })))
+        Some(self.volume_stores()?.0.clone())
+    }
+
+    fn replica_store(&self) -> Option<Arc<dyn ReplicaStore>> {
+        Some(self.volume_stores()?.1.clone())
     }
 
     fn volumes_changed(&self) -> BoxFuture<'_, ()> {

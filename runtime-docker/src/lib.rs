@@ -11,7 +11,7 @@
 //!
 //! A module imports only from its own layer, without cycles, and from the layers before it:
 //!
-//! 1. `call`, `id_map` and `labels` are shared by all engine requests.
+//! 1. `call`, `id_map` and `labels` are shared by all engine requests. `freezer` needs no engine.
 //! 2. Most other modules handle one concern, such as `images`, `networks` or `volumes`. They take
 //!    an engine client, and do not know the controller.
 //! 3. `controller` combines them.
@@ -45,6 +45,7 @@ mod confinement;
 mod controller;
 mod describe;
 mod files;
+mod freezer;
 mod generic;
 mod id_map;
 mod images;
@@ -63,6 +64,7 @@ mod volumes;
 mod wait;
 
 pub use controller::DockerController;
+pub use freezer::{Freezer, WATCH_PAUSE, watch_pause};
 pub use images::MeasureDisk;
 #[cfg(fuzzing)]
 pub use images::fuzz_archive;

@@ -2,6 +2,7 @@
 
 pub(crate) mod checkpoint;
 pub(crate) mod fence;
+pub(crate) mod offsite;
 pub(crate) mod report;
 pub(crate) mod schedule;
 

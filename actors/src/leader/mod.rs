@@ -20,6 +20,7 @@ pub mod scheduler;
 pub(crate) mod session_timers;
 mod term;
 pub(crate) mod volume_moves;
+pub(crate) mod volume_protection;
 pub(crate) mod voters;
 
 pub use actor::{Committed, LeaderActor, Reconciler, SetLeading, StopActor, feed};

@@ -1,30 +1,23 @@
 //! Drives the volume moves on the leader.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use parking_lot::Mutex;
-use rand::RngCore as _;
-use rand_chacha::ChaCha12Rng;
 use shoal_control::volume_moves::{MoveAction, MoveJob, finish_job, next_action};
 use shoal_model::{Backoff, ContainerSpec, MoveId, MoveWrite, NodeId, VolumeMove};
-use shoal_net::{Endpoint, Peer};
 use shoal_raft::RaftHandle;
 use shoal_state::storage::{CopyPass, VolumeError, images_of_move};
 use shoal_state::store::{Command, Write};
-use shoal_wire::v1::{VolumeCall, VolumeReply, VolumeTicket};
-use shoal_wire::{Kind, codec};
+use shoal_wire::v1::{VolumeCall, VolumeTicket};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::term::while_leading;
 use crate::clock::Clock;
-use crate::peer_addresses::PeerAddresses;
-use crate::volumes::{OPEN_TIMEOUT, REPLY_INTERVAL, REPLY_TIMEOUT, VolumeTransfers, unavailable};
+use crate::volumes::{CallData, VolumeCaller, unavailable};
 
 /// Delay between a commit and the next decision, so that one decision covers many commits.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
@@ -45,19 +38,12 @@ const RETRIES_MAX: usize = 20;
 const FINAL_PASSES_MAX: usize = 5;
 /// Maximum duration of the final pass, during which the tasks are stopped.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-const REPLY_BYTES_MAX: usize = 16 << 10;
 
 /// Drives all unfinished moves while this manager is the leader.
 pub(crate) struct VolumeMover {
-    pub(crate) node: NodeId,
     pub(crate) raft: RaftHandle,
     pub(crate) clock: Clock,
-    pub(crate) endpoint: Endpoint,
-    pub(crate) addresses: PeerAddresses,
-    /// Executes the calls to this node.
-    pub(crate) local: Arc<VolumeTransfers>,
-    /// The source of tickets.
-    pub(crate) rng: Mutex<ChaCha12Rng>,
+    pub(crate) caller: Arc<VolumeCaller>,
 }
 
 impl VolumeMover {
@@ -75,7 +61,7 @@ async fn run_term(mover: &VolumeMover, term: u64) {
         let unfinished = state.volume_moves().filter(|it| !it.phase.is_finished());
         for id in unfinished.map(|it| it.id).collect::<Vec<_>>() {
             if driven.insert(id) {
-                let driver = Driver { mover, raft, term, id, bytes: AtomicU64::new(0) };
+                let driver = Driver { mover, raft, term, id, bytes: Arc::default() };
                 drivers.push(Box::pin(async move {
                     driver.run().await;
                     id
@@ -105,7 +91,7 @@ struct Driver<'a> {
     term: u64,
     id: MoveId,
     /// Copied bytes that have not been committed yet.
-    bytes: AtomicU64,
+    bytes: Arc<AtomicU64>,
 }
 
 impl Driver<'_> {
@@ -226,6 +212,20 @@ impl Driver<'_> {
     }
 
     async fn copy_live(&self, moving: &VolumeMove) -> Result<(), VolumeError> {
+        for volume in moving.volumes.iter().cloned() {
+            let has_replica = self
+                .raft
+                .state()
+                .protection()
+                .replica(&volume, moving.target)
+                .is_some_and(|it| it.point.is_some());
+            // Without the replica, the passes send everything.
+            if has_replica
+                && let Err(error) = self.call(moving.target, VolumeCall::Seed { id: self.id, volume }).await
+            {
+                tracing::warn!(id = %self.id, %error, "failed to start a volume move from a replica");
+            }
+        }
         let (mut passes, mut retries, mut fetched, mut backoff) = (0, 0, Vec::new(), PASS_RETRY);
         while passes < LIVE_PASSES_MAX {
             let started_at = Instant::now();
@@ -269,58 +269,15 @@ impl Driver<'_> {
         let VolumeMove { id, source, target, .. } = *moving;
         for volume in &moving.volumes {
             let pass = CopyPass { id, volume: volume.clone(), is_final };
-            let mut random = [0; 16];
-            self.mover.rng.lock().fill_bytes(&mut random);
-            let (ticket, addr) =
-                (VolumeTicket(u128::from_le_bytes(random)), self.addr_of(source)?.to_string());
+            let caller = &self.mover.caller;
+            let (ticket, addr) = (VolumeTicket(caller.random()), caller.addr_of(source)?.to_string());
             self.call(source, VolumeCall::Allow { pass: pass.clone(), target, ticket }).await?;
             self.call(target, VolumeCall::Receive { pass, source, addr, ticket }).await?;
         }
         Ok(())
     }
 
-    fn addr_of(&self, node: NodeId) -> Result<SocketAddr, VolumeError> {
-        let described = || self.raft.state().node(node)?.description.as_ref()?.addr.parse().ok();
-        let known = (node != self.mover.node).then(|| self.mover.addresses.addr_of(node)).flatten();
-        known.or_else(described).ok_or_else(|| unavailable(format!("the address of node {node} is unknown")))
-    }
-
-    /// Sends a call to a node, and adds the node's name to an error.
     async fn call(&self, node: NodeId, call: VolumeCall) -> Result<(), VolumeError> {
-        let mut result = if node == self.mover.node {
-            Box::pin(self.mover.local.handle_call(call, &self.bytes)).await
-        } else {
-            self.call_remote(node, &call).await
-        };
-        if let Err(error) = &mut result {
-            let name = self.raft.state().node(node).map(|it| it.name().to_owned()).unwrap_or_default();
-            error.add_context(&format!("on node {name}"));
-        }
-        result
-    }
-
-    async fn call_remote(&self, node: NodeId, call: &VolumeCall) -> Result<(), VolumeError> {
-        let peer = Peer { node_id: Some(node), addr: self.addr_of(node)? };
-        let body = codec::encode(call).map_err(unavailable)?;
-        let opened = self.mover.endpoint.open(&peer, Kind::VolumeCall, body, OPEN_TIMEOUT).await;
-        // Dropping the sender cancels the call.
-        let (_tx, mut rx) = opened.map_err(unavailable)?;
-        rx.set_limit(REPLY_BYTES_MAX);
-        let (started_at, mut replies, mut counted) = (Instant::now(), 0, 0);
-        loop {
-            let frame = timeout(REPLY_TIMEOUT, rx.recv()).await.map_err(|_| unavailable("no response"))?;
-            let frame =
-                frame.map_err(unavailable)?.ok_or_else(|| unavailable("the node closed the stream"))?;
-            let VolumeReply { bytes, result } = codec::decode(&frame.body).map_err(unavailable)?;
-            self.bytes.fetch_add(bytes.saturating_sub(counted), Ordering::Relaxed);
-            counted = counted.max(bytes);
-            if let Some(result) = result {
-                return result;
-            }
-            replies += 1;
-            if REPLY_INTERVAL * replies > started_at.elapsed() * 2 + REPLY_TIMEOUT {
-                return Err(VolumeError::Invalid("the node sent too many progress messages".into()));
-            }
-        }
+        self.mover.caller.call(node, call, CallData::counting(&self.bytes)).await.map(drop)
     }
 }

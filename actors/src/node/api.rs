@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -19,6 +20,7 @@ use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
 use shoal_net::transport::Window;
 use shoal_state::backup::{BackupKey, BackupName};
+use shoal_state::protection::Destination;
 use shoal_state::storage::VolumeStore;
 use shoal_state::store::{Command, State};
 
@@ -33,11 +35,16 @@ use crate::doctor::Doctor;
 use crate::engine::EngineConnection;
 use crate::leader::autoscaler::{self, Destinations};
 use crate::peering::PeerStatus;
+use crate::repository::{Repository, Snapshot};
 
 const READ_FRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
 const OUTDATED: &str = "the managers' certificates are signed by an unknown CA: the swarm's CA was rotated after this \
      node was removed; run \"docker swarm leave\", then join again with a token";
+
+fn no_restic() -> ApiError {
+    ApiError::Conflict("this node cannot run restic".into())
+}
 
 #[async_trait]
 impl NodeApi for Node {
@@ -259,6 +266,31 @@ impl BackupApi for Node {
 
     async fn follow_restore(&self) -> Result<(), ApiError> {
         self.require_member()?.approve_restore().await
+    }
+
+    fn open_repository(
+        &self,
+        destination: &Destination,
+        key: &BackupKey,
+    ) -> Result<Box<dyn Repository>, ApiError> {
+        Ok(self.0.open_repository.as_ref().ok_or_else(no_restic)?(destination, key))
+    }
+
+    async fn check_destination(&self, destination: Destination, key: BackupKey) -> Result<(), ApiError> {
+        let offsite = self.require_manager()?.offsite.clone().ok_or_else(no_restic)?;
+        offsite.check(&destination, &key).await.map_err(ApiError::Invalid)
+    }
+
+    async fn restore_volume(
+        &self,
+        snapshot: &Snapshot,
+        node: NodeId,
+        name: String,
+        bytes: &Arc<AtomicU64>,
+    ) -> Result<(), ApiError> {
+        let offsite = self.require_manager()?.offsite.clone().ok_or_else(no_restic)?;
+        let restored = Box::pin(offsite.restore_volume(snapshot, node, name, bytes)).await;
+        restored.map_err(|error| ApiError::Conflict(shoal_model::sanitize_text(&error.to_string())))
     }
 
     fn recovery_problems(&self) -> BTreeMap<NodeId, String> {

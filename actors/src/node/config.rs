@@ -21,6 +21,7 @@ use crate::leader::certificates::Acme;
 use crate::leader::healer::SendWebhook;
 use crate::mesh::MeshFactory;
 use crate::metrics::MetricsCallback;
+use crate::repository::OpenRepository;
 use crate::socket_mounts::ApiSockets;
 use crate::task_runner::{Limits, TaskStore};
 
@@ -69,6 +70,8 @@ pub struct NodeConfig {
     pub inspect_host: Option<InspectHost>,
     /// Obtains the certificates of the ingress. If `None`, this node obtains none while it leads.
     pub acme: Option<Arc<dyn Acme>>,
+    /// Opens the destination of backups. If `None`, this node cannot use one.
+    pub open_repository: Option<OpenRepository>,
     /// Metrics configuration. If `None`, no metrics are collected.
     pub measures: Option<MetricsConfig>,
     /// Multiplier for heartbeats and timeouts. Must be the same on all nodes of the cluster.

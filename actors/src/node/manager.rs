@@ -12,6 +12,7 @@ use tokio::sync::watch;
 
 use crate::api::EventStream;
 use crate::attachments::AttachmentServer;
+use crate::backup::offsite::OffsiteBackups;
 use crate::backup::schedule::ManagerBackups;
 use crate::containers::{ClusterContainers, RecordServer};
 use crate::discovery::Server;
@@ -45,6 +46,7 @@ pub(super) struct Manager {
     pub(super) containers: Arc<ClusterContainers>,
     pub(super) records: Arc<RecordServer>,
     pub(super) backups: Arc<ManagerBackups>,
+    pub(super) offsite: Option<Arc<OffsiteBackups>>,
     pub(super) recovery: Arc<ReportCollector>,
     /// Closes when the role ends.
     pub(super) role: watch::Receiver<()>,

@@ -22,6 +22,7 @@ use tokio::sync::{Semaphore, watch};
 use super::manager::{Manager, ManagerRole};
 use super::{Member, NodeParts};
 use crate::attachments::AttachmentServer;
+use crate::backup::offsite::OffsiteBackups;
 use crate::backup::schedule::ManagerBackups;
 use crate::clock::LeaderClock;
 use crate::containers::{CREATES_MAX, ClusterContainers, RecordServer};
@@ -37,9 +38,11 @@ use crate::leader::certificates::CertificateLoop;
 use crate::leader::healer::HealerLoop;
 use crate::leader::recovery::{OwnReport, ReportCollector};
 use crate::leader::volume_moves::VolumeMover;
+use crate::leader::volume_protection::VolumeProtector;
 use crate::leader::{LeaderActor, Reconciler, StopActor, container_jobs, feed, session_timers, voters};
 use crate::metrics::definitions::LeaderMetrics;
 use crate::peering::Peering;
+use crate::volumes::VolumeCaller;
 
 /// Maximum number of streams with forwarded requests, as (total, per node). A node needs one, but
 /// the stream of a restarted daemon stays open until it times out.
@@ -98,6 +101,7 @@ impl Wiring<'_> {
             rng: Mutex::new(self.rng(Purpose::SessionIds)),
             time_scale: *time_scale,
         };
+        let backups = self.start_backups();
         let (alive, role) = watch::channel(());
         let manager = Arc::new(Manager {
             raft: raft.clone(),
@@ -107,17 +111,17 @@ impl Wiring<'_> {
             feed: Feed::start(raft.clone(), peering.imports(), scope),
             attachments: AttachmentServer { raft: raft.clone(), clock: clock.clone() },
             records: Arc::new(RecordServer::new(raft.clone(), clock.clone())),
-            backups: self.start_backups(),
             recovery: self.start_recovery(),
             containers: self.start_containers(),
             waker: self.start_metrics_loops(),
+            offsite: self.start_volumes(&backups),
+            backups,
             dispatcher,
             peers,
             peering,
             sessions,
             role,
         });
-        self.start_volume_moves();
         scope.spawn(Arc::clone(&member.stored).run_autolock_loop(raft.clone()));
         ManagerRole {
             manager,
@@ -249,17 +253,34 @@ impl Wiring<'_> {
         containers
     }
 
-    fn start_volume_moves(&self) {
-        let mover = VolumeMover {
+    /// Starts the moves, replicas and backups of volumes.
+    fn start_volumes(&self, backups: &Arc<ManagerBackups>) -> Option<Arc<OffsiteBackups>> {
+        let (raft, clock) = (&self.raft, &self.parts.clock);
+        let caller = Arc::new(VolumeCaller {
             node: self.node,
-            raft: self.raft.clone(),
-            clock: self.parts.clock.clone(),
+            raft: raft.clone(),
             endpoint: self.parts.endpoint.clone(),
             addresses: self.member.addresses.clone(),
             local: Arc::clone(&self.member.components.volumes),
             rng: Mutex::new(self.rng(Purpose::VolumeTickets)),
-        };
-        self.scope.spawn(mover.run());
+        });
+        let offsite = self.parts.open_repository.clone().map(|open| {
+            Arc::new(OffsiteBackups { caller: Arc::clone(&caller), open, backups: Arc::clone(backups) })
+        });
+        self.scope.spawn(
+            VolumeMover { raft: raft.clone(), clock: clock.clone(), caller: Arc::clone(&caller) }.run(),
+        );
+        self.scope.spawn(
+            VolumeProtector {
+                raft: raft.clone(),
+                clock: clock.clone(),
+                caller,
+                offsite: offsite.clone(),
+                restic: Default::default(),
+            }
+            .run(),
+        );
+        offsite
     }
 
     /// Starts the autoscaler and the healer, unless metrics are disabled.

@@ -297,7 +297,12 @@ impl<'a> Wiring<'a> {
         });
         Components {
             attachments: Arc::clone(&containers.attachments),
-            volumes: Arc::new(VolumeTransfers::new(controller.clone(), endpoint.clone(), addresses.clone())),
+            volumes: Arc::new(VolumeTransfers::new(
+                controller.clone(),
+                endpoint.clone(),
+                addresses.clone(),
+                parts.open_repository.clone(),
+            )),
             images: Images::new(*node, Arc::clone(&engines), self.raft()),
             containers,
             engines,

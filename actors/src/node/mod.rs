@@ -77,6 +77,7 @@ use crate::leader::certificates::Acme;
 use crate::mesh::MeshFactory;
 use crate::metrics::definitions::ActorMetrics;
 use crate::peer_addresses::PeerAddresses;
+use crate::repository::OpenRepository;
 use crate::role::RoleSlot;
 use crate::task_runner::{Limits, TaskRunnerHandle};
 
@@ -105,6 +106,7 @@ struct NodeParts {
     probe: Option<ProbeCheck>,
     inspect_host: Option<InspectHost>,
     acme: Option<Arc<dyn Acme>>,
+    open_repository: Option<OpenRepository>,
     measures: Option<MetricsConfig>,
     time_scale: TimeScale,
     actor_thread: ActorThread,

@@ -16,7 +16,7 @@ use shoal_net::mesh::{LATENCY_BUCKETS_US, LatencyHistogram, PortStats};
 use shoal_net::overlay::PeerStats;
 use shoal_state::ingress;
 use shoal_state::store::State;
-use shoal_state::{storage, tenancy};
+use shoal_state::{protection, storage, tenancy};
 
 use super::{Node, NodeParts};
 use crate::peering::PeerStatus;
@@ -620,6 +620,7 @@ fn raft(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
     )?;
     tenants(out, &raft.state(), (node.0.clock)())?;
     ingress(out, &raft.state(), (node.0.clock)())?;
+    volume_protection(out, &raft.state(), (node.0.clock)())?;
     store(out, &raft.state())
 }
 
@@ -724,6 +725,53 @@ fn containers(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
         ConstGauge::new(count as i64).encode(encoder.encode_family(&[("state", status)])?)?;
     }
     Ok(())
+}
+
+fn volume_protection(out: &mut MetricsWriter<'_>, state: &State, now: Timestamp) -> fmt::Result {
+    let seconds = |at: Option<Timestamp>| at.map_or(0.0, |at| at.0 as f64 / 1e3);
+    let mut volumes = Vec::new();
+    for (name, volume) in state.volumes().filter(|(_, volume)| !volume.pins.is_empty()) {
+        let record = state.protection().of(name);
+        let others =
+            record.replicas.iter().filter(|(node, _)| volume.pins.values().all(|pin| pin.node != **node));
+        let times: Vec<_> = others.filter_map(|(_, replica)| Some(replica.point?.at)).collect();
+        let newest =
+            record.replicas.values().filter_map(|replica| replica.point).max_by_key(|point| point.at);
+        let pause = newest.map_or(0.0, |point| point.pause.as_secs_f64());
+        let (replicated, backed_up) =
+            (seconds(times.iter().copied().max()), seconds(record.backups.succeeded_at));
+        volumes.push((name, [record.bytes as f64, times.len() as f64, replicated, backed_up, pause]));
+    }
+    let metrics = [
+        ("shoal_volume_size_bytes", "Disk space that a pinned volume uses"),
+        ("shoal_volume_replicas", "Number of complete replicas of a volume on other nodes"),
+        ("shoal_volume_replica_timestamp_seconds", "Time of a volume's newest replica, or 0 if it has none"),
+        ("shoal_volume_backup_timestamp_seconds", "Time of a volume's newest backup, or 0 if it has none"),
+        ("shoal_volume_pause_seconds", "Length of the pause for a volume's newest recovery point"),
+    ];
+    for (position, (name, help)) in metrics.into_iter().enumerate() {
+        let mut encoder = out.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for (volume, values) in &volumes {
+            ConstGauge::new(values[position]).encode(encoder.encode_family(&[("volume", *volume)])?)?;
+        }
+    }
+    let alerts = protection::alerts(state, now).len() as u64;
+    out.gauge(
+        "shoal_volume_protection_alerts",
+        "Number of replicas and backups that fail or are too old",
+        alerts,
+    )?;
+    let offsite = state.protection().offsite.as_ref();
+    out.gauge(
+        "shoal_backup_upload_timestamp_seconds",
+        "Time of the cluster's newest backup at the destination, or 0 if it has none",
+        seconds(offsite.and_then(|it| it.uploads.succeeded_at)) as u64,
+    )?;
+    out.gauge(
+        "shoal_backup_verification_timestamp_seconds",
+        "Time of the last successful verification of the destination, or 0 if there was none",
+        seconds(offsite.and_then(|it| it.verification.succeeded_at)) as u64,
+    )
 }
 
 fn tenants(out: &mut MetricsWriter<'_>, state: &State, now: Timestamp) -> fmt::Result {

@@ -370,7 +370,7 @@ impl Handler for Router {
                 Kind::ImageContent => _ = components.images.serve_image(node, &body, tx, rx).await,
                 Kind::Engine => components.engines.serve(node, tx, rx).await,
                 Kind::ContainerCall => _ = Box::pin(components.containers.serve(node, tx, rx)).await,
-                Kind::VolumeCall => _ = Box::pin(components.volumes.serve_call(node, &body, tx, rx)).await,
+                Kind::VolumeCall => _ = Box::pin(components.volumes.serve_call(node, tx, rx)).await,
                 Kind::VolumeData => _ = Box::pin(components.volumes.serve_data(node, &body, tx, rx)).await,
                 Kind::Restore => Box::pin(member.serve_restore(identity, from.has_old_root, &body, tx)).await,
                 Kind::Discovery | Kind::Feed => {

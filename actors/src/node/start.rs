@@ -66,6 +66,7 @@ impl Node {
             probe: config.probe,
             inspect_host: config.inspect_host,
             acme: config.acme,
+            open_repository: config.open_repository,
             measures: config.measures,
             time_scale: config.time_scale,
             actor_thread: ActorThread::here(),

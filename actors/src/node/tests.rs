@@ -71,6 +71,7 @@ impl Machine {
             probe: None,
             inspect_host: None,
             acme: None,
+            open_repository: None,
             measures: None,
             time_scale: TimeScale::DEFAULT,
         };

@@ -1,99 +1,91 @@
-//! Executes the leader's calls on the source and the target of a move.
+//! Executes the managers' calls that concern this node's volumes and replicas.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::try_join;
 use parking_lot::Mutex;
 use shoal_agent::task::{Controller, ControllerError};
-use shoal_model::{BoxFuture, MoveId, NodeId, StampChange};
-use shoal_net::transport::{Rx, Tx};
+use shoal_model::{ContainerSpec, MoveId, NodeId, StampChange, TaskId};
 use shoal_net::{Endpoint, FrameReceiver, FrameSender, Peer};
-use shoal_state::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeStore};
-use shoal_wire::v1::{VolumeCall, VolumeReply, VolumeTicket};
+use shoal_state::protection::RecoveryPoint;
+use shoal_state::storage::{CopyPass, DataReader as _, ReplicaStore, Round, VolumeError, VolumeStore};
+use shoal_wire::v1::{VolumeCall, VolumeOutcome, VolumeReply, VolumeTicket};
 use shoal_wire::{Kind, codec};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use super::{OPEN_TIMEOUT, REPLY_INTERVAL, REPLY_TIMEOUT, unavailable};
+use super::streams::{ArchivePart, CallData, ChannelReader, ChannelWriter, Incoming, Outgoing, channel};
+use super::{DATA_TIMEOUT, OPEN_TIMEOUT, REPLY_INTERVAL, REPLY_TIMEOUT, unavailable};
 use crate::peer_addresses::PeerAddresses;
+use crate::repository::OpenRepository;
 
 /// Time within which the target has to use a grant.
 const GRANT_LIFETIME: Duration = Duration::from_secs(60);
-/// Time for which the other node may be silent or not read. It can spend minutes on flushing
-/// its disk.
-const DATA_TIMEOUT: Duration = Duration::from_secs(600);
+/// Maximum number of grants that have not been used.
+const GRANTS_MAX: usize = 256;
+/// Maximum size of a call, and of each part of an archive that follows it.
+const CALL_BYTES_MAX: usize = 1 << 20;
 
-struct Incoming<'a> {
-    first: Option<Bytes>,
-    rx: Box<dyn Rx>,
-    bytes: &'a AtomicU64,
+enum Granted {
+    Pass(CopyPass),
+    Round(Round),
 }
 
-impl<'a> Incoming<'a> {
-    fn new(rx: FrameReceiver, bytes: &'a AtomicU64) -> Self {
-        let (first, rx) = rx.into_raw();
-        Self { first: (!first.is_empty()).then_some(first), rx, bytes }
-    }
-}
-
-impl DataReader for Incoming<'_> {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
-        Box::pin(async {
-            let next = match self.first.take() {
-                Some(first) => Some(first),
-                None => timeout(DATA_TIMEOUT, self.rx.read()).await.map_err(|error| error.to_string())??,
-            };
-            self.bytes.fetch_add(next.as_ref().map_or(0, Bytes::len) as u64, Ordering::Relaxed);
-            Ok(next.map(Vec::from))
-        })
-    }
-}
-
-struct Outgoing(Box<dyn Tx>);
-
-impl DataWriter for Outgoing {
-    fn write(&mut self, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async {
-            timeout(DATA_TIMEOUT, self.0.write(bytes.into())).await.map_err(|error| error.to_string())?
-        })
-    }
-}
-
-/// The leader's permission for one node to read one pass of a volume.
+/// The leader's permission for one node to read one pass or round.
 struct VolumeGrant {
-    pass: CopyPass,
+    granted: Granted,
     target: NodeId,
     ticket: VolumeTicket,
     expires_at: Instant,
 }
 
-/// A node's part in volume moves.
+/// A node's part in moves, rounds, backups and restores.
 pub(crate) struct VolumeTransfers {
     controller: Arc<dyn Controller>,
     endpoint: Endpoint,
     addresses: PeerAddresses,
-    /// A node is the source of one move at a time, so it has at most one grant.
-    grant: Mutex<Option<VolumeGrant>>,
+    open_repository: Option<OpenRepository>,
+    grants: Mutex<Vec<VolumeGrant>>,
     /// The volumes that the latest move has published here. A new leader repeats their last steps.
     published: Mutex<Vec<(MoveId, String)>>,
 }
 
+fn unsupported() -> VolumeError {
+    VolumeError::Conflict("the node's runtime has no volumes".into())
+}
+
 impl VolumeTransfers {
-    pub(crate) fn new(controller: Arc<dyn Controller>, endpoint: Endpoint, addresses: PeerAddresses) -> Self {
-        Self { controller, endpoint, addresses, grant: Mutex::default(), published: Mutex::default() }
+    pub(crate) fn new(
+        controller: Arc<dyn Controller>,
+        endpoint: Endpoint,
+        addresses: PeerAddresses,
+        open_repository: Option<OpenRepository>,
+    ) -> Self {
+        Self {
+            controller,
+            endpoint,
+            addresses,
+            open_repository,
+            grants: Mutex::default(),
+            published: Mutex::default(),
+        }
     }
 
-    fn volume_store(&self) -> Result<Arc<dyn VolumeStore>, VolumeError> {
-        let unsupported = || VolumeError::Conflict("the node's runtime has no volumes".into());
+    fn volumes(&self) -> Result<Arc<dyn VolumeStore>, VolumeError> {
         self.controller.volume_store().ok_or_else(unsupported)
     }
 
-    /// Serves [`Kind::VolumeCall`]. The call is cancelled when the leader closes the stream.
+    fn replicas(&self) -> Result<Arc<dyn ReplicaStore>, VolumeError> {
+        self.controller.replica_store().ok_or_else(unsupported)
+    }
+
+    /// Serves [`Kind::VolumeCall`]. The call is cancelled when the manager closes the stream.
     pub(crate) async fn serve_call(
         &self,
         from: NodeId,
-        body: &[u8],
         mut tx: FrameSender,
         mut rx: FrameReceiver,
     ) -> Option<()> {
@@ -103,93 +95,212 @@ impl VolumeTransfers {
             tracing::warn!(node = %from, "rejected volume request from a node that is not a manager");
             return None;
         }
-        let bytes = AtomicU64::new(0);
-        let mut work = Box::pin(self.handle_call(codec::decode(body).ok()?, &bytes));
-        loop {
-            let result = tokio::select! {
-                biased;
-                _ = rx.recv() => return None,
-                result = timeout(REPLY_INTERVAL, &mut work) => result.ok(),
-            };
-            let reply = VolumeReply { bytes: bytes.load(Ordering::Relaxed), result };
-            timeout(REPLY_TIMEOUT, tx.send(Kind::VolumeCall, codec::encode(&reply).ok()?))
-                .await
-                .ok()?
-                .ok()?;
-            if reply.result.is_some() {
-                return tx.finish().await.ok();
+        rx.set_limit(CALL_BYTES_MAX);
+        let frame = timeout(REPLY_TIMEOUT, rx.recv()).await.ok()?.ok()??;
+        let (data, input) = CallData::default().with_input();
+        let (data, parts) = data.with_output();
+        let (call, bytes) = (codec::decode(&frame.body).ok()?, Arc::clone(&data.bytes));
+        let receiving = async {
+            let mut input = Some(input);
+            while let Ok(Some(frame)) = rx.recv().await {
+                input.take_if(|_| frame.body.is_empty());
+                if let Some(input) = &input {
+                    let _ = input.send(frame.body).await;
+                }
             }
+        };
+        let working = async {
+            let work = Box::pin(self.handle_call(call, data)).map(Ok);
+            let (result, ()) =
+                try_join(work, send_parts(&mut tx, parts, &bytes).map(|it| it.ok_or(()))).await.ok()?;
+            send_reply(&mut tx, &VolumeReply::Progress(bytes.load(Ordering::Relaxed))).await?;
+            send_reply(&mut tx, &VolumeReply::Finished(result)).await?;
+            tx.finish().await.ok()
+        };
+        tokio::select! {
+            biased;
+            () = receiving => None,
+            sent = working => sent,
         }
     }
 
-    /// Executes a call, and counts the bytes that it receives.
-    pub(crate) async fn handle_call(&self, call: VolumeCall, bytes: &AtomicU64) -> Result<(), VolumeError> {
-        let store = self.volume_store()?;
-        let is_published =
-            |id: MoveId, volume: &str| self.published.lock().iter().any(|it| it.0 == id && it.1 == volume);
+    /// Executes a call.
+    pub(super) async fn handle_call(
+        &self,
+        call: VolumeCall,
+        data: CallData,
+    ) -> Result<VolumeOutcome, VolumeError> {
+        let CallData { bytes, input, output } = data;
         match call {
-            VolumeCall::Allow { pass, target, ticket } => {
-                let expires_at = Instant::now() + GRANT_LIFETIME;
-                *self.grant.lock() = Some(VolumeGrant { pass, target, ticket, expires_at });
-                Ok(())
+            VolumeCall::Allow { pass, target, ticket } => self.allow(Granted::Pass(pass), target, ticket)?,
+            VolumeCall::AllowRound { round, ticket } => {
+                self.allow(Granted::Round(round.clone()), round.target, ticket)?
             }
-            VolumeCall::Receive { pass, .. } if pass.is_final && is_published(pass.id, &pass.volume) => {
-                Ok(())
+            VolumeCall::Receive { pass, .. } if pass.is_final && self.is_published(pass.id, &pass.volume) => {
             }
             VolumeCall::Receive { pass, source, addr, ticket } => {
                 // The tasks have run on the source again, so a published copy is outdated.
                 self.published.lock().retain(|it| it.1 != pass.volume);
-                let peer = Peer { node_id: Some(source), addr: addr.parse().map_err(unavailable)? };
-                let body = codec::encode(&ticket).map_err(unavailable)?;
-                let opened = self.endpoint.open(&peer, Kind::VolumeData, body, OPEN_TIMEOUT).await;
-                let (tx, rx) = opened
-                    .map_err(|error| unavailable(format!("failed to connect to the source: {error}")))?;
-                let (mut reader, mut writer) = (Incoming::new(rx, bytes), Outgoing(tx.into_raw()));
-                store.receive(&pass, &mut reader, &mut writer).await
+                let (mut reader, mut writer) = self.connect(source, &addr, ticket, &bytes).await?;
+                self.volumes()?.receive(&pass, &mut reader, &mut writer).await?;
             }
-            VolumeCall::Publish { id, volume } if is_published(id, &volume) => Ok(()),
+            VolumeCall::ReceiveRound { round, source, addr, ticket } => {
+                let store = self.replicas()?;
+                let points = if source == round.target {
+                    self.copy_locally(&*store, &round, ticket, &bytes).await?
+                } else {
+                    let (mut reader, mut writer) = self.connect(source, &addr, ticket, &bytes).await?;
+                    store.receive_round(&round, &mut reader, &mut writer).await?
+                };
+                return Ok(points.map_or(VolumeOutcome::PointLost, VolumeOutcome::Points));
+            }
+            VolumeCall::Publish { id, volume } if self.is_published(id, &volume) => {}
             VolumeCall::Publish { id, volume } => {
-                store.publish(id, &volume).await?;
+                self.volumes()?.publish(id, &volume).await?;
                 let mut published = self.published.lock();
                 published.retain(|it| it.0 == id);
                 published.push((id, volume));
-                Ok(())
             }
-            VolumeCall::Seal { volume } => store.restamp(&volume, StampChange::Seal).await.map(drop),
+            VolumeCall::Seal { volume } => _ = self.volumes()?.restamp(&volume, StampChange::Seal).await?,
             VolumeCall::Discard { id, volume, pinned } => {
-                let stamps = store.inspect(&volume).await?.stamp().zip(pinned);
+                let stamps = self.volumes()?.inspect(&volume).await?.stamp().zip(pinned);
                 if stamps
                     .is_some_and(|(own, pinned)| own.id == pinned.id && own.generation > pinned.generation)
                 {
                     return Err(VolumeError::Conflict(format!("volume {volume} has been in use here")));
                 }
-                store.discard(id, &volume).await
+                self.volumes()?.discard(id, &volume).await?;
             }
             VolumeCall::Retire { volume, new_name } => {
-                if store.inspect(&volume).await?.stamp().is_some_and(|stamp| !stamp.is_sealed) {
+                if self.volumes()?.inspect(&volume).await?.stamp().is_some_and(|stamp| !stamp.is_sealed) {
                     return Err(VolumeError::Conflict(format!(
                         "volume {volume} is not the copy that has moved"
                     )));
                 }
-                store.retire(&volume, &new_name).await
+                self.volumes()?.retire(&volume, &new_name).await?;
             }
-            VolumeCall::FetchImage { task, container } => {
-                self.controller.prefetch_image(task, &container).await.map_err(|error| {
-                    let message = format!("failed to fetch image {}: {error}", container.image);
-                    match error {
-                        ControllerError::Unavailable(_) | ControllerError::Blocked(_) => {
-                            VolumeError::Unavailable(message)
-                        }
-                        ControllerError::Task(_) | ControllerError::NotFound(_) => {
-                            VolumeError::NotFound(message)
-                        }
-                    }
-                })
+            VolumeCall::Supersede { volume, current, new_name } => {
+                let own = self.volumes()?.inspect(&volume).await?.stamp();
+                if own.is_some_and(|own| own.id != current.id || own.generation >= current.generation) {
+                    return Err(VolumeError::Conflict(format!("volume {volume} has not been superseded")));
+                }
+                self.volumes()?.retire(&volume, &new_name).await?;
             }
+            VolumeCall::FetchImage { task, container } => self.fetch_image(task, &container).await?,
+            VolumeCall::Seed { id, volume } => self.replicas()?.seed(id, &volume).await?,
+            VolumeCall::TakeOver { volume, takeover, labels } => {
+                self.replicas()?.take_over(&volume, &takeover, labels).await?;
+            }
+            VolumeCall::RemoveReplica { volume, keeps_data } => {
+                self.replicas()?.remove(&volume, keeps_data).await?
+            }
+            VolumeCall::CheckReplica { volume } => {
+                if !self.replicas()?.has_point(&volume).await? {
+                    return Ok(VolumeOutcome::PointLost);
+                }
+            }
+            VolumeCall::Measure { volume } => {
+                return self.replicas()?.measure(&volume).await.map(VolumeOutcome::Size);
+            }
+            VolumeCall::ExportReplicas { volumes } => {
+                let mut writer = ChannelWriter(output.ok_or_else(unsupported)?, ArchivePart::Data);
+                for replica in self.replicas()?.open(&volumes).await? {
+                    writer.0.send(ArchivePart::Begin(replica.point())).await.map_err(unavailable)?;
+                    replica.export(&mut writer).await?;
+                }
+            }
+            VolumeCall::Import { id, volume } => {
+                let mut reader = ChannelReader(input.ok_or_else(unsupported)?, &bytes);
+                self.volumes()?.import(id, &volume, &mut reader).await?;
+            }
+            VolumeCall::CheckDestination { destination, key } => {
+                let open = self.open_repository.as_ref().ok_or_else(unsupported)?;
+                open(&destination, &key).check_access().await.map_err(VolumeError::Conflict)?;
+            }
+        }
+        Ok(VolumeOutcome::Done)
+    }
+
+    fn is_published(&self, id: MoveId, volume: &str) -> bool {
+        self.published.lock().iter().any(|it| it.0 == id && it.1 == volume)
+    }
+
+    fn allow(&self, granted: Granted, target: NodeId, ticket: VolumeTicket) -> Result<(), VolumeError> {
+        let (mut grants, now) = (self.grants.lock(), Instant::now());
+        grants.retain(|grant| now < grant.expires_at);
+        if grants.len() >= GRANTS_MAX {
+            return Err(unavailable("too many copies are waiting for their targets"));
+        }
+        grants.push(VolumeGrant { granted, target, ticket, expires_at: now + GRANT_LIFETIME });
+        Ok(())
+    }
+
+    /// Uses up a grant. A wrong ticket uses up all grants of its node, so that none can be guessed.
+    fn redeem(&self, from: NodeId, ticket: VolumeTicket) -> Option<Granted> {
+        let mut grants = self.grants.lock();
+        let Some(position) = grants.iter().position(|it| it.target == from && it.ticket == ticket) else {
+            grants.retain(|grant| grant.target != from);
+            return None;
+        };
+        Some(grants.swap_remove(position)).filter(|it| Instant::now() < it.expires_at).map(|it| it.granted)
+    }
+
+    async fn connect<'a>(
+        &self,
+        source: NodeId,
+        addr: &str,
+        ticket: VolumeTicket,
+        bytes: &'a AtomicU64,
+    ) -> Result<(Incoming<'a>, Outgoing), VolumeError> {
+        let peer = Peer { node_id: Some(source), addr: addr.parse().map_err(unavailable)? };
+        let body = codec::encode(&ticket).map_err(unavailable)?;
+        let opened = self.endpoint.open(&peer, Kind::VolumeData, body, OPEN_TIMEOUT).await;
+        let (tx, rx) =
+            opened.map_err(|error| unavailable(format!("failed to connect to the source: {error}")))?;
+        Ok((Incoming::new(rx, bytes), Outgoing(tx.into_raw())))
+    }
+
+    /// Runs both sides of a round whose target is the source itself.
+    async fn copy_locally(
+        &self,
+        store: &dyn ReplicaStore,
+        round: &Round,
+        ticket: VolumeTicket,
+        bytes: &AtomicU64,
+    ) -> Result<Option<Vec<RecoveryPoint>>, VolumeError> {
+        let Some(Granted::Round(granted)) = self.redeem(round.target, ticket) else {
+            return Err(unavailable("the round's grant has expired"));
+        };
+        let ignored = AtomicU64::new(0);
+        let ((mut data_tx, mut data_rx), (mut request_tx, mut request_rx)) =
+            (channel(bytes), channel(&ignored));
+        let sending = async {
+            // The target gets the error too.
+            let _ = store.send_round(&granted, &mut request_rx, &mut data_tx).await;
+            drop(data_tx);
+            while let Ok(Some(_)) = request_rx.read().await {}
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            points = store.receive_round(round, &mut data_rx, &mut request_tx) => points,
+            never = sending => never,
         }
     }
 
-    /// Serves [`Kind::VolumeData`]. The caller chooses nothing: the grant names the volume.
+    async fn fetch_image(&self, task: TaskId, container: &ContainerSpec) -> Result<(), VolumeError> {
+        self.controller.prefetch_image(task, container).await.map_err(|error| {
+            let message = format!("failed to fetch image {}: {error}", container.image);
+            match error {
+                ControllerError::Unavailable(_) | ControllerError::Blocked(_) => {
+                    VolumeError::Unavailable(message)
+                }
+                ControllerError::Task(_) | ControllerError::NotFound(_) => VolumeError::NotFound(message),
+            }
+        })
+    }
+
+    /// Serves [`Kind::VolumeData`]. The caller chooses nothing: the grant names the volumes.
     pub(crate) async fn serve_data(
         &self,
         from: NodeId,
@@ -197,20 +308,43 @@ impl VolumeTransfers {
         tx: FrameSender,
         rx: FrameReceiver,
     ) -> Option<()> {
-        let ticket: VolumeTicket = codec::decode(body).ok()?;
-        // Any attempt of the target uses up the grant, so the ticket cannot be guessed.
-        let grant = self.grant.lock().take_if(|grant| grant.target == from);
-        let Some(grant) = grant.filter(|it| it.ticket == ticket && Instant::now() < it.expires_at) else {
+        let Some(granted) = self.redeem(from, codec::decode(body).ok()?) else {
             tracing::debug!(node = %from, "rejected request for a volume without a grant");
             return None;
         };
-        let (store, bytes) = (self.volume_store().ok()?, AtomicU64::new(0));
+        let bytes = AtomicU64::new(0);
         let (mut reader, mut writer) = (Incoming::new(rx, &bytes), Outgoing(tx.into_raw()));
-        if let Err(error) = store.send(&grant.pass, &mut reader, &mut writer).await {
-            tracing::warn!(volume = grant.pass.volume, target = %from, %error, "failed to send volume");
+        let sent = match &granted {
+            Granted::Pass(pass) => self.volumes().ok()?.send(pass, &mut reader, &mut writer).await,
+            Granted::Round(round) => self.replicas().ok()?.send_round(round, &mut reader, &mut writer).await,
+        };
+        if let Err(error) = sent {
+            tracing::warn!(target = %from, %error, "failed to send a volume");
         }
         writer.0.finish().ok()?;
         // Otherwise the target could fail to write its request, and never read the error.
         timeout(DATA_TIMEOUT, async { while let Ok(Some(_)) = reader.read().await {} }).await.ok()
+    }
+}
+
+async fn send_reply(tx: &mut FrameSender, reply: &VolumeReply) -> Option<()> {
+    timeout(DATA_TIMEOUT, tx.send(Kind::VolumeCall, codec::encode(reply).ok()?)).await.ok()?.ok()
+}
+
+/// Sends the parts of archives until the call ends, and the progress while there are none.
+async fn send_parts(
+    tx: &mut FrameSender,
+    mut parts: mpsc::Receiver<ArchivePart>,
+    bytes: &AtomicU64,
+) -> Option<()> {
+    loop {
+        match timeout(REPLY_INTERVAL, parts.recv()).await {
+            Err(_) => send_reply(tx, &VolumeReply::Progress(bytes.load(Ordering::Relaxed))).await?,
+            Ok(Some(ArchivePart::Begin(point))) => send_reply(tx, &VolumeReply::Archive(point)).await?,
+            Ok(Some(ArchivePart::Data(data))) => {
+                timeout(DATA_TIMEOUT, tx.send(Kind::VolumeData, data)).await.ok()?.ok()?
+            }
+            Ok(None) => return Some(()),
+        }
     }
 }

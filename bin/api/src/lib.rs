@@ -61,6 +61,8 @@ pub mod status;
 mod tests;
 
 pub use clock::text as time_text;
+pub use convert::backup_key_text;
+pub use convert::protection::SftpUrl;
 pub use http::client::EngineProxy;
 pub use http::listen::{ApiListener, BindError, ListenAddr, ParseListenError, inherit};
 pub use http::rejections::Rejections;

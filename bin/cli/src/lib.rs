@@ -174,7 +174,7 @@ fn scope(subcommand: &CliCommand) -> Scope {
             SwarmCommand::Init(_) | SwarmCommand::Join(_) | SwarmCommand::Leave { .. } | SwarmCommand::Unlock,
         )
         | CliCommand::Volume(VolumeCommand::Export { .. } | VolumeCommand::Import { .. })
-        | CliCommand::Backup(BackupCommand::Restore { .. })
+        | CliCommand::Backup(BackupCommand::Restore { .. } | BackupCommand::Download { from: Some(_), .. })
         | CliCommand::Doctor(args::DoctorArgs { local: true, .. }) => Scope::Node,
         CliCommand::Migrate(_) => Scope::WithoutDocker,
         _ => Scope::Cluster,

@@ -1,12 +1,15 @@
 //! Table and JSON output, and helpers for reading API responses.
 
 use std::fmt::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(crate) use shoal_stack::json::{items, number, text};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
+
+use crate::error::{CliError, Outcome};
 
 /// Output format of a command.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -154,6 +157,26 @@ pub(crate) fn age(stamp: &str, now: OffsetDateTime) -> String {
             if seconds < 1 { "just now".into() } else { format!("{} ago", span(seconds)) }
         }
         Err(_) => String::new(),
+    }
+}
+
+/// Asks whether to continue.
+///
+/// # Errors
+/// Returns an error unless a user at a terminal agrees.
+pub(crate) fn confirm(question: &str) -> Outcome {
+    if !std::io::stdin().is_terminal() {
+        return Err(CliError::Usage(
+            "confirmation is required: run the command in a terminal, or pass --yes".into(),
+        ));
+    }
+    let mut reply = String::new();
+    write!(std::io::stderr(), "{question}\nContinue? [y/N] ")
+        .and_then(|()| std::io::stdin().read_line(&mut reply))
+        .map_err(CliError::failed)?;
+    match reply.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(CliError::failed("cancelled: nothing was changed")),
     }
 }
 

@@ -4,8 +4,9 @@
 
 use std::io::Write as _;
 use std::process::ExitCode;
+use std::time::Duration;
 
-use shoal::daemon::{HOLD_SOCKETS, WRITE_LOGS, write_logs};
+use shoal::daemon::{HOLD_SOCKETS, WATCH_PAUSE, WRITE_LOGS, watch_pause, write_logs};
 use shoal::task_cache;
 use shoal_config::{ConfigError, NodeConfig};
 use shoal_dashboard::{EMULATE_TERMINAL, emulate_terminal};
@@ -27,6 +28,12 @@ fn main() -> ExitCode {
         && subcommand == HOLD_SOCKETS
     {
         return shoal_net::handover::hold(dir.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
+    if let [_, subcommand, marker, millis] = &args[..]
+        && subcommand == WATCH_PAUSE
+    {
+        watch_pause(marker.as_ref(), Duration::from_millis(millis.to_string_lossy().parse().unwrap_or(0)));
+        return ExitCode::SUCCESS;
     }
     if let [_, subcommand, path] = &args[..]
         && subcommand == task_cache::VERIFY

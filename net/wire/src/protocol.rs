@@ -179,11 +179,11 @@ kinds! {
     /// A stream on which the caller sends one `v1::ContainerCall` after the empty first frame, and
     /// receives `v1::ContainerReply` frames. Only managers may open it.
     ContainerCall = 83 in Mesh,
-    /// `v1::VolumeCall` → a stream of `v1::VolumeReply`. Runs one step of a volume move until it ends
-    /// or the stream is closed. Only managers may open it.
+    /// A stream on which the caller sends one `v1::VolumeCall` after the empty first frame, and
+    /// receives `v1::VolumeReply` frames. Closing it cancels the call. Only managers may open it.
     VolumeCall = 86 in Mesh,
-    /// A stream on which the target of a move presents a `v1::VolumeTicket` and receives one pass of
-    /// the volume.
+    /// A stream on which the target of a move or a round presents a `v1::VolumeTicket` and receives
+    /// the data. Within a `VolumeCall` stream, a frame with bytes of an archive.
     VolumeData = 87 in Mesh,
     /// `()` → `()`. Announces that the caller's daemon is about to restart, so that idle connections
     /// move away from its tasks.

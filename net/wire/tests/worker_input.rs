@@ -93,6 +93,8 @@ fn every_field_from_a_worker_is_listed_in_worker_input_doc() {
         ("ContainerCall", names::<shoal_agent::task::EngineCreated>()),
         ("ContainerCall", names::<shoal_agent::task::CreateFailure>()),
         ("VolumeCall", names::<v1::VolumeReply>()),
+        ("VolumeCall", names::<v1::VolumeOutcome>()),
+        ("VolumeCall", names::<shoal_state::protection::RecoveryPoint>()),
         ("VolumeCall", names::<shoal_state::storage::VolumeError>()),
         ("Discovery", names::<v1::DiscoveryCall>()),
         ("Discovery", names::<shoal_state::discovery::Request>()),

@@ -18,7 +18,7 @@ use super::owners;
 use super::pipe::Pipe;
 use super::record::{SEGMENT_BYTES, take};
 use super::tree::Tree;
-use super::walk::{Found, next_extent, read_at, walk};
+use super::walk::{Devices, Found, next_extent, read_at, walk_with};
 use crate::id_map::IdMap;
 
 const BLOCK: usize = 512;
@@ -36,7 +36,7 @@ fn padding(size: u64) -> usize {
 }
 
 pub(super) fn export(root: &Path, ids: &IdMap, pipe: &mut Pipe) -> io::Result<()> {
-    walk(root, ids, |found| export_entry(found, pipe))?;
+    walk_with(root, ids, Devices::Reject, |found| export_entry(found, pipe))?;
     pipe.send(&[0; 2 * BLOCK])
 }
 

@@ -1,19 +1,30 @@
-//! Moves, exports and imports the data of the engine's local volumes.
+//! Moves, replicates, exports and imports the data of the engine's local volumes.
 //!
 //! The daemon accesses the volumes' directories on the host. Incoming data is written to a staging
 //! volume, whose directory is renamed into the real volume once it is complete.
 
 mod archive;
+mod capture;
 mod entry;
+mod index;
 mod owners;
 mod pipe;
+mod receive;
 mod record;
+mod replica;
+mod replicas;
+mod reserve;
+mod round;
+#[cfg(test)]
+mod round_tests;
+mod send;
+mod spool;
 pub(crate) mod stamp;
-mod sync;
 #[cfg(test)]
 mod tests;
 mod tree;
 mod walk;
+mod writers;
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -29,11 +40,16 @@ use bollard::query_parameters::{
 use shoal_model::labels::VOLUME_MOVE;
 use shoal_model::{BoxFuture, FoundCopy, MoveId, NodeId, StampChange};
 use shoal_state::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
-use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
+use tokio::sync::{Mutex, Notify};
 
+use self::index::{Index, fingerprint};
+use self::receive::{Received, receive_for_move};
 use self::record::{Header, Record};
-use self::sync::{Index, Received};
+pub(crate) use self::replicas::Replicas;
+use self::send::Source;
+use self::walk::Devices;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
+use crate::freezer::Freezer;
 use crate::id_map::IdMap;
 use crate::labels;
 
@@ -41,6 +57,8 @@ use crate::labels;
 pub(crate) const STAGING_PREFIX: &str = "shoal-staging-";
 /// Time after its last pass at which the source frees the indexes of a move that did not complete.
 const INDEX_LIFETIME: Duration = Duration::from_secs(3600);
+/// Time that the threads of a cancelled operation get to stop writing.
+const CANCEL_TIME: Duration = Duration::from_secs(5);
 
 type Labels = BTreeMap<String, String>;
 
@@ -49,7 +67,7 @@ type Labels = BTreeMap<String, String>;
 struct Sending {
     /// Number of passes that this node has started.
     passes: u64,
-    indexes: BTreeMap<(MoveId, String), Index>,
+    indexes: BTreeMap<(MoveId, String), Arc<Index>>,
 }
 
 /// The target's last complete pass of each volume of its current move, and whether it was final.
@@ -65,6 +83,7 @@ pub(crate) struct VolumeData {
     staged: Arc<Mutex<Staged>>,
     /// Notified when a stamp has changed, for which the engine has no event.
     restamped: Arc<Notify>,
+    freezer: Option<Arc<Freezer>>,
 }
 
 fn engine_error(failure: &Failure) -> VolumeError {
@@ -93,7 +112,7 @@ fn io_error(action: &str, volume: &str, error: io::Error) -> VolumeError {
 }
 
 fn staging_name(id: MoveId, volume: &str) -> String {
-    format!("{STAGING_PREFIX}{id}-{:016x}", sync::fingerprint(&[volume.as_bytes()]) as u64)
+    format!("{STAGING_PREFIX}{id}-{:016x}", fingerprint(&[volume.as_bytes()]) as u64)
 }
 
 /// Returns the directory of a volume whose data the engine stores itself.
@@ -107,9 +126,18 @@ pub(crate) fn directory(volume: &Volume) -> Result<PathBuf, VolumeError> {
     )))
 }
 
-/// Returns a volume, or `None` if it does not exist.
-pub(crate) async fn find(docker: &Docker, name: &str) -> Result<Option<Volume>, VolumeError> {
-    // The name becomes part of a URL.
+/// Runs file system work for a volume on a blocking thread. `action` completes "failed to".
+async fn blocking<T: Send + 'static>(
+    action: &str,
+    volume: &str,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, VolumeError> {
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(io::Error::other).flatten().map_err(|error| io_error(action, volume, error))
+}
+
+/// A name becomes part of URLs and paths.
+fn check_name(name: &str) -> Result<(), VolumeError> {
     let is_valid = (2..=255).contains(&name.len())
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
@@ -118,6 +146,12 @@ pub(crate) async fn find(docker: &Docker, name: &str) -> Result<Option<Volume>, 
             "invalid volume name {name:?}: expected 2 to 255 letters, digits, '_', '.' or '-'"
         )));
     }
+    Ok(())
+}
+
+/// Returns a volume, or `None` if it does not exist.
+pub(crate) async fn find(docker: &Docker, name: &str) -> Result<Option<Volume>, VolumeError> {
+    check_name(name)?;
     match within(CHANGE_TIMEOUT, docker.inspect_volume(name)).await {
         Ok(volume) => Ok(Some(volume)),
         Err(failure) if failure.status() == Some(404) => Ok(None),
@@ -129,9 +163,20 @@ fn labels_of(volume: &Volume) -> Labels {
     volume.labels.clone().into_iter().collect()
 }
 
+/// Another node must not choose labels that have a meaning for Shoal.
+fn without_own_labels(mut labels: Labels) -> Labels {
+    labels.retain(|key, _| !key.starts_with("shoal."));
+    labels
+}
+
 impl VolumeData {
-    pub(crate) fn new(docker: Docker, node: NodeId, restamped: Arc<Notify>) -> Self {
-        Self { docker, node, sending: Arc::default(), staged: Arc::default(), restamped }
+    pub(crate) fn new(
+        docker: Docker,
+        node: NodeId,
+        restamped: Arc<Notify>,
+        freezer: Option<Arc<Freezer>>,
+    ) -> Self {
+        Self { docker, node, sending: Arc::default(), staged: Arc::default(), restamped, freezer }
     }
 
     async fn ids(&self) -> Result<IdMap, VolumeError> {
@@ -150,8 +195,7 @@ impl VolumeData {
     ) -> Result<FoundCopy, VolumeError> {
         let Some(volume) = self.find(name).await? else { return Ok(FoundCopy::Missing) };
         let Ok(data) = directory(&volume) else { return Ok(FoundCopy::Unstamped) };
-        let found = tokio::task::spawn_blocking(move || access(&data)).await;
-        found.map_err(io::Error::other).flatten().map_err(|error| io_error("stamp", name, error))
+        blocking("stamp", name, move || access(&data)).await
     }
 
     async fn require(&self, name: &str) -> Result<Volume, VolumeError> {
@@ -179,6 +223,12 @@ impl VolumeData {
         match within(CHANGE_TIMEOUT, self.docker.remove_volume(name, None::<RemoveVolumeOptions>)).await {
             Err(failure) if failure.status() != Some(404) => Err(engine_error(&failure)),
             _ => Ok(()),
+        }
+    }
+
+    async fn remove_staging(&self, name: &str) {
+        if let Err(error) = self.remove(name).await {
+            tracing::warn!(volume = name, %error, "failed to remove the data of a failed import");
         }
     }
 
@@ -215,31 +265,48 @@ impl VolumeData {
         Ok(())
     }
 
-    /// Gives the data in the directory `data` of the volume `from` to the volume `to`, and removes
-    /// `from`. The stamp is replaced by that of `header`. It runs to completion even if the caller
-    /// is cancelled, and holds `lock` until then.
+    /// Gives the directory `data` to the volume `to`, and removes the volume `from` that had it.
+    /// The stamp is replaced by that of `header`. It runs to completion even if the caller is
+    /// cancelled, and holds `lock` until then.
     async fn rename(
         &self,
-        from: &str,
+        from: Option<&str>,
         data: PathBuf,
         to: &str,
         header: Header,
-        lock: Option<OwnedMutexGuard<Staged>>,
+        lock: impl Send + 'static,
     ) -> Result<(), VolumeError> {
-        let (this, from, to) = (self.clone(), from.to_owned(), to.to_owned());
+        let (this, from, to) = (self.clone(), from.map(str::to_owned), to.to_owned());
         let renaming = tokio::spawn(async move {
             let _lock = lock;
             let target = this.create(&to, header.labels).await?;
-            let renamed = tokio::task::spawn_blocking(move || {
-                rename_directory(&data, &target)?;
-                stamp::remove(&target);
-                header.stamp.map_or(Ok(()), |it| stamp::write(&target, it))
-            });
-            let renamed = renamed.await;
-            renamed.map_err(io::Error::other).flatten().map_err(|error| io_error("create", &to, error))?;
-            this.remove(&from).await
+            let renaming = move || {
+                let Some(new) = header.stamp else {
+                    return rename_directory(&data, &target).map(|()| stamp::remove(&target));
+                };
+                // A crash must not leave the data under its new name without the stamp.
+                stamp::write(&data, new)?;
+                rename_directory(&data, &target).and_then(|()| stamp::write(&target, new))
+            };
+            blocking("create", &to, renaming).await?;
+            this.restamped.notify_one();
+            match from {
+                Some(from) => this.remove(&from).await,
+                None => Ok(()),
+            }
         });
         renaming.await.map_err(|error| VolumeError::Unavailable(error.to_string()))?
+    }
+
+    /// Frees the name of a volume. It gets `new_name`, unless it is empty.
+    async fn make_room(&self, volume: &str, new_name: &str) -> Result<(), VolumeError> {
+        let Some(found) = self.find(volume).await? else { return Ok(()) };
+        let is_empty =
+            std::fs::read_dir(directory(&found)?).is_ok_and(|mut entries| entries.next().is_none());
+        if is_empty && self.remove(volume).await.is_ok() {
+            return Ok(());
+        }
+        self.retire(volume, new_name).await
     }
 
     async fn send_pass(
@@ -257,10 +324,11 @@ impl VolumeData {
         let (passes, shared) = (sending.passes, Arc::clone(&self.sending));
         let sent = pipe::run(Some(reader), Some(writer), move |pipe| {
             sending.indexes.retain(|(other, _), _| *other == id);
-            let previous = sending.indexes.remove(&key).unwrap_or_default();
+            let previous = sending.indexes.remove(&key);
             let header = Header { labels, stamp: stamp::read(&root) };
-            let index = sync::send(&root, &ids, header, previous, is_final, pipe)?;
-            sending.indexes.insert(key, index);
+            let index = Source { root: &root, ids: &ids, devices: Devices::Reject }
+                .send_for_move(header, previous, is_final, pipe)?;
+            sending.indexes.insert(key, Arc::new(index));
             Ok(())
         });
         let sent = sent.await;
@@ -286,7 +354,7 @@ impl VolumeData {
         let unpacked = pipe::run(Some(reader), None, move |pipe| archive::import(&root, &ids, pipe)).await;
         unpacked.map_err(|error| io_error("import", volume, error))?;
         self.require_absent(volume).await?;
-        self.rename(staging, data, volume, Header::default(), None).await
+        self.rename(Some(staging), data, volume, Header::default(), ()).await
     }
 }
 
@@ -348,8 +416,8 @@ impl VolumeStore for VolumeData {
             let ids = self.ids().await?;
             let received = pipe::run(Some(reader), Some(writer), move |pipe| {
                 staged.retain(|(other, _), _| *other == id);
-                let base = staged.remove(&key).map_or(0, |(received, _)| received.pass);
-                let received = sync::receive(&root, &ids, base, is_final, pipe)?;
+                let base = staged.remove(&key).map_or(0, |(received, _)| received.summary.pass);
+                let received = receive_for_move(&root, &ids, base, is_final, pipe)?;
                 staged.insert(key, (received, is_final));
                 Ok(())
             });
@@ -363,14 +431,13 @@ impl VolumeStore for VolumeData {
             let Some((Received { mut header, .. }, true)) = staged.remove(&(id, volume.to_owned())) else {
                 return Err(VolumeError::Conflict(format!("the copy of volume {volume} is not verified")));
             };
-            // The source must not choose labels that have a meaning for Shoal.
-            header.labels.retain(|key, _| !key.starts_with("shoal."));
+            header.labels = without_own_labels(header.labels);
             header.labels.insert(VOLUME_MOVE.key.to_owned(), id.to_string());
             let staging = staging_name(id, volume);
             let data = directory(&self.require(&staging).await?)?;
             self.require_absent(volume).await?;
             // The lock keeps `discard` from deleting files while they become the volume.
-            self.rename(&staging, data, volume, header, Some(staged)).await
+            self.rename(Some(&staging), data, volume, header, staged).await
         })
     }
 
@@ -418,7 +485,7 @@ impl VolumeStore for VolumeData {
             if matches!(data.try_exists(), Ok(false)) && self.find(new_name).await?.is_some() {
                 return self.remove(volume).await;
             }
-            self.rename(volume, data, new_name, Header::default(), None).await
+            self.rename(Some(volume), data, new_name, Header::default(), ()).await
         })
     }
 
@@ -443,13 +510,27 @@ impl VolumeStore for VolumeData {
         Box::pin(async move {
             self.require_absent(volume).await?;
             let staging = staging_name(id, volume);
+            let mut cleanup = StagingCleanup(Some((self.clone(), staging.clone())));
             let result = self.unpack(&staging, volume, reader).await;
-            if result.is_err()
-                && let Err(error) = self.remove(&staging).await
-            {
-                tracing::warn!(volume = staging, %error, "failed to remove the data of a failed import");
+            if result.is_err() {
+                self.remove_staging(&staging).await;
             }
+            cleanup.0 = None;
             result
         })
+    }
+}
+
+/// Removes the staging volume of an import that is cancelled.
+struct StagingCleanup(Option<(VolumeData, String)>);
+
+impl Drop for StagingCleanup {
+    fn drop(&mut self) {
+        if let (Some((data, staging)), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
+            runtime.spawn(async move {
+                tokio::time::sleep(CANCEL_TIME).await;
+                data.remove_staging(&staging).await;
+            });
+        }
     }
 }

@@ -1,17 +1,19 @@
-//! The format in which the source of a move sends a pass. Numbers are little-endian, and byte
+//! The format in which a source sends passes and rounds. Numbers are little-endian, and byte
 //! strings have a length prefix.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
+use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use shoal_model::VolumeStamp;
+use shoal_model::{Timestamp, VolumeStamp};
 use shoal_state::storage::VolumeError;
 
 use super::entry::{Attributes, Entry, Kind, PATH_BYTES_MAX, XATTR_BYTES_MAX, invalid};
 
 /// Maximum size of the data in one record, and the unit in which changes are detected.
-pub(super) const SEGMENT_BYTES: usize = 256 << 10;
+pub(super) const SEGMENT_BYTES: usize = 64 << 10;
 const TEXT_BYTES_MAX: usize = 64 << 10;
 
 /// How an entry relates to the target's copy from the previous pass.
@@ -24,10 +26,30 @@ pub(super) enum Change {
 }
 
 /// The properties of a volume that are not among its files.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Header {
     pub(super) labels: BTreeMap<String, String>,
     pub(super) stamp: Option<VolumeStamp>,
+}
+
+/// The files of a volume, as one pass has found them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Summary {
+    /// The number of the pass, or 0 if there was none.
+    pub(super) pass: u64,
+    /// The fingerprint of all entries.
+    pub(super) listing: u128,
+    /// The disk space that the files use.
+    pub(super) bytes: u64,
+}
+
+/// How the source has taken the recovery point of a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Capture {
+    pub(super) at: Timestamp,
+    pub(super) pause: Duration,
+    /// Whether the files are the same as before the round, so that its passes need not be applied.
+    pub(super) is_unchanged: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -44,20 +66,30 @@ pub(super) enum Record {
         offset: u64,
         length: u64,
     },
-    /// Follows the last entry, with the pass's number and the fingerprint of all entries.
-    End {
-        pass: u64,
-        listing: u128,
-    },
+    /// Follows the last entry.
+    End(Summary),
     /// The source's result. An error can follow any record.
     Result(Result<(), VolumeError>),
     /// Shows that the source is still reading data that the target already has.
     KeepAlive,
+    /// Responds to the target's pass number. It is `None` if the source knows that pass. Otherwise
+    /// it has the size of the volume, and the target has to send a listing.
+    Base(Option<u64>),
+    /// Precedes each pass of a round, with the position of its volume.
+    Volume(u64),
+    /// Follows the last pass of a round.
+    Captured(Capture),
 }
 
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend((bytes.len() as u64).to_le_bytes());
     out.extend_from_slice(bytes);
+}
+
+fn put_json(out: &mut Vec<u8>, tag: u8, value: &impl Serialize) -> io::Result<()> {
+    out.push(tag);
+    put_bytes(out, &serde_json::to_vec(value)?);
+    Ok(())
 }
 
 /// Encodes everything but the access time, which reading can change.
@@ -97,6 +129,10 @@ fn take_bytes(input: &mut impl Read, most: usize) -> io::Result<Vec<u8>> {
     let length = usize::try_from(take_number(input)?).ok().filter(|length| *length <= most);
     let mut bytes = vec![0; length.ok_or_else(|| invalid("a field from the source is too long"))?];
     input.read_exact(&mut bytes).map(|()| bytes)
+}
+
+fn take_json<T: DeserializeOwned>(input: &mut impl Read) -> io::Result<T> {
+    Ok(serde_json::from_slice(&take_bytes(input, TEXT_BYTES_MAX)?)?)
 }
 
 fn take_entry(input: &mut impl Read) -> io::Result<Entry> {
@@ -149,20 +185,13 @@ impl Record {
                 out.extend(offset.to_le_bytes());
                 out.extend(length.to_le_bytes());
             }
-            Self::End { pass, listing } => {
-                out.push(5);
-                out.extend(pass.to_le_bytes());
-                out.extend(listing.to_le_bytes());
-            }
-            Self::Begin(header) => {
-                out.push(6);
-                put_bytes(&mut out, &serde_json::to_vec(header)?);
-            }
-            Self::Result(result) => {
-                out.push(7);
-                put_bytes(&mut out, &serde_json::to_vec(result)?);
-            }
+            Self::End(summary) => put_json(&mut out, 5, summary)?,
+            Self::Begin(header) => put_json(&mut out, 6, header)?,
+            Self::Result(result) => put_json(&mut out, 7, result)?,
             Self::KeepAlive => out.push(8),
+            Self::Base(size) => put_json(&mut out, 9, size)?,
+            Self::Volume(position) => put_json(&mut out, 10, position)?,
+            Self::Captured(capture) => put_json(&mut out, 11, capture)?,
         }
         Ok(out)
     }
@@ -179,10 +208,13 @@ impl Record {
                 data: take_bytes(input, SEGMENT_BYTES)?,
             },
             4 => Self::Hole { offset: take_number(input)?, length: take_number(input)? },
-            5 => Self::End { pass: take_number(input)?, listing: u128::from_le_bytes(take(input)?) },
-            6 => Self::Begin(serde_json::from_slice(&take_bytes(input, TEXT_BYTES_MAX)?)?),
-            7 => Self::Result(serde_json::from_slice(&take_bytes(input, TEXT_BYTES_MAX)?)?),
+            5 => Self::End(take_json(input)?),
+            6 => Self::Begin(take_json(input)?),
+            7 => Self::Result(take_json(input)?),
             8 => Self::KeepAlive,
+            9 => Self::Base(take_json(input)?),
+            10 => Self::Volume(take_json(input)?),
+            11 => Self::Captured(take_json(input)?),
             _ => return Err(invalid("unknown record type from the source")),
         })
     }

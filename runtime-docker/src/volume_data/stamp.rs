@@ -112,13 +112,18 @@ pub(super) fn remove(data: &Path) {
     let _ = rustix::fs::removexattr(data, XATTR);
 }
 
-/// Applies `change`, and returns the earlier stamp.
-pub(super) fn change(data: &Path, change: StampChange) -> io::Result<FoundCopy> {
+pub(super) fn random_number() -> io::Result<u128> {
     let mut random = [0; 16];
     SystemRandom::new().fill(&mut random).map_err(|_| io::Error::other("no random numbers"))?;
+    Ok(u128::from_le_bytes(random))
+}
+
+/// Applies `change`, and returns the earlier stamp.
+pub(super) fn change(data: &Path, change: StampChange) -> io::Result<FoundCopy> {
+    let new_id = VolumeId::from_u128(random_number()?);
     let _lock = LOCK.lock();
     let found = FoundCopy::existing(read_locked(data));
-    let Some(stamp) = change.apply(found, VolumeId::from_u128(u128::from_le_bytes(random))) else {
+    let Some(stamp) = change.apply(found, new_id) else {
         return Ok(found);
     };
     let Err(error) = write(data, stamp) else { return Ok(found) };

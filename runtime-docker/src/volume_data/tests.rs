@@ -21,9 +21,9 @@ const ACL: &[u8] = b"\x02\0\0\0\x01\0\x07\0\xff\xff\xff\xff\x02\0\x04\0\xe7\x03\
 const ACCESS_ACL: &str = "system.posix_acl_access";
 const DEFAULT_ACL: &str = "system.posix_acl_default";
 
-struct Reader(mpsc::UnboundedReceiver<Vec<u8>>);
+pub(super) struct Reader(mpsc::UnboundedReceiver<Vec<u8>>);
 /// Counts the bytes that it has written.
-struct Writer(mpsc::UnboundedSender<Vec<u8>>, usize);
+pub(super) struct Writer(mpsc::UnboundedSender<Vec<u8>>, pub(super) usize);
 
 impl DataReader for Reader {
     fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
@@ -38,12 +38,12 @@ impl DataWriter for Writer {
     }
 }
 
-fn stream() -> (Writer, Reader) {
+pub(super) fn stream() -> (Writer, Reader) {
     let (tx, rx) = mpsc::unbounded_channel();
     (Writer(tx, 0), Reader(rx))
 }
 
-fn block_on<T>(future: impl Future<Output = T>) -> T {
+pub(super) fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
 }
 
@@ -51,13 +51,13 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 struct Pair {
     source: TempDir,
     target: TempDir,
-    index: Index,
+    index: Option<Arc<Index>>,
     base: u64,
 }
 
 impl Pair {
     fn new() -> Self {
-        Self { source: tempdir().unwrap(), target: tempdir().unwrap(), index: Index::default(), base: 0 }
+        Self { source: tempdir().unwrap(), target: tempdir().unwrap(), index: None, base: 0 }
     }
 
     /// Runs a pass and returns the number of bytes sent.
@@ -65,25 +65,28 @@ impl Pair {
         let ((mut request_tx, mut request_rx), (mut data_tx, mut data_rx)) = (stream(), stream());
         let (source, target) = (self.source.path().to_owned(), self.target.path().to_owned());
         let (index, base) = (std::mem::take(&mut self.index), std::mem::take(&mut self.base));
-        let sending = async move {
-            let work = move |pipe: &mut _| {
-                sync::send(&source, &IdMap::default(), Header::default(), index, is_final, pipe)
+        let sending =
+            async move {
+                let work =
+                    move |pipe: &mut _| {
+                        Source { root: &source, ids: &IdMap::default(), devices: Devices::Reject }
+                            .send_for_move(Header::default(), index, is_final, pipe)
+                    };
+                let index = pipe::run(Some(&mut request_rx), Some(&mut data_tx), work).await?;
+                let _ = data_tx.write(Record::Result(Ok(())).encode()?).await;
+                io::Result::Ok((index, data_tx.1))
             };
-            let index = pipe::run(Some(&mut request_rx), Some(&mut data_tx), work).await?;
-            let _ = data_tx.write(Record::Result(Ok(())).encode()?).await;
-            io::Result::Ok((index, data_tx.1))
-        };
-        let work = move |pipe: &mut _| sync::receive(&target, &IdMap::default(), base, is_final, pipe);
+        let work = move |pipe: &mut _| receive_for_move(&target, &IdMap::default(), base, is_final, pipe);
         let receiving = pipe::run(Some(&mut data_rx), Some(&mut request_tx), work);
         let (sent, received) = block_on(futures_util::future::join(sending, receiving));
         let (index, bytes) = sent?;
-        (self.index, self.base) = (index, received?.pass);
+        (self.index, self.base) = (Some(Arc::new(index)), received?.summary.pass);
         Ok(bytes)
     }
 }
 
 /// Returns every entry with its content, without access times.
-fn contents(root: &Path) -> Vec<(Entry, u128)> {
+pub(super) fn contents(root: &Path) -> Vec<(Entry, u128)> {
     let mut all = Vec::new();
     let visit = |found: &walk::Found<'_>| {
         let mut entry = found.entry.clone();
@@ -92,7 +95,7 @@ fn contents(root: &Path) -> Vec<(Entry, u128)> {
         if found.status.is_file() {
             io::Read::read_to_end(&mut found.open()?, &mut data)?;
         }
-        all.push((entry, sync::fingerprint(&[&data])));
+        all.push((entry, fingerprint(&[&data])));
         Ok(())
     };
     walk::walk(root, &IdMap::default(), visit).unwrap();
@@ -103,7 +106,7 @@ fn set_acl(path: &Path, name: &str) {
     rustix::fs::setxattr(path, name, ACL, rustix::fs::XattrFlags::empty()).unwrap();
 }
 
-fn populate(root: &Path) {
+pub(super) fn populate(root: &Path) {
     let long = root.join("d".repeat(200));
     fs::create_dir_all(long.join("empty")).unwrap();
     fs::write(long.join("file"), "data").unwrap();
@@ -126,7 +129,7 @@ fn populate(root: &Path) {
     sparse.set_modified(std::time::UNIX_EPOCH - Duration::from_millis(1500)).unwrap();
 }
 
-fn assert_preserved(original: &Path, copy: &Path) {
+pub(super) fn assert_preserved(original: &Path, copy: &Path) {
     assert_eq!(contents(copy), contents(original));
     let status = |name: &str| fs::symlink_metadata(copy.join(name)).unwrap();
     assert_eq!((status("hard").nlink(), status("hard").mode() & 0o7777), (2, 0o4750));
@@ -168,7 +171,7 @@ fn later_pass_sends_only_changed_segments_even_if_time_is_restored() {
     assert!(pair.pass(false).unwrap() > 17 * SEGMENT_BYTES);
     let file = File::options().write(true).open(&path).unwrap();
     let modified = file.metadata().unwrap().modified().unwrap();
-    file.write_all_at(b"row", MIB).unwrap();
+    file.write_all_at(b"row", 4 * SEGMENT_BYTES as u64).unwrap();
     file.set_modified(modified).unwrap();
     assert!(pair.pass(true).unwrap() < 2 * SEGMENT_BYTES);
     assert_eq!(contents(pair.target.path()), contents(pair.source.path()));
@@ -176,15 +179,31 @@ fn later_pass_sends_only_changed_segments_even_if_time_is_restored() {
 
 #[test]
 fn source_sends_keep_alives_while_it_reads_unchanged_data() {
-    let mut pair = Pair::new();
-    let path = pair.source.path().join("table");
-    fs::write(&path, vec![7; sync::KEEP_ALIVE_SEGMENTS * SEGMENT_BYTES]).unwrap();
-    let touch = || File::open(&path).unwrap().set_modified(std::time::SystemTime::now()).unwrap();
-    pair.pass(false).unwrap();
-    touch();
-    let with_keep_alive = pair.pass(false).unwrap();
-    File::options().write(true).open(&path).unwrap().set_len(SEGMENT_BYTES as u64).unwrap();
-    assert_eq!(with_keep_alive - pair.pass(true).unwrap(), Record::KeepAlive.encode().unwrap().len());
+    struct KeepAlives(usize);
+
+    impl send::Output for KeepAlives {
+        fn put(&mut self, _: &Record) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn check(&self) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn keep_alive(&mut self) -> io::Result<()> {
+            self.0 += 1;
+            Ok(())
+        }
+    }
+
+    let (dir, ids, mut output) = (tempdir().unwrap(), IdMap::default(), KeepAlives(0));
+    let source = Source { root: dir.path(), ids: &ids, devices: Devices::Reject };
+    let mut index = Index::default();
+    for expected in [0, 1] {
+        fs::write(dir.path().join("table"), vec![7; send::KEEP_ALIVE_SEGMENTS * SEGMENT_BYTES]).unwrap();
+        index = source.send_pass(Header::default(), &index, false, &mut output).unwrap().index;
+        assert_eq!(output.0, expected);
+    }
 }
 
 #[test]
@@ -207,8 +226,7 @@ fn pass_after_an_interruption_sends_only_the_missing_segments() {
     // The target has lost the end of one file, and the source has restarted.
     let partial = File::options().write(true).open(pair.target.path().join("table")).unwrap();
     partial.set_len(14 * SEGMENT_BYTES as u64 + 1).unwrap();
-    pair.index = Index::default();
-    assert_eq!(pair.pass(false).unwrap_err().kind(), ErrorKind::BrokenPipe);
+    pair.index = None;
     assert_eq!(pair.pass(false).unwrap() / SEGMENT_BYTES, 2);
     pair.pass(true).unwrap();
     assert_eq!(contents(pair.target.path()), contents(pair.source.path()));
@@ -267,14 +285,23 @@ fn hostile_source_cannot_change_anything_outside() {
             entry(new, b"to-file", Kind::Symlink(absolute("victim"))),
         ];
         let encode = |record: Record| record.encode().unwrap();
-        let end = [encode(Record::End { pass: 1, listing: 0 }), encode(Record::Result(Ok(())))];
+        let end = [encode(Record::End(record::Summary::default())), encode(Record::Result(Ok(())))];
         writer
             .0
-            .send([encode(Record::Begin(Header::default())), links.concat(), attack, end.concat()].concat())
+            .send(
+                [
+                    encode(Record::Base(None)),
+                    encode(Record::Begin(Header::default())),
+                    links.concat(),
+                    attack,
+                    end.concat(),
+                ]
+                .concat(),
+            )
             .unwrap();
         let root = target.path().to_owned();
         let received = pipe::run(Some(&mut reader), None, move |pipe| {
-            sync::receive(&root, &IdMap::default(), 0, false, pipe)
+            receive_for_move(&root, &IdMap::default(), 0, false, pipe)
         });
         assert!(block_on(received).is_err());
         assert!(target.path().join("to-file").is_symlink());

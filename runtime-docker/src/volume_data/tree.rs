@@ -15,13 +15,10 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::entry::{Attributes, DEPTH_MAX, Entry, Handle, Kind, NAMES_MAX, PATH_BYTES_MAX, invalid};
+use super::reserve::{ENTRY_BYTES, Reserve};
 
-/// Space and inodes that are left free for the host's other users, or 5% if that is less.
-const RESERVED_BYTES: u64 = 256 << 20;
-const RESERVED_INODES: u64 = 10_000;
-/// The free space is checked whenever this many bytes have been written.
-const CHECK_BYTES: u64 = 4 << 20;
-const ENTRY_BYTES: u64 = 4096;
+/// Number of changed files and directories above which the whole file system is flushed instead.
+const FLUSHED_MAX: usize = 256;
 /// Maximum memory for the extended attributes of a directory and its ancestors.
 const HELD_XATTR_BYTES_MAX: usize = 8 << 20;
 const XATTR_OVERHEAD_BYTES: usize = 128;
@@ -34,17 +31,35 @@ struct Directory {
     attributes: Attributes,
     /// Names from an earlier pass that have not appeared again.
     obsolete: BTreeSet<Vec<u8>>,
+    /// Whether entries have been created or removed.
+    is_changed: bool,
 }
 
 impl Directory {
     fn open(name: &[u8], handle: Handle) -> io::Result<Self> {
         let attributes = handle.attributes(&handle.0.metadata()?)?;
-        Ok(Self { name: name.to_vec(), handle, attributes, obsolete: BTreeSet::new() })
+        Ok(Self { name: name.to_vec(), handle, attributes, obsolete: BTreeSet::new(), is_changed: false })
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self, changed: &mut Changed) -> io::Result<()> {
         self.obsolete.iter().try_for_each(|name| remove(&self.handle, name))?;
-        self.handle.set_attributes(&self.attributes)
+        let present = self.handle.attributes(&self.handle.0.metadata()?)?;
+        let is_same = Attributes { accessed: self.attributes.accessed, ..present } == self.attributes;
+        if is_same && !self.is_changed && self.obsolete.is_empty() {
+            return Ok(());
+        }
+        self.handle.set_attributes(&self.attributes)?;
+        changed.add(|| File::open(self.handle.path()))
+    }
+}
+
+/// The files and directories that have to be flushed, or `None` for the whole file system.
+struct Changed(Option<Vec<File>>);
+
+impl Changed {
+    fn add(&mut self, open: impl FnOnce() -> io::Result<File>) -> io::Result<()> {
+        self.0.take_if(|files| files.len() >= FLUSHED_MAX);
+        self.0.as_mut().map_or(Ok(()), |files| open().map(|file| files.push(file)))
     }
 }
 
@@ -56,14 +71,25 @@ pub(super) struct Tree {
     prunes: bool,
     /// The user and group of directories that have no entry: those that the engine gave the volume.
     owner: (u32, u32),
-    unchecked_bytes: u64,
+    reserve: Reserve,
+    changed: Changed,
 }
 
 impl Tree {
     pub(super) fn new(root: &Path, prunes: bool) -> io::Result<Self> {
         let root = Directory::open(&[], Handle::root(root)?)?;
         let owner = (root.attributes.uid, root.attributes.gid);
-        Ok(Self { root, open: Vec::new(), prunes, owner, unchecked_bytes: CHECK_BYTES })
+        Ok(Self { root, open: Vec::new(), prunes, owner, reserve: Reserve::COPY, changed: Changed(None) })
+    }
+
+    pub(super) fn with_reserve(self, reserve: Reserve) -> Self {
+        Self { reserve, ..self }
+    }
+
+    /// Flushes only what changes, which does not delay other users of the file system. The present
+    /// content must be durable.
+    pub(super) fn flushing_changes(self) -> Self {
+        Self { changed: Changed(Some(Vec::new())), ..self }
     }
 
     /// Leaves an existing entry as it is.
@@ -79,6 +105,7 @@ impl Tree {
         let handle = handle.ok_or_else(|| invalid("the file from the previous pass is missing"))?;
         let file = File::options().read(true).write(true).open(handle.path())?;
         file.set_len(size)?;
+        self.changed.add(|| file.try_clone())?;
         Ok(Handle(file))
     }
 
@@ -93,7 +120,7 @@ impl Tree {
         if let Kind::HardLink(first) = &entry.kind {
             return self.link(first, name).map(|()| None);
         }
-        let parent = &self.current().handle;
+        let parent = self.change_current();
         remove(parent, name)?;
         let private = Mode::RUSR | Mode::WUSR;
         match &entry.kind {
@@ -101,6 +128,7 @@ impl Tree {
                 let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
                 let file = File::from(rustix::fs::openat(&parent.0, name, flags, private)?);
                 file.set_len(*size)?;
+                self.changed.add(|| file.try_clone())?;
                 return Ok(Some(Handle(file)));
             }
             Kind::Symlink(target) => rustix::fs::symlinkat(&target[..], &parent.0, name)?,
@@ -121,8 +149,18 @@ impl Tree {
     /// Completes all directories and makes the tree durable.
     pub(super) fn finish(mut self) -> io::Result<()> {
         self.enter(&[])?;
-        self.root.close()?;
-        self.root.handle.sync_file_system()
+        self.root.close(&mut self.changed)?;
+        match self.changed.0 {
+            Some(files) => files.iter().try_for_each(File::sync_all),
+            None => self.root.handle.sync_file_system(),
+        }
+    }
+
+    /// Returns the current directory, in which an entry is about to be created.
+    fn change_current(&mut self) -> &Handle {
+        let current = self.current();
+        current.is_changed = true;
+        &current.handle
     }
 
     fn current(&mut self) -> &mut Directory {
@@ -170,6 +208,7 @@ impl Tree {
         if parent.child(name)?.is_some_and(|it| it.0.metadata().is_ok_and(|it| it.ino() == inode)) {
             return Ok(());
         }
+        let parent = self.change_current();
         remove(parent, name)?;
         Ok(rustix::fs::linkat(&directory.0, *first_name, &parent.0, name, AtFlags::empty())?)
     }
@@ -186,7 +225,7 @@ impl Tree {
     /// Closes and opens directories until `names` is the current one. Missing ones are created.
     fn enter(&mut self, names: &[&[u8]]) -> io::Result<()> {
         let common = self.open.iter().zip(names).take_while(|(open, name)| open.name == **name).count();
-        self.open.drain(common..).rev().try_for_each(|directory| directory.close())?;
+        self.open.drain(common..).rev().try_for_each(|directory| directory.close(&mut self.changed))?;
         for name in &names[common..] {
             self.charge(ENTRY_BYTES)?;
             let parent = &self.current().handle;
@@ -198,6 +237,7 @@ impl Tree {
             let handle = handle.ok_or_else(|| invalid("a parent of the path is not a directory"))?;
             let mut directory = Directory::open(name, handle)?;
             if is_new {
+                (directory.is_changed, self.current().is_changed) = (true, true);
                 directory.attributes.mode = 0o755;
                 (directory.attributes.uid, directory.attributes.gid) = self.owner;
             }
@@ -208,20 +248,11 @@ impl Tree {
     }
 
     fn charge(&mut self, bytes: u64) -> io::Result<()> {
-        self.unchecked_bytes += bytes;
-        if self.unchecked_bytes < CHECK_BYTES {
-            return Ok(());
-        }
-        self.unchecked_bytes = 0;
-        let disk = rustix::fs::fstatvfs(&self.root.handle.0)?;
-        let reserved = RESERVED_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 20);
-        let is_full = disk.f_bavail.saturating_mul(disk.f_frsize) < reserved
-            || disk.f_favail < RESERVED_INODES.min(disk.f_files / 20);
-        if is_full { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
+        self.reserve.charge(&self.root.handle.0, bytes)
     }
 }
 
-fn split(path: &[u8]) -> io::Result<Vec<&[u8]>> {
+pub(super) fn split(path: &[u8]) -> io::Result<Vec<&[u8]>> {
     if path.is_empty() {
         return Ok(Vec::new());
     }

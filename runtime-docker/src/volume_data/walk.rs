@@ -25,6 +25,12 @@ pub(super) struct Found<'a> {
 }
 
 impl Found<'_> {
+    /// Returns the disk space that the entry uses.
+    pub(super) fn bytes(&self) -> u64 {
+        let is_counted = matches!(self.entry.kind, Kind::File { .. });
+        if is_counted { self.status.blocks().saturating_mul(512) } else { 0 }
+    }
+
     /// Opens a regular file for reading, without changing its access time if that is permitted.
     pub(super) fn open(&self) -> io::Result<File> {
         let open = |flags| rustix::fs::open(self.handle.path(), flags | OFlags::CLOEXEC, Mode::empty());
@@ -37,19 +43,36 @@ type Visit<'a> = dyn FnMut(&Found<'_>) -> io::Result<()> + 'a;
 struct Walk<'a> {
     visit: &'a mut Visit<'a>,
     ids: &'a IdMap,
+    devices: Devices,
     /// The first path and the number of remaining names, by device and inode.
     links: BTreeMap<(u64, u64), (Vec<u8>, u64)>,
     link_bytes: usize,
 }
 
 /// Visits each directory before its entries, and those in the order of their names. Entries that
-/// disappear are skipped. Their owners are those that containers see.
+/// disappear are skipped, and so are device files. The owners are those that containers see.
 pub(super) fn walk(
     root: &Path,
     ids: &IdMap,
+    visit: impl FnMut(&Found<'_>) -> io::Result<()>,
+) -> io::Result<()> {
+    walk_with(root, ids, Devices::Skip, visit)
+}
+
+/// The treatment of device files, which no node may create for another.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Devices {
+    Skip,
+    Reject,
+}
+
+pub(super) fn walk_with(
+    root: &Path,
+    ids: &IdMap,
+    devices: Devices,
     mut visit: impl FnMut(&Found<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut walk = Walk { visit: &mut visit, ids, links: BTreeMap::new(), link_bytes: 0 };
+    let mut walk = Walk { visit: &mut visit, ids, devices, links: BTreeMap::new(), link_bytes: 0 };
     walk.descend(&Handle::root(root)?, &[], 0, NAMES_MAX)
 }
 
@@ -77,6 +100,12 @@ impl Walk<'_> {
             return Err(invalid(format!("the path exceeds {DEPTH_MAX} levels or {PATH_BYTES_MAX} bytes")));
         }
         let status = handle.0.metadata()?;
+        if status.file_type().is_block_device() || status.file_type().is_char_device() && status.rdev() != 0 {
+            return match self.devices {
+                Devices::Skip => Ok(Vec::new()),
+                Devices::Reject => Err(invalid("device files are not copied: remove it from the volume")),
+            };
+        }
         let (is_directory, kind) = (status.is_dir(), self.kind(handle, path, &status)?);
         let attributes = owners::to_container(handle.attributes(&status)?, self.ids)?;
         let entry = Entry { path: path.to_vec(), kind, attributes };
@@ -104,8 +133,7 @@ impl Walk<'_> {
             }
             _ if kind.is_fifo() => Kind::Fifo,
             _ if kind.is_socket() => Kind::Socket,
-            _ if kind.is_char_device() && status.rdev() == 0 => Kind::Whiteout,
-            _ => return Err(invalid("device files are not copied: remove it from the volume")),
+            _ => Kind::Whiteout,
         })
     }
 

@@ -495,6 +495,10 @@ impl Controller for Engine {
         Some(Arc::new(self.clone()))
     }
 
+    fn replica_store(&self) -> Option<Arc<dyn shoal_state::storage::ReplicaStore>> {
+        Some(Arc::new(self.clone()))
+    }
+
     fn volumes_changed(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.volumes.changed())
     }

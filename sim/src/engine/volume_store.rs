@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use shoal_model::{BoxFuture, FoundCopy, MoveId, StampChange};
 use shoal_state::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
 use shoal_wire::codec;
@@ -14,19 +15,30 @@ use super::containers::Engine;
 use super::volumes::Content;
 
 /// The duration of a pass, and of each other operation.
-const PASS_TIME: Duration = Duration::from_millis(300);
+pub(super) const PASS_TIME: Duration = Duration::from_millis(300);
 const CHANGE_TIME: Duration = Duration::from_millis(100);
 
-fn unavailable(error: impl ToString) -> VolumeError {
+pub(super) fn unavailable(error: impl ToString) -> VolumeError {
     VolumeError::Unavailable(error.to_string())
 }
 
-fn unsupported<'a>() -> VolumeFuture<'a> {
+pub(super) fn unsupported<'a, T: Send + 'a>() -> BoxFuture<'a, Result<T, VolumeError>> {
     Box::pin(std::future::ready(Err(VolumeError::Conflict("simulated volumes have no files".into()))))
 }
 
+pub(super) async fn read_message<T: DeserializeOwned>(reader: &mut dyn DataReader) -> Result<T, VolumeError> {
+    let mut bytes = Vec::new();
+    loop {
+        let next = reader.read().await.map_err(unavailable)?;
+        bytes.extend(next.ok_or_else(|| unavailable("the source closed the stream"))?);
+        if let Ok(message) = codec::decode(&bytes) {
+            return Ok(message);
+        }
+    }
+}
+
 impl Engine {
-    async fn begin_change(&self) -> Result<(), VolumeError> {
+    pub(super) async fn begin_change(&self) -> Result<(), VolumeError> {
         sleep(CHANGE_TIME).await;
         self.respond().await.map_err(unavailable)
     }
@@ -80,15 +92,9 @@ impl VolumeStore for Engine {
         Box::pin(async move {
             self.respond().await.map_err(unavailable)?;
             self.require_absent(&pass.volume)?;
-            let (key, mut bytes) = ((pass.id, pass.volume.clone()), Vec::new());
+            let key = (pass.id, pass.volume.clone());
             self.volumes.store.lock().staged.insert(key.clone(), Default::default());
-            let content = loop {
-                let next = reader.read().await.map_err(unavailable)?;
-                bytes.extend(next.ok_or_else(|| unavailable("the source closed the stream"))?);
-                if let Ok(content) = codec::decode(&bytes) {
-                    break content;
-                }
-            };
+            let content = read_message(reader).await?;
             let mut store = self.volumes.store.lock();
             if store.is_full {
                 return Err(VolumeError::Disk("the disk is full".into()));

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use shoal_model::{
     FoundCopy, ListedVolume, MountKind, MoveId, StampChange, Task, VolumeId, VolumeScope, VolumeStamp,
 };
+use shoal_state::protection::RecoveryPoint;
 use tokio::sync::Notify;
 
 /// Identifies the content of a volume. A volume that is created again has a different identity.
@@ -47,6 +48,8 @@ pub(super) struct Store {
     pub(super) staged: BTreeMap<(MoveId, String), (Content, bool)>,
     /// The move that has created each volume, if any.
     pub(super) published: BTreeMap<String, MoveId>,
+    /// The last row and the recovery point of each replica.
+    pub(super) replicas: BTreeMap<String, (u64, RecoveryPoint)>,
     /// Whether incoming copies fail for lack of space.
     pub(super) is_full: bool,
 }
@@ -88,6 +91,12 @@ impl Volumes {
     #[must_use]
     pub fn last_row(&self, name: &str) -> u64 {
         self.store.lock().contents.get(name).map_or(0, |content| content.last_row)
+    }
+
+    /// Returns the number of the last row in the replica of a volume, if the host has one.
+    #[must_use]
+    pub fn replicated_row(&self, name: &str) -> Option<u64> {
+        self.store.lock().replicas.get(name).map(|(row, _)| *row)
     }
 
     #[must_use]

@@ -241,6 +241,7 @@ impl Host {
             probe: None,
             inspect_host: None,
             acme: self.acme.clone(),
+            open_repository: None,
             measures: self.measures.clone(),
             time_scale: self.fabric.time_scale(),
         };

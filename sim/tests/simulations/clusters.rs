@@ -4,6 +4,7 @@ mod certificates;
 mod node_keys;
 mod tenants;
 mod volume_moves;
+mod volume_replicas;
 
 use std::cell::Cell;
 use std::sync::Arc;

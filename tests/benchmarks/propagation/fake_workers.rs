@@ -94,6 +94,7 @@ async fn node(engine: &Engine, dir: &Path, address: IpAddr, number: u16) -> Resu
         probe: None,
         inspect_host: None,
         acme: None,
+        open_repository: None,
         measures: None,
         time_scale: TimeScale::DEFAULT,
     };

@@ -5,6 +5,7 @@
 //! - [`orchestrator`] and [`scheduler`]: create tasks for services and assign them to nodes.
 //! - [`dispatcher`] and [`liveness`]: node sessions and failure detection.
 //! - [`containers`] and [`volume_moves`]: cluster containers, and moves of local volumes.
+//! - [`volume_protection`]: the replicas and backups of volumes.
 //! - [`autoscale`] and [`heal`]: autoscaling and self-healing.
 //! - [`certificates`]: the orders and renewals of the ingress's certificates.
 //! - [`dry_run`]: predicts the effects of a change by running the other modules.
@@ -25,5 +26,6 @@ pub mod orchestrator;
 mod recovery_tests;
 pub mod scheduler;
 pub mod volume_moves;
+pub mod volume_protection;
 #[cfg(test)]
 mod wording_tests;

@@ -3,19 +3,20 @@
 //! Two rules exclude a second writer, and `State::apply` enforces both. While the move holds the
 //! tasks, none is assigned to the source. The source is sealed only if no task on it may still run.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use rand::RngCore;
 use shoal_model::labels::Storage;
 use shoal_model::{
-    MoveId, MovePhase, MoveWrite, Node, NodeId, NodeState, Service, Slot, StopRecord, TaskState, Timestamp,
+    MoveId, MovePhase, MoveWrite, Node, NodeId, NodeState, Slot, StopRecord, TaskState, Timestamp,
     VolumeMove, VolumePin, VolumeScope, sanitize_text,
 };
 use shoal_state::plan::Step;
 use shoal_state::storage::{
-    DataFault, MOVES_MAX, PinError, PinRequest, VolumeError, awaited_node, data_fault, is_pinned_by,
-    is_pinned_to, is_queued, mounts, node_names, overlaps, pin, pinned_services, tasks_on, users,
+    DataFault, MOVES_MAX, PinError, PinRequest, VolumeError, awaited_node, data_fault, follows, group,
+    is_pinned_by, is_pinned_to, is_queued, mounts, node_names, overlaps, pin, pinned_services, scope_on,
+    services_of, tasks_on, users,
 };
 use shoal_state::store::{State, Write};
 
@@ -29,7 +30,7 @@ pub struct MoveRequest<'a> {
     pub name: Option<&'a str>,
     /// Selects only the volumes that are pinned to this node.
     pub source: Option<NodeId>,
-    /// `None` selects the suitable node with the fewest tasks.
+    /// `None` selects a suitable node that has a replica, or else the one with the fewest tasks.
     pub target: Option<NodeId>,
 }
 
@@ -142,7 +143,12 @@ pub fn plan_moves(
             let of_node = verdicts.iter().map(|(_, it)| it).filter(|it| it.node == *node);
             let (replicas, tasks) = of_node.fold((0, 0), |(sum, _), it| (sum + it.service_tasks, it.tasks));
             let incoming = others().filter(|it| it.phase.is_undecided() && it.target == *node).count();
-            (replicas as usize + incoming, tasks)
+            let point = |volume: &String| state.protection().replica(volume, *node)?.point;
+            (
+                planned.volumes.iter().filter(|it| point(it).is_none()).count(),
+                replicas as usize + incoming,
+                tasks,
+            )
         };
         let best = || state.nodes().map(|node| node.id).filter(is_suitable).min_by_key(load);
         planned.target = request.target.or_else(best).ok_or_else(|| MoveError::NoTarget(volume.clone()))?;
@@ -358,64 +364,6 @@ fn is_stale(state: &State, volume: &str, service: &str, pin: &VolumePin) -> bool
     !has_data || state.service_named(service).is_some_and(|service| !follows(state, service, volume))
 }
 
-fn scope_on(state: &State, volume: &str, node: NodeId) -> Option<VolumeScope> {
-    Some(state.volume(volume)?.copies.get(&node)?.scope)
-}
-
-/// Returns whether a service's pin on `volume` affects any of its current or future tasks.
-fn follows(state: &State, service: &Service, volume: &str) -> bool {
-    !service.spec.mode.is_global()
-        && storages(state, service).flat_map(|it| it.volumes).any(|mount| mount.name == volume)
-}
-
-/// Returns the mounts of each slot and each live task of a service.
-fn storages<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = Storage> {
-    // A slot that was scaled away has no task, but keeps its pins.
-    let pins = state.volumes().filter(|(_, it)| it.pins.contains_key(&service.spec.name)).count() as u64;
-    let slots = (1..=pins).map(|slot| Storage::of_slot(service.id, &service.spec, Slot::Replica(slot)));
-    let tasks = state.tasks_of_service(service.id).filter(|task| task.is_live());
-    slots.chain(tasks.map(|task| Storage::of(task, &service.spec.labels)))
-}
-
-/// Returns the existing services that mount any of `volumes` and are pinned to `node` by it, by name.
-fn services_of<'a>(
-    state: &'a State,
-    volumes: &BTreeSet<String>,
-    node: NodeId,
-) -> BTreeMap<&'a str, &'a Service> {
-    let mut services = BTreeMap::new();
-    for volume in volumes {
-        let named = pinned_services(state, volume, node)
-            .filter_map(|name| Some((name, state.service_named(name)?.as_ref())));
-        services.extend(named.filter(|(_, service)| follows(state, service, volume)));
-    }
-    services
-}
-
-/// Returns `volume` and the volumes on `node` that a task mounts together with it, transitively.
-fn group(state: &State, node: NodeId, volume: &str) -> BTreeSet<String> {
-    let mut volumes = BTreeSet::from([volume.to_owned()]);
-    loop {
-        let before = volumes.len();
-        for (name, service) in services_of(state, &volumes, node) {
-            for storage in storages(state, service) {
-                let is_here = |it: &String| {
-                    state.volume_pin(it, name).is_some_and(|pin| pin.node == node)
-                        && scope_on(state, it, node) != Some(VolumeScope::Shared)
-                };
-                let together: BTreeSet<String> =
-                    storage.volumes.into_iter().map(|mount| mount.name).filter(is_here).collect();
-                if !together.is_disjoint(&volumes) {
-                    volumes.extend(together);
-                }
-            }
-        }
-        if volumes.len() == before {
-            return volumes;
-        }
-    }
-}
-
 fn is_stopping_on_target(state: &State, moving: &VolumeMove) -> bool {
     state.node(moving.target).is_some() && tasks_on(state, moving, moving.target).any(|task| !task.is_live())
 }
@@ -439,6 +387,9 @@ fn check_source(state: &State, moving: &VolumeMove) -> Result<(), MoveError> {
     for volume in &moving.volumes {
         let is_pinned = pinned_services(state, volume, moving.source).next().is_some();
         if !is_pinned || !group(state, moving.source, volume).is_subset(&moving.volumes) {
+            return Err(MoveError::Changed);
+        }
+        if state.protection().takeover(volume).is_some() {
             return Err(MoveError::Changed);
         }
         if let Some(fault) = data_fault(state, volume, moving.source) {

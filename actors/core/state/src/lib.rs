@@ -3,7 +3,8 @@
 //! - `tables`: the data that each feature stores.
 //! - [`store`]: the [`State`](store::State), its queries, and the commands that change it.
 //! - [`auth`], [`catalog`], [`kv`], [`peering`], [`discovery`], [`storage`], [`backup`],
-//!   [`ingress`] and [`tenancy`]: the rules of each feature. They read the state and return writes.
+//!   [`protection`], [`ingress`] and [`tenancy`]: the rules of each feature. They read the state
+//!   and return writes.
 //! - [`apply`]: the only code that changes the state.
 //!
 //! The feature `testkit` adds a cluster builder and the invariant checker.
@@ -40,6 +41,7 @@ pub mod ingress;
 pub mod kv;
 pub mod peering;
 pub mod plan;
+pub mod protection;
 mod requests;
 pub mod root_rotation;
 pub mod storage;

@@ -32,6 +32,7 @@ mod overview;
 mod peers;
 mod plan;
 mod ports;
+mod protection;
 mod schedules;
 mod tokens;
 mod volume;
@@ -64,6 +65,10 @@ pub use plan::{
     ServiceForecast, TaskChange, TaskCounts,
 };
 pub use ports::{PublishedPort, PublishedPorts};
+pub use protection::{
+    BackupDestination, DestinationRequest, PromoteRequest, PromoteResponse, VolumeBackup, VolumeLoss,
+    VolumeReplica, VolumeRestore, VolumeRestoreRequest, WorkStatus,
+};
 pub use schedules::{Schedule, ScheduledRun, SkippedRuns};
 pub use tokens::{ApiToken, CreateTokenRequest, CreateTokenResponse};
 pub use volume::{

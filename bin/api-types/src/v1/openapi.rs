@@ -648,6 +648,98 @@ fn ingress_operations(schemas: &mut Schemas) -> Vec<Operation> {
     ]
 }
 
+fn protection_operations(schemas: &mut Schemas) -> Vec<Operation> {
+    use super::{
+        BackupDestination, DestinationRequest, PromoteRequest, PromoteResponse, VolumeBackup, VolumeRestore,
+        VolumeRestoreRequest,
+    };
+    const ERRORS: &[(u16, &str)] = &[
+        (400, "The request is invalid, or the destination cannot be used."),
+        (404, "The volume, the node or the backup does not exist."),
+        (409, "The volume or the cluster lacks a requirement, such as a replica or a destination."),
+        NOT_A_MANAGER,
+    ];
+    let parameter = |name: &str, place: &str, description: &str| json!({"name": name, "in": place, "description": description, "schema": {"type": "string"}});
+    let operation = |method, path, id, summary, response| Operation {
+        errors: ERRORS,
+        ..Operation::new(method, path, id, summary, response)
+    };
+    let of_volume = |path, id, summary, request, response| Operation {
+        parameters: vec![required(parameter("name", "path", "The volume's name."))],
+        request,
+        ..operation("post", path, id, summary, response)
+    };
+    let (status, request) = (schemas.one::<BackupDestination>(), Some(schemas.one::<DestinationRequest>()));
+    let destination = |method, path, id, summary| operation(method, path, id, summary, status.clone());
+    vec![
+        destination("get", "/backup-destination", "getBackupDestination", "Get the destination of backups"),
+        Operation {
+            request: request.clone(),
+            ..destination(
+                "post",
+                "/backup-destination",
+                "setBackupDestination",
+                "Check and set the destination",
+            )
+        },
+        destination("delete", "/backup-destination", "removeBackupDestination", "Stop using the destination"),
+        destination(
+            "post",
+            "/backup-destination/upload",
+            "uploadBackup",
+            "Request an upload of a new cluster backup",
+        ),
+        destination(
+            "post",
+            "/backup-destination/verify",
+            "verifyBackups",
+            "Request a verification of all data",
+        ),
+        Operation {
+            parameters: vec![required(parameter(super::BACKUP_KEY_HEADER, "header", "The backup key."))],
+            request,
+            ..operation(
+                "post",
+                "/restore/download",
+                "downloadOffsiteBackup",
+                "Download the newest cluster backup from a destination, on any node",
+                json!({"type": "string", "format": "binary"}),
+            )
+        },
+        Operation {
+            parameters: vec![parameter("volume", "query", "Lists only the backups of this volume.")],
+            ..operation(
+                "get",
+                "/volume-backups",
+                "listVolumeBackups",
+                "List the backups of volumes",
+                schemas.list::<VolumeBackup>(),
+            )
+        },
+        of_volume(
+            "/volumes/{name}/backup",
+            "backUpVolume",
+            "Request a backup of a volume",
+            None,
+            json!({"type": "object"}),
+        ),
+        of_volume(
+            "/volumes/{name}/promote",
+            "promoteReplica",
+            "Start a volume's services on a replica",
+            Some(schemas.one::<PromoteRequest>()),
+            schemas.one::<PromoteResponse>(),
+        ),
+        of_volume(
+            "/volumes/{name}/restore",
+            "restoreVolume",
+            "Restore a backup of a volume, with one line of JSON each second",
+            Some(schemas.one::<VolumeRestoreRequest>()),
+            schemas.one::<VolumeRestore>(),
+        ),
+    ]
+}
+
 fn backup_operations(schemas: &mut Schemas) -> Vec<Operation> {
     use super::{
         Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, RestoreStatus, ResumeRequest,
@@ -747,6 +839,7 @@ fn document() -> Value {
         tenant_operations,
         ingress_operations,
         backup_operations,
+        protection_operations,
     ];
     for operation in groups.into_iter().flat_map(|group| group(&mut schemas)) {
         paths[format!("/shoal/v1{}", operation.path)][operation.method] = operation.to_json(&error);

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use super::protection::VolumeLoss;
 use super::responses;
 use crate::object;
 
@@ -104,6 +105,8 @@ responses! {
         /// The autoscaler's decisions under the current load, for the changed services, or for all
         /// services if nothing changes.
         pub autoscaling: Vec<ScalingDecision>,
+        /// The volumes that are pinned to the lost nodes, sorted by name.
+        pub lost_volumes: Vec<VolumeLoss>,
     }
 
     /// An object that would be created, changed or removed.

@@ -1,5 +1,6 @@
 //! Types for `/shoal/v1/volumes`.
 
+use super::protection::{VolumeReplica, WorkStatus};
 use super::responses;
 use crate::object;
 
@@ -108,6 +109,19 @@ responses! {
         pub pins: Vec<VolumePin>,
         /// The nodes that have a volume with this name.
         pub copies: Vec<VolumeCopy>,
+        /// The disk space in bytes that a pinned volume uses, as of at most 15 minutes ago. Null
+        /// for other volumes.
+        pub size: Option<u64>,
+        /// The number of replicas that the services request.
+        pub wanted_replicas: usize,
+        /// The nodes that keep a copy which no task uses.
+        pub replicas: Vec<VolumeReplica>,
+        /// The backups at the destination. Null if the volume neither has nor requests any.
+        pub backups: Option<WorkStatus>,
+        /// The promotion or restore that the volume's node has yet to carry out, if any.
+        pub takeover: Option<WorkStatus>,
+        /// Describes the replicas and backups that fail or are too old.
+        pub alerts: Vec<String>,
     }
 
     /// The node on which a service uses a volume.

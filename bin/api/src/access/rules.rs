@@ -95,17 +95,19 @@ fn shoal_rule(method: &str, segments: &[&str]) -> Option<Rule> {
         ("POST", ["plan" | "apply"]) => Rule::Needs(Deploy),
 
         ("GET", ["backups", _] | ["volumes", _, "archive"]) => Rule::Confidential,
-        ("GET", ["doctor" | "peers"])
+        ("GET", ["doctor" | "peers" | "volume-backups"])
+        | ("GET" | "POST" | "DELETE", ["backup-destination"])
+        | ("POST", ["backup-destination", "upload" | "verify"])
         | ("GET" | "POST", ["backups" | "restore" | "tokens" | "users"])
         | ("GET" | "DELETE", ["tokens" | "users" | "peers", _])
         | ("POST" | "DELETE", ["remote"])
         | ("POST", ["managers" | "backup-key" | "volume-moves"])
-        | ("POST", ["explain", "container"] | ["restore", "verify" | "follow" | "resume"])
+        | ("POST", ["explain", "container"] | ["restore", "verify" | "download" | "follow" | "resume"])
         | ("POST", ["users", _, "update" | "renew"] | ["tenants"] | ["tenants", _, "update"])
         | ("POST", ["ingress" | "certificates"] | ["certificates", _, "renew"])
         | ("DELETE", ["tenants" | "certificates", _])
         | ("POST", ["peers", _] | ["peers", _, "token" | "exports"])
-        | ("POST", ["volumes", _, "pin" | "unpin" | "cancel"])
+        | ("POST", ["volumes", _, "pin" | "unpin" | "cancel" | "backup" | "promote" | "restore"])
         | ("PUT", ["volumes", _, "archive"]) => Rule::Needs(Administer),
         _ => return None,
     })

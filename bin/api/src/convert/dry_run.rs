@@ -274,6 +274,7 @@ pub(crate) fn dry_run_json(before: &State, prediction: &Prediction) -> v1::Forec
         is_complete: prediction.is_complete,
         quorum_loss: prediction.minority.map(|(up, managers)| v1::QuorumLoss { up, managers }),
         autoscaling: Vec::new(),
+        lost_volumes: Vec::new(),
     }
 }
 

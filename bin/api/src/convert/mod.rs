@@ -21,6 +21,7 @@ mod notation;
 mod policy;
 mod ports;
 mod privileges;
+pub(crate) mod protection;
 pub(crate) mod redact;
 mod resources;
 mod service;
@@ -41,7 +42,8 @@ pub(super) use swarm::{
     address_pools, cluster_info, ignored_settings, set_data_path_port, swarm_json, swarm_spec,
 };
 pub(super) use task::{SpecCache, desired_state, join_reasons, task_json};
-pub(super) use unlock_key::{backup_key, backup_key_text, unlock_key, unlock_key_text};
+pub use unlock_key::backup_key_text;
+pub(super) use unlock_key::{backup_key, unlock_key, unlock_key_text};
 pub(super) use validate::availability;
 
 /// Docker's names for states, used in events.

@@ -32,7 +32,8 @@ pub(crate) fn unlock_key(text: &str) -> Result<UnlockKey, HttpError> {
     key.ok_or_else(|| HttpError::invalid("invalid key string: expected SWMKEY-1- followed by 43 characters"))
 }
 
-pub(crate) fn backup_key_text(key: &BackupKey) -> String {
+#[must_use]
+pub fn backup_key_text(key: &BackupKey) -> String {
     format!("{BACKUP_PREFIX}{}", BASE64.encode(key.0))
 }
 

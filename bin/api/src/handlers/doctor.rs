@@ -14,7 +14,9 @@ use shoal_agent::doctor::{Finding, NodeReport, Status};
 use shoal_agent::mesh::PROBE_TOKEN;
 use shoal_api_types::v1;
 use shoal_model::is_in_zone;
+use shoal_model::labels::{VOLUME_BACKUP, VOLUME_DISPOSABLE, VOLUME_REPLICAS};
 use shoal_state::ingress::{self, IngressSettings};
+use shoal_state::protection;
 use shoal_state::store::State;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
@@ -48,12 +50,37 @@ pub(crate) async fn run(context: &Context, query: &Query) -> HttpResponse {
     let (mut reports, findings) = tokio::join!(context.api.diagnose(query.flag("local")), names);
     if let Some(own) = reports.first_mut() {
         own.findings.extend(findings.unwrap_or_default());
+        own.findings.extend(state.iter().flat_map(check_volumes));
     }
     body::json(StatusCode::OK, &v1::Diagnosis { nodes: reports.into_iter().map(node).collect() })
 }
 
 fn finding(check: &str, status: Status, message: String, remedy: &str) -> Finding {
     Finding { check: check.to_owned(), status, message, remedy: remedy.to_owned() }
+}
+
+/// Lists the volumes without protection, and the replicas and backups that fail or are too old.
+fn check_volumes(state: &State) -> Vec<Finding> {
+    let alerts = protection::alerts(state, clock::now()).into_iter().map(|alert| {
+        let status = if alert.is_critical { Status::Error } else { Status::Warning };
+        let remedy = match alert.volumes.is_empty() || alert.key == "backup" {
+            true => "see `shoal backup destination inspect`",
+            false => "see `shoal volume replicas`",
+        };
+        finding("volumes", status, alert.text, remedy)
+    });
+    let (mut findings, unprotected): (Vec<_>, _) = (alerts.collect(), protection::unprotected_volumes(state));
+    if !unprotected.is_empty() {
+        let message = format!("these volumes have no replica and no backup: {}", unprotected.join(", "));
+        let remedy = format!(
+            "add the label {VOLUME_BACKUP} or {VOLUME_REPLICAS} to their services, or list them in {VOLUME_DISPOSABLE}"
+        );
+        findings.push(finding("volumes", Status::Warning, message, &remedy));
+    }
+    if findings.is_empty() && !protection::groups(state).is_empty() {
+        findings.push(finding("volumes", Status::Ok, "all pinned volumes are protected".into(), ""));
+    }
+    findings
 }
 
 /// Checks the nodes, routes and certificates of the ingress, and how this node reaches its host

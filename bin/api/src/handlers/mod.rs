@@ -1,5 +1,6 @@
 //! Endpoint handlers, grouped by resource.
 
+pub(super) mod backup_destination;
 pub(super) mod backups;
 pub(super) mod certificates;
 pub(super) mod container_list;
@@ -37,4 +38,5 @@ pub(super) mod tenants;
 pub(super) mod tokens;
 pub(super) mod users;
 pub(super) mod volume_moves;
+pub(super) mod volume_protection;
 pub(super) mod volumes;

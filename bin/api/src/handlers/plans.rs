@@ -1,6 +1,7 @@
 //! `/shoal/v1/plan` and `/shoal/v1/apply`: dry-run a batch of API calls, then apply the saved plan.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use shoal_control::autoscale::{Decision, preview, urls};
 use shoal_control::dry_run::{Prediction, mark_node_down, object_of, prediction};
 use shoal_model::{Availability, ObjectId, Service, Timestamp};
 use shoal_state::auth::Permission;
+use shoal_state::protection::loss_with_node;
 use shoal_state::store::{ApplyError, Command, Expect, State, Write};
 use shoal_wire::codec;
 use tokio::sync::Semaphore;
@@ -111,12 +113,20 @@ async fn run(context: &Context, request: Request<Body>) -> Result<HttpResponse, 
     if query.flag("forecast") {
         let mut changes = cluster.changes();
         let now = clock::now();
-        for name in &lost {
-            changes.writes.push(mark_node_down(nodes::resolve(context, state, name)?.id, now));
-        }
+        let resolved = lost.iter().map(|name| Ok(nodes::resolve(context, state, name)?.id));
+        let lost = resolved.collect::<Result<BTreeSet<_>, HttpError>>()?;
+        changes.writes.extend(lost.iter().map(|node| mark_node_down(*node, now)));
+        let loss = |(volume, _): (&str, _)| {
+            Some(v1::VolumeLoss {
+                message: loss_with_node(state, volume, &lost, now)?,
+                volume: volume.to_owned(),
+            })
+        };
+        let lost_volumes = state.volumes().filter_map(loss).collect();
         let prediction = predict(state, changes.writes.clone(), now, seed).await?;
         let autoscaling = loads(context, state, &prediction, now).await;
-        response.forecast = Some(v1::Forecast { autoscaling, ..dry_run_json(state, &prediction) });
+        response.forecast =
+            Some(v1::Forecast { autoscaling, lost_volumes, ..dry_run_json(state, &prediction) });
         let kept = if lost.is_empty() {
             keep(context, state, &prediction, changes)
         } else {

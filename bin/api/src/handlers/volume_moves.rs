@@ -3,17 +3,13 @@
 use std::time::Duration;
 
 use axum::body::Body;
-use bytes::Bytes;
-use futures_util::StreamExt as _;
 use http_body_util::BodyExt as _;
 use hyper::StatusCode;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
 use shoal_api_types::v1;
 use shoal_control::volume_moves::{MoveError, MoveRequest, cancel_moves, plan_moves};
 use shoal_model::{BoxFuture, MoveId, MoveWrite};
-use shoal_state::storage::{DataReader, DataWriter, VolumeError};
+use shoal_state::storage::{DataReader, VolumeError};
 use shoal_state::store::Write;
-use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::nodes;
@@ -22,11 +18,10 @@ use crate::context::Context;
 use crate::convert::volume_move::move_json;
 use crate::http::body::{self, HttpResponse};
 use crate::http::decode::decode;
+use crate::http::download::{IDLE_TIMEOUT, download};
 use crate::http::error::HttpError;
 use crate::http::query::Query;
 
-/// Time for which a client may pause while it sends or reads an archive.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time for which a rejected upload is still read, so that the client sees the response instead of
 /// a broken pipe.
 const LINGER: Duration = Duration::from_secs(5);
@@ -104,40 +99,16 @@ pub(crate) async fn cancel(context: &Context, name: &str, query: &Query) -> Resu
     Ok(body::json(StatusCode::OK, &response))
 }
 
-struct Download(mpsc::Sender<Result<Bytes, VolumeError>>);
-
-impl DataWriter for Download {
-    fn write(&mut self, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async {
-            let sent = self.0.send_timeout(Ok(bytes.into()), IDLE_TIMEOUT).await;
-            sent.map_err(|_| "the client stopped reading".to_owned())
-        })
-    }
-}
-
-/// `GET /shoal/v1/volumes/{name}/archive`. A failure after the first bytes aborts the response.
+/// `GET /shoal/v1/volumes/{name}/archive`
 pub(crate) async fn export(context: &Context, name: &str, query: &Query) -> Result<HttpResponse, HttpError> {
     let (store, volume, is_live) = (context.api.volume_store()?, name.to_owned(), query.flag("live"));
-    let (parts, mut queue) = mpsc::channel(4);
-    tokio::spawn(async move {
-        let mut download = Download(parts);
-        if let Err(error) = store.export(&volume, is_live, &mut download).await {
-            tracing::warn!(volume, %error, "failed to export volume");
-            let _ = download.0.send(Err(error)).await;
-        }
-    });
-    let first = queue.recv().await.ok_or_else(|| HttpError::internal("the export was cancelled"))?;
-    let first = first.map_err(|error| match error {
+    let exporting = |mut writer| async move { store.export(&volume, is_live, &mut writer).await };
+    download("application/x-tar", exporting).await.map_err(|error| match error {
         VolumeError::NotFound(_) => HttpError::not_found(format!(
             "volume {name} not found on this node: export it on the node that `shoal volume ls` shows"
         )),
         error => error.into(),
-    })?;
-    let rest = futures_util::stream::poll_fn(move |context| queue.poll_recv(context));
-    let mut response =
-        HttpResponse::new(Body::from_stream(futures_util::stream::iter([Ok(first)]).chain(rest)));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-tar"));
-    Ok(response)
+    })
 }
 
 struct Upload(Body);

@@ -7,6 +7,7 @@ use axum::extract::Request;
 use hyper::StatusCode;
 use shoal_api_types::v1;
 use shoal_model::{Availability, FoundCopy, Node, NodeId, NodeState, VolumeScope};
+use shoal_state::protection::{self, Group, ProtectionAlert};
 use shoal_state::storage::{self, PinError, PinRequest, VolumeStatus, VolumeSummary};
 use shoal_state::store::{State, Write};
 
@@ -14,6 +15,7 @@ use super::{nodes, services};
 use crate::clock;
 use crate::context::Context;
 use crate::convert::docker_names::node_state;
+use crate::convert::protection::status_json;
 use crate::engine::fleet::shares_engine;
 use crate::engine::proxy;
 use crate::http::body::{self, HttpResponse};
@@ -38,7 +40,8 @@ pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
     let snapshot = context.read().await?;
     let state = &snapshot.state;
     let summaries = storage::summaries(state);
-    let volumes: Vec<_> = summaries.iter().map(|(name, it)| volume_json(state, name, it)).collect();
+    let alerts = protection::alerts(state, clock::now());
+    let volumes: Vec<_> = summaries.iter().map(|(name, it)| volume_json(state, name, it, &alerts)).collect();
     Ok(snapshot.mark(body::json(StatusCode::OK, &volumes)))
 }
 
@@ -47,7 +50,9 @@ pub(crate) async fn inspect(context: &Context, name: &str) -> Result<HttpRespons
     let snapshot = context.read().await?;
     let summary = storage::summaries(&snapshot.state).remove(name);
     let summary = summary.ok_or_else(|| PinError::NotFound(name.to_owned()))?;
-    Ok(snapshot.mark(body::json(StatusCode::OK, &volume_json(&snapshot.state, name, &summary))))
+    let volume =
+        volume_json(&snapshot.state, name, &summary, &protection::alerts(&snapshot.state, clock::now()));
+    Ok(snapshot.mark(body::json(StatusCode::OK, &volume)))
 }
 
 /// `POST /shoal/v1/volumes/{name}/pin`
@@ -157,7 +162,7 @@ pub(crate) async fn remove(
     Ok(response)
 }
 
-fn volume_json(state: &State, name: &str, summary: &VolumeSummary) -> v1::Volume {
+fn volume_json(state: &State, name: &str, summary: &VolumeSummary, alerts: &[ProtectionAlert]) -> v1::Volume {
     let name_of =
         |id: NodeId, last_name: &str| state.node(id).map_or(last_name, |node| node.name()).to_owned();
     let state_of =
@@ -177,7 +182,24 @@ fn volume_json(state: &State, name: &str, summary: &VolumeSummary) -> v1::Volume
         node: name_of(pin.node, &pin.hostname),
         node_state: state_of(pin.node),
     });
+    let record = state.protection().of(name);
+    let replicas = record.replicas.iter().map(|(id, replica)| v1::VolumeReplica {
+        node_id: id.to_string(),
+        node: name_of(*id, ""),
+        node_state: state_of(*id),
+        is_local: summary.pins.values().any(|pin| pin.node == *id),
+        status: status_json(&replica.updates),
+        pause_seconds: replica.point.map_or(0.0, |point| point.pause.as_secs_f64()),
+    });
+    let policy = Group::of(state, name).map(|group| group.policy).unwrap_or_default();
+    let has_backups = policy.backup.is_some() || record.backups.succeeded_at.is_some();
     v1::Volume {
+        size: (!summary.pins.is_empty() && summary.scope == VolumeScope::Local).then_some(record.bytes),
+        wanted_replicas: policy.replicas,
+        replicas: replicas.collect(),
+        backups: has_backups.then(|| status_json(&record.backups)),
+        takeover: record.takeover.as_ref().map(|(_, status)| status_json(status)),
+        alerts: alerts.iter().filter(|it| it.volumes.contains(name)).map(|it| it.text.clone()).collect(),
         name: name.to_owned(),
         scope: scope_name(summary.scope).to_owned(),
         status: status_name(summary.status).to_owned(),
@@ -199,10 +221,10 @@ fn message(state: &State, name: &str, summary: &VolumeSummary) -> String {
         VolumeStatus::NodeRemoved => "was removed (a host that joins again is a new node)",
         _ => return summary.conflict.as_ref().map(ToString::to_string).unwrap_or_default(),
     };
-    format!(
-        "volume {name} is pinned to a node that {problem}. If another node has the data, run \
-         `shoal volume pin {name} NODE`"
-    )
+    let remedy = summary.pins.values().find_map(|pin| storage::recovery_remedy(state, name, pin.node));
+    let remedy =
+        remedy.unwrap_or_else(|| format!("If another node has the data, run `shoal volume pin {name} NODE`"));
+    format!("volume {name} is pinned to a node that {problem}. {remedy}")
 }
 
 const fn scope_name(scope: VolumeScope) -> &'static str {

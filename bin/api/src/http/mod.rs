@@ -6,6 +6,7 @@ pub(crate) mod case_insensitive;
 pub(crate) mod client;
 pub(crate) mod cross_site;
 pub(crate) mod decode;
+pub(crate) mod download;
 pub(crate) mod error;
 pub(crate) mod lenient;
 pub(crate) mod listen;

@@ -8,15 +8,17 @@ use axum::Router;
 use axum::extract::{FromRequest as _, Request};
 use hyper::{Method, Uri};
 use shoal_model::ContentKind;
+use shoal_state::protection::Work;
 
 use crate::cluster::containers::{explain_existing, explain_request};
 use crate::context::extract::{Call, Ctx};
 use crate::engine::proxy;
 use crate::handlers::containers::Host;
 use crate::handlers::{
-    backups, certificates, container_list, container_views, containers, contents, doctor, events, explain,
-    forward, history, ingress, logs, names, networks, nodes, overview, peers, plans, ports, prune, remote,
-    schedules, services, swarm, system, tasks, tenants, tokens, users, volume_moves, volumes,
+    backup_destination, backups, certificates, container_list, container_views, containers, contents, doctor,
+    events, explain, forward, history, ingress, logs, names, networks, nodes, overview, peers, plans, ports,
+    prune, remote, schedules, services, swarm, system, tasks, tenants, tokens, users, volume_moves,
+    volume_protection, volumes,
 };
 use crate::http::body::HttpResponse;
 use crate::http::error::HttpError;
@@ -29,8 +31,16 @@ pub(super) const OBJECTS: [&str; 5] = ["nodes", "services", "tasks", "secrets", 
 
 /// Returns all routes of the API.
 pub(crate) fn api() -> Routes {
-    let tables =
-        [engine_routes, swarm_routes, object_routes, log_routes, shoal_routes, ingress_routes, access_routes];
+    let tables = [
+        engine_routes,
+        swarm_routes,
+        object_routes,
+        log_routes,
+        shoal_routes,
+        ingress_routes,
+        protection_routes,
+        access_routes,
+    ];
     let routes = tables.into_iter().fold(Routes::new(unmatched), |routes, add| add(routes));
     // The only route that also handles `HEAD`.
     let ping = async |context: Ctx, method: Method| system::ping(&context, &method).await;
@@ -288,6 +298,46 @@ fn shoal_routes(routes: Routes) -> Routes {
         .route(
             "/shoal/v1/volumes/{name}/unpin",
             post(async |c: Call| volumes::unpin(&c.context, c.path.segment(3)).await),
+        )
+}
+
+fn protection_routes(routes: Routes) -> Routes {
+    routes
+        .route(
+            "/shoal/v1/backup-destination",
+            get(async |c: Call| backup_destination::inspect(&c.context).await)
+                .post(async |c: Call| backup_destination::set(&c.context, &c.body).await)
+                .delete(async |c: Call| backup_destination::remove(&c.context).await),
+        )
+        .route(
+            "/shoal/v1/backup-destination/upload",
+            post(async |c: Call| backup_destination::request(&c.context, Work::Upload).await),
+        )
+        .route(
+            "/shoal/v1/backup-destination/verify",
+            post(async |c: Call| backup_destination::request(&c.context, Work::Verification).await),
+        )
+        .route(
+            "/shoal/v1/restore/download",
+            post(async |context: Ctx, request: Request| {
+                backup_destination::download_newest(&context, request).await
+            }),
+        )
+        .route(
+            "/shoal/v1/volume-backups",
+            get(async |c: Call| volume_protection::list_backups(&c.context, &c.query).await),
+        )
+        .route(
+            "/shoal/v1/volumes/{name}/backup",
+            post(async |c: Call| volume_protection::back_up(&c.context, c.path.segment(3)).await),
+        )
+        .route(
+            "/shoal/v1/volumes/{name}/promote",
+            post(async |c: Call| volume_protection::promote(&c.context, c.path.segment(3), &c.body).await),
+        )
+        .route(
+            "/shoal/v1/volumes/{name}/restore",
+            post(async |c: Call| volume_protection::restore(&c.context, c.path.segment(3), &c.body).await),
         )
 }
 

@@ -11,9 +11,9 @@ use shoal_model::units::format_size_floor;
 use shoal_model::{
     Metric, Node, NodeId, NodeState, Role, RollbackCause, Service, Task, TaskState, UpdateState,
 };
-use shoal_state::ingress;
 use shoal_state::storage::{DataFault, data_fault, is_pinned_by};
 use shoal_state::store::{State, StateUsage};
+use shoal_state::{ingress, protection};
 
 use crate::clock;
 use crate::convert::join_reasons;
@@ -144,6 +144,12 @@ pub fn problems(
         add_problem(Severity::Warning, about.unwrap_or(About::Cluster), key, text);
     }
     found.extend(ingress_problems(state, cache));
+    found.extend(protection::alerts(state, clock::now()).into_iter().map(|alert| Problem {
+        severity: if alert.is_critical { Severity::Critical } else { Severity::Warning },
+        about: alert.service.map_or(About::Cluster, About::Service),
+        text: format!("– {}", alert.text),
+        key: format!("volume-{}-{}", alert.volumes.first().map_or("", String::as_str), alert.key),
+    }));
     found.sort();
     found
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::ListArgs;
+use super::{ConvergeArgs, ListArgs};
 
 /// Subcommands of `backup`.
 #[derive(Debug, Subcommand)]
@@ -16,7 +16,10 @@ pub enum BackupCommand {
         #[arg(long)]
         rotate: bool,
     },
-    /// Take a backup on this manager now, and print its name.
+    /// Manage the off-site storage for the backups of volumes and of the cluster.
+    #[command(subcommand)]
+    Destination(DestinationCommand),
+    /// Take a backup on this manager now, and print its name. With a destination, also upload one.
     Create {
         /// Also download the backup to this new file.
         #[arg(short, long, value_name = "FILE")]
@@ -29,13 +32,23 @@ pub enum BackupCommand {
         #[command(flatten)]
         list: ListArgs,
     },
-    /// Download one of this manager's backups.
+    /// Download one of this manager's backups, or the newest one at a destination.
     Download {
         /// Backup name [default: the newest].
         name: Option<String>,
         /// The file to create.
         #[arg(short, long, value_name = "FILE")]
         output: PathBuf,
+        /// Download from this destination. Works on any node that has restic, also outside a
+        /// cluster.
+        #[arg(long, value_name = "URL", conflicts_with = "name", requires = "key_file")]
+        from: Option<String>,
+        /// File with the backup key, or - for stdin.
+        #[arg(long, value_name = "FILE", requires = "from")]
+        key_file: Option<PathBuf>,
+        /// The credentials for `--from`.
+        #[command(flatten)]
+        credentials: DestinationCredentials,
     },
     /// Check that a backup file is intact and matches a key. Works on any node.
     Verify {
@@ -91,4 +104,61 @@ pub struct BackupFile {
     /// File with the backup key, or - for stdin.
     #[arg(long, value_name = "FILE")]
     pub key_file: PathBuf,
+}
+
+/// Subcommands of `backup destination`.
+#[derive(Debug, Subcommand)]
+pub enum DestinationCommand {
+    /// Set the destination, or change its credentials. Creates a restic repository there.
+    Set {
+        /// s3:https://HOST/BUCKET/PATH, sftp:USER@HOST:PATH, sftp://USER@HOST:PORT//PATH, or a
+        /// directory that all managers share.
+        #[allow(rustdoc::bare_urls, reason = "the comment is the help text")]
+        url: String,
+        /// The credentials for the destination.
+        #[command(flatten)]
+        credentials: DestinationCredentials,
+        /// Time between two verifications, each of which reads a thirtieth of the data [default:
+        /// 1d].
+        #[arg(long, value_name = "DURATION")]
+        verify_interval: Option<String>,
+    },
+    /// Show the destination, and the results of the last upload and verification.
+    Inspect {
+        /// Output format.
+        #[arg(long, value_enum, default_value_t)]
+        format: crate::output::Format,
+    },
+    /// Read and verify all data at the destination now.
+    Verify {
+        /// Options for waiting for the result.
+        #[command(flatten)]
+        converge: ConvergeArgs,
+    },
+    /// Stop backing up to the destination. No backup is deleted.
+    #[command(visible_alias = "remove")]
+    Rm,
+}
+
+/// The credentials for a destination. The files are read on this machine.
+#[derive(Debug, Args)]
+pub struct DestinationCredentials {
+    /// The S3 access key ID [default: $AWS_ACCESS_KEY_ID].
+    #[arg(long, value_name = "ID")]
+    pub access_key_id: Option<String>,
+    /// File with the S3 secret access key [default: $AWS_SECRET_ACCESS_KEY].
+    #[arg(long, value_name = "FILE")]
+    pub secret_key_file: Option<PathBuf>,
+    /// The S3 region, if the server needs one [default: $AWS_DEFAULT_REGION].
+    #[arg(long)]
+    pub region: Option<String>,
+    /// File with the root certificates of the S3 server, if the managers do not trust it.
+    #[arg(long, value_name = "FILE")]
+    pub ca_file: Option<PathBuf>,
+    /// File with the private key for SFTP, without a passphrase.
+    #[arg(long, value_name = "FILE")]
+    pub ssh_key_file: Option<PathBuf>,
+    /// File with the SFTP server's keys, as printed by `ssh-keyscan`.
+    #[arg(long, value_name = "FILE")]
+    pub known_hosts_file: Option<PathBuf>,
 }

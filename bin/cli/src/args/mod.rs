@@ -31,7 +31,7 @@ pub use access::{
     AuditArgs, Credentials, RemoteCommand, RemoteEnable, TenantCommand, TenantSettings, UserAdd, UserCommand,
     UserUpdate,
 };
-pub use backup::{BackupCommand, BackupFile};
+pub use backup::{BackupCommand, BackupFile, DestinationCommand, DestinationCredentials};
 pub use container::{ContainerCommand, PlanContainerCommand, RunArgs};
 pub use content::{ContentCommand, ContentCreate};
 pub use discovery::{CatalogCommand, KvCommand, ReadArgs, TokenCommand, WriteArgs};
@@ -53,7 +53,7 @@ pub use settings::SettingsArgs;
 pub use shared::{EndpointMode, FailureAction, RestartCondition, SharedArgs, UpdateOrder};
 pub use stack::{ProjectArgs, StackCommand, StackDeploy};
 pub use swarm::{CaArgs, InitArgs, JoinArgs, RotateCa, SwarmCommand, SwarmUpdate, TokenRole};
-pub use volume::{VolumeCommand, VolumePin};
+pub use volume::{VolumeCommand, VolumePin, VolumePromote, VolumeRestore};
 
 use crate::connection::ConnectionArgs;
 use crate::output::Format;

@@ -69,6 +69,40 @@ pub enum VolumeCommand {
         #[arg(long, short)]
         force: bool,
     },
+    /// List the replicas of volumes, and their age.
+    Replicas {
+        /// Volume name [default: all volumes].
+        #[arg(add = ArgValueCandidates::new(completion::volumes))]
+        volume: Option<String>,
+        /// Output options.
+        #[command(flatten)]
+        list: ListArgs,
+    },
+    /// Start a volume's services on a replica, after the volume's node was lost.
+    ///
+    /// The writes since the replica's last update are lost. If the old node returns, it keeps its
+    /// data under another name. Volumes that the same tasks mount are promoted together.
+    Promote(VolumePromote),
+    /// Back up a volume to the backup destination now.
+    Backup {
+        /// Volume name.
+        #[arg(add = ArgValueCandidates::new(completion::volumes))]
+        volume: String,
+        /// Options for waiting for the backup.
+        #[command(flatten)]
+        converge: ConvergeArgs,
+    },
+    /// List the backups of volumes at the backup destination.
+    Backups {
+        /// Volume name [default: all volumes].
+        #[arg(add = ArgValueCandidates::new(completion::volumes))]
+        volume: Option<String>,
+        /// Output options.
+        #[command(flatten)]
+        list: ListArgs,
+    },
+    /// Restore a backup into a new volume, or replace a volume with it.
+    Restore(VolumeRestore),
     /// Write a volume of the connected node as a tar archive.
     Export {
         /// Volume name.
@@ -112,4 +146,50 @@ pub struct VolumePin {
     /// Accept a copy that lacks writes which another copy has received.
     #[arg(long, short)]
     pub force: bool,
+}
+
+/// Flags of `volume promote`.
+#[derive(Debug, Args)]
+pub struct VolumePromote {
+    /// Volume name.
+    #[arg(add = ArgValueCandidates::new(completion::volumes))]
+    pub volume: String,
+    /// ID or name of the replica's node [default: the one with the newest replica].
+    #[arg(add = ArgValueCandidates::new(completion::nodes))]
+    pub node: Option<String>,
+    /// Promote even if the volume's own node has the current data.
+    #[arg(long, short)]
+    pub force: bool,
+    /// Do not ask for confirmation.
+    #[arg(long, short)]
+    pub yes: bool,
+    /// Options for waiting for the services.
+    #[command(flatten)]
+    pub converge: ConvergeArgs,
+}
+
+/// Flags of `volume restore`.
+#[derive(Debug, Args)]
+pub struct VolumeRestore {
+    /// Name of the volume that was backed up.
+    #[arg(add = ArgValueCandidates::new(completion::volumes))]
+    pub volume: String,
+    /// ID from `shoal volume backups` [default: the newest backup].
+    pub backup: Option<String>,
+    /// Name of the new volume [default: VOLUME.restored-TIME, or VOLUME if that does not exist].
+    #[arg(long, conflicts_with = "replace")]
+    pub name: Option<String>,
+    /// Node that gets the data [default: the volume's node, if it is ready].
+    #[arg(long, add = ArgValueCandidates::new(completion::nodes))]
+    pub node: Option<String>,
+    /// Replace the volume, and those that were backed up with it, and restart their tasks. The
+    /// present data is kept under other names.
+    #[arg(long)]
+    pub replace: bool,
+    /// Do not ask for confirmation.
+    #[arg(long, short)]
+    pub yes: bool,
+    /// Options for waiting for the services, once the data has been copied.
+    #[command(flatten)]
+    pub converge: ConvergeArgs,
 }

@@ -17,6 +17,7 @@ use shoal_api_types::v1::{
 use shoal_model::units::format_size;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::backup_destination;
 use crate::args::{BackupCommand, BackupFile, ListArgs};
 use crate::client::{Client, encode};
 use crate::connection::RequestBody;
@@ -53,9 +54,25 @@ pub(crate) async fn run(client: &Client, subcommand: BackupCommand) -> Outcome {
                 download(client, &backup.name, &path).await?;
             }
             output::print(&backup.name);
+            if let Err(error) = backup_destination::upload(client).await {
+                print_status!("warning: the backup is not at the destination: {error}");
+            }
+        }
+        BackupCommand::Destination(subcommand) => backup_destination::run(client, subcommand).await?,
+        BackupCommand::Download {
+            output, from: Some(url), key_file: Some(key_file), credentials, ..
+        } => {
+            let request = output::json(&backup_destination::request(url, credentials)?);
+            let headers =
+                [("content-type", "application/json".to_owned()), (BACKUP_KEY_HEADER, key_in(&key_file)?)];
+            let client = client.clone().with_timeout(backup_destination::RESTIC_TIMEOUT);
+            let response =
+                client.open(Method::POST, &format!("{RESTORE}/download"), &headers, request.into()).await?;
+            save(response.into_body(), &output).await?;
+            output::print(&format!("Downloaded the newest backup of the cluster to {}.", output.display()));
         }
         BackupCommand::Ls { list } => ls(&client.get_as(BACKUPS).await?, &list),
-        BackupCommand::Download { name, output } => {
+        BackupCommand::Download { name, output, .. } => {
             let name = match name {
                 Some(name) => Some(name),
                 None => {
@@ -179,7 +196,11 @@ fn ls(status: &BackupList, list: &ListArgs) {
 async fn download(client: &Client, name: &str, path: &Path) -> Outcome {
     let response =
         client.open(Method::GET, &format!("{BACKUPS}/{}", encode(name)), &[], Bytes::new()).await?;
-    write_new(path, response.into_body()).await.map_err(|error| {
+    save(response.into_body(), path).await
+}
+
+async fn save(content: impl RequestBody + Unpin, path: &Path) -> Outcome {
+    write_new(path, content).await.map_err(|error| {
         CliError::failed(format!("failed to download the backup to {}: {error}", path.display()))
     })
 }
@@ -208,12 +229,18 @@ async fn write_new(path: &Path, mut content: impl RequestBody + Unpin) -> io::Re
 }
 
 async fn upload(client: &Client, path: &str, backup: &BackupFile) -> Outcome<BackupContents> {
-    let unreadable =
-        |path: &Path, error| CliError::failed(format!("failed to read {}: {error}", path.display()));
-    let key = read_key(&backup.key_file).map_err(|error| unreadable(&backup.key_file, error))?;
-    let file = File::open(&backup.file).map_err(|error| unreadable(&backup.file, error))?;
+    let key = key_in(&backup.key_file)?;
+    let file = File::open(&backup.file).map_err(|error| unreadable(&backup.file, &error))?;
     let headers = [("content-type", "application/octet-stream".to_owned()), (BACKUP_KEY_HEADER, key)];
     Ok(client.json(&client.upload(Method::POST, path, &headers, file).await?)?)
+}
+
+fn unreadable(path: &Path, error: &io::Error) -> CliError {
+    CliError::failed(format!("failed to read {}: {error}", path.display()))
+}
+
+fn key_in(path: &Path) -> Outcome<String> {
+    read_key(path).map_err(|error| unreadable(path, &error))
 }
 
 fn read_key(path: &Path) -> io::Result<String> {

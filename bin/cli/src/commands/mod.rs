@@ -2,6 +2,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod backup;
+mod backup_destination;
 pub(crate) mod ca;
 pub(crate) mod certificate;
 pub(crate) mod container;
@@ -37,3 +38,4 @@ pub(crate) mod user;
 pub(crate) mod volume;
 mod volume_archive;
 mod volume_move;
+mod volume_protection;

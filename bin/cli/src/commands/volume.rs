@@ -7,13 +7,15 @@ use std::time::Duration;
 use serde_json::Value;
 use shoal_api_types::SystemInfo;
 use shoal_api_types::v1::{MoveRequest, PinRequest, PinResponse, UnpinResponse, Volume};
+use shoal_model::units::format_size;
 use tokio::time::{Instant, sleep};
 
-use super::{volume_archive, volume_move};
+use super::{volume_archive, volume_move, volume_protection};
 use crate::args::{ListArgs, VolumeCommand, VolumePin};
 use crate::client::{Client, encode};
 use crate::error::{CliError, Outcome};
 use crate::output::{self, Format};
+use crate::progress::work_text;
 
 const PATH: &str = "/shoal/v1/volumes";
 /// Maximum number of names in a table cell or message.
@@ -40,6 +42,17 @@ pub(crate) async fn run(client: &Client, subcommand: VolumeCommand) -> Outcome {
         }
         VolumeCommand::Moves { list } => volume_move::ls(client, list).await,
         VolumeCommand::Cancel { name, force } => volume_move::cancel(client, &name, force).await,
+        VolumeCommand::Replicas { volume, list } => {
+            volume_protection::replicas(client, volume.as_deref(), list).await
+        }
+        VolumeCommand::Promote(flags) => volume_protection::promote(client, flags).await,
+        VolumeCommand::Backup { volume, converge } => {
+            volume_protection::back_up(client, &volume, &converge).await
+        }
+        VolumeCommand::Backups { volume, list } => {
+            volume_protection::backups(client, volume.as_deref(), list).await
+        }
+        VolumeCommand::Restore(flags) => volume_protection::restore(client, flags).await,
         VolumeCommand::Export { volume, output, live } => {
             volume_archive::export(client, &volume, output.as_deref(), live).await
         }
@@ -70,7 +83,8 @@ async fn ls(client: &Client, list: ListArgs) -> Outcome {
         volumes.iter().for_each(|volume| output::print(&volume.name));
     } else {
         output::print(&table(&volumes));
-        let messages: BTreeSet<&String> = volumes.iter().map(|volume| &volume.message).collect();
+        let messages: BTreeSet<&String> =
+            volumes.iter().flat_map(|it| it.alerts.iter().chain([&it.message])).collect();
         messages
             .iter()
             .filter(|message| !message.is_empty())
@@ -88,10 +102,16 @@ fn table(volumes: &[Volume]) -> String {
             names(volume.pins.iter().map(|pin| &pin.node)),
             names(volume.copies.iter().map(|copy| &copy.node)),
             names(volume.services.iter()),
+            volume.size.map(|bytes| format_size(bytes as f64)).unwrap_or_default(),
+            volume_protection::replicas_text(volume),
+            volume.backups.as_ref().map(work_text).unwrap_or_default(),
         ]
     };
     let rows: Vec<_> = volumes.iter().map(row).collect();
-    output::table(&["NAME", "SCOPE", "STATUS", "PINNED TO", "NODES", "SERVICES"], &rows)
+    output::table(
+        &["NAME", "SCOPE", "STATUS", "PINNED TO", "NODES", "SERVICES", "SIZE", "REPLICAS", "BACKUP"],
+        &rows,
+    )
 }
 
 /// Sorts, deduplicates and shortens a list of names.

@@ -1,10 +1,10 @@
-//! Named volumes: the nodes that have them, their pins and their moves.
+//! Named volumes: the nodes that have them, their pins, moves, replicas and backups.
 
 use shoal_api::extension::{HttpError, Permission, escape};
 use shoal_api::status::node_name;
 use shoal_api_types::v1::{
-    CancelMovesResponse, MoveRequest, MoveResponse, PinRequest, PinResponse, UnpinResponse, Volume,
-    VolumeCopy, VolumeMove,
+    CancelMovesResponse, MoveRequest, MoveResponse, PinRequest, PinResponse, PromoteRequest, PromoteResponse,
+    UnpinResponse, Volume, VolumeCopy, VolumeMove, VolumeReplica, WorkStatus,
 };
 
 use super::{bytes_text, cells};
@@ -32,6 +32,12 @@ pub(super) fn table(volumes: &[Volume]) -> Table<'_, &Volume> {
         .column("Name", |it| Cell::link(&it.name, format!("/ui/volumes/{}", escape(&it.name))))
         .column("Status", |it| Cell::html(status(it)).matching(&it.status))
         .column("Pinned to", |it| cells::names(it.pins.iter().map(|pin| &pin.node)))
+        .column("Size", |it| {
+            Cell::text(it.size.map(bytes_text).unwrap_or_default()).sorted_by(it.size.unwrap_or(0))
+        })
+        .wide_only()
+        .column("Replica", |it| work_cell(newest_replica(it)))
+        .column("Backup", |it| work_cell(it.backups.as_ref()))
         .column("Nodes with a copy", |it| cells::names(it.copies.iter().map(|copy| &copy.node)))
         .wide_only()
         .column("Scope", |it| Cell::text(&it.scope))
@@ -49,6 +55,71 @@ fn status(volume: &Volume) -> Html {
         _ => Tone::Bad,
     };
     badge(tone, &volume.status)
+}
+
+fn newest_replica(volume: &Volume) -> Option<&WorkStatus> {
+    let statuses = volume.replicas.iter().filter(|replica| !replica.is_local).map(|replica| &replica.status);
+    statuses.max_by_key(|status| &status.succeeded_at)
+}
+
+/// Shows the age of a replica or a backup, unless it fails or has never completed.
+fn work_cell(status: Option<&WorkStatus>) -> Cell {
+    match status {
+        None => Cell::text("none"),
+        Some(WorkStatus { error, .. }) if !error.is_empty() => {
+            Cell::html(badge(Tone::Bad, "failing")).matching("failing")
+        }
+        Some(WorkStatus { succeeded_at: Some(at), .. }) => cells::time(at),
+        Some(status) => {
+            Cell::html(badge(Tone::Info, if status.copied_bytes > 0 { "copying" } else { "pending" }))
+        }
+    }
+}
+
+/// A row of the table of replicas and backups. The backups have no replica.
+type Protecting<'a> = (Option<&'a VolumeReplica>, &'a WorkStatus);
+
+fn protection_table<'a>(volume: &'a Volume, may_change: bool) -> Table<'a, Protecting<'a>> {
+    let replicas = volume.replicas.iter().filter(|it| !it.is_local).map(|it| (Some(it), &it.status));
+    let rows: Vec<Protecting<'_>> =
+        replicas.chain(volume.backups.iter().map(|status| (None, status))).collect();
+    let promote_button = move |(replica, status): &Protecting<'_>| {
+        let is_lost = !volume.message.is_empty();
+        let Some((replica, at)) = replica.zip(status.succeeded_at.as_ref()).filter(|_| may_change && is_lost)
+        else {
+            return Cell::default();
+        };
+        let consequence =
+            format!("The services continue without the writes since {at}. The old node keeps its data.");
+        let button = Button::new("Promote", "promote").danger().field("node", &replica.node_id);
+        Cell::html(button.confirm(format!("Promote the replica on {}?", replica.node), &consequence).html())
+    };
+    let state = |status: &WorkStatus| match status {
+        WorkStatus { copied_bytes: bytes @ 1.., .. } => format!("Copying: {}", bytes_text(*bytes)),
+        WorkStatus { error, .. } if !error.is_empty() => "Failing".to_owned(),
+        WorkStatus { is_pending, .. } => if *is_pending { "Pending" } else { "Complete" }.to_owned(),
+    };
+    Table::new("protection", rows, |(replica, _)| replica.map_or("backup", |it| &it.node_id).to_owned())
+        .title("Replicas and backups")
+        .column("Copy", |(replica, _)| match replica {
+            Some(it) => {
+                Cell::link(format!("Replica on {}", it.node), format!("/ui/nodes/{}", escape(&it.node_id)))
+            }
+            None => Cell::text("Off-site backup"),
+        })
+        .column("Updated", |(_, status)| {
+            status.succeeded_at.as_ref().map(|at| cells::time(at)).unwrap_or_default()
+        })
+        .column("State", move |(_, status)| Cell::text(state(status)))
+        .column("Pause", |(replica, _)| {
+            Cell::text(replica.map(|it| format!("{:.0} ms", it.pause_seconds * 1e3)).unwrap_or_default())
+        })
+        .wide_only()
+        .actions(promote_button)
+        .empty(
+            "No replica or backup",
+            "Add the label shoal.volume.backup or shoal.volume.replicas to the service.",
+        )
 }
 
 fn is_finished(moving: &VolumeMove) -> bool {
@@ -82,8 +153,9 @@ pub(crate) async fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
     let mut page = Page::new(name);
     page.crumb("Volumes", "/ui/volumes").badge(status(&volume));
     page.subtitle(format!(
-        "A {} volume. Mounted by: {}.",
+        "A {} volume{}. Mounted by: {}.",
         volume.scope,
+        volume.size.map(|bytes| format!(" of {}", bytes_text(bytes))).unwrap_or_default(),
         match &volume.services[..] {
             [] => "no service".to_owned(),
             names => names.join(", "),
@@ -99,10 +171,19 @@ pub(crate) async fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
         let consequence = "The volume stays on its current node.";
         page.action(Button::new("Stop move", "cancel").confirm("Stop the move?", consequence).html());
     }
+    if may_change && volume.backups.is_some() {
+        page.action(Button::new("Back up now", "backup").html());
+    }
+    if !volume.alerts.is_empty() {
+        page.block("alerts", alert(Tone::Warning, volume.alerts.join(". ")));
+    }
     if !volume.message.is_empty() {
         page.block("problem", alert(Tone::Warning, &volume.message));
     }
     page.table(visit, copies_table(&volume, may_change));
+    if volume.size.is_some() {
+        page.table(visit, protection_table(&volume, may_change));
+    }
     page.table(visit, moves_table(&moves).title("Moves"));
     if may_change && !volume.pins.is_empty() {
         page.form(visit, "Move to another node", move_form(visit, &volume));
@@ -150,6 +231,11 @@ pub(crate) async fn perform(visit: &Visit, name: &str) -> Result<Outcome, HttpEr
                 .await?
                 .warnings
         }
+        "promote" => {
+            let request = PromoteRequest { node: node()?, ..PromoteRequest::default() };
+            visit.post::<PromoteResponse>(&path, request).await.map(|_| Vec::new())?
+        }
+        "backup" => visit.post::<shoal_api_types::Empty>(&path, ()).await.map(|_| Vec::new())?,
         "unpin" => visit.post::<UnpinResponse>(&path, ()).await.map(|_| Vec::new())?,
         "cancel" => match visit.post::<CancelMovesResponse>(&path, ()).await?.moves_cancelled {
             0 => return Err(HttpError::conflict("failed to stop the move: it has already finished")),

@@ -39,4 +39,4 @@ pub use peer::{
 };
 pub use restore::{RestoreNotice, RestoreReply};
 pub use shoal_agent::doctor::Finding;
-pub use volumes::{VolumeCall, VolumeReply, VolumeTicket};
+pub use volumes::{VolumeCall, VolumeOutcome, VolumeReply, VolumeTicket};

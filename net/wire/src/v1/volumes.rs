@@ -1,11 +1,14 @@
-//! Messages for volume moves.
+//! Messages for the moves, replicas and backups of volumes.
 
 use serde::{Deserialize, Serialize};
+use shoal_model::labels::Labels;
 use shoal_model::{ContainerSpec, MoveId, NodeId, TaskId, VolumeStamp};
-use shoal_state::storage::{CopyPass, VolumeError};
+use shoal_state::backup::BackupKey;
+use shoal_state::protection::{Destination, RecoveryPoint, Takeover};
+use shoal_state::storage::{CopyPass, Round, VolumeError};
 
-/// A random value that the leader gives to the source and the target for one pass. The target
-/// presents it when it connects.
+/// A random value that the leader gives to the source and the target for one pass or round. The
+/// target presents it when it connects.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeTicket(pub u128);
 
@@ -15,7 +18,7 @@ impl std::fmt::Debug for VolumeTicket {
     }
 }
 
-/// The leader's request to a node that takes part in a move.
+/// A manager's request that concerns the volumes of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeCall {
     /// Allows `target` to read one pass of a volume.
@@ -54,13 +57,80 @@ pub enum VolumeCall {
     Seal {
         volume: String,
     },
+    /// Starts the staged copy of a move from the node's replica.
+    Seed {
+        id: MoveId,
+        volume: String,
+    },
+    /// Allows the target of a round to read it.
+    AllowRound {
+        round: Round,
+        ticket: VolumeTicket,
+    },
+    /// Fetches a round from `source`, which listens on `addr` and may be the node itself.
+    ReceiveRound {
+        round: Round,
+        source: NodeId,
+        addr: String,
+        ticket: VolumeTicket,
+    },
+    TakeOver {
+        volume: String,
+        takeover: Takeover,
+        labels: Labels,
+    },
+    /// Renames a copy. Fails unless it is an earlier generation of `current`.
+    Supersede {
+        volume: String,
+        current: VolumeStamp,
+        new_name: String,
+    },
+    RemoveReplica {
+        volume: String,
+        keeps_data: bool,
+    },
+    Measure {
+        volume: String,
+    },
+    /// Responds with `PointLost` unless the node has a recovery point of the volume.
+    CheckReplica {
+        volume: String,
+    },
+    /// Responds with one archive of each replica, in this order.
+    ExportReplicas {
+        volumes: Vec<String>,
+    },
+    /// Creates a volume from the archive that the caller sends as `VolumeData` frames. An empty
+    /// frame ends it.
+    Import {
+        id: MoveId,
+        volume: String,
+    },
+    /// Has a manager check that it can use a destination of backups.
+    CheckDestination {
+        destination: Box<Destination>,
+        key: BackupKey,
+    },
 }
 
-/// A node's response to a [`VolumeCall`]. It is sent every second, and when the call ends.
+/// The result of a [`VolumeCall`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeReply {
-    /// Bytes received for this call so far.
-    pub bytes: u64,
-    /// `None` while the call is in progress.
-    pub result: Option<Result<(), VolumeError>>,
+pub enum VolumeOutcome {
+    Done,
+    /// The size of a volume, in bytes.
+    Size(u64),
+    /// The new point of each volume of a round.
+    Points(Vec<RecoveryPoint>),
+    /// The target of a round lacks a point on which the managers count.
+    PointLost,
+}
+
+/// A node's response to a [`VolumeCall`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VolumeReply {
+    /// The bytes received for this call so far. It is sent after each second without another reply.
+    Progress(u64),
+    /// Starts an archive, whose bytes follow as `VolumeData` frames.
+    Archive(RecoveryPoint),
+    Finished(Result<VolumeOutcome, VolumeError>),
 }

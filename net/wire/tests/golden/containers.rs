@@ -146,7 +146,8 @@ pub(crate) fn volume_moves() -> Vec<u8> {
         VolumeCall::Retire { volume: volume(), new_name: "old".into() },
         VolumeCall::FetchImage { task: TaskId::from_u128(5), container: Box::default() },
     ];
-    let reply = VolumeReply { bytes: 9, result: Some(Err(VolumeError::Unavailable("down".into()))) };
+    let reply =
+        [VolumeReply::Progress(9), VolumeReply::Finished(Err(VolumeError::Unavailable("down".into())))];
     bytes(&(
         writes.map(|it| Write::VolumeMove(Box::new(it))),
         Record::VolumeMove(Arc::new(moving)),

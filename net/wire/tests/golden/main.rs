@@ -11,6 +11,7 @@ mod ingress;
 mod networks;
 mod objects;
 mod operations;
+mod protection;
 mod round_trips;
 mod samples;
 

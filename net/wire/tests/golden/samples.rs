@@ -199,6 +199,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("users and audit records", users_and_audit_records()),
         ("tenants", tenants()),
         ("ingress", ingress::ingress()),
+        ("volume protection", protection::protection()),
         ("feed", feed()),
         ("key-value store", key_value_store()),
         ("volume moves", volume_moves()),

@@ -1,7 +1,6 @@
 //! Interrupts a volume move at every step, while an application writes to the volume.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 
 use rand::SeedableRng as _;
 use shoal_control::volume_moves::{MoveRequest, cancel_moves, plan_moves};
@@ -17,10 +16,10 @@ use shoal_wire::{Kind, codec};
 
 use super::*;
 
-const VOLUME: &str = "data";
-const SOURCE: usize = 4;
+pub(super) const VOLUME: &str = "data";
+pub(super) const SOURCE: usize = 4;
 const TARGET: usize = 5;
-const TICK: Duration = Duration::from_millis(5);
+pub(super) const TICK: Duration = Duration::from_millis(5);
 
 /// A phase, and the time in milliseconds after its start. The offsets within `Syncing` fall on
 /// stopping the task, the final pass and publishing.
@@ -48,16 +47,16 @@ enum Interruption {
 }
 
 /// Returns the newest state among the managers.
-fn state_of(nodes: &Nodes) -> State {
+pub(super) fn state_of(nodes: &Nodes) -> State {
     let states: Vec<State> = nodes.borrow().values().filter_map(|node| node.state().ok()).collect();
     states.into_iter().max_by_key(State::applied).unwrap_or_default()
 }
 
-fn id_of(state: &State, host: usize) -> NodeId {
+pub(super) fn id_of(state: &State, host: usize) -> NodeId {
     state.nodes().find(|node| node.hostname() == format!("h{host}")).unwrap().id
 }
 
-async fn until(what: &str, nodes: &Nodes, condition: impl Fn(&State) -> bool) {
+pub(super) async fn until(what: &str, nodes: &Nodes, condition: impl Fn(&State) -> bool) {
     let started_at = Instant::now();
     while !condition(&state_of(nodes)) {
         let state = state_of(nodes);
@@ -69,13 +68,13 @@ async fn until(what: &str, nodes: &Nodes, condition: impl Fn(&State) -> bool) {
 }
 
 /// Returns whether the writes were committed.
-async fn propose(world: &World, writes: Vec<Write>) -> bool {
+pub(super) async fn propose(world: &World, writes: Vec<Write>) -> bool {
     let node = world.hosts[leader(world).unwrap() - 1].node().unwrap();
     node.propose(Command { at: clock()(), writes, ..Command::default() }).await.is_ok()
 }
 
 /// Forms a cluster in which one task uses the volume on the source.
-async fn database() -> World {
+pub(super) async fn database(labels: &[(&str, &str)]) -> World {
     let mut world = world(5, Duration::from_secs(12));
     world.hosts[SOURCE - 1].engine.volumes.create(VOLUME);
     world.form().await.unwrap();
@@ -94,7 +93,7 @@ async fn database() -> World {
     });
     let spec = ServiceSpec {
         name: "db".into(),
-        labels: BTreeMap::new(),
+        labels: labels.iter().map(|(key, value)| (format!("shoal.{key}"), (*value).to_owned())).collect(),
         mode: ServiceMode::Replicated { replicas: 1 },
         task: Arc::new(task),
         update: None,
@@ -153,7 +152,7 @@ async fn interrupted_move(
 fn simulate(step: (MovePhase, u64), interruption: Interruption) -> MovePhase {
     println!("{interruption:?} at {step:?}");
     run(async move || {
-        let mut world = database().await;
+        let mut world = database(&[]).await;
         let engines: Vec<Engine> = world.hosts.iter().map(|host| host.engine.clone()).collect();
         let rows = RefCell::new(VolumeRows::new(VOLUME));
         let application = async {
@@ -214,7 +213,7 @@ fn volume_move_can_be_cancelled_or_run_out_of_space_at_every_step() {
 #[test]
 fn worker_cannot_order_or_read_a_volume_move() {
     run(async || {
-        let mut world = database().await;
+        let mut world = database(&[]).await;
         let state = state_of(&world.nodes);
         let source = Peer { node_id: Some(id_of(&state, SOURCE)), addr: address(SOURCE) };
         let (pass, ticket) =
@@ -223,9 +222,13 @@ fn worker_cannot_order_or_read_a_volume_move() {
             codec::encode(&VolumeCall::Allow { pass, target: id_of(&state, TARGET), ticket }).unwrap();
         let responds = async |host: usize, kind, body: Vec<u8>| {
             let endpoint = world.hosts[host - 1].node().unwrap().endpoint();
-            let Ok((_tx, rx)) = endpoint.open(&source, kind, body, Duration::from_secs(2)).await else {
+            let first = if kind == Kind::VolumeCall { Vec::new() } else { body.clone() };
+            let Ok((mut tx, rx)) = endpoint.open(&source, kind, first, Duration::from_secs(2)).await else {
                 return false;
             };
+            if kind == Kind::VolumeCall {
+                let _ = tx.send(kind, body).await;
+            }
             let (first, mut rx) = rx.into_raw();
             !first.is_empty() || matches!(rx.read().await, Ok(Some(_)))
         };

@@ -10,7 +10,7 @@ use shoal_model::{
     BoxFuture, ContainerFault, ContainerSpec, ContainerStatus, ListedVolume, NetworkId, NodeDescription,
     Task, TaskId,
 };
-use shoal_state::storage::VolumeStore;
+use shoal_state::storage::{ReplicaStore, VolumeStore};
 
 use super::EngineProbe;
 use super::standalone::StandaloneContainers;
@@ -175,6 +175,11 @@ pub trait Controller: Send + Sync + 'static {
 
     /// Returns access to the data of local volumes, or `None` if the runtime has no volumes.
     fn volume_store(&self) -> Option<Arc<dyn VolumeStore>> {
+        None
+    }
+
+    /// Returns access to the replicas of volumes, or `None` if the runtime has no volumes.
+    fn replica_store(&self) -> Option<Arc<dyn ReplicaStore>> {
         None
     }
 

@@ -8,7 +8,7 @@ use shoal_model::labels::{
 };
 use shoal_model::{EndpointMode, MountKind, Service, ServiceId, ServiceSpec, TaskSpec, Timestamp};
 use shoal_state::store::State;
-use shoal_state::{ingress, tenancy};
+use shoal_state::{ingress, protection, tenancy};
 
 /// Returns the warnings that are specific to a request, followed by those that `spec` always gets.
 pub(super) fn collect<const N: usize>(
@@ -27,7 +27,13 @@ pub(super) fn collect<const N: usize>(
     ];
     let owner = tenancy::service_owner(state, state.service(id).map(AsRef::as_ref), spec);
     let routes = ingress::warnings(state, owner, &Service::new(id, spec.clone()));
-    specific.into_iter().chain(general).flatten().chain(routes).collect()
+    specific
+        .into_iter()
+        .chain(general)
+        .flatten()
+        .chain(routes)
+        .chain(protection::warnings(state, spec))
+        .collect()
 }
 
 fn read_only_socket(spec: &ServiceSpec) -> Option<String> {

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use jiff::tz::TimeZone;
 
 use super::values::{self, text};
-use super::{Device, Entry, FailureDelay, Gpus, Label, Overlap, Scope, StepSize, StrategyKind};
+use super::{Device, Entry, FailureDelay, Gpus, Label, Overlap, Retention, Scope, StepSize, StrategyKind};
 use crate::grants::Grants;
 use crate::objects::strategy::Strategy;
 use crate::objects::{Balance, Expression, Promote, PublishedHost, label_keys};
@@ -26,8 +26,10 @@ pub const UPDATE_PREFIX: &str = "shoal.update.";
 pub(super) const RESERVED_PREFIXES: [&str; 5] =
     ["shoal.drain.", "shoal.failure.", "shoal.heal.", "shoal.placement.", VOLUME_DISPOSABLE.key];
 /// Keys that users are likely to guess, and the labels to suggest instead.
-pub(super) const SYNONYMS: [(&str, &str); 6] = [
+pub(super) const SYNONYMS: [(&str, &str); 8] = [
     ("shoal.autoscale", SCALE.key),
+    ("shoal.backup", VOLUME_BACKUP.key),
+    ("shoal.replicas", VOLUME_REPLICAS.key),
     ("shoal.canary", UPDATE_CANARY.key),
     ("shoal.cron", SCHEDULE.key),
     ("shoal.host", ROUTE.key),
@@ -179,8 +181,8 @@ registry! {
         /// blue-green update before they are promoted.
         ROUTE_PREVIEW: String = "shoal.route.preview",
             Service, values::HOST_NAME;
-        /// Adds a node to the ingress or removes it, whatever `shoal ingress update --nodes`
-        /// selects.
+        /// Adds a node to the ingress or removes it, regardless of `shoal ingress update
+        /// --nodes`.
         INGRESS: bool = "shoal.ingress",
             Node, values::BOOLEAN;
     }
@@ -211,6 +213,41 @@ registry! {
         /// Volumes whose data may be lost, so that they do not pin tasks to a node.
         VOLUME_DISPOSABLE: String = "shoal.volume.disposable",
             Service, text("a list of volume names or mount paths, or *");
+    }
+    "Replicas and backups of volumes" => {
+        /// The number of other nodes that keep a replica of the service's volumes.
+        VOLUME_REPLICAS: usize = "shoal.volume.replicas",
+            Service, values::VOLUME_REPLICAS, default "0";
+        /// The time between two updates of a replica. Writes since the last one are lost with the
+        /// node.
+        VOLUME_REPLICAS_INTERVAL: Duration = "shoal.volume.replicas.interval",
+            Service, values::DEADLINE, default "1m";
+        /// Promotes a replica automatically when the node fails, if the replica lacks at most this
+        /// much time of writes. Needs `shoal.failure.at-most-one`.
+        VOLUME_PROMOTE_MAX_AGE: Duration = "shoal.volume.replicas.promote-max-age",
+            Service, values::DEADLINE;
+        /// The time between two backups of the service's volumes to the backup destination.
+        VOLUME_BACKUP: Duration = "shoal.volume.backup",
+            Service, values::BACKUP_INTERVAL;
+        /// The backups to keep: the last ones, and the newest one of each of the last hours, days,
+        /// weeks, months and years that have one.
+        VOLUME_BACKUP_KEEP: Retention = "shoal.volume.backup.keep",
+            Service, values::RETENTION, default "last=3,hourly=24,daily=7,weekly=4,monthly=6";
+        /// How long the containers may be paused for a recovery point. With `off`, only files that
+        /// do not change during the copy are consistent.
+        VOLUME_PAUSE: Option<Duration> = "shoal.volume.pause",
+            Service, values::PAUSE, default "1s";
+        /// A command that `sh` runs in the task's container before each recovery point. If it
+        /// fails, no recovery point is taken.
+        VOLUME_BEFORE: String = "shoal.volume.before",
+            Service, values::COMMAND;
+        /// A command that `sh` runs in the task's container after each attempt to take a recovery
+        /// point.
+        VOLUME_AFTER: String = "shoal.volume.after",
+            Service, values::COMMAND;
+        /// The time limit of each of the two commands.
+        VOLUME_COMMAND_TIMEOUT: Duration = "shoal.volume.command-timeout",
+            Service, values::DEADLINE, default "10m";
     }
     "Node failures and drains" => {
         /// How long a node must be down before its tasks are replaced. The service's value takes

@@ -43,6 +43,7 @@ impl<'a> ServiceSettings<'a> {
         super::apply_bind_address_labels(&spec.labels, &mut spec.endpoint.ports.clone())?;
         RolloutSettings::of(spec)?;
         super::mounts::validate(spec)?;
+        super::protection::validate(spec)?;
         check_failure_policy(spec)?;
         check_routes(spec)?;
         if let Some(options) = ScaleOptions::from_labels(&spec.labels)? {

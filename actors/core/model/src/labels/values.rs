@@ -9,6 +9,7 @@ use jiff::tz::TimeZone;
 
 use super::FailureDelay;
 use super::job::{self, Overlap};
+use super::protection::{self, Retention};
 use super::rollout::{self, StepSize, StrategyKind};
 use crate::grants::Grants;
 use crate::labels::{Device, Gpus, PERMISSIONS, bind_address};
@@ -102,6 +103,32 @@ pub(super) const DELAY: ValueType<FailureDelay> =
         "never" => Some(FailureDelay::Never),
         _ => duration_in(text, Duration::ZERO..=DURATION_MAX).map(FailureDelay::After),
     });
+
+pub(super) const BACKUP_INTERVAL: ValueType<Duration> =
+    duration("hourly, daily, weekly, or a duration from 10s to one year, such as 6h", |text| {
+        let named =
+            choice(text, &[("hourly", 1), ("daily", 24), ("weekly", 7 * 24)]).map(|hours| HOUR * hours);
+        let interval = named.or_else(|| units::parse_duration_with_days(text));
+        interval.filter(|it| (Duration::from_secs(10)..=DURATION_MAX).contains(it))
+    });
+pub(super) const PAUSE: ValueType<Option<Duration>> =
+    simple("duration", "a duration from 1ms to 1m, or off", |text| match text {
+        "off" => Some(None),
+        _ => duration_in(text, Duration::from_millis(1)..=Duration::from_secs(60)).map(Some),
+    });
+pub(super) const RETENTION: ValueType<Retention> = simple(
+    "retention",
+    "a list of last, hourly, daily, weekly, monthly or yearly, each with a count from 1 to 1000, such as \
+     daily=7,weekly=4",
+    protection::parse_retention,
+);
+pub(super) const VOLUME_REPLICAS: ValueType<usize> =
+    simple("count", "a number from 0 to 4", |text| text.parse().ok().filter(|count| *count <= 4));
+/// Its errors do not repeat the value, which may contain a password.
+pub(super) const COMMAND: ValueType<String> = detailed("a shell command of up to 4096 bytes", |text| {
+    let is_valid = (1..=4096).contains(&text.trim().len()) && !text.contains('\0');
+    is_valid.then(|| text.trim().to_owned()).ok_or_else(|| "invalid command: expected 1 to 4096 bytes".into())
+});
 
 pub(super) const SIZE: ValueType<u64> = simple("size", "a size such as 64m or 1.5g", |text| {
     units::parse_size(text).filter(|it| (1..=MEMORY_BYTES_MAX).contains(it))

@@ -8,6 +8,7 @@ mod containers;
 mod ingress;
 mod kv;
 mod networks;
+mod protection;
 mod restore;
 mod services;
 mod tasks;
@@ -231,6 +232,7 @@ impl Applying<'_> {
             }
             Write::Tenant(tenant) => self.tenant(*tenant),
             Write::Ingress(write) => self.ingress(*write),
+            Write::Protection(write) => self.protection(*write),
             Write::RemoteApi(settings) => {
                 self.state.remote_api = Some(settings.into());
                 self.touch_cluster();
@@ -284,6 +286,7 @@ impl Applying<'_> {
                 self.state.forget_bridges_of(id);
                 self.state.drains.remove(&id);
                 self.forget_volumes_of(id);
+                self.forget_replicas_of(id);
                 Ok(())
             }
             Write::ServiceCreate(service) => self.service_create(*service),

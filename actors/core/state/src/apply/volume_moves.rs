@@ -88,7 +88,11 @@ impl Applying<'_> {
             let services: Vec<_> =
                 pinned_services(self.state, volume, moving.source).map(str::to_owned).collect();
             let pin = services.first().and_then(|it| self.state.volume_pin(volume, it)).ok_or(CONFLICT)?;
-            let to = Some((node, claim(pin.claim)));
+            let (old, new) = (pin.claim, claim(pin.claim));
+            if let Some((old, new)) = old.stamp.zip(new.stamp) {
+                self.continue_lineage(volume, old, new);
+            }
+            let to = Some((node, new));
             services.iter().try_for_each(|service| self.set_pin(volume, service, to, false))?;
         }
         Ok(())

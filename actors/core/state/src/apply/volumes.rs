@@ -7,6 +7,7 @@ use shoal_model::{
 };
 
 use super::{ApplyError, Applying};
+use crate::protection::WorkStatus;
 use crate::storage::{chosen_claim, claims, is_being_renamed, lost_writes, takeover};
 use crate::store::EventKind;
 
@@ -28,6 +29,8 @@ impl Applying<'_> {
         }
         if !volume.copies.is_empty() || !volume.pins.is_empty() {
             self.state.volumes.insert(name.to_owned(), shared);
+        } else {
+            self.change_protection(name, |record| record.backups = WorkStatus::default());
         }
     }
 
@@ -115,6 +118,12 @@ impl Applying<'_> {
                 });
             }
             None => self.change_volume(name, |volume| drop(volume.pins.remove(service))),
+        }
+        // The pin decides which data is current, so a takeover that it no longer names must not
+        // run.
+        let chosen = to.map(|(node, claim)| (node, claim.stamp));
+        if self.state.protection.takeover(name).is_some_and(|it| chosen != Some((it.node, Some(it.stamp)))) {
+            self.change_protection(name, |record| record.takeover = None);
         }
         if let Some(node) = to.map(|(node, _)| node).or(before) {
             self.renew_claims(name, service, node);

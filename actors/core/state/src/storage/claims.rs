@@ -32,7 +32,8 @@ impl fmt::Display for DataFault {
         }
         write!(
             f,
-            ": bring back its data, import an archive, or run `{pin} NODE` for the node that has it. "
+            ": bring back its data, promote a replica, restore a backup, or run `{pin} NODE` for the node \
+             that has it. "
         )?;
         match fault {
             CopyFault::Missing => {
@@ -44,7 +45,7 @@ impl fmt::Display for DataFault {
 }
 
 /// Returns why tasks must not use the volume on `node`. A node that has not reported has no fault,
-/// and neither has the source of a move while it is being sealed.
+/// and neither has the source of a move while it is being sealed, or a node that is taking over.
 #[must_use]
 pub fn data_fault(state: &State, name: &str, node: NodeId) -> Option<DataFault> {
     let is_sealing = |it: &Arc<VolumeMove>| {
@@ -52,6 +53,7 @@ pub fn data_fault(state: &State, name: &str, node: NodeId) -> Option<DataFault> 
     };
     let is_known = state.has_reported_volumes(node)
         && !state.volume_moves().any(is_sealing)
+        && state.protection().takeover(name).is_none()
         && !is_injected(Bug::VolumeIdentityIgnored);
     let volume = state.volume(name).filter(|_| is_known)?;
     let fault = volume.fault_on(node)?;

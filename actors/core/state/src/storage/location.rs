@@ -7,8 +7,8 @@ use std::time::Duration;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::labels::{STACK_LABEL, Storage, VolumeMount, has_one_writer};
 use shoal_model::{
-    Node, NodeId, PinCause, PinChange, Service, Slot, Task, TaskState, Volume, VolumeClaim, VolumePin,
-    VolumeScope,
+    Node, NodeId, NodeState, PinCause, PinChange, Service, Slot, Task, TaskState, Volume, VolumeClaim,
+    VolumePin, VolumeScope,
 };
 
 use super::claims::{DataFault, data_fault, mounts};
@@ -54,6 +54,8 @@ pub enum VolumeConflict {
     Data(DataFault),
     #[error("volume {volume} is being moved to another node: see `shoal volume moves`")]
     Moving { volume: String },
+    #[error("the data of volume {volume} is being replaced: see `shoal volume ls`")]
+    TakingOver { volume: String },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,6 +83,9 @@ pub fn requirement(state: &State, service: &Service, task: &Task) -> Result<Requ
                 return Err(VolumeConflict::Ambiguous { volume, nodes: node_names(state, &nodes) });
             }
             Location::Shared(nodes) => Some(nodes),
+            Location::Node(_) if state.protection().takeover(&volume).is_some() => {
+                return Err(VolumeConflict::TakingOver { volume });
+            }
             Location::Node(node) if state.is_volume_held(&volume, node) => {
                 return Err(VolumeConflict::Moving { volume });
             }
@@ -167,10 +172,26 @@ pub fn unavailable_message(state: &State, volume: &str, node: NodeId, problem: &
             pins.find(|pin| pin.node == node).map_or_else(|| node.to_string(), |pin| pin.hostname.clone())
         }
     };
-    format!(
-        "volume {volume} is on node {name}, which {problem}. To use another node, run \
-         `shoal volume pin {volume} NODE`"
-    )
+    let remedy = if state.node(node).is_some_and(|it| it.status.state == NodeState::Ready) {
+        Some(format!("To take its data to another node, run `shoal volume move {volume} NODE`"))
+    } else {
+        recovery_remedy(state, volume, node)
+    };
+    let remedy =
+        remedy.unwrap_or_else(|| format!("To use another node, run `shoal volume pin {volume} NODE`"));
+    format!("volume {volume} is on node {name}, which {problem}. {remedy}")
+}
+
+/// Names the command that brings back a volume whose node is `lost`, if it has a replica or a
+/// backup.
+#[must_use]
+pub fn recovery_remedy(state: &State, volume: &str, lost: NodeId) -> Option<String> {
+    let record = state.protection().volumes.get(volume)?;
+    if record.replicas.iter().any(|(node, replica)| *node != lost && replica.point.is_some()) {
+        return Some(format!("To continue from a replica, run `shoal volume promote {volume}`"));
+    }
+    let restore = format!("To continue from a backup, run `shoal volume restore {volume} --replace`");
+    record.last_snapshot.as_ref().map(|_| restore)
 }
 
 pub fn node_names(state: &State, nodes: &Nodes) -> String {

@@ -12,21 +12,26 @@
 //! task.
 
 mod claims;
+mod groups;
 mod location;
 mod moves;
 mod pin;
+mod round;
 mod store;
 mod summary;
 
 pub use claims::{DataFault, data_fault, lost_writes, mounts};
 pub(crate) use claims::{chosen_claim, takeover};
+pub use groups::{follows, group, scope_on, services_of};
 pub(crate) use location::claims;
 pub use location::pin_change;
 pub use location::{Requirement, VolumeConflict, pinned_volumes, requirement};
-pub use location::{node_names, unavailable_message};
-pub use moves::{MOVES_MAX, awaited_node, images_of_move, is_moving_to, is_queued};
+pub use location::{node_names, recovery_remedy, unavailable_message};
+pub use moves::{MOVES_MAX, awaited_node, image_of, images_of_move, is_moving_to, is_queued};
 pub use moves::{is_being_renamed, is_pinned_to, is_task_held, overlaps, pinned_services, tasks_on};
+pub(crate) use pin::stop_tasks;
 pub use pin::{PinError, PinRequest, creators, forget, pin, unpin, users};
+pub use round::{ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round, RoundVolume, dated_name};
 pub use store::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
 pub use summary::{VolumeStatus, VolumeSummary, summaries, waits_for_volume};
 

@@ -33,22 +33,24 @@ pub fn awaited_node<'a>(state: &'a State, moving: &VolumeMove) -> Option<&'a Arc
     nodes.filter(is_needed).find(|node| node.status.state != NodeState::Ready)
 }
 
-/// Returns the images that the target needs, each with a task that runs it. The specs contain only
-/// what is needed to fetch the image.
+/// Returns a task's ID, and a spec that contains only what is needed to fetch its image.
+#[must_use]
+pub fn image_of(task: &Task) -> (TaskId, ContainerSpec) {
+    let container = &task.spec.container;
+    let spec = ContainerSpec {
+        image: container.image.clone(),
+        resolved_image: container.resolved_image,
+        registry_auth: container.registry_auth.clone(),
+        ..ContainerSpec::default()
+    };
+    (task.id, spec)
+}
+
+/// Returns the images that the target needs, each with a task that runs it.
 #[must_use]
 pub fn images_of_move(state: &State, moving: &VolumeMove) -> Vec<(TaskId, ContainerSpec)> {
-    let image_of = |task: &Arc<Task>| {
-        let container = &task.spec.container;
-        let spec = ContainerSpec {
-            image: container.image.clone(),
-            resolved_image: container.resolved_image,
-            registry_auth: container.registry_auth.clone(),
-            ..ContainerSpec::default()
-        };
-        (task.id, spec)
-    };
-    let is_moving = |task: &&Arc<Task>| moves_with(state, moving, task);
-    tasks_on(state, moving, moving.source).filter(is_moving).map(image_of).collect()
+    let tasks = tasks_on(state, moving, moving.source).filter(|task| moves_with(state, moving, task));
+    tasks.map(|task| image_of(task)).collect()
 }
 
 /// Returns whether `node` is the target of a move that is about to replace `task`.

@@ -114,18 +114,29 @@ pub fn pin(state: &State, request: PinRequest<'_>, now: Timestamp) -> Result<Ste
     };
     let mut step = Step { expects: Vec::new(), writes: services.iter().map(change).collect() };
     let reason = format!("volume {volume} was pinned to node {}", node.name());
-    for task in tasks.iter().filter(|task| service_name(task).is_some_and(|name| services.contains(name))) {
+    let tasks = tasks.iter().filter(|task| service_name(task).is_some_and(|name| services.contains(name)));
+    stop_tasks(&mut step, tasks.copied().filter(|task| task.node_id != Some(node.id)), &reason, now);
+    Ok(step)
+}
+
+/// Adds the writes that stop `tasks`, so that they are replaced according to the pins.
+pub(crate) fn stop_tasks<'a>(
+    step: &mut Step,
+    tasks: impl Iterator<Item = &'a Arc<Task>>,
+    reason: &str,
+    now: Timestamp,
+) {
+    for task in tasks {
         if task.node_id.is_none() {
             // Reject the step if the scheduler assigns this task first, because the task would then
             // have to be stopped too.
             step.expects.push(Expect::SpecVersion(ObjectId::Task(task.id), task.meta.spec_version));
-        } else if task.node_id != Some(node.id) && task.is_live() {
-            let record = StopRecord { at: now, reason: reason.clone(), is_routine: false };
+        } else if task.is_live() {
+            let record = StopRecord { at: now, reason: reason.to_owned(), is_routine: false };
             step.writes.push(Write::TaskDesired(task.id, TaskState::Shutdown));
             step.writes.push(Write::TaskStopped(task.id, Box::new(record)));
         }
     }
-    Ok(step)
 }
 
 /// Removes all pins of a volume that no task uses, for example after its node was permanently lost.

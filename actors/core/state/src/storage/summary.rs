@@ -106,7 +106,7 @@ fn add_service(state: &State, service: &Service, all: &mut Summaries) {
                 }
                 VolumeConflict::Data(fault) => vec![&fault.volume],
                 VolumeConflict::Split { first, second } => vec![first, second],
-                VolumeConflict::Moving { .. } => Vec::new(),
+                VolumeConflict::Moving { .. } | VolumeConflict::TakingOver { .. } => Vec::new(),
             };
             for name in names {
                 all.entry(name.clone()).or_default().conflict = Some(conflict.clone());
@@ -145,6 +145,8 @@ pub fn waits_for_volume(state: &State, task: &Task) -> bool {
     let is_available = |id: &NodeId| state.node(*id).is_some_and(|node| node.is_schedulable());
     match requirement(state, service, task) {
         Ok(found) => found.nodes.is_some_and(|nodes| !nodes.iter().any(is_available)),
-        Err(conflict) => !matches!(conflict, VolumeConflict::Moving { .. }),
+        Err(conflict) => {
+            !matches!(conflict, VolumeConflict::Moving { .. } | VolumeConflict::TakingOver { .. })
+        }
     }
 }

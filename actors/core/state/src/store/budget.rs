@@ -206,6 +206,7 @@ impl State {
             | Write::Backup(_)
             | Write::Audit(..)
             | Write::Ingress(_)
+            | Write::Protection(_)
             | Write::Tenant(_) => Rule::Exempt,
         }
     }

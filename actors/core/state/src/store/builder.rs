@@ -118,6 +118,7 @@ impl StateBuilder {
             Record::Audit(record) => state.audit_log.insert(record),
             Record::Tenant(record) => state.tenants.restore(record),
             Record::Ingress(record) => state.ingress.restore(record),
+            Record::Protection(record) => state.protection.restore(record),
             Record::BackupKey(key) => state.backup_key = Some(key),
             Record::BackupKeyExposed(at) => state.backup_key_exposed = Some(at),
             Record::Recovery(recovery) => state.recovery = Some(recovery),

@@ -20,6 +20,7 @@ use crate::tables::catalog::CatalogWrite;
 use crate::tables::ingress::IngressWrite;
 use crate::tables::kv::KvWrite;
 use crate::tables::peering::PeerWrite;
+use crate::tables::protection::ProtectionWrite;
 use crate::tables::tenancy::Tenant;
 
 /// A precondition of a command. If any fails, the whole command is rejected.
@@ -210,6 +211,8 @@ pub enum Write {
     Tenant(Box<Tenant>),
     /// Changes the settings, the ACME account or a certificate of the ingress.
     Ingress(Box<IngressWrite>),
+    /// Changes the replicas and backups of volumes, or the destination of backups.
+    Protection(Box<ProtectionWrite>),
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -297,6 +300,7 @@ impl Write {
             | Self::Backup(_)
             | Self::Tenant(_)
             | Self::Ingress(_)
+            | Self::Protection(_)
             | Self::RemoteApi(_)
             | Self::RootRotate(_) => return None,
         })

@@ -22,6 +22,7 @@ use crate::tables::catalog::CatalogRecord;
 use crate::tables::ingress::IngressRecord;
 use crate::tables::kv;
 use crate::tables::peering::PeerRecord;
+use crate::tables::protection::ProtectionRecord;
 use crate::tables::tenancy::TenantRecord;
 
 /// A part of the state. [`StateBuilder`](super::StateBuilder) turns a list of them back into the
@@ -81,6 +82,7 @@ pub enum Record {
     BackupKeyExposed(Timestamp),
     Recovery(Arc<Recovery>),
     Ingress(IngressRecord),
+    Protection(ProtectionRecord),
 }
 
 impl State {
@@ -140,6 +142,7 @@ impl State {
             audit_log,
             tenants,
             ingress,
+            protection,
             backup_key,
             backup_key_exposed,
             recovery,
@@ -197,6 +200,7 @@ impl State {
         list.option(backup_key_exposed, &other.backup_key_exposed, Record::BackupKeyExposed);
         list.option(recovery, &other.recovery, Record::Recovery);
         list.nest(ingress.records_not_in(&other.ingress), Record::Ingress);
+        list.nest(protection.records_not_in(&other.protection), Record::Protection);
         list
     }
 

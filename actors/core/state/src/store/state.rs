@@ -23,6 +23,7 @@ use crate::tables::catalog::Catalog;
 use crate::tables::ingress::Ingress;
 use crate::tables::kv::{Kv, Results};
 use crate::tables::peering::Peers;
+use crate::tables::protection::Protection;
 use crate::tables::tenancy::Tenants;
 
 /// The replicated state of a cluster.
@@ -85,6 +86,7 @@ pub struct State {
     pub(crate) audit_log: AuditLog,
     pub(crate) tenants: Tenants,
     pub(crate) ingress: Ingress,
+    pub(crate) protection: Protection,
     pub(crate) backup_key: Option<BackupKey>,
     /// When a node that holds the backup key first stopped being a manager.
     pub(crate) backup_key_exposed: Option<Timestamp>,
@@ -153,6 +155,11 @@ impl State {
     #[must_use]
     pub fn ingress(&self) -> &Ingress {
         &self.ingress
+    }
+
+    #[must_use]
+    pub fn protection(&self) -> &Protection {
+        &self.protection
     }
 
     #[must_use]

@@ -120,6 +120,7 @@ impl Write {
             | Self::RemoteApi(..)
             | Self::Audit(..)
             | Self::Ingress(..)
+            | Self::Protection(..)
             | Self::Tenant(..) => None,
         }
     }

@@ -12,7 +12,7 @@ use shoal_model::{
 };
 
 /// The 256-bit secret that encrypts backups. It is part of the replicated state.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupKey(pub [u8; 32]);
 
 impl fmt::Debug for BackupKey {

@@ -9,4 +9,5 @@ pub(crate) mod catalog;
 pub(crate) mod ingress;
 pub(crate) mod kv;
 pub(crate) mod peering;
+pub(crate) mod protection;
 pub(crate) mod tenancy;

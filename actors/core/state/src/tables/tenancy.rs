@@ -59,7 +59,7 @@ pub enum Quota {
     Ports,
     /// HTTP routes, each counted once for each of its host names.
     Routes,
-    /// Named volumes, which share a node's report with those of other owners.
+    /// Named volumes, which share a node's report with those of other owners, and their replicas.
     Volumes,
     /// Audit records of changes and exec sessions in the last seven days.
     Changes,

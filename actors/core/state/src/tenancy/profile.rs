@@ -21,7 +21,7 @@ use crate::tables::tenancy::{SLOT_TEMPLATE, Tenant, TenantGrant};
 /// The service labels that affect only the service itself. The others send requests from managers,
 /// preempt other tasks, or select host addresses and other nodes' images.
 #[rustfmt::skip]
-const SERVICE_LABELS: [&str; 40] = [
+const SERVICE_LABELS: [&str; 48] = [
     STACK_LABEL, "com.docker.stack.image", keys::AT_MOST_ONE.key, keys::BALANCE.key, keys::DRAIN.key,
     keys::DRAIN_DELAY.key, keys::FAILOVER.key, keys::FAILURE_DELAY.key, keys::HEAL_ERRORS.key,
     keys::HEAL_MEMORY.key, keys::JOB_DEADLINE.key, keys::JOB_RERUN.key, keys::MIGRATE_CONSTRAINT.key,
@@ -32,6 +32,9 @@ const SERVICE_LABELS: [&str; 40] = [
     keys::SCHEDULE_ZONE.key, keys::SILENCE.key, keys::UPDATE_CANARY.key, keys::UPDATE_KEEP.key,
     keys::UPDATE_PROMOTION.key, keys::UPDATE_STRATEGY.key, keys::UPDATE_WATCH.key, keys::VOLUME_DISPOSABLE.key,
     keys::ROUTE.key, keys::ROUTE_MIDDLEWARES.key, keys::ROUTE_PREVIEW.key, keys::ROUTE_STICKY.key,
+    keys::VOLUME_AFTER.key, keys::VOLUME_BACKUP.key, keys::VOLUME_BEFORE.key, keys::VOLUME_COMMAND_TIMEOUT.key,
+    keys::VOLUME_PAUSE.key, keys::VOLUME_PROMOTE_MAX_AGE.key, keys::VOLUME_REPLICAS.key,
+    keys::VOLUME_REPLICAS_INTERVAL.key,
 ];
 /// Docker's default capabilities, without `NET_RAW` and `MKNOD`. They can be added after dropping
 /// `ALL`.
@@ -90,15 +93,20 @@ pub(super) fn volumes_from(state: &State, start: String) -> impl Iterator<Item =
 }
 
 /// Returns the existing volumes that the source of a mount can stand for.
-pub(super) fn recorded<'a>(state: &'a State, source: &'a str) -> impl Iterator<Item = &'a Arc<Volume>> {
+pub(super) fn recorded<'a>(
+    state: &'a State,
+    source: &'a str,
+) -> impl Iterator<Item = (&'a String, &'a Arc<Volume>)> {
     let (start, end) = source.split_once(SLOT_TEMPLATE).unzip();
     let is_named = move |name: &str| end.map_or(name == source, |end| name.ends_with(end));
-    volumes_from(state, start.unwrap_or(source).to_owned()).filter(move |it| is_named(it.0)).map(|it| it.1)
+    volumes_from(state, start.unwrap_or(source).to_owned()).filter(move |it| is_named(it.0))
 }
 
 /// Returns whether a mount can use a volume whose data is outside the engine, such as a host path.
 pub(super) fn is_external(state: &State, source: &str) -> bool {
-    recorded(state, source).flat_map(|it| it.copies.values()).any(|copy| copy.scope == VolumeScope::Shared)
+    recorded(state, source)
+        .flat_map(|(_, it)| it.copies.values())
+        .any(|copy| copy.scope == VolumeScope::Shared)
 }
 
 impl<'a> Check<'a> {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_model::ingress::count_routes;
+use shoal_model::labels::ProtectionPolicy;
 use shoal_model::units::{format_size_floor, parse_size};
 use shoal_model::{
     ObjectId, Service, ServiceId, ServiceMode, Task, TaskSpec, TaskState, Timestamp, has_latest_spec,
@@ -108,13 +109,21 @@ fn add_service(amounts: &mut Amounts, state: &State, service: &Service) -> u64 {
     }
     // A service without tasks still has addresses and a history.
     amounts.add(Quota::Tasks, u64::from(running == 0));
+    let copies = ProtectionPolicy::of(&spec.labels).map_or(0, |policy| policy.copies() as u64);
     for mount in volume_sources(&spec.task) {
         let wanted = if mount.source.contains(SLOT_TEMPLATE) { slots } else { 1 };
-        amounts.add(Quota::Volumes, wanted.saturating_sub(recorded(state, &mount.source).count() as u64));
+        let existing: usize =
+            recorded(state, &mount.source).map(|(name, _)| with_replicas(state, name)).sum();
+        amounts.add(Quota::Volumes, wanted.saturating_mul(1 + copies).saturating_sub(existing as u64));
     }
     amounts.add(Quota::Ports, spec.endpoint.ports.len() as u64);
     amounts.add(Quota::Routes, count_routes(&spec.labels) as u64);
     slots.saturating_mul(TASK_BYTES + weigh(&spec.task.networks)).saturating_add(weigh(spec))
+}
+
+/// Counts a volume and its replicas.
+fn with_replicas(state: &State, volume: &str) -> usize {
+    1 + state.protection.volumes.get(volume).map_or(0, |record| record.replicas.len())
 }
 
 /// Returns the earlier task specs that a canary or blue-green rollout can run with the current
@@ -146,7 +155,8 @@ fn total(state: &State, tenant: &Tenant) -> Amounts {
     let mut total = Amounts::default();
     // Volumes outlive their services, which count only those that do not exist yet.
     let volumes = tenant.stacks.iter().flat_map(|stack| volumes_from(state, format!("{stack}_")));
-    total.add(Quota::Volumes, volumes.map(|(name, _)| name).collect::<BTreeSet<_>>().len() as u64);
+    let names: BTreeSet<_> = volumes.map(|(name, _)| name).collect();
+    total.add(Quota::Volumes, names.into_iter().map(|name| with_replicas(state, name) as u64).sum());
     for object in state.tenants.objects(&tenant.name) {
         let requested = requested(state, object);
         let held = if let ObjectId::Service(id) = object { held(state, id) } else { Amounts::default() };

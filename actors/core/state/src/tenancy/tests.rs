@@ -268,6 +268,19 @@ fn volumes_count_even_without_a_service() {
 }
 
 #[test]
+fn replicas_count_toward_the_volume_quota() {
+    let mut cluster = cluster();
+    change_tenant(&mut cluster, |tenant| _ = tenant.limits.insert(Quota::Volumes, 2));
+    let mut create = |replicas: &str| {
+        let Write::ServiceCreate(mut service) = mounting(1, "shop_db", "shop_a") else { unreachable!() };
+        service.spec.labels.insert("shoal.volume.replicas".into(), replicas.into());
+        as_deployer(&mut cluster, Write::ServiceCreate(service))
+    };
+    assert!(create("2").unwrap_err().to_string().contains("quota volumes"));
+    create("1").unwrap();
+}
+
+#[test]
 fn template_does_not_hide_the_volume_that_a_mount_uses() {
     let mut cluster = cluster();
     report_volumes(&mut cluster, VolumeScope::Shared, &["shop_d1"]);

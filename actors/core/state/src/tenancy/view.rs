@@ -124,7 +124,10 @@ impl State {
                 .keys()
                 .for_each(|node| _ = self.node_volumes.entry(*node).or_default().insert(name.clone()));
             self.volumes.insert(name.clone(), volume);
+            copy(&mut self.protection.volumes, &all.protection.volumes, name.clone());
         }
+        // A tenant only learns whether the cluster has a destination.
+        self.protection.offsite = all.protection.offsite.as_ref().map(|_| Arc::default());
         let moves =
             all.volume_moves().filter(|it| it.volumes.iter().all(|name| self.volumes.contains_key(name)));
         self.volume_moves = moves.map(|it| (it.id, Arc::clone(it))).collect();

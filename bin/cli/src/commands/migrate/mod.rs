@@ -14,7 +14,6 @@ mod steps;
 #[cfg(test)]
 mod tests;
 
-use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -205,17 +204,5 @@ fn confirm(plan: &Plan) -> Outcome {
     if plan.secrets().next().is_some() {
         question += " A temporary task on this manager reads the values of the listed secrets.";
     }
-    if !std::io::stdin().is_terminal() {
-        return Err(CliError::Usage(
-            "confirmation is required: run the command in a terminal, or pass --yes".into(),
-        ));
-    }
-    let mut reply = String::new();
-    write!(std::io::stderr(), "{question}\nContinue? [y/N] ")
-        .and_then(|()| std::io::stdin().read_line(&mut reply))
-        .map_err(CliError::failed)?;
-    match reply.trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(CliError::failed("cancelled: nothing was changed")),
-    }
+    output::confirm(&question)
 }

@@ -48,7 +48,7 @@ impl Page {
 }
 
 pub(super) fn render(prediction: &Forecast, all: bool, colored: bool) -> String {
-    if !prediction.has_changes {
+    if !prediction.has_changes && prediction.lost_volumes.is_empty() {
         let nothing = if is_scaled(prediction) { "" } else { "Nothing would change.\n" };
         return format!("{nothing}{}", loads(prediction));
     }
@@ -67,6 +67,9 @@ pub(super) fn render(prediction: &Forecast, all: bool, colored: bool) -> String 
     }
     for container in &prediction.containers {
         page.line(0, &container.action, &format!("container {}  {}", container.name, way(container)));
+    }
+    for loss in &prediction.lost_volumes {
+        page.line(0, "remove", &format!("volume {}  {}", loss.volume, loss.message));
     }
     let summary = format!("\n{}\n{}", sum(prediction, objects.len()), loads(prediction));
     page.text + &crate::output::strip_controls(&summary)

@@ -16,6 +16,7 @@ mod rolling_update;
 mod rollout_property;
 mod schedules;
 mod volume_moves;
+mod volume_protection;
 mod volumes;
 mod with_scheduler;
 

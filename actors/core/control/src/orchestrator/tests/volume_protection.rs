@@ -1,0 +1,285 @@
+//! Tests the plan for replicas and backups together with the orchestrator and the scheduler.
+
+use shoal_model::{FoundCopy, MoveWrite, VolumeId};
+use shoal_state::protection::{
+    Destination, Failure, Group, ProtectionChange, ProtectionWrite, RecoveryPoint, TakeoverError, Work,
+    WorkChange, alerts, loss_with_node, promote, promotion, replace, unprotected_volumes,
+};
+use shoal_state::storage::{PinRequest, ReplicaUse, pin};
+
+use super::with_scheduler::*;
+use super::*;
+use crate::volume_moves::{MoveRequest, plan_moves};
+use crate::volume_protection::{Circumstances, Job, REPLACE_DELAY, plan};
+
+const AUTOMATIC: [(&str, &str); 3] =
+    [("volume.replicas", "1"), ("failure.at-most-one", "true"), ("volume.replicas.promote-max-age", "2m")];
+
+/// Runs the service on node 1, and completes its replicas.
+fn protected(labels: &[(&str, &str)]) -> World {
+    let mut world = World::scheduled(3);
+    (2..=3).for_each(|node| world.availability(n(node), Availability::Pause));
+    world.replicated(1, with_volume("data"));
+    labels.iter().for_each(|(key, value)| world.set_label(&format!("shoal.{key}"), value));
+    world.settle();
+    (2..=3).for_each(|node| world.availability(n(node), Availability::Active));
+    world.run_jobs();
+    world
+}
+
+impl World {
+    /// Commits the plan's steps, and returns the jobs that are due.
+    fn due_jobs(&mut self) -> Vec<Job> {
+        loop {
+            let (now, leading_since) = (self.now, Timestamp(0));
+            let plan = plan(&self.state, Circumstances { now, leading_since, cluster_backup_at: None });
+            if plan.steps.is_empty() {
+                return plan
+                    .jobs
+                    .into_iter()
+                    .filter(|it| it.due_at.is_some_and(|at| at <= now))
+                    .map(|it| it.job)
+                    .collect();
+            }
+            plan.steps.into_iter().for_each(|step| self.try_commit(step.expects, step.writes).unwrap());
+            self.act();
+        }
+    }
+
+    fn replicated_write(&self, target: NodeId) -> Write {
+        let group = Group::of(&self.state, "data").unwrap();
+        let (stamp, pause) = (group.stamp_of("data").unwrap(), Duration::ZERO);
+        let point = RecoveryPoint { stamp, at: self.now, content: 1, has_files: true, bytes: 1, pause };
+        ProtectionChange::Replicated { source: group.source, target, point }.of("data")
+    }
+
+    /// Lets the nodes carry out all jobs that change copies.
+    fn run_jobs(&mut self) {
+        for _ in 0..4 {
+            for job in self.due_jobs() {
+                match job {
+                    Job::Replicate { target, .. } => {
+                        let write = self.replicated_write(target);
+                        self.write(write);
+                    }
+                    Job::TakeOver { volume, node, .. } => {
+                        let stamp = self.state.protection().takeover(&volume).unwrap().stamp;
+                        self.report_copy(node, &volume, FoundCopy::Stamped(stamp));
+                    }
+                    Job::Supersede { volume, node } => self.report_copy(node, &volume, FoundCopy::Missing),
+                    Job::RemoveReplica { volume, node, .. } => {
+                        self.write(ProtectionChange::RemoveReplica(node).of(&volume))
+                    }
+                    _ => {}
+                }
+            }
+            self.act();
+        }
+    }
+
+    fn replicas(&self) -> Vec<u128> {
+        self.state.protection().of("data").replicas.keys().map(|node| node.as_u128()).collect()
+    }
+
+    fn home(&self) -> u128 {
+        Group::of(&self.state, "data").unwrap().source.as_u128()
+    }
+
+    /// Returns how the next round would treat the replica on a node.
+    fn use_of_replica(&self, node: u128) -> ReplicaUse {
+        let group = Group::of(&self.state, "data").unwrap();
+        let point = group.point_on(n(node)).map(|point| point.stamp);
+        group.round(n(node)).unwrap().volumes[0].check_target(FoundCopy::Missing, point).unwrap()
+    }
+
+    fn alert_texts(&self) -> String {
+        Vec::from_iter(alerts(&self.state, self.now).into_iter().map(|alert| alert.text)).join("\n")
+    }
+}
+
+#[test]
+fn replica_is_promoted_after_the_lease_and_the_old_source_becomes_a_replica() {
+    let mut world = protected(&AUTOMATIC);
+    let late_round = world.replicated_write(n(2));
+    world.availability(n(3), Availability::Drain);
+    world.node_state(n(1), NodeState::Down);
+    world.wait(seconds(29));
+    world.run_jobs();
+    assert_eq!(world.home(), 1);
+    world.wait(seconds(3));
+    world.run_jobs();
+    assert_eq!((world.placement(S), world.replicas()), (vec![2], Vec::new()));
+    assert!(world.try_write(late_round).is_err());
+    world.node_state(n(1), NodeState::Ready);
+    world.run_jobs();
+    assert_eq!((world.found(n(1), "data"), world.replicas()), (FoundCopy::Missing, vec![1]));
+}
+
+#[test]
+fn old_replica_is_promoted_only_by_a_user() {
+    let mut world = protected(&AUTOMATIC);
+    assert!(matches!(promotion(&world.state, "data", None, false), Err(TakeoverError::SourceWorks { .. })));
+    world.wait(seconds(200));
+    assert!(world.alert_texts().contains("is 3 min old"), "{}", world.alert_texts());
+    world.node_state(n(1), NodeState::Down);
+    world.wait(seconds(100));
+    world.run_jobs();
+    assert_eq!(world.home(), 1);
+    let step = promote(&world.state, &promotion(&world.state, "data", None, false).unwrap(), world.now);
+    world.commit_steps([step]);
+    world.run_jobs();
+    assert_eq!(world.placement(S), [2]);
+}
+
+#[test]
+fn replica_is_not_promoted_while_its_node_does_not_find_it() {
+    let mut world = protected(&AUTOMATIC);
+    world.node_state(n(1), NodeState::Down);
+    assert!(world.due_jobs().contains(&Job::CheckReplica { volume: "data".into(), node: n(2) }));
+    for (is_found, home) in [(false, 1), (true, 2)] {
+        world.write(ProtectionChange::Checked { node: n(2), is_found }.of("data"));
+        assert_eq!(promotion(&world.state, "data", None, false).is_ok(), is_found);
+        world.wait(seconds(40));
+        world.run_jobs();
+        assert_eq!(world.home(), home);
+    }
+}
+
+#[test]
+fn promotion_keeps_a_newer_replica_and_updates_an_older_one() {
+    for (promoted, other, expected) in [(2, 3, ReplicaUse::SetAside), (3, 2, ReplicaUse::Update)] {
+        let mut world = protected(&[("volume.replicas", "2")]);
+        world.wait(seconds(5));
+        let newer = world.replicated_write(n(3));
+        world.write(newer);
+        let chosen = promotion(&world.state, "data", world.state.node(n(promoted)).map(AsRef::as_ref), true);
+        let step = promote(&world.state, &chosen.unwrap(), world.now);
+        world.commit_steps([step]);
+        let stamp = world.state.protection().takeover("data").unwrap().stamp;
+        world.report_copy(n(promoted), "data", FoundCopy::Stamped(stamp));
+        world.due_jobs();
+        assert_eq!(world.use_of_replica(other), expected);
+    }
+}
+
+#[test]
+fn replica_survives_a_missing_source_and_an_empty_start() {
+    let mut world = protected(&[("volume.replicas", "1")]);
+    world.report_copy(n(1), "data", FoundCopy::Missing);
+    world.set_label("shoal.volume.replicas", "0");
+    world.wait(seconds(120));
+    assert_eq!(world.due_jobs(), [Job::CheckReplica { volume: "data".into(), node: n(2) }]);
+    let node = world.state.node(n(3)).unwrap();
+    let request = PinRequest { volume: "data", node, service: None, allow_empty: true, force: true };
+    let step = pin(&world.state, request, world.now).unwrap();
+    world.commit_steps([step]);
+    world.settle();
+    assert_eq!(world.use_of_replica(2), ReplicaUse::SetAside);
+    assert!(world.due_jobs().contains(&Job::RemoveReplica {
+        volume: "data".into(),
+        node: n(2),
+        keeps_data: true
+    }));
+}
+
+#[test]
+fn unusable_replica_is_removed_only_after_another_is_complete() {
+    let faults: [fn(&mut World); 3] = [
+        |world| world.availability(n(2), Availability::Drain),
+        |world| {
+            let failure = Failure { message: "full".into(), is_disk_fault: true };
+            world.write(Work::Replica("data".into(), n(2)).write(WorkChange::Failed(failure)));
+        },
+        |world| {
+            world.node_state(n(2), NodeState::Down);
+            world.run_jobs();
+            assert_eq!(world.replicas(), [2]);
+            world.wait(REPLACE_DELAY);
+        },
+    ];
+    for fault in faults {
+        let mut world = protected(&[("volume.replicas", "1")]);
+        fault(&mut world);
+        assert!(!world.due_jobs().iter().any(|job| matches!(job, Job::RemoveReplica { .. })));
+        assert_eq!(world.replicas(), [2, 3]);
+        world.run_jobs();
+        world.node_state(n(2), NodeState::Ready);
+        world.run_jobs();
+        assert_eq!(world.replicas().len(), 1);
+    }
+}
+
+#[test]
+fn newest_replica_is_never_removed_in_favor_of_an_older_one() {
+    let mut world = protected(&[("volume.replicas", "1")]);
+    world.node_state(n(2), NodeState::Down);
+    world.wait(REPLACE_DELAY);
+    world.run_jobs();
+    world.availability(n(3), Availability::Drain);
+    world.node_state(n(2), NodeState::Ready);
+    assert!(!world.due_jobs().iter().any(|job| matches!(job, Job::RemoveReplica { .. })));
+    world.availability(n(3), Availability::Active);
+    world.run_jobs();
+    assert_eq!(world.replicas(), [3]);
+}
+
+#[test]
+fn move_prefers_the_replica_and_does_not_prevent_a_promotion() {
+    let mut world = protected(&AUTOMATIC);
+    let request = MoveRequest { name: Some("data"), source: None, target: None };
+    let moving =
+        plan_moves(&world.cluster.state, request, world.cluster.now, &mut world.rng).unwrap().remove(0);
+    assert_eq!(moving.target, n(2));
+    world.write(Write::VolumeMove(Box::new(MoveWrite::Start(moving))));
+    world.node_state(n(1), NodeState::Down);
+    world.wait(seconds(40));
+    world.run_jobs();
+    assert_eq!(world.placement(S), [2]);
+}
+
+#[test]
+fn restore_waits_for_the_task_to_stop_and_restarts_it() {
+    let mut world = protected(&[]);
+    let (old, restored) = (world.live_ids(), [("data".to_owned(), "restored".to_owned())].into());
+    let step = replace(&world.state, restored, n(1), VolumeId::from_u128(9), world.now);
+    world.commit_steps([step]);
+    assert!(!world.due_jobs().iter().any(|job| matches!(job, Job::TakeOver { .. })));
+    world.act();
+    assert!(world.placement(S).is_empty());
+    world.run_jobs();
+    assert!(world.placement(S) == [1] && world.live_ids() != old);
+}
+
+#[test]
+fn backup_uses_a_replica_or_else_a_local_copy() {
+    for (replicas, holder) in [("0", 1), ("1", 2)] {
+        let mut world = protected(&[("volume.backup", "daily"), ("volume.replicas", replicas)]);
+        assert!(world.alert_texts().contains("no backup destination"));
+        let (destination, key) = (Destination::default(), Default::default());
+        world.write(
+            ProtectionWrite::SetDestination { destination, key, verify_interval: seconds(999) }.into(),
+        );
+        let is_backup = |job: &Job| matches!(job, Job::BackUp { node, .. } if *node == n(holder));
+        assert!(world.due_jobs().iter().any(is_backup));
+        let (at, request) = (world.now, world.state.protection().of("data").backups.requested_at);
+        world.write(Work::Backup("data".into()).write(WorkChange::Succeeded { at, request }));
+        assert!(!world.due_jobs().iter().any(is_backup));
+        assert_eq!(world.replicas(), [holder]);
+        world.wait(seconds(49 * 3600));
+        assert!(world.due_jobs().iter().any(is_backup));
+        assert!(world.alert_texts().contains("the backup of volume data is 2 days old"));
+    }
+}
+
+#[test]
+fn loss_of_a_node_names_the_newest_remaining_copy() {
+    let loss = |world: &World, lost: &[u128]| {
+        loss_with_node(&world.state, "data", &lost.iter().copied().map(n).collect(), world.now)
+            .unwrap_or_default()
+    };
+    assert_eq!(unprotected_volumes(&protected(&[]).state), ["data"]);
+    let mut world = protected(&AUTOMATIC);
+    world.wait(seconds(30));
+    assert!(loss(&world, &[1]).contains("last 30 s") && loss(&world, &[1]).contains("automatically"));
+    assert!(loss(&world, &[1, 2]).contains("all data") && loss(&world, &[2]).is_empty());
+}

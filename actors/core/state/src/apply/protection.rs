@@ -1,0 +1,201 @@
+//! Applies changes of the replicas and backups of volumes.
+
+use std::sync::Arc;
+
+use shoal_model::{NodeId, ObjectId, Timestamp, VolumeClaim, VolumeStamp};
+
+use super::{ApplyError, Applying};
+use crate::protection::{
+    Lineage, Offsite, ProtectionChange, ProtectionWrite, RecoveryPoint, Takeover, VolumeProtection, Work,
+    WorkChange, WorkStatus,
+};
+use crate::store::EventKind;
+
+const CONFLICT: ApplyError = ApplyError::OutOfSequence(ObjectId::Cluster);
+
+impl Applying<'_> {
+    pub(super) fn protection(&mut self, write: ProtectionWrite) -> Result<(), ApplyError> {
+        match write {
+            ProtectionWrite::Volume(name, change) => return self.volume_protection(&name, change),
+            ProtectionWrite::Work(work, change) => self.work(&work, change),
+            ProtectionWrite::SetDestination { destination, key, verify_interval } => {
+                let old = self.state.protection.offsite.as_deref();
+                let old = old.filter(|old| old.destination.url == destination.url).cloned();
+                let old = old.unwrap_or_else(|| {
+                    self.forget_backups();
+                    Offsite::default()
+                });
+                let offsite = Offsite { destination, key, verify_interval, changed_at: self.at, ..old };
+                self.state.protection.offsite = Some(Arc::new(offsite));
+                self.work(&Work::Upload, WorkChange::Requested);
+            }
+            ProtectionWrite::RemoveDestination => {
+                self.state.protection.offsite = None;
+                self.forget_backups();
+            }
+            ProtectionWrite::KeyAdded(key) => {
+                Arc::make_mut(self.state.protection.offsite.as_mut().ok_or(CONFLICT)?).key = key;
+            }
+        }
+        Ok(())
+    }
+
+    /// Changes the record of a volume. It is kept for as long as the volume or a replica exists.
+    pub(super) fn change_protection(&mut self, name: &str, change: impl FnOnce(&mut VolumeProtection)) {
+        let mut shared = self.state.protection.volumes.remove(name).unwrap_or_default();
+        let record = Arc::make_mut(&mut shared);
+        change(record);
+        let is_needed = self.state.volumes.contains_key(name) || !record.replicas.is_empty();
+        if is_needed && *record != VolumeProtection::default() {
+            self.state.protection.volumes.insert(name.to_owned(), shared);
+        }
+    }
+
+    fn change_all_protection(&mut self, change: impl Fn(&mut VolumeProtection)) {
+        let names: Vec<String> = self.state.protection.volumes.keys().cloned().collect();
+        names.iter().for_each(|name| self.change_protection(name, &change));
+    }
+
+    fn forget_backups(&mut self) {
+        self.change_all_protection(|it| (it.backups, it.last_snapshot) = Default::default());
+    }
+
+    pub(super) fn forget_replicas_of(&mut self, node: NodeId) {
+        self.change_all_protection(|record| {
+            record.replicas.remove(&node);
+            record.superseded.remove(&node);
+            record.takeover.take_if(|(takeover, _)| takeover.node == node);
+        });
+    }
+
+    /// Records that the generation of `new` has all the data of `old`.
+    pub(super) fn continue_lineage(&mut self, name: &str, old: VolumeStamp, new: VolumeStamp) {
+        self.change_protection(name, |record| {
+            if let Some(lineage) = record.lineage.as_mut().filter(|it| it.contains(old)) {
+                lineage.last = lineage.last.max(new.generation);
+            }
+        });
+    }
+
+    fn volume_protection(&mut self, name: &str, change: ProtectionChange) -> Result<(), ApplyError> {
+        let at = self.at;
+        match change {
+            ProtectionChange::Measured(bytes) => self.change_protection(name, |it| it.bytes = bytes),
+            ProtectionChange::ResetReplica(node) => {
+                self.state.node(node).ok_or(ApplyError::NotFound(ObjectId::Node(node)))?;
+                self.change_protection(name, |record| {
+                    let replica = record.replicas.entry(node).or_default();
+                    (replica.point, replica.missing_point) = (None, None);
+                    replica.updates = WorkStatus { requested_at: Some(at), ..WorkStatus::default() };
+                });
+            }
+            ProtectionChange::RemoveReplica(node) => {
+                self.change_protection(name, |record| _ = record.replicas.remove(&node));
+            }
+            ProtectionChange::Replicated { source, target, point } => {
+                return self.replicated(name, source, target, point);
+            }
+            ProtectionChange::BackedUp(snapshot) => {
+                self.change_protection(name, |record| record.last_snapshot = Some(snapshot));
+            }
+            ProtectionChange::TakeOver { takeover, continues } => {
+                return self.take_over(name, takeover, continues);
+            }
+            ProtectionChange::TakenOver(stamp) => {
+                self.change_protection(name, |it| _ = it.takeover.take_if(|(own, _)| own.stamp == stamp));
+                // Emit an event so that the scheduler re-evaluates pending tasks.
+                self.event(ObjectId::Cluster, EventKind::StatusChanged);
+            }
+            ProtectionChange::Checked { node, is_found } => self.change_protection(name, |record| {
+                let Some(replica) = record.replicas.get_mut(&node) else { return };
+                let point = replica.point.or(replica.missing_point);
+                (replica.point, replica.missing_point) = if is_found { (point, None) } else { (None, point) };
+                replica.updates.succeeded_at = replica.point.map(|point| point.at);
+            }),
+            ProtectionChange::Superseded(node) => {
+                self.change_protection(name, |record| _ = record.superseded.remove(&node));
+            }
+        }
+        Ok(())
+    }
+
+    fn replicated(
+        &mut self,
+        name: &str,
+        source: NodeId,
+        target: NodeId,
+        point: RecoveryPoint,
+    ) -> Result<(), ApplyError> {
+        let volume = self.state.volume(name).filter(|it| it.pins.values().any(|pin| pin.node == source));
+        let current =
+            volume.filter(|it| it.fault_on(source).is_none()).and_then(|it| it.found_on(source).stamp());
+        let is_current =
+            current.is_some_and(|it| (it.id, it.generation) == (point.stamp.id, point.stamp.generation));
+        if !is_current || self.state.protection.replica(name, target).is_none() {
+            return Err(CONFLICT);
+        }
+        self.change_protection(name, |record| {
+            (record.lineage, record.bytes) = (Some(record.lineage_of(point.stamp)), point.bytes);
+            let replica = record.replicas.entry(target).or_default();
+            (replica.point, replica.missing_point) = (Some(point), None);
+            replica.updates = WorkStatus { succeeded_at: Some(point.at), ..WorkStatus::default() };
+        });
+        Ok(())
+    }
+
+    fn take_over(&mut self, name: &str, takeover: Takeover, continues: bool) -> Result<(), ApplyError> {
+        let Takeover { node, stamp, .. } = takeover;
+        let pins = self.state.volume(name).map(|volume| volume.pins.clone()).unwrap_or_default();
+        let is_newer = |old: VolumeStamp| old.id == stamp.id && old.generation < stamp.generation;
+        let is_moving =
+            self.state.volume_moves().any(|it| it.phase.is_undecided() && it.volumes.contains(name));
+        if pins.is_empty() || is_moving || !pins.values().all(|pin| pin.claim.stamp.is_none_or(is_newer)) {
+            return Err(CONFLICT);
+        }
+        let claim = VolumeClaim { stamp: Some(stamp), origin: None };
+        pins.keys().try_for_each(|service| self.set_pin(name, service, Some((node, claim)), false))?;
+        let sources = pins.values().map(|pin| pin.node).filter(|it| self.state.nodes.contains_key(it));
+        let superseded: Vec<_> = sources.map(|source| (source, takeover.replaced_name.clone())).collect();
+        let status = WorkStatus { requested_at: Some(self.at), ..WorkStatus::default() };
+        self.change_protection(name, |record| {
+            let first = record.lineage.filter(|_| continues).map_or(stamp.generation, |it| it.first);
+            record.lineage = Some(Lineage { id: stamp.id, first, last: stamp.generation });
+            record.superseded.extend(superseded);
+            record.superseded.remove(&node);
+            record.takeover = Some((takeover, status));
+        });
+        Ok(())
+    }
+
+    fn work(&mut self, work: &Work, change: WorkChange) {
+        let (at, offsite) = (self.at, self.state.protection.offsite.as_mut());
+        let apply =
+            |status: Option<&mut WorkStatus>| status.into_iter().for_each(|it| update(it, &change, at));
+        match work {
+            Work::Upload => apply(offsite.map(|it| &mut Arc::make_mut(it).uploads)),
+            Work::Verification => apply(offsite.map(|it| &mut Arc::make_mut(it).verification)),
+            Work::Backup(name) => self.change_protection(name, |it| apply(Some(&mut it.backups))),
+            Work::Takeover(name) => {
+                self.change_protection(name, |it| apply(it.takeover.as_mut().map(|(_, status)| status)));
+            }
+            Work::Replica(name, node) => {
+                self.change_protection(name, |it| apply(it.replicas.get_mut(node).map(|it| &mut it.updates)));
+            }
+            Work::Images(name, node) => {
+                self.change_protection(name, |it| apply(it.replicas.get_mut(node).map(|it| &mut it.images)));
+            }
+        }
+    }
+}
+
+fn update(status: &mut WorkStatus, change: &WorkChange, now: Timestamp) {
+    match change {
+        WorkChange::Requested => (status.requested_at, status.failure) = (Some(now), None),
+        WorkChange::Copied(bytes) => status.copied_bytes = *bytes,
+        WorkChange::Failed(failure) => (status.failure, status.copied_bytes) = (Some(failure.clone()), 0),
+        WorkChange::Succeeded { at, request } => {
+            let requested_at = status.requested_at.filter(|_| status.requested_at != *request);
+            *status = WorkStatus { requested_at, succeeded_at: Some(*at), ..WorkStatus::default() };
+        }
+    }
+}

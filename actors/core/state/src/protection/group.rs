@@ -1,0 +1,162 @@
+//! The volumes that share their recovery points.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use shoal_model::labels::{PointCommands, ProtectionPolicy};
+use shoal_model::{
+    Availability, Node, NodeId, NodeState, Service, Task, Timestamp, VolumeScope, VolumeStamp,
+};
+
+use crate::storage::{Round, RoundVolume, group, mounts, scope_on, services_of};
+use crate::store::State;
+use crate::tables::protection::RecoveryPoint;
+
+/// The volumes on one node that tasks mount together.
+#[derive(Debug, Clone)]
+pub struct Group<'a> {
+    state: &'a State,
+    pub source: NodeId,
+    pub volumes: BTreeSet<String>,
+    /// The existing services that are pinned by the volumes.
+    pub services: Vec<&'a Service>,
+    pub policy: ProtectionPolicy,
+}
+
+/// Returns the groups that should have replicas or backups, or that still have replicas.
+#[must_use]
+pub fn groups(state: &State) -> Vec<Group<'_>> {
+    let requesting = state.services().filter(|it| ProtectionPolicy::of(&it.spec.labels).is_some());
+    let requesting: BTreeSet<&str> = requesting.map(|service| service.spec.name.as_str()).collect();
+    let (mut groups, mut seen) = (Vec::new(), BTreeSet::new());
+    for (name, volume) in state.volumes() {
+        let has_replicas = state.protection().volumes.get(name).is_some_and(|it| !it.replicas.is_empty());
+        let is_requested = volume.pins.keys().any(|service| requesting.contains(service.as_str()));
+        if (has_replicas || is_requested)
+            && !seen.contains(name)
+            && let Some(group) = Group::of(state, name)
+        {
+            seen.extend(group.volumes.iter().cloned());
+            groups.push(group);
+        }
+    }
+    groups
+}
+
+/// Returns the node that a local volume is pinned to, if there is exactly one.
+fn home(state: &State, volume: &str) -> Option<NodeId> {
+    let mut nodes = state.volume(volume)?.pins.values().map(|pin| pin.node);
+    let first = nodes.next().filter(|node| scope_on(state, volume, *node) != Some(VolumeScope::Shared))?;
+    nodes.all(|node| node == first).then_some(first)
+}
+
+impl<'a> Group<'a> {
+    /// Returns the group of a volume, or `None` unless all of it is pinned to exactly one node.
+    #[must_use]
+    pub fn of(state: &'a State, volume: &str) -> Option<Self> {
+        let source = home(state, volume)?;
+        let volumes = group(state, source, volume);
+        let services: Vec<_> = services_of(state, &volumes, source).into_values().collect();
+        let policies = services.iter().filter_map(|service| ProtectionPolicy::of(&service.spec.labels));
+        let policy = policies.reduce(ProtectionPolicy::merge).unwrap_or_default();
+        let is_at_home = volumes.iter().all(|volume| home(state, volume).is_some());
+        is_at_home.then_some(Self { state, source, volumes, services, policy })
+    }
+
+    /// Returns the names of the volumes, for messages.
+    #[must_use]
+    pub fn name(&self) -> String {
+        Vec::from_iter(self.volumes.iter().map(String::as_str)).join(", ")
+    }
+
+    /// Returns the nodes that have a replica of any of the volumes, complete or not.
+    #[must_use]
+    pub fn holders(&self) -> BTreeSet<NodeId> {
+        let records = self.volumes.iter().filter_map(|volume| self.state.protection().volumes.get(volume));
+        records.flat_map(|record| record.replicas.keys().copied()).collect()
+    }
+
+    /// Returns the oldest point on `node`, if it has one for each volume.
+    #[must_use]
+    pub fn point_on(&self, node: NodeId) -> Option<RecoveryPoint> {
+        let points = self.volumes.iter().map(|volume| self.state.protection().replica(volume, node)?.point);
+        points.collect::<Option<Vec<_>>>()?.into_iter().min_by_key(|point| point.at)
+    }
+
+    /// Like [`Self::point_on`], but only if the volumes still continue the data of those points.
+    #[must_use]
+    pub fn current_point_on(&self, node: NodeId) -> Option<RecoveryPoint> {
+        let is_continued = |volume: &String| {
+            let (record, claim) =
+                (self.state.protection().of(volume), self.state.volume(volume)?.claim_on(self.source));
+            Some(record.lineage_of(claim.stamp?).contains(record.replicas.get(&node)?.point?.stamp))
+        };
+        self.point_on(node).filter(|_| self.volumes.iter().all(|volume| is_continued(volume) == Some(true)))
+    }
+
+    /// Returns whether a scheduled backup can use the present point on `node`, without another
+    /// pause.
+    #[must_use]
+    pub fn is_fresh_for_backup(&self, node: NodeId, now: Timestamp) -> bool {
+        let (Some(point), Some((interval, _))) = (self.current_point_on(node), &self.policy.backup) else {
+            return false;
+        };
+        let is_scheduled = |volume: &String| {
+            let status = &self.state.protection().of(volume).backups;
+            status.requested_at.is_none() && status.succeeded_at < Some(point.at)
+        };
+        let age_max = self.policy.replica_interval.saturating_mul(2).min(*interval / 2);
+        node != self.source && self.volumes.iter().all(is_scheduled) && now.since(point.at) <= age_max
+    }
+
+    /// Returns whether the services could run on another node, apart from its current load. A node
+    /// that has its own volume with one of the names is not suitable.
+    #[must_use]
+    pub fn suits(&self, node: &Node) -> bool {
+        let mut constraints = self.services.iter().flat_map(|it| &it.spec.task.placement.constraints);
+        node.id != self.source
+            && node.spec.availability != Availability::Drain
+            && !node.runs_processes()
+            && constraints.all(|constraint| constraint.matches(node))
+            && self.volumes.iter().all(|volume| scope_on(self.state, volume, node.id).is_none())
+    }
+
+    /// Returns the tasks on `node` that mount one of the volumes and are not known to have stopped.
+    pub fn tasks_on(&self, node: NodeId) -> impl Iterator<Item = &'a Arc<Task>> {
+        let uses = |task: &Task| self.volumes.iter().any(|volume| mounts(self.state, task, volume));
+        self.state.tasks_of_node(node).filter(move |task| task.occupies_node() && uses(task))
+    }
+
+    /// Returns the stamp of a volume if the source is ready and has its current data.
+    #[must_use]
+    pub fn stamp_of(&self, name: &str) -> Option<VolumeStamp> {
+        let is_ready = self.state.node(self.source)?.status.state == NodeState::Ready
+            && !self.state.is_suspended(self.source)
+            && !self.services.iter().any(|service| self.state.is_held(service.id));
+        let volume = self.state.volume(name).filter(|it| is_ready && it.fault_on(self.source).is_none())?;
+        volume.found_on(self.source).stamp().filter(|stamp| !stamp.is_sealed)
+    }
+
+    /// Returns the round that updates the replicas on `target`, or `None` if the source cannot
+    /// provide the data now.
+    #[must_use]
+    pub fn round(&self, target: NodeId) -> Option<Round> {
+        let volume = |name: &String| {
+            let (stamp, record) = (self.stamp_of(name)?, self.state.protection().of(name));
+            let has_point = record.replicas.get(&target).is_some_and(|replica| replica.point.is_some());
+            let (lineage, mut points) =
+                (record.lineage_of(stamp), record.replicas.values().filter_map(|it| it.point));
+            let has_files = points.any(|point| point.has_files && lineage.contains(point.stamp));
+            Some(RoundVolume { name: name.clone(), stamp, lineage, has_point, has_files })
+        };
+        let commands = |task: &Arc<Task>| {
+            Some((task.id, PointCommands::of(&self.state.service(task.service_id)?.spec.labels)?))
+        };
+        Some(Round {
+            target,
+            volumes: self.volumes.iter().map(volume).collect::<Option<_>>()?,
+            pause: self.policy.pause,
+            commands: self.tasks_on(self.source).filter_map(commands).collect::<BTreeMap<_, _>>(),
+        })
+    }
+}

@@ -1,0 +1,40 @@
+//! Keeps the data of volumes when their node is lost.
+//!
+//! The volumes that tasks mount together form a [`Group`]. A *round* takes a recovery point of the
+//! group on its node, the *source*, and updates one *replica* with it. Backups are made from a
+//! replica. A *takeover* makes a replica or a restored backup the next generation of a volume.
+
+mod alerts;
+mod group;
+mod takeover;
+
+pub use alerts::{ProtectionAlert, alerts, loss_with_node, unprotected_volumes, warnings};
+pub use group::{Group, groups};
+pub use takeover::{
+    Promotion, TakeoverError, check_replaceable, lost_time, promote, promotion, replace, volume_labels,
+};
+
+use crate::store::Write;
+pub use crate::tables::protection::*;
+
+impl From<ProtectionWrite> for Write {
+    fn from(write: ProtectionWrite) -> Self {
+        Self::Protection(Box::new(write))
+    }
+}
+
+impl ProtectionChange {
+    /// Returns the write that makes this change to the record of `volume`.
+    #[must_use]
+    pub fn of(self, volume: &str) -> Write {
+        ProtectionWrite::Volume(volume.to_owned(), self).into()
+    }
+}
+
+impl Work {
+    /// Returns the write that changes the status of this work.
+    #[must_use]
+    pub fn write(self, change: WorkChange) -> Write {
+        ProtectionWrite::Work(self, change).into()
+    }
+}

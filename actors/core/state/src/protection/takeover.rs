@@ -1,0 +1,195 @@
+//! Promotes replicas, and replaces volumes with restored backups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use shoal_model::labels::Labels;
+use shoal_model::{
+    FoundCopy, MovePhase, MoveWrite, Node, NodeId, NodeState, Timestamp, VolumeId, VolumeStamp,
+};
+
+use super::group::Group;
+use crate::plan::Step;
+use crate::storage::{dated_name, mounts, node_names, stop_tasks, takeover, users};
+use crate::store::{State, Write};
+use crate::tables::protection::{ProtectionChange, Takeover, TakeoverData};
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TakeoverError {
+    #[error("volume {0} not found")]
+    NotFound(String),
+    #[error("volume {0} is not pinned to exactly one node: see `shoal volume ls`")]
+    NotPinned(String),
+    #[error("volume {0} has no complete replica on a ready node: see `shoal volume replicas {0}`")]
+    NoReplica(String),
+    #[error("node {node} has no complete replica of volume {volume}: see `shoal volume replicas`")]
+    NoReplicaOn { volume: String, node: String },
+    #[error("node {0} accepts no tasks: activate it, or choose another node")]
+    NotReady(String),
+    #[error(
+        "node {node} does not satisfy the constraints of service {service}: change them, or choose another node"
+    )]
+    Constrained { node: String, service: String },
+    #[error("service {service} also mounts volume {volume} on node {node}: stop it, or choose another node")]
+    InUse { service: String, volume: String, node: String },
+    #[error("volume {0} is being moved: wait for the move, or run `shoal volume cancel {0}`")]
+    Moving(String),
+    #[error(
+        "node {node} still has the current data of volume {volume}: use `shoal volume move`, which loses \
+         nothing, or pass --force"
+    )]
+    SourceWorks { volume: String, node: String },
+}
+
+/// A replica that can take over.
+#[derive(Debug, Clone)]
+pub struct Promotion<'a> {
+    pub group: Group<'a>,
+    pub node: &'a Node,
+    /// The time of the replica's recovery point.
+    pub at: Timestamp,
+}
+
+/// Returns the time of writes that a copy from `at` lacks. Writes are assumed to have ended when
+/// the leader lost contact with the source.
+#[must_use]
+pub fn lost_time(state: &State, source: NodeId, at: Timestamp, now: Timestamp) -> Duration {
+    let status = state.node(source).map(|node| &node.status);
+    let lost_at =
+        status.filter(|it| !it.is_connected()).map(|it| it.since).or_else(|| state.removed_at(source));
+    lost_at.unwrap_or(now).since(at)
+}
+
+/// Selects the replica of a volume on `node`, or else the newest one that can run its services.
+///
+/// # Errors
+/// Returns an error if there is none, or if the source works and `force` is not set.
+pub fn promotion<'a>(
+    state: &'a State,
+    volume: &str,
+    node: Option<&'a Node>,
+    force: bool,
+) -> Result<Promotion<'a>, TakeoverError> {
+    state.volume(volume).ok_or_else(|| TakeoverError::NotFound(volume.to_owned()))?;
+    let group = Group::of(state, volume).ok_or_else(|| TakeoverError::NotPinned(volume.to_owned()))?;
+    let ready = group.holders().into_iter().filter_map(|id| state.node(id));
+    let ready = ready.filter(|it| it.status.state == NodeState::Ready && group.point_on(it.id).is_some());
+    let rank = |it: &&Node| {
+        (check_replaceable(state, volume, it).is_ok(), group.point_on(it.id).map(|point| point.at))
+    };
+    let node = node.or_else(|| ready.map(AsRef::as_ref).max_by_key(rank));
+    let node = node.ok_or_else(|| TakeoverError::NoReplica(volume.to_owned()))?;
+    let missing = || TakeoverError::NoReplicaOn { volume: group.name(), node: node.name().to_owned() };
+    let at = group.point_on(node.id).ok_or_else(missing)?.at;
+    group.volumes.iter().try_for_each(|volume| check_replaceable(state, volume, node))?;
+    if !force && group.volumes.iter().all(|volume| group.stamp_of(volume).is_some()) {
+        let node = node_names(state, &BTreeSet::from([group.source]));
+        return Err(TakeoverError::SourceWorks { volume: group.name(), node });
+    }
+    Ok(Promotion { group, node, at })
+}
+
+/// Requires that `node` can take over a volume and run its services.
+///
+/// # Errors
+/// Returns the obstacle.
+pub fn check_replaceable(state: &State, volume: &str, node: &Node) -> Result<(), TakeoverError> {
+    let group = Group::of(state, volume).ok_or_else(|| TakeoverError::NotPinned(volume.to_owned()))?;
+    // From these phases on, both nodes of a move have newer data than any replica.
+    let mut late =
+        state.volume_moves().filter(|it| matches!(it.phase, MovePhase::Sealing | MovePhase::Starting));
+    if late.any(|it| it.volumes.contains(volume)) {
+        return Err(TakeoverError::Moving(volume.to_owned()));
+    }
+    if !node.accepts_tied_tasks() {
+        return Err(TakeoverError::NotReady(node.name().to_owned()));
+    }
+    // Only the tasks of pinned services are stopped.
+    let mut live = group.tasks_on(node.id).filter(|task| task.is_live() && mounts(state, task, volume));
+    if let Some(task) = live.find(|task| state.volume_pin(volume, &task.service_name).is_none()) {
+        let (service, node) = (task.service_name.to_string(), node.name().to_owned());
+        return Err(TakeoverError::InUse { service, volume: volume.to_owned(), node });
+    }
+    let mut services = group.services.iter().map(|service| &service.spec);
+    match services.find(|spec| !spec.task.placement.constraints.iter().all(|it| it.matches(node))) {
+        Some(spec) => {
+            Err(TakeoverError::Constrained { node: node.name().to_owned(), service: spec.name.clone() })
+        }
+        None => Ok(()),
+    }
+}
+
+/// Returns the step that pins the volumes to a replica, and restarts their tasks there.
+#[must_use]
+pub fn promote(state: &State, Promotion { group, node, at }: &Promotion<'_>, now: Timestamp) -> Step {
+    let point = |volume: &String| Some((volume.clone(), state.protection().replica(volume, node.id)?.point?));
+    let points = group.volumes.iter().filter_map(point);
+    let data = points.map(|(volume, it)| (volume, (TakeoverData::Replica(it.stamp), it.stamp))).collect();
+    // A newer replica has writes that the promoted one lacks, so it must not be overwritten.
+    let mut others = group.holders().into_iter().filter_map(|other| group.point_on(other));
+    let continues = group.current_point_on(node.id).is_some() && others.all(|other| other.at <= *at);
+    let reason = format!("the replica of volume {} on node {} was promoted", group.name(), node.name());
+    take_over(state, data, node.id, continues, &reason, now)
+}
+
+/// Returns the step that replaces each volume in `restored` with another volume on `node`, and
+/// restarts their tasks there. `new_id` must be random. It identifies data that had no stamp.
+#[must_use]
+pub fn replace(
+    state: &State,
+    restored: BTreeMap<String, String>,
+    node: NodeId,
+    new_id: VolumeId,
+    now: Timestamp,
+) -> Step {
+    let reason =
+        format!("volume {} was restored from a backup", Vec::from_iter(restored.keys().cloned()).join(", "));
+    let data = |(volume, from)| (volume, (TakeoverData::Restored(from), VolumeStamp::new(new_id)));
+    take_over(state, restored.into_iter().map(data).collect(), node, false, &reason, now)
+}
+
+/// Returns the labels with which a task of the pinned services would create a volume.
+#[must_use]
+pub fn volume_labels(state: &State, volume: &str) -> Labels {
+    let services = Group::of(state, volume).map(|group| group.services).unwrap_or_default();
+    let mut mounts = services.into_iter().flat_map(|service| &service.spec.task.container.mounts);
+    let mount = mounts.find(|mount| match mount.source.split_once("{{") {
+        Some((prefix, _)) => volume.starts_with(prefix),
+        None => mount.source == volume,
+    });
+    mount.map(|mount| mount.volume_labels.clone()).unwrap_or_default()
+}
+
+/// `data` has the new data of each volume, and its present stamp.
+fn take_over(
+    state: &State,
+    data: BTreeMap<String, (TakeoverData, VolumeStamp)>,
+    node: NodeId,
+    continues: bool,
+    reason: &str,
+    now: Timestamp,
+) -> Step {
+    let mut step = Step::default();
+    for moving in
+        state.volume_moves().filter(|it| matches!(it.phase, MovePhase::Copying | MovePhase::Syncing))
+    {
+        if moving.volumes.iter().any(|volume| data.contains_key(volume)) {
+            let (id, from, message) = (moving.id, moving.phase, reason.to_owned());
+            let abort = MoveWrite::Advance { id, from, to: MovePhase::Aborting, message };
+            step.writes.push(Write::VolumeMove(Box::new(abort)));
+        }
+    }
+    let tasks: BTreeMap<_, _> = data.keys().flat_map(|it| users(state, it)).map(|it| (it.id, it)).collect();
+    let is_pinned = |service: &str| data.keys().any(|volume| state.volume_pin(volume, service).is_some());
+    stop_tasks(&mut step, tasks.into_values().filter(|task| is_pinned(&task.service_name)), reason, now);
+    for (name, (data, stamp)) in &data {
+        let claim = state.volume(name).and_then(|volume| {
+            takeover(volume, volume.pins.keys().next()?, FoundCopy::Stamped(*stamp)).stamp
+        });
+        let stamp = VolumeStamp { used_at: stamp.used_at, ..claim.unwrap_or(*stamp) };
+        let takeover =
+            Takeover { node, data: data.clone(), stamp, replaced_name: dated_name(name, "replaced", now) };
+        step.writes.push(ProtectionChange::TakeOver { takeover, continues }.of(name));
+    }
+    step
+}

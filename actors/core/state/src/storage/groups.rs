@@ -1,0 +1,73 @@
+//! Finds the volumes that have to stay together, because the same tasks mount them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_model::labels::Storage;
+use shoal_model::{NodeId, Service, Slot, VolumeScope};
+
+use super::moves::pinned_services;
+use crate::store::State;
+
+/// Returns the scope of a node's copy, or `None` if it has none.
+#[must_use]
+pub fn scope_on(state: &State, volume: &str, node: NodeId) -> Option<VolumeScope> {
+    Some(state.volume(volume)?.copies.get(&node)?.scope)
+}
+
+/// Returns whether a service's pin on `volume` affects any of its current or future tasks.
+#[must_use]
+pub fn follows(state: &State, service: &Service, volume: &str) -> bool {
+    !service.spec.mode.is_global()
+        && storages(state, service).flat_map(|it| it.volumes).any(|mount| mount.name == volume)
+}
+
+/// Returns the mounts of each slot and each live task of a service.
+fn storages<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = Storage> {
+    // A slot that was scaled away has no task, but keeps its pins.
+    let pins = state.volumes().filter(|(_, it)| it.pins.contains_key(&service.spec.name)).count() as u64;
+    let slots = (1..=pins).map(|slot| Storage::of_slot(service.id, &service.spec, Slot::Replica(slot)));
+    let tasks = state.tasks_of_service(service.id).filter(|task| task.is_live());
+    slots.chain(tasks.map(|task| Storage::of(task, &service.spec.labels)))
+}
+
+/// Returns the existing services that mount any of `volumes` and are pinned to `node` by it, by
+/// name.
+#[must_use]
+pub fn services_of<'a>(
+    state: &'a State,
+    volumes: &BTreeSet<String>,
+    node: NodeId,
+) -> BTreeMap<&'a str, &'a Service> {
+    let mut services = BTreeMap::new();
+    for volume in volumes {
+        let named = pinned_services(state, volume, node)
+            .filter_map(|name| Some((name, state.service_named(name)?.as_ref())));
+        services.extend(named.filter(|(_, service)| follows(state, service, volume)));
+    }
+    services
+}
+
+/// Returns `volume` and the volumes on `node` that a task mounts together with it, transitively.
+#[must_use]
+pub fn group(state: &State, node: NodeId, volume: &str) -> BTreeSet<String> {
+    let mut volumes = BTreeSet::from([volume.to_owned()]);
+    loop {
+        let before = volumes.len();
+        for (name, service) in services_of(state, &volumes, node) {
+            for storage in storages(state, service) {
+                let is_here = |it: &String| {
+                    state.volume_pin(it, name).is_some_and(|pin| pin.node == node)
+                        && scope_on(state, it, node) != Some(VolumeScope::Shared)
+                };
+                let together: BTreeSet<String> =
+                    storage.volumes.into_iter().map(|mount| mount.name).filter(is_here).collect();
+                if !together.is_disjoint(&volumes) {
+                    volumes.extend(together);
+                }
+            }
+        }
+        if volumes.len() == before {
+            return volumes;
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! The interface through which nodes take recovery points and keep them as replicas.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use shoal_model::labels::{Labels, PointCommands};
+use shoal_model::{BoxFuture, FoundCopy, MoveId, NodeId, TaskId, Timestamp, VolumeClaim, VolumeStamp};
+
+use super::store::{DataReader, DataWriter, VolumeError, VolumeFuture};
+use crate::tables::protection::{Lineage, RecoveryPoint, Takeover};
+
+/// Length to which a volume's name is cut, so that it stays valid with a suffix.
+const NAME_CHARS_MAX: usize = 220;
+
+/// Returns a name such as `data.replaced-20260102-030405` for a copy of a volume. The time is in
+/// UTC.
+#[must_use]
+pub fn dated_name(volume: &str, kind: &str, at: Timestamp) -> String {
+    let time = jiff::Timestamp::from_second(i64::try_from(at.0 / 1000).unwrap_or_default());
+    format!("{volume:.NAME_CHARS_MAX$}.{kind}-{}", time.unwrap_or_default().strftime("%Y%m%d-%H%M%S"))
+}
+
+/// One attempt to take a recovery point of a group of volumes, and to update one replica with it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Round {
+    pub target: NodeId,
+    /// Sorted by name.
+    pub volumes: Vec<RoundVolume>,
+    /// The longest pause of the containers. `None` copies without one.
+    pub pause: Option<Duration>,
+    /// The commands of the tasks. Only the source gets them.
+    pub commands: BTreeMap<TaskId, PointCommands>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoundVolume {
+    pub name: String,
+    /// The stamp that the source has last reported.
+    pub stamp: VolumeStamp,
+    pub lineage: Lineage,
+    /// Whether the managers count on a recovery point on the target.
+    pub has_point: bool,
+    /// Whether any replica of the lineage has files. A source that has lost all of them is
+    /// rejected.
+    pub has_files: bool,
+}
+
+/// How a round treats the recovery point that its target already has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplicaUse {
+    Update,
+    /// The source's data does not continue that of the point, which is therefore kept as a volume.
+    SetAside,
+}
+
+impl RoundVolume {
+    /// Requires that the source has the data which this round is meant to copy, and that it is not
+    /// older than the target's `point`. Both nodes check this.
+    ///
+    /// # Errors
+    /// [`VolumeError::Conflict`] for a missing, recreated, moved or older volume.
+    pub fn check_source(
+        &self,
+        found: FoundCopy,
+        point: Option<VolumeStamp>,
+    ) -> Result<VolumeStamp, VolumeError> {
+        let fault =
+            |fault: &dyn std::fmt::Display| VolumeError::Conflict(format!("volume {} {fault}", self.name));
+        VolumeClaim::to(FoundCopy::Stamped(self.stamp)).check(found).map_err(|it| fault(&it))?;
+        let stamp = found.stamp().filter(|it| it.generation == self.stamp.generation);
+        let stamp = stamp.ok_or_else(|| fault(&"has been taken over during the round"))?;
+        if point.is_some_and(|point| point.id == stamp.id && point.version() > stamp.version()) {
+            return Err(fault(&"is older than its replica, which is kept: see `shoal volume promote`"));
+        }
+        Ok(stamp)
+    }
+
+    /// Decides what happens to the target's `point`. `own` is the target's volume of the same name.
+    ///
+    /// # Errors
+    /// [`VolumeError::Conflict`] if the target has a later generation than the source.
+    pub fn check_target(
+        &self,
+        own: FoundCopy,
+        point: Option<VolumeStamp>,
+    ) -> Result<ReplicaUse, VolumeError> {
+        let is_later = |it: VolumeStamp| it.id == self.stamp.id && it.generation > self.stamp.generation;
+        if own.stamp().into_iter().chain(point).any(is_later) {
+            return Err(VolumeError::Conflict(format!("the target has newer data of volume {}", self.name)));
+        }
+        Ok(if point.is_none_or(|it| self.lineage.contains(it)) {
+            ReplicaUse::Update
+        } else {
+            ReplicaUse::SetAside
+        })
+    }
+}
+
+/// A replica that does not change while this value exists. Rounds continue, and are applied later.
+pub trait ReplicaArchive: Send {
+    fn point(&self) -> RecoveryPoint;
+
+    /// Writes the replica as a tar archive.
+    fn export<'a>(self: Box<Self>, writer: &'a mut dyn DataWriter) -> VolumeFuture<'a>;
+}
+
+pub type ReplicaFuture<'a, T> = BoxFuture<'a, Result<T, VolumeError>>;
+
+/// The replicas on a node, and its part as the source of other nodes' replicas. Dropping a future
+/// cancels its operation.
+pub trait ReplicaStore: Send + Sync + 'static {
+    /// Returns the disk space that a volume uses, in bytes.
+    fn measure<'a>(&'a self, volume: &'a str) -> ReplicaFuture<'a, u64>;
+
+    /// Returns whether this node's replica of a volume has a recovery point.
+    fn has_point<'a>(&'a self, volume: &'a str) -> ReplicaFuture<'a, bool>;
+
+    /// Takes a recovery point, and sends it to the node that calls [`Self::receive_round`].
+    fn send_round<'a>(
+        &'a self,
+        round: &'a Round,
+        reader: &'a mut dyn DataReader,
+        writer: &'a mut dyn DataWriter,
+    ) -> VolumeFuture<'a>;
+
+    /// Updates the replicas of all volumes atomically and durably, and returns their points.
+    /// Returns `None` instead if a point on which the managers count no longer exists.
+    fn receive_round<'a>(
+        &'a self,
+        round: &'a Round,
+        reader: &'a mut dyn DataReader,
+        writer: &'a mut dyn DataWriter,
+    ) -> ReplicaFuture<'a, Option<Vec<RecoveryPoint>>>;
+
+    /// Opens the replicas of several volumes, as of the same round. The names must be sorted.
+    fn open<'a>(&'a self, volumes: &'a [String]) -> ReplicaFuture<'a, Vec<Box<dyn ReplicaArchive>>>;
+
+    /// Starts the staged copy of a move from the replica, so that the source only sends the
+    /// changes.
+    fn seed<'a>(&'a self, id: MoveId, volume: &'a str) -> VolumeFuture<'a>;
+
+    /// Turns a replica or a restored volume into `volume`, with these labels. An existing volume is
+    /// renamed. Succeeds if that has already happened.
+    fn take_over<'a>(&'a self, volume: &'a str, takeover: &'a Takeover, labels: Labels) -> VolumeFuture<'a>;
+
+    /// Removes a replica, if there is one. With `keeps_data`, it becomes a volume with another
+    /// name.
+    fn remove<'a>(&'a self, volume: &'a str, keeps_data: bool) -> VolumeFuture<'a>;
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use shoal_model::VolumeId;
+
+    use super::*;
+
+    fn stamp() -> impl Strategy<Value = VolumeStamp> {
+        (0..2u128, 0..4u64, 0..3u64, any::<bool>()).prop_map(|(id, generation, sequence, is_sealed)| {
+            VolumeStamp { generation, sequence, is_sealed, ..VolumeStamp::new(VolumeId::from_u128(id)) }
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn point_is_overwritten_only_by_later_data_of_its_lineage(
+            expected in stamp(), found in proptest::option::of(stamp()), point in stamp(), first in 0..4u64,
+        ) {
+            let lineage = Lineage { id: expected.id, first: first.min(expected.generation), last: expected.generation };
+            let volume = RoundVolume { name: "data".into(), stamp: expected, lineage, has_point: true, has_files: true };
+            let source = volume.check_source(FoundCopy::existing(found), Some(point));
+            if let (Ok(new), Ok(ReplicaUse::Update)) = (source, volume.check_target(FoundCopy::Missing, Some(point))) {
+                prop_assert!(new.id == point.id && new.version() >= point.version() && !new.is_sealed);
+                prop_assert!(point.generation >= lineage.first && new.generation == expected.generation);
+            }
+        }
+    }
+}

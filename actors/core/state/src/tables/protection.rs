@@ -1,0 +1,291 @@
+//! The replicas and backups of volumes, and the destination of backups.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+use shoal_model::{NodeId, Secret, Timestamp, VolumeId, VolumeStamp};
+
+use super::backup::BackupKey;
+use crate::difference::Difference;
+
+/// A consistent state of a volume. The volumes of one group have points with the same time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryPoint {
+    pub stamp: VolumeStamp,
+    /// The point has all writes before this time.
+    pub at: Timestamp,
+    /// Stays the same for as long as the points of a replica have the same files.
+    pub content: u64,
+    /// The disk space that the files use.
+    pub bytes: u64,
+    /// Whether the volume has anything but empty directories.
+    pub has_files: bool,
+    /// How long the containers were paused for this point.
+    pub pause: Duration,
+}
+
+/// The generations of a volume in which each has continued the data of the one before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lineage {
+    pub id: VolumeId,
+    pub first: u64,
+    pub last: u64,
+}
+
+impl Lineage {
+    #[must_use]
+    pub fn contains(self, stamp: VolumeStamp) -> bool {
+        stamp.id == self.id && (self.first..=self.last).contains(&stamp.generation)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failure {
+    pub message: String,
+    /// Whether the disk of the node that receives the copy is the cause.
+    pub is_disk_fault: bool,
+}
+
+/// The state of work that is repeated, such as the updates of one replica.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkStatus {
+    /// The time of a request that has not been carried out yet.
+    pub requested_at: Option<Timestamp>,
+    /// The time as of which the last successful attempt is up to date.
+    pub succeeded_at: Option<Timestamp>,
+    /// The failure of the last attempt. A new request clears it.
+    pub failure: Option<Failure>,
+    /// Bytes that the current attempt has copied. It is 0 during the first seconds.
+    pub copied_bytes: u64,
+}
+
+/// A node's copy of a volume that no task uses.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replica {
+    /// The node has this point or a later one. `None` until the first copy is complete.
+    pub point: Option<RecoveryPoint>,
+    /// The point, for as long as the node does not find it. Its disk may only be unmounted.
+    pub missing_point: Option<RecoveryPoint>,
+    pub updates: WorkStatus,
+    /// The fetching of the images that the node needs after a promotion.
+    pub images: WorkStatus,
+}
+
+/// The data that replaces a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TakeoverData {
+    /// The node's replica, which must have at least this version.
+    Replica(VolumeStamp),
+    /// The node's volume with this name, into which a backup has been restored.
+    Restored(String),
+}
+
+/// A promotion or a restore that has changed the pins, and that its node has yet to carry out.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Takeover {
+    pub node: NodeId,
+    pub data: TakeoverData,
+    /// The stamp that the data gets.
+    pub stamp: VolumeStamp,
+    /// The name under which nodes keep the volume's earlier data.
+    pub replaced_name: String,
+}
+
+/// The newest backup of a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastSnapshot {
+    /// restic's ID.
+    pub id: String,
+    /// The [`RecoveryPoint::content`] that it has.
+    pub content: u64,
+}
+
+/// The copies of one volume that protect it from the loss of its node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeProtection {
+    /// The last known size of the volume.
+    pub bytes: u64,
+    /// An entry for the volume's own node is the copy from which backups are made.
+    pub replicas: BTreeMap<NodeId, Replica>,
+    pub lineage: Option<Lineage>,
+    pub backups: WorkStatus,
+    pub last_snapshot: Option<LastSnapshot>,
+    pub takeover: Option<(Takeover, WorkStatus)>,
+    /// The nodes whose copy a takeover has made obsolete, and the name that each copy will get.
+    pub superseded: BTreeMap<NodeId, String>,
+}
+
+impl VolumeProtection {
+    /// Returns the lineage of the data with this stamp. Data that a user has put in place of other
+    /// data starts a new one.
+    #[must_use]
+    pub fn lineage_of(&self, stamp: VolumeStamp) -> Lineage {
+        let new = Lineage { id: stamp.id, first: stamp.generation, last: stamp.generation };
+        self.lineage.filter(|known| known.contains(stamp)).unwrap_or(new)
+    }
+}
+
+/// The location of a restic repository, and the credentials for it. Unused fields are empty.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Destination {
+    /// An absolute path, or restic's notation for S3 or SFTP.
+    pub url: String,
+    pub access_key_id: String,
+    pub secret_access_key: Secret,
+    pub region: String,
+    /// The root certificates of an S3 server, as PEM.
+    pub ca: String,
+    pub ssh_key: Secret,
+    /// The keys of an SFTP server, in the format of OpenSSH's `known_hosts`.
+    pub known_hosts: String,
+}
+
+/// The destination of backups, and the state of the work that concerns all of it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offsite {
+    pub destination: Destination,
+    /// The newest backup key that is known to open the repository.
+    pub key: BackupKey,
+    pub verify_interval: Duration,
+    /// When the destination was last set.
+    pub changed_at: Timestamp,
+    /// The uploads of the cluster's own backups.
+    pub uploads: WorkStatus,
+    pub verification: WorkStatus,
+}
+
+/// Identifies a [`WorkStatus`]. Each name is that of a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Work {
+    Replica(String, NodeId),
+    Images(String, NodeId),
+    Backup(String),
+    Takeover(String),
+    Upload,
+    Verification,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WorkChange {
+    Requested,
+    Copied(u64),
+    Failed(Failure),
+    /// `request` is the [`WorkStatus::requested_at`] at the start of the attempt. A later request
+    /// stays.
+    Succeeded {
+        at: Timestamp,
+        request: Option<Timestamp>,
+    },
+}
+
+/// A change to the record of one volume. New variants must be appended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ProtectionChange {
+    Measured(u64),
+    /// Adds a replica without a point, or records that an existing one has lost its point.
+    ResetReplica(NodeId),
+    RemoveReplica(NodeId),
+    /// Rejected unless the volume is still pinned to `source`, with the point's generation.
+    Replicated {
+        source: NodeId,
+        target: NodeId,
+        point: RecoveryPoint,
+    },
+    BackedUp(LastSnapshot),
+    /// Gives all pins to the takeover's node. Rejected unless its stamp is newer than their claims.
+    /// With `continues`, the other replicas are updated from the new data. Otherwise they are kept
+    /// as volumes.
+    TakeOver {
+        takeover: Takeover,
+        continues: bool,
+    },
+    /// Ends the takeover that has this stamp.
+    TakenOver(VolumeStamp),
+    /// Records that a node no longer has a superseded copy under the volume's name.
+    Superseded(NodeId),
+    /// Records whether a node has found its replica.
+    Checked {
+        node: NodeId,
+        is_found: bool,
+    },
+}
+
+/// A change to replicas and backups. New variants must be appended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ProtectionWrite {
+    Volume(String, ProtectionChange),
+    /// Ignored if the work no longer exists.
+    Work(Work, WorkChange),
+    /// Sets the destination. The record of earlier backups is dropped if the URL changes.
+    SetDestination {
+        destination: Destination,
+        key: BackupKey,
+        verify_interval: Duration,
+    },
+    RemoveDestination,
+    /// Records that the repository can be opened with this key.
+    KeyAdded(BackupKey),
+}
+
+/// A part of [`Protection`] in a snapshot. New variants must be appended.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum ProtectionRecord {
+    Offsite(Arc<Offsite>),
+    Volume(String, Arc<VolumeProtection>),
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Protection {
+    pub offsite: Option<Arc<Offsite>>,
+    pub volumes: OrdMap<String, Arc<VolumeProtection>>,
+}
+
+impl Protection {
+    /// Returns the record of a volume, which is empty if nothing is known.
+    #[must_use]
+    pub fn of(&self, volume: &str) -> Arc<VolumeProtection> {
+        self.volumes.get(volume).cloned().unwrap_or_default()
+    }
+
+    #[must_use]
+    pub fn replica(&self, volume: &str, node: NodeId) -> Option<&Replica> {
+        self.volumes.get(volume)?.replicas.get(&node)
+    }
+
+    #[must_use]
+    pub fn takeover(&self, volume: &str) -> Option<&Takeover> {
+        Some(&self.volumes.get(volume)?.takeover.as_ref()?.0)
+    }
+
+    #[must_use]
+    pub fn status(&self, work: &Work) -> Option<&WorkStatus> {
+        Some(match work {
+            Work::Replica(volume, node) => &self.replica(volume, *node)?.updates,
+            Work::Images(volume, node) => &self.replica(volume, *node)?.images,
+            Work::Backup(volume) => &self.volumes.get(volume)?.backups,
+            Work::Takeover(volume) => &self.volumes.get(volume)?.takeover.as_ref()?.1,
+            Work::Upload => &self.offsite.as_ref()?.uploads,
+            Work::Verification => &self.offsite.as_ref()?.verification,
+        })
+    }
+
+    /// Returns the records that are missing or different in `other`.
+    pub(crate) fn records_not_in<'a>(&'a self, other: &'a Self) -> Difference<'a, ProtectionRecord> {
+        let Self { offsite, volumes } = self;
+        let mut list = Difference::new();
+        list.option(offsite, &other.offsite, ProtectionRecord::Offsite);
+        list.map(volumes, &other.volumes, |name, it| ProtectionRecord::Volume(name.clone(), it.clone()));
+        list
+    }
+
+    /// Adds a record from a snapshot.
+    pub(crate) fn restore(&mut self, record: ProtectionRecord) {
+        match record {
+            ProtectionRecord::Offsite(offsite) => self.offsite = Some(offsite),
+            ProtectionRecord::Volume(name, volume) => _ = self.volumes.insert(name, volume),
+        }
+    }
+}

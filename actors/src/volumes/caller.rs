@@ -1,0 +1,124 @@
+//! Sends a manager's calls that concern volumes to any node, including itself.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use parking_lot::Mutex;
+use rand::Rng as _;
+use rand_chacha::ChaCha12Rng;
+use shoal_model::NodeId;
+use shoal_net::{Endpoint, FrameReceiver, Peer};
+use shoal_raft::RaftHandle;
+use shoal_state::storage::VolumeError;
+use shoal_wire::v1::{VolumeCall, VolumeOutcome, VolumeReply};
+use shoal_wire::{Kind, codec};
+use tokio::time::{Instant, timeout};
+
+use super::streams::{ArchivePart, CallData, PART_BYTES_MAX};
+use super::transfers::VolumeTransfers;
+use super::{OPEN_TIMEOUT, REPLY_INTERVAL, REPLY_TIMEOUT, unavailable};
+use crate::peer_addresses::PeerAddresses;
+
+const REPLY_BYTES_MAX: usize = 16 << 10;
+
+pub(crate) struct VolumeCaller {
+    pub(crate) node: NodeId,
+    pub(crate) raft: RaftHandle,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) addresses: PeerAddresses,
+    /// Executes the calls to this node.
+    pub(crate) local: Arc<VolumeTransfers>,
+    pub(crate) rng: Mutex<ChaCha12Rng>,
+}
+
+impl VolumeCaller {
+    /// Returns a number for a ticket or an ID.
+    pub(crate) fn random(&self) -> u128 {
+        self.rng.lock().random()
+    }
+
+    pub(crate) fn addr_of(&self, node: NodeId) -> Result<SocketAddr, VolumeError> {
+        let described = || self.raft.state().node(node)?.description.as_ref()?.addr.parse().ok();
+        let known = (node != self.node).then(|| self.addresses.addr_of(node)).flatten();
+        known.or_else(described).ok_or_else(|| unavailable(format!("the address of node {node} is unknown")))
+    }
+
+    /// Sends a call to a node, and adds the node's name to an error.
+    pub(crate) async fn call(
+        &self,
+        node: NodeId,
+        call: VolumeCall,
+        data: CallData,
+    ) -> Result<VolumeOutcome, VolumeError> {
+        let mut result = if node == self.node {
+            Box::pin(self.local.handle_call(call, data)).await
+        } else {
+            Box::pin(self.call_remote(node, &call, data)).await
+        };
+        if let Err(error) = &mut result {
+            let name = self.raft.state().node(node).map(|it| it.name().to_owned()).unwrap_or_default();
+            error.add_context(&format!("on node {name}"));
+        }
+        result
+    }
+
+    async fn call_remote(
+        &self,
+        node: NodeId,
+        call: &VolumeCall,
+        mut data: CallData,
+    ) -> Result<VolumeOutcome, VolumeError> {
+        let peer = Peer { node_id: Some(node), addr: self.addr_of(node)? };
+        let body = codec::encode(call).map_err(unavailable)?;
+        let opened = self.endpoint.open(&peer, Kind::VolumeCall, Vec::new(), OPEN_TIMEOUT).await;
+        // Dropping the sender cancels the call.
+        let (mut tx, rx) = opened.map_err(unavailable)?;
+        let input = data.input.take();
+        let sending = async {
+            if tx.send(Kind::VolumeCall, body).await.is_ok()
+                && let Some(mut input) = input
+            {
+                while let Some(bytes) = input.recv().await
+                    && tx.send(Kind::VolumeData, bytes).await.is_ok()
+                {}
+                // The node's reply has the cause of a failure.
+                let _ = tx.send(Kind::VolumeData, Vec::new()).await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            result = receive_replies(rx, &data) => result,
+            never = sending => never,
+        }
+    }
+}
+
+async fn receive_replies(mut rx: FrameReceiver, data: &CallData) -> Result<VolumeOutcome, VolumeError> {
+    rx.set_limit(REPLY_BYTES_MAX + if data.output.is_some() { PART_BYTES_MAX } else { 0 });
+    let invalid = |problem: &str| VolumeError::Invalid(format!("the node sent {problem}"));
+    let (started_at, mut replies, mut counted) = (Instant::now(), 0, 0);
+    loop {
+        let frame = timeout(REPLY_TIMEOUT, rx.recv()).await.map_err(|_| unavailable("no response"))?;
+        let frame = frame.map_err(unavailable)?.ok_or_else(|| unavailable("the node closed the stream"))?;
+        let part = match frame.kind {
+            Kind::VolumeData if !frame.body.is_empty() => ArchivePart::Data(frame.body),
+            _ if frame.body.len() > REPLY_BYTES_MAX => return Err(invalid("a reply that is too large")),
+            _ => match codec::decode(&frame.body).map_err(unavailable)? {
+                VolumeReply::Finished(result) => return result,
+                VolumeReply::Archive(point) => ArchivePart::Begin(point),
+                VolumeReply::Progress(bytes) => {
+                    data.bytes.fetch_add(bytes.saturating_sub(counted), Ordering::Relaxed);
+                    (counted, replies) = (counted.max(bytes), replies + 1);
+                    if REPLY_INTERVAL * replies > started_at.elapsed() * 2 + REPLY_TIMEOUT {
+                        return Err(invalid("too many progress messages"));
+                    }
+                    continue;
+                }
+            },
+        };
+        let output = data.output.as_ref().ok_or_else(|| invalid("an unexpected archive"))?;
+        output.send(part).await.map_err(|_| unavailable("the archive is no longer needed"))?;
+    }
+}

@@ -1,0 +1,121 @@
+//! `/shoal/v1/backup-destination`, and the download of a cluster's backup from a destination.
+
+use std::time::Duration;
+
+use axum::extract::Request;
+use hyper::StatusCode;
+use shoal_actors::repository::Snapshot;
+use shoal_api_types::v1::{self, BACKUP_KEY_HEADER};
+use shoal_model::ObjectId;
+use shoal_model::units::parse_duration_with_days;
+use shoal_state::protection::{Offsite, ProtectionWrite, Work, WorkChange};
+use shoal_state::storage::VolumeError;
+use shoal_state::store::State;
+
+use crate::context::Context;
+use crate::convert::backup_key;
+use crate::convert::protection::{destination, status_json};
+use crate::http::body::{self, HttpResponse};
+use crate::http::decode::decode;
+use crate::http::download::download;
+use crate::http::error::HttpError;
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+const VERIFY_INTERVAL_MIN: Duration = Duration::from_secs(10);
+
+pub(super) fn require_offsite(state: &State) -> Result<&Offsite, HttpError> {
+    let missing =
+        || HttpError::conflict("the cluster has no backup destination: run `shoal backup destination set`");
+    state.protection().offsite.as_deref().ok_or_else(missing)
+}
+
+/// Returns the snapshots at the configured destination, the newest first.
+pub(super) async fn snapshots(context: &Context, state: &State) -> Result<Vec<Snapshot>, HttpError> {
+    let offsite = require_offsite(state)?;
+    let repository = context.api.open_repository(&offsite.destination, &offsite.key)?;
+    repository.snapshots().await.map_err(HttpError::bad_gateway)
+}
+
+fn respond(state: &State) -> HttpResponse {
+    let json = |offsite: &Offsite| v1::BackupDestination {
+        url: offsite.destination.url.clone(),
+        verify_interval_seconds: offsite.verify_interval.as_secs(),
+        uploads: status_json(&offsite.uploads),
+        verification: status_json(&offsite.verification),
+    };
+    body::json(StatusCode::OK, &state.protection().offsite.as_deref().map(json).unwrap_or_default())
+}
+
+/// `GET /shoal/v1/backup-destination`
+pub(crate) async fn inspect(context: &Context) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    Ok(snapshot.mark(respond(&snapshot.state)))
+}
+
+/// `POST /shoal/v1/backup-destination`
+pub(crate) async fn set(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
+    let request: v1::DestinationRequest = decode(bytes, "")?;
+    let destination = destination(&request)?;
+    let verify_interval = request.verify_interval.as_deref().map_or(Ok(DAY), |text| {
+        let interval =
+            parse_duration_with_days(text).filter(|it| (VERIFY_INTERVAL_MIN..=DAY * 365).contains(it));
+        let problem = format!("invalid duration {text:?}: expected 10s to 365d");
+        interval.ok_or_else(|| HttpError::field("VerifyInterval", problem))
+    })?;
+    let state = context.read().await?.state;
+    // The repository may not know a key that was rotated while it was unreachable.
+    let known = state.protection().offsite.as_ref().filter(|it| it.destination.url == destination.url);
+    let key = known.map(|offsite| &offsite.key).or_else(|| state.backup_key()).cloned().ok_or_else(|| {
+        HttpError::conflict(
+            "the cluster has no backup key: run `shoal backup key`, and store the key outside the cluster",
+        )
+    })?;
+    context.api.check_destination(destination.clone(), key.clone()).await?;
+    let description = format!("set the backup destination to {}", destination.url);
+    let write = ProtectionWrite::SetDestination { destination, key, verify_interval };
+    context.propose_described(write.into(), ObjectId::Cluster, description).await?;
+    Ok(respond(&context.api.state()?))
+}
+
+/// `DELETE /shoal/v1/backup-destination`
+pub(crate) async fn remove(context: &Context) -> Result<HttpResponse, HttpError> {
+    let description = format!(
+        "removed the backup destination {}",
+        require_offsite(&context.read().await?.state)?.destination.url
+    );
+    context
+        .propose_described(ProtectionWrite::RemoveDestination.into(), ObjectId::Cluster, description)
+        .await?;
+    Ok(respond(&context.api.state()?))
+}
+
+/// `POST /shoal/v1/backup-destination/upload` and `POST /shoal/v1/backup-destination/verify`
+pub(crate) async fn request(context: &Context, work: Work) -> Result<HttpResponse, HttpError> {
+    require_offsite(&context.read().await?.state)?;
+    let subject = if work == Work::Upload { "an off-site backup" } else { "a verification of the backups" };
+    context
+        .propose_described(
+            work.write(WorkChange::Requested),
+            ObjectId::Cluster,
+            format!("requested {subject}"),
+        )
+        .await?;
+    Ok(respond(&context.api.state()?))
+}
+
+/// `POST /shoal/v1/restore/download`
+pub(crate) async fn download_newest(context: &Context, request: Request) -> Result<HttpResponse, HttpError> {
+    let (parts, content) = request.into_parts();
+    let key = backup_key(
+        parts.headers.get(BACKUP_KEY_HEADER).and_then(|key| key.to_str().ok()).unwrap_or_default(),
+    )?;
+    let destination = destination(&decode(&body::read(content).await?, "")?)?;
+    let repository = context.api.open_repository(&destination, &key)?;
+    let snapshots = repository.snapshots().await.map_err(HttpError::invalid)?;
+    let newest = snapshots.into_iter().find(|snapshot| snapshot.volume.is_none());
+    let newest = newest.ok_or_else(|| HttpError::not_found("the destination has no backup of a cluster"))?;
+    let loading = |mut writer| async move {
+        repository.load(&newest, &mut writer).await.map_err(VolumeError::Unavailable)
+    };
+    Ok(download("application/octet-stream", loading).await?)
+}

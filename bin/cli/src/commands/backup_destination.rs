@@ -1,0 +1,131 @@
+//! The `shoal backup destination` commands.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde_json::Value;
+use shoal_api_types::v1::{BackupDestination, DestinationRequest, WorkStatus};
+use shoal_model::units::format_duration;
+
+use crate::args::{ConvergeArgs, DestinationCommand, DestinationCredentials};
+use crate::client::Client;
+use crate::error::{CliError, Outcome};
+use crate::output::{self, Format};
+use crate::progress::{follow_work, work_text};
+
+const PATH: &str = "/shoal/v1/backup-destination";
+const FILE_BYTES_MAX: u64 = 1 << 20;
+/// The limit for a request that makes managers run restic several times.
+pub(super) const RESTIC_TIMEOUT: Duration = Duration::from_secs(660);
+const WAITING: ConvergeArgs = ConvergeArgs { detach: false, quiet: false, timeout: None };
+
+pub(super) async fn run(client: &Client, subcommand: DestinationCommand) -> Outcome {
+    match subcommand {
+        DestinationCommand::Set { url, credentials, verify_interval } => {
+            let request = DestinationRequest { verify_interval, ..request(url, credentials)? };
+            print_status!("Checking the destination...");
+            let set: BackupDestination =
+                client.clone().with_timeout(RESTIC_TIMEOUT).post_as(PATH, &request).await?;
+            await_upload(client, &WAITING).await?;
+            output::print(&format!(
+                "Backups now go to {}, and the cluster is backed up there. To back up a service's volumes, \
+                 add the label shoal.volume.backup=daily.",
+                set.url
+            ));
+        }
+        DestinationCommand::Inspect { format } => {
+            let destination: BackupDestination = client.get_as(PATH).await?;
+            output::print(&if format == Format::Json {
+                output::json(&destination)
+            } else {
+                describe(&destination)
+            });
+        }
+        DestinationCommand::Verify { converge } => {
+            client.post(&format!("{PATH}/verify"), &Value::Null).await?;
+            if !converge.detach {
+                let status = async || Ok(Some(configured(client).await?.verification));
+                follow_work("verifying the backups", &converge, status).await?;
+                output::print("All backups at the destination are intact.");
+            }
+        }
+        DestinationCommand::Rm => {
+            client.delete(PATH).await?;
+            output::print("The cluster no longer has a backup destination. No backup was deleted.");
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn configured(client: &Client) -> Outcome<BackupDestination> {
+    let destination: BackupDestination = client.get_as(PATH).await?;
+    if destination.url.is_empty() {
+        Err(CliError::failed("the backup destination was removed"))
+    } else {
+        Ok(destination)
+    }
+}
+
+/// Waits until a requested backup of the cluster is at the destination.
+pub(super) async fn await_upload(client: &Client, flags: &ConvergeArgs) -> Outcome {
+    follow_work("uploading the cluster's backup", flags, async || Ok(Some(configured(client).await?.uploads)))
+        .await
+}
+
+/// Has the leader upload a new backup of the cluster, if there is a destination.
+pub(super) async fn upload(client: &Client) -> Outcome {
+    if client.get_as::<BackupDestination>(PATH).await?.url.is_empty() {
+        return Ok(());
+    }
+    client.post(&format!("{PATH}/upload"), &Value::Null).await?;
+    await_upload(client, &ConvergeArgs { quiet: true, ..WAITING }).await
+}
+
+/// Reads the credentials that this kind of destination needs.
+pub(super) fn request(url: String, flags: DestinationCredentials) -> Outcome<DestinationRequest> {
+    let read = |path: Option<PathBuf>| {
+        let Some(path) = path else { return Ok(None) };
+        let mut text = String::new();
+        let read = File::open(&path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text));
+        read.map(|_| Some(text))
+            .map_err(|error| CliError::failed(format!("failed to read {}: {error}", path.display())))
+    };
+    let (is_s3, is_sftp) = (url.starts_with("s3:"), url.starts_with("sftp:"));
+    let variable = |name| std::env::var(name).ok().filter(|value| is_s3 && !value.is_empty());
+    let request = DestinationRequest {
+        access_key_id: flags.access_key_id.or_else(|| variable("AWS_ACCESS_KEY_ID")),
+        secret_access_key: read(flags.secret_key_file)?.or_else(|| variable("AWS_SECRET_ACCESS_KEY")),
+        region: flags.region.or_else(|| variable("AWS_DEFAULT_REGION")),
+        ca: read(flags.ca_file)?,
+        ssh_key: read(flags.ssh_key_file)?,
+        known_hosts: read(flags.known_hosts_file)?,
+        url: Some(url),
+        verify_interval: None,
+    };
+    let missing = if is_s3 && (request.access_key_id.is_none() || request.secret_access_key.is_none()) {
+        "--access-key-id and --secret-key-file, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+    } else if is_sftp && (request.ssh_key.is_none() || request.known_hosts.is_none()) {
+        "--ssh-key-file and --known-hosts-file"
+    } else {
+        return Ok(request);
+    };
+    Err(CliError::Usage(format!("missing credentials: pass {missing}")))
+}
+
+fn describe(destination: &BackupDestination) -> String {
+    if destination.url.is_empty() {
+        return "The cluster has no backup destination: run `shoal backup destination set`.".into();
+    }
+    let text = |status: &WorkStatus| match status.error.as_str() {
+        "" => work_text(status),
+        error => format!("{}: {error}", work_text(status)),
+    };
+    output::fields(&[
+        ("URL", destination.url.clone()),
+        ("Cluster backup", text(&destination.uploads)),
+        ("Verified", text(&destination.verification)),
+        ("Verify interval", format_duration(Duration::from_secs(destination.verify_interval_seconds))),
+    ])
+}

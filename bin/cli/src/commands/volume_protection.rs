@@ -1,0 +1,264 @@
+//! The `shoal volume` commands for replicas and backups.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use http_body_util::BodyExt as _;
+use hyper::Method;
+use serde_json::Value;
+use shoal_api_types::v1::{
+    PromoteRequest, PromoteResponse, Volume, VolumeBackup, VolumeReplica, VolumeRestore, VolumeRestoreRequest,
+};
+use shoal_model::units::{format_duration, format_size};
+use tokio::time::timeout;
+
+use super::backup_destination::{RESTIC_TIMEOUT, await_upload, configured};
+use crate::args::{self, ConvergeArgs, ListArgs, VolumePromote};
+use crate::client::{Client, encode};
+use crate::error::{CliError, Outcome};
+use crate::output::{self, Format};
+use crate::progress::{Goal, ProgressOutput, Watch, follow_work, work_text};
+
+const PATH: &str = "/shoal/v1/volumes";
+/// How long a restore may send no line, and the maximum size of one.
+const LINE_TIMEOUT: Duration = Duration::from_secs(60);
+const LINE_BYTES_MAX: usize = 1 << 20;
+
+fn path_of(volume: &str) -> String {
+    format!("{PATH}/{}", encode(volume))
+}
+
+/// Returns the number of complete replicas on other nodes, and the age of the newest.
+pub(super) fn replicas_text(volume: &Volume) -> String {
+    let others = || volume.replicas.iter().filter(|replica| !replica.is_local).map(|replica| &replica.status);
+    let complete = others().filter(|status| status.succeeded_at.is_some()).count();
+    match others().max_by_key(|status| &status.succeeded_at) {
+        Some(newest) => format!("{complete}/{}, {}", volume.wanted_replicas, work_text(newest)),
+        None if volume.wanted_replicas > 0 => format!("0/{}", volume.wanted_replicas),
+        None => String::new(),
+    }
+}
+
+pub(super) async fn replicas(client: &Client, volume: Option<&str>, list: ListArgs) -> Outcome {
+    let mut volumes: Vec<Volume> = match volume {
+        Some(volume) => vec![client.get_as(&path_of(volume)).await?],
+        None => client.get_as(PATH).await?,
+    };
+    volumes.retain(|volume| !volume.replicas.is_empty() || !volume.alerts.is_empty());
+    let all = volumes.iter().flat_map(|volume| volume.replicas.iter().map(move |replica| (volume, replica)));
+    let row = |(volume, replica): (&Volume, &VolumeReplica)| {
+        let (role, updated) = match replica.is_local {
+            true if replica.status.succeeded_at.is_none() => ("for backups", String::new()),
+            true => ("for backups", work_text(&replica.status)),
+            false => ("standby", work_text(&replica.status)),
+        };
+        let pause =
+            replica.status.succeeded_at.as_ref().map(|_| format!("{:.0} ms", replica.pause_seconds * 1e3));
+        vec![
+            volume.name.clone(),
+            replica.node.clone(),
+            replica.node_state.clone(),
+            role.into(),
+            updated,
+            pause.unwrap_or_default(),
+        ]
+    };
+    if list.quiet {
+        all.for_each(|(_, replica)| output::print(&replica.node));
+    } else if list.format == Format::Json {
+        output::print(&output::json(&volumes));
+    } else {
+        let headings = ["VOLUME", "NODE", "NODE STATE", "ROLE", "UPDATED", "PAUSE"];
+        output::print(&output::untruncated_table(&headings, &all.map(row).collect::<Vec<_>>()));
+        let alerts: BTreeSet<_> = volumes.iter().flat_map(|volume| &volume.alerts).collect();
+        alerts.into_iter().for_each(|alert| print_status!("warning: {alert}"));
+    }
+    Ok(())
+}
+
+pub(super) async fn promote(client: &Client, flags: VolumePromote) -> Outcome {
+    let path = format!("{}/promote", path_of(&flags.volume));
+    let request = PromoteRequest { node: flags.node, force: Some(flags.force), dry_run: Some(true) };
+    let plan: PromoteResponse = client.post_as(&path, &request).await?;
+    let name = plan.volumes.join(", ");
+    print_status!(
+        "The replica of volume {name} on node {} was updated {} ({}), and lacks the writes of up to {}.",
+        plan.node,
+        output::age(&plan.replicated_at, crate::clock::now()),
+        plan.replicated_at,
+        format_duration(Duration::try_from_secs_f64(plan.lost_seconds).unwrap_or_default())
+    );
+    if !flags.yes {
+        output::confirm(
+            "Its services will continue from there. If the old node still runs, its later writes are lost too. \
+             It keeps its data under another name.",
+        )?;
+    }
+    let request = PromoteRequest { node: Some(plan.node_id), dry_run: None, ..request };
+    let PromoteResponse { volumes, node, services, .. } = client.post_as(&path, &request).await?;
+    if !flags.converge.detach {
+        await_takeover(client, &volumes, &node, &services, &flags.converge).await?;
+        output::print(&format!("Volume {name} is now on node {node}."));
+    }
+    Ok(())
+}
+
+/// Waits until a node has replaced the volumes, and their services run again.
+async fn await_takeover(
+    client: &Client,
+    volumes: &[String],
+    node: &str,
+    services: &[String],
+    flags: &ConvergeArgs,
+) -> Outcome {
+    for name in volumes {
+        let status = async || {
+            let volume: Volume = client.get_as(&path_of(name)).await?;
+            let is_there = volume.pins.iter().all(|pin| pin.node == node) && volume.message.is_empty();
+            if volume.takeover.is_none() && !is_there {
+                return Err(CliError::failed(format!(
+                    "node {node} has not taken over volume {name}: see `shoal volume ls`"
+                )));
+            }
+            Ok(volume.takeover)
+        };
+        follow_work(&format!("replacing volume {name} on {node}"), flags, status).await?;
+    }
+    for name in services {
+        let service = client.get(&format!("/services/{}", encode(name))).await?;
+        // A job runs at its own times.
+        if service["Spec"]["Mode"]["Replicated"].is_object() {
+            Watch::new(client, service["ID"].as_str().unwrap_or(name), name, flags)
+                .until(Goal::Reached)
+                .await?;
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn back_up(client: &Client, name: &str, flags: &ConvergeArgs) -> Outcome {
+    client.post(&format!("{}/backup", path_of(name)), &Value::Null).await?;
+    if flags.detach {
+        return Ok(());
+    }
+    let status = async || {
+        let volume: Volume = client.get_as(&path_of(name)).await?;
+        match volume.backups.filter(|status| status.is_pending || status.succeeded_at.is_some()) {
+            Some(status) if status.is_pending && !volume.message.is_empty() => {
+                Err(CliError::failed(volume.message))
+            }
+            Some(status) => Ok(Some(status)),
+            None => Err(CliError::failed(format!("the backup of volume {name} was cancelled"))),
+        }
+    };
+    follow_work(&format!("backing up volume {name}"), flags, status).await?;
+    await_upload(client, flags).await?;
+    // restic does not upload data again that a damaged repository only claims to have.
+    let problem = configured(client).await?.verification.error;
+    if !problem.is_empty() {
+        return Err(CliError::failed(format!(
+            "the new backup may not be restorable, because the last verification has failed: {problem}\n\
+             Repair the repository, run `shoal backup destination verify`, and back up again."
+        )));
+    }
+    output::print(&format!("Volume {name} is backed up."));
+    Ok(())
+}
+
+pub(super) async fn backups(client: &Client, volume: Option<&str>, list: ListArgs) -> Outcome {
+    let query = volume.map(|volume| format!("?volume={}", encode(volume))).unwrap_or_default();
+    let client = client.clone().with_timeout(RESTIC_TIMEOUT);
+    let backups: Vec<VolumeBackup> = client.get_as(&format!("/shoal/v1/volume-backups{query}")).await?;
+    let row = |it: &VolumeBackup| {
+        let age = output::age(&it.created_at, crate::clock::now());
+        vec![
+            format!("{:.8}", it.id),
+            it.volume.clone(),
+            it.created_at.clone(),
+            age,
+            format_size(it.size as f64),
+        ]
+    };
+    if list.quiet {
+        backups.iter().for_each(|backup| output::print(&format!("{:.8}", backup.id)));
+    } else if list.format == Format::Json {
+        output::print(&output::json(&backups));
+    } else {
+        let rows: Vec<_> = backups.iter().map(row).collect();
+        output::print(&output::untruncated_table(&["ID", "VOLUME", "TIME", "AGE", "SIZE"], &rows));
+    }
+    Ok(())
+}
+
+pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outcome {
+    let (path, slow) =
+        (format!("{}/restore", path_of(&flags.volume)), client.clone().with_timeout(RESTIC_TIMEOUT));
+    let (replace, dry_run) = (Some(flags.replace), Some(true));
+    let request =
+        VolumeRestoreRequest { backup: flags.backup, name: flags.name, node: flags.node, replace, dry_run };
+    let plan: VolumeRestore = slow.post_as(&path, &request).await?;
+    let backup = plan.backups.first().ok_or_else(|| CliError::failed("the node has selected no backup"))?;
+    let age = output::age(&backup.created_at, crate::clock::now());
+    print_status!(
+        "Backup {:.8} of volume {} was taken {age} ({}).",
+        backup.id,
+        backup.volume,
+        backup.created_at
+    );
+    if plan.replaces && !flags.yes {
+        output::confirm(&format!(
+            "It will replace volume {} on node {}, whose tasks then restart. The present data is kept under another name.",
+            plan.volumes.join(", "),
+            plan.node
+        ))?;
+    }
+    // The confirmation does not cover a newer backup, or a volume that has been pinned since.
+    let request = VolumeRestoreRequest {
+        backup: Some(backup.id.clone()),
+        replace: Some(plan.replaces),
+        dry_run: None,
+        ..request
+    };
+    let headers = [("content-type", "application/json".to_owned())];
+    let response = slow.open(Method::POST, &path, &headers, output::json(&request).into()).await?;
+    let VolumeRestore { volumes, node, services, replaces, .. } =
+        follow_restore(response.into_body(), flags.converge.quiet).await?;
+    let name = volumes.join(", ");
+    if !replaces {
+        output::print(&format!("Created volume {name} on node {node}."));
+    } else if !flags.converge.detach {
+        await_takeover(client, &volumes, &node, &services, &flags.converge).await?;
+        output::print(&format!("Volume {name} on node {node} now has the data of the backup."));
+    }
+    Ok(())
+}
+
+/// Shows the progress of a restore, and returns its last line.
+async fn follow_restore(mut body: hyper::body::Incoming, is_quiet: bool) -> Outcome<VolumeRestore> {
+    let interrupted =
+        || CliError::failed("the restore was interrupted: check `shoal volume ls`, and run it again");
+    let (mut draw, mut buffer) = (ProgressOutput::new(is_quiet), Vec::new());
+    loop {
+        let Some(end) = buffer.iter().position(|byte| *byte == b'\n') else {
+            let frame = timeout(LINE_TIMEOUT, body.frame()).await.ok().flatten().and_then(Result::ok);
+            let frame = frame.filter(|_| buffer.len() < LINE_BYTES_MAX).ok_or_else(interrupted)?;
+            buffer.extend(frame.into_data().unwrap_or_default());
+            continue;
+        };
+        let line: Vec<u8> = buffer.drain(..=end).collect();
+        let progress: VolumeRestore = serde_json::from_slice(&line).map_err(|_| interrupted())?;
+        if !progress.error.is_empty() {
+            return Err(CliError::failed(progress.error));
+        }
+        if progress.is_finished {
+            return Ok(progress);
+        }
+        let total = progress.backups.iter().map(|backup| backup.size as f64).sum();
+        let copied = format_size(progress.copied_bytes as f64);
+        draw.print_status(&format!(
+            "copying to {} ({copied} of about {})",
+            progress.node,
+            format_size(total)
+        ));
+    }
+}

@@ -1,0 +1,47 @@
+//! Stops copies before they fill a disk.
+
+use std::fs::File;
+use std::io::{self, ErrorKind};
+
+/// The free space is checked whenever this many bytes have been written.
+const CHECK_BYTES: u64 = 4 << 20;
+/// The space that a directory entry is assumed to need.
+pub(super) const ENTRY_BYTES: u64 = 4096;
+
+/// The space and inodes that are left free for the host's other users, or a share of the disk if
+/// that is less.
+#[derive(Clone, Copy)]
+pub(super) struct Reserve {
+    bytes: u64,
+    inodes: u64,
+    percent: u64,
+    unchecked_bytes: u64,
+}
+
+impl Reserve {
+    /// For copies that a user has requested, and for temporary ones.
+    pub(super) const COPY: Self =
+        Self { bytes: 256 << 20, inodes: 10_000, percent: 5, unchecked_bytes: CHECK_BYTES };
+    /// A replica must not take the space that the node's own tasks need to grow.
+    pub(super) const REPLICA: Self = Self { bytes: 2 << 30, inodes: 20_000, percent: 10, ..Self::COPY };
+    pub(super) const NONE: Self = Self { percent: 0, ..Self::COPY };
+
+    /// Counts bytes that are about to be written to the file system of `file`.
+    pub(super) fn charge(&mut self, file: &File, bytes: u64) -> io::Result<()> {
+        self.unchecked_bytes += bytes;
+        if self.unchecked_bytes < CHECK_BYTES {
+            return Ok(());
+        }
+        self.unchecked_bytes = 0;
+        self.require(file, 0)
+    }
+
+    /// Fails with [`ErrorKind::StorageFull`] unless `bytes` fit in addition to the reserve.
+    pub(super) fn require(&self, file: &File, bytes: u64) -> io::Result<()> {
+        let disk = rustix::fs::fstatvfs(file)?;
+        let reserved = self.bytes.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 100 * self.percent);
+        let is_full = disk.f_bavail.saturating_mul(disk.f_frsize) < reserved.saturating_add(bytes)
+            || disk.f_favail < self.inodes.min(disk.f_files / 100 * self.percent);
+        if is_full { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
+    }
+}

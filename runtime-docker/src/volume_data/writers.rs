@@ -1,0 +1,262 @@
+//! Pauses the containers that write to the volumes of a round, and runs their commands.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use bollard::exec::{CreateExecOptions, StartExecResults};
+use bollard::models::{ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum as Status};
+use bollard::query_parameters::InspectContainerOptions;
+use futures_util::StreamExt as _;
+use rustix::process::{Pid, Signal, kill_process_group};
+use shoal_model::labels::{
+    Label, PointCommands, VOLUME_AFTER, VOLUME_BEFORE, VOLUME_COMMAND_TIMEOUT, VOLUME_PAUSE,
+};
+use shoal_state::storage::{Round, VolumeError};
+use tokio::runtime::Handle;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::{sleep, timeout};
+
+use super::capture::{Paused, Writers};
+use super::pipe::Pipe;
+use super::send::Output as _;
+use super::{VolumeData, engine_error};
+use crate::call::{Failure, INSPECT_TIMEOUT, within};
+use crate::freezer::{Cgroup, interrupted};
+use crate::labels::TASK_ID;
+
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
+/// The end of a failed command's output that is reported.
+const OUTPUT_BYTES_MAX: usize = 300;
+/// The engine's default interval between health checks.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum wait for a time without health checks, and the interval at which it is looked for.
+const PROBE_WAIT_MAX: Duration = Duration::from_secs(5);
+const PROBE_POLL: Duration = Duration::from_millis(50);
+const PROBE_MARGIN: Duration = Duration::from_millis(200);
+
+/// The containers of a round. Its methods block, and must run outside the runtime.
+pub(super) struct Containers {
+    pub(super) data: VolumeData,
+    pub(super) round: Round,
+    pub(super) runtime: Handle,
+    /// Keeps the commands of other rounds from changing the files that this one captures.
+    pub(super) turns: Arc<Mutex<()>>,
+    pub(super) turn: Option<OwnedMutexGuard<()>>,
+}
+
+fn is_running(container: &ContainerSummary) -> bool {
+    matches!(container.state, Some(Status::RUNNING | Status::PAUSED))
+}
+
+/// Returns whether a health check could start within `limit`. It would fail, because the engine
+/// cannot start a process in a frozen container.
+fn expects_probe(container: &ContainerInspectResponse, limit: Duration) -> bool {
+    let since_last = || {
+        let end = container.state.as_ref()?.health.as_ref()?.log.as_ref()?.last()?.end.as_ref()?;
+        let end = u128::try_from(end.parse::<jiff::Timestamp>().ok()?.as_nanosecond()).ok()?;
+        Some(UNIX_EPOCH.elapsed().ok()?.saturating_sub(Duration::from_nanos(end as u64)))
+    };
+    let nanos = container.config.as_ref().and_then(|config| config.healthcheck.as_ref()?.interval);
+    let interval =
+        nanos.filter(|it| *it > 0).map_or(PROBE_INTERVAL, |it| Duration::from_nanos(it.unsigned_abs()));
+    // If the interval is shorter than the limit, the best time is just after a check.
+    since_last().is_some_and(|since| since > PROBE_MARGIN && since + limit + PROBE_MARGIN > interval)
+}
+
+impl Containers {
+    /// Returns the containers that mount one of the volumes, running or not, by ID.
+    async fn list(&self) -> Result<BTreeMap<String, ContainerSummary>, VolumeError> {
+        let mut all = BTreeMap::new();
+        for volume in &self.round.volumes {
+            let users = self.data.users(&volume.name, true).await?;
+            all.extend(users.into_iter().filter_map(|user| Some((user.id.clone()?, user))));
+        }
+        Ok(all)
+    }
+
+    /// Returns the state of each container that can write to the volumes.
+    async fn writers(&self) -> Result<BTreeMap<String, bool>, VolumeError> {
+        let is_ours = |name: &str| self.round.volumes.iter().any(|volume| volume.name == name);
+        let writes = |container: &ContainerSummary| {
+            container
+                .mounts
+                .iter()
+                .flatten()
+                .any(|it| it.rw != Some(false) && it.name.as_deref().is_some_and(is_ours))
+        };
+        Ok(self
+            .list()
+            .await?
+            .into_iter()
+            .filter(|(_, it)| writes(it))
+            .map(|(id, it)| (id, is_running(&it)))
+            .collect())
+    }
+
+    /// Returns the cgroups of running containers, once none is about to run a health check.
+    async fn cgroups(&self, running: &[&String], limit: Duration) -> io::Result<Vec<Cgroup>> {
+        let started_at = Instant::now();
+        loop {
+            let mut containers = Vec::new();
+            for id in running {
+                let inspected = self.data.docker.inspect_container(id, None::<InspectContainerOptions>);
+                containers.push(
+                    within(INSPECT_TIMEOUT, inspected)
+                        .await
+                        .map_err(|it| io::Error::other(engine_error(&it)))?,
+                );
+            }
+            if started_at.elapsed() > PROBE_WAIT_MAX || !containers.iter().any(|it| expects_probe(it, limit))
+            {
+                let cgroup = |(id, container): (&&String, ContainerInspectResponse)| {
+                    Cgroup::of(
+                        id,
+                        container
+                            .state
+                            .and_then(|it| it.pid)
+                            .filter(|pid| *pid > 0)
+                            .ok_or_else(interrupted)?,
+                    )
+                };
+                return running.iter().zip(containers).map(cgroup).collect();
+            }
+            sleep(PROBE_POLL).await;
+        }
+    }
+
+    /// Runs one of the two commands in every container that has it, even after one has failed.
+    fn run_commands(
+        &self,
+        label: &Label<String>,
+        select: fn(&PointCommands) -> Option<&String>,
+        pipe: &mut Pipe,
+    ) -> io::Result<()> {
+        let commands =
+            self.round.commands.iter().filter_map(|(task, it)| Some((task, select(it)?, it.timeout)));
+        let running = async {
+            let mut result = Ok(());
+            for (task, command, limit) in commands {
+                let is_own = |it: &ContainerSummary| {
+                    let label = it.labels.as_ref().and_then(|labels| labels.get(TASK_ID));
+                    is_running(it) && self.data.is_task(it) && label == Some(&task.to_string())
+                };
+                // A skipped command could leave an old or incomplete dump in the recovery point.
+                let ended = match self.list().await?.into_iter().find(|(_, it)| is_own(it)) {
+                    Some((id, _)) => self.execute(&id, command, limit).await,
+                    None => Err("cannot run while its task starts or stops".into()),
+                };
+                let ended =
+                    ended.map_err(|cause| VolumeError::Conflict(format!("the command in {label} {cause}")));
+                result = result.and(ended);
+            }
+            result
+        };
+        self.wait_for(running, pipe).map_err(io::Error::other)
+    }
+
+    /// Keeps the target waiting until `work` ends, even if the round is cancelled.
+    fn wait_for<T>(&self, work: impl Future<Output = T>, pipe: &mut Pipe) -> T {
+        let mut work = Box::pin(work);
+        loop {
+            match self.runtime.block_on(async { timeout(KEEP_ALIVE_INTERVAL, &mut work).await }) {
+                Ok(result) => return result,
+                Err(_) => drop(pipe.keep_alive()),
+            }
+        }
+    }
+
+    /// Runs a command in a container. An error completes "the command".
+    async fn execute(&self, container: &str, command: &str, limit: Duration) -> Result<(), String> {
+        let (docker, unstarted) =
+            (&self.data.docker, |failure: Failure| format!("failed: {}", failure.message()));
+        let options = CreateExecOptions {
+            cmd: Some(vec!["sh", "-c", command]),
+            attach_stdout: Some(true),
+            attach_stderr: Some(true),
+            ..CreateExecOptions::default()
+        };
+        let id = within(INSPECT_TIMEOUT, docker.create_exec(container, options)).await.map_err(unstarted)?.id;
+        let started = within(INSPECT_TIMEOUT, docker.start_exec(&id, None)).await.map_err(unstarted)?;
+        let StartExecResults::Attached { mut output, .. } = started else {
+            return Err("has no output".into());
+        };
+        let mut tail = Vec::new();
+        let ending = async {
+            while let Some(Ok(chunk)) = output.next().await {
+                tail.extend_from_slice(&chunk.into_bytes());
+                tail.drain(..tail.len().saturating_sub(OUTPUT_BYTES_MAX));
+            }
+            // A command can close its output before it ends.
+            loop {
+                match within(INSPECT_TIMEOUT, docker.inspect_exec(&id)).await {
+                    Ok(exec) if exec.running == Some(true) => sleep(PROBE_POLL).await,
+                    ended => return ended.map(|exec| exec.exit_code.unwrap_or(-1)),
+                }
+            }
+        };
+        if let Ok(ended) = timeout(limit, ending).await {
+            return match (ended.map_err(unstarted)?, String::from_utf8_lossy(&tail).trim()) {
+                (0, _) => Ok(()),
+                (code, "") => Err(format!("exited with code {code}")),
+                (code, output) => Err(format!("exited with code {code}: {output}")),
+            };
+        }
+        // The engine cannot stop the process, which leads its own process group.
+        let pid = within(INSPECT_TIMEOUT, docker.inspect_exec(&id)).await.ok().and_then(|exec| exec.pid);
+        if let Some(pid) =
+            pid.filter(|pid| Cgroup::of(container, *pid).is_ok()).and_then(|it| Pid::from_raw(it as i32))
+        {
+            let _ = kill_process_group(pid, Signal::KILL);
+        }
+        Err(format!("did not end within {limit:?}: raise {VOLUME_COMMAND_TIMEOUT}"))
+    }
+}
+
+impl Writers for Containers {
+    fn has_commands(&self) -> bool {
+        !self.round.commands.is_empty()
+    }
+
+    fn run_before(&mut self, pipe: &mut Pipe) -> io::Result<()> {
+        if self.has_commands() {
+            self.turn = Some(self.wait_for(Arc::clone(&self.turns).lock_owned(), pipe));
+        }
+        self.run_commands(&VOLUME_BEFORE, |commands| commands.before.as_ref(), pipe)
+    }
+
+    fn run_after(&mut self, pipe: &mut Pipe) -> io::Result<()> {
+        let _turn = self.turn.take();
+        self.run_commands(&VOLUME_AFTER, |commands| commands.after.as_ref(), pipe)
+    }
+
+    fn pause(&mut self, work: &mut Paused<'_>) -> io::Result<Duration> {
+        let Some(limit) = self.round.pause else { return work(None).map(|()| Duration::ZERO) };
+        let writers = self.runtime.block_on(self.writers()).map_err(io::Error::other)?;
+        let running: Vec<_> =
+            writers.iter().filter(|(_, is_running)| **is_running).map(|(id, _)| id).collect();
+        let pause = if running.is_empty() {
+            work(None).map(|()| Duration::ZERO)
+        } else {
+            let freezer = self
+                .data
+                .freezer
+                .as_ref()
+                .ok_or_else(|| io::Error::other("this node cannot pause containers"))?;
+            let cgroups = self.runtime.block_on(self.cgroups(&running, limit))?;
+            freezer.pause(&cgroups, limit, |deadline| work(Some(deadline)))
+        };
+        let pause = pause.map_err(|error| match error.kind() {
+            ErrorKind::TimedOut => io::Error::other(VolumeError::Conflict(format!(
+                "copying the last changes needs a pause of more than {limit:?}: raise {VOLUME_PAUSE}, keep the \
+                 volume on XFS or btrfs, or write a dump with {VOLUME_BEFORE} and set {VOLUME_PAUSE}=off"
+            ))),
+            _ => error,
+        })?;
+        let later = self.runtime.block_on(self.writers()).map_err(io::Error::other)?;
+        let has_started =
+            later.iter().any(|(id, is_running)| writers.get(id).is_none_or(|was| *is_running && !was));
+        if has_started { Err(interrupted()) } else { Ok(pause) }
+    }
+}

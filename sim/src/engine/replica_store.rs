@@ -1,0 +1,133 @@
+//! Replicates the simulated engine's volumes, with the same checks of their stamps as the real
+//! store.
+
+use std::time::Duration;
+
+use shoal_model::labels::Labels;
+use shoal_model::{FoundCopy, MoveId, Timestamp, VolumeClaim};
+use shoal_state::protection::{RecoveryPoint, Takeover, TakeoverData};
+use shoal_state::storage::{
+    DataReader, DataWriter, ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round, VolumeError,
+    VolumeFuture, VolumeStore as _, dated_name,
+};
+use shoal_wire::codec;
+use tokio::time::sleep;
+
+use super::containers::Engine;
+use super::volume_store::{PASS_TIME, read_message, unavailable, unsupported};
+use super::volumes::Content;
+
+impl Engine {
+    fn create_with(&self, volume: &str, content: Content) {
+        self.volumes.create(volume);
+        self.volumes.store.lock().contents.insert(volume.to_owned(), content);
+    }
+}
+
+impl ReplicaStore for Engine {
+    fn measure<'a>(&'a self, _: &'a str) -> ReplicaFuture<'a, u64> {
+        Box::pin(async { Ok(0) })
+    }
+
+    fn send_round<'a>(
+        &'a self,
+        round: &'a Round,
+        _: &'a mut dyn DataReader,
+        writer: &'a mut dyn DataWriter,
+    ) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            self.respond().await.map_err(unavailable)?;
+            let contents = self.volumes.store.lock().contents.clone();
+            let contents: Vec<_> =
+                round.volumes.iter().map(|it| contents.get(&it.name).copied().unwrap_or_default()).collect();
+            sleep(PASS_TIME).await;
+            writer.write(codec::encode(&contents).map_err(unavailable)?).await.map_err(unavailable)
+        })
+    }
+
+    fn receive_round<'a>(
+        &'a self,
+        round: &'a Round,
+        reader: &'a mut dyn DataReader,
+        _: &'a mut dyn DataWriter,
+    ) -> ReplicaFuture<'a, Option<Vec<RecoveryPoint>>> {
+        Box::pin(async move {
+            let stamp_of =
+                |name: &str| self.volumes.store.lock().replicas.get(name).map(|(_, point)| point.stamp);
+            for volume in &round.volumes {
+                if volume.check_target(self.inspect(&volume.name).await?, stamp_of(&volume.name))?
+                    == ReplicaUse::SetAside
+                {
+                    ReplicaStore::remove(self, &volume.name, true).await?;
+                }
+                if volume.has_point && stamp_of(&volume.name).is_none() {
+                    return Ok(None);
+                }
+            }
+            let (contents, mut replicas): (Vec<Content>, _) = (read_message(reader).await?, Vec::new());
+            for (volume, Content { last_row, stamp }) in round.volumes.iter().zip(contents) {
+                let stamp = volume.check_source(FoundCopy::existing(stamp), stamp_of(&volume.name))?;
+                // The leader replaces an earlier time with the start of the round.
+                let (at, pause) = (Timestamp(0), Duration::ZERO);
+                let point =
+                    RecoveryPoint { stamp, at, content: last_row, has_files: last_row > 0, bytes: 0, pause };
+                replicas.push((volume.name.clone(), (last_row, point)));
+            }
+            let mut store = self.volumes.store.lock();
+            if store.is_full {
+                return Err(VolumeError::Disk("the disk is full".into()));
+            }
+            store.replicas.extend(replicas.iter().cloned());
+            Ok(Some(replicas.into_iter().map(|(_, (_, point))| point).collect()))
+        })
+    }
+
+    fn has_point<'a>(&'a self, volume: &'a str) -> ReplicaFuture<'a, bool> {
+        Box::pin(async move { Ok(self.volumes.replicated_row(volume).is_some()) })
+    }
+
+    fn open<'a>(&'a self, _: &'a [String]) -> ReplicaFuture<'a, Vec<Box<dyn ReplicaArchive>>> {
+        unsupported()
+    }
+
+    /// Every simulated pass has the whole content.
+    fn seed<'a>(&'a self, _: MoveId, _: &'a str) -> VolumeFuture<'a> {
+        Box::pin(self.begin_change())
+    }
+
+    fn take_over<'a>(&'a self, volume: &'a str, takeover: &'a Takeover, _: Labels) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            self.begin_change().await?;
+            if VolumeClaim::to(FoundCopy::Stamped(takeover.stamp))
+                .current(self.inspect(volume).await?)
+                .is_some()
+            {
+                return Ok(());
+            }
+            let TakeoverData::Replica(expected) = takeover.data else { return unsupported().await };
+            let replica = self.volumes.store.lock().replicas.get(volume).copied();
+            let replica = replica
+                .filter(|(_, it)| it.stamp.id == expected.id && it.stamp.version() >= expected.version());
+            let (last_row, _) =
+                replica.ok_or_else(|| VolumeError::NotFound(format!("no replica of volume {volume}")))?;
+            self.retire(volume, &takeover.replaced_name).await?;
+            self.volumes.store.lock().replicas.remove(volume);
+            self.create_with(volume, Content { last_row, stamp: Some(takeover.stamp) });
+            Ok(())
+        })
+    }
+
+    fn remove<'a>(&'a self, volume: &'a str, keeps_data: bool) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            self.begin_change().await?;
+            let removed = self.volumes.store.lock().replicas.remove(volume);
+            if let Some((last_row, point)) = removed.filter(|_| keeps_data) {
+                self.create_with(
+                    &dated_name(volume, "replica", point.stamp.used_at),
+                    Content { last_row, stamp: None },
+                );
+            }
+            Ok(())
+        })
+    }
+}
