@@ -19,7 +19,7 @@ use super::networks::{container, form, load, request, servers};
 use super::{START_MAX, STOP_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("next_leader_completes_rollout", failover_during_rollout),
+    ours("next_leader_completes_rollout", failover_during_rollout).long(),
     ours("next_leader_completes_network_change", failover_during_network_change).long(),
     ours("network_creation_is_exactly_once_across_failover", failover_during_network_creation).long(),
 ];

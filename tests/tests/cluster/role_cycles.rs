@@ -16,7 +16,7 @@ use shoal_tests::sh;
 use super::{START_MAX, ensure_contains, eventually, mesh, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("manager_features_work_after_demotion_and_promotion", demote_and_promote),
+    ours("manager_features_work_after_demotion_and_promotion", demote_and_promote).long(),
     ours("manager_features_work_after_leave_and_init", leave_and_init),
 ];
 
