@@ -46,6 +46,7 @@ pub mod observer;
 pub mod pattern;
 pub mod postgres;
 pub mod prometheus;
+pub mod protection;
 pub mod requirements;
 pub mod routing;
 pub mod runner;

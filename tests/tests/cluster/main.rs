@@ -77,6 +77,7 @@ mod up;
 mod upgrades;
 mod user_errors;
 mod volume_moves;
+mod volume_protection;
 mod volumes;
 
 use std::process::ExitCode;
@@ -99,6 +100,7 @@ fn main() -> ExitCode {
     let scenarios = [
         &upgrades::scenarios(),
         postgres_ha::SCENARIOS,
+        volume_protection::SCENARIOS,
         traefik::SCENARIOS,
         ingress::SCENARIOS,
         migration::SCENARIOS,

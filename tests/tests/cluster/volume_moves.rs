@@ -1,12 +1,11 @@
-//! Moves, exports, imports and backs up real volumes.
+//! Moves, exports and imports real volumes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
-use shoal_tests::lab::{self, DOCKER_TIMEOUT, Lab, binary};
-use shoal_tests::markdown::repository;
+use shoal_tests::lab::{DOCKER_TIMEOUT, Lab};
 use shoal_tests::runner::Scenario;
 use shoal_tests::{requirements, sh};
 
@@ -15,7 +14,7 @@ use super::{START_MAX, ensure_contains, eventually, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("volume_moves_with_its_task_and_moves_back_on_drain", move_and_drain).light(),
     ours("volume_move_to_full_or_occupied_node_changes_nothing", failed_moves).light().long(),
-    ours("volume_archive_round_trips_and_restic_example_restores", archives).light(),
+    ours("volume_archive_round_trips", archives).light(),
 ];
 
 /// Creates every kind of entry that a copy has to preserve.
@@ -159,59 +158,5 @@ fn archives(lab: &mut Lab, peer: Peer) -> Result<()> {
     bash(lab.dir(), "truncate -s 10M data.tar")?;
     ensure_fails(&cluster, 1, &["volume", "import", "damaged", "-i", &file], "truncated")?;
     ensure!(volumes(lab, 1)? == "copy", "h1 has volumes {:?}", volumes(lab, 1)?);
-
-    restic_example(&cluster, &content).with_context(|| {
-        let logs = cluster.try_shoal(1, &["service", "logs", "--tail", "40", "backup_restic"]);
-        format!("{}\n{}", cluster.why("backup_restic"), logs.map(|it| it.text()).unwrap_or_default())
-    })
-}
-
-/// Follows the steps of the example's guide, with an image that is made from the installed restic.
-fn restic_example(cluster: &Cluster<'_>, content: &str) -> Result<()> {
-    let (lab, restic) = (&*cluster.lab, requirements::command("restic", "restic")?);
-    let image = format!(
-        "mkdir -p restic-repository restic-image/{{bin,tmp}}; printf example >restic-password; cd restic-image
-        cp --parents --dereference $(ldd {0} | grep -o '/[^ ]* (' | cut -d' ' -f1) {0} .
-        cp {1} bin/sh; tar -cf ../restic.tar .",
-        restic.display(),
-        requirements::BUSYBOX,
-    );
-    bash(lab.dir(), &image)?;
-    let path = |name: &str| lab.dir().join(name).display().to_string();
-    for host in [1, 2] {
-        let mut import = lab::docker(&lab.host(host).engine_socket());
-        sh::run_checked(import.args(["import", &path("restic.tar"), "restic:test"]), DOCKER_TIMEOUT)?;
-    }
-    // A snapshot of the sparse file would take most of the scenario's time.
-    let (sparse, aside) = (lab.host(2).volume_dir("data").join("tree/sparse"), path("sparse"));
-    std::fs::rename(sparse, aside)?;
-
-    cluster.shoal(1, &["secret", "create", "restic-password", &path("restic-password")])?;
-    let mut deploy = sh::command(binary("shoal")?);
-    deploy.args([
-        "--host",
-        &format!("unix://{}", cluster.socket(1).display()),
-        "stack",
-        "deploy",
-        "--detach",
-    ]);
-    deploy.arg("-c").arg(repository().join("docs/examples/restic-backup/compose.yaml")).arg("backup");
-    deploy.env("VOLUME", "data").env("REPOSITORY", path("restic-repository"));
-    deploy.env("IMAGE", "restic:test").env("SCHEDULE", "*/3 * * * * *");
-    sh::run_checked(&mut deploy, DOCKER_TIMEOUT)?;
-    eventually("a completed backup", || {
-        let tasks = cluster.tasks(1, "backup_restic")?;
-        ensure!(tasks.iter().any(|task| task["Status"]["State"] == "complete"), "tasks: {tasks:?}");
-        Ok(())
-    })?;
-    cluster.shoal(1, &["stack", "rm", "--quiet", "backup"])?;
-
-    let mount = format!("{}:/repository", path("restic-repository"));
-    let run = ["run", "--rm", "-e", "RESTIC_PASSWORD=example", "-v", &mount, "-v", "restored:/data"];
-    let restore =
-        ["restic:test", "restic", "-r", "/repository", "--no-lock", "restore", "latest", "--target", "/"];
-    let output = lab.docker(1, &[&run[..], &restore].concat())?;
-    ensure!(output.ok(), "failed to restore: {}", output.text());
-    let restored = bash(&lab.host(1).volume_dir("restored"), "cd tree; sha256sum random hard")?;
-    ensure_contains(content, restored.trim())
+    Ok(())
 }
