@@ -12,7 +12,7 @@ use shoal_model::{
 use shoal_net::transport::{Tx, Window};
 use shoal_net::{FrameReceiver, FrameSender};
 use shoal_raft::RaftHandle;
-use shoal_state::storage::is_moving_to;
+use shoal_state::storage::{is_moving_to, mounts};
 use shoal_state::store::State;
 use shoal_wire::{Kind, codec};
 use tokio::time::timeout;
@@ -100,8 +100,8 @@ impl Images {
         Some(())
     }
 
-    /// Returns the container spec of an active task on `node`, of a task whose volumes are moving to
-    /// `node`, or of a cluster container that `node` is creating.
+    /// Returns the container spec of an active task on `node`, of a task whose volumes are moving
+    /// or replicated to `node`, or of a cluster container that `node` is creating.
     async fn container_on(&self, node: NodeId, id: TaskId) -> Option<ContainerSpec> {
         let raft = self.raft.get()?;
         let find = |state: State| {
@@ -112,7 +112,10 @@ impl Images {
             }
             let task = state.task(id)?;
             let is_own = task.node_id == Some(node) && task.occupies_node();
-            (is_own || is_moving_to(&state, task, node)).then(|| task.spec.container.clone())
+            let mut replicated =
+                state.protection().volumes.iter().filter(|(_, it)| it.replicas.contains_key(&node));
+            let is_standby = task.is_live() && replicated.any(|(volume, _)| mounts(&state, task, volume));
+            (is_own || is_standby || is_moving_to(&state, task, node)).then(|| task.spec.container.clone())
         };
         if let Some(found) = find(raft.state()) {
             return Some(found);

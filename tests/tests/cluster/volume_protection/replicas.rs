@@ -89,11 +89,16 @@ pub(super) fn consistency(lab: &mut Lab, peer: Peer) -> Result<()> {
 }
 
 pub(super) fn automatic_promotion(lab: &mut Lab, peer: Peer) -> Result<()> {
-    postgres::import_image(lab, &[1, 2, 3])?;
+    postgres::import_image(lab, &[1, 3])?;
     lab.discard_after_use();
     let mut cluster = Cluster::form(lab, peer, 1, 2)?;
-    let labels = format!("{FREQUENT} failure.at-most-one=true volume.replicas.promote-max-age=1m");
-    cluster.place_on(3, &["db"], || create_postgres(&cluster, &labels))?;
+    cluster.place_on(3, &["db"], || create_postgres(&cluster, "failure.at-most-one=true"))?;
+    cluster.set_availability(1, "pause")?;
+    let labels = format!("{FREQUENT} volume.replicas.promote-max-age=1m").replace(' ', " --label-add=shoal.");
+    shoal(&cluster, &format!("service update --detach --label-add=shoal.{labels} db"))?;
+    let images = || Ok::<_, anyhow::Error>(cluster.lab.docker(2, &["images", "--all", "--quiet"])?.text());
+    let own = cluster.lab.docker(1, &["images", "--quiet", postgres::IMAGE])?.text();
+    eventually("the image on the replica's node", || ensure_contains(&images()?, own.trim()))?;
     let server = cluster.lab.host(1).address_with(5432).parse()?;
     let writers = Writers::start(cluster.lab.host(1).inside(), &[server])?;
     eventually("writes", || writers.ensure_reached(20))?;
