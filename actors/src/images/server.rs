@@ -114,8 +114,9 @@ impl Images {
             let is_own = task.node_id == Some(node) && task.occupies_node();
             let mut replicated =
                 state.protection().volumes.iter().filter(|(_, it)| it.replicas.contains_key(&node));
-            let is_standby = task.is_live() && replicated.any(|(volume, _)| mounts(&state, task, volume));
-            (is_own || is_standby || is_moving_to(&state, task, node)).then(|| task.spec.container.clone())
+            let mut is_standby =
+                || task.is_live() && replicated.any(|(volume, _)| mounts(&state, task, volume));
+            (is_own || is_standby() || is_moving_to(&state, task, node)).then(|| task.spec.container.clone())
         };
         if let Some(found) = find(raft.state()) {
             return Some(found);

@@ -1,7 +1,6 @@
 //! `/shoal/v1/plan` and `/shoal/v1/apply`: dry-run a batch of API calls, then apply the saved plan.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -235,7 +235,7 @@ async fn upload(client: &Client, path: &str, backup: &BackupFile) -> Outcome<Bac
     Ok(client.json(&client.upload(Method::POST, path, &headers, file).await?)?)
 }
 
-fn unreadable(path: &Path, error: &io::Error) -> CliError {
+pub(super) fn unreadable(path: &Path, error: &io::Error) -> CliError {
     CliError::failed(format!("failed to read {}: {error}", path.display()))
 }
 

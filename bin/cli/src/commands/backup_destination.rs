@@ -9,6 +9,7 @@ use serde_json::Value;
 use shoal_api_types::v1::{BackupDestination, DestinationRequest, WorkStatus};
 use shoal_model::units::format_duration;
 
+use super::backup::unreadable;
 use crate::args::{ConvergeArgs, DestinationCommand, DestinationCredentials};
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
@@ -89,8 +90,7 @@ pub(super) fn request(url: String, flags: DestinationCredentials) -> Outcome<Des
         let Some(path) = path else { return Ok(None) };
         let mut text = String::new();
         let read = File::open(&path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text));
-        read.map(|_| Some(text))
-            .map_err(|error| CliError::failed(format!("failed to read {}: {error}", path.display())))
+        read.map(|_| Some(text)).map_err(|error| unreadable(&path, &error))
     };
     let (is_s3, is_sftp) = (url.starts_with("s3:"), url.starts_with("sftp:"));
     let variable = |name| std::env::var(name).ok().filter(|value| is_s3 && !value.is_empty());
