@@ -137,8 +137,8 @@ pub fn replica_dir(lab: &Lab, host: usize) -> PathBuf {
     lab.host(host).dir().join("engine/shoal-replicas")
 }
 
-/// Copies the replicas of `volumes` on `host` into `to`, and returns what identifies their point.
-/// Fails if a round interferes.
+/// Copies the replicas of `volumes` on `host` into `to`, and returns the content of their `point`
+/// files. Fails if a round interferes.
 pub fn copy_replicas(lab: &Lab, host: usize, volumes: &[&str], to: &Path) -> Result<String> {
     let script = format!(
         "cd */volumes; points() {{ for v in {0}; do cat $v/point; done; }}; before=$(points)

@@ -36,12 +36,12 @@ const INDEX_LIFETIME: Duration = Duration::from_secs(8 * 24 * 3600);
 /// Maximum size of the indexes that a source keeps between rounds.
 const ALL_INDEXES_BYTES_MAX: usize = 2 * INDEX_BYTES_MAX;
 
-/// The locks of one replica. Whoever waits for both takes `files` first.
+/// The locks of one replica. To take both, lock `files` first.
 #[derive(Default)]
 struct Locks {
-    /// Held by whoever reads or changes the files.
+    /// Held while the files are read or changed.
     files: Arc<Mutex<()>>,
-    /// Held by whoever reads or changes the point and the journals. It has the last complete pass
+    /// Held while the point or the journals are read or changed. It has the last complete pass
     /// of a replica without a point.
     point: Arc<Mutex<u64>>,
     /// Held on the source, from the first command of a round to the last.

@@ -28,7 +28,7 @@ pub(super) struct Receiving<'a> {
     stored: Option<StoredPoint>,
     /// The last complete pass in a replica that has no point yet, or 0.
     base: &'a mut u64,
-    /// Held by whoever reads or changes the replica's files.
+    /// Held while the replica's files are read or changed.
     files: &'a Mutex<()>,
     passes: u64,
     last: Option<Received>,

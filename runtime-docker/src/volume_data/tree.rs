@@ -86,7 +86,7 @@ impl Tree {
         Self { reserve, ..self }
     }
 
-    /// Flushes only what changes, which does not delay other users of the file system. The present
+    /// Flushes only changed entries, to avoid delaying other users of the file system. The present
     /// content must be durable.
     pub(super) fn flushing_changes(self) -> Self {
         Self { changed: Changed(Some(Vec::new())), ..self }

@@ -274,7 +274,7 @@ impl<'a> Attempt<'a> {
     async fn back_up(&self, volumes: &Volumes, node: NodeId) -> Result<Vec<Write>, VolumeError> {
         let (offsite, before) = (self.offsite()?, self.state().protection().clone());
         let repository = offsite.repository().map_err(unavailable)?;
-        // An unreachable destination must not pause the service again and again.
+        // An unreachable destination must not cause a pause on every retry.
         let restic = self.protector.restic.lock().await;
         let existing = repository.snapshots().await.map_err(unavailable)?;
         drop(restic);

@@ -33,7 +33,7 @@ pub fn awaited_node<'a>(state: &'a State, moving: &VolumeMove) -> Option<&'a Arc
     nodes.filter(is_needed).find(|node| node.status.state != NodeState::Ready)
 }
 
-/// Returns a task's ID, and a spec that contains only what is needed to fetch its image.
+/// Returns a task's ID, and a spec with only the fields for fetching its image.
 #[must_use]
 pub fn image_of(task: &Task) -> (TaskId, ContainerSpec) {
     let container = &task.spec.container;

@@ -76,7 +76,7 @@ impl RoundVolume {
         Ok(stamp)
     }
 
-    /// Decides what happens to the target's `point`. `own` is the target's volume of the same name.
+    /// Selects the use of the target's `point`. `own` is the target's volume of the same name.
     ///
     /// # Errors
     /// [`VolumeError::Conflict`] if the target has a later generation than the source.
