@@ -3,6 +3,7 @@
 //! Every packet costs CPU time. A host that has spent more than its share is paused until the time
 //! has passed, so its packets queue up and its timers fire late.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
@@ -14,9 +15,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// Cost of sending or receiving a packet, including the work that it causes.
 const PACKET_COST: Duration = Duration::from_micros(25);
-/// Cost of receiving a handshake packet. Each end of a handshake receives two or three, and needs
-/// about 1 ms for them in a release build.
-const HANDSHAKE_PACKET_COST: Duration = Duration::from_micros(400);
+/// Cost of a TLS handshake for each end, as in a release build.
+const HANDSHAKE_COST: Duration = Duration::from_millis(1);
 /// How far a host may run ahead of its budget before it reads no more packets.
 const TIME_SLICE: Duration = Duration::from_millis(20);
 /// Time for which a host runs between two pauses. Virtual time only advances when all tasks wait, so
@@ -28,6 +28,8 @@ struct Account {
     /// When the work so far is complete.
     busy_until: Instant,
     reader: Option<Waker>,
+    /// The peers' IDs of the connections whose handshake has been charged.
+    handshakes: BTreeSet<Vec<u8>>,
 }
 
 /// The CPU of one host.
@@ -43,7 +45,12 @@ impl Cpu {
     /// faults that pause the scope.
     #[must_use]
     pub fn start(share: f64, scope: Scope) -> Arc<Self> {
-        let account = Mutex::new(Account { used: Duration::ZERO, busy_until: Instant::now(), reader: None });
+        let account = Mutex::new(Account {
+            used: Duration::ZERO,
+            busy_until: Instant::now(),
+            reader: None,
+            handshakes: BTreeSet::new(),
+        });
         let cpu = Arc::new(Self { share, account, charged: Notify::new() });
         tokio::spawn(Arc::clone(&cpu).throttle(scope));
         cpu
@@ -60,9 +67,9 @@ impl Cpu {
     }
 
     pub(super) fn charge_received(&self, packet: &[u8]) {
-        // Only handshake packets have a long header (RFC 9000, section 17.2).
-        let is_handshake = packet.first().is_some_and(|byte| byte & 0x80 != 0);
-        self.charge(if is_handshake { HANDSHAKE_PACKET_COST } else { PACKET_COST });
+        let is_new =
+            handshake_id(packet).is_some_and(|id| self.account.lock().handshakes.insert(id.to_vec()));
+        self.charge(if is_new { HANDSHAKE_COST } else { PACKET_COST });
     }
 
     fn charge(&self, cost: Duration) {
@@ -98,6 +105,14 @@ impl Cpu {
     }
 }
 
+/// Returns the source connection ID of a packet with a long header, which only handshakes use (RFC
+/// 9000, section 17.2).
+fn handshake_id(packet: &[u8]) -> Option<&[u8]> {
+    let [0x80..=0xff, _, _, _, _, destination_length, rest @ ..] = packet else { return None };
+    let (length, rest) = rest.get(usize::from(*destination_length)..)?.split_first()?;
+    rest.get(..usize::from(*length))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -107,10 +122,10 @@ mod tests {
         let (scope, started_at) = (Scope::new(), Instant::now());
         let cpu = Cpu::start(0.04, scope.clone());
         let timer = scope.spawn(sleep(Duration::from_millis(10))).unwrap();
-        (0..100).for_each(|_| cpu.charge_received(&[0xc0]));
+        (0..80).for_each(|number| cpu.charge_received(&[0xc0, 0, 0, 0, 1, 0, 1, number / 2]));
         assert!(!cpu.may_read(Waker::noop()));
         timer.await.unwrap();
-        assert_eq!((cpu.used().as_millis(), started_at.elapsed().as_secs()), (40, 1));
+        assert_eq!((cpu.used().as_millis(), started_at.elapsed().as_secs()), (41, 1));
         assert!(cpu.may_read(Waker::noop()));
     }
 }
