@@ -3,7 +3,6 @@
 mod autolock;
 mod ca_server;
 mod join;
-mod join_queue;
 mod keys;
 mod peer_check;
 mod renewal;

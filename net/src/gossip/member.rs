@@ -16,8 +16,6 @@ use super::check::neighbourhood;
 use super::dead_members::DeadMembers;
 use super::hub::Hub;
 use super::neighbours::Neighbourhood;
-use super::pace::Pace;
-use super::suspects::RESPONSE_TIMEOUT;
 use super::transport::{HubTransport, Incoming};
 use super::{Member, Membership, View, entry};
 use crate::pki::identity::Credentials;
@@ -26,7 +24,8 @@ use crate::runtime::timer_slots;
 use crate::transport::endpoint::Endpoint;
 
 /// Interval between gossip rounds. Gossip provides addresses to nodes that cannot reach the leader.
-/// Each node contacts another one in every round, so some neighbor soon notices a failure.
+/// Gossip may take minutes to detect a failure. The delay is acceptable because nothing depends on
+/// gossip's failure detection.
 pub const GOSSIP_INTERVAL: Duration = Duration::from_secs(3);
 /// Number of rounds between new versions of a node's entry, which act as its heartbeat. Each
 /// version costs every recipient a signature check.
@@ -71,8 +70,6 @@ pub struct GossipConfig {
 pub struct GossipError(String);
 
 struct Gossip {
-    hub: Arc<Hub>,
-    suspects: watch::Receiver<Vec<NodeId>>,
     view: Arc<Mutex<View>>,
     credentials: watch::Sender<Arc<Credentials>>,
     handle: Arc<ChitchatHandle>,
@@ -136,10 +133,7 @@ pub async fn start(
     let (hub, queue) = Hub::start(endpoint);
     let (publish_chitchat, chitchat_started) = watch::channel(None);
     let (credentials, renewed) = watch::channel(config.credentials.clone());
-    let view: Arc<Mutex<View>> = Arc::new(Mutex::new(Arc::from([])));
-    let pace = Pace::new(config.time_scale.of(config.every));
-    let transport =
-        HubTransport::new(hub.clone(), Incoming::new(queue, chitchat_started), view.clone(), pace);
+    let transport = HubTransport::new(hub, Incoming::new(queue, chitchat_started));
     let handle = spawn_chitchat(chitchat_config(&config), Vec::new(), &transport)
         .await
         .map_err(|error| GossipError(error.to_string()))?;
@@ -147,6 +141,7 @@ pub async fn start(
     renew_entry(&mut *chitchat.lock().await, &config.credentials);
     publish_chitchat.send_replace(Some(chitchat));
     let handle = Arc::new(handle);
+    let view: Arc<Mutex<View>> = Arc::new(Mutex::new(Arc::from([])));
     let keeper = Keeper {
         handle: handle.clone(),
         endpoint: endpoint.clone(),
@@ -156,10 +151,7 @@ pub async fn start(
         attempts: 0,
     };
     scope.spawn(keeper.run(config.time_scale.of(config.every)));
-    let ((publish, suspects), timeout) = (watch::channel(Vec::new()), config.time_scale.of(RESPONSE_TIMEOUT));
-    let watched = hub.clone();
-    scope.spawn(async move { watched.suspects.run(timeout, publish).await });
-    Ok(Arc::new(Gossip { hub, suspects, view, credentials, handle }))
+    Ok(Arc::new(Gossip { view, credentials, handle }))
 }
 
 /// Keeps the view and this node's own entry up to date.
@@ -265,14 +257,7 @@ impl Membership for Gossip {
         self.view.lock().clone()
     }
 
-    fn suspects(&self) -> watch::Receiver<Vec<NodeId>> {
-        let mut suspects = self.suspects.clone();
-        suspects.mark_unchanged();
-        suspects
-    }
-
     fn contact(&self, addr: SocketAddr) {
-        self.hub.requested.lock().insert(addr);
         // Fails only once gossip has stopped.
         let _ = self.handle.gossip(addr);
     }

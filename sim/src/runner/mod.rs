@@ -1,7 +1,6 @@
 //! Plans and executes simulation runs.
 
 pub mod loads;
-pub mod overload;
 pub mod plan;
 pub mod recovery;
 pub mod rotation;

@@ -1,6 +1,5 @@
 //! The network between the hosts: packets or messages, and membership.
 
-pub mod cpu;
 pub mod fabric;
 pub mod in_flight;
 pub mod links;

@@ -10,7 +10,6 @@ mod discovery;
 mod disks;
 mod hosts;
 mod loads;
-mod overload;
 mod peering;
 mod recovery;
 mod repeat;

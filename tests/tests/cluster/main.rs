@@ -66,7 +66,6 @@ mod roles;
 mod rolling_updates;
 mod rollouts;
 mod runtime;
-mod scale;
 mod scaling;
 mod schedules;
 mod services;
@@ -173,7 +172,6 @@ fn main() -> ExitCode {
         intruders::SCENARIOS,
         exhaustion::SCENARIOS,
         metrics::SCENARIOS,
-        scale::SCENARIOS,
     ]
     .concat();
     runner::main(&scenarios, HOSTS)
