@@ -178,6 +178,8 @@ pub trait NodeApi: ContainerApi + EngineApi + PeeringApi + BackupApi + Monitorin
     async fn set_managers(&self, remotes: Vec<String>) -> Result<Vec<(NodeId, SocketAddr)>, ApiError>;
     /// Returns the local copy of the state immediately. It may be stale.
     fn state(&self) -> Result<State, ApiError>;
+    /// Waits while this node is not a manager.
+    async fn until_manager(&self) {}
     /// Performs a linearizable read. Falls back to the local state, marked as stale, if the read
     /// takes too long.
     async fn read(&self) -> Result<(State, Freshness), ApiError>;

@@ -180,7 +180,7 @@ pub fn real(settings: proxy::Settings, launcher: Launcher) -> MeshFactory {
 /// Creates the engine's gateway bridge whenever it is missing. Published ports depend on it, and
 /// `docker network prune` removes it while no container uses it.
 async fn keep_gateway(controller: Arc<dyn Controller>, overlay: Arc<Overlay>) {
-    let mut known = None;
+    let (mut known, changes) = (None, shoal_net::InterfaceChanges::subscribe().ok());
     loop {
         let (is_ready, index) = (overlay.ready().await.is_ok(), shoal_net::interface_index(GATEWAY_BRIDGE));
         let mut pause = GATEWAY_INTERVAL;
@@ -193,6 +193,8 @@ async fn keep_gateway(controller: Arc<dyn Controller>, overlay: Arc<Overlay>) {
                     pause *= 2;
                 }
             }
+        } else if is_ready && let Some(changes) = &changes {
+            changes.changed().await;
         }
         sleep_until(timer_slots::end_of(pause)).await;
     }

@@ -42,8 +42,6 @@ use shoal_config::{ApiListen, DataDir, Engine, NodeConfig, Start};
 const START_RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
 /// Timeout for a graceful shutdown.
 const STOP_MAX: Duration = Duration::from_secs(20);
-/// Interval between checks for a fatal node failure.
-const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for querying `systemctl`.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -492,7 +490,7 @@ async fn wait(node: &Node, signals: &mut Signals) -> StopReason {
         tokio::select! {
             biased;
             reason = signals.requested() => break reason,
-            () = tokio::time::sleep_until(timer_slots::end_of(FAILURE_CHECK_INTERVAL)) => {
+            () = tokio::time::sleep_until(timer_slots::next_second(Default::default())) => {
                 if let Some(why) = node.failed() {
                     tracing::error!(why, "node failed; exiting");
                     return StopReason::Failure;

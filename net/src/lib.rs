@@ -61,6 +61,7 @@ pub mod transport;
 
 pub use host::addresses::{address_of_interface, own_addresses};
 pub use host::bind::{bind_tcp, bind_with_retry};
+pub use host::changes::InterfaceChanges;
 pub use host::inspect;
 pub use host::links::{add_alternative_name, index as interface_index};
 pub use host::namespace::{Namespace, inside};
@@ -72,6 +73,7 @@ pub use transport::endpoint::{
     BindError, CallError, Endpoint, EndpointConfig, Peer, RESET_KEY_BYTES, WallClock, Wire, bind_udp,
 };
 pub use transport::frame::{Frame, FrameError, FrameReceiver, FrameSender};
+pub use transport::keep_alive::KeepAlive;
 pub use transport::manager_keys::KeyCheck;
 pub use transport::pool::PacketWatch;
 pub use transport::server::{Caller, Handler, Rejection};

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
+use shoal_tests::bench::{Better, Results};
 use shoal_tests::cluster::{Cluster, Peer, bare};
 use shoal_tests::lab::{Host, Lab, address, docker};
-use shoal_tests::stats::median;
 use shoal_tests::{requirements, sh, traffic, wait};
 
 const USAGE: &str = "bench_overlay [--rounds N] [--seconds N]";
@@ -64,9 +64,9 @@ fn bench() -> Result<()> {
     let hosts = [1, 2].map(|number| ExecTarget { host: cluster.lab.host(number), process: None });
     let _servers = [hosts[1].serve()?, server.serve()?];
     let ways = [
-        ("host to host", &hosts[0], address(2)),
-        ("task IP", &client, task),
-        ("virtual IP", &client, service),
+        ("Host to host", &hosts[0], address(2)),
+        ("Task IP", &client, task),
+        ("Virtual IP", &client, service),
     ];
     for (name, from, to) in &ways[1..] {
         wait::until(&format!("a response from the {name}"), START_MAX, Duration::from_millis(200), || {
@@ -74,22 +74,13 @@ fn bench() -> Result<()> {
             wait::seen(output.is_ok(), || format!("{output:?}"))
         })?;
     }
-    let mut metrics: Vec<Measurements> = ways.iter().map(|_| Measurements::default()).collect();
-    for round in 1..=rounds {
-        for ((_, from, to), metrics) in ways.iter().zip(&mut metrics) {
-            metrics.measure(from, to, seconds)?;
+    let mut results = Results::default();
+    for _ in 0..rounds {
+        for (name, from, to) in &ways {
+            measure(from, to, seconds, |metric, better, value| results.record(metric, better, name, value))?;
         }
-        eprintln!("completed round {round} of {rounds}");
     }
-    println!(
-        "| Path | Gbit/s, 1 flow | Gbit/s, 4 flows | CPU-s per Gbit, 4 flows | Minimum RTT (ms) \
-         | Requests/s, 32 keep-alive connections |"
-    );
-    println!("|---|---|---|---|---|---|");
-    for ((name, ..), metrics) in ways.iter().zip(&metrics) {
-        println!("| {name} | {} |", metrics.cells().join(" | "));
-    }
-    Ok(())
+    results.print()
 }
 
 /// Where a command runs: on a host, or in the network namespace of one of its processes.
@@ -144,47 +135,30 @@ fn task_address(cluster: &Cluster<'_>, service: &str) -> Result<String> {
     Ok(bare(&running["NetworksAttachments"][0]["Addresses"][0])?.to_owned())
 }
 
-/// Results of all rounds for one network path.
-#[derive(Default)]
-struct Measurements {
-    single: Vec<f64>,
-    many: Vec<f64>,
-    cost: Vec<f64>,
-    trip: Vec<f64>,
-    requests: Vec<f64>,
-}
-
-impl Measurements {
-    fn measure(&mut self, from: &ExecTarget<'_>, to: &str, seconds: u64) -> Result<()> {
-        self.single.push(rate(from, to, 1, seconds)?);
-        let before = busy()?;
-        let rate = rate(from, to, 4, seconds)?;
-        self.cost.push((busy()? - before) / (rate * seconds as f64));
-        self.many.push(rate);
-        let output = from.run(&["busybox", "ping", "-q", "-c", "40", "-i", "0.05", to], seconds)?;
-        let least = output.split("= ").nth(1).and_then(|times| times.split('/').next());
-        self.trip.push(
-            least.with_context(|| format!("no round-trip time in the ping output: {output}"))?.parse()?,
-        );
-        // Ignore a wrk failure, because the direct host-to-host path has no HTTP server.
-        let url = format!("http://{to}:80/");
-        let asked = from.run(&["wrk", "-t", "1", "-c", "32", "-d", &format!("{seconds}s"), &url], seconds);
-        let line = |output: &str| {
-            output.lines().find_map(|line| line.strip_prefix("Requests/sec:")?.trim().parse::<f64>().ok())
-        };
-        self.requests.extend(asked.ok().and_then(|output| line(&output)));
-        Ok(())
+/// Measures one network path once.
+fn measure(
+    from: &ExecTarget<'_>,
+    to: &str,
+    seconds: u64,
+    mut record: impl FnMut(&str, Better, f64),
+) -> Result<()> {
+    record("Gbit/s, 1 flow", Better::Higher, rate(from, to, 1, seconds)?);
+    let before = busy()?;
+    let rate = rate(from, to, 4, seconds)?;
+    record("Gbit/s, 4 flows", Better::Higher, rate);
+    record("CPU seconds per Gbit, 4 flows", Better::Lower, (busy()? - before) / (rate * seconds as f64));
+    let output = from.run(&["busybox", "ping", "-q", "-c", "40", "-i", "0.05", to], seconds)?;
+    let least = output.split("= ").nth(1).and_then(|times| times.split('/').next());
+    let least = least.with_context(|| format!("no round-trip time in the ping output: {output}"))?;
+    record("Minimum RTT (ms)", Better::Lower, least.parse()?);
+    // Ignore a wrk failure, because the direct host-to-host path has no HTTP server.
+    let url = format!("http://{to}:80/");
+    let output = from.run(&["wrk", "-t", "1", "-c", "32", "-d", &format!("{seconds}s"), &url], seconds);
+    if let Some(rate) = output.unwrap_or_default().lines().find_map(|line| line.strip_prefix("Requests/sec:"))
+    {
+        record("Requests/s, 32 keep-alive connections", Better::Higher, rate.trim().parse()?);
     }
-
-    fn cells(&self) -> [String; 5] {
-        [&self.single, &self.many, &self.cost, &self.trip, &self.requests].map(|values| {
-            match median(values) {
-                None => "–".to_owned(),
-                Some(value) if value < 1000.0 => format!("{value:.2}"),
-                Some(value) => format!("{value:.0}"),
-            }
-        })
-    }
+    Ok(())
 }
 
 /// Measures throughput in Gbit/s with iperf3.

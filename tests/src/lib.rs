@@ -50,6 +50,7 @@ pub mod protection;
 pub mod requirements;
 pub mod routing;
 pub mod runner;
+pub mod scale;
 pub mod seeds;
 pub mod sh;
 pub mod starts;

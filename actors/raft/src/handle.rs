@@ -115,12 +115,12 @@ impl RaftHandle {
         self.consensus.confirm_leadership(term).await
     }
 
-    /// Returns whether this node has accepted a message from a leader since Raft started. In
+    /// Returns the last leader from which this node has accepted a message since Raft started. In
     /// contrast, [`Leadership::leader`] may name a leader that is only known from the vote stored
     /// on disk.
     #[must_use]
-    pub fn has_followed_leader(&self) -> bool {
-        self.consensus.reachability.has_seen_leader()
+    pub fn followed_leader(&self) -> Option<NodeId> {
+        self.consensus.reachability.last_leader()
     }
 
     /// Returns the time since the last contact with a leader, which is zero on the leader.

@@ -63,8 +63,8 @@ impl PeerReachability {
         inner.last_message_at = inner.leader_at;
     }
 
-    pub(crate) fn has_seen_leader(&self) -> bool {
-        self.inner().leader.is_some()
+    pub(crate) fn last_leader(&self) -> Option<NodeId> {
+        self.inner().leader
     }
 
     /// Counts the leader's last transport packet as contact with the leader, but only if its last

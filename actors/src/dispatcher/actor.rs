@@ -192,7 +192,7 @@ impl DispatcherActor {
         leading.streams.insert(node, Stream { session, outbox, has_perimeter: false });
         leading.checkpoints.forget(node);
         leading.ingress.start_session(node);
-        let (generation, heartbeat) = (leading.generation, leading.dispatcher.heartbeat());
+        let (generation, heartbeat) = (leading.generation, leading.dispatcher.heartbeat_period(&state, node));
         // Defer the initial messages so that the reply is sent first.
         ctx.run_later(Duration::ZERO, move |actor, ctx| {
             let state = actor.parts.raft.state();
@@ -201,8 +201,7 @@ impl DispatcherActor {
                 actor.flush(ctx);
             }
         });
-        let heartbeat_ms = u64::try_from(heartbeat.as_millis()).unwrap_or(u64::MAX);
-        SessionReply::Open { session: session.0, heartbeat_ms }
+        SessionReply::Open { session: session.0, heartbeat_ms: convert::millis(heartbeat) }
     }
 
     /// Forgets shutdown announcements that are older than `RESTART_MAX`.
@@ -220,7 +219,7 @@ impl DispatcherActor {
         }
         let mut reports = 0;
         match &message {
-            FromNode::Beat(_) => drop(self.parts.metrics.heartbeats.inc()),
+            FromNode::Beat => drop(self.parts.metrics.heartbeats.inc()),
             FromNode::Reports { reports: all, .. } => reports = all.len() as u64,
             FromNode::Described(description) => {
                 if let Err(why) = check_description(description) {
@@ -364,6 +363,7 @@ impl DispatcherActor {
             tracing::warn!(node = %declared.node, name, state = ?declared.state, reason = %declared.reason, "node is unreachable");
             self.parts.metrics.declared_down.inc();
         }
+        self.parts.metrics.margin.set(leading.dispatcher.detection_margin().as_secs_f64());
         for (node, checkpoint) in leading.checkpoints.due(&state, leading.streams.keys().copied()) {
             leading.send(node, Outgoing::Other(ToNode::Checkpoint(checkpoint)));
         }
@@ -414,6 +414,7 @@ impl Handler<SetLeading> for DispatcherActor {
 
     fn handle(&mut self, SetLeading(term): SetLeading, ctx: &mut Context<Self>) {
         self.parts.metrics.sessions.set(0);
+        self.parts.metrics.margin.set(0.0);
         self.leading = None;
         let Some(term) = term else { return };
         self.counter += 1;
@@ -421,6 +422,9 @@ impl Handler<SetLeading> for DispatcherActor {
         let mut dispatcher = Dispatcher::new(&state, term, now, self.parts.time_scale);
         if !self.parts.has_known_leader.load(Ordering::Relaxed) {
             dispatcher.start_cold_start_grace(&state, now);
+        }
+        if let Some(former) = self.parts.raft.followed_leader() {
+            dispatcher.suspect_former_leader(former);
         }
         self.forget_stopped();
         self.stopping.keys().for_each(|node| dispatcher.stops(*node));

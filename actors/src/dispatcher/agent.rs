@@ -14,12 +14,13 @@ use shoal_control::dispatcher::VolumeList;
 use shoal_model::time_scale::TimeScale;
 use shoal_model::{FoundCopy, NodeDescription, NodeId, NodeTrust, Role, Task};
 use shoal_net::runtime::timer_slots;
-use shoal_net::{CallError, Endpoint, FrameReceiver, FrameSender, PacketWatch, Peer};
+use shoal_net::{CallError, Endpoint, FrameReceiver, FrameSender, Peer};
 use shoal_wire::v1::{FromNode, SessionReply, SessionRequest, TaskReport, TaskUpdate, ToNode, UpdateScope};
 use shoal_wire::{Kind, codec};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+use super::heartbeat::{Heartbeat, MANAGER_KEEP_ALIVE};
 use super::leader_search::LeaderSearch;
 use super::network_cleanup::NetworkCleanup;
 use super::probe::{self, ProbeRequest};
@@ -30,11 +31,6 @@ use crate::routing::Routing;
 use crate::task_runner::TaskRunnerHandle;
 
 const OPEN_TIMEOUT: Duration = Duration::from_millis(1000);
-/// Number of heartbeat intervals without traffic after which the session is closed.
-const MISSED_HEARTBEATS_MAX: u32 = 5;
-const SILENCE_MIN: Duration = Duration::from_millis(1500);
-/// Minimum heartbeat interval when the transport sends its own keep-alive packets.
-const HEARTBEAT_WITH_KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// Maximum number of tasks in this node's assignment set.
 const TASKS_MAX: usize = 100_000;
 /// Maximum number of concurrent probes made on the leader's behalf.
@@ -65,6 +61,8 @@ pub struct Agent {
     pub node_id: NodeId,
     pub endpoint: Endpoint,
     pub addresses: PeerAddresses,
+    /// The neighbors that did not respond to gossip. Changes are sent to the leader.
+    pub suspects: watch::Receiver<Vec<NodeId>>,
     pub runner: TaskRunnerHandle,
     /// This node's description. Changes are sent to the leader.
     pub description: watch::Receiver<NodeDescription>,
@@ -93,9 +91,13 @@ pub struct Agent {
 #[derive(Clone)]
 pub struct AgentHandle {
     pub status: watch::Receiver<AgentStatus>,
+    /// Receives each manager that announces its election. The session then moves to it.
+    pub elected: watch::Sender<NodeId>,
 }
 
 enum Ended {
+    /// Another manager has announced its election.
+    Elected(NodeId),
     /// The manager is not the leader. Contains the manager to try next, if it gave a hint.
     Elsewhere(Option<(NodeId, SocketAddr)>),
     Removed,
@@ -109,10 +111,16 @@ impl Agent {
     /// `stop` changes.
     pub fn start(self, stop: watch::Receiver<bool>) -> (AgentHandle, impl Future<Output = ()> + Send) {
         let (publish, status) = watch::channel(AgentStatus::default());
-        (AgentHandle { status }, self.run(publish, stop))
+        let (elected, elections) = watch::channel(self.node_id);
+        (AgentHandle { status, elected }, self.run(publish, elections, stop))
     }
 
-    async fn run(mut self, publish: watch::Sender<AgentStatus>, mut stop: watch::Receiver<bool>) {
+    async fn run(
+        mut self,
+        publish: watch::Sender<AgentStatus>,
+        mut elections: watch::Receiver<NodeId>,
+        mut stop: watch::Receiver<bool>,
+    ) {
         let mut next: VecDeque<(NodeId, SocketAddr)> = VecDeque::new();
         let mut search = LeaderSearch::new(self.time_scale);
         while !*stop.borrow() {
@@ -121,12 +129,13 @@ impl Agent {
                 next.pop_front()
             });
             let ended = match target {
-                Some(target) => self.session(target, &publish, &mut stop).await,
+                Some(target) => tokio::select! {
+                    biased;
+                    leader = next_election(&mut elections, Some(target.0)) => Ended::Elected(leader),
+                    ended = self.session(target, &publish, &mut search, &mut stop) => ended,
+                },
                 None => Ended::Failed("no known manager".into()),
             };
-            if publish.borrow().leader.is_some() {
-                search.found();
-            }
             publish.send_modify(|status| {
                 status.closed_at = status.leader.take().map(|_| Instant::now()).or(status.closed_at);
             });
@@ -141,6 +150,11 @@ impl Agent {
                     let _ = self.updates.send(ClusterUpdate::Duplicate(original)).await;
                     return;
                 }
+                Ended::Elected(leader) => {
+                    self.addresses.set_leader(Some(leader));
+                    next.clear();
+                    continue;
+                }
                 Ended::Elsewhere(Some(target)) => {
                     next.push_front(target);
                     hinted = true;
@@ -154,6 +168,10 @@ impl Agent {
             tokio::select! {
                 biased;
                 _ = stop.changed() => return,
+                leader = next_election(&mut elections, None) => {
+                    self.addresses.set_leader(Some(leader));
+                    next.clear();
+                }
                 () = tokio::time::sleep(search.pause(hinted)) => {}
             }
         }
@@ -163,6 +181,7 @@ impl Agent {
         &mut self,
         (manager, addr): (NodeId, SocketAddr),
         publish: &watch::Sender<AgentStatus>,
+        search: &mut LeaderSearch,
         stop: &mut watch::Receiver<bool>,
     ) -> Ended {
         let request = SessionRequest {
@@ -173,7 +192,9 @@ impl Agent {
             return Ended::Failed("failed to encode the node description".into());
         };
         let peer = Peer { node_id: Some(manager), addr };
-        let (tx, mut rx) = match self.endpoint.open(&peer, Kind::Session, body, OPEN_TIMEOUT).await {
+        let opened =
+            self.endpoint.open_session(&peer, body, OPEN_TIMEOUT, self.time_scale.of(MANAGER_KEEP_ALIVE));
+        let (tx, mut rx, keep_alive) = match opened.await {
             Ok(stream) => stream,
             // The removal notice can be trusted because the manager's certificate was verified.
             Err(CallError::Removed) => return Ended::Removed,
@@ -197,6 +218,7 @@ impl Agent {
         match reply {
             SessionReply::Open { session, heartbeat_ms } => {
                 tracing::info!(%manager, session, "session opened");
+                search.found(Duration::from_millis(heartbeat_ms));
                 self.addresses.set_leader(Some(manager));
                 publish.send_modify(|status| {
                     status.leader = Some(manager);
@@ -204,8 +226,9 @@ impl Agent {
                     status.error.clear();
                     status.is_outdated = false;
                 });
-                let heartbeat_interval = Duration::from_millis(heartbeat_ms.clamp(50, 60_000));
-                let ended = self.run_session(manager, tx, rx, heartbeat_interval, stop).await;
+                let endpoint = self.endpoint.clone();
+                let heartbeat = Heartbeat::new(endpoint, manager, keep_alive, heartbeat_ms, self.time_scale);
+                let ended = self.run_session(tx, rx, heartbeat, stop).await;
                 self.addresses.set_leader(None);
                 ended
             }
@@ -228,29 +251,13 @@ impl Agent {
 
     async fn run_session(
         &mut self,
-        manager: NodeId,
         mut tx: FrameSender,
         mut rx: FrameReceiver,
-        heartbeat_interval: Duration,
+        mut heartbeat: Heartbeat,
         stop: &mut watch::Receiver<bool>,
     ) -> Ended {
-        let silence = (heartbeat_interval * MISSED_HEARTBEATS_MAX).max(self.time_scale.of(SILENCE_MIN));
-        let mut heartbeats = 0u64;
-        // If keep-alive packets already show that both hosts are up, heartbeats only need to show
-        // that the actors are running.
-        let has_keep_alive = self.endpoint.keeps_alive();
-        let heartbeat_interval = if has_keep_alive {
-            heartbeat_interval.max(self.time_scale.of(HEARTBEAT_WITH_KEEP_ALIVE))
-        } else {
-            heartbeat_interval
-        };
-        let mut packets = PacketWatch::default();
-        let response_timeout = heartbeat_interval * MISSED_HEARTBEATS_MAX;
-        let mut last_response = Instant::now();
-        let mut next_heartbeat = Instant::now();
         let mut describe = tokio::time::interval_at(Instant::now() + DESCRIBE_INTERVAL, DESCRIBE_INTERVAL);
         let mut list_addresses = tokio::time::interval(DESCRIBE_INTERVAL);
-        let mut deadline = Instant::now() + silence;
         // The stream first yields all reports that have not been acknowledged yet.
         let mut reports = self.runner.reports();
         // A full assignment set may arrive in several parts. These are the tasks received so far.
@@ -278,9 +285,13 @@ impl Agent {
                     return Ended::Stop;
                 }
                 message = receive(&mut rx) => {
-                    last_response = Instant::now();
-                    deadline = last_response + silence;
+                    heartbeat.record_message();
                     match message {
+                        Some(Incoming::Message(ToNode::Beat(period_ms))) => {
+                            heartbeat.set_period(period_ms);
+                            Ok(())
+                        }
+                        Some(Incoming::Message(ToNode::Ping)) => send(&mut tx, &FromNode::Beat).await,
                         Some(Incoming::Routes(routes)) => {
                             if let Some(routing) = &self.routing {
                                 routing.update(routes);
@@ -323,12 +334,13 @@ impl Agent {
                         None => return Ended::Failed("the session was closed".into()),
                     }
                 }
-                () = tokio::time::sleep_until(next_heartbeat) => {
-                    next_heartbeat = timer_slots::end_of(heartbeat_interval);
-                    heartbeats += 1;
-                    // Close connections to managers that were only contacted to find the leader.
-                    self.endpoint.close_unused_for_sessions();
-                    send(&mut tx, &FromNode::Beat(heartbeats)).await
+                () = tokio::time::sleep_until(heartbeat.next) => {
+                    heartbeat.record_sent();
+                    send(&mut tx, &FromNode::Beat).await
+                }
+                Ok(()) = self.suspects.changed() => {
+                    let suspects = self.suspects.borrow_and_update().clone();
+                    send(&mut tx, &FromNode::Suspects(suspects)).await
                 }
                 number = lease_request(&self.runner, next_renewal) => {
                     next_renewal = Some(Instant::now() + Lease::RENEW_INTERVAL);
@@ -358,7 +370,10 @@ impl Agent {
                     let reports = statuses.map(|(task_id, status)| TaskReport { task_id, status }).collect();
                     send(&mut tx, &FromNode::Reports { number: batch.mark, reports }).await
                 }
-                Some(response) = probes.next() => send(&mut tx, &response).await,
+                Some(response) = probes.next() => match response {
+                    Some(response) => send(&mut tx, &response).await,
+                    None => Ok(()),
+                },
                 networks = clearing.cleared() => send(&mut tx, &FromNode::NetworksCleared(networks)).await,
                 Ok(()) = self.description.changed() => {
                     let description = self.description.borrow_and_update().clone();
@@ -383,18 +398,9 @@ impl Agent {
                 }
                 // Check for a silent leader in a shared timer slot at or before the deadline.
                 // Sharing a wake-up with other timers is cheaper than waking at the exact deadline.
-                () = tokio::time::sleep_until(timer_slots::not_after(deadline)) => {
-                    let now = Instant::now();
-                    let last_packet = match has_keep_alive && now < last_response + response_timeout {
-                        // A node exchanges almost no packets with itself, so a leader on this node
-                        // counts as just heard while it still responds to heartbeats.
-                        true if manager == self.node_id => Some(now),
-                        true => self.endpoint.heard(&mut packets).get(&manager).copied(),
-                        false => None,
-                    };
-                    match last_packet.map(|at| at + silence).filter(|end| *end > now) {
-                        Some(end) => deadline = end,
-                        None => return Ended::Failed("timed out waiting for a heartbeat from the manager".into()),
+                () = tokio::time::sleep_until(timer_slots::not_after(heartbeat.deadline)) => {
+                    if !heartbeat.is_leader_alive() {
+                        return Ended::Failed("timed out waiting for a heartbeat from the manager".into());
                     }
                     Ok(())
                 }
@@ -408,7 +414,7 @@ impl Agent {
     async fn take(&mut self, message: ToNode, incomplete: &mut Vec<Arc<Task>>) -> Option<Ended> {
         let taken = match message {
             ToNode::Reply(SessionReply::Removed) => return Some(Ended::Removed),
-            ToNode::Reply(_) | ToNode::Beat(_) => Ok(()),
+            ToNode::Reply(_) | ToNode::Beat(_) | ToNode::Ping => Ok(()),
             ToNode::Tasks(TaskUpdate { extent, tasks, removed }) => {
                 if incomplete.len() + tasks.len() > TASKS_MAX {
                     return Some(Ended::Failed(format!("the manager assigned more than {TASKS_MAX} tasks")));
@@ -455,10 +461,20 @@ impl Agent {
                 self.runner.ack(number);
                 Ok(())
             }
-            ToNode::Closed(hint) => return Some(Ended::Elsewhere(self.follow(hint))),
         };
         taken.err().map(|error| Ended::Failed(error.to_string()))
     }
+}
+
+/// Waits until a manager other than `current` announces its election.
+async fn next_election(elections: &mut watch::Receiver<NodeId>, current: Option<NodeId>) -> NodeId {
+    while elections.changed().await.is_ok() {
+        let leader = *elections.borrow_and_update();
+        if Some(leader) != current {
+            return leader;
+        }
+    }
+    std::future::pending().await
 }
 
 async fn lease_request(runner: &TaskRunnerHandle, not_before: Option<Instant>) -> u64 {

@@ -1,5 +1,7 @@
 //! Conversions between core's dispatcher messages and the wire types.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use shoal_agent::mesh::Routes;
 use shoal_control::dispatcher::{Incoming, Message};
@@ -22,6 +24,10 @@ pub(super) enum Outgoing {
     Other(ToNode),
 }
 
+pub(super) fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
 /// Converts a message for the wire. Large assignments are split into several messages.
 pub(super) fn outgoing(
     message: Message,
@@ -29,7 +35,8 @@ pub(super) fn outgoing(
 ) -> Vec<Outgoing> {
     vec![Outgoing::Other(match message {
         Message::Tasks(tasks) => return split(tasks).into_iter().map(Outgoing::Tasks).collect(),
-        Message::Heartbeat(number) => ToNode::Beat(number),
+        Message::Heartbeat(period) => ToNode::Beat(millis(period)),
+        Message::Ping => ToNode::Ping,
         Message::Acknowledged(number) => ToNode::Acknowledged(number),
         Message::Cluster { view, role } => {
             let managers = view.managers.iter().cloned();
@@ -37,13 +44,15 @@ pub(super) fn outgoing(
             ToNode::Cluster { managers, role, removed: view.removed.clone() }
         }
         Message::NetworksRemoved(networks) => ToNode::NetworksRemoved(networks),
-        Message::Probe { number, node, addr, within } => {
-            let within_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
-            ToNode::Probe { number, node, addr, challenge: challenge(number, node), within_ms }
-        }
+        Message::Probe { number, node, addr, within } => ToNode::Probe {
+            number,
+            node,
+            addr,
+            challenge: challenge(number, node),
+            within_ms: millis(within),
+        },
         Message::Renew => ToNode::Renew,
         Message::LeaseGranted(number) => ToNode::LeaseGranted(number),
-        Message::Closed => ToNode::Closed(None),
         Message::Removed => ToNode::Reply(SessionReply::Removed),
     })]
 }
@@ -67,7 +76,8 @@ pub(super) fn incoming(
     is_proven: impl FnOnce(u64, NodeId, &NodeSignature) -> bool,
 ) -> Option<Incoming> {
     Some(match message {
-        FromNode::Beat(number) => Incoming::Heartbeat(number),
+        FromNode::Beat => Incoming::Heartbeat,
+        FromNode::Suspects(nodes) => Incoming::Suspects(nodes),
         FromNode::Reports { number, reports } => {
             let reports = reports.into_iter().map(|report| (report.task_id, report.status)).collect();
             Incoming::Reports { number, reports }

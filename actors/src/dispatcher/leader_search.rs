@@ -6,6 +6,9 @@ use shoal_model::Backoff;
 use shoal_model::time_scale::TimeScale;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
+/// The heartbeat period of a small cluster.
+const USUAL_PERIOD: Duration = Duration::from_millis(150);
+const FACTOR_MAX: u32 = 10;
 
 /// Backoff state of a node's search for the leader. A manager that is not the leader responds with
 /// a hint that names the leader. Hints do not reset the backoff: during an election, hints still
@@ -14,16 +17,26 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_mi
 pub(super) struct LeaderSearch {
     backoff: Backoff,
     followed: bool,
+    usual_period: Duration,
+    factor: u32,
 }
 
 impl LeaderSearch {
     pub(super) fn new(time_scale: TimeScale) -> Self {
-        Self { backoff: RETRY.scaled(time_scale), followed: false }
+        Self {
+            backoff: RETRY.scaled(time_scale),
+            followed: false,
+            usual_period: time_scale.of(USUAL_PERIOD),
+            factor: 1,
+        }
     }
 
-    /// Resets the backoff after a successful session.
-    pub(super) fn found(&mut self) {
+    /// Resets the backoff after a successful session. The leader's heartbeat `period` grows with the
+    /// cluster, and so do the delays, which bounds the attempts of all nodes together.
+    pub(super) fn found(&mut self, period: Duration) {
         self.backoff.reset();
+        let factor = u32::try_from(period.as_millis() / self.usual_period.as_millis());
+        self.factor = factor.unwrap_or(FACTOR_MAX).clamp(1, FACTOR_MAX);
         self.followed = false;
     }
 
@@ -32,7 +45,7 @@ impl LeaderSearch {
     /// exponentially.
     pub(super) fn pause(&mut self, hinted: bool) -> Duration {
         self.followed = hinted && !self.followed;
-        if self.followed { self.backoff.min_delay() } else { self.backoff.next_delay() }
+        if self.followed { self.backoff.min_delay() } else { self.backoff.next_delay() * self.factor }
     }
 }
 
@@ -48,6 +61,15 @@ mod tests {
     fn backoff_doubles_up_to_maximum() {
         let mut search = LeaderSearch::new(TimeScale::default());
         assert_eq!(pauses(&mut search, &[false; 7]), [20, 40, 80, 160, 320, 500, 500]);
+    }
+
+    #[test]
+    fn backoff_grows_with_the_heartbeat_period() {
+        let mut search = LeaderSearch::new(TimeScale::default());
+        search.found(USUAL_PERIOD * 4);
+        assert_eq!(pauses(&mut search, &[false, true, false]), [80, 20, 160]);
+        search.found(Duration::MAX);
+        assert_eq!(pauses(&mut search, &[false]), [200]);
     }
 
     #[test]
@@ -74,7 +96,7 @@ mod tests {
     fn backoff_resets_after_session() {
         let mut search = LeaderSearch::new(TimeScale::default());
         pauses(&mut search, &[false, false, false, true]);
-        search.found();
+        search.found(USUAL_PERIOD);
         assert_eq!(pauses(&mut search, &[true, false]), [20, 20]);
     }
 }

@@ -7,6 +7,7 @@ mod checkpoints;
 mod convert;
 #[cfg(fuzzing)]
 pub mod fuzzing;
+mod heartbeat;
 mod ingress;
 mod leader_search;
 mod network_cleanup;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ring::hmac;
 use shoal_model::NodeId;
+use shoal_net::runtime::timer_slots;
 use shoal_net::{CallError, Endpoint, Peer};
 use shoal_wire::v1::{FromNode, LivenessChallenge, NodeSignature};
 use shoal_wire::{Kind, codec};
@@ -40,28 +41,31 @@ pub(super) struct ProbeRequest {
     pub(super) within: Duration,
 }
 
-/// Sends the challenge to the node and returns the report for the leader.
-pub(super) async fn probe_peer(endpoint: Endpoint, probe_request: ProbeRequest) -> FromNode {
+/// Sends the challenge to the node and returns the report for the leader. Returns `None` if the probe
+/// timed out while this node was slow itself.
+pub(super) async fn probe_peer(endpoint: Endpoint, probe_request: ProbeRequest) -> Option<FromNode> {
     let ProbeRequest { number, node, addr, challenge, within } = probe_request;
-    let proof = match addr.parse::<SocketAddr>() {
-        Ok(addr) => {
-            let peer = Peer { node_id: Some(node), addr };
-            let started = Instant::now();
-            let call = || {
-                let left = within.saturating_sub(started.elapsed());
-                endpoint.call(&peer, Kind::Probe, challenge.to_vec(), left)
-            };
-            let response = match call().await {
-                // A node that has restarted resets the connections that were made to its previous
-                // process, so try the call once more.
-                Err(CallError::Lost(_)) => call().await,
-                response => response,
-            };
-            response.ok().and_then(|body| codec::decode::<NodeSignature>(&body).ok())
-        }
-        Err(_) => None,
+    let deadline = Instant::now() + within;
+    let probe = async {
+        let peer = Peer { node_id: Some(node), addr: addr.parse::<SocketAddr>().ok()? };
+        let call = || {
+            let left = deadline.saturating_duration_since(Instant::now());
+            endpoint.call(&peer, Kind::Probe, challenge.to_vec(), left)
+        };
+        let response = match call().await {
+            // A node that has restarted resets the connections that were made to its previous
+            // process, so try the call once more.
+            Err(CallError::Lost(_)) => call().await,
+            response => response,
+        };
+        codec::decode::<NodeSignature>(&response.ok()?).ok()
     };
-    FromNode::Probed { number, node, proof }
+    let proof = probe.await;
+    (proof.is_some() || timer_slots::is_punctual(deadline, within)).then_some(FromNode::Probed {
+        number,
+        node,
+        proof,
+    })
 }
 
 #[cfg(test)]

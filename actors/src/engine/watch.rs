@@ -8,8 +8,9 @@ use std::time::Duration;
 use shoal_agent::task::{Controller, EngineHealth, EngineMonitor, EngineProbe};
 use shoal_model::NodeDescription;
 use shoal_model::time_scale::TimeScale;
+use shoal_net::runtime::timer_slots;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{sleep_until, timeout_at};
 
 use crate::task_runner::TaskRunnerHandle;
 
@@ -31,7 +32,7 @@ pub(crate) async fn watch_health(
         // busy engine still counts.
         let mut probe = controller.probe();
         for _ in 0..PROBE_INTERVALS_MAX {
-            let end = Instant::now() + time_scale.of(EngineMonitor::INTERVAL);
+            let end = timer_slots::next_second(time_scale);
             let result = timeout_at(end, &mut probe).await.ok();
             monitor.record(result.unwrap_or(EngineProbe::Pending));
             let health = match monitor.health() {

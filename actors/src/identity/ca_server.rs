@@ -21,6 +21,7 @@ use shoal_wire::v1::{
 };
 use tokio::time::Instant;
 
+use super::join_queue::JoinQueue;
 use crate::clock::Clock;
 use shoal_raft::{ProposeError, RaftHandle};
 
@@ -85,6 +86,7 @@ pub struct CaServer {
     bad_tokens: Mutex<RateLimiter<IpAddr>>,
     joins: Mutex<RateLimiter<IpAddr>>,
     awaited: Mutex<PendingJoins>,
+    queue: JoinQueue,
 }
 
 impl CaServer {
@@ -92,7 +94,7 @@ impl CaServer {
     pub fn new(raft: RaftHandle, clock: Clock) -> Self {
         let bad_tokens = Mutex::new(RateLimiter::new(BAD_TOKEN_WINDOW, BAD_TOKENS_MAX));
         let joins = Mutex::new(RateLimiter::new(JOIN_WINDOW, JOINS_MAX));
-        Self { raft, clock, bad_tokens, joins, awaited: Mutex::default() }
+        Self { raft, clock, bad_tokens, joins, awaited: Mutex::default(), queue: JoinQueue::default() }
     }
 
     /// Handles a join request.
@@ -110,6 +112,9 @@ impl CaServer {
         // takes a request to the leader, so requests with unknown tokens are rate-limited.
         if !is_known(&self.raft.state()) && !self.bad_tokens.lock().allows(from, Instant::now()) {
             return Err(JoinRejection::TooMany);
+        }
+        if is_known(&self.raft.state()) && !self.queue.enter(&self.raft, from, request.node_id).await {
+            return Err(JoinRejection::Unavailable("too many nodes are joining at once: try again".into()));
         }
         let fresh = self.raft.read_index().await;
         let state = self.raft.state();

@@ -15,6 +15,7 @@ use super::ca_server::sign_as;
 use crate::clock::Clock;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const JOIN_TIMEOUT: Duration = RESPONSE_TIMEOUT.saturating_add(super::join_queue::WAIT_MAX);
 /// Clock skew above this is logged as a warning.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
@@ -74,7 +75,7 @@ pub async fn join(
     let body = codec::encode(&request).map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
     let (mut failures, mut wrong_ca) = (Vec::new(), None);
     for remote in remotes {
-        match endpoint.join_call(*remote, pin, Kind::Join, body.clone(), RESPONSE_TIMEOUT).await {
+        match endpoint.join_call(*remote, pin, Kind::Join, body.clone(), JOIN_TIMEOUT).await {
             Ok(response) => match decode(&response)? {
                 // Both rejections are temporary: a manager that is rate-limiting lookups may
                 // recognize the token a moment later.

@@ -3,6 +3,7 @@
 mod autolock;
 mod ca_server;
 mod join;
+mod join_queue;
 mod keys;
 mod peer_check;
 mod renewal;

@@ -1,14 +1,19 @@
-//! Notifies the leader's actors of their term, and the rest of the node of the current leader.
+//! Notifies the leader's actors of their term, the rest of the node of the current leader, and all
+//! nodes of an election.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use actix::Recipient;
+use futures_util::{StreamExt as _, stream};
 use shoal_faults::{Bug, is_injected};
-use shoal_model::Backoff;
+use shoal_model::time_scale::TimeScale;
+use shoal_model::{Backoff, NodeId};
+use shoal_net::{Endpoint, Peer};
 use shoal_raft::RaftHandle;
 use shoal_state::store::Command;
+use shoal_wire::Kind;
 
 use super::actor::SetLeading;
 use super::term::while_leading;
@@ -16,11 +21,16 @@ use crate::clock::LeaderClock;
 use crate::peer_addresses::PeerAddresses;
 
 const BARRIER_RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+/// Maximum number of nodes that are notified of an election at once, which paces their reconnection.
+const NOTICES_MAX: usize = 8;
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Announcer {
     pub(crate) raft: RaftHandle,
     pub(crate) clock: LeaderClock,
     pub(crate) addresses: PeerAddresses,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) time_scale: TimeScale,
     /// Whether this process has followed a leader or has been one.
     pub(crate) has_known_leader: Arc<AtomicBool>,
     pub(crate) dispatcher: Recipient<SetLeading>,
@@ -55,7 +65,27 @@ impl Announcer {
     fn record_leader(&self) {
         let leader = self.raft.leadership().borrow().leader;
         self.addresses.set_leader(leader);
-        self.has_known_leader.fetch_or(self.raft.has_followed_leader(), Ordering::Relaxed);
+        self.has_known_leader.fetch_or(self.raft.followed_leader().is_some(), Ordering::Relaxed);
+    }
+
+    /// Notifies the nodes, managers first, so that they need not wait for the old leader's timeout.
+    /// A node that misses the notice finds the leader by itself.
+    async fn notify_nodes(&self) {
+        let mut nodes: Vec<(bool, NodeId, _)> = Vec::new();
+        for node in self.raft.state().nodes().filter(|node| !node.is_down()) {
+            let addr = node.description.as_ref().and_then(|it| it.addr.parse().ok());
+            nodes.extend(addr.map(|addr| (node.manager.is_none(), node.id, addr)));
+        }
+        nodes.sort_unstable();
+        let notify = |(_, node, addr)| async move {
+            let (peer, timeout) = (Peer { node_id: Some(node), addr }, self.time_scale.of(NOTICE_TIMEOUT));
+            if let Err(error) = self.endpoint.call(&peer, Kind::Elected, Vec::new(), timeout).await {
+                tracing::debug!(%node, %error, "failed to notify a node of the election");
+            }
+        };
+        if !is_injected(Bug::OverloadIgnored) {
+            stream::iter(nodes).for_each_concurrent(NOTICES_MAX, notify).await;
+        }
     }
 
     async fn lead(&self, term: u64) {
@@ -67,6 +97,10 @@ impl Announcer {
             }
         }
         self.record_leader();
+        tokio::join!(biased; self.activate_actors(term), self.notify_nodes());
+    }
+
+    async fn activate_actors(&self, term: u64) {
         loop {
             self.clock.begin();
             self.announce(Some(term));

@@ -77,6 +77,7 @@ pub struct DispatcherMetrics {
     pub(crate) reports: Counter<u64, AtomicU64>,
     pub(crate) reports_dropped: Counter<u64, AtomicU64>,
     pub(crate) declared_down: Counter<u64, AtomicU64>,
+    pub(crate) margin: Gauge<f64, AtomicU64>,
 }
 
 impl DispatcherMetrics {
@@ -116,6 +117,11 @@ impl DispatcherMetrics {
             "shoal_dispatcher_nodes_silenced",
             "Number of nodes marked down or disconnected",
             metrics.declared_down.clone(),
+        );
+        registry.register(
+            "shoal_dispatcher_detection_margin_seconds",
+            "Time that is added to the failure timeouts because the leader or many nodes are slow",
+            metrics.margin.clone(),
         );
         metrics
     }

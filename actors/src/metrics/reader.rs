@@ -44,7 +44,7 @@ impl HistoryReader {
         let Some(node) = holder.filter(|node| *node != self.node) else {
             return self.local_history(plot).await;
         };
-        self.history_of(node, plot, HISTORY_TIMEOUT).await
+        self.history_of(state, node, plot, HISTORY_TIMEOUT).await
     }
 
     /// Reads a service's history. A node records service history only while it runs as a manager,
@@ -52,7 +52,8 @@ impl HistoryReader {
     async fn service_history(&self, state: &State, plot: Plot) -> Result<Vec<Point>, ApiError> {
         let managers = state.nodes().filter(|node| node.manager.is_some() && node.id != self.node);
         let there = managers.filter(|node| node.status.is_connected());
-        let asked: Vec<_> = there.map(|node| self.history_of(node.id, plot, GAP_FILL_TIMEOUT)).collect();
+        let asked: Vec<_> =
+            there.map(|node| self.history_of(state, node.id, plot, GAP_FILL_TIMEOUT)).collect();
         let mut points = self.local_history(plot).await?;
         for other in futures_util::future::join_all(asked).await.iter().flatten() {
             fill_gaps(&mut points, other);
@@ -60,11 +61,22 @@ impl HistoryReader {
         Ok(points)
     }
 
-    async fn history_of(&self, node: NodeId, plot: Plot, within: Duration) -> Result<Vec<Point>, ApiError> {
+    async fn history_of(
+        &self,
+        state: &State,
+        node: NodeId,
+        plot: Plot,
+        within: Duration,
+    ) -> Result<Vec<Point>, ApiError> {
         let away = |why: String| {
             ApiError::NotReady(format!("the node that stores the metrics history is unreachable: {why}"))
         };
-        let addr = self.addresses.addr_of(node).ok_or_else(|| away("its address is unknown".into()))?;
+        let described = || state.node(node)?.description.as_ref()?.addr.parse().ok();
+        let addr = self
+            .addresses
+            .addr_of(node)
+            .or_else(described)
+            .ok_or_else(|| away("its address is unknown".into()))?;
         let (peer, body) = (Peer { node_id: Some(node), addr }, codec::encode(&plot).map_err(internal)?);
         let response = self.endpoint.call(&peer, Kind::History, body, within).await;
         let points = codec::decode(&response.map_err(|error| away(error.to_string()))?);

@@ -116,6 +116,11 @@ impl NodeApi for Node {
         raft.propose(command).await.map_err(propose_error)
     }
 
+    async fn until_manager(&self) {
+        // The node owns the sender, so the channel stays open.
+        let _ = self.0.agent_info.subscribe().wait_for(|info| info.is_manager).await;
+    }
+
     fn events(&self) -> Result<EventStream, ApiError> {
         Ok(self.require_manager()?.events())
     }

@@ -170,6 +170,8 @@ impl Wiring<'_> {
             raft: raft.clone(),
             clock,
             addresses: member.addresses.clone(),
+            endpoint: parts.endpoint.clone(),
+            time_scale: parts.time_scale,
             has_known_leader: Arc::clone(&parts.has_known_leader),
             dispatcher: dispatcher.clone().recipient(),
             reconcilers: [

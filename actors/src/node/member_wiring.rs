@@ -223,6 +223,7 @@ impl<'a> Wiring<'a> {
             node_id: self.node,
             endpoint: parts.endpoint.clone(),
             addresses: self.addresses.clone(),
+            suspects: self.membership.suspects(),
             runner: runtime.runner.clone(),
             description: runtime.description.clone(),
             trust: self.stored.trust.subscribe(),

@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use shoal_model::NodeId;
 use shoal_model::node_address::NodeAddress;
+use shoal_net::InterfaceChanges;
 use shoal_net::runtime::timer_slots;
 use shoal_wire::v1::ManagerAddr;
 
@@ -15,8 +15,6 @@ use super::locked_start::Found;
 use super::{Member, Node, internal};
 use crate::api::{ApiError, LocalState};
 use crate::files::Saved;
-
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A node's current and previous address.
 #[derive(Debug, Clone, Copy)]
@@ -74,11 +72,14 @@ impl Node {
     }
 
     async fn watch_address(self, member: Weak<Member>, location: Location) {
-        let mut candidate = None;
+        let (mut candidate, changes) = (None, InterfaceChanges::subscribe().ok());
         let address = loop {
-            tokio::time::sleep_until(timer_slots::end_of(POLL_INTERVAL)).await;
+            tokio::time::sleep_until(timer_slots::next_second(self.0.time_scale)).await;
             let before = candidate.take();
             if !location.may_be_outdated() {
+                if let Some(changes) = &changes {
+                    changes.changed().await;
+                }
                 continue;
             }
             let Some(saved) = member.upgrade().map(|member| member.stored.saved.lock().clone()) else {

@@ -89,7 +89,7 @@ async fn authorize(member: &Member, from: &Caller, kind: Kind, body: &[u8]) -> R
         (Kind::RemoveVoter, _) if from.identity.is_some_and(|caller| leaves(caller.node_id)) => Role::Worker,
         (Kind::Engine | Kind::History | Kind::Diagnose | Kind::ContainerCall, _)
         | (_, Protocol::Raft | Protocol::Control) => Role::Manager,
-        (Kind::VolumeCall, _) => Role::Manager,
+        (Kind::VolumeCall | Kind::Elected, _) => Role::Manager,
         (_, Protocol::Dispatch) => Role::Worker,
         // Joins and renewals are not checked here, because the CA checks them. The data plane is
         // not checked, because it must work without an up-to-date cluster state.
@@ -102,7 +102,8 @@ async fn authorize(member: &Member, from: &Caller, kind: Kind, body: &[u8]) -> R
     let Some(manager) = member.manager() else {
         // A worker learns the managers' keys from its first session.
         let has_keys = member.agent.status.borrow().sessions > 0;
-        if kind.protocol() != Protocol::Mesh || has_keys && member.addresses.is_manager(node, &key) {
+        let is_served_by_workers = matches!(kind.protocol(), Protocol::Mesh | Protocol::Gossip);
+        if !is_served_by_workers || has_keys && member.addresses.is_manager(node, &key) {
             return Ok(());
         }
         return Err(reject(PeerError::NotManager(node).to_string()));
@@ -222,6 +223,12 @@ impl Handler for Router {
                     let proof = proof.ok_or_else(|| reject("this node is not part of a cluster"))?;
                     codec::encode(&proof).map_err(|error| reject(error.to_string()))
                 }
+                (Kind::Elected, _) => {
+                    if let Some((member, caller)) = member.zip(from.identity) {
+                        member.agent.elected.send_replace(caller.node_id);
+                    }
+                    Ok(Vec::new())
+                }
                 (Kind::Instance, _) => {
                     let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
                     codec::encode(&member.instance()).map_err(|error| reject(error.to_string()))
@@ -246,11 +253,6 @@ impl Handler for Router {
                 (Kind::Restarting, _) => {
                     if let Some((member, caller)) = member.zip(from.identity) {
                         member.data_plane.mesh.iter().for_each(|mesh| mesh.peer_restarting(caller.node_id));
-                        member
-                            .data_plane
-                            .routing
-                            .iter()
-                            .for_each(|routing| routing.peer_restarting(caller.node_id));
                     }
                     Ok(Vec::new())
                 }

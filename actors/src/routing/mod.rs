@@ -4,7 +4,7 @@
 mod cache;
 mod prober;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,9 +15,7 @@ use parking_lot::Mutex;
 use shoal_agent::mesh::{Exclusions, LocalRoutes, Routes};
 use shoal_model::time_scale::TimeScale;
 use shoal_model::{Backoff, NodeId};
-use shoal_net::mesh::RESTART_TIMEOUT;
 use tokio::sync::Notify;
-use tokio::time::Instant;
 
 use crate::cache_file::SAVE_BYTES_PER_SECOND;
 use crate::mesh::Mesh;
@@ -42,23 +40,6 @@ pub struct Routing {
     version: AtomicU64,
     saved_version: AtomicU64,
     updated: Notify,
-    restarts: Mutex<Restarts>,
-}
-
-/// The peers that have announced a restart of their daemon, each with the end of its grace period.
-#[derive(Default)]
-struct Restarts(BTreeMap<NodeId, Instant>);
-
-impl Restarts {
-    fn announce(&mut self, node: NodeId, now: Instant) {
-        self.0.retain(|_, end| now < *end);
-        self.0.insert(node, now + RESTART_TIMEOUT);
-    }
-
-    /// Returns whether there are `silent` peers, and all of them are restarting.
-    fn explain(&self, silent: &BTreeSet<NodeId>, now: Instant) -> bool {
-        !silent.is_empty() && silent.iter().all(|node| self.0.get(node).is_some_and(|end| now < *end))
-    }
 }
 
 impl Routing {
@@ -76,7 +57,6 @@ impl Routing {
             version: AtomicU64::new(0),
             saved_version: AtomicU64::new(0),
             updated: Notify::new(),
-            restarts: Mutex::default(),
         })
     }
 
@@ -92,14 +72,7 @@ impl Routing {
         &*self.mesh
     }
 
-    /// Records that the daemon of `node` is about to restart.
-    pub(crate) fn peer_restarting(&self, node: NodeId) {
-        self.restarts.lock().announce(node, Instant::now());
-    }
-
-    fn exclude(&self, mut exclusions: Exclusions) {
-        // A restarting leader is silent just when there is no leader, but its tasks keep running.
-        exclusions.keep_last |= self.restarts.lock().explain(&exclusions.nodes, Instant::now());
+    fn exclude(&self, exclusions: Exclusions) {
         let mut routes = self.routes.lock();
         let before = &routes.exclusions().nodes;
         for node in exclusions.nodes.difference(before) {
@@ -161,21 +134,5 @@ impl Routing {
         let bytes = self.cache.save(routes).await?;
         self.saved_version.fetch_max(version, Relaxed);
         Ok(bytes)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn restart_explains_only_its_own_node_and_expires() {
-        let ([restarting, dead], now) = ([1, 2].map(NodeId::from_u128), Instant::now());
-        let mut restarts = Restarts::default();
-        restarts.announce(restarting, now);
-        assert!(restarts.explain(&[restarting].into(), now));
-        assert!(!restarts.explain(&[restarting, dead].into(), now));
-        assert!(!restarts.explain(&BTreeSet::new(), now));
-        assert!(!restarts.explain(&[restarting].into(), now + RESTART_TIMEOUT));
     }
 }

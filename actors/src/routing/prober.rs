@@ -23,8 +23,6 @@ use crate::task_runner::TaskRunnerHandle;
 
 /// Probe timeout, long enough for a handshake on a slow link. A peer may be excluded sooner.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Interval between rounds while no peer needs probing.
-const IDLE_ROUND: Duration = Duration::from_secs(1);
 
 pub(crate) struct Prober {
     pub(crate) node: NodeId,
@@ -41,7 +39,7 @@ impl Prober {
     pub(crate) async fn run(mut self) {
         let mut monitor = PeerMonitor::new(self.node);
         let mut probes = FuturesUnordered::new();
-        let mut known_version = None;
+        let (mut known_version, mut suspects) = (None, self.membership.suspects());
         loop {
             let version = self.routing.version.load(Relaxed);
             if known_version.replace(version) != Some(version) {
@@ -63,7 +61,7 @@ impl Prober {
 
             let is_idle = monitor.is_idle();
             let next_round = if is_idle {
-                timer_slots::end_of(self.time_scale.of(IDLE_ROUND))
+                timer_slots::next_second(self.time_scale)
             } else {
                 Instant::now() + self.time_scale.of(PROBE_ROUND)
             };
@@ -78,7 +76,13 @@ impl Prober {
                         None => monitor.failed(node),
                     },
                     Ok(()) = self.session.changed(), if is_idle => break,
-                    () = tokio::time::sleep_until(next_round) => break,
+                    Ok(()) = suspects.changed() => monitor.suspect(suspects.borrow_and_update().clone()),
+                    () = tokio::time::sleep_until(next_round) => {
+                        if !timer_slots::is_punctual(next_round, self.time_scale.of(PROBE_ROUND)) {
+                            monitor.was_slow();
+                        }
+                        break;
+                    }
                 }
             }
         }

@@ -124,6 +124,7 @@ impl Journal {
         loop {
             self.attach(&api);
             tokio::time::sleep(ROLE_POLL_INTERVAL).await;
+            api.until_manager().await;
         }
     }
 

@@ -8,7 +8,7 @@
 //! gossip on it.
 
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,6 +21,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::message::MESSAGE_BYTES_MAX;
+use super::pace::Links;
+use super::suspects::Suspects;
 use crate::host::addresses::canonical;
 use crate::limits::RateLimiter;
 use crate::transport::endpoint::{Endpoint, EndpointState, Peer};
@@ -40,6 +42,8 @@ const CONCURRENT_STREAMS_MAX: usize = 16;
 /// a few per round.
 const MESSAGE_RATE_MAX: (usize, usize) = (usize::MAX, 200);
 const SECOND: Duration = Duration::from_secs(1);
+/// Time after its last message for which a connection counts as working.
+const WORKING_FOR: Duration = Duration::from_secs(60);
 
 /// A received message.
 #[derive(Debug)]
@@ -54,11 +58,16 @@ pub(super) struct ReceivedMessage {
 struct Link {
     connection: Option<quinn::Connection>,
     dialling: bool,
+    /// When the connection was opened or last delivered a message.
+    heard_at: Option<Instant>,
     waiting: VecDeque<Bytes>,
 }
 
 pub(super) struct Hub {
     pub(super) inner: Arc<EndpointState>,
+    pub(super) suspects: Suspects,
+    /// The addresses of requested exchanges, which are not paced.
+    pub(super) requested: Mutex<BTreeSet<SocketAddr>>,
     links: Mutex<BTreeMap<SocketAddr, Link>>,
     received: mpsc::Sender<ReceivedMessage>,
     rate: Mutex<RateLimiter<NodeId>>,
@@ -70,7 +79,15 @@ impl Hub {
         let (inbox, mut accepted) = mpsc::channel::<Inbound>(256);
         *endpoint.0.inbox.lock() = Some(inbox);
         let rate = Mutex::new(RateLimiter::new(SECOND, MESSAGE_RATE_MAX));
-        let hub = Arc::new(Self { inner: endpoint.0.clone(), links: Mutex::default(), received, rate });
+        let (inner, suspects) = (endpoint.0.clone(), Suspects::default());
+        let hub = Arc::new(Self {
+            inner,
+            suspects,
+            requested: Mutex::default(),
+            links: Mutex::default(),
+            received,
+            rate,
+        });
         let weak = Arc::downgrade(&hub);
         endpoint.0.scope.spawn(async move {
             while let Some(Inbound { connection, from, addr }) = accepted.recv().await {
@@ -85,6 +102,13 @@ impl Hub {
         self.links.lock()
     }
 
+    pub(super) fn links_to(&self, to: SocketAddr) -> Links {
+        let links = self.links();
+        let is_working = |link: &&Link| link.heard_at.is_some_and(|at| at.elapsed() < WORKING_FOR);
+        let is_connected = links.get(&canonical(to)).is_some_and(|link| link.connection.is_some());
+        Links { working: links.values().filter(is_working).count(), is_connected }
+    }
+
     /// Sends the waiting and future messages for `addr` on `connection`.
     fn link(&self, connection: &quinn::Connection, addr: SocketAddr) {
         let waiting = {
@@ -92,6 +116,7 @@ impl Hub {
             let link = links.entry(addr).or_default();
             link.connection = Some(connection.clone());
             link.dialling = false;
+            link.heard_at = Some(Instant::now());
             std::mem::take(&mut link.waiting)
         };
         for message in waiting {
@@ -144,6 +169,7 @@ impl Hub {
 
     fn deliver(&self, datagram: ReceivedMessage) {
         count(&self.inner.counters.gossip_received_total);
+        self.suspects.heard(datagram.from);
         let is_allowed = self.rate.lock().allows(datagram.from, Instant::now());
         if !is_allowed || self.received.try_send(datagram).is_err() {
             count(&self.inner.counters.gossip_dropped_total);

@@ -16,6 +16,8 @@ use super::check::neighbourhood;
 use super::dead_members::DeadMembers;
 use super::hub::Hub;
 use super::neighbours::Neighbourhood;
+use super::pace::Pace;
+use super::suspects::RESPONSE_TIMEOUT;
 use super::transport::{HubTransport, Incoming};
 use super::{Member, Membership, View, entry};
 use crate::pki::identity::Credentials;
@@ -24,8 +26,7 @@ use crate::runtime::timer_slots;
 use crate::transport::endpoint::Endpoint;
 
 /// Interval between gossip rounds. Gossip provides addresses to nodes that cannot reach the leader.
-/// Gossip may take minutes to detect a failure. The delay is acceptable because nothing depends on
-/// gossip's failure detection.
+/// Each node contacts another one in every round, so some neighbor soon notices a failure.
 pub const GOSSIP_INTERVAL: Duration = Duration::from_secs(3);
 /// Number of rounds between new versions of a node's entry, which act as its heartbeat. Each
 /// version costs every recipient a signature check.
@@ -70,6 +71,8 @@ pub struct GossipConfig {
 pub struct GossipError(String);
 
 struct Gossip {
+    hub: Arc<Hub>,
+    suspects: watch::Receiver<Vec<NodeId>>,
     view: Arc<Mutex<View>>,
     credentials: watch::Sender<Arc<Credentials>>,
     handle: Arc<ChitchatHandle>,
@@ -133,7 +136,10 @@ pub async fn start(
     let (hub, queue) = Hub::start(endpoint);
     let (publish_chitchat, chitchat_started) = watch::channel(None);
     let (credentials, renewed) = watch::channel(config.credentials.clone());
-    let transport = HubTransport::new(hub, Incoming::new(queue, chitchat_started));
+    let view: Arc<Mutex<View>> = Arc::new(Mutex::new(Arc::from([])));
+    let pace = Pace::new(config.time_scale.of(config.every));
+    let transport =
+        HubTransport::new(hub.clone(), Incoming::new(queue, chitchat_started), view.clone(), pace);
     let handle = spawn_chitchat(chitchat_config(&config), Vec::new(), &transport)
         .await
         .map_err(|error| GossipError(error.to_string()))?;
@@ -141,7 +147,6 @@ pub async fn start(
     renew_entry(&mut *chitchat.lock().await, &config.credentials);
     publish_chitchat.send_replace(Some(chitchat));
     let handle = Arc::new(handle);
-    let view: Arc<Mutex<View>> = Arc::new(Mutex::new(Arc::from([])));
     let keeper = Keeper {
         handle: handle.clone(),
         endpoint: endpoint.clone(),
@@ -151,7 +156,10 @@ pub async fn start(
         attempts: 0,
     };
     scope.spawn(keeper.run(config.time_scale.of(config.every)));
-    Ok(Arc::new(Gossip { view, credentials, handle }))
+    let ((publish, suspects), timeout) = (watch::channel(Vec::new()), config.time_scale.of(RESPONSE_TIMEOUT));
+    let watched = hub.clone();
+    scope.spawn(async move { watched.suspects.run(timeout, publish).await });
+    Ok(Arc::new(Gossip { hub, suspects, view, credentials, handle }))
 }
 
 /// Keeps the view and this node's own entry up to date.
@@ -257,7 +265,14 @@ impl Membership for Gossip {
         self.view.lock().clone()
     }
 
+    fn suspects(&self) -> watch::Receiver<Vec<NodeId>> {
+        let mut suspects = self.suspects.clone();
+        suspects.mark_unchanged();
+        suspects
+    }
+
     fn contact(&self, addr: SocketAddr) {
+        self.hub.requested.lock().insert(addr);
         // Fails only once gossip has stopped.
         let _ = self.handle.gossip(addr);
     }

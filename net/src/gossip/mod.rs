@@ -14,8 +14,10 @@ mod message;
 #[allow(dead_code, unreachable_pub)]
 mod messages;
 mod neighbours;
+mod pace;
 #[cfg(test)]
 mod scale_tests;
+mod suspects;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -26,6 +28,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use shoal_model::{BoxFuture, NodeId, Role};
+use tokio::sync::watch;
 
 use crate::pki::identity::Credentials;
 
@@ -61,6 +64,11 @@ pub trait Membership: Send + Sync + 'static {
     /// unless they are removed from the cluster. The same slice is returned until something
     /// changes.
     fn view(&self) -> View;
+    /// Subscribes to the live members that did not respond to this node's gossip. The value changes
+    /// with each round that has such members.
+    fn suspects(&self) -> watch::Receiver<Vec<NodeId>> {
+        watch::channel(Vec::new()).1
+    }
     /// Starts a gossip exchange with an address that may not be in the view.
     fn contact(&self, _addr: SocketAddr) {}
     fn shutdown(&self) -> BoxFuture<'_, ()>;

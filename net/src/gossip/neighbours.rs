@@ -6,9 +6,9 @@
 //! not form isolated cliques.
 
 /// Number of neighbors per node, in addition to the managers. This number is enough for the cluster
-/// to stay connected if half of the nodes fail. With more neighbors, a node would contact each
-/// neighbor too rarely to track its liveness.
-pub(super) const NEIGHBOURS_MAX: usize = 32;
+/// to stay connected if half of the nodes fail. Each neighbor adds to every message, and with more
+/// of them, connections would be used too rarely to stay open.
+pub(super) const NEIGHBOURS_MAX: usize = 12;
 
 /// The nearest neighbors of one node among the nodes that it knows. Nodes are identified by ID
 /// strings.
@@ -89,10 +89,10 @@ mod tests {
 
     #[test]
     fn all_nodes_are_neighbors_in_small_cluster() {
-        let ids = ids(33);
-        assert_eq!(held(3, &ids[..32]).len(), 31);
-        let neighbourhood = Neighbourhood::new(&ids[3], ids[..32].iter().map(String::as_str));
-        assert!(neighbourhood.holds(&ids[32]), "a neighborhood with spare capacity should accept any node");
+        let ids = ids(13);
+        assert_eq!(held(3, &ids[..12]).len(), 11);
+        let neighbourhood = Neighbourhood::new(&ids[3], ids[..12].iter().map(String::as_str));
+        assert!(neighbourhood.holds(&ids[12]), "a neighborhood with spare capacity should accept any node");
     }
 
     #[test]
@@ -103,12 +103,12 @@ mod tests {
         let known_by = |other| all.iter().filter(|held| held.contains(&other)).count();
         let (least, most) = (0..2_000).map(known_by).fold((usize::MAX, 0), |(a, b), n| (a.min(n), b.max(n)));
         assert!(
-            least >= 12 && most <= 64,
-            "each node should be known to 12 to 64 others, got {least} to {most}"
+            least >= 2 && most <= 24,
+            "each node should be known to 2 to 24 others, got {least} to {most}"
         );
         // A node's neighbors must share few neighbors with it.
         let shared = all[0].iter().map(|other| all[*other].intersection(&all[0]).count());
-        assert!(shared.sum::<usize>() < NEIGHBOURS_MAX * 8, "the nodes should not form isolated groups");
+        assert!(shared.sum::<usize>() < NEIGHBOURS_MAX * 2, "the nodes should not form isolated groups");
     }
     #[test]
     fn incremental_add_matches_bulk_construction() {

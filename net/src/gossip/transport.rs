@@ -10,12 +10,15 @@ use anyhow::Context as _;
 use async_trait::async_trait;
 use chitchat::transport::{Socket, Transport};
 use chitchat::{Chitchat, ChitchatId, ChitchatMessage, Serializable as _};
+use shoal_model::Role;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 
 use super::check::{Rejection, Rules, take};
-use super::entry;
 use super::hub::{Hub, ReceivedMessage};
 use super::message::{DeltaEntry, Received};
+use super::pace::Pace;
+use super::{View, entry};
 use crate::limits::LogLimit;
 use crate::pki::identity::Credentials;
 use crate::transport::stats::count;
@@ -102,9 +105,9 @@ impl Verified {
 pub(super) struct HubTransport(Mutex<Option<HubSocket>>);
 
 impl HubTransport {
-    pub(super) fn new(hub: Arc<Hub>, incoming: Incoming) -> Self {
+    pub(super) fn new(hub: Arc<Hub>, incoming: Incoming, view: Arc<Mutex<View>>, pace: Pace) -> Self {
         let (rejections, verified) = (Rejections::default(), Mutex::default());
-        Self(Mutex::new(Some(HubSocket { hub, incoming, rejections, verified })))
+        Self(Mutex::new(Some(HubSocket { hub, incoming, view, pace, rejections, verified })))
     }
 }
 
@@ -112,6 +115,8 @@ impl HubTransport {
 struct HubSocket {
     hub: Arc<Hub>,
     incoming: Incoming,
+    view: Arc<Mutex<View>>,
+    pace: Pace,
     rejections: Rejections,
     verified: Mutex<Verified>,
 }
@@ -150,12 +155,22 @@ impl Transport for HubTransport {
 #[async_trait]
 impl Socket for HubSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
+        if matches!(message, ChitchatMessage::Syn { .. }) && !self.hub.requested.lock().remove(&to) {
+            let (view, role) =
+                (self.view.lock().clone(), self.hub.inner.identity().map_or(Role::Worker, |it| it.role));
+            if !self.pace.allows(role, &view, to, self.hub.links_to(to), Instant::now()) {
+                return Ok(());
+            }
+            if let Some(member) = view.iter().find(|member| member.addr == to && member.alive) {
+                self.hub.suspects.contacted(member.node_id);
+            }
+        }
         self.hub.send(to, message.serialize_to_vec().into());
         Ok(())
     }
 
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
-        let Self { hub, incoming, rejections, verified } = self;
+        let Self { hub, incoming, rejections, verified, .. } = self;
         let state = &hub.inner;
         let is_genuine = |announced: &DeltaEntry, before: Option<&str>| {
             let Some(own) = state.credentials() else { return false };

@@ -2,6 +2,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod bind;
+pub(crate) mod changes;
 pub(crate) mod conntrack;
 pub(crate) mod generation;
 pub mod inspect;

@@ -41,7 +41,7 @@ const TRIES_MAX: usize = 8;
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a connection waits for a node that is restarting or does not respond, if no other task
 /// accepts it. A node that has failed leaves the routes much sooner, which ends the wait.
-pub const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection waits for the replacement of a service's last task.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Initial and maximum delay of the exponential backoff for a task that is not listening yet.

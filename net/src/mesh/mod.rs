@@ -54,7 +54,7 @@ use permits::Permits;
 use table::Table;
 
 pub(crate) use capture::prepare_ingress;
-pub use client::RESTART_TIMEOUT;
+pub(crate) use client::RESTART_TIMEOUT;
 pub use ingress::DASHBOARD_CLIENT_HEADER;
 pub use local_tasks::{Addresses, Location};
 pub use stats::{LATENCY_BUCKETS_US, LatencyHistogram, MeshStats, PortStats};

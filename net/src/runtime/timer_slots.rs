@@ -7,9 +7,12 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use shoal_model::time_scale::TimeScale;
 use tokio::time::Instant;
 
 const SLOT: Duration = Duration::from_millis(64);
+/// The multiple of a slot that is closest to a second.
+const SECOND: Duration = Duration::from_millis(1_024);
 /// Margin by which deadlines precede a slot boundary. tokio rounds deadlines up to whole
 /// milliseconds since the runtime started, and that start time is recorded slightly late here.
 const TIMER_MARGIN: Duration = Duration::from_micros(700);
@@ -48,6 +51,24 @@ pub fn not_after(due: Instant) -> Instant {
             (Instant::now().duration_since(slots.started_at), due.duration_since(slots.started_at));
         slots.started_at + earlier(now, due)
     })
+}
+
+/// Returns the next deadline for an actor that polls about once per second. All such actors wake
+/// together.
+#[must_use]
+pub fn next_second(time_scale: TimeScale) -> Instant {
+    let now = Instant::now();
+    ACTOR_SLOTS.get().map_or_else(
+        || now + time_scale.of(Duration::from_secs(1)),
+        |slots| slots.started_at + floor(now - slots.started_at + SLOT + SECOND, SECOND) - TIMER_MARGIN,
+    )
+}
+
+/// Returns whether a `timeout` that was `due` is late by at most a quarter of its length. A node that
+/// is slow itself may not have read a response yet, so its timeout proves nothing.
+#[must_use]
+pub fn is_punctual(due: Instant, timeout: Duration) -> bool {
+    due.elapsed() <= timeout / 4
 }
 
 impl TimerSlots {

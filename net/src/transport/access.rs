@@ -59,6 +59,7 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         | Kind::SessionRenew
         | Kind::AddVoter
         | Kind::RemoveVoter
+        | Kind::Elected
         | Kind::Engine
         | Kind::Diagnose
         | Kind::ContainerCall

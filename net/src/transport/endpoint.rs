@@ -28,6 +28,7 @@ use crate::runtime::threads::Threads;
 use crate::transport::access::{self, CALL_RATE_WINDOW};
 use crate::transport::frame::{self, FrameReceiver, FrameSender};
 use crate::transport::inbox::Inbox;
+use crate::transport::keep_alive::KeepAlive;
 use crate::transport::manager_keys::{Account, Attempts};
 use crate::transport::pool::{Key, Opened, PacketWatch, Pool, Proven, Slot, Tracked};
 use crate::transport::quic::{KEEP_ALIVE, Quic};
@@ -37,6 +38,8 @@ use crate::transport::stats::{Counters, Stats, count};
 use crate::transport::{Closed, Connection, Dial, ExpectedPeer, Rx, Transport, Tx, Window};
 
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1_000);
+/// Dial timeout of a node that joins. It has no retry, and many nodes may join at once.
+const JOIN_DIAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of dials for one connection. A dial is repeated if this node's certificate was
 /// renewed while the dial was in progress.
 const DIALS_MAX: usize = 3;
@@ -45,6 +48,9 @@ const DIALS_MAX: usize = 3;
 /// arrived or the connection is dead. The interval must be longer than any dial that started before
 /// the renewal.
 const RETIRE_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval for retiring the mesh and overlay connections that have no streams. Their keep-alive
+/// packets would otherwise add up with the number of peers that a node has ever contacted.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of nodes remembered for [`Endpoint::take_failing_data_peers`].
 const FAILED_DATA_DIALS_MAX: usize = 1_024;
 /// Length of the key for QUIC stateless resets.
@@ -186,8 +192,8 @@ pub(crate) struct EndpointState {
     pub(crate) gossip_muted: AtomicBool,
     pool: Pool,
     failed_data_dials: Mutex<BTreeSet<NodeId>>,
-    /// Notified when the certificate is replaced, to retire the connections that use the old one.
-    renewed: Notify,
+    /// Notified when connections have left the pool, to retire them.
+    released: Notify,
     credentials: RwLock<Option<Arc<Credentials>>>,
     banned: RwLock<BTreeSet<NodeId>>,
     /// The last known list of managers, plus any that a manager has reported since. Empty if
@@ -305,7 +311,7 @@ impl EndpointState {
             }
             // The peer may have replaced its key since the handshake. Open streams continue.
             slot.connection = None;
-            self.renewed.notify_one();
+            self.released.notify_one();
         }
         if let Some(why) = slot.backoff_error() {
             return Err(CallError::Unreachable(why));
@@ -365,8 +371,8 @@ impl EndpointState {
         us: Option<NodeId>,
         window: Window,
     ) -> Result<Arc<dyn Connection>, CallError> {
-        let addr = dial.addr;
-        let result = tokio::time::timeout(DIAL_TIMEOUT, self.handshake(dial, us, window)).await;
+        let (addr, timeout) = (dial.addr, if us.is_some() { DIAL_TIMEOUT } else { JOIN_DIAL_TIMEOUT });
+        let result = tokio::time::timeout(timeout, self.handshake(dial, us, window)).await;
         let result =
             result.unwrap_or_else(|_| Err(CallError::Unreachable(format!("timed out connecting to {addr}"))));
         count(if result.is_ok() { &self.counters.dialled_total } else { &self.counters.dial_failures_total });
@@ -435,17 +441,26 @@ impl CallError {
     }
 }
 
-/// After each renewal, closes the connections that use an old certificate once they have no
-/// streams.
+/// Closes the connections that have left the pool once they have no streams. They use an old
+/// certificate, or were idle.
 async fn retire(inner: Arc<EndpointState>) {
     loop {
-        inner.renewed.notified().await;
+        inner.released.notified().await;
         let mut unused = BTreeSet::new();
         loop {
             tokio::time::sleep(RETIRE_INTERVAL).await;
             if inner.tracked.retire(&mut unused) == 0 {
                 break;
             }
+        }
+    }
+}
+
+async fn release_unused(inner: Arc<EndpointState>) {
+    loop {
+        tokio::time::sleep(RELEASE_INTERVAL).await;
+        if inner.pool.release_unused(&[Protocol::Mesh, Protocol::Overlay]) {
+            inner.released.notify_one();
         }
     }
 }
@@ -489,6 +504,27 @@ pub(crate) async fn exchange(
     Ok(reply)
 }
 
+async fn open_stream(
+    connection: &dyn Connection,
+    kind: Kind,
+    body: &[u8],
+) -> Result<(FrameSender, FrameReceiver), CallError> {
+    let bytes = frame::encode(kind, body).map_err(|e| CallError::Rejected(e.to_string()))?;
+    let (mut tx, mut rx) = connection.open().await.map_err(|e| lost(connection, e))?;
+    tx.write(bytes.into()).await.map_err(|e| lost(connection, e))?;
+    let mut first = rx.read().await.map_err(|e| lost(connection, e))?.unwrap_or_default();
+    if first.is_empty() {
+        return Err(lost(connection, "empty response"));
+    }
+    let status = first.split_to(1)[0];
+    if status != response::DONE {
+        let mut why = first.to_vec();
+        why.extend(read_to_end(&mut *rx, 1024).await.unwrap_or_default());
+        check_status(status, &why)?;
+    }
+    Ok((FrameSender::new(tx), FrameReceiver::with(rx, &first)))
+}
+
 fn check_status(status: u8, reply: &[u8]) -> Result<(), CallError> {
     let why = || String::from_utf8_lossy(&reply[..reply.len().min(1024)]).into_owned();
     match status {
@@ -523,7 +559,7 @@ impl Endpoint {
             gossip_muted: AtomicBool::new(false),
             pool: Pool::default(),
             failed_data_dials: Mutex::default(),
-            renewed: Notify::new(),
+            released: Notify::new(),
             credentials: RwLock::default(),
             banned: RwLock::default(),
             managers: RwLock::default(),
@@ -532,6 +568,7 @@ impl Endpoint {
         });
         inner.scope.spawn(server::accept_all(inner.clone()));
         inner.scope.spawn(retire(inner.clone()));
+        inner.scope.spawn(release_unused(inner.clone()));
         Ok(Self(inner))
     }
 
@@ -555,7 +592,7 @@ impl Endpoint {
         // cluster state even if the role is the same. Clear the pool only after swapping the
         // credentials, so that the pool keeps no connection dialed with the old certificate.
         inner.pool.clear();
-        inner.renewed.notify_one();
+        inner.released.notify_one();
         if left {
             inner.tracked.close(|_| true, close::DONE, server::LEFT);
             self.set_banned(BTreeSet::new());
@@ -637,7 +674,7 @@ impl Endpoint {
     pub fn set_epoch(&self, epoch: u64) {
         if std::mem::replace(&mut *self.0.epoch.write(), epoch) < epoch {
             self.0.pool.clear();
-            self.0.renewed.notify_one();
+            self.0.released.notify_one();
         }
     }
 
@@ -741,8 +778,11 @@ impl Endpoint {
             Ok(result) => result,
             Err(_) => {
                 // No packet arrived during the call. Redialing recovers faster than QUIC's own
-                // probes.
-                if timeout >= KEEP_ALIVE / 4 && connection.heard() == received {
+                // probes. A host that has only just fallen silent may be busy, though, and a
+                // handshake would add to its load.
+                let silence = connection.last_packet().map(|at| at.elapsed());
+                let is_busy = silence.is_some_and(|it| (timeout..KEEP_ALIVE * 3 / 2).contains(&it));
+                if timeout >= KEEP_ALIVE / 4 && connection.heard() == received && !is_busy {
                     connection.close(close::STALE, "silent");
                 }
                 Err(CallError::Timeout(timeout))
@@ -778,25 +818,29 @@ impl Endpoint {
     ) -> Result<(FrameSender, FrameReceiver), CallError> {
         let open = async {
             let connection = self.0.connection_with(to, kind.protocol(), window).await?;
-            let bytes = frame::encode(kind, &body).map_err(|e| CallError::Rejected(e.to_string()))?;
-            let (mut tx, mut rx) = connection.open().await.map_err(|e| lost(&*connection, e))?;
-            tx.write(bytes.into()).await.map_err(|e| lost(&*connection, e))?;
-            let mut first = rx.read().await.map_err(|e| lost(&*connection, e))?.unwrap_or_default();
-            if first.is_empty() {
-                return Err(lost(&*connection, "empty response"));
-            }
-            let status = first.split_to(1)[0];
-            if status != response::DONE {
-                let mut why = first.to_vec();
-                why.extend(read_to_end(&mut *rx, 1024).await.unwrap_or_default());
-                check_status(status, &why)?;
-            }
-            Ok((FrameSender::new(tx), FrameReceiver::with(rx, &first)))
+            open_stream(&*connection, kind, &body).await
         };
-        match tokio::time::timeout(timeout, open).await {
-            Ok(result) => result,
-            Err(_) => Err(CallError::Timeout(timeout)),
-        }
+        tokio::time::timeout(timeout, open).await.unwrap_or(Err(CallError::Timeout(timeout)))
+    }
+
+    /// Opens a dispatcher session. If the transport has keep-alive packets, they are sent every
+    /// `keep_alive` until the returned handle is dropped.
+    ///
+    /// # Errors
+    /// Same as [`Self::open`].
+    pub async fn open_session(
+        &self,
+        to: &Peer,
+        body: Vec<u8>,
+        timeout: Duration,
+        keep_alive: Duration,
+    ) -> Result<(FrameSender, FrameReceiver, Option<KeepAlive>), CallError> {
+        let open = async {
+            let connection = self.0.connection(to, Kind::Session.protocol()).await?;
+            let (tx, rx) = open_stream(&*connection, Kind::Session, &body).await?;
+            Ok((tx, rx, connection.keep_alive(keep_alive)))
+        };
+        tokio::time::timeout(timeout, open).await.unwrap_or(Err(CallError::Timeout(timeout)))
     }
 
     /// Opens a stream that carries raw bytes after the first request. Also returns any bytes that
@@ -849,12 +893,6 @@ impl Endpoint {
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.0.counters.read(self.0.transport.open_connections() as u64)
-    }
-
-    /// Closes unused outgoing dispatcher connections, which would otherwise keep exchanging
-    /// packets.
-    pub fn close_unused_for_sessions(&self) {
-        self.0.pool.close_unused(Protocol::Dispatch);
     }
 
     /// Returns whether the transport sends its own keep-alive packets on sessions.

@@ -6,6 +6,7 @@ pub(crate) mod arrivals;
 pub(crate) mod endpoint;
 pub(crate) mod frame;
 pub(crate) mod inbox;
+pub(crate) mod keep_alive;
 pub(crate) mod manager_keys;
 pub mod peer;
 pub(crate) mod pool;
@@ -31,6 +32,7 @@ use crate::pki::identity::{ANY_NODE, Credentials, Identity, node_name, role_name
 use crate::pki::{Proof, tls};
 use crate::transport::access::ConnectionLimits;
 use crate::transport::endpoint::{BindError, CallError};
+use crate::transport::keep_alive::KeepAlive;
 
 /// The identity that the peer's certificate must have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -169,6 +171,11 @@ pub trait Connection: fmt::Debug + Send + Sync + 'static {
     fn round_trip(&self) -> Option<Duration> {
         None
     }
+    /// Starts sending keep-alive packets on an outgoing dispatcher connection. Returns `None` if the
+    /// transport has none.
+    fn keep_alive(&self, _interval: Duration) -> Option<KeepAlive> {
+        None
+    }
     /// Returns the underlying QUIC connection, which gossip needs for datagrams.
     fn quic(&self) -> Option<&quinn::Connection> {
         None
@@ -221,8 +228,8 @@ pub trait Transport: Send + Sync + 'static {
     fn thread(&self) -> Option<tokio::runtime::Handle> {
         None
     }
-    /// Returns whether the transport sends keep-alives on idle session connections. If not, only
-    /// application messages show that the peer is alive.
+    /// Returns whether the transport supports [`Connection::keep_alive`]. If not, only application
+    /// messages show that the peer is alive.
     fn keeps_alive(&self) -> bool {
         false
     }

@@ -83,20 +83,19 @@ impl Pool {
         self.0.lock().clear();
     }
 
-    /// Closes the idle connections of `protocol`.
-    pub(crate) fn close_unused(&self, protocol: Protocol) {
-        let slots = self.0.lock();
-        for slot in slots.iter().filter(|(key, _)| key.protocol == protocol).map(|(_, slot)| slot) {
+    /// Removes the idle connections of `protocols`, and returns whether there were any.
+    pub(crate) fn release_unused(&self, protocols: &[Protocol]) -> bool {
+        let (slots, mut is_released) = (self.0.lock(), false);
+        for slot in slots.iter().filter(|(key, _)| protocols.contains(&key.protocol)).map(|(_, slot)| slot) {
             // Skip connections that are in use. A caller that is dialing holds the slot's lock. A
             // caller that is about to open a stream holds a reference to the connection.
             let Ok(mut slot) = slot.try_lock() else { continue };
             let is_unused = |connection: &mut Arc<dyn Connection>| {
                 Arc::strong_count(connection) <= IDLE_REF_COUNT && !connection.is_used()
             };
-            if let Some(connection) = slot.connection.take_if(is_unused) {
-                connection.close(close::DONE, "unused");
-            }
+            is_released |= slot.connection.take_if(is_unused).is_some();
         }
+        is_released
     }
 }
 
@@ -134,9 +133,16 @@ impl Proven {
 /// without being detected yet.
 const PER_NODE_MAX: usize = 8;
 
-/// Received packet counts by connection ID, as of the previous check.
+/// Time within which a packet that has arrived is also decrypted and counted.
+const PROCESSING_TIME_MAX: Duration = Duration::from_millis(400);
+
+/// The state of the previous check for received packets.
 #[derive(Debug, Default)]
-pub struct PacketWatch(BTreeMap<usize, u64>);
+pub struct PacketWatch {
+    /// Packet counts by connection ID.
+    counts: BTreeMap<usize, u64>,
+    checked_at: Option<Instant>,
+}
 
 /// Open connections by node, both those we opened and those we accepted.
 #[derive(Debug, Default)]
@@ -246,17 +252,22 @@ impl Tracked {
     /// Returns the nodes from which packets have arrived since the last call with `watch`, each
     /// with the time of its latest packet.
     pub(crate) fn heard(&self, watch: &mut PacketWatch) -> BTreeMap<NodeId, Instant> {
-        let before = std::mem::take(&mut watch.0);
         let (mut heard, now) = (BTreeMap::new(), Instant::now());
+        let (before, checked_at) = (std::mem::take(&mut watch.counts), watch.checked_at.replace(now));
         for (node, connections) in &*self.lock() {
             let Some(node) = node else { continue };
-            for connection in connections.iter().filter(|connection| connection.closed().is_none()) {
-                let (id, packets) = (connection.id(), connection.heard());
-                if before.get(&id).is_none_or(|known| *known < packets) {
+            // Reading the counts is slow, and most nodes of a large cluster have sent nothing new.
+            let last_packet = connections.iter().filter_map(|connection| connection.last_packet()).max();
+            let is_old =
+                last_packet.zip(checked_at).is_some_and(|(at, checked)| at + PROCESSING_TIME_MAX < checked);
+            for connection in connections {
+                let (id, known) = (connection.id(), before.get(&connection.id()).copied());
+                let packets = known.filter(|_| is_old).unwrap_or_else(|| connection.heard());
+                if known.is_none_or(|known| known < packets) && connection.closed().is_none() {
                     let last = connection.last_packet().unwrap_or(now);
                     heard.entry(*node).and_modify(|at| *at = last.max(*at)).or_insert(last);
                 }
-                watch.0.insert(id, packets);
+                watch.counts.insert(id, packets);
             }
         }
         heard
@@ -288,10 +299,9 @@ impl Tracked {
         self.lock().iter().filter_map(|(node, list)| Some(((*node)?, fastest(list)?))).collect()
     }
 
-    /// Closes connections that were replaced after a certificate renewal, once they have had no
-    /// streams for two consecutive checks. `unused` carries the IDs of idle connections between
-    /// checks. Returns how many remain to be closed. Gossip connections are left to the idle
-    /// timeout.
+    /// Closes connections that have left the pool, once they have had no streams for two
+    /// consecutive checks. `unused` carries the IDs of idle connections between checks. Returns how
+    /// many remain to be closed. Gossip connections are left to the idle timeout.
     pub(crate) fn retire(&self, unused: &mut BTreeSet<usize>) -> usize {
         let before = std::mem::take(unused);
         let mut left = 0;

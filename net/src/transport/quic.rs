@@ -30,9 +30,10 @@ use crate::runtime::task_scope::{Scope, ScopedRuntime};
 use crate::runtime::threads::Threads;
 use crate::transport::arrivals::{Arrival, ArrivalSocket, Arrivals};
 use crate::transport::endpoint::{BindError, CallError, RESET_KEY_BYTES, udp_socket};
+use crate::transport::keep_alive::{self, KeepAlive};
 use crate::transport::{
-    Closed, Connection, Dial, ExpectedPeer, IncomingConnection, PresentedCertificate, Rx, Stream, Transport,
-    Tx, Window, access,
+    Closed, Connection, Dial, IncomingConnection, PresentedCertificate, Rx, Stream, Transport, Tx, Window,
+    access,
 };
 
 const INITIAL_RTT: Duration = Duration::from_millis(50);
@@ -40,19 +41,16 @@ const INITIAL_RTT: Duration = Duration::from_millis(50);
 /// for this timeout.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(1);
-/// Keep-alive interval for dispatcher sessions, through which the leader and a node detect each
-/// other's failure. QUIC sends the pings without waking an actor. The interval plus a round trip
-/// fits in three timer slots of 64 ms (see [`crate::runtime::timer_slots`]).
-const SESSION_KEEP_ALIVE: Duration = Duration::from_millis(184);
-/// Keep-alive interval for a node's session with itself. Regular messages usually arrive sooner.
-const OWN_KEEP_ALIVE: Duration = Duration::from_secs(3);
+/// QUIC's own keep-alive interval for connections to managers. Metrics are sent more often, and a
+/// session has a [`KeepAlive`].
+const DISPATCH_KEEP_ALIVE: Duration = Duration::from_millis(3_500);
 /// Idle timeout for incoming connections. QUIC uses the lower of the two ends' timeouts. This value
 /// is longer than the clients' timeouts, so that each client's own timeout applies.
-const SERVER_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+const SERVER_IDLE_TIMEOUT: Duration = Duration::from_secs(130);
 /// Idle timeout for gossip connections. Peers are chosen at random, so a connection is not used in
 /// every round. The timeout spans several rounds, because dialing again costs far more than keeping
 /// a connection open.
-const GOSSIP_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+const GOSSIP_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum concurrent unidirectional streams. Only gossip uses them, for messages too large for a
 /// datagram.
@@ -107,7 +105,7 @@ fn transport(idle: Duration, keep_alive: Option<Duration>, control: Congestion) 
         // Only the dialing side opens streams.
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
-        // A small buffer is enough: only gossip sends datagrams, and they are read immediately.
+        // A small buffer is enough: only gossip and sessions send datagrams, which are read immediately.
         .datagram_receive_buffer_size(Some(UNAUTHENTICATED_BYTES as usize));
     config
 }
@@ -138,7 +136,6 @@ fn client_config(
     crypto: quinn::crypto::rustls::QuicClientConfig,
     protocol: Protocol,
     bulk: Congestion,
-    session_keep_alive: Duration,
     window: Window,
 ) -> ClientConfig {
     let mut config = ClientConfig::new(Arc::new(crypto));
@@ -152,7 +149,7 @@ fn client_config(
         }
         Protocol::Join => transport(IDLE_TIMEOUT, None, Congestion::Standard),
         Protocol::Dispatch => {
-            let mut config = transport(IDLE_TIMEOUT, Some(session_keep_alive), Congestion::Standard);
+            let mut config = transport(IDLE_TIMEOUT, Some(DISPATCH_KEEP_ALIVE), Congestion::Standard);
             // Make the leader acknowledge keep-alives immediately. With a delayed acknowledgement,
             // the leader would wake twice: to receive the keep-alive and again to acknowledge it.
             let mut acks = AckFrequencyConfig::default();
@@ -191,6 +188,7 @@ fn closed(error: ConnectionError) -> Closed {
 pub(crate) struct Quic {
     endpoint: quinn::Endpoint,
     arrivals: Arc<Arrivals>,
+    runtime: Arc<ScopedRuntime>,
     clock: Clock,
     bulk: Congestion,
     /// The dedicated thread that runs all QUIC tasks, if any.
@@ -212,11 +210,11 @@ impl Quic {
         let runtime = Arc::new(ScopedRuntime { scope: scope.clone(), thread });
         let arrivals = Arc::<Arrivals>::default();
         let socket = Arc::new(ArrivalSocket { socket, arrivals: Arc::clone(&arrivals) });
-        let endpoint = quinn::Endpoint::new_with_abstract_socket(quic, None, socket, runtime)?;
+        let endpoint = quinn::Endpoint::new_with_abstract_socket(quic, None, socket, runtime.clone())?;
         // Simulator runs must be deterministic. That rules out BBR, whose random number generator
         // cannot be seeded.
         let bulk = if rng_seed.is_some() { Congestion::Standard } else { Congestion::Bulk };
-        Ok(Self { endpoint, arrivals, clock, bulk, thread: on })
+        Ok(Self { endpoint, arrivals, runtime, clock, bulk, thread: on })
     }
 
     async fn connect(&self, dial: Dial, window: Window) -> Result<Arc<dyn Connection>, CallError> {
@@ -225,14 +223,8 @@ impl Quic {
             Proof::Certificate(credentials) => tls::client(credentials, dial.protocol, &self.clock),
             Proof::Pinned(_) | Proof::PeerRoots(_) => tls::anonymous(&dial.proof, dial.protocol, &self.clock),
         };
-        // The leader also has a session with itself, which needs no frequent liveness checks.
-        let is_own = match (&dial.proof, dial.expected) {
-            (Proof::Certificate(own), ExpectedPeer::Node(node)) => own.identity().node_id == node,
-            _ => false,
-        };
-        let keep_alive = if is_own { OWN_KEEP_ALIVE } else { SESSION_KEEP_ALIVE };
         let crypto = crypto.map_err(|error| unreachable(&error))?;
-        let config = client_config(crypto, dial.protocol, self.bulk, keep_alive, window);
+        let config = client_config(crypto, dial.protocol, self.bulk, window);
         let connecting = self.endpoint.connect_with(config, dial.addr, &dial.expected.name());
         let connection = connecting.map_err(|error| unreachable(&error))?.await;
         // Do not trust close codes here. An on-path attacker can forge them until the peer's
@@ -256,7 +248,7 @@ impl Quic {
             }
             error => CallError::Unreachable(closed(error).to_string()),
         })?;
-        Ok(Arc::new(QuicConnection::new(connection, &self.arrivals)))
+        Ok(Arc::new(QuicConnection::new(connection, &self.arrivals, Arc::clone(&self.runtime), 0)))
     }
 }
 
@@ -295,10 +287,12 @@ impl Transport for Quic {
                     continue;
                 }
                 let from = canonical(incoming.remote_address());
-                let arrivals = Arc::clone(&self.arrivals);
+                let (arrivals, runtime) = (Arc::clone(&self.arrivals), Arc::clone(&self.runtime));
                 let handshake = Box::pin(async move {
                     let connection = incoming.await.map_err(|error| error.to_string())?;
-                    Ok(Arc::new(QuicConnection::accepted(connection, &arrivals)) as Arc<dyn Connection>)
+                    let connection =
+                        QuicConnection::new(connection, &arrivals, runtime, UNAUTHENTICATED_STREAMS);
+                    Ok(Arc::new(connection) as Arc<dyn Connection>)
                 });
                 return Some(IncomingConnection { from, handshake });
             }
@@ -362,6 +356,7 @@ fn held(half: &Half) -> usize {
 struct QuicConnection {
     connection: quinn::Connection,
     arrival: Arrival,
+    runtime: Arc<ScopedRuntime>,
     /// Counts the streams opened by the peer.
     theirs: Half,
     ours: Half,
@@ -369,27 +364,21 @@ struct QuicConnection {
 }
 
 impl QuicConnection {
-    /// Wraps an outgoing connection, on which only this side opens bidirectional streams.
-    fn new(connection: quinn::Connection, arrivals: &Arc<Arrivals>) -> Self {
-        Self::with(connection, arrivals, StreamLimit { now: 0, most: 0 })
-    }
-
-    fn accepted(connection: quinn::Connection, arrivals: &Arc<Arrivals>) -> Self {
-        Self::with(
-            connection,
-            arrivals,
-            StreamLimit { now: UNAUTHENTICATED_STREAMS, most: UNAUTHENTICATED_STREAMS },
-        )
-    }
-
-    fn with(connection: quinn::Connection, arrivals: &Arc<Arrivals>, stream_limit: StreamLimit) -> Self {
+    /// Wraps a connection on which the peer may open `streams` bidirectional streams.
+    fn new(
+        connection: quinn::Connection,
+        arrivals: &Arc<Arrivals>,
+        runtime: Arc<ScopedRuntime>,
+        streams: usize,
+    ) -> Self {
         let arrival = Arrival::of(arrivals, connection.remote_address());
         Self {
             connection,
             arrival,
+            runtime,
             theirs: Half::default(),
             ours: Half::default(),
-            stream_limit: Mutex::new(stream_limit),
+            stream_limit: Mutex::new(StreamLimit { now: streams, most: streams }),
         }
     }
 
@@ -473,8 +462,12 @@ impl Connection for QuicConnection {
         let stream_limit = StreamLimit { now: streams.min(INITIAL_STREAMS), most: streams };
         *self.stream_limit.lock() = stream_limit;
         self.set_stream_limit(stream_limit);
-        if self.protocol() == Some(Protocol::Gossip) {
-            self.connection.set_max_concurrent_uni_streams(VarInt::from_u32(UNI_STREAMS_MAX));
+        match self.protocol() {
+            Some(Protocol::Gossip) => {
+                self.connection.set_max_concurrent_uni_streams(VarInt::from_u32(UNI_STREAMS_MAX));
+            }
+            Some(Protocol::Dispatch) => keep_alive::discard_all(&self.runtime, self.connection.clone()),
+            _ => {}
         }
         self.connection.set_receive_window(unread_bytes.map_or(VarInt::MAX, VarInt::from_u32));
     }
@@ -500,6 +493,10 @@ impl Connection for QuicConnection {
 
     fn last_packet(&self) -> Option<Instant> {
         self.arrival.last(self.connection.remote_address())
+    }
+
+    fn keep_alive(&self, interval: Duration) -> Option<KeepAlive> {
+        Some(KeepAlive::start(&self.runtime, self.connection.clone(), interval))
     }
 
     fn quic(&self) -> Option<&quinn::Connection> {

@@ -172,6 +172,7 @@ pub(crate) const fn is_stream(kind: Kind) -> bool {
         | Kind::Gossip
         | Kind::Probe
         | Kind::PeerStatus
+        | Kind::Elected
         | Kind::Instance
         | Kind::Clock
         | Kind::Diagnose

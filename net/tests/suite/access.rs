@@ -187,6 +187,7 @@ pub async fn worker_cannot_serve_requests_meant_for_managers(test_net: Arc<dyn T
                     Kind::Gossip
                         | Kind::Probe
                         | Kind::PeerStatus
+                        | Kind::Elected
                         | Kind::Instance
                         | Kind::Clock
                         | Kind::Diagnose

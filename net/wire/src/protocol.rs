@@ -161,6 +161,8 @@ kinds! {
     Probe = 65 in Gossip,
     /// `()` → `v1::PeerStatus`. Fetches what a node knows about failures while there is no leader.
     PeerStatus = 66 in Gossip,
+    /// `()` → `()`. Announces that the caller is the new leader. Only managers may send it.
+    Elected = 74 in Gossip,
     /// `()` → `v1::Instance`. Identifies the daemon process, to detect two hosts with the same node
     /// ID.
     Instance = 70 in Gossip,

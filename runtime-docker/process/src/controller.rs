@@ -26,7 +26,7 @@ use crate::record::{Record, TaskDir};
 /// daemon, so its exit cannot be awaited.
 const ADOPTED_POLL: Duration = Duration::from_millis(250);
 /// Fallback poll interval for a child process, whose exit also wakes the waiter directly.
-const CHILD_POLL: Duration = Duration::from_secs(2);
+const CHILD_POLL: Duration = Duration::from_secs(30);
 /// Maximum time to wait for the wrapper shell (see `launch.rs`) to install its signal handlers.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 const SETTLE_POLL: Duration = Duration::from_millis(2);

@@ -128,7 +128,8 @@ impl Forger<'_> {
             TaskReport { task_id: task.id, status: TaskStatus { container, ..task.status.clone() } }
         });
         let messages = [
-            FromNode::Beat(u64::MAX),
+            FromNode::Beat,
+            FromNode::Suspects(state.nodes().map(|node| node.id).collect()),
             FromNode::Described(Box::new(bloated)),
             FromNode::NetworksCleared(state.networks().map(|network| network.id).collect()),
             FromNode::Trust(NodeTrust { issuer: [0; 32], roots: vec![[0; 32]; 100] }),

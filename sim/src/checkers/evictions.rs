@@ -62,7 +62,9 @@ fn evictions(state: &State, node: &Node, task: &Task) -> Vec<(EvictionReason, Du
         let delay =
             service.map_or(Some(Duration::ZERO), |service| expected_delay(state, service, task, node));
         let grace = if node.status.is_missing_after_cold_start() { COLD_START_GRACE } else { Duration::ZERO };
-        evictions.extend(delay.map(|delay| (EvictionReason::Down(node.status.since), delay.max(grace))));
+        evictions.extend(delay.map(|delay| {
+            (EvictionReason::Down(node.status.since), delay.max(grace) + node.status.replacement_wait)
+        }));
     }
     if node.spec.availability == Availability::Drain {
         evictions.extend((!awaits_start(state, task)).then_some((EvictionReason::Drain, Duration::ZERO)));

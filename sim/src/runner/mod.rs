@@ -1,6 +1,7 @@
 //! Plans and executes simulation runs.
 
 pub mod loads;
+pub mod overload;
 pub mod plan;
 pub mod recovery;
 pub mod rotation;

@@ -1,5 +1,6 @@
 //! The network between the hosts: packets or messages, and membership.
 
+pub mod cpu;
 pub mod fabric;
 pub mod in_flight;
 pub mod links;

@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::report::trace::Trace;
+use crate::transport::cpu::Cpu;
 use crate::transport::in_flight::{self, InFlightQueue};
 use crate::transport::network_faults::NetworkFaults;
 
@@ -41,6 +42,8 @@ struct Port {
     number: u64,
     queue: VecDeque<Packet>,
     wakers: Vec<Waker>,
+    /// `None` if the host is infinitely fast.
+    cpu: Option<Arc<Cpu>>,
 }
 
 struct NetworkState {
@@ -90,6 +93,13 @@ impl Network {
         inner.ports.insert(addr, Port { number, ..Port::default() });
         drop(inner);
         Arc::new(Socket { network: self.clone(), addr, number })
+    }
+
+    /// Charges the packets of the process at `addr` to `cpu`.
+    pub fn set_cpu(&self, addr: SocketAddr, cpu: Arc<Cpu>) {
+        if let Some(port) = self.lock().ports.get_mut(&addr) {
+            port.cpu = Some(cpu);
+        }
     }
 
     /// Stops delivering packets to `addr`.
@@ -176,11 +186,11 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if self.network.lock().port(self.addr, self.number).is_none() {
-            return Err(io::ErrorKind::NotConnected.into());
-        }
+        let cpu = self.network.lock().port(self.addr, self.number).map(|port| port.cpu.clone());
+        let cpu = cpu.ok_or(io::ErrorKind::NotConnected)?;
         let segment = transmit.segment_size.unwrap_or_else(|| transmit.contents.len().max(1));
         for bytes in transmit.contents.chunks(segment) {
+            cpu.iter().for_each(|cpu| cpu.charge_sent());
             self.network.send(self.addr, transmit.destination, bytes, transmit.ecn);
         }
         Ok(())
@@ -196,12 +206,16 @@ impl AsyncUdpSocket for Socket {
         let Some(port) = inner.port(self.addr, self.number) else {
             return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
         };
+        if port.cpu.as_ref().is_some_and(|cpu| !cpu.may_read(cx.waker())) {
+            return Poll::Pending;
+        }
         let Some(packet) = port.queue.pop_front() else {
             if !port.wakers.iter().any(|w| w.will_wake(cx.waker())) {
                 port.wakers.push(cx.waker().clone());
             }
             return Poll::Pending;
         };
+        port.cpu.iter().for_each(|cpu| cpu.charge_received(&packet.bytes));
         let len = packet.bytes.len().min(bufs[0].len());
         bufs[0][..len].copy_from_slice(&packet.bytes[..len]);
         meta[0] =

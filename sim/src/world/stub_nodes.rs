@@ -162,7 +162,7 @@ async fn session(
     };
     let mut ticker = tokio::time::interval(heartbeat_interval);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut heartbeats, mut sent) = (0, 0);
+    let mut sent = 0;
     let mut due: Vec<(Instant, TaskReport)> = Vec::new();
     let mut partial = Vec::new();
     loop {
@@ -174,10 +174,6 @@ async fn session(
                     take(update, tasks, &mut partial, &mut due)?;
                     continue;
                 }
-                ToNode::Closed(hint) => {
-                    let hint = hint?;
-                    return Some((hint.node_id, hint.addr.parse().ok()?));
-                }
                 ToNode::Reply(_) => return None,
                 _ => continue,
             },
@@ -188,10 +184,7 @@ async fn session(
                 let reports = due.drain(..count).map(|(_, report)| report).collect();
                 FromNode::Reports { number: sent, reports }
             }
-            _ = ticker.tick() => {
-                heartbeats += 1;
-                FromNode::Beat(heartbeats)
-            }
+            _ = ticker.tick() => FromNode::Beat,
         };
         tx.send(Kind::FromNode, codec::encode(&message).ok()?).await.ok()?;
     }

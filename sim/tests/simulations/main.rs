@@ -10,6 +10,7 @@ mod discovery;
 mod disks;
 mod hosts;
 mod loads;
+mod overload;
 mod peering;
 mod recovery;
 mod repeat;

@@ -22,14 +22,14 @@ pub(crate) enum Operation {
     Read(&'static str),
 }
 
-/// Runs the clients, spread over `hosts`. Returns the requests per second and all latencies. Any
-/// failed request is an error.
+/// Runs the clients, spread over `hosts`. Returns the requests per second. Any failed request is an
+/// error.
 pub(crate) async fn throughput(
     system: &System<'_>,
     hosts: &[usize],
     operation: Operation,
     duration: Duration,
-) -> Result<(f64, Vec<Duration>)> {
+) -> Result<f64> {
     let mut clients = Vec::new();
     for &host in hosts {
         clients.extend(system.connect(host, CLIENTS.div_ceil(hosts.len()))?);
@@ -38,28 +38,21 @@ pub(crate) async fn throughput(
     let runs = clients.into_iter().take(CLIENTS).enumerate();
     let runs: JoinSet<_> = runs.map(|(at, it)| repeat(it, at, operation, started + duration)).collect();
     let results = tokio::time::timeout(duration + TIMEOUT, runs.join_all()).await?;
-    let latencies = results.into_iter().collect::<Result<Vec<_>>>()?.concat();
-    Ok((latencies.len() as f64 / started.elapsed().as_secs_f64(), latencies))
+    Ok(results.into_iter().sum::<Result<usize>>()? as f64 / started.elapsed().as_secs_f64())
 }
 
-async fn repeat(
-    mut client: Client,
-    number: usize,
-    operation: Operation,
-    end: Instant,
-) -> Result<Vec<Duration>> {
-    let mut latencies = Vec::new();
-    while Instant::now() < end || latencies.len() < KEYS_PER_CLIENT {
-        let (started, count) = (Instant::now(), latencies.len());
+async fn repeat(mut client: Client, number: usize, operation: Operation, end: Instant) -> Result<usize> {
+    let mut count = 0;
+    while Instant::now() < end || count < KEYS_PER_CLIENT {
         let key = format!("bench/{number}/{}", count % KEYS_PER_CLIENT);
         match operation {
             // The value changes, because an identical write has no effect.
             Operation::Write => client.put(&key, &format!("{count:064}")).await?,
             Operation::Read(query) => client.get(&key, query).await?,
         }
-        latencies.push(started.elapsed());
+        count += 1;
     }
-    Ok(latencies)
+    Ok(count)
 }
 
 /// Returns the times from sending a write until each watcher of the key has the new value.

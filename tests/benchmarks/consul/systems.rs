@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
+use shoal_tests::bench::SHOAL;
 use shoal_tests::cluster::{Cluster, POLL, Peer};
 use shoal_tests::consul::{self, Agent};
 use shoal_tests::lab::{Host, Lab, address};
@@ -29,6 +30,14 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Shoal => SHOAL,
+            Self::Consul => "Consul",
+            Self::Etcd => "etcd",
+        }
+    }
+
     /// Returns the name of the program, which also names its files in a host's directory.
     fn program(self) -> &'static str {
         match self {
@@ -48,11 +57,13 @@ pub(crate) struct System<'lab> {
 }
 
 impl<'lab> System<'lab> {
-    /// Starts the servers and the worker. Shoal's Consul API is still off.
+    /// Starts the servers and the worker.
     pub(crate) fn start(kind: Kind, lab: &'lab mut Lab) -> Result<Self> {
         let mut system = Self { kind, lab, token: String::new(), children: Vec::new() };
         match kind {
-            Kind::Shoal => Cluster::form(system.lab, Peer::Shoal, SERVERS.len(), 1).map(drop)?,
+            Kind::Shoal => {
+                system.token = consul::enable(&Cluster::form(system.lab, Peer::Shoal, SERVERS.len(), 1)?)?
+            }
             Kind::Consul => (1..=WORKER).try_for_each(|host| system.spawn(host))?,
             Kind::Etcd => SERVERS.into_iter().try_for_each(|host| system.spawn(host))?,
         }
@@ -62,11 +73,6 @@ impl<'lab> System<'lab> {
 
     fn cluster(&mut self) -> Cluster<'_> {
         Cluster::new(self.lab, Peer::Shoal)
-    }
-
-    pub(crate) fn enable_consul_api(&mut self) -> Result<()> {
-        self.token = consul::enable(&self.cluster())?;
-        Ok(())
     }
 
     /// Starts or restarts the program on a host.
@@ -92,14 +98,14 @@ impl<'lab> System<'lab> {
         host.inside().signal("KILL", &host.dir().join(format!("{}.pid", self.kind.program())))
     }
 
-    /// Returns the private memory on each of the hosts after an idle period, in bytes.
-    pub(crate) fn idle_memory(&self, hosts: &[usize]) -> Result<Vec<u64>> {
+    /// Returns the leader's private memory after an idle period, in bytes.
+    pub(crate) fn idle_memory(&mut self) -> Result<u64> {
         std::thread::sleep(SETTLE);
-        let memory = |host: &Host| match self.kind {
+        let host = self.leader().map(|host| self.lab.host(host))?;
+        match self.kind {
             Kind::Shoal => host.node_private_memory(),
             Kind::Consul | Kind::Etcd => host.private_memory(self.kind.program()),
-        };
-        hosts.iter().map(|&host| memory(self.lab.host(host))).collect()
+        }
     }
 
     pub(crate) fn leader(&mut self) -> Result<usize> {
@@ -165,6 +171,9 @@ impl Drop for System<'_> {
         }
         for child in &mut self.children {
             child.wait().ok();
+        }
+        for host in self.lab.hosts() {
+            std::fs::remove_dir_all(host.dir().join(self.kind.program())).ok();
         }
     }
 }

@@ -23,16 +23,15 @@
 
 mod idle;
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use shoal_tests::bench::{Better, Results, SHOAL};
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Lab, address};
 use shoal_tests::load_generator::LoadGenerator;
-use shoal_tests::stats::median;
 use shoal_tests::{requirements, sh, traffic};
 
 const USAGE: &str =
@@ -94,22 +93,21 @@ fn bench() -> Result<()> {
     let task = start_task(&cluster)?;
     let peers = Peers::start(&cluster, &task)?;
     let local = [
-        ("direct", format!("{task}:80")),
-        ("Shoal", format!("{}:{PUBLISHED}", address(2))),
+        ("Direct", format!("{task}:80")),
+        (SHOAL, format!("{}:{PUBLISHED}", address(2))),
         ("HAProxy", format!("{}:{HAPROXY}", address(2))),
         ("nginx", format!("{}:{NGINX}", address(2))),
-        ("bare splice", format!("{}:{BARE}", address(2))),
+        ("Bare splice", format!("{}:{BARE}", address(2))),
     ];
-    let remote = [
-        ("Shoal", format!("{}:{PUBLISHED}", address(1))),
-        ("HAProxy with mTLS", format!("{}:{HAPROXY}", address(1))),
-    ];
+    let remote =
+        [(SHOAL, format!("{}:{PUBLISHED}", address(1))), ("HAProxy", format!("{}:{HAPROXY}", address(1)))];
     // The container's IP address is reachable only from h2, so the "local" clients run there.
-    let mut table = Table::default();
+    let mut results = Results::default();
     for round in 1..=rounds {
-        for (location, from, ways) in [("local", 2, &local[..]), ("remote", 3, &remote[..])] {
+        for (location, from, ways) in [("Local", 2, &local[..]), ("Remote", 3, &remote[..])] {
             for (metric, path, flags) in BENCHMARKS {
-                if !format!("{location} {metric}").contains(&only) {
+                let metric = format!("{location} {metric}");
+                if !metric.to_lowercase().contains(&only.to_lowercase()) {
                     continue;
                 }
                 for (who, at) in ways {
@@ -118,15 +116,14 @@ fn bench() -> Result<()> {
                         [] => bulk(&cluster, from, &url, seconds)?,
                         flags => request(&cluster, from, &url, flags, seconds)?,
                     };
-                    table.record(location, metric, who, value);
+                    results.record(&metric, Better::Higher, who, value);
                 }
             }
         }
         eprintln!("completed round {round} of {rounds}");
     }
     drop(peers);
-    println!("{}", table.markdown());
-    Ok(())
+    results.print()
 }
 
 /// Creates the `web` service with a published port and waits until its tasks are running.
@@ -297,58 +294,4 @@ fn request(cluster: &Cluster<'_>, from: usize, url: &str, flags: &[&str], second
     // Parse the text report, because wrk has no JSON output.
     let line = output.lines().find_map(|line| line.trim().strip_prefix("Requests/sec:"));
     Ok(line.with_context(|| format!("no request rate in the wrk output: {output}"))?.trim().parse()?)
-}
-
-/// Name of each proxy, with its results from all rounds.
-type Row = Vec<(String, Vec<f64>)>;
-
-/// Results by case (local or remote) and measurement name.
-#[derive(Default)]
-struct Table(BTreeMap<(String, String), Row>);
-
-impl Table {
-    fn record(&mut self, location: &str, metric: &str, who: &str, value: f64) {
-        let row = self.0.entry((location.to_owned(), metric.to_owned())).or_default();
-        match row.iter_mut().find(|(other, _)| other == who) {
-            Some((_, values)) => values.push(value),
-            None => row.push((who.to_owned(), vec![value])),
-        }
-    }
-
-    fn markdown(&self) -> String {
-        let mut text =
-            "| Path | Metric | Median per proxy | Shoal / HAProxy |\n|---|---|---|---|\n".to_owned();
-        for ((location, metric), row) in &self.0 {
-            let medians: Vec<(&str, f64)> =
-                row.iter().map(|(who, values)| (who.as_str(), median(values).unwrap_or_default())).collect();
-            let of =
-                |who: &str| medians.iter().find(|(name, _)| name.starts_with(who)).map(|(_, value)| *value);
-            let ratio = of("Shoal")
-                .zip(of("HAProxy"))
-                .map_or_else(|| "–".to_owned(), |(a, b)| format!("{:.2}", a / b));
-            let cells: Vec<String> =
-                medians.iter().map(|(who, value)| format!("{who} {}", shown(*value))).collect();
-            text += &format!("| {location} | {metric} | {} | {ratio} |\n", cells.join(", "));
-        }
-        text
-    }
-}
-
-fn shown(value: f64) -> String {
-    if value < 100.0 { format!("{value:.2}") } else { format!("{value:.0}") }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn row_shows_ratio_of_medians() {
-        let mut table = Table::default();
-        for value in [10.0, 30.0, 20.0] {
-            table.record("local", "requests/s", "Shoal", value * 10.0);
-            table.record("local", "requests/s", "HAProxy", value * 5.0);
-        }
-        assert!(table.markdown().contains("Shoal 200, HAProxy 100 | 2.00 |"), "{}", table.markdown());
-    }
 }

@@ -70,17 +70,7 @@ impl Machine {
     /// Starts lab `number` with `hosts` hosts, each with a running engine and the test images.
     pub fn lab(&self, number: usize, hosts: usize) -> Result<Lab> {
         let group = format!("{}{}-{number}", leftovers::PREFIX, checkout_id());
-        let dir = self.base.join(&group);
-        std::fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
-        std::fs::write(dir.join("resolv.conf"), "nameserver 127.0.0.1\noptions timeout:1 attempts:1\n")?;
-        let switch = network::Switch::start(&dir)?;
-        let mut lab =
-            Lab { dir, group, hosts: Vec::new(), switch, reusable: true, _lock: Arc::clone(&self.lock) };
-        for number in 1..=hosts {
-            let host = Host::start(&lab.dir, &lab.group, number, Engine::from_env()?)?;
-            lab.switch.connect(number, host.inside())?;
-            lab.hosts.push(host);
-        }
+        let mut lab = Lab::connect(self.base.join(&group), group, Arc::clone(&self.lock), hosts)?;
         lab.start_engines()?;
         Ok(lab)
     }
@@ -95,7 +85,7 @@ pub struct Lab {
     hosts: Vec<Host>,
     switch: network::Switch,
     reusable: bool,
-    _lock: Arc<lock::Lock>,
+    lock: Arc<lock::Lock>,
 }
 
 impl Lab {
@@ -105,6 +95,25 @@ impl Lab {
     /// Returns an error if a requirement is missing or an engine fails to start.
     pub fn up(count: usize) -> Result<Self> {
         Machine::take()?.lab(1, count)
+    }
+
+    /// Starts a separate lab of up to 253 hosts that have no engines.
+    pub fn without_engines(&self, count: usize) -> Result<Self> {
+        let group = format!("{}-bare", self.group);
+        Self::connect(self.dir.with_file_name(&group), group, Arc::clone(&self.lock), count)
+    }
+
+    fn connect(dir: PathBuf, group: String, lock: Arc<lock::Lock>, hosts: usize) -> Result<Self> {
+        std::fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
+        std::fs::write(dir.join("resolv.conf"), "nameserver 127.0.0.1\noptions timeout:1 attempts:1\n")?;
+        let switch = network::Switch::start(&dir)?;
+        let mut lab = Self { dir, group, hosts: Vec::new(), switch, reusable: true, lock };
+        for number in 1..=hosts {
+            let host = Host::start(&lab.dir, &lab.group, number, Engine::from_env()?)?;
+            lab.switch.connect(number, host.inside())?;
+            lab.hosts.push(host);
+        }
+        Ok(lab)
     }
 
     fn start_engines(&mut self) -> Result<()> {

@@ -227,6 +227,20 @@ impl Host {
         Ok(Duration::from_millis(ticks * 10))
     }
 
+    /// Returns the number of file descriptors that the daemon and its proxies have open.
+    pub fn node_descriptors(&self) -> Result<u64> {
+        self.node_total(|pid| {
+            Ok(std::fs::read_dir(self.inside().path(&format!("/proc/{pid}/fd")))?.count() as u64)
+        })
+    }
+
+    /// Returns the number of bytes that the host has sent on the lab network.
+    pub fn sent_bytes(&self) -> Result<u64> {
+        let table = std::fs::read_to_string(format!("/proc/{}/net/dev", self.inside().pid()))?;
+        let counters = table.lines().find_map(|line| line.trim().strip_prefix("eth0:"));
+        Ok(counters.and_then(|it| it.split_whitespace().nth(8)).context("the host has no eth0")?.parse()?)
+    }
+
     /// Returns the Docker daemon's resident memory in bytes.
     pub fn engine_memory(&self) -> Result<u64> {
         self.memory(self.pid_of("engine")?, "VmRSS:")

@@ -66,6 +66,7 @@ mod roles;
 mod rolling_updates;
 mod rollouts;
 mod runtime;
+mod scale;
 mod scaling;
 mod schedules;
 mod services;
@@ -172,6 +173,7 @@ fn main() -> ExitCode {
         intruders::SCENARIOS,
         exhaustion::SCENARIOS,
         metrics::SCENARIOS,
+        scale::SCENARIOS,
     ]
     .concat();
     runner::main(&scenarios, HOSTS)

@@ -158,6 +158,9 @@ bugs! {
     /// After the clock is set back, each node's last heartbeat still looks recent, so no node is
     /// declared down.
     BackwardClockJumpIgnored = "backward-clock-jump-ignored",
+    /// Probes have no budget and fixed timeouts, and all nodes look for a new leader at once, so
+    /// one failure overloads slow hosts and healthy nodes seem to fail too (SWIM before Lifeguard).
+    OverloadIgnored = "overload-ignored",
     // Identity.
     /// Only a join token's CA digest is checked, not its secret, so a rotated token still works.
     OldTokenAccepted = "old-token-accepted",

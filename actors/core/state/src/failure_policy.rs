@@ -71,6 +71,14 @@ impl FailurePolicy {
     }
 }
 
+/// Returns the time from when `node` was marked down until a task or container with the failure
+/// delay `delay` is replaced.
+#[must_use]
+pub fn replacement_delay(node: &Node, delay: Duration) -> Duration {
+    let grace = node.status.is_missing_after_cold_start().then_some(COLD_START_GRACE);
+    delay.max(grace.unwrap_or_default()).saturating_add(node.status.replacement_wait)
+}
+
 /// Returns the time from the loss of a node's session until an at-most-one task on it has certainly
 /// stopped.
 #[must_use]

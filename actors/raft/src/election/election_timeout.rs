@@ -54,12 +54,13 @@ pub(crate) async fn elections(consensus: Arc<Consensus>) {
             next = pausing;
             continue;
         }
-        let led_within = consensus.timing.heartbeat * MESSAGES_MISSED_MAX;
+        let allowance = consensus.allowance();
+        let led_within = consensus.timing.heartbeat * MESSAGES_MISSED_MAX + allowance;
         consensus
             .reachability
             .record_leader_packet(|leader| consensus.net.transport.last_packet(leader), led_within);
         let alone = groups.iter().all(|group| group.iter().all(|node| *node == consensus.me));
-        let left = election_timeout.saturating_sub(consensus.reachability.leader_silence());
+        let left = (election_timeout + allowance).saturating_sub(consensus.reachability.leader_silence());
         if !alone && !left.is_zero() {
             next = left;
             continue;

@@ -13,6 +13,17 @@ use crate::reachability::REACHABLE_WITHIN;
 
 /// Polling interval when nothing changes.
 const TICK: Duration = Duration::from_millis(260);
+/// Number of nodes up to which the timeouts of elections apply as configured.
+const SMALL_CLUSTER: usize = 25;
+const ALLOWANCE_PER_NODE: Duration = Duration::from_millis(10);
+const ALLOWANCE_MAX: Duration = Duration::from_secs(3);
+
+/// Returns the time that is added to the timeouts of elections in a cluster of `nodes`. Every node
+/// reconnects after an election, so the larger the cluster, the more a needless one costs.
+fn allowance(nodes: usize) -> Duration {
+    let excess = u32::try_from(nodes.saturating_sub(SMALL_CLUSTER)).unwrap_or(u32::MAX);
+    ALLOWANCE_PER_NODE.saturating_mul(excess).min(ALLOWANCE_MAX)
+}
 
 /// State of this node's current term as leader.
 #[derive(Default)]
@@ -70,6 +81,11 @@ pub(crate) async fn follow(consensus: Arc<Consensus>) {
 }
 
 impl Consensus {
+    /// Returns the [`allowance`] for the current size of the cluster.
+    pub(crate) fn allowance(&self) -> Duration {
+        self.timing.time_scale.of(allowance(self.view.state().nodes().len()))
+    }
+
     /// Returns whether a majority of the voters responded to a call sent within `within`.
     pub(crate) fn has_quorum_contact(&self, within: Duration) -> bool {
         self.is_majority(|node| self.is_responsive(node, within))
@@ -95,17 +111,19 @@ impl Consensus {
         };
         if state != ServerState::Leader {
             *leader_term = LeaderTerm::default();
-            let is_recent = self.reachability.leader_silence() < self.timing.time_scale.of(REACHABLE_WITHIN);
+            let is_recent = self.reachability.leader_silence()
+                < self.timing.time_scale.of(REACHABLE_WITHIN) + self.allowance();
             return Leadership {
                 term,
                 leader: leader.filter(|id| *id != self.me && is_recent),
                 is_me: false,
             };
         }
+        let quorum_lost = self.timing.quorum_lost + self.allowance();
         let young = leader_term.term != term
-            || leader_term.started_at.is_none_or(|started_at| started_at.elapsed() < self.timing.quorum_lost);
+            || leader_term.started_at.is_none_or(|started_at| started_at.elapsed() < quorum_lost);
         let deaf = is_injected(Bug::LeadsWithoutMajority);
-        if !young && !deaf && !self.has_quorum_contact(self.timing.quorum_lost) {
+        if !young && !deaf && !self.has_quorum_contact(quorum_lost) {
             leader_term.interrupted = true;
             return Leadership { term, leader: None, is_me: false };
         }
@@ -122,6 +140,14 @@ impl Consensus {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn allowance_grows_only_in_large_clusters() {
+        assert_eq!(
+            [3, 25, 50, 250, usize::MAX].map(|it| allowance(it).as_millis()),
+            [0, 0, 250, 2_250, 3_000]
+        );
+    }
 
     #[test]
     fn barrier_moves_to_end_of_log_after_quorum_is_regained() {

@@ -35,7 +35,7 @@ pub(super) async fn would_win(consensus: &Consensus, groups: &[std::collections:
     let mut pending = FuturesUnordered::new();
     for node in membership.voter_ids().filter(|node| *node != consensus.me) {
         let Some(member) = membership.membership().get_node(&node) else { continue };
-        let time = consensus.timing.time_scale.of(REQUEST_TIMEOUT);
+        let time = consensus.timing.time_scale.of(REQUEST_TIMEOUT) + consensus.allowance() / 4;
         let rx = consensus.net.call(node, &member.addr, Kind::RaftVote, &request, time);
         pending.push(async move { (node, rx.await) });
     }

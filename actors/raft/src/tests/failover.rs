@@ -49,7 +49,7 @@ async fn only_leader_with_quorum_confirms_leadership() {
     let term = raft.metrics().term;
     assert!(raft.confirm_leadership(term).await);
     assert!(!raft.confirm_leadership(term + 1).await);
-    assert!(!follower.confirm_leadership(term).await && follower.has_followed_leader());
+    assert!(!follower.confirm_leadership(term).await && follower.followed_leader().is_some());
     cluster.network.isolate(id(leader));
     assert!(!raft.confirm_leadership(term).await);
     cluster.stop().await;

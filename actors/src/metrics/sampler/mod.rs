@@ -18,6 +18,7 @@ use shoal_agent::metrics::Sample;
 use shoal_model::{Metric, TaskId};
 
 use kernel_files::KernelFiles;
+use process_tree::ProcessTrees;
 
 pub(super) use host::disk_usage;
 
@@ -44,6 +45,7 @@ pub(super) struct Sampler {
     files: KernelFiles,
     /// Contents of `/proc/self/cgroup`.
     own_cgroups: String,
+    trees: ProcessTrees,
     cpu_times: BTreeMap<Counter, Duration>,
     sampled: Option<Instant>,
 }
@@ -54,7 +56,7 @@ impl Sampler {
     pub(super) fn new(root: &Path) -> Self {
         let mut files = KernelFiles::new(root);
         let own_cgroups = files.read("proc/self/cgroup").unwrap_or_default().into_owned();
-        Self { files, own_cgroups, cpu_times: BTreeMap::new(), sampled: None }
+        Self { files, own_cgroups, trees: ProcessTrees::default(), cpu_times: BTreeMap::new(), sampled: None }
     }
 
     /// Samples the host (excluding disks) and each task, given the host PID of its main process.
@@ -85,7 +87,7 @@ impl Sampler {
         let found: Vec<(TaskId, u32, Usage)> = tasks.iter().filter_map(cgroup_usage).collect();
         let is_incomplete = |usage: &Usage| usage.cpu_time.is_none() || usage.memory_bytes.is_none();
         let incomplete = found.iter().filter(|(_, _, usage)| is_incomplete(usage)).map(|(_, pid, _)| *pid);
-        let trees = process_tree::usages(&mut self.files, incomplete.collect());
+        let trees = self.trees.usages(&mut self.files, &incomplete.collect());
 
         let samples = found.into_iter().map(|(task, pid, group)| {
             let tree = trees.get(&pid).copied().unwrap_or_default();

@@ -110,6 +110,20 @@ fn usage_of_a_process_includes_its_descendants_its_group_and_its_session() {
 }
 
 #[test]
+fn later_children_are_found_and_exited_ones_are_forgotten() {
+    let (mut host, task) = (Host::new(), TaskId::from_u128(1));
+    host.process(10, [1, 10, 10], 1);
+    host.process(20, [1, 20, 20], 1);
+    assert_eq!(host.sample_one(task, 20).1, Some(1.0));
+    // The PIDs have wrapped around.
+    host.process(5, [20, 20, 20], 1);
+    let memory = [(); 4].map(|()| host.sample_one(task, 20).1);
+    assert_eq!(memory, [1.0, 1.0, 1.0, 2.0].map(Some));
+    fs::remove_dir_all(host.root.path().join("proc/5")).unwrap();
+    assert_eq!(host.sample_one(task, 20).1, Some(1.0));
+}
+
+#[test]
 fn memory_is_summed_over_processes_when_the_cgroup_counter_is_missing() {
     let (mut host, task) = (Host::new(), TaskId::from_u128(1));
     host.process(70, [1, 70, 70], 1);

@@ -63,11 +63,18 @@ pub(crate) async fn run(server: Server, ip: IpAddr) {
                 Err(_) => {}
             }
         }
+        let is_serving = !running.is_empty();
+        let next_check = async {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if !is_serving {
+                server.context.api.until_manager().await;
+            }
+        };
         tokio::select! {
             biased;
             () = stopped(&mut stop) => break,
             Some(_) = loops.join_next() => {}
-            () = tokio::time::sleep_until(shoal_net::runtime::timer_slots::end_of(POLL_INTERVAL)) => {}
+            () = next_check => {}
         }
     }
     drop(running);

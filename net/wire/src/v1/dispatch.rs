@@ -97,7 +97,7 @@ pub struct NodeSignature {
 pub enum ToNode {
     /// The first message of a session.
     Reply(SessionReply),
-    /// Heartbeat acknowledgement.
+    /// Acknowledges a heartbeat, and sets the heartbeat interval in milliseconds.
     Beat(u64),
     /// The current managers and the node's desired role. The node renews its certificate if that
     /// has a different role.
@@ -110,9 +110,8 @@ pub enum ToNode {
     },
     /// Acknowledges that the task reports up to this sequence number are committed.
     Acknowledged(u64),
-    /// The leader is stepping down or stopping. The node should reconnect to the given manager, or
-    /// to any.
-    Closed(Option<ManagerAddr>),
+    /// Asks for a heartbeat at once.
+    Ping,
     /// Task assignments.
     Tasks(TaskUpdate),
     /// Removed networks. Their subnets are not reused until the node has sent `NetworksCleared`.
@@ -155,8 +154,8 @@ pub struct TaskReport {
 /// Session message from a node to the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromNode {
-    /// Heartbeat with an increasing sequence number.
-    Beat(u64),
+    /// A heartbeat.
+    Beat,
     /// A batch of task status reports.
     Reports {
         /// Sequence number, acknowledged once the reports are committed.
@@ -194,6 +193,8 @@ pub enum FromNode {
     Addresses(Vec<IpAddr>),
     /// The node serves the ingress as of this log index.
     IngressApplied(u64),
+    /// The neighbors that did not respond in the node's last gossip round.
+    Suspects(Vec<NodeId>),
 }
 
 impl FromNode {
@@ -254,7 +255,7 @@ mod tests {
         };
         let cleared = |count| FromNode::NetworksCleared(vec![NetworkId::from_u128(1); count]);
         let decode = |message: &FromNode| FromNode::decode(&codec::encode(message).unwrap());
-        for message in [FromNode::Beat(1), reports(FromNode::REPORTS_MAX, 1_000), cleared(1_000)] {
+        for message in [FromNode::Beat, reports(FromNode::REPORTS_MAX, 1_000), cleared(1_000)] {
             assert_eq!(decode(&message).unwrap(), message);
         }
         for message in [reports(FromNode::REPORTS_MAX + 1, 0), cleared(FromNode::BYTES_MAX)] {

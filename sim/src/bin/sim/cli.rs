@@ -41,6 +41,8 @@ pub(crate) enum CliCommand {
     Bench(Bench),
     /// Simulate autoscaling under varying load, with manager failures and missing or wrong metrics.
     Loads(Loads),
+    /// Simulate a burst of joins and the loss of nodes on hosts with little CPU time.
+    Overload(Overload),
     /// Simulate the loss of volumes and of the cluster's state, and an operator who recovers from
     /// it.
     Recovery(Recovery),
@@ -199,6 +201,25 @@ pub(crate) struct Loads {
     /// Virtual duration of each run.
     #[arg(long, default_value = "3h", value_parser = time)]
     pub(crate) time: Duration,
+    /// Known bug to inject.
+    #[arg(long, value_name = "NAME", value_parser = bug)]
+    pub(crate) bug: Option<shoal_faults::Bug>,
+}
+
+#[derive(Args)]
+pub(crate) struct Overload {
+    /// First seed.
+    #[arg(long, default_value_t = 1)]
+    pub(crate) seed: u64,
+    /// Number of seeds to run.
+    #[arg(long, default_value_t = 1)]
+    pub(crate) seeds: u64,
+    /// Number of hosts.
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u16).range(10..=1_000))]
+    pub(crate) hosts: u16,
+    /// CPU budget of each host, in percent of a core.
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=100))]
+    pub(crate) cpu_percent: u8,
     /// Known bug to inject.
     #[arg(long, value_name = "NAME", value_parser = bug)]
     pub(crate) bug: Option<shoal_faults::Bug>,

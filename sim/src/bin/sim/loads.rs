@@ -9,7 +9,7 @@ use super::cli::Loads;
 use super::one::log;
 
 /// Exit code for an invariant violation, the same as for other runs.
-const EXIT_VIOLATION: u8 = 3;
+pub(crate) const EXIT_VIOLATION: u8 = 3;
 
 pub(crate) fn run(args: &Loads) -> anyhow::Result<ExitCode> {
     log()?;

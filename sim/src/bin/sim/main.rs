@@ -9,6 +9,7 @@ mod loads;
 mod many;
 mod one;
 mod outcome;
+mod overload;
 mod recovery;
 mod shrink;
 
@@ -42,6 +43,7 @@ fn main() -> anyhow::Result<ExitCode> {
         CliCommand::Differ(args) => differ::run(&args),
         CliCommand::Bench(args) => bench::run(&args),
         CliCommand::Loads(args) => loads::run(&args),
+        CliCommand::Overload(args) => overload::run(&args),
         CliCommand::Recovery(args) => recovery::run(&args),
         CliCommand::Bugs(args) => bugs::run(&args),
     }

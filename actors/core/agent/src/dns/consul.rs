@@ -182,7 +182,7 @@ impl ConsulZone {
             it.weight.is_some()
                 && tag.is_none_or(|tag| it.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)))
         };
-        let Exclusions { nodes, tasks, keep_last } = &self.exclusions;
+        let Exclusions { nodes, tasks, has_leader } = &self.exclusions;
         let is_excluded = |it: &InstanceRecord| {
             it.member.is_some_and(|node| {
                 nodes.contains(&node) || it.workload.is_some_and(|task| tasks.contains(&(node, task)))
@@ -190,7 +190,7 @@ impl ConsulZone {
         };
         let listed = self.view.instances(peer, service).filter(|(_, it)| is_listed(it));
         let (excluded, alive): (Instances<'_>, Instances<'_>) = listed.partition(|(_, it)| is_excluded(it));
-        if alive.is_empty() && *keep_last { excluded } else { alive }
+        if alive.is_empty() && *has_leader { excluded } else { alive }
     }
 }
 

@@ -15,10 +15,8 @@ pub struct Exclusions {
     pub nodes: BTreeSet<NodeId>,
     /// Stopped tasks, each with the reporting node. A report counts only for that node's own tasks.
     pub tasks: BTreeSet<(NodeId, TaskId)>,
-    /// Whether to leave a route unchanged if it would lose all backends. Set while there is a
-    /// leader: it still considers these backends alive, as during a daemon restart, so clients
-    /// should wait instead of being rejected.
-    pub keep_last: bool,
+    /// Whether this node has a leader, which still considers the excluded backends alive.
+    pub has_leader: bool,
 }
 
 impl Exclusions {
@@ -26,12 +24,17 @@ impl Exclusions {
         self.nodes.contains(&backend.node) || self.tasks.contains(&(backend.node, backend.task))
     }
 
-    /// Returns the excluded backends. Impaired ones count only if a healthy one remains.
+    /// Returns the excluded backends. Impaired ones count only if a healthy one remains. Those on
+    /// silent nodes count only if any other remains, because their node may only be slow or
+    /// restarting, and clients should then wait instead of being rejected.
     fn backends<'a>(&self, route: &'a Route) -> Vec<&'a Arc<Backend>> {
         let has_healthy = route.backends.iter().any(|it| it.reach == Reach::Up && !self.contains(it));
         let is_excluded = |it: &&Arc<Backend>| self.contains(it) || has_healthy && it.reach != Reach::Up;
-        let excluded: Vec<_> = route.backends.iter().filter(is_excluded).collect();
-        if self.keep_last && excluded.len() == route.backends.len() { Vec::new() } else { excluded }
+        let mut excluded: Vec<_> = route.backends.iter().filter(is_excluded).collect();
+        if excluded.len() == route.backends.len() {
+            excluded.retain(|it| self.tasks.contains(&(it.node, it.task)));
+        }
+        excluded
     }
 
     /// Moves excluded backends to [`Route::others`]. They keep their addresses, so open connections
@@ -141,6 +144,13 @@ mod tests {
         assert_eq!((ids(&filtered.backends), ids(&filtered.others)), (vec![2], vec![1]));
     }
 
+    #[test]
+    fn last_backends_are_kept_unless_they_have_stopped() {
+        let tasks = [(NodeId::from_u128(1), TaskId::from_u128(1))].into();
+        let filtered = Exclusions { tasks, ..silent(&[2]) }.apply(&route([1, 2]));
+        assert_eq!((ids(&filtered.backends), ids(&filtered.others)), (vec![2], vec![1]));
+    }
+
     /// Builds a route with the tasks 1 and 2, of which those in `impaired` are on impaired nodes.
     fn with_impaired(impaired: &[u128]) -> Arc<Route> {
         let healthy = route([1, 2]);
@@ -191,11 +201,11 @@ mod tests {
     proptest! {
         #[test]
         fn local_routes_omit_backends_on_unreachable_nodes(
-            steps in vec((0..12u128, btree_set(0..4u128, 0..4), any::<bool>()), 1..40),
+            steps in vec((0..12u128, btree_set(0..4u128, 0..4)), 1..40),
         ) {
             let (mut local, mut served) = (LocalRoutes::default(), BTreeMap::new());
             let (mut tasks, mut before) = (BTreeSet::new(), None);
-            for (toggled, down, keep_last) in steps {
+            for (toggled, down) in steps {
                 if !tasks.insert(toggled) {
                     tasks.remove(&toggled);
                 }
@@ -205,11 +215,11 @@ mod tests {
                     local.update(update).apply_to(&mut served);
                 }
                 let nodes = down.iter().copied().map(NodeId::from_u128).collect();
-                if let Some(update) = local.exclude(Exclusions { nodes, keep_last, tasks: BTreeSet::new() }) {
+                if let Some(update) = local.exclude(Exclusions { nodes, ..Exclusions::default() }) {
                     update.apply_to(&mut served);
                 }
                 let (dead, live): (Vec<u128>, Vec<u128>) = tasks.iter().partition(|task| down.contains(&(*task % 4)));
-                let expected = if keep_last && live.is_empty() { (dead, live) } else { (live, dead) };
+                let expected = if live.is_empty() { (dead, live) } else { (live, dead) };
                 let seen = served.get(&OWNER).map(|route| (ids(&route.backends), ids(&route.others)));
                 prop_assert_eq!(seen, (!tasks.is_empty()).then_some(expected));
             }

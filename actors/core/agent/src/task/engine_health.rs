@@ -1,14 +1,12 @@
 //! Derives the health of the container engine from periodic probes.
 
-use std::time::Duration;
-
 use serde::{Deserialize, Serialize};
 use shoal_model::NodeCondition;
 
 /// Number of consecutive refused connections after which the engine is considered down.
 const DOWN_AFTER: u32 = 3;
 /// Number of probe intervals without a successful probe after which the engine is considered hung.
-const HUNG_AFTER: u32 = 20;
+const HUNG_AFTER: u32 = 10;
 /// Number of probe intervals that an unstarted task waits for an unavailable engine before it
 /// fails. Long enough to cover an engine restart.
 const START_GRACE: u32 = 10;
@@ -63,9 +61,7 @@ pub struct EngineMonitor {
 }
 
 impl EngineMonitor {
-    /// Time between calls to [`Self::record`].
-    pub const INTERVAL: Duration = Duration::from_secs(1);
-
+    /// Records the result of one interval, which is about a second.
     pub fn record(&mut self, probe: EngineProbe) {
         self.failed = if probe == EngineProbe::Responded { 0 } else { self.failed.saturating_add(1) };
         self.refused = if probe == EngineProbe::Refused { self.refused.saturating_add(1) } else { 0 };
@@ -73,9 +69,14 @@ impl EngineMonitor {
             self.health = Some(EngineHealth::Healthy);
         } else if self.refused >= DOWN_AFTER {
             (self.health, self.failed) = (Some(EngineHealth::Down), self.failed.min(START_GRACE));
-        } else if self.failed >= HUNG_AFTER {
+        } else if self.failed >= HUNG_AFTER + self.start_allowance() {
             self.health = Some(EngineHealth::Hung);
         }
+    }
+
+    /// Returns the additional intervals for an engine that was down, and may still be starting.
+    fn start_allowance(&self) -> u32 {
+        if self.health == Some(EngineHealth::Down) { START_GRACE } else { 0 }
     }
 
     /// Returns the engine's health, or `None` until the first probes are conclusive.
@@ -118,13 +119,13 @@ mod tests {
 
     #[test]
     fn slow_engine_stays_healthy() {
-        let slow = [(Responded, 1), (Pending, 19)].repeat(5);
+        let slow = [(Responded, 1), (Pending, 9)].repeat(5);
         assert_eq!(after(&slow).health(), Some(EngineHealth::Healthy));
     }
 
     #[test]
     fn requests_to_hung_engine_count_as_lost_only_after_connections_are_refused() {
-        assert_eq!(after(&[(Pending, 20)]).health(), Some(EngineHealth::Hung));
+        assert_eq!(after(&[(Pending, 10)]).health(), Some(EngineHealth::Hung));
         assert!(!after(&[(Pending, 600)]).outage().unwrap().requests_are_lost);
         assert!(after(&[(Pending, 600), (Refused, 10)]).outage().unwrap().requests_are_lost);
     }

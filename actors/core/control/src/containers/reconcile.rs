@@ -8,7 +8,7 @@ use shoal_model::{
     AuditRecord, ClusterContainer, ContainerId, ExpressionKind, Node, NodeId, ObjectId, RestrictionCause,
     Timestamp,
 };
-use shoal_state::failure_policy::{COLD_START_GRACE, FailurePolicy};
+use shoal_state::failure_policy::{FailurePolicy, replacement_delay};
 use shoal_state::plan::{Plan, Step};
 use shoal_state::store::{ContainerChange, Event, Expect, State, Write};
 
@@ -143,8 +143,7 @@ impl ContainerReconciler {
             } else if let FailurePolicy::ReplaceAfter(delay) =
                 FailurePolicy::of_container(state, container, node)
             {
-                let grace = node.status.is_missing_after_cold_start().then_some(COLD_START_GRACE);
-                let delay = delay.max(grace.unwrap_or_default());
+                let delay = replacement_delay(node, delay);
                 if down_at.plus(delay) <= now {
                     lost.push(&**container);
                     continue;

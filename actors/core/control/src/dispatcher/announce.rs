@@ -40,7 +40,7 @@ impl Dispatcher {
             self.detector.expect(*node, now);
         }
         if changes.settings {
-            self.apply_heartbeat_period(state);
+            self.apply_heartbeat_period(state, now);
         }
         if changes.cluster {
             self.broadcast_cluster_view(state, &changes.nodes);
@@ -89,18 +89,19 @@ impl Dispatcher {
         }
     }
 
-    /// Closes all sessions if the heartbeat period changed, so that nodes reconnect with the period
-    /// that the failure detector expects.
-    fn apply_heartbeat_period(&mut self, state: &State) {
+    /// Sends the nodes their new periods if the cluster's heartbeat period has changed.
+    fn apply_heartbeat_period(&mut self, state: &State, now: Timestamp) {
         let heartbeat = heartbeat(state);
         if self.heartbeat == heartbeat {
             return;
         }
+        let responsive = self.responsive_nodes(now);
         self.heartbeat = heartbeat;
         self.detector.set_heartbeat(heartbeat, self.time_scale);
+        // A shorter timeout must not apply to the silence so far.
+        responsive.into_iter().for_each(|node| self.detector.record_message(node, now));
         for node in self.sessions.keys().copied().collect::<Vec<_>>() {
-            self.send(node, Message::Closed);
-            self.end(node);
+            self.send_period(state, node);
         }
     }
 
@@ -136,6 +137,10 @@ impl Dispatcher {
             } else if let Some(known) = state.node(node) {
                 let role = known.spec.role;
                 self.send(node, Message::Cluster { view: Arc::clone(&self.cluster), role });
+                // A promoted worker needs the period of a manager before it joins Raft.
+                if self.sessions.get(&node).is_some_and(|it| it.period > self.heartbeat_period(state, node)) {
+                    self.send_period(state, node);
+                }
             }
         }
     }

@@ -193,7 +193,7 @@ mod tests {
         prop_oneof![
             4 => reports.prop_map(|(number, reports)| Incoming::Reports { number, reports }),
             4 => any_description().prop_map(|it| Incoming::Described(Box::new(it))),
-            1 => any::<u64>().prop_map(Incoming::Heartbeat),
+            1 => Just(Incoming::Heartbeat),
             2 => probed.prop_map(|(number, node, is_reachable)| Incoming::Probed { number, node, is_reachable }),
             1 => networks.prop_map(Incoming::NetworksCleared),
             1 => Just(Incoming::Leaving),

@@ -74,7 +74,7 @@ impl Leader {
                     self.cluster.now,
                 );
                 if host != WORKER || !self.is_silent {
-                    self.receive(id(host), Incoming::Heartbeat(1));
+                    self.receive(id(host), Incoming::Heartbeat);
                 }
             }
             self.dispatcher.tick(&self.cluster.state, self.cluster.now, Duration::ZERO, |_| true);

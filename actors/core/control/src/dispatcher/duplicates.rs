@@ -9,10 +9,8 @@ use std::time::Duration;
 
 use shoal_model::{NodeId, Timestamp};
 
-use super::{Dispatcher, Hello, SessionError};
+use super::{Dispatcher, Hello, SessionError, message_interval};
 
-/// Longest time between two heartbeat messages, unless the cluster's heartbeat period is longer.
-const MESSAGE_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of messages, at least `PROOF_SPACING` apart, that prove the existing session is alive. A
 /// single burst could just be delayed traffic.
 const PROOFS: u32 = 3;
@@ -41,7 +39,7 @@ impl Dispatcher {
     ) -> Result<(), SessionError> {
         let Some(open) = self.sessions.get_mut(&node) else { return Ok(()) };
         let Some(source) = hello.source.filter(|_| hello.source != open.source) else { return Ok(()) };
-        let interval = self.heartbeat.max(self.time_scale.of(MESSAGE_INTERVAL));
+        let interval = message_interval(open.period, self.time_scale);
         if now.since(open.last_message_at) > interval.saturating_mul(5) / 2 {
             return Ok(());
         }

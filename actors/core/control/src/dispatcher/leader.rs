@@ -23,7 +23,7 @@ use super::session::Session;
 use super::volumes::Inventories;
 use super::{
     AssignmentSet, Batch, ClusterView, Hello, Incoming, Message, Output, ReportRejection, SessionError,
-    SessionId,
+    SessionId, message_interval,
 };
 use crate::liveness::{Detector, DetectorConfig, Probes};
 
@@ -31,11 +31,16 @@ use crate::liveness::{Detector, DetectorConfig, Probes};
 const TICK: Duration = Duration::from_millis(130);
 /// Tick interval while any node is suspected of having failed.
 const TICK_WHILE_SUSPECTING: Duration = Duration::from_millis(25);
-/// Network packets from a node count as a sign of life only if it also sent a session message
-/// within this time, which spans several heartbeat messages.
-const SESSION_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Network packets from a node count as a sign of life only while it has missed fewer heartbeat
+/// messages than this.
+const MISSED_MESSAGES_MAX: u32 = 5;
 /// Maximum number of task status reports waiting to be committed.
 const REPORTS_WAITING_MAX: usize = 200_000;
+/// Contribution of each session beyond [`UNPACED_SESSIONS`] to the interval between batches of task
+/// reports. A batch changes routes, which every node receives and applies.
+const BATCH_INTERVAL_PER_SESSION: Duration = Duration::from_millis(3);
+const UNPACED_SESSIONS: usize = 25;
+const BATCH_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Heartbeat period used before the cluster is initialized.
 const HEARTBEAT_DEFAULT: Duration = Duration::from_millis(150);
 
@@ -53,7 +58,7 @@ pub struct ReportsOverflow;
 pub struct Dispatcher {
     pub(super) term: u64,
     pub(super) time_scale: TimeScale,
-    /// Heartbeat period of the open sessions.
+    /// The cluster's heartbeat period. Workers of a large cluster use a longer one.
     pub(super) heartbeat: Duration,
     pub(super) detector: Detector,
     /// Indirect probes of suspected nodes.
@@ -73,6 +78,8 @@ pub struct Dispatcher {
     pub(super) pending: Pending,
     /// Whether a batch of writes is being committed. The next batch accumulates in the meantime.
     pub(super) committing: bool,
+    /// When the last batch was proposed.
+    batched_at: Timestamp,
     /// Node statuses that are queued or being committed, tracked to avoid proposing them twice.
     pub(super) pending_states: BTreeMap<NodeId, NodeStatus>,
     pub(super) outputs: Vec<Output>,
@@ -99,11 +106,8 @@ impl Dispatcher {
     #[must_use]
     pub fn new(state: &State, term: u64, now: Timestamp, time_scale: TimeScale) -> Self {
         let heartbeat = heartbeat(state);
-        let mut detector = Detector::new(DetectorConfig::for_heartbeat(heartbeat, time_scale));
-        for node in state.nodes().filter(|node| node.status.state != NodeState::Down) {
-            detector.expect(node.id, now);
-        }
-        Self {
+        let detector = Detector::new(DetectorConfig::for_heartbeat(heartbeat, time_scale));
+        let mut dispatcher = Self {
             term,
             time_scale,
             heartbeat,
@@ -120,9 +124,15 @@ impl Dispatcher {
             cold_start: ColdStart::default(),
             pending: Pending::default(),
             committing: false,
+            batched_at: Timestamp::default(),
             pending_states: BTreeMap::new(),
             outputs: Vec::new(),
+        };
+        for node in state.nodes().filter(|node| node.status.state != NodeState::Down) {
+            dispatcher.detector.expect(node.id, now);
+            dispatcher.renew_period(state, node.id);
         }
+        dispatcher
     }
 
     /// Takes the outputs queued since the last call.
@@ -130,10 +140,11 @@ impl Dispatcher {
         std::mem::take(&mut self.outputs)
     }
 
-    /// Returns the heartbeat period for new sessions.
+    /// Returns the time that failure detection currently adds to its timeouts, because the leader or
+    /// many nodes are slow.
     #[must_use]
-    pub fn heartbeat(&self) -> Duration {
-        self.heartbeat
+    pub const fn detection_margin(&self) -> Duration {
+        self.detector.margin()
     }
 
     /// Returns the delay until the next call to [`Dispatcher::tick`].
@@ -196,6 +207,8 @@ impl Dispatcher {
             incarnation,
             sent: AssignmentSet::new(node),
             last_message_at: now,
+            period: self.heartbeat,
+            suspected_at: None,
             addr: description.addr.clone(),
             source,
             contenders: BTreeMap::new(),
@@ -203,6 +216,7 @@ impl Dispatcher {
             reachability: Reachability::new(is_reachable, now),
         };
         self.sessions.insert(node, opened);
+        self.renew_period(state, node);
         self.descriptions.add(node, description);
         self.update_status(state, node, now);
         if is_reachable.is_none() {
@@ -248,10 +262,11 @@ impl Dispatcher {
         let session = open.id;
         self.detector.record_message(node, now);
         match incoming {
-            Incoming::Heartbeat(number) => {
+            Incoming::Heartbeat => {
                 self.update_status(state, node, now);
-                self.send(node, Message::Heartbeat(number));
+                self.send_period(state, node);
             }
+            Incoming::Suspects(suspects) => self.check_suspects(node, &suspects, now),
             Incoming::Described(description) => {
                 open.addr.clone_from(&description.addr);
                 self.descriptions.add(node, *description);
@@ -305,7 +320,9 @@ impl Dispatcher {
     /// threads may keep running when the rest of it hangs.
     pub fn record_packets(&mut self, state: &State, node: NodeId, last: Timestamp, now: Timestamp) {
         let has_recent_message = |session: &Session| {
-            now.since(session.last_message_at) < self.time_scale.of(SESSION_MESSAGE_TIMEOUT)
+            let timeout =
+                message_interval(session.period, self.time_scale).saturating_mul(MISSED_MESSAGES_MAX);
+            now.since(session.last_message_at) < timeout
         };
         if self.sessions.get(&node).is_some_and(has_recent_message) {
             self.detector.record_message(node, last);
@@ -314,9 +331,13 @@ impl Dispatcher {
     }
 
     /// Returns the next batch to propose, if any. Only one batch is in flight until
-    /// [`Dispatcher::committed`] is called.
+    /// [`Dispatcher::committed`] is called. In a large cluster, batches without a node's status are
+    /// paced.
     pub fn next_batch(&mut self, state: &State, now: Timestamp) -> Option<Batch> {
-        if self.committing {
+        let paced = u32::try_from(self.sessions.len().saturating_sub(UNPACED_SESSIONS)).unwrap_or(u32::MAX);
+        let interval = BATCH_INTERVAL_PER_SESSION.saturating_mul(paced).min(BATCH_INTERVAL_MAX);
+        let is_early = self.batched_at <= now && now.since(self.batched_at) < interval;
+        if self.committing || is_early && self.pending.states.is_empty() {
             return None;
         }
         self.pending.descriptions = self.descriptions.due(state, now);
@@ -325,7 +346,7 @@ impl Dispatcher {
         if self.pending.is_empty() && of_root.is_empty() {
             return None;
         }
-        self.committing = true;
+        (self.committing, self.batched_at) = (true, now);
         let mut pending = std::mem::take(&mut self.pending);
         let volumes = pending.volumes.iter().map(|(node, _)| *node).collect();
         let has_statuses = !pending.states.is_empty();

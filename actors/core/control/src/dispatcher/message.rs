@@ -23,8 +23,10 @@ pub struct ClusterView {
 /// A message from the leader to a node.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Message {
-    /// Response to the node's heartbeat with this number.
-    Heartbeat(u64),
+    /// Response to a heartbeat, with the period to use from now on.
+    Heartbeat(Duration),
+    /// Asks for a heartbeat at once.
+    Ping,
     /// Confirms that the node's reports up to this number are committed.
     Acknowledged(u64),
     Tasks(Assignments),
@@ -49,8 +51,6 @@ pub enum Message {
     Renew,
     /// Grants the lease request with this number.
     LeaseGranted(u64),
-    /// The session is closed, and the node should open a new one.
-    Closed,
     /// The node was removed from the cluster.
     Removed,
 }
@@ -69,8 +69,9 @@ pub enum Output {
 /// A message from a node to the leader.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Incoming {
-    /// A heartbeat with an increasing sequence number.
-    Heartbeat(u64),
+    Heartbeat,
+    /// The neighbors that did not respond to the node's gossip.
+    Suspects(Vec<NodeId>),
     /// Task status reports.
     Reports {
         /// Sequence number, acknowledged once the reports are committed.

@@ -12,6 +12,7 @@ pub mod compromised_worker;
 mod conditions;
 mod descriptions;
 mod duplicates;
+mod heartbeats;
 mod leader;
 mod leases;
 mod message;
@@ -32,6 +33,7 @@ mod tests;
 
 pub use assignments::{AssignmentSet, Assignments, INCREMENT_MAX};
 pub use changes::Change;
+pub use heartbeats::message_interval;
 pub use leader::{Dispatcher, ReportsOverflow};
 pub use message::{ClusterView, Incoming, Message, Output};
 pub use node_status::DeclaredNode;

@@ -7,7 +7,7 @@ use shoal_model::{NodeId, NodeState, NodeStatus, Timestamp};
 use shoal_state::store::State;
 
 use super::{Dispatcher, Message};
-use crate::liveness::{DetectorConfig, Probe, Verdict, VerdictReason};
+use crate::liveness::{Probe, ReplacementQueue, Verdict, VerdictReason};
 
 /// A node that was newly declared down or disconnected.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,6 +23,11 @@ impl Dispatcher {
     /// grace period to return.
     pub fn stops(&mut self, node: NodeId) {
         self.detector.stops(node);
+    }
+
+    /// Has the previous leader probed at once, because its silence has probably caused the election.
+    pub fn suspect_former_leader(&mut self, node: NodeId) {
+        self.detector.suspect(node);
     }
 
     /// Runs periodic failure detection and returns the nodes newly declared down or disconnected.
@@ -48,7 +53,7 @@ impl Dispatcher {
         if majority {
             self.mark_missing(state, now);
         }
-        let mut declared = Vec::new();
+        let (mut declared, mut replacements) = (Vec::new(), None);
         for (node, verdict, reason) in self.detector.decide(now) {
             let Some(known) = state.node(node) else { continue };
             let wanted = match verdict {
@@ -60,11 +65,15 @@ impl Dispatcher {
                 self.end(node);
             }
             let conditions = self.status(state, node).map(|it| it.conditions.clone()).unwrap_or_default();
-            let status = if wanted == NodeState::Down && self.cold_start.missing.contains(&node) {
+            let mut status = if wanted == NodeState::Down && self.cold_start.missing.contains(&node) {
                 NodeStatus::missing_after_cold_start(&conditions, now)
             } else {
                 NodeStatus { conditions, ..NodeStatus::new(wanted, reason.to_string(), now) }
             };
+            if wanted == NodeState::Down && self.status(state, node).is_some_and(|it| it.state != wanted) {
+                let queue = replacements.get_or_insert_with(|| self.replacement_queue(state, now));
+                status.replacement_wait = queue.push();
+            }
             let is_new = self.set_status(state, node, status);
             if is_new && known.status.state != wanted {
                 declared.push(DeclaredNode { node, state: wanted, reason });
@@ -73,28 +82,30 @@ impl Dispatcher {
         declared
     }
 
+    fn replacement_queue(&self, state: &State, now: Timestamp) -> ReplacementQueue {
+        let status = |id| Some((self.status(state, id)?, self.detector.is_responsive(id, now)));
+        ReplacementQueue::new(state.nodes().filter_map(|node| status(node.id)), now)
+    }
+
+    /// Returns the nodes that have a session and are not overdue.
+    pub(super) fn responsive_nodes(&self, now: Timestamp) -> BTreeSet<NodeId> {
+        self.sessions.keys().copied().filter(|node| self.detector.is_responsive(*node, now)).collect()
+    }
+
     /// Asks peers to probe suspected nodes and passes their results to the failure detector.
     fn probe(&mut self, state: &State, now: Timestamp) {
-        let suspected: BTreeSet<NodeId> = self.detector.suspected(now).collect();
-        self.probes.keep(&suspected);
-        if suspected.is_empty() {
-            return;
-        }
-        let is_in_contact = |node: &&NodeId| self.detector.is_responsive(**node, now);
-        let peers: BTreeSet<NodeId> = self.sessions.keys().filter(is_in_contact).copied().collect();
-        let DetectorConfig { silence, probe_timeout, .. } = *self.detector.config();
-        for node in suspected {
-            let addr = state.node(node).and_then(|node| Some(node.description.as_ref()?.addr.clone()));
-            if let Some(addr) = addr
-                && let Some(Probe { number, node, ask }) = self.probes.ask(node, &peers, silence, now)
-            {
-                for peer in ask {
-                    self.send(
-                        peer,
-                        Message::Probe { number, node, addr: addr.clone(), within: probe_timeout },
-                    );
-                }
+        let address = |node| Some(&state.node(node)?.description.as_ref()?.addr);
+        let suspected: BTreeSet<_> =
+            self.detector.suspected(now).filter(|it| address(*it).is_some()).collect();
+        let peers = if suspected.is_empty() { BTreeSet::new() } else { self.responsive_nodes(now) };
+        let (within, every) = self.detector.probe_timing();
+        for Probe { number, node, ask } in self.probes.ask(&suspected, &peers, every, now) {
+            for peer in ask {
+                let addr = address(node).cloned().unwrap_or_default();
+                self.send(peer, Message::Probe { number, node, addr, within });
             }
+        }
+        for node in suspected {
             self.detector.peer_report(node, self.probes.report(node));
         }
     }

@@ -16,9 +16,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// result by then are not counted.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(3);
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Contribution of each node to the interval between rounds, which limits the probe rate in large
-/// clusters. The interval is at least `INTERVAL`.
-const INTERVAL_PER_NODE: Duration = Duration::from_millis(100);
+/// Contribution of each node to the interval between rounds for a reachable node. In a large cluster,
+/// each probe costs a TLS handshake. The interval is at least `INTERVAL`.
+const INTERVAL_PER_NODE: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_secs(1);
 /// Consecutive failed rounds after which a node is unreachable.
 const FAILED_ROUNDS: u32 = 3;
@@ -79,7 +79,8 @@ impl Reachability {
         match (self.is_reachable, self.failures) {
             (None | Some(false), 0) => Duration::ZERO,
             (_, 1..FAILED_ROUNDS) => RETRY,
-            _ => interval,
+            (Some(true), _) => interval,
+            _ => INTERVAL,
         }
     }
 }

@@ -2,6 +2,7 @@
 //! latest start of its daemon).
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use shoal_agent::task::EngineHealth;
 use shoal_model::{NodeDescription, NodeId, Timestamp};
@@ -51,6 +52,10 @@ pub enum SessionError {
 pub(super) struct Session {
     /// When the node's last message arrived.
     pub(super) last_message_at: Timestamp,
+    /// The heartbeat period that the node was last given.
+    pub(super) period: Duration,
+    /// When the node last reported unresponsive neighbors.
+    pub(super) suspected_at: Option<Timestamp>,
     pub(super) id: SessionId,
     pub(super) incarnation: u64,
     pub(super) sent: AssignmentSet,

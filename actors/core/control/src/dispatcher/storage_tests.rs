@@ -85,7 +85,7 @@ impl Leader for Cluster<Dispatcher> {
 
     fn tick(&mut self, seconds: u64) {
         self.pass(Duration::from_secs(seconds));
-        self.receive(Incoming::Heartbeat(1));
+        self.receive(Incoming::Heartbeat);
         self.observer.tick(&self.state, self.now, Duration::ZERO, |_| true);
     }
 
@@ -231,7 +231,7 @@ fn lease_is_not_granted_until_node_is_recorded_as_connected() {
     leader.check_lease(1, true);
     leader.commit();
     leader.check_lease(2, true);
-    leader.receive(Incoming::Heartbeat(1));
+    leader.receive(Incoming::Heartbeat);
     assert_eq!(leader.grants(), []);
     leader.commit();
     assert_eq!(leader.grants(), [2]);

@@ -379,7 +379,7 @@ mod sessions {
     }
 
     #[test]
-    fn heartbeat_period_change_closes_sessions() {
+    fn heartbeat_period_change_is_sent_to_nodes() {
         let mut state = state();
         let mut dispatcher = with_session(&state);
         let mut cluster = Cluster {
@@ -392,8 +392,7 @@ mod sessions {
         cluster.spec.dispatcher.heartbeat_period = Duration::from_secs(3);
         apply(&mut state, Write::Cluster(Box::new(cluster)));
         dispatcher.observe(&state, Change::Unknown, Timestamp(1));
-        assert_eq!(dispatcher.outputs()[..2], [Output::Send(NODE, Message::Closed), Output::Close(NODE)]);
-        assert_eq!(dispatcher.heartbeat(), Duration::from_secs(3));
+        assert_eq!(dispatcher.outputs()[0], Output::Send(NODE, Message::Heartbeat(Duration::from_secs(3))));
     }
 
     #[test]

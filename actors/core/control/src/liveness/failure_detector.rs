@@ -9,18 +9,23 @@ use shoal_faults::{Bug, is_injected};
 use shoal_model::time_scale::TimeScale;
 use shoal_model::{NodeId, Timestamp};
 
+use super::margin::{Margin, OVERDUE_WINDOW};
+
 /// Time that a node has to return after announcing a shutdown, before it is declared down.
 pub const RESTART_MAX: Duration = Duration::from_secs(10);
 
 /// Timeouts of the failure detector.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DetectorConfig {
+    /// The cluster's heartbeat period.
+    pub period: Duration,
+    pub time_scale: TimeScale,
     /// Time without a message after which a node is declared down, unless peers can reach it.
     pub silence: Duration,
     /// Time without a message after which a node that peers can reach is declared unreachable.
     pub unreachable: Duration,
-    /// Time without a message after which a node is declared down even if probe results are
-    /// outstanding.
+    /// Time without a message after which a node is declared down even if up to half of the probe
+    /// results are outstanding.
     pub no_response_timeout: Duration,
     /// Extra time for a node to open a session with a new leader.
     pub grace: Duration,
@@ -31,7 +36,8 @@ pub struct DetectorConfig {
     pub overdue: Duration,
     /// Timeout for a peer's probe of a suspected node.
     pub probe_timeout: Duration,
-    /// Time that a leader waits before declaring nodes down while it reaches no other node.
+    /// Time that a leader waits before declaring nodes down while it reaches no other node, or gets
+    /// too few probe results.
     pub alone: Duration,
     /// Time that a node has to return after announcing a shutdown. Its containers keep running
     /// meanwhile.
@@ -47,6 +53,8 @@ impl DetectorConfig {
         // The period is user-configured and may be arbitrarily large, so saturate.
         let silence = period.saturating_mul(3).max(time_scale.of(Duration::from_millis(500)));
         Self {
+            period,
+            time_scale,
             silence,
             unreachable: silence.saturating_mul(2),
             no_response_timeout: silence.saturating_add(silence / 2),
@@ -70,6 +78,8 @@ pub struct PeerReport {
     pub open: u32,
     /// Number of peers that reached the node.
     pub reached_by: u32,
+    /// Whether the node's first probe round waits for the rounds of other nodes.
+    pub is_queued: bool,
 }
 
 /// The detector's verdict on a node.
@@ -88,6 +98,13 @@ struct MonitoredNode {
     last_seen: Timestamp,
     /// Extra time for the node to open its session. Zero once it is open.
     grace: Duration,
+    /// Extra silence that is normal for the node, because its heartbeat period is longer than the
+    /// cluster's.
+    usual_gap: Duration,
+    /// The part of `usual_gap` that applies until the next message. Shorter after a ping.
+    gap: Duration,
+    /// When the node last became overdue.
+    overdue_at: Option<Timestamp>,
     peer_report: PeerReport,
     /// The node announced a shutdown and has not opened a new session yet.
     stopped: bool,
@@ -140,6 +157,7 @@ pub struct Detector {
     isolated: Timestamp,
     /// Whether the leader is in contact with a majority of the managers.
     majority: bool,
+    margin: Margin,
 }
 
 impl Detector {
@@ -152,6 +170,7 @@ impl Detector {
             ticked: Timestamp::default(),
             isolated: Timestamp::default(),
             majority: true,
+            margin: Margin::default(),
         }
     }
 
@@ -177,6 +196,9 @@ impl Detector {
         self.nodes.entry(node).or_insert_with(|| MonitoredNode {
             last_seen: now,
             grace,
+            usual_gap: Duration::ZERO,
+            gap: Duration::ZERO,
+            overdue_at: None,
             peer_report: PeerReport::default(),
             stopped: false,
             down: false,
@@ -188,7 +210,35 @@ impl Detector {
         let watched = self.watch(node, now, Duration::ZERO);
         watched.last_seen = watched.last_seen.max(now);
         watched.grace = Duration::ZERO;
+        watched.gap = watched.usual_gap;
         watched.down = false;
+    }
+
+    /// Sets the heartbeat period of a monitored node, which is at least that of the cluster.
+    pub fn set_period(&mut self, node: NodeId, period: Duration) {
+        if let Some(watched) = self.nodes.get_mut(&node) {
+            watched.usual_gap = period.saturating_sub(self.config.period).saturating_mul(2);
+            watched.gap = watched.usual_gap;
+        }
+    }
+
+    /// Starts the timeouts of a node that is between two heartbeats. Returns whether they had not
+    /// started yet, in which case the caller must ask the node for a heartbeat.
+    pub fn expect_response(&mut self, node: NodeId, now: Timestamp) -> bool {
+        let Some(watched) = self.nodes.get_mut(&node) else { return false };
+        let elapsed = now.since(watched.last_seen);
+        let is_early = (self.config.overdue..watched.gap).contains(&elapsed);
+        if is_early {
+            watched.gap = elapsed;
+        }
+        is_early
+    }
+
+    /// Makes a node without a session overdue, so that peers probe it at once.
+    pub fn suspect(&mut self, node: NodeId) {
+        if let Some(watched) = self.nodes.get_mut(&node) {
+            watched.last_seen = watched.last_seen.minus(self.config.overdue);
+        }
     }
 
     /// Records that a node opened a session, which ends an announced shutdown.
@@ -209,12 +259,13 @@ impl Detector {
     #[must_use]
     pub fn is_responsive(&self, node: NodeId, now: Timestamp) -> bool {
         let watched = self.nodes.get(&node);
-        watched.is_some_and(|w| w.grace.is_zero() && now.since(w.last_seen) < self.config.overdue)
+        watched.is_some_and(|w| w.grace.is_zero() && w.silence(now) < self.config.overdue)
     }
 
     /// Returns the suspected nodes, which peers should probe.
     pub fn suspected(&self, now: Timestamp) -> impl Iterator<Item = NodeId> {
-        let is_overdue = move |watched: &MonitoredNode| now.since(watched.last_seen) >= self.config.overdue;
+        let timeout = self.config.overdue.saturating_add(self.margin() / 2);
+        let is_overdue = move |watched: &MonitoredNode| watched.silence(now) >= timeout;
         let watched = self.nodes.iter().filter(move |(_, watched)| !watched.down && is_overdue(watched));
         watched.map(|(node, _)| *node)
     }
@@ -226,9 +277,18 @@ impl Detector {
         }
     }
 
+    /// Returns the time that is currently added before a node is declared down. Half of it delays
+    /// the probes, and the other half extends them.
     #[must_use]
-    pub const fn config(&self) -> &DetectorConfig {
-        &self.config
+    pub const fn margin(&self) -> Duration {
+        self.margin.total
+    }
+
+    /// Returns the timeout of a probe, and the time between two rounds for one node.
+    #[must_use]
+    pub fn probe_timing(&self) -> (Duration, Duration) {
+        let extended = |time: Duration| time.saturating_add(self.margin() / 2);
+        (extended(self.config.probe_timeout), extended(self.config.silence))
     }
 
     /// Stops monitoring a removed node.
@@ -246,7 +306,8 @@ impl Detector {
     /// toward the nodes' timeouts. If the clock went backwards, the last-seen times are moved back
     /// by the same amount. Otherwise no failure would be detected until the clock caught up.
     pub fn on_tick(&mut self, now: Timestamp, late: Duration) {
-        let back = self.ticked.since(now);
+        let (back, elapsed) = (self.ticked.since(now), now.since(self.ticked));
+        let (window, mut overdue) = (self.config.time_scale.of(OVERDUE_WINDOW), 0);
         self.ticked = now;
         self.isolated = self.isolated.min(now);
         for watched in self.nodes.values_mut() {
@@ -257,7 +318,14 @@ impl Detector {
             if late >= self.config.starved {
                 watched.last_seen = watched.last_seen.plus(late).min(now);
             }
+            let is_new = watched.overdue_at.is_none_or(|at| at <= watched.last_seen);
+            if is_new && !watched.stopped && watched.silence(now) >= self.config.overdue {
+                watched.overdue_at = Some(now);
+            }
+            let is_recent = watched.overdue_at.is_some_and(|at| at <= now && now.since(at) < window);
+            overdue += usize::from(is_recent && !watched.down);
         }
+        self.margin.update(elapsed, late, overdue, self.config.time_scale);
     }
 
     /// Sets whether the leader is in contact with a majority of the managers.
@@ -267,30 +335,6 @@ impl Detector {
     /// since the leader may have been the isolated one.
     pub fn set_majority(&mut self, is_in_contact: bool) {
         self.majority = is_in_contact;
-    }
-
-    /// Returns the next time at which a verdict may change without new messages.
-    #[must_use]
-    pub fn next_deadline(&self, now: Timestamp) -> Option<Timestamp> {
-        let DetectorConfig { silence, unreachable, no_response_timeout, alone, restart, .. } = self.config;
-        let since_isolated = [self.isolated.plus(silence), self.isolated.plus(unreachable)];
-        self.nodes
-            .values()
-            .filter(|watched| !watched.down)
-            .flat_map(|w| {
-                let grace_end = w.last_seen.plus(w.grace);
-                [
-                    w.last_seen.plus(silence),
-                    w.last_seen.plus(restart),
-                    grace_end.plus(silence),
-                    grace_end.plus(no_response_timeout),
-                    grace_end.plus(unreachable),
-                    grace_end.plus(alone),
-                ]
-            })
-            .chain(since_isolated)
-            .filter(|at| *at > now)
-            .min()
     }
 
     /// Returns the verdict and reason for each node. Nodes that are still undecided are omitted.
@@ -303,11 +347,11 @@ impl Detector {
         if is_isolated {
             self.isolated = now;
         }
-        let (config, isolated) = (&self.config, self.isolated);
+        let (config, isolated, margin) = (&self.config, self.isolated, self.margin());
         self.nodes
             .iter_mut()
             .filter_map(|(id, watched)| {
-                let (verdict, reason) = watched.evaluate(config, is_isolated, isolated, now)?;
+                let (verdict, reason) = watched.evaluate(config, margin, is_isolated, isolated, now)?;
                 watched.down = verdict == Verdict::Down;
                 Some((*id, verdict, reason))
             })
@@ -323,28 +367,34 @@ impl Detector {
     /// isolation is detected before any node is declared down.
     fn is_isolated(&self, now: Timestamp) -> bool {
         let watched = || self.nodes.values().filter(|watched| !watched.down);
-        let is_in_contact = |watched: &&MonitoredNode| now.since(watched.last_seen) < self.config.overdue;
+        let is_in_contact = |watched: &&MonitoredNode| watched.silence(now) < self.config.overdue;
         // The monitored nodes include the leader, whose own session is always alive.
         watched().count() > 2 && watched().filter(is_in_contact).count() < 2
     }
 }
 
 impl MonitoredNode {
+    /// Returns the time without a message, less the gap that is normal for this node.
+    fn silence(&self, now: Timestamp) -> Duration {
+        now.since(self.last_seen).saturating_sub(self.gap)
+    }
+
     fn evaluate(
         &self,
         config: &DetectorConfig,
+        margin: Duration,
         is_isolated: bool,
         isolated: Timestamp,
         now: Timestamp,
     ) -> Option<(Verdict, VerdictReason)> {
-        let silence = now.since(self.last_seen);
-        if silence < config.silence {
-            return self.grace.is_zero().then_some((Verdict::Up, VerdictReason::Heard));
-        }
         if self.down {
             // A down node recovers only when it sends a message itself. Relying on probes could
             // make its status flap.
             return Some((Verdict::Down, VerdictReason::NotReconnected));
+        }
+        let silence = self.silence(now).saturating_sub(margin);
+        if silence < config.silence {
+            return self.grace.is_zero().then_some((Verdict::Up, VerdictReason::Heard));
         }
         if self.stopped && silence < config.restart {
             return Some((Verdict::Unreachable, VerdictReason::Stopped(config.restart)));
@@ -353,15 +403,19 @@ impl MonitoredNode {
         // The grace period is for nodes that are still connecting, so skip it if all probes failed.
         let given_up = report.asked > 0 && report.open == 0 && report.reached_by == 0;
         let silence = if given_up { silence } else { silence.saturating_sub(self.grace) };
-        if silence < config.silence {
+        if silence < config.silence || report.is_queued {
             return None;
         }
-        let reason = VerdictReason::Silent(silence, report);
+        let reason = VerdictReason::Silent(now.since(self.last_seen), report);
         if report.reached_by > 0 && !is_injected(Bug::DownWithoutPeerConfirmation) {
             return (silence >= config.unreachable).then_some((Verdict::Unreachable, reason));
         }
         let since_isolated = silence.min(now.since(isolated));
-        let extended_timeout = if is_isolated {
+        // Missing results show that the leader or the peers are slow, and say nothing about the node.
+        let lacks_results = report.open * 2 > report.asked
+            && !is_injected(Bug::DownWithoutPeerConfirmation)
+            && !is_injected(Bug::OverloadIgnored);
+        let extended_timeout = if is_isolated || lacks_results {
             silence >= config.alone
         } else if report.open > 0 && !is_injected(Bug::DownWithoutPeerConfirmation) {
             // Wait longer for outstanding probes, but not forever: the peers may be cut off too.
@@ -377,7 +431,10 @@ impl MonitoredNode {
 #[cfg(test)]
 pub(crate) fn examples() -> Vec<String> {
     let silent = |reached_by, asked| {
-        VerdictReason::Silent(Duration::from_millis(510), PeerReport { asked, open: 0, reached_by })
+        VerdictReason::Silent(
+            Duration::from_millis(510),
+            PeerReport { asked, reached_by, ..PeerReport::default() },
+        )
     };
     [
         VerdictReason::Heard,

@@ -35,7 +35,7 @@ fn heartbeat_others(detector: &mut Detector, ms: u64) {
 
 /// Returns a completed probe round in which `reached_by` of `asked` peers reached the node.
 fn probe_round(asked: u32, reached_by: u32) -> PeerReport {
-    PeerReport { asked, open: 0, reached_by }
+    PeerReport { asked, reached_by, ..PeerReport::default() }
 }
 
 fn verdict(detector: &mut Detector, ms: u64) -> Option<Verdict> {
@@ -64,7 +64,6 @@ fn node_that_announces_shutdown_is_down_only_after_ten_seconds() {
         heartbeat_others(&mut detector, ms);
         assert_eq!(verdict(&mut detector, ms), Some(wanted), "wrong verdict after {ms} ms");
     }
-    assert_eq!(detector.next_deadline(at(9_999)), Some(at(10_000)));
     heartbeat_others(&mut detector, 10_000);
     assert_eq!(verdict(&mut detector, 10_000), Some(Verdict::Down));
     detector.opened(NODE, at(10_100));
@@ -82,14 +81,13 @@ fn maximum_heartbeat_period_does_not_overflow() {
     let mut detector = detector();
     detector.set_heartbeat(Duration::MAX, TimeScale::SLOWEST);
     assert_eq!(verdict(&mut detector, 1_000_000), Some(Verdict::Up));
-    assert_eq!(detector.next_deadline(at(1_000_000)), Some(Timestamp(u64::MAX)));
 }
 
 #[test]
 fn silent_node_that_peers_can_reach_is_not_marked_down() {
     let mut detector = detector();
     for (peer_report, ms) in
-        [(probe_round(3, 1), 5_000), (PeerReport { asked: 3, open: 1, reached_by: 2 }, 60_000)]
+        [(probe_round(3, 1), 5_000), (PeerReport { open: 1, ..probe_round(3, 2) }, 60_000)]
     {
         heartbeat_others(&mut detector, ms);
         detector.peer_report(NODE, peer_report);
@@ -113,7 +111,7 @@ fn new_leader_marks_unprobed_silent_node_down_after_grace_period() {
 #[test]
 fn unanswered_probes_extend_node_down_timeout_by_half() {
     let mut detector = detector();
-    detector.peer_report(NODE, PeerReport { asked: 3, open: 1, reached_by: 0 });
+    detector.peer_report(NODE, PeerReport { open: 1, ..probe_round(3, 0) });
     for (ms, expected) in [(1_000, None), (1_349, None), (1_350, Some(Verdict::Down))] {
         heartbeat_others(&mut detector, ms);
         assert_eq!(verdict(&mut detector, ms), expected, "wrong verdict after {ms} ms");
@@ -254,11 +252,62 @@ fn failure_is_detected_after_clock_goes_backwards() {
 }
 
 #[test]
-fn next_detector_deadline_is_earliest_heartbeat_timeout() {
+fn node_is_not_down_without_enough_probe_results() {
     let mut detector = detector();
-    detector.record_message(ME, at(200));
-    assert_eq!(detector.next_deadline(at(300)), Some(at(900)));
-    assert_eq!(detector.next_deadline(at(900)), Some(at(1_100)));
+    let (silent_peers, queued) =
+        (PeerReport { open: 3, ..probe_round(4, 0) }, PeerReport { is_queued: true, ..probe_round(0, 0) });
+    for (report, ms, expected) in
+        [(silent_peers, 9_999, None), (queued, 60_000, None), (silent_peers, 60_000, Some(Verdict::Down))]
+    {
+        heartbeat_others(&mut detector, ms);
+        detector.peer_report(NODE, report);
+        assert_eq!(verdict(&mut detector, ms), expected, "wrong verdict after {ms} ms");
+    }
+}
+
+#[test]
+fn longer_heartbeat_period_delays_the_verdict_unless_the_node_is_pinged() {
+    for (ping_at, down_at) in [(None, 4_300), (Some(1_000), 1_900)] {
+        let mut detector = detector();
+        detector.set_period(NODE, Duration::from_secs(2));
+        detector.peer_report(NODE, probe_round(1, 0));
+        assert!(!detector.expect_response(NODE, at(449)), "a node that was just heard needs no ping");
+        if let Some(ms) = ping_at {
+            assert!(detector.expect_response(NODE, at(ms)) && !detector.expect_response(NODE, at(ms + 1)));
+        }
+        for (ms, expected) in [(down_at - 1, Verdict::Up), (down_at, Verdict::Down)] {
+            heartbeat_others(&mut detector, ms);
+            assert_eq!(verdict(&mut detector, ms), Some(expected), "wrong verdict after {ms} ms");
+        }
+    }
+}
+
+#[test]
+fn response_to_a_ping_restores_the_longer_timeout() {
+    let mut detector = detector();
+    detector.set_period(NODE, Duration::from_secs(2));
+    assert!(detector.expect_response(NODE, at(1_000)));
+    detector.record_message(NODE, at(1_010));
+    assert!(detector.is_responsive(NODE, at(4_000)));
+}
+
+#[test]
+fn many_overdue_nodes_extend_the_timeouts_for_a_while() {
+    let mut detector = detector();
+    let tick = |detector: &mut Detector, ms, heard: u128| {
+        (10..10 + heard).for_each(|id| detector.record_message(NodeId::from_u128(id), at(ms)));
+        heartbeat_others(detector, ms);
+        detector.on_tick(at(ms), Duration::ZERO);
+    };
+    tick(&mut detector, 0, 11);
+    tick(&mut detector, 500, 0);
+    detector.peer_report(NODE, probe_round(4, 0));
+    for (ms, expected) in [(1_899, Verdict::Up), (1_900, Verdict::Down)] {
+        tick(&mut detector, ms, 11);
+        assert_eq!(verdict(&mut detector, ms), Some(expected), "wrong verdict after {ms} ms");
+    }
+    tick(&mut detector, 10_500, 11);
+    assert_eq!(detector.margin(), Duration::ZERO);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::labels::Storage;
 use shoal_model::{Availability, Node, NodeState, Service, Task, Timestamp};
-use shoal_state::failure_policy::{COLD_START_GRACE, FailurePolicy, fence_time};
+use shoal_state::failure_policy::{FailurePolicy, fence_time, replacement_delay};
 use shoal_state::storage::{pinned_volumes, unavailable_message};
 use shoal_state::store::State;
 
@@ -25,12 +25,10 @@ pub(super) fn is_unreachable(node: &Node, task: &Task) -> bool {
     is_lost(node) || task.spec.lease.is_some() && !node.status.is_connected()
 }
 
-/// Returns how long the node must be unreachable before the task is replaced. This is the longest
-/// of the policy's `delay` and, where they apply, `COLD_START_GRACE` and the time until an
-/// at-most-one task has certainly stopped.
+/// Returns how long the node must be unreachable before the task is replaced. An at-most-one task
+/// must also have certainly stopped.
 fn total_delay(node: &Node, task: &Task, delay: Duration) -> Duration {
-    let grace = node.status.is_missing_after_cold_start().then_some(COLD_START_GRACE);
-    grace.into_iter().chain(fence_time(task)).fold(delay, Duration::max)
+    replacement_delay(node, delay).max(fence_time(task).unwrap_or_default())
 }
 
 impl ReconcilePass<'_> {

@@ -103,13 +103,13 @@ impl NodeStatus {
     /// Creates a status without conditions.
     #[must_use]
     pub fn new(state: NodeState, reason: impl Into<StatusReason>, since: Timestamp) -> Self {
-        Self { state, reason: reason.into(), conditions: BTreeSet::new(), since }
+        Self { state, reason: reason.into(), since, ..Self::default() }
     }
 
     /// Creates the status of a connected node that has `conditions`.
     #[must_use]
-    pub const fn degraded(conditions: BTreeSet<NodeCondition>, since: Timestamp) -> Self {
-        Self { state: NodeState::Disconnected, reason: StatusReason::Conditions, conditions, since }
+    pub fn degraded(conditions: BTreeSet<NodeCondition>, since: Timestamp) -> Self {
+        Self { conditions, ..Self::new(NodeState::Disconnected, StatusReason::Conditions, since) }
     }
 
     /// Formats the reason, followed by each condition as `Name: problem. Remedy`. May be empty.
@@ -123,12 +123,7 @@ impl NodeStatus {
     /// Creates the status of a node that has not connected to the first leader after a cold start.
     #[must_use]
     pub fn missing_after_cold_start(conditions: &BTreeSet<NodeCondition>, since: Timestamp) -> Self {
-        Self {
-            state: NodeState::Down,
-            reason: StatusReason::ColdStart,
-            conditions: conditions.clone(),
-            since,
-        }
+        Self { conditions: conditions.clone(), ..Self::new(NodeState::Down, StatusReason::ColdStart, since) }
     }
 
     /// Returns whether the node has not reconnected since a cold start. Its tasks then get a grace

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -141,6 +142,9 @@ pub struct NodeStatus {
     /// The last known conditions. They are kept while the node is down.
     pub conditions: BTreeSet<NodeCondition>,
     pub since: Timestamp,
+    /// Time that is added to the failure delays of a down node's tasks, because other nodes failed
+    /// shortly before it.
+    pub replacement_wait: Duration,
 }
 
 /// Manager-specific state of a node that is a Raft voter.

@@ -129,7 +129,7 @@ fn locally_detected_failures_remove_instances_without_a_leader() {
         |exclusions| dig(&ConsulZone { exclusions, ..zone(&cluster, &Imports::new()) }, "web.service.consul");
     let dead = Exclusions { nodes: BTreeSet::from([node_id(1)]), ..Exclusions::default() };
     assert_eq!(with(dead.clone()), "NoSuchName");
-    assert_eq!(with(Exclusions { keep_last: true, ..dead }), "192.0.2.1");
+    assert_eq!(with(Exclusions { has_leader: true, ..dead }), "192.0.2.1");
     let stopped =
         |node| Exclusions { tasks: [(node_id(node), TaskId::from_u128(1))].into(), ..Exclusions::default() };
     assert_eq!([1, 2].map(|node| with(stopped(node))), ["NoSuchName", "192.0.2.1"]);

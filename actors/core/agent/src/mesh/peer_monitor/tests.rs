@@ -47,8 +47,9 @@ fn without_leader_silent_peer_is_excluded_until_it_responds() {
 fn only_suspected_peers_are_probed_while_leader_is_available() {
     let mut monitor = monitor(0, 4);
     assert_eq!(run(&mut monitor, 100, true, &[2]), 0);
-    assert!(monitor.is_idle());
     monitor.suspect([node(2)]);
+    assert!(run(&mut monitor, 1, true, &[2]) == 0 && monitor.is_idle());
+    monitor.connection_failed(node(2));
     run(&mut monitor, BACKOFF_AFTER * 2, true, &[2]);
     assert_eq!(unreachable(&monitor), [2]);
     assert_eq!(run(&mut monitor, BACKOFF * 3, true, &[2]), 3);
@@ -59,21 +60,70 @@ fn only_suspected_peers_are_probed_while_leader_is_available() {
 #[test]
 fn false_failure_gossip_does_not_exclude_responsive_peers() {
     let mut monitor = monitor(0, 500);
-    let mut probes = 0;
-    for _ in 0..REFUTED_FOR {
+    for _ in 0..REFUTED_FOR * 10 {
         monitor.suspect((0..1_000).map(node));
-        let started = run(&mut monitor, 1, true, &[]);
-        assert!(started <= IN_FLIGHT_MAX && unreachable(&monitor).is_empty());
-        probes += started;
+        let started = run(&mut monitor, 1, false, &[]);
+        assert!(started <= GOSSIP_PROBES_MAX + MONITORED_MIN && unreachable(&monitor).is_empty());
     }
-    assert_eq!(probes, 499);
+}
+
+#[test]
+fn probes_of_all_nodes_cover_every_peer_within_the_budget() {
+    for nodes in [3, 16, 50, 250] {
+        let mut probed = Vec::new();
+        for mut monitor in (0..nodes).map(|local| monitor(local, nodes)) {
+            let delay = monitor.delay() as u64;
+            assert_eq!(run(&mut monitor, delay, false, &[]), 0);
+            probed.extend((0..BACKOFF).flat_map(|_| monitor.round(false)));
+        }
+        assert!(probed.len() <= MONITORED_IN_CLUSTER.max(MONITORED_MIN * nodes as usize), "{nodes} nodes");
+        assert_eq!(BTreeSet::from_iter(probed).len(), nodes as usize);
+    }
+}
+
+#[test]
+fn failing_probes_of_all_nodes_stay_within_the_budget() {
+    const ROUNDS: usize = 400;
+    for nodes in [16, 50, 250] {
+        let (mut monitor, dead, mut probes) = (monitor(0, nodes), Vec::from_iter(0..nodes), 0);
+        for _ in 0..ROUNDS {
+            monitor.suspect(dead.iter().copied().map(node));
+            probes += run(&mut monitor, 1, false, &dead) * dead.len();
+        }
+        let budget = ROUNDS * DIALS_IN_CLUSTER + MONITORED_IN_CLUSTER + dead.len();
+        assert!((budget / 2..=budget).contains(&probes), "{nodes} nodes: {probes} probes");
+    }
+}
+
+#[test]
+fn slow_node_waits_longer_before_it_excludes_a_peer() {
+    let mut monitor = monitor(0, 4);
+    for _ in 0..UNREACHABLE_AFTER + MARGIN_MAX {
+        monitor.was_slow();
+        run(&mut monitor, 1, false, &[2]);
+    }
+    assert!(unreachable(&monitor).is_empty());
+    run(&mut monitor, 1, false, &[2]);
+    assert_eq!(unreachable(&monitor), [2]);
+    monitor.was_slow();
+    run(&mut monitor, 1, false, &[2]);
+    assert_eq!(unreachable(&monitor), [2], "a longer timeout should not restore an excluded peer");
+}
+
+#[test]
+fn many_silent_peers_are_excluded_later_than_one() {
+    let (mut monitor, dead) = (monitor(0, 12), Vec::from_iter(1..=10));
+    run(&mut monitor, UNREACHABLE_AFTER + 8, false, &dead);
+    assert!(unreachable(&monitor).is_empty());
+    run(&mut monitor, 1, false, &dead);
+    assert_eq!(unreachable(&monitor), dead);
 }
 
 #[test]
 fn connection_failure_triggers_probe_even_if_peer_just_responded() {
     let mut monitor = monitor(0, 2);
     monitor.suspect([node(1)]);
-    run(&mut monitor, PROBE_INTERVAL_ROUNDS, true, &[]);
+    run(&mut monitor, PROBE_INTERVAL_ROUNDS, false, &[]);
     monitor.connection_failed(node(1));
     run(&mut monitor, UNREACHABLE_AFTER + 1, true, &[1]);
     assert_eq!(unreachable(&monitor), [1]);
@@ -103,7 +153,7 @@ fn all_nodes_learn_of_dead_peer_through_gossip() {
     const DEAD: u128 = 199;
     let mut monitors: Vec<_> = (0..DEAD).map(|local| monitor(local, DEAD + 1)).collect();
     let mut informed = Vec::new();
-    for _ in 0..4 * (UNREACHABLE_AFTER + PROBE_INTERVAL_ROUNDS) {
+    for _ in 0..monitors[0].delay() as u64 + 14 * (monitors[0].timeout() + BACKOFF) {
         let gossip: Vec<_> = monitors.iter().map(|monitor| monitor.exclusions(&[]).nodes).collect();
         for monitor in &mut monitors {
             for (peer, _) in monitor.round(false) {

@@ -111,13 +111,10 @@ impl Network {
     fn probe(&mut self) {
         let now = Timestamp(self.now);
         let suspected: BTreeSet<NodeId> = self.detector.suspected(now).collect();
-        self.probes.keep(&suspected);
         let peers = (0..NODES).map(id).filter(|node| self.detector.is_responsive(*node, now)).collect();
-        let (silence, probe_timeout) = (self.detector.config().silence, self.detector.config().probe_timeout);
+        let (probe_timeout, every) = self.detector.probe_timing();
         let probe_timeout = u64::try_from(probe_timeout.as_millis()).expect("the timeout should fit in u64");
-        for node in suspected {
-            let asked = self.probes.ask(node, &peers, silence, now);
-            let Some(Probe { number, ask, .. }) = asked else { continue };
+        for Probe { number, node, ask } in self.probes.ask(&suspected, &peers, every, now) {
             for peer in ask {
                 let (at, about) = (index(peer), index(node));
                 let responses = self.reaches(at, about);

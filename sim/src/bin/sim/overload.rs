@@ -1,0 +1,29 @@
+//! `sim overload`: runs failures in a cluster of slow hosts.
+
+use std::process::ExitCode;
+
+use shoal_sim::hooks;
+use shoal_sim::runner::overload::{self, Size};
+
+use super::cli::Overload;
+use super::loads::EXIT_VIOLATION;
+use super::one::log;
+
+pub(crate) fn run(args: &Overload) -> anyhow::Result<ExitCode> {
+    log()?;
+    shoal_faults::set(args.bug)?;
+    let size = Size { hosts: args.hosts.into(), cpu: f64::from(args.cpu_percent) / 100.0 };
+    for seed in args.seed..args.seed.saturating_add(args.seeds) {
+        let result = hooks::pinned(seed, move || hooks::in_virtual_time(overload::run(seed, size)));
+        let results = result.map_err(|_| anyhow::anyhow!("seed {seed} crashed"))??;
+        if !results.found.is_empty() {
+            println!("seed {seed}: {}", Vec::from_iter(results.found).join("; "));
+            return Ok(ExitCode::from(EXIT_VIOLATION));
+        }
+        let (percent, detection) = (results.idle_load * 100.0, results.detection);
+        println!(
+            "seed {seed}: passed, idle load {percent:.3}% of a core, failures detected in {detection:.1?}"
+        );
+    }
+    Ok(ExitCode::SUCCESS)
+}
