@@ -31,6 +31,9 @@ use crate::routing::Routing;
 use crate::task_runner::TaskRunnerHandle;
 
 const OPEN_TIMEOUT: Duration = Duration::from_millis(1000);
+/// Replaces [`OPEN_TIMEOUT`] for a manager that has just announced its election. It is busy with all
+/// other nodes, and a repeated handshake would only add to its load.
+const ELECTED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of tasks in this node's assignment set.
 const TASKS_MAX: usize = 100_000;
 /// Maximum number of concurrent probes made on the leader's behalf.
@@ -123,7 +126,14 @@ impl Agent {
     ) {
         let mut next: VecDeque<(NodeId, SocketAddr)> = VecDeque::new();
         let mut search = LeaderSearch::new(self.time_scale);
+        let mut elected = None;
         while !*stop.borrow() {
+            let is_elected =
+                elected.take().inspect(|leader| self.addresses.set_leader(Some(*leader))).is_some();
+            if is_elected {
+                next.clear();
+            }
+            let timeout = if is_elected { ELECTED_TIMEOUT } else { OPEN_TIMEOUT };
             let target = next.pop_front().or_else(|| {
                 next = self.addresses.candidates().into();
                 next.pop_front()
@@ -132,7 +142,7 @@ impl Agent {
                 Some(target) => tokio::select! {
                     biased;
                     leader = next_election(&mut elections, Some(target.0)) => Ended::Elected(leader),
-                    ended = self.session(target, &publish, &mut search, &mut stop) => ended,
+                    ended = self.session(target, timeout, &publish, &mut search, &mut stop) => ended,
                 },
                 None => Ended::Failed("no known manager".into()),
             };
@@ -151,8 +161,7 @@ impl Agent {
                     return;
                 }
                 Ended::Elected(leader) => {
-                    self.addresses.set_leader(Some(leader));
-                    next.clear();
+                    elected = Some(leader);
                     continue;
                 }
                 Ended::Elsewhere(Some(target)) => {
@@ -168,10 +177,7 @@ impl Agent {
             tokio::select! {
                 biased;
                 _ = stop.changed() => return,
-                leader = next_election(&mut elections, None) => {
-                    self.addresses.set_leader(Some(leader));
-                    next.clear();
-                }
+                leader = next_election(&mut elections, None) => elected = Some(leader),
                 () = tokio::time::sleep(search.pause(hinted)) => {}
             }
         }
@@ -180,6 +186,7 @@ impl Agent {
     async fn session(
         &mut self,
         (manager, addr): (NodeId, SocketAddr),
+        timeout: Duration,
         publish: &watch::Sender<AgentStatus>,
         search: &mut LeaderSearch,
         stop: &mut watch::Receiver<bool>,
@@ -192,8 +199,7 @@ impl Agent {
             return Ended::Failed("failed to encode the node description".into());
         };
         let peer = Peer { node_id: Some(manager), addr };
-        let opened =
-            self.endpoint.open_session(&peer, body, OPEN_TIMEOUT, self.time_scale.of(MANAGER_KEEP_ALIVE));
+        let opened = self.endpoint.open_session(&peer, body, timeout, self.time_scale.of(MANAGER_KEEP_ALIVE));
         let (tx, mut rx, keep_alive) = match opened.await {
             Ok(stream) => stream,
             // The removal notice can be trusted because the manager's certificate was verified.
@@ -206,7 +212,7 @@ impl Agent {
                 return Ended::Failed(format!("failed to connect to manager {manager} at {addr}: {error}"));
             }
         };
-        let reply = match tokio::time::timeout(OPEN_TIMEOUT, receive(&mut rx)).await {
+        let reply = match tokio::time::timeout(timeout, receive(&mut rx)).await {
             Ok(Some(Incoming::Message(ToNode::Reply(reply)))) => reply,
             Ok(_) => {
                 return Ended::Failed(format!(

@@ -8,7 +8,7 @@
 /// Number of neighbors per node, in addition to the managers. This number is enough for the cluster
 /// to stay connected if half of the nodes fail. Each neighbor adds to every message, and with more
 /// of them, connections would be used too rarely to stay open.
-pub(super) const NEIGHBOURS_MAX: usize = 12;
+pub(super) const NEIGHBOURS_MAX: usize = 16;
 
 /// The nearest neighbors of one node among the nodes that it knows. Nodes are identified by ID
 /// strings.
@@ -89,10 +89,10 @@ mod tests {
 
     #[test]
     fn all_nodes_are_neighbors_in_small_cluster() {
-        let ids = ids(13);
-        assert_eq!(held(3, &ids[..12]).len(), 11);
-        let neighbourhood = Neighbourhood::new(&ids[3], ids[..12].iter().map(String::as_str));
-        assert!(neighbourhood.holds(&ids[12]), "a neighborhood with spare capacity should accept any node");
+        let ids = ids(17);
+        assert_eq!(held(3, &ids[..16]).len(), 15);
+        let neighbourhood = Neighbourhood::new(&ids[3], ids[..16].iter().map(String::as_str));
+        assert!(neighbourhood.holds(&ids[16]), "a neighborhood with spare capacity should accept any node");
     }
 
     #[test]
@@ -103,8 +103,8 @@ mod tests {
         let known_by = |other| all.iter().filter(|held| held.contains(&other)).count();
         let (least, most) = (0..2_000).map(known_by).fold((usize::MAX, 0), |(a, b), n| (a.min(n), b.max(n)));
         assert!(
-            least >= 2 && most <= 24,
-            "each node should be known to 2 to 24 others, got {least} to {most}"
+            least >= 4 && most <= 32,
+            "each node should be known to 4 to 32 others, got {least} to {most}"
         );
         // A node's neighbors must share few neighbors with it.
         let shared = all[0].iter().map(|other| all[*other].intersection(&all[0]).count());

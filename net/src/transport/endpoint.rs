@@ -294,7 +294,7 @@ impl EndpointState {
         peer: &Peer,
         protocol: Protocol,
     ) -> Result<Arc<dyn Connection>, CallError> {
-        self.connection_with(peer, protocol, Window::Large).await
+        self.connection_with(peer, protocol, Window::Large, DIAL_TIMEOUT).await
     }
 
     async fn connection_with(
@@ -302,6 +302,7 @@ impl EndpointState {
         peer: &Peer,
         protocol: Protocol,
         window: Window,
+        dial_timeout: Duration,
     ) -> Result<Arc<dyn Connection>, CallError> {
         let slot = self.pool.slot(Key { node_id: peer.node_id, addr: peer.addr, protocol, window });
         let mut slot = slot.lock().await;
@@ -328,8 +329,8 @@ impl EndpointState {
                 credentials.ok_or_else(|| CallError::Unreachable("this node has no certificate".into()))?;
             let us = credentials.identity().node_id;
             let proof = Proof::Certificate(credentials.clone());
-            let dialled =
-                self.dial(Dial { addr: peer.addr, protocol, expected, proof }, Some(us), window).await;
+            let dial = Dial { addr: peer.addr, protocol, expected, proof };
+            let dialled = self.dial(dial, Some(us), window, dial_timeout).await;
             dials -= 1;
             let is_renewed = || self.credentials().is_some_and(|now| !Arc::ptr_eq(&now, &credentials));
             match dialled {
@@ -370,8 +371,9 @@ impl EndpointState {
         dial: Dial,
         us: Option<NodeId>,
         window: Window,
+        timeout: Duration,
     ) -> Result<Arc<dyn Connection>, CallError> {
-        let (addr, timeout) = (dial.addr, if us.is_some() { DIAL_TIMEOUT } else { JOIN_DIAL_TIMEOUT });
+        let addr = dial.addr;
         let result = tokio::time::timeout(timeout, self.handshake(dial, us, window)).await;
         let result =
             result.unwrap_or_else(|_| Err(CallError::Unreachable(format!("timed out connecting to {addr}"))));
@@ -817,7 +819,7 @@ impl Endpoint {
         window: Window,
     ) -> Result<(FrameSender, FrameReceiver), CallError> {
         let open = async {
-            let connection = self.0.connection_with(to, kind.protocol(), window).await?;
+            let connection = self.0.connection_with(to, kind.protocol(), window, DIAL_TIMEOUT).await?;
             open_stream(&*connection, kind, &body).await
         };
         tokio::time::timeout(timeout, open).await.unwrap_or(Err(CallError::Timeout(timeout)))
@@ -836,7 +838,8 @@ impl Endpoint {
         keep_alive: Duration,
     ) -> Result<(FrameSender, FrameReceiver, Option<KeepAlive>), CallError> {
         let open = async {
-            let connection = self.0.connection(to, Kind::Session.protocol()).await?;
+            let connection =
+                self.0.connection_with(to, Kind::Session.protocol(), Window::Large, timeout).await?;
             let (tx, rx) = open_stream(&*connection, Kind::Session, &body).await?;
             Ok((tx, rx, connection.keep_alive(keep_alive)))
         };
@@ -875,10 +878,8 @@ impl Endpoint {
     ) -> Result<Vec<u8>, CallError> {
         let call = async {
             let (expected, proof) = (ExpectedPeer::Role(Role::Manager), Proof::Pinned(ca_pin));
-            let connection = self
-                .0
-                .dial(Dial { addr, protocol: Protocol::Join, expected, proof }, None, Window::Large)
-                .await?;
+            let dial = Dial { addr, protocol: Protocol::Join, expected, proof };
+            let connection = self.0.dial(dial, None, Window::Large, JOIN_DIAL_TIMEOUT).await?;
             let result = exchange(&*connection, kind, &body).await;
             connection.close(close::DONE, "");
             result

@@ -99,6 +99,10 @@ impl Pool {
     }
 }
 
+/// Time after its last packet for which a connection proves an address. An idle connection stays open
+/// much longer, and would hide the new address of a host that was powered off.
+const PROOF_LIFETIME: Duration = Duration::from_secs(15);
+
 /// Outgoing connections per node, oldest first. They provide a verified address for each node.
 #[derive(Debug, Default)]
 pub(crate) struct Proven(Mutex<BTreeMap<NodeId, Vec<Weak<dyn Connection>>>>);
@@ -124,7 +128,8 @@ impl Proven {
     pub(crate) fn addr_of(&self, node: NodeId) -> Option<SocketAddr> {
         let proven = self.0.lock();
         let mut open = proven.get(&node)?.iter().rev().filter_map(Weak::upgrade);
-        open.find(|connection| connection.closed().is_none()).map(|connection| connection.remote())
+        let is_recent = |at: Instant| at.elapsed() < PROOF_LIFETIME;
+        open.find(|it| it.closed().is_none() && it.last_packet().is_none_or(is_recent)).map(|it| it.remote())
     }
 }
 

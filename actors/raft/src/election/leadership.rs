@@ -16,13 +16,14 @@ const TICK: Duration = Duration::from_millis(260);
 /// Number of nodes up to which the timeouts of elections apply as configured.
 const SMALL_CLUSTER: usize = 25;
 const ALLOWANCE_PER_NODE: Duration = Duration::from_millis(10);
-const ALLOWANCE_MAX: Duration = Duration::from_secs(3);
+/// Number of nodes from which the allowance no longer grows.
+const LARGE_CLUSTER: usize = 325;
 
 /// Returns the time that is added to the timeouts of elections in a cluster of `nodes`. Every node
 /// reconnects after an election, so the larger the cluster, the more a needless one costs.
 fn allowance(nodes: usize) -> Duration {
-    let excess = u32::try_from(nodes.saturating_sub(SMALL_CLUSTER)).unwrap_or(u32::MAX);
-    ALLOWANCE_PER_NODE.saturating_mul(excess).min(ALLOWANCE_MAX)
+    let excess = u32::try_from(nodes.min(LARGE_CLUSTER).saturating_sub(SMALL_CLUSTER)).unwrap_or(u32::MAX);
+    ALLOWANCE_PER_NODE.saturating_mul(excess)
 }
 
 /// State of this node's current term as leader.
@@ -83,7 +84,7 @@ pub(crate) async fn follow(consensus: Arc<Consensus>) {
 impl Consensus {
     /// Returns the [`allowance`] for the current size of the cluster.
     pub(crate) fn allowance(&self) -> Duration {
-        self.timing.time_scale.of(allowance(self.view.state().nodes().len()))
+        self.timing.time_scale.of(allowance(self.view.state().active_nodes(LARGE_CLUSTER)))
     }
 
     /// Returns whether a majority of the voters responded to a call sent within `within`.

@@ -227,6 +227,8 @@ async fn acknowledged_writes_survive_kills_under_load() {
     for n in 1..=3 {
         cluster.wait_for_markers(n, acknowledged.iter().copied()).await;
     }
+    // The markers may have been applied from the disk, before any leader was elected.
+    cluster.leader().await;
     let states: Vec<_> = {
         for n in 1..=3 {
             cluster.nodes[&n].read_index().await.unwrap();

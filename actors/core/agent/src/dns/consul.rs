@@ -166,31 +166,38 @@ impl ConsulZone {
                 None => ConsulAnswer::NoSuchName,
             },
             Lookup::Service { name, tag } => {
-                let mut instances = self.healthy(peer, name, tag);
-                if instances.is_empty() && datacenter.is_none() {
+                let (mut instances, silent) = self.healthy(peer, name, tag);
+                // A silent node may only be slow or restarting. With a leader, its verdict decides.
+                let awaits_verdict = self.exclusions.has_leader && !silent.is_empty();
+                if instances.is_empty() && datacenter.is_none() && !awaits_verdict {
                     let alive = self.view.failover(name).iter().filter(|peer| self.view.is_peer_alive(peer));
-                    let mut remote = alive.map(|peer| self.healthy(Some(peer), name, tag));
+                    let mut remote = alive.map(|peer| self.healthy(Some(peer), name, tag).0);
                     instances = remote.find(|instances| !instances.is_empty()).unwrap_or_default();
+                }
+                if instances.is_empty() {
+                    instances = silent;
                 }
                 query.instances(instances, local)
             }
         })
     }
 
-    fn healthy(&self, peer: Option<&str>, service: &str, tag: Option<&str>) -> Instances<'_> {
+    /// Returns the passing instances on nodes that respond to this node, and those on other nodes.
+    fn healthy(
+        &self,
+        peer: Option<&str>,
+        service: &str,
+        tag: Option<&str>,
+    ) -> (Instances<'_>, Instances<'_>) {
         let is_listed = |it: &InstanceRecord| {
             it.weight.is_some()
                 && tag.is_none_or(|tag| it.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)))
         };
-        let Exclusions { nodes, tasks, has_leader } = &self.exclusions;
-        let is_excluded = |it: &InstanceRecord| {
-            it.member.is_some_and(|node| {
-                nodes.contains(&node) || it.workload.is_some_and(|task| tasks.contains(&(node, task)))
-            })
-        };
-        let listed = self.view.instances(peer, service).filter(|(_, it)| is_listed(it));
-        let (excluded, alive): (Instances<'_>, Instances<'_>) = listed.partition(|(_, it)| is_excluded(it));
-        if alive.is_empty() && *has_leader { excluded } else { alive }
+        let Exclusions { nodes, tasks, .. } = &self.exclusions;
+        let has_stopped =
+            |it: &InstanceRecord| it.member.zip(it.workload).is_some_and(|it| tasks.contains(&it));
+        let listed = self.view.instances(peer, service).filter(|(_, it)| is_listed(it) && !has_stopped(it));
+        listed.partition(|(_, it)| it.member.is_none_or(|node| !nodes.contains(&node)))
     }
 }
 

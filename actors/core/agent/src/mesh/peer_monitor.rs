@@ -37,11 +37,12 @@ const REFUTED_FOR: u64 = 40;
 const MONITORED_IN_CLUSTER: usize = 256;
 /// Minimum number of peers that one node probes continuously.
 const MONITORED_MIN: usize = 3;
-/// Number of peers up to which probes start as soon as there is no leader. For every
-/// [`PEERS_PER_DELAY_ROUND`] further peers, they start one round later. Their handshakes would
-/// otherwise compete with the election and with the reconnection to the new leader.
+/// Number of peers up to which probes start as soon as there is no leader. With more, their
+/// handshakes would compete with the election and with the reconnection to the new leader.
 const PEERS_WITHOUT_DELAY: usize = 12;
-const PEERS_PER_DELAY_ROUND: usize = 4;
+/// Rounds by which each further peer delays the probes, up to [`DELAY_MAX`].
+const DELAY_PER_PEER: usize = 2;
+const DELAY_MAX: usize = 60;
 /// The timeout is one round longer for this many peers.
 const PEERS_PER_TIMEOUT_ROUND: usize = 16;
 /// Number of probes per round that all nodes together send to peers that have not just responded.
@@ -193,7 +194,7 @@ impl PeerMonitor {
 
     /// Returns the number of rounds without a leader before probes start.
     fn delay(&self) -> usize {
-        (self.cluster_size() - 1).saturating_sub(PEERS_WITHOUT_DELAY) / PEERS_PER_DELAY_ROUND
+        ((self.cluster_size() - 1).saturating_sub(PEERS_WITHOUT_DELAY) * DELAY_PER_PEER).min(DELAY_MAX)
     }
 
     /// Returns the number of rounds without a response after which a peer is unreachable.
@@ -220,7 +221,9 @@ impl PeerMonitor {
         let mut nodes: Vec<NodeId> =
             ring.filter(|(_, it)| !it.is_unreachable).map(|(node, _)| *node).collect();
         if let Some(others) = nodes.get_mut(1..) {
-            others.sort_by_cached_key(|node| (node.as_u128() ^ self.local.as_u128()).wrapping_mul(MIXER));
+            // With a symmetric distance, nodes would choose each other and form small cliques.
+            let salt = self.local.as_u128().wrapping_mul(MIXER);
+            others.sort_by_cached_key(|node| (node.as_u128() ^ salt).wrapping_mul(MIXER));
         }
         nodes.truncate((MONITORED_IN_CLUSTER / self.cluster_size()).max(MONITORED_MIN));
         nodes
@@ -228,7 +231,12 @@ impl PeerMonitor {
 
     /// Records a response, with the tasks that the peer reports as stopped.
     pub fn responded(&mut self, node: NodeId, stopped_tasks: Vec<TaskId>) {
+        let dial_cost = self.cluster_size();
         let Some(peer) = self.peers.get_mut(&node) else { return };
+        if peer.is_unreachable {
+            // The end of a partition is no overload, and the other excluded peers are waiting.
+            self.dial_debt = self.dial_debt.saturating_sub(dial_cost * 2);
+        }
         if std::mem::take(&mut peer.suspected) {
             peer.refuted_until = self.round + REFUTED_FOR;
         }

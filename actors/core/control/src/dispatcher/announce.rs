@@ -99,7 +99,10 @@ impl Dispatcher {
         self.heartbeat = heartbeat;
         self.detector.set_heartbeat(heartbeat, self.time_scale);
         // A shorter timeout must not apply to the silence so far.
-        responsive.into_iter().for_each(|node| self.detector.record_message(node, now));
+        for (node, session) in self.sessions.iter_mut().filter(|(node, _)| responsive.contains(node)) {
+            session.last_message_at = now;
+            self.detector.record_message(*node, now);
+        }
         for node in self.sessions.keys().copied().collect::<Vec<_>>() {
             self.send_period(state, node);
         }

@@ -17,8 +17,10 @@ const PERIOD_PER_NODE: Duration = Duration::from_millis(10);
 const FREE_NODES: usize = 10;
 /// Minimum interval between heartbeat messages while keep-alive packets show that both hosts are up.
 const MESSAGE_INTERVAL_MIN: Duration = Duration::from_secs(2);
-/// Limit for the period that follows from the cluster's size. This is Docker Swarm's default.
-const SCALED_PERIOD_MAX: Duration = Duration::from_secs(5);
+/// Limit for that interval, unless the period is longer. A hung daemon is found after five of them.
+const MESSAGE_INTERVAL_MAX: Duration = Duration::from_secs(5);
+/// Number of nodes at which the period reaches Docker Swarm's default of 5 s, and no longer grows.
+const NODES_MAX: usize = 510;
 /// Minimum time between two reports of unresponsive neighbors from one node.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of neighbors per report. A node contacts five per gossip round at most.
@@ -28,7 +30,8 @@ const SUSPECTS_MAX: usize = 5;
 /// keep-alive packet every `period`, the messages only show that its actors are running.
 #[must_use]
 pub fn message_interval(period: Duration, time_scale: TimeScale) -> Duration {
-    period.saturating_mul(4).max(time_scale.of(MESSAGE_INTERVAL_MIN))
+    let (least, most) = time_scale.both((MESSAGE_INTERVAL_MIN, MESSAGE_INTERVAL_MAX));
+    period.saturating_mul(4).clamp(least, most).max(period)
 }
 
 impl Dispatcher {
@@ -39,8 +42,9 @@ impl Dispatcher {
         if state.node(node).is_some_and(|it| it.spec.role == Role::Manager || it.manager.is_some()) {
             return self.heartbeat;
         }
-        let nodes = u32::try_from(state.nodes().len().saturating_sub(FREE_NODES)).unwrap_or(u32::MAX);
-        self.heartbeat.max(self.time_scale.of(PERIOD_PER_NODE.saturating_mul(nodes).min(SCALED_PERIOD_MAX)))
+        let nodes =
+            u32::try_from(state.active_nodes(NODES_MAX).saturating_sub(FREE_NODES)).unwrap_or(u32::MAX);
+        self.heartbeat.max(self.time_scale.of(PERIOD_PER_NODE.saturating_mul(nodes)))
     }
 
     /// Makes the failure detector expect the node's current period, and returns that period.

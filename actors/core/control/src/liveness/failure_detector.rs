@@ -106,6 +106,8 @@ struct MonitoredNode {
     /// When the node last became overdue.
     overdue_at: Option<Timestamp>,
     peer_report: PeerReport,
+    /// When the node's first probe round last had to wait for its turn.
+    queued_at: Timestamp,
     /// The node announced a shutdown and has not opened a new session yet.
     stopped: bool,
     /// The node was declared down and has sent nothing since.
@@ -157,6 +159,8 @@ pub struct Detector {
     isolated: Timestamp,
     /// Whether the leader is in contact with a majority of the managers.
     majority: bool,
+    /// When an expected node last opened its first session.
+    arrived_at: Timestamp,
     margin: Margin,
 }
 
@@ -170,6 +174,7 @@ impl Detector {
             ticked: Timestamp::default(),
             isolated: Timestamp::default(),
             majority: true,
+            arrived_at: Timestamp::default(),
             margin: Margin::default(),
         }
     }
@@ -200,6 +205,7 @@ impl Detector {
             gap: Duration::ZERO,
             overdue_at: None,
             peer_report: PeerReport::default(),
+            queued_at: Timestamp::default(),
             stopped: false,
             down: false,
         })
@@ -243,6 +249,9 @@ impl Detector {
 
     /// Records that a node opened a session, which ends an announced shutdown.
     pub fn opened(&mut self, node: NodeId, now: Timestamp) {
+        if self.nodes.get(&node).is_some_and(|watched| !watched.grace.is_zero()) {
+            self.arrived_at = now;
+        }
         self.record_message(node, now);
         self.watch(node, now, Duration::ZERO).stopped = false;
     }
@@ -310,6 +319,7 @@ impl Detector {
         let (window, mut overdue) = (self.config.time_scale.of(OVERDUE_WINDOW), 0);
         self.ticked = now;
         self.isolated = self.isolated.min(now);
+        self.arrived_at = self.arrived_at.min(now);
         for watched in self.nodes.values_mut() {
             if !back.is_zero() && !is_injected(Bug::BackwardClockJumpIgnored) {
                 let back = u64::try_from(back.as_millis()).unwrap_or(u64::MAX);
@@ -348,12 +358,17 @@ impl Detector {
             self.isolated = now;
         }
         let (config, isolated, margin) = (&self.config, self.isolated, self.margin());
+        // While other nodes are still connecting, one that its peers reach is probably next in line.
+        let is_connecting = now.since(self.arrived_at) < config.unreachable.saturating_add(margin);
         self.nodes
             .iter_mut()
             .filter_map(|(id, watched)| {
+                watched.queued_at =
+                    if watched.peer_report.is_queued { now } else { watched.queued_at.min(now) };
                 let (verdict, reason) = watched.evaluate(config, margin, is_isolated, isolated, now)?;
                 watched.down = verdict == Verdict::Down;
-                Some((*id, verdict, reason))
+                let is_waiting = is_connecting && verdict == Verdict::Unreachable && !watched.grace.is_zero();
+                (!is_waiting).then_some((*id, verdict, reason))
             })
             .collect()
     }
@@ -415,8 +430,10 @@ impl MonitoredNode {
         let lacks_results = report.open * 2 > report.asked
             && !is_injected(Bug::DownWithoutPeerConfirmation)
             && !is_injected(Bug::OverloadIgnored);
-        let extended_timeout = if is_isolated || lacks_results {
+        let extended_timeout = if is_isolated {
             silence >= config.alone
+        } else if lacks_results {
+            since_isolated.min(now.since(self.queued_at)) >= config.alone.max(config.no_response_timeout)
         } else if report.open > 0 && !is_injected(Bug::DownWithoutPeerConfirmation) {
             // Wait longer for outstanding probes, but not forever: the peers may be cut off too.
             since_isolated >= config.no_response_timeout

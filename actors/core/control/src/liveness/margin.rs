@@ -13,8 +13,9 @@ const LATE_MIN: Duration = Duration::from_millis(50);
 const LATE_FACTOR: u32 = 4;
 /// The margin for a late timer shrinks by one second in this many seconds.
 const DECAY_DIVISOR: u32 = 2;
-/// Number of nodes that may be overdue within [`OVERDUE_WINDOW`] without a common cause.
-const OVERDUE_TOLERATED: usize = 2;
+/// Number of nodes that may be overdue within [`OVERDUE_WINDOW`] without a common cause. Packet loss
+/// alone thus does not slow down the detection in a small cluster.
+const OVERDUE_TOLERATED: usize = 5;
 const MARGIN_PER_OVERDUE_NODE: Duration = Duration::from_millis(100);
 /// Time for which a node that was overdue adds to the margin.
 pub(super) const OVERDUE_WINDOW: Duration = Duration::from_secs(10);
@@ -48,8 +49,8 @@ mod tests {
     fn margin_grows_with_late_timers_and_overdue_nodes_and_decays() {
         let mut margin = Margin::default();
         for (elapsed, late, overdue, expected) in [
-            (100, 49, 2, 0),
-            (100, 0, 5, 300),
+            (100, 49, 5, 0),
+            (100, 0, 8, 300),
             (100, 200, 0, 800),
             (1_000, 0, 0, 300),
             (1_000, 0, 0, 0),

@@ -252,13 +252,29 @@ fn failure_is_detected_after_clock_goes_backwards() {
 }
 
 #[test]
+fn reachable_node_may_connect_late_while_others_are_still_connecting() {
+    let (mut detector, other) = (detector(), NodeId::from_u128(4));
+    detector.forget(NODE);
+    assert!(detector.expect(NODE, at(0)) && detector.expect(other, at(0)));
+    detector.peer_report(NODE, probe_round(2, 2));
+    detector.opened(other, at(5_000));
+    for (ms, expected) in [(6_799, None), (6_800, Some(Verdict::Unreachable))] {
+        heartbeat_others(&mut detector, ms);
+        assert_eq!(verdict(&mut detector, ms), expected, "wrong verdict after {ms} ms");
+    }
+}
+
+#[test]
 fn node_is_not_down_without_enough_probe_results() {
     let mut detector = detector();
     let (silent_peers, queued) =
         (PeerReport { open: 3, ..probe_round(4, 0) }, PeerReport { is_queued: true, ..probe_round(0, 0) });
-    for (report, ms, expected) in
-        [(silent_peers, 9_999, None), (queued, 60_000, None), (silent_peers, 60_000, Some(Verdict::Down))]
-    {
+    for (report, ms, expected) in [
+        (silent_peers, 9_999, None),
+        (queued, 60_000, None),
+        (silent_peers, 69_999, None),
+        (silent_peers, 70_000, Some(Verdict::Down)),
+    ] {
         heartbeat_others(&mut detector, ms);
         detector.peer_report(NODE, report);
         assert_eq!(verdict(&mut detector, ms), expected, "wrong verdict after {ms} ms");

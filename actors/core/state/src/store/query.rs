@@ -41,6 +41,12 @@ impl State {
         self.nodes.values()
     }
 
+    /// Counts the nodes that are not down, up to `limit`.
+    #[must_use]
+    pub fn active_nodes(&self, limit: usize) -> usize {
+        self.nodes().filter(|node| !node.is_down()).take(limit).count()
+    }
+
     /// Returns an object's recent changes, oldest first. The cluster's history includes removed
     /// objects.
     #[must_use]

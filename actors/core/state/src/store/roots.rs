@@ -65,7 +65,6 @@ impl State {
             Some(before) => (before.former, before.next),
             None => (Vec::new(), None),
         };
-        let was_running = replaced.is_some();
         former.extend(replaced.map(|next| FormerRoot { digest: next.digest, cert_der: next.ca.cert_der }));
         if let Some(next) = &next {
             former.retain(|former| former.digest != next.digest);
@@ -74,13 +73,6 @@ impl State {
         }
         former.drain(..former.len().saturating_sub(OLD_ROOTS_MAX));
         self.set_rotation(RootRotation { present, next, former, started_at: at, forced }, &previous_target);
-        if was_running {
-            // A node may already have a certificate from the abandoned root without having reported
-            // it, so all nodes must report again.
-            let unsure = self.nodes.keys().filter(|id| !self.nodes_behind.contains_key(*id));
-            let unsure: Vec<_> = unsure.filter_map(|id| Some((*id, self.trust_of(*id)?))).collect();
-            self.nodes_behind.extend(unsure);
-        }
         Ok(())
     }
 
@@ -134,14 +126,11 @@ impl State {
         is_news
     }
 
-    /// Stores the new rotation stage and recomputes which nodes lag behind it.
+    /// Stores the new rotation stage, which every node must confirm. An earlier report cannot count,
+    /// because the node may have renewed its certificate since.
     fn set_rotation(&mut self, rotation: RootRotation, previous_target: &NodeTrust) {
-        let wanted = rotation.wanted();
-        let behind = |id: &NodeId| {
-            let has = self.nodes_behind.get(id).unwrap_or(previous_target);
-            (*has != wanted).then(|| (*id, has.clone()))
-        };
-        self.nodes_behind = self.nodes.keys().filter_map(behind).collect();
+        let reported = |id: &NodeId| (*id, self.nodes_behind.get(id).unwrap_or(previous_target).clone());
+        self.nodes_behind = self.nodes.keys().map(reported).collect();
         self.root_rotation = Some(Arc::new(rotation));
     }
 }

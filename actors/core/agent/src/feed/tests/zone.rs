@@ -122,14 +122,13 @@ fn only_clients_in_a_shared_network_get_overlay_addresses() {
 }
 
 #[test]
-fn locally_detected_failures_remove_instances_without_a_leader() {
+fn last_instance_is_removed_if_it_has_stopped_but_not_if_its_node_is_silent() {
     let mut cluster = Cluster::with_consul_api();
     cluster.deploy(service(1, "web", vec![port(8080, 80)], &[]));
     let with =
         |exclusions| dig(&ConsulZone { exclusions, ..zone(&cluster, &Imports::new()) }, "web.service.consul");
     let dead = Exclusions { nodes: BTreeSet::from([node_id(1)]), ..Exclusions::default() };
-    assert_eq!(with(dead.clone()), "NoSuchName");
-    assert_eq!(with(Exclusions { has_leader: true, ..dead }), "192.0.2.1");
+    assert_eq!(with(dead), "192.0.2.1");
     let stopped =
         |node| Exclusions { tasks: [(node_id(node), TaskId::from_u128(1))].into(), ..Exclusions::default() };
     assert_eq!([1, 2].map(|node| with(stopped(node))), ["NoSuchName", "192.0.2.1"]);
@@ -149,6 +148,10 @@ fn service_without_healthy_instances_fails_over_to_the_first_live_peer() {
     let names = ["web.service.consul", "web.service.dc1.consul", "web.service.dc2.consul"];
     let answers = |cluster: &Cluster| names.map(|name| dig(&zone(cluster, &imports), name));
     assert_eq!(answers(&cluster), ["192.0.2.1", "192.0.2.1", "NoDatacenter"]);
+    for (has_leader, expected) in [(true, "192.0.2.1"), (false, "10.0.0.4")] {
+        let exclusions = Exclusions { nodes: [node_id(1)].into(), has_leader, ..Exclusions::default() };
+        assert_eq!(dig(&ConsulZone { exclusions, ..zone(&cluster, &imports) }, names[0]), expected);
+    }
     cluster.write_all(vec![task_status(1, shoal_model::TaskState::Failed)]);
     assert_eq!(answers(&cluster), ["10.0.0.4", "NoSuchName", "NoDatacenter"]);
     let srv = dig_in(&zone(&cluster, &imports), &Scope::All, "web.service.dc4.consul", QueryKind::Srv);

@@ -164,6 +164,9 @@ fn all_nodes_learn_of_dead_peer_through_gossip() {
             }
         }
         informed.push(monitors.iter().filter(|monitor| unreachable(monitor) == [DEAD]).count());
+        if informed.last() == Some(&monitors.len()) {
+            break;
+        }
     }
     assert!(informed[UNREACHABLE_AFTER as usize] < monitors.len() / 2, "{informed:?}");
     assert_eq!(informed.last(), Some(&monitors.len()), "{informed:?}");
