@@ -8,6 +8,8 @@ use tokio::time::Instant;
 pub struct AgentStatus {
     /// The leader, while a session is open.
     pub leader: Option<NodeId>,
+    /// Whether the last session ended because another manager announced its election.
+    pub follows_election: bool,
     /// Number of sessions opened so far.
     pub sessions: u64,
     /// When the last session ended.

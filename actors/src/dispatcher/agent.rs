@@ -148,6 +148,7 @@ impl Agent {
             };
             publish.send_modify(|status| {
                 status.closed_at = status.leader.take().map(|_| Instant::now()).or(status.closed_at);
+                status.follows_election = matches!(ended, Ended::Elected(_));
             });
             let mut hinted = false;
             match ended {

@@ -12,6 +12,12 @@ use tokio::time::Instant;
 /// Number of heartbeat periods without traffic after which the session is closed.
 const MISSED_HEARTBEATS_MAX: u32 = 5;
 const SILENCE_MIN: Duration = Duration::from_millis(1500);
+/// The heartbeat period of a small cluster.
+pub(super) const USUAL_PERIOD: Duration = Duration::from_millis(150);
+/// Factor by which the part of the period above [`USUAL_PERIOD`] extends [`SILENCE_MIN`]. In a large
+/// cluster, nodes should wait until a new leader calls them, which it does at its own pace.
+const EXTENSION_FACTOR: u32 = 25;
+const EXTENSION_MAX: Duration = Duration::from_secs(7);
 /// Maximum interval between a manager's keep-alive packets. Their acknowledgements keep it from
 /// starting an election, whatever the heartbeat period.
 pub(super) const MANAGER_KEEP_ALIVE: Duration = Duration::from_millis(150);
@@ -76,7 +82,9 @@ impl Heartbeat {
     }
 
     fn silence_max(&self) -> Duration {
-        (self.period * MISSED_HEARTBEATS_MAX).max(self.time_scale.of(SILENCE_MIN))
+        let excess = self.period.saturating_sub(self.time_scale.of(USUAL_PERIOD));
+        let extension = (excess * EXTENSION_FACTOR).min(self.time_scale.of(EXTENSION_MAX));
+        (self.period * MISSED_HEARTBEATS_MAX).max(self.time_scale.of(SILENCE_MIN) + extension)
     }
 
     pub(super) fn record_sent(&mut self) {

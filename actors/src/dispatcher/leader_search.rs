@@ -5,9 +5,9 @@ use std::time::Duration;
 use shoal_model::Backoff;
 use shoal_model::time_scale::TimeScale;
 
+use super::heartbeat::USUAL_PERIOD;
+
 const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
-/// The heartbeat period of a small cluster.
-const USUAL_PERIOD: Duration = Duration::from_millis(150);
 const FACTOR_MAX: u32 = 10;
 
 /// Backoff state of a node's search for the leader. A manager that is not the leader responds with

@@ -50,7 +50,10 @@ impl Prober {
             for node in self.endpoint.take_failing_data_peers() {
                 monitor.connection_failed(node);
             }
-            let has_leader = self.session.borrow_and_update().leader.is_some();
+            let has_leader = {
+                let session = self.session.borrow_and_update();
+                session.leader.is_some() || session.follows_election
+            };
             let stopped =
                 if has_leader { Vec::new() } else { self.runner.stopped().await.unwrap_or_default() };
             for (node, addr) in monitor.round(has_leader) {

@@ -147,7 +147,6 @@ fn client_config(
                 .max_concurrent_uni_streams(VarInt::from_u32(UNI_STREAMS_MAX));
             config
         }
-        Protocol::Join => transport(IDLE_TIMEOUT, None, Congestion::Standard),
         Protocol::Dispatch => {
             let mut config = transport(IDLE_TIMEOUT, Some(DISPATCH_KEEP_ALIVE), Congestion::Standard);
             // Make the leader acknowledge keep-alives immediately. With a delayed acknowledgement,
@@ -157,7 +156,10 @@ fn client_config(
             config.ack_frequency_config(Some(acks));
             config
         }
-        Protocol::Raft | Protocol::Control => transport(IDLE_TIMEOUT, Some(KEEP_ALIVE), Congestion::Standard),
+        // A join may wait for its turn for longer than the idle timeout.
+        Protocol::Raft | Protocol::Control | Protocol::Join => {
+            transport(IDLE_TIMEOUT, Some(KEEP_ALIVE), Congestion::Standard)
+        }
         Protocol::Peer => {
             let mut config = transport(IDLE_TIMEOUT, None, Congestion::Standard);
             config.receive_window(VarInt::from_u32(access::PEER_UNREAD_BYTES));
