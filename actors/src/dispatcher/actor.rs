@@ -423,9 +423,8 @@ impl Handler<SetLeading> for DispatcherActor {
         if !self.parts.has_known_leader.load(Ordering::Relaxed) {
             dispatcher.start_cold_start_grace(&state, now);
         }
-        if let Some(former) = self.parts.raft.followed_leader() {
-            dispatcher.suspect_former_leader(former);
-        }
+        let raft = &self.parts.raft;
+        dispatcher.set_leaders(raft.leadership().borrow().leader, raft.followed_leader());
         self.forget_stopped();
         self.stopping.keys().for_each(|node| dispatcher.stops(*node));
         self.leading = Some(Leading {

@@ -80,6 +80,8 @@ pub struct Dispatcher {
     pub(super) committing: bool,
     /// When the last batch was proposed.
     batched_at: Timestamp,
+    /// When the last routine reachability check of a large cluster started.
+    pub(super) rechecked_at: Timestamp,
     /// Node statuses that are queued or being committed, tracked to avoid proposing them twice.
     pub(super) pending_states: BTreeMap<NodeId, NodeStatus>,
     pub(super) outputs: Vec<Output>,
@@ -125,6 +127,7 @@ impl Dispatcher {
             pending: Pending::default(),
             committing: false,
             batched_at: Timestamp::default(),
+            rechecked_at: Timestamp::default(),
             pending_states: BTreeMap::new(),
             outputs: Vec::new(),
         };

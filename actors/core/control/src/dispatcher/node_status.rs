@@ -25,9 +25,11 @@ impl Dispatcher {
         self.detector.stops(node);
     }
 
-    /// Has the previous leader probed at once, because its silence has probably caused the election.
-    pub fn suspect_former_leader(&mut self, node: NodeId) {
-        self.detector.suspect(node);
+    /// Names the leader's own node, and its predecessor. That one is probed at once, because its
+    /// silence has probably caused the election.
+    pub fn set_leaders(&mut self, own: Option<NodeId>, former: Option<NodeId>) {
+        self.detector.set_leader(own);
+        former.into_iter().for_each(|node| self.detector.suspect(node));
     }
 
     /// Runs periodic failure detection and returns the nodes newly declared down or disconnected.

@@ -106,7 +106,15 @@ impl Dispatcher {
             }
         }
         due.sort_unstable();
-        for (.., node) in due.into_iter().take(ROUNDS_MAX.saturating_sub(running)) {
+        self.rechecked_at = self.rechecked_at.min(now);
+        for (delay, _, node) in due.into_iter().take(ROUNDS_MAX.saturating_sub(running)) {
+            // After an election, the routine checks of all nodes are due at the same time.
+            if delay > self.time_scale.of(INTERVAL) {
+                if now.since(self.rechecked_at) < self.time_scale.of(INTERVAL_PER_NODE) {
+                    break;
+                }
+                self.rechecked_at = now;
+            }
             self.start_round(node, now);
             self.update_status(state, node, now);
         }

@@ -161,6 +161,7 @@ pub struct Detector {
     majority: bool,
     /// When an expected node last opened its first session.
     arrived_at: Timestamp,
+    leader: Option<NodeId>,
     margin: Margin,
 }
 
@@ -175,8 +176,14 @@ impl Detector {
             isolated: Timestamp::default(),
             majority: true,
             arrived_at: Timestamp::default(),
+            leader: None,
             margin: Margin::default(),
         }
+    }
+
+    /// Sets the leader's own node, which is never down: if it does not respond, it is only slow.
+    pub const fn set_leader(&mut self, node: Option<NodeId>) {
+        self.leader = node;
     }
 
     /// Recomputes all timeouts for a new heartbeat period.
@@ -335,7 +342,8 @@ impl Detector {
             let is_recent = watched.overdue_at.is_some_and(|at| at <= now && now.since(at) < window);
             overdue += usize::from(is_recent && !watched.down);
         }
-        self.margin.update(elapsed, late, overdue, self.config.time_scale);
+        let nodes = self.nodes.values().filter(|watched| !watched.down).count();
+        self.margin.update(elapsed, late, (overdue, nodes), self.config.time_scale);
     }
 
     /// Sets whether the leader is in contact with a majority of the managers.
@@ -366,6 +374,9 @@ impl Detector {
                 watched.queued_at =
                     if watched.peer_report.is_queued { now } else { watched.queued_at.min(now) };
                 let (verdict, reason) = watched.evaluate(config, margin, is_isolated, isolated, now)?;
+                if verdict == Verdict::Down && self.leader == Some(*id) {
+                    return None;
+                }
                 watched.down = verdict == Verdict::Down;
                 let is_waiting = is_connecting && verdict == Verdict::Unreachable && !watched.grace.is_zero();
                 (!is_waiting).then_some((*id, verdict, reason))

@@ -17,10 +17,15 @@ const DECAY_DIVISOR: u32 = 2;
 /// alone thus does not slow down the detection in a small cluster.
 const OVERDUE_TOLERATED: usize = 5;
 const MARGIN_PER_OVERDUE_NODE: Duration = Duration::from_millis(100);
+/// Number of nodes from which the margin grows with the cluster. Most of its nodes are not connected
+/// to each other, so probes need handshakes.
+const SMALL_CLUSTER: usize = 25;
+const MARGIN_PER_NODE: Duration = Duration::from_millis(20);
+const SIZE_MARGIN_MAX: Duration = Duration::from_secs(1);
 /// Time for which a node that was overdue adds to the margin.
 pub(super) const OVERDUE_WINDOW: Duration = Duration::from_secs(10);
 
-/// Computes the margin from the leader's own delays and from the number of overdue nodes.
+/// Computes the margin from the leader's own delays, the number of overdue nodes and the cluster's size.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Margin {
     for_late_timers: Duration,
@@ -29,14 +34,22 @@ pub(super) struct Margin {
 
 impl Margin {
     /// Updates the margin for a tick that was `late`, `elapsed` after the previous one. `overdue`
-    /// counts the nodes that were overdue within [`OVERDUE_WINDOW`] and are not down.
-    pub(super) fn update(&mut self, elapsed: Duration, late: Duration, overdue: usize, scale: TimeScale) {
+    /// of the `nodes` that are not down were overdue within [`OVERDUE_WINDOW`].
+    pub(super) fn update(
+        &mut self,
+        elapsed: Duration,
+        late: Duration,
+        (overdue, nodes): (usize, usize),
+        scale: TimeScale,
+    ) {
         let most = if is_injected(Bug::OverloadIgnored) { Duration::ZERO } else { scale.of(MARGIN_MAX) };
         let added = if late < scale.of(LATE_MIN) { Duration::ZERO } else { late.saturating_mul(LATE_FACTOR) };
         self.for_late_timers =
             self.for_late_timers.saturating_sub(elapsed / DECAY_DIVISOR).max(added).min(most);
-        let excess = u32::try_from(overdue.saturating_sub(OVERDUE_TOLERATED)).unwrap_or(u32::MAX);
-        let for_nodes = scale.of(MARGIN_PER_OVERDUE_NODE).saturating_mul(excess);
+        let above = |count: usize, free| u32::try_from(count.saturating_sub(free)).unwrap_or(u32::MAX);
+        let for_size = MARGIN_PER_NODE.saturating_mul(above(nodes, SMALL_CLUSTER)).min(SIZE_MARGIN_MAX);
+        let for_overdue = MARGIN_PER_OVERDUE_NODE.saturating_mul(above(overdue, OVERDUE_TOLERATED));
+        let for_nodes = scale.of((for_size + for_overdue).min(MARGIN_MAX));
         self.total = self.for_late_timers.saturating_add(for_nodes).min(most);
     }
 }
@@ -58,8 +71,12 @@ mod tests {
             (8_000, 0, 0, 0),
         ] {
             let [elapsed, late] = [elapsed, late].map(Duration::from_millis);
-            margin.update(elapsed, late, overdue, TimeScale::DEFAULT);
+            margin.update(elapsed, late, (overdue, SMALL_CLUSTER), TimeScale::DEFAULT);
             assert_eq!(margin.total.as_millis(), expected, "{late:?} late, {overdue} overdue");
+        }
+        for (nodes, expected) in [(50, 500), (10_000, 1_000)] {
+            margin.update(Duration::ZERO, Duration::ZERO, (0, nodes), TimeScale::DEFAULT);
+            assert_eq!(margin.total.as_millis(), expected, "{nodes} nodes");
         }
     }
 }

@@ -265,6 +265,15 @@ fn reachable_node_may_connect_late_while_others_are_still_connecting() {
 }
 
 #[test]
+fn leader_never_marks_itself_down() {
+    let mut detector = detector();
+    detector.set_leader(Some(NODE));
+    heartbeat_others(&mut detector, 60_000);
+    detector.peer_report(NODE, probe_round(2, 0));
+    assert_eq!(verdict(&mut detector, 60_000), None);
+}
+
+#[test]
 fn node_is_not_down_without_enough_probe_results() {
     let mut detector = detector();
     let (silent_peers, queued) =
