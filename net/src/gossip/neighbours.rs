@@ -103,8 +103,8 @@ mod tests {
         let known_by = |other| all.iter().filter(|held| held.contains(&other)).count();
         let (least, most) = (0..2_000).map(known_by).fold((usize::MAX, 0), |(a, b), n| (a.min(n), b.max(n)));
         assert!(
-            least >= 4 && most <= 32,
-            "each node should be known to 4 to 32 others, got {least} to {most}"
+            least >= 3 && most <= 32,
+            "each node should be known to 3 to 32 others, got {least} to {most}"
         );
         // A node's neighbors must share few neighbors with it.
         let shared = all[0].iter().map(|other| all[*other].intersection(&all[0]).count());

@@ -39,13 +39,16 @@ struct Round {
     /// Whether a peer reached the node in the previous round. If so, it counts as reached in this
     /// round too, because a busy node may miss one round.
     reached_before: bool,
+    /// Whether at least half of the probes of the previous round failed and none succeeded, so that no
+    /// further results are needed.
+    failed_before: bool,
 }
 
 impl Round {
     fn report(&self) -> PeerReport {
         let [asked, open] = [&self.asked, &self.open].map(|it| u32::try_from(it.len()).unwrap_or(u32::MAX));
         let reached_by = if self.reached_before { self.reached_by.max(1) } else { self.reached_by };
-        PeerReport { asked, open, reached_by, is_queued: false }
+        PeerReport { asked, open: if self.failed_before { 0 } else { open }, reached_by, is_queued: false }
     }
 
     /// Adds probers up to the limit, and returns them. Rounds start at different positions in
@@ -99,8 +102,14 @@ impl Probes {
             due.truncate((ROUNDS_MIN + peers.len() / PEERS_PER_ROUND).saturating_sub(current.len()));
         }
         for (_, node) in due {
-            let reached_before = self.rounds.get(&node).is_some_and(|round| round.reached_by > 0);
-            let round = Round { number: self.next_number(), at: now, reached_before, ..Round::default() };
+            let Round { asked, open, reached_by, .. } = self.rounds.remove(&node).unwrap_or_default();
+            let round = Round {
+                number: self.next_number(),
+                at: now,
+                reached_before: reached_by > 0,
+                failed_before: reached_by == 0 && open.len() * 2 <= asked.len() && !asked.is_empty(),
+                ..Round::default()
+            };
             self.rounds.insert(node, round);
         }
         // After an election, peers become available during a round.
@@ -207,9 +216,7 @@ mod tests {
         assert_eq!(report(&probes), (1, 1, 1));
         probes.record_response(one, second, NODE, false);
         assert_eq!(report(&probes), (1, 0, 1));
-        let third = round(&mut probes, 1_000);
-        assert_eq!(report(&probes), (1, 1, 0));
-        probes.record_response(one, third, NODE, false);
+        round(&mut probes, 1_000);
         assert_eq!(report(&probes), (1, 0, 0));
         probes.ask(&peers([1]), &peers([]), EVERY, Timestamp(1_000));
         assert_eq!(report(&probes), (0, 0, 0));

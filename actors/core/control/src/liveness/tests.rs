@@ -327,7 +327,7 @@ fn many_overdue_nodes_extend_the_timeouts_for_a_while() {
     tick(&mut detector, 0, 11);
     tick(&mut detector, 500, 0);
     detector.peer_report(NODE, probe_round(4, 0));
-    for (ms, expected) in [(1_899, Verdict::Up), (1_900, Verdict::Down)] {
+    for (ms, expected) in [(1_599, Verdict::Up), (1_600, Verdict::Down)] {
         tick(&mut detector, ms, 11);
         assert_eq!(verdict(&mut detector, ms), Some(expected), "wrong verdict after {ms} ms");
     }
