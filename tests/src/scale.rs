@@ -11,6 +11,9 @@ use crate::cluster::{Cluster, Peer, Role};
 use crate::lab::Lab;
 use crate::{measure, wait};
 
+/// A time for [`Fleet::load`] that covers one renewal of each gossip entry.
+pub const LOAD_WINDOW: Duration = Duration::from_secs(15);
+
 const MANAGERS: usize = 3;
 /// Number of workers that join at the same time.
 const JOINS_AT_ONCE: usize = 32;

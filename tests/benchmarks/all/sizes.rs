@@ -6,14 +6,12 @@ use std::time::Duration;
 use anyhow::Result;
 use shoal_tests::bench::{Better, Results};
 use shoal_tests::lab::Lab;
-use shoal_tests::scale::Fleet;
+use shoal_tests::scale::{Fleet, LOAD_WINDOW};
 
 /// The metrics of the chart.
 pub(crate) const COSTS: [&str; 3] =
     ["Idle worker (% of a core)", "Idle worker, sent (kB/s)", "Idle leader (% of a core)"];
 const SETTLE: Duration = Duration::from_secs(10);
-/// Time over which the load is measured. It covers one renewal of each gossip entry.
-const WATCHED: Duration = Duration::from_secs(15);
 
 /// Returns the heading of the column for a size.
 pub(crate) fn column(size: u8) -> String {
@@ -28,7 +26,7 @@ pub(crate) fn run(runs: u8, sizes: &[u8]) -> Result<Results> {
         record("All workers join (s)", fleet.join_time.as_secs_f64());
         record("Two tasks per node run (s)", fleet.deploy_time.as_secs_f64());
         sleep(SETTLE);
-        let idle = fleet.load(WATCHED)?;
+        let idle = fleet.load(LOAD_WINDOW)?;
         let costs = [idle.worker_cpu, idle.worker_traffic, idle.leader_cpu];
         COSTS.into_iter().zip(costs).for_each(|(metric, value)| record(metric, value));
         record("Worker, private memory (MB)", idle.worker_memory);

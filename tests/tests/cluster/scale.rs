@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Host, Lab};
 use shoal_tests::runner::Scenario;
-use shoal_tests::scale::Fleet;
+use shoal_tests::scale::{Fleet, LOAD_WINDOW};
 
 use super::{START_MAX, eventually, ours};
 
@@ -26,14 +26,15 @@ fn setting(name: &str, default: u64) -> Result<u64> {
 fn large_cluster(lab: &mut Lab, _: Peer) -> Result<()> {
     let mut fleet = Fleet::start(lab, setting("SHOAL_LAB_NODES", 50)?.try_into()?)?;
     sleep(SETTLE);
-    let idle = fleet.load(SETTLE)?;
+    let idle = fleet.load(LOAD_WINDOW)?;
     for lost in [vec![fleet.leader()?], fleet.tenth()] {
         let damage = fleet.lose(&lost)?.damage;
         ensure!(damage.is_empty(), "the loss of the hosts {lost:?} harmed others: {damage:?}");
     }
-    // Unlike CPU time, traffic does not depend on the machine.
-    let load = fleet.load(SETTLE)?;
-    ensure!(load.worker_traffic < idle.worker_traffic * 1.5, "expected the load {idle:?}, got {load:?}");
+    // Unlike CPU time, traffic does not depend on the machine. Attempts to reach the lost hosts add
+    // to it, while a storm multiplies it by ten.
+    let load = fleet.load(LOAD_WINDOW)?;
+    ensure!(load.worker_traffic < idle.worker_traffic * 2.0, "expected the load {idle:?}, got {load:?}");
     Ok(())
 }
 
