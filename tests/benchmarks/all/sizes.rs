@@ -39,7 +39,9 @@ pub(crate) fn run(runs: u8, sizes: &[u8]) -> Result<Results> {
         let damage: Vec<_> = leader.damage.union(&tenth.damage).collect();
         damage.iter().for_each(|damage| eprintln!("{damage}"));
         record("Healthy tasks replaced or nodes dropped", damage.len() as f64);
-        record("Worker, 10 s after the replacements (% of a core)", fleet.load(SETTLE)?.worker_cpu);
+        let load = fleet.load(LOAD_WINDOW)?;
+        record("Worker, 10 s after the replacements (% of a core)", load.worker_cpu);
+        record("Worker, 10 s after the replacements, sent (kB/s)", load.worker_traffic);
     }
     Ok(results)
 }

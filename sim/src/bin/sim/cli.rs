@@ -41,7 +41,8 @@ pub(crate) enum CliCommand {
     Bench(Bench),
     /// Simulate autoscaling under varying load, with manager failures and missing or wrong metrics.
     Loads(Loads),
-    /// Simulate a burst of joins and the loss of nodes on hosts with little CPU time.
+    /// Simulate a burst of joins, the loss of the leader and the loss of a tenth of the workers on
+    /// hosts with little CPU time. Fails if a healthy node is harmed or the load stays high.
     Overload(Overload),
     /// Simulate the loss of volumes and of the cluster's state, and an operator who recovers from
     /// it.

@@ -20,10 +20,10 @@ pub(crate) fn run(args: &Overload) -> anyhow::Result<ExitCode> {
             println!("seed {seed}: {}", Vec::from_iter(results.found).join("; "));
             return Ok(ExitCode::from(EXIT_VIOLATION));
         }
-        let (percent, detection) = (results.idle_load * 100.0, results.detection);
-        println!(
-            "seed {seed}: passed, idle load {percent:.3}% of a core, failures detected in {detection:.1?}"
-        );
+        println!("seed {seed}: passed, idle load {:.3}% of a core", results.idle_load * 100.0);
+        for (lost, time) in ["leader", "workers"].iter().zip(results.detection) {
+            println!("  loss of the {lost} detected after {time:.1?}");
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

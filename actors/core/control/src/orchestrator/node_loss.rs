@@ -92,7 +92,11 @@ pub fn hold_reason(state: &State, task: &Task) -> Option<String> {
             FailurePolicy::Keep => format!("node {name} {problem}: the task is kept until it returns"),
             FailurePolicy::ReplaceAfter(delay) => {
                 let seconds = total_delay(node, task, delay).as_secs();
-                format!("node {name} {problem}: the task is replaced unless it returns within {seconds}s")
+                let is_paced = !node.status.replacement_wait.is_zero();
+                let cause = if is_paced { " of its failure, because many nodes failed at once" } else { "" };
+                format!(
+                    "node {name} {problem}: the task is replaced unless it returns within {seconds}s{cause}"
+                )
             }
         });
     }
