@@ -11,7 +11,8 @@ use shoal_tests::scale::{Fleet, LOAD_WINDOW};
 /// The metrics of the chart.
 pub(crate) const COSTS: [&str; 3] =
     ["Idle worker (% of a core)", "Idle worker, sent (kB/s)", "Idle leader (% of a core)"];
-const SETTLE: Duration = Duration::from_secs(10);
+/// Time for gossip to reach its steady state. The load is lower before.
+const SETTLE: Duration = Duration::from_secs(45);
 
 /// Returns the heading of the column for a size.
 pub(crate) fn column(size: u8) -> String {
