@@ -38,15 +38,25 @@ fn large_cluster(lab: &mut Lab, _: Peer) -> Result<()> {
 }
 
 /// The resources of a host, each with the growth that counts as noise.
-const RESOURCES: [(&str, u64); 4] =
-    [("private memory", 3 << 20), ("descriptors", 4), ("disk use", 2 << 20), ("kernel rules", 0)];
+const RESOURCES: [(&str, u64); 5] = [
+    ("private memory", 3 << 20),
+    ("descriptors", 4),
+    ("disk use", 1 << 20),
+    ("Raft log segments", 1),
+    ("kernel rules", 0),
+];
 
-fn resources(host: &Host) -> Result<[u64; 4]> {
-    let disk = host.inside().script(&format!("du -sB1 {} | cut -f1", host.node_data().display()))?;
+fn resources(host: &Host) -> Result<[u64; 5]> {
+    // The metrics history and the current log segment grow for longer than a run, up to fixed sizes.
+    let in_data = |script: &str| -> Result<u64> {
+        Ok(host.inside().script(&format!("cd {} && {script}", host.node_data().display()))?.trim().parse()?)
+    };
+    let disk = in_data("du -sB1 --exclude metrics --exclude 'log-*' . | cut -f1")?;
+    let segments = in_data("find . -name 'log-*' | wc -l")?;
     let rules = "{ nft list ruleset; ip -o link; ip rule; ip route show table all; } | wc -l";
     let rules = host.inside().script(rules)?.trim().parse::<u64>()?
         + host.overlay_script(rules)?.trim().parse::<u64>()?;
-    Ok([host.node_private_memory()?, host.node_descriptors()?, disk.trim().parse()?, rules])
+    Ok([host.node_private_memory()?, host.node_descriptors()?, disk, segments, rules])
 }
 
 /// Updates a service, runs a crash loop in a new network, and injects one fault.
