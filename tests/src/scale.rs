@@ -42,14 +42,14 @@ pub struct Load {
     pub leader_memory: f64,
 }
 
-/// The course of a failure.
+/// Measurements of the recovery from a failure.
 #[derive(Debug)]
 pub struct Recovery {
     /// Time until a write was accepted.
     pub write: Duration,
     /// Time until all lost tasks ran elsewhere.
     pub replaced: Duration,
-    /// What the failure did to healthy nodes.
+    /// One message for each healthy task that was replaced, and each healthy node that was excluded.
     pub damage: BTreeSet<String>,
 }
 
