@@ -33,6 +33,8 @@ pub(super) struct Net {
     pub(super) time_scale: TimeScale,
     /// When a follower last accepted a chunk, other than the first, of a snapshot.
     pub(super) last_chunk_at: Mutex<Option<Instant>>,
+    /// The time that the size of the cluster adds to the timeouts of elections and appends.
+    pub(super) allowance: Mutex<Duration>,
 }
 
 impl Net {
@@ -53,6 +55,9 @@ impl Net {
                 return rx;
             }
         };
+        // A late response still shows that the leader has its quorum. A timeout would discard it, and
+        // could replace the connection of a leader that is too busy for a handshake.
+        let timeout = if kind == Kind::RaftAppend { timeout + *self.allowance.lock() } else { timeout };
         let called_at = Instant::now();
         let call = self.transport.send(target, addr.to_owned(), kind, body, timeout);
         let (reachability, counters) = (Arc::clone(&self.reachability), Arc::clone(&self.counters));

@@ -64,6 +64,7 @@ impl Consensus {
             counters: Arc::clone(&counters),
             time_scale: config.timing.time_scale,
             last_chunk_at: parking_lot::Mutex::default(),
+            allowance: Default::default(),
         });
         let raft = scope
             .enter(Raft::new(config.node_id, settings, Factory(Arc::clone(&net)), log, machine))

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use shoal_control::dispatcher::message_interval;
+use shoal_control::dispatcher::{USUAL_PERIOD, message_interval};
 use shoal_model::time_scale::TimeScale;
 use shoal_model::{NodeId, Role};
 use shoal_net::runtime::timer_slots;
@@ -12,8 +12,6 @@ use tokio::time::Instant;
 /// Number of heartbeat periods without traffic after which the session is closed.
 const MISSED_HEARTBEATS_MAX: u32 = 5;
 const SILENCE_MIN: Duration = Duration::from_millis(1500);
-/// The heartbeat period of a small cluster.
-pub(super) const USUAL_PERIOD: Duration = Duration::from_millis(150);
 /// Factor by which the part of the period above [`USUAL_PERIOD`] extends [`SILENCE_MIN`]. In a large
 /// cluster, nodes should wait until a new leader calls them, which it does at its own pace.
 const EXTENSION_FACTOR: u32 = 25;

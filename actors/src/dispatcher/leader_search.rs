@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use shoal_control::dispatcher::USUAL_PERIOD;
 use shoal_model::Backoff;
 use shoal_model::time_scale::TimeScale;
-
-use super::heartbeat::USUAL_PERIOD;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 const FACTOR_MAX: u32 = 10;

@@ -5,10 +5,12 @@
 //! - [`labels`] and [`units`]: the settings in `shoal.*` labels, and the syntax of their values.
 //! - [`template`], [`directives`] and [`grants`]: the other small languages that users write.
 //! - [`ingress`]: the HTTP routes that services declare.
+//! - [`time_scale`] and [`cluster_size`]: the rules by which timeouts are extended.
 //! - [`version`]: Shoal's version, by which nodes check their compatibility.
 
 #![forbid(unsafe_code)]
 
+pub mod cluster_size;
 pub mod directives;
 pub mod grants;
 pub mod ingress;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use openraft::ServerState;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::NodeId;
+use shoal_model::cluster_size::PerNode;
 use tokio::time::Instant;
 
 use crate::consensus::{Consensus, Leadership};
@@ -13,18 +14,9 @@ use crate::reachability::REACHABLE_WITHIN;
 
 /// Polling interval when nothing changes.
 const TICK: Duration = Duration::from_millis(260);
-/// Number of nodes up to which the timeouts of elections apply as configured.
-const SMALL_CLUSTER: usize = 25;
-const ALLOWANCE_PER_NODE: Duration = Duration::from_millis(10);
-/// Number of nodes from which the allowance no longer grows.
-const LARGE_CLUSTER: usize = 325;
-
-/// Returns the time that is added to the timeouts of elections in a cluster of `nodes`. Every node
-/// reconnects after an election, so the larger the cluster, the more a needless one costs.
-fn allowance(nodes: usize) -> Duration {
-    let excess = u32::try_from(nodes.min(LARGE_CLUSTER).saturating_sub(SMALL_CLUSTER)).unwrap_or(u32::MAX);
-    ALLOWANCE_PER_NODE.saturating_mul(excess)
-}
+/// Time that is added to the timeouts of elections. Every node reconnects after an election, so the
+/// larger the cluster, the more a needless one costs.
+const ALLOWANCE: PerNode = PerNode { step: Duration::from_millis(10), max: Duration::from_secs(3) };
 
 /// State of this node's current term as leader.
 #[derive(Default)]
@@ -56,6 +48,8 @@ pub(crate) async fn follow(consensus: Arc<Consensus>) {
     let mut server = consensus.raft.server_metrics();
     let mut applied = consensus.view.applied.subscribe();
     loop {
+        let nodes = consensus.view.state().active_nodes(ALLOWANCE.nodes_max());
+        *consensus.net.allowance.lock() = consensus.timing.time_scale.of(ALLOWANCE.at(nodes));
         let now = consensus.current_leadership(&mut leader_term);
         let waiting = now.leader == Some(consensus.me) && !now.is_me;
         consensus.leadership.send_if_modified(|known| {
@@ -82,9 +76,9 @@ pub(crate) async fn follow(consensus: Arc<Consensus>) {
 }
 
 impl Consensus {
-    /// Returns the [`allowance`] for the current size of the cluster.
+    /// Returns the [`ALLOWANCE`] for the current size of the cluster.
     pub(crate) fn allowance(&self) -> Duration {
-        self.timing.time_scale.of(allowance(self.view.state().active_nodes(LARGE_CLUSTER)))
+        *self.net.allowance.lock()
     }
 
     /// Returns whether a majority of the voters responded to a call sent within `within`.
@@ -141,14 +135,6 @@ impl Consensus {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn allowance_grows_only_in_large_clusters() {
-        assert_eq!(
-            [3, 25, 50, 250, usize::MAX].map(|it| allowance(it).as_millis()),
-            [0, 0, 250, 2_250, 3_000]
-        );
-    }
 
     #[test]
     fn barrier_moves_to_end_of_log_after_quorum_is_regained() {

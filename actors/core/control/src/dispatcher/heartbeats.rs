@@ -5,22 +5,22 @@
 
 use std::time::Duration;
 
+use shoal_model::cluster_size::PerNode;
 use shoal_model::time_scale::TimeScale;
 use shoal_model::{NodeId, Role, Timestamp};
 use shoal_state::store::State;
 
 use super::{Dispatcher, Message};
 
-/// Contribution of each node beyond [`FREE_NODES`] to the workers' period. Clusters of up to 25 nodes
-/// use the default period, and the leader of a large one receives about 100 heartbeats per second.
-const PERIOD_PER_NODE: Duration = Duration::from_millis(10);
-const FREE_NODES: usize = 10;
+/// The default heartbeat period of a small cluster.
+pub const USUAL_PERIOD: Duration = Duration::from_millis(150);
+/// Time that is added to the workers' period, so that the leader receives about 100 heartbeats per
+/// second. The longest period is Docker Swarm's default of 5 s.
+const PERIOD_GROWTH: PerNode = PerNode { step: Duration::from_millis(10), max: Duration::from_millis(4_850) };
 /// Minimum interval between heartbeat messages while keep-alive packets show that both hosts are up.
 const MESSAGE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// Limit for that interval, unless the period is longer. A hung daemon is found after five of them.
 const MESSAGE_INTERVAL_MAX: Duration = Duration::from_secs(5);
-/// Number of nodes at which the period reaches Docker Swarm's default of 5 s, and no longer grows.
-const NODES_MAX: usize = 510;
 /// Minimum time between two reports of unresponsive neighbors from one node.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of neighbors per report. A node contacts five per gossip round at most.
@@ -42,9 +42,10 @@ impl Dispatcher {
         if state.node(node).is_some_and(|it| it.spec.role == Role::Manager || it.manager.is_some()) {
             return self.heartbeat;
         }
-        let nodes =
-            u32::try_from(state.active_nodes(NODES_MAX).saturating_sub(FREE_NODES)).unwrap_or(u32::MAX);
-        self.heartbeat.max(self.time_scale.of(PERIOD_PER_NODE.saturating_mul(nodes)))
+        match PERIOD_GROWTH.at(state.active_nodes(PERIOD_GROWTH.nodes_max())) {
+            Duration::ZERO => self.heartbeat,
+            growth => self.heartbeat.max(self.time_scale.of(USUAL_PERIOD + growth)),
+        }
     }
 
     /// Makes the failure detector expect the node's current period, and returns that period.

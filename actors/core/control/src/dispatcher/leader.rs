@@ -7,6 +7,7 @@ use std::time::Duration;
 use shoal_agent::mesh::RouteTable;
 use shoal_agent::task::EngineHealth;
 use shoal_faults::{Bug, is_injected};
+use shoal_model::cluster_size::PerNode;
 use shoal_model::time_scale::TimeScale;
 use shoal_model::{NetworkId, Node, NodeCondition, NodeId, NodeState, NodeStatus, TaskId, Timestamp};
 use shoal_state::dirty_set::DirtySet;
@@ -23,7 +24,7 @@ use super::session::Session;
 use super::volumes::Inventories;
 use super::{
     AssignmentSet, Batch, ClusterView, Hello, Incoming, Message, Output, ReportRejection, SessionError,
-    SessionId, message_interval,
+    SessionId, USUAL_PERIOD, message_interval,
 };
 use crate::liveness::{Detector, DetectorConfig, Probes};
 
@@ -36,13 +37,8 @@ const TICK_WHILE_SUSPECTING: Duration = Duration::from_millis(25);
 const MISSED_MESSAGES_MAX: u32 = 5;
 /// Maximum number of task status reports waiting to be committed.
 const REPORTS_WAITING_MAX: usize = 200_000;
-/// Contribution of each session beyond [`UNPACED_SESSIONS`] to the interval between batches of task
-/// reports. A batch changes routes, which every node receives and applies.
-const BATCH_INTERVAL_PER_SESSION: Duration = Duration::from_millis(3);
-const UNPACED_SESSIONS: usize = 25;
-const BATCH_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// Heartbeat period used before the cluster is initialized.
-const HEARTBEAT_DEFAULT: Duration = Duration::from_millis(150);
+/// Interval between batches of task reports. A batch changes routes, which every node applies.
+const BATCH_INTERVAL: PerNode = PerNode { step: Duration::from_millis(3), max: Duration::from_secs(1) };
 
 /// Error returned when the report queue is full. The node gets no acknowledgement and resends the
 /// reports.
@@ -88,7 +84,7 @@ pub struct Dispatcher {
 }
 
 pub(super) fn heartbeat(state: &State) -> Duration {
-    state.cluster().map_or(HEARTBEAT_DEFAULT, |cluster| cluster.spec.dispatcher.heartbeat_period)
+    state.cluster().map_or(USUAL_PERIOD, |cluster| cluster.spec.dispatcher.heartbeat_period)
 }
 
 pub(super) fn cluster_view(state: &State) -> ClusterView {
@@ -337,8 +333,7 @@ impl Dispatcher {
     /// [`Dispatcher::committed`] is called. In a large cluster, batches without a node's status are
     /// paced.
     pub fn next_batch(&mut self, state: &State, now: Timestamp) -> Option<Batch> {
-        let paced = u32::try_from(self.sessions.len().saturating_sub(UNPACED_SESSIONS)).unwrap_or(u32::MAX);
-        let interval = BATCH_INTERVAL_PER_SESSION.saturating_mul(paced).min(BATCH_INTERVAL_MAX);
+        let interval = BATCH_INTERVAL.at(self.sessions.len());
         let is_early = self.batched_at <= now && now.since(self.batched_at) < interval;
         if self.committing || is_early && self.pending.states.is_empty() {
             return None;

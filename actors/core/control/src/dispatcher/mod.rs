@@ -33,7 +33,7 @@ mod tests;
 
 pub use assignments::{AssignmentSet, Assignments, INCREMENT_MAX};
 pub use changes::Change;
-pub use heartbeats::message_interval;
+pub use heartbeats::{USUAL_PERIOD, message_interval};
 pub use leader::{Dispatcher, ReportsOverflow};
 pub use message::{ClusterView, Incoming, Message, Output};
 pub use node_status::DeclaredNode;

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use shoal_faults::{Bug, is_injected};
+use shoal_model::cluster_size::PerNode;
 use shoal_model::time_scale::TimeScale;
 
 const MARGIN_MAX: Duration = Duration::from_secs(4);
@@ -17,11 +18,8 @@ const DECAY_DIVISOR: u32 = 2;
 /// alone thus does not slow down the detection in a small cluster.
 const OVERDUE_TOLERATED: usize = 5;
 const MARGIN_PER_OVERDUE_NODE: Duration = Duration::from_millis(100);
-/// Number of nodes from which the margin grows with the cluster. Most of its nodes are not connected
-/// to each other, so probes need handshakes.
-const SMALL_CLUSTER: usize = 25;
-const MARGIN_PER_NODE: Duration = Duration::from_millis(20);
-const SIZE_MARGIN_MAX: Duration = Duration::from_secs(1);
+/// Most nodes of a large cluster are not connected to each other, so probes need handshakes.
+const SIZE_MARGIN: PerNode = PerNode { step: Duration::from_millis(20), max: Duration::from_secs(1) };
 /// Time for which a node that was overdue adds to the margin.
 pub(super) const OVERDUE_WINDOW: Duration = Duration::from_secs(10);
 
@@ -46,10 +44,9 @@ impl Margin {
         let added = if late < scale.of(LATE_MIN) { Duration::ZERO } else { late.saturating_mul(LATE_FACTOR) };
         self.for_late_timers =
             self.for_late_timers.saturating_sub(elapsed / DECAY_DIVISOR).max(added).min(most);
-        let above = |count: usize, free| u32::try_from(count.saturating_sub(free)).unwrap_or(u32::MAX);
-        let for_size = MARGIN_PER_NODE.saturating_mul(above(nodes, SMALL_CLUSTER)).min(SIZE_MARGIN_MAX);
-        let for_overdue = MARGIN_PER_OVERDUE_NODE.saturating_mul(above(overdue, OVERDUE_TOLERATED));
-        let for_nodes = scale.of((for_size + for_overdue).min(MARGIN_MAX));
+        let excess = u32::try_from(overdue.saturating_sub(OVERDUE_TOLERATED)).unwrap_or(u32::MAX);
+        let for_overdue = MARGIN_PER_OVERDUE_NODE.saturating_mul(excess);
+        let for_nodes = scale.of((SIZE_MARGIN.at(nodes) + for_overdue).min(MARGIN_MAX));
         self.total = self.for_late_timers.saturating_add(for_nodes).min(most);
     }
 }
@@ -71,7 +68,7 @@ mod tests {
             (8_000, 0, 0, 0),
         ] {
             let [elapsed, late] = [elapsed, late].map(Duration::from_millis);
-            margin.update(elapsed, late, (overdue, SMALL_CLUSTER), TimeScale::DEFAULT);
+            margin.update(elapsed, late, (overdue, 25), TimeScale::DEFAULT);
             assert_eq!(margin.total.as_millis(), expected, "{late:?} late, {overdue} overdue");
         }
         for (nodes, expected) in [(50, 500), (10_000, 1_000)] {
