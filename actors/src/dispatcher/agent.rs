@@ -128,12 +128,12 @@ impl Agent {
         let mut search = LeaderSearch::new(self.time_scale);
         let mut elected = None;
         while !*stop.borrow() {
-            let is_elected =
-                elected.take().inspect(|leader| self.addresses.set_leader(Some(*leader))).is_some();
-            if is_elected {
+            let mut timeout = OPEN_TIMEOUT;
+            if let Some(leader) = elected.take() {
+                self.addresses.set_leader(Some(leader));
                 next.clear();
+                timeout = ELECTED_TIMEOUT;
             }
-            let timeout = if is_elected { ELECTED_TIMEOUT } else { OPEN_TIMEOUT };
             let target = next.pop_front().or_else(|| {
                 next = self.addresses.candidates().into();
                 next.pop_front()

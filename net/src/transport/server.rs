@@ -401,7 +401,7 @@ async fn admit(
 /// Reads the caller's hello and responds to it. On failure, returns the reason to close with.
 async fn exchange_hello(inner: &EndpointState, connection: &dyn Connection) -> Result<Hello, &'static str> {
     const MALFORMED: &str = "malformed hello";
-    let (mut tx, rx) = connection.accept().await.map_err(|_| MALFORMED)?;
+    let (mut tx, rx) = connection.accept().await.map_err(|_| "the connection was closed before its hello")?;
     let mut rx = FrameReceiver::bounded(rx, HELLO_BYTES_MAX);
     let frame = rx.recv().await.ok().flatten().filter(|f| f.kind == Kind::Hello).ok_or(MALFORMED)?;
     let hello: Hello = codec::decode(&frame.body).map_err(|_| MALFORMED)?;

@@ -82,6 +82,14 @@ pub struct PeerReport {
     pub is_queued: bool,
 }
 
+impl PeerReport {
+    /// Returns whether more than half of the results are outstanding. That shows that the leader or
+    /// the peers are slow, and says nothing about the node.
+    pub(super) const fn lacks_results(self) -> bool {
+        self.open * 2 > self.asked
+    }
+}
+
 /// The detector's verdict on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
@@ -437,8 +445,7 @@ impl MonitoredNode {
             return (silence >= config.unreachable).then_some((Verdict::Unreachable, reason));
         }
         let since_isolated = silence.min(now.since(isolated));
-        // Missing results show that the leader or the peers are slow, and say nothing about the node.
-        let lacks_results = report.open * 2 > report.asked
+        let lacks_results = report.lacks_results()
             && !is_injected(Bug::DownWithoutPeerConfirmation)
             && !is_injected(Bug::OverloadIgnored);
         let extended_timeout = if is_isolated {

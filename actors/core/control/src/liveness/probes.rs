@@ -45,8 +45,14 @@ struct Round {
 }
 
 impl Round {
-    fn report(&self) -> PeerReport {
+    /// Returns the results of this round alone.
+    fn results(&self) -> PeerReport {
         let [asked, open] = [&self.asked, &self.open].map(|it| u32::try_from(it.len()).unwrap_or(u32::MAX));
+        PeerReport { asked, open, reached_by: self.reached_by, is_queued: false }
+    }
+
+    fn report(&self) -> PeerReport {
+        let PeerReport { asked, open, .. } = self.results();
         let reached_by = if self.reached_before { self.reached_by.max(1) } else { self.reached_by };
         PeerReport { asked, open: if self.failed_before { 0 } else { open }, reached_by, is_queued: false }
     }
@@ -102,12 +108,12 @@ impl Probes {
             due.truncate((ROUNDS_MIN + peers.len() / PEERS_PER_ROUND).saturating_sub(current.len()));
         }
         for (_, node) in due {
-            let Round { asked, open, reached_by, .. } = self.rounds.remove(&node).unwrap_or_default();
+            let last = self.rounds.remove(&node).unwrap_or_default().results();
             let round = Round {
                 number: self.next_number(),
                 at: now,
-                reached_before: reached_by > 0,
-                failed_before: reached_by == 0 && open.len() * 2 <= asked.len() && !asked.is_empty(),
+                reached_before: last.reached_by > 0,
+                failed_before: last.reached_by == 0 && last.asked > 0 && !last.lacks_results(),
                 ..Round::default()
             };
             self.rounds.insert(node, round);
