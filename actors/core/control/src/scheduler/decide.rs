@@ -1,7 +1,7 @@
 //! The scheduling pass, which turns pending tasks and containers into a plan.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,6 +28,8 @@ use crate::batch::{BYTES_PER_STEP, Batch, WRITES_PER_STEP};
 /// counts in that message change constantly as nodes come and go, and each change costs one write
 /// per pending task.
 pub(super) const REASON_INTERVAL: Duration = Duration::from_secs(5);
+/// Time within which the nodes reconnect after a partition has ended.
+const RETURN_WINDOW: Duration = Duration::from_secs(5);
 pub(super) const ASSIGNED: &str = "scheduler assigned task to node";
 const CONFIRMED: &str = "scheduler confirmed task can run on preassigned node";
 
@@ -55,6 +57,29 @@ pub(super) struct Outcome {
 impl Outcome {
     pub(super) fn wake(&mut self, at: Timestamp) {
         self.wake_at = Some(self.wake_at.map_or(at, |known| known.min(at)));
+    }
+}
+
+/// Removes from `tasks` the replacements that found no node earlier, while nodes are returning. The
+/// first node back would otherwise get all of them, although their originals are about to return too.
+fn await_returning_nodes(
+    state: &State,
+    pass: &PlacementPass<'_>,
+    tasks: &mut Vec<TaskId>,
+    outcome: &mut Outcome,
+) {
+    let has_waited = |id: &TaskId| pass.group.tasks.get(id).is_some_and(|it| it.reason.is_some());
+    let Some(first) = tasks.iter().find(|id| has_waited(id)).and_then(|id| state.task(*id)) else { return };
+    let returned_at = state.nodes().filter(|node| node.is_schedulable()).map(|node| node.status.since).max();
+    let Some(until) = returned_at.and_then(|at| at.pending_until(RETURN_WINDOW, pass.now)) else { return };
+    let is_down = |node| state.node(node).is_some_and(|node| node.is_down());
+    let originals = state.tasks_of_service(first.service_id).filter(|task| task.is_live());
+    let lost: BTreeSet<_> =
+        originals.filter(|task| task.node_id.is_some_and(is_down)).map(|it| it.slot).collect();
+    let before = tasks.len();
+    tasks.retain(|id| !(has_waited(id) && state.task(*id).is_some_and(|task| lost.contains(&task.slot))));
+    if tasks.len() < before {
+        outcome.wake(until);
     }
 }
 
@@ -225,8 +250,9 @@ impl Scheduler {
     /// Places tasks that are not bound to a node.
     fn spread(&mut self, state: &State, pass: &mut PlacementPass<'_>, outcome: &mut Outcome) {
         let is_free = |id: &TaskId, waiting: &Waiting| waiting.node.is_none() && !self.held.contains_key(id);
-        let free: Vec<TaskId> =
+        let mut free: Vec<TaskId> =
             pass.group.tasks.iter().filter(|(id, waiting)| is_free(id, waiting)).map(|(id, _)| *id).collect();
+        await_returning_nodes(state, pass, &mut free, outcome);
         if free.is_empty() {
             return;
         }

@@ -119,6 +119,20 @@ fn original_task_is_kept_if_node_returns_before_replacement_runs() {
 }
 
 #[test]
+fn first_node_back_from_a_partition_gets_the_replacements_only_if_no_other_follows() {
+    for (returning, expected) in [(&[2, 3][..], [1, 2, 3]), (&[], [1, 1, 1])] {
+        let mut world = running(ServiceMode::Replicated { replicas: 3 }, spec("a"));
+        (1..=3).for_each(|node| world.node_state(n(node), NodeState::Down));
+        world.wait(seconds(60));
+        world.node_state(n(1), NodeState::Ready);
+        world.wait(seconds(4));
+        returning.iter().for_each(|node| world.node_state(n(*node), NodeState::Ready));
+        world.wait(seconds(10));
+        assert_eq!(world.placement(S), expected);
+    }
+}
+
+#[test]
 fn new_leader_finishes_replacing_task_on_down_node_and_records_stop_reason() {
     let mut world = running(ONE, spec("a"));
     let original = world.live_in(1);
