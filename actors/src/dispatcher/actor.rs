@@ -364,6 +364,10 @@ impl DispatcherActor {
             self.parts.metrics.declared_down.inc();
         }
         self.parts.metrics.margin.set(leading.dispatcher.detection_margin().as_secs_f64());
+        let paced = state
+            .nodes()
+            .filter(|node| node.is_down() && node.status.since.plus(node.status.replacement_wait) > now);
+        self.parts.metrics.paced_nodes.set(paced.count() as i64);
         for (node, checkpoint) in leading.checkpoints.due(&state, leading.streams.keys().copied()) {
             leading.send(node, Outgoing::Other(ToNode::Checkpoint(checkpoint)));
         }
@@ -415,6 +419,7 @@ impl Handler<SetLeading> for DispatcherActor {
     fn handle(&mut self, SetLeading(term): SetLeading, ctx: &mut Context<Self>) {
         self.parts.metrics.sessions.set(0);
         self.parts.metrics.margin.set(0.0);
+        self.parts.metrics.paced_nodes.set(0);
         self.leading = None;
         let Some(term) = term else { return };
         self.counter += 1;

@@ -78,6 +78,7 @@ pub struct DispatcherMetrics {
     pub(crate) reports_dropped: Counter<u64, AtomicU64>,
     pub(crate) declared_down: Counter<u64, AtomicU64>,
     pub(crate) margin: Gauge<f64, AtomicU64>,
+    pub(crate) paced_nodes: Gauge<i64, AtomicI64>,
 }
 
 impl DispatcherMetrics {
@@ -122,6 +123,11 @@ impl DispatcherMetrics {
             "shoal_dispatcher_detection_margin_seconds",
             "Time that is added to the failure timeouts because the leader or many nodes are slow",
             metrics.margin.clone(),
+        );
+        registry.register(
+            "shoal_dispatcher_nodes_awaiting_replacement",
+            "Number of down nodes whose failure delays have not begun, because many nodes failed at once",
+            metrics.paced_nodes.clone(),
         );
         metrics
     }

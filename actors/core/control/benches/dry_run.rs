@@ -13,7 +13,7 @@ use self::hosts::{node, node_id, pseudo_random_id};
 use criterion::{Criterion, criterion_group, criterion_main};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use shoal_control::dry_run::{mark_node_down, prediction};
+use shoal_control::dry_run::{lose_nodes, prediction};
 use shoal_model::{
     Availability, EndpointSpec, NodeSpec, Preference, Service, ServiceId, ServiceMode, ServiceSpec, Slot,
     Task, TaskId, TaskSpec, TaskState, TaskStatus, Timestamp,
@@ -101,7 +101,7 @@ fn plans(criterion: &mut Criterion) {
         ("changed_stack_of_20_services_among_10000_tasks", &busy, stack(&busy, 0, 10)),
         ("new_stack_of_20_services_with_10000_tasks", &empty, stack(&empty, 0, 500)),
         ("drain_of_a_node", &busy, vec![Write::NodeSpec(first, drain)]),
-        ("loss_of_a_node", &busy, vec![mark_node_down(first, NOW)]),
+        ("loss_of_a_node", &busy, lose_nodes(&busy, &[first].into(), NOW)),
     ];
     for (name, state, writes) in cases {
         let plan = || {

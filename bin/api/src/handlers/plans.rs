@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_api_types::v1::{self, PlanRequest, PlannedCall};
 use shoal_control::autoscale::{Decision, preview, urls};
-use shoal_control::dry_run::{Prediction, mark_node_down, object_of, prediction};
+use shoal_control::dry_run::{Prediction, lose_nodes, object_of, prediction};
 use shoal_model::{Availability, ObjectId, Service, Timestamp};
 use shoal_state::auth::Permission;
 use shoal_state::protection::loss_with_node;
@@ -114,7 +114,7 @@ async fn run(context: &Context, request: Request<Body>) -> Result<HttpResponse, 
         let now = clock::now();
         let resolved = lost.iter().map(|name| Ok(nodes::resolve(context, state, name)?.id));
         let lost = resolved.collect::<Result<BTreeSet<_>, HttpError>>()?;
-        changes.writes.extend(lost.iter().map(|node| mark_node_down(*node, now)));
+        changes.writes.extend(lose_nodes(state, &lost, now));
         let loss = |(volume, _): (&str, _)| {
             Some(v1::VolumeLoss {
                 message: loss_with_node(state, volume, &lost, now)?,

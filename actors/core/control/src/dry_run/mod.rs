@@ -19,7 +19,7 @@ mod preconditions;
 mod tests;
 mod world;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rand::RngCore;
@@ -31,12 +31,18 @@ use shoal_model::{NodeId, NodeState, NodeStatus, Role, ServiceId, Timestamp};
 use shoal_state::store::{ApplyError, State, Write};
 use shoal_state::voters::keeps_quorum;
 
+use crate::liveness::ReplacementQueue;
 use world::World;
 
-/// Returns the write that marks a node as down, to simulate its loss.
+/// Returns the writes that simulate the simultaneous loss of the nodes `lost`.
 #[must_use]
-pub fn mark_node_down(node: NodeId, now: Timestamp) -> Write {
-    Write::NodeStatus(node, NodeStatus::new(NodeState::Down, "simulated node failure", now))
+pub fn lose_nodes(state: &State, lost: &BTreeSet<NodeId>, now: Timestamp) -> Vec<Write> {
+    let nodes = state.nodes().map(|node| (&node.status, !node.is_down() && !lost.contains(&node.id)));
+    let mut queue = ReplacementQueue::new(nodes, now);
+    let down = NodeStatus::new(NodeState::Down, "simulated node failure", now);
+    let status =
+        |node| Write::NodeStatus(node, NodeStatus { replacement_wait: queue.push(), ..down.clone() });
+    lost.iter().copied().map(status).collect()
 }
 
 /// Predicts the effects of committing `writes` atomically at `now`.

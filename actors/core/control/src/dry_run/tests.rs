@@ -237,7 +237,7 @@ impl Reference {
             Change::Availability(node, drain) => {
                 self.availability_write(node, if drain { Availability::Drain } else { Availability::Pause })
             }
-            Change::Lose(node) => mark_node_down(n(node), self.now),
+            Change::Lose(node) => lose_nodes(&self.state, &[n(node)].into(), self.now).remove(0),
             Change::RemoveNode(node) => Write::NodeRemove(n(node)),
         }
     }
@@ -356,7 +356,7 @@ fn dry_run_plan_is_invalidated_only_by_changes_to_nodes_it_uses() {
     reference.cluster.write_all(vec![reference.availability_write(other, Availability::Pause)]);
     let mut trial = reference.clone();
     assert_eq!(trial.try_commit(expects.clone(), writes.clone()), Ok(()));
-    reference.cluster.write_all(vec![mark_node_down(*to, reference.now)]);
+    reference.cluster.write_all(lose_nodes(&reference.state, &[*to].into(), reference.now));
     let before = reference.state.clone();
     assert_eq!(reference.try_commit(expects, writes), Err(ApplyError::OutOfSequence(ObjectId::Node(*to))));
     assert!(reference.state.nodes().eq(before.nodes()));
@@ -417,12 +417,22 @@ fn forced_run_of_scheduled_job_is_predicted() {
 }
 
 #[test]
+fn dry_run_predicts_the_wait_after_the_loss_of_most_nodes() {
+    let reference = Reference::new(7, vec![service(1, 7)]);
+    let seconds = |lost| {
+        let writes = lose_nodes(&reference.state, &(1..=lost).map(n).collect(), reference.now);
+        reference.predict(writes).unwrap().duration.as_secs()
+    };
+    assert_eq!(seconds(4), seconds(3) + 30);
+}
+
+#[test]
 fn dry_run_predicts_no_replacement_tasks_after_quorum_loss() {
     let mut reference = Reference::new(5, vec![service(1, 5)]);
     let role = |number| Write::NodeRole(n(number), Role::Manager);
     reference.write_all((1..=3).map(role).collect());
     let predicted = |lost: &[u128]| {
-        let writes = lost.iter().map(|number| mark_node_down(n(*number), reference.now)).collect();
+        let writes = lose_nodes(&reference.state, &lost.iter().copied().map(n).collect(), reference.now);
         let prediction =
             prediction(&reference.state, writes, reference.now, &mut ChaCha8Rng::seed_from_u64(1)).unwrap();
         (prediction.minority, prediction.services.is_empty())
@@ -462,7 +472,10 @@ fn dry_run_keeps_task_with_local_volume_on_down_or_drained_node() {
         (db.running.before, db.running.after)
     };
     assert_eq!(
-        stays(reference.predict(vec![mark_node_down(home, reference.now)]).unwrap(), "is down"),
+        stays(
+            reference.predict(lose_nodes(&reference.state, &[home].into(), reference.now)).unwrap(),
+            "is down"
+        ),
         (1, 0)
     );
     let update = reference.predict(vec![reference.spec_write(1, image("db:2"))]).unwrap().services.remove(0);
@@ -481,7 +494,11 @@ fn dry_run_of_node_loss_predicts_pending_task_if_no_other_node_fits() {
     let mut web = service(1, 2);
     Arc::make_mut(&mut web.spec.task).placement.max_replicas = 1;
     let reference = Reference::new(2, vec![web]);
-    let web = reference.predict(vec![mark_node_down(n(1), reference.now)]).unwrap().services.remove(0);
+    let web = reference
+        .predict(lose_nodes(&reference.state, &[n(1)].into(), reference.now))
+        .unwrap()
+        .services
+        .remove(0);
     let changes: Vec<&TaskChange> = web.tasks.values().collect();
     assert!(matches!(changes[..], [TaskChange::Wait { from, .. }] if *from == Some(n(1))), "{web:?}");
     assert_eq!((web.running.before, web.running.after), (2, 1));
@@ -535,7 +552,7 @@ fn cluster_with_containers() -> Reference {
 #[test]
 fn dry_run_of_node_loss_reschedules_containers_after_the_failure_delay() {
     let reference = cluster_with_containers();
-    let prediction = reference.predict(vec![mark_node_down(n(1), reference.now)]).unwrap();
+    let prediction = reference.predict(lose_nodes(&reference.state, &[n(1)].into(), reference.now)).unwrap();
     let moved = TaskChange::Move { from: n(1), to: n(2) };
     let stays = |why: &str| TaskChange::Stay { on: n(1), why: format!("node h1 is down: {why}") };
     let expected = [
@@ -555,7 +572,8 @@ fn rescheduled_container_is_predicted_to_wait_if_tasks_hold_the_capacity() {
     Arc::make_mut(&mut web.spec.task).resources.reservations.nano_cpus = 4 * CPU;
     reference.write_all(vec![Write::ServiceCreate(Box::new(web))]);
     reference.settle();
-    let containers = reference.predict(vec![mark_node_down(n(1), reference.now)]).unwrap().containers;
+    let containers =
+        reference.predict(lose_nodes(&reference.state, &[n(1)].into(), reference.now)).unwrap().containers;
     assert_eq!(containers["small"], TaskChange::Move { from: n(1), to: n(2) });
     let TaskChange::Wait { from, why } = &containers["large"] else { panic!("{containers:?}") };
     assert!(*from == Some(n(1)) && why.contains("insufficient resources"), "{why}");
@@ -566,6 +584,6 @@ fn dry_run_omits_containers_that_the_change_does_not_affect() {
     let mut reference = cluster_with_containers();
     let drain = reference.predict(vec![reference.availability_write(1, Availability::Drain)]).unwrap();
     assert_eq!(drain.containers, BTreeMap::new());
-    reference.cluster.write_all(vec![mark_node_down(n(1), reference.now)]);
+    reference.cluster.write_all(lose_nodes(&reference.state, &[n(1)].into(), reference.now));
     assert!(reference.predict(Vec::new()).unwrap().is_empty());
 }
