@@ -68,9 +68,18 @@ fn await_returning_nodes(
     tasks: &mut Vec<TaskId>,
     outcome: &mut Outcome,
 ) {
-    let has_waited = |id: &TaskId| pass.group.tasks.get(id).is_some_and(|it| it.reason.is_some());
-    let Some(first) = tasks.iter().find(|id| has_waited(id)).and_then(|id| state.task(*id)) else { return };
-    let returned_at = state.nodes().filter(|node| node.is_schedulable()).map(|node| node.status.since).max();
+    // Less important tasks would take the node in the meantime.
+    if pass.priority > 0 {
+        return;
+    }
+    let rejected_at = |id: &TaskId| Some(pass.group.tasks.get(id)?.reason.as_ref()?.1);
+    let has_waited = |id: &TaskId| rejected_at(id).is_some();
+    let Some((first, rejected_at)) = tasks.iter().find_map(|id| state.task(*id).zip(rejected_at(id))) else {
+        return;
+    };
+    // Later returns do not extend the wait, because a node may be flapping.
+    let returns = state.nodes().filter(|node| node.is_schedulable()).map(|node| node.status.since);
+    let returned_at = returns.filter(|at| *at > rejected_at).min();
     let Some(until) = returned_at.and_then(|at| at.pending_until(RETURN_WINDOW, pass.now)) else { return };
     let is_down = |node| state.node(node).is_some_and(|node| node.is_down());
     let originals = state.tasks_of_service(first.service_id).filter(|task| task.is_live());

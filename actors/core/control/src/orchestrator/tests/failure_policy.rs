@@ -120,8 +120,9 @@ fn original_task_is_kept_if_node_returns_before_replacement_runs() {
 
 #[test]
 fn first_node_back_from_a_partition_gets_the_replacements_only_if_no_other_follows() {
-    for (returning, expected) in [(&[2, 3][..], [1, 2, 3]), (&[], [1, 1, 1])] {
+    for returning in [&[2, 3][..], &[]] {
         let mut world = running(ServiceMode::Replicated { replicas: 3 }, spec("a"));
+        let expected = if returning.is_empty() { vec![1, 1, 1] } else { world.placement(S) };
         (1..=3).for_each(|node| world.node_state(n(node), NodeState::Down));
         world.wait(seconds(60));
         world.node_state(n(1), NodeState::Ready);
@@ -130,6 +131,19 @@ fn first_node_back_from_a_partition_gets_the_replacements_only_if_no_other_follo
         world.wait(seconds(10));
         assert_eq!(world.placement(S), expected);
     }
+}
+
+#[test]
+fn nodes_that_keep_returning_do_not_extend_the_wait_of_replacements() {
+    let mut world = running(ServiceMode::Replicated { replicas: 3 }, spec("a"));
+    let original = world.live().into_iter().find(|task| task.node_id == Some(n(3))).unwrap();
+    (1..=3).for_each(|node| world.node_state(n(node), NodeState::Down));
+    world.wait(seconds(60));
+    for node in [1, 2] {
+        world.node_state(n(node), NodeState::Ready);
+        world.wait(seconds(3));
+    }
+    assert!(!world.state.task(original.id).is_some_and(|task| task.is_live()));
 }
 
 #[test]
