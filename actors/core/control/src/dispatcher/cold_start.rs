@@ -28,7 +28,10 @@ impl Dispatcher {
         let unmarked = missing.iter().filter_map(|&node| {
             let status = self.status(state, node).filter(|status| status.state == NodeState::Down)?;
             let is_marked = status.is_missing_after_cold_start() && status.since >= *started_at;
-            (!is_marked).then(|| (node, NodeStatus::missing_after_cold_start(&status.conditions, now)))
+            // The node keeps its place in the queue of replacements.
+            let replacement_wait = status.since.min(now).plus(status.replacement_wait).since(now);
+            let missing = NodeStatus::missing_after_cold_start(&status.conditions, now);
+            (!is_marked).then_some((node, NodeStatus { replacement_wait, ..missing }))
         });
         for (node, status) in unmarked.collect::<Vec<_>>() {
             self.queue_status(node, status);

@@ -292,6 +292,22 @@ fn each_cluster_restart_resets_grace_period_of_down_node() {
 }
 
 #[test]
+fn cluster_restart_keeps_the_pacing_of_replacements() {
+    let mut leader = new_leader();
+    let (replacement_wait, failed_at) = (Duration::from_hours(1), leader.now);
+    leader.write(Write::NodeStatus(OTHER, NodeStatus { replacement_wait, ..down(failed_at) }));
+    leader.tick(100);
+    leader.begin_term(true);
+    leader.tick(0);
+    leader.fail();
+    leader.tick(0);
+    leader.commit();
+    let status = leader.other();
+    assert!(status.is_missing_after_cold_start());
+    assert_eq!(status.since.plus(status.replacement_wait), failed_at.plus(replacement_wait));
+}
+
+#[test]
 fn truncated_volume_report_keeps_pinned_volumes() {
     let mut leader = new_leader();
     let mut volumes = VolumeList::from([("zz".to_owned(), Local.into())]);
