@@ -94,17 +94,36 @@ impl Scheduler {
         }
         let only = pass.demand.volume.as_ref().and_then(|volume| Some((&volume.name, volume.only_node()?)));
         let reason = match only {
-            Some((volume, node)) => {
-                let problems = self.rejections_of(node, pass).map(|all| all.into_iter().map(|it| it.1));
-                let problem = problems.map_or_else(
-                    || "was removed from the cluster".to_owned(),
-                    |problems| problems.collect::<Vec<_>>().join(", "),
-                );
-                WaitReason::Volume(unavailable_message(state, volume, node, &problem))
-            }
+            Some((volume, node)) => self.why_not_on(state, pass, volume, node),
             None => WaitReason::NoNode(placed.rejections),
         };
         pass.wait(&[id], &reason, outcome);
+    }
+
+    /// Explains why the node of a volume rejects a task.
+    fn why_not_on(&self, state: &State, pass: &PlacementPass<'_>, volume: &str, node: NodeId) -> WaitReason {
+        let Some((rejections, found)) = self.rejections_of(node, pass).zip(state.node(node)) else {
+            return WaitReason::Volume(unavailable_message(
+                state,
+                volume,
+                node,
+                "was removed from the cluster",
+            ));
+        };
+        let is_stopping = |task: &Arc<Task>| {
+            task.service_id == pass.demand.service && !task.is_live() && task.occupies_node()
+        };
+        let ends_with_task =
+            |(filter, _): &(Filter, String)| matches!(filter, Filter::HostPort | Filter::MaxReplicas);
+        if rejections.iter().all(ends_with_task) && state.tasks_of_node(node).any(is_stopping) {
+            return WaitReason::OldTask { node: found.name().to_owned() };
+        }
+        let problem = |(filter, why): (Filter, String)| match filter {
+            Filter::HostPort => format!("reports that {why}"),
+            _ => why,
+        };
+        let problems: Vec<String> = rejections.into_iter().map(problem).collect();
+        WaitReason::Volume(unavailable_message(state, volume, node, &problems.join(", ")))
     }
 
     /// Tries the slot's previous node, then nodes with an unused copy of the task's volumes.

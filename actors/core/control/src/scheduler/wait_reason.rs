@@ -26,6 +26,10 @@ pub(super) enum WaitReason {
     Quota,
     /// The problem with the task's volume, and its remedy.
     Volume(String),
+    /// A stopping task of the same service holds what the task needs on the node of its volume.
+    OldTask {
+        node: String,
+    },
     /// The task is waiting for preempted tasks to stop.
     PreemptionTarget {
         node: String,
@@ -52,6 +56,7 @@ impl fmt::Display for WaitReason {
             Self::NotAllowed(reason) => reason.fmt(f),
             Self::Quota => f.write_str("waiting for the tenant's stopping tasks, which exceed its quota"),
             Self::Volume(problem) => write!(f, "no suitable node: {problem}"),
+            Self::OldTask { node } => write!(f, "waiting for the old task on {node} to stop"),
             Self::PreemptionTarget { node } => {
                 write!(f, "waiting for preempted tasks on {node} to stop")
             }

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use shoal_model::labels::DRAIN_DEADLINE;
-use shoal_model::{FoundCopy, MountKind, StampChange, UpdateOrder, VolumeScope};
+use shoal_model::{FoundCopy, MountKind, PortConfig, PortMode, StampChange, UpdateOrder, VolumeScope};
 use shoal_state::storage::{PinError, PinRequest, forget, pin, unpin, waits_for_volume};
 
 use super::with_scheduler::*;
@@ -32,6 +32,20 @@ fn full_disk_keeps_away_new_tasks_but_not_those_of_its_volume() {
     world.create(OTHER, ServiceMode::Replicated { replicas: 4 }, spec("a"));
     world.settle();
     assert_eq!((world.placement(S), world.placement(OTHER).contains(&3)), (vec![3], false));
+}
+
+#[test]
+fn task_that_needs_the_host_port_of_its_predecessor_says_so() {
+    let mut world = database();
+    let port =
+        PortConfig { target_port: 80, published_port: 80, mode: PortMode::Host, ..PortConfig::default() };
+    world.change(S, |spec| spec.endpoint.ports.push(port));
+    world.settle();
+    // The old task does not stop.
+    world.cut_off.insert(n(3));
+    world.change_task(S, |task| task.container.image = "b".into());
+    world.act();
+    assert_eq!(world.live_in(1).status.error, "waiting for the old task on h3 to stop");
 }
 
 fn on_host(host: &str) -> TaskSpec {
