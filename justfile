@@ -38,7 +38,7 @@ fuzz TARGET SECONDS="60":
 sim *ARGS:
     cargo run --profile sim --locked --package shoal-sim --bin sim -- {{ARGS}}
 
-# Build the Debian package and the tar archive.
+# Build the Debian package and the tar archive, or all release files with `--release`.
 package *ARGS:
     packaging/build {{ARGS}}
 
