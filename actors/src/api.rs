@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicU64;
 use async_trait::async_trait;
 use shoal_agent::attach::AttachRequest;
 use shoal_agent::doctor::NodeReport;
+use shoal_agent::logs::LogQuery;
 use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_model::grants::Grants;
@@ -18,6 +19,7 @@ use shoal_model::{
 use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
 use shoal_state::backup::{BackupKey, BackupName};
+use shoal_state::notifications::Target;
 use shoal_state::protection::Destination;
 use shoal_state::storage::VolumeStore;
 use shoal_state::store::{Command, Event, State};
@@ -27,6 +29,7 @@ use tokio::sync::{broadcast, watch};
 use crate::backup::{Backup, BackupFile, BackupStatus, FileStream};
 use crate::engine::EngineConnection;
 pub use crate::error::ApiError;
+use crate::logs::LogResults;
 use crate::peering::PeerStatus;
 use crate::repository::{Repository, Snapshot};
 pub use crate::socket_mounts::ApiSockets;
@@ -354,4 +357,13 @@ pub trait MonitoringApi: Send + Sync {
     /// Returns up to a month of metrics history for a service, node or task. The history is read
     /// from the node that stores it, which may be another node.
     async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError>;
+    /// Sends a test message from this manager to a target, which need not be stored. A failed
+    /// delivery is [`ApiError::Invalid`], with its cause.
+    async fn test_target(&self, _target: Arc<Target>) -> Result<(), ApiError> {
+        Err(ApiError::NotManager)
+    }
+    /// Searches the logs that the nodes have retained. A node that is not a manager has no results.
+    fn search_logs(&self, _query: LogQuery) -> LogResults {
+        Box::pin(futures_util::stream::empty())
+    }
 }

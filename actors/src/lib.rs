@@ -22,6 +22,7 @@
 //!   of one feature each. A component holds only the handles that it uses, and never the node.
 //! - [`repository`] defines the interface to the destination of backups.
 //! - [`metrics`] collects resource metrics and stores their history.
+//! - [`logs`] stores the output of tasks, and searches it on all nodes.
 //!
 //! # Example
 //!
@@ -63,6 +64,7 @@ mod images;
 mod ingress;
 mod inputs;
 pub mod leader;
+pub mod logs;
 mod manager_client;
 pub mod mesh;
 pub mod metrics;

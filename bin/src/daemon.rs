@@ -11,6 +11,7 @@ use rand::RngCore as _;
 use shoal_actors::api::{ApiError, InitOptions, JoinOptions, LocalState, NodeApi as _};
 use shoal_actors::clock::system_clock;
 use shoal_actors::engine::EngineConnector;
+use shoal_actors::logs::{LogStore, Retention};
 use shoal_actors::mesh;
 use shoal_actors::node::{
     ApiSockets, ControllerFactory, MetricsConfig, MetricsSource, Node, NodeConfig as ActorsConfig, Storage,
@@ -47,6 +48,8 @@ const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Name of the metrics history file in the data directory.
 const METRICS_FILE: &str = "metrics";
+/// Subdirectory of the data directory for retained logs.
+const LOGS: &str = "logs";
 /// Subdirectory of the data directory for tasks of the process runtime.
 const PROCESSES: &str = "processes";
 /// Marker file in the data directory. It records that container processes are visible in `/proc`,
@@ -207,13 +210,14 @@ async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
         at: config.publish.clone(),
         names,
     };
+    let logs = start_logs(config, &hostname)?;
     let actors = ActorsConfig {
         data_dir: config.data_dir.clone(),
         listen: config.listen,
         advertise: config.advertise.map(|addr| addr.to_string()),
         hostname: hostname.clone(),
         labels: config.labels.clone(),
-        controller: controller(config, &hostname).await?,
+        controller: controller(config, &hostname, logs.clone()).await?,
         clock,
         seed: rand::rng().next_u64(),
         force_new_cluster: config.start == Start::ForceNewCluster,
@@ -234,17 +238,46 @@ async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
         inspect_host: Some(crate::doctor::inspect_host(config)),
         acme: Some(Arc::new(crate::acme::Client)),
         open_repository: Some(crate::restic::open_repository(config.data_dir.join(RESTIC_CACHE))),
+        logs: logs.map(|(store, _)| store),
         measures: Some(MetricsConfig {
             file: config.data_dir.join(METRICS_FILE),
             source: MetricsSource::Host { dir: config.data_dir.clone() },
             query: crate::http_client::query(),
-            send_webhook: crate::http_client::send_webhook(),
+            send_message: crate::notify::send_message(),
         }),
         time_scale: TimeScale::DEFAULT,
     };
     let node = Node::start(actors).await.context("failed to start the node")?;
     tracing::info!(listen = %config.listen, engine = %config.engine, data = %config.data_dir.display(), "node started");
     Ok(node)
+}
+
+/// The store of retained logs, and the thread that writes to it.
+type Logs = (Arc<LogStore>, Arc<EventThread>);
+
+/// Returns `None` if the node retains no logs. The output of plain processes has no timestamps.
+fn start_logs(config: &NodeConfig, hostname: &str) -> anyhow::Result<Option<Logs>> {
+    if config.engine == Engine::Process || config.task_log_retention.is_zero() {
+        anyhow::ensure!(
+            config.loki_url.is_none(),
+            "--loki-url requires a Docker engine, and a --task-log-retention other than off"
+        );
+        return Ok(None);
+    }
+    let (dir, thread) = (config.data_dir.join(LOGS), EventThread::start("logs"));
+    let thread = thread.context("failed to start the thread for logs")?;
+    let retention = Retention { age: config.task_log_retention, bytes: config.task_log_size };
+    let store = Arc::new(LogStore::new(dir.clone(), retention, system_clock()));
+    thread.runtime().spawn(Arc::clone(&store).run());
+    if let Some(url) = &config.loki_url {
+        thread.runtime().spawn(crate::loki::forward(
+            Arc::clone(&store),
+            dir,
+            url.clone(),
+            hostname.to_owned(),
+        ));
+    }
+    Ok(Some((store, Arc::new(thread))))
 }
 
 /// Returns the sockets that tasks may mount, or `None` if tasks are plain processes.
@@ -281,7 +314,11 @@ fn engine_socket(config: &NodeConfig) -> Option<PathBuf> {
     }
 }
 
-async fn controller(config: &NodeConfig, hostname: &str) -> anyhow::Result<ControllerFactory> {
+async fn controller(
+    config: &NodeConfig,
+    hostname: &str,
+    logs: Option<Logs>,
+) -> anyhow::Result<ControllerFactory> {
     let hostname = hostname.to_owned();
     match &config.engine {
         Engine::Docker(path) => {
@@ -294,6 +331,10 @@ async fn controller(config: &NodeConfig, hostname: &str) -> anyhow::Result<Contr
                 let runtime = DockerController::connect(&path, node).with_process_marker(marker.clone());
                 let runtime =
                     runtime.with_image_cleanup(fetched.clone(), threshold, shoal_config::disk_space);
+                let runtime = match &logs {
+                    Some((store, thread)) => runtime.with_logs(store.clone(), thread.runtime().clone()),
+                    None => runtime,
+                };
                 Arc::new(runtime.with_addresses(shoal_net::own_addresses).with_freezer(Arc::clone(&freezer)))
             }))
         }

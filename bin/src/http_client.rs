@@ -1,5 +1,5 @@
 //! HTTP and HTTPS client for external URLs. It fetches autoscaling metrics, such as a queue length
-//! or a Prometheus query result, and calls webhooks, certificate authorities and DNS providers.
+//! or a Prometheus query result, and calls webhooks, Loki, certificate authorities and DNS providers.
 //!
 //! It does not follow redirects. Paths and queries may contain credentials, so errors and logs
 //! include only the host.
@@ -8,19 +8,17 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
-use hyper::http::request::Builder;
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
 use hyper::http::uri::Scheme;
-use hyper::{Method, Request, Response, Uri};
+use hyper::{Request, Response, Uri};
 use hyper_rustls::{ConfigBuilderExt as _, HttpsConnector, MaybeHttpsStream};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
-use serde_json::{Value, json};
+use serde_json::Value;
 use shoal_actors::leader::autoscaler::{Destinations, FetchMetric};
-use shoal_actors::leader::healer::SendWebhook;
-use shoal_control::heal::Message;
 use shoal_model::is_local;
 use shoal_model::labels::{LOCAL_URLS, NotAllowed};
 use shoal_net::limits::LogLimit;
@@ -35,7 +33,7 @@ pub(crate) fn query() -> FetchMetric {
     static FAILURES: LazyLock<LogLimit> = LazyLock::new(LogLimit::default);
     Arc::new(|url, destinations| {
         Box::pin(async move {
-            let response = send(Request::builder(), &url, String::new(), destinations).await;
+            let response = get(&url, destinations).await;
             let value = response.and_then(|body| {
                 number(&body).ok_or_else(|| "expected a number or a Prometheus query result".to_owned())
             });
@@ -50,16 +48,26 @@ pub(crate) fn query() -> FetchMetric {
     })
 }
 
-/// Returns a callback that POSTs service events to a webhook as JSON.
-pub(crate) fn send_webhook() -> SendWebhook {
-    Arc::new(|Message { url, service, at, text }, destinations| {
-        Box::pin(async move {
-            let body = json!({ "Service": service, "At": shoal_api::time_text(at), "Text": text });
-            send(Request::builder().method(Method::POST), &url, body.to_string(), destinations)
-                .await
-                .map(drop)
-        })
-    })
+/// Builds a POST request. Credentials in the URL are sent with basic authentication.
+pub(crate) fn post(url: &str, content_type: &str, body: String) -> Result<Request<Bytes>, String> {
+    let uri: Uri = url.parse().map_err(|_| "the URL is invalid")?;
+    let mut request = Request::post(&uri).header(CONTENT_TYPE, content_type);
+    if let Some(credentials) = user_info(&uri) {
+        request = request.header(AUTHORIZATION, format!("Basic {}", BASE64_STANDARD.encode(credentials)));
+    }
+    request.body(Bytes::from(body)).map_err(|error| error.to_string())
+}
+
+/// Returns the decoded part of a URL before its `@`.
+pub(crate) fn user_info(uri: &Uri) -> Option<String> {
+    let (encoded, _) = uri.authority()?.as_str().rsplit_once('@')?;
+    Some(percent_encoding::percent_decode_str(encoded).decode_utf8_lossy().into_owned())
+}
+
+/// Describes a response whose status is not a success. The body is omitted, because it can repeat
+/// the request.
+pub(crate) fn rejection<B>(response: &Response<B>) -> Option<String> {
+    (!response.status().is_success()).then(|| format!("the server returned {}", response.status()))
 }
 
 /// Resolves the host once and connects to a checked address, so DNS cannot change it in between.
@@ -138,27 +146,29 @@ pub(crate) fn origin_form(uri: &Uri) -> String {
     uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()))
 }
 
-async fn send(
-    request: Builder,
-    url: &str,
-    body: String,
-    destinations: Destinations,
-) -> Result<Bytes, String> {
-    let request = if body.is_empty() { request } else { request.header(CONTENT_TYPE, "application/json") };
-    let request = request.uri(url).body(Bytes::from(body)).map_err(|error| error.to_string())?;
+pub(crate) async fn get(url: &str, destinations: Destinations) -> Result<Bytes, String> {
+    let request = Request::get(url).body(Bytes::new()).map_err(|error| error.to_string())?;
     let response = exchange(request, destinations, None).await?;
-    if !response.status().is_success() {
-        return Err(format!("the server returned {}", response.status()));
-    }
-    Ok(response.into_body())
+    rejection(&response).map_or_else(|| Ok(response.body().clone()), Err)
 }
 
-/// Sends a request with an absolute URI on a new connection. `tls` replaces the system's roots.
+/// Like [`send`], but also reads the response's body.
 pub(crate) async fn exchange(
     request: Request<Bytes>,
     destinations: Destinations,
     tls: Option<Arc<ClientConfig>>,
 ) -> Result<Response<Bytes>, String> {
+    let (head, body) = send(request, destinations, tls).await?.into_parts();
+    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(|error| error.to_string())?;
+    Ok(Response::from_parts(head, body.to_bytes()))
+}
+
+/// Sends a request with an absolute URI on a new connection. `tls` replaces the system's roots.
+pub(crate) async fn send(
+    request: Request<Bytes>,
+    destinations: Destinations,
+    tls: Option<Arc<ClientConfig>>,
+) -> Result<Response<hyper::body::Incoming>, String> {
     let (mut head, body) = request.into_parts();
     let uri = head.uri.clone();
     let host = uri.host().ok_or("the URL has no host")?;
@@ -166,15 +176,12 @@ pub(crate) async fn exchange(
     let stream = open(&uri, host, (destinations, tls)).await?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(stream).await.map_err(|error| text(&error))?;
-    // The connection task ends when `sender` is dropped.
+    // The connection task ends when `sender` and the response are dropped.
     tokio::spawn(connection);
-    let authority = uri.authority().map_or(host, |authority| authority.as_str());
+    let authority = uri.authority().and_then(|it| it.as_str().rsplit('@').next()).unwrap_or(host);
     head.headers.insert(HOST, HeaderValue::try_from(authority).map_err(|error| text(&error))?);
     head.uri = Uri::try_from(origin_form(&uri)).map_err(|error| text(&error))?;
-    let response = sender.send_request(Request::from_parts(head, Full::new(body))).await;
-    let (head, body) = response.map_err(|error| text(&error))?.into_parts();
-    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(|error| error.to_string())?;
-    Ok(Response::from_parts(head, body.to_bytes()))
+    sender.send_request(Request::from_parts(head, Full::new(body))).await.map_err(|error| text(&error))
 }
 
 /// Parses a plain number, or the first value of a Prometheus query response.
@@ -315,7 +322,7 @@ pub(crate) mod tests {
     async fn https_requires_certificate_from_system_roots() {
         const URL_VARIABLE: &str = "SHOAL_TEST_URL";
         if let Ok(url) = std::env::var(URL_VARIABLE) {
-            return println!("{:?}", send(Request::builder(), &url, String::new(), Destinations::Any).await);
+            return println!("{:?}", get(&url, Destinations::Any).await);
         }
         let issuer = authority("trusted");
         let port = start_server(&issuer).await;
@@ -341,7 +348,7 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn https_to_local_address_is_rejected() {
-        let sent = send(Request::builder(), "https://localhost/", String::new(), Destinations::Remote).await;
+        let sent = get("https://localhost/", Destinations::Remote).await;
         assert!(sent.unwrap_err().contains("--allow local-urls"));
     }
 }

@@ -9,6 +9,8 @@ mod engine;
 mod heap;
 mod http_client;
 pub mod logs;
+mod loki;
+mod notify;
 pub mod priority;
 mod probes;
 mod process_logs;

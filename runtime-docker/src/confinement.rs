@@ -9,13 +9,10 @@ use shoal_state::storage::VolumeError;
 
 use crate::call::{Failure, INSPECT_TIMEOUT, within};
 use crate::images::{self, LocalImage};
-use crate::{labels, volume_data};
+use crate::{labels, log_limit, volume_data};
 
 /// With `NET_RAW`, a task could forge packets. With `MKNOD`, it could keep its volume from moving.
 const DROPPED: [&str; 2] = ["NET_RAW", "MKNOD"];
-/// The only log driver that fills the disk by default.
-const JSON_FILE: &str = "json-file";
-const LOG_LIMITS: [(&str, &str); 2] = [("max-size", "10m"), ("max-file", "3")];
 
 /// Applies the task's confinement, if it has one, to the request that creates its container.
 ///
@@ -34,7 +31,7 @@ pub(crate) async fn apply(
         Some(_) => None,
         None => within(INSPECT_TIMEOUT, docker.info()).await.map_err(Failure::unavailable)?.logging_driver,
     };
-    limit_log(host, engine_driver);
+    log_limit::apply(host, engine_driver);
     for mount in host.mounts.iter_mut().flatten().filter(|mount| mount.typ == Some(MountType::VOLUME)) {
         let Some(name) = mount.source.clone().filter(|name| !is_granted(confinement, task.slot, name)) else {
             continue;
@@ -69,18 +66,6 @@ fn restrict(host: &mut HostConfig, task: &Task, confinement: &Confinement) {
     // The default bridge is shared with other containers, and has no rules that close the host.
     if task.networks.is_empty() {
         host.network_mode = Some("none".to_owned());
-    }
-}
-
-fn limit_log(host: &mut HostConfig, engine_driver: Option<String>) {
-    let mut log = host.log_config.clone().unwrap_or_default();
-    log.typ = log.typ.or(engine_driver);
-    let options = log.config.get_or_insert_default();
-    if log.typ.as_deref() == Some(JSON_FILE) && !options.contains_key("max-size") {
-        for (key, value) in LOG_LIMITS {
-            options.entry(key.to_owned()).or_insert_with(|| value.to_owned());
-        }
-        host.log_config = Some(log);
     }
 }
 
@@ -163,24 +148,6 @@ mod tests {
             "Memory": 1 << 30, "PidsLimit": 5, "NetworkMode": "none",
         });
         assert_eq!(json!(host), expected);
-    }
-
-    #[test]
-    fn only_an_unlimited_json_file_log_gets_limits() {
-        let limited = |files| json!({"Type": JSON_FILE, "Config": {"max-size": "10m", "max-file": files}});
-        let (own, local) =
-            (json!({"Type": JSON_FILE, "Config": {"max-size": "1g"}}), json!({"Type": "local"}));
-        for (log, engine_driver, expected) in [
-            (Value::Null, JSON_FILE, limited("3")),
-            (Value::Null, "journald", Value::Null),
-            (json!({"Type": JSON_FILE, "Config": {"max-file": "5"}}), "journald", limited("5")),
-            (own.clone(), JSON_FILE, own),
-            (local.clone(), JSON_FILE, local),
-        ] {
-            let mut host = from_value(json!({"LogConfig": log})).unwrap();
-            limit_log(&mut host, Some(engine_driver.into()));
-            assert_eq!(json!(host.log_config), expected);
-        }
     }
 
     #[test]

@@ -15,6 +15,7 @@ use bollard::query_parameters::{
 use bollard::{API_DEFAULT_VERSION, Docker};
 use shoal_agent::image::cleanup::CleanupThreshold;
 use shoal_agent::image::{ImageArchive, ImageOffer, ImageSource};
+use shoal_agent::logs::LogSink;
 use shoal_agent::task::{
     CleanupOutcome, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
     StandaloneContainers, check_claims,
@@ -33,6 +34,8 @@ use crate::freezer::Freezer;
 use crate::generic::Reservations;
 use crate::id_map::IdMapCache;
 use crate::images::{self, Cleanup, Images, MeasureDisk};
+use crate::log_limit::EngineDefaults;
+use crate::logs::Collector;
 use crate::probe::Prober;
 use crate::processes::Processes;
 use crate::volume_data::{Replicas, VolumeData};
@@ -87,6 +90,8 @@ pub struct DockerController {
     restamped: Arc<tokio::sync::Notify>,
     volume_data: OnceLock<(Arc<VolumeData>, Arc<Replicas>)>,
     freezer: Option<Arc<Freezer>>,
+    log_defaults: EngineDefaults,
+    logs: Option<Collector>,
 }
 
 impl DockerController {
@@ -115,6 +120,8 @@ impl DockerController {
             restamped: Arc::default(),
             volume_data: OnceLock::new(),
             freezer: None,
+            log_defaults: EngineDefaults::default(),
+            logs: None,
         }
     }
 
@@ -163,6 +170,24 @@ impl DockerController {
     ) -> Self {
         self.images.cleanup = Some(Cleanup::open(file, threshold, measure));
         self
+    }
+
+    /// Copies the output of all tasks to `sink`. That work runs on `runtime`, and blocks its thread.
+    #[must_use]
+    pub fn with_logs(self, sink: Arc<dyn LogSink>, runtime: tokio::runtime::Handle) -> Self {
+        Self { logs: Some(Collector::new(self.socket.clone().into(), sink, runtime)), ..self }
+    }
+
+    fn watch_log(&self, task: TaskId, state: &RunState, container: &str) {
+        if let Some(logs) = self.logs.as_ref().filter(|_| *state != RunState::Created) {
+            logs.watch(task, container);
+        }
+    }
+
+    fn unhealthy_exit(&self, container: &ContainerInspectResponse) -> Option<ExitStatus> {
+        let exit = state::unhealthy_exit(container)?;
+        self.logs.iter().for_each(|logs| logs.record_health(container));
+        Some(exit)
     }
 
     pub(crate) fn docker(&self) -> Result<&Docker, ControllerError> {
@@ -218,7 +243,9 @@ impl DockerController {
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
         let listed = within(INSPECT_TIMEOUT, self.docker()?.list_containers(Some(options))).await;
         let listed = listed.map_err(Failure::unavailable)?;
-        Ok(listed.iter().filter_map(state::from_summary).collect())
+        let listed: Vec<_> = listed.iter().filter_map(state::from_summary).collect();
+        listed.iter().for_each(|it| self.watch_log(it.task_id, &it.state, &it.status.container_id));
+        Ok(listed)
     }
 
     async fn inspect_state(&self, task: TaskId) -> Result<ContainerInspectResponse, ControllerError> {
@@ -230,7 +257,7 @@ impl DockerController {
         if let Some(pid) = status.pid {
             self.processes.observe(&id, pid);
         }
-
+        self.watch_log(task, &run, &id);
         if let (RunState::Running { healthy }, Some(known)) = (run, self.known().get_mut(&task)) {
             known.checked = Some(healthy.is_some());
         }
@@ -251,8 +278,18 @@ impl DockerController {
             check_claims(&*store, task, None).await?;
         }
         let name = task.name();
-        let result = self.create_uncancellable(docker, task.id, &name, &body).await;
-        let status = self.created(task, result, &bridges.names).await?;
+        let status = loop {
+            let unknown = self.log_defaults.apply(body.host_config.get_or_insert_default());
+            let result = self.create_uncancellable(docker, task.id, &name, &body).await;
+            let unknown = unknown.filter(|_| result.is_ok());
+            let status = self.created(task, result, &bridges.names).await?;
+            let Some(unknown) = unknown else { break status };
+            if !self.log_defaults.learn(unknown, &self.inspect_state(task.id).await?) {
+                break status;
+            }
+            // The log settings of a container cannot be changed.
+            self.remove_container(task.id, &status.container_id).await?;
+        };
         if image.expected_id.is_some()
             && status.pid.is_none()
             && status.exit_code.is_none()
@@ -398,7 +435,7 @@ impl DockerController {
         loop {
             let container = self.inspect_state(task).await?;
             let (run, _) = state::from_inspect(&container);
-            if let Some(exit) = state::unhealthy_exit(&container) {
+            if let Some(exit) = self.unhealthy_exit(&container) {
                 return Ok(RunState::Exited(exit));
             }
             if run != (RunState::Running { healthy: Some(false) }) {
@@ -459,7 +496,7 @@ impl DockerController {
         loop {
             tokio::time::sleep(UNHEALTHY_POLL).await;
             let container = self.inspect_state(task).await?;
-            if let Some(exit) = state::unhealthy_exit(&container) {
+            if let Some(exit) = self.unhealthy_exit(&container) {
                 return Ok(exit);
             }
         }
@@ -487,17 +524,27 @@ impl DockerController {
         let id = match self.find(task).await {
             Ok(id) => id,
             Err(ControllerError::NotFound(_)) => {
+                self.logs.iter().for_each(|logs| logs.forget(task));
                 self.bridges.remove_unused(self.docker()?).await;
                 return Ok(());
             }
             Err(error) => return Err(error),
         };
+        if let Some(logs) = &self.logs {
+            logs.finish(task).await;
+        }
+        self.remove_container(task, &id).await?;
+        self.bridges.remove_unused(self.docker()?).await;
+        Ok(())
+    }
+
+    async fn remove_container(&self, task: TaskId, id: &str) -> Result<(), ControllerError> {
         let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
-        let call = self.docker()?.remove_container(&id, Some(options));
+        let call = self.docker()?.remove_container(id, Some(options));
         match within(CHANGE_TIMEOUT, call).await.map_err(|failure| failure.into_inspect_error(task)) {
             Ok(()) | Err(ControllerError::NotFound(_)) => {
                 self.known().remove(&task);
-                self.bridges.remove_unused(self.docker()?).await;
+                self.logs.iter().for_each(|logs| logs.forget(task));
                 Ok(())
             }
             Err(error) => Err(error),
@@ -590,7 +637,13 @@ impl Controller for DockerController {
     }
 
     fn probe(&self) -> BoxFuture<'_, EngineProbe> {
-        Box::pin(self.prober.probe(&self.socket))
+        Box::pin(async {
+            let probe = self.prober.probe(&self.socket).await;
+            if probe != EngineProbe::Responded {
+                self.log_defaults.forget();
+            }
+            probe
+        })
     }
 
     fn without_process(&self, containers: BTreeSet<String>) -> BoxFuture<'_, BTreeSet<String>> {

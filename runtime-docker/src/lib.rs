@@ -51,6 +51,8 @@ mod id_map;
 mod images;
 pub mod json;
 mod labels;
+mod log_limit;
+mod logs;
 mod networks;
 mod other_writers;
 mod probe;

@@ -47,6 +47,7 @@ pub mod pattern;
 pub mod postgres;
 pub mod prometheus;
 pub mod protection;
+pub mod receiver;
 pub mod requirements;
 pub mod routing;
 pub mod runner;

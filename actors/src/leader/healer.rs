@@ -1,45 +1,26 @@
-//! The leader's self-healing loop. It applies the rules that users have enabled and calls their
-//! webhooks.
+//! The leader's self-healing loop. It applies the rules that users have enabled.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use rand::{RngCore as _, SeedableRng as _};
 use rand_chacha::ChaCha12Rng;
 use shoal_agent::metrics::{Plot, SAMPLE_INTERVAL, Subject};
-use shoal_control::heal::{
-    COMPARISON_WINDOW, Comparison, Healer, Message, ResponseCounts, WebhookNotifier, watched,
-};
-use shoal_model::{Backoff, BoxFuture, Metric, NodeId, ServiceId, Timestamp};
-use shoal_net::runtime::task_scope::Scope;
+use shoal_control::heal::{COMPARISON_WINDOW, Comparison, Healer, ResponseCounts, watched};
+use shoal_model::{Metric, ServiceId, Timestamp};
 use shoal_state::store::State;
 
-use super::autoscaler::{Destinations, act, settled};
+use super::autoscaler::{act, settled};
 use super::term::while_leading;
 use crate::clock::Clock;
 use crate::metrics::Metrics;
 use shoal_raft::RaftHandle;
 
-/// Timeout for one webhook call.
-const SEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of attempts to deliver a webhook.
-const TRIES: u32 = 4;
-const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(16));
-
-/// Delivers a webhook message.
-pub type SendWebhook =
-    Arc<dyn Fn(Message, Destinations) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
-
 /// Applies the self-healing rules to the latest metrics while this manager is the leader.
 pub(crate) struct HealerLoop {
-    pub(crate) node: NodeId,
     pub(crate) raft: RaftHandle,
     pub(crate) clock: Clock,
     pub(crate) node_metrics: Arc<Metrics>,
-    pub(crate) send_webhook: SendWebhook,
-    /// Runs the webhook calls. They outlive a term, because the next leader does not repeat them.
-    pub(crate) scope: Scope,
 }
 
 impl HealerLoop {
@@ -49,32 +30,14 @@ impl HealerLoop {
 
     async fn run_term(&self, term: u64, seed: u64) {
         let (mut healer, mut rng) = (Healer::default(), ChaCha12Rng::seed_from_u64(seed));
-        tokio::time::sleep_until(settled(&self.clock)).await;
-        let mut notifier = WebhookNotifier::starting_at((self.clock)());
+        let Self { raft, clock, node_metrics } = self;
         loop {
-            self.heal(term, &mut healer, &mut notifier, &mut rng).await;
-            tokio::time::sleep_until(settled(&self.clock)).await;
-        }
-    }
-
-    async fn heal(
-        &self,
-        term: u64,
-        healer: &mut Healer,
-        notifier: &mut WebhookNotifier,
-        rng: &mut ChaCha12Rng,
-    ) {
-        let Self { node, raft, clock, node_metrics, send_webhook, scope } = self;
-        let (state, cache) = (raft.state(), node_metrics.cache(clock()));
-        let responses = compare(&state, node_metrics, clock()).await;
-        for action in healer.decide(&state, &cache, &responses, clock(), rng) {
-            act(raft, term, clock, action).await;
-        }
-        let state = raft.state();
-        let alerts = cache.alerts(&state, Some(*node));
-        let alerts = alerts.into_iter().map(|alert| (alert.id, alert.to_string())).collect();
-        for message in notifier.take(&state, alerts, clock()) {
-            scope.spawn(deliver(Arc::clone(send_webhook), message, Destinations::of(&state)));
+            tokio::time::sleep_until(settled(clock)).await;
+            let (state, cache) = (raft.state(), node_metrics.cache(clock()));
+            let responses = compare(&state, node_metrics, clock()).await;
+            for action in healer.decide(&state, &cache, &responses, clock(), &mut rng) {
+                act(raft, term, clock, action).await;
+            }
         }
     }
 }
@@ -114,17 +77,4 @@ async fn counts(
         points.iter().map(|point| f64::from(point.mean) * SAMPLE_INTERVAL.as_secs_f64()).sum()
     };
     ResponseCounts { responses: count(Metric::Responses).await, errors: count(Metric::Errors).await }
-}
-
-async fn deliver(send_webhook: SendWebhook, message: Message, destinations: Destinations) {
-    for nth in 0..TRIES {
-        let result = tokio::time::timeout(SEND_TIMEOUT, send_webhook(message.clone(), destinations)).await;
-        match result.unwrap_or_else(|_| Err("request timed out".to_owned())) {
-            Ok(()) => return,
-            Err(error) => {
-                tracing::info!(service = message.service, error, "failed to deliver webhook");
-            }
-        }
-        tokio::time::sleep(RETRY.delay_after(nth)).await;
-    }
 }

@@ -14,6 +14,7 @@ pub mod autoscaler;
 pub mod certificates;
 pub(crate) mod container_jobs;
 pub mod healer;
+pub mod notifier;
 pub mod orchestrator;
 pub(crate) mod recovery;
 pub mod scheduler;

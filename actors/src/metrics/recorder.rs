@@ -17,6 +17,7 @@ use super::Metrics;
 use super::alert_watch::{AlertWatch, Watched};
 use super::meter::MetricsReader;
 use crate::clock::Clock;
+use crate::logs::LogStore;
 use crate::peer_addresses::PeerAddresses;
 use crate::role::WhileManager;
 use crate::task_runner::{RunningTask, TaskRunnerHandle};
@@ -36,6 +37,7 @@ pub(crate) struct Recorder {
     pub(crate) name: String,
     pub(crate) runner: TaskRunnerHandle,
     pub(crate) meter: MetricsReader,
+    pub(crate) logs: Option<Arc<LogStore>>,
     pub(crate) endpoint: Endpoint,
     pub(crate) addresses: PeerAddresses,
     pub(crate) clock: Clock,
@@ -70,7 +72,8 @@ impl Recorder {
             let Some(measured) = self.meter.measure(&running).await else { continue };
             let disk = measured.node.get(Metric::Disk).map_or(0, |used| (used * 100.0).ceil() as u8);
             self.node_metrics.disk_used_percent.store(disk, std::sync::atomic::Ordering::Relaxed);
-            let node_metrics = NodeMetrics { alerts: alerts.clone(), ..measured };
+            let node_metrics =
+                NodeMetrics { alerts: alerts.clone(), log_error: self.log_error(), ..measured };
             let now = (self.clock)();
             let task = |(id, sample): &(TaskId, Sample)| (Subject::Task(*id), *sample);
             let service = |(id, sample)| (Subject::Service(id), sample);
@@ -102,6 +105,12 @@ impl Recorder {
                 (watch, alerts) = self.check(watch, self.watched(&running), now).await;
             }
         }
+    }
+
+    fn log_error(&self) -> String {
+        let stats = self.logs.as_ref().map(|logs| logs.stats()).unwrap_or_default();
+        let write = stats.write_error.map(|error| format!("fails to store logs: {error}"));
+        write.or_else(|| Some(format!("fails to forward logs: {}", stats.forward_error?))).unwrap_or_default()
     }
 
     /// Returns the series in this node's history that are checked for trends.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use shoal_agent::attach::AttachRequest;
 use shoal_agent::doctor::NodeReport;
+use shoal_agent::logs::LogQuery;
 use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_model::grants::Grants;
@@ -20,6 +21,7 @@ use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
 use shoal_net::transport::Window;
 use shoal_state::backup::{BackupKey, BackupName};
+use shoal_state::notifications::Target;
 use shoal_state::protection::Destination;
 use shoal_state::storage::VolumeStore;
 use shoal_state::store::{Command, State};
@@ -34,6 +36,7 @@ use crate::backup::{Backup, BackupFile, BackupStatus, FileStream};
 use crate::doctor::Doctor;
 use crate::engine::EngineConnection;
 use crate::leader::autoscaler::{self, Destinations};
+use crate::logs::LogResults;
 use crate::peering::PeerStatus;
 use crate::repository::{Repository, Snapshot};
 
@@ -331,6 +334,19 @@ impl MonitoringApi for Node {
     async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {
         let state = self.state()?;
         self.require_member()?.components.metrics.history(&state, plot).await
+    }
+
+    async fn test_target(&self, target: Arc<Target>) -> Result<(), ApiError> {
+        let notifications = self.member().and_then(|member| member.manager()?.notifications.clone());
+        let sent = notifications.ok_or(ApiError::NotManager)?.test(target).await;
+        sent.map_err(|error| ApiError::Invalid(format!("failed to send the test message: {error}")))
+    }
+
+    fn search_logs(&self, query: LogQuery) -> LogResults {
+        match self.member().zip(self.state().ok()) {
+            Some((member, state)) => member.components.logs.search(state, query),
+            None => Box::pin(futures_util::stream::empty()),
+        }
     }
 }
 

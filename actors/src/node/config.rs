@@ -18,7 +18,8 @@ use crate::doctor::InspectHost;
 use crate::engine::EngineConnector;
 use crate::leader::autoscaler::FetchMetric;
 use crate::leader::certificates::Acme;
-use crate::leader::healer::SendWebhook;
+use crate::leader::notifier::SendMessage;
+use crate::logs::LogStore;
 use crate::mesh::MeshFactory;
 use crate::metrics::MetricsCallback;
 use crate::repository::OpenRepository;
@@ -72,13 +73,15 @@ pub struct NodeConfig {
     pub acme: Option<Arc<dyn Acme>>,
     /// Opens the destination of backups. If `None`, this node cannot use one.
     pub open_repository: Option<OpenRepository>,
+    /// The store into which the runtime copies the output of tasks. If `None`, no logs are retained.
+    pub logs: Option<Arc<LogStore>>,
     /// Metrics configuration. If `None`, no metrics are collected.
     pub measures: Option<MetricsConfig>,
     /// Multiplier for heartbeats and timeouts. Must be the same on all nodes of the cluster.
     pub time_scale: TimeScale,
 }
 
-/// Configuration of metrics collection, autoscaling and self-healing.
+/// Configuration of metrics collection, autoscaling, self-healing and notifications.
 #[derive(Clone)]
 pub struct MetricsConfig {
     pub source: MetricsSource,
@@ -86,8 +89,8 @@ pub struct MetricsConfig {
     pub file: PathBuf,
     /// Fetches external autoscaling metrics.
     pub query: FetchMetric,
-    /// Delivers self-healing webhooks.
-    pub send_webhook: SendWebhook,
+    /// Delivers notifications.
+    pub send_message: SendMessage,
 }
 
 /// The source of a node's metrics.

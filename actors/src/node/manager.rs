@@ -22,6 +22,7 @@ use crate::dispatcher::DispatcherActor;
 use crate::identity::{CaServer, PeerCheck};
 use crate::leader::StopActor;
 use crate::leader::autoscaler::Waker;
+use crate::leader::notifier::Notifications;
 use crate::leader::recovery::ReportCollector;
 use crate::peering::Peering;
 
@@ -42,6 +43,8 @@ pub(super) struct Manager {
     pub(super) feed: Feed,
     /// Wakes services that are scaled to zero.
     pub(super) waker: Waker,
+    /// `None` if metrics are disabled.
+    pub(super) notifications: Option<Arc<Notifications>>,
     pub(super) attachments: AttachmentServer,
     pub(super) containers: Arc<ClusterContainers>,
     pub(super) records: Arc<RecordServer>,

@@ -36,6 +36,7 @@ use crate::leader::announce::Announcer;
 use crate::leader::autoscaler::{self, Waker};
 use crate::leader::certificates::CertificateLoop;
 use crate::leader::healer::HealerLoop;
+use crate::leader::notifier::Notifications;
 use crate::leader::recovery::{OwnReport, ReportCollector};
 use crate::leader::volume_moves::VolumeMover;
 use crate::leader::volume_protection::VolumeProtector;
@@ -114,6 +115,7 @@ impl Wiring<'_> {
             recovery: self.start_recovery(),
             containers: self.start_containers(),
             waker: self.start_metrics_loops(),
+            notifications: self.start_notifications(),
             offsite: self.start_volumes(&backups),
             backups,
             dispatcher,
@@ -285,6 +287,21 @@ impl Wiring<'_> {
         offsite
     }
 
+    fn start_notifications(&self) -> Option<Arc<Notifications>> {
+        let components = &self.member.components;
+        let notifications = Arc::new(Notifications {
+            node: self.node,
+            raft: self.raft.clone(),
+            clock: self.parts.clock.clone(),
+            node_metrics: components.metrics.node_metrics.clone()?,
+            logs: Arc::clone(&components.logs),
+            send: Arc::clone(&self.parts.measures.as_ref()?.send_message),
+            time_scale: self.parts.time_scale,
+        });
+        notifications.start(&self.scope);
+        Some(notifications)
+    }
+
     /// Starts the autoscaler and the healer, unless metrics are disabled.
     fn start_metrics_loops(&self) -> Waker {
         let Self { parts, member, raft, scope, .. } = self;
@@ -295,12 +312,9 @@ impl Wiring<'_> {
             let (clock, query) = (parts.clock.clone(), Arc::clone(&measures.query));
             scope.spawn(autoscaler::run(raft.clone(), Arc::clone(node_metrics), clock, query, waker.clone()));
             let healer = HealerLoop {
-                node: self.node,
                 raft: raft.clone(),
                 clock: parts.clock.clone(),
                 node_metrics: Arc::clone(node_metrics),
-                send_webhook: Arc::clone(&measures.send_webhook),
-                scope: scope.clone(),
             };
             scope.spawn(healer.run(self.rng(Purpose::Healer)));
         }

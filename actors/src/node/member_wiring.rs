@@ -33,6 +33,7 @@ use crate::identity::{Renewal, StoredMember};
 use crate::images::{ClusterImages, Images, TransferStats, remove_unused_images};
 use crate::ingress::LocalIngress;
 use crate::inputs::{Expander, Inputs};
+use crate::logs::ClusterLogs;
 use crate::manager_client::ManagerClient;
 use crate::mesh::{ClusterController, MeshParts};
 use crate::metrics::{HistoryReader, HostReader, Metrics, MetricsReader, Recorder, starts_on_full_disk};
@@ -305,6 +306,13 @@ impl<'a> Wiring<'a> {
                 parts.open_repository.clone(),
             )),
             images: Images::new(*node, Arc::clone(&engines), self.raft()),
+            logs: Arc::new(ClusterLogs::new(
+                *node,
+                parts.logs.clone(),
+                endpoint.clone(),
+                addresses.clone(),
+                self.scope.clone(),
+            )),
             containers,
             engines,
             recovery,
@@ -397,6 +405,7 @@ impl<'a> Wiring<'a> {
                 name: parts.hostname.clone(),
                 runner: runtime.runner.clone(),
                 meter,
+                logs: parts.logs.clone(),
                 endpoint: parts.endpoint.clone(),
                 addresses: addresses.clone(),
                 clock: parts.clock.clone(),

@@ -74,6 +74,7 @@ use crate::error::{internal, propose_error};
 use crate::files::Files;
 use crate::identity::{Renewal, StoredMember};
 use crate::leader::certificates::Acme;
+use crate::logs::LogStore;
 use crate::mesh::MeshFactory;
 use crate::metrics::definitions::ActorMetrics;
 use crate::peer_addresses::PeerAddresses;
@@ -107,6 +108,7 @@ struct NodeParts {
     inspect_host: Option<InspectHost>,
     acme: Option<Arc<dyn Acme>>,
     open_repository: Option<OpenRepository>,
+    logs: Option<Arc<LogStore>>,
     measures: Option<MetricsConfig>,
     time_scale: TimeScale,
     actor_thread: ActorThread,

@@ -83,6 +83,8 @@ impl Collector for NodeCollector {
         engine(&mut out, &node)?;
         host(&mut out, &node)?;
         images(&mut out, &node)?;
+        logs(&mut out, &node)?;
+        notifications(&mut out, &node)?;
         gossip(&mut out, &node)?;
         raft(&mut out, &node)?;
         discovery(&mut out, &node)?;
@@ -96,6 +98,29 @@ impl Collector for NodeCollector {
         )?;
         process(&mut out)
     }
+}
+
+fn logs(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
+    let stats = node.0.logs.as_ref().map(|logs| logs.stats()).unwrap_or_default();
+    out.gauge("shoal_logs_size_bytes", "Size of the retained logs on this node", stats.bytes)?;
+    out.counter("shoal_logs_stored_lines", "Number of log lines stored", stats.stored_lines)?;
+    out.counter(
+        "shoal_logs_dropped_lines",
+        "Number of log lines that could not be stored",
+        stats.dropped_lines,
+    )?;
+    out.counter("shoal_logs_forwarded_lines", "Number of log lines sent to Loki", stats.forwarded_lines)?;
+    let has_failed = stats.forward_error.is_some().into();
+    out.gauge("shoal_logs_forward_failed", "Whether the last request to Loki failed", has_failed)
+}
+
+fn notifications(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
+    let Some(state) = node.raft().map(|raft| raft.state()) else { return Ok(()) };
+    let outboxes = || state.notifications().outboxes.values();
+    let (queued, failing) = (outboxes().map(|it| it.queue.len()), outboxes().filter(|it| it.error.is_some()));
+    out.gauge("shoal_notifications_queued", "Number of undelivered events", queued.sum::<usize>() as u64)?;
+    let help = "Number of notification targets whose last delivery failed";
+    out.gauge("shoal_notifications_failing_targets", help, failing.count() as u64)
 }
 
 fn backups(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {

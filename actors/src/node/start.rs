@@ -67,6 +67,7 @@ impl Node {
             inspect_host: config.inspect_host,
             acme: config.acme,
             open_repository: config.open_repository,
+            logs: config.logs,
             measures: config.measures,
             time_scale: config.time_scale,
             actor_thread: ActorThread::here(),

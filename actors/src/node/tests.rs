@@ -72,6 +72,7 @@ impl Machine {
             inspect_host: None,
             acme: None,
             open_repository: None,
+            logs: None,
             measures: None,
             time_scale: TimeScale::DEFAULT,
         };

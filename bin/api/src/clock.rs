@@ -22,6 +22,20 @@ pub fn text(at: Timestamp) -> String {
         .unwrap_or_else(|| "0001-01-01T00:00:00Z".to_owned())
 }
 
+/// Formats nanoseconds since the Unix epoch like Docker's logs, with nine decimals.
+pub(crate) fn nanos_text(nanos: u64) -> String {
+    let seconds = text(Timestamp(nanos / 1_000_000_000 * 1000));
+    format!("{}.{:09}Z", seconds.trim_end_matches('Z'), nanos % 1_000_000_000)
+}
+
+/// Returns the time in the query parameter `name`, in nanoseconds since the Unix epoch.
+pub(crate) fn parse_nanos(name: &str, text: &str) -> Result<u64, String> {
+    let nanos = parse_time(text, now()).map(|at| at.0.saturating_mul(1_000_000));
+    nanos.ok_or_else(|| {
+        format!("{name}: invalid time {text:.100?}: expected a duration such as 2h, or a time such as 2026-01-31T12:00:00Z")
+    })
+}
+
 /// Parses a time in the formats that Docker clients send: a duration before `now`, Unix seconds, or
 /// RFC 3339, in which the time of day, seconds or time zone may be omitted.
 pub(super) fn parse_time(text: &str, now: Timestamp) -> Option<Timestamp> {

@@ -44,6 +44,7 @@ use crate::convert::{NodeView, node_json, service_json, written_spec_json};
 pub use crate::engine::proxy::{EngineOf, send_to};
 pub use crate::engine::remote::read_field;
 pub use crate::handlers::history::{object as history_object, subject as history_subject};
+pub use crate::handlers::log_search::{last_lines, search as search_logs};
 pub use crate::handlers::nodes::resolve as resolve_node;
 pub use crate::handlers::services::resolve as resolve_service;
 pub use crate::handlers::tasks::resolve as resolve_task;

@@ -120,6 +120,8 @@ pub struct SshHost {
     pub(crate) host: String,
     pub(crate) port: Option<u16>,
     pub(crate) socket: Option<String>,
+    /// Whether a user other than root connects to the socket with sudo. No address sets it.
+    pub(crate) as_root: bool,
 }
 
 impl SshHost {
@@ -141,6 +143,7 @@ impl SshHost {
             host: host.to_owned(),
             port,
             socket: socket.map(str::to_owned),
+            as_root: false,
         })
     }
 }

@@ -48,6 +48,7 @@ mod objects;
 mod output;
 mod progress;
 mod registry;
+mod retained_logs;
 mod spec;
 mod tasks;
 mod transport;
@@ -67,11 +68,11 @@ use shoal_stack::{compose, parse, versions};
 use tokio::sync::OnceCell;
 
 use self::commands::{
-    audit, backup, certificate, container, content, dial_stdio, discovery, doctor, exec, history, ingress,
-    man, migrate, network, node, peer, plan, port, remote, service, stack, swarm, system, tenant, token, top,
-    ui, up, user, volume,
+    audit, backup, certificate, cluster, container, content, dial_stdio, discovery, doctor, exec, history,
+    ingress, man, migrate, network, node, peer, plan, port, remote, service, stack, swarm, system, tenant,
+    token, top, ui, up, user, volume,
 };
-use args::{BackupCommand, Cli, CliCommand, StackCommand, SwarmCommand, VolumeCommand};
+use args::{BackupCommand, Cli, CliCommand, ClusterCommand, StackCommand, SwarmCommand, VolumeCommand};
 pub use client::Client;
 use connection::Scope;
 pub use error::{CliError, ClientError, Outcome};
@@ -80,9 +81,8 @@ pub use output::print;
 use shoal_api_types::SystemVersion;
 
 /// Top-level `docker` commands and their Shoal equivalents, suggested after an unknown subcommand.
-const DOCKER_EQUIVALENTS: [(&str, &str); 6] = [
+const DOCKER_EQUIVALENTS: [(&str, &str); 5] = [
     ("ps", "shoal service ps SERVICE, shoal node ps, or shoal stack ps STACK"),
-    ("logs", "shoal service logs SERVICE"),
     ("run", "shoal service create IMAGE"),
     ("ls", "shoal service ls"),
     ("deploy", "shoal stack deploy"),
@@ -189,6 +189,10 @@ async fn run_subcommand<'a>(
     match subcommand {
         CliCommand::Up(flags) => up::up(&flags).await,
         CliCommand::Down(flags) => up::down(&flags).await,
+        CliCommand::Cluster(ClusterCommand::Create(args)) => Box::pin(cluster::create(&args)).await,
+        CliCommand::Cluster(ClusterCommand::Upgrade(args)) => {
+            Box::pin(cluster::upgrade::run(client().await?, &args)).await
+        }
         CliCommand::Swarm(subcommand) => swarm::run(client().await?, subcommand).await,
         CliCommand::Node(subcommand) => node::run(client().await?, subcommand).await,
         CliCommand::Network(subcommand) => network::run(client().await?, subcommand).await,
@@ -222,6 +226,8 @@ async fn run_subcommand<'a>(
         }
         CliCommand::Certificate(subcommand) => certificate::run(client().await?, subcommand).await,
         CliCommand::History(args) => history::run(client().await?, &args).await,
+        CliCommand::Logs(args) => commands::log_search::run(client().await?, &args).await,
+        CliCommand::Notify(subcommand) => commands::notify::run(client().await?, subcommand).await,
         CliCommand::Doctor(args) => doctor::run(client().await?, &args).await,
         CliCommand::Top(args) => top::run(client().await?, args).await,
         CliCommand::Ui(args) => ui::run(client().await?, &args).await,

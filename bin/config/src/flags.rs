@@ -56,6 +56,15 @@ pub(super) struct Flags {
     /// [default: 85%].
     #[arg(long, value_name = "PERCENT|off")]
     pub(super) image_cleanup: Option<String>,
+    /// Time for which the output of tasks is retained, or off [default: 7d].
+    #[arg(long, value_name = "DURATION|off")]
+    pub(super) task_log_retention: Option<String>,
+    /// Maximum disk space for the retained output of tasks [default: 1g].
+    #[arg(long, value_name = "SIZE")]
+    pub(super) task_log_size: Option<String>,
+    /// Push endpoint of a Loki server that receives the retained output [default: disabled].
+    #[arg(long, value_name = "URL")]
+    pub(super) loki_url: Option<String>,
     /// TCP listen address for /metrics [default: disabled].
     #[arg(long, value_name = "ADDR:PORT")]
     pub(super) metrics: Option<String>,
@@ -134,6 +143,9 @@ impl Flags {
             "ui" => one(&self.ui),
             "engine" => one(&self.engine),
             "image-cleanup" => one(&self.image_cleanup),
+            "task-log-retention" => one(&self.task_log_retention),
+            "task-log-size" => one(&self.task_log_size),
+            "loki-url" => one(&self.loki_url),
             "metrics" => one(&self.metrics),
             "publish-address" => self.publish_address.clone(),
             "names-address" => one(&self.names_address),

@@ -25,7 +25,7 @@ const fn key(name: &'static str, shape: Shape) -> Key {
 }
 
 /// All settings. Each can be set by a flag, a variable or the file.
-pub(super) const KEYS: [Key; 29] = [
+pub(super) const KEYS: [Key; 32] = [
     key("data-dir", Shape::Text),
     key("listen", Shape::Text),
     key("advertise", Shape::Text),
@@ -37,6 +37,9 @@ pub(super) const KEYS: [Key; 29] = [
     key("ui", Shape::Text),
     key("engine", Shape::Text),
     key("image-cleanup", Shape::Text),
+    key("task-log-retention", Shape::Text),
+    key("task-log-size", Shape::Text),
+    key("loki-url", Shape::Text),
     key("metrics", Shape::Text),
     key("publish-address", Shape::List),
     key("names-address", Shape::Text),

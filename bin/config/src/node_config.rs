@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use shoal_agent::image::cleanup::CleanupThreshold;
-use shoal_model::{AddressPools, Availability, PoolsError};
+use shoal_model::{AddressPools, Availability, PoolsError, Secret};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
 use super::ConfigError;
@@ -89,6 +89,12 @@ pub struct NodeConfig {
     pub engine: Engine,
     /// Usage of the engine's disk at which unused images are removed. `None` keeps all images.
     pub image_cleanup: Option<CleanupThreshold>,
+    /// Time for which the output of tasks is retained. Zero retains nothing.
+    pub task_log_retention: Duration,
+    /// Maximum size of the retained output, in bytes.
+    pub task_log_size: u64,
+    /// The URL to which the retained output is pushed. It may contain a password.
+    pub loki_url: Option<Secret>,
     /// Separate TCP listen address for `/metrics`.
     pub metrics: Option<SocketAddr>,
     /// Host addresses that published ports bind to. Empty means all.
@@ -134,6 +140,9 @@ impl Default for NodeConfig {
             ui: None,
             engine: Engine::Docker(PathBuf::from("/var/run/docker.sock")),
             image_cleanup: Some(CleanupThreshold::DEFAULT),
+            task_log_retention: Duration::from_hours(7 * 24),
+            task_log_size: 1 << 30,
+            loki_url: None,
             metrics: None,
             publish: Vec::new(),
             names: None,
@@ -210,6 +219,10 @@ impl NodeConfig {
             ui: one(layer, "ui", values::addr)?,
             engine: one(layer, "engine", values::engine)?.unwrap_or(base.engine),
             image_cleanup: one(layer, "image-cleanup", image_cleanup)?.unwrap_or(base.image_cleanup),
+            task_log_retention: one(layer, "task-log-retention", task_log_retention)?
+                .unwrap_or(base.task_log_retention),
+            task_log_size: one(layer, "task-log-size", task_log_size)?.unwrap_or(base.task_log_size),
+            loki_url: one(layer, "loki-url", loki_url)?,
             metrics: one(layer, "metrics", values::addr)?,
             publish: many(layer, "publish-address", ip)?,
             names: one(layer, "names-address", ip)?,
@@ -256,6 +269,30 @@ fn image_cleanup(text: &str) -> Result<Option<CleanupThreshold>, InvalidValue> {
         None if text == "off" => Ok(None),
         _ => invalid(format!("invalid disk usage {text:?}"), "expected a percentage from 1% to 99%, or off"),
     }
+}
+
+fn task_log_retention(text: &str) -> Result<Duration, InvalidValue> {
+    match shoal_model::units::parse_duration_with_days(text) {
+        Some(age) if (60..=365 * 24 * 3600).contains(&age.as_secs()) => Ok(age),
+        None if text == "off" => Ok(Duration::ZERO),
+        _ => invalid(format!("invalid duration {text:?}"), "expected a duration from 1m to 365d, or off"),
+    }
+}
+
+fn task_log_size(text: &str) -> Result<u64, InvalidValue> {
+    match shoal_model::units::parse_size(text) {
+        Some(bytes) if bytes >= 1 << 20 => Ok(bytes),
+        _ => invalid(format!("invalid size {text:?}"), "expected at least 1m, such as 500m or 10g"),
+    }
+}
+
+fn loki_url(text: &str) -> Result<Secret, InvalidValue> {
+    let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://")).unwrap_or_default();
+    let has_path = rest.split_once('/').is_some_and(|(host, path)| !host.is_empty() && !path.is_empty());
+    if has_path && text.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Ok(Secret(text.into()));
+    }
+    invalid("invalid URL", "expected an http:// or https:// URL with a path, such as /loki/api/v1/push")
 }
 
 fn ip(text: &str) -> Result<IpAddr, InvalidValue> {

@@ -54,6 +54,7 @@ pub(crate) fn viewer(visit: &Visit, kind: &str, id: &str) -> Html {
               <input type="hidden" name="tab" value="logs">
               <input type="search" name="q" value="{0}" placeholder="Search" aria-label="Search">
             </form>
+            <a class="button" href="{4}">Older logs</a>
             <a class="button" href="/ui/logs/download?{1}={2}&amp;q={3}" download>Download</a>
           </header>
           <pre id="log" role="log" tabindex="0" aria-label="Log lines" data-log="/ui/logs?{1}={2}" data-static></pre>
@@ -62,6 +63,7 @@ pub(crate) fn viewer(visit: &Visit, kind: &str, id: &str) -> Html {
         kind,
         id,
         escape(visit.parameter("q")),
+        format!("/ui/log-search?{kind}={id}"),
     )
 }
 
@@ -264,7 +266,7 @@ impl LogReader {
 }
 
 /// Strips escape sequences and control characters, and truncates long lines.
-fn plain(text: &str) -> String {
+pub(crate) fn plain(text: &str) -> String {
     let mut plain = String::new();
     let mut chars = text.trim_end_matches(['\r', '\n']).chars().peekable();
     while let Some(ch) = chars.next() {

@@ -8,8 +8,8 @@ use shoal_api::extension::HttpError;
 use shoal_model::ContentKind::{Config, Secret};
 
 use crate::pages::{
-    Outcome, audit, backups, catalog, containers, contents, events, ingress, jobs, keys, map, networks, node,
-    nodes, overview, peers, service, services, stacks, task, tenants, users, volumes,
+    Outcome, audit, backups, catalog, containers, contents, events, ingress, jobs, keys, log_search, map,
+    networks, node, nodes, overview, peers, service, services, stacks, task, tenants, users, volumes,
 };
 use crate::ui::Page;
 use crate::visit::Visit;
@@ -22,9 +22,10 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
     match visit.segments()[..] {
         [] | [""] => Ok(overview::show(visit)),
         ["services"] => Ok(services::show(visit)),
-        ["services" | "jobs", name] => service::show(visit, name),
+        ["services" | "jobs", name] => service::show(visit, name).await,
         ["jobs"] => Ok(jobs::show(visit)),
-        ["tasks", id] => task::show(visit, id),
+        ["tasks", id] => task::show(visit, id).await,
+        ["log-search"] => log_search::show(visit).await,
         ["containers"] => Ok(containers::show(visit)),
         ["nodes"] => Ok(nodes::show(visit)),
         ["nodes", name] => node::show(visit, name),

@@ -65,6 +65,7 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         | Kind::ContainerCall
         | Kind::Restore
         | Kind::VolumeCall
+        | Kind::Logs
         | Kind::History => matches!(role, Some(Role::Manager)),
         Kind::PeerRedeem
         | Kind::PeerAuthenticate

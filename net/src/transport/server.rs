@@ -143,6 +143,7 @@ pub(crate) const fn is_stream(kind: Kind) -> bool {
         | Kind::ContainerCall
         | Kind::Restore
         | Kind::VolumeCall
+        | Kind::Logs
         | Kind::VolumeData
         | Kind::Discovery
         | Kind::Feed => true,

@@ -29,6 +29,7 @@ async fn send(endpoint: &Endpoint, to: &Peer, kind: Kind) -> Result<(), CallErro
             | Kind::ContainerCall
             | Kind::Restore
             | Kind::VolumeCall
+            | Kind::Logs
             | Kind::VolumeData
             | Kind::Discovery
             | Kind::Feed
@@ -99,7 +100,7 @@ pub async fn each_role_can_send_only_allowed_kinds(test_net: Arc<dyn TestNetwork
             if result.is_ok() { allowed += 1 } else { denied += 1 }
         }
     }
-    assert_eq!((allowed, denied), (22 + 37, 2 * Kind::ALL.len() - 59));
+    assert_eq!((allowed, denied), (22 + 38, 2 * Kind::ALL.len() - 60));
 }
 
 pub async fn call_rate_limit_is_per_node_and_kind(test_net: Arc<dyn TestNetwork>) {
@@ -195,6 +196,7 @@ pub async fn worker_cannot_serve_requests_meant_for_managers(test_net: Arc<dyn T
                         | Kind::Packets
                         | Kind::Engine
                         | Kind::History
+                        | Kind::Logs
                         | Kind::ContainerCall
                         | Kind::Restore
                         | Kind::VolumeCall

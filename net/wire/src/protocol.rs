@@ -178,6 +178,9 @@ kinds! {
     Engine = 81 in Mesh,
     /// `v1::Plot` → `Vec<Point>`. Queries a node's metrics history. Only managers may send it.
     History = 82 in Mesh,
+    /// A stream on which the caller sends one `LogQuery` after the empty first frame, and receives
+    /// `Result<LogBatch, String>` frames. Only managers may open it.
+    Logs = 97 in Mesh,
     /// A stream on which the caller sends one `v1::ContainerCall` after the empty first frame, and
     /// receives `v1::ContainerReply` frames. Only managers may open it.
     ContainerCall = 83 in Mesh,

@@ -11,7 +11,12 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 pub async fn send(from: &Endpoint, to: &Peer, kind: Kind, body: Vec<u8>, frames: Vec<Vec<u8>>) -> bool {
     let frame = match kind {
         Kind::Session => Kind::FromNode,
-        Kind::Packets | Kind::ContainerCall | Kind::Restore | Kind::VolumeCall | Kind::VolumeData => kind,
+        Kind::Packets
+        | Kind::ContainerCall
+        | Kind::Restore
+        | Kind::VolumeCall
+        | Kind::VolumeData
+        | Kind::Logs => kind,
         _ => {
             let response = from.call(to, kind, body, RESPONSE_TIMEOUT).await;
             return !matches!(response, Err(CallError::Unreachable(_) | CallError::Timeout(_)));

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use shoal_control::heal::Message;
+use shoal_control::notify::Message;
 use shoal_model::{AuditRecord, Author, ObjectId, Timestamp};
+use shoal_state::notifications::{Level, Subject};
 use shoal_state::store::State;
 
 use crate::workload::load::{
@@ -64,18 +65,27 @@ pub fn healing(state: &State, now: Timestamp, elapsed: Duration) -> Vec<String> 
     found
 }
 
-/// Checks the webhook calls made so far. The `FULL` and `SAME` services must not cause any call.
-/// The `REFUSES` service has no automatic fix, so its alert must trigger a call.
+/// Checks the webhook calls made so far. The `FULL` and `SAME` services must not have any automatic
+/// action. The `REFUSES` service has no automatic fix, so its alert must trigger a call. An event may be
+/// repeated only with its ID.
 #[must_use]
 pub fn calls(calls: &[Message], elapsed: Duration) -> Vec<String> {
-    let unexpected_calls = calls.iter().filter(|call| [FULL, SAME].contains(&call.service.as_str()));
-    let mut found: Vec<_> = unexpected_calls
-        .map(|call| {
-            format!("the webhook of service {:?} was called without a cause: {}", call.service, call.text)
-        })
-        .collect();
-    if elapsed > DUE * 2 && !calls.iter().any(|call| call.service == REFUSES) {
+    let items = || calls.iter().flat_map(|call| &call.items);
+    let about = |name: &'static str| {
+        items()
+            .filter(move |it| matches!(&it.notice.subject, Subject::Service(service, _) if service == name))
+    };
+    let unexpected = about(FULL).chain(about(SAME)).filter(|it| it.notice.level == Level::Info);
+    let mut found: Vec<_> =
+        unexpected.map(|it| format!("a webhook was called without a cause: {}", it.notice.text)).collect();
+    if elapsed > DUE * 2 && !about(REFUSES).any(|it| it.notice.text.contains("refus")) {
         found.push(format!("no webhook was called for service {REFUSES:?}"));
+    }
+    let mut actions = std::collections::BTreeMap::new();
+    for item in items().filter(|it| it.notice.level == Level::Info) {
+        if *actions.entry((&item.notice.text, item.notice.at)).or_insert(&item.id) != &item.id {
+            found.push(format!("an action was queued twice: {}", item.notice.text));
+        }
     }
     found
 }

@@ -14,7 +14,7 @@ use shoal_actors::node::{MetricsConfig, MetricsSource};
 use shoal_actors::task_runner::RunningTask;
 use shoal_agent::metrics::Sample;
 use shoal_agent::metrics_cache::NodeMetrics;
-use shoal_control::heal::Message;
+use shoal_control::notify::Message;
 use shoal_model::{Metric, TaskId};
 use shoal_state::store::State;
 use tokio::time::Instant;
@@ -245,7 +245,7 @@ impl Loads {
             query: Arc::new(move |_, _| {
                 Box::pin(ready(Some(if has_work(asked.elapsed()) { 300.0 } else { 0.0 })))
             }),
-            send_webhook: Arc::new(move |message, _| {
+            send_message: Arc::new(move |_, message, _| {
                 webhook_load.0.lock().calls.push(message);
                 Box::pin(ready(Ok(())))
             }),

@@ -242,6 +242,7 @@ impl Host {
             inspect_host: None,
             acme: self.acme.clone(),
             open_repository: None,
+            logs: None,
             measures: self.measures.clone(),
             time_scale: self.fabric.time_scale(),
         };

@@ -95,6 +95,7 @@ async fn node(engine: &Engine, dir: &Path, address: IpAddr, number: u16) -> Resu
         inspect_host: None,
         acme: None,
         open_repository: None,
+        logs: None,
         measures: None,
         time_scale: TimeScale::DEFAULT,
     };

@@ -45,11 +45,11 @@ exec unshare --mount --uts --pid --cgroup --fork --kill-child --propagation priv
   mount -t cgroup2 none "$root/sys/fs/cgroup"
   mount -t tmpfs -o mode=755 none "$root/run"
   mount --bind "$host" "$root$host"
-  if [ -n "$package" ]; then
-    touch "$root/run/docker.sock"
-    mount --bind "$host/docker.sock" "$root/run/docker.sock"
-    chroot "$root" dpkg --install "$package"
-  fi
+  rm -f "$root/etc/hostname"
+  uname -n >"$root/etc/hostname"
+  touch "$root/run/docker.sock"
+  mount --bind "$host/docker.sock" "$root/run/docker.sock"
+  [ -z "$package" ] || chroot "$root" dpkg --install "$package"
   mkdir -p "$root/run/systemd/system.conf.d"
   printf "[Manager]\nDefaultStartLimitIntervalSec=1h\n" >"$root/run/systemd/system.conf.d/lab.conf"
   echo "$outside" >"$host/systemd.pid"
@@ -95,13 +95,22 @@ impl<'host> Systemd<'host> {
     /// # Errors
     /// Returns an error if systemd or dpkg is missing, or the installation fails.
     pub fn install(host: &'host Host, package: &Path) -> Result<Self> {
+        Self::without_units(host, Some(package))
+    }
+
+    /// Like [`Self::install`], but leaves the installation of the package to the caller.
+    pub fn bare(host: &'host Host) -> Result<Self> {
+        Self::without_units(host, None)
+    }
+
+    fn without_units(host: &'host Host, package: Option<&Path>) -> Result<Self> {
         requirements::command("dpkg", "dpkg")?;
         let units = stub_units(host)?;
         for unit in [NAME, "shoal-node.socket", "shoal-network.service"] {
             std::os::unix::fs::symlink(Path::new("/lib/systemd/system").join(unit), units.join(unit))?;
         }
         std::fs::write(units.join("default.target"), "[Unit]\n")?;
-        let systemd = Self::boot(host, Some(package))?;
+        let systemd = Self::boot(host, package)?;
         systemd.until_up(|systemd| systemd.run(&["systemctl", "show", "--property=Version"]).map(drop))
     }
 

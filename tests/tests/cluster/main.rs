@@ -40,6 +40,7 @@ mod intruders;
 mod jobs;
 mod leaderless;
 mod leaders;
+mod logs;
 mod loss;
 mod members;
 mod mesh;
@@ -49,12 +50,14 @@ mod network_attachments;
 mod network_dns;
 mod network_options;
 mod networks;
+mod notifications;
 mod one_host;
 mod package;
 mod placement;
 mod plans;
 mod ports;
 mod postgres_ha;
+mod provisioning;
 mod proxies;
 mod quorum;
 mod rejections;
@@ -120,6 +123,8 @@ fn main() -> ExitCode {
         cleanup::SCENARIOS,
         streams::SCENARIOS,
         leaders::SCENARIOS,
+        notifications::SCENARIOS,
+        logs::SCENARIOS,
         loss::SCENARIOS,
         connections::SCENARIOS,
         host_engines::SCENARIOS,
@@ -151,6 +156,7 @@ fn main() -> ExitCode {
         health::SCENARIOS,
         ports::SCENARIOS,
         package::SCENARIOS,
+        provisioning::SCENARIOS,
         dashboard::SCENARIOS,
         dashboard_stacks::SCENARIOS,
         up::SCENARIOS,

@@ -15,8 +15,8 @@ use super::{START_MAX, ensure_contains, ours};
 pub(crate) const SCENARIOS: &[Scenario] =
     &[ours("package_installs_runs_and_purges_cleanly", install_and_purge)];
 
-const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/build");
-const BUILD_TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/build");
+pub(super) const BUILD_TIMEOUT: Duration = Duration::from_secs(300);
 const FILES: [&str; 11] = [
     "/usr/bin/shoal",
     "/usr/lib/shoal/node",

@@ -18,10 +18,10 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 /// A client's machine: an empty home directory on a lab host.
 #[derive(Clone, Copy)]
-struct Laptop<'lab>(&'lab Host);
+pub(super) struct Laptop<'lab>(pub(super) &'lab Host);
 
 impl<'lab> Laptop<'lab> {
-    fn new(host: &'lab Host) -> Result<Self> {
+    pub(super) fn new(host: &'lab Host) -> Result<Self> {
         let laptop = Self(host);
         let home = laptop.home();
         host.inside().script(&format!("rm -rf {home}; mkdir -p {home}/bin"))?;
@@ -29,11 +29,11 @@ impl<'lab> Laptop<'lab> {
         Ok(laptop)
     }
 
-    fn home(self) -> String {
+    pub(super) fn home(self) -> String {
         format!("{}/laptop", self.0.dir().display())
     }
 
-    fn command(self, script: &str) -> Vec<String> {
+    pub(super) fn command(self, script: &str) -> Vec<String> {
         let home = self.home();
         let path = format!("PATH={home}/bin:{}", std::env::var("PATH").unwrap_or_default());
         let env = ["env", "--ignore-environment", "--chdir", &home, &format!("HOME={home}"), &path];

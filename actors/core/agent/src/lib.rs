@@ -7,6 +7,7 @@
 //!   discovery.
 //! - [`metrics`], [`alerts`], [`port_errors`] and [`doctor`]: measurements, and the problems that
 //!   they reveal.
+//! - [`logs`]: searches of the logs that nodes retain.
 //! - [`node_lifecycle`]: promotion, demotion and certificate renewal.
 
 #![forbid(unsafe_code)]
@@ -18,6 +19,7 @@ pub mod dns;
 pub mod doctor;
 pub mod feed;
 pub mod image;
+pub mod logs;
 pub mod mesh;
 pub mod metrics;
 pub mod metrics_cache;

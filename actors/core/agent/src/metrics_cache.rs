@@ -23,6 +23,7 @@ const REPORT_TTL: Duration = SAMPLE_INTERVAL.saturating_mul(3);
 /// Upper bound for plausible metric values.
 const VALUE_MAX: f32 = 1e18;
 
+const LOG_ERROR_CHARS_MAX: usize = 256;
 /// Traffic metrics of published ports that are aggregated by summing.
 const TRAFFIC: [Metric; 7] = [
     Metric::Connections,
@@ -46,6 +47,8 @@ pub struct NodeMetrics {
     pub alerts: Vec<Alert>,
     /// The published ports that this node cannot serve.
     pub port_errors: Vec<PortError>,
+    /// Why this node fails to store or to forward logs. Empty if it does not.
+    pub log_error: String,
 }
 
 impl NodeMetrics {
@@ -155,6 +158,8 @@ impl MetricsCache {
         let is_taken = is_short && is_sane(&metrics.node) && samples.all(is_sane) && traffic.all(is_sane);
         if is_taken {
             metrics.port_errors = PortError::summarize(metrics.port_errors);
+            metrics.log_error =
+                format!("{:.LOG_ERROR_CHARS_MAX$}", shoal_model::sanitize_text(&metrics.log_error));
             self.nodes.insert(node, (now, Arc::new(metrics)));
         }
         is_taken
@@ -202,6 +207,12 @@ impl MetricsCache {
             .iter()
             .flat_map(|(node, (_, metrics))| metrics.port_errors.iter().map(move |error| (*node, error)));
         PortProblem::collect(state, reports)
+    }
+
+    /// Returns why a node fails to store or to forward logs.
+    #[must_use]
+    pub fn log_error(&self, node: NodeId) -> Option<&str> {
+        Some(self.nodes.get(&node)?.1.log_error.as_str()).filter(|error| !error.is_empty())
     }
 
     /// Returns when a node has last reported, and why it cannot serve the ports of the ingress.

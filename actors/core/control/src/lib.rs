@@ -7,6 +7,7 @@
 //! - [`containers`] and [`volume_moves`]: cluster containers, and moves of local volumes.
 //! - [`volume_protection`]: the replicas and backups of volumes.
 //! - [`autoscale`] and [`heal`]: autoscaling and self-healing.
+//! - [`problems`] and [`notify`]: what needs the attention of an operator, and who is told about it.
 //! - [`certificates`]: the orders and renewals of the ingress's certificates.
 //! - [`dry_run`]: predicts the effects of a change by running the other modules.
 
@@ -21,7 +22,9 @@ pub mod dispatcher;
 pub mod dry_run;
 pub mod heal;
 pub mod liveness;
+pub mod notify;
 pub mod orchestrator;
+pub mod problems;
 #[cfg(test)]
 mod recovery_tests;
 pub mod scheduler;

@@ -3,8 +3,8 @@
 //! - `tables`: the data that each feature stores.
 //! - [`store`]: the [`State`](store::State), its queries, and the commands that change it.
 //! - [`auth`], [`catalog`], [`kv`], [`peering`], [`discovery`], [`storage`], [`backup`],
-//!   [`protection`], [`ingress`] and [`tenancy`]: the rules of each feature. They read the state
-//!   and return writes.
+//!   [`protection`], [`ingress`], [`notifications`] and [`tenancy`]: the rules of each feature. They
+//!   read the state and return writes.
 //! - [`apply`]: the only code that changes the state.
 //!
 //! The feature `testkit` adds a cluster builder and the invariant checker.
@@ -39,6 +39,7 @@ pub mod discovery;
 pub mod failure_policy;
 pub mod ingress;
 pub mod kv;
+pub mod notifications;
 pub mod peering;
 pub mod plan;
 pub mod protection;

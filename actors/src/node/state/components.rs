@@ -16,6 +16,7 @@ use crate::doctor::MemberDoctor;
 use crate::engine::Engines;
 use crate::images::{Images, TransferStats};
 use crate::ingress::LocalIngress;
+use crate::logs::ClusterLogs;
 use crate::mesh::Mesh;
 use crate::metrics::HistoryReader;
 use crate::routing::Routing;
@@ -53,5 +54,6 @@ pub(crate) struct Components {
     pub(crate) recovery: LocalRecovery,
     pub(crate) discovery: Arc<DiscoveryClient>,
     pub(crate) metrics: HistoryReader,
+    pub(crate) logs: Arc<ClusterLogs>,
     pub(crate) doctor: Arc<MemberDoctor>,
 }

@@ -25,7 +25,9 @@ mod engines;
 mod explain;
 mod history;
 mod ingress;
+mod logs;
 mod managers;
+mod notifications;
 #[cfg(test)]
 mod openapi;
 mod overview;
@@ -56,7 +58,9 @@ pub use history::{Change, History, MetricPoint};
 pub use ingress::{
     Certificate, CertificateRequest, HttpRoute, Ingress, IngressNode, IngressRequest, IngressResponse,
 };
+pub use logs::LogRecord;
 pub use managers::ManagersRequest;
+pub use notifications::{NotificationTarget, NotificationTargetRequest};
 pub use overview::{Gauge, NodeOverview, Overview, Problem, ServiceOverview, TaskSlots};
 pub use peers::{AddPeerRequest, PeerDatacenter, PeerExportsRequest, PeerTokenRequest, PeerTokenResponse};
 pub use plan::{

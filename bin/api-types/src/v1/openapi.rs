@@ -740,6 +740,50 @@ fn protection_operations(schemas: &mut Schemas) -> Vec<Operation> {
     ]
 }
 
+fn monitoring_operations(schemas: &mut Schemas) -> Vec<Operation> {
+    use super::{LogRecord, NotificationTarget, NotificationTargetRequest};
+    const ERRORS: &[(u16, &str)] = &[
+        (400, "The request is invalid, or the test message was not delivered."),
+        (404, "The target does not exist."),
+        (409, "The target already exists."),
+        NOT_A_MANAGER,
+    ];
+    let target = schemas.one::<NotificationTarget>();
+    let name = required(json!({"name": "name", "in": "path", "schema": {"type": "string"}}));
+    let named = |method, path, id, summary| Operation {
+        parameters: vec![name.clone()],
+        errors: ERRORS,
+        ..Operation::new(method, path, id, summary, target.clone())
+    };
+    let (targets, record) = (schemas.list::<NotificationTarget>(), schemas.one::<LogRecord>());
+    vec![
+        Operation::new("get", "/notifications", "listNotificationTargets", "List the targets", targets),
+        Operation {
+            parameters: Vec::new(),
+            request: Some(schemas.one::<NotificationTargetRequest>()),
+            ..named("post", "/notifications", "addNotificationTarget", "Test and add a target")
+        },
+        named("delete", "/notifications/{name}", "removeNotificationTarget", "Remove a target"),
+        named("post", "/notifications/{name}/test", "testNotificationTarget", "Send a test message"),
+        Operation {
+            parameters: vec![
+                query("service", "string", "Names of services, separated by commas."),
+                query("stack", "string", "The name of a stack."),
+                query("task", "string", "The name of a slot such as `web.1`, or a prefix of a task's ID."),
+                query("stream", "string", "Names of streams, separated by commas."),
+                query("since", "string", "A time, or a duration before now."),
+                query("until", "string", "A time, or a duration before now."),
+                query("text", "string", "Text that a line contains, ignoring the case of ASCII letters."),
+                query("regex", "string", "A regular expression that matches a part of a line."),
+                query("reverse", "boolean", "Returns the newest line first."),
+                query("limit", "integer", "The maximum number of lines."),
+            ],
+            errors: &[INVALID, NOT_A_MANAGER],
+            ..Operation::new("get", "/logs", "searchLogs", "Search the retained logs, as JSON Lines", record)
+        },
+    ]
+}
+
 fn backup_operations(schemas: &mut Schemas) -> Vec<Operation> {
     use super::{
         Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, RestoreStatus, ResumeRequest,
@@ -840,6 +884,7 @@ fn document() -> Value {
         ingress_operations,
         backup_operations,
         protection_operations,
+        monitoring_operations,
     ];
     for operation in groups.into_iter().flat_map(|group| group(&mut schemas)) {
         paths[format!("/shoal/v1{}", operation.path)][operation.method] = operation.to_json(&error);

@@ -87,7 +87,7 @@ fn shoal_rule(method: &str, segments: &[&str]) -> Option<Rule> {
         ("GET", ["whoami" | "remote" | "audit" | "overview" | "history" | "explain" | "schedules"])
         | ("GET", ["ports" | "names" | "containers" | "volumes" | "volume-moves" | "tenants"])
         | ("GET", ["volumes" | "tenants", _])
-        | ("GET", ["ingress" | "routes" | "certificates"])
+        | ("GET", ["ingress" | "routes" | "certificates" | "logs"])
         // The manager checks each Consul request against the user's grants.
         | (_, ["consul", ..]) => Rule::Needs(View),
 
@@ -100,6 +100,9 @@ fn shoal_rule(method: &str, segments: &[&str]) -> Option<Rule> {
         | ("POST", ["backup-destination", "upload" | "verify"])
         | ("GET" | "POST", ["backups" | "restore" | "tokens" | "users"])
         | ("GET" | "DELETE", ["tokens" | "users" | "peers", _])
+        | ("GET" | "POST", ["notifications"])
+        | ("DELETE", ["notifications", _])
+        | ("POST", ["notifications", _, "test"])
         | ("POST" | "DELETE", ["remote"])
         | ("POST", ["managers" | "backup-key" | "volume-moves"])
         | ("POST", ["explain", "container"] | ["restore", "verify" | "download" | "follow" | "resume"])

@@ -15,9 +15,10 @@ use tower::util::BoxCloneSyncService;
 use super::authenticate::Authenticator;
 use super::engine_facts::FactsCache;
 use super::execs::Execs;
+use super::logged_tasks::LoggedTasks;
 use super::lookups::LookupCache;
 use super::unread::UnreadResponses;
-use super::user_queues::PlanQueue;
+use super::user_queues::{LogSearches, PlanQueue};
 use crate::http::body::HttpResponse;
 use crate::http::client::Engine;
 use crate::http::rejections::Rejections;
@@ -40,6 +41,8 @@ pub(crate) struct ServerState {
     pub(crate) journal: Arc<Journal>,
     /// Exec sessions started in containers on other nodes.
     pub(crate) execs: Execs,
+    pub(crate) logged_tasks: LoggedTasks,
+    pub(crate) log_searches: LogSearches,
     pub(crate) lookups: LookupCache,
     pub(crate) engine_facts: FactsCache,
     pub(crate) unread: UnreadResponses,

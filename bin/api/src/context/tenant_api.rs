@@ -10,7 +10,9 @@ use shoal_actors::api::{
     MonitoringApi, NodeApi, PeeringApi,
 };
 use shoal_actors::engine::EngineConnection;
+use shoal_actors::logs::LogResults;
 use shoal_agent::attach::AttachRequest;
+use shoal_agent::logs::{LogQuery, TenantLogs};
 use shoal_agent::metrics::{Plot, Point, Subject};
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_model::{Attachment, EngineImage, NodeId, ServiceId, UnlockKey};
@@ -124,6 +126,12 @@ impl MonitoringApi for TenantApi {
 
     async fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64> {
         self.node.external_metrics(urls).await
+    }
+
+    fn search_logs(&self, query: LogQuery) -> LogResults {
+        let services = self.state().unwrap_or_default().services().map(|service| service.id).collect();
+        let tenant = Some(TenantLogs { name: self.tenant.clone(), services });
+        self.node.search_logs(LogQuery { tenant, ..query })
     }
 
     async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {

@@ -1,14 +1,33 @@
-//! Limits the concurrent plans of deployers.
+//! Limits the concurrent plans and log searches of users.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use shoal_net::limits::{ConcurrencyLimit, Permit};
 use shoal_state::auth::User;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum number of concurrent plans.
 const PLANS_MAX: usize = 4;
+/// A node runs a limited number of searches, which one user must not use up.
+const SEARCHES_PER_USER: usize = 8;
+
+/// The unfinished log searches, by the name of their user.
+pub(crate) struct LogSearches(Arc<ConcurrencyLimit<String>>);
+
+impl Default for LogSearches {
+    fn default() -> Self {
+        Self(Arc::new(ConcurrencyLimit::new((usize::MAX, SEARCHES_PER_USER))))
+    }
+}
+
+impl LogSearches {
+    /// Returns `None` if the user has reached the limit.
+    pub(crate) fn start(&self, user: &User) -> Option<Permit<String>> {
+        self.0.take(user.name.clone())
+    }
+}
 
 /// Runs one request per user at a time. The number of waiting requests is bounded by the limit on
 /// each user's connections.

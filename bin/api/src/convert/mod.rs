@@ -37,11 +37,13 @@ pub(super) use node::{NodeView, node_json, node_spec};
 pub(super) use ports::port_json;
 #[cfg(any(test, fuzzing))]
 pub(super) use service::service_spec;
-pub(super) use service::{insert_defaults, service_json, service_spec_with_warnings, written_spec_json};
+pub(super) use service::{
+    check_restored, insert_defaults, service_json, service_spec_with_warnings, written_spec_json,
+};
 pub(super) use swarm::{
     address_pools, cluster_info, ignored_settings, set_data_path_port, swarm_json, swarm_spec,
 };
-pub(super) use task::{SpecCache, desired_state, join_reasons, task_json};
+pub(super) use task::{SpecCache, desired_state, task_json};
 pub use unlock_key::backup_key_text;
 pub(super) use unlock_key::{backup_key, unlock_key, unlock_key_text};
 pub(super) use validate::availability;

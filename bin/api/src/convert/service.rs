@@ -94,6 +94,17 @@ pub(crate) fn service_spec_with_warnings(
     Ok((spec, warnings))
 }
 
+/// Checks the limits of a service that would have the tasks of a retained revision. A revision that
+/// does not exist passes.
+pub(crate) fn check_restored(state: &State, service: &Service, revision: u32) -> Result<(), HttpError> {
+    let Some((_, task)) = state.revisions(service.id).find(|(number, _)| *number == revision) else {
+        return Ok(());
+    };
+    let spec = ServiceSpec { task: Arc::clone(task), ..service.spec.clone() };
+    small("Spec", &spec, SERVICE_BYTES_MAX)?;
+    check_total_limits(&spec)
+}
+
 /// Checks that the HTTP client can parse the URLs that managers will request.
 fn check_urls(spec: &ServiceSpec) -> Result<(), LabelError> {
     for key in URL_LABELS {

@@ -4,6 +4,7 @@ use parking_lot::Mutex;
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
 use shoal_control::orchestrator::hold_reason;
+use shoal_control::problems::join_reasons;
 use shoal_model::labels::{TASK_ROLE, TASK_TRAFFIC};
 use shoal_model::{EngineInfo, PortConfig, Service, Slot, Task, TaskSpec, TaskState, TaskStatus};
 use shoal_state::storage::pinned_volumes;
@@ -147,11 +148,6 @@ fn port_on_node(task: &Task, port: &PortConfig) -> Option<types::Port> {
         Some(chosen) => Some(port_json(&PortConfig { published_port: chosen.published, ..port.clone() })),
         None => (port.published_port != 0).then(|| port_json(port)),
     }
-}
-
-/// Joins the non-empty strings with `; `.
-pub(crate) fn join_reasons<'a>(texts: impl IntoIterator<Item = Option<&'a str>>) -> String {
-    texts.into_iter().flatten().filter(|text| !text.is_empty()).collect::<Vec<_>>().join("; ")
 }
 
 fn status_json(task: &Task, cluster: &State) -> types::TaskStatus {

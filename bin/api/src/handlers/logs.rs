@@ -1,24 +1,29 @@
 //! `/services/{id}/logs` and `/tasks/{id}/logs`: container logs, read from each task's node.
 //!
 //! An unreachable node produces a warning at the end of the stream instead of blocking it. In
-//! follow mode, tasks that start later are included.
+//! follow mode, tasks that start later are included. Retained logs replace those of removed tasks
+//! and containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures_util::StreamExt as _;
 use http_body_util::BodyExt as _;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{Request, Response, StatusCode, Uri};
-use shoal_model::{ServiceId, Task, TaskId, TaskState};
+use shoal_actors::logs::LogEvent;
+use shoal_agent::logs::{FoundLine, LogQuery, LogStream};
+use shoal_api_types::frames;
+use shoal_model::{NodeId, ServiceId, Task, TaskId, TaskState};
 use shoal_state::store::State;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::forward::container_id;
-use super::{services, tasks};
+use super::{log_search, services, tasks};
 use crate::access::redact;
 use crate::clock;
 use crate::context::Context;
@@ -47,6 +52,10 @@ const PART_BYTES: usize = 16 << 10;
 const STEP_BYTES: usize = 256;
 /// Interval for checking for new tasks to follow and retrying unreachable ones.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum size of the retained lines that are held in memory for `tail`.
+const TAIL_BYTES_MAX: usize = 1 << 20;
+/// Time without retained lines after which the live ones follow, so that no node can withhold them.
+const RETAINED_TIMEOUT: Duration = Duration::from_secs(10);
 /// Log driver options that make the engine prefix each line with details.
 const DRIVER_DETAILS: [&str; 5] = ["labels", "labels-regex", "env", "env-regex", "tag"];
 /// First API version whose `Content-Type` distinguishes multiplexed from raw streams.
@@ -79,26 +88,18 @@ struct LogOptions {
     details: bool,
     stdout: bool,
     stderr: bool,
-    /// Start time as a Unix timestamp, the format that the engine expects.
-    since: Option<String>,
-    /// End time as a Unix timestamp.
-    until: Option<String>,
+    /// Start time in nanoseconds since the Unix epoch.
+    since: Option<u64>,
+    until: Option<u64>,
     /// Number of lines to return from the end of each log.
-    tail: Option<String>,
+    tail: Option<usize>,
 }
 
 impl LogOptions {
     fn read(query: &Query) -> Result<Self, HttpError> {
         let time = |name: &str| {
-            let Some(text) = query.get(name).filter(|text| *text != "0") else { return Ok(None) };
-            let at = clock::parse_time(text, clock::now()).ok_or_else(|| {
-                let why = format!(
-                    "invalid time {text:?}: expected a Unix timestamp or a time such as \
-                     2026-01-31T12:00:00Z"
-                );
-                HttpError::field(name, why)
-            })?;
-            Ok::<_, HttpError>(Some(format!("{}.{:03}", at.0 / 1000, at.0 % 1000)))
+            let text = query.get(name).filter(|text| *text != "0");
+            text.map(|text| clock::parse_nanos(name, text)).transpose().map_err(HttpError::invalid)
         };
         let tail = query.get("tail").filter(|tail| *tail != "all");
         if let Some(tail) = tail.filter(|tail| tail.parse::<u32>().is_err()) {
@@ -115,7 +116,7 @@ impl LogOptions {
             stderr: query.flag("stderr"),
             since: time("since")?,
             until: time("until")?,
-            tail: tail.map(str::to_owned),
+            tail: tail.and_then(|tail| tail.parse().ok()),
         };
         if !wanted.stdout && !wanted.stderr {
             return Err(HttpError::invalid(
@@ -138,8 +139,11 @@ impl LogOptions {
             flag(self.timestamps),
             flag(has_details)
         );
-        let tail = self.tail.as_ref().filter(|_| !is_new);
-        for (name, value) in [("since", &self.since), ("until", &self.until), ("tail", &tail.cloned())] {
+        let time = |nanos: u64| format!("{}.{:03}", nanos / 1_000_000_000, nanos / 1_000_000 % 1000);
+        let tail = self.tail.filter(|_| !is_new).map(|tail| tail.to_string());
+        for (name, value) in
+            [("since", self.since.map(time)), ("until", self.until.map(time)), ("tail", tail)]
+        {
             if let Some(value) = value {
                 path += &format!("&{name}={value}");
             }
@@ -213,8 +217,17 @@ struct LogCollector {
 impl LogCollector {
     async fn run(self, state: State) {
         let (mut stop, parts) = (self.context.stop.clone(), self.parts.clone());
-        let collected =
-            async { if self.wanted.follow { self.follow(state).await } else { self.once(&state).await } };
+        let collected = async {
+            if let (Of::Service(id), None) = (self.of, self.wanted.tail) {
+                let excluded_tasks = state.tasks_of_service(id).map(|task| task.id).collect();
+                let services =
+                    state.service(id).map(|service| service.spec.name.clone()).into_iter().collect();
+                let query =
+                    LogQuery { services, service_id: Some(id), excluded_tasks, ..LogQuery::default() };
+                send_retained(&self.context, &self.wanted, query, self.is_terminal, &self.parts).await;
+            }
+            if self.wanted.follow { self.follow(state).await } else { self.once(&state).await }
+        };
         tokio::select! {
             biased;
             () = stopped(&mut stop) => {}
@@ -328,6 +341,11 @@ impl LogCollector {
                     let message = remote::read_field(response.into_body(), "message").await;
                     return Err(away(&message.unwrap_or_else(|error| error.message)));
                 }
+                StatusCode::NOT_FOUND => {
+                    let query = LogQuery { task: Some(task.id.to_string()), ..LogQuery::default() };
+                    send_retained(&context, &wanted, query, to_terminal, &parts).await;
+                    return Ok(());
+                }
                 _ => return Err(Missing::Nothing),
             }
             let mut lines = LogLines::new(LogFormat {
@@ -335,7 +353,7 @@ impl LogCollector {
                 to_terminal,
                 has_time: wanted.timestamps,
                 has_details,
-                details: wanted.details.then(|| details(&task)),
+                details: wanted.details.then(|| details(node, task.service_id, task.id)),
             });
             let (mut body, mut out) = (response.into_body(), BytesMut::with_capacity(PART_BYTES));
             let mut is_silent = true;
@@ -371,6 +389,66 @@ impl LogCollector {
     }
 }
 
+/// Sends the retained lines that match `query` and the request. Nodes that do not respond are
+/// skipped, because most of them never had such lines.
+async fn send_retained(
+    context: &Context,
+    wanted: &LogOptions,
+    query: LogQuery,
+    to_terminal: bool,
+    parts: &mpsc::Sender<Bytes>,
+) -> Option<()> {
+    let is_excluded = |stream: &LogStream| match stream {
+        LogStream::Stdout => !wanted.stdout,
+        LogStream::Stderr => !wanted.stderr,
+        LogStream::Health | LogStream::Notice => true,
+    };
+    let query = LogQuery {
+        excluded_streams: LogStream::ALL.into_iter().filter(is_excluded).collect(),
+        since: wanted.since.unwrap_or_default(),
+        until: wanted.until,
+        newest_first: wanted.tail.is_some(),
+        ..query
+    };
+    let (mut events, mut known) = (log_search::run(context, query), BTreeSet::new());
+    let (mut out, mut last, mut last_bytes) = (BytesMut::new(), Vec::new(), 0);
+    'search: while let Ok(Some(event)) = timeout(RETAINED_TIMEOUT, events.next()).await {
+        let LogEvent::Lines(lines) = event else { continue };
+        for found in lines {
+            if wanted.details && known.insert(found.source.task) {
+                context.server.logged_tasks.add(&found);
+            }
+            encode_retained(&found, wanted, to_terminal, &mut out);
+            match wanted.tail {
+                Some(tail) if last.len() >= tail || last_bytes >= TAIL_BYTES_MAX => break 'search,
+                Some(_) => {
+                    last_bytes += out.len();
+                    last.push(out.split());
+                }
+                None if out.len() >= PART_BYTES => parts.send(out.split().freeze()).await.ok()?,
+                None => {}
+            }
+        }
+    }
+    for part in if wanted.tail.is_some() { last } else { vec![out] }.into_iter().rev() {
+        if !part.is_empty() {
+            parts.send(part.freeze()).await.ok()?;
+        }
+    }
+    Some(())
+}
+
+fn encode_retained(found: &FoundLine, wanted: &LogOptions, to_terminal: bool, out: &mut BytesMut) {
+    let FoundLine { node, source, line } = found;
+    let time = if wanted.timestamps { clock::nanos_text(line.at) + " " } else { String::new() };
+    let (mut frame, stream) = (BytesMut::new(), 1 + u8::from(line.stream == LogStream::Stderr));
+    frames::put(stream, &[time.as_bytes(), line.text.as_bytes(), b"\n"], &mut frame);
+    let details = wanted.details.then(|| details(*node, source.service, source.task));
+    let format = LogFormat { to_terminal, has_time: wanted.timestamps, details, ..LogFormat::default() };
+    // The frame is valid.
+    let _ = LogLines::new(format).push(&frame, out);
+}
+
 /// Aborts a log reader task when dropped.
 struct AbortOnDrop(tokio::task::JoinHandle<Result<(), Missing>>);
 
@@ -386,12 +464,11 @@ fn has_container(task: &Task) -> bool {
 }
 
 /// Returns the log attributes that clients use to identify a line's task.
-fn details(task: &Task) -> BTreeMap<String, String> {
-    let node = task.node_id.map(|node| node.to_string()).unwrap_or_default();
+fn details(node: NodeId, service: ServiceId, task: TaskId) -> BTreeMap<String, String> {
     [
-        ("com.docker.swarm.node.id", node),
-        ("com.docker.swarm.service.id", task.service_id.to_string()),
-        ("com.docker.swarm.task.id", task.id.to_string()),
+        ("com.docker.swarm.node.id", node.to_string()),
+        ("com.docker.swarm.service.id", service.to_string()),
+        ("com.docker.swarm.task.id", task.to_string()),
     ]
     .map(|(key, value)| (key.to_owned(), value))
     .into()

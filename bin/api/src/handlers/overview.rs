@@ -23,7 +23,7 @@ pub(crate) fn show(context: &Context) -> Result<HttpResponse, HttpError> {
     // Read the local state, so that the overview also works when there is no leader.
     let state = context.api.state()?;
     let (leader, cache) = (context.api.leader(), context.api.node_metrics());
-    let found = problems(&state, leader, &cache, context.api.local().node_id);
+    let found = problems(&state, leader, &cache, context.api.local().node_id, clock::now());
     let mut placed = slots(&state);
     let pending_tasks = placed.remove(&None).unwrap_or_default();
     let mut nodes: Vec<_> = state.nodes().collect();

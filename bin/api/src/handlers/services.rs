@@ -20,7 +20,7 @@ use super::networks::inspect_engine_network;
 use crate::access::redact;
 use crate::context::{Context, Snapshot};
 use crate::convert::network::INGRESS;
-use crate::convert::{insert_defaults, service_json, service_spec_with_warnings};
+use crate::convert::{check_restored, insert_defaults, service_json, service_spec_with_warnings};
 use crate::engine::identities::Identity;
 use crate::engine::images::{self, REGISTRY_AUTH};
 use crate::engine::swarm_conflicts;
@@ -134,11 +134,22 @@ pub(crate) async fn update(
     bytes: &[u8],
 ) -> Result<HttpResponse, HttpError> {
     let (version, refresh, base) = (query.version("service")?, images::refresh(query)?, base(query)?);
-    if is_rollback(query)? {
+    if let Some(text) = query.get("rollback") {
+        let invalid = |_| {
+            HttpError::field("rollback", format!("invalid value {text:?}: expected previous or a revision"))
+        };
+        let revision = (text != "previous").then(|| text.parse()).transpose().map_err(invalid)?;
         // Clients still send a body, but it may be incomplete.
         let snapshot = context.read().await?;
-        let request =
-            ServiceRequest::Rollback { target: Target { id: resolve(&snapshot.state, id)?.id, version } };
+        let service = resolve(&snapshot.state, id)?;
+        let target = Target { id: service.id, version };
+        let request = match revision {
+            Some(revision) => {
+                check_restored(&snapshot.state, &service, revision)?;
+                ServiceRequest::Restore { target, revision }
+            }
+            None => ServiceRequest::Rollback { target },
+        };
         return Ok(updated(submit(context, &snapshot, request).await?));
     }
     let (mut json, unknown) = decode_with_warning::<types::ServiceSpec>(bytes, "Spec")?;
@@ -258,16 +269,6 @@ fn registry_auth(headers: &HeaderMap) -> Result<Option<RegistryAuth>, HttpError>
     // Some clients send empty credentials: `e30=` is `{}` in base64.
     let is_empty_auth = bytes.is_empty() || bytes == b"e30=" || bytes == b"e30";
     Ok((!is_empty_auth).then(|| RegistryAuth::Header(Secret(bytes.to_vec()))))
-}
-
-fn is_rollback(query: &Query) -> Result<bool, HttpError> {
-    match query.get("rollback") {
-        None => Ok(false),
-        Some("previous") => Ok(true),
-        Some(other) => {
-            Err(HttpError::field("rollback", format!("invalid value {other:?}: expected previous")))
-        }
-    }
 }
 
 fn base(query: &Query) -> Result<Base, HttpError> {

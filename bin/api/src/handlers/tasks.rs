@@ -72,6 +72,9 @@ pub(crate) async fn list(
 /// `GET /tasks/{id}`
 pub(crate) async fn inspect(context: &Context, id: &str) -> Result<HttpResponse, HttpError> {
     let snapshot = context.read().await?;
+    if let Some(json) = removed_task(context, &snapshot.state, id) {
+        return Ok(body::json(StatusCode::OK, &json));
+    }
     let task = resolve(&snapshot.state, id)?;
     let mut json = task_json(&task, &snapshot.state);
     add_port_problem(&mut json, &task, &context.api.node_metrics().port_problems(&snapshot.state));
@@ -82,6 +85,15 @@ pub(crate) async fn inspect(context: &Context, id: &str) -> Result<HttpResponse,
     Ok(snapshot.mark(body::json(StatusCode::OK, &json)))
 }
 
+/// Describes a task that exists only in the logs of its service, which a client is reading.
+fn removed_task(context: &Context, state: &State, id: &str) -> Option<serde_json::Value> {
+    let task = context.server.logged_tasks.get(id.parse().ok().filter(|id| state.task(*id).is_none())?)?;
+    Some(serde_json::json!({
+        "ID": id, "ServiceID": state.service(task.service)?.id.to_string(), "NodeID": task.node.to_string(),
+        "Slot": task.slot, "DesiredState": "remove", "Status": {"State": "remove"},
+    }))
+}
+
 /// Adds the service's port problem to the error of a running task. Docker's API has no such field
 /// for a service, and its clients display this one without treating the task as failed.
 fn add_port_problem(json: &mut types::Task, task: &Task, problems: &BTreeMap<ServiceId, PortProblem>) {
@@ -90,7 +102,8 @@ fn add_port_problem(json: &mut types::Task, task: &Task, problems: &BTreeMap<Ser
         && task.status.state == TaskState::Running
     {
         let text = format!("{problem}; run `shoal doctor` for a remedy");
-        status.err = Some(convert::join_reasons([status.err.as_deref(), Some(text.as_str())]));
+        status.err =
+            Some(shoal_control::problems::join_reasons([status.err.as_deref(), Some(text.as_str())]));
     }
 }
 

@@ -149,7 +149,7 @@ impl From<ApplyError> for HttpError {
                 Self::unavailable(format!("the leader changed during the request, try again: {error}"))
             }
             ApplyError::Denied(reason) => Self::forbidden(reason),
-            ApplyError::TenantConflict(reason) => Self::conflict(reason),
+            ApplyError::TenantConflict(reason) | ApplyError::TargetConflict(reason) => Self::conflict(reason),
             ApplyError::Peering(error) => error.into(),
             ApplyError::Token(error) => error.into(),
             ApplyError::NoSuchNetwork(_) => Self::not_found(error.to_string()),
@@ -205,6 +205,7 @@ impl From<AdmissionError> for HttpError {
     fn from(error: AdmissionError) -> Self {
         let status = match error {
             AdmissionError::NoPreviousSpec(_)
+            | AdmissionError::NoRevision { .. }
             | AdmissionError::Contradiction(_)
             | AdmissionError::ScriptCheck(_)
             | AdmissionError::ContentRemoved { .. }

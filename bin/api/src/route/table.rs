@@ -16,9 +16,9 @@ use crate::engine::proxy;
 use crate::handlers::containers::Host;
 use crate::handlers::{
     backup_destination, backups, certificates, container_list, container_views, containers, contents, doctor,
-    events, explain, forward, history, ingress, logs, names, networks, nodes, overview, peers, plans, ports,
-    prune, remote, schedules, services, swarm, system, tasks, tenants, tokens, users, volume_moves,
-    volume_protection, volumes,
+    events, explain, forward, history, ingress, log_search, logs, names, networks, nodes, notifications,
+    overview, peers, plans, ports, prune, remote, schedules, services, swarm, system, tasks, tenants, tokens,
+    users, volume_moves, volume_protection, volumes,
 };
 use crate::http::body::HttpResponse;
 use crate::http::error::HttpError;
@@ -240,6 +240,20 @@ fn shoal_routes(routes: Routes) -> Routes {
         .route("/shoal/v1/restore/resume", post(async |c: Call| backups::resume(&c.context, &c.body).await))
         .route("/shoal/v1/containers", get(async |c: Call| container_list::list(&c.context, &c.query).await))
         .route("/shoal/v1/engines", get(async |c: Call| crate::handlers::engines::list(&c.context).await))
+        .route("/shoal/v1/logs", get(async |c: Call| log_search::list(&c.context, &c.query)))
+        .route(
+            "/shoal/v1/notifications",
+            get(async |c: Call| notifications::list(&c.context).await)
+                .post(async |c: Call| notifications::add(&c.context, &c.body).await),
+        )
+        .route(
+            "/shoal/v1/notifications/{name}",
+            delete(async |c: Call| notifications::remove(&c.context, c.path.segment(3)).await),
+        )
+        .route(
+            "/shoal/v1/notifications/{name}/test",
+            post(async |c: Call| notifications::test(&c.context, c.path.segment(3)).await),
+        )
         .route("/shoal/v1/history", get(async |c: Call| history::list(&c.context, &c.query).await))
         .route("/shoal/v1/doctor", get(async |c: Call| doctor::run(&c.context, &c.query).await))
         .route("/shoal/v1/overview", get(async |c: Call| overview::show(&c.context)))

@@ -119,6 +119,8 @@ pub async fn serve(
     stop: watch::Receiver<bool>,
 ) {
     let state = ServerState {
+        logged_tasks: Default::default(),
+        log_searches: Default::default(),
         node: api,
         engine: Engine::new(engine),
         routers: route::routers(options.extensions),

@@ -3,10 +3,12 @@
 
 mod containers;
 pub mod ingress;
-mod problems;
 
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_control::orchestrator::{TaskCounts, task_counts};
+pub use shoal_control::problems::{
+    About, PROBLEMS_MAX, Problem, Severity, node_name, problems, task_failure, task_message, update_failure,
+};
 use shoal_model::{
     Availability, Metric, Node, NodeState, Role, Service, ServiceMode, Task, TaskState, units,
 };
@@ -14,7 +16,6 @@ use shoal_state::store::State;
 
 pub use self::containers::describe_container;
 pub(crate) use self::containers::describe_containers;
-pub use self::problems::{About, PROBLEMS_MAX, Problem, Severity, node_name, problems, task_message};
 
 /// Returns a one-word task status, such as `running`, `starting`, `waiting` or `failed`.
 pub fn task_status(state: &State, task: &Task) -> &'static str {

@@ -5,12 +5,14 @@
 
 mod access;
 mod backup;
+mod cluster;
 mod container;
 mod content;
 mod discovery;
 mod ingress;
 mod local;
 mod migrate;
+mod monitoring;
 mod network;
 mod node;
 mod peer;
@@ -32,12 +34,14 @@ pub use access::{
     UserUpdate,
 };
 pub use backup::{BackupCommand, BackupFile, DestinationCommand, DestinationCredentials};
+pub use cluster::{ClusterCommand, ClusterCreate, ClusterUpgrade, InstallArgs, SetupArgs};
 pub use container::{ContainerCommand, PlanContainerCommand, RunArgs};
 pub use content::{ContentCommand, ContentCreate};
 pub use discovery::{CatalogCommand, KvCommand, ReadArgs, TokenCommand, WriteArgs};
 pub use ingress::{CertificateCommand, IngressCommand, IngressSettings, RouteCommand};
 pub use local::{DemoServerArgs, DownArgs, TopArgs, UiArgs, UpArgs};
 pub use migrate::MigrateArgs;
+pub use monitoring::{LogSearchArgs, NotifyAdd, NotifyCommand};
 pub use network::{NetworkCommand, NetworkCreate};
 pub use node::{Availability, NodeCommand, NodeUpdate, Role};
 pub use peer::{PeerCommand, PeerExports};
@@ -81,6 +85,9 @@ pub enum CliCommand {
     Up(UpArgs),
     /// Stop and remove the cluster started by `shoal up`.
     Down(DownArgs),
+    /// Install or upgrade Shoal on your hosts, over SSH.
+    #[command(subcommand)]
+    Cluster(ClusterCommand),
     /// Create, join, leave and configure a cluster.
     #[command(subcommand)]
     Swarm(SwarmCommand),
@@ -163,6 +170,12 @@ pub enum CliCommand {
     /// Show up to a month of metrics and changes for a service, node or task. Without a name, show
     /// all changes.
     History(HistoryArgs),
+    /// Search the logs of all nodes, including those of replaced tasks and removed services.
+    #[command(after_help = "Exit codes: 0 success, 1 failure or the logs of a node are missing.")]
+    Logs(LogSearchArgs),
+    /// Manage the targets that are notified of outages and failed deployments.
+    #[command(subcommand)]
+    Notify(NotifyCommand),
     /// Show a live view of problems, nodes, tasks and services (arrow keys scroll, q quits).
     Top(TopArgs),
     /// Check the hosts and the connections between them, and print a remedy for each problem.

@@ -5,7 +5,7 @@ use std::fmt;
 use clap::{Args, Subcommand, ValueEnum};
 use clap_complete::ArgValueCandidates;
 
-use super::{ConvergeArgs, ListArgs, PsArgs};
+use super::{ConvergeArgs, ListArgs, PsArgs, SetupArgs};
 use crate::completion;
 use crate::output::Format;
 use crate::parse;
@@ -41,6 +41,15 @@ pub enum NodeCommand {
         #[arg(long, value_enum, default_value = "json", hide = true)]
         format: Format,
     },
+    /// Install Shoal on hosts over SSH, and join them to the cluster.
+    Add {
+        /// The hosts and their setup.
+        #[command(flatten)]
+        setup: SetupArgs,
+        /// Role of the new nodes.
+        #[arg(long, default_value = "worker", value_name = "WORD")]
+        role: Role,
+    },
     /// Update a node. Draining waits until all tasks that can move have stopped.
     Update(NodeUpdate),
     /// Drain a node, and wait until all tasks that can move have stopped.
@@ -55,7 +64,7 @@ pub enum NodeCommand {
         #[command(flatten)]
         converge: ConvergeArgs,
     },
-    /// Promote one or more nodes to manager.
+    /// Promote one or more nodes to manager, and wait until they are reachable managers.
     Promote {
         /// Node IDs or names.
         #[arg(required = true, add = ArgValueCandidates::new(completion::nodes))]

@@ -93,8 +93,11 @@ pub enum ServiceCommand {
         #[command(flatten)]
         converge: ConvergeArgs,
     },
-    /// Revert the last change to a service.
+    /// Revert the last change to a service, or restore an earlier revision.
     Rollback {
+        /// Deploy the tasks of this revision again. `shoal history SERVICE` lists the revisions.
+        #[arg(long, value_name = "REVISION")]
+        to: Option<u32>,
         /// Service ID or name.
         #[arg(add = ArgValueCandidates::new(completion::services))]
         service: String,

@@ -14,7 +14,7 @@ use crate::args::{LogOptions, LogsArgs};
 use crate::client::{Client, encode};
 use crate::error::{CliError, Outcome};
 use crate::frames::{self, Stream};
-use crate::objects::{get_list, get_tasks};
+use crate::objects::get_list;
 use crate::parse;
 
 const TASK_DETAIL: &str = "com.docker.swarm.task.id";
@@ -68,7 +68,7 @@ pub(crate) async fn run_all(client: &Client, services: &[Service], options: &Log
     until_interrupted(async { join_all(copies).await.into_iter().collect() }).await
 }
 
-async fn until_interrupted(work: impl Future<Output = Outcome>) -> Outcome {
+pub(super) async fn until_interrupted(work: impl Future<Output = Outcome>) -> Outcome {
     tokio::select! {
         biased;
         _ = tokio::signal::ctrl_c() => Ok(()),
@@ -161,18 +161,19 @@ fn bare(line: &[u8], has_time: bool) -> Vec<u8> {
     [time, text].concat()
 }
 
-/// Cache of task display names, refreshed when an unknown task appears.
+/// Cache of task display names.
 struct Names<'a> {
     client: &'a Client,
     service: &'a Service,
     /// Whether the names start with the service's name.
     has_service_name: bool,
     tasks: BTreeMap<String, String>,
+    nodes: Vec<Node>,
 }
 
 impl<'a> Names<'a> {
     fn new(client: &'a Client, service: &'a Service, has_service_name: bool) -> Self {
-        Self { client, service, has_service_name, tasks: BTreeMap::new() }
+        Self { client, service, has_service_name, tasks: BTreeMap::new(), nodes: Vec::new() }
     }
 
     async fn named(&mut self, line: &[u8], has_time: bool) -> Vec<u8> {
@@ -182,21 +183,19 @@ impl<'a> Names<'a> {
         let task =
             pairs.find(|(key, _)| *key == TASK_DETAIL).map(|(_, id)| id.to_owned()).unwrap_or_default();
         if !self.tasks.contains_key(&task) {
-            self.fetch().await;
-            // If the task has been deleted, cache its ID as the name to avoid further lookups.
-            self.tasks.entry(task.clone()).or_insert_with(|| task.clone());
+            let name = self.fetch(&task).await.unwrap_or_else(|| task.clone());
+            self.tasks.insert(task.clone(), crate::output::sanitize(&name));
         }
         [self.tasks[&task].as_bytes(), b" | ", time, text].concat()
     }
 
-    async fn fetch(&mut self) {
-        let tasks = get_tasks(self.client, &[("service", &[self.service.id()])]).await.unwrap_or_default();
-        let nodes: Vec<Node> = get_list(self.client, "/nodes").await.unwrap_or_default();
-        for task in tasks {
-            let node = nodes.iter().find(|node| node.id() == task.node_id()).map_or("", Node::hostname);
-            let name = display_name(self.service, &task, node, self.has_service_name);
-            self.tasks.insert(task.id().to_owned(), crate::output::sanitize(&name));
+    async fn fetch(&mut self, id: &str) -> Option<String> {
+        let task: Task = self.client.get_as(&format!("/tasks/{}", encode(id))).await.ok()?;
+        if self.nodes.iter().all(|node| node.id() != task.node_id()) {
+            self.nodes = get_list(self.client, "/nodes").await.unwrap_or_default();
         }
+        let node = self.nodes.iter().find(|node| node.id() == task.node_id()).map_or("", Node::hostname);
+        Some(display_name(self.service, &task, node, self.has_service_name))
     }
 }
 

@@ -4,7 +4,7 @@ use serde_json::Value;
 use shoal_api_types::v1::MoveRequest;
 use shoal_api_types::{Node, NodeCondition, SystemInfo};
 
-use super::{container, volume_move};
+use super::{cluster, container, volume_move};
 use crate::args::{Availability, ListArgs, NodeCommand, NodeUpdate, PsArgs};
 use crate::client::{Client, encode, filters};
 use crate::commands::drain;
@@ -19,6 +19,7 @@ pub(crate) async fn run(client: &Client, subcommand: NodeCommand) -> Outcome {
         NodeCommand::Ls { list } => ls(client, list).await,
         NodeCommand::Ps { nodes, ps } => list_tasks(client, nodes, &ps).await,
         NodeCommand::Inspect { nodes, pretty, .. } => inspect(client, &nodes, pretty).await,
+        NodeCommand::Add { setup, role } => Box::pin(cluster::add(client, &setup, role)).await,
         NodeCommand::Update(flags) => update(client, &flags).await,
         NodeCommand::Drain { node, with_volumes, converge } => {
             let id = find_node(client, &node).await?.id().to_owned();
@@ -31,7 +32,7 @@ pub(crate) async fn run(client: &Client, subcommand: NodeCommand) -> Outcome {
             output::print(&node);
             drain::watch(client, &id, &node, &converge).await
         }
-        NodeCommand::Promote { nodes } => set_role(client, &nodes, "manager").await,
+        NodeCommand::Promote { nodes } => promote(client, &nodes).await,
         NodeCommand::Demote { nodes } => set_role(client, &nodes, "worker").await,
         NodeCommand::Rm { nodes, force } => {
             for node in nodes {
@@ -174,6 +175,24 @@ pub(crate) fn apply_flags(spec: &mut Value, flags: &NodeUpdate) {
     if let Some(deadline) = &flags.drain_deadline {
         put(spec, &format!("Labels/{}", drain::DEADLINE_LABEL), deadline.as_str());
     }
+}
+
+/// Waits for the promotions, so that the next command can rely on the larger quorum.
+async fn promote(client: &Client, nodes: &[String]) -> Outcome {
+    set_role(client, nodes, "manager").await?;
+    for node in nodes {
+        let is_manager = async || match find_node(client, node).await {
+            Ok(found) if found.reachability() == "reachable" => Ok(()),
+            Ok(_) => Err(format!("node {node} is not a reachable manager yet")),
+            Err(error) => Err(error.to_string()),
+        };
+        cluster::wait(is_manager).await.map_err(|reason| {
+            CliError::Failed(format!(
+                "failed to wait for the promotion: {reason}. It stays requested; see `shoal node ls`"
+            ))
+        })?;
+    }
+    Ok(())
 }
 
 async fn set_role(client: &Client, nodes: &[String], role: &str) -> Outcome {

@@ -27,7 +27,7 @@ pub(crate) async fn run(client: &Client, subcommand: ServiceCommand) -> Outcome 
     match subcommand {
         ServiceCommand::Create(flags) => create(client, &flags).await,
         ServiceCommand::Ls { filter, list } => ls(client, &filter, list).await,
-        ServiceCommand::Logs(flags) => logs::run(client, &flags).await,
+        ServiceCommand::Logs(flags) => Box::pin(logs::run(client, &flags)).await,
         ServiceCommand::Ps { services, ps } => list_tasks(client, &services, &ps).await,
         ServiceCommand::Inspect { services, pretty, .. } => inspect(client, &services, pretty).await,
         ServiceCommand::Scale { targets, converge } => scale(client, &targets, &converge).await,
@@ -35,7 +35,12 @@ pub(crate) async fn run(client: &Client, subcommand: ServiceCommand) -> Outcome 
         ServiceCommand::Schedules { service, format } => schedules(client, service.as_deref(), format).await,
         ServiceCommand::Explain { service, all, format } => explain::run(client, &service, all, format).await,
         ServiceCommand::Promote { service, all, converge } => promote(client, &service, all, &converge).await,
-        ServiceCommand::Rollback { service, converge } => update(client, &back(service, converge)).await,
+        ServiceCommand::Rollback { service, to: Some(revision), converge } => {
+            restore(client, &service, revision, &converge).await
+        }
+        ServiceCommand::Rollback { service, to: None, converge } => {
+            update(client, &back(service, converge)).await
+        }
         ServiceCommand::Rm { services, converge } => rm(client, &services, &converge).await,
     }
 }
@@ -494,6 +499,23 @@ async fn promote(client: &Client, name: &str, all: bool, flags: &ConvergeArgs) -
     watch(client, service.id(), name, flags, Goal::Stable).await
 }
 
+async fn restore(client: &Client, name: &str, revision: u32, flags: &ConvergeArgs) -> Outcome {
+    let service = find(client, name).await?;
+    write(client, &service, service.spec_json(), &format!("&rollback={revision}"), &[]).await?;
+    output::print(name);
+    if is_scheduled(service.spec()) {
+        return Ok(());
+    }
+    watch(
+        client,
+        service.id(),
+        name,
+        flags,
+        if service.spec().is_job() { Goal::Finished } else { Goal::Stable },
+    )
+    .await
+}
+
 /// Builds the flags equivalent to `service update --rollback`.
 fn back(service: String, converge: ConvergeArgs) -> UpdateArgs {
     UpdateArgs { service, converge, rollback: true, ..UpdateArgs::default() }
@@ -537,7 +559,7 @@ mod tests {
         use clap::Parser as _;
         let args = ["shoal", "service", "rollback", "--detach", "web"];
         let cli = Cli::try_parse_from(args).expect("the arguments should parse");
-        let CliCommand::Service(ServiceCommand::Rollback { service, converge }) = cli.subcommand else {
+        let CliCommand::Service(ServiceCommand::Rollback { service, converge, .. }) = cli.subcommand else {
             panic!("rollback")
         };
         let flags = back(service, converge);

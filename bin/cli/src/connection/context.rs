@@ -26,7 +26,7 @@ pub(crate) struct DockerContext {
 impl DockerContext {
     /// Loads an exported context if `name` looks like a path, and otherwise a context from the store
     /// in Docker's configuration directory.
-    pub(super) fn load(name: &str, config_dir: Option<&Path>) -> Outcome<Self> {
+    pub(crate) fn load(name: &str, config_dir: Option<&Path>) -> Outcome<Self> {
         if name.contains('/') || name.ends_with(EXTENSION) {
             return Self::from_archive(name, &read_limited(name.as_ref()).map_err(|e| unusable(name, e))?);
         }
@@ -37,7 +37,7 @@ impl DockerContext {
             ))
         };
         let store = config_dir.ok_or_else(not_found)?.join("contexts");
-        let id = hex(digest(&SHA256, name.as_bytes()).as_ref());
+        let id = store_id(name);
         let metadata = match read_limited(&store.join("meta").join(&id).join(METADATA_FILE)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Err(not_found()),
             metadata => metadata.map_err(|error| unusable(name, error))?,
@@ -57,13 +57,24 @@ impl DockerContext {
         Ok(Self { hosts: hosts(name, &metadata)?, tls })
     }
 
-    /// Returns a tar archive that `docker context import` accepts.
-    pub(crate) fn to_archive(&self, name: &str, description: &str) -> io::Result<Vec<u8>> {
-        let metadata = json!({
+    fn metadata(&self, name: &str, description: &str) -> Value {
+        json!({
             "Name": name,
             "Metadata": {"Description": description, MANAGERS_FIELD: self.hosts},
             "Endpoints": {"docker": {"Host": self.hosts.first(), "SkipTLSVerify": false}},
-        });
+        })
+    }
+
+    /// Creates or replaces a context in Docker's store. Does not write TLS files.
+    pub(crate) fn store(&self, name: &str, description: &str, config_dir: &Path) -> io::Result<()> {
+        let dir = config_dir.join("contexts/meta").join(store_id(name));
+        std::fs::create_dir_all(&dir)?;
+        std::fs::write(dir.join(METADATA_FILE), self.metadata(name, description).to_string())
+    }
+
+    /// Returns a tar archive that `docker context import` accepts.
+    pub(crate) fn to_archive(&self, name: &str, description: &str) -> io::Result<Vec<u8>> {
+        let metadata = self.metadata(name, description);
         let mut archive = tar::Builder::new(Vec::new());
         let mut append = |path: &str, data: &[u8]| {
             let mut header = tar::Header::new_ustar();
@@ -79,6 +90,11 @@ impl DockerContext {
         }
         archive.into_inner()
     }
+}
+
+/// Returns the name of a context's directories in Docker's store.
+fn store_id(name: &str) -> String {
+    hex(digest(&SHA256, name.as_bytes()).as_ref())
 }
 
 fn unpack(archive: &[u8]) -> io::Result<BTreeMap<PathBuf, Vec<u8>>> {

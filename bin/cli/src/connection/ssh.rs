@@ -23,8 +23,17 @@ const STDERR_BYTES_MAX: usize = 2048;
 /// How long ssh may take to exit after its connection has failed, or to print its configuration.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Options that detect a lost host, and that disable settings meant for interactive sessions.
-const OPTIONS: [&str; 4] =
-    ["ServerAliveInterval=5", "ServerAliveCountMax=3", "ClearAllForwardings=yes", "RemoteCommand=none"];
+/// A forwarded agent would let a compromised worker log in to the managers.
+const OPTIONS: [&str; 6] = [
+    "ServerAliveInterval=5",
+    "ServerAliveCountMax=3",
+    "ClearAllForwardings=yes",
+    "RemoteCommand=none",
+    "ForwardAgent=no",
+    "ForwardX11=no",
+];
+/// The prefix with which a POSIX shell runs a program as root.
+pub(crate) const AS_ROOT: &str = "$(test $(id -u) = 0 || echo sudo -n) ";
 
 impl SshHost {
     /// Returns ssh's arguments up to and including the host.
@@ -39,8 +48,9 @@ impl SshHost {
     fn remote_command(&self) -> String {
         let argument = self.socket.as_deref().unwrap_or_default();
         let socket = self.socket.as_deref().unwrap_or(SYSTEM_SOCKET);
+        let prefix = if self.as_root { AS_ROOT } else { "" };
         format!(
-            "sh -c 'shoal dial-stdio --help >/dev/null 2>&1 && exec shoal dial-stdio {argument}; \
+            "sh -c 'shoal dial-stdio --help >/dev/null 2>&1 && exec {prefix}shoal dial-stdio {argument}; \
              command -v docker >/dev/null && exec docker --host unix://{socket} system dial-stdio; \
              echo neither shoal nor docker is in the PATH of the remote user >&2; exit 127'"
         )
@@ -48,7 +58,7 @@ impl SshHost {
 
     /// Returns the options with which all sessions of this process share one login. There are none
     /// if the user's configuration already shares connections.
-    pub(super) async fn sharing_options(&self) -> Vec<String> {
+    pub(crate) async fn sharing_options(&self) -> Vec<String> {
         let mut query = Command::new("ssh");
         query.arg("-G").args(self.destination()).stdin(Stdio::null()).kill_on_drop(true);
         let output = timeout(EXIT_TIMEOUT, query.output()).await.ok().and_then(Result::ok);
@@ -62,6 +72,20 @@ impl SshHost {
         vec!["ControlMaster=auto".to_owned(), path, "ControlPersist=5".to_owned()]
     }
 
+    /// Returns the ssh command that runs `remote` in the user's login shell.
+    pub(crate) fn command(
+        &self,
+        sharing_options: &[String],
+        connect_timeout: Duration,
+        remote: &str,
+    ) -> Command {
+        let connect_timeout = format!("ConnectTimeout={}", connect_timeout.as_secs());
+        let options = sharing_options.iter().chain([&connect_timeout]).map(String::as_str).chain(OPTIONS);
+        let mut ssh = Command::new("ssh");
+        ssh.arg("-T").args(options.flat_map(|option| ["-o", option])).args(self.destination()).arg(remote);
+        ssh
+    }
+
     /// Starts ssh. It prompts for passwords and host keys on the terminal, not on these streams.
     pub(super) fn spawn(
         &self,
@@ -71,13 +95,8 @@ impl SshHost {
         // Unlike a pipe, a socket passes on a shutdown, with which `exec` signals the end of input.
         let (input, stdin) = std::os::unix::net::UnixStream::pair()?;
         input.set_nonblocking(true)?;
-        let connect_timeout = format!("ConnectTimeout={}", connect_timeout.as_secs());
-        let options = sharing_options.iter().chain([&connect_timeout]).map(String::as_str).chain(OPTIONS);
-        let mut child = Command::new("ssh")
-            .arg("-T")
-            .args(options.flat_map(|option| ["-o", option]))
-            .args(self.destination())
-            .arg(self.remote_command())
+        let mut child = self
+            .command(sharing_options, connect_timeout, &self.remote_command())
             .stdin(OwnedFd::from(stdin))
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())

@@ -2,6 +2,7 @@
 //! polls.
 
 mod draw;
+mod failure;
 mod view;
 mod watch;
 mod work;

@@ -111,8 +111,18 @@ impl<'a> Watch<'a> {
         tokio::select! {
             biased;
             _ = tokio::signal::ctrl_c() => Err(CliError::NotConverged(format!("stopped watching {name}. {hint}"))),
-            done = self.poll(goal) => done,
+            done = self.poll_and_explain(goal) => done,
         }
+    }
+
+    async fn poll_and_explain(&mut self, goal: Goal) -> Outcome {
+        let mut outcome = self.poll(goal).await;
+        if let Err(CliError::Failed(error) | CliError::GaveUp(error)) = &mut outcome {
+            let earlier = self.before.take().unwrap_or_default();
+            let details = Box::pin(super::failure::explain(self.client, self.id, error, &earlier)).await;
+            error.push_str(&details);
+        }
+        outcome
     }
 
     fn hint(&self) -> String {

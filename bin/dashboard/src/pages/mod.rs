@@ -10,6 +10,7 @@ pub(crate) mod events;
 pub(crate) mod ingress;
 pub(crate) mod jobs;
 pub(crate) mod keys;
+pub(crate) mod log_search;
 pub(crate) mod map;
 pub(crate) mod networks;
 pub(crate) mod node;

@@ -30,7 +30,10 @@ pub(crate) fn show(visit: &Visit) -> Page {
     page.cards(
         [nodes_card(visit, ready.len()), services_card(visit)].into_iter().chain(usage_cards(visit, &ready)),
     );
-    add_problems(&mut page, &problems(state, api.leader(), &api.node_metrics(), api.local().node_id));
+    add_problems(
+        &mut page,
+        &problems(state, api.leader(), &api.node_metrics(), api.local().node_id, shoal_api::extension::now()),
+    );
     page.table(visit, services::table(visit, long_running(visit)).title("Services").page_rows(ROWS));
     page.table(visit, nodes::table(visit).title("Nodes").page_rows(ROWS));
     page

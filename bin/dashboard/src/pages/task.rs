@@ -9,7 +9,7 @@ use crate::ui::{Card, Details, Html, Page, Tone, alert, capitalized, code, link,
 use crate::visit::Visit;
 use crate::{charts, links, logs, revisions};
 
-pub(crate) fn show(visit: &Visit, id: &str) -> Result<Page, HttpError> {
+pub(crate) async fn show(visit: &Visit, id: &str) -> Result<Page, HttpError> {
     let (context, state) = (&visit.context, &visit.state);
     let task = resolve_task(state, id)?;
     let service = state.service(task.service_id);
@@ -21,6 +21,9 @@ pub(crate) fn show(visit: &Visit, id: &str) -> Result<Page, HttpError> {
     }
     if matches!(Tone::of(health), Tone::Bad | Tone::Warning) {
         page.block("message", alert(Tone::of(health), capitalized(&task_message(state, &task))));
+    }
+    if task.status.container.as_ref().is_some_and(|it| it.fault == shoal_model::ContainerFault::Unhealthy) {
+        super::log_search::add_last_lines(&mut page, visit, task.id).await;
     }
     page.cards(cards(visit, &task));
     // The tab of an open shell stays when its task ends, so that the last output remains visible.

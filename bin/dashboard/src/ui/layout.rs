@@ -35,6 +35,7 @@ const NAVIGATION: [(&str, &[Entry]); 5] = [
         entry("Stacks", "stacks", "M12 3l9 5-9 5-9-5zM3 12.5l9 5 9-5M3 17l9 5 9-5"),
         entry("Services", "services", "M12 3l8 4.5v9L12 21l-8-4.5v-9zM4 7.5l8 4.5 8-4.5M12 12v9"),
         entry("Jobs", "jobs", "M3 12a9 9 0 1 0 18 0 9 9 0 1 0-18 0M12 7v5l3 2"),
+        entry("Logs", "log-search", "M4 5h16M4 10h10M4 15h6M4 20h6M14 17a3 3 0 1 0 6 0 3 3 0 1 0-6 0M19 19l2 2"),
         entry("Containers", "containers", "M3 6h18v12H3zM8 10v4M12 10v4M16 10v4"),
     ]),
     ("Infrastructure", &[

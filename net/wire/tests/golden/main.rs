@@ -9,6 +9,7 @@ mod containers;
 mod discovery;
 mod ingress;
 mod networks;
+mod notifications;
 mod objects;
 mod operations;
 mod protection;

@@ -37,6 +37,7 @@ pub(crate) fn metrics() -> NodeMetrics {
         tasks: vec![(TaskId::from_u128(7), sample)],
         traffic: vec![("web".into(), sample)],
         alerts: vec![alert],
+        log_error: "full".into(),
         port_errors: vec![shoal_agent::port_errors::PortError {
             service: "web".into(),
             protocol: Protocol::Udp,

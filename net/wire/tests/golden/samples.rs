@@ -201,6 +201,8 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("tenants", tenants()),
         ("ingress", ingress::ingress()),
         ("volume protection", protection::protection()),
+        ("notifications", notifications::notifications()),
+        ("log search", notifications::log_search()),
         ("feed", feed()),
         ("key-value store", key_value_store()),
         ("volume moves", volume_moves()),

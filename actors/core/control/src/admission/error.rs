@@ -22,6 +22,8 @@ pub enum AdmissionError {
     OutOfSequence,
     #[error("rpc error: code = FailedPrecondition desc = service {0} does not have a previous spec")]
     NoPreviousSpec(ServiceId),
+    #[error("rollback: invalid revision {revision}: expected one of the retained revisions {retained:?}")]
+    NoRevision { revision: u32, retained: Vec<u32> },
     #[error(
         "rpc error: code = Unimplemented desc = renaming services is not supported: create a new service \
          with that name"

@@ -19,7 +19,7 @@ use std::sync::Arc;
 pub use self::error::AdmissionError;
 pub use self::request::{Base, Facts, ImageFact, ImageLookup, ServiceRequest, Target, Update};
 use shoal_agent::image::{self, Refresh};
-use shoal_model::labels::{SCALE, UPDATE_PROMOTE};
+use shoal_model::labels::{SCALE, ServiceSettings, UPDATE_PROMOTE};
 use shoal_model::{
     ObjectId, Promote, Reference, RollbackCause, Service, ServiceId, ServiceMode, ServiceSpec, UpdateState,
     UpdateStatus,
@@ -64,6 +64,7 @@ pub fn admit(
         ServiceRequest::Create { id, spec } => admission.create(id, spec),
         ServiceRequest::Update { target, update } => admission.update(admission.find(target)?, update),
         ServiceRequest::Rollback { target } => admission.roll_back(admission.find(target)?),
+        ServiceRequest::Restore { target, revision } => admission.restore(admission.find(target)?, revision),
         ServiceRequest::Promote { target, update, how } => {
             admission.promote(admission.find(target)?, &update, how)
         }
@@ -152,6 +153,29 @@ impl<'a> Admission<'a> {
         // This status selects the service's rollback config and marks the update as a rollback.
         let status = UpdateStatus::new(UpdateState::RollbackStarted(RollbackCause::User), self.facts.now);
         writes.push(Write::ServiceUpdate(service.id, Some(status)));
+        Ok(Admitted { expects, writes, warnings })
+    }
+
+    /// Updates the tasks to those of an earlier revision, with the image that it has recorded.
+    fn restore(&self, service: &Service, revision: u32) -> Result<Admitted, AdmissionError> {
+        let revisions = || self.state.revisions(service.id);
+        let Some((_, task)) = revisions().find(|(number, _)| *number == revision) else {
+            return Err(AdmissionError::NoRevision {
+                revision,
+                retained: revisions().map(|it| it.0).collect(),
+            });
+        };
+        let mut spec = ServiceSpec { task: Arc::clone(task), ..service.spec.clone() };
+        // The current labels may not suit these tasks.
+        ServiceSettings::parse(&spec).map_err(AdmissionError::Label)?;
+        self.authorize(Some(service), &mut spec)?;
+        rules::check_routes(self.state, service.id, &spec)?;
+        rules::check_script_checks(self.state, Some(&service.spec), &spec)?;
+        rules::check_contents(self.state, &spec)?;
+        rules::check_strategy(service, &spec)?;
+        let warnings = warnings::collect(self.state, service.id, &spec, [warnings::short_name(task, &spec)]);
+        let (expects, mut writes) = (preconditions(service, &spec), replace_spec(service, spec));
+        writes.extend(service.update.is_some().then_some(Write::ServiceUpdate(service.id, None)));
         Ok(Admitted { expects, writes, warnings })
     }
 

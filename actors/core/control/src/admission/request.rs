@@ -12,6 +12,8 @@ pub enum ServiceRequest {
     Update { target: Target, update: Update },
     /// Restores the previous spec.
     Rollback { target: Target },
+    /// Deploys the task spec of a retained revision as a new one.
+    Restore { target: Target, revision: u32 },
     /// Continues a rollout that awaits promotion. Docker's API can only express this as an update,
     /// which must not change the spec.
     Promote { target: Target, update: Update, how: Promote },

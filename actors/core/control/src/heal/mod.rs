@@ -13,7 +13,6 @@ mod errors;
 mod memory;
 #[cfg(test)]
 mod tests;
-mod webhook;
 
 use std::collections::BTreeMap;
 
@@ -25,7 +24,6 @@ use shoal_state::store::State;
 
 pub use disk::is_paused_for_disk;
 pub use errors::{COMPARISON_WINDOW, Comparison, ResponseCounts, watched};
-pub use webhook::{Message, WebhookNotifier};
 
 /// Evaluates the self-healing rules and holds their state. Created for each leader term.
 #[derive(Debug, Default)]

@@ -269,7 +269,7 @@ registry! {
         /// Rolls back an update that multiplies the error rate by this factor.
         HEAL_ERRORS: f64 = label_keys::HEAL_ERRORS,
             Service, values::FACTOR;
-        /// Receives a POST request for each automatic action and alert of the service.
+        /// A notification target for all problems and automatic actions of the service.
         HEAL_WEBHOOK: String = "shoal.heal.webhook",
             Service, values::URL;
         /// Pauses the node when its disk usage reaches this level.
@@ -384,6 +384,9 @@ registry! {
         /// Marks the container of an at-most-one task, so that it is found without a task record.
         CONTAINER_LEASE: String = "shoal.lease",
             Engine, text("any value");
+        /// The tenant that owns a task's container, and may read its retained logs.
+        CONTAINER_TENANT: String = "shoal.tenant",
+            Engine, text("a tenant's name");
         /// The network attachment of a standalone container.
         CONTAINER_ATTACHMENT: String = "shoal.attachment",
             Engine, text("an attachment ID");

@@ -233,6 +233,11 @@ impl Applying<'_> {
             Write::Tenant(tenant) => self.tenant(*tenant),
             Write::Ingress(write) => self.ingress(*write),
             Write::Protection(write) => self.protection(*write),
+            Write::Notification(write) => self
+                .state
+                .notifications
+                .apply(*write, self.index, self.at)
+                .map_err(ApplyError::TargetConflict),
             Write::RemoteApi(settings) => {
                 self.state.remote_api = Some(settings.into());
                 self.touch_cluster();
@@ -307,6 +312,7 @@ impl Applying<'_> {
                     self.state.preemptions.remove(&key);
                 }
                 self.state.rollouts.remove(&id);
+                self.forget_revisions(id, u32::MAX);
                 self.prune_pins_of(&service.spec.name);
                 self.event(ObjectId::Service(id), EventKind::Removed);
                 Ok(())
@@ -503,6 +509,9 @@ impl Applying<'_> {
         };
         let log = Arc::make_mut(self.state.changes.entry(kept).or_default());
         log.add(record, starts_revision, most);
+        if let (ObjectId::Service(id), true, number) = (kept, starts_revision, log.rollouts) {
+            self.retain_revision(id, number);
+        }
     }
 
     /// Bumps the cluster's spec version, so that commands based on its old root, tokens or TLS API

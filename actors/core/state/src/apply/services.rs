@@ -11,7 +11,12 @@ use shoal_model::{
 
 use super::{ApplyError, Applying};
 use crate::store::EventKind;
+use crate::store::weight::weigh;
 use crate::tenancy;
+
+/// Maximum number and total size of the revisions that are retained for one service.
+const REVISIONS_MAX: usize = 10;
+const REVISIONS_BYTES_MAX: u64 = 64 << 10;
 
 /// Returns the rollback target after the spec changes from `before` to `now`. `former` is the
 /// current target. During a rollout, a change that does not affect the tasks is not a new revision,
@@ -94,6 +99,29 @@ fn set_lease(spec: &mut ServiceSpec) {
 impl Applying<'_> {
     pub(super) fn service(&self, id: ServiceId) -> Result<Arc<Service>, ApplyError> {
         self.state.services.get(&id).cloned().ok_or(ApplyError::NotFound(ObjectId::Service(id)))
+    }
+
+    /// Retains the current task spec of a service as the revision `number`.
+    pub(super) fn retain_revision(&mut self, id: ServiceId, number: u32) {
+        let Some(spec) = self.state.service(id).map(|service| Arc::clone(&service.spec.task)) else { return };
+        self.state.revisions.insert((id, number), spec);
+        let mut bytes = 0;
+        let excess = self.state.revisions(id).rev().enumerate().find(|(position, (_, spec))| {
+            bytes += weigh(spec);
+            *position >= REVISIONS_MAX || bytes > REVISIONS_BYTES_MAX
+        });
+        if let Some(last) = excess.map(|(_, (number, _))| number) {
+            self.forget_revisions(id, last);
+        }
+    }
+
+    /// Removes the revisions of a service up to and including `last`.
+    pub(super) fn forget_revisions(&mut self, id: ServiceId, last: u32) {
+        let numbers: Vec<u32> =
+            self.state.revisions(id).map(|(number, _)| number).filter(|it| *it <= last).collect();
+        for number in numbers {
+            self.state.revisions.remove(&(id, number));
+        }
     }
 
     pub(super) fn service_create(&mut self, mut service: Service) -> Result<(), ApplyError> {

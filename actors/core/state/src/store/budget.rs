@@ -76,7 +76,7 @@ impl Sum {
             match &record {
                 // These also change without a successful command.
                 Record::Applied(_) | Record::Needs(_) => continue,
-                Record::Changes(..) | Record::Audit(_) => sum.history += bytes,
+                Record::Changes(..) | Record::Revision(..) | Record::Audit(_) => sum.history += bytes,
                 Record::Service(service) => _ = services.insert(service.id),
                 Record::Task(task) => _ = services.insert(task.spec_key().0),
                 _ => {}
@@ -207,6 +207,7 @@ impl State {
             | Write::Audit(..)
             | Write::Ingress(_)
             | Write::Protection(_)
+            | Write::Notification(_)
             | Write::Tenant(_) => Rule::Exempt,
         }
     }

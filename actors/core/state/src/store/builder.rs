@@ -109,6 +109,9 @@ impl StateBuilder {
             Record::Drain(node, at) => _ = state.drains.insert(node, at),
             Record::NodeKeys(node, keys) => _ = state.node_keys.insert(node, keys),
             Record::Container(record) => state.containers.restore(record, &known.containers),
+            Record::Revision(id, number, spec) => {
+                state.revisions.insert((id, number), shared(spec, known.revisions.get(&(id, number))));
+            }
             Record::DiscoveryChanges(changes) => state.discovery_changes = changes,
             Record::Kv(record) => state.kv.restore(record, &known.kv),
             Record::Catalog(record) => Arc::make_mut(&mut state.catalog).restore(record, &known.catalog),
@@ -119,6 +122,7 @@ impl StateBuilder {
             Record::Tenant(record) => state.tenants.restore(record),
             Record::Ingress(record) => state.ingress.restore(record),
             Record::Protection(record) => state.protection.restore(record),
+            Record::Notification(record) => state.notifications.restore(record),
             Record::BackupKey(key) => state.backup_key = Some(key),
             Record::BackupKeyExposed(at) => state.backup_key_exposed = Some(at),
             Record::Recovery(recovery) => state.recovery = Some(recovery),

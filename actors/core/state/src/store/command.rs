@@ -19,6 +19,7 @@ use crate::tables::backup::BackupWrite;
 use crate::tables::catalog::CatalogWrite;
 use crate::tables::ingress::IngressWrite;
 use crate::tables::kv::KvWrite;
+use crate::tables::notifications::NotificationWrite;
 use crate::tables::peering::PeerWrite;
 use crate::tables::protection::ProtectionWrite;
 use crate::tables::tenancy::Tenant;
@@ -213,6 +214,8 @@ pub enum Write {
     Ingress(Box<IngressWrite>),
     /// Changes the replicas and backups of volumes, or the destination of backups.
     Protection(Box<ProtectionWrite>),
+    /// Changes a target of notifications, or its undelivered events.
+    Notification(Box<NotificationWrite>),
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -301,6 +304,7 @@ impl Write {
             | Self::Tenant(_)
             | Self::Ingress(_)
             | Self::Protection(_)
+            | Self::Notification(_)
             | Self::RemoteApi(_)
             | Self::RootRotate(_) => return None,
         })

@@ -105,4 +105,7 @@ pub enum ApplyError {
     /// A route is invalid, or conflicts with another route or with a port of the ingress.
     #[error("{0}")]
     InvalidRoute(String),
+    /// A target of notifications cannot be added.
+    #[error("{0}")]
+    TargetConflict(String),
 }

@@ -6,8 +6,8 @@ use shoal_model::labels::{Permissions, SCALE};
 use shoal_model::{
     Attachment, AttachmentId, AuditRecord, Cluster, Content, ContentId, ContentKind, Meta, MoveId, Network,
     NetworkId, Node, NodeId, NodeState, ObjectId, Preemption, Rollout, ScaleStatus, ScheduleStatus, Service,
-    ServiceId, ServiceSpec, StopRecord, Task, TaskId, TaskState, Timestamp, UnlockKey, Volume, VolumeMove,
-    VolumePin,
+    ServiceId, ServiceSpec, StopRecord, Task, TaskId, TaskSpec, TaskState, Timestamp, UnlockKey, Volume,
+    VolumeMove, VolumePin,
 };
 
 use super::State;
@@ -45,6 +45,11 @@ impl State {
     #[must_use]
     pub fn active_nodes(&self, limit: usize) -> usize {
         self.nodes().filter(|node| !node.is_down()).take(limit).count()
+    }
+
+    /// Returns the number and the task spec of each retained revision of a service, oldest first.
+    pub fn revisions(&self, service: ServiceId) -> impl DoubleEndedIterator<Item = (u32, &Arc<TaskSpec>)> {
+        self.revisions.range((service, 0)..=(service, u32::MAX)).map(|((_, number), spec)| (*number, spec))
     }
 
     /// Returns an object's recent changes, oldest first. The cluster's history includes removed

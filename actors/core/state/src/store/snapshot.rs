@@ -21,6 +21,7 @@ use crate::tables::backup::{BackupKey, Recovery};
 use crate::tables::catalog::CatalogRecord;
 use crate::tables::ingress::IngressRecord;
 use crate::tables::kv;
+use crate::tables::notifications::NotificationRecord;
 use crate::tables::peering::PeerRecord;
 use crate::tables::protection::ProtectionRecord;
 use crate::tables::tenancy::TenantRecord;
@@ -83,6 +84,9 @@ pub enum Record {
     Recovery(Arc<Recovery>),
     Ingress(IngressRecord),
     Protection(ProtectionRecord),
+    Notification(NotificationRecord),
+    /// The task spec of a retained revision.
+    Revision(ServiceId, u32, Arc<TaskSpec>),
 }
 
 impl State {
@@ -120,6 +124,7 @@ impl State {
             manually_scaled_at,
             changes,
             replacements,
+            revisions,
             preemptions,
             unlock_key,
             rollouts,
@@ -143,6 +148,7 @@ impl State {
             tenants,
             ingress,
             protection,
+            notifications,
             backup_key,
             backup_key_exposed,
             recovery,
@@ -174,6 +180,7 @@ impl State {
         list.map(scales, &other.scales, |id, it| Record::Scale(*id, it.clone()));
         list.map(manually_scaled_at, &other.manually_scaled_at, |id, at| Record::ManuallyScaled(*id, *at));
         list.map(changes, &other.changes, |id, it| Record::Changes(*id, it.clone()));
+        list.map(revisions, &other.revisions, |&(id, number), it| Record::Revision(id, number, it.clone()));
         list.map(replacements, &other.replacements, |old, new| Record::Replacement(*old, *new));
         list.map(preemptions, &other.preemptions, |&(id, slot), it| Record::Preemption(id, slot, *it));
         list.option(unlock_key, &other.unlock_key, Record::UnlockKey);
@@ -201,6 +208,7 @@ impl State {
         list.option(recovery, &other.recovery, Record::Recovery);
         list.nest(ingress.records_not_in(&other.ingress), Record::Ingress);
         list.nest(protection.records_not_in(&other.protection), Record::Protection);
+        list.nest(notifications.records_not_in(&other.notifications), Record::Notification);
         list
     }
 

@@ -10,8 +10,8 @@ use shoal_model::version::ShoalVersion;
 use shoal_model::{
     Attachment, AttachmentId, ChangeLog, Cluster, Content, ContentId, ContentKind, MoveId, Network,
     NetworkId, NetworkInfo, Node, NodeId, NodeKeys, NodeTrust, ObjectId, Preemption, Rollout, RootRotation,
-    ScaleStatus, ScheduleStatus, Service, ServiceId, Slot, StopRecord, Task, TaskId, Timestamp, UnlockKey,
-    Volume, VolumeMove,
+    ScaleStatus, ScheduleStatus, Service, ServiceId, Slot, StopRecord, Task, TaskId, TaskSpec, Timestamp,
+    UnlockKey, Volume, VolumeMove,
 };
 
 use super::addresses::{addresses_of, holds};
@@ -22,6 +22,7 @@ use crate::tables::backup::{BackupKey, Recovery};
 use crate::tables::catalog::Catalog;
 use crate::tables::ingress::Ingress;
 use crate::tables::kv::{Kv, Results};
+use crate::tables::notifications::Notifications;
 use crate::tables::peering::Peers;
 use crate::tables::protection::Protection;
 use crate::tables::tenancy::Tenants;
@@ -52,6 +53,8 @@ pub struct State {
     pub(crate) manually_scaled_at: OrdMap<ServiceId, Timestamp>,
     /// Change history of each object.
     pub(crate) changes: OrdMap<ObjectId, Arc<ChangeLog>>,
+    /// The task specs of the latest revisions of each service, by their numbers in its history.
+    pub(crate) revisions: OrdMap<(ServiceId, u32), Arc<TaskSpec>>,
     /// Maps a task to the replacement that self-healing started alongside it.
     pub(crate) replacements: OrdMap<TaskId, TaskId>,
     /// The latest preemption made for each service slot.
@@ -87,6 +90,7 @@ pub struct State {
     pub(crate) tenants: Tenants,
     pub(crate) ingress: Ingress,
     pub(crate) protection: Protection,
+    pub(crate) notifications: Notifications,
     pub(crate) backup_key: Option<BackupKey>,
     /// When a node that holds the backup key first stopped being a manager.
     pub(crate) backup_key_exposed: Option<Timestamp>,
@@ -160,6 +164,11 @@ impl State {
     #[must_use]
     pub fn protection(&self) -> &Protection {
         &self.protection
+    }
+
+    #[must_use]
+    pub const fn notifications(&self) -> &Notifications {
+        &self.notifications
     }
 
     #[must_use]

@@ -121,6 +121,7 @@ impl Write {
             | Self::Audit(..)
             | Self::Ingress(..)
             | Self::Protection(..)
+            | Self::Notification(..)
             | Self::Tenant(..) => None,
         }
     }

@@ -8,6 +8,7 @@ pub(crate) mod backup;
 pub(crate) mod catalog;
 pub(crate) mod ingress;
 pub(crate) mod kv;
+pub(crate) mod notifications;
 pub(crate) mod peering;
 pub(crate) mod protection;
 pub(crate) mod tenancy;

@@ -148,6 +148,7 @@ fn held(state: &State, id: ServiceId) -> Amounts {
     let specs = state.task_specs.range((id, 0)..=(id, u64::MAX)).flat_map(|(_, group)| group.specs());
     specs.for_each(|spec| amounts.add(Quota::State, weigh(spec)));
     amounts.add(Quota::State, state.service(id).map_or(0, |it| weigh(&it.previous_spec)));
+    state.revisions(id).for_each(|(_, spec)| amounts.add(Quota::State, weigh(spec)));
     amounts
 }
 

@@ -89,6 +89,7 @@ impl State {
         copy(&mut self.manually_scaled_at, &all.manually_scaled_at, id);
         copy(&mut self.rollouts, &all.rollouts, id);
         copy(&mut self.changes, &all.changes, ObjectId::Service(id));
+        self.revisions.extend(all.revisions(id).map(|(number, spec)| ((id, number), Arc::clone(spec))));
         if let Some(service) = all.service(id) {
             self.services_by_name.insert(service.spec.name.clone(), id);
             self.addresses.extend(vips_of(service));

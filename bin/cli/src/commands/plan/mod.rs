@@ -101,7 +101,9 @@ async fn perform(client: &Client, subcommand: PlanCommand) -> Outcome {
                     ServiceCommand::Update(flags)
                 }
                 PlanServiceCommand::Scale { targets } => ServiceCommand::Scale { targets, converge },
-                PlanServiceCommand::Rollback { service } => ServiceCommand::Rollback { service, converge },
+                PlanServiceCommand::Rollback { service } => {
+                    ServiceCommand::Rollback { service, to: None, converge }
+                }
                 PlanServiceCommand::Rm { services } => ServiceCommand::Rm { services, converge },
             };
             service::run(client, subcommand).await

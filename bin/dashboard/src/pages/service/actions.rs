@@ -53,6 +53,18 @@ pub(in crate::pages) fn rollout_buttons(service: &Service) -> Vec<Button> {
     buttons
 }
 
+/// Returns the button that deploys the tasks of a retained revision again.
+pub(super) fn restore_button(service: &Service, revision: u32, image: &str) -> Button {
+    let consequence = format!(
+        "This replaces the tasks with those of revision {revision}, with the image {}. The replicas, labels \
+         and published ports stay the same.",
+        image_name(image)
+    );
+    let button = Button::new("Restore", "restore").field("revision", &revision.to_string());
+    let button = button.field("version", &service.meta.spec_version.to_string());
+    button.confirm(format!("Restore revision {revision}?"), consequence)
+}
+
 /// Adds the content of the Settings tab.
 pub(super) fn add_settings(page: &mut Page, visit: &Visit, service: &Service) {
     let image = Field::text("image", "Image").value(&service.spec.task.container.image).required();
@@ -100,6 +112,10 @@ pub(crate) async fn perform(visit: &Visit, name: &str) -> Result<Outcome, HttpEr
         }
         "promote" => set("", &["Labels", UPDATE_PROMOTE.key], "next".into()).await,
         "rollback" => context.update_service(state, &service, "rollback=previous", |_| {}).await,
+        "restore" => {
+            let options = format!("rollback={}", shoal_api::extension::escape(visit.field("revision")?));
+            context.update_service(state, &service, &options, |_| {}).await
+        }
         "remove" => {
             context.remove_service(&service).await?;
             let list = if service.spec.mode.is_job() { "/ui/jobs" } else { "/ui/services" };
@@ -108,7 +124,7 @@ pub(crate) async fn perform(visit: &Visit, name: &str) -> Result<Outcome, HttpEr
         _ => Err(visit.unknown_action()),
     }?;
     // After a change in the Settings tab, show the tasks that it affects.
-    if warnings.is_empty() && matches!(visit.action(), "scale" | "image") {
+    if warnings.is_empty() && matches!(visit.action(), "scale" | "image" | "restore") {
         return Ok(Outcome::Redirect(visit.url_with(&[("tab", "")])));
     }
     Ok(Outcome::Warnings(warnings))

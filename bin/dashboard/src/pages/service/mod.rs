@@ -33,10 +33,14 @@ const REASONS_MAX: usize = 20;
 /// Traffic statistics change without a commit.
 const TRAFFIC_INTERVAL: Duration = Duration::from_secs(2);
 
-pub(crate) fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
+pub(crate) async fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
     let state = &visit.state;
     let service = resolve_service(state, name)?;
     let mut page = header(visit, &service);
+    let failed = service.update.as_ref().and_then(|update| update.state.failed_task());
+    if let Some(task) = failed.filter(|_| visit.parameter("tab").is_empty()) {
+        super::log_search::add_last_lines(&mut page, visit, task).await;
+    }
     let mut tabs = vec!["Runs", "Tasks", "Logs", "Metrics", "Configuration", "Revisions", "Settings"];
     tabs.retain(|&tab| match tab {
         "Runs" => service.spec.mode.is_job(),
@@ -107,7 +111,8 @@ fn update_message(state: &State, service: &Service) -> Option<Html> {
     if update.state.is_completed() && update.state.failure().is_none() {
         return None;
     }
-    let text = capitalized(without_cli_advice(&update.to_string()));
+    let text = shoal_api::status::update_failure(state, service).unwrap_or_else(|| update.to_string());
+    let text = capitalized(without_cli_advice(&text));
     if !update.state.is_under_way() || update.state.awaits_promotion() {
         let tone = if update.state.awaits_promotion() { Tone::Info } else { Tone::Warning };
         let failed = update.state.failed_task().filter(|id| state.task(*id).is_some());
@@ -232,10 +237,23 @@ fn add_revisions(page: &mut Page, visit: &Visit, service: &Service) {
         None => empty_state("No previous configuration", "This service has not been updated."),
     };
     page.panel("diff", "Changes since the previous configuration", changes);
+    let revisions = Table::new("retained", visit.state.revisions(service.id).rev(), |it| it.0.to_string())
+        .title("Retained revisions")
+        .column("Revision", |(number, _)| Cell::text(number.to_string()))
+        .column("Image", |(_, task)| Cell::html(code(&image_name(&task.container.image))))
+        .column("Action", |(number, task)| match **task == service.spec.task {
+            true => Cell::text("Current"),
+            false if can_deploy(visit) => {
+                Cell::html(actions::restore_button(service, *number, &task.container.image).html())
+            }
+            false => Cell::default(),
+        })
+        .empty("No revisions", "The latest revisions are listed here, and can be restored.");
+    page.table(visit, revisions);
     page.table(visit, events::history(&visit.state, ObjectId::Service(service.id)));
     let note = format!(
-        "The cluster keeps the current and the previous configuration in full, and a summary of the last \
-         {CHANGES_MAX} changes. Changes to values that are hidden from you do not appear in the comparison."
+        "The cluster keeps the previous configuration, the tasks of up to 10 revisions, and a summary of \
+         the last {CHANGES_MAX} changes. Changes to values that are hidden from you do not appear in the comparison."
     );
     page.block("retention", muted(note));
 }

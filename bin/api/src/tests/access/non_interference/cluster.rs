@@ -68,6 +68,8 @@ impl Api {
     async fn send(&self, node: &Arc<Node>, token: Option<&String>, call: &Call) -> Response {
         let Routers { api, node: routes, dry_run } = &self.routers;
         let server = ServerState {
+            logged_tasks: Default::default(),
+            log_searches: Default::default(),
             node: node.clone(),
             engine: Engine::new(EngineProxy::default()),
             routers: Routers { api: api.clone(), node: routes.clone(), dry_run: dry_run.clone() },

@@ -5,18 +5,18 @@ use std::sync::Arc;
 
 use shoal_agent::metrics::Subject;
 use shoal_agent::metrics_cache::{MetricsCache, is_silenced};
-use shoal_control::heal::is_paused_for_disk;
-use shoal_control::orchestrator::{TaskCounts, hold_reason, task_counts};
 use shoal_model::units::format_size_floor;
 use shoal_model::{
-    Metric, Node, NodeId, NodeState, Role, RollbackCause, Service, Task, TaskState, UpdateState,
+    ContainerFault, Metric, Node, NodeId, NodeState, Role, RollbackCause, Service, Task, TaskState,
+    Timestamp, UpdateFailure, UpdateState,
 };
+use shoal_state::notifications::SERVICE_TARGET;
 use shoal_state::storage::{DataFault, data_fault, is_pinned_by};
 use shoal_state::store::{State, StateUsage};
 use shoal_state::{ingress, protection};
 
-use crate::clock;
-use crate::convert::join_reasons;
+use crate::heal::is_paused_for_disk;
+use crate::orchestrator::{TaskCounts, hold_reason, task_counts};
 
 /// Maximum number of problems shown.
 pub const PROBLEMS_MAX: usize = 30;
@@ -72,6 +72,7 @@ pub fn problems(
     leader: Option<NodeId>,
     cache: &MetricsCache,
     own: Option<NodeId>,
+    now: Timestamp,
 ) -> Vec<Problem> {
     let mut found = Vec::new();
     let mut add_problem = |severity, about, key, text| found.push(Problem { severity, about, key, text });
@@ -84,7 +85,7 @@ pub fn problems(
         add_problem(severity, About::Cluster, "state-budget".to_owned(), text);
     }
     // Every role can see the problems, but only administrators can list the users.
-    if state.tokens().expiring_users(clock::now()).next().is_some() {
+    if state.tokens().expiring_users(now).next().is_some() {
         let text = "has users whose credentials expire within 14 days: see `shoal user ls`";
         add_problem(Severity::Warning, About::Cluster, "users".to_owned(), text.to_owned());
     }
@@ -103,6 +104,20 @@ pub fn problems(
                 text,
             );
         }
+    }
+    for node in state.nodes() {
+        if let Some(text) = cache.log_error(node.id) {
+            let about = About::Node(node_name(node), node.id);
+            add_problem(Severity::Warning, about, format!("{}-logs", node.id), text.to_owned());
+        }
+    }
+    for (name, outbox) in &state.notifications().outboxes {
+        let Some(error) = &outbox.error else { continue };
+        let (severity, about, whom) = match name.strip_prefix(SERVICE_TARGET) {
+            Some(service) => (Severity::Warning, About::Service(service.to_owned()), "its webhook"),
+            None => (Severity::Critical, About::Cluster, name.as_str()),
+        };
+        add_problem(severity, about, format!("notify-{name}"), format!("fails to notify {whom}: {error}"));
     }
     let faults = volume_faults(state);
     for service in state.services() {
@@ -143,8 +158,8 @@ pub fn problems(
         let text = format!("– {alert}{}", revision.unwrap_or_default());
         add_problem(Severity::Warning, about.unwrap_or(About::Cluster), key, text);
     }
-    found.extend(ingress_problems(state, cache));
-    found.extend(protection::alerts(state, clock::now()).into_iter().map(|alert| Problem {
+    found.extend(ingress_problems(state, cache, now));
+    found.extend(protection::alerts(state, now).into_iter().map(|alert| Problem {
         severity: if alert.is_critical { Severity::Critical } else { Severity::Warning },
         about: alert.service.map_or(About::Cluster, About::Service),
         text: format!("– {}", alert.text),
@@ -154,7 +169,7 @@ pub fn problems(
     found
 }
 
-fn ingress_problems(state: &State, cache: &MetricsCache) -> Vec<Problem> {
+fn ingress_problems(state: &State, cache: &MetricsCache, now: Timestamp) -> Vec<Problem> {
     let Some(settings) = state.ingress().enabled() else { return Vec::new() };
     let routes = ingress::routes(state);
     let of_routes = routes.iter().filter_map(|route| {
@@ -168,7 +183,7 @@ fn ingress_problems(state: &State, cache: &MetricsCache) -> Vec<Problem> {
             key,
         })
     });
-    let of_certificates = ingress::alerts(state, &routes, clock::now()).into_iter().map(|alert| Problem {
+    let of_certificates = ingress::alerts(state, &routes, now).into_iter().map(|alert| Problem {
         severity: if alert.is_critical { Severity::Critical } else { Severity::Warning },
         about: About::Cluster,
         text: format!("– {}", alert.text),
@@ -310,16 +325,55 @@ fn update_problem(service: &Service) -> Option<(Severity, String)> {
     (hangs || is_taken_back).then(|| (Severity::Notice, update.to_string()))
 }
 
-fn has_failed(task: &Task) -> bool {
+pub(crate) fn has_failed(task: &Task) -> bool {
     matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
 }
 
 /// Explains a task's status with its error, stop reason and hold reason. Falls back to its status
 /// message.
 pub fn task_message(state: &State, task: &Task) -> String {
-    let stop = state.stop_record(task.id).map(|record| record.reason.as_str());
+    // A routine reason, such as that the task has ended, adds nothing to an error.
+    let stop = state.stop_record(task.id).filter(|record| !record.is_routine || task.status.error.is_empty());
+    let stop = stop.map(|record| record.reason.as_str());
     let reasons = join_reasons([Some(task.status.error.as_str()), stop, hold_reason(state, task).as_deref()]);
     if reasons.is_empty() { task.status.message.clone() } else { reasons }
+}
+
+/// Joins the non-empty strings with `; `.
+pub fn join_reasons<'a>(texts: impl IntoIterator<Item = Option<&'a str>>) -> String {
+    texts.into_iter().flatten().filter(|text| !text.is_empty()).collect::<Vec<_>>().join("; ")
+}
+
+/// Describes how a task has failed, with its image and its node.
+#[must_use]
+pub fn task_failure(state: &State, task: &Task) -> String {
+    let container = task.status.container.as_ref();
+    let cause = match (container.map(|it| it.fault), container.and_then(|it| it.exit_code)) {
+        (Some(ContainerFault::Unhealthy), _) => "failed its health check".to_owned(),
+        (Some(ContainerFault::OutOfMemory), _) => "ran out of memory".to_owned(),
+        (_, Some(code)) => format!("exited with code {code}"),
+        _ => format!("failed ({})", task_message(state, task)),
+    };
+    let node = task.node_id.and_then(|id| state.node(id)).map(|node| format!(" on {}", node_name(node)));
+    let image = task.spec.container.image.split('@').next().unwrap_or_default();
+    format!("task {} with the image {image} {cause}{}", task.slot_name(), node.unwrap_or_default())
+}
+
+/// Returns why a service's update was paused or rolled back.
+#[must_use]
+pub fn update_failure(state: &State, service: &Service) -> Option<String> {
+    let update = &service.update.as_ref()?.state;
+    let failure = update.failure()?;
+    let outcome = match update {
+        UpdateState::Paused(_) => "the update is paused",
+        UpdateState::RollbackPaused(_) => "the rollback is paused",
+        UpdateState::RollbackCompleted(_) => "the update was rolled back",
+        _ => "the update is being rolled back",
+    };
+    let task = if let UpdateFailure::TaskFailed(id) = failure { state.task(*id) } else { None };
+    let cause =
+        task.map_or_else(|| failure.to_string(), |task| format!("because {}", task_failure(state, task)));
+    Some(format!("{outcome} {cause}"))
 }
 
 #[cfg(test)]

@@ -1,0 +1,209 @@
+use proptest::collection::vec;
+use proptest::prelude::*;
+use shoal_agent::metrics_cache::MetricsCache;
+use shoal_model::{
+    AuditRecord, NodeId, RollbackCause, ServiceId, ServiceMode, ServiceSpec, TaskId, UpdateFailure,
+    UpdateState, UpdateStatus,
+};
+use shoal_state::store::{Command, Write};
+
+use super::*;
+use crate::problems::problems;
+
+const WEB: ServiceId = ServiceId::from_u128(1);
+const NODE: NodeId = NodeId::from_u128(1);
+
+#[derive(Default)]
+struct World {
+    state: State,
+    notifier: Notifier,
+    now: Timestamp,
+    has_problem: bool,
+}
+
+impl World {
+    /// Creates a cluster with the service `web`, which has no replicas.
+    fn new() -> Self {
+        let mut world = Self::default();
+        let spec = ServiceSpec {
+            name: "web".into(),
+            labels: Default::default(),
+            mode: ServiceMode::Replicated { replicas: 0 },
+            task: Arc::default(),
+            update: None,
+            rollback: None,
+            endpoint: Default::default(),
+        };
+        world.write(Write::ServiceCreate(Box::new(Service::new(WEB, spec))));
+        world
+    }
+
+    fn write(&mut self, write: impl Into<Write>) {
+        let command = Command { at: self.now, writes: vec![write.into()], ..Command::default() };
+        self.state.apply(self.state.applied() + 1, 1, command).unwrap();
+    }
+
+    fn add(&mut self, name: &str, gets_all: bool) {
+        self.write(NotificationWrite::AddTarget(Target { name: name.into(), gets_all, ..Target::default() }));
+    }
+
+    fn pass(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.now = self.now.plus(Duration::from_secs(1));
+            let mut found = problems(&self.state, Some(NODE), &MetricsCache::default(), None, self.now);
+            let (text, key) = ("is broken".to_owned(), "key".to_owned());
+            let problem = Problem { severity: Severity::Critical, about: About::Cluster, text, key };
+            found.extend(self.has_problem.then_some(problem));
+            for write in self.notifier.decide(&self.state, || found, self.now) {
+                // A proposal whose result is unknown may be repeated.
+                self.write(write.clone());
+                self.write(write);
+            }
+        }
+    }
+
+    fn message(&self, name: &str) -> (Message, u64) {
+        let all = self.state.notifications();
+        Message::next(&self.state, &all.targets[name], NODE, &all.outboxes[name])
+    }
+
+    fn deliver(&mut self, name: &str) -> Vec<Level> {
+        let ((message, last), id) = (self.message(name), self.state.notifications().outboxes[name].id);
+        self.write(NotificationWrite::Outbox(name.into(), id, OutboxChange::Delivered(last)));
+        message.items.iter().map(|item| item.notice.level).collect()
+    }
+
+    fn set_update(&mut self, state: UpdateState) {
+        let completed_at = state.is_completed().then_some(self.now);
+        self.write(Write::ServiceUpdate(
+            WEB,
+            Some(UpdateStatus { completed_at, ..UpdateStatus::new(state, self.now) }),
+        ));
+    }
+
+    fn roll_back(&mut self, task: u128) {
+        let failure = UpdateFailure::TaskFailed(TaskId::from_u128(task));
+        self.set_update(UpdateState::RollbackCompleted(RollbackCause::Failure(failure)));
+    }
+}
+
+#[test]
+fn short_problem_is_ignored_and_flapping_one_is_announced_twice() {
+    let mut world = World::new();
+    world.add("ops", false);
+    let mut cycle = |present, absent| {
+        for (has_problem, seconds) in [(true, present), (false, absent)] {
+            world.has_problem = has_problem;
+            world.pass(seconds);
+        }
+        world.deliver("ops")
+    };
+    assert_eq!([cycle(7, 60), cycle(9, 60)], [vec![], vec![Level::Critical, Level::Resolved]]);
+    assert_eq!(
+        [cycle(9, 60), cycle(9, 60), cycle(9, 301)],
+        [vec![Level::Critical], vec![], vec![Level::Resolved]]
+    );
+}
+
+#[test]
+fn each_failed_deployment_is_announced_and_only_a_successful_one_resolves_it() {
+    let mut world = World::new();
+    world.roll_back(1);
+    world.pass(1);
+    world.add("ops", false);
+    world.pass(60);
+    assert_eq!(world.deliver("ops"), [], "a rollback from before the target should not be sent");
+    for task in [2, 3] {
+        world.roll_back(task);
+        world.pass(1);
+        assert_eq!(world.deliver("ops"), [Level::Critical]);
+        world.set_update(UpdateState::Updating);
+        world.pass(60);
+    }
+    world.set_update(UpdateState::Completed);
+    world.pass(16);
+    assert_eq!(world.deliver("ops"), [Level::Resolved]);
+}
+
+#[test]
+fn only_new_automatic_actions_are_sent_and_an_overflow_is_counted() {
+    let mut world = World::new();
+    let act = |world: &mut World| {
+        world.write(Write::audit(ObjectId::Service(WEB), AuditRecord::by_cluster("scaled")));
+        world.pass(2);
+    };
+    act(&mut world);
+    world.add("all", true);
+    world.add("ops", false);
+    act(&mut world);
+    assert_eq!((world.deliver("all"), world.deliver("ops")), (vec![Level::Info], vec![]));
+    (0..205).for_each(|_| act(&mut world));
+    let text = world.message("all").0.text();
+    assert!(text.starts_with("Info: service web: scaled\n") && text.contains("\n5 earlier events"), "{text}");
+}
+
+#[test]
+fn flood_of_warnings_and_actions_hides_no_critical_problem() {
+    let mut world = World::new();
+    world.add("ops", true);
+    let enqueue = |world: &mut World, level| {
+        let outbox = &world.state.notifications().outboxes["ops"];
+        let event = |number: usize| notice(number.to_string(), level, Subject::Cluster, "", world.now);
+        let notices = (0..OPEN_MAX).map(event).collect();
+        let change = OutboxChange::Enqueue { after: outbox.last, scanned: outbox.scanned, notices };
+        world.write(NotificationWrite::Outbox("ops".into(), outbox.id, change));
+    };
+    enqueue(&mut world, Level::Warning);
+    world.has_problem = true;
+    world.pass(10);
+    enqueue(&mut world, Level::Info);
+    let queue = &world.state.notifications().outboxes["ops"].queue;
+    assert!(queue.values().any(|notice| notice.level == Level::Critical));
+}
+
+#[test]
+fn failing_target_is_reported_to_the_others() {
+    let mut world = World::new();
+    world.add("chat", false);
+    world.add("mail", false);
+    let id = world.state.notifications().outboxes["chat"].id;
+    world.write(NotificationWrite::Outbox("chat".into(), id, OutboxChange::Failed("refused".into())));
+    world.pass(9);
+    assert_eq!(world.message("mail").0.title(), "[dc1] Critical: the cluster fails to notify chat: refused");
+}
+
+#[test]
+fn retries_back_off_and_a_busy_target_gets_fewer_messages() {
+    let info = Arc::new(notice(String::new(), Level::Info, Subject::Cluster, "", Timestamp(0)));
+    let outbox = Outbox { queue: [(1, info)].into(), ..Outbox::default() };
+    let attempts = |is_success| {
+        let mut pace = Pace::default();
+        let mut attempt =
+            |now| pace.is_due(&Target::default(), &outbox, now).then(|| pace.record(is_success, now));
+        (0..3_600).filter_map(|second| attempt(Timestamp(second * 1_000))).count()
+    };
+    assert_eq!((attempts(false), attempts(true)), (35, 39));
+}
+
+proptest! {
+    #[test]
+    fn outages_are_announced_and_resolved_once_across_leader_changes(
+        phases in vec((1..40u64, any::<bool>(), any::<bool>()), 1..20),
+    ) {
+        let (mut world, mut levels) = (World::new(), Vec::new());
+        world.add("ops", false);
+        for (seconds, has_problem, elects) in phases {
+            world.has_problem = has_problem;
+            if elects {
+                world.notifier = Notifier::default();
+            }
+            world.pass(seconds);
+            levels.extend(world.deliver("ops"));
+            prop_assert!(!has_problem || seconds < 9 || levels.last() == Some(&Level::Critical));
+        }
+        world.has_problem = false;
+        world.pass(301);
+        levels.extend(world.deliver("ops"));
+        prop_assert!(levels.chunks(2).all(|pair| pair == [Level::Critical, Level::Resolved]), "{levels:?}");
+    }
+}

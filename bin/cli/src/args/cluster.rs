@@ -1,0 +1,87 @@
+//! Arguments of `shoal cluster` and `shoal node add`.
+
+use clap::{Args, Subcommand};
+
+use crate::host::SshHost;
+
+/// Subcommands of `cluster`.
+#[derive(Debug, Subcommand)]
+pub enum ClusterCommand {
+    /// Install Shoal on hosts over SSH, form a cluster and save a context for it.
+    Create(ClusterCreate),
+    /// Upgrade Shoal over SSH, one node at a time. Stop at the first problem.
+    Upgrade(ClusterUpgrade),
+}
+
+/// Flags of `cluster create`.
+#[derive(Debug, Args)]
+pub struct ClusterCreate {
+    /// The hosts and their setup.
+    #[command(flatten)]
+    pub setup: SetupArgs,
+    /// Number of managers: 1, 3, 5 or 7. They are the first hosts [default: 3, or 1 with fewer than
+    /// three hosts].
+    #[arg(long, value_name = "N")]
+    pub managers: Option<usize>,
+    /// Name of the Docker context to save.
+    #[arg(long, default_value = "shoal", value_parser = context_name)]
+    pub name: String,
+}
+
+/// Flags of `cluster upgrade`.
+#[derive(Debug, Args)]
+pub struct ClusterUpgrade {
+    /// Hosts to upgrade, as [USER@]HOST[:PORT] [default: all nodes, each at the address in its
+    /// ssh-address label, or else as root at its advertised address].
+    #[arg(value_name = "HOST", value_parser = ssh_host)]
+    pub hosts: Vec<SshHost>,
+    /// Installation options.
+    #[command(flatten)]
+    pub install: InstallArgs,
+}
+
+/// Flags of the commands that turn hosts into nodes.
+#[derive(Debug, Args)]
+pub struct SetupArgs {
+    /// Hosts, as [USER@]HOST[:PORT]. The user must be root, or able to run sudo without a password.
+    #[arg(required = true, value_name = "HOST", value_parser = ssh_host)]
+    pub hosts: Vec<SshHost>,
+    /// Network interface whose IPv4 address each host advertises to the other nodes [default: the
+    /// one that receives the SSH connection].
+    #[arg(long, value_name = "NAME")]
+    pub advertise_interface: Option<String>,
+    /// Accept hosts that are in a Docker Swarm, for example to run `shoal migrate` afterwards.
+    #[arg(long)]
+    pub allow_swarm: bool,
+    /// Installation options.
+    #[command(flatten)]
+    pub install: InstallArgs,
+}
+
+/// Flags of the commands that install the package.
+#[derive(Debug, Args)]
+pub struct InstallArgs {
+    /// A deb or rpm package, or a directory or https:// address with packages and SHA256SUMS
+    /// [default: the download address of this release, if it has one].
+    #[arg(long, value_name = "FILE|DIR|URL")]
+    pub package: Option<String>,
+    /// Do not ask for confirmation.
+    #[arg(long, short)]
+    pub yes: bool,
+}
+
+fn ssh_host(text: &str) -> Result<SshHost, &'static str> {
+    let host = SshHost::parse(text.strip_prefix("ssh://").unwrap_or(text));
+    host.filter(|host| host.socket.is_none()).ok_or("expected [USER@]HOST[:PORT]")
+}
+
+/// Accepts a subset of Docker's context names that `--context` cannot mistake for files.
+fn context_name(text: &str) -> Result<String, &'static str> {
+    let is_valid = text.len() > 1
+        && text != "default"
+        && text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-".contains(c));
+    is_valid
+        .then(|| text.to_owned())
+        .ok_or("expected two or more letters, digits, - or _, other than default")
+}

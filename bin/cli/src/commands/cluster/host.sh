@@ -1,0 +1,140 @@
+# shellcheck shell=sh
+# The steps that `shoal cluster` and `shoal node add` run on a host, as root. The CLI appends one
+# function call and sends the result to the shell's standard input, which keeps the call's arguments
+# out of the process list. The first argument of the script is the value of SSH_CONNECTION.
+set -eu
+export PATH="$PATH:/usr/sbin:/sbin" LC_ALL=C DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
+connection=${1:-}
+programs=/usr/lib/shoal
+api_timeout=10
+
+has() { command -v "$1" >/dev/null; }
+fact() { printf '%s=%s\n' "$1" "$2"; }
+api() { timeout "$api_timeout" "$programs/shoal" --host unix:///run/shoal/shoal.sock "$@"; }
+json() { api "$@" --format json 2>/dev/null | tr -d '\n'; }
+
+engine() {
+  timeout 10 docker --host unix:///var/run/docker.sock info --format "$1" 2>/dev/null || true
+}
+
+# Prints a command's output only if it fails. A lost connection therefore cannot interrupt it.
+quietly() {
+  output=$("$@" 2>&1) || { printf '%s\n' "$output" | tail -n 8 >&2; return 1; }
+}
+
+firewall() {
+  if ufw status 2>/dev/null | grep -q '^Status: active'; then
+    echo ufw
+  elif firewall-cmd --state >/dev/null 2>&1; then
+    echo firewalld
+  fi
+}
+
+# Prints the IPv4 address of an interface. Without one, prints the address that received the SSH
+# connection, or else the source address of the default route.
+address() {
+  server=$(echo "$connection" | cut -d ' ' -f 3)
+  case $1/$server in
+    / | /127.* | /*:*) ip -4 route get 192.0.2.1 | sed -n 's/.* src \([0-9.]*\).*/\1/p' ;;
+    /*) echo "$server" ;;
+    *) ip -4 -o address show dev "$1" | sed -n '1s/.* inet \([0-9.]*\).*/\1/p' ;;
+  esac
+}
+
+node_facts() {
+  fact installed "$("$programs/shoal" --version | cut -d ' ' -f 2)"
+  fact version "$(json version)"
+  fact info "$(json info)"
+}
+
+# Changes nothing. The argument is the interface to advertise, and can be empty.
+host_facts() {
+  fact hostname "$(uname -n)"
+  fact machine "$(uname -m)"
+  fact glibc "$(getconf GNU_LIBC_VERSION 2>/dev/null | cut -d ' ' -f 2)"
+  fact distribution "$(sed -n 's/^ID=//p' /etc/os-release | tr -d '"')"
+  fact address "$(address "$1" 2>/dev/null)"
+  fact firewall "$(firewall)"
+  [ ! -d /run/systemd/system ] || fact systemd yes
+  if has apt-get; then fact format deb; elif has dnf; then fact format rpm; fi
+  if has docker || has dockerd; then
+    fact engine "$(engine '{{.ServerVersion}}')"
+    fact swarm "$(engine '{{.Swarm.LocalNodeState}}')"
+  fi
+  user=${SUDO_USER:-root}
+  [ "$user" = root ] || id -nG "$user" | tr ' ' '\n' | grep -qx docker || fact user "$user"
+  [ ! -e /var/lib/shoal/node.bin ] || fact identity yes
+  [ ! -x "$programs/shoal" ] || node_facts
+}
+
+health() {
+  node_facts
+  fact doctor "$(json doctor --local)"
+}
+
+apt_install() {
+  set -- apt-get install --yes --no-remove -o DPkg::Lock::Timeout=300 \
+    -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold "$@"
+  # A new host's package lists can be outdated. An offline host cannot get recommended packages.
+  "$@" || { apt-get update && "$@"; } || "$@" --no-install-recommends
+}
+
+add_package() {
+  if has apt-get; then quietly apt_install "$1"; else quietly dnf install --assumeyes "$1"; fi
+}
+
+install_docker() {
+  if has apt-get; then add_package docker.io; else add_package moby-engine; fi
+  quietly systemctl enable --now docker
+}
+
+# Arguments: the uploaded file and its SHA-256 checksum.
+install_shoal() {
+  printf '%s  %s\n' "$2" "$1" | quietly sha256sum --check
+  add_package "$1"
+  rm -f "$1"
+}
+
+open_firewall() {
+  if [ "$1" = ufw ]; then
+    quietly ufw allow 2377/udp
+  else
+    # A reload would discard the rules that exist only at run time.
+    quietly firewall-cmd --permanent --add-port=2377/udp
+    quietly firewall-cmd --add-port=2377/udp
+  fi
+}
+
+grant_access() {
+  groupadd --force --system docker
+  usermod --append --groups docker "$1"
+}
+
+start_node() {
+  quietly systemctl enable --now shoal-node.service
+  # After an interrupted upgrade, the daemon can still run the replaced program.
+  pid=$(systemctl show --property=MainPID --value shoal-node.service)
+  [ "$(readlink "/proc/$pid/exe")" = "$programs/node" ] || systemctl restart shoal-node.service
+  api_timeout=30
+  if ! api info >/dev/null; then
+    journalctl --quiet --lines=1 --output=cat _SYSTEMD_UNIT=shoal-node.service >&2
+    return 1
+  fi
+}
+
+# The argument is the address to advertise. The command's output contains a join token.
+create_cluster() {
+  api_timeout=90
+  api swarm init --advertise-addr "$1" >/dev/null
+  node_facts
+}
+
+# Arguments: the address to advertise, the join token and the managers' addresses.
+join_cluster() {
+  api_timeout=90
+  advertised=$1
+  export SHOAL_JOIN_TOKEN="$2"
+  shift 2
+  api swarm join --advertise-addr "$advertised" -- "$@" >/dev/null
+  node_facts
+}

@@ -1,0 +1,165 @@
+//! `shoal logs`: searches the retained logs of all nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write as _;
+use std::time::Duration;
+
+use shoal_api_types::v1::LogRecord;
+
+use super::logs::until_interrupted;
+use crate::args::LogSearchArgs;
+use crate::client::{Client, encode};
+use crate::error::{CliError, Outcome};
+use crate::output::{Format, sanitize, strip_controls};
+use crate::retained_logs::{last, search};
+
+const FOLLOW_TAIL: u32 = 10;
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+/// Time by which two searches overlap while following, which covers lines that are stored late.
+const FOLLOW_OVERLAP: Duration = Duration::from_secs(3);
+
+pub(crate) async fn run(client: &Client, args: &LogSearchArgs) -> Outcome {
+    until_interrupted(print(client, args)).await
+}
+
+async fn print(client: &Client, args: &LogSearchArgs) -> Outcome {
+    let mut printer = Printer { args, marks: BTreeMap::new(), missing: BTreeSet::new(), is_closed: false };
+    let (first, mut started) = (query(args, args.since.as_deref()), tokio::time::Instant::now());
+    let tail = args.tail.or_else(|| (args.follow && args.since.is_none()).then_some(FOLLOW_TAIL));
+    match tail {
+        Some(count) => _ = printer.print(last(client, &first, count).await?),
+        None => search(client, &first, |records| printer.print(records)).await?,
+    }
+    // Earlier lines that `tail` has omitted must not follow the printed ones.
+    let floor = printer.marks.values().map(|mark| mark.time.clone()).max().filter(|_| tail.is_some());
+    while args.follow && !printer.is_closed {
+        tokio::time::sleep(FOLLOW_INTERVAL).await;
+        printer.marks.values_mut().for_each(|mark| mark.seen = 0);
+        let since = std::mem::replace(&mut started, tokio::time::Instant::now()).elapsed() + FOLLOW_OVERLAP;
+        let take = |mut records: Vec<LogRecord>| {
+            records.retain(|it| !it.error.is_empty() || floor.as_ref().is_none_or(|floor| it.time > *floor));
+            printer.print(records)
+        };
+        search(client, &query(args, Some(&format!("{}s", since.as_secs()))), take).await?;
+    }
+    if printer.marks.is_empty() && tail != Some(0) {
+        print_status!("No log lines match.");
+    }
+    if printer.missing.is_empty() || printer.is_closed { Ok(()) } else { Err(CliError::Exited(1)) }
+}
+
+fn query(args: &LogSearchArgs, since: Option<&str>) -> String {
+    let (services, streams) = (args.services.join(","), args.stream.join(","));
+    let parameters = [
+        ("service", Some(services.as_str())),
+        ("stack", args.stack.as_deref()),
+        ("task", args.task.as_deref()),
+        ("stream", Some(streams.as_str())),
+        ("since", since),
+        ("until", args.until.as_deref()),
+        ("text", args.grep.as_deref()),
+        ("regex", args.regex.as_deref()),
+    ];
+    parameters.map(|(name, value)| format!("{name}={}", encode(value.unwrap_or_default()))).join("&")
+}
+
+/// The last printed line of a task.
+#[derive(Default)]
+struct Mark {
+    /// Has a fixed length, so it sorts as text.
+    time: String,
+    /// Number of lines with that time that were printed, and that the current search has returned.
+    printed: usize,
+    seen: usize,
+}
+
+impl Mark {
+    /// Returns whether a line with this time is new, and if so, counts it.
+    fn advance(&mut self, time: &str) -> bool {
+        if time > self.time.as_str() {
+            *self = Self { time: time.to_owned(), printed: 0, seen: 0 };
+        }
+        self.seen += usize::from(time == self.time);
+        let is_new = time == self.time && self.seen > self.printed;
+        self.printed += usize::from(is_new);
+        is_new
+    }
+}
+
+struct Printer<'a> {
+    args: &'a LogSearchArgs,
+    /// By task ID and stream.
+    marks: BTreeMap<(String, String), Mark>,
+    missing: BTreeSet<String>,
+    is_closed: bool,
+}
+
+impl Printer<'_> {
+    /// Prints the new records, and returns whether the output is still open.
+    fn print(&mut self, records: Vec<LogRecord>) -> bool {
+        let mut text = String::new();
+        for record in records {
+            if !record.error.is_empty() {
+                if self.missing.insert(record.node.clone()) {
+                    let whose = if record.node.is_empty() {
+                        String::new()
+                    } else {
+                        format!(" of node {}", record.node)
+                    };
+                    print_status!("warning: the logs{whose} are incomplete: {}", record.error);
+                }
+                continue;
+            }
+            let mark = self.marks.entry((record.task_id.clone(), record.stream.clone())).or_default();
+            if mark.advance(&record.time) || !self.args.follow {
+                text += &self.format(&record);
+                text.push('\n');
+            }
+        }
+        self.is_closed = std::io::stdout().lock().write_all(text.as_bytes()).is_err();
+        !self.is_closed
+    }
+
+    fn format(&self, record: &LogRecord) -> String {
+        let LogRecord { time, node, task, task_id, stream, text, .. } = record;
+        match self.args.format {
+            Format::Json => serde_json::json!(record).to_string(),
+            Format::Table if self.args.raw => strip_controls(&without_colors(text)),
+            Format::Table => {
+                let kind = if stream.starts_with("std") { String::new() } else { format!(" ({stream})") };
+                let prefix = sanitize(&format!("{time:.23}Z {task}.{task_id:.6}@{node}{kind}"));
+                format!("{prefix} | {}", strip_controls(&without_colors(text)).replace('\n', " "))
+            }
+        }
+    }
+}
+
+/// Removes the escape sequences that set colors, whose parameters would otherwise be left as text.
+fn without_colors(text: &str) -> String {
+    let mut parts = text.split("\u{1b}[");
+    let first = parts.next().unwrap_or_default();
+    let rest = parts.map(|part| {
+        part.trim_start_matches(|it: char| it.is_ascii_digit() || it == ';').strip_prefix('m').unwrap_or(part)
+    });
+    [first].into_iter().chain(rest).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlapping_searches_print_each_line_once() {
+        let mut mark = Mark::default();
+        let mut new = |times: &[&'static str]| {
+            mark.seen = 0;
+            times.iter().copied().filter(|time| mark.advance(time)).collect::<String>()
+        };
+        assert_eq!([new(&["1", "2"]), new(&["1", "2", "2", "3"]), new(&["2", "2", "3"])], ["12", "23", ""]);
+    }
+
+    #[test]
+    fn colors_are_removed() {
+        assert_eq!(without_colors("a \u{1b}[1;31mb\u{1b}[0m"), "a b");
+    }
+}

@@ -1,0 +1,150 @@
+//! `shoal cluster create`, `shoal node add` and `shoal cluster upgrade`, on hosts that have only
+//! systemd, sshd and an engine.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use shoal_tests::cluster::Peer;
+use shoal_tests::lab::{Host, Lab, Systemd, address, binary};
+use shoal_tests::runner::Scenario;
+use shoal_tests::{requirements, sh};
+
+use super::package::{BUILD, BUILD_TIMEOUT};
+use super::remote::Laptop;
+use super::{ensure_contains, eventually, ours};
+
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[ours("cluster_is_created_extended_and_upgraded_over_ssh", provision).alone().long()];
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The target for turning three hosts with engines into a cluster.
+const CREATE_MAX: Duration = Duration::from_secs(60);
+
+/// Creates the user's key, and a wrapper that makes ssh read the laptop's configuration.
+const SSH_SETUP: &str = r#"
+    ssh-keygen -q -t ed25519 -N '' -f key
+    printf '%s\n' "IdentityFile $HOME/key" "UserKnownHostsFile $HOME/known_hosts" 'BatchMode yes' >ssh_config
+    printf '#!/bin/sh\nexec %s -F %s "$@"\n' "$(command -v ssh)" "$HOME/ssh_config" >wrapper
+    install wrapper bin/ssh"#;
+
+/// Starts systemd and sshd on a host. Its key is in `host_key.pub` in the host's directory.
+fn boot<'lab>(host: &'lab Host, laptop: Laptop<'_>) -> Result<Systemd<'lab>> {
+    let sshd = requirements::command("sshd", "openssh-server")?;
+    std::fs::copy(format!("{}/key.pub", laptop.home()), host.dir().join("authorized_keys"))?;
+    let systemd = Systemd::bare(host)?;
+    let script = format!(
+        r#"cd {}; mkdir -p /run/sshd; ssh-keygen -q -t ed25519 -N '' -f host_key
+        printf '%s\n' "HostKey $PWD/host_key" "AuthorizedKeysFile $PWD/authorized_keys" >sshd_config
+        echo 'StrictModes no' >>sshd_config
+        {} -f "$PWD/sshd_config" -E "$PWD/sshd.log""#,
+        host.dir().display(),
+        sshd.display()
+    );
+    systemd.run(&["bash", "-ec", &script])?;
+    let log = host.dir().join("sshd.log");
+    eventually("sshd", || ensure_contains(&std::fs::read_to_string(&log)?, "listening"))?;
+    Ok(systemd)
+}
+
+/// Runs a script on the laptop. Checks its exit code, and that its output has the expected texts.
+fn check(laptop: Laptop<'_>, script: &str, code: i32, expected: &[&str]) -> Result<sh::Output> {
+    let output = sh::run(&mut laptop.0.inside().command(laptop.command(script)), BUILD_TIMEOUT)?;
+    let text = output.text();
+    ensure!(output.code == Some(code), "`{script}` exited with {:?}: {text}", output.code);
+    ensure!(!text.contains("SWMTKN"), "`{script}` printed a join token");
+    for expected in expected {
+        ensure_contains(&text, expected).with_context(|| format!("in the output of `{script}`"))?;
+    }
+    Ok(output)
+}
+
+/// Packages the test binaries into `current`, and copies of them with another patch version into
+/// `next`. Returns that version.
+fn build_packages(laptop: Laptop<'_>) -> Result<String> {
+    let node = binary("node")?;
+    let programs = node.parent().map(Path::display).context("the program has no parent directory")?;
+    // Replace the patch version by one of the same length, which keeps the binaries valid.
+    let (minor, patch) = VERSION.rsplit_once('.').context("the version has no patch number")?;
+    let next = format!("{minor}.9{}", &patch[1..]);
+    let script = format!(
+        r#"mkdir patched; export LEVEL=1
+        for program in node shoal; do
+          strip --strip-debug -o patched/$program {programs}/$program
+          LC_ALL=C sed -i 's/{}/{next}/g' patched/$program
+        done
+        {BUILD} --programs {programs} --output "$PWD/current"
+        {BUILD} --programs "$PWD/patched" --output "$PWD/next""#,
+        VERSION.replace('.', r"\.")
+    );
+    check(laptop, &script, 0, &[])?;
+    Ok(next)
+}
+
+fn provision(lab: &mut Lab, _: Peer) -> Result<()> {
+    requirements::command("ssh", "openssh-client")?;
+    requirements::command("apt-get", "apt")?;
+    lab.discard_after_use();
+    let laptop = Laptop::new(lab.host(5))?;
+    check(laptop, SSH_SETUP, 0, &[])?;
+    let hosts = (1..=4).map(|number| boot(lab.host(number), laptop)).collect::<Result<Vec<_>>>()?;
+    let next = build_packages(laptop)?;
+    let [h1, h2, h3, h4, h5] = [1, 2, 3, 4, 5].map(|number| format!("root@{}", address(number)));
+    let trust = |number: usize| {
+        let key = lab.host(number).dir().join("host_key.pub");
+        let script = format!(r#"echo "{} $(cat {})" >>known_hosts"#, address(number), key.display());
+        check(laptop, &script, 0, &[])
+    };
+    for number in 1..=3 {
+        trust(number)?;
+    }
+
+    // h4 has an unknown key, and h5 has no sshd.
+    let create = format!("shoal cluster create --name lab --package current {h1} {h2} {h3}");
+    let (unknown, unreachable) = (format!("{h4}: Host key verification"), format!("{h5}: ssh: connect"));
+    let expected = ["no host was changed", unknown.as_str(), "fingerprint", unreachable.as_str()];
+    check(laptop, &format!("{create} {h4} {h5} --yes"), 1, &expected)?;
+    check(laptop, &format!("{create} {h1} --yes"), 1, &["list each host once"])?;
+    check(laptop, &create, 2, &["--yes"])?;
+    for host in &hosts {
+        host.run(&["sh", "-ec", "test ! -e /usr/lib/shoal; test ! -e /var/cache/shoal-package.deb"])?;
+    }
+
+    let created =
+        check(laptop, &format!("{create} --yes"), 0, &["Checked 3 nodes: 0 errors", "SHOAL_CONTEXT=lab"])?;
+    println!("three hosts became a cluster in {:.1?}", created.took);
+    ensure!(created.took <= CREATE_MAX, "creating the cluster took {:?}", created.took);
+    check(laptop, "shoal --context lab info", 0, &["3 (3 managers)"])?;
+    check(laptop, "docker context ls", 0, &["lab", "/run/shoal/shoal.sock"])?;
+    let daemons = |count: usize| hosts[..count].iter().map(Systemd::node).collect::<Result<Vec<_>>>();
+    let before = daemons(3)?;
+    check(laptop, &create, 0, &["already in the cluster", "The cluster has 3 nodes"])?;
+    ensure!(daemons(3)? == before, "repeating the command restarted a daemon");
+
+    trust(4)?;
+    // A host that was interrupted after the installation needs only the remaining steps.
+    let install = "cat >/tmp/shoal.deb && dpkg --install /tmp/shoal.deb";
+    check(laptop, &format!("cat current/*.deb | ssh {h4} '{install}'"), 0, &[])?;
+    let add = format!("shoal --context lab node add --package current --yes {h4}");
+    check(laptop, &add, 0, &[format!("{h4}: start shoal-node, join").as_str(), "Node h4 is a worker"])?;
+    check(laptop, &add, 0, &["already in the cluster"])?;
+
+    let upgrade = "shoal --context lab cluster upgrade --package next --yes";
+    hosts[3].run(&["systemctl", "stop", "shoal-node.socket", "shoal-node"])?;
+    eventually("h4 to be down", || check(laptop, "shoal --context lab node ls", 0, &[" down "]))?;
+    check(laptop, upgrade, 1, &["failed to start the upgrade", "h4 is not ready"])?;
+    hosts[3].run(&["systemctl", "start", "shoal-node"])?;
+    let ready = "shoal --context lab node ls | grep -c ' ready '";
+    eventually("h4 to be ready", || check(laptop, ready, 0, &["4"]))?;
+    // The worker goes first. Its failure must leave the managers untouched.
+    hosts[3].run(&["mkdir", "/var/cache/shoal-package.deb"])?;
+    check(laptop, upgrade, 1, &["failed to upload the package", "stopped after 0 of 4 nodes"])?;
+    ensure!(daemons(3)? == before, "a manager was restarted after the first problem");
+    hosts[3].run(&["rmdir", "/var/cache/shoal-package.deb"])?;
+    check(laptop, &format!("{upgrade} {h2}"), 0, &["Upgraded 1 of 4 nodes"])?;
+    check(laptop, upgrade, 0, &["Upgraded 3 of 4 nodes. Already up to date: 1"])?;
+    for host in &hosts {
+        ensure_contains(&host.run(&["shoal", "version"])?, &format!("Node    {next}"))?;
+    }
+    check(laptop, "shoal --context lab cluster upgrade --package current --yes", 1, &["newer than"]).map(drop)
+}
