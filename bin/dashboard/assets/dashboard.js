@@ -109,22 +109,29 @@ function subscribe(url, handlers) {
 }
 
 addEventListener("pagehide", () => subscriptions.forEach(({ close }) => close()));
+
+// Gives each stream its own connection from now on.
+function abandonWorker() {
+  if (!worker) return;
+  worker = undefined;
+  for (const id of [...subscriptions.keys()]) dispatch({ id, name: "end" });
+}
+
 if (worker) {
   worker.port.onmessage = ({ data }) => dispatch(data);
-  worker.onerror = () => {
-    worker = undefined;
-    for (const id of [...subscriptions.keys()]) dispatch({ id, name: "end" });
-  };
+  worker.onerror = abandonWorker;
 }
 
 const [RETRY_MS_MIN, RETRY_MS_MAX] = [2000, 15000];
 let hasSessionEnded = false;
+let isServerReachable = false;
 let sessionCheck;
 
 // Resolves to the server's reason for rejecting requests, if there is one. Goes to the login form
 // only if the session has ended.
 async function checkSession() {
   const response = await fetch("/ui/session", { signal: AbortSignal.timeout(RETRY_MS_MAX) }).catch(() => undefined);
+  isServerReachable = response?.ok;
   if (response?.status !== 401) return (await response?.json().catch(() => undefined))?.message;
   hasSessionEnded = true;
   location.assign(`/ui/login?${new URLSearchParams({ next: location.pathname + location.search })}`);
@@ -141,13 +148,23 @@ function follow(url, { lost, ...handlers }) {
     close?.();
     const [current, openedAt] = [++attempt, performance.now()];
     if (document.hidden || hasSessionEnded) return;
+    let hasOpened = false;
     close = subscribe(url(), {
       ...handlers,
+      open() {
+        hasOpened = true;
+        handlers.open();
+      },
       async end() {
         if (performance.now() - openedAt > RETRY_MS_MAX) delay = RETRY_MS_MIN;
         lost?.();
         const reason = await (sessionCheck ??= checkSession().finally(() => (sessionCheck = undefined)));
         if (current !== attempt) return;
+        // Chromium does not apply an accepted certificate warning to shared workers.
+        if (worker && isServerReachable && !hasOpened) {
+          abandonWorker();
+          return open();
+        }
         lost?.(reason);
         timer = setTimeout(open, delay);
         delay = Math.min(delay * 2, RETRY_MS_MAX);
@@ -215,9 +232,10 @@ function clearStaleLog() {
 function logUrl() {
   // The server sends the past lines again. They may arrive before the "open" event.
   isLogStale = true;
-  return `${$("log").dataset.log}&${new URLSearchParams({ q: new URLSearchParams(location.search).get("q") ?? "" })}`;
+  const filters = [...new URLSearchParams(location.search)].filter(([name, value]) => value && ["q", "task"].includes(name));
+  return `${$("log").dataset.log}&${new URLSearchParams(filters)}`;
 }
-const reopenLog = $("log") && follow(logUrl, { open: clearStaleLog, log });
+const reopenLog = $("log")?.dataset.log ? follow(logUrl, { open: clearStaleLog, log }) : undefined;
 
 // Moves the focus to the Cancel button of a confirmation dialog when it opens.
 document.addEventListener("toggle", ({ target }) => target.matches(".dialog:popover-open") && target.querySelector("button").focus(), true);

@@ -11,6 +11,26 @@ function numberLines() {
 }
 text.addEventListener("input", numberLines);
 
+// Syntax colors. The text area's own text is transparent, and a colored copy lies behind it.
+const TOKEN = /(?<comment>(?<=^|\s)#.*)|(?<string>"[^"\n]*"|'[^'\n]*')|(?<name>[\w./-]{1,200}(?=:(?: |$)))/gm;
+const colors = Object.assign(document.createElement("pre"), { id: "colors", ariaHidden: "true" });
+text.before(colors);
+
+function highlight() {
+  const parts = document.createDocumentFragment();
+  let end = 0;
+  for (const { 0: token, index, groups } of text.value.matchAll(TOKEN)) {
+    const className = Object.keys(groups).find((name) => groups[name]);
+    parts.append(text.value.slice(end, index), Object.assign(document.createElement("span"), { className, textContent: token }));
+    end = index + token.length;
+  }
+  parts.append(text.value.slice(end));
+  colors.replaceChildren(parts);
+}
+highlight();
+text.addEventListener("input", highlight);
+text.addEventListener("scroll", () => (colors.scrollLeft = text.scrollLeft));
+
 // The draft outlives the session, so that the text is still there after the next login. It includes
 // `base`, so that changes by others are still reported as a conflict. dashboard.js removes it after
 // a deployment or a logout.
@@ -39,6 +59,7 @@ function fill(values) {
   for (const field of fields) field.value = values[field.name];
   document.getElementById("restored").hidden = values === served;
   numberLines();
+  highlight();
 }
 
 const draft = withStorage((storage) => JSON.parse(storage.getItem(draftKey)));

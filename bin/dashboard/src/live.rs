@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::routes;
 use crate::sse::{KEEP_ALIVE, event, produce};
 use crate::ui::Shown;
-use crate::visit::Visit;
+use crate::visit::{LastLines, Visit};
 
 /// Delay for batching a burst of commits into one update.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
@@ -39,7 +39,13 @@ pub(crate) fn open(context: Arc<Context>, query: &Query) -> Result<mpsc::Receive
     let events = context.api.events()?;
     let url = query.get("of").unwrap_or("/ui/").to_owned();
     let index = query.get("index").and_then(|index| index.parse().ok());
-    let page = LivePage { context: Arc::clone(&context), url, shown: Shown::default(), index };
+    let page = LivePage {
+        context: Arc::clone(&context),
+        url,
+        shown: Shown::default(),
+        last_lines: LastLines::default(),
+        index,
+    };
     Ok(produce(context, |messages| page.follow(events, messages)))
 }
 
@@ -47,6 +53,7 @@ struct LivePage {
     context: Arc<Context>,
     url: String,
     shown: Shown,
+    last_lines: LastLines,
     /// Raft index of the state that the browser loaded, until the first render.
     index: Option<u64>,
 }
@@ -81,7 +88,8 @@ impl LivePage {
 
     /// Returns the message for the browser, and the time until the page must be rendered again.
     async fn render(&mut self) -> Result<(Bytes, Option<Duration>), HttpError> {
-        let visit = Visit::new(Arc::clone(&self.context), self.context.api.state()?, &self.url)?;
+        let mut visit = Visit::new(Arc::clone(&self.context), self.context.api.state()?, &self.url)?;
+        visit.last_lines = Arc::clone(&self.last_lines);
         let page = routes::show(&visit).await?;
         let refresh_interval = page.refresh_interval;
         let lists = page.into_lists();

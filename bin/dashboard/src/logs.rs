@@ -18,6 +18,7 @@ use hyper::{Request, StatusCode};
 use serde::Serialize;
 use shoal_api::extension::{Context, HttpError, Query, escape, resolve_service, resolve_task};
 use shoal_api_types::frames;
+use shoal_model::{ServiceId, Task};
 use shoal_state::store::State;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -41,21 +42,27 @@ const TASK_LINES_MIN: usize = 10;
 const DOWNLOAD_BYTES_MAX: usize = 16 << 20;
 /// Number of characters of a task's ID in the label of a line.
 const SHORT_ID_CHARS: usize = 6;
+/// Maximum number of tasks that the viewer offers for selection.
+const SELECTOR_TASKS_MAX: usize = 100;
 /// The stream number of standard error in a frame.
 const STDERR: u8 = 2;
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Renders the log viewer. `kind` is `service` or `task`.
 pub(crate) fn viewer(visit: &Visit, kind: &str, id: &str) -> Html {
+    let selected = match visit.parameter("task") {
+        "" => format!("{kind}={id}"),
+        task => format!("task={}", escape(task)),
+    };
     markup!(
         r#"<section class="panel" aria-label="Logs">
           <header>
-            <form role="search">
+            <form role="search" class="actions">
               <input type="hidden" name="tab" value="logs">
-              <input type="search" name="q" value="{0}" placeholder="Search" aria-label="Search">
+              <input type="search" name="q" value="{0}" placeholder="Search" aria-label="Search">{5}
             </form>
-            <a class="button" href="{4}">Older logs</a>
-            <a class="button" href="/ui/logs/download?{1}={2}&amp;q={3}" download>Download</a>
+            <a class="button" href="/ui/log-search?{4}">Older logs</a>
+            <a class="button" href="/ui/logs/download?{4}&amp;q={3}" download>Download</a>
           </header>
           <pre id="log" role="log" tabindex="0" aria-label="Log lines" data-log="/ui/logs?{1}={2}" data-static></pre>
         </section>"#,
@@ -63,7 +70,24 @@ pub(crate) fn viewer(visit: &Visit, kind: &str, id: &str) -> Html {
         kind,
         id,
         escape(visit.parameter("q")),
-        format!("/ui/log-search?{kind}={id}"),
+        selected,
+        id.parse().ok().filter(|_| kind == "service").map(|id| task_selector(visit, id)).unwrap_or_default(),
+    )
+}
+
+/// Returns a list of the service's newest tasks.
+fn task_selector(visit: &Visit, service: ServiceId) -> Html {
+    let mut tasks: Vec<_> = visit.state.tasks_of_service(service).collect();
+    tasks.sort_by_key(|task| (!task.is_live(), task.slot, std::cmp::Reverse(task.meta.created_at)));
+    let option = |task: &&Arc<Task>| {
+        let id = task.id.to_string();
+        let label = format!("{} {id:.SHORT_ID_CHARS$}, {}", task.slot_name(), task.status.state.as_str());
+        let selected = if id == visit.parameter("task") { " selected" } else { "" };
+        markup!(r#"<option value="{}"{}>{}</option>"#, id, selected, label)
+    };
+    markup!(
+        r#"<select name="task" aria-label="Task"><option value="">All tasks</option>{}</select>"#,
+        tasks.iter().take(SELECTOR_TASKS_MAX).map(option).collect::<Html>()
     )
 }
 

@@ -8,8 +8,9 @@ use shoal_api::extension::HttpError;
 use shoal_model::ContentKind::{Config, Secret};
 
 use crate::pages::{
-    Outcome, audit, backups, catalog, containers, contents, events, ingress, jobs, keys, log_search, map,
-    networks, node, nodes, overview, peers, service, services, stacks, task, tenants, users, volumes,
+    Outcome, audit, backups, catalog, containers, contents, doctor, events, ingress, jobs, keys, log_search,
+    map, networks, node, nodes, overview, peers, search, service, services, stacks, task, tenants, users,
+    volumes,
 };
 use crate::ui::Page;
 use crate::visit::Visit;
@@ -26,6 +27,8 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
         ["jobs"] => Ok(jobs::show(visit)),
         ["tasks", id] => task::show(visit, id).await,
         ["log-search"] => log_search::show(visit).await,
+        ["search"] => search::show(visit).await,
+        ["doctor"] => doctor::show(visit).await,
         ["containers"] => Ok(containers::show(visit)),
         ["nodes"] => Ok(nodes::show(visit)),
         ["nodes", name] => node::show(visit, name),

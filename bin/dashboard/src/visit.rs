@@ -2,8 +2,14 @@
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+use shoal_agent::logs::LogLine;
 use shoal_api::extension::{Context, HttpError, Query, RequestPath, escape, unescape};
+use shoal_model::TaskId;
 use shoal_state::store::State;
+
+/// A failed task with its last output.
+pub(crate) type LastLines = Arc<Mutex<Option<(TaskId, Vec<LogLine>)>>>;
 
 pub(crate) struct Visit {
     /// Acts as the requesting user.
@@ -16,6 +22,8 @@ pub(crate) struct Visit {
     pub(crate) form: Query,
     /// The error of the submitted action, while its page is rendered again.
     pub(crate) error: Option<HttpError>,
+    /// Shared by the renderings of a live page, so that they search the logs only once.
+    pub(crate) last_lines: LastLines,
     path: RequestPath,
     query_text: String,
 }
@@ -33,6 +41,7 @@ impl Visit {
             query: Query::parse(Some(query_text))?,
             form: Query::default(),
             error: None,
+            last_lines: LastLines::default(),
             path: RequestPath::parse(path)?,
             query_text: query_text.to_owned(),
         })

@@ -130,6 +130,15 @@ fn live_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
     )?;
     let times = "[...document.querySelectorAll('#log span')].map((time) => time.innerText)";
     browser.wait_for("log lines in time order", &format!("{times}.join() === {times}.sort().join()"))?;
+    let select = |index: usize| {
+        format!(
+            "{{ const list = document.querySelector('[name=task]'); list.selectedIndex = {index}; \
+             list.dispatchEvent(new Event('input', {{ bubbles: true }})) }}"
+        )
+    };
+    browser.script(&select(2))?;
+    browser.wait_for("the log lines of the selected task", &format!("{LOGGED}.join() === 'web.2'"))?;
+    browser.script(&select(0))?;
     browser.fill("Search", "WEB.3")?;
     browser.wait_for("the log lines of one task", &format!("{LOGGED}.join() === 'web.3'"))?;
 
@@ -382,6 +391,9 @@ fn accessibility(lab: &mut Lab, peer: Peer) -> Result<()> {
             "stacks/_new",
             "users",
             "audit",
+            "doctor",
+            "search?q=web",
+            "log-search",
         ] {
             browser.go(&format!("http://{}/ui/{view}", ui_proxy.address()))?;
             if view.ends_with("logs") {

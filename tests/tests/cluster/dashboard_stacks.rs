@@ -10,11 +10,12 @@ use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
 
-use super::{START_MAX, ours};
+use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("dashboard_deployer_deploys_diagnoses_and_rolls_back", deploy_diagnose_and_roll_back),
     ours("dashboard_administrator_edits_keys_and_downloads_backup", administer).long(),
+    ours("dashboard_shows_logs_after_a_certificate_warning", accept_warning).long(),
 ];
 
 /// The tasks avoid the browser's host: Chromium aborts requests when its network interfaces change.
@@ -114,6 +115,7 @@ fn administer(lab: &mut Lab, peer: Peer) -> Result<()> {
     let browser = &mut Browser::start(lab.host(1).inside())?;
     let cluster = Cluster::form(lab, peer, 1, 0)?;
     log_in(browser, &cluster, &json!({"Name": "ada", "Role": "administrator"}))?;
+    browser.click_on("MORE")?;
     browser.follow("Catalog")?;
     await_text(browser, "The Consul API is off")?;
 
@@ -144,5 +146,32 @@ fn administer(lab: &mut Lab, peer: Peer) -> Result<()> {
     let (size, list) = (browser.script(download)?, cluster.api(1).get("/shoal/v1/backups")?);
     let mut backups = list["Backups"].as_array().into_iter().flatten();
     ensure!(backups.any(|backup| backup["Size"] == size), "downloaded {size} bytes of {list}");
+    Ok(())
+}
+
+/// Unlike [`log_in`], this passes the warning as a user does, which shared workers do not inherit.
+fn accept_warning(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let browser = &mut Browser::start(lab.host(1).inside())?;
+    let cluster = Cluster::form(lab, peer, 1, 0)?;
+    cluster.shoal(
+        1,
+        &["service", "create", "--init", "--name", "web", "busybox", "sh", "-c", "seq 4242; sleep 1d"],
+    )?;
+    let port = cluster.api(1).post("/shoal/v1/remote", &json!({}))?["Port"].take();
+    let user = cluster.api(1).post("/shoal/v1/users", &json!({"Name": "vic", "Role": "viewer"}))?;
+    let url = format!("https://localhost:{port}/ui");
+    eventually("the warning", || {
+        let result = browser.call("Page.navigate", json!({"url": format!("{url}/login")}))?;
+        ensure_contains(&result.to_string(), "ERR_CERT_AUTHORITY_INVALID")
+    })?;
+    browser.wait_for("the warning's link", "document.getElementById('proceed-link') !== null")?;
+    browser.script("setTimeout(() => document.getElementById('proceed-link').click())")?;
+    await_text(browser, "Token")?;
+    browser.fill("Token", user["Token"].as_str().context("the new user has no token")?)?;
+    browser.follow("Log in")?;
+    for _ in 0..7 {
+        browser.go(&format!("{url}/services/web?tab=logs"))?;
+        browser.wait_for("the log", "document.getElementById('log').innerText.includes('4242')")?;
+    }
     Ok(())
 }

@@ -80,7 +80,7 @@ pub(super) fn title(kind: ContentKind) -> &'static str {
     }
 }
 
-fn url(kind: ContentKind, name: &str) -> String {
+pub(super) fn url(kind: ContentKind, name: &str) -> String {
     format!("/ui/{kind}s/{}", escape(name))
 }
 

@@ -1,7 +1,11 @@
 //! The routes and the certificates of the HTTP ingress.
 
+use std::sync::Arc;
+
 use shoal_api::status::ingress;
 use shoal_api_types::v1::{Certificate, HttpRoute};
+use shoal_model::Service;
+use shoal_state::store::State;
 
 use crate::links;
 use crate::ui::{Cell, Html, Page, Table, code, markup};
@@ -24,6 +28,14 @@ pub(super) fn url_links(urls: &[String]) -> Html {
         false => markup!(r#"<a href="{0}" target="_blank" rel="noopener noreferrer">{0}</a>"#, url.as_str()),
     };
     Html::join(urls.iter().map(link), ", ")
+}
+
+/// Returns the first URLs of these services.
+pub(super) fn urls_cell(state: &State, services: &[&Arc<Service>]) -> Cell {
+    const URLS_MAX: usize = 2;
+    let urls = services.iter().flat_map(|service| ingress::urls_of(state, service.id));
+    let urls: Vec<String> = urls.take(URLS_MAX).collect();
+    Cell::html(url_links(&urls)).matching(urls.join(" "))
 }
 
 fn routes(visit: &Visit) -> Table<'_, HttpRoute> {

@@ -24,7 +24,7 @@ const FIELDS: [(&str, &str); 6] = [
 ];
 
 pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
-    let mut page = Page::new("Logs");
+    let mut page = Page::new("Log search");
     page.without_updates()
         .subtitle("The output of all tasks, including those that were replaced or removed.");
     let field = |(name, label): (&str, &str)| {
@@ -50,9 +50,13 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
     };
     let (mut lines, mut warnings, mut oldest) = (Vec::new(), Vec::new(), String::new());
     let read = async {
-        while lines.len() < LINES_MAX
+        while lines.len() < 2 * LINES_MAX
             && let Some(record) = results.next().await
         {
+            // The next page begins before a whole millisecond.
+            if lines.len() >= LINES_MAX && record.time.get(..23) != oldest.get(..23) {
+                break;
+            }
             if record.error.is_empty() {
                 lines.push(line(visit, &record));
                 oldest = record.time;
@@ -68,14 +72,14 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
         page.block("missing", alert(Tone::Warning, warnings.join(" ")));
     }
     let older =
-        (lines.len() == LINES_MAX).then(|| link("Show older lines", &visit.url_with(&[("until", &oldest)])));
+        (lines.len() >= LINES_MAX).then(|| link("Show older lines", &visit.url_with(&[("until", &oldest)])));
     let content = match lines.is_empty() {
         true => empty_state(
             "No log lines match",
             "Each node keeps the logs of its tasks for seven days by default.",
         ),
         false => markup!(
-            r#"<pre id="log" tabindex="0">{}{}</pre>"#,
+            r#"<pre id="log" role="log" tabindex="0" aria-label="Log lines">{}{}</pre>"#,
             lines.into_iter().collect::<Html>(),
             older.unwrap_or_default()
         ),
@@ -100,7 +104,12 @@ fn line(visit: &Visit, LogRecord { time, node, task, task_id, stream, text, .. }
 
 /// Adds the last output of a failed task and of its health check, if there is any.
 pub(crate) async fn add_last_lines(page: &mut Page, visit: &Visit, task: TaskId) {
-    let lines = last_lines(&visit.context, task).await;
+    let known = visit.last_lines.lock().clone().filter(|(id, lines)| *id == task && !lines.is_empty());
+    let lines = match known {
+        Some((_, lines)) => lines,
+        None => last_lines(&visit.context, task).await,
+    };
+    *visit.last_lines.lock() = Some((task, lines.clone()));
     let text = lines.iter().map(|line| match line.stream.as_str() {
         "stdout" | "stderr" => plain(&line.text),
         stream => format!("[{stream}] {}", plain(&line.text)),

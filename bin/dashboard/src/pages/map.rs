@@ -30,7 +30,7 @@ const LEGEND: [(&str, &str); 5] = [
     ("running old", "Old revision"),
     ("starting", "Starting"),
     ("stopping", "Stopping"),
-    ("failed", "Failed"),
+    ("failed", "Failed or restarting"),
 ];
 
 /// Renders the map. Unassigned tasks come first, followed by all nodes.

@@ -18,10 +18,15 @@ pub(crate) fn show(visit: &Visit) -> Page {
             .map(|description| Cell::text(&description.engine.version))
             .unwrap_or_default()
     };
+    let labels = |node: &&Arc<Node>| Cell::code(labels_text(node));
     let mut page = Page::new("Nodes");
     page.subtitle("The hosts of the cluster. Nodes that are not ready come first.");
-    page.table(visit, table(visit).column("Engine", engine).wide_only());
+    page.table(visit, table(visit).column("Engine", engine).wide_only().column("Labels", labels).wide_only());
     page
+}
+
+pub(super) fn labels_text(node: &Node) -> String {
+    node.spec.labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
 }
 
 pub(super) fn task_count(state: &State, node: &Node) -> usize {

@@ -88,7 +88,10 @@ pub(crate) fn table<'a>(
         .wide_only()
         .column("Image", |service| Cell::code(image_name(&service.spec.task.container.image)))
         .wide_only()
-        .column("Ports", |service| Cell::code(ports_text(&service.spec.endpoint.ports)))
+        .column("Address", |service| match ports_text(&service.spec.endpoint.ports) {
+            ports if ports.is_empty() => super::ingress::urls_cell(state, &[service]),
+            ports => Cell::code(ports),
+        })
         .wide_only()
         .column("CPU", usage(Metric::Cpu))
         .wide_only()

@@ -182,6 +182,17 @@ async fn page_sizes_are_bounded_in_large_cluster() {
 }
 
 #[tokio::test]
+async fn search_finds_objects_of_different_kinds() {
+    let server = start(&Fake::manager(), None).await;
+    create(&server, "shop-web", 0).await;
+    create(&server, "blog", 0).await;
+    server.call("POST", "/secrets/create", r#"{"Name": "shop-key", "Data": "eA=="}"#).await;
+    let page = text(&server.call("GET", "/ui/search?q=SHOP", "").await);
+    assert!(page.contains("/ui/services/shop-web") && page.contains("/ui/secrets/shop-key"), "{page}");
+    assert!(!page.contains("blog"), "{page}");
+}
+
+#[tokio::test]
 async fn tables_are_filtered_sorted_and_paginated_by_query() {
     let server = start(&Fake::manager(), None).await;
     for number in 1..=60 {

@@ -64,8 +64,9 @@ async fn user(server: &Server, name: &str, stacks: &[&str]) -> String {
 #[tokio::test]
 async fn confidential_values_are_shown_only_to_deployers_of_the_stack() {
     let (fake, server) = cluster().await;
-    let mut paths =
-        ["", "services", "jobs", "map", "events", "networks", "nodes/host1"].map(String::from).to_vec();
+    let mut paths = ["", "services", "jobs", "map", "events", "networks", "nodes/host1", "search"]
+        .map(String::from)
+        .to_vec();
     paths.extend(TABS.map(|tab| format!("services/shop_web?tab={tab}")));
     paths.push("charts?service=shop_web".into());
     for (name, stacks, expected) in [("vera", &[][..], 0), ("dana", &["shop"], 2)] {
@@ -148,7 +149,8 @@ async fn pages_of_a_deployer_have_nothing_of_other_owners() {
             .await;
     }
     let get = async |path: &str| server.request_with("GET", &format!("/ui/{path}"), &deployer, "").await;
-    let listing = ["services", "stacks", "networks", "secrets", "configs", "nodes/host1", "tenants"];
+    let listing =
+        ["services", "stacks", "networks", "secrets", "configs", "nodes/host1", "tenants", "search"];
     let others = ["", "map", "events", "jobs", "containers", "nodes", "volumes", "audit"];
     for path in listing.into_iter().chain(others) {
         let reply = get(path).await;

@@ -28,34 +28,38 @@ const fn restricted(name: &'static str, section: &'static str, icon: &'static st
     Entry { name, section, icon, permission: Permission::Administer }
 }
 
+/// The group that is collapsed unless it contains the current page.
+const MORE: &str = "More";
+
 #[rustfmt::skip]
 const NAVIGATION: [(&str, &[Entry]); 5] = [
     ("", &[entry("Overview", "", "M4 4h7v9H4zM15 4h5v5h-5zM15 13h5v7h-5zM4 17h7v3H4z")]),
-    ("Workloads", &[
+    ("Applications", &[
         entry("Stacks", "stacks", "M12 3l9 5-9 5-9-5zM3 12.5l9 5 9-5M3 17l9 5 9-5"),
         entry("Services", "services", "M12 3l8 4.5v9L12 21l-8-4.5v-9zM4 7.5l8 4.5 8-4.5M12 12v9"),
-        entry("Jobs", "jobs", "M3 12a9 9 0 1 0 18 0 9 9 0 1 0-18 0M12 7v5l3 2"),
-        entry("Logs", "log-search", "M4 5h16M4 10h10M4 15h6M4 20h6M14 17a3 3 0 1 0 6 0 3 3 0 1 0-6 0M19 19l2 2"),
-        entry("Containers", "containers", "M3 6h18v12H3zM8 10v4M12 10v4M16 10v4"),
-    ]),
-    ("Infrastructure", &[
-        entry("Nodes", "nodes", "M3 4h18v6H3zM3 14h18v6H3zM7 7h.01M7 17h.01"),
-        entry("Map", "map", "M3 6l6-2 6 2 6-2v14l-6 2-6-2-6 2zM9 4v14M15 6v14"),
-        entry("Networks", "networks", "M9 3h6v5H9zM3 16h6v5H3zM15 16h6v5h-6zM12 8v4M6 16v-4h12v4"),
         entry("Routes", "routes", "M3 12h6M9 12l5-6h7M9 12l5 6h7M18 3l3 3-3 3M18 15l3 3-3 3"),
-        entry("Volumes", "volumes", "M4 6a8 3 0 1 0 16 0A8 3 0 1 0 4 6v12a8 3 0 0 0 16 0V6M4 12a8 3 0 0 0 16 0"),
+        entry("Jobs", "jobs", "M3 12a9 9 0 1 0 18 0 9 9 0 1 0-18 0M12 7v5l3 2"),
+        entry("Log search", "log-search", "M4 5h16M4 10h10M4 15h6M4 20h6M14 17a3 3 0 1 0 6 0 3 3 0 1 0-6 0M19 19l2 2"),
     ]),
-    ("Configuration", &[
+    ("Data", &[
+        entry("Volumes", "volumes", "M4 6a8 3 0 1 0 16 0A8 3 0 1 0 4 6v12a8 3 0 0 0 16 0V6M4 12a8 3 0 0 0 16 0"),
         entry("Secrets", "secrets", "M5 11h14v10H5zM8 11V7a4 4 0 0 1 8 0v4"),
         entry("Configs", "configs", "M5 3h9l5 5v13H5zM14 3v5h5M9 13h6M9 17h6"),
-        entry("Catalog", "catalog", "M9 6h12M9 12h12M9 18h12M4 6h.01M4 12h.01M4 18h.01"),
-        restricted("Keys", "keys", "M3 16a5 5 0 1 0 10 0 5 5 0 1 0-10 0M11.5 12.5L21 3M17 7l3 3"),
+        restricted("Backups", "backups", "M3 4h18v5H3zM5 9v11h14V9M10 13h4"),
     ]),
     ("Cluster", &[
+        entry("Nodes", "nodes", "M3 4h18v6H3zM3 14h18v6H3zM7 7h.01M7 17h.01"),
+        entry("Map", "map", "M3 6l6-2 6 2 6-2v14l-6 2-6-2-6 2zM9 4v14M15 6v14"),
         entry("Events", "events", "M3 12h4l3-8 4 16 3-8h4"),
-        restricted("Peers", "peers", "M4 8h16l-4-4M20 16H4l4 4"),
-        restricted("Backups", "backups", "M3 4h18v5H3zM5 9v11h14V9M10 13h4"),
+        restricted("Doctor", "doctor", "M9 3h6v6h6v6h-6v6H9v-6H3V9h6z"),
         restricted("Users", "users", "M8 8a4 4 0 1 0 8 0 4 4 0 1 0-8 0M4 21a8 6 0 0 1 16 0"),
+    ]),
+    (MORE, &[
+        entry("Containers", "containers", "M3 6h18v12H3zM8 10v4M12 10v4M16 10v4"),
+        entry("Networks", "networks", "M9 3h6v5H9zM3 16h6v5H3zM15 16h6v5h-6zM12 8v4M6 16v-4h12v4"),
+        entry("Catalog", "catalog", "M9 6h12M9 12h12M9 18h12M4 6h.01M4 12h.01M4 18h.01"),
+        restricted("Keys", "keys", "M3 16a5 5 0 1 0 10 0 5 5 0 1 0-10 0M11.5 12.5L21 3M17 7l3 3"),
+        restricted("Peers", "peers", "M4 8h16l-4-4M20 16H4l4 4"),
         entry("Tenants", "tenants", "M4 21V8l8-5 8 5v13zM10 21v-6h4v6"),
         entry("Audit log", "audit", "M12 3l8 3v6c0 5-4 8-8 9-4-1-8-4-8-9V6zM9 12l2 2 4-4"),
     ]),
@@ -69,6 +73,12 @@ struct Sidebar<'a> {
     /// The user's name and role, or `None` for a local administrator.
     user: Option<(&'a str, String)>,
     has_session: bool,
+}
+
+impl Sidebar<'_> {
+    fn contains_current(&self, entries: &[&Entry]) -> bool {
+        entries.iter().any(|entry| entry.section == self.current)
+    }
 }
 
 fn sidebar(context: &Context, section: &str) -> Html {

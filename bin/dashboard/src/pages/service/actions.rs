@@ -60,8 +60,8 @@ pub(super) fn restore_button(service: &Service, revision: u32, image: &str) -> B
          and published ports stay the same.",
         image_name(image)
     );
-    let button = Button::new("Restore", "restore").field("revision", &revision.to_string());
-    let button = button.field("version", &service.meta.spec_version.to_string());
+    let button = Button::new("Restore", "restore").field("revision", revision.to_string());
+    let button = button.field("version", service.meta.spec_version.to_string());
     button.confirm(format!("Restore revision {revision}?"), consequence)
 }
 

@@ -1,23 +1,50 @@
 //! Shows a service's complete spec in groups. It works on Docker's JSON format, so that it includes
 //! every field and sees only the spec as redacted for the user.
 
+use std::path::Path;
+
 use serde_json::Value;
+use shoal_model::ContentKind;
 use shoal_state::store::State;
 
-use crate::pages::bytes_text;
-use crate::ui::{Details, Html, Page, markup, pre};
+use crate::pages::{bytes_text, contents};
+use crate::ui::{Details, Html, Page, code, link, markup, muted, pre};
 
 /// Panels as (title, JSON pointers). Fields that no panel lists are shown under "Container" or
 /// "Other settings".
-const GROUPS: [(&str, &[&str]); 8] = [
+const GROUPS: [(&str, &[&str]); 7] = [
     ("Storage", &["/TaskTemplate/ContainerSpec/Mounts"]),
-    ("Secrets and configs", &["/TaskTemplate/ContainerSpec/Secrets", "/TaskTemplate/ContainerSpec/Configs"]),
     ("Health check", &["/TaskTemplate/ContainerSpec/Healthcheck"]),
     ("Networking", &["/TaskTemplate/Networks", "/EndpointSpec"]),
     ("Scheduling", &["/Mode", "/TaskTemplate/Placement", "/TaskTemplate/Resources"]),
     ("Restart policy", &["/TaskTemplate/RestartPolicy"]),
     ("Updates", &["/UpdateConfig"]),
     ("Rollbacks", &["/RollbackConfig"]),
+];
+/// Names for the fields whose paths do not read well.
+const NAMES: [(&str, &str); 22] = [
+    ("Args", "Arguments"),
+    ("Command", "Entrypoint"),
+    ("Dir", "Working directory"),
+    ("Test", "Command"),
+    ("Replicated Replicas", "Replicas"),
+    ("ReplicatedJob MaxConcurrent", "Tasks at a time"),
+    ("ReplicatedJob TotalCompletions", "Tasks to complete"),
+    ("MaxReplicas", "Replicas per node, at most"),
+    ("Limits MemoryBytes", "Memory limit"),
+    ("Limits NanoCPUs", "CPU limit"),
+    ("Limits Pids", "Process limit"),
+    ("Reservations MemoryBytes", "Reserved memory"),
+    ("Reservations NanoCPUs", "Reserved CPU"),
+    ("Privileges NoNewPrivileges", "No new privileges"),
+    ("Privileges Seccomp Mode", "Seccomp"),
+    ("Privileges AppArmor Mode", "AppArmor"),
+    ("CapabilityAdd", "Added capabilities"),
+    ("CapabilityDrop", "Dropped capabilities"),
+    ("LogDriver Name", "Logging driver"),
+    ("LogDriver Options", "Logging options"),
+    ("Parallelism", "Tasks at a time"),
+    ("ForceUpdate", "Forced restarts"),
 ];
 /// Fields whose value is a number of nanoseconds.
 const DURATIONS: [&str; 8] =
@@ -32,10 +59,16 @@ pub(super) fn add(page: &mut Page, state: &State, mut spec: Value) {
     let labels = take(&mut spec, "/Labels");
     let labels = labels.as_object().into_iter().flatten();
     let labels = pairs(labels.map(|(name, value)| (name.as_str(), value.as_str().unwrap_or_default())));
+    let files = files(state, &mut spec);
     let groups = GROUPS.map(|(title, pointers)| (title, take_rows(&mut spec, pointers)));
     let container = take_rows(&mut spec, &["/TaskTemplate/ContainerSpec"]);
     let other = [("Other settings", take_rows(&mut spec, &["/TaskTemplate", ""]))];
-    let panels = [("Container", container), ("Environment", environment), ("Labels", labels)];
+    let panels = [
+        ("Container", container),
+        ("Environment", environment),
+        ("Labels", labels),
+        ("Secrets and configs", files),
+    ];
     for (title, details) in panels.into_iter().chain(groups).chain(other).filter(|(_, rows)| !rows.is_empty())
     {
         page.half_panel(&format!("spec-{}", title.to_lowercase().replace(' ', "-")), title, details.html());
@@ -53,6 +86,27 @@ fn take_rows(spec: &mut Value, pointers: &[&str]) -> Details {
         value @ Value::Object(_) => rows(details, "", &value),
         value => rows(details, pointer.rsplit('/').next().unwrap_or_default(), &value),
     })
+}
+
+/// Takes the secrets and configs out of the spec, and returns a row with a link for each.
+fn files(state: &State, spec: &mut Value) -> Details {
+    let mut details = Details::default();
+    for (kind, field, directory) in
+        [(ContentKind::Secret, "Secret", "/run/secrets"), (ContentKind::Config, "Config", "/")]
+    {
+        let references = take(spec, &format!("/TaskTemplate/ContainerSpec/{field}s"));
+        for reference in references.as_array().into_iter().flatten() {
+            let name = reference[format!("{field}Name")].as_str().unwrap_or_default();
+            let [file, user, group, mode] =
+                ["Name", "UID", "GID", "Mode"].map(|it| text(it, &reference["File"][it]));
+            let path = Path::new(directory).join(file).display().to_string();
+            let access = muted(format!("owner {user}:{group}, mode {mode}"));
+            let content = state.contents(kind).find(|content| content.spec.name == name);
+            let link = link(name, &contents::url(kind, content.map_or(name, |it| it.spec.version().0)));
+            details = details.row(field, markup!("{} at {}<br>{}", link, code(&path), access));
+        }
+    }
+    details
 }
 
 /// Replaces network IDs with names.
@@ -85,13 +139,30 @@ fn rows(details: Details, path: &str, value: &Value) -> Details {
             fields.iter().fold(details, add_field)
         }
         Value::Array(items) => {
-            details.row(&words(path), items.iter().map(|item| line(&text(name, item))).collect::<Html>())
+            details.row(&words(path), items.iter().map(|item| line(&item_text(name, item))).collect::<Html>())
         }
         _ => match text(name, value) {
             text if text.is_empty() => details,
             text => details.row(&words(path), line(&text)),
         },
     }
+}
+
+/// Formats an item of the list `name`. Ports, mounts and networks begin as in a stack file.
+fn item_text(name: &str, item: &Value) -> String {
+    let mut rest = item.clone();
+    let mut field = |name: &str| text(name, &take(&mut rest, &format!("/{name}")));
+    let summary = match name {
+        "Ports" => {
+            let [published, target, protocol, mode] =
+                ["PublishedPort", "TargetPort", "Protocol", "PublishMode"].map(&mut field);
+            format!("{published} → {target}/{protocol} ({mode})")
+        }
+        "Mounts" => format!("{} → {} ({})", field("Source"), field("Target"), field("Type")),
+        "Networks" => field("Target"),
+        _ => return text(name, item),
+    };
+    format!("{summary} {}", text(name, &rest)).trim().to_owned()
 }
 
 /// Formats a number in the field `name` with its unit.
@@ -112,7 +183,7 @@ fn text(name: &str, value: &Value) -> String {
         (Value::Array(items), _) => items.iter().map(|item| text(name, item)).collect::<Vec<_>>().join(" "),
         (Value::Object(fields), _) => {
             let field = |(name, value): (&String, &Value)| match text(name, value) {
-                text if text.is_empty() || matches!(name.as_str(), "SecretID" | "ConfigID") => None,
+                text if text.is_empty() => None,
                 text if value.is_object() => Some(text),
                 text => Some(format!("{name}={text}")),
             };
@@ -122,9 +193,12 @@ fn text(name: &str, value: &Value) -> String {
     }
 }
 
-/// Turns a path such as `Limits MemoryBytes` into `Limits memory`.
+/// Turns a path such as `StopGracePeriod` into `Stop grace period`.
 fn words(path: &str) -> String {
-    let path = path.replace("NanoCPUs", "CPU").replace("Bytes", "");
+    if let Some((_, name)) = NAMES.iter().find(|(known, _)| *known == path) {
+        return (*name).to_owned();
+    }
+    let path = path.replace("Bytes", "");
     let chars: Vec<char> = path.chars().collect();
     let mut words = String::new();
     for (at, &ch) in chars.iter().enumerate() {
@@ -147,12 +221,11 @@ mod tests {
     #[test]
     fn fields_are_shown_with_readable_names_and_units() {
         let paths = ["StopGracePeriod", "Limits NanoCPUs", "Limits MemoryBytes", "DNSConfig Search"];
-        assert_eq!(
-            paths.map(words),
-            ["Stop grace period", "Limits CPU", "Limits memory", "DNS config search"]
-        );
+        assert_eq!(paths.map(words), ["Stop grace period", "CPU limit", "Memory limit", "DNS config search"]);
         let value =
             json!({ "Delay": 1_500_000_000u64, "Mode": 0o444, "NanoCPUs": 500_000_000, "User": null });
         assert_eq!(text("", &value), "Delay=1.5 s, Mode=0444, NanoCPUs=0.5");
+        let mount = json!({ "Type": "volume", "Source": "data", "Target": "/data", "ReadOnly": true });
+        assert_eq!(item_text("Mounts", &mount), "data → /data (volume) ReadOnly=true");
     }
 }

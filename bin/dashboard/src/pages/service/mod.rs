@@ -137,18 +137,29 @@ pub(super) fn update_meter(state: &State, service: &Service) -> Html {
     )
 }
 
+fn revision_card(state: &State, service: &Service) -> Card {
+    let id = ObjectId::Service(service.id);
+    let current = revisions::revision(state, id, u64::MAX);
+    let changed_at = state.changes(id).last().map_or(service.meta.created_at, |change| change.at);
+    let note = match service.update.as_ref().filter(|update| update.state.is_completed()) {
+        Some(update) if update.state.is_rollback() => "Rollback completed".into(),
+        Some(_) => "Update completed".into(),
+        None => markup!("Changed {}", time(changed_at)),
+    };
+    // Scaling, or rolling back to the running configuration, makes a revision but replaces no task.
+    let live = state.tasks_of_service(service.id).filter(|task| task.is_live());
+    let up_to_date = live.filter(|task| !has_outdated_spec(state, service, task));
+    let newest = up_to_date.map(|task| task.spec_version).max();
+    let note = match newest.and_then(|version| revisions::revision(state, id, version)) {
+        Some(number) if Some(number) < current => markup!("{}. Same tasks as r{}", note, number.to_string()),
+        _ => note,
+    };
+    Card::new("Revision", current.map_or_else(|| "–".to_owned(), |number| number.to_string())).note(note)
+}
+
 fn cards(visit: &Visit, service: &Service) -> Vec<Card> {
     let state = &visit.state;
-    let revision = revisions::revision(state, ObjectId::Service(service.id), u64::MAX);
-    let revision =
-        Card::new("Revision", revision.map_or_else(|| "–".to_owned(), |number| number.to_string()));
-    let last_change = state.changes(ObjectId::Service(service.id)).last();
-    let changed_at = last_change.map_or(service.meta.created_at, |change| change.at);
-    let revision = match service.update.as_ref().filter(|update| update.state.is_completed()) {
-        Some(update) if update.state.is_rollback() => revision.note("Rollback completed"),
-        Some(_) => revision.note("Update completed"),
-        None => revision.note(markup!("Changed {}", time(changed_at))),
-    };
+    let revision = revision_card(state, service);
     let (tasks, is_degraded) = count(state, service);
     if service.spec.mode.is_job() {
         return jobs::cards(state, service)

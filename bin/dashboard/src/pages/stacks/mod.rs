@@ -71,6 +71,10 @@ impl<'a> Stack<'a> {
     }
 }
 
+pub(super) fn names(state: &State) -> impl Iterator<Item = &str> {
+    Stack::all(state).into_iter().map(|stack| stack.name)
+}
+
 pub(crate) fn list(visit: &Visit) -> Page {
     let mut page = Page::new("Stacks");
     page.subtitle("Applications that are deployed from a Compose file.");
@@ -85,6 +89,7 @@ pub(crate) fn list(visit: &Visit) -> Page {
         Table::new("stacks", Stack::all(state), |stack| format!("{:x}", crate::ui::hash(&stack.name)))
             .column("Name", |stack| Cell::link(stack.name, links::stack(stack.name)))
             .column("Status", |stack| Cell::status(stack.health(state)))
+            .column("URL", |stack| super::ingress::urls_cell(state, &stack.services))
             .column("Services", |stack| cells::services(stack.services.iter().map(|it| &it.spec.name)))
             .wide_only()
             .column("Running tasks", |stack| Cell::number(stack.running_tasks(state)))

@@ -113,7 +113,9 @@ impl Preview<'_> {
             self.forecast.services.iter().find(|it| object.kind == "service" && it.name == object.name);
         let notes: Vec<String> =
             object.allocations.iter().cloned().chain(service.into_iter().flat_map(notes)).collect();
-        let fields: Html = object.fields.iter().map(|it| self.field(it)).collect();
+        // This label repeats the image.
+        let fields = object.fields.iter().filter(|it| !it.field.ends_with("com.docker.stack.image"));
+        let fields: Html = fields.map(|it| self.field(it)).collect();
         markup!(
             "<li>{}<div><b>{}</b> {}<p>{}</p>{}</div></li>",
             badge(tone, &object.action),
