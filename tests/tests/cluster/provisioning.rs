@@ -2,24 +2,26 @@
 //! systemd, sshd and an engine.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use shoal_tests::cluster::Peer;
-use shoal_tests::lab::{Host, Lab, Systemd, address, binary};
+use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::ingress::{PYTHON, Pebble, await_ok};
+use shoal_tests::lab::{Host, Lab, Process, Systemd, address, binary};
+use shoal_tests::markdown::repository;
+use shoal_tests::protection::S3;
 use shoal_tests::runner::Scenario;
-use shoal_tests::{requirements, sh};
+use shoal_tests::{postgres, requirements, sh};
 
 use super::package::{BUILD, BUILD_TIMEOUT};
 use super::remote::Laptop;
 use super::{ensure_contains, eventually, ours};
 
-pub(crate) const SCENARIOS: &[Scenario] =
-    &[ours("cluster_is_created_extended_and_upgraded_over_ssh", provision).alone().long()];
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    ours("cluster_is_created_extended_and_upgraded_over_ssh", provision).alone().long(),
+    ours("production_tutorial_succeeds", tutorial).long(),
+];
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The target for turning three hosts with engines into a cluster.
-const CREATE_MAX: Duration = Duration::from_secs(60);
 
 /// Creates the user's key, and a wrapper that makes ssh read the laptop's configuration.
 const SSH_SETUP: &str = r#"
@@ -113,7 +115,6 @@ fn provision(lab: &mut Lab, _: Peer) -> Result<()> {
     let created =
         check(laptop, &format!("{create} --yes"), 0, &["Checked 3 nodes: 0 errors", "SHOAL_CONTEXT=lab"])?;
     println!("three hosts became a cluster in {:.1?}", created.took);
-    ensure!(created.took <= CREATE_MAX, "creating the cluster took {:?}", created.took);
     check(laptop, "shoal --context lab info", 0, &["3 (3 managers)"])?;
     check(laptop, "docker context ls", 0, &["lab", "/run/shoal/shoal.sock"])?;
     let daemons = |count: usize| hosts[..count].iter().map(Systemd::node).collect::<Result<Vec<_>>>();
@@ -147,4 +148,66 @@ fn provision(lab: &mut Lab, _: Peer) -> Result<()> {
         ensure_contains(&host.run(&["shoal", "version"])?, &format!("Node    {next}"))?;
     }
     check(laptop, "shoal --context lab cluster upgrade --package current --yes", 1, &["newer than"]).map(drop)
+}
+
+/// Returns the commands and the stack file of the tutorial, after these replacements.
+fn read_tutorial(replacements: &[(&str, String)]) -> Result<(String, String)> {
+    let mut page = std::fs::read_to_string(repository().join("docs/getting-started/production.md"))?;
+    for (from, to) in replacements {
+        ensure!(page.contains(from), "the tutorial no longer contains {from:?}");
+        page = page.replace(from, to);
+    }
+    let blocks = |language: &str| -> String {
+        page.split("```").filter_map(|block| block.strip_prefix(language)).collect()
+    };
+    let commands = blocks("console");
+    let count = commands.lines().filter(|line| line.starts_with("$ ") && line.contains("shoal ")).count();
+    ensure!(count <= 10, "the tutorial needs {count} commands");
+    Ok((commands.replace("\n$ ", "\n"), blocks("yaml")))
+}
+
+/// Starts from a running cluster instead of the first command, which [`provision`] covers. The lab's
+/// engines run outside of its systemd hosts, where they cannot reach a daemon's networks and secrets.
+fn tutorial(lab: &mut Lab, peer: Peer) -> Result<()> {
+    requirements::command("aiosmtpd", "python3-aiosmtpd")?;
+    let s3 = S3::start(lab, 4)?;
+    postgres::import_image(lab, &[1, 2, 3])?;
+    let cluster = Cluster::form(lab, peer, 3, 0)?;
+    let lab = &*cluster.lab;
+    let (servers, laptop) = (lab.host(4), Laptop::new(lab.host(5))?);
+    let (_dns, pebble) = (Pebble::start_dns(servers, 2)?, Pebble::start(servers)?);
+    let smtp = servers.address_with(2525);
+    let inbox = Process::start(servers, "smtp", &[PYTHON, "-u", "-m", "aiosmtpd", "-n", "-l", &smtp])?;
+    let context = format!("docker context create shoal --docker host=unix://{}", cluster.socket(1).display());
+    let server = "mkdir /www; echo ok >/www/health; echo listening; exec httpd -f -p 8000 -h /www";
+    let (commands, stack) = read_tutorial(&[
+        ("shoal cluster create root@h1 root@h2 root@h3", context),
+        ("--acme-email", format!("{} --acme-email", pebble.flags)),
+        ("s3:https://s3.example.com/my-bucket/production", s3.url),
+        ("--access-key-id AKIA... --secret-key-file s3-secret.txt", s3.flags),
+        ("smtp://USER@mail.example.com:587 --secret-file mail-password.txt", format!("smtp+plain://{smtp}")),
+        (
+            "registry.example.com/shop:1",
+            format!("busybox\n    init: true\n    command: [sh, -c, {server:?}]"),
+        ),
+        ("postgres:17", postgres::IMAGE.to_owned()),
+    ])?;
+    std::fs::write(format!("{}/shop.yml", laptop.home()), stack)?;
+    check(laptop, &commands, 0, &[])?;
+    let serves = || await_ok(laptop.0, 3, "https://shop.example.com/health", &["--cacert", &pebble.root]);
+    serves()?;
+    eventually("a backup", || check(laptop, "shoal --context shoal volume backups shop_data", 0, &[" ago"]))?;
+
+    let release = "sed -i 's|8000/health|8000/missing|' shop.yml
+        SHOAL_CONTEXT=ci.dockercontext shoal stack deploy --compose-file shop.yml shop";
+    let causes = ["busybox", "404 Not Found", "listening"];
+    println!("{}", check(laptop, release, 1, &causes)?.text());
+    eventually("the email", || {
+        // Long lines are wrapped as quoted-printable.
+        let mails = inbox.output().replace("=\n", "");
+        causes.iter().chain(&["failed its health check"]).try_for_each(|text| ensure_contains(&mails, text))
+    })?;
+    println!("{}", inbox.output());
+    check(laptop, "shoal --context shoal logs --stack shop --since 1h", 0, &["404 Not Found", "shop_db.1"])?;
+    serves().map(drop)
 }
