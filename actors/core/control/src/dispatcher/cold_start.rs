@@ -6,6 +6,7 @@ use shoal_model::{NodeId, NodeState, NodeStatus, Timestamp};
 use shoal_state::store::State;
 
 use super::Dispatcher;
+use crate::liveness::replacement_turn;
 
 #[derive(Debug, Default)]
 pub(super) struct ColdStart {
@@ -29,7 +30,7 @@ impl Dispatcher {
             let status = self.status(state, node).filter(|status| status.state == NodeState::Down)?;
             let is_marked = status.is_missing_after_cold_start() && status.since >= *started_at;
             // The node keeps its place in the queue of replacements.
-            let replacement_wait = status.since.min(now).plus(status.replacement_wait).since(now);
+            let replacement_wait = replacement_turn(status, now).since(now);
             let missing = NodeStatus::missing_after_cold_start(&status.conditions, now);
             (!is_marked).then_some((node, NodeStatus { replacement_wait, ..missing }))
         });

@@ -275,17 +275,22 @@ fn node_is_marked_missing_only_if_it_never_reconnects_after_cluster_restart() {
     }
 }
 
+/// Performs a cold start after which the other node does not reconnect.
+fn restart_cluster(leader: &mut Cluster<Dispatcher>) {
+    leader.tick(100);
+    leader.begin_term(true);
+    leader.tick(0);
+    leader.fail();
+    leader.tick(0);
+    leader.commit();
+}
+
 #[test]
 fn each_cluster_restart_resets_grace_period_of_down_node() {
     let mut leader = new_leader();
     leader.write(Write::NodeStatus(OTHER, down(Timestamp(1))));
     for _ in 0..2 {
-        leader.tick(100);
-        leader.begin_term(true);
-        leader.tick(0);
-        leader.fail();
-        leader.tick(0);
-        leader.commit();
+        restart_cluster(&mut leader);
         assert!(leader.other().is_missing_after_cold_start());
         assert_eq!(leader.other().since, leader.now);
     }
@@ -296,12 +301,7 @@ fn cluster_restart_keeps_the_pacing_of_replacements() {
     let mut leader = new_leader();
     let (replacement_wait, failed_at) = (Duration::from_hours(1), leader.now);
     leader.write(Write::NodeStatus(OTHER, NodeStatus { replacement_wait, ..down(failed_at) }));
-    leader.tick(100);
-    leader.begin_term(true);
-    leader.tick(0);
-    leader.fail();
-    leader.tick(0);
-    leader.commit();
+    restart_cluster(&mut leader);
     let status = leader.other();
     assert!(status.is_missing_after_cold_start());
     assert_eq!(status.since.plus(status.replacement_wait), failed_at.plus(replacement_wait));

@@ -27,14 +27,19 @@ pub struct ReplacementQueue {
     now: Timestamp,
 }
 
+/// Returns when the failure delay of a down node begins. A failure time in the future comes from a
+/// previous leader's clock, and counts as `now`.
+pub(crate) fn replacement_turn(status: &NodeStatus, now: Timestamp) -> Timestamp {
+    status.since.min(now).plus(status.replacement_wait)
+}
+
 impl ReplacementQueue {
     /// Creates the queue from the status of each node, and whether that node is responsive.
     pub fn new<'a>(nodes: impl Iterator<Item = (&'a NodeStatus, bool)>, now: Timestamp) -> Self {
         let (mut turns, mut total, mut unresponsive) = (Vec::new(), 0, 0);
         for (status, is_responsive) in nodes {
             if status.state == NodeState::Down {
-                // The time may be from the clock of another leader.
-                let turn = status.since.min(now).plus(status.replacement_wait);
+                let turn = replacement_turn(status, now);
                 if now.since(turn) >= OUTAGE_WAIT {
                     continue;
                 }
