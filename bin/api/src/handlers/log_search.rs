@@ -10,7 +10,7 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use shoal_actors::logs::{LogEvent, LogResults, compile_regex};
 use shoal_agent::logs::{FoundLine, LogLine, LogQuery, LogStream};
 use shoal_api_types::v1::LogRecord;
-use shoal_model::{NodeId, TaskId};
+use shoal_model::{NodeId, ServiceId, TaskId};
 use shoal_state::store::State;
 use tokio::sync::mpsc;
 
@@ -102,34 +102,26 @@ fn parse(state: &State, parameters: &Query) -> Result<LogQuery, HttpError> {
         let problem = format!("invalid stream {name:.100?}: expected stdout, stderr, health or notice");
         return Err(HttpError::field("stream", problem));
     }
-    // A removed service is known only by its name.
-    let service = |name: &str| {
-        services::resolve(state, name).map_or_else(|_| name.to_owned(), |it| it.spec.name.clone())
+    // Names are not resolved, because a removed service is known only by its name.
+    let service_name = |text: &str| {
+        let service = text.parse::<ServiceId>().ok().and_then(|_| services::resolve(state, text).ok());
+        service.map_or_else(|| text.to_owned(), |service| service.spec.name.clone())
     };
-    let query =
-        LogQuery {
-            stack: parameters.get("stack").map(str::to_owned),
-            services: list("service")
-                .map(|name| {
-                    if name.parse::<shoal_model::ServiceId>().is_ok() {
-                        service(name)
-                    } else {
-                        name.to_owned()
-                    }
-                })
-                .collect(),
-            task: parameters.get("task").map(str::to_owned),
-            excluded_streams: LogStream::ALL
-                .into_iter()
-                .filter(|it| !streams.is_empty() && !streams.contains(&it.as_str()))
-                .collect(),
-            since: time("since")?.unwrap_or_default(),
-            until: time("until")?,
-            text: pattern("text")?,
-            regex: pattern("regex")?,
-            newest_first: parameters.flag("reverse"),
-            ..LogQuery::default()
-        };
+    let query = LogQuery {
+        stack: parameters.get("stack").map(str::to_owned),
+        services: list("service").map(service_name).collect(),
+        task: parameters.get("task").map(str::to_owned),
+        excluded_streams: LogStream::ALL
+            .into_iter()
+            .filter(|it| !streams.is_empty() && !streams.contains(&it.as_str()))
+            .collect(),
+        since: time("since")?.unwrap_or_default(),
+        until: time("until")?,
+        text: pattern("text")?,
+        regex: pattern("regex")?,
+        newest_first: parameters.flag("reverse"),
+        ..LogQuery::default()
+    };
     compile_regex(&query.regex)
         .map_err(|error| HttpError::field("regex", format!("invalid expression: {error}")))?;
     if query.until.is_some_and(|until| until <= query.since) {

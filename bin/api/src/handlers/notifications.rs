@@ -40,9 +40,8 @@ fn json(state: &State, target: &Target) -> NotificationTarget {
     }
 }
 
-fn find(state: &State, name: &str) -> Result<Arc<Target>, HttpError> {
-    let target = state.notifications().targets.get(name).cloned();
-    target.ok_or_else(|| HttpError::not_found(format!("notification target {name} not found")))
+fn not_found(name: &str) -> HttpError {
+    HttpError::not_found(format!("notification target {name} not found"))
 }
 
 /// `GET /shoal/v1/notifications`
@@ -80,17 +79,18 @@ pub(crate) async fn add(context: &Context, bytes: &[u8]) -> Result<HttpResponse,
 /// `DELETE /shoal/v1/notifications/{name}`
 pub(crate) async fn remove(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
     let state = context.read().await?.state;
-    let (target, write) = (find(&state, name)?, NotificationWrite::RemoveTarget(name.to_owned()));
+    let target = state.notifications().targets.get(name).ok_or_else(|| not_found(name))?;
+    let write = NotificationWrite::RemoveTarget(name.to_owned());
     let description = format!("removed the notification target {name}");
     context.propose_described(write.into(), ObjectId::Cluster, description).await?;
-    Ok(body::json(StatusCode::OK, &json(&state, &target)))
+    Ok(body::json(StatusCode::OK, &json(&state, target)))
 }
 
 /// `POST /shoal/v1/notifications/{name}/test`
 pub(crate) async fn test(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
     let state = context.read().await?.state;
     let target = shoal_control::notify::targets(&state).into_iter().find(|target| target.name == name);
-    let target = target.map_or_else(|| find(&state, name), Ok)?;
+    let target = target.ok_or_else(|| not_found(name))?;
     context.api.test_target(Arc::clone(&target)).await?;
     Ok(body::json(StatusCode::OK, &json(&state, &target)))
 }
