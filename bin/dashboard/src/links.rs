@@ -15,6 +15,10 @@ pub(crate) fn stack(name: &str) -> String {
     format!("/ui/stacks/{}", escape(name))
 }
 
+pub(crate) fn volume(name: &str) -> String {
+    format!("/ui/volumes/{}", escape(name))
+}
+
 /// Uses the ID, because a host that left and rejoined appears twice under the same name.
 pub(crate) fn node(id: NodeId) -> String {
     format!("/ui/nodes/{id}")

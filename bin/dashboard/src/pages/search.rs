@@ -35,7 +35,7 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
         add("Node", &node_name(node), links::node(node.id), super::nodes::labels_text(node));
     }
     for Volume { name, .. } in visit.get::<Vec<Volume>>(volumes::PATH).await? {
-        add("Volume", &name, format!("/ui/volumes/{}", escape(&name)), String::new());
+        add("Volume", &name, links::volume(&name), String::new());
     }
     for (title, kind) in [("Secret", ContentKind::Secret), ("Config", ContentKind::Config)] {
         for item in contents::items(state, kind) {

@@ -8,6 +8,7 @@ use shoal_api_types::v1::{
 };
 
 use super::{bytes_text, cells};
+use crate::links;
 use crate::pages::Outcome;
 use crate::ui::{Button, Cell, Field, Form, Html, Page, Table, Tone, alert, badge, hash};
 use crate::visit::Visit;
@@ -29,7 +30,7 @@ pub(crate) async fn list(visit: &Visit) -> Result<Page, HttpError> {
 
 pub(super) fn table(volumes: &[Volume]) -> Table<'_, &Volume> {
     Table::new("volumes", volumes, |it| format!("{:x}", hash(&it.name)))
-        .column("Name", |it| Cell::link(&it.name, format!("/ui/volumes/{}", escape(&it.name))))
+        .column("Name", |it| Cell::link(&it.name, links::volume(&it.name)))
         .column("Status", |it| Cell::html(status(it)).matching(&it.status))
         .column("Pinned to", |it| cells::names(it.pins.iter().map(|pin| &pin.node)))
         .column("Size", |it| {
