@@ -53,7 +53,7 @@ pub(crate) async fn forward(store: Arc<LogStore>, dir: PathBuf, url: Secret, nod
     }
 }
 
-/// The error tells whether the server has rejected the lines themselves, for example as too old.
+/// The error indicates whether the server has rejected the lines themselves, for example as too old.
 async fn push(url: &str, body: &Value) -> Result<(), (bool, String)> {
     let request = post(url, "application/json", body.to_string()).map_err(|error| (false, error))?;
     let response = exchange(request, Destinations::Any, None).await.map_err(|error| (false, error))?;

@@ -7,7 +7,7 @@
 //! - [`containers`] and [`volume_moves`]: cluster containers, and moves of local volumes.
 //! - [`volume_protection`]: the replicas and backups of volumes.
 //! - [`autoscale`] and [`heal`]: autoscaling and self-healing.
-//! - [`problems`] and [`notify`]: what needs the attention of an operator, and who is told about it.
+//! - [`problems`] and [`notify`]: problems that need an operator, and the notifications about them.
 //! - [`certificates`]: the orders and renewals of the ingress's certificates.
 //! - [`dry_run`]: predicts the effects of a change by running the other modules.
 

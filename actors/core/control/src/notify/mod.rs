@@ -1,4 +1,4 @@
-//! Decides which events each target of notifications is told about.
+//! Decides which events are sent to each notification target.
 //!
 //! The leader compares the cluster's [problems](crate::problems) with those that each target knows,
 //! and commits the differences to the target's outbox. An event leaves the outbox only after its
@@ -80,7 +80,7 @@ struct Condition {
     notice: Notice,
     /// Time for which it must last.
     delay: Duration,
-    /// When a rollback was completed. Targets that were added later are not told about it.
+    /// When a rollback was completed. It is not sent to targets that were added later.
     ended_at: Option<Timestamp>,
 }
 
@@ -280,7 +280,7 @@ fn condition(
     Some(Condition { notice: Notice { task: failed.map(|task| task.id), ..notice }, delay, ended_at: None })
 }
 
-/// Returns the automatic actions that a target has not been told about.
+/// Returns the automatic actions that have not been queued for a target.
 fn actions<'a>(
     state: &'a State,
     target: &'a Target,
