@@ -30,6 +30,11 @@ cp -a %{shoal_root}/. %{buildroot}
 mv %{buildroot}/usr/share/zsh/vendor-completions %{buildroot}/usr/share/zsh/site-functions
 
 %post
+# SELinux labels the programs as libraries, which systemd would run in its own domain.
+if selinuxenabled 2>/dev/null; then
+  semanage fcontext --add --type bin_t '/usr/lib/shoal(/.*)?' >/dev/null 2>&1 || :
+  chcon --recursive --type bin_t /usr/lib/shoal || :
+fi
 # An upgrade restarts a running node. Its containers keep running and its ports stay open.
 if [ -d /run/systemd/system ]; then
   systemctl daemon-reload

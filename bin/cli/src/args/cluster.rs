@@ -35,6 +35,9 @@ pub struct ClusterUpgrade {
     /// ssh-address label, or else as root at its advertised address].
     #[arg(value_name = "HOST", value_parser = ssh_host)]
     pub hosts: Vec<SshHost>,
+    /// Start although some services lack running tasks. Stop only if they lose more.
+    #[arg(long)]
+    pub allow_degraded: bool,
     /// Installation options.
     #[command(flatten)]
     pub install: InstallArgs,

@@ -72,6 +72,13 @@ impl SshHost {
         vec!["ControlMaster=auto".to_owned(), path, "ControlPersist=5".to_owned()]
     }
 
+    /// Makes later sessions log in again, if the user's configuration shares a login among them.
+    pub(crate) async fn stop_sharing(&self) {
+        let mut stop = Command::new("ssh");
+        stop.args(["-O", "stop"]).args(self.destination()).stdin(Stdio::null()).kill_on_drop(true);
+        let _ = timeout(EXIT_TIMEOUT, stop.output()).await;
+    }
+
     /// Returns the ssh command that runs `remote` in the user's login shell.
     pub(crate) fn command(
         &self,

@@ -72,11 +72,19 @@ health() {
   fact doctor "$(json doctor --local)"
 }
 
+# On a new host, cloud-init or apt-daily can hold the lock of the lists, for which apt does not wait.
+apt_update() {
+  for _ in $(seq 60); do
+    apt-get update 2>&1 | grep 'Could not get lock' >/dev/null || return 0
+    sleep 5
+  done
+}
+
 apt_install() {
   set -- apt-get install --yes --no-remove -o DPkg::Lock::Timeout=300 \
     -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold "$@"
   # A new host's package lists can be outdated. An offline host cannot get recommended packages.
-  "$@" || { apt-get update && "$@"; } || "$@" --no-install-recommends
+  "$@" || { apt_update; "$@"; } || "$@" --no-install-recommends
 }
 
 add_package() {
@@ -84,7 +92,14 @@ add_package() {
 }
 
 install_docker() {
+  # By default, the logs of standalone containers have no size limit.
+  mkdir -p /etc/docker
+  [ -e /etc/docker/daemon.json ] || ! has apt-get ||
+    echo '{"log-driver": "json-file", "log-opts": {"max-size": "10m", "max-file": "3"}}' >/etc/docker/daemon.json
+  add_package ca-certificates
   if has apt-get; then add_package docker.io; else add_package moby-engine; fi
+  # Debian 13 only recommends the client.
+  has docker || add_package docker-cli
   quietly systemctl enable --now docker
 }
 
@@ -95,13 +110,16 @@ install_shoal() {
   rm -f "$1"
 }
 
+# Arguments: the firewall, and the address to advertise.
 open_firewall() {
   if [ "$1" = ufw ]; then
     quietly ufw allow 2377/udp
   else
+    interface=$(ip -4 -o address show to "$2" | cut -d ' ' -f 2 | head -n 1)
+    zone=$(firewall-cmd --get-zone-of-interface="$interface" 2>/dev/null) || zone=$(firewall-cmd --get-default-zone)
     # A reload would discard the rules that exist only at run time.
-    quietly firewall-cmd --permanent --add-port=2377/udp
-    quietly firewall-cmd --add-port=2377/udp
+    quietly firewall-cmd --zone="$zone" --permanent --add-port=2377/udp
+    quietly firewall-cmd --zone="$zone" --add-port=2377/udp
   fi
 }
 

@@ -50,6 +50,7 @@ pub(crate) async fn create(args: &ClusterCreate) -> Outcome {
         new_managers: managers.saturating_sub(existing),
         may_extend: false,
         allow_swarm: setup.allow_swarm,
+        has_interface: setup.advertise_interface.is_some(),
     };
     let plans = accept(&sessions, plan::setup(&facts, &goal))?;
     let new_nodes = plans.iter().filter(|plan| !matches!(plan.membership, Membership::Keep(_))).count();
@@ -61,7 +62,14 @@ pub(crate) async fn create(args: &ClusterCreate) -> Outcome {
     }
     let nodes = execute(&client, &sessions, &plans, &source, setup.install.yes).await?;
 
-    let managers = setup.hosts.iter().zip(&nodes).filter(|(_, node)| node.role() == "manager");
+    let is_proven = |host: &SshHost, node: &Node| {
+        *host == setup.hosts[earlier.unwrap_or(0)] || node.labels().get(SSH_LABEL) == Some(&host.to_string())
+    };
+    let managers = setup
+        .hosts
+        .iter()
+        .zip(&nodes)
+        .filter(|(host, node)| node.role() == "manager" && is_proven(host, node));
     let hosts = managers.map(|(host, _)| endpoint(host)).collect();
     let context = DockerContext { hosts, tls: TlsFiles::default() };
     let stored = context.store(name, "Shoal cluster", &config_dir);
@@ -87,6 +95,7 @@ pub(crate) async fn add(client: &Client, setup: &SetupArgs, role: Role) -> Outco
         new_managers: if role == Role::Manager { sessions.len() } else { 0 },
         may_extend: true,
         allow_swarm: setup.allow_swarm,
+        has_interface: setup.advertise_interface.is_some(),
     };
     let plans = accept(&sessions, plan::setup(&facts, &goal))?;
     let added = execute(client, &sessions, &plans, &source, setup.install.yes).await?;
@@ -129,7 +138,7 @@ async fn execute(
     plans: &[Setup],
     source: &Source,
     yes: bool,
-) -> Outcome<Vec<WithJson<Node>>> {
+) -> Outcome<Vec<Node>> {
     let steps: Vec<&Step> = plans.iter().flat_map(|plan| &plan.steps).collect();
     let files = source.load(&steps).await?;
     let hosts: Vec<(&Session, &Setup)> = sessions.iter().zip(plans).collect();
@@ -143,13 +152,11 @@ async fn execute(
     }
     prepare(&hosts, &files).await.map_err(resumable)?;
     // Join one at a time, because each new manager changes the quorum.
-    let mut ids = Vec::new();
-    for (session, plan) in &hosts {
-        ids.push(join(client, session, &plan.membership).await.map_err(resumable)?);
-    }
     let mut nodes = Vec::new();
-    for (session, id) in sessions.iter().zip(&ids) {
-        nodes.push(finish(client, session, id).await.map_err(resumable)?);
+    for (session, plan) in &hosts {
+        let id = join(client, session, &plan.membership).await.map_err(resumable)?;
+        let is_new = !matches!(plan.membership, Membership::Keep(_));
+        nodes.push(finish(client, session, &id, is_new).await.map_err(resumable)?);
     }
     Ok(nodes)
 }
@@ -200,22 +207,32 @@ async fn join_token(client: &Client, role: Role) -> Outcome<String> {
     Ok(token)
 }
 
-/// Waits until a node is ready, and records the host's address for `cluster upgrade`.
-async fn finish(client: &Client, session: &Session, id: &str) -> Outcome<WithJson<Node>> {
+/// Waits until a node is ready, and records the address of a new one's host for `cluster upgrade`.
+/// Any host can claim the ID of an existing node, so such a claim records nothing.
+async fn finish(client: &Client, session: &Session, id: &str, is_new: bool) -> Outcome<Node> {
     let node = wait(async || ready_node(client, id).await).await;
     let node = node.map_err(|reason| session.failed("become ready", &reason))?;
-    let mut spec = node.spec_json().clone();
-    // A host can claim any ID, so it must not replace the address of a node.
-    if spec["Labels"][SSH_LABEL].is_null() {
-        put(&mut spec, &format!("Labels/{SSH_LABEL}"), session.host.to_string());
-        client.post(&format!("/nodes/{}/update?version={}", encode(id), node.version_index()), &spec).await?;
+    let (host, path) = (session.host.to_string(), format!("/nodes/{}", encode(id)));
+    if is_new {
+        let mut spec = node.spec_json().clone();
+        put(&mut spec, &format!("Labels/{SSH_LABEL}"), host.clone());
+        client.post(&format!("{path}/update?version={}", node.version_index()), &spec).await?;
+    } else if !node.labels().contains_key(SSH_LABEL) {
+        let name = output::sanitize(node.hostname());
+        print_status!(
+            "{host}: if this is {name}, run `shoal node update --label-add {SSH_LABEL}={host} {id}`"
+        );
     }
-    print_status!("{}: ready", session.host);
-    Ok(node)
+    print_status!("{host}: ready");
+    client.get_as(&path).await
 }
 
 async fn ready_node(client: &Client, id: &str) -> Checked<WithJson<Node>> {
     let node = find_node(client, id).await.map_err(|error| error.to_string())?;
+    // The API also resolves `self`, hostnames and prefixes.
+    if node.id() != id {
+        return Err("the host reported an invalid node ID".to_owned());
+    }
     plan::check_node(&node)?;
     Ok(node)
 }

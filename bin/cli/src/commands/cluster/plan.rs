@@ -64,7 +64,8 @@ impl Package {
 pub(super) enum Step {
     InstallDocker,
     Install(Package),
-    OpenFirewall(String),
+    /// Has the name of the firewall, and the address to advertise.
+    OpenFirewall(String, String),
     /// Lets a user other than root reach the API socket, as the saved context does.
     GrantAccess(String),
     Start,
@@ -75,7 +76,7 @@ impl fmt::Display for Step {
         match self {
             Self::InstallDocker => f.write_str("install the distribution's Docker Engine"),
             Self::Install(package) => write!(f, "install Shoal {}", package.version),
-            Self::OpenFirewall(firewall) => write!(f, "open UDP port 2377 in {firewall}"),
+            Self::OpenFirewall(firewall, _) => write!(f, "open UDP port 2377 in {firewall}"),
             Self::GrantAccess(user) => write!(f, "add {user} to the docker group"),
             Self::Start => f.write_str("start shoal-node"),
         }
@@ -116,6 +117,8 @@ pub(super) struct Goal<'a> {
     /// Whether hosts may join a cluster that has nodes other than these hosts.
     pub(super) may_extend: bool,
     pub(super) allow_swarm: bool,
+    /// Whether the user has named the interface to advertise.
+    pub(super) has_interface: bool,
 }
 
 pub(super) fn manager_count(requested: Option<usize>, hosts: usize) -> Result<usize, String> {
@@ -144,7 +147,15 @@ pub(super) fn setup(hosts: &[Checked<Facts>], goal: &Goal<'_>) -> Vec<Checked<Se
         let facts = facts.as_ref().map_err(String::clone)?;
         check_unique(facts, &hosts[..index])?;
         let access = (!facts.user.is_empty()).then(|| Step::GrantAccess(facts.user.clone()));
-        if member(facts, goal.nodes)?.is_some() {
+        if let Some(node) = member(facts, goal.nodes)? {
+            if goal.has_interface && node.addr() != facts.address {
+                return Err(format!(
+                    "its node advertises {} instead of {:?}: omit --advertise-interface, or start again \
+                     after `shoal swarm leave --force` on the host, which deletes the node's cluster data",
+                    sanitize(node.addr()),
+                    facts.address
+                ));
+            }
             let membership = Membership::Keep(facts.node_id.clone());
             return Ok(Setup { steps: Vec::from_iter(access), membership });
         }
@@ -232,7 +243,10 @@ fn installation(facts: &Facts, goal: &Goal<'_>) -> Checked<Vec<Step>> {
         let package = package(facts, goal.packages)?;
         steps.extend((package.version != facts.installed).then(|| Step::Install(package.clone())));
     }
-    steps.extend((!facts.firewall.is_empty()).then(|| Step::OpenFirewall(facts.firewall.clone())));
+    steps.extend(
+        (!facts.firewall.is_empty())
+            .then(|| Step::OpenFirewall(facts.firewall.clone(), facts.address.clone())),
+    );
     Ok(steps)
 }
 
@@ -355,6 +369,14 @@ pub(super) type Degraded = BTreeMap<String, u64>;
 pub(super) fn degraded(services: &[Service]) -> Degraded {
     let is_degraded = |it: &&Service| !it.spec().is_job() && it.running_tasks() < it.desired_tasks();
     services.iter().filter(is_degraded).map(|it| (sanitize(it.name()), it.running_tasks())).collect()
+}
+
+/// Checks that no service is worse off than in `floors`, which lists those that were degraded before.
+pub(super) fn check_services(services: &Degraded, floors: &Degraded) -> Checked<()> {
+    match services.iter().find(|(name, running)| floors.get(*name).is_none_or(|floor| *running < floor)) {
+        Some((name, _)) => Err(format!("service {name} has fewer running tasks than desired")),
+        None => Ok(()),
+    }
 }
 
 /// Returns the remedy for an error of ssh or of the remote shell.

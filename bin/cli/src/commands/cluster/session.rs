@@ -62,8 +62,15 @@ impl Session {
         for step in steps {
             match step {
                 Step::InstallDocker => self.change(step, &["install_docker"]).await?,
-                Step::OpenFirewall(name) => self.change(step, &["open_firewall", name.as_str()]).await?,
-                Step::GrantAccess(user) => self.change(step, &["grant_access", user.as_str()]).await?,
+                Step::OpenFirewall(name, address) => {
+                    self.change(step, &["open_firewall", name, address]).await?
+                }
+                Step::GrantAccess(user) => {
+                    let facts = self.change(step, &["grant_access", user]).await?;
+                    // The group applies only to new logins.
+                    self.host.stop_sharing().await;
+                    facts
+                }
                 Step::Start => self.change(step, &["start_node"]).await?,
                 Step::Install(package) => {
                     let file = files.get(&package.name).ok_or_else(|| self.failed(step, "no package"))?;

@@ -43,7 +43,14 @@ fn node(number: u8, role: &str) -> Node {
 /// Returns the plan or the problem of each host in `cluster create`.
 fn create(hosts: &[Checked<Facts>], nodes: &[Node], new_managers: usize) -> Vec<String> {
     let packages = Package::list(SUMS);
-    let goal = Goal { nodes, packages: &packages, new_managers, may_extend: false, allow_swarm: false };
+    let goal = Goal {
+        nodes,
+        packages: &packages,
+        new_managers,
+        may_extend: false,
+        allow_swarm: false,
+        has_interface: true,
+    };
     let describe = |setup: plan::Setup| {
         let steps = setup.steps.iter().map(Step::to_string).chain([setup.membership.to_string()]);
         steps.collect::<Vec<_>>().join(", ")
@@ -102,6 +109,19 @@ fn interrupted_creation_continues_but_extends_no_other_cluster() {
     assert_eq!(create(&hosts, &[node(1, "manager")], 2), expected);
     assert!(create(&hosts, &[node(1, "manager"), node(7, "worker")], 2)[1].contains("shoal node add"));
     assert_eq!(plan::earlier_manager(&[host(2, ""), member(1, "0.3.0", "0.3.0")]), None);
+}
+
+#[test]
+fn member_with_another_address_than_that_of_the_interface_is_rejected() {
+    let moved = member(1, "0.4.0", "0.4.0").map(|facts| Facts { address: "192.168.0.1".into(), ..facts });
+    assert!(create(&[moved], &[node(1, "manager")], 0)[0].contains("advertises 10.0.0.1 instead of"));
+}
+
+#[test]
+fn degraded_service_must_not_lose_more_tasks() {
+    let floors = [("web".to_owned(), 2)].into();
+    let check = |name: &str, running| plan::check_services(&[(name.to_owned(), running)].into(), &floors);
+    assert_eq!([check("web", 2), check("web", 1), check("db", 5)].map(|it| it.is_ok()), [true, false, false]);
 }
 
 #[test]

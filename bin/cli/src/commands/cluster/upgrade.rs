@@ -45,10 +45,16 @@ pub(crate) async fn run(client: &Client, args: &ClusterUpgrade) -> Outcome {
         print_status!("  {}: {action} Shoal {}", session.host, plan.version);
     }
     pending.retain(|(_, plan)| !plan.steps.is_empty());
-    // A service that is already failing must not prevent an upgrade, but must not get worse.
+    // An earlier attempt can be the cause, and repeating the command must not spread its damage.
     let floors = degraded(client).await?;
     for (name, running) in &floors {
         print_status!("Warning: service {name} has only {running} of its tasks running.");
+    }
+    if !pending.is_empty() && !floors.is_empty() && !args.allow_degraded {
+        return Err(CliError::failed(
+            "failed to start the upgrade: not all tasks are running; repair these services, or pass \
+             --allow-degraded",
+        ));
     }
     if !pending.is_empty() && !args.install.yes {
         output::confirm("")?;
@@ -100,10 +106,7 @@ async fn check_cluster(client: &Client, floors: &Degraded) -> Checked<()> {
     let nodes: Vec<Node> = get_list(client, "/nodes").await.map_err(|error| error.to_string())?;
     plan::check_cluster(&nodes)?;
     let services = degraded(client).await.map_err(|error| error.to_string())?;
-    match services.iter().find(|(name, running)| floors.get(*name).is_none_or(|floor| *running < floor)) {
-        Some((name, _)) => Err(format!("service {name} has fewer running tasks than desired")),
-        None => Ok(()),
-    }
+    plan::check_services(&services, floors)
 }
 
 async fn degraded(client: &Client) -> Outcome<Degraded> {
