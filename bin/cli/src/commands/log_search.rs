@@ -25,22 +25,23 @@ pub(crate) async fn run(client: &Client, args: &LogSearchArgs) -> Outcome {
 async fn print(client: &Client, args: &LogSearchArgs) -> Outcome {
     let mut printer = Printer { args, marks: BTreeMap::new(), missing: BTreeSet::new(), is_closed: false };
     let (first, mut started) = (query(args, args.since.as_deref()), tokio::time::Instant::now());
+    let recent = |age: Duration| query(args, Some(&format!("{}s", (age + FOLLOW_OVERLAP).as_secs())));
     let tail = args.tail.or_else(|| (args.follow && args.since.is_none()).then_some(FOLLOW_TAIL));
-    match tail {
-        Some(count) => _ = printer.print(last(client, &first, count).await?),
-        None => search(client, &first, |records| printer.print(records)).await?,
+    if args.follow && tail.is_some() {
+        // Lines that `tail` omits must not follow the printed ones. One cutoff time would not do,
+        // because the nodes' clocks differ.
+        search(client, &recent(FOLLOW_INTERVAL), |records| printer.print(records, Show::Nothing)).await?;
+        printer.start_search();
     }
-    // Earlier lines that `tail` has omitted must not follow the printed ones.
-    let floor = printer.marks.values().map(|mark| mark.time.clone()).max().filter(|_| tail.is_some());
+    match tail {
+        Some(count) => _ = printer.print(last(client, &first, count).await?, Show::All),
+        None => search(client, &first, |records| printer.print(records, Show::All)).await?,
+    }
     while args.follow && !printer.is_closed {
         tokio::time::sleep(FOLLOW_INTERVAL).await;
-        printer.marks.values_mut().for_each(|mark| mark.seen = 0);
-        let since = std::mem::replace(&mut started, tokio::time::Instant::now()).elapsed() + FOLLOW_OVERLAP;
-        let take = |mut records: Vec<LogRecord>| {
-            records.retain(|it| !it.error.is_empty() || floor.as_ref().is_none_or(|floor| it.time > *floor));
-            printer.print(records)
-        };
-        search(client, &query(args, Some(&format!("{}s", since.as_secs()))), take).await?;
+        printer.start_search();
+        let age = std::mem::replace(&mut started, tokio::time::Instant::now()).elapsed();
+        search(client, &recent(age), |records| printer.print(records, Show::New)).await?;
     }
     if printer.marks.is_empty() && tail != Some(0) {
         print_status!("No log lines match.");
@@ -86,6 +87,14 @@ impl Mark {
     }
 }
 
+/// Which lines of a search are printed. All of them count as seen.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Show {
+    All,
+    New,
+    Nothing,
+}
+
 struct Printer<'a> {
     args: &'a LogSearchArgs,
     /// By task ID and stream.
@@ -95,8 +104,12 @@ struct Printer<'a> {
 }
 
 impl Printer<'_> {
-    /// Prints the new records, and returns whether the output is still open.
-    fn print(&mut self, records: Vec<LogRecord>) -> bool {
+    fn start_search(&mut self) {
+        self.marks.values_mut().for_each(|mark| mark.seen = 0);
+    }
+
+    /// Prints records, and returns whether the output is still open.
+    fn print(&mut self, records: Vec<LogRecord>, show: Show) -> bool {
         let mut text = String::new();
         for record in records {
             if !record.error.is_empty() {
@@ -111,7 +124,7 @@ impl Printer<'_> {
                 continue;
             }
             let mark = self.marks.entry((record.task_id.clone(), record.stream.clone())).or_default();
-            if mark.advance(&record.time) || !self.args.follow {
+            if (mark.advance(&record.time) && show == Show::New) || show == Show::All {
                 text += &self.format(&record);
                 text.push('\n');
             }
