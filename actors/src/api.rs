@@ -21,7 +21,7 @@ use shoal_net::pki::peer::PeerToken;
 use shoal_state::backup::{BackupKey, BackupName};
 use shoal_state::notifications::Target;
 use shoal_state::protection::Destination;
-use shoal_state::storage::VolumeStore;
+use shoal_state::storage::{DataWriter, VolumeError, VolumeStore};
 use shoal_state::store::{Command, Event, State};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
@@ -260,6 +260,16 @@ pub trait EngineApi: Send + Sync {
     /// Returns access to the data of this node's local volumes.
     fn volume_store(&self) -> Result<Arc<dyn VolumeStore>, ApiError> {
         Err(ApiError::NotInCluster)
+    }
+    /// Writes the copy of a volume on any node as a tar archive. Only managers can do this.
+    async fn export_volume(
+        &self,
+        _node: NodeId,
+        _volume: String,
+        _is_live: bool,
+        _writer: &mut dyn DataWriter,
+    ) -> Result<(), VolumeError> {
+        Err(VolumeError::Unavailable(ApiError::NotManager.to_string()))
     }
     /// Tells the leader that a user has removed this node's copy of a volume, so that its services
     /// may start with a new one.

@@ -23,7 +23,7 @@ use shoal_net::transport::Window;
 use shoal_state::backup::{BackupKey, BackupName};
 use shoal_state::notifications::Target;
 use shoal_state::protection::Destination;
-use shoal_state::storage::VolumeStore;
+use shoal_state::storage::{DataWriter, VolumeError, VolumeStore};
 use shoal_state::store::{Command, State};
 
 use super::relocation::resolve_all;
@@ -219,6 +219,17 @@ impl EngineApi for Node {
     fn volume_store(&self) -> Result<Arc<dyn VolumeStore>, ApiError> {
         let store = self.require_member()?.runtime.controller.volume_store();
         store.ok_or_else(|| ApiError::Conflict("this node's runtime has no volumes".into()))
+    }
+
+    async fn export_volume(
+        &self,
+        node: NodeId,
+        volume: String,
+        is_live: bool,
+        writer: &mut dyn DataWriter,
+    ) -> Result<(), VolumeError> {
+        let caller = Arc::clone(&self.require_manager().map_err(crate::volumes::unavailable)?.volumes);
+        caller.export(node, volume, is_live, writer).await
     }
 
     fn volume_removed(&self, name: &str, copy: FoundCopy) {

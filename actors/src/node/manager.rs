@@ -25,6 +25,7 @@ use crate::leader::autoscaler::Waker;
 use crate::leader::notifier::Notifications;
 use crate::leader::recovery::ReportCollector;
 use crate::peering::Peering;
+use crate::volumes::VolumeCaller;
 
 /// The components of one period as a manager. Only a request in progress may hold on to them.
 pub(super) struct Manager {
@@ -49,6 +50,7 @@ pub(super) struct Manager {
     pub(super) containers: Arc<ClusterContainers>,
     pub(super) records: Arc<RecordServer>,
     pub(super) backups: Arc<ManagerBackups>,
+    pub(super) volumes: Arc<VolumeCaller>,
     pub(super) offsite: Option<Arc<OffsiteBackups>>,
     pub(super) recovery: Arc<ReportCollector>,
     /// Closes when the role ends.

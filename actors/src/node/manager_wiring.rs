@@ -102,7 +102,7 @@ impl Wiring<'_> {
             rng: Mutex::new(self.rng(Purpose::SessionIds)),
             time_scale: *time_scale,
         };
-        let backups = self.start_backups();
+        let (backups, volumes) = (self.start_backups(), self.volume_caller());
         let (alive, role) = watch::channel(());
         let manager = Arc::new(Manager {
             raft: raft.clone(),
@@ -116,7 +116,8 @@ impl Wiring<'_> {
             containers: self.start_containers(),
             waker: self.start_metrics_loops(),
             notifications: self.start_notifications(),
-            offsite: self.start_volumes(&backups),
+            offsite: self.start_volumes(Arc::clone(&volumes), &backups),
+            volumes,
             backups,
             dispatcher,
             peers,
@@ -257,17 +258,24 @@ impl Wiring<'_> {
         containers
     }
 
-    /// Starts the moves, replicas and backups of volumes.
-    fn start_volumes(&self, backups: &Arc<ManagerBackups>) -> Option<Arc<OffsiteBackups>> {
-        let (raft, clock) = (&self.raft, &self.parts.clock);
-        let caller = Arc::new(VolumeCaller {
+    fn volume_caller(&self) -> Arc<VolumeCaller> {
+        Arc::new(VolumeCaller {
             node: self.node,
-            raft: raft.clone(),
+            raft: self.raft.clone(),
             endpoint: self.parts.endpoint.clone(),
             addresses: self.member.addresses.clone(),
             local: Arc::clone(&self.member.components.volumes),
             rng: Mutex::new(self.rng(Purpose::VolumeTickets)),
-        });
+        })
+    }
+
+    /// Starts the moves, replicas and backups of volumes.
+    fn start_volumes(
+        &self,
+        caller: Arc<VolumeCaller>,
+        backups: &Arc<ManagerBackups>,
+    ) -> Option<Arc<OffsiteBackups>> {
+        let (raft, clock) = (&self.raft, &self.parts.clock);
         let offsite = self.parts.open_repository.clone().map(|open| {
             Arc::new(OffsiteBackups { caller: Arc::clone(&caller), open, backups: Arc::clone(backups) })
         });

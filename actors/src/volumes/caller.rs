@@ -4,13 +4,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures_util::future::try_join;
 use parking_lot::Mutex;
 use rand::Rng as _;
 use rand_chacha::ChaCha12Rng;
 use shoal_model::NodeId;
 use shoal_net::{Endpoint, FrameReceiver, Peer};
 use shoal_raft::RaftHandle;
-use shoal_state::storage::VolumeError;
+use shoal_state::storage::{DataWriter, VolumeError};
 use shoal_wire::v1::{VolumeCall, VolumeOutcome, VolumeReply};
 use shoal_wire::{Kind, codec};
 use tokio::time::{Instant, timeout};
@@ -61,6 +62,25 @@ impl VolumeCaller {
             error.add_context(&format!("on node {name}"));
         }
         result
+    }
+
+    /// Writes a node's copy of a volume as a tar archive.
+    pub(crate) async fn export(
+        &self,
+        node: NodeId,
+        volume: String,
+        is_live: bool,
+        writer: &mut dyn DataWriter,
+    ) -> Result<(), VolumeError> {
+        let (data, mut parts) = CallData::default().with_output();
+        let writing = async {
+            while let Some(part) = parts.recv().await {
+                let ArchivePart::Data(bytes) = part else { continue };
+                writer.write(bytes).await.map_err(unavailable)?;
+            }
+            Ok(())
+        };
+        try_join(self.call(node, VolumeCall::Export { volume, is_live }, data), writing).await.map(drop)
     }
 
     async fn call_remote(

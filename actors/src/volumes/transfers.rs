@@ -209,6 +209,10 @@ impl VolumeTransfers {
                     replica.export(&mut writer).await?;
                 }
             }
+            VolumeCall::Export { volume, is_live } => {
+                let mut writer = ChannelWriter(output.ok_or_else(unsupported)?, ArchivePart::Data);
+                self.volumes()?.export(&volume, is_live, &mut writer).await?;
+            }
             VolumeCall::Import { id, volume } => {
                 let mut reader = ChannelReader(input.ok_or_else(unsupported)?, &bytes);
                 self.volumes()?.import(id, &volume, &mut reader).await?;

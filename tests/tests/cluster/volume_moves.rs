@@ -152,6 +152,12 @@ fn archives(lab: &mut Lab, peer: Peer) -> Result<()> {
 
     ensure_fails(&cluster, 2, &["volume", "export", "data", "-o", &file], "is in use")?;
     cluster.shoal(2, &["volume", "export", "data", "--live", "-o", &file])?;
+    // The manager forwards the request to the volume's node, although it has a volume with that name.
+    lab.docker(1, &["volume", "create", "data"])?;
+    ensure_fails(&cluster, 1, &["volume", "export", "data", "-o", &file], "is in use")?;
+    cluster.shoal(1, &["volume", "export", "data", "--node", "h1", "-o", &file])?;
+    cluster.shoal(1, &["volume", "export", "data", "--live", "-o", &file])?;
+    lab.docker(1, &["volume", "rm", "data"])?;
     cluster.shoal(1, &["volume", "import", "copy", "-i", &file])?;
     ensure_content(lab, 1, "copy", &content)?;
     ensure_fails(&cluster, 1, &["volume", "import", "copy", "-i", &file], "already exists")?;

@@ -1,5 +1,7 @@
-//! Moves volumes between nodes, and exports and imports the volumes of this node.
+//! Moves volumes between nodes, exports them, and imports volumes on this node.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -7,7 +9,7 @@ use http_body_util::BodyExt as _;
 use hyper::StatusCode;
 use shoal_api_types::v1;
 use shoal_control::volume_moves::{MoveError, MoveRequest, cancel_moves, plan_moves};
-use shoal_model::{BoxFuture, MoveId, MoveWrite};
+use shoal_model::{BoxFuture, MoveId, MoveWrite, NodeId};
 use shoal_state::storage::{DataReader, VolumeError};
 use shoal_state::store::Write;
 use tokio::time::timeout;
@@ -25,6 +27,7 @@ use crate::http::query::Query;
 /// Time for which a rejected upload is still read, so that the client sees the response instead of
 /// a broken pipe.
 const LINGER: Duration = Duration::from_secs(5);
+const ARCHIVE_TYPE: &str = "application/x-tar";
 
 impl From<MoveError> for HttpError {
     fn from(error: MoveError) -> Self {
@@ -101,14 +104,46 @@ pub(crate) async fn cancel(context: &Context, name: &str, query: &Query) -> Resu
 
 /// `GET /shoal/v1/volumes/{name}/archive`
 pub(crate) async fn export(context: &Context, name: &str, query: &Query) -> Result<HttpResponse, HttpError> {
-    let (store, volume, is_live) = (context.api.volume_store()?, name.to_owned(), query.flag("live"));
+    let (volume, is_live) = (name.to_owned(), query.flag("live"));
+    if let Some(node) = export_source(context, name, query.get("node"))? {
+        let api = Arc::clone(&context.api);
+        let exporting =
+            |mut writer| async move { api.export_volume(node, volume, is_live, &mut writer).await };
+        return Ok(download(ARCHIVE_TYPE, exporting).await?);
+    }
+    let store = context.api.volume_store()?;
     let exporting = |mut writer| async move { store.export(&volume, is_live, &mut writer).await };
-    download("application/x-tar", exporting).await.map_err(|error| match error {
-        VolumeError::NotFound(_) => HttpError::not_found(format!(
-            "volume {name} not found on this node: export it on the node that `shoal volume ls` shows"
+    download(ARCHIVE_TYPE, exporting).await.map_err(|error| match error {
+        VolumeError::NotFound(_) if context.api.state().is_err() => HttpError::not_found(format!(
+            "volume {name} not found on this node: a manager can export the volumes of all nodes"
         )),
         error => error.into(),
     })
+}
+
+/// Returns the node whose copy is exported, or `None` to use the local one. Pinned copies come first,
+/// because the others can be outdated.
+fn export_source(context: &Context, name: &str, wanted: Option<&str>) -> Result<Option<NodeId>, HttpError> {
+    if let Some(node) = wanted {
+        return Ok(Some(nodes::resolve(context, &context.api.state()?, node)?.id));
+    }
+    let Ok(state) = context.api.state() else { return Ok(None) };
+    let Some(volume) = state.volume(name) else { return Ok(None) };
+    let mut nodes: BTreeSet<_> = volume.pins.values().map(|pin| pin.node).collect();
+    if nodes.is_empty() {
+        nodes.extend(volume.copies.keys());
+    }
+    if context.api.local().node_id.is_some_and(|own| nodes.contains(&own)) {
+        return Ok(None);
+    }
+    if nodes.len() > 1 {
+        let names: Vec<_> = nodes.iter().filter_map(|id| Some(state.node(*id)?.name())).collect();
+        return Err(HttpError::conflict(format!(
+            "volume {name} is on several nodes: select one of {} with --node",
+            names.join(", ")
+        )));
+    }
+    Ok(nodes.pop_first())
 }
 
 struct Upload(Body);

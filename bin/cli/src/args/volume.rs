@@ -103,7 +103,7 @@ pub enum VolumeCommand {
     },
     /// Restore a backup into a new volume, or replace a volume with it.
     Restore(VolumeRestore),
-    /// Write a volume of the connected node as a tar archive.
+    /// Write a volume as a tar archive.
     Export {
         /// Volume name.
         #[arg(add = ArgValueCandidates::new(completion::volumes))]
@@ -114,6 +114,9 @@ pub enum VolumeCommand {
         /// Export even if a container uses the volume. The archive may be inconsistent.
         #[arg(long)]
         live: bool,
+        /// Export this node's copy instead of the one that the services use.
+        #[arg(long, add = ArgValueCandidates::new(completion::nodes))]
+        node: Option<String>,
     },
     /// Create a volume on the connected node from a tar archive.
     Import {

@@ -53,8 +53,8 @@ pub(crate) async fn run(client: &Client, subcommand: VolumeCommand) -> Outcome {
             volume_protection::backups(client, volume.as_deref(), list).await
         }
         VolumeCommand::Restore(flags) => volume_protection::restore(client, flags).await,
-        VolumeCommand::Export { volume, output, live } => {
-            volume_archive::export(client, &volume, output.as_deref(), live).await
+        VolumeCommand::Export { volume, output, live, node } => {
+            volume_archive::export(client, &volume, node.as_deref(), output.as_deref(), live).await
         }
         VolumeCommand::Import { volume, input, force } => {
             import(client, volume, input.as_deref(), force).await

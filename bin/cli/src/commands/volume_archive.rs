@@ -22,11 +22,17 @@ fn write_failed(error: io::Error) -> CliError {
     CliError::failed(format!("failed to write the archive: {error}"))
 }
 
-pub(super) async fn export(client: &Client, volume: &str, file: Option<&Path>, is_live: bool) -> Outcome {
+pub(super) async fn export(
+    client: &Client,
+    volume: &str,
+    node: Option<&str>,
+    file: Option<&Path>,
+    is_live: bool,
+) -> Outcome {
     if file.is_none() && io::stdout().is_terminal() {
         return Err(CliError::Usage("the archive cannot be written to a terminal: use --output".into()));
     }
-    let path = format!("{}?live={is_live}", path_of(volume));
+    let path = format!("{}?live={is_live}&node={}", path_of(volume), encode(node.unwrap_or_default()));
     let archive = client.open(Method::GET, &path, &[], Bytes::new()).await?.into_body();
     let Some(file) = file else { return download(archive, &mut io::stdout()).await };
     if file.metadata().is_ok_and(|existing| !existing.is_file()) {

@@ -111,6 +111,11 @@ pub enum VolumeCall {
         destination: Box<Destination>,
         key: BackupKey,
     },
+    /// Responds with the archive of a volume as `VolumeData` frames.
+    Export {
+        volume: String,
+        is_live: bool,
+    },
 }
 
 /// The result of a [`VolumeCall`].

@@ -111,6 +111,7 @@ pub(crate) fn protection() -> Vec<u8> {
         VolumeCall::ExportReplicas { volumes: vec![volume()] },
         VolumeCall::Import { id, volume: volume() },
         VolumeCall::CheckDestination { destination: destination.into(), key },
+        VolumeCall::Export { volume: volume(), is_live: true },
     ];
     let outcomes = [
         VolumeOutcome::Done,
