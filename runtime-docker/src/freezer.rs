@@ -41,15 +41,15 @@ impl Cgroup {
     }
 
     fn parse(container: &str, memberships: &str) -> Option<Self> {
-        let find =
-            |prefix: &str| memberships.lines().find_map(|line| line.split_once(':')?.1.strip_prefix(prefix));
-        let (root, path, file) = match find("freezer:/") {
-            Some(path) => (Path::new(CGROUPS).join("freezer"), path, V1_FILE),
-            None => (PathBuf::from(CGROUPS), find(":/")?, V2_FILE),
+        let find = |prefix: &str, root: PathBuf, file: &str| {
+            let path = memberships.lines().find_map(|line| line.split_once(':')?.1.strip_prefix(prefix))?;
+            // The process can be in a cgroup below that of its container.
+            let depth = path.split('/').position(|name| name.contains(container))?;
+            Some(Self(root.join(path.split('/').take(depth + 1).collect::<PathBuf>()).join(file)))
         };
-        // The process can be in a cgroup below that of its container.
-        let depth = path.split('/').position(|name| name.contains(container))?;
-        Some(Self(root.join(path.split('/').take(depth + 1).collect::<PathBuf>()).join(file)))
+        // The kernel lists the v1 freezer if anything has mounted it, even if the engine uses v2.
+        find("freezer:/", Path::new(CGROUPS).join("freezer"), V1_FILE)
+            .or_else(|| find(":/", CGROUPS.into(), V2_FILE))
     }
 
     fn set(&self, is_frozen: bool) -> io::Result<()> {
@@ -183,6 +183,12 @@ pub(crate) fn interrupted() -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unused_v1_freezer_is_ignored() {
+        let found = Cgroup::parse("abc", "6:freezer:/\n0::/docker/abc\n");
+        assert_eq!(found, Some(Cgroup("/sys/fs/cgroup/docker/abc/cgroup.freeze".into())));
+    }
 
     #[test]
     fn cgroup_is_that_of_the_container_in_both_versions() {
