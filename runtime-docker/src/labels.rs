@@ -6,7 +6,7 @@ use bollard::models::ContainerSummary;
 use shoal_model::labels::{
     BRIDGE_NETWORK, CLUSTER_CONTAINER_GENERATION, CLUSTER_CONTAINER_ID, CLUSTER_CONTAINER_NODE,
     CONTAINER_ATTACHMENT, CONTAINER_IMAGE, CONTAINER_LEASE, CONTAINER_NETWORKS, CONTAINER_RESOURCES,
-    CONTAINER_TENANT,
+    CONTAINER_TENANT, CONTAINER_TENANT_CREATED,
 };
 use shoal_model::{ContainerId, NodeId, Task};
 
@@ -34,6 +34,7 @@ pub(crate) const RESOURCES: &str = CONTAINER_RESOURCES.key;
 /// so that the node can find and stop it even without a record of the task.
 pub(crate) const LEASE: &str = CONTAINER_LEASE.key;
 pub(crate) const TENANT: &str = CONTAINER_TENANT.key;
+pub(crate) const TENANT_CREATED: &str = CONTAINER_TENANT_CREATED.key;
 /// Label of a standalone container with the ID of its network attachment.
 pub(crate) const ATTACHMENT: &str = CONTAINER_ATTACHMENT.key;
 
@@ -75,7 +76,11 @@ pub(crate) fn of(task: &Task, node: NodeId) -> BTreeMap<String, String> {
     labels.remove(LEASE);
     labels.remove(IMAGE);
     labels.remove(TENANT);
-    labels.extend(task.spec.confinement.as_ref().map(|it| (TENANT.to_owned(), it.tenant.clone())));
+    labels.remove(TENANT_CREATED);
+    if let Some(confinement) = &task.spec.confinement {
+        labels.insert(TENANT.to_owned(), confinement.tenant.clone());
+        labels.insert(TENANT_CREATED.to_owned(), confinement.tenant_created_at.0.to_string());
+    }
     labels.extend(task.spec.lease.map(|_| (LEASE.to_owned(), String::new())));
     if !task.networks.is_empty() {
         let ids: Vec<String> =

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use shoal_agent::logs::{LogLine, LogPosition, LogSink, LogSource, LogStream};
 use shoal_model::labels::STACK_LABEL;
-use shoal_model::{Backoff, TaskId};
+use shoal_model::{Backoff, TaskId, Timestamp};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -108,12 +108,14 @@ fn source(labels: &HashMap<String, String>) -> Option<LogSource> {
     let service_name = labels.get(labels::SERVICE_NAME)?.clone();
     // A service chooses its own labels, but not the prefix of another owner's stack.
     let stack = labels.get(STACK_LABEL).filter(|stack| service_name.starts_with(&format!("{stack}_")));
+    let created_at = labels.get(labels::TENANT_CREATED).and_then(|it| it.parse().ok());
     Some(LogSource {
         task: labels.get(labels::TASK_ID)?.parse().ok()?,
         service: labels.get(labels::SERVICE_ID)?.parse().ok()?,
         name: labels.get(labels::TASK_NAME)?.rsplit_once('.')?.0.to_owned(),
         stack: stack.cloned().unwrap_or_default(),
         tenant: labels.get(labels::TENANT).cloned().unwrap_or_default(),
+        tenant_created_at: Timestamp(created_at.unwrap_or_default()),
         service_name,
     })
 }

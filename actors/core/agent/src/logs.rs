@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use shoal_model::{NodeId, ServiceId, TaskId};
+use shoal_model::{NodeId, ServiceId, TaskId, Timestamp};
 
 /// Maximum length of a line's text in bytes. A longer line is stored as several.
 pub const LINE_BYTES_MAX: usize = 64 << 10;
@@ -25,6 +25,7 @@ pub struct LogSource {
     pub stack: String,
     /// Empty if the service belongs to the administrators.
     pub tenant: String,
+    pub tenant_created_at: Timestamp,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,6 +79,8 @@ pub trait LogSink: Send + Sync {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TenantLogs {
     pub name: String,
+    /// Excludes the logs of a removed tenant with the same name.
+    pub created_at: Timestamp,
     /// The tenant's current services, whose earlier tasks may predate the tenant.
     pub services: BTreeSet<ServiceId>,
 }
@@ -117,7 +120,10 @@ impl LogQuery {
     #[must_use]
     pub fn admits_source(&self, source: &LogSource) -> bool {
         let is_task = |task: &String| *task == source.name || source.task.to_string().starts_with(task);
-        let is_owner = |it: &TenantLogs| it.name == source.tenant || it.services.contains(&source.service);
+        let is_owner = |it: &TenantLogs| {
+            (it.name == source.tenant && it.created_at == source.tenant_created_at)
+                || it.services.contains(&source.service)
+        };
         self.admits_service(&source.service_name)
             && self.stack.as_ref().is_none_or(|stack| *stack == source.stack)
             && self.service_id.is_none_or(|id| id == source.service)
@@ -255,10 +261,16 @@ mod tests {
 
     #[test]
     fn tenant_reads_logs_by_stored_owner_and_never_by_name() {
-        let tenant = TenantLogs { name: "shop".into(), services: [ServiceId::from_u128(2)].into() };
+        let tenant = TenantLogs {
+            name: "shop".into(),
+            services: [ServiceId::from_u128(2)].into(),
+            ..TenantLogs::default()
+        };
         let query = LogQuery { tenant: Some(tenant), ..LogQuery::default() };
         let sources = [(1, "shop"), (2, ""), (3, ""), (4, "former")].map(|it| source(it.0, "shop_web", it.1));
         assert_eq!(sources.map(|it| query.admits_source(&it)), [true, true, false, false]);
+        let predecessor = LogSource { tenant_created_at: Timestamp(1), ..source(5, "shop_web", "shop") };
+        assert!(!query.admits_source(&predecessor));
     }
 
     #[test]

@@ -129,8 +129,12 @@ impl MonitoringApi for TenantApi {
     }
 
     fn search_logs(&self, query: LogQuery) -> LogResults {
-        let services = self.state().unwrap_or_default().services().map(|service| service.id).collect();
-        let tenant = Some(TenantLogs { name: self.tenant.clone(), services });
+        let view = self.state().unwrap_or_default();
+        let tenant = Some(TenantLogs {
+            name: self.tenant.clone(),
+            created_at: view.tenants().get(&self.tenant).map(|it| it.created_at).unwrap_or_default(),
+            services: view.services().map(|service| service.id).collect(),
+        });
         self.node.search_logs(LogQuery { tenant, ..query })
     }
 

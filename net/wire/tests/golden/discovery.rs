@@ -158,6 +158,7 @@ pub(crate) fn tenants() -> Vec<u8> {
         grants: grants.split(' ').map(|grant| grant.parse().unwrap()).collect(),
         limits: Quota::ALL.into_iter().zip(1..).collect(),
         version: 0,
+        created_at: Timestamp(3),
     };
     let write = Write::Tenant(tenant.into());
     let mut state = State::default();
@@ -167,6 +168,7 @@ pub(crate) fn tenants() -> Vec<u8> {
     let errors = [ApplyError::Denied("a".into()), ApplyError::TenantConflict("b".into())];
     let confinement = Confinement {
         tenant: "shop".into(),
+        tenant_created_at: Timestamp(3),
         stacks: ["shop".into()].into(),
         volumes: ["data".into()].into(),
         memory_bytes: 1,

@@ -70,7 +70,7 @@ pub(crate) fn log_search() -> Vec<u8> {
         task: Some("web.1".into()),
         excluded_tasks: [task].into(),
         excluded_streams: LogStream::ALL.into(),
-        tenant: Some(TenantLogs { name: "t".into(), services: [service].into() }),
+        tenant: Some(TenantLogs { name: "t".into(), created_at: Timestamp(7), services: [service].into() }),
         since: 3,
         until: Some(4),
         text: "a".into(),
@@ -78,7 +78,8 @@ pub(crate) fn log_search() -> Vec<u8> {
         newest_first: true,
     };
     let [service_name, name, stack, tenant] = ["web", "web.1", "shop", "t"].map(String::from);
-    let sources = vec![LogSource { task, service, service_name, name, stack, tenant }];
+    let sources =
+        vec![LogSource { task, service, service_name, name, stack, tenant, tenant_created_at: Timestamp(7) }];
     let lines = vec![(0, LogLine { at: 5, stream: LogStream::Stderr, text: "c".into() })];
     bytes(&(query, [Ok(LogBatch { sources, lines, progress: 6 }), Err("e")]))
 }

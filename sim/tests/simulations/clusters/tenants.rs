@@ -34,6 +34,7 @@ fn tenant_write(state: &State, name: &str, rng: &mut ChaCha8Rng) -> Write {
         grants: [TenantGrant::Port(*PORTS.choose(rng).unwrap())].into(),
         limits: [(Quota::Tasks, TASKS_MAX), (Quota::TaskMemory, memory)].into(),
         version: state.tenants().get(name).map_or(0, |old| old.version),
+        ..Tenant::default()
     }))
 }
 

@@ -387,6 +387,9 @@ registry! {
         /// The tenant that owns a task's container, and may read its retained logs.
         CONTAINER_TENANT: String = "shoal.tenant",
             Engine, text("a tenant's name");
+        /// The creation time of the tenant that owns a task's container.
+        CONTAINER_TENANT_CREATED: String = "shoal.tenant-created",
+            Engine, text("milliseconds since the Unix epoch");
         /// The network attachment of a standalone container.
         CONTAINER_ATTACHMENT: String = "shoal.attachment",
             Engine, text("an attachment ID");

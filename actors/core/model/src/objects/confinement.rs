@@ -8,6 +8,8 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::time::Timestamp;
+
 /// The prefixes of the labels on which Shoal, Docker and well-known tools with access to the Docker
 /// API act.
 const TOOL_LABELS: [&str; 16] = [
@@ -41,6 +43,8 @@ pub fn tool_label_prefix(key: &str) -> Option<&'static str> {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confinement {
     pub tenant: String,
+    /// Distinguishes the tenant from a removed one with the same name.
+    pub tenant_created_at: Timestamp,
     /// The tenant's stacks. An existing volume must have the label of one, unless it is granted.
     pub stacks: BTreeSet<String>,
     /// The granted volumes. A name can contain the template for the task's slot.

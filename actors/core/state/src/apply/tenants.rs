@@ -12,6 +12,7 @@ use crate::tenancy::{self, Tenant};
 
 impl Applying<'_> {
     pub(super) fn tenant(&mut self, mut tenant: Tenant) -> Result<(), ApplyError> {
+        tenant.created_at = self.state.tenants.get(&tenant.name).map_or(self.at, |old| old.created_at);
         let (name, confinement) = (tenant.name.clone(), Some(tenancy::confinement(&tenant)));
         let conflict =
             |cause: &str| Err(ApplyError::TenantConflict(format!("failed to change tenant {name}: {cause}")));

@@ -114,7 +114,8 @@ pub struct Notice {
 /// The events of one target.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outbox {
-    /// The index of the command that created it, which tells it from an earlier one with its name.
+    /// The index of the command that created it. A target that is removed and added again gets a
+    /// new ID, so writes for the old one are rejected.
     pub id: u64,
     pub created_at: Timestamp,
     /// The index up to which the histories of objects have been searched for automatic actions.

@@ -6,7 +6,7 @@ use std::{fmt, str};
 
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
-use shoal_model::{ObjectId, Outbound};
+use shoal_model::{ObjectId, Outbound, Timestamp};
 
 use crate::difference::Difference;
 
@@ -23,6 +23,8 @@ pub struct Tenant {
     pub limits: BTreeMap<Quota, u64>,
     /// The number of changes. A write must have the stored value, or 0 for a new tenant.
     pub version: u64,
+    /// Set by `apply`. It distinguishes the tenant from a removed one with the same name.
+    pub created_at: Timestamp,
 }
 
 /// The right to use something that is shared. The text form is `KIND:VALUE`, such as `port:8080`.

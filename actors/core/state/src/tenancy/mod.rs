@@ -85,6 +85,7 @@ pub(crate) fn confinement(tenant: &Tenant) -> Arc<Confinement> {
         |grant: &TenantGrant| if let TenantGrant::Volume(it) = grant { Some(it.clone()) } else { None };
     Arc::new(Confinement {
         tenant: tenant.name.clone(),
+        tenant_created_at: tenant.created_at,
         stacks: tenant.stacks.clone(),
         volumes: tenant.grants.iter().filter_map(volume).collect(),
         memory_bytes: tenant.limit(Quota::TaskMemory),
