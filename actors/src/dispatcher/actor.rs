@@ -12,7 +12,7 @@ use shoal_agent::mesh::{Perimeter, Routes};
 use shoal_control::dispatcher::{
     Change, Dispatcher, Hello, Message as ToSend, Output, ReportsOverflow, SessionError, SessionId,
 };
-use shoal_control::liveness::RESTART_MAX;
+use shoal_control::liveness::{RESTART_MAX, replacement_turn};
 use shoal_model::limits::{HOST_NAME_BYTES_MAX, LABELS_BYTES_MAX};
 use shoal_model::time_scale::TimeScale;
 use shoal_model::{NodeDescription, NodeId, Timestamp};
@@ -364,9 +364,7 @@ impl DispatcherActor {
             self.parts.metrics.declared_down.inc();
         }
         self.parts.metrics.margin.set(leading.dispatcher.detection_margin().as_secs_f64());
-        let paced = state
-            .nodes()
-            .filter(|node| node.is_down() && node.status.since.plus(node.status.replacement_wait) > now);
+        let paced = state.nodes().filter(|node| node.is_down() && replacement_turn(&node.status, now) > now);
         self.parts.metrics.paced_nodes.set(paced.count() as i64);
         for (node, checkpoint) in leading.checkpoints.due(&state, leading.streams.keys().copied()) {
             leading.send(node, Outgoing::Other(ToNode::Checkpoint(checkpoint)));

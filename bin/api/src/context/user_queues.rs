@@ -83,6 +83,15 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn searches_of_one_user_do_not_block_other_users() {
+        let user = |name: &str| User::new(name.to_owned(), Role::Viewer, [0; 32], [0; 32]);
+        let searches = LogSearches::default();
+        let held: Vec<_> = (0..20).filter_map(|_| searches.start(&user("greedy"))).collect();
+        assert_eq!(held.len(), SEARCHES_PER_USER);
+        assert!(searches.start(&user("other")).is_some());
+    }
+
     #[tokio::test]
     async fn plans_of_one_user_do_not_block_other_users() {
         let user = |id| User::new(String::new(), Role::Viewer, [id; 32], [id; 32]);

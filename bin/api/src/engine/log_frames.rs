@@ -117,7 +117,8 @@ impl LogLines {
         }
     }
 
-    fn line(&self, stream: u8, line: &[u8], out: &mut BytesMut) {
+    /// Appends one line, which has no frame header, to `out`.
+    pub(crate) fn line(&self, stream: u8, line: &[u8], out: &mut BytesMut) {
         let Some(own) = &self.format.details else {
             return emit(self.format.to_terminal, stream, &[line], out);
         };

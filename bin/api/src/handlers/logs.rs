@@ -15,7 +15,6 @@ use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{Request, Response, StatusCode, Uri};
 use shoal_actors::logs::LogEvent;
 use shoal_agent::logs::{FoundLine, LogQuery, LogStream};
-use shoal_api_types::frames;
 use shoal_model::{NodeId, ServiceId, Task, TaskId, TaskState};
 use shoal_state::store::State;
 use tokio::sync::mpsc;
@@ -441,12 +440,10 @@ async fn send_retained(
 fn encode_retained(found: &FoundLine, wanted: &LogOptions, to_terminal: bool, out: &mut BytesMut) {
     let FoundLine { node, source, line } = found;
     let time = if wanted.timestamps { clock::nanos_text(line.at) + " " } else { String::new() };
-    let (mut frame, stream) = (BytesMut::new(), 1 + u8::from(line.stream == LogStream::Stderr));
-    frames::put(stream, &[time.as_bytes(), line.text.as_bytes(), b"\n"], &mut frame);
+    let stream = 1 + u8::from(line.stream == LogStream::Stderr);
     let details = wanted.details.then(|| details(*node, source.service, source.task));
     let format = LogFormat { to_terminal, has_time: wanted.timestamps, details, ..LogFormat::default() };
-    // The frame is valid.
-    let _ = LogLines::new(format).push(&frame, out);
+    LogLines::new(format).line(stream, format!("{time}{}\n", line.text).as_bytes(), out);
 }
 
 /// Aborts a log reader task when dropped.

@@ -91,3 +91,19 @@ async fn new_script_check_is_rejected_only_while_the_consul_api_is_on() {
         assert!(reply.status == 400 && reply.message().contains("SERVICE_CHECK_SCRIPT"), "{reply:?}");
     }
 }
+
+#[tokio::test]
+async fn restored_revision_must_fit_the_current_replicas() {
+    let server = Server::start(&Fake::manager(), None).await;
+    let restart = json!({ "MaxAttempts": 11, "Window": 60_000_000_000u64 });
+    let task = json!({ "ContainerSpec": { "Image": "i" }, "RestartPolicy": restart });
+    let spec = json!({ "Name": "web", "TaskTemplate": task });
+    assert_eq!(server.call("POST", "/services/create", &spec.to_string()).await.status, 201);
+    let scale = |spec: &mut Value| {
+        spec["TaskTemplate"]["RestartPolicy"] = json!({});
+        spec["Mode"] = json!({ "Replicated": { "Replicas": 9_500 } });
+    };
+    assert_eq!(update(&server, "/services/web", "", scale).await.status, 200);
+    let reply = update(&server, "/services/web", "&rollback=1", |_| {}).await;
+    assert!(reply.status == 400 && reply.message().contains("too many attempts"), "{reply:?}");
+}

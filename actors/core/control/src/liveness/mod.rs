@@ -21,5 +21,4 @@ mod tests;
 
 pub use failure_detector::{Detector, DetectorConfig, PeerReport, RESTART_MAX, Verdict, VerdictReason};
 pub use probes::{Probe, Probes};
-pub use replacements::ReplacementQueue;
-pub(crate) use replacements::replacement_turn;
+pub use replacements::{ReplacementQueue, replacement_turn};

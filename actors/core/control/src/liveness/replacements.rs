@@ -29,7 +29,8 @@ pub struct ReplacementQueue {
 
 /// Returns when the failure delay of a down node begins. A failure time in the future comes from a
 /// previous leader's clock, and counts as `now`.
-pub(crate) fn replacement_turn(status: &NodeStatus, now: Timestamp) -> Timestamp {
+#[must_use]
+pub fn replacement_turn(status: &NodeStatus, now: Timestamp) -> Timestamp {
     status.since.min(now).plus(status.replacement_wait)
 }
 

@@ -101,7 +101,8 @@ impl Message {
             0 | 1 => String::new(),
             count => format!(" (and {} more)", count - 1),
         };
-        format!("[{}] {main:.TITLE_CHARS_MAX$}{more}", self.cluster)
+        let ellipsis = if main.chars().count() > TITLE_CHARS_MAX { "..." } else { "" };
+        format!("[{}] {main:.TITLE_CHARS_MAX$}{ellipsis}{more}", self.cluster)
     }
 
     /// Returns the message as plain text. If it is too long, the log lines are cut.

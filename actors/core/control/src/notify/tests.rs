@@ -19,6 +19,8 @@ struct World {
     notifier: Notifier,
     now: Timestamp,
     has_problem: bool,
+    /// The severity of the problem, if it is not critical.
+    severity: Option<Severity>,
 }
 
 impl World {
@@ -52,7 +54,8 @@ impl World {
             self.now = self.now.plus(Duration::from_secs(1));
             let mut found = problems(&self.state, Some(NODE), &MetricsCache::default(), None, self.now);
             let (text, key) = ("is broken".to_owned(), "key".to_owned());
-            let problem = Problem { severity: Severity::Critical, about: About::Cluster, text, key };
+            let severity = self.severity.unwrap_or(Severity::Critical);
+            let problem = Problem { severity, about: About::Cluster, text, key };
             found.extend(self.has_problem.then_some(problem));
             for write in self.notifier.decide(&self.state, || found, self.now) {
                 // A proposal whose result is unknown may be repeated.
@@ -103,6 +106,19 @@ fn short_problem_is_ignored_and_flapping_one_is_announced_twice() {
         [cycle(9, 60), cycle(9, 60), cycle(9, 301)],
         [vec![Level::Critical], vec![], vec![Level::Resolved]]
     );
+}
+
+#[test]
+fn warning_that_becomes_critical_is_not_resolved() {
+    let mut world = World::new();
+    world.add("ops", true);
+    let mut levels = Vec::new();
+    for severity in [Severity::Warning, Severity::Critical] {
+        (world.severity, world.has_problem) = (Some(severity), true);
+        world.pass(60);
+        levels.extend(world.deliver("ops"));
+    }
+    assert_eq!(levels, [Level::Warning, Level::Critical]);
 }
 
 #[test]
