@@ -44,8 +44,8 @@ pub(super) struct Flags {
     /// Private key (PEM) for --api-cert.
     #[arg(long, value_name = "FILE")]
     pub(super) api_key: Option<String>,
-    /// TCP listen address of the dashboard. Uses the --api-* TLS files, and browsers need a client
-    /// certificate [default: none].
+    /// TCP listen address of the dashboard. Uses the --api-* TLS files. Users log in, or present a
+    /// client certificate [default: none].
     #[arg(long, value_name = "ADDR:PORT")]
     pub(super) ui: Option<String>,
     /// Container runtime: unix://PATH of a Docker engine, or process for plain child processes

@@ -81,7 +81,7 @@ pub enum BackupCommand {
         /// Output format.
         #[arg(long, value_enum, default_value_t)]
         format: crate::output::Format,
-        /// Wait up to a minute for them, and exit with code 1 if any remain.
+        /// Wait up to a minute for them, and exit with code 3 if any remain.
         #[arg(long)]
         wait: bool,
     },
