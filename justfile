@@ -48,8 +48,8 @@ upgrade-test *COMMIT:
     tests/upgrade-test {{COMMIT}}
 
 # Run the long tests, as root: 100 faults against PostgreSQL, upgrade, 10,000 simulator seeds.
-pre-release *COMMIT:
-    tests/pre-release {{COMMIT}}
+pre-release *STAGES:
+    tests/pre-release {{STAGES}}
 
 # Check dependencies for licenses, advisories and bans.
 deny:

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The steps of tests/guest-test that run in the guest. Usage: checks.sh FUNCTION
+# The steps of tests/guest-test that run in a guest. Usage: checks.sh FUNCTION
 set -euo pipefail
 
 die() { echo "$*" >&2; exit 1; }
@@ -24,46 +24,61 @@ eventually() {
 container() { docker ps --quiet --no-trunc --filter "label=com.docker.swarm.service.name=$1"; }
 cgroup() { echo "/sys/fs/cgroup/system.slice/docker-$(container "$1").scope"; }
 
-# Checks DNS, the virtual IP and the secret's content from another service.
+# Checks DNS, the virtual IP and the secret's content from another service, and the overlay network.
 client_reaches_web() {
-  expect 'served by the guest' docker exec "$(container app_client)" wget -qO- -T 10 http://web/
+  expect 'served by the guest' docker exec "$(container app_client)" wget -qO- -T 10 http://web/ &&
+    expect 'served by g2' docker exec "$(container app_client)" wget -qO- -T 10 http://far/
+}
+
+# The file needs many packets of the full size.
+far_reaches_web() {
+  eventually expect '^1000000$' docker exec "$(container app_far)" sh -c 'wget -qO- -T 30 http://web/large | wc -c'
+}
+
+prepare() {
+  ufw allow 22/tcp >/dev/null
+  ufw --force enable
+  mkdir -p /etc/shoal /etc/systemd/system/shoal-node.service.d
+  echo 'metrics = "0.0.0.0:9323"' >/etc/shoal/node.toml
+  # Under emulation, the daemon's frequent heartbeats and its CPU weight would starve the engine.
+  printf '[Service]\nCPUWeight=50\n' >/etc/systemd/system/shoal-node.service.d/guest.conf
 }
 
 platform() {
   . /etc/os-release
-  systemctl start docker
   echo "$PRETTY_NAME, kernel $(uname -r), $(systemctl --version | sed -n 1p), $(docker --version), $(ufw --version | sed -n 1p)"
   expect '^cgroup2fs$' stat --file-system --format=%T /sys/fs/cgroup
   expect '^systemd 2$' docker info --format '{{.CgroupDriver}} {{.CgroupVersion}}'
-  ufw allow 22/tcp >/dev/null
-  ufw --force enable
-}
-
-install_package() {
-  dpkg --install shoal.deb >/dev/null
-  echo 'metrics = "0.0.0.0:9323"' >>/etc/shoal/node.toml
-  # Under emulation, the daemon's frequent heartbeats and its CPU weight would starve the engine.
-  mkdir -p /etc/systemd/system/shoal-node.service.d
-  printf '[Service]\nCPUWeight=50\n' >/etc/systemd/system/shoal-node.service.d/guest.conf
-  systemctl enable --now shoal-node
-  shoal swarm init --dispatcher-heartbeat 10s >/dev/null
-}
-
-deploy_stack() {
+  expect '2377/udp +ALLOW' ufw status
   mkdir -p image/{bin,tmp,etc}
   cp /usr/bin/busybox image/bin
   chroot image /bin/busybox --install -s /bin
   tar --create --directory image . | docker import - busybox:latest >/dev/null
+}
+
+deploy_stack() {
+  shoal ingress enable
   shoal stack deploy --detach --compose-file stack.yml app
   eventually client_reaches_web
 }
 
+has_replica() {
+  shoal volume inspect --format json app_data |
+    jq --exit-status 'any(.[0].Replicas[]; .Node == "g2" and .PauseSeconds > 0)'
+}
+
+# Each round pauses the task through the cgroup's freezer.
+replica() {
+  docker exec "$(container app_web)" touch /data/changed
+  eventually has_replica
+  eventually expect '^0$' cat "$(cgroup app_web)/cgroup.freeze"
+}
+
 open_firewall() {
-  expect 'ufw allow 2377/udp' shoal doctor
-  for port in 2377/udp 9323/tcp; do ufw allow "$port" >/dev/null; done
+  ufw allow 9323/tcp >/dev/null
   expect 'shoal backup key' shoal doctor
   shoal backup key >/dev/null
-  shoal doctor --strict
+  eventually shoal doctor --strict
 }
 
 # Checks that the latest sample of a task's memory is within 4 MiB of its cgroup's anonymous and
@@ -126,7 +141,7 @@ process_runtime() {
   shoal swarm leave --force >/dev/null
   echo 'engine = "process"' >>/etc/shoal/node.toml
   systemctl restart shoal-node
-  shoal swarm init --dispatcher-heartbeat 10s >/dev/null
+  shoal swarm init --advertise-addr eth1 --dispatcher-heartbeat 10s >/dev/null
   shoal service create --detach --name plain --limit-memory 32M --limit-cpu 0.5 plain sleep 86399 >/dev/null
   eventually pgrep -fx 'sleep 86399'
   # systemd must not remove the task's controllers when it reapplies its own settings.

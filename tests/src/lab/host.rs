@@ -117,9 +117,8 @@ impl Host {
         Api::new(&self.engine_socket(), CALL_TIMEOUT)
     }
 
-    /// Starts the engine without waiting for it.
-    pub(super) fn spawn_engine(&mut self) -> Result<()> {
-        ensure!(self.engine.is_none(), "the engine of h{} is already running", self.number);
+    /// Writes the engine's configuration, and returns its command line.
+    pub(super) fn engine_program(&self) -> Result<Vec<String>> {
         let at = |name: &str| self.dir.join(name).display().to_string();
         // A killed engine leaves its PID file behind, which would prevent a restart.
         std::fs::remove_file(self.dir.join("docker.pid")).ok();
@@ -144,6 +143,13 @@ impl Host {
             &format!("172.20.{}.1/24", self.number),
         ]
         .map(str::to_owned);
+        Ok(program.into())
+    }
+
+    /// Starts the engine without waiting for it.
+    pub(super) fn spawn_engine(&mut self) -> Result<()> {
+        ensure!(self.engine.is_none(), "the engine of h{} is already running", self.number);
+        let program = self.engine_program()?;
         let child =
             self.inside.spawn(&program, &self.dir.join("dockerd.log"), &self.dir.join("engine.pid"))?;
         self.engine = Some(child);
@@ -195,11 +201,16 @@ impl Host {
         self.inside.suspend(hang, &self.dir.join("engine.pid"), self.engine.as_ref())
     }
 
-    /// Stops the engine cleanly and starts another version on the same data.
-    pub fn upgrade_engine(&mut self, engine: Engine) -> Result<()> {
+    /// Stops the engine cleanly.
+    pub fn stop_engine(&mut self) -> Result<()> {
         self.inside.signal("TERM", &self.dir.join("engine.pid"))?;
         let mut child = self.engine.take().context("the engine is not running")?;
-        sh::wait(&mut child, ENGINE_START_TIMEOUT).context("dockerd did not exit after SIGTERM")?;
+        sh::wait(&mut child, ENGINE_START_TIMEOUT).map(drop).context("dockerd did not exit after SIGTERM")
+    }
+
+    /// Stops the engine cleanly and starts another version on the same data.
+    pub fn upgrade_engine(&mut self, engine: Engine) -> Result<()> {
+        self.stop_engine()?;
         self.engine_setup = engine;
         self.start_engine()
     }

@@ -216,15 +216,21 @@ impl Host {
 
     /// Returns the CPU time that the daemon and its proxies have used since they started.
     pub fn node_cpu_time(&self) -> Result<Duration> {
-        let ticks = self.node_total(|pid| {
-            let stat = self.process_file(pid, "stat")?;
-            // Skip the process name, which may contain spaces. utime and stime are the 12th and 13th
-            // fields after it, in units of 10 ms.
-            let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-            let times = fields.get(11..13).context("/proc/PID/stat has no utime and stime fields")?;
-            Ok(times.iter().map(|ticks| ticks.parse::<u64>()).sum::<Result<u64, _>>()?)
-        })?;
-        Ok(Duration::from_millis(ticks * 10))
+        self.node_total(|pid| self.cpu_millis(pid)).map(Duration::from_millis)
+    }
+
+    /// Returns the CPU time that the Docker daemon has used since it started.
+    pub fn engine_cpu_time(&self) -> Result<Duration> {
+        self.cpu_millis(self.pid_of("engine")?).map(Duration::from_millis)
+    }
+
+    fn cpu_millis(&self, pid: u32) -> Result<u64> {
+        let stat = self.process_file(pid, "stat")?;
+        // Skip the process name, which may contain spaces. utime and stime are the 12th and 13th
+        // fields after it, in units of 10 ms.
+        let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
+        let times = fields.get(11..13).context("/proc/PID/stat has no utime and stime fields")?;
+        Ok(10 * times.iter().map(|ticks| ticks.parse::<u64>()).sum::<Result<u64, _>>()?)
     }
 
     /// Returns the number of file descriptors that the daemon and its proxies have open.

@@ -47,13 +47,22 @@ exec unshare --mount --uts --pid --cgroup --fork --kill-child --propagation priv
   mount --bind "$host" "$root$host"
   rm -f "$root/etc/hostname"
   uname -n >"$root/etc/hostname"
-  touch "$root/run/docker.sock"
-  mount --bind "$host/docker.sock" "$root/run/docker.sock"
+  if [ -e "$host/units/docker.service" ]; then
+    ln -s "$host/docker.sock" "$root/run/docker.sock"
+    cp --remove-destination /etc/resolv.conf "$root/etc/resolv.conf"
+  else
+    touch "$root/run/docker.sock"
+    mount --bind "$host/docker.sock" "$root/run/docker.sock"
+  fi
   [ -z "$package" ] || chroot "$root" dpkg --install "$package"
   mkdir -p "$root/run/systemd/system.conf.d"
   printf "[Manager]\nDefaultStartLimitIntervalSec=1h\n" >"$root/run/systemd/system.conf.d/lab.conf"
   echo "$outside" >"$host/systemd.pid"
-  exec chroot "$root" env --ignore-environment container=lab PATH="$PATH" SYSTEMD_UNIT_PATH="$host/units" \
+  # After a chroot, entering the mount namespace of a container would find the wrong root.
+  cd "$root"
+  pivot_root . mnt
+  umount --lazy /mnt
+  exec env --ignore-environment container=lab PATH="$PATH" SYSTEMD_UNIT_PATH="$host/units" \
     systemd --system --log-target=console --show-status=no
 ' "$host" "$package"
 "#;
@@ -95,17 +104,33 @@ impl<'host> Systemd<'host> {
     /// # Errors
     /// Returns an error if systemd or dpkg is missing, or the installation fails.
     pub fn install(host: &'host Host, package: &Path) -> Result<Self> {
-        Self::without_units(host, Some(package))
+        Self::without_units(host, &stub_units(host)?, Some(package))
     }
 
-    /// Like [`Self::install`], but leaves the installation of the package to the caller.
+    /// Starts systemd without the package. The host's engine must be stopped: it runs as a unit
+    /// instead, with the same images, so that it shares its mounts with the node.
     pub fn bare(host: &'host Host) -> Result<Self> {
-        Self::without_units(host, None)
+        let program = host.engine_program()?.join(" ");
+        let unit = format!(
+            "[Service]\nType=notify\nDelegate=yes\nStandardOutput=append:{}\n\
+             ExecStart=/usr/bin/{program} --exec-opt native.cgroupdriver=cgroupfs\n",
+            host.dir().join("dockerd.log").display()
+        );
+        let units = stub_units(host)?;
+        std::fs::write(units.join("docker.service"), unit)?;
+        let (more, log) = (units.join(format!("{NAME}.d")), host.node_log());
+        std::fs::create_dir_all(&more)?;
+        std::fs::write(
+            more.join("lab.conf"),
+            format!("[Service]\nStandardOutput=append:{}\n", log.display()),
+        )?;
+        let systemd = Self::without_units(host, &units, None)?;
+        systemd.run(&["systemctl", "start", "docker"])?;
+        Ok(systemd)
     }
 
-    fn without_units(host: &'host Host, package: Option<&Path>) -> Result<Self> {
+    fn without_units(host: &'host Host, units: &Path, package: Option<&Path>) -> Result<Self> {
         requirements::command("dpkg", "dpkg")?;
-        let units = stub_units(host)?;
         for unit in [NAME, "shoal-node.socket", "shoal-network.service"] {
             std::os::unix::fs::symlink(Path::new("/lib/systemd/system").join(unit), units.join(unit))?;
         }

@@ -1,10 +1,10 @@
 //! `shoal cluster create`, `shoal node add` and `shoal cluster upgrade`, on hosts that have only
 //! systemd, sshd and an engine.
 
-use std::path::Path;
+use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
-use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::cluster::{Cluster, Peer, Role};
 use shoal_tests::ingress::{PYTHON, Pebble, await_ok};
 use shoal_tests::lab::{Host, Lab, Process, Systemd, address, binary};
 use shoal_tests::markdown::repository;
@@ -18,7 +18,8 @@ use super::{ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("cluster_is_created_extended_and_upgraded_over_ssh", provision).alone().long(),
-    ours("production_tutorial_succeeds", tutorial).long(),
+    ours("production_tutorial_succeeds", tutorial).alone().long(),
+    ours("arm64_nodes_join_amd64_nodes", mixed_architectures).alone().long(),
 ];
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -29,6 +30,18 @@ const SSH_SETUP: &str = r#"
     printf '%s\n' "IdentityFile $HOME/key" "UserKnownHostsFile $HOME/known_hosts" 'BatchMode yes' >ssh_config
     printf '#!/bin/sh\nexec %s -F %s "$@"\n' "$(command -v ssh)" "$HOME/ssh_config" >wrapper
     install wrapper bin/ssh"#;
+
+/// Prints each email. It requires STARTTLS and a login. The arguments are its address and the
+/// directory with its certificate.
+const MAIL_SERVER: &str = "
+import signal, ssl, sys
+from aiosmtpd import controller, handlers, smtp
+tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+tls.load_cert_chain(sys.argv[2] + '/smtp.pem', sys.argv[2] + '/smtp.key')
+login = lambda *given: smtp.AuthResult(success=given[-1] == (b'USER', b'hunter2'), handled=False)
+controller.Controller(handlers.Debugging(), hostname=sys.argv[1], port=587, ready_timeout=60, tls_context=tls,
+                      require_starttls=True, authenticator=login, auth_required=True).start()
+signal.pause()";
 
 /// Starts systemd and sshd on a host. Its key is in `host_key.pub` in the host's directory.
 fn boot<'lab>(host: &'lab Host, laptop: Laptop<'_>) -> Result<Systemd<'lab>> {
@@ -49,6 +62,13 @@ fn boot<'lab>(host: &'lab Host, laptop: Laptop<'_>) -> Result<Systemd<'lab>> {
     Ok(systemd)
 }
 
+/// Adds a host's key to the laptop's known hosts.
+fn trust(host: &Host, laptop: Laptop<'_>) -> Result<()> {
+    let key = host.dir().join("host_key.pub");
+    check(laptop, &format!(r#"echo "{} $(cat {})" >>known_hosts"#, host.address(), key.display()), 0, &[])
+        .map(drop)
+}
+
 /// Runs a script on the laptop. Checks its exit code, and that its output has the expected texts.
 fn check(laptop: Laptop<'_>, script: &str, code: i32, expected: &[&str]) -> Result<sh::Output> {
     let output = sh::run(&mut laptop.0.inside().command(laptop.command(script)), BUILD_TIMEOUT)?;
@@ -61,11 +81,15 @@ fn check(laptop: Laptop<'_>, script: &str, code: i32, expected: &[&str]) -> Resu
     Ok(output)
 }
 
+/// Returns the directory of the test binaries.
+fn programs() -> Result<String> {
+    Ok(binary("node")?.parent().context("the program has no parent directory")?.display().to_string())
+}
+
 /// Packages the test binaries into `current`, and copies of them with another patch version into
 /// `next`. Returns that version.
 fn build_packages(laptop: Laptop<'_>) -> Result<String> {
-    let node = binary("node")?;
-    let programs = node.parent().map(Path::display).context("the program has no parent directory")?;
+    let programs = programs()?;
     // Replace the patch version by one of the same length, which keeps the binaries valid.
     let (minor, patch) = VERSION.rsplit_once('.').context("the version has no patch number")?;
     let next = format!("{minor}.9{}", &patch[1..]);
@@ -87,19 +111,13 @@ fn provision(lab: &mut Lab, _: Peer) -> Result<()> {
     requirements::command("ssh", "openssh-client")?;
     requirements::command("apt-get", "apt")?;
     lab.discard_after_use();
+    (1..=4).try_for_each(|number| lab.host_mut(number).stop_engine())?;
     let laptop = Laptop::new(lab.host(5))?;
     check(laptop, SSH_SETUP, 0, &[])?;
     let hosts = (1..=4).map(|number| boot(lab.host(number), laptop)).collect::<Result<Vec<_>>>()?;
     let next = build_packages(laptop)?;
     let [h1, h2, h3, h4, h5] = [1, 2, 3, 4, 5].map(|number| format!("root@{}", address(number)));
-    let trust = |number: usize| {
-        let key = lab.host(number).dir().join("host_key.pub");
-        let script = format!(r#"echo "{} $(cat {})" >>known_hosts"#, address(number), key.display());
-        check(laptop, &script, 0, &[])
-    };
-    for number in 1..=3 {
-        trust(number)?;
-    }
+    (1..=3).try_for_each(|number| trust(lab.host(number), laptop))?;
 
     // h4 has an unknown key, and h5 has no sshd.
     let create = format!("shoal cluster create --name lab --package current {h1} {h2} {h3}");
@@ -122,7 +140,7 @@ fn provision(lab: &mut Lab, _: Peer) -> Result<()> {
     check(laptop, &create, 0, &["already in the cluster", "The cluster has 3 nodes"])?;
     ensure!(daemons(3)? == before, "repeating the command restarted a daemon");
 
-    trust(4)?;
+    trust(lab.host(4), laptop)?;
     // A host that was interrupted after the installation needs only the remaining steps.
     let install = "cat >/tmp/shoal.deb && dpkg --install /tmp/shoal.deb";
     check(laptop, &format!("cat current/*.deb | ssh {h4} '{install}'"), 0, &[])?;
@@ -166,26 +184,38 @@ fn read_tutorial(replacements: &[(&str, String)]) -> Result<(String, String)> {
     Ok((commands.replace("\n$ ", "\n"), blocks("yaml")))
 }
 
-/// Starts from a running cluster instead of the first command, which [`provision`] covers. The lab's
-/// engines run outside of its systemd hosts, where they cannot reach a daemon's networks and secrets.
-fn tutorial(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn tutorial(lab: &mut Lab, _: Peer) -> Result<()> {
     requirements::command("aiosmtpd", "python3-aiosmtpd")?;
+    requirements::command("ssh", "openssh-client")?;
+    lab.discard_after_use();
     let s3 = S3::start(lab, 4)?;
     postgres::import_image(lab, &[1, 2, 3])?;
-    let cluster = Cluster::form(lab, peer, 3, 0)?;
-    let lab = &*cluster.lab;
+    (1..=3).try_for_each(|number| lab.host_mut(number).stop_engine())?;
     let (servers, laptop) = (lab.host(4), Laptop::new(lab.host(5))?);
+    check(laptop, SSH_SETUP, 0, &[])?;
+    let systems = (1..=3).map(|number| boot(lab.host(number), laptop)).collect::<Result<Vec<_>>>()?;
+    (1..=3).try_for_each(|number| trust(lab.host(number), laptop))?;
+    check(laptop, &format!("LEVEL=1 {BUILD} --programs {} --output $PWD/current", programs()?), 0, &[])?;
     let (_dns, pebble) = (Pebble::start_dns(servers, 2)?, Pebble::start(servers)?);
-    let smtp = servers.address_with(2525);
-    let inbox = Process::start(servers, "smtp", &[PYTHON, "-u", "-m", "aiosmtpd", "-n", "-l", &smtp])?;
-    let context = format!("docker context create shoal --docker host=unix://{}", cluster.socket(1).display());
+    let (smtp, home) = (servers.address(), laptop.home());
+    let certificate = format!(
+        "echo hunter2 >mail-password.txt
+        openssl req -x509 -newkey rsa:2048 -nodes -keyout smtp.key -out smtp.pem -subj /CN=mail \\
+          -addext subjectAltName=IP:{smtp} -addext basicConstraints=CA:FALSE 2>/dev/null; cat smtp.pem"
+    );
+    let pem = check(laptop, &certificate, 0, &[])?.stdout;
+    for system in &systems {
+        system.run(&["sh", "-c", r#"echo "$0" >>/etc/ssl/certs/ca-certificates.crt"#, &pem])?;
+    }
+    let inbox = Process::start(servers, "smtp", &[PYTHON, "-u", "-c", MAIL_SERVER, smtp, &home])?;
+    let hosts = [1, 2, 3].map(|number| format!("root@{}", address(number))).join(" ");
     let server = "mkdir /www; echo ok >/www/health; echo listening; exec httpd -f -p 8000 -h /www";
     let (commands, stack) = read_tutorial(&[
-        ("shoal cluster create root@h1 root@h2 root@h3", context),
+        ("root@h1 root@h2 root@h3", format!("{hosts} --package current --yes")),
         ("--acme-email", format!("{} --acme-email", pebble.flags)),
         ("s3:https://s3.example.com/my-bucket/production", s3.url),
         ("--access-key-id AKIA... --secret-key-file s3-secret.txt", s3.flags),
-        ("smtp://USER@mail.example.com:587 --secret-file mail-password.txt", format!("smtp+plain://{smtp}")),
+        ("mail.example.com", smtp.to_owned()),
         (
             "registry.example.com/shop:1",
             format!("busybox\n    init: true\n    command: [sh, -c, {server:?}]"),
@@ -196,7 +226,11 @@ fn tutorial(lab: &mut Lab, peer: Peer) -> Result<()> {
     check(laptop, &commands, 0, &[])?;
     let serves = || await_ok(laptop.0, 3, "https://shop.example.com/health", &["--cacert", &pebble.root]);
     serves()?;
-    eventually("a backup", || check(laptop, "shoal --context shoal volume backups shop_data", 0, &[" ago"]))?;
+    // A backup needs a pause of the database, here through the freezer of cgroup v2.
+    let inspect = "shoal --context shoal volume inspect shop_data";
+    eventually("a backup", || {
+        check(laptop, &format!("{inspect}; shoal --context shoal volume backups shop_data"), 0, &[" ago"])
+    })?;
 
     let release = "sed -i 's|8000/health|8000/missing|' shop.yml
         SHOAL_CONTEXT=ci.dockercontext shoal stack deploy --compose-file shop.yml shop";
@@ -210,4 +244,36 @@ fn tutorial(lab: &mut Lab, peer: Peer) -> Result<()> {
     println!("{}", inbox.output());
     check(laptop, "shoal --context shoal logs --stack shop --since 1h", 0, &["404 Not Found", "shop_db.1"])?;
     serves().map(drop)
+}
+
+/// Runs a manager and a worker from the binaries in `SHOAL_ARM64_DIR`, through `qemu-user-static`.
+fn mixed_architectures(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let absent = || requirements::absent("runnable arm64 binaries in SHOAL_ARM64_DIR", "qemu-user-static");
+    let dir = PathBuf::from(std::env::var_os("SHOAL_ARM64_DIR").ok_or_else(absent)?);
+    let shoal = |args: &[&str]| sh::run_checked(sh::command(dir.join("shoal")).args(args), BUILD_TIMEOUT);
+    shoal(&["--version"]).map_err(|_| absent())?;
+    lab.discard_after_use();
+    let mut cluster = Cluster::form(lab, peer, 2, 0)?;
+    for (host, role) in [(3, Role::Manager), (4, Role::Worker)] {
+        cluster.lab.host_mut(host).use_node(Some(dir.join("node")));
+        cluster.start(host)?;
+        cluster.join(host, role, 1)?;
+    }
+    cluster.await_ready(1, 4)?;
+    let socket = format!("unix://{}", cluster.socket(3).display());
+    shoal(&["--host", &socket, "network", "create", "--driver", "overlay", "back"])?;
+    let create =
+        "service create --name web --mode global --network back --publish 8080:80 --init busybox sh -c";
+    let server = "mkdir /www; hostname >/www/index.html; exec httpd -f -h /www";
+    shoal(&[&["--host", &socket], &create.split(' ').collect::<Vec<_>>()[..], &[server]].concat())?;
+    let mut tasks = std::collections::BTreeSet::new();
+    eventually("all tasks to respond through an arm64 node", || {
+        tasks.insert(cluster.lab.host(5).http(&format!("{}:8080", address(4)), "/")?.text());
+        ensure!(tasks.len() == 4, "only {tasks:?} have responded");
+        Ok(())
+    })?;
+    // The quorum now depends on the arm64 manager.
+    cluster.kill(1)?;
+    eventually("a write", || cluster.shoal(2, &["node", "update", "--label-add", "arch=arm64", "h4"]))?;
+    ensure_contains(&shoal(&["--host", &socket, "node", "inspect", "h4"])?, "arm64")
 }
