@@ -18,6 +18,7 @@ use shoal_net::pki::identity::{CA_FILE, CERT_FILE, Credentials, IdentityError, K
 use shoal_wire::codec::{self, CodecError};
 use shoal_wire::v1::ManagerAddr;
 
+use crate::cache_file;
 use crate::discovery::agent::{CATALOG_FILE, CatalogCache};
 use crate::routing::{ROUTES_FILE, RouteCache};
 use crate::task_runner::RedbTaskStore;
@@ -242,6 +243,15 @@ impl Files {
 
     pub(crate) async fn save_address(&self, address: &NodeAddress) -> io::Result<()> {
         self.write(ADDRESS, encode(address)?).await
+    }
+
+    /// Returns the epoch in [`EPOCH`] or [`RIVAL`], or `None` if the file is missing or corrupt.
+    pub(crate) async fn epoch(&self, name: &str) -> Option<u64> {
+        cache_file::load::<Stored<u64>>(&*self.disk, name).await.map(|Stored::V1(epoch)| epoch)
+    }
+
+    pub(crate) async fn save_epoch(&self, name: &str, epoch: u64) -> io::Result<()> {
+        cache_file::save(&*self.disk, name, Stored::V1(epoch)).await.map(drop)
     }
 
     /// Loads the node's certificate and key, if it has them.

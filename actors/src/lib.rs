@@ -71,6 +71,9 @@ pub mod metrics;
 pub mod node;
 pub mod peer_addresses;
 pub mod peering;
+#[cfg(test)]
+#[path = "../../tests/releases/released.rs"]
+mod released;
 pub mod repository;
 mod role;
 pub mod routing;

@@ -56,6 +56,9 @@ pub mod mesh;
 pub mod overlay;
 pub mod pki;
 pub mod proxy;
+#[cfg(test)]
+#[path = "../../tests/releases/released.rs"]
+mod released;
 pub mod runtime;
 pub mod transport;
 

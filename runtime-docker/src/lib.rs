@@ -58,6 +58,9 @@ mod other_writers;
 mod probe;
 mod processes;
 pub mod raw;
+#[cfg(test)]
+#[path = "../../tests/releases/released.rs"]
+mod released;
 mod resolver;
 mod standalone;
 mod state;

@@ -79,6 +79,9 @@ mod message;
 mod network;
 mod queues;
 mod reachability;
+#[cfg(test)]
+#[path = "../../../tests/releases/released.rs"]
+mod released;
 mod rpc;
 mod runtime;
 mod start;

@@ -118,3 +118,51 @@ pub(super) fn lines(body: &[u8]) -> impl Iterator<Item = (u64, LogStream, Range<
         (offset <= body.len()).then(|| (u64::from_le_bytes(*at), stream, start..offset))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use shoal_model::TaskId;
+
+    use super::*;
+    use crate::released::released;
+
+    #[test]
+    fn released_segment_is_read() {
+        let source = LogSource { task: TaskId::from_u128(1), name: "web.1".into(), ..LogSource::default() };
+        let line = |at, stream| LogLine { at, stream, text: format!("line {at}") };
+        let written = [
+            line(2, LogStream::Stdout),
+            line(3, LogStream::Stderr),
+            line(4, LogStream::Health),
+            line(5, LogStream::Notice),
+        ];
+        let position = Some(LogPosition([(2, 1), (3, 1)]));
+        let mut block = Block::new(source.clone());
+        block.header.position = position;
+        for line in &written {
+            block.push(line);
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("segment");
+        for recorded in released("records/log-segment", &block.encode().unwrap().repeat(2)) {
+            std::fs::write(&path, &recorded).unwrap();
+            let blocks: Vec<_> = headers(&path, 0..recorded.len() as u64).collect();
+            assert_eq!(blocks.len(), 2);
+            for (header, range) in blocks {
+                assert_eq!(
+                    (&header.source, header.first, header.last, header.position),
+                    (&source, 2, 5, position)
+                );
+                let body = read_body(&path, &range);
+                let read: Vec<_> = lines(&body)
+                    .map(|(at, stream, text)| LogLine {
+                        at,
+                        stream,
+                        text: String::from_utf8_lossy(&body[text]).into_owned(),
+                    })
+                    .collect();
+                assert_eq!(read, written);
+            }
+        }
+    }
+}

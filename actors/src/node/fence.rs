@@ -15,7 +15,6 @@ use tokio::time::{sleep, timeout};
 
 use super::{Member, Node};
 use crate::backup::report::{self, Response};
-use crate::cache_file;
 use crate::error::{ApiError, internal};
 use crate::files::{EPOCH, RIVAL};
 
@@ -77,15 +76,15 @@ impl Member {
         };
         let since_session = status.closed_at.unwrap_or(self.started_at).elapsed();
         let leaderless = (status.leader.is_none() && !may_lead).then_some(since_session);
-        let disk = self.node.0.data.disk();
-        let is_rival = cache_file::load::<u64>(&*disk, RIVAL).await.is_some_and(|rival| epoch <= rival);
+        let files = &self.node.0.data;
+        let is_rival = files.epoch(RIVAL).await.is_some_and(|rival| epoch <= rival);
         if !is_rival && status.leader.is_some() && called_since >= self.node.0.time_scale.of(RIVAL_MIN) {
             tracing::warn!(
                 epoch,
                 "a restored copy of this cluster is running: stop it, or run `shoal backup follow` to \
                  switch to it"
             );
-            cache_file::save(&*disk, RIVAL, epoch).await.map_err(internal)?;
+            files.save_epoch(RIVAL, epoch).await.map_err(internal)?;
         }
         let standing = Standing { leaderless, is_rival, has_old_root };
         standing.check().map_err(|refusal| ApiError::Conflict(refusal.to_string()))
@@ -158,7 +157,7 @@ impl Member {
         // The addresses come first, so that a crash cannot leave the node with only fenced
         // managers.
         self.stored.remember(|saved| saved.managers.clone_from(&managers)).await;
-        cache_file::save(&*self.node.0.data.disk(), EPOCH, epoch).await.map_err(internal)?;
+        self.node.0.data.save_epoch(EPOCH, epoch).await.map_err(internal)?;
         tracing::warn!(manager = %caller.node_id, epoch, "following a cluster that was restored from a backup");
         let before = self.addresses.managers();
         endpoint.set_epoch(epoch);

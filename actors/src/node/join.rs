@@ -12,7 +12,6 @@ use tokio::time::sleep;
 use super::address::{PORT_DEFAULT, choose as choose_address, resolve as resolve_address};
 use super::{Member, Node, address, internal};
 use crate::api::{ApiError, JoinOptions, LocalState};
-use crate::cache_file;
 use crate::files::{EPOCH, Saved};
 use crate::identity::{JoinError, JoinParams};
 
@@ -81,7 +80,7 @@ impl Node {
         // Gossip ignores a node whose incarnation is lower than before it lost its data directory.
         let incarnation = if joined.node_id == node_id { 1 } else { (self.0.clock)().0 / 1000 };
         if joined.epoch != 0 {
-            cache_file::save(&*self.0.data.disk(), EPOCH, joined.epoch).await.map_err(internal)?;
+            self.0.data.save_epoch(EPOCH, joined.epoch).await.map_err(internal)?;
         }
         let saved = Saved { incarnation, managers, advertise: options.advertise, error: None };
         self.0.data.enter(&saved, &credentials).await.map_err(internal)?;

@@ -19,7 +19,6 @@ use super::state::{Components, DataPlane, Runtime};
 use crate::attachments::Attachments;
 use crate::backup::checkpoint::CheckpointStore;
 use crate::backup::report::LocalRecovery;
-use crate::cache_file;
 use crate::containers::{Copies, LocalContainers, Monitor, Reporter};
 use crate::discovery::agent::{Checks, Follower};
 use crate::discovery::{DiscoveryClient, Forwarder};
@@ -66,7 +65,7 @@ impl<'a> Wiring<'a> {
         addr: SocketAddr,
     ) -> Result<Self, ApiError> {
         let (node, scope) = (credentials.identity().node_id, parts.scope.child());
-        parts.endpoint.set_epoch(cache_file::load(&*parts.data.disk(), EPOCH).await.unwrap_or_default());
+        parts.endpoint.set_epoch(parts.data.epoch(EPOCH).await.unwrap_or_default());
         parts.endpoint.set_credentials(Some(credentials.clone()));
         let addresses = PeerAddresses::new(&saved.managers, parts.endpoint.clone());
         let seeds = saved.managers.iter().filter(|m| m.node_id != node).filter_map(|m| m.addr.parse().ok());

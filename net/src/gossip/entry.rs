@@ -69,6 +69,7 @@ mod tests {
     use super::*;
     use crate::pki::ca::CertificateAuthority;
     use crate::pki::identity::{Identity, NodeKey};
+    use crate::released::released;
 
     const NOW: Timestamp = Timestamp(1_800_000_000_000);
     const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -139,5 +140,19 @@ mod tests {
         assert!(!genuine(&second, None), "an unknown, expired certificate should be rejected");
         assert!(genuine(&second, Some(&first)));
         assert!(!genuine(&first, Some(&first)), "an entry signed for another version should be rejected");
+    }
+
+    #[test]
+    fn released_entry_is_genuine() {
+        let signer = credentials(&ca(), 2, Role::Worker);
+        let [(_, root), _, (_, key)] = signer.files();
+        let current = codec::encode(&(root, key, KEY, write(&signer, &id(2, 7, 9), 4).unwrap())).unwrap();
+        for recorded in released("records/gossip-entry", &current) {
+            let (root, key, name, text): (Vec<u8>, Vec<u8>, String, String) =
+                codec::decode(&recorded).unwrap();
+            let reader = Credentials::from_files(&key, root).unwrap();
+            assert_eq!(name, KEY);
+            assert!(is_genuine(&reader, &id(2, 7, 9), 4, &text, None, NOW));
+        }
     }
 }

@@ -132,6 +132,7 @@ mod tests {
     use super::*;
     use crate::pki::ca::CertificateAuthority;
     use crate::pki::identity::{NodeKey, split};
+    use crate::released::released;
 
     const NOW: Timestamp = Timestamp(1_800_000_000_000);
     const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -184,6 +185,19 @@ mod tests {
         let text = token.reveal();
         assert_eq!(text.parse(), Ok(token));
         assert!((0..text.len()).all(|end| text[..end].parse::<PeerToken>().is_err()));
+    }
+
+    #[test]
+    fn released_token_is_parsed() {
+        let token = PeerToken {
+            datacenter: "east".into(),
+            managers: vec![SocketAddr::from(([192, 0, 2, 1], 2377))],
+            root: [1; 32],
+            secret: Secret(vec![2; 32]),
+        };
+        for text in released("records/peer-token", token.reveal().as_bytes()) {
+            assert_eq!(String::from_utf8(text).unwrap().parse::<PeerToken>().unwrap(), token);
+        }
     }
 
     proptest! {

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use shoal_agent::dns::ContainerResolver;
 use shoal_agent::feed::Update;
 use shoal_agent::mesh::{Exclusions, IngressChange, OpenConnections, Perimeter, Routes};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{AttachmentId, NodeId, ServiceId, TaskId};
 use shoal_wire::codec::{self, RECORD_BYTES_MAX};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -30,6 +31,8 @@ pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Hello {
+    /// Tells a later daemon which variants a retired proxy can read.
+    pub(super) version: ShoalVersion,
     /// Identifies the proxy's program and settings.
     pub(super) fingerprint: Vec<u8>,
     pub(super) is_retired: bool,

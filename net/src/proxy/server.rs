@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use rustix::process::{Signal, kill_process};
 use shoal_agent::mesh::OpenConnections;
+use shoal_model::version::ShoalVersion;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Notify;
@@ -247,6 +248,7 @@ impl Server {
             self.namespaces.borrow().as_ref().map(|it| it.overlay.as_fd().as_raw_fd()).map_err(Clone::clone);
         let is_taken = self.ended.get().is_none();
         let hello = Hello {
+            version: ShoalVersion::CURRENT,
             fingerprint: self.fingerprint.clone(),
             is_retired: self.is_retired.get(),
             has_routes: self.tables.borrow().has_routes,

@@ -250,4 +250,9 @@ mod tests {
         decoder.push(&encode(Kind::Gossip, &[1, 2, 3]).unwrap()[..HEAD_BYTES]);
         assert!(matches!(decoder.next(), Err(FrameError::TooLong(3))));
     }
+
+    #[test]
+    fn released_header_is_unchanged() {
+        assert_eq!(encode(Kind::Gossip, &[7, 8]).unwrap(), [0, 0, 0, 2, 0, 64, 7, 8]);
+    }
 }

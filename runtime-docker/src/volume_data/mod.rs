@@ -11,6 +11,8 @@ mod owners;
 mod pipe;
 mod receive;
 mod record;
+#[cfg(test)]
+mod release_tests;
 mod replica;
 mod replicas;
 mod reserve;

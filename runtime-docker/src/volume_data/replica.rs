@@ -57,11 +57,19 @@ fn absent_is_ok(result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-/// Returns `None` for a missing file, and for one that a crash has left incomplete.
+/// Returns `None` for a missing file, and for one that a crash has left incomplete. A complete
+/// file with an unknown layout is an error, because the journals may belong to it.
 fn read_point(path: &Path) -> io::Result<Option<StoredPoint>> {
-    match fs::read(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        bytes => Ok(serde_json::from_slice(&bytes?).ok()),
+    let bytes = match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        bytes => bytes?,
+    };
+    match serde_json::from_slice(&bytes) {
+        Ok(stored) => Ok(Some(stored)),
+        Err(error) if error.is_eof() || error.is_syntax() => Ok(None),
+        Err(error) => {
+            Err(io::Error::new(ErrorKind::InvalidData, format!("failed to read {}: {error}", path.display())))
+        }
     }
 }
 
@@ -250,5 +258,37 @@ impl Sink for Journal<'_> {
             self.new_entries += u64::from(*change == Change::Replaced);
         }
         self.write(&record)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Recovers a replica with one journal. Returns the result and the remaining journals.
+    fn recover_with(file: &str, content: &[u8]) -> (io::Result<Option<StoredPoint>>, Vec<u64>) {
+        let store = tempfile::tempdir().unwrap();
+        let replica = Replica::new(store.path(), "data");
+        replica.create().unwrap();
+        fs::write(replica.journal(0), "").unwrap();
+        fs::write(replica.dir.join(file), content).unwrap();
+        (replica.recover(), replica.journals().unwrap())
+    }
+
+    #[test]
+    fn incomplete_point_counts_as_absent() {
+        for content in ["", r#"{"point":{"#, "\0\0\0\0", "{\"poi\0\0\0\0"] {
+            let (result, journals) = recover_with("next", content.as_bytes());
+            assert!(result.unwrap().is_none() && journals.is_empty(), "{content:?}");
+        }
+    }
+
+    #[test]
+    fn point_with_unknown_layout_keeps_its_journals() {
+        for file in ["point", "next"] {
+            let (result, journals) = recover_with(file, br#"{"points":[]}"#);
+            assert_eq!(result.unwrap_err().kind(), ErrorKind::InvalidData);
+            assert_eq!(journals, [0]);
+        }
     }
 }

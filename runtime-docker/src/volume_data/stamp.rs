@@ -187,4 +187,18 @@ mod tests {
         let change = change(Path::new("/nonexistent/_data"), StampChange::Seal);
         assert_eq!(change.unwrap(), FoundCopy::Unstamped);
     }
+
+    #[test]
+    fn released_stamp_is_unchanged() {
+        let text = "1 000000000000000000000000a 2 3 4 1";
+        let id = VolumeId::from_u128(10);
+        let stamp = VolumeStamp { id, generation: 2, sequence: 3, used_at: Timestamp(4), is_sealed: true };
+        assert_eq!(encode(stamp), text);
+        assert_eq!((XATTR, FILE), ("trusted.shoal", "shoal-stamp"));
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("_data");
+        fs::create_dir(&data).unwrap();
+        fs::write(file_of(&data), format!("{text}\n")).unwrap();
+        assert_eq!(read(&data), Some(stamp));
+    }
 }

@@ -1,9 +1,12 @@
 //! Enforces the architecture: the dependencies between packages, the absence of import cycles
-//! inside them, and the size of files.
+//! inside them, the size of files, and the layouts of released formats.
 
 mod cycles;
 mod files;
 mod imports;
+mod layouts;
 mod modules;
 mod packages;
+#[path = "../../releases/released.rs"]
+mod released;
 mod tokens;

@@ -202,6 +202,7 @@ mod tests {
 
     use super::*;
     use crate::disk::{FileDisk, stream_of};
+    use crate::released::released;
     use crate::tests::disks::MemDisk;
     use crate::{MemoryNetwork, RaftConfig, RaftHandle};
 
@@ -295,5 +296,23 @@ mod tests {
         assert!(raft.propose(Command::default()).await.unwrap() > index);
         assert!(raft.metrics().term > term && raft.state().backup_key() == Some(&KEY));
         raft.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn released_backup_is_read() {
+        for file in released("records/backup", &sealed().await) {
+            assert_eq!(open(&file, &KEY).await, Ok(backup(1)));
+        }
+    }
+
+    #[test]
+    fn released_checkpoint_is_read() {
+        let root = RootCa { key_der: shoal_model::Secret(vec![1]), ..RootCa::default() };
+        let current = seal_checkpoint(&Checkpoint::of(&backup(4).state, NODE).unwrap(), &root).unwrap();
+        for file in released("records/checkpoint", &current) {
+            let checkpoint = open_checkpoint(&file, &root).unwrap();
+            assert_eq!((checkpoint.node, checkpoint.index), (NODE, 4));
+            assert!(!checkpoint.records.is_empty());
+        }
     }
 }

@@ -222,6 +222,7 @@ mod tests {
     use std::sync::atomic::Ordering::SeqCst;
 
     use super::*;
+    use crate::released::released;
     use crate::tests::disks::MemDisk;
 
     async fn open(disk: &MemDisk, unlock_key: Option<&UnlockKey>) -> Result<KeyRing, KeyError> {
@@ -303,5 +304,19 @@ mod tests {
         assert!(open(&disk, Some(&key(15))).await.is_err());
         disk.files.lock().insert(FILE.into(), vec![1; 33]);
         assert!(matches!(open(&disk, None).await, Err(KeyError::Malformed(33))));
+    }
+
+    #[tokio::test]
+    async fn released_locked_ring_decrypts_its_identity() {
+        let (disk, unlock_key) = (MemDisk::default(), UnlockKey::new([1; 32]));
+        let ring = KeyRing::open(Arc::new(disk.clone()), None, true).await.unwrap();
+        ring.lock(Some(unlock_key.clone())).await.unwrap();
+        let rings = released("records/locked-key-ring", &disk.read(FILE).await.unwrap());
+        let identities = released("records/sealed-identity", &ring.seal(b"identity").unwrap());
+        for (file, identity) in rings.into_iter().zip(identities) {
+            disk.replace(FILE, file).await.unwrap();
+            let ring = open(&disk, Some(&unlock_key)).await.unwrap();
+            assert_eq!(ring.unseal("x", &identity).unwrap(), b"identity");
+        }
     }
 }

@@ -147,6 +147,8 @@ mod tests {
     use openraft::CommittedLeaderId;
 
     use super::*;
+    use crate::released::released;
+    use crate::tests::disks::MemDisk;
 
     fn id(term: u64, index: u64) -> Option<LogId> {
         Some(LogId::new(CommittedLeaderId::new(term, NodeId::from_u128(1)), index))
@@ -173,5 +175,17 @@ mod tests {
         let both = RetainedVote { vote: voted(3), last: id(2, 3), unknown: false };
         assert_eq!((one.and(other), other.and(one)), (both, both));
         assert_eq!(both.vote(), Some(Vote::new(3, NodeId::from_u128(3))));
+    }
+
+    #[tokio::test]
+    async fn released_vote_is_read() {
+        let vote = Some(Vote::new_committed(3, NodeId::from_u128(4)));
+        let (retained_vote, disk) =
+            (RetainedVote { vote, last: id(2, 5), unknown: false }, MemDisk::default());
+        retained_vote.write(&disk).await.unwrap();
+        for file in released("records/retained-vote", &disk.read("former").await.unwrap()) {
+            disk.replace("former", file).await.unwrap();
+            assert_eq!(RetainedVote::read(&disk).await.unwrap(), retained_vote);
+        }
     }
 }

@@ -4,10 +4,11 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use proptest::prelude::*;
-use shoal_model::{NodeId, TaskId};
+use shoal_model::{NodeId, ServiceId, TaskId};
 use tempfile::TempDir;
 
 use super::*;
+use crate::released::released;
 
 const MINUTE: u64 = 60_000;
 const DAY: u64 = 24 * 60 * MINUTE;
@@ -47,6 +48,26 @@ fn history_survives_reopening() {
     assert_eq!(cpu(&history, NODE, NOW..NOW), [(NOW - 7_000, 0.5)]);
     assert_eq!(history.subjects(), [(NODE, Timestamp(NOW)), (task(1), Timestamp(NOW + 15_000))].into());
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+}
+
+#[test]
+fn released_history_is_read() {
+    let (_dir, path) = file();
+    let values = [(NODE, 0.5), (Subject::Service(ServiceId::from_u128(2)), 1.5), (task(3), 2.5)];
+    let mut history = History::open(&path, 9).unwrap();
+    for (subject, value) in values {
+        write(&mut history, subject, NOW, value);
+    }
+    // The file is almost all zeros.
+    let current = zstd::encode_all(fs::read(&path).unwrap().as_slice(), 1).unwrap();
+    for recorded in released("records/metrics-history.zst", &current) {
+        fs::write(&path, zstd::decode_all(recorded.as_slice()).unwrap()).unwrap();
+        let history = History::open(&path, 9).unwrap();
+        for (subject, value) in values {
+            assert_eq!(cpu(&history, subject, NOW..NOW), [(NOW - 7_000, value)]);
+            assert_eq!(cpu(&history, subject, 0..u64::MAX), [(NOW - 7_000, value)]);
+        }
+    }
 }
 
 #[test]

@@ -65,7 +65,9 @@ pub(crate) fn ingress() -> Vec<u8> {
     let mut state = State::default();
     state.apply(0, 1, Command { writes: writes.clone(), ..Command::default() }).unwrap();
     assert_eq!(decoded(&records(&state)), state);
-    let config = IngressConfig::of(&state, &Vec::from_iter(routes(&state).into_iter().map(Arc::new)));
+    let with_fixed_error =
+        |route: HttpRoute| Arc::new(HttpRoute { action: route.action.map_err(|_| "l".to_owned()), ..route });
+    let config = IngressConfig::of(&state, &Vec::from_iter(routes(&state).into_iter().map(with_fixed_error)));
     assert!(
         config.routes.values().any(|route| route.action.as_ref().is_ok_and(|it| it.middlewares.len() == 10))
     );

@@ -2,7 +2,7 @@
 //! bytes must not change. `docs/internals/formats.md` describes how to extend it.
 //!
 //! After adding a message, regenerate the file with `UPDATE_GOLDEN=1 cargo test -p shoal-wire
-//! --test golden`.
+//! --test golden`. That does not change the lines that a release has recorded.
 #![allow(clippy::unwrap_used)]
 
 mod containers;
@@ -13,6 +13,8 @@ mod notifications;
 mod objects;
 mod operations;
 mod protection;
+#[path = "../../../../tests/releases/released.rs"]
+mod released;
 mod round_trips;
 mod samples;
 
@@ -41,6 +43,7 @@ use crate::discovery::*;
 use crate::networks::*;
 use crate::objects::*;
 use crate::operations::*;
+use crate::released::released;
 use crate::samples::*;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/v1.txt");
@@ -58,8 +61,8 @@ fn bytes<T: serde::Serialize>(value: &T) -> Vec<u8> {
     codec::encode(value).unwrap()
 }
 
-#[test]
-fn encodings_match_golden_bytes() {
+/// Returns one line for each sample, and for each constant that nodes exchange.
+fn golden_text() -> String {
     let mut text = String::new();
     for (name, bytes) in samples() {
         let hex = bytes.iter().fold(String::new(), |mut hex, b| {
@@ -68,6 +71,43 @@ fn encodings_match_golden_bytes() {
         });
         let _ = writeln!(text, "{name}: {hex}");
     }
+    for kind in shoal_wire::Kind::ALL {
+        let _ = writeln!(text, "kind {}: {} in {:?}", kind.name(), *kind as u16, kind.protocol());
+    }
+    for protocol in shoal_wire::Protocol::ALL {
+        for name in protocol.alpn() {
+            let _ = writeln!(text, "protocol {protocol:?}: {name}");
+        }
+    }
+    let statuses = [connect_status::CONNECTED, connect_status::FAILED, connect_status::DRAINING];
+    let _ = writeln!(text, "connect status: {statuses:?}");
+    let option = EndpointOption {
+        network: NetworkId::from_u128(9),
+        mtu: 1400,
+        gateways: vec!["10.1.0.1".parse().unwrap(), "fd00::1".parse().unwrap()],
+        is_internal: true,
+        tenant: Some("shop".into()),
+    };
+    let _ = writeln!(text, "endpoint option: {}={option}", EndpointOption::KEY);
+    text
+}
+
+#[test]
+fn released_encodings_are_unchanged() {
+    let text = golden_text();
+    for recorded in released("golden.txt", text.as_bytes()) {
+        for line in String::from_utf8(recorded).unwrap().lines() {
+            assert!(
+                text.lines().any(|now| now == line),
+                "a released encoding changed; see docs/internals/formats.md: {line}"
+            );
+        }
+    }
+}
+
+#[test]
+fn encodings_match_golden_bytes() {
+    let text = golden_text();
     if std::env::var("UPDATE_GOLDEN").is_ok_and(|value| value == "1") {
         std::fs::create_dir_all(std::path::Path::new(FILE).parent().unwrap()).unwrap();
         std::fs::write(FILE, &text).unwrap();

@@ -6,8 +6,9 @@ pub(crate) fn backups() -> Vec<u8> {
     use shoal_state::backup::{BackupKey, BackupWrite, Checkpoint, Recovery, report_writes};
     use shoal_wire::v1::{RestoreNotice, RestoreReply};
 
-    let state = catalog_state();
+    let state = state();
     let checkpoints: Vec<_> = state.nodes().filter_map(|node| Checkpoint::of(&state, node.id)).collect();
+    assert!(!checkpoints.is_empty());
     let running = std::collections::BTreeSet::from([TaskId::from_u128(5)]);
     let mut writes = report_writes(&state, node(2), None, running.clone());
     writes.push(BackupWrite::Key { key: BackupKey([1; 32]), replaces: true });
@@ -101,8 +102,12 @@ pub(crate) fn unlock_keys() -> Command {
 }
 
 pub(crate) fn too_old() -> TooOld {
-    let state = State::default().needing(ShoalVersion::new(1, 1));
-    state.requirement_for(node(2)).check("h2", ShoalVersion::EARLIEST).unwrap_err()
+    TooOld {
+        what: "w".into(),
+        needs: ShoalVersion::new(1, 1),
+        node: "h2".into(),
+        runs: ShoalVersion::new(0, 3),
+    }
 }
 
 pub(crate) fn node_signature() -> NodeSignature {

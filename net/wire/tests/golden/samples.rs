@@ -42,6 +42,9 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         tasks: TaskBundle::from_iter(&tasks),
         removed: vec![TaskId::from_u128(5)],
     };
+    // The change log has messages for users, whose wording may change.
+    let mut objects = records(&state());
+    objects.retain(|record| !matches!(record, Record::Changes(..)));
     vec![
         ("hello", bytes(&Hello { node_id: Some(node(2)), version: 0 })),
         ("join response", bytes(&JoinResponse::Ok(joined))),
@@ -82,7 +85,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("duplicate", bytes(&SessionReply::Duplicate(([10, 0, 0, 2], 2377).into()))),
         ("instance", bytes(&Instance { id: 7, has_session: true })),
         ("leaving", bytes(&FromNode::Leaving)),
-        ("state 2", bytes(&records(&state()))),
+        ("state 2", bytes(&objects)),
         ("routes complete", bytes(&Routes::Complete(vec![Arc::new(route())]))),
         (
             "routes changed",

@@ -3,9 +3,11 @@
 
 pub mod format;
 
+use std::fmt;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::de::{Error as _, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use shoal_model::{Metric, NodeId, ServiceId, TaskId, Timestamp};
 use shoal_state::store::State;
 
@@ -14,6 +16,8 @@ use shoal_state::store::State;
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between stored samples. Each is the mean of the reports since the previous one.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(15);
+/// Maximum number of values in an encoded sample, including those of later versions.
+const VALUES_MAX: usize = 64;
 
 /// Returns whether a report that arrived at `at` is current, meaning that the next one is not
 /// overdue.
@@ -22,8 +26,44 @@ pub fn is_current(at: Timestamp, now: Timestamp) -> bool {
 }
 
 /// The values of all metrics at one point in time. Any value may be missing.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+///
+/// It is encoded with its length, so appending a metric does not change the format. The decoder
+/// ignores the values of unknown metrics.
+#[derive(Debug, Clone, Copy)]
 pub struct Sample([f32; Metric::ALL.len()]);
+
+impl Serialize for Sample {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.as_slice().serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Sample {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_seq(SampleVisitor)
+    }
+}
+
+struct SampleVisitor;
+
+impl<'de> Visitor<'de> for SampleVisitor {
+    type Value = Sample;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "at most {VALUES_MAX} values")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<Sample, A::Error> {
+        let mut sample = Sample::default();
+        for index in 0..=VALUES_MAX {
+            let Some(value) = values.next_element::<f32>()? else { return Ok(sample) };
+            if let Some(known) = sample.0.get_mut(index) {
+                *known = value;
+            }
+        }
+        Err(A::Error::invalid_length(VALUES_MAX + 1, &self))
+    }
+}
 
 impl Default for Sample {
     fn default() -> Self {
@@ -157,7 +197,19 @@ impl Subject {
 
 #[cfg(test)]
 mod tests {
+    use serde::de::value::{Error, SeqDeserializer};
+
     use super::*;
+
+    #[test]
+    fn sample_with_fewer_or_more_metrics_is_decoded() {
+        let decode = |count: usize| {
+            Sample::deserialize(SeqDeserializer::<_, Error>::new(std::iter::repeat_n(1.0_f32, count)))
+        };
+        assert_eq!(decode(1).unwrap(), Sample::default().with(Metric::ALL[0], 1.0));
+        assert_eq!(decode(VALUES_MAX).unwrap(), Sample::from_values([1.0; Metric::ALL.len()]));
+        assert!(decode(VALUES_MAX + 1).is_err());
+    }
 
     #[test]
     fn invalid_history_points_are_dropped() {
