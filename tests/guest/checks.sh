@@ -38,6 +38,7 @@ far_reaches_web() {
 prepare() {
   ufw allow 22/tcp >/dev/null
   ufw --force enable
+  echo '192.168.77.1 far.test' >>/etc/hosts
   mkdir -p /etc/shoal /etc/systemd/system/shoal-node.service.d
   echo 'metrics = "0.0.0.0:9323"' >/etc/shoal/node.toml
   # Under emulation, the daemon's frequent heartbeats and its CPU weight would starve the engine.
@@ -69,7 +70,7 @@ has_replica() {
 
 # Each round pauses the task through the cgroup's freezer.
 replica() {
-  docker exec "$(container app_web)" touch /data/changed
+  shoal service update --detach --constraint-rm node.hostname==g1 --label-add shoal.volume.replicas=1 app_web
   eventually has_replica
   eventually expect '^0$' cat "$(cgroup app_web)/cgroup.freeze"
 }

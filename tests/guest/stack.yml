@@ -10,7 +10,6 @@ services:
     secrets: [page]
     volumes: ["data:/data"]
     deploy:
-      labels: {shoal.volume.replicas: "1"}
       placement: {constraints: [node.hostname==g1]}
       resources:
         limits: {memory: 64M, cpus: "0.5", pids: 50}
