@@ -12,16 +12,14 @@ use crate::ui::{Cell, Page, Table, meter, natural_order};
 use crate::visit::Visit;
 
 pub(crate) fn show(visit: &Visit) -> Page {
-    let engine = |node: &&Arc<Node>| {
-        node.description
-            .as_ref()
-            .map(|description| Cell::text(&description.engine.version))
-            .unwrap_or_default()
+    let labels = |node: &&Arc<Node>| {
+        // Every node that was installed over SSH has this label, which would crowd out the others.
+        let shown = node.spec.labels.iter().filter(|(name, _)| *name != "ssh-address");
+        Cell::code(shown.map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" "))
     };
-    let labels = |node: &&Arc<Node>| Cell::code(labels_text(node));
     let mut page = Page::new("Nodes");
     page.subtitle("The hosts of the cluster. Nodes that are not ready come first.");
-    page.table(visit, table(visit).column("Engine", engine).wide_only().column("Labels", labels).wide_only());
+    page.table(visit, table(visit).column("Labels", labels).wide_only());
     page
 }
 

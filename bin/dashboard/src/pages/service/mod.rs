@@ -253,7 +253,7 @@ fn add_revisions(page: &mut Page, visit: &Visit, service: &Service) {
         .column("Revision", |(number, _)| Cell::text(number.to_string()))
         .column("Image", |(_, task)| Cell::html(code(&image_name(&task.container.image))))
         .column("Action", |(number, task)| match **task == service.spec.task {
-            true => Cell::text("Current"),
+            true => Cell::text("Matches the current tasks"),
             false if can_deploy(visit) => {
                 Cell::html(actions::restore_button(service, *number, &task.container.image).html())
             }
