@@ -23,6 +23,9 @@ use crate::scheduler::{Filter, NodeVerdict, Scheduler};
 pub const REPLACE_DELAY: Duration = Duration::from_secs(600);
 /// Time for which a source must be unreachable before a promotion, even if no task runs on it.
 const PROMOTE_DELAY_MIN: Duration = Duration::from_secs(15);
+/// Age of a service at which an earlier backup is repeated. That backup can have a half-initialized
+/// database, and would be the only one for a whole interval.
+const SETUP_TIME: Duration = Duration::from_secs(600);
 /// Maximum number of replicas beyond the requested ones, while some are being replaced.
 const SPARE_REPLICAS_MAX: usize = 3;
 
@@ -388,8 +391,12 @@ impl Planner<'_> {
             false => group.current_point_on(node).is_some(),
         };
         if can_start && self.is_ready(node) {
-            let due_at =
-                statuses.iter().map(|status| self.due_at(status, *interval)).min().filter(|_| has_source);
+            let set_up_at = group.services.iter().map(|it| it.meta.created_at.plus(SETUP_TIME)).max();
+            let due_at = |status: &WorkStatus| {
+                let repeat_at = set_up_at.filter(|at| status.succeeded_at < Some(*at));
+                repeat_at.into_iter().fold(self.due_at(status, *interval), Timestamp::min)
+            };
+            let due_at = statuses.iter().map(due_at).min().filter(|_| has_source);
             let job = Job::BackUp { volumes: volumes.clone(), node, destination: offsite.changed_at };
             let requested_at = statuses.iter().filter_map(|status| status.requested_at).max();
             self.plan.jobs.push(PlannedJob { job, due_at, version: (version, requested_at) });

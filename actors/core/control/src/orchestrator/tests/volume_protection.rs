@@ -265,7 +265,14 @@ fn backup_uses_a_replica_or_else_a_local_copy() {
         world.write(Work::Backup("data".into()).write(WorkChange::Succeeded { at, request }));
         assert!(!world.due_jobs().iter().any(is_backup));
         assert_eq!(world.replicas(), [holder]);
-        world.wait(seconds(49 * 3600));
+        // The first backup may be from the service's setup, so it is repeated once.
+        world.wait(seconds(600));
+        assert!(world.due_jobs().iter().any(is_backup));
+        let at = world.now;
+        world.write(Work::Backup("data".into()).write(WorkChange::Succeeded { at, request: None }));
+        world.wait(seconds(3600));
+        assert!(!world.due_jobs().iter().any(is_backup));
+        world.wait(seconds(48 * 3600));
         assert!(world.due_jobs().iter().any(is_backup));
         assert!(world.alert_texts().contains("the backup of volume data is 2 days old"));
     }
