@@ -247,6 +247,8 @@ fn tutorial(lab: &mut Lab, _: Peer) -> Result<()> {
 }
 
 /// Runs a manager and a worker from the binaries in `SHOAL_ARM64_DIR`, through `qemu-user-static`.
+/// They run their tasks as processes, because the emulator lacks `IP_TRANSPARENT`, which the proxy
+/// needs for containers.
 fn mixed_architectures(lab: &mut Lab, peer: Peer) -> Result<()> {
     let absent = || requirements::absent("runnable arm64 binaries in SHOAL_ARM64_DIR", "qemu-user-static");
     let dir = PathBuf::from(std::env::var_os("SHOAL_ARM64_DIR").ok_or_else(absent)?);
@@ -254,26 +256,23 @@ fn mixed_architectures(lab: &mut Lab, peer: Peer) -> Result<()> {
     shoal(&["--version"]).map_err(|_| absent())?;
     lab.discard_after_use();
     let mut cluster = Cluster::form(lab, peer, 2, 0)?;
+    // Emulated nodes are slow enough to be declared down.
+    cluster.shoal(1, &["swarm", "update", "--dispatcher-heartbeat", "10s"])?;
     for (host, role) in [(3, Role::Manager), (4, Role::Worker)] {
         cluster.lab.host_mut(host).use_node(Some(dir.join("node")));
-        cluster.start(host)?;
+        cluster.lab.host_mut(host).start_node(&["--engine", "process"])?;
         cluster.join(host, role, 1)?;
     }
     cluster.await_ready(1, 4)?;
     let socket = format!("unix://{}", cluster.socket(3).display());
-    shoal(&["--host", &socket, "network", "create", "--driver", "overlay", "back"])?;
-    let create =
-        "service create --name web --mode global --network back --publish 8080:80 --init busybox sh -c";
-    let server = "mkdir /www; hostname >/www/index.html; exec httpd -f -h /www";
-    shoal(&[&["--host", &socket], &create.split(' ').collect::<Vec<_>>()[..], &[server]].concat())?;
-    let mut tasks = std::collections::BTreeSet::new();
-    eventually("all tasks to respond through an arm64 node", || {
-        tasks.insert(cluster.lab.host(5).http(&format!("{}:8080", address(4)), "/")?.text());
-        ensure!(tasks.len() == 4, "only {tasks:?} have responded");
-        Ok(())
-    })?;
+    let on_arm64 =
+        |line: &str| shoal(&[&["--host", &socket], &line.split(' ').collect::<Vec<_>>()[..]].concat());
+    let create = "service create --detach --no-resolve-image --name hello --mode global busybox sleep 1d";
+    cluster.docker(1, &create.split(' ').collect::<Vec<_>>())?;
+    eventually("a task on each node", || ensure_contains(&on_arm64("service ls")?, "4/4"))
+        .with_context(|| cluster.why("hello"))?;
     // The quorum now depends on the arm64 manager.
     cluster.kill(1)?;
     eventually("a write", || cluster.shoal(2, &["node", "update", "--label-add", "arch=arm64", "h4"]))?;
-    ensure_contains(&shoal(&["--host", &socket, "node", "inspect", "h4"])?, "arm64")
+    eventually("the write on the arm64 manager", || ensure_contains(&on_arm64("node inspect h4")?, "arm64"))
 }
