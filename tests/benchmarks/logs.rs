@@ -29,7 +29,7 @@ fn printer(lines: usize, pause: &str) -> String {
     format!(
         r#"BEGIN {{ for (i = 1; i <= {lines}; i++) {{
             printf "level=info request=%07x%07x client=10.%d.%d.7 method=GET path=/api/v1/orders/%d/items ",
-              rand() * 2^28, rand() * 2^28, rand() * 255, rand() * 255, rand() * 1e6
+              rand() * 268435455, rand() * 268435455, rand() * 255, rand() * 255, rand() * 1e6
             printf "agent=\"Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0\" "
             printf "upstream=orders.internal:8000 bytes=%d ms=%d result=%s\n",
               rand() * 1e5, rand() * 900, i % {MATCH_INTERVAL} ? "ok" : "timeout"
@@ -81,6 +81,8 @@ fn collect(lab: &mut Lab) -> Result<Vec<Row>> {
         }
         *engine.of(peer) =
             percent(worker.engine_cpu_time()?.saturating_sub(before).div_duration_f64(WATCHED));
+        let printed = cluster.docker(1, &["service", "logs", "web"])?.lines().count();
+        ensure!(printed as u64 >= 900 * WATCHED.as_secs(), "the task printed only {printed} lines");
         lab.reset()?;
     }
     Ok(vec![cpu, memory, engine])
