@@ -185,6 +185,15 @@ async fn keep_end(stream: Option<impl AsyncRead + Unpin>, end: &mut Vec<u8>) {
 fn summarize(errors: &[u8]) -> Option<String> {
     let text = String::from_utf8_lossy(errors);
     let text = text.split("Is there a repository at").next().unwrap_or_default();
+    // restic can exit before it has relayed ssh's last line, which has the cause.
+    if ["REMOTE HOST IDENTIFICATION HAS CHANGED", "Host key verification failed"]
+        .iter()
+        .any(|it| text.contains(it))
+    {
+        return Some(
+            "the server's host key is not among the known hosts: check --known-hosts-file".to_owned(),
+        );
+    }
     let message = |line: &str| {
         let json = serde_json::from_str::<serde_json::Value>(line).ok();
         let message =
