@@ -279,5 +279,7 @@ pub(super) fn storage(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(bash(&data, "sha256sum file")? == content, "the move changed the data");
     let moves = cluster.api(1).get("/shoal/v1/volume-moves")?;
     ensure!(moves[0]["CopiedBytes"].as_u64() < Some(1 << 20), "the move did not use the replica: {moves}");
-    ensure_contains(&lab.host(1).metrics()?.text(), "shoal_volume_size_bytes{volume=\"data\"} 335")
+    eventually("the size to be measured", || {
+        ensure_contains(&lab.host(1).metrics()?.text(), "shoal_volume_size_bytes{volume=\"data\"} 335")
+    })
 }
