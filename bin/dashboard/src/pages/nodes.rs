@@ -14,8 +14,7 @@ use crate::visit::Visit;
 pub(crate) fn show(visit: &Visit) -> Page {
     let labels = |node: &&Arc<Node>| {
         // Every node that was installed over SSH has this label, which would crowd out the others.
-        let shown = node.spec.labels.iter().filter(|(name, _)| *name != "ssh-address");
-        Cell::code(shown.map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" "))
+        Cell::code(labels_text(node.spec.labels.iter().filter(|(name, _)| *name != "ssh-address")))
     };
     let mut page = Page::new("Nodes");
     page.subtitle("The hosts of the cluster. Nodes that are not ready come first.");
@@ -23,8 +22,8 @@ pub(crate) fn show(visit: &Visit) -> Page {
     page
 }
 
-pub(super) fn labels_text(node: &Node) -> String {
-    node.spec.labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
+pub(super) fn labels_text<'a>(labels: impl Iterator<Item = (&'a String, &'a String)>) -> String {
+    labels.map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
 }
 
 pub(super) fn task_count(state: &State, node: &Node) -> usize {

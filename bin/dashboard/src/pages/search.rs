@@ -32,7 +32,12 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
         add(kind, &service.spec.name, services::url(service), details.join(" "));
     }
     for node in state.nodes() {
-        add("Node", &node_name(node), links::node(node.id), super::nodes::labels_text(node));
+        add(
+            "Node",
+            &node_name(node),
+            links::node(node.id),
+            super::nodes::labels_text(node.spec.labels.iter()),
+        );
     }
     for Volume { name, .. } in visit.get::<Vec<Volume>>(volumes::PATH).await? {
         add("Volume", &name, links::volume(&name), String::new());
