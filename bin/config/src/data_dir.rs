@@ -49,7 +49,14 @@ fn holder(pid: &Option<u32>) -> String {
 pub struct DataDir {
     path: PathBuf,
     /// The kernel releases the lock when the file is closed, even if the process is killed.
-    _lock: File,
+    lock: File,
+}
+
+impl Drop for DataDir {
+    fn drop(&mut self) {
+        // Closing is not enough: a child that another thread is starting shares the file until its exec.
+        let _ = self.lock.unlock();
+    }
 }
 
 impl DataDir {
@@ -61,7 +68,7 @@ impl DataDir {
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
         make_private(path)?;
         let lock = lock(path)?;
-        Ok(Self { path: path.to_owned(), _lock: lock })
+        Ok(Self { path: path.to_owned(), lock })
     }
 
     /// Like [`Self::open`], for the directory of a node, whose version it checks and records.
@@ -174,6 +181,15 @@ mod tests {
         let path = parent.path().join("file");
         std::fs::write(&path, "x").expect("write");
         assert!(matches!(DataDir::open(&path), Err(DataDirError::NotDirectory(p)) if p == path));
+    }
+
+    #[test]
+    fn drop_releases_lock_despite_inherited_descriptor() {
+        let parent = tempfile::tempdir().expect("tempdir");
+        let dir = DataDir::open(parent.path()).expect("opens");
+        let _inherited = dir.lock.try_clone().expect("dup");
+        drop(dir);
+        DataDir::open(parent.path()).expect("free again");
     }
 
     /// Runs as the child process of `second_process_is_rejected_with_holder_pid`.
