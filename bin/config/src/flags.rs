@@ -122,7 +122,7 @@ pub(super) struct Flags {
     #[arg(long, value_name = "FORMAT")]
     pub(super) log_format: Option<String>,
     /// Log level: error, warn, info, debug, trace, or filters such as info,shoal_net=debug
-    /// [default: info].
+    /// [default: info,openraft=warn].
     #[arg(long, value_name = "LEVEL")]
     pub(super) log_level: Option<String>,
 }

@@ -158,7 +158,10 @@ impl Default for NodeConfig {
             name: None,
             labels: BTreeMap::new(),
             log_format: LogFormat::Text,
-            log_level: Targets::new().with_default(LevelFilter::INFO),
+            // At `info`, openraft logs every vote and snapshot with its internal state.
+            log_level: Targets::new()
+                .with_default(LevelFilter::INFO)
+                .with_target("openraft", LevelFilter::WARN),
         }
     }
 }
