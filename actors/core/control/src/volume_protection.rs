@@ -394,7 +394,8 @@ impl Planner<'_> {
             let set_up_at = group.services.iter().map(|it| it.meta.created_at.plus(SETUP_TIME)).max();
             let due_at = |status: &WorkStatus| {
                 let repeat_at = set_up_at.filter(|at| status.succeeded_at < Some(*at));
-                repeat_at.into_iter().fold(self.due_at(status, *interval), Timestamp::min)
+                let regular = self.due_at(status, *interval);
+                repeat_at.map_or(regular, |at| at.min(regular))
             };
             let due_at = statuses.iter().map(due_at).min().filter(|_| has_source);
             let job = Job::BackUp { volumes: volumes.clone(), node, destination: offsite.changed_at };

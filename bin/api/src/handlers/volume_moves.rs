@@ -1,6 +1,5 @@
 //! Moves volumes between nodes, exports them, and imports volumes on this node.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use hyper::StatusCode;
 use shoal_api_types::v1;
 use shoal_control::volume_moves::{MoveError, MoveRequest, cancel_moves, plan_moves};
 use shoal_model::{BoxFuture, MoveId, MoveWrite, NodeId};
-use shoal_state::storage::{DataReader, VolumeError};
+use shoal_state::storage::{self, DataReader, VolumeError};
 use shoal_state::store::Write;
 use tokio::time::timeout;
 
@@ -121,29 +120,16 @@ pub(crate) async fn export(context: &Context, name: &str, query: &Query) -> Resu
     })
 }
 
-/// Returns the node whose copy is exported, or `None` to use the local one. Pinned copies come first,
-/// because the others can be outdated.
+/// Returns the node whose copy is exported, or `None` to use the local one.
 fn export_source(context: &Context, name: &str, wanted: Option<&str>) -> Result<Option<NodeId>, HttpError> {
     if let Some(node) = wanted {
         return Ok(Some(nodes::resolve(context, &context.api.state()?, node)?.id));
     }
     let Ok(state) = context.api.state() else { return Ok(None) };
-    let Some(volume) = state.volume(name) else { return Ok(None) };
-    let mut nodes: BTreeSet<_> = volume.pins.values().map(|pin| pin.node).collect();
-    if nodes.is_empty() {
-        nodes.extend(volume.copies.keys());
-    }
-    if context.api.local().node_id.is_some_and(|own| nodes.contains(&own)) {
-        return Ok(None);
-    }
-    if nodes.len() > 1 {
-        let names: Vec<_> = nodes.iter().filter_map(|id| Some(state.node(*id)?.name())).collect();
-        return Err(HttpError::conflict(format!(
-            "volume {name} is on several nodes: select one of {} with --node",
-            names.join(", ")
-        )));
-    }
-    Ok(nodes.pop_first())
+    storage::export_source(&state, name, context.api.local().node_id).map_err(|nodes| {
+        let names = storage::node_names(&state, &nodes);
+        HttpError::conflict(format!("volume {name} is on several nodes: select one of {names} with --node"))
+    })
 }
 
 struct Upload(Body);

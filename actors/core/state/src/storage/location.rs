@@ -187,11 +187,30 @@ pub fn unavailable_message(state: &State, volume: &str, node: NodeId, problem: &
 #[must_use]
 pub fn recovery_remedy(state: &State, volume: &str, lost: NodeId) -> Option<String> {
     let record = state.protection().volumes.get(volume)?;
-    if record.replicas.iter().any(|(node, replica)| *node != lost && replica.point.is_some()) {
-        return Some(format!("To continue from a replica, run `shoal volume promote {volume}`"));
+    let has_replica = record.replicas.iter().any(|(node, replica)| *node != lost && replica.point.is_some());
+    let (source, command) = match has_replica {
+        true => ("replica", format!("promote {volume}")),
+        false => record.last_snapshot.as_ref().map(|_| ("backup", format!("restore {volume} --replace")))?,
+    };
+    Some(format!("To continue from a {source}, without the later writes, run `shoal volume {command}`"))
+}
+
+/// Returns the node whose copy of a volume is exported, or `None` for the copy on `own`. Pinned copies
+/// come first, because the others can be outdated.
+///
+/// # Errors
+/// Returns the candidates if there are several, and `own` is not among them.
+pub fn export_source(state: &State, volume: &str, own: Option<NodeId>) -> Result<Option<NodeId>, Nodes> {
+    let Some(volume) = state.volume(volume) else { return Ok(None) };
+    let mut nodes: Nodes = volume.pins.values().map(|pin| pin.node).collect();
+    if nodes.is_empty() {
+        nodes.extend(volume.copies.keys());
     }
-    let restore = format!("To continue from a backup, run `shoal volume restore {volume} --replace`");
-    record.last_snapshot.as_ref().map(|_| restore)
+    match nodes.len() {
+        _ if own.is_some_and(|own| nodes.contains(&own)) => Ok(None),
+        0 | 1 => Ok(nodes.pop_first()),
+        _ => Err(nodes),
+    }
 }
 
 pub fn node_names(state: &State, nodes: &Nodes) -> String {

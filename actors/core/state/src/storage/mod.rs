@@ -26,7 +26,7 @@ pub use groups::{follows, group, scope_on, services_of};
 pub(crate) use location::claims;
 pub use location::pin_change;
 pub use location::{Requirement, VolumeConflict, pinned_volumes, requirement};
-pub use location::{node_names, recovery_remedy, unavailable_message};
+pub use location::{export_source, node_names, recovery_remedy, unavailable_message};
 pub use moves::{MOVES_MAX, awaited_node, image_of, images_of_move, is_moving_to, is_queued};
 pub use moves::{is_being_renamed, is_pinned_to, is_task_held, overlaps, pinned_services, tasks_on};
 pub(crate) use pin::stop_tasks;

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use shoal_model::labels::DRAIN_DEADLINE;
 use shoal_model::{FoundCopy, MountKind, PortConfig, PortMode, StampChange, UpdateOrder, VolumeScope};
-use shoal_state::storage::{PinError, PinRequest, forget, pin, unpin, waits_for_volume};
+use shoal_state::storage::{PinError, PinRequest, export_source, forget, pin, unpin, waits_for_volume};
 
 use super::with_scheduler::*;
 use super::*;
@@ -79,6 +79,18 @@ fn task_is_placed_on_node_with_existing_volume() {
     world.replicated(1, with_volume("data"));
     world.settle();
     assert_eq!(world.placement(S), [2]);
+}
+
+#[test]
+fn export_prefers_pinned_copy_and_rejects_ambiguous_ones() {
+    let mut world = World::scheduled(3);
+    let source = |world: &World, own| export_source(&world.state, "data", Some(n(own)));
+    assert_eq!(source(&world, 1), Ok(None));
+    (2..=3).for_each(|node| world.report_volume(n(node), "data", VolumeScope::Local));
+    assert_eq!((source(&world, 1), source(&world, 2)), (Err([n(2), n(3)].into()), Ok(None)));
+    world.replicated(1, on_host("h3"));
+    world.settle();
+    assert_eq!((source(&world, 2), source(&world, 3)), (Ok(Some(n(3))), Ok(None)));
 }
 
 #[test]
