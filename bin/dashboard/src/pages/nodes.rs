@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use shoal_api::status::{gauges, node_name, node_status_label, role_label};
+use shoal_model::labels::SSH_LABEL;
 use shoal_model::{Node, NodeState};
 use shoal_state::store::State;
 
@@ -14,7 +15,7 @@ use crate::visit::Visit;
 pub(crate) fn show(visit: &Visit) -> Page {
     let labels = |node: &&Arc<Node>| {
         // Every node that was installed over SSH has this label, which would crowd out the others.
-        Cell::code(labels_text(node.spec.labels.iter().filter(|(name, _)| *name != "ssh-address")))
+        Cell::code(labels_text(node.spec.labels.iter().filter(|(name, _)| *name != SSH_LABEL)))
     };
     let mut page = Page::new("Nodes");
     page.subtitle("The hosts of the cluster. Nodes that are not ready come first.");

@@ -17,8 +17,9 @@ use std::path::PathBuf;
 
 use futures_util::future::join_all;
 use shoal_api_types::{Node, Peer, Swarm, SystemInfo};
+use shoal_model::labels::SSH_LABEL;
 
-use self::plan::{Checked, Goal, Membership, SSH_LABEL, Setup, Step};
+use self::plan::{Checked, Goal, Membership, Setup, Step};
 pub(super) use self::session::wait;
 use self::session::{PARALLEL_HOSTS_MAX, Session, accept, inspect, resumable};
 use self::source::{PackageFiles, Source};

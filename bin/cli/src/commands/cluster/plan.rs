@@ -5,14 +5,13 @@ use std::fmt;
 use std::net::Ipv4Addr;
 
 use shoal_api_types::{Node, Service};
+use shoal_model::labels::SSH_LABEL;
 
 use super::facts::Facts;
 use crate::args::Role;
 use crate::host::SshHost;
 use crate::output::sanitize;
 
-/// The node label with the address at which `cluster upgrade` logs in.
-pub(super) const SSH_LABEL: &str = "ssh-address";
 /// `packaging/build` rejects a release that needs a newer version.
 const GLIBC_MIN: &str = "2.35";
 const ENGINE_MIN: &str = "20.10";
