@@ -31,7 +31,7 @@ pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Hello {
-    /// Tells a later daemon which variants a retired proxy can read.
+    /// The proxy's version, which determines the messages that it can decode.
     pub(super) version: ShoalVersion,
     /// Identifies the proxy's program and settings.
     pub(super) fingerprint: Vec<u8>,
