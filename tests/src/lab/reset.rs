@@ -48,15 +48,15 @@ impl Host {
     }
 
     /// Returns a script that kills tasks run as plain processes, which outlive the node, deletes
-    /// the node's data and restores the host's network settings. Steps with nothing to undo fail
-    /// silently.
+    /// the node's data and replicas, and restores the host's network settings. Steps with nothing to
+    /// undo fail silently.
     fn cleanup_script(&self) -> String {
         let data = self.node_data();
-        let data = data.display();
+        let (data, dir) = (data.display(), self.dir().display());
         format!(
             "exec 2>/dev/null; set +e
             grep -hos '\"pid\":[0-9]*' {data}/processes/*/record.json | cut -d: -f2 | xargs -rI{{}} kill -KILL -- -{{}}
-            umount {data}; rm -rf {data}
+            umount {data}; rm -rf {data} {dir}/engine/shoal-replicas
             ip link set dev eth0 mtu 1500
             sysctl -qw net.ipv4.ip_local_port_range='32768 60999'
             ip link delete shoal-ingress
