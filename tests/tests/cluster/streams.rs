@@ -26,10 +26,6 @@ const CLIENT: usize = 3;
 /// Hosts through which the client reaches the task on h2: h2 itself and another node.
 const INGRESS_HOSTS: [(&str, usize); 2] = [("local", 2), ("remote", 1)];
 const PORT: u16 = 8080;
-/// A transfer size that exceeds all buffers on the path.
-const LARGE: u64 = 64 << 20;
-/// Upper bound on buffered bytes: the socket buffers of three TCP connections.
-const BUFFERED_MAX: u64 = 40 << 20;
 
 /// Forms a cluster with one task on h2, published on h1 and h2.
 fn form(lab: &mut Lab, peer: Peer) -> Result<Cluster<'_>> {
@@ -193,7 +189,20 @@ fn await_stall(cluster: &Cluster<'_>, host: usize, key: &str) -> Result<u64> {
     text.trim_start_matches("sent ").parse().with_context(|| format!("unexpected report for {key}: {text}"))
 }
 
+/// Returns an upper bound on the bytes in the socket buffers of three TCP connections. The largest
+/// receive buffer is 6 MiB or 32 MiB, depending on the kernel.
+fn buffered_max() -> Result<u64> {
+    let largest = |name: &str| -> Result<u64> {
+        let sizes = std::fs::read_to_string(format!("/proc/sys/net/ipv4/{name}"))?;
+        Ok(sizes.split_whitespace().last().unwrap_or_default().parse()?)
+    };
+    Ok(3 * (largest("tcp_rmem")? + largest("tcp_wmem")?) + (10 << 20))
+}
+
 fn slow_readers(lab: &mut Lab, peer: Peer) -> Result<()> {
+    const GROWTH_MAX: u64 = 64 << 20;
+    let buffered_max = buffered_max()?;
+    let size = buffered_max + (24 << 20);
     let cluster = form(lab, peer)?;
     for (route, host) in INGRESS_HOSTS {
         let memory = || -> Result<[u64; 2]> {
@@ -201,21 +210,24 @@ fn slow_readers(lab: &mut Lab, peer: Peer) -> Result<()> {
         };
         let before = memory()?;
         let keys: Vec<String> = (0..6).map(|number| format!("{route}-{number}")).collect();
-        let open = |key: &String| raw(&cluster, host, &format!("{key} give {LARGE}"));
+        let open = |key: &String| raw(&cluster, host, &format!("{key} give {size}"));
         let mut streams = keys.iter().map(open).collect::<Result<Vec<_>>>()?;
         // None of these clients reads. The task's writes must block without affecting other
         // clients.
         for key in &keys {
             let sent = await_stall(&cluster, host, key)?;
-            println!("{route}, {key}: {sent} of {LARGE} bytes are in flight");
-            ensure!(sent < BUFFERED_MAX, "{route}: {sent} bytes are buffered for a stalled reader");
+            println!("{route}, {key}: {sent} of {size} bytes are in flight");
+            ensure!(sent < buffered_max, "{route}: {sent} bytes are buffered for a stalled reader");
         }
         let stats = load(&cluster, CLIENT, &mesh::at(host, PORT), &["requests=100", "clients=4"])?;
         ensure!(lost(&stats) == 0, "{route}: requests were lost while other readers were stalled: {stats}");
         for (host, (before, now)) in (1..).zip(before.into_iter().zip(memory()?)) {
             let grown = now.saturating_sub(before);
             println!("{route}: h{host} grew by {} KiB", grown >> 10);
-            ensure!(grown < LARGE, "{route}: h{host} buffers unread data: its memory grew by {grown} bytes");
+            ensure!(
+                grown < GROWTH_MAX,
+                "{route}: h{host} buffers unread data: its memory grew by {grown} bytes"
+            );
         }
         // A reset unblocks the task. The remaining clients eventually receive all data.
         reset_connection(streams.remove(0))?;
@@ -229,7 +241,7 @@ fn slow_readers(lab: &mut Lab, peer: Peer) -> Result<()> {
         });
         for reader in reading.collect::<Vec<_>>() {
             let got = reader.join().ok().context("a reader panicked")??;
-            ensure!(got == LARGE, "{route}: expected {LARGE} bytes, received {got}");
+            ensure!(got == size, "{route}: expected {size} bytes, received {got}");
         }
     }
     await_none_open(&cluster)
