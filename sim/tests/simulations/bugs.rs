@@ -46,7 +46,7 @@ fn shrunk_plan_reproduces_the_failure() {
     let file = dir.path().join("small.json");
     let file = file.to_str().unwrap();
     let seed = first("lost-update", &SHORT);
-    let args = ["shrink", "--seed", &seed, "--bug", "lost-update", "--runs", "60", "-o", file];
+    let args = ["shrink", "--seed", &seed, "--bug", "lost-update", "--runs", "300", "-o", file];
     let shrunk = sim(&[&args[..], &SHORT].concat());
     assert_eq!(shrunk.status.code(), Some(0), "{shrunk:?}");
     let plan: serde_json::Value = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
