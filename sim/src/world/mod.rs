@@ -138,6 +138,10 @@ impl World {
 
     async fn start_node(&mut self, number: usize) -> anyhow::Result<()> {
         let host = &mut self.hosts[number - 1];
+        if self.corrupted.contains(&number) {
+            // On a full disk, a manager starts without reading its log, which would hide the damage.
+            host.disk.set_full(false);
+        }
         let started = match host.start().await {
             Ok(()) => host.unlock(&self.unlock_keys).await,
             rejected => rejected,
