@@ -30,6 +30,15 @@ fn find(bug: Bug, args: &cli::Bugs) -> anyhow::Result<Option<(u64, Outcome)>> {
     }
 }
 
+/// Returns an error if `seed` also fails without a bug, because its failure then detects nothing.
+fn ensure_passes(seed: u64, args: &cli::Bugs) -> anyhow::Result<()> {
+    let kind = Kind { bug: None, ..args.kind.clone() };
+    let ended = jobs::any(&mut vec![jobs::start(seed, &many::run_args(seed, &kind))?])?;
+    let has_passed = ended.is_some_and(|ended| ended.outcome.code == 0);
+    anyhow::ensure!(has_passed, "seed {seed} also fails without an injected bug: fix that failure first");
+    Ok(())
+}
+
 /// Formats one row of the Markdown results table.
 fn table_row(bug: Bug, args: &cli::Bugs, found: Option<&(u64, Outcome)>) -> String {
     let Some((seed, outcome)) = found else {
@@ -48,6 +57,9 @@ pub(crate) fn run(args: &cli::Bugs) -> anyhow::Result<ExitCode> {
     let (mut count, started_at) = (0, Instant::now());
     for bug in &bugs {
         let found = find(*bug, args)?;
+        if let Some((seed, _)) = &found {
+            ensure_passes(*seed, args)?;
+        }
         count += usize::from(found.is_some());
         println!("{}", table_row(*bug, args, found.as_ref()));
     }
