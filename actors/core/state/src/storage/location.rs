@@ -188,9 +188,12 @@ pub fn unavailable_message(state: &State, volume: &str, node: NodeId, problem: &
 pub fn recovery_remedy(state: &State, volume: &str, lost: NodeId) -> Option<String> {
     let record = state.protection().volumes.get(volume)?;
     let has_replica = record.replicas.iter().any(|(node, replica)| *node != lost && replica.point.is_some());
-    let (source, command) = match has_replica {
-        true => ("replica", format!("promote {volume}")),
-        false => record.last_snapshot.as_ref().map(|_| ("backup", format!("restore {volume} --replace")))?,
+    let (source, command) = if has_replica {
+        ("replica", format!("promote {volume}"))
+    } else if record.last_snapshot.is_some() {
+        ("backup", format!("restore {volume} --replace"))
+    } else {
+        return None;
     };
     Some(format!("To continue from a {source}, without the later writes, run `shoal volume {command}`"))
 }
@@ -206,11 +209,10 @@ pub fn export_source(state: &State, volume: &str, own: Option<NodeId>) -> Result
     if nodes.is_empty() {
         nodes.extend(volume.copies.keys());
     }
-    match nodes.len() {
-        _ if own.is_some_and(|own| nodes.contains(&own)) => Ok(None),
-        0 | 1 => Ok(nodes.pop_first()),
-        _ => Err(nodes),
+    if own.is_some_and(|own| nodes.contains(&own)) {
+        return Ok(None);
     }
+    if nodes.len() > 1 { Err(nodes) } else { Ok(nodes.pop_first()) }
 }
 
 pub fn node_names(state: &State, nodes: &Nodes) -> String {
