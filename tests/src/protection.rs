@@ -1,6 +1,6 @@
 //! Applications, storage and checks for the replicas and backups of volumes.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -131,12 +131,6 @@ pub fn host_of(object: &Value) -> Result<usize> {
         .with_context(|| format!("no host in {object}"))
 }
 
-/// Returns the directory in which a host keeps its replicas.
-#[must_use]
-pub fn replica_dir(lab: &Lab, host: usize) -> PathBuf {
-    lab.host(host).dir().join("engine/shoal-replicas")
-}
-
 /// Copies the replicas of `volumes` on `host` into `to`, and returns the content of their `point`
 /// files. Fails if a round interferes.
 pub fn copy_replicas(lab: &Lab, host: usize, volumes: &[&str], to: &Path) -> Result<String> {
@@ -148,7 +142,7 @@ pub fn copy_replicas(lab: &Lab, host: usize, volumes: &[&str], to: &Path) -> Res
         volumes.join(" "),
         to.display()
     );
-    bash(&replica_dir(lab, host), &script)
+    bash(&lab.host(host).replica_dir(), &script)
 }
 
 /// Mounts a new XFS file system of this size on `dir` of a host. Returns the path of its image.

@@ -46,6 +46,11 @@ impl Host {
         self.dir().join("node")
     }
 
+    /// Returns the directory in which the node keeps its volume replicas.
+    pub fn replica_dir(&self) -> PathBuf {
+        self.dir().join("engine/shoal-replicas")
+    }
+
     pub fn node_log(&self) -> PathBuf {
         self.dir().join("node.log")
     }

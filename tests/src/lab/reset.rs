@@ -51,12 +51,12 @@ impl Host {
     /// the node's data and replicas, and restores the host's network settings. Steps with nothing to
     /// undo fail silently.
     fn cleanup_script(&self) -> String {
-        let data = self.node_data();
-        let (data, dir) = (data.display(), self.dir().display());
+        let (data, replicas) = (self.node_data(), self.replica_dir());
+        let (data, replicas) = (data.display(), replicas.display());
         format!(
             "exec 2>/dev/null; set +e
             grep -hos '\"pid\":[0-9]*' {data}/processes/*/record.json | cut -d: -f2 | xargs -rI{{}} kill -KILL -- -{{}}
-            umount {data}; rm -rf {data} {dir}/engine/shoal-replicas
+            umount {data}; rm -rf {data} {replicas}
             ip link set dev eth0 mtu 1500
             sysctl -qw net.ipv4.ip_local_port_range='32768 60999'
             ip link delete shoal-ingress

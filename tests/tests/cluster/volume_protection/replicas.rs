@@ -133,7 +133,7 @@ pub(super) fn automatic_promotion(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 pub(super) fn crashes(lab: &mut Lab, peer: Peer) -> Result<()> {
     lab.discard_after_use();
-    let images = [4, 5].map(|host| mount_xfs(lab.host(host), &replica_dir(lab, host), "2G"));
+    let images = [4, 5].map(|host| mount_xfs(lab.host(host), &lab.host(host).replica_dir(), "2G"));
     let images = images.into_iter().collect::<Result<Vec<_>>>()?;
     let mut cluster = Cluster::form(lab, peer, 3, 2)?;
     create_ledger(
@@ -144,7 +144,7 @@ pub(super) fn crashes(lab: &mut Lab, peer: Peer) -> Result<()> {
     for turn in 0..16 {
         await_ledger(&cluster)?;
         let target = host_of(&await_replica(&cluster, "one", &Value::Null)?)?;
-        let (source, dir) = (9 - target, replica_dir(cluster.lab, target).display().to_string());
+        let (source, dir) = (9 - target, cluster.lab.host(target).replica_dir().display().to_string());
         // The delays spread the crashes over the next round, which starts when its first journal
         // appears.
         let started = format!(
@@ -244,7 +244,7 @@ pub(super) fn pauses(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 pub(super) fn storage(lab: &mut Lab, peer: Peer) -> Result<()> {
     lab.discard_after_use();
-    let dir = replica_dir(lab, 1).display().to_string();
+    let dir = lab.host(1).replica_dir().display().to_string();
     lab.host(1).inside().script(&format!("mkdir {dir}; mount -t tmpfs -o size=64m none {dir}"))?;
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     let create =
