@@ -47,12 +47,11 @@ impl<'a> Progress<'a> {
 
     /// Returns whether the slot had a task before the change and has ever been scheduled. A slot
     /// that was never scheduled does not block the update: its task is replaced and stays pending.
+    /// The task reaper keeps the tasks that show both facts, whatever the history limit.
     fn participates(&self, service: &Service) -> bool {
-        let is_old = |task: &&Arc<Task>| task.spec_version < service.task_spec_version;
-        // An assigned current task counts too, because the old task that was scheduled may have
-        // been pruned from the history.
-        let is_placed = self.current.is_some_and(|task| task.node_id.is_some());
-        self.slot.tasks.iter().any(|task| is_old(task) && (is_placed || was_scheduled(task)))
+        let tasks = &self.slot.tasks;
+        tasks.iter().any(|task| task.spec_version < service.task_spec_version)
+            && tasks.iter().any(|task| was_scheduled(task))
     }
 
     /// Returns whether the outdated task is meant to run but has never been scheduled.
@@ -63,7 +62,7 @@ impl<'a> Progress<'a> {
 
 /// Returns whether this task or a predecessor was scheduled. A restarted task may have no node yet,
 /// but its attempt count shows that an earlier task of its slot had one.
-fn was_scheduled(task: &Task) -> bool {
+pub(super) fn was_scheduled(task: &Task) -> bool {
     task.node_id.is_some() || task.attempts > 0
 }
 

@@ -14,6 +14,7 @@ use super::drain::is_evicted_by_drain;
 use super::pass::{ReconcilePass, StopWait};
 use super::reason::StopReason;
 use super::restart::is_attempt;
+use super::rolling_update::was_scheduled;
 use super::slot::SlotTasks;
 
 /// Time after which the tasks of a down node are marked as orphaned.
@@ -112,6 +113,9 @@ fn trim(
         .rev()
         .find(|task| updating && task.spec_version < service.task_spec_version)
         .map(|task| task.id);
+    // An update, even a later one, waits only for slots that have been scheduled before.
+    let is_waiting = slot.is_held() && !slot.holders().any(|task| was_scheduled(task));
+    let scheduled = ended.iter().rfind(|task| is_waiting && was_scheduled(task)).map(|task| task.id);
     // Keep the slot's previous task until the new one is scheduled: for services with mounts, the
     // scheduler prefers its node.
     let has_mounts = !service.spec.task.container.mounts.is_empty();
@@ -134,7 +138,7 @@ fn trim(
         let ran = task.status.state >= TaskState::Assigned;
         if ran && kept < keep {
             kept += 1;
-        } else if !counts && ![predecessor, previous, drained].contains(&Some(task.id)) {
+        } else if !counts && ![predecessor, scheduled, previous, drained].contains(&Some(task.id)) {
             forget(pass, task);
         }
     }

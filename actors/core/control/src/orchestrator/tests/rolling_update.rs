@@ -83,6 +83,27 @@ fn slot_awaiting_restart_counts_toward_update_parallelism() {
 }
 
 #[test]
+fn slot_that_lost_its_task_counts_toward_parallelism_with_any_history_limit() {
+    for limit in [0, 1, 5] {
+        let mut world = running(3, UpdateConfig::default());
+        world.set_history(limit);
+        update_to(&mut world, "b");
+        world.orchestrate();
+        // The restart of an outdated task is no attempt of the new spec, and has no node yet.
+        let failed = world.live().into_iter().rfind(|task| task.spec.container.image == "a").unwrap();
+        world.report(failed.id, TaskState::Failed);
+        world.act();
+        world.change_task(S, |task| {
+            task.container.image = "c".into();
+            task.placement.constraints.push("node.hostname==nowhere".parse().unwrap());
+        });
+        world.act();
+        let running = world.live().iter().filter(|task| task.status.state == TaskState::Running).count();
+        assert_eq!(running, 2, "history limit {limit}:\n{}", world.reasons.join("\n"));
+    }
+}
+
+#[test]
 fn update_after_failed_update_replaces_failed_slot_first() {
     let mut world = running(3, UpdateConfig::default());
     world.broken.insert("b".into());
