@@ -167,14 +167,22 @@ impl DispatcherActor {
         (leader != self.parts.node_id).then(|| ManagerAddr { node_id: leader, addr: addr.to_string() })
     }
 
-    fn open(&mut self, request: OpenSession, ctx: &mut Context<Self>) -> SessionReply {
+    /// `confirmed` is the term whose leadership a quorum has confirmed since the request arrived.
+    fn open(
+        &mut self,
+        request: OpenSession,
+        confirmed: Option<u64>,
+        ctx: &mut Context<Self>,
+    ) -> SessionReply {
         let OpenSession { node, source, request: SessionRequest { description, incarnation }, outbox } =
             request;
         let (state, now, hint) = (self.parts.raft.state(), self.now(), self.hint());
         if state.is_removed(node) {
             return SessionReply::Removed;
         }
-        let Some(leading) = &mut self.leading else { return SessionReply::Elsewhere(hint) };
+        let Some(leading) = self.leading.as_mut().filter(|leading| Some(leading.term) == confirmed) else {
+            return SessionReply::Elsewhere(hint);
+        };
         self.counter += 1;
         let session = SessionId(self.counter);
         let hello = Hello { incarnation, description, source: Some(source) };
@@ -501,10 +509,14 @@ pub(super) struct OpenSession {
 }
 
 impl Handler<OpenSession> for DispatcherActor {
-    type Result = MessageResult<OpenSession>;
+    type Result = ResponseActFuture<Self, SessionReply>;
 
-    fn handle(&mut self, request: OpenSession, ctx: &mut Context<Self>) -> Self::Result {
-        MessageResult(self.open(request, ctx))
+    /// A session starts with the node's complete assignment set, and the node stops all other tasks.
+    /// A deposed leader's set lacks the newer ones, so a quorum must first confirm the leadership.
+    fn handle(&mut self, request: OpenSession, _: &mut Context<Self>) -> Self::Result {
+        let (raft, term) = (self.parts.raft.clone(), self.leading.as_ref().map(|leading| leading.term));
+        let confirmed = async move { raft.confirm_leadership(term?).await.then_some(term?) };
+        Box::pin(confirmed.into_actor(self).map(|term, actor, ctx| actor.open(request, term, ctx)))
     }
 }
 

@@ -20,7 +20,7 @@ use super::term::while_leading;
 use crate::clock::LeaderClock;
 use crate::peer_addresses::PeerAddresses;
 
-const BARRIER_RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+const QUORUM_RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 /// Maximum number of nodes that are notified of an election at once, which paces their reconnection.
 const NOTICES_MAX: usize = 8;
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -70,7 +70,13 @@ impl Announcer {
 
     /// Notifies the nodes, managers first, so that they need not wait for the old leader's timeout.
     /// A node that misses the notice finds the leader by itself.
-    async fn notify_nodes(&self) {
+    async fn notify_nodes(&self, term: u64) {
+        // After a partition, a deposed leader can resume its term before it learns of the next one.
+        // Its notice would end the nodes' sessions with the real leader.
+        let mut backoff = QUORUM_RETRY;
+        while !self.raft.confirm_leadership(term).await {
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
         let mut nodes: Vec<(bool, NodeId, _)> = Vec::new();
         for node in self.raft.state().nodes().filter(|node| !node.is_down()) {
             let addr = node.description.as_ref().and_then(|it| it.addr.parse().ok());
@@ -97,7 +103,7 @@ impl Announcer {
             }
         }
         self.record_leader();
-        tokio::join!(biased; self.activate_actors(term), self.notify_nodes());
+        tokio::join!(biased; self.activate_actors(term), self.notify_nodes(term));
     }
 
     async fn activate_actors(&self, term: u64) {
@@ -111,7 +117,7 @@ impl Announcer {
             drop(announced);
             // Their last proposals must be in the state before they decide again.
             let barrier = || Command { term: Some(term), at: self.clock.reading()(), ..Command::default() };
-            let mut backoff = BARRIER_RETRY;
+            let mut backoff = QUORUM_RETRY;
             while self.raft.propose(barrier()).await.is_err() {
                 tokio::time::sleep(backoff.next_delay()).await;
             }
