@@ -107,7 +107,9 @@ impl FailureDelays {
         activity: &Activity,
         pins: &Pins,
     ) -> Vec<String> {
-        if has_malicious_worker || !snapshot.faults.is_empty() {
+        // A node that has missed the restart of a CA rotation rejects its managers for a minute.
+        let may_distrust = self.state.root_rotation().is_some() && self.state.nodes().any(|it| it.is_down());
+        if has_malicious_worker || may_distrust || !snapshot.faults.is_empty() {
             self.record_interruption();
         }
         let dead = (1..=snapshot.hosts).filter(|host| !snapshot.nodes.contains_key(host));

@@ -1,6 +1,6 @@
 //! Checks failure detection: healthy, reachable nodes are not marked down, and dead nodes are.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_model::time_scale::TimeScale;
@@ -45,6 +45,7 @@ impl FailureDetectionChecker {
     pub(super) fn observe(
         &mut self,
         (leader, term): (usize, u64),
+        voters: &BTreeSet<usize>,
         state: &State,
         history: &WorldHistory,
         hosts: usize,
@@ -86,7 +87,7 @@ impl FailureDetectionChecker {
             if long
                 && still_ready
                 && history.dead(host, DETECTION_DEADLINE)
-                && is_leader_healthy(leader, history, hosts)
+                && is_leader_healthy(leader, voters, history, hosts)
             {
                 found.push(format!(
                     "h{host} has been dead for {DETECTION_DEADLINE:?}, but h{leader} reports it as ready"
@@ -97,10 +98,12 @@ impl FailureDetectionChecker {
     }
 }
 
-/// Returns whether the leader has been healthy and connected to a majority of healthy hosts.
-fn is_leader_healthy(leader: usize, history: &WorldHistory, hosts: usize) -> bool {
-    let others = (1..=hosts).filter(|host| history.healthy_link(leader, *host, DETECTION_DEADLINE)).count();
-    others > hosts / 2
+/// Returns whether the leader has been healthy and connected to a majority of healthy hosts and
+/// voters. Without a majority of the voters, a leader marks no node as down.
+fn is_leader_healthy(leader: usize, voters: &BTreeSet<usize>, history: &WorldHistory, hosts: usize) -> bool {
+    let linked = (1..=hosts).filter(|host| history.healthy_link(leader, *host, DETECTION_DEADLINE));
+    let linked: BTreeSet<usize> = linked.collect();
+    linked.len() > hosts / 2 && linked.intersection(voters).count() > voters.len() / 2
 }
 
 #[cfg(test)]
@@ -141,13 +144,13 @@ mod tests {
                 faults: &[],
                 hosts: 3,
             });
-            assert!(verdicts.observe((2, 1), &state, &history, 3).is_empty());
+            assert!(verdicts.observe((2, 1), &[1, 2, 3].into(), &state, &history, 3).is_empty());
             tokio::time::advance(DETECTION_DEADLINE).await;
         }
         // No host is up, so there is neither a healthy leader nor a peer that reaches the dead
         // node.
         set_state(&mut state, NodeState::Down);
-        assert!(verdicts.observe((2, 1), &state, &history, 3).is_empty());
+        assert!(verdicts.observe((2, 1), &[1, 2, 3].into(), &state, &history, 3).is_empty());
     }
 
     #[tokio::test(start_paused = true)]
@@ -155,12 +158,13 @@ mod tests {
         let (mut verdicts, mut state) = (FailureDetectionChecker::default(), State::default());
         let history = WorldHistory::of(&[2, 3], &[1]);
         set_state(&mut state, NodeState::Ready);
-        assert!(verdicts.observe((2, 1), &state, &history, 3).is_empty());
+        assert!(verdicts.observe((2, 1), &[1, 2, 3].into(), &state, &history, 3).is_empty());
         tokio::time::advance(DETECTION_DEADLINE + ATTRIBUTION_DELAY).await;
-        let found = verdicts.observe((2, 1), &state, &history, 3);
+        let found = verdicts.observe((2, 1), &[1, 2, 3].into(), &state, &history, 3);
         assert!(found.len() == 1 && found[0].contains("h1 has been dead for"), "{found:?}");
+        assert!(verdicts.observe((2, 1), &[1, 2].into(), &state, &history, 3).is_empty(), "h2 has no quorum");
         // A newly elected leader has not had time to detect the failure.
-        assert!(verdicts.observe((3, 2), &state, &history, 3).is_empty());
+        assert!(verdicts.observe((3, 2), &[1, 2, 3].into(), &state, &history, 3).is_empty());
     }
 
     #[tokio::test(start_paused = true)]
@@ -168,10 +172,10 @@ mod tests {
         let (mut verdicts, mut state) = (FailureDetectionChecker::default(), State::default());
         let history = WorldHistory::of(&[1, 2, 3], &[]);
         set_state(&mut state, NodeState::Ready);
-        assert!(verdicts.observe((2, 1), &state, &history, 3).is_empty());
+        assert!(verdicts.observe((2, 1), &[1, 2, 3].into(), &state, &history, 3).is_empty());
         tokio::time::advance(REACHED).await;
         set_state(&mut state, NodeState::Down);
-        let found = verdicts.observe((2, 1), &state, &history, 3);
+        let found = verdicts.observe((2, 1), &[1, 2, 3].into(), &state, &history, 3);
         assert!(
             found.len() == 1 && found[0].contains("h1 was marked down by h2, but h3 can reach it"),
             "{found:?}"

@@ -92,7 +92,8 @@ impl Watch {
         }
         match leaders.last() {
             Some((term, host, state, _)) => {
-                found.extend(self.verdicts.observe((*host, *term), state, &self.history, snapshot.hosts));
+                let (voters, hosts) = (&self.voters.entry(*host).or_default().now, snapshot.hosts);
+                found.extend(self.verdicts.observe((*host, *term), voters, state, &self.history, hosts));
                 found.extend(self.evictions.observe(*host, *term, state));
                 if self.history.healthy(*host, SCHEDULING_DEADLINE) {
                     found.extend(self.waiting.observe(*host, *term, state));
