@@ -664,7 +664,9 @@ impl Controller for Engine {
         Box::pin(async move {
             self.respond().await?;
             self.standalone.begin();
-            let EngineState { containers, bridges, .. } = &mut *self.lock();
+            let EngineState { containers, bridges, files, .. } = &mut *self.lock();
+            // Like the Docker runtime, also remove the secrets of tasks that the node has forgotten.
+            files.clear();
             bridges.prune(|id| containers.values().any(|it| it.needs(id)));
             Ok(())
         })

@@ -6,7 +6,9 @@ use std::time::Duration;
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
 use shoal_model::labels::{DRAIN_DEADLINE, FAILURE_DELAY};
-use shoal_model::{AuditRecord, Availability, Node as NodeObject, NodeSpec, NodeState, ObjectId, TaskState};
+use shoal_model::{
+    AuditRecord, Availability, Node as NodeObject, NodeSpec, NodeState, ObjectId, Task, TaskState,
+};
 use shoal_state::storage::{self, PinRequest};
 use shoal_state::store::{Expect, State, Write};
 
@@ -27,7 +29,18 @@ const OVERRIDE_EVERY: u64 = 4;
 /// The volumes that an operator has pinned, each with the chosen host.
 pub type Pins = BTreeSet<(String, usize)>;
 
-/// Returns the volume name from the `shoal volume pin` hint in a pending task's status message.
+/// Returns what an operator reads about a waiting task: the status message of a pending task, or
+/// what `shoal volume ls` shows for the volume that an assigned task does not find.
+fn advice(state: &State, task: &Task) -> Option<String> {
+    let fault = |volume: &String| Some(storage::data_fault(state, volume, task.node_id?)?.to_string());
+    match task.status.state {
+        TaskState::Pending => Some(task.status.message.clone()),
+        TaskState::Preparing => task.volumes.keys().find_map(fault),
+        _ => None,
+    }
+}
+
+/// Returns the volume name from the `shoal volume pin` hint in a message.
 fn suggested_volume(message: &str) -> Option<&str> {
     message.split_once("`shoal volume pin ")?.1.split(' ').next()
 }
@@ -88,7 +101,7 @@ impl Client {
         }
     }
 
-    /// Runs the `shoal volume pin` command that a pending task's status suggests, as an operator
+    /// Runs the `shoal volume pin` command that is suggested for a waiting task, as an operator
     /// would. The command is run only if the volume's node has been removed or has lost the data,
     /// or if several hosts have the volume.
     pub async fn resolve_volumes(&self, node: &Node, engines: &[Engine]) {
@@ -96,9 +109,9 @@ impl Client {
         if state.nodes().any(|it| it.status.state != NodeState::Ready) {
             return;
         }
-        let pending = state.tasks().filter(|task| task.is_live() && task.status.state == TaskState::Pending);
-        for task in pending {
-            let Some(volume) = suggested_volume(&task.status.message) else { continue };
+        for task in state.tasks().filter(|task| task.is_live()) {
+            let Some(advice) = advice(&state, task) else { continue };
+            let Some(volume) = suggested_volume(&advice) else { continue };
             let has_copy = |it: &NodeObject| {
                 let engine = host_number(it.hostname()).and_then(|host| engines.get(host - 1));
                 engine.is_some_and(|engine| engine.volumes.contains(volume))
@@ -107,7 +120,7 @@ impl Client {
             let mut pins = state.volume(volume).into_iter().flat_map(|it| it.pins.values());
             let is_removed = pins.any(|pin| state.node(pin.node).is_none());
             let Some(target) = holders.first().copied().or_else(|| state.nodes().next()) else { continue };
-            if is_removed || holders.len() > 1 || task.status.message.contains("bring back its data") {
+            if is_removed || holders.len() > 1 || advice.contains("bring back its data") {
                 let has_own_pin = state.volume_pin(volume, &task.service_name).is_some();
                 self.pin(node, &state, volume, target, has_own_pin.then_some(&task.service_name)).await;
                 return;
