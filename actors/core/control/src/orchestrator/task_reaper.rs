@@ -138,7 +138,10 @@ fn trim(
         let ran = task.status.state >= TaskState::Assigned;
         if ran && kept < keep {
             kept += 1;
-        } else if !counts && ![predecessor, scheduled, previous, drained].contains(&Some(task.id)) {
+        } else if [predecessor, scheduled, previous, drained].contains(&Some(task.id)) {
+            // The progress of the slot's new task decides when this one can be deleted.
+            pass.awaits_running = true;
+        } else if !counts {
             forget(pass, task);
         }
     }
