@@ -73,6 +73,7 @@ fn engine_outage_checker_detects_injected_bugs() {
         "reported as ended by an engine outage",
     );
     assert_detected("worker-engine-outages", "engine-health-ignored", "with engine failure Hung");
+    assert_detected("worker-engine-dies-during-stop", "failed-stop-counts-as-done", "two containers at once");
 }
 
 #[test]
