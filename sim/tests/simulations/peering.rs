@@ -297,6 +297,8 @@ fn index_of_a_failed_over_service_follows_the_peer_at_a_limited_rate() {
             sleep(3 * SECOND).await;
             (east.state().applied() - applied, started_at.elapsed().as_secs())
         };
+        // A follower may not have applied the last write of `peered` yet.
+        east.node().raft().unwrap().read_index().await.unwrap();
         let index = east.state().discovery_index();
         change_for(20).await;
         assert_eq!(east.state().discovery_index(), index, "the service has not failed over");
