@@ -40,7 +40,7 @@ impl Response {
                 text(&json.to_string())
             }
             // An object of `shop` is either missing or forbidden, and the error says which.
-            Action::Send(call) | Action::Plan(_, call) if call.body.to_lowercase().contains("shop_") => {
+            Action::Send(call) | Action::Plan(_, call) if refers_to_shop(&call.body, state) => {
                 self.status.is_success().to_string()
             }
             _ => text(&self.body),
@@ -50,6 +50,12 @@ impl Response {
 
 fn is_of_shop(name: &str) -> bool {
     Owner::of(name) == Owner::Shop
+}
+
+/// Returns whether a request has the name of an object of `shop`, or the ID of one of its networks.
+fn refers_to_shop(body: &str, state: &State) -> bool {
+    let mut networks = state.networks().filter(|network| is_of_shop(&network.spec.name));
+    body.to_lowercase().contains("shop_") || networks.any(|network| body.contains(&network.id.to_string()))
 }
 
 /// Removes the items of lists and maps that are objects of `shop`.
