@@ -29,8 +29,7 @@ const OVERRIDE_EVERY: u64 = 4;
 /// The volumes that an operator has pinned, each with the chosen host.
 pub type Pins = BTreeSet<(String, usize)>;
 
-/// Returns what an operator reads about a waiting task: the status message of a pending task, or
-/// what `shoal volume ls` shows for the volume that an assigned task does not find.
+/// Returns the status message of a pending task, or the volume error that blocks a preparing task.
 fn advice(state: &State, task: &Task) -> Option<String> {
     let fault = |volume: &String| Some(storage::data_fault(state, volume, task.node_id?)?.to_string());
     match task.status.state {

@@ -47,7 +47,7 @@ impl<'a> Progress<'a> {
 
     /// Returns whether the slot had a task before the change and has ever been scheduled. A slot
     /// that was never scheduled does not block the update: its task is replaced and stays pending.
-    /// The task reaper keeps the tasks that show both facts, whatever the history limit.
+    /// The task reaper retains the tasks that this check needs, regardless of the history limit.
     fn participates(&self, service: &Service) -> bool {
         let tasks = &self.slot.tasks;
         tasks.iter().any(|task| task.spec_version < service.task_spec_version)

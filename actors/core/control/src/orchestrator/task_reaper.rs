@@ -113,7 +113,7 @@ fn trim(
         .rev()
         .find(|task| updating && task.spec_version < service.task_spec_version)
         .map(|task| task.id);
-    // An update, even a later one, waits only for slots that have been scheduled before.
+    // Updates wait only for slots that have been scheduled, so keep the last scheduled task.
     let is_waiting = slot.is_held() && !slot.holders().any(|task| was_scheduled(task));
     let scheduled = ended.iter().rfind(|task| is_waiting && was_scheduled(task)).map(|task| task.id);
     // Keep the slot's previous task until the new one is scheduled: for services with mounts, the

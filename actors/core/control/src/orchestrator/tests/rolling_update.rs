@@ -89,7 +89,7 @@ fn slot_that_lost_its_task_counts_toward_parallelism_with_any_history_limit() {
         world.set_history(limit);
         update_to(&mut world, "b");
         world.orchestrate();
-        // The restart of an outdated task is no attempt of the new spec, and has no node yet.
+        // The replacement of an outdated task has an attempt count of 0, and no node yet.
         let failed = world.live().into_iter().rfind(|task| task.spec.container.image == "a").unwrap();
         world.report(failed.id, TaskState::Failed);
         world.act();
