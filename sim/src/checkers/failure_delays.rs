@@ -33,6 +33,9 @@ const CAUSE_MAX: Duration = Duration::from_secs(30);
 /// Time after a daemon restart during which the node may stop an at-most-one task early, because it
 /// has lost track of the remaining lease time.
 const AFTER_RESTART: Duration = Duration::from_secs(5);
+/// Time for which a node that has missed the restart of a CA rotation can stay away. It rejects its
+/// managers for a minute, and then has to reconnect.
+const DISTRUST_MAX: Duration = Duration::from_secs(70);
 /// Tolerance when comparing an interruption with a delay. The tolerance allows for the time that
 /// passes between two checks.
 const TOLERANCE: Duration = Duration::from_millis(50);
@@ -86,6 +89,9 @@ pub struct FailureDelays {
     interruptions: Vec<(Instant, Instant)>,
     /// When the daemon of each host was last not running.
     dead_at: BTreeMap<usize, Instant>,
+    /// When a CA rotation was recently restarted or cancelled. Faults postpone it, because a node's
+    /// wait only begins once it reaches a manager.
+    distrust_start: Option<Instant>,
     /// The newest cluster state seen so far.
     state: State,
     /// When users last changed each node and service.
@@ -107,9 +113,11 @@ impl FailureDelays {
         activity: &Activity,
         pins: &Pins,
     ) -> Vec<String> {
-        // A node that has missed the restart of a CA rotation rejects its managers for a minute.
-        let may_distrust = self.state.root_rotation().is_some() && self.state.nodes().any(|it| it.is_down());
-        if has_malicious_worker || may_distrust || !snapshot.faults.is_empty() {
+        let has_faults = !snapshot.faults.is_empty();
+        let distrust_start = self.distrust_start.filter(|at| at.elapsed() <= DISTRUST_MAX);
+        self.distrust_start = distrust_start.map(|at| if has_faults { Instant::now() } else { at });
+        let may_distrust = distrust_start.is_some() && self.state.nodes().any(|it| it.is_down());
+        if has_malicious_worker || may_distrust || has_faults {
             self.record_interruption();
         }
         let dead = (1..=snapshot.hosts).filter(|host| !snapshot.nodes.contains_key(host));
@@ -164,6 +172,11 @@ impl FailureDelays {
         });
         let ids = nodes.map(|it| ObjectId::Node(it.id)).chain(services.map(|it| ObjectId::Service(it.id)));
         self.changed_at.extend(ids.map(|id| (id, Instant::now())));
+        if let (Some(old), Some(new)) = (before.root_rotation(), self.state.root_rotation())
+            && old.next.as_ref().is_some_and(|next| next.digest != new.wanted().issuer)
+        {
+            self.distrust_start = Some(Instant::now());
+        }
     }
 
     fn is_recent(&self, at: Instant) -> bool {
