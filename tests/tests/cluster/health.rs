@@ -80,7 +80,9 @@ impl<'a> AccessPaths<'a> {
         let mut by_name = Names::new();
         for address in networks::lookup(self.cluster, (1, &self.requester), "tasks.web")? {
             let url = format!("http://{address}:80/");
-            let stats = networks::load(self.cluster, (1, &self.requester), &url, &["requests=1", "each"])?;
+            // If the task has stopped since the lookup, nothing responds at its address.
+            let flags = ["requests=1", "each", "connect=2500"];
+            let stats = networks::load(self.cluster, (1, &self.requester), &url, &flags)?;
             by_name.extend(responding_hosts(&stats));
         }
         all.push(("tasks.web".to_owned(), by_name));
