@@ -134,10 +134,12 @@ pub fn host_of(object: &Value) -> Result<usize> {
 /// Copies the replicas of `volumes` on `host` into `to`, and returns the content of their `point`
 /// files. Fails if a round interferes.
 pub fn copy_replicas(lab: &Lab, host: usize, volumes: &[&str], to: &Path) -> Result<String> {
+    // Only the copying must fit between two rounds, so the earlier copy is removed first.
     let script = format!(
-        "cd */volumes; points() {{ for v in {0}; do cat $v/point; done; }}; before=$(points)
+        "for v in {0}; do rm -rf {1}/$v; done
+        cd */volumes; points() {{ for v in {0}; do cat $v/point; done; }}; before=$(points)
         for v in {0}; do test -z \"$(find $v -maxdepth 1 -name 'journal-*' -o -name next)\"; done
-        for v in {0}; do rm -rf {1}/$v; cp -a $v/data {1}/$v; done
+        for v in {0}; do cp -a $v/data {1}/$v; done
         test \"$before\" = \"$(points)\"; echo $before",
         volumes.join(" "),
         to.display()
