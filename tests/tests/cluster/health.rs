@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::cluster::{Cluster, Peer, bare};
 use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
@@ -60,8 +60,8 @@ impl<'a> AccessPaths<'a> {
         Ok(Self { cluster, requester, virtual_address: cluster.virtual_address("web")? })
     }
 
-    /// Returns the responding hosts for each route: every host's published port, the virtual IP,
-    /// the service name and `tasks.web`.
+    /// Returns the responding hosts for each route: every host's published port, the virtual IP
+    /// and the service name. Also returns the hosts whose tasks `tasks.web` lists.
     fn answering(&self) -> Result<Vec<(String, Names)>> {
         let mut all = Vec::new();
         for host in 1..=3 {
@@ -77,16 +77,22 @@ impl<'a> AccessPaths<'a> {
                 responding_hosts(&networks::load(self.cluster, (1, &self.requester), &url, &flags)?),
             ));
         }
-        let mut by_name = Names::new();
-        for address in networks::lookup(self.cluster, (1, &self.requester), "tasks.web")? {
-            let url = format!("http://{address}:80/");
-            // If the task has stopped since the lookup, nothing responds at its address.
-            let flags = ["requests=1", "each", "connect=2500"];
-            let stats = networks::load(self.cluster, (1, &self.requester), &url, &flags)?;
-            by_name.extend(responding_hosts(&stats));
-        }
-        all.push(("tasks.web".to_owned(), by_name));
+        let listed = networks::lookup(self.cluster, (1, &self.requester), "tasks.web")?;
+        let hosts = listed.into_iter().map(|address| self.host_of(address));
+        all.push(("tasks.web".to_owned(), hosts.collect::<Result<_>>()?));
         Ok(all)
+    }
+
+    /// Returns the host of the task that has `address` and should run, or else the address.
+    fn host_of(&self, address: String) -> Result<String> {
+        let has_address = |task: &&Value| {
+            let mut attachments = task["NetworksAttachments"].as_array().into_iter().flatten();
+            attachments.any(|it| bare(&it["Addresses"][0]).is_ok_and(|own| own == address))
+        };
+        let (tasks, nodes) = (self.cluster.tasks(1, "web")?, self.cluster.nodes(1)?);
+        let task = tasks.iter().filter(|task| task["DesiredState"] == "running").find(has_address);
+        let node = task.and_then(|task| nodes.iter().find(|node| task["NodeID"] == node.id));
+        Ok(node.map_or(address, |node| format!("h{}", node.host)))
     }
 
     /// Waits until exactly the tasks on `hosts` respond on every route.

@@ -62,7 +62,7 @@ fn main() -> Result<()> {
         ["lookup", name] => lookup(name),
         ["load", url, flags @ ..] => Load::read(url, flags)?.run(),
         _ => bail!(
-            "usage: traffic serve PORT | hold PORT | relay PORT ADDR | ask URL | echo PORT | sink PORT | shout ADDR N | mingle PORT ADDR… | stream ADDR SECONDS|eof | lookup NAME | load http://HOST:PORT/PATH [clients=N] [requests=N|seconds=N|until=eof] [keep] [pause=MS] [connect=MS] [each]"
+            "usage: traffic serve PORT | hold PORT | relay PORT ADDR | ask URL | echo PORT | sink PORT | shout ADDR N | mingle PORT ADDR… | stream ADDR SECONDS|eof | lookup NAME | load http://HOST:PORT/PATH [clients=N] [requests=N|seconds=N|until=eof] [keep] [pause=MS] [each]"
         ),
     }
 }
@@ -376,7 +376,6 @@ struct Load {
     keep: bool,
     /// Delay between a client's requests.
     pause: Duration,
-    connect_timeout: Duration,
     /// Whether to count responses per distinct body, which identifies the server.
     each: bool,
 }
@@ -408,7 +407,6 @@ impl Load {
             eof: None,
             keep: false,
             pause: Duration::ZERO,
-            connect_timeout: REQUEST_TIMEOUT,
             each: false,
         };
         for flag in flags {
@@ -421,7 +419,6 @@ impl Load {
                 }
                 Some(("until", "eof")) => load.eof = Some(input_ended()?),
                 Some(("pause", ms)) => load.pause = Duration::from_millis(ms.parse()?),
-                Some(("connect", ms)) => load.connect_timeout = Duration::from_millis(ms.parse()?),
                 None if *flag == "keep" => load.keep = true,
                 None if *flag == "each" => load.each = true,
                 _ => bail!("unknown option {flag}"),
@@ -508,7 +505,7 @@ impl Load {
             Some(reader) => reader,
             None => {
                 let addr = self.host.to_socket_addrs()?.next().ok_or(io::ErrorKind::NotFound)?;
-                let stream = TcpStream::connect_timeout(&addr, self.connect_timeout)?;
+                let stream = TcpStream::connect_timeout(&addr, REQUEST_TIMEOUT)?;
                 stream.set_nodelay(true)?;
                 stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
                 let capacity = if self.path.starts_with("/big/") { FILLER.len() } else { 8 << 10 };
