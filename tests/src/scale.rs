@@ -54,8 +54,8 @@ pub struct Recovery {
 }
 
 /// A cluster whose service has two tasks per node and a published port.
-pub struct Fleet {
-    lab: Lab,
+pub struct Fleet<'lab> {
+    lab: &'lab mut Lab,
     /// The hosts that have not failed.
     running: BTreeSet<usize>,
     /// Time from the first worker's join until all nodes were ready.
@@ -64,22 +64,22 @@ pub struct Fleet {
     pub deploy_time: Duration,
 }
 
-impl Fleet {
+impl<'lab> Fleet<'lab> {
     /// Starts `nodes` daemons next to `lab`, joins the workers in a burst and deploys the service.
     ///
     /// # Errors
     /// Returns an error if a join fails or the leader changes.
-    pub fn start(lab: &Lab, nodes: usize) -> Result<Self> {
+    pub fn start(lab: &'lab mut Lab, nodes: usize) -> Result<Self> {
         let (limit, needed) = (std::fs::read_to_string(NEIGHBOR_LIMIT)?, nodes * NEIGHBORS_PER_HOST);
         ensure!(
             limit.trim().parse::<usize>()? >= needed,
             "{nodes} hosts need {NEIGHBOR_LIMIT} to be {needed}"
         );
-        let mut lab = lab.without_engines(nodes)?;
+        let lab = lab.without_engines(nodes)?;
         for host in 1..=nodes {
             lab.host_mut(host).start_node(&["--engine", "process"])?;
         }
-        let cluster = Cluster::new(&mut lab, Peer::Shoal);
+        let cluster = Cluster::new(lab, Peer::Shoal);
         cluster.init(1)?;
         (2..=MANAGERS).try_for_each(|host| cluster.join(host, Role::Manager, 1).map(drop))?;
         let started = Instant::now();
@@ -109,7 +109,7 @@ impl Fleet {
     }
 
     fn cluster(&mut self) -> Cluster<'_> {
-        Cluster::new(&mut self.lab, Peer::Shoal)
+        Cluster::new(self.lab, Peer::Shoal)
     }
 
     fn managers(&self) -> Vec<usize> {

@@ -20,10 +20,10 @@ pub(crate) fn column(size: u8) -> String {
 }
 
 pub(crate) fn run(runs: u8, sizes: &[u8]) -> Result<Results> {
-    let (lab, mut results) = (Lab::up(0)?, Results::default());
+    let (mut lab, mut results) = (Lab::up(0)?, Results::default());
     for &size in (0..runs).flat_map(|_| sizes) {
         let mut record = |metric: &str, value| results.record(metric, Better::Lower, &column(size), value);
-        let mut fleet = Fleet::start(&lab, size.into())?;
+        let mut fleet = Fleet::start(&mut lab, size.into())?;
         record("All workers join (s)", fleet.join_time.as_secs_f64());
         record("Two tasks per node run (s)", fleet.deploy_time.as_secs_f64());
         sleep(SETTLE);

@@ -84,6 +84,8 @@ pub struct Lab {
     // Declared before `switch` so that the hosts are dropped first.
     hosts: Vec<Host>,
     switch: network::Switch,
+    /// See [`Self::without_engines`].
+    bare: Option<Box<Self>>,
     reusable: bool,
     lock: Arc<lock::Lock>,
 }
@@ -97,17 +99,20 @@ impl Lab {
         Machine::take()?.lab(1, count)
     }
 
-    /// Starts a separate lab of up to 253 hosts that have no engines.
-    pub fn without_engines(&self, count: usize) -> Result<Self> {
+    /// Starts a separate lab of up to 253 hosts that have no engines. It runs until the next call or
+    /// reset, so that its logs can be saved after a failure.
+    pub fn without_engines(&mut self, count: usize) -> Result<&mut Self> {
+        self.bare = None;
         let group = format!("{}-bare", self.group);
-        Self::connect(self.dir.with_file_name(&group), group, Arc::clone(&self.lock), count)
+        let bare = Self::connect(self.dir.with_file_name(&group), group, Arc::clone(&self.lock), count)?;
+        Ok(self.bare.insert(Box::new(bare)))
     }
 
     fn connect(dir: PathBuf, group: String, lock: Arc<lock::Lock>, hosts: usize) -> Result<Self> {
         std::fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
         std::fs::write(dir.join("resolv.conf"), "nameserver 127.0.0.1\noptions timeout:1 attempts:1\n")?;
         let switch = network::Switch::start(&dir)?;
-        let mut lab = Self { dir, group, hosts: Vec::new(), switch, reusable: true, lock };
+        let mut lab = Self { dir, group, hosts: Vec::new(), switch, bare: None, reusable: true, lock };
         for number in 1..=hosts {
             let host = Host::start(&lab.dir, &lab.group, number, Engine::from_env()?)?;
             lab.switch.connect(number, host.inside())?;
@@ -273,6 +278,7 @@ impl Lab {
     /// # Errors
     /// Returns an error if a step fails. The lab must then be discarded.
     pub fn reset(&mut self) -> Result<()> {
+        self.bare = None;
         self.heal_all()?;
         for number in 1..=self.size() {
             self.heal(number)?;
@@ -305,7 +311,7 @@ impl Lab {
                 }
             }
         }
-        Ok(())
+        self.bare.iter().try_for_each(|bare| bare.save_logs(&dir.join("bare")))
     }
 }
 
