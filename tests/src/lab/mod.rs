@@ -99,8 +99,8 @@ impl Lab {
         Machine::take()?.lab(1, count)
     }
 
-    /// Starts a separate lab of up to 253 hosts that have no engines. It runs until the next call or
-    /// reset, so that its logs can be saved after a failure.
+    /// Starts a separate lab of up to 253 hosts that have no engines. It runs until the next call
+    /// or reset, so that its logs can be saved after a failure.
     pub fn without_engines(&mut self, count: usize) -> Result<&mut Self> {
         self.bare = None;
         let group = format!("{}-bare", self.group);
