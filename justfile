@@ -62,6 +62,6 @@ up *ARGS:
 down *ARGS:
     ./target/demo/shoal down {{ARGS}}
 
-# Run CI stages, by default all: `just ci --list`, `just ci format clippy tests`.
+# Run the default or the given CI stages: `just ci --list`, `just ci format clippy tests`.
 ci *STAGES:
     .ci/run {{STAGES}}

@@ -92,17 +92,22 @@ fn summary_succeeds_when_all_steps_pass() {
 }
 
 #[test]
-fn summary_counts_doctests_and_does_not_skip_long_simulations() {
+fn summary_counts_doctests_and_skips_long_simulations_without_their_step() {
     let tests = "test a ... ignored, long simulation\n\
         test result: ok. 0 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out\n\
         test src/lib.rs - (line 3) ... ok\ntest src/lib.rs - Store (line 9) - compile ... ok\n\
         test result: ok. 2 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out\n";
     let simulations = "test a ... ok <9.000s>\ntest result: ok. 1 passed; 0 failed; 0 ignored; 0 measured\n";
-    let (succeeds, output) =
-        summary(&[("ok", "tests", tests), ("ok", "simulator-tests", simulations)]).unwrap();
+    let (succeeds, output) = summary(&[("ok", "tests", tests), ("ok", "simulations", simulations)]).unwrap();
     assert!(succeeds, "expected the script to succeed: {output}");
     assert!(
         output.ends_with("skipped:\nfailures:\n\n3 passed, 0 failed, 0 skipped\n"),
+        "unexpected totals: {output}"
+    );
+
+    let (_, output) = summary(&[("ok", "tests", tests)]).unwrap();
+    assert!(
+        output.ends_with("skipped:\n  1 long tests\nfailures:\n\n2 passed, 0 failed, 1 skipped\n"),
         "unexpected totals: {output}"
     );
 }
