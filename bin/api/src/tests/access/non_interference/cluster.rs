@@ -146,9 +146,14 @@ impl Cluster {
         cluster
     }
 
+    /// Returns the state that `operation` reads if it is the next step.
+    pub(super) fn read_by(&self, operation: &Operation) -> &State {
+        if operation.is_overlapping { &self.previous } else { &self.state }
+    }
+
     /// Replaces each `<id KIND NAME>` and `<version KIND NAME>`. Even an attacker knows them all.
     pub(super) fn resolve(&self, operation: &Operation) -> Operation {
-        let state = if operation.is_overlapping { &self.previous } else { &self.state };
+        let state = self.read_by(operation);
         let value = |placeholder: &str| {
             let [field, kind, name] = placeholder.split(' ').collect::<Vec<_>>()[..] else { unreachable!() };
             let content = |kind| state.contents(kind).find(|it| it.spec.name == name);

@@ -33,13 +33,15 @@ impl Runs {
     /// Runs an operation, and returns an error if it shows interference.
     async fn step(&mut self, api: &Api, operation: &Operation) -> Result<(), String> {
         let request = self.with.resolve(operation);
+        let read = Box::new(self.with.read_by(operation).clone());
         if operation.is_of_shop {
             self.without.get_or_insert_with(|| self.with.clone()).skip();
         }
         let response = self.with.run(api, &request).await;
         if let Some(without) = self.without.as_mut().filter(|_| !operation.is_of_shop) {
             let expected = without.run(api, &request).await;
-            let [found, expected] = [response, expected].map(|it| it.seen_by(&request, &self.with.state));
+            let [found, expected] =
+                [response, expected].map(|it| it.seen_by(&request, [&read, &self.with.state]));
             if found != expected {
                 compare(&observe::normalized(&found), &observe::normalized(&expected))?;
             }
@@ -154,6 +156,13 @@ fn tenant_does_not_interfere_in_any_trace_of_three_common_operations() {
 #[test]
 fn tenant_does_not_interfere_in_random_traces() {
     check_randomly(1..=12);
+}
+
+/// In the first two traces, an administrator's stale read lists a deleted task of `shop`. In the
+/// third, a hostname resolves to a task whose service has left the network.
+#[test]
+fn tenant_does_not_interfere_through_tasks_of_earlier_revisions() {
+    [6136, 9914, 20737].into_iter().for_each(|seed| check_randomly(seed..=seed));
 }
 
 #[test]

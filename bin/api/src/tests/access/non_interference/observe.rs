@@ -27,20 +27,23 @@ impl Response {
         serde_json::from_str(&self.body).unwrap_or_default()
     }
 
-    /// Omits an administrator's views of `shop`, whose objects are in `state`.
-    pub(super) fn seen_by(self, operation: &Operation, state: &State) -> String {
+    /// Omits an administrator's views of `shop`, whose objects are in `states`.
+    pub(super) fn seen_by(self, operation: &Operation, states: [&State; 2]) -> String {
         let text =
             |body: &str| format!("[{}, {}]", self.status.as_u16(), if body.is_empty() { "0" } else { body });
         match &operation.action {
             _ if operation.user.is_some() => text(&self.body),
             Action::Send(call) if call.method == "GET" => {
-                let tasks = state.tasks().filter(|task| is_of_shop(&task.service_name));
+                let tasks = states.into_iter().flat_map(State::tasks);
+                let tasks = tasks.filter(|task| is_of_shop(&task.service_name));
                 let mut json = self.json();
                 remove_shop(&mut json, &tasks.map(|task| task.id.to_string()).collect());
                 text(&json.to_string())
             }
             // An object of `shop` is either missing or forbidden, and the error says which.
-            Action::Send(call) | Action::Plan(_, call) if refers_to_shop(&call.body, state) => {
+            Action::Send(call) | Action::Plan(_, call)
+                if states.iter().any(|state| refers_to_shop(&call.body, state)) =>
+            {
                 self.status.is_success().to_string()
             }
             _ => text(&self.body),
@@ -121,14 +124,15 @@ pub(super) fn surroundings(state: &State) -> BTreeSet<String> {
         RouteTable::new(state).routes().map(|it| (it.owner, Arc::clone(it))).collect();
     let is_service = |route: &&Arc<Route>| matches!(route.owner, RouteOwner::Service(_));
     let mut holders = BTreeMap::<IpAddr, String>::new();
+    // A task keeps its address and hostname after an update has removed its service's route.
+    for task in state.tasks().filter(|task| task.occupies_node()) {
+        let addresses = task.networks.iter().flat_map(|it| &it.addresses);
+        holders.extend(addresses.map(|it| (*it, format!("{}.{}", task.service_name, task.id))));
+    }
     let mut own_names = vec!["example.com".to_owned()];
     for route in routes.values().filter(is_service) {
         holders
             .extend(route.networks.iter().flat_map(|it| &it.addresses).map(|it| (*it, route.name.clone())));
-        for task in route.tasks() {
-            let addresses = task.addresses.iter().flat_map(|(_, addresses)| addresses);
-            holders.extend(addresses.map(|it| (*it, format!("{}.{}", route.name, task.task))));
-        }
         if !is_of_shop(&route.name) {
             let ports = Vec::from_iter(route.ports.iter().map(|it| chosen_port(it.published_port)));
             let backends = Vec::from_iter(route.backends.iter().map(|it| it.task));
