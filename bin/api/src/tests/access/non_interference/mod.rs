@@ -159,10 +159,11 @@ fn tenant_does_not_interfere_in_random_traces() {
 }
 
 /// In the first two traces, an administrator's stale read lists a deleted task of `shop`. In the
-/// third, a hostname resolves to a task whose service has left the network.
+/// third, a hostname resolves to a task whose service has left the network. In the fourth, `wiki`
+/// uses a revision of a granted secret.
 #[test]
-fn tenant_does_not_interfere_through_tasks_of_earlier_revisions() {
-    [6136, 9914, 20737].into_iter().for_each(|seed| check_randomly(seed..=seed));
+fn tenant_does_not_interfere_in_rare_traces() {
+    [6136, 9914, 20737, 67109].into_iter().for_each(|seed| check_randomly(seed..=seed));
 }
 
 #[test]

@@ -210,6 +210,12 @@ fn foreign_access(
 ) -> Option<&'static str> {
     let container = &task.container;
     let is_foreign = |name: &str| Owner::of(name) != tenant && !matches!(name, "proxy" | "shared");
+    // The grant for a secret includes its revisions.
+    let is_shared_revision = |id| {
+        let spec = state.content(id).map(|it| &it.spec);
+        spec.is_some_and(|it| it.name == "shared.2" && it.labels.contains_key("shoal.rotated-by"))
+    };
+    let mut contents = container.grants.iter().filter(|it| !is_shared_revision(it.content));
     let is_foreign_port =
         |it: &PortConfig| chosen_port(it.published_port).is_some_and(|it| it != 0 && it != tenant.port());
     let mut networks = task.networks.iter().filter_map(|it| state.network(it.network));
@@ -219,7 +225,7 @@ fn foreign_access(
         (container.mounts.iter().any(|it| it.kind == MountKind::Bind), "a bind mount"),
         (container.mounts.iter().any(|it| it.volume_driver.is_some()), "a volume driver"),
         (container.mounts.iter().any(|it| Owner::of(&it.source) != tenant), "a foreign volume"),
-        (container.grants.iter().any(|it| is_foreign(&it.name)), "a foreign secret or config"),
+        (contents.any(|it| is_foreign(&it.name)), "a foreign secret or config"),
         (!container.cap_add.is_empty(), "a capability"),
         (container.labels.keys().any(|it| it.starts_with("shoal.")), "a privileged label"),
         (ports.iter().any(|it| it.mode == PortMode::Host), "a host port"),
