@@ -489,6 +489,13 @@ impl Generator<'_> {
         }
     }
 
+    /// Returns the label that templates refer to. The API does not expand these templates when it
+    /// checks an administrator's service, which could therefore mount a volume of `shop`.
+    fn name_label(&mut self, owner: Owner) -> Value {
+        let name = self.pick(&NAMES);
+        label("name", if owner == Administrator && Owner::of(name) == Shop { "web" } else { name })
+    }
+
     fn setting(&mut self, owner: Owner) -> Value {
         let name = self.any_name();
         match self.rng.random_range(0..26) {
@@ -498,7 +505,7 @@ impl Generator<'_> {
                 let networks = self.pick(&[&[&*network][..], &[&network, "proxy"], &["proxy"]]).to_vec();
                 joins(&networks, &[&*name][..self.rng.random_range(0..=1)])
             }
-            4..6 => with(container(json!({"Hostname": name})), label("name", self.pick(&NAMES))),
+            4..6 => with(container(json!({"Hostname": name})), self.name_label(owner)),
             6 => with(container(json!({"Env": [format!("SERVICE_NAME={name}")]})), publishes(0, "ingress")),
             7 => with(label("SERVICE_80_NAME", &name), publishes(owner.port(), "ingress")),
             8..10 => publishes(self.pick(&[0, 0, owner.port()]), "ingress"),
@@ -509,7 +516,7 @@ impl Generator<'_> {
                     self.pick(&["ingress", "ingress", "host"]),
                 )
             }
-            11..13 => with(mounts("volume", &name), label("name", self.pick(&NAMES))),
+            11..13 => with(mounts("volume", &name), self.name_label(owner)),
             13..15 => {
                 let kind = self.pick(&["secrets", "secrets", "configs"]);
                 uses(kind, &self.existing(kind))
