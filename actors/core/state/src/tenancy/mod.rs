@@ -21,7 +21,7 @@ pub use quota::{allows_run, check_changes, has_too_many_stopping_tasks, usage};
 use shoal_model::{Confinement, ContentSpec, NetworkId, ObjectId, Service, ServiceId, ServiceSpec};
 
 use crate::ingress;
-use crate::store::{ApplyError, ContainerChange, State, Write};
+use crate::store::{ApplyError, Command, ContainerChange, State, Write};
 pub use crate::tables::tenancy::*;
 
 /// Maximum number of missing grants in an error.
@@ -214,5 +214,10 @@ pub fn rollback_target(state: &State, service: &Service) -> Option<ServiceSpec> 
         after.services.insert(service.id, Arc::new(Service { spec: spec.clone(), ..service.clone() }));
         check_growth(state, &after, tenant).ok()?;
     }
+    // A port, network or secret of the revision may no longer be available. The leader would
+    // propose a rejected rollback forever, so try the write on a copy, as a command of the leader.
+    let writes = vec![Write::ServiceSpec(service.id, spec.clone())];
+    let command = Command { term: Some(0), writes, ..Command::default() };
+    state.clone().apply(state.applied() + 1, 0, command).ok()?;
     Some(spec)
 }

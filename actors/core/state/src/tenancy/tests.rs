@@ -10,7 +10,7 @@ use super::*;
 use crate::auth::tests::{create_tenant, create_user};
 use crate::auth::{AUDIT_RECORDS_MAX, Claim, Credential, Sender};
 use crate::discovery::{Query, Source};
-use crate::store::{Command, Expect, NewTask, SpecSource};
+use crate::store::{Expect, NewTask, SpecSource};
 use crate::testkit::catalog::{port, service, setting};
 use crate::testkit::{Cluster, data_mount, node_id};
 

@@ -315,6 +315,28 @@ fn failed_update_rolls_back_and_failed_rollback_pauses() {
 }
 
 #[test]
+fn failed_update_pauses_if_another_service_has_taken_the_earlier_port() {
+    let config = UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::default() };
+    let mut world = running(1, config);
+    let port = PortConfig { published_port: 80, target_port: 80, ..PortConfig::default() };
+    world.change(S, |spec| spec.endpoint.ports.push(port.clone()));
+    world.settle();
+    world.broken.insert("b".into());
+    world.change(S, |spec| {
+        spec.endpoint.ports.clear();
+        Arc::make_mut(&mut spec.task).container.image = "b".into();
+    });
+    let other = ServiceId::from_u128(99);
+    world.create(other, ServiceMode::Replicated { replicas: 0 }, spec("a"));
+    world.change(other, |spec| spec.endpoint.ports.push(port));
+    for _ in 0..10 {
+        world.act();
+        world.pass(Duration::from_secs(1));
+    }
+    assert!(matches!(status(&world).state, UpdateState::Paused(UpdateFailure::TaskFailed(_))));
+}
+
+#[test]
 fn manual_rollback_uses_rollback_config() {
     let mut world = running(4, UpdateConfig::default());
     world.change(S, |spec| spec.rollback = Some(UpdateConfig { parallelism: 3, ..UpdateConfig::default() }));
