@@ -110,8 +110,8 @@ pub struct Prediction {
     /// The cluster containers, by name, that are rescheduled, stay on a lost node or are removed
     /// with their node.
     pub containers: BTreeMap<String, TaskChange>,
-    /// Time until the last task or container changes, counting only configured delays and monitor
-    /// periods.
+    /// Time until the last change in `services` and `containers`, counting only configured delays
+    /// and monitor periods.
     pub duration: Duration,
     /// Whether the simulation ran to completion. Large updates with small batches are cut off.
     pub is_complete: bool,

@@ -15,13 +15,15 @@ pub(super) struct History {
     pub(super) running: RunningCounts,
     /// Creation time and slots of each batch of tasks.
     pub(super) waves: Vec<(Timestamp, Vec<Slot>)>,
+    /// When a task last started or stopped, not counting the runs of a scheduled job.
+    pub(super) changed_at: Option<Timestamp>,
 }
 
 impl History {
     pub(super) fn new(before: &State, service: ServiceId) -> Self {
         let count = before.tasks_of_service(service).filter(|task| is_serving(before, task)).count();
         let count = u32::try_from(count).unwrap_or(u32::MAX);
-        Self { running: RunningCounts { before: count, least: count, after: count }, waves: Vec::new() }
+        Self { running: RunningCounts { before: count, least: count, after: count }, ..Self::default() }
     }
 
     /// Records that `ended` tasks stopped and then `started` tasks started.

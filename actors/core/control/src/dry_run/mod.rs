@@ -88,7 +88,7 @@ pub fn prediction(
     });
     let mut containers = compare::containers(state, world.state());
     containers.retain(|name, change| container_baseline.get(name) != Some(&*change));
-    let duration = world.elapsed();
+    let duration = world.duration_of(services.iter().map(|service| service.id), containers.keys());
     let objects = compare::objects(state, &planned, objects);
     Ok(Prediction { objects, services, containers, duration, is_complete, minority: None, planned })
 }

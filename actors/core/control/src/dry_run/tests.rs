@@ -331,6 +331,21 @@ fn dry_run_omits_pending_work_of_other_services() {
 }
 
 #[test]
+fn predicted_duration_omits_the_update_of_another_service() {
+    let mut slow = service(1, 3);
+    slow.spec.update = Some(UpdateConfig { delay: Duration::from_secs(60), ..UpdateConfig::default() });
+    // With several nodes, the new task could change the placement of the updated ones.
+    let mut reference = Reference::new(1, vec![slow, service(2, 1)]);
+    let update = reference.spec_write(1, image("b"));
+    assert_eq!(reference.predict(vec![update.clone()]).unwrap().duration, Duration::from_secs(120));
+    reference.write_all(vec![update]);
+    let scaled = |spec: &mut ServiceSpec| spec.mode = ServiceMode::Replicated { replicas: 2 };
+    for writes in [Vec::new(), vec![reference.spec_write(2, scaled)]] {
+        assert_eq!(reference.predict(writes).unwrap().duration, Duration::ZERO);
+    }
+}
+
+#[test]
 fn dry_run_of_port_conflict_returns_error() {
     let port = |number| {
         let mut service = service(number, 1);

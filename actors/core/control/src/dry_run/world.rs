@@ -29,8 +29,8 @@ pub(super) struct World {
     scheduler: Scheduler,
     started_at: Timestamp,
     now: Timestamp,
-    /// When a task last changed, or a container was last rescheduled.
-    moved: Timestamp,
+    /// When each container was last rescheduled, by name.
+    rescheduled_at: BTreeMap<String, Timestamp>,
     /// Tasks whose state the simulated nodes may need to advance.
     busy: BTreeSet<TaskId>,
     /// Services that the orchestrator will reconcile next.
@@ -65,7 +65,7 @@ impl World {
             scheduler: Scheduler::new(&state),
             started_at: now,
             now,
-            moved: now,
+            rescheduled_at: BTreeMap::new(),
             busy: state.tasks().filter(|task| task.occupies_node()).map(|task| task.id).collect(),
             dirty: BTreeSet::new(),
             histories: BTreeMap::new(),
@@ -83,9 +83,16 @@ impl World {
         self.is_untouched && self.now == self.started_at
     }
 
-    /// Returns the time from the start to the last change of a task or container.
-    pub(super) fn elapsed(&self) -> Duration {
-        self.moved.since(self.started_at)
+    /// Returns the time from the start to the last change of these services' tasks and of these
+    /// containers. Others may change later for unrelated reasons.
+    pub(super) fn duration_of<'a>(
+        &self,
+        services: impl Iterator<Item = ServiceId>,
+        containers: impl Iterator<Item = &'a String>,
+    ) -> Duration {
+        let tasks = services.filter_map(|id| self.histories.get(&id)?.changed_at);
+        let containers = containers.filter_map(|name| self.rescheduled_at.get(name).copied());
+        tasks.chain(containers).max().map_or(Duration::ZERO, |at| self.since_start(at))
     }
 
     pub(super) fn since_start(&self, at: Timestamp) -> Duration {
@@ -216,11 +223,9 @@ impl World {
                 // A node's status affects whether its tasks can advance and count as running, but
                 // causes no task events.
                 ObjectId::Node(id) => tasks.extend(before.tasks_of_node(id).map(|task| task.id)),
-                ObjectId::Container(id)
-                    if event.kind == EventKind::SpecChanged
-                        && self.state.container(id).is_some_and(|it| it.generation > 0) =>
-                {
-                    self.moved = self.now;
+                ObjectId::Container(id) if event.kind == EventKind::SpecChanged => {
+                    let rescheduled = self.state.container(id).filter(|it| it.generation > 0);
+                    self.rescheduled_at.extend(rescheduled.map(|it| (it.name.clone(), self.now)));
                 }
                 _ => {}
             }
@@ -248,11 +253,11 @@ impl World {
         for (service, (ended, started)) in counts {
             self.dirty.insert(service);
             let by_schedule = self.state.service(service).is_some_and(|service| service.spec.is_scheduled());
-            if ended + started > 0 && !by_schedule {
-                self.moved = self.now;
-            }
             let history = self.histories.entry(service).or_insert_with(|| History::new(before, service));
             history.count(ended, started);
+            if ended + started > 0 && !by_schedule {
+                history.changed_at = Some(self.now);
+            }
         }
     }
 }
