@@ -9,6 +9,7 @@ use shoal_state::ingress::{self, HttpRoute};
 use shoal_state::store::{EventKind, State};
 use shoal_state::traffic::has_hostname;
 
+use super::routes::has_overlay_address;
 use super::{Route, RouteChange, RouteOwner, Routes};
 
 /// Routes that may have changed, each with its possibly changed tasks.
@@ -77,7 +78,8 @@ impl RouteTable {
             dirty.insert(RouteOwner::Ingress, DirtySet::All);
         }
         let mut touch_task = |owner: RouteOwner, task: TaskId| {
-            if self.routes.contains_key(&owner) {
+            if self.routes.contains_key(&owner) || state.task(task).is_some_and(|it| has_overlay_address(it))
+            {
                 dirty.entry(owner).or_default().add(task);
             }
         };
@@ -166,7 +168,7 @@ impl RouteTable {
                 if let Some(service) = state.service(id) {
                     route.set_replacing(state, service);
                 }
-                Some(route)
+                Some(route).filter(Route::is_needed)
             }
             _ => Route::for_owner(
                 state,

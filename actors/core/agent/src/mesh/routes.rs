@@ -149,7 +149,7 @@ pub fn hostname_warning(state: &State, spec: &ServiceSpec) -> Option<String> {
 
 impl Route {
     /// Builds a service's route, without the ports of HTTP routes. Returns `None` if it has no
-    /// ingress ports and no networks.
+    /// ingress ports and no networks, and none of its tasks has an overlay address.
     #[must_use]
     pub fn of(state: &State, service: &Service) -> Option<Self> {
         Self::with_http_ports(state, service, Vec::new())
@@ -159,7 +159,8 @@ impl Route {
         let on_mesh = service.spec.endpoint.ports_in(PortMode::Ingress);
         let ports: Vec<PortConfig> = on_mesh.filter(|port| port.published_port != 0).cloned().collect();
         let networks = networks(state, service);
-        if ports.is_empty() && networks.is_empty() && http_ports.is_empty() {
+        let has_addresses = || state.tasks_of_service(service.id).any(|task| has_overlay_address(task));
+        if ports.is_empty() && networks.is_empty() && http_ports.is_empty() && !has_addresses() {
             return None;
         }
         let mut route = Self {
@@ -188,7 +189,13 @@ impl Route {
             route.set_task(state, task.id);
         }
         route.set_replacing(state, service);
-        Some(route)
+        Some(route).filter(Self::is_needed)
+    }
+
+    /// Returns whether nodes need a service's route. After an update has removed the last network,
+    /// the old tasks keep their addresses until they stop.
+    pub(super) fn is_needed(&self) -> bool {
+        self.has_clients() || !self.networks.is_empty() || self.tasks().any(|task| !task.addresses.is_empty())
     }
 
     /// Updates [`Options::is_replacing`] after the route's tasks have changed. A service whose
@@ -333,6 +340,10 @@ impl Route {
     pub fn tasks(&self) -> impl Iterator<Item = &Arc<Backend>> {
         self.backends.iter().chain(self.others.iter())
     }
+}
+
+pub(super) fn has_overlay_address(task: &Task) -> bool {
+    task.occupies_node() && task.networks.iter().any(TaskNetwork::is_overlay)
 }
 
 pub(super) fn backend(task: TaskId, node: &Node, slot: Slot, memberships: &[TaskNetwork]) -> Backend {

@@ -465,9 +465,7 @@ fn task_hostname_resolves_while_task_receives_traffic() {
     followed.write(vec![Write::NodeDescription(node, described), Write::ServiceCreate(Box::new(service))]);
     let id = TaskId::from_u128(7);
     let new = shoal_state::store::NewTask::new(id, service_id, Slot::Replica(2));
-    let assign =
-        Write::TaskAssign { id, node, ports: Vec::new(), message: String::new(), at: Timestamp::default() };
-    followed.write(vec![Write::TaskCreate(new), assign]);
+    followed.write(vec![Write::TaskCreate(new), assign(7, 1)]);
     let answer = |followed: &Followed| {
         let routes = followed.table.routes().map(|route| (route.owner, route.clone()));
         NameTable::new(&routes.collect()).answer(&Scope::All, "s1-2-h1", QueryKind::A, 0)
@@ -514,14 +512,7 @@ fn dotted_hostname_is_withheld_with_a_warning_only_if_the_node_can_choose_it() {
         let described = NodeDescription { hostname: host.into(), ..NodeDescription::default() };
         let create = Write::ServiceCreate(Box::new(service.clone()));
         followed.write(vec![Write::NodeDescription(node, described), create]);
-        let assign = Write::TaskAssign {
-            id,
-            node,
-            ports: Vec::new(),
-            message: String::new(),
-            at: Timestamp::default(),
-        };
-        followed.write(vec![Write::TaskCreate(new), assign]);
+        followed.write(vec![Write::TaskCreate(new), assign(7, 1)]);
         assert_eq!(
             Route::for_hostname(&followed.cluster.state, id).is_some(),
             resolves,
@@ -569,6 +560,37 @@ fn network_with_local_driver_has_no_addresses_or_route() {
     );
 }
 
+/// Like `pending`, for a revision that is in the test network.
+fn pending_in_network(id: u128, service: u128) -> Write {
+    let mut task = Task { node_id: None, ..task(id, service, 1, TaskState::Pending) };
+    std::sync::Arc::make_mut(&mut task.spec).networks =
+        vec![NetworkAttachment::new(NetworkId::from_u128(5), Vec::new())];
+    Write::TaskCreate(task.into())
+}
+
+fn assign(task: u128, node: u128) -> Write {
+    let (id, node) = (TaskId::from_u128(task), NodeId::from_u128(node));
+    Write::TaskAssign { id, node, ports: Vec::new(), message: String::new(), at: Timestamp::default() }
+}
+
+#[test]
+fn task_keeps_its_overlay_address_after_its_service_has_left_the_last_network() {
+    let (mut followed, mut web) = (Followed::new(), service(1, 0));
+    std::sync::Arc::make_mut(&mut web.spec.task).networks =
+        vec![NetworkAttachment::new(NetworkId::from_u128(5), Vec::new())];
+    followed.write(vec![Write::ServiceCreate(Box::new(web)), pending_in_network(7, 1)]);
+    followed.write(vec![assign(7, 1), task_status(7, TaskState::Running)]);
+    followed.write(vec![Write::ServiceSpec(ServiceId::from_u128(1), service(1, 0).spec)]);
+    assert!(followed.route().networks.is_empty());
+    assert_eq!(followed.route().task(TaskId::from_u128(7)).unwrap().endpoints().count(), 1);
+    followed.write(vec![stop(7), task_status(7, TaskState::Shutdown)]);
+    assert_eq!(followed.table.routes().count(), 0);
+    // A paused update restarts the task with its old spec.
+    followed.write(vec![pending_in_network(8, 1)]);
+    followed.write(vec![assign(8, 2)]);
+    assert_eq!(followed.route().task(TaskId::from_u128(8)).unwrap().endpoints().count(), 1);
+}
+
 /// Returns a write that attaches a container on `node` to the test network.
 fn enter(id: u128, node: u128) -> Write {
     let attachment = NetworkAttachment::new(NetworkId::from_u128(5), vec!["alias".into()]);
@@ -605,6 +627,8 @@ fn any_write() -> impl Strategy<Value = Write> {
         (1u128..4).prop_map(|id| Write::ServiceRemove(ServiceId::from_u128(id))),
         (10u128..20, 1u128..4, 1u128..4, state.clone())
             .prop_map(|(id, service, node, state)| Write::TaskCreate(task(id, service, node, state).into())),
+        (10u128..20, 1u128..4).prop_map(|(id, service)| pending_in_network(id, service)),
+        (10u128..20, 1u128..4).prop_map(|(id, node)| assign(id, node)),
         (10u128..20, state)
             .prop_map(move |(id, state)| Write::TaskStatus(TaskId::from_u128(id), text(state))),
         (10u128..20).prop_map(|id| Write::TaskDesired(TaskId::from_u128(id), TaskState::Shutdown)),
