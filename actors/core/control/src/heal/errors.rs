@@ -54,7 +54,6 @@ pub struct Comparison {
 pub fn watched(state: &State, now: Timestamp) -> impl Iterator<Item = (&Service, f64, Timestamp)> {
     state.services().filter_map(move |service| {
         let factor = service.spec.settings().heal_errors()?;
-        tenancy::rollback_target(state, service)?;
         let is_settled = service
             .update
             .as_ref()
@@ -62,7 +61,9 @@ pub fn watched(state: &State, now: Timestamp) -> impl Iterator<Item = (&Service,
         let changes = state.changes(ObjectId::Service(service.id));
         let newest = changes.iter().rev().find(|change| change.revision.is_some())?;
         let is_new = newest.at.pending_until(COMPARISON_WINDOW, now).is_some();
-        (is_settled && is_new).then_some((&**service, factor, newest.at))
+        // Test the rollback last, because it is tried on a copy of the state.
+        let is_watched = is_settled && is_new && tenancy::rollback_target(state, service).is_some();
+        is_watched.then_some((&**service, factor, newest.at))
     })
 }
 

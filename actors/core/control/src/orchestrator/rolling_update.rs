@@ -368,7 +368,8 @@ pub(super) fn complete(pass: &mut ReconcilePass<'_>, service: &Service, run: &Ru
 /// pauses.
 pub(super) fn fail(pass: &mut ReconcilePass<'_>, service: &Service, run: &Run, cause: UpdateFailure) {
     let rolls_back_update = run.config.failure_action == FailureAction::Rollback && run.rollback.is_none();
-    let Some(spec) = tenancy::rollback_target(pass.state, service).filter(|_| rolls_back_update) else {
+    let Some(spec) = rolls_back_update.then(|| tenancy::rollback_target(pass.state, service)).flatten()
+    else {
         let state = match run.rollback {
             Some(_) => UpdateState::RollbackPaused(cause),
             None => UpdateState::Paused(cause),

@@ -209,15 +209,13 @@ pub fn rollback_target(state: &State, service: &Service) -> Option<ServiceSpec> 
     confine(state, Some(service), &mut spec);
     check_service(state, None, Some(service), &spec).ok()?;
     check_routes(state, service.id, &spec).ok()?;
-    if let Some(tenant) = service_owner(state, Some(service), &spec) {
-        let mut after = state.clone();
-        after.services.insert(service.id, Arc::new(Service { spec: spec.clone(), ..service.clone() }));
-        check_growth(state, &after, tenant).ok()?;
-    }
     // A port, network or secret of the revision may no longer be available. The leader would
     // propose a rejected rollback forever, so try the write on a copy, as a command of the leader.
     let writes = vec![Write::ServiceSpec(service.id, spec.clone())];
-    let command = Command { term: Some(0), writes, ..Command::default() };
-    state.clone().apply(state.applied() + 1, 0, command).ok()?;
+    let mut after = state.clone();
+    after.apply(state.applied() + 1, 0, Command { term: Some(0), writes, ..Command::default() }).ok()?;
+    if let Some(tenant) = service_owner(state, Some(service), &spec) {
+        check_growth(state, &after, tenant).ok()?;
+    }
     Some(spec)
 }
