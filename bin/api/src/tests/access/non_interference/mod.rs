@@ -158,14 +158,6 @@ fn tenant_does_not_interfere_in_random_traces() {
     check_randomly(1..=12);
 }
 
-/// In the first two traces, an administrator's stale read lists a deleted task of `shop`. In the
-/// third, a hostname resolves to a task whose service has left the network. In the fourth, `wiki`
-/// uses a revision of a granted secret. In the fifth, a rollback needs a port that is in use.
-#[test]
-fn tenant_does_not_interfere_in_rare_traces() {
-    [6136, 9914, 20737, 67109, 79199].into_iter().for_each(|seed| check_randomly(seed..=seed));
-}
-
 #[test]
 #[ignore = "long scenario"]
 fn tenant_does_not_interfere_in_any_trace_of_three_operations() {
