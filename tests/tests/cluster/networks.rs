@@ -600,7 +600,15 @@ fn add_and_remove_network(lab: &mut Lab, peer: Peer) -> Result<()> {
         "expected one address for each of the two tasks after --network-rm"
     );
     cluster.docker(1, &["network", "rm", "one"])?;
-    Ok(())
+    // The update that removes the last network waits after its first task.
+    update(&["--label-add", "shoal.drain=0s", "--update-delay", "1h"])?;
+    cluster.docker(1, &["service", "update", "--detach", "--network-rm", "two", "web"])?;
+    // Nodes forget a released address after the drain timeout and another 30 s.
+    std::thread::sleep(Duration::from_secs(45));
+    let old = addresses(&cluster, "web")?;
+    ensure!(old.len() == 1, "expected the address of one old task, found {old:?}");
+    let url = format!("http://{}:80/", old[0]);
+    (1..=2).try_for_each(|host| await_response(&cluster, (host, &container(&cluster, host, "asks")?), &url))
 }
 
 fn rule_flush_and_daemon_crash(lab: &mut Lab, peer: Peer) -> Result<()> {
