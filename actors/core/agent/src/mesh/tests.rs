@@ -458,7 +458,7 @@ fn task_hostname_resolves_while_task_receives_traffic() {
     let mut followed = Followed::new();
     let mut service = service(1, 0);
     let spec = std::sync::Arc::make_mut(&mut service.spec.task);
-    spec.networks = vec![NetworkAttachment::new(NetworkId::from_u128(5), Vec::new())];
+    spec.networks = test_network();
     spec.container.hostname = "{{.Service.Name}}-{{.Task.Slot}}-{{.Node.Hostname}}".into();
     let (service_id, node) = (service.id, NodeId::from_u128(1));
     let described = NodeDescription { hostname: "h1".into(), ..NodeDescription::default() };
@@ -505,7 +505,7 @@ fn dotted_hostname_is_withheld_with_a_warning_only_if_the_node_can_choose_it() {
         let mut followed = Followed::new();
         let mut service = service(1, 0);
         let spec = std::sync::Arc::make_mut(&mut service.spec.task);
-        spec.networks = vec![NetworkAttachment::new(NetworkId::from_u128(5), Vec::new())];
+        spec.networks = test_network();
         spec.container.hostname = template.into();
         let (id, node) = (TaskId::from_u128(7), NodeId::from_u128(1));
         let new = shoal_state::store::NewTask::new(id, service.id, Slot::Replica(1));
@@ -560,11 +560,15 @@ fn network_with_local_driver_has_no_addresses_or_route() {
     );
 }
 
+/// Returns the networks of a spec that is only in the test network.
+fn test_network() -> Vec<NetworkAttachment> {
+    vec![NetworkAttachment::new(NetworkId::from_u128(5), Vec::new())]
+}
+
 /// Like `pending`, for a revision that is in the test network.
 fn pending_in_network(id: u128, service: u128) -> Write {
     let mut task = Task { node_id: None, ..task(id, service, 1, TaskState::Pending) };
-    std::sync::Arc::make_mut(&mut task.spec).networks =
-        vec![NetworkAttachment::new(NetworkId::from_u128(5), Vec::new())];
+    std::sync::Arc::make_mut(&mut task.spec).networks = test_network();
     Write::TaskCreate(task.into())
 }
 
@@ -576,8 +580,7 @@ fn assign(task: u128, node: u128) -> Write {
 #[test]
 fn task_keeps_its_overlay_address_after_its_service_has_left_the_last_network() {
     let (mut followed, mut web) = (Followed::new(), service(1, 0));
-    std::sync::Arc::make_mut(&mut web.spec.task).networks =
-        vec![NetworkAttachment::new(NetworkId::from_u128(5), Vec::new())];
+    std::sync::Arc::make_mut(&mut web.spec.task).networks = test_network();
     followed.write(vec![Write::ServiceCreate(Box::new(web)), pending_in_network(7, 1)]);
     followed.write(vec![assign(7, 1), task_status(7, TaskState::Running)]);
     followed.write(vec![Write::ServiceSpec(ServiceId::from_u128(1), service(1, 0).spec)]);
