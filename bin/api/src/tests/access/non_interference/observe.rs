@@ -124,7 +124,6 @@ pub(super) fn surroundings(state: &State) -> BTreeSet<String> {
         RouteTable::new(state).routes().map(|it| (it.owner, Arc::clone(it))).collect();
     let is_service = |route: &&Arc<Route>| matches!(route.owner, RouteOwner::Service(_));
     let mut holders = BTreeMap::<IpAddr, String>::new();
-    // A task keeps its address and hostname after an update has removed its service's route.
     for task in state.tasks().filter(|task| task.occupies_node()) {
         let addresses = task.networks.iter().flat_map(|it| &it.addresses);
         holders.extend(addresses.map(|it| (*it, format!("{}.{}", task.service_name, task.id))));
