@@ -105,13 +105,16 @@ fn address_change(lab: &mut Lab, peer: Peer) -> Result<()> {
             wait::seen(node["Status"]["Addr"] == to, || node["Status"].to_string())
         })?;
     }
-    wait::until("the moved manager to become reachable", START_MAX, Duration::from_millis(100), || {
-        let node = cluster.node(1, 3)?;
-        wait::seen(node.reachability.as_deref() == Some("reachable"), || format!("{node:?}"))
-    })?;
     ensure!(super::faults::containers(&cluster)? == before, "expected no task to be replaced");
-    // With h2 down, a quorum requires the manager that moved.
+    // With h2 down, a quorum requires the manager that moved. The leader has usually not committed
+    // its new Raft address yet, and must learn it from gossip, which can outlast a single request.
     cluster.kill(2)?;
+    let took = shoal_tests::measure::next_write(&cluster, &[3], "after", START_MAX)?;
+    println!("write accepted {took:?} after the quorum came to depend on the moved manager");
+    wait::until("the manager's new Raft address", START_MAX, Duration::from_millis(100), || {
+        let status = cluster.api(1).get("/nodes/h3")?["ManagerStatus"].take();
+        wait::seen(status["Addr"] == cluster.lab.host(3).address_with(2377), || status.to_string())
+    })?;
     cluster.docker(3, &["service", "scale", "--detach", "web=6"])?;
     // Exclude h2, whose engine keeps running its old containers.
     cluster.await_running("web", 6, &[2], START_MAX).map(drop)
