@@ -124,14 +124,14 @@ pub(super) fn surroundings(state: &State) -> BTreeSet<String> {
         RouteTable::new(state).routes().map(|it| (it.owner, Arc::clone(it))).collect();
     let is_service = |route: &&Arc<Route>| matches!(route.owner, RouteOwner::Service(_));
     let mut holders = BTreeMap::<IpAddr, String>::new();
-    for task in state.tasks().filter(|task| task.occupies_node()) {
-        let addresses = task.networks.iter().flat_map(|it| &it.addresses);
-        holders.extend(addresses.map(|it| (*it, format!("{}.{}", task.service_name, task.id))));
-    }
     let mut own_names = vec!["example.com".to_owned()];
     for route in routes.values().filter(is_service) {
         holders
             .extend(route.networks.iter().flat_map(|it| &it.addresses).map(|it| (*it, route.name.clone())));
+        for task in route.tasks() {
+            let addresses = task.addresses.iter().flat_map(|(_, addresses)| addresses);
+            holders.extend(addresses.map(|it| (*it, format!("{}.{}", route.name, task.task))));
+        }
         if !is_of_shop(&route.name) {
             let ports = Vec::from_iter(route.ports.iter().map(|it| chosen_port(it.published_port)));
             let backends = Vec::from_iter(route.backends.iter().map(|it| it.task));
