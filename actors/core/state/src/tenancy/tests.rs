@@ -136,6 +136,18 @@ fn automatic_rollback_needs_room_in_the_quota() {
 }
 
 #[test]
+fn automatic_rollback_creates_no_volume_above_the_quota() {
+    let mut cluster = cluster();
+    cluster.deploy(service(1, "shop_web", Vec::new(), &[]));
+    let target = |cluster: &Cluster| rollback_target(&cluster.state, cluster.state.service(WEB).unwrap());
+    cluster.change_task(WEB, |task| task.container.mounts = vec![data_mount(MountKind::Volume, "shop_old")]);
+    cluster.change_task(WEB, |task| task.container.mounts = vec![data_mount(MountKind::Volume, "shop_new")]);
+    assert!(target(&cluster).is_some());
+    change_tenant(&mut cluster, |tenant| _ = tenant.limits.insert(Quota::Volumes, 0));
+    assert_eq!(target(&cluster), None);
+}
+
+#[test]
 fn automatic_rollback_restores_only_a_confined_spec_that_passes_the_profile() {
     let mut cluster = cluster();
     let mut web = service(1, "blog_web", Vec::new(), &[]);
