@@ -9,7 +9,7 @@ use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
 use shoal_tests::{stats, wait};
 
-use super::{START_MAX, STOP_MAX, ours};
+use super::{START_MAX, STOP_MAX, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("repeated_joins_and_leaves_leave_no_stale_nodes", fifty_joins_and_leaves).long(),
@@ -100,7 +100,7 @@ fn address_change(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.lab.host_mut(host).readdress(to)?;
         cluster.restart(host)?;
         cluster.await_state(1, host, "ready", START_MAX)?;
-        wait::until("the node's new address", START_MAX, Duration::from_millis(100), || {
+        eventually("the node's new address", || {
             let node = cluster.api(1).get(&format!("/nodes/{}", cluster.node(1, host)?.id))?;
             wait::seen(node["Status"]["Addr"] == to, || node["Status"].to_string())
         })?;
@@ -111,7 +111,7 @@ fn address_change(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.kill(2)?;
     let took = shoal_tests::measure::next_write(&cluster, &[3], "after", START_MAX)?;
     println!("write accepted {took:?} after the quorum came to depend on the moved manager");
-    wait::until("the manager's new Raft address", START_MAX, Duration::from_millis(100), || {
+    eventually("the manager's new Raft address", || {
         let status = cluster.api(1).get("/nodes/h3")?["ManagerStatus"].take();
         wait::seen(status["Addr"] == cluster.lab.host(3).address_with(2377), || status.to_string())
     })?;

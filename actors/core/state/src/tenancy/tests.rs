@@ -122,6 +122,10 @@ fn assigned_port_is_not_one_that_a_tenant_has_reserved() {
     assert_eq!(cluster.state.service(WEB).unwrap().spec.endpoint.ports[0].published_port, first + 1);
 }
 
+fn web_rollback_target(cluster: &Cluster) -> Option<ServiceSpec> {
+    rollback_target(&cluster.state, cluster.state.service(WEB).unwrap())
+}
+
 #[test]
 fn automatic_rollback_needs_room_in_the_quota() {
     let mut cluster = cluster();
@@ -129,22 +133,20 @@ fn automatic_rollback_needs_room_in_the_quota() {
     change_tenant(&mut cluster, |tenant| _ = tenant.limits.insert(Quota::TaskMemory, 8 << 30));
     cluster.change_task(WEB, |task| task.resources.reservations.memory_bytes = 6 << 30);
     cluster.change_task(WEB, |task| task.resources.reservations.memory_bytes = 1 << 30);
-    let target = |cluster: &Cluster| rollback_target(&cluster.state, cluster.state.service(WEB).unwrap());
-    assert!(target(&cluster).is_some());
+    assert!(web_rollback_target(&cluster).is_some());
     change_tenant(&mut cluster, |tenant| _ = tenant.limits.insert(Quota::Memory, 4 << 30));
-    assert_eq!(target(&cluster), None);
+    assert_eq!(web_rollback_target(&cluster), None);
 }
 
 #[test]
 fn automatic_rollback_creates_no_volume_above_the_quota() {
     let mut cluster = cluster();
     cluster.deploy(service(1, "shop_web", Vec::new(), &[]));
-    let target = |cluster: &Cluster| rollback_target(&cluster.state, cluster.state.service(WEB).unwrap());
     cluster.change_task(WEB, |task| task.container.mounts = vec![data_mount(MountKind::Volume, "shop_old")]);
     cluster.change_task(WEB, |task| task.container.mounts = vec![data_mount(MountKind::Volume, "shop_new")]);
-    assert!(target(&cluster).is_some());
+    assert!(web_rollback_target(&cluster).is_some());
     change_tenant(&mut cluster, |tenant| _ = tenant.limits.insert(Quota::Volumes, 0));
-    assert_eq!(target(&cluster), None);
+    assert_eq!(web_rollback_target(&cluster), None);
 }
 
 #[test]
