@@ -115,6 +115,10 @@ fn address_change(lab: &mut Lab, peer: Peer) -> Result<()> {
         let status = cluster.api(1).get("/nodes/h3")?["ManagerStatus"].take();
         wait::seen(status["Addr"] == cluster.lab.host(3).address_with(2377), || status.to_string())
     })?;
+    eventually("the moved manager to become reachable", || {
+        let node = cluster.node(1, 3)?;
+        wait::seen(node.reachability.as_deref() == Some("reachable"), || format!("{node:?}"))
+    })?;
     cluster.docker(3, &["service", "scale", "--detach", "web=6"])?;
     // Exclude h2, whose engine keeps running its old containers.
     cluster.await_running("web", 6, &[2], START_MAX).map(drop)
