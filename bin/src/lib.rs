@@ -1,6 +1,6 @@
 //! Assembles the `node` daemon from the actors, the API server and the container runtimes.
 //!
-//! [`daemon::run`] is the entry point. The `shoal` CLI is in the `shoal-cli` package.
+//! [`run`] is the entry point. The `shoal` CLI is in the `shoal-cli` package.
 
 mod acme;
 pub mod daemon;
@@ -18,3 +18,28 @@ pub mod proxy;
 mod reserve;
 mod restic;
 pub mod task_cache;
+
+use std::process::ExitCode;
+
+use shoal_config::NodeConfig;
+
+/// Sets up logging and runs the daemon until it is told to stop or fails.
+///
+/// This is not in the binary, which would compile its own copy of every future that it polls.
+#[must_use]
+pub fn run(config: NodeConfig) -> ExitCode {
+    logs::init(config.log_format, config.log_level.clone());
+    priority::raise();
+
+    let daemon = async {
+        shoal_net::runtime::timer_slots::init_actor_slots();
+        daemon::run(config).await
+    };
+    match actix_rt::System::new().block_on(daemon) {
+        Ok(code) => code,
+        Err(error) => {
+            tracing::error!(error = logs::describe(&error), "daemon exited with an error");
+            ExitCode::FAILURE
+        }
+    }
+}

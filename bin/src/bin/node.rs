@@ -51,34 +51,19 @@ fn main() -> ExitCode {
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
     match NodeConfig::load(&args, &environment) {
-        Ok(config) => run(config),
+        Ok(config) => shoal::run(config),
         Err(error) => reject(&error),
     }
 }
 
-fn run(config: NodeConfig) -> ExitCode {
-    shoal::logs::init(config.log_format, config.log_level.clone());
-    shoal::priority::raise();
-    let daemon = async {
-        shoal_net::runtime::timer_slots::init_actor_slots();
-        shoal::daemon::run(config).await
-    };
-    match actix_rt::System::new().block_on(daemon) {
-        Ok(code) => code,
-        Err(error) => {
-            tracing::error!(error = shoal::logs::describe(&error), "daemon exited with an error");
-            ExitCode::FAILURE
-        }
-    }
-}
-
 fn reject(error: &ConfigError) -> ExitCode {
+    let why = error.to_string();
+
+    // Ignore write errors: the streams may be closed.
     if error.is_help() {
-        shoal_cli::print(&error.to_string());
+        let _ = writeln!(std::io::stdout(), "{}", why.trim_end());
         return ExitCode::SUCCESS;
     }
-    // Ignore write errors: stderr may be closed.
-    let why = error.to_string();
     let _ = writeln!(std::io::stderr(), "node: {}", why.trim_start_matches("error: ").trim_end());
     if error.is_transient() { ExitCode::FAILURE } else { ExitCode::from(USAGE) }
 }

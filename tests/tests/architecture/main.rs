@@ -2,6 +2,7 @@
 //! inside them, the size of files, and the layouts of released formats.
 
 mod cycles;
+mod features;
 mod files;
 mod imports;
 mod layouts;

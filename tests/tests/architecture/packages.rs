@@ -5,6 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, TargetKind};
 
+/// The development dependency of every package that makes Cargo select the same features for all.
+pub(crate) const WORKSPACE_HACK: &str = "shoal-workspace-hack";
+
 /// The packages of the core, from the bottom up.
 const CORE: [&str; 5] = ["shoal-faults", "shoal-model", "shoal-state", "shoal-agent", "shoal-control"];
 
@@ -23,6 +26,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, Option<&str>, &[&str])] = &[
     ("shoal-runtime-docker", Some("shoal-agent"), &[]),
     ("shoal-runtime-process", Some("shoal-agent"), &[]),
     ("shoal-sim", Some("shoal-control"), &["shoal-actors", "shoal-raft", "shoal-net", "shoal-wire"]),
+    (WORKSPACE_HACK, None, &[]),
     ("shoal-api-types", None, &[]),
     ("shoal-config", Some("shoal-agent"), &[]),
     ("shoal-stack", Some("shoal-model"), &["shoal-api-types"]),
@@ -45,7 +49,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, Option<&str>, &[&str])] = &[
         &[
             "shoal-api",
             "shoal-api-types",
-            "shoal-cli",
             "shoal-config",
             "shoal-consul",
             "shoal-dashboard",
@@ -59,8 +62,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, Option<&str>, &[&str])] = &[
     ),
 ];
 
-/// The package of the end-to-end tests may depend on any other.
-const UNRESTRICTED_PACKAGE: &str = "shoal-tests";
+/// The packages that may depend on any other. No package depends on them.
+const UNRESTRICTED_PACKAGES: [&str; 1] = ["shoal-tests"];
 
 /// Allowed external dependencies of the core. Additions must not do IO, read clocks or run threads.
 const CORE_MAY_USE: [&str; 9] =
@@ -90,11 +93,13 @@ type Graph = BTreeMap<String, BTreeSet<String>>;
 fn unlisted_dependencies(graph: &Graph) -> Vec<String> {
     let allowed = |&(package, highest, others): &(&'static str, Option<&str>, &[&'static str])| {
         let layers = CORE.iter().position(|layer| Some(*layer) == highest).map_or(0, |at| at + 1);
-        (package, [&CORE[..layers], others].concat())
+        (package, [&CORE[..layers], others, &[WORKSPACE_HACK]].concat())
     };
     let named: BTreeMap<&str, Vec<&str>> = ALLOWED_DEPENDENCIES.iter().map(allowed).collect();
     let mut found = Vec::new();
-    for (package, dependencies) in graph.iter().filter(|(package, _)| *package != UNRESTRICTED_PACKAGE) {
+    for (package, dependencies) in
+        graph.iter().filter(|(package, _)| !UNRESTRICTED_PACKAGES.contains(&package.as_str()))
+    {
         let Some(may) = named.get(package.as_str()) else {
             found.push(format!("package {package} is not listed in the architecture"));
             continue;
@@ -225,6 +230,7 @@ fn forbidden_dependency_is_reported_by_name() {
         ("shoal-dashboard", "shoal-cli"),
         ("shoal", "shoal-sim"),
         ("shoal-sim", "shoal"),
+        ("shoal", "shoal-cli"),
     ] {
         assert_eq!(violations_after_adding(package, dependency), [format!("{package} -> {dependency}")]);
     }

@@ -7,7 +7,7 @@
 //!   read the state and return writes.
 //! - [`apply`]: the only code that changes the state.
 //!
-//! The feature `testkit` adds a cluster builder and the invariant checker.
+//! [`testkit`] has a cluster builder and the invariant checker, for tests and the simulator.
 //!
 //! # Example
 //!
@@ -49,7 +49,6 @@ pub mod storage;
 pub mod store;
 mod tables;
 pub mod tenancy;
-#[cfg(any(test, feature = "testkit"))]
 pub mod testkit;
 pub mod traffic;
 pub mod voters;
