@@ -34,8 +34,9 @@ async fn run(engine: &dyn Controller, task: &Task) -> ExitStatus {
 }
 
 #[tokio::test]
+#[ignore = "needs Docker and a static BusyBox"]
 async fn docker_runtime_satisfies_controller_contract() {
-    let Some(image) = image("docker_runtime_satisfies_controller_contract") else { return };
+    let image = image();
     let programs = Programs {
         pause: Arc::new(|| Box::pin(tokio::time::sleep(Duration::from_millis(300)))),
         sleeps: program(&image, &["sleep", "600"]),
@@ -56,8 +57,9 @@ async fn docker_runtime_satisfies_controller_contract() {
 }
 
 #[tokio::test]
+#[ignore = "needs Docker and a static BusyBox"]
 async fn failed_pull_reports_progress_and_engine_error() {
-    let Some(_image) = image("failed_pull_reports_progress_and_engine_error") else { return };
+    let _image = image();
     let engine = controller(&socket());
     let task =
         task(ContainerSpec { image: "127.0.0.1:1/shoaltest/none:1".into(), ..ContainerSpec::default() });
@@ -70,8 +72,9 @@ async fn failed_pull_reports_progress_and_engine_error() {
 }
 
 #[tokio::test]
+#[ignore = "needs Docker and a static BusyBox"]
 async fn spec_settings_take_effect_in_container() {
-    let Some(image) = image("spec_settings_take_effect_in_container") else { return };
+    let image = image();
     let engine = controller(&socket());
     let script = "echo $GREETING $(/bin/busybox hostname) $(/bin/busybox pwd) $(/bin/busybox id -u); \
                   /bin/busybox touch /scratch/x && /bin/busybox touch /x || echo readonly";
@@ -106,8 +109,9 @@ async fn spec_settings_take_effect_in_container() {
 }
 
 #[tokio::test]
+#[ignore = "needs Docker and a static BusyBox"]
 async fn oom_kill_is_reported() {
-    let Some(image) = image("oom_kill_is_reported") else { return };
+    let image = image();
     let engine = controller(&socket());
     let mut memory_hog = task(program(&image, &["sh", "-c", "x=aaaaaaaa; while :; do x=$x$x; done"]));
     let limits = Resources { memory_bytes: 16 << 20, ..Resources::default() };
@@ -119,8 +123,9 @@ async fn oom_kill_is_reported() {
 }
 
 #[tokio::test]
+#[ignore = "needs Docker and a static BusyBox"]
 async fn missing_executable_fails_start_with_engine_error() {
-    let Some(image) = image("missing_executable_fails_start_with_engine_error") else { return };
+    let image = image();
     let engine = controller(&socket());
     // Disable init. With it, the start would succeed and the container would only exit with
     // code 127.
@@ -133,8 +138,9 @@ async fn missing_executable_fails_start_with_engine_error() {
 }
 
 #[tokio::test]
+#[ignore = "needs Docker and a static BusyBox"]
 async fn health_check_without_a_command_fails_start() {
-    let Some(image) = image("health_check_without_a_command_fails_start") else { return };
+    let image = image();
     let engine = controller(&socket());
     // With this interval, a regression fails the test without crashing the engine.
     let interval = Duration::from_secs(3600);
@@ -147,10 +153,9 @@ async fn health_check_without_a_command_fails_start() {
 }
 
 #[tokio::test]
+#[ignore = "needs Docker and a static BusyBox"]
 async fn passing_health_check_reports_healthy_and_failing_one_reports_exit() {
-    let Some(image) = image("passing_health_check_reports_healthy_and_failing_one_reports_exit") else {
-        return;
-    };
+    let image = image();
     let engine = controller(&socket());
     let health = |file: &str| HealthConfig {
         test: ["CMD", "/bin/busybox", "test", "-e", file].iter().map(ToString::to_string).collect(),
@@ -183,8 +188,9 @@ async fn passing_health_check_reports_healthy_and_failing_one_reports_exit() {
 }
 
 #[tokio::test]
+#[ignore = "needs Docker and a static BusyBox"]
 async fn containers_are_scoped_to_node_and_found_after_restart() {
-    let Some(image) = image("containers_are_scoped_to_node_and_found_after_restart") else { return };
+    let image = image();
     let node = shoal_model::NodeId::from_u128(u128::from(std::process::id()) << 64);
     let mine = shoal_runtime_docker::DockerController::connect(&socket(), node);
     let other = controller(&socket());
@@ -205,8 +211,9 @@ async fn containers_are_scoped_to_node_and_found_after_restart() {
 }
 
 #[tokio::test]
+#[ignore = "needs Docker and a static BusyBox"]
 async fn calls_fail_during_engine_outage_and_succeed_after_it() {
-    let Some(image) = image("calls_fail_during_engine_outage_and_succeed_after_it") else { return };
+    let image = image();
     let mut proxy = EngineProxy::new();
     let engine = Arc::new(controller(proxy.socket()));
     let task = task(program(&image, &["sleep", "600"]));
@@ -254,8 +261,9 @@ async fn every_call_to_hung_engine_fails_as_unavailable() {
 }
 
 #[tokio::test]
+#[ignore = "needs Docker and a static BusyBox"]
 async fn describe_reports_engine_host_resources_and_platform() {
-    let Some(_image) = image("describe_reports_engine_host_resources_and_platform") else { return };
+    let _image = image();
     let description = controller(&socket()).describe().await.unwrap();
     assert!(description.resources.nano_cpus >= 1_000_000_000 && description.resources.memory_bytes > 1 << 20);
     assert_eq!(description.platform.os, "linux");
@@ -264,8 +272,9 @@ async fn describe_reports_engine_host_resources_and_platform() {
 }
 
 #[tokio::test]
+#[ignore = "needs Docker and a static BusyBox"]
 async fn named_volumes_are_listed_and_changes_are_signalled() {
-    let Some(_image) = image("named_volumes_are_listed_and_changes_are_signalled") else { return };
+    let _image = image();
     let mut proxy = EngineProxy::new();
     let engine = controller(proxy.socket());
     assert!(engine.volumes().await.is_err(), "an engine outage must return an error, not an empty list");
@@ -307,8 +316,9 @@ async fn named_volumes_are_listed_and_changes_are_signalled() {
 }
 
 #[tokio::test]
+#[ignore = "needs Docker and a static BusyBox"]
 async fn only_untracked_leased_containers_are_stopped() {
-    let Some(image) = image("only_untracked_leased_containers_are_stopped") else { return };
+    let image = image();
     let engine = controller(&socket());
     let tasks = [true, true, false].map(|is_leased| {
         let mut container = program(&image, &["sleep", "600"]);

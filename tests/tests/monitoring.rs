@@ -18,18 +18,12 @@ const REFERENCE: &str = include_str!("../../docs/reference/metrics.md");
 const GUIDE: &str = include_str!("../../docs/operations/monitoring.md");
 
 fn promtool(args: &[&str], file: &Path) -> Result<()> {
-    match requirements::command("promtool", "prometheus") {
-        Ok(program) => {
-            sh::run_checked(Command::new(program).args(args).arg(file), Duration::from_secs(120)).map(drop)
-        }
-        Err(missing) => {
-            println!("skipped: {missing}");
-            Ok(())
-        }
-    }
+    let program = requirements::command("promtool", "prometheus")?;
+    sh::run_checked(Command::new(program).args(args).arg(file), Duration::from_secs(120)).map(drop)
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn alert_rules_pass_their_promtool_tests() -> Result<()> {
     promtool(&["test", "rules"], &Path::new(DIRECTORY).join("alerts.test.yml"))
 }
@@ -59,6 +53,7 @@ fn every_packaged_metric_is_in_the_reference() {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn dashboard_queries_are_valid_promql() -> Result<()> {
     let dashboard: Value = serde_json::from_str(DASHBOARD)?;
     let panels = dashboard["panels"].as_array().into_iter().flatten();

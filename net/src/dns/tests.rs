@@ -722,14 +722,12 @@ proptest! {
     }
 }
 
-/// Creates the namespace of a container with the given engine resolver. Returns `None` without
-/// root.
-fn container(test: &str, engine: Upstream) -> Option<Namespace> {
-    let namespace =
-        Namespace::create().inspect_err(|error| println!("skipped: {test} needs root ({error})")).ok()?;
+/// Creates the namespace of a container with the given engine resolver.
+fn container(engine: Upstream) -> Namespace {
+    let namespace = Namespace::create().expect("creating a network namespace needs root");
     namespace.enter(|| Rtnetlink::open()?.set_up("lo")).unwrap();
     upstream_at(Some(&namespace), redirect::ENGINE.into(), engine);
-    Some(namespace)
+    namespace
 }
 
 async fn container_client(namespace: &Namespace) -> Client {
@@ -739,16 +737,14 @@ async fn container_client(namespace: &Namespace) -> Client {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn container_at_its_forwarding_limit_does_not_block_others() {
     let limits = Limits { forwards: (3, 2), ..Limits::default() };
     let server = DnsServer::start_with_limits(Config::default(), None, limits).unwrap();
     server.set_table(Arc::default());
     let (mut clients, mut interceptions) = (Vec::new(), Vec::new());
     for engine in [Upstream::Silent, Upstream::Answers] {
-        let Some(namespace) = container("container_at_its_forwarding_limit_does_not_block_others", engine)
-        else {
-            return;
-        };
+        let namespace = container(engine);
         clients.push(container_client(&namespace).await);
         interceptions.push(server.intercept(namespace, Vec::new()).unwrap());
     }
@@ -762,12 +758,9 @@ async fn container_at_its_forwarding_limit_does_not_block_others() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn cluster_names_fail_temporarily_until_the_first_table() {
-    let Some(namespace) =
-        container("cluster_names_fail_temporarily_until_the_first_table", Upstream::LacksName)
-    else {
-        return;
-    };
+    let namespace = container(Upstream::LacksName);
     let server = DnsServer::start(Config::default(), None).unwrap();
     let _interception = server.intercept(namespace.clone(), Vec::new()).unwrap();
     let code = async |name: &str| {
@@ -783,11 +776,9 @@ async fn cluster_names_fail_temporarily_until_the_first_table() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn container_queries_are_intercepted_until_it_leaves() {
-    let Some(namespace) = container("container_queries_are_intercepted_until_it_leaves", Upstream::Answers)
-    else {
-        return;
-    };
+    let namespace = container(Upstream::Answers);
     let server = DnsServer::start(Config::default(), None).unwrap();
     let own = Route { owner: RouteOwner::Container(AttachmentId::from_u128(7)), ..route(90, "box", None, 1) };
     server.set_table(table([own, route(91, "hidden", None, 1)]));

@@ -380,13 +380,10 @@ mod tests {
         kernel.proxied().unwrap();
     }
 
-    /// Runs in a new network namespace, so it needs root.
     #[test]
+    #[ignore = "needs root"]
     fn routes_rules_and_neighbors_can_be_added_and_deleted() {
-        if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
-            println!("skipped: routes_rules_and_neighbors_can_be_added_and_deleted needs root ({error})");
-            return;
-        }
+        unshare(CloneFlags::CLONE_NEWNET).expect("creating a network namespace needs root");
         let kernel = Rtnetlink::open().unwrap();
         kernel.set_up("lo").unwrap();
         let wanted: BTreeSet<Route> = [

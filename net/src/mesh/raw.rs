@@ -240,15 +240,11 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root and IPv6"]
     fn kernel_accepts_the_checksum_of_replies() {
         for ip in [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()] {
             let server = SocketAddr::new(ip, 53);
-            let (Ok(client), Ok(_)) =
-                (UdpSocket::bind((ip, 0)), open(Domain::for_address(server), Protocol::UDP))
-            else {
-                println!("skipped: kernel_accepts_the_checksum_of_replies needs root and {ip}");
-                continue;
-            };
+            let client = UdpSocket::bind((ip, 0)).unwrap();
             client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
             let (raw, mut buffer) = (RawSockets::new(None), vec![0; 65_535]);
             for length in [0, 1, 2, 1_501, 65_000] {

@@ -165,11 +165,9 @@ mod tests {
     use crate::host::namespace::Namespace;
 
     #[test]
+    #[ignore = "needs root"]
     fn stale_routes_are_removed_and_those_of_the_driver_are_kept() {
-        let Ok(namespace) = Namespace::create() else {
-            println!("skipped: stale_routes_are_removed_and_those_of_the_driver_are_kept needs root");
-            return;
-        };
+        let namespace = Namespace::create().expect("creating a network namespace needs root");
         let route = |to: &str, target| Route { destination: to.parse().unwrap(), target };
         let [first, second] = ["10.1.0.2/32", "10.1.0.9/32"].map(|to| route(to, Target::Local));
         let container = route("10.1.0.3/32", Target::Device("br0".into()));

@@ -340,14 +340,8 @@ async fn mapped_image_name_runs_configured_program() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and the memory controller"]
 async fn oom_kill_is_reported() {
-    let probe = ["/sys/fs/cgroup/memory", "/sys/fs/cgroup/cgroup.controllers"];
-    let root =
-        std::fs::metadata("/proc/self").is_ok_and(|own| std::os::unix::fs::MetadataExt::uid(&own) == 0);
-    if !root || !probe.iter().any(|path| Path::new(path).exists()) {
-        println!("SKIPPED oom_kill_is_reported: requires root and cgroups");
-        return;
-    }
     let directory = tempfile::tempdir().unwrap();
     let controller = controller(directory.path());
     let mut task = task(9, shell("x=aaaaaaaa; while :; do x=$x$x; done"));

@@ -35,17 +35,16 @@ impl Drop for Image {
     }
 }
 
-/// Returns the shared test image, or `None` if the engine or busybox is unavailable.
-pub(crate) fn image(test: &str) -> Option<Arc<Image>> {
+/// Returns the shared test image. Panics if the engine or BusyBox is unavailable.
+pub(crate) fn image() -> Arc<Image> {
     static SHARED: Mutex<Weak<Image>> = Mutex::new(Weak::new());
     let socket = socket();
-    if !Path::new(&socket).exists() || !Path::new("/bin/busybox").exists() {
-        println!("SKIPPED {test}: requires {socket} and a static /bin/busybox");
-        return None;
-    }
+    assert!(Path::new(&socket).exists(), "failed to find {socket}: start Docker, or set SHOAL_TEST_ENGINE");
+    assert!(Path::new("/bin/busybox").exists(), "failed to find /bin/busybox: install busybox-static");
+
     let mut shared = SHARED.lock();
     if let Some(image) = shared.upgrade() {
-        return Some(image);
+        return image;
     }
     let name = format!("shoaltest-runtime-{}:1", std::process::id());
     let script = format!("tar -C / -c bin/busybox | docker -H unix://{socket} import - {name}");
@@ -53,7 +52,7 @@ pub(crate) fn image(test: &str) -> Option<Arc<Image>> {
     assert!(status.success(), "docker import failed");
     let image = Arc::new(Image(name));
     *shared = Arc::downgrade(&image);
-    Some(image)
+    image
 }
 
 fn unique() -> u128 {

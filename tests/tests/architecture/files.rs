@@ -71,6 +71,17 @@ fn long_source_files_are_reported() {
     assert_eq!(long_files(root.path()), expected);
 }
 
+#[test]
+fn tests_do_not_skip_themselves() {
+    let sources = rust_sources(repository());
+    // Split in two, so that this test does not find itself.
+    let printed = sources.split(concat!("println", "!(")).skip(1);
+    let texts = printed.filter_map(|arguments| arguments.split('"').nth(1));
+    let notices: Vec<_> = texts.filter(|text| text.to_lowercase().contains("skipped")).collect();
+
+    assert!(notices.is_empty(), "these would count as passed: use #[ignore = \"needs ...\"]: {notices:#?}");
+}
+
 /// Returns the concatenated content of all Rust files under `root`.
 fn rust_sources(root: &Path) -> String {
     let is_rust = |path: &Path| path.extension().is_some_and(|extension| extension == "rs");

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
 use shoal_tests::markdown::repository;
-use shoal_tests::{consul, seeds};
+use shoal_tests::seeds;
 
 use self::compare::Comparison;
 use self::grammar::Grammar;
@@ -22,11 +22,8 @@ const REQUESTS: usize = 1_500;
 const DIFFERENCES_MAX: usize = 20;
 
 #[test]
+#[ignore = "needs Consul and the built programs"]
 fn responses_match_consul() -> Result<()> {
-    if let Err(missing) = consul::program() {
-        println!("skipped: responses_match_consul needs {missing}");
-        return Ok(());
-    }
     let text = std::fs::read_to_string(repository().join("tests/tests/consul_differential/requests.txt"))?;
     let grammar = Grammar::parse(&text)?;
     seeds::from_env("SHOAL_CONSUL_SEEDS")?

@@ -1,4 +1,4 @@
-//! Tests that run the real `docker` CLI against the API. They are skipped if it is not installed.
+//! Tests that run the real `docker` CLI against the API.
 
 use std::path::Path;
 use std::process::Output;
@@ -8,15 +8,6 @@ use shoal_model::{NodeId, NodeState, Role};
 use super::fake::{Fake, OWN};
 use super::harness::Server;
 
-/// Returns `true` and prints a skip notice if `docker` is not installed.
-pub(super) fn docker_missing(test: &str) -> bool {
-    let missing = std::process::Command::new("docker").arg("--version").output().is_err();
-    if missing {
-        eprintln!("{test}: skipped, because docker is not installed");
-    }
-    missing
-}
-
 /// Runs `docker` against `server`, with a timeout of one minute.
 pub(super) async fn run(server: &Server, args: &[&str]) -> Output {
     let mut command = std::process::Command::new("docker");
@@ -25,7 +16,7 @@ pub(super) async fn run(server: &Server, args: &[&str]) -> Output {
         .env("DOCKER_HOST", format!("unix://{}", server.socket().display()))
         .env("DOCKER_CONFIG", server.dir.path())
         .stdin(std::process::Stdio::null());
-    let waiting = tokio::task::spawn_blocking(move || command.output().unwrap());
+    let waiting = tokio::task::spawn_blocking(move || command.output().expect("failed to run docker"));
     tokio::time::timeout(std::time::Duration::from_secs(60), waiting)
         .await
         .expect("docker timed out")
@@ -46,10 +37,8 @@ async fn fails(server: &Server, args: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the Docker CLI"]
 async fn docker_inits_joins_and_leaves_cluster() {
-    if docker_missing("docker_inits_joins_and_leaves_cluster") {
-        return;
-    }
     let fake = Fake::inactive();
     let server = Server::start(&fake, None).await;
     assert!(fails(&server, &["node", "ls"]).await.contains("docker swarm init"));
@@ -72,10 +61,8 @@ async fn docker_inits_joins_and_leaves_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the Docker CLI"]
 async fn docker_rotates_ca_on_all_nodes() {
-    if docker_missing("docker_rotates_ca_on_all_nodes") {
-        return;
-    }
     let fake = Fake::manager();
     fake.add_node(NodeId::from_u128(5), "host2", Role::Worker, NodeState::Ready);
     let server = Server::start(&fake, None).await;
@@ -94,10 +81,8 @@ async fn docker_rotates_ca_on_all_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the Docker CLI"]
 async fn docker_inspects_updates_and_removes_nodes() {
-    if docker_missing("docker_inspects_updates_and_removes_nodes") {
-        return;
-    }
     let fake = Fake::manager();
     fake.add_node(NodeId::from_u128(5), "host2", Role::Worker, NodeState::Ready);
     let server = Server::start(&fake, None).await;
@@ -121,10 +106,8 @@ async fn docker_inspects_updates_and_removes_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the Docker CLI"]
 async fn docker_manages_services_and_waits_for_convergence() {
-    if docker_missing("docker_manages_services_and_waits_for_convergence") {
-        return;
-    }
     let fake = Fake::manager();
     let server = Server::start(&fake, None).await;
     let create = [
@@ -191,10 +174,8 @@ async fn docker_manages_services_and_waits_for_convergence() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the Docker CLI"]
 async fn docker_creates_lists_and_removes_secrets_and_configs() {
-    if docker_missing("docker_creates_lists_and_removes_secrets_and_configs") {
-        return;
-    }
     let server = Server::start(&Fake::manager(), None).await;
     for noun in ["secret", "config"] {
         let id = ok(&server, &[noun, "create", "--label", "a=b", "key", "/etc/hostname"]).await;
@@ -221,10 +202,8 @@ async fn docker_creates_lists_and_removes_secrets_and_configs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the Docker CLI"]
 async fn docker_creates_lists_and_removes_networks() {
-    if docker_missing("docker_creates_lists_and_removes_networks") {
-        return;
-    }
     let server = Server::start(&Fake::manager(), None).await;
     let create =
         ["network", "create", "-d", "overlay", "--attachable", "--subnet", "10.7.0.0/24", "--label", "a=b"];
@@ -267,10 +246,8 @@ networks:
 "#;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the Docker CLI"]
 async fn docker_attaches_services_and_stacks_to_networks() {
-    if docker_missing("docker_attaches_services_and_stacks_to_networks") {
-        return;
-    }
     let fake = Fake::manager();
     let server = Server::start(&fake, None).await;
     for name in ["front", "back"] {
@@ -308,6 +285,7 @@ async fn docker_attaches_services_and_stacks_to_networks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the Python package docker"]
 async fn python_sdk_manages_services_and_secrets() {
     let script = r#"
 import docker, sys
@@ -330,13 +308,6 @@ assert secret.remove()
 assert client.configs.list() == []
 "#;
     let python = Path::new("/usr/bin/python3");
-    let probe = std::process::Command::new(python).args(["-c", "import docker"]).output();
-    if !probe.is_ok_and(|o| o.status.success()) {
-        eprintln!(
-            "python_sdk_manages_services_and_secrets: skipped, because the Python package docker is missing"
-        );
-        return;
-    }
     let server = Server::start(&Fake::manager(), None).await;
     let address = format!("unix://{}", server.socket().display());
     let output = tokio::task::spawn_blocking(move || {

@@ -1,5 +1,4 @@
-//! Tests proxying to this machine's Docker engine: attach, exec, import and logs. Skipped if there
-//! is no engine.
+//! Tests proxying to this machine's Docker engine: attach, exec, import and logs.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -40,10 +39,10 @@ async fn ok(server: &Server, args: &[&str], input: &'static [u8]) -> Vec<u8> {
     output.stdout
 }
 
-/// Imports an image that contains a static busybox. Returns `false` if busybox is not installed.
-async fn import_image(server: &Server, tag: &str) -> bool {
+/// Imports an image that contains a static busybox.
+async fn import_image(server: &Server, tag: &str) {
     let busybox = ["/bin/busybox", "/usr/bin/busybox"].into_iter().find(|p| Path::new(p).exists());
-    let Some(busybox) = busybox else { return false };
+    let busybox = busybox.expect("busybox-static should be installed");
     let root = server.dir.path().join("root");
     std::fs::create_dir_all(root.join("bin")).unwrap();
     std::fs::copy(busybox, root.join("bin/busybox")).unwrap();
@@ -56,19 +55,11 @@ async fn import_image(server: &Server, tag: &str) -> bool {
         .status();
     assert!(made.unwrap().success());
     ok(server, &["import", &tar.to_string_lossy(), tag], b"").await;
-    true
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Docker and a static BusyBox"]
 async fn docker_commands_are_proxied_to_real_engine() {
-    let name = "docker_commands_are_proxied_to_real_engine";
-    if super::docker_client::docker_missing(name) {
-        return;
-    }
-    if std::os::unix::net::UnixStream::connect(ENGINE).is_err() {
-        eprintln!("{name}: skipped, because no Docker engine responds at {ENGINE}");
-        return;
-    }
     let server = Server::start(&Fake::manager(), Some(Path::new(ENGINE))).await;
     let version = ok(&server, &["version", "-f", "{{range .Server.Components}}{{.Name}} {{end}}"], b"").await;
     assert!(String::from_utf8_lossy(&version).contains("Shoal"));
@@ -76,10 +67,7 @@ async fn docker_commands_are_proxied_to_real_engine() {
     assert!(String::from_utf8_lossy(&state).starts_with("active "));
     let id = std::process::id();
     let (image, container) = (format!("shoal-front-door-test:{id}"), format!("shoal-front-door-test-{id}"));
-    if !import_image(&server, &image).await {
-        eprintln!("{name}: remaining checks skipped, because no static busybox is installed");
-        return;
-    }
+    import_image(&server, &image).await;
     static INPUT: [u8; 200_000] = [b'x'; 200_000];
     // `cat` only echoes everything and exits if both the input and its EOF are forwarded.
     let echoed = ok(&server, &["run", "--rm", "-i", "--network", "none", &image, "/bin/cat"], &INPUT).await;

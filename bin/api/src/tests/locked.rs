@@ -6,7 +6,6 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 
-use super::docker_client::docker_missing;
 use super::fake::Fake;
 use super::harness::Server;
 
@@ -129,10 +128,8 @@ async fn run(server: &Server, program: &str, args: &[&str], input: &str) -> (boo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the Docker CLI"]
 async fn docker_cli_enables_autolock_rotates_key_and_unlocks() {
-    if docker_missing("docker_cli_enables_autolock_rotates_key_and_unlocks") {
-        return;
-    }
     let fake = Fake::inactive();
     let server = Server::start(&fake, None).await;
     let docker = async |args: &[&str], input: &str| run(&server, "docker", args, input).await;

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use shoal_model::{Promotion, Rollout, RolloutStage, Timestamp, UpdateState, UpdateStatus};
 use shoal_state::store::Write;
 
-use super::docker_client::{docker_missing, run};
+use super::docker_client::run;
 use super::failures;
 use super::fake::Fake;
 use super::harness::{Reply, Server};
@@ -161,10 +161,8 @@ async fn blue_green_standby_tasks_are_labeled_as_receiving_no_traffic() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the Docker CLI"]
 async fn docker_cli_exits_at_promotion_step_and_can_promote() {
-    if docker_missing("docker_cli_exits_at_promotion_step_and_can_promote") {
-        return;
-    }
     let fake = Fake::manager();
     let server = Server::start(&fake, None).await;
     assert_eq!(

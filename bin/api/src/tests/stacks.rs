@@ -31,16 +31,13 @@ enum Client {
     Shoal,
 }
 
-fn available_clients(test: &str) -> Vec<Client> {
-    let output = Command::new("docker").arg("--version").output().map(|it| it.stdout).unwrap_or_default();
+/// Returns both clients. Panics if the Docker CLI is missing or too old.
+fn both_clients() -> [Client; 2] {
+    let output = Command::new("docker").arg("--version").output().expect("failed to run docker").stdout;
     let major = String::from_utf8_lossy(&output).split([' ', '.']).find_map(|word| word.parse::<u32>().ok());
-    if major >= Some(DOCKER_VERSION_MIN) {
-        return vec![Client::Docker, Client::Shoal];
-    }
-    eprintln!(
-        "{test}: Docker CLI checks skipped, because version {DOCKER_VERSION_MIN} or later is not installed"
-    );
-    vec![Client::Shoal]
+    assert!(major >= Some(DOCKER_VERSION_MIN), "expected version {DOCKER_VERSION_MIN} or later of docker");
+
+    [Client::Docker, Client::Shoal]
 }
 
 struct Cluster {
@@ -114,8 +111,9 @@ impl Cluster {
 }
 
 #[tokio::test]
+#[ignore = "needs version 28 or later of the Docker CLI"]
 async fn redeploy_with_other_client_changes_nothing() {
-    let [docker, shoal] = available_clients("redeploy_with_other_client_changes_nothing")[..] else { return };
+    let [docker, shoal] = both_clients();
     for names in STACKS {
         let files: Vec<PathBuf> = names.iter().map(|name| Path::new(CORPUS).join(name)).collect();
         for (first, second) in [(docker, shoal), (shoal, docker)] {
@@ -231,8 +229,9 @@ async fn host_access_keys_apply_only_if_allowed() {
 }
 
 #[tokio::test]
+#[ignore = "needs version 28 or later of the Docker CLI"]
 async fn redeploy_keeps_rotated_secret_or_config() {
-    let clients = available_clients("redeploy_keeps_rotated_secret_or_config");
+    let clients = both_clients();
     for (kind, source, name) in [
         ("secret", "external: true", "shared"),
         ("config", "external: true", "shared"),
@@ -258,6 +257,7 @@ async fn redeploy_keeps_rotated_secret_or_config() {
 }
 
 #[tokio::test]
+#[ignore = "needs version 28 or later of the Docker CLI"]
 async fn changed_secret_file_is_rolled_out_and_accepted_by_both_clients() {
     let cluster = Cluster::start().await;
     let files = [cluster
@@ -267,7 +267,7 @@ async fn changed_secret_file_is_rolled_out_and_accepted_by_both_clients() {
         cluster.deploy(Client::Shoal, &files).await.unwrap();
         let deployed = cluster.granted();
         assert_eq!(deployed.0, data);
-        for client in available_clients("changed_secret_file_is_rolled_out_and_accepted_by_both_clients") {
+        for client in both_clients() {
             cluster.deploy(client, &files).await.unwrap();
             assert_eq!(cluster.granted(), deployed, "{client:?}");
         }
@@ -275,11 +275,12 @@ async fn changed_secret_file_is_rolled_out_and_accepted_by_both_clients() {
 }
 
 #[tokio::test]
+#[ignore = "needs version 28 or later of the Docker CLI"]
 async fn secret_with_numeric_suffix_is_not_treated_as_rotation() {
     let cluster = Cluster::start().await;
     cluster.content("secret", "create", "shared.2", "unrelated").await;
     let text = "services: {web: {image: a, secrets: [shared]}}\nsecrets: {shared: {external: true}}";
-    for client in available_clients("secret_with_numeric_suffix_is_not_treated_as_rotation") {
+    for client in both_clients() {
         cluster.deploy(client, &[cluster.write("stack.yml", text)]).await.unwrap();
         assert_eq!(cluster.granted().0, "first", "{client:?}");
     }
