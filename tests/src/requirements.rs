@@ -14,7 +14,8 @@ const COMMANDS: [(&str, &str); 8] = [
     ("bash", "bash"),
 ];
 
-/// Error for a missing requirement of a single scenario. The runner skips that scenario.
+/// Error for a missing requirement of a single scenario. The runner reports that scenario as
+/// ignored, or as failed in CI.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Missing(String);

@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::namespace::Namespace;
 use super::proxy::PROXY_DIR;
-use super::{Engine, container_processes, network};
+use super::{Cgroups, Engine, container_processes, network};
 use crate::http::Api;
 use crate::{sh, wait};
 
@@ -22,6 +22,7 @@ pub struct Host {
     number: usize,
     dir: PathBuf,
     group: String,
+    cgroups: Cgroups,
     address: String,
     inside: Namespace,
     engine: Option<Child>,
@@ -33,7 +34,13 @@ pub struct Host {
 
 impl Host {
     /// Creates the host's namespaces, without a network link or an engine.
-    pub(super) fn start(lab: &Path, group: &str, number: usize, engine_setup: Engine) -> Result<Self> {
+    pub(super) fn start(
+        lab: &Path,
+        group: &str,
+        cgroups: Cgroups,
+        number: usize,
+        engine_setup: Engine,
+    ) -> Result<Self> {
         let dir = lab.join(format!("h{number}"));
         std::fs::create_dir_all(&dir)?;
         // Each host gets its own runtime state of the engine and the proxy, which a reboot discards.
@@ -43,11 +50,14 @@ impl Host {
              mount --bind {} /etc/resolv.conf",
             lab.join("resolv.conf").display()
         );
-        let inside = Namespace::start(&format!("h{number}"), &script, &dir.join("host.log"))?;
+        let cgroup_root = cgroups.namespace_root(group);
+        let inside =
+            Namespace::start(&format!("h{number}"), cgroup_root.as_deref(), &script, &dir.join("host.log"))?;
         Ok(Self {
             number,
             dir,
             group: group.to_owned(),
+            cgroups,
             address: network::address(number),
             inside,
             engine: None,
@@ -62,9 +72,12 @@ impl Host {
         self.number
     }
 
-    /// Returns the lab's cgroup, which is the parent of this host's cgroups.
-    pub(super) fn group(&self) -> &str {
-        &self.group
+    /// Returns the path at which the host sees the lab's cgroup, without a trailing slash.
+    pub(super) fn group(&self) -> String {
+        match self.cgroups.namespace_root(&self.group) {
+            Some(_) => String::new(),
+            None => format!("/{}", self.group),
+        }
     }
 
     /// Returns the host's directory, which has the same path inside and outside the host.
@@ -138,7 +151,7 @@ impl Host {
             "--host",
             &format!("unix://{}", at("docker.sock")),
             "--cgroup-parent",
-            &format!("/{}/h{}", self.group, self.number),
+            &format!("{}/h{}", self.group(), self.number),
             "--bip",
             &format!("172.20.{}.1/24", self.number),
         ]
@@ -249,7 +262,7 @@ impl Host {
             sh::wait(child, CALL_TIMEOUT);
         }
         std::fs::remove_dir_all(self.dir.join("exec"))?;
-        *self = Self::start(lab, &self.group, self.number, self.engine_setup.clone())?;
+        *self = Self::start(lab, &self.group, self.cgroups, self.number, self.engine_setup.clone())?;
         Ok(())
     }
 

@@ -5,6 +5,7 @@
 //! on that host. A lab's network is isolated from the machine's and from other labs'. Only one
 //! process per machine runs labs at a time.
 
+mod cgroups;
 mod engine;
 mod host;
 mod image;
@@ -30,6 +31,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 
+pub use self::cgroups::Cgroups;
 pub use self::engine::{Engine, ImageStore};
 pub use self::host::Host;
 pub use self::image::NAMES as IMAGES;
@@ -68,9 +70,9 @@ impl Machine {
     }
 
     /// Starts lab `number` with `hosts` hosts, each with a running engine and the test images.
-    pub fn lab(&self, number: usize, hosts: usize) -> Result<Lab> {
+    pub fn lab(&self, number: usize, hosts: usize, cgroups: Cgroups) -> Result<Lab> {
         let group = format!("{}{}-{number}", leftovers::PREFIX, checkout_id());
-        let mut lab = Lab::connect(self.base.join(&group), group, Arc::clone(&self.lock), hosts)?;
+        let mut lab = Lab::connect(self.base.join(&group), group, cgroups, Arc::clone(&self.lock), hosts)?;
         lab.start_engines()?;
         Ok(lab)
     }
@@ -81,6 +83,7 @@ impl Machine {
 pub struct Lab {
     dir: PathBuf,
     group: String,
+    cgroups: Cgroups,
     // Declared before `switch` so that the hosts are dropped first.
     hosts: Vec<Host>,
     switch: network::Switch,
@@ -96,7 +99,12 @@ impl Lab {
     /// # Errors
     /// Returns an error if a requirement is missing or an engine fails to start.
     pub fn up(count: usize) -> Result<Self> {
-        Machine::take()?.lab(1, count)
+        Machine::take()?.lab(1, count, Cgroups::default())
+    }
+
+    /// Like [`Self::up`], with hosts that can limit and measure the resources of containers.
+    pub fn with_controllers(count: usize) -> Result<Self> {
+        Machine::take()?.lab(1, count, Cgroups::WithControllers)
     }
 
     /// Starts a separate lab of up to 253 hosts that have no engines. It runs until the next call
@@ -104,17 +112,30 @@ impl Lab {
     pub fn without_engines(&mut self, count: usize) -> Result<&mut Self> {
         self.bare = None;
         let group = format!("{}-bare", self.group);
-        let bare = Self::connect(self.dir.with_file_name(&group), group, Arc::clone(&self.lock), count)?;
+        let bare = Self::connect(
+            self.dir.with_file_name(&group),
+            group,
+            self.cgroups,
+            Arc::clone(&self.lock),
+            count,
+        )?;
         Ok(self.bare.insert(Box::new(bare)))
     }
 
-    fn connect(dir: PathBuf, group: String, lock: Arc<lock::Lock>, hosts: usize) -> Result<Self> {
+    fn connect(
+        dir: PathBuf,
+        group: String,
+        cgroups: Cgroups,
+        lock: Arc<lock::Lock>,
+        hosts: usize,
+    ) -> Result<Self> {
         std::fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
         std::fs::write(dir.join("resolv.conf"), "nameserver 127.0.0.1\noptions timeout:1 attempts:1\n")?;
         let switch = network::Switch::start(&dir)?;
-        let mut lab = Self { dir, group, hosts: Vec::new(), switch, bare: None, reusable: true, lock };
+        let mut lab =
+            Self { dir, group, cgroups, hosts: Vec::new(), switch, bare: None, reusable: true, lock };
         for number in 1..=hosts {
-            let host = Host::start(&lab.dir, &lab.group, number, Engine::from_env()?)?;
+            let host = Host::start(&lab.dir, &lab.group, cgroups, number, Engine::from_env()?)?;
             lab.switch.connect(number, host.inside())?;
             lab.hosts.push(host);
         }
@@ -177,6 +198,10 @@ impl Lab {
     /// [`Self::reset`] does not undo.
     pub fn discard_after_use(&mut self) {
         self.reusable = false;
+    }
+
+    pub(crate) fn cgroups(&self) -> Cgroups {
+        self.cgroups
     }
 
     pub(crate) fn is_reusable(&self) -> bool {

@@ -1,4 +1,4 @@
-//! The network, UTS, mount and PID namespaces of a host or of the switch.
+//! The namespaces of a host or of the switch.
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader};
@@ -27,15 +27,27 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// Creates the namespaces and runs the bash `script` in them before returning.
-    pub fn start(hostname: &str, script: &str, log: &Path) -> Result<Self> {
+    /// Creates the namespaces and runs the bash `script` in them before returning. With
+    /// `cgroup_root`, a directory of cgroup v2, that cgroup is their whole hierarchy.
+    pub fn start(hostname: &str, cgroup_root: Option<&Path>, script: &str, log: &Path) -> Result<Self> {
+        let mut command = Command::new("unshare");
+        let mut mount_cgroups = "";
+        if let Some(root) = cgroup_root {
+            // A new cgroup namespace has its root at the cgroup of the process that creates it.
+            let enter = r#"mkdir -p "$0"; echo $$ >"$0/cgroup.procs"; exec unshare --cgroup "$@""#;
+            command = Command::new("bash");
+            command.args(["-ec", enter]).arg(root);
+            mount_cgroups = "umount --recursive /sys/fs/cgroup; mount -t cgroup2 none /sys/fs/cgroup;";
+        }
+
         // Read the keeper's PID in the parent namespace first, because remounting /proc hides it.
         let program = format!(
-            "set -e; read -r outside _ </proc/self/stat; mount -t proc proc /proc; hostname {hostname}; \
-             ip link set lo up; {script}\necho \"$outside\"; while read -r _; do :; done"
+            "set -e; read -r outside _ </proc/self/stat; mount -t proc proc /proc; {mount_cgroups} \
+             hostname {hostname}; ip link set lo up; {script}\n\
+             echo \"$outside\"; while read -r _; do :; done"
         );
         let log_file = std::fs::File::create(log)?;
-        let mut keeper = Command::new("unshare")
+        let mut keeper = command
             .args([
                 "--mount",
                 "--uts",
@@ -84,7 +96,7 @@ impl Namespace {
     {
         let mut command = sh::command("nsenter");
         command
-            .args(["--target", &self.pid.to_string(), "--mount", "--uts", "--net", "--pid", "--"])
+            .args(["--target", &self.pid.to_string(), "--mount", "--uts", "--net", "--pid", "--cgroup", "--"])
             .args(program);
         command
     }

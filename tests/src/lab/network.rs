@@ -35,7 +35,7 @@ impl Switch {
             "ip link add br0 type bridge; ip addr add {} dev br0; ip link set br0 up",
             format_args!("{NET}.254/24")
         );
-        Ok(Self { inside: Namespace::start("switch", &script, &dir.join("switch.log"))? })
+        Ok(Self { inside: Namespace::start("switch", None, &script, &dir.join("switch.log"))? })
     }
 
     /// Connects a host to the switch with a veth pair.

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use super::cgroups;
+
 #[derive(Debug, Clone)]
 pub struct ContainerProcess {
     pub host: usize,
@@ -21,8 +23,8 @@ impl ContainerProcess {
 /// Lists the processes of all containers in a lab's cgroup.
 pub fn container_processes(cgroup: &str) -> Vec<ContainerProcess> {
     let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
-    // Check the locations for both cgroup v1 and v2.
-    let roots = ["/sys/fs/cgroup/pids", "/sys/fs/cgroup"].map(|root| Path::new(root).join(cgroup));
+    let roots = cgroups::directories(cgroup);
+
     let mut processes = Vec::new();
     for dir in roots.iter().flat_map(|root| entries(root)) {
         let Ok(host) = dir.file_name().to_string_lossy().trim_start_matches('h').parse() else { continue };
@@ -33,5 +35,9 @@ pub fn container_processes(cgroup: &str) -> Vec<ContainerProcess> {
             processes.extend(pids.map(|pid| ContainerProcess { host, container: container.clone(), pid }));
         }
     }
+
+    // With cgroup v1, runc also adds a process to the v2 hierarchy of a hybrid machine.
+    processes.sort_by_key(|process| process.pid);
+    processes.dedup_by_key(|process| process.pid);
     processes
 }

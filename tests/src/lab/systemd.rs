@@ -29,8 +29,8 @@ host=$1 group=$2 package=$3
 top=$host/cgroup
 mkdir -p "$top"
 mount -t cgroup2 none "$top"
-mkdir -p "$top/$group"
-echo $$ >"$top/$group/cgroup.procs"
+mkdir -p "$top$group"
+echo $$ >"$top$group/cgroup.procs"
 umount "$top"
 exec unshare --mount --uts --pid --cgroup --fork --kill-child --propagation private bash -ec '
   host=$0 package=$1 layers=$host/layers root=$host/root

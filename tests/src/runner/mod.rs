@@ -5,6 +5,7 @@
 //! a scenario alone, and it neither reports durations nor accepts several filters.
 
 mod options;
+mod scenario;
 
 use parking_lot::{Mutex, MutexGuard};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,65 +18,27 @@ use anyhow::{Result, anyhow};
 use clap::Parser as _;
 
 use self::options::Options;
+pub use self::scenario::{Frequency, Load, Run, Scenario, both, ours};
 use crate::cluster::Peer;
-use crate::lab::{Lab, Machine};
+use crate::lab::{Cgroups, Lab, Machine};
 use crate::requirements::Missing;
 use crate::{requirements, stats};
 
-/// The body of a scenario. It receives a clean lab.
-pub type Run = fn(&mut Lab, Peer) -> Result<()>;
-
+/// Number of hosts in each lab.
+const HOSTS: usize = 5;
 /// Number of scenarios in the summary of the slowest ones.
 const SLOWEST: usize = 10;
-
-#[derive(Debug, Clone, Copy)]
-pub struct Scenario {
-    /// Test name, used for filtering and in the output.
-    pub name: &'static str,
-    /// Whether the scenario can also run on Docker Swarm.
-    pub both: bool,
-    pub load: Load,
-    /// Whether the scenario is left out of CI to save time, and runs only if [`runs_long`] is true.
-    pub long: bool,
-    pub run: Run,
-}
-
-/// A scenario's resource usage, which determines the scenarios that may run in parallel with it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Load {
-    Normal,
-    /// The scenario uses a small cluster and mostly waits, so it may run on an additional lab.
-    Light,
-    /// The scenario needs all CPUs or measures time, so it runs alone.
-    Exclusive,
-}
-
-impl Scenario {
-    #[must_use]
-    pub const fn alone(self) -> Self {
-        Self { load: Load::Exclusive, ..self }
-    }
-
-    #[must_use]
-    pub const fn light(self) -> Self {
-        Self { load: Load::Light, ..self }
-    }
-
-    #[must_use]
-    pub const fn long(self) -> Self {
-        Self { long: true, ..self }
-    }
-}
 
 /// Returns whether `SHOAL_LAB_LONG` is set, which enables the tests that are too slow for CI.
 pub fn runs_long() -> bool {
     std::env::var_os("SHOAL_LAB_LONG").is_some()
 }
 
-/// Runs the scenarios selected on the command line, on labs with `hosts` hosts. Without `--ignored`
-/// they are only reported as ignored, because they take minutes and need root. With `--swarm` they
-/// run on Docker Swarm.
-pub fn main(scenarios: &[Scenario], hosts: usize) -> ExitCode {
+/// Runs the scenarios selected on the command line. Without `--ignored` they are only reported as
+/// ignored, because they take minutes and need root. With `--swarm` they run on Docker Swarm.
+///
+/// A scenario that lacks a requirement is reported as ignored, or fails if `CI` is set.
+pub fn main(scenarios: &[Scenario]) -> ExitCode {
     let options = Options::parse();
     let names: Vec<_> = scenarios.iter().map(|scenario| scenario.name).collect();
     if let Some(filter) = options.unmatched_filter(&names) {
@@ -90,10 +53,11 @@ pub fn main(scenarios: &[Scenario], hosts: usize) -> ExitCode {
     println!("\nrunning {} tests", wanted.len());
     let results = Results::default();
     let started = Instant::now();
-    let runnable: Vec<_> =
-        wanted.iter().copied().filter(|scenario| results.should_run(scenario, &options)).collect();
+    let due = options.rotation.map(|number| scenario::rotation(scenarios, number)).unwrap_or_default();
+    let should_run = |scenario: &Scenario| results.should_run(scenario, &options, &due);
+    let runnable: Vec<_> = wanted.iter().copied().copied().filter(should_run).collect();
     if !runnable.is_empty()
-        && let Err(error) = run(&runnable, hosts, &options, &results)
+        && let Err(error) = run(runnable, &options, &results)
     {
         eprintln!("failed to set up the labs: {error:#}");
         return ExitCode::FAILURE;
@@ -104,14 +68,15 @@ pub fn main(scenarios: &[Scenario], hosts: usize) -> ExitCode {
 /// Runs normal scenarios on the requested number of labs. Light scenarios run on any lab that
 /// becomes free. If more than one lab was requested, they also get an extra lab. Exclusive
 /// scenarios run last.
-fn run(scenarios: &[&Scenario], hosts: usize, options: &Options, results: &Results) -> Result<()> {
+fn run(scenarios: Vec<Scenario>, options: &Options, results: &Results) -> Result<()> {
     let machine = Machine::take()?;
     let peer = if options.swarm { Peer::Swarm } else { Peer::Shoal };
-    let queue = Mutex::new(scenarios.to_vec());
+    let queue = Mutex::new(scenarios);
     let work = |number: usize, loads: &[Load]| {
-        let mut bench = Bench { machine: &machine, number, hosts, peer, lab: None };
-        while let Some(scenario) = take_next(&queue, loads) {
-            bench.one(scenario, results);
+        let mut bench = Bench { machine: &machine, number, peer, lab: None };
+        let take_next = |cgroups| scenario::take_next(&mut queue.lock(), loads, cgroups);
+        while let Some(scenario) = take_next(bench.cgroups()) {
+            bench.one(&scenario, results);
         }
     };
     thread::scope(|scope| {
@@ -124,14 +89,6 @@ fn run(scenarios: &[&Scenario], hosts: usize, options: &Options, results: &Resul
     });
     work(1, &[Load::Exclusive]);
     Ok(())
-}
-
-/// Removes and returns the next queued scenario whose load is in `loads`, preferring loads listed
-/// earlier.
-fn take_next<'a>(queue: &Mutex<Vec<&'a Scenario>>, loads: &[Load]) -> Option<&'a Scenario> {
-    let mut queue = queue.lock();
-    let index = loads.iter().find_map(|load| queue.iter().position(|scenario| scenario.load == *load))?;
-    Some(queue.remove(index))
 }
 
 /// Results of the scenarios so far, shared between labs.
@@ -151,29 +108,40 @@ impl Results {
         self.0.lock()
     }
 
-    /// Returns whether a scenario should run. If not, reports and counts it as ignored.
-    fn should_run(&self, scenario: &Scenario, options: &Options) -> bool {
+    /// Returns whether a scenario should run. If not, reports and counts it. `due` has the long
+    /// scenarios of this commit.
+    fn should_run(&self, scenario: &Scenario, options: &Options, due: &[&str]) -> bool {
         let name = scenario.name;
-        let why = if !options.ignored {
-            "ignored, end-to-end scenario: run with --ignored"
-        } else if scenario.long && !runs_long() {
-            "ignored, long scenario: set SHOAL_LAB_LONG=1"
+        let is_due = scenario.frequency == Frequency::Always || due.contains(&name) || runs_long();
+
+        if !options.ignored {
+            self.ignore(name, "end-to-end scenario: run with --ignored");
+        } else if !is_due {
+            self.ignore(name, "long scenario: set SHOAL_LAB_LONG=1");
         } else if options.swarm && !scenario.both {
-            "ignored, uses features that Docker Swarm lacks"
+            self.ignore(name, "uses features that Docker Swarm lacks");
         } else if let Some(missing) = requirements::missing() {
-            self.skip(name, &missing);
-            return false;
+            self.cannot_run(name, &missing);
         } else {
             return true;
-        };
-        println!("test {name} ... {why}");
-        self.counts().ignored += 1;
+        }
         false
     }
 
-    fn skip(&self, name: &str, missing: &str) {
-        println!("skipped: {name} needs {missing}");
+    fn ignore(&self, name: &str, reason: &str) {
+        println!("test {name} ... ignored, {reason}");
         self.counts().ignored += 1;
+    }
+
+    /// Reports a scenario that lacks a requirement. CI must run every scenario that it selects.
+    fn cannot_run(&self, name: &'static str, missing: &str) {
+        let reason = format!("needs {missing}");
+        if std::env::var_os("CI").is_none() {
+            return self.ignore(name, &reason);
+        }
+
+        println!("test {name} ... FAILED, {reason}");
+        self.counts().failed.push((name, reason));
     }
 
     fn print_summary(&self, filtered: usize, took: Duration) -> ExitCode {
@@ -207,12 +175,15 @@ impl Results {
 struct Bench<'run> {
     machine: &'run Machine,
     number: usize,
-    hosts: usize,
     peer: Peer,
     lab: Option<Lab>,
 }
 
 impl Bench<'_> {
+    fn cgroups(&self) -> Cgroups {
+        self.lab.as_ref().map(Lab::cgroups).unwrap_or_default()
+    }
+
     fn one(&mut self, scenario: &Scenario, results: &Results) {
         let name = scenario.name;
         println!("test {name} ... started on lab {}", self.number);
@@ -225,7 +196,7 @@ impl Bench<'_> {
                 println!("test {name} ... ok ({seconds})");
                 results.counts().passed += 1;
             }
-            Err(error) if error.is::<Missing>() => results.skip(name, &error.to_string()),
+            Err(error) if error.is::<Missing>() => results.cannot_run(name, &error.to_string()),
             Err(error) => {
                 let logs = self.save_logs(name);
                 println!("test {name} ... FAILED ({seconds})\n{error:#}\n{logs}");
@@ -237,11 +208,16 @@ impl Bench<'_> {
     }
 
     fn attempt(&mut self, scenario: &Scenario) -> Result<()> {
+        self.lab.take_if(|lab| lab.cgroups() != scenario.cgroups);
         if self.lab.is_none() {
-            let lab = self.lab.insert(self.machine.lab(self.number, self.hosts)?);
+            let lab = self.lab.insert(self.machine.lab(self.number, HOSTS, scenario.cgroups)?);
             let info = lab.host(1).engine().get("/info")?;
-            println!("lab {}: engine {}, storage {}", self.number, info["ServerVersion"], info["Driver"]);
+            println!(
+                "lab {}: engine {}, storage {}, cgroup {}",
+                self.number, info["ServerVersion"], info["Driver"], info["CgroupVersion"]
+            );
         }
+
         let lab = self.lab.as_mut().ok_or_else(|| anyhow!("the lab is not running"))?;
         catch_unwind(AssertUnwindSafe(|| (scenario.run)(lab, self.peer))).unwrap_or_else(|panic| {
             let text = panic

@@ -21,6 +21,9 @@ pub(super) struct Options {
     /// Run the scenarios instead of reporting them as ignored.
     #[arg(long, alias = "include-ignored")]
     pub(super) ignored: bool,
+    /// Also run the part of the long scenarios that belongs to the commit with this number.
+    #[arg(long, value_name = "NUMBER")]
+    pub(super) rotation: Option<usize>,
     /// Only print the scenario names.
     #[arg(long)]
     pub(super) list: bool,
@@ -47,11 +50,11 @@ impl Options {
     }
 
     /// Returns a filter that matches none of `names`, so that a renamed scenario is not silently
-    /// left out. Only checks runs with `--ignored`, because `cargo test FILTER` passes its filter
-    /// to every test binary.
+    /// left out. Only checks runs with `--ignored` and without `--exact`, because `cargo test`
+    /// passes its filters to every test binary.
     pub(super) fn unmatched_filter(&self, names: &[&str]) -> Option<&String> {
         let is_unmatched = |filter: &&String| !names.iter().any(|name| self.matches(filter, name));
-        self.filters.iter().find(is_unmatched).filter(|_| self.ignored)
+        self.filters.iter().find(is_unmatched).filter(|_| self.ignored && !self.exact)
     }
 
     fn matches(&self, filter: &str, name: &str) -> bool {
@@ -100,6 +103,7 @@ mod tests {
         assert_eq!(options(&["--ignored", "leader", "typo"]).unmatched_filter(&names).unwrap(), "typo");
         assert_eq!(options(&["--ignored", "leader", "worker"]).unmatched_filter(&names), None);
         assert_eq!(options(&["typo"]).unmatched_filter(&names), None);
+        assert_eq!(options(&["--ignored", "--exact", "other::test"]).unmatched_filter(&names), None);
     }
 
     #[test]

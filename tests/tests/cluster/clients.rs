@@ -17,7 +17,7 @@ use super::{START_MAX, both, ensure_contains, mesh, metrics, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("voting_app_update_loses_no_votes", voting_app).long(),
     both("all_docker_cli_versions_run_a_stack", cli_versions).light(),
-    both("python_sdk_manages_services", python).light(),
+    both("python_sdk_manages_services", python).light().with_controllers(),
     ours("compose_runs_containers_through_node_api", compose).light(),
     both("prometheus_discovers_nodes_services_and_tasks", discovery).light(),
 ];

@@ -20,7 +20,8 @@ use shoal_tests::{requirements, sh};
 
 use super::ours;
 
-pub(crate) const SCENARIOS: &[Scenario] = &[ours("documentation_examples_succeed", examples).alone()];
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[ours("documentation_examples_succeed", examples).alone().with_controllers()];
 
 /// Timeout for all blocks of a page.
 const PAGE_MAX: Duration = Duration::from_secs(600);

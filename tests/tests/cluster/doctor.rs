@@ -13,8 +13,8 @@ use super::quorum::fill;
 use super::{ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("doctor_finds_blocked_paths_and_works_without_quorum", network_faults).long(),
-    ours("doctor_finds_host_faults_and_works_without_daemon", host_faults),
+    ours("doctor_finds_blocked_paths_and_works_without_quorum", network_faults).long().with_controllers(),
+    ours("doctor_finds_host_faults_and_works_without_daemon", host_faults).with_controllers(),
 ];
 
 /// Waits until `shoal doctor` on `host` reports a problem that starts with `start` and contains

@@ -88,11 +88,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use shoal_tests::runner::{self, Load, Scenario};
+use shoal_tests::runner::{self, both, ours};
 use shoal_tests::wait;
 
-/// Number of hosts in each lab.
-const HOSTS: usize = 5;
 /// Timeout for starting tasks. It is long enough for a few dozen containers on a busy machine.
 const START_MAX: Duration = Duration::from_secs(60);
 /// Timeout for stopping tasks. Engines that share a busy machine can all stall for tens of seconds.
@@ -182,17 +180,7 @@ fn main() -> ExitCode {
         scale::SCENARIOS,
     ]
     .concat();
-    runner::main(&scenarios, HOSTS)
-}
-
-/// Defines a scenario that runs only on Shoal.
-const fn ours(name: &'static str, run: runner::Run) -> Scenario {
-    Scenario { name, both: false, load: Load::Normal, long: false, run }
-}
-
-/// Defines a scenario that can also run on Docker Swarm.
-const fn both(name: &'static str, run: runner::Run) -> Scenario {
-    Scenario { name, both: true, load: Load::Normal, long: false, run }
+    runner::main(&scenarios)
 }
 
 /// Retries until `attempt` succeeds, for at most [`START_MAX`].

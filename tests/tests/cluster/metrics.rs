@@ -15,9 +15,9 @@ use shoal_tests::{http, requirements, wait};
 use super::{START_MAX, STOP_MAX, ensure_contains, mesh, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("exported_metrics_match_reference_documentation", metrics_match_reference),
+    ours("exported_metrics_match_reference_documentation", metrics_match_reference).with_controllers(),
     ours("traffic_is_counted_on_each_node_along_its_path", traffic_counters).long(),
-    ours("prometheus_scrapes_three_nodes", prometheus_scrape).long(),
+    ours("prometheus_scrapes_three_nodes", prometheus_scrape).long().with_controllers(),
 ];
 
 /// Metric name prefixes that every node must export.

@@ -19,7 +19,7 @@ use super::{ensure_contains, eventually, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("cluster_is_created_extended_and_upgraded_over_ssh", provision).alone().long(),
     ours("production_tutorial_succeeds", tutorial).alone().long(),
-    ours("arm64_nodes_join_amd64_nodes", mixed_architectures).alone().long(),
+    ours("arm64_nodes_join_amd64_nodes", mixed_architectures).alone().before_release(),
 ];
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");

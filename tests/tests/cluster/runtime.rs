@@ -13,7 +13,7 @@ use shoal_tests::{http, wait};
 use super::{START_MAX, STOP_MAX, both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    both("container_matches_service_spec", container_matches_spec).light(),
+    both("container_matches_service_spec", container_matches_spec).light().with_controllers(),
     both("unstartable_task_reports_engine_error", unstartable_tasks).light(),
     ours("template_error_of_a_task_omits_the_source", template_error).light(),
     ours("node_socket_passes_requests_to_engine", engine_passthrough).light(),

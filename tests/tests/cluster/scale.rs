@@ -12,8 +12,8 @@ use shoal_tests::scale::{Fleet, LOAD_WINDOW};
 use super::{START_MAX, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("large_cluster_loses_nodes_without_harming_others", large_cluster).alone().long(),
-    ours("soak_shows_no_growth_in_resources", soak).alone().long(),
+    ours("large_cluster_loses_nodes_without_harming_others", large_cluster).alone().before_release(),
+    ours("soak_shows_no_growth_in_resources", soak).alone().before_release(),
 ];
 
 /// Time for gossip and the caches to settle after a change.

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use shoal_agent::metrics::SAMPLE_INTERVAL;
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Lab, address};
 use shoal_tests::runner::Scenario;
@@ -18,12 +17,15 @@ use super::{START_MAX, ensure_contains, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("service_autoscales_with_load_and_honors_manual_scaling", scale_by_load),
     ours("keep_alive_load_spreads_to_new_tasks", keep_alive_rebalancing).long(),
-    ours("task_leaking_memory_is_replaced_before_oom", replace_leak).light(),
+    ours("task_leaking_memory_is_replaced_before_oom", replace_leak).light().with_controllers(),
     ours("first_request_scales_service_up_from_zero", wake_from_zero).light().long(),
     ours("rollout_with_high_error_rate_is_rolled_back", roll_back_errors).light().long(),
     ours("node_is_paused_while_its_disk_is_full", pause_on_full_disk).light().long(),
-    ours("metrics_history_survives_node_loss", history_after_node_loss),
+    ours("metrics_history_survives_node_loss", history_after_node_loss).with_controllers(),
 ];
+
+/// The documented time between two samples of metrics.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(15);
 
 const POLL: Duration = Duration::from_millis(100);
 /// Timeout for a service's first metrics, which need two samples.

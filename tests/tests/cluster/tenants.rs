@@ -15,7 +15,8 @@ use super::host_networks::{docker, words};
 use super::networks::{self, POLL, PROPAGATION_TIMEOUT};
 use super::{START_MAX, ensure_contains, eventually, ours};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[ours("nodes_confine_the_tasks_of_tenants", confinement)];
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[ours("nodes_confine_the_tasks_of_tenants", confinement).with_controllers()];
 
 /// The host of all tasks. h1 is the manager.
 const WORKER: usize = 2;

@@ -26,7 +26,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("ingress_keeps_long_connections_during_changes_and_attacks", traffic::long_connections)
         .light()
         .long(),
-    ours("ingress_loses_none_of_a_million_requests", traffic::million_requests).alone().long(),
+    ours("ingress_loses_none_of_a_million_requests", traffic::million_requests).alone().before_release(),
 ];
 
 /// The host of the clients, which is not in the cluster.
