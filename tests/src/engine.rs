@@ -5,6 +5,9 @@ use serde_json::Value;
 
 use crate::http::Api;
 
+/// The bridge through which the containers of overlay networks reach other networks.
+pub const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+
 /// A container that belongs to a service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Container {

@@ -28,7 +28,6 @@
 //! # anyhow::Ok(())
 //! ```
 
-pub mod bench;
 pub mod browser;
 pub mod clients;
 pub mod cluster;
@@ -59,3 +58,4 @@ pub mod stats;
 pub mod traffic;
 pub mod ui_proxy;
 pub mod wait;
+pub mod web;

@@ -112,6 +112,15 @@ fn collect(reader: Option<thread::JoinHandle<Vec<u8>>>) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
+/// Checks that `text` contains `expected`, ignoring case. The error includes the whole text.
+pub fn ensure_contains(text: &str, expected: &str) -> Result<()> {
+    anyhow::ensure!(
+        text.to_lowercase().contains(&expected.to_lowercase()),
+        "expected {expected:?} in: {text}"
+    );
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,15 +3,19 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result};
 
 use crate::cluster::Cluster;
 use crate::wait;
 
-/// Returns the path of the `traffic` binary, which must be next to the current executable.
+/// Returns the path of the `traffic` binary, which Cargo builds into the same target directory as
+/// the current executable.
 pub fn program() -> Result<String> {
-    let program = std::env::current_exe()?.with_file_name("traffic");
-    ensure!(program.exists(), "{} is missing: run `cargo build -p shoal-tests`", program.display());
+    let myself = std::env::current_exe()?;
+    let mut candidates = myself.ancestors().skip(1).take(2).map(|dir| dir.join("traffic"));
+
+    let program = candidates.find(|file| file.is_file());
+    let program = program.context("failed to find the traffic program: run `cargo build --workspace`")?;
     Ok(program.display().to_string())
 }
 

@@ -5,6 +5,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
+/// Timeout for starting tasks. It is long enough for a few dozen containers on a busy machine.
+pub const START_MAX: Duration = Duration::from_secs(60);
+
 /// Calls `attempt` repeatedly until it succeeds. Returns its value and the elapsed time.
 ///
 /// # Errors

@@ -11,6 +11,7 @@ use anyhow::{Result, ensure};
 
 pub use self::nodes::{Node, Role};
 pub use self::tasks::bare;
+pub use self::tasks::containers;
 use crate::http::Api;
 use crate::lab::{self, DOCKER_TIMEOUT, Lab, binary};
 use crate::sh;

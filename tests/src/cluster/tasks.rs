@@ -193,3 +193,15 @@ impl Cluster<'_> {
         }
     }
 }
+
+/// Returns the sorted IDs of the running containers, by host number.
+pub fn containers(cluster: &Cluster<'_>) -> Result<BTreeMap<usize, Vec<String>>> {
+    let mut all = BTreeMap::new();
+    for host in cluster.lab.hosts() {
+        let mut ids: Vec<_> =
+            engine::running(&host.engine())?.into_iter().map(|container| container.id).collect();
+        ids.sort_unstable();
+        all.insert(host.number(), ids);
+    }
+    Ok(all)
+}

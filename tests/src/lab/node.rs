@@ -28,7 +28,7 @@ pub fn binary(name: &str) -> Result<PathBuf> {
         }
     };
     dirs.iter().map(|dir| dir.join(name)).find(|file| file.is_file()).ok_or_else(|| {
-        anyhow!("{name} not found in {dirs:?}: build it (cargo build -p shoal), or set SHOAL_BIN_DIR")
+        anyhow!("{name} not found in {dirs:?}: build it (cargo build --workspace), or set SHOAL_BIN_DIR")
     })
 }
 

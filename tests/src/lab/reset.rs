@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use shoal_model::NETWORK_DRIVER;
 
 use super::host::Host;
 use super::proxy::{PLUGIN_SOCKET, PROXY_DIR};
 use super::{Process, binary, network};
 use crate::wait;
+
+/// The driver of Shoal's overlay networks in an engine.
+const NETWORK_DRIVER: &str = "shoal";
 
 const DRIVER_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -26,6 +26,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, Option<&str>, &[&str])] = &[
     ("shoal-runtime-docker", Some("shoal-agent"), &[]),
     ("shoal-runtime-process", Some("shoal-agent"), &[]),
     ("shoal-sim", Some("shoal-control"), &["shoal-actors", "shoal-raft", "shoal-net", "shoal-wire"]),
+    ("shoal-tests", None, &[]),
     (WORKSPACE_HACK, None, &[]),
     ("shoal-api-types", None, &[]),
     ("shoal-config", Some("shoal-agent"), &[]),
@@ -63,7 +64,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, Option<&str>, &[&str])] = &[
 ];
 
 /// The packages that may depend on any other. No package depends on them.
-const UNRESTRICTED_PACKAGES: [&str; 1] = ["shoal-tests"];
+const UNRESTRICTED_PACKAGES: [&str; 2] = ["shoal-attacks", "shoal-benchmarks"];
 
 /// Allowed external dependencies of the core. Additions must not do IO, read clocks or run threads.
 const CORE_MAY_USE: [&str; 9] =
@@ -231,6 +232,7 @@ fn forbidden_dependency_is_reported_by_name() {
         ("shoal", "shoal-sim"),
         ("shoal-sim", "shoal"),
         ("shoal", "shoal-cli"),
+        ("shoal-tests", "shoal-model"),
     ] {
         assert_eq!(violations_after_adding(package, dependency), [format!("{package} -> {dependency}")]);
     }

@@ -8,13 +8,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use shoal_tests::clients::services;
-use shoal_tests::cluster::{Cluster, Peer, Role};
+use shoal_tests::cluster::{Cluster, Peer, Role, containers};
 use shoal_tests::engine;
 use shoal_tests::lab::{Lab, address};
 use shoal_tests::prometheus::Page;
 use shoal_tests::runner::Scenario;
 
-use super::faults::containers;
 use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use shoal_model::GATEWAY_BRIDGE;
 use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::engine::GATEWAY_BRIDGE;
 use shoal_tests::lab::{Host, Lab, address};
 use shoal_tests::runner::Scenario;
 use shoal_tests::wait;

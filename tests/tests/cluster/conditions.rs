@@ -2,12 +2,11 @@
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use shoal_tests::cluster::{Cluster, Peer, Role};
+use shoal_tests::cluster::{Cluster, Peer, Role, containers};
 use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
 
-use super::faults::containers;
 use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use shoal_tests::clients::{empty_service, services};
-use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::cluster::{Cluster, Peer, containers};
 use shoal_tests::lab::{Host, Lab};
 use shoal_tests::prometheus::Page;
 use shoal_tests::routing::WebClient;
 use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
 
-use super::faults::containers;
 use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[

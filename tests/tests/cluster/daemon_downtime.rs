@@ -4,12 +4,11 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::cluster::{Cluster, Peer, containers};
 use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
 
-use super::faults;
 use super::mesh::{self, at, lost};
 use super::networks::{container, form, load, lookup, request};
 use super::{START_MAX, ours};
@@ -98,7 +97,7 @@ fn check_restart_keeps_connections(cluster: &mut Cluster<'_>, host: usize) -> Re
         let stats = load(cluster, from, "http://far:80/", &["requests=1"])?;
         wait::seen(lost(&stats) == 0, || stats.to_string())
     })?;
-    let before = faults::containers(cluster)?;
+    let before = containers(cluster)?;
     let url = format!("http://{address}:80/");
     let slow = format!("{url}slow/4000");
     let open = [
@@ -111,7 +110,7 @@ fn check_restart_keeps_connections(cluster: &mut Cluster<'_>, host: usize) -> Re
     cluster.restart(host)?;
     cluster.await_ready(1, 3)?;
     thread::sleep(Duration::from_secs(4));
-    ensure!(faults::containers(cluster)? == before, "the restart replaced tasks");
+    ensure!(containers(cluster)? == before, "the restart replaced tasks");
     println!("stopping h{host} took {took:?}");
     for (how, asking) in open {
         let stats = asking.end()?;

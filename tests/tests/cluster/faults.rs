@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 use shoal_tests::clients::{empty_service, services};
-use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::cluster::{Cluster, Peer, containers};
 use shoal_tests::lab::Lab;
 use shoal_tests::measure;
 use shoal_tests::observer::Observer;
@@ -261,16 +261,4 @@ fn await_engine_reported(cluster: &Cluster<'_>, is_reported: bool) -> Result<()>
         wait::seen(top.contains("h4 is not ready") == is_reported, || top)
     };
     wait::until("the engine's status in shoal top", START_MAX, Duration::from_secs(1), poll).map(drop)
-}
-
-/// Returns the IDs of all running service containers, by host.
-pub(crate) fn containers(cluster: &Cluster<'_>) -> Result<BTreeMap<usize, Vec<String>>> {
-    let mut all = BTreeMap::new();
-    for host in cluster.lab.hosts() {
-        let mut ids: Vec<_> =
-            shoal_tests::engine::running(&host.engine())?.into_iter().map(|container| container.id).collect();
-        ids.sort_unstable();
-        all.insert(host.number(), ids);
-    }
-    Ok(all)
 }

@@ -5,12 +5,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use shoal_tests::clients::Clients;
-use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::cluster::{Cluster, Peer, containers};
 use shoal_tests::lab::Lab;
 use shoal_tests::observer::Observer;
 use shoal_tests::runner::Scenario;
 
-use super::faults::containers;
 use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[

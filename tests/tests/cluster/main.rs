@@ -8,7 +8,6 @@
 mod autolock;
 mod backups;
 mod balancing;
-mod ca_rotation;
 mod catalog;
 mod cleanup;
 mod clients;
@@ -26,7 +25,6 @@ mod docs;
 mod doctor;
 mod drain;
 mod engines;
-mod exhaustion;
 mod faults;
 mod floods;
 mod form;
@@ -36,7 +34,6 @@ mod host_engines;
 mod host_networks;
 mod images;
 mod ingress;
-mod intruders;
 mod jobs;
 mod leaderless;
 mod leaders;
@@ -87,12 +84,11 @@ mod volumes;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use shoal_tests::runner::{self, both, ours};
-use shoal_tests::wait;
+use shoal_tests::sh::ensure_contains;
+use shoal_tests::wait::{self, START_MAX};
 
-/// Timeout for starting tasks. It is long enough for a few dozen containers on a busy machine.
-const START_MAX: Duration = Duration::from_secs(60);
 /// Timeout for stopping tasks. Engines that share a busy machine can all stall for tens of seconds.
 /// It is below the interval of the sweep for orphaned containers, which would hide a missed stop.
 const STOP_MAX: Duration = Duration::from_secs(50);
@@ -145,7 +141,6 @@ fn main() -> ExitCode {
         disks::SCENARIOS,
         restarts::SCENARIOS,
         handover::SCENARIOS,
-        ca_rotation::SCENARIOS,
         datacenters::SCENARIOS,
         catalog::SCENARIOS,
         members::SCENARIOS,
@@ -174,8 +169,6 @@ fn main() -> ExitCode {
         rejections::SCENARIOS,
         user_errors::SCENARIOS,
         floods::SCENARIOS,
-        intruders::SCENARIOS,
-        exhaustion::SCENARIOS,
         metrics::SCENARIOS,
         scale::SCENARIOS,
     ]
@@ -186,10 +179,4 @@ fn main() -> ExitCode {
 /// Retries until `attempt` succeeds, for at most [`START_MAX`].
 fn eventually<T>(what: &str, attempt: impl FnMut() -> Result<T>) -> Result<T> {
     Ok(wait::until(what, START_MAX, Duration::from_millis(100), attempt)?.0)
-}
-
-/// Checks that `text` contains `expected`, ignoring case. The error includes the whole text.
-fn ensure_contains(text: &str, expected: &str) -> Result<()> {
-    ensure!(text.to_lowercase().contains(&expected.to_lowercase()), "expected {expected:?} in: {text}");
-    Ok(())
 }

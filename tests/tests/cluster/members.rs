@@ -4,7 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
-use shoal_tests::cluster::{Cluster, Peer, Role};
+use shoal_tests::cluster::{Cluster, Peer, Role, containers};
 use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
 use shoal_tests::{stats, wait};
@@ -93,7 +93,7 @@ fn address_change(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 1)?;
     cluster.create(1, "web", 4, &[])?;
     cluster.await_running("web", 4, &[], START_MAX)?;
-    let before = super::faults::containers(&cluster)?;
+    let before = containers(&cluster)?;
     // Change the address of a worker, then of a manager.
     for (host, to) in [(4, "10.77.0.104"), (3, "10.77.0.103")] {
         cluster.lab.host_mut(host).stop_node()?;
@@ -105,7 +105,7 @@ fn address_change(lab: &mut Lab, peer: Peer) -> Result<()> {
             wait::seen(node["Status"]["Addr"] == to, || node["Status"].to_string())
         })?;
     }
-    ensure!(super::faults::containers(&cluster)? == before, "expected no task to be replaced");
+    ensure!(containers(&cluster)? == before, "expected no task to be replaced");
     // With h2 down, a quorum requires the manager that moved. The leader has usually not committed
     // its new Raft address yet, and must learn it from gossip, which can outlast a single request.
     cluster.kill(2)?;
@@ -130,7 +130,7 @@ fn brief_stop(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 1)?;
     cluster.create(1, "web", 8, &[])?;
     cluster.await_running("web", 8, &[], START_MAX)?;
-    let before = super::faults::containers(&cluster)?;
+    let before = containers(&cluster)?;
     // Stop a worker, then the leader.
     for host in [4, 1] {
         cluster.lab.host_mut(host).stop_node()?;
@@ -138,7 +138,7 @@ fn brief_stop(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.restart(host)?;
         cluster.await_state(2, host, "ready", START_MAX)?;
     }
-    ensure!(super::faults::containers(&cluster)? == before, "expected no task to be replaced");
+    ensure!(containers(&cluster)? == before, "expected no task to be replaced");
     Ok(())
 }
 
@@ -146,7 +146,7 @@ fn promotion(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 1, 4)?;
     cluster.create(1, "web", 5, &["--constraint", "node.hostname!=h1"])?;
     cluster.await_running("web", 5, &[], START_MAX)?;
-    let before = super::faults::containers(&cluster)?;
+    let before = containers(&cluster)?;
     cluster.docker(1, &["node", "promote", "h2", "h3"])?;
     for host in [2, 3] {
         wait::until("the promoted nodes to become managers", START_MAX, Duration::from_millis(50), || {
@@ -157,7 +157,7 @@ fn promotion(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.kill(1)?;
     let took = shoal_tests::measure::next_write(&cluster, &[2, 3], "after", START_MAX)?;
     println!("write accepted {took:?} after the first manager was killed");
-    ensure!(super::faults::containers(&cluster)? == before, "the promotion changed running tasks");
+    ensure!(containers(&cluster)? == before, "the promotion changed running tasks");
     cluster.docker(2, &["service", "scale", "--detach", "web=8"])?;
     cluster.await_running("web", 8, &[], START_MAX).map(drop)
 }

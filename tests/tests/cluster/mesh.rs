@@ -7,7 +7,10 @@ use serde_json::Value;
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Lab, address};
 use shoal_tests::runner::Scenario;
-use shoal_tests::{sh, traffic, wait};
+pub(super) use shoal_tests::web::{
+    LOAD_TIMEOUT, at, await_response, create, create_of, load, lost, request, run, send_datagrams,
+};
+use shoal_tests::{sh, wait};
 
 use super::{START_MAX, STOP_MAX, ensure_contains, networks, ours};
 use shoal_tests::load_generator::{LoadGenerator, parse_stats};
@@ -27,75 +30,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 /// Path of the `traffic` test server and client.
 pub(super) const TRAFFIC: &str = env!("CARGO_BIN_EXE_traffic");
-/// Timeout for one run of the load generator.
-pub(super) const LOAD_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL: Duration = Duration::from_millis(100);
-
-/// Creates a service whose tasks serve HTTP on port 80.
-pub(super) fn create(cluster: &Cluster<'_>, name: &str, replicas: usize, flags: &[&str]) -> Result<()> {
-    create_of(cluster, name, replicas, flags, "serve")
-}
-
-pub(super) fn create_of(
-    cluster: &Cluster<'_>,
-    name: &str,
-    replicas: usize,
-    flags: &[&str],
-    subcommand: &str,
-) -> Result<()> {
-    let flags = [&["--stop-grace-period", "1s"], flags].concat();
-    traffic::create(cluster, TRAFFIC, subcommand, (name, replicas), &flags)
-}
-
-/// Starts a standalone container that serves HTTP on port 80.
-pub(super) fn run(cluster: &Cluster<'_>, host: usize, name: &str, flags: &[&str]) -> Result<String> {
-    traffic::run(cluster, TRAFFIC, (host, name), flags)
-}
-
-fn load_command(cluster: &Cluster<'_>, from: usize, url: &str, flags: &[&str]) -> std::process::Command {
-    let mut program = vec![TRAFFIC, "load", url];
-    program.extend(flags);
-    cluster.lab.host(from).inside().command(program)
-}
-
-/// Sends requests from host `from` and returns the client's statistics.
-pub(super) fn load(cluster: &Cluster<'_>, from: usize, url: &str, flags: &[&str]) -> Result<Value> {
-    parse_stats(&sh::run_checked(&mut load_command(cluster, from, url, flags), LOAD_TIMEOUT)?)
-}
-
-/// Starts a client on host `from` that sends requests until `LoadGenerator::end` is called.
-pub(super) fn request(
-    cluster: &Cluster<'_>,
-    from: usize,
-    url: &str,
-    flags: &[&str],
-) -> Result<LoadGenerator> {
-    LoadGenerator::start(load_command(cluster, from, url, &[&["until=eof"], flags].concat()))
-}
-
-pub(super) fn lost(stats: &Value) -> u64 {
-    stats["lost"].as_u64().unwrap_or(u64::MAX)
-}
-
-/// Returns the URL of `port` on `host`.
-pub(super) fn at(host: usize, port: u16) -> String {
-    format!("http://{}:{port}/", address(host))
-}
 
 /// Returns the status of a service's first published port from a node's API.
 pub(super) fn port(cluster: &Cluster<'_>, host: usize, service: &str) -> Result<Value> {
     let found = cluster.api(host).get(&format!("/shoal/v1/ports?service={service}"))?;
     Ok(found["Ports"][0].clone())
-}
-
-/// Waits until a request from host `from` to `port` on `host` succeeds.
-pub(super) fn await_response(cluster: &Cluster<'_>, from: usize, host: usize, port: u16) -> Result<()> {
-    let url = at(host, port);
-    wait::until(&format!("a response from {url}"), START_MAX, Duration::from_millis(50), || {
-        let stats = load(cluster, from, &url, &["requests=1"])?;
-        wait::seen(lost(&stats) == 0, || stats.to_string())
-    })
-    .map(drop)
 }
 
 fn port_on_every_node(lab: &mut Lab, peer: Peer) -> Result<()> {
@@ -477,11 +417,6 @@ fn tcp_client_address(lab: &mut Lab, peer: Peer) -> Result<()> {
 }
 
 /// Sends `count` datagrams from a host, each in its own flow, and returns the statistics.
-pub(super) fn send_datagrams(cluster: &Cluster<'_>, from: usize, addr: &str, count: &str) -> Result<Value> {
-    let mut command = cluster.lab.host(from).inside().command([TRAFFIC, "shout", addr, count]);
-    Ok(serde_json::from_str(&sh::run_checked(&mut command, LOAD_TIMEOUT)?)?)
-}
-
 /// Starts one UDP task on h1 for each (name, published port, extra flags) and waits until all run.
 fn start_udp_services(cluster: &Cluster<'_>, services: &[(&str, &str, &[&str])]) -> Result<()> {
     for (name, publish, more) in services {

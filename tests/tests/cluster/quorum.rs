@@ -4,14 +4,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use shoal_tests::clients::{empty_service, services};
-use shoal_tests::cluster::{Cluster, Peer, Role};
+use shoal_tests::cluster::{Cluster, Peer, Role, containers};
 use shoal_tests::lab::{Lab, address};
 use shoal_tests::measure;
 use shoal_tests::prometheus::Page;
 use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
 
-use super::faults::containers;
 use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[

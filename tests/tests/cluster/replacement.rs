@@ -5,12 +5,11 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::cluster::{Cluster, Peer, containers};
 use shoal_tests::instances::InstanceWatcher;
 use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
 
-use super::faults::containers;
 use super::mesh::{self, lost};
 use super::{START_MAX, ensure_contains, eventually, ours};
 

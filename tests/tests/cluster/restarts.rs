@@ -5,14 +5,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use shoal_tests::clients::Clients;
-use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::cluster::{Cluster, Peer, containers};
 use shoal_tests::http::Api;
 use shoal_tests::lab::{Lab, Systemd};
 use shoal_tests::observer::Observer;
 use shoal_tests::runner::Scenario;
 use shoal_tests::{engine, wait};
 
-use super::faults::containers;
 use super::{START_MAX, STOP_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[

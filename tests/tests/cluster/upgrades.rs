@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use shoal_tests::clients::Clients;
-use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::cluster::{Cluster, Peer, containers};
 use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
 
-use super::faults::containers;
 use super::mesh::{at, await_response, create, lost, request};
 use super::{START_MAX, ours};
 

@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
-use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::cluster::{Cluster, Peer, containers};
 use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
 
-use super::faults::containers;
 use super::placement::waits;
 use super::{START_MAX, ensure_contains, eventually, ours};
 

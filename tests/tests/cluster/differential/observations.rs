@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use shoal_model::GATEWAY_BRIDGE;
 use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::engine::GATEWAY_BRIDGE;
 use shoal_tests::lab::{Lab, address};
 
 use super::cases::Cases;
