@@ -158,24 +158,21 @@ impl Route {
     fn with_http_ports(state: &State, service: &Service, http_ports: Vec<u16>) -> Option<Self> {
         let on_mesh = service.spec.endpoint.ports_in(PortMode::Ingress);
         let ports: Vec<PortConfig> = on_mesh.filter(|port| port.published_port != 0).cloned().collect();
-        let networks = networks(state, service);
-        let has_addresses = || state.tasks_of_service(service.id).any(|task| has_overlay_address(task));
-        if ports.is_empty() && networks.is_empty() && http_ports.is_empty() && !has_addresses() {
-            return None;
-        }
         let mut route = Self {
             owner: RouteOwner::Service(service.id),
             name: service.spec.name.clone(),
             ports,
             options: Options::of(&service.spec),
             backends: Backends::default(),
-            networks,
+            networks: networks(state, service),
             others: Backends::default(),
             http: HttpTargets { ports: http_ports, previews: None },
         };
+
         if state.serves_traefik_labels(&service.spec) && !DRAIN_DELAY.is_set(&service.spec.labels) {
             route.options.drain_delay = Duration::ZERO;
         }
+
         let stage = state.rollout(service.id).map(|rollout| rollout.stage);
         if matches!(stage, Some(RolloutStage::BlueLive { .. })) && !route.http.ports.is_empty() {
             route.http.previews = Some(Vec::new());
@@ -185,10 +182,12 @@ impl Route {
             // be promoted without having served a request.
             route.options.balance = Balance::PerRequest;
         }
+
         for task in state.tasks_of_service(service.id) {
             route.set_task(state, task.id);
         }
         route.set_replacing(state, service);
+
         Some(route).filter(Self::is_needed)
     }
 
