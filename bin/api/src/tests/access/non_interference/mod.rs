@@ -33,19 +33,24 @@ impl Runs {
     /// Runs an operation, and returns an error if it shows interference.
     async fn step(&mut self, api: &Api, operation: &Operation) -> Result<(), String> {
         let request = self.with.resolve(operation);
-        let read = Box::new(self.with.read_by(operation).clone());
+        // Only the responses to an administrator are filtered by the state that was read.
+        let is_filtered = operation.user.is_none() && !operation.is_of_shop;
+        let read = is_filtered.then(|| Box::new(self.with.read_by(operation).clone()));
+
         if operation.is_of_shop {
             self.without.get_or_insert_with(|| self.with.clone()).skip();
         }
         let response = self.with.run(api, &request).await;
         if let Some(without) = self.without.as_mut().filter(|_| !operation.is_of_shop) {
             let expected = without.run(api, &request).await;
-            let [found, expected] =
-                [response, expected].map(|it| it.seen_by(&request, [&read, &self.with.state]));
+            let states = [read.as_deref().unwrap_or(&self.with.state), &self.with.state];
+            let found = response.seen_by(&request, states);
+            let expected = expected.seen_by(&request, states);
             if found != expected {
                 compare(&observe::normalized(&found), &observe::normalized(&expected))?;
             }
         }
+
         if !self.with.has_changed && self.without.as_ref().is_none_or(|it| !it.has_changed) {
             return Ok(());
         }
