@@ -1,7 +1,10 @@
 //! JSON decoding that reports unknown fields and wrong types with their path.
 
+use std::fmt::Display;
+
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use serde_path_to_error::Track;
 
 use super::case_insensitive::Folded;
 use super::error::HttpError;
@@ -47,33 +50,60 @@ fn decode_known<T: DeserializeOwned>(
     root: &str,
     is_reported: fn(&str) -> bool,
 ) -> Result<(T, Option<String>), HttpError> {
+    let whole = parse(bytes)?;
+
+    let mut unknown = Vec::new();
+    let mut on_unknown = |path: serde_ignored::Path<'_>| note_unknown(&mut unknown, root, &path, is_reported);
+    // A closure's type would depend on `T`, and nested types would be compiled again for each one.
+    let on_unknown: &mut dyn FnMut(serde_ignored::Path<'_>) = &mut on_unknown;
+
+    let mut track = Track::new();
+    let tracked = serde_path_to_error::Deserializer::new(Folded(whole), &mut track);
+    let decoded: Result<T, _> = serde_ignored::deserialize(tracked, on_unknown);
+
+    let value = decoded.map_err(|error| invalid_value(root, track, &error))?;
+    Ok((value, describe_unknown(&unknown)))
+}
+
+fn parse(bytes: &[u8]) -> Result<Value, HttpError> {
     if bytes.iter().all(u8::is_ascii_whitespace) {
         return Err(HttpError::invalid("missing request body: expected a JSON object"));
     }
-    let whole: Value = serde_json::from_slice(bytes)
-        .map_err(|error| HttpError::invalid(format!("request body is not valid JSON: {error}")))?;
-    let mut track = serde_path_to_error::Track::new();
-    let mut unknown = Vec::new();
-    let tracked = serde_path_to_error::Deserializer::new(Folded(whole), &mut track);
-    let decoded: Result<T, _> = serde_ignored::deserialize(tracked, |path| {
-        if unknown.len() < UNKNOWN_NAMED_MAX {
-            let path = tidy(&path.to_string());
-            unknown.extend(is_reported(&path).then(|| join(root, &path)));
-        }
-    });
-    let value = decoded.map_err(|error| {
-        let path = track.path().to_string();
-        match join(root, if path == "." { "" } else { &path }) {
-            location if location.is_empty() => HttpError::invalid(format!("invalid request body: {error}")),
-            location => HttpError::field(&location, error.to_string()),
-        }
-    })?;
-    let unknown = match unknown.as_slice() {
+
+    serde_json::from_slice(bytes)
+        .map_err(|error| HttpError::invalid(format!("request body is not valid JSON: {error}")))
+}
+
+fn note_unknown(
+    unknown: &mut Vec<String>,
+    root: &str,
+    path: &serde_ignored::Path<'_>,
+    is_reported: fn(&str) -> bool,
+) {
+    if unknown.len() >= UNKNOWN_NAMED_MAX {
+        return;
+    }
+
+    let path = tidy(&path.to_string());
+    if is_reported(&path) {
+        unknown.push(join(root, &path));
+    }
+}
+
+fn describe_unknown(paths: &[String]) -> Option<String> {
+    match paths {
         [] => None,
         [one] => Some(format!("unknown field {one}")),
         several => Some(format!("unknown fields {}", several.join(", "))),
-    };
-    Ok((value, unknown))
+    }
+}
+
+fn invalid_value(root: &str, track: Track, error: &dyn Display) -> HttpError {
+    let path = track.path().to_string();
+    match join(root, if path == "." { "" } else { &path }) {
+        location if location.is_empty() => HttpError::invalid(format!("invalid request body: {error}")),
+        location => HttpError::field(&location, error.to_string()),
+    }
 }
 
 /// Removes the `?` segments that `serde_ignored` inserts for each `Option`.
