@@ -3,57 +3,67 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_model::{ContentKind, ObjectId, Service};
+use shoal_model::{Confinement, ContentKind, ObjectId, Service};
 
 use super::{ApplyError, Applying};
-use crate::auth::Role;
 use crate::store::{EventKind, State, Write};
-use crate::tenancy::{self, Tenant};
+use crate::tenancy::{self, ConflictCause, Tenant, TenantConflict};
 
 impl Applying<'_> {
+    /// Creates or changes a tenant, or removes one without stacks.
     pub(super) fn tenant(&mut self, mut tenant: Tenant) -> Result<(), ApplyError> {
-        tenant.created_at = self.state.tenants.get(&tenant.name).map_or(self.at, |old| old.created_at);
-        let (name, confinement) = (tenant.name.clone(), Some(tenancy::confinement(&tenant)));
-        let conflict =
-            |cause: &str| Err(ApplyError::TenantConflict(format!("failed to change tenant {name}: {cause}")));
-        if self.state.tenants.get(&name).map_or(0, |old| old.version) != tenant.version {
-            return conflict("it was changed during the request, try again");
-        }
-        let role = Role::Deployer { tenant: name.clone() };
-        let users = self.state.tokens.users().filter(|user| user.role == role).map(|user| &*user.name);
-        let users = Vec::from_iter(users.collect::<BTreeSet<_>>()).join(" ");
-        if tenant.stacks.is_empty() && !users.is_empty() {
-            return conflict(&format!("it has users: run `shoal user rm {users}` first"));
-        }
+        let name = tenant.name.clone();
+        let conflict = |cause| TenantConflict { tenant: name.clone(), cause };
+        check_change(self.state, &tenant).map_err(conflict)?;
+
+        let old = self.state.tenants.get(&name);
+        let released = old.map(|old| &old.stacks - &tenant.stacks).unwrap_or_default();
+        tenant.created_at = old.map_or(self.at, |old| old.created_at);
         tenant.version += 1;
-        let released =
-            self.state.tenants.get(&name).map(|old| &old.stacks - &tenant.stacks).unwrap_or_default();
-        if let Some(obstacle) = tenancy::register(self.state, tenant).first() {
-            return conflict(&obstacle.problem);
+        let confinement = tenancy::confinement(&tenant);
+
+        if let Some(obstacle) = tenancy::register(self.state, tenant).into_iter().next() {
+            return Err(conflict(ConflictCause::Obstacle { problem: obstacle.problem }).into());
         }
         // Nodes must learn about changed grants.
         self.event(ObjectId::Cluster, EventKind::StatusChanged);
-        // The editor would offer a file to administrators in which the tenant has hidden a bind
-        // mount.
-        for stack in released {
-            let key = (ContentKind::Config, format!("{stack}{}", tenancy::STACK_FILE_SUFFIX));
-            let Some(&id) = self.state.contents_by_name.get(&key) else { continue };
-            self.write(Write::ContentRemove(id))
-                .or_else(|_| self.write(Write::ContentLabels(id, [].into())))?;
+
+        for stack in &released {
+            self.discard_stack_file(stack)?;
         }
-        // This applies to new tasks, and is not an update. An adopted service stays as it is.
-        for object in self.state.tenants.clone().objects(&name) {
-            let ObjectId::Service(id) = object else { continue };
-            let Some(mut service) = self.state.service(id).cloned() else { continue };
-            let Service { spec, previous_spec, .. } = Arc::make_mut(&mut service);
-            for task in previous_spec.iter_mut().chain([spec]).map(|spec| &mut spec.task) {
-                if task.confinement.is_some() && task.confinement != confinement {
-                    Arc::make_mut(task).confinement.clone_from(&confinement);
-                }
-            }
-            self.state.services.insert(id, service);
+        self.update_confinement(&confinement);
+        Ok(())
+    }
+
+    /// Removes the saved file of a stack that a tenant has released, or its labels if it is in use.
+    /// The editor would offer a file to administrators in which the tenant has hidden a bind mount.
+    fn discard_stack_file(&mut self, stack: &str) -> Result<(), ApplyError> {
+        let name = format!("{stack}{}", tenancy::STACK_FILE_SUFFIX);
+        let Some(&id) = self.state.contents_by_name.get(&(ContentKind::Config, name)) else { return Ok(()) };
+
+        if self.write(Write::ContentRemove(id)).is_err() {
+            self.write(Write::ContentLabels(id, [].into()))?;
         }
         Ok(())
+    }
+
+    /// Replaces the restrictions in the specs of a tenant's services. This applies to new tasks,
+    /// and is not an update. An adopted service stays as it is.
+    fn update_confinement(&mut self, confinement: &Arc<Confinement>) {
+        let tenants = self.state.tenants.clone();
+        for object in tenants.objects(&confinement.tenant) {
+            let ObjectId::Service(id) = object else { continue };
+            let Some(mut service) = self.state.service(id).cloned() else { continue };
+
+            let Service { spec, previous_spec, .. } = Arc::make_mut(&mut service);
+            for revision in previous_spec.iter_mut().chain([spec]) {
+                if revision.task.confinement.as_ref().is_some_and(|old| old != confinement) {
+                    Arc::make_mut(&mut revision.task).confinement = Some(Arc::clone(confinement));
+                }
+            }
+
+            self.state.services.insert(id, service);
+        }
     }
 
     /// Checks the quotas of the tenants whose objects a client has changed, and forgets the owners
@@ -68,6 +78,7 @@ impl Applying<'_> {
                 object => object,
             };
             let Some(owner) = self.state.tenants.owner(object) else { continue };
+
             let has_tasks =
                 matches!(object, ObjectId::Service(id) if self.state.count_tasks_of_service(id) > 0);
             if self.state.meta(object).is_none() && !has_tasks {
@@ -76,7 +87,24 @@ impl Applying<'_> {
                 changed.insert(owner.name.clone());
             }
         }
-        let mut tenants = changed.iter().filter_map(|name| self.state.tenants.get(name));
-        tenants.try_for_each(|tenant| tenancy::check_growth(before, self.state, tenant))
+
+        for tenant in changed.iter().filter_map(|name| self.state.tenants.get(name)) {
+            tenancy::check_growth(before, self.state, tenant)?;
+        }
+        Ok(())
     }
+}
+
+/// Requires that a write is based on the stored tenant, and that a removed tenant has no users.
+fn check_change(state: &State, tenant: &Tenant) -> Result<(), ConflictCause> {
+    let stored_version = state.tenants.get(&tenant.name).map_or(0, |old| old.version);
+    if tenant.version != stored_version {
+        return Err(ConflictCause::Outdated);
+    }
+
+    let users = state.users_of(&tenant.name);
+    if tenant.stacks.is_empty() && !users.is_empty() {
+        return Err(ConflictCause::HasUsers { users });
+    }
+    Ok(())
 }

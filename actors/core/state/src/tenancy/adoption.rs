@@ -7,8 +7,9 @@ use shoal_model::ingress::{Declaration, traefik_hosts};
 use shoal_model::labels::{Labels, STACK_LABEL, stack_of};
 use shoal_model::{ContentKind, ObjectId, Service, ServiceSpec, Timestamp};
 
-use super::profile::{Check, Problem, is_external, volume_sources};
-use super::{confine, usage};
+use super::check::{Check, Problem};
+use super::profile::content_grant;
+use super::{confine, usage, volumes};
 use crate::store::State;
 use crate::tables::tenancy::{Quota, Tenant, TenantGrant, matches};
 
@@ -26,38 +27,59 @@ pub struct Obstacle {
     pub remedy: String,
 }
 
-/// Returns the kind, name and labels of an object that can have an owner.
-pub(super) fn describe(state: &State, object: ObjectId) -> Option<(String, &str, &Labels)> {
+impl Obstacle {
+    fn new(subject: &str, problem: Problem, remedy: String) -> Self {
+        Self { problem: format!("{subject}: {}", problem.text), grant: problem.grant, remedy }
+    }
+}
+
+/// An object that can have an owner.
+pub(super) struct Described<'a> {
+    /// The noun for the object in messages and commands, such as `service`.
+    kind: &'static str,
+    pub(super) name: &'a str,
+    labels: &'a Labels,
+}
+
+/// Returns `None` if the object does not exist or cannot have an owner.
+pub(super) fn describe(state: &State, object: ObjectId) -> Option<Described<'_>> {
     match object {
         ObjectId::Service(id) => {
-            state.service(id).map(|it| ("service".into(), &*it.spec.name, &it.spec.labels))
+            let spec = &state.service(id)?.spec;
+            Some(Described { kind: "service", name: &spec.name, labels: &spec.labels })
         }
         ObjectId::Network(id) => {
-            state.network(id).map(|it| ("network".into(), &*it.spec.name, &it.spec.labels))
+            let spec = &state.network(id)?.spec;
+            Some(Described { kind: "network", name: &spec.name, labels: &spec.labels })
         }
         ObjectId::Content(id) => {
-            state.content(id).map(|it| (it.spec.kind.to_string(), &*it.spec.name, &it.spec.labels))
+            let spec = &state.content(id)?.spec;
+            let kind = match spec.kind {
+                ContentKind::Secret => "secret",
+                ContentKind::Config => "config",
+            };
+            Some(Described { kind, name: &spec.name, labels: &spec.labels })
         }
         _ => None,
     }
 }
 
+/// Returns all objects that can have an owner.
 fn objects(state: &State) -> impl Iterator<Item = ObjectId> {
-    (state.services.keys().map(|id| ObjectId::Service(*id)))
-        .chain(state.networks.keys().map(|id| ObjectId::Network(*id)))
-        .chain(state.contents.keys().map(|id| ObjectId::Content(*id)))
+    let services = state.services.keys().map(|id| ObjectId::Service(*id));
+    let networks = state.networks.keys().map(|id| ObjectId::Network(*id));
+    let contents = state.contents.keys().map(|id| ObjectId::Content(*id));
+
+    services.chain(networks).chain(contents)
 }
 
 /// Returns the grant with which a tenant can use a network, secret or config.
 fn grant_for(state: &State, object: ObjectId) -> Option<TenantGrant> {
-    let ObjectId::Content(id) = object else {
-        return describe(state, object)
-            .filter(|it| it.0 == "network")
-            .map(|it| TenantGrant::Network(it.1.into()));
-    };
-    let spec = &state.content(id)?.spec;
-    let name = spec.version().0.to_owned();
-    Some(if spec.kind == ContentKind::Secret { TenantGrant::Secret(name) } else { TenantGrant::Config(name) })
+    match object {
+        ObjectId::Network(id) => Some(TenantGrant::Network(state.network(id)?.spec.name.clone())),
+        ObjectId::Content(id) => Some(content_grant(&state.content(id)?.spec)),
+        _ => None,
+    }
 }
 
 /// Completes a new or changed tenant for the stacks that it gains. Their ports, host names and
@@ -65,40 +87,64 @@ fn grant_for(state: &State, object: ObjectId) -> Option<TenantGrant> {
 /// set start above the current use.
 #[must_use]
 pub fn adopt(state: &State, mut tenant: Tenant) -> Tenant {
-    let old = state.tenants.get(&tenant.name).map(|old| old.stacks.clone()).unwrap_or_default();
-    let gained = Tenant { stacks: &tenant.stacks - &old, ..Tenant::default() };
-    let is_gained =
-        |it: &&Arc<Service>| stack_of(&it.spec.labels).is_some_and(|it| gained.stacks.contains(it));
-    for ServiceSpec { labels, task, endpoint, .. } in state.services().filter(is_gained).map(|it| &it.spec) {
-        let ports = endpoint.ports.iter().map(|port| format!("port:{}", port.published_port));
-        let routers = Declaration::of(labels, None).routers;
-        let hosts = traefik_hosts(labels).chain(traefik_hosts(&task.container.labels)).map(|(_, host)| host);
-        let hosts = hosts.chain(routers.iter().flat_map(|router| router.rule.hosts()));
-        let volumes = volume_sources(task)
-            .map(|it| &*it.source)
-            .filter(|it| gained.has_name(it) && !is_external(state, it));
-        let texts = ports
-            .chain(hosts.map(|host| format!("host:{host}")))
-            .chain(volumes.map(|it| format!("volume:{it}")));
-        tenant.grants.extend(texts.filter_map(|text| text.parse().ok()));
-        let used = task.container.grants.iter().map(|it| ObjectId::Content(it.content));
-        let used = used.chain(task.networks.iter().map(|it| ObjectId::Network(it.network)));
-        let is_unlabeled = |it: &ObjectId| {
-            describe(state, *it).is_some_and(|it| gained.has_name(it.1) && stack_of(it.2).is_none())
-        };
-        tenant.grants.extend(used.filter(is_unlabeled).filter_map(|object| grant_for(state, object)));
+    let old_stacks = state.tenants.get(&tenant.name).map(|old| old.stacks.clone()).unwrap_or_default();
+    let gained = Tenant { stacks: &tenant.stacks - &old_stacks, ..Tenant::default() };
+    if gained.stacks.is_empty() {
+        return tenant;
     }
-    if !gained.stacks.is_empty() {
-        let mut after = state.clone();
-        register(&mut after, tenant.clone());
-        for (quota, used) in usage(&after, &tenant, Timestamp(0)) {
-            let wanted = if quota.is_per_task() { used } else { used.saturating_mul(2) };
-            if wanted > quota.default_limit() && quota != Quota::Changes {
-                tenant.limits.entry(quota).or_insert(wanted);
-            }
+
+    for service in state.services() {
+        if stack_of(&service.spec.labels).is_some_and(|stack| gained.stacks.contains(stack)) {
+            tenant.grants.extend(grants_in_use(state, &gained, &service.spec));
         }
     }
+
+    let mut after = state.clone();
+    register(&mut after, tenant.clone());
+    for (quota, used) in usage(&after, &tenant, Timestamp(0)) {
+        let limit = if quota.is_per_task() { used } else { used.saturating_mul(2) };
+        if limit > quota.default_limit() && quota != Quota::Changes {
+            tenant.limits.entry(quota).or_insert(limit);
+        }
+    }
+
     tenant
+}
+
+/// Returns the grants that a service gets when it is adopted. `gained` has only the new stacks.
+fn grants_in_use(state: &State, gained: &Tenant, spec: &ServiceSpec) -> Vec<TenantGrant> {
+    let ServiceSpec { labels, task, endpoint, .. } = spec;
+
+    let mut texts = Vec::new();
+    for port in &endpoint.ports {
+        texts.push(format!("port:{}", port.published_port));
+    }
+    for (_, host) in traefik_hosts(labels).chain(traefik_hosts(&task.container.labels)) {
+        texts.push(format!("host:{host}"));
+    }
+    for router in Declaration::of(labels, None).routers {
+        for host in router.rule.hosts() {
+            texts.push(format!("host:{host}"));
+        }
+    }
+    for mount in volumes::named_mounts(task) {
+        if gained.has_name(&mount.source) && !volumes::is_external(state, &mount.source) {
+            texts.push(format!("volume:{}", mount.source));
+        }
+    }
+    // Parsing omits the values that no grant can have.
+    let mut grants: Vec<TenantGrant> = texts.iter().filter_map(|text| text.parse().ok()).collect();
+
+    let contents = task.container.grants.iter().map(|it| ObjectId::Content(it.content));
+    let networks = task.networks.iter().map(|it| ObjectId::Network(it.network));
+    for object in contents.chain(networks) {
+        let Some(Described { name, labels, .. }) = describe(state, object) else { continue };
+        if gained.has_name(name) && stack_of(labels).is_none() {
+            grants.extend(grant_for(state, object));
+        }
+    }
+
+    grants
 }
 
 /// Stores a tenant and the owners of its objects, or removes a tenant without stacks. Discards the
@@ -106,128 +152,193 @@ pub fn adopt(state: &State, mut tenant: Tenant) -> Tenant {
 ///
 /// Returns the obstacles. If there are any, the state is invalid and must be discarded.
 pub fn register(state: &mut State, tenant: Tenant) -> Vec<Obstacle> {
-    let mut obstacles = overlaps(state, &tenant);
-    if !obstacles.is_empty() {
-        return obstacles;
+    let overlaps = overlaps(state, &tenant);
+    if !overlaps.is_empty() {
+        return overlaps;
     }
+
     let before = state.clone();
-    let was_owned = |object| before.tenants.owner(object).is_some_and(|it| it.name == tenant.name);
     state.tenants.put(Arc::new(tenant.clone()));
-    let gone = before.tenants.objects(&tenant.name).filter(|it| describe(&before, *it).is_none());
-    gone.filter(|_| tenant.stacks.is_empty()).for_each(|object| state.tenants.set_owner(object, None));
-    for object in objects(&before).filter(|it| was_owned(*it) || before.tenants.owner(*it).is_none()) {
-        let Some((_, name, labels)) = describe(&before, object) else { continue };
-        let is_granted = || grant_for(&before, object).is_some_and(|grant| tenant.grants.contains(&grant));
-        let has_prefix = state.tenants.reserving(name).is_some_and(|it| it.name == tenant.name);
-        let is_owned = stack_of(labels).map_or_else(
-            || has_prefix && (was_owned(object) || is_granted()),
-            |it| tenant.stacks.contains(it),
-        );
+    assign_objects(state, &before, &tenant);
+
+    if tenant.stacks.is_empty() {
+        // Its services must not be able to prevent this.
+        remove(state, &before, &tenant.name);
+        return Vec::new();
+    }
+
+    discard_denied_rollbacks(state, &tenant.name);
+
+    let known = find_obstacles(&before, &tenant);
+    find_obstacles(state, &tenant).into_iter().filter(|it| !known.contains(it)).collect()
+}
+
+/// Decides for each object of the tenant or the administrators which of them owns it from now on.
+fn assign_objects(state: &mut State, before: &State, tenant: &Tenant) {
+    for object in objects(before) {
+        let old_owner = before.tenants.owner(object);
+        if old_owner.is_some_and(|owner| owner.name != tenant.name) {
+            continue;
+        }
+        let Some(Described { name, labels, .. }) = describe(before, object) else { continue };
+
+        let is_owned = match stack_of(labels) {
+            Some(stack) => tenant.stacks.contains(stack),
+            None => {
+                let has_prefix = state.tenants.reserving(name).is_some_and(|it| it.name == tenant.name);
+                let is_granted = || grant_for(before, object).is_some_and(|it| tenant.grants.contains(&it));
+                has_prefix && (old_owner.is_some() || is_granted())
+            }
+        };
         state.tenants.set_owner(object, is_owned.then(|| tenant.name.clone()));
     }
-    if tenant.stacks.is_empty() {
-        state.tenants.remove(&tenant.name);
-        // Its services must not be able to prevent this.
-        return obstacles;
-    }
-    for object in state.tenants.clone().objects(&tenant.name) {
-        let ObjectId::Service(id) = object else { continue };
-        let Some(service) = before.service(id).filter(|_| state.rollout(id).is_none()) else { continue };
-        if service.previous_spec.as_ref().is_some_and(|spec| !check_revision(state, service, spec).is_empty())
-        {
-            state.services.insert(id, Arc::new(Service { previous_spec: None, ..Service::clone(service) }));
+}
+
+/// Removes a tenant, and its ownership of the removed services that still have tasks.
+fn remove(state: &mut State, before: &State, tenant: &str) {
+    for object in before.tenants.objects(tenant) {
+        if describe(before, object).is_none() {
+            state.tenants.set_owner(object, None);
         }
     }
-    let known = find_obstacles(&before, &tenant);
-    obstacles.extend(find_obstacles(state, &tenant).into_iter().filter(|it| !known.contains(it)));
-    obstacles
+
+    state.tenants.remove(tenant);
+}
+
+/// Removes the previous specs that the tenant's profile does not allow, except during a rollout.
+fn discard_denied_rollbacks(state: &mut State, tenant: &str) {
+    let tenants = state.tenants.clone();
+    for object in tenants.objects(tenant) {
+        let ObjectId::Service(id) = object else { continue };
+        let Some(service) = state.service(id) else { continue };
+        let Some(previous) = &service.previous_spec else { continue };
+
+        if state.rollout(id).is_none() && !check_revision(state, service, previous).is_empty() {
+            let service = Service { previous_spec: None, ..Service::clone(service) };
+            state.services.insert(id, Arc::new(service));
+        }
+    }
 }
 
 /// Returns the names and ports that another tenant has too.
 fn overlaps(state: &State, tenant: &Tenant) -> Vec<Obstacle> {
     let mut found = Vec::new();
+
     for other in state.tenants.iter().filter(|other| other.name != tenant.name) {
-        let overlaps = |own: &String| other.names().any(|it| matches(own, &it) || matches(&it, own));
+        let is_shared = |own: &String| other.names().any(|it| matches(own, &it) || matches(&it, own));
+        let names = tenant.names().filter(is_shared);
         let ports = tenant.grants.intersection(&other.grants).filter(|it| matches!(it, TenantGrant::Port(_)));
-        found.extend(tenant.names().filter(overlaps).chain(ports.map(ToString::to_string)).map(|claim| {
-            Obstacle {
+
+        for claim in names.chain(ports.map(ToString::to_string)) {
+            found.push(Obstacle {
                 problem: format!("{claim} overlaps with what tenant {} has reserved", other.name),
                 grant: None,
                 remedy: format!("choose another one, or see `shoal tenant inspect {}`", other.name),
-            }
-        }));
+            });
+        }
     }
+
     found
 }
 
 fn check_revision(state: &State, service: &Service, spec: &ServiceSpec) -> Vec<Problem> {
     let mut spec = spec.clone();
     confine(state, Some(service), &mut spec);
-    Check::run(state, state.tenants.owner(ObjectId::Service(service.id)), |it| {
-        it.service(Some(service), &spec)
-    })
+
+    let owner = state.tenants.owner(ObjectId::Service(service.id));
+    Check::run(state, owner, |check| check.service(Some(service), &spec))
 }
 
 /// Checks every object against its owner's profile.
 fn find_obstacles(state: &State, tenant: &Tenant) -> BTreeSet<Obstacle> {
     let mut found = BTreeSet::new();
-    let mut add = |subject: &str, problems: Vec<Problem>, remedy: &dyn Fn(&Problem) -> String| {
-        found.extend(problems.into_iter().map(|it| Obstacle {
-            problem: format!("{subject}: {}", it.text),
-            remedy: remedy(&it),
-            grant: it.grant,
-        }));
-    };
+
     for object in objects(state) {
-        let Some((kind, name, labels)) = describe(state, object) else { continue };
-        let (subject, owner) = (format!("{kind} {name}"), state.tenants.owner(object));
-        let mut identity = Check::run(state, owner, |check| check.identity("", name, labels));
-        let stack = tenant.stacks.iter().find(|stack| matches(&format!("{stack}_*"), name));
-        let remedy = match (stack_of(labels), stack) {
-            (Some(other), _) => {
-                format!("add its stack with --stack {other}, or run `shoal stack rm {other}`")
-            }
-            (None, Some(stack)) => format!("shoal service update --label-add {STACK_LABEL}={stack} {name}"),
-            (None, None) => format!("shoal {kind} rm {name}"),
-        };
-        if !identity.is_empty() {
-            identity.truncate(1);
-            identity[0].grant = grant_for(state, object).filter(|_| stack_of(labels).is_none());
-            add(&subject, identity, &|_| remedy.clone());
+        if let Some(obstacle) = identity_obstacle(state, tenant, object) {
+            found.insert(obstacle);
         } else if let ObjectId::Service(id) = object
             && let Some(service) = state.service(id)
         {
-            let current = check_revision(state, service, &service.spec);
-            let mut earlier =
-                earlier_revisions(state, service).flat_map(|it| check_revision(state, service, &it));
-            let earlier = Vec::from_iter(earlier.find(|_| current.is_empty()));
-            add(&subject, current, &|problem| match problem.undo.as_str() {
-                "" => "remove the setting and deploy the stack, or move the service to another stack".into(),
-                options if DOCKER_OPTIONS.iter().any(|it| options.starts_with(it)) => {
-                    format!("docker service update {options} {name}")
-                }
-                options if owner.is_none_or(|it| it.name != tenant.name) => {
-                    format!("leave that out of the tenant, or run: shoal service update {options} {name}")
-                }
-                options => format!("shoal service update {options} {name}"),
-            });
-            let remedy =
-                format!("wait for its update to finish, or run `shoal service promote --all {name}`");
-            add(&format!("an earlier revision of {subject}"), earlier, &|_| remedy.clone());
+            found.extend(service_obstacles(state, tenant, service));
         }
     }
+
     for container in state.containers() {
-        let problems = Check::run(state, None, |check| check.container(container));
-        add(&format!("container {}", container.name), problems, &|it| container_remedy(&container.name, it));
+        let subject = format!("container {}", container.name);
+        for problem in Check::run(state, None, |check| check.container(container)) {
+            let remedy = container_remedy(&container.name, &problem);
+            found.insert(Obstacle::new(&subject, problem, remedy));
+        }
     }
+
     for attachment in state.attachments() {
-        let problems = Check::run(state, None, |check| check.attachment(attachment));
         let node = state.node(attachment.node).map_or("", |node| node.name());
-        add(&format!("container {} on node {node}", attachment.name), problems, &|it| {
-            container_remedy(&attachment.name, it)
-        });
+        let subject = format!("container {} on node {node}", attachment.name);
+        for problem in Check::run(state, None, |check| check.attachment(attachment)) {
+            let remedy = container_remedy(&attachment.name, &problem);
+            found.insert(Obstacle::new(&subject, problem, remedy));
+        }
+    }
+
+    found
+}
+
+/// Returns an obstacle if the name or the stack label of an object disagrees with its owner.
+fn identity_obstacle(state: &State, tenant: &Tenant, object: ObjectId) -> Option<Obstacle> {
+    let Described { kind, name, labels } = describe(state, object)?;
+    let owner = state.tenants.owner(object);
+    let mut problem =
+        Check::run(state, owner, |check| check.identity("", name, labels)).into_iter().next()?;
+
+    let labeled_stack = stack_of(labels);
+    problem.grant = if labeled_stack.is_none() { grant_for(state, object) } else { None };
+
+    let prefix_stack = tenant.stacks.iter().find(|stack| matches(&format!("{stack}_*"), name));
+    let remedy = match (labeled_stack, prefix_stack) {
+        (Some(other), _) => format!("add its stack with --stack {other}, or run `shoal stack rm {other}`"),
+        (None, Some(stack)) => format!("shoal service update --label-add {STACK_LABEL}={stack} {name}"),
+        (None, None) => format!("shoal {kind} rm {name}"),
+    };
+
+    Some(Obstacle::new(&format!("{kind} {name}"), problem, remedy))
+}
+
+/// Returns the problems of a service's spec or, if it has none, the first of an earlier revision.
+fn service_obstacles(state: &State, tenant: &Tenant, service: &Service) -> Vec<Obstacle> {
+    let name = &service.spec.name;
+    let is_owned =
+        state.tenants.owner(ObjectId::Service(service.id)).is_some_and(|it| it.name == tenant.name);
+
+    let mut found = Vec::new();
+    for problem in check_revision(state, service, &service.spec) {
+        let remedy = service_remedy(name, &problem, is_owned);
+        found.push(Obstacle::new(&format!("service {name}"), problem, remedy));
+    }
+    if !found.is_empty() {
+        return found;
+    }
+
+    let earlier = earlier_revisions(state, service);
+    if let Some(problem) = earlier.iter().flat_map(|spec| check_revision(state, service, spec)).next() {
+        let remedy = format!("wait for its update to finish, or run `shoal service promote --all {name}`");
+        found.push(Obstacle::new(&format!("an earlier revision of service {name}"), problem, remedy));
     }
     found
+}
+
+/// `is_owned` is whether the service belongs to the tenant that is being changed.
+fn service_remedy(name: &str, problem: &Problem, is_owned: bool) -> String {
+    let options = &problem.undo;
+
+    if options.is_empty() {
+        "remove the setting and deploy the stack, or move the service to another stack".into()
+    } else if DOCKER_OPTIONS.iter().any(|option| options.starts_with(option)) {
+        format!("docker service update {options} {name}")
+    } else if is_owned {
+        format!("shoal service update {options} {name}")
+    } else {
+        format!("leave that out of the tenant, or run: shoal service update {options} {name}")
+    }
 }
 
 fn container_remedy(name: &str, problem: &Problem) -> String {
@@ -238,16 +349,21 @@ fn container_remedy(name: &str, problem: &Problem) -> String {
 }
 
 /// Returns the other revisions of a service that have tasks, or can get them during a rollout.
-fn earlier_revisions(state: &State, service: &Service) -> impl Iterator<Item = ServiceSpec> {
+fn earlier_revisions(state: &State, service: &Service) -> Vec<ServiceSpec> {
+    let mut revisions = Vec::new();
+
     let mut seen = BTreeSet::new();
-    let tasks = state.tasks_of_service(service.id).filter(move |task| {
-        (task.is_live() || task.occupies_node() && !state.is_on_down_node(task))
-            && seen.insert(task.spec_version)
-    });
-    let running = tasks.map(|task| {
-        let mut spec = ServiceSpec { task: Arc::clone(&task.spec), ..service.spec.clone() };
-        spec.endpoint.ports.extend(task.ports.iter().cloned());
-        spec
-    });
-    running.chain(service.previous_spec.clone().filter(|_| state.rollout(service.id).is_some()))
+    for task in state.tasks_of_service(service.id) {
+        let may_run = task.is_live() || task.occupies_node() && !state.is_on_down_node(task);
+        if may_run && seen.insert(task.spec_version) {
+            let mut spec = ServiceSpec { task: Arc::clone(&task.spec), ..service.spec.clone() };
+            spec.endpoint.ports.extend(task.ports.iter().cloned());
+            revisions.push(spec);
+        }
+    }
+
+    if state.rollout(service.id).is_some() {
+        revisions.extend(service.previous_spec.clone());
+    }
+    revisions
 }

@@ -5,17 +5,21 @@
 //! of other owners, except when a tenant itself changes.
 
 mod adoption;
+mod check;
+mod error;
 mod profile;
 mod quota;
 #[cfg(test)]
 mod tests;
 mod view;
+mod volumes;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub use adoption::{Obstacle, adopt, register};
-use profile::{Check, Problem};
+use check::{Check, NO_UNDO};
+use error::Denial;
+pub(crate) use error::{ConflictCause, TenantConflict};
 pub(crate) use quota::check_growth;
 pub use quota::{allows_run, check_changes, has_too_many_stopping_tasks, usage};
 use shoal_model::{Confinement, ContentSpec, NetworkId, ObjectId, Service, ServiceId, ServiceSpec};
@@ -24,19 +28,24 @@ use crate::ingress;
 use crate::store::{ApplyError, Command, ContainerChange, State, Write};
 pub use crate::tables::tenancy::*;
 
-/// Maximum number of missing grants in an error.
-const GRANTS_LISTED_MAX: usize = 16;
 /// Follows a stack's name in the name of the config in which the dashboard saves its file.
 pub const STACK_FILE_SUFFIX: &str = "_shoal.source";
 
 /// Returns the owner that a new secret or config gets. A new version stays with the earlier ones,
 /// which can have been adopted without a prefix.
 fn content_owner<'a>(state: &'a State, spec: &ContentSpec) -> Option<&'a Tenant> {
-    state.tenants.reserving(&spec.name).or_else(|| {
-        let name = Some(spec.version().0).filter(|name| *name != spec.name)?;
-        let versions = state.content_versions(spec.kind, name);
-        state.tenants.owner(ObjectId::Content(versions.iter().find(|it| it.spec.name != spec.name)?.id))
-    })
+    if let Some(tenant) = state.tenants.reserving(&spec.name) {
+        return Some(tenant);
+    }
+
+    let (base_name, _) = spec.version();
+    if base_name == spec.name {
+        return None;
+    }
+
+    let versions = state.content_versions(spec.kind, base_name);
+    let other = versions.iter().find(|it| it.spec.name != spec.name)?;
+    state.tenants.owner(ObjectId::Content(other.id))
 }
 
 /// Returns the owner of a service that is created, or changed from `old`.
@@ -52,8 +61,9 @@ pub fn service_owner<'a>(state: &'a State, old: Option<&Service>, spec: &Service
 pub(crate) fn assign_owner(state: &mut State, object: ObjectId) {
     let owner = match object {
         ObjectId::Content(id) => state.content(id).and_then(|it| content_owner(state, &it.spec)),
-        _ => adoption::describe(state, object).and_then(|(_, name, _)| state.tenants.reserving(name)),
+        _ => adoption::describe(state, object).and_then(|it| state.tenants.reserving(it.name)),
     };
+
     let owner = owner.map(|tenant| tenant.name.clone());
     state.tenants.set_owner(object, owner);
 }
@@ -66,28 +76,31 @@ pub fn confine(state: &State, old: Option<&Service>, spec: &mut ServiceSpec) {
     if spec.task.confinement != confinement {
         Arc::make_mut(&mut spec.task).confinement = confinement;
     }
+
     let Some(tenant) = tenant else { return };
     let is_short = |alias: &str| {
         let stack = spec.name.strip_suffix(alias).and_then(|start| start.strip_suffix('_'));
         stack.is_some_and(|stack| tenant.stacks.contains(stack)) && !tenant.has_name(alias)
     };
+
     let mut networks = spec.task.networks.clone();
-    for attachment in networks.iter_mut().filter(|it| !owns_network(state, tenant, it.network)) {
-        attachment.aliases.retain(|alias| !is_short(alias));
+    for attachment in &mut networks {
+        if !owns_network(state, tenant, attachment.network) {
+            attachment.aliases.retain(|alias| !is_short(alias));
+        }
     }
+
     if networks != spec.task.networks {
         Arc::make_mut(&mut spec.task).networks = networks;
     }
 }
 
 pub(crate) fn confinement(tenant: &Tenant) -> Arc<Confinement> {
-    let volume =
-        |grant: &TenantGrant| if let TenantGrant::Volume(it) = grant { Some(it.clone()) } else { None };
     Arc::new(Confinement {
         tenant: tenant.name.clone(),
         tenant_created_at: tenant.created_at,
         stacks: tenant.stacks.clone(),
-        volumes: tenant.grants.iter().filter_map(volume).collect(),
+        volumes: volumes::granted(tenant).cloned().collect(),
         memory_bytes: tenant.limit(Quota::TaskMemory),
         pids: tenant.limit(Quota::TaskPids),
     })
@@ -118,7 +131,9 @@ pub fn check_service(
 /// # Errors
 /// [`ApplyError::InvalidRoute`] with the label.
 pub fn check_routes(state: &State, id: ServiceId, spec: &ServiceSpec) -> Result<(), ApplyError> {
-    ingress::check_service(state, service_owner(state, state.service(id).map(AsRef::as_ref), spec), id, spec)
+    let old = state.service(id).map(AsRef::as_ref);
+    let owner = service_owner(state, old, spec);
+    ingress::check_service(state, owner, id, spec)
 }
 
 /// Requires that a standalone container may have this name.
@@ -126,25 +141,30 @@ pub fn check_routes(state: &State, id: ServiceId, spec: &ServiceSpec) -> Result<
 /// # Errors
 /// [`ApplyError::Denied`] if a tenant has reserved it.
 pub fn check_container_name(state: &State, name: &str) -> Result<(), ApplyError> {
-    check(state, None, None, |check| check.unreserved("Name", name, ""))
+    check(state, None, None, |check| check.unreserved("Name", name, NO_UNDO))
 }
 
 /// Requires that `author` may make `write`, and that the result suits the object's owner.
 pub(crate) fn check_write(state: &State, author: Option<&str>, write: &Write) -> Result<(), ApplyError> {
+    if author.is_none() && state.tenants.iter().len() == 0 {
+        return Ok(());
+    }
+
     let existing = |object| check(state, author, state.tenants.owner(object), |_| ());
     match write {
-        _ if author.is_none() && state.tenants.iter().len() == 0 => Ok(()),
         Write::ServiceCreate(service) => check_service(state, author, None, &service.spec),
         Write::ServiceSpec(id, spec) => {
             let old = state.service(*id).ok_or(ApplyError::NotFound(ObjectId::Service(*id)))?;
             check_service(state, author, Some(old), spec)
         }
         Write::NetworkCreate(network) => {
-            check(state, author, state.tenants.reserving(&network.spec.name), |it| it.network(&network.spec))
+            let owner = state.tenants.reserving(&network.spec.name);
+            check(state, author, owner, |check| check.network(&network.spec))
         }
         Write::ContentCreate(content) => {
             let ContentSpec { name, labels, .. } = &content.spec;
-            check(state, author, content_owner(state, &content.spec), |it| it.identity("Spec.", name, labels))
+            let owner = content_owner(state, &content.spec);
+            check(state, author, owner, |check| check.identity("Spec.", name, labels))
         }
         Write::ContentLabels(id, labels) => {
             let name = state.content(*id).map_or("", |content| &content.spec.name);
@@ -160,10 +180,10 @@ pub(crate) fn check_write(state: &State, author: Option<&str>, write: &Write) ->
         Write::Audit(..) => Ok(()),
         _ => check(state, author, None, |check| match write {
             Write::Attach { networks, .. } => check.networks(networks),
-            Write::ClusterVolumeCreate(volume) => check.unreserved("Name", &volume.name, ""),
+            Write::ClusterVolumeCreate(volume) => check.unreserved("Name", &volume.name, NO_UNDO),
             Write::Container(write) => match &write.change {
                 ContainerChange::Create(container) => check.container(container),
-                ContainerChange::Rename(name) => check.unreserved("Name", name, ""),
+                ContainerChange::Rename(name) => check.unreserved("Name", name, NO_UNDO),
                 _ => {}
             },
             _ => {}
@@ -171,34 +191,24 @@ pub(crate) fn check_write(state: &State, author: Option<&str>, write: &Write) ->
     }
 }
 
+/// Requires that `author` is the owner or an administrator, and that `rules` finds no problem.
 fn check<'a>(
     state: &'a State,
     author: Option<&str>,
     owner: Option<&'a Tenant>,
     rules: impl FnOnce(&mut Check<'a>),
 ) -> Result<(), ApplyError> {
-    if let Some(author) = author.filter(|author| owner.is_none_or(|owner| owner.name != *author)) {
-        let stacks = state.tenants.get(author).into_iter().flat_map(|tenant| &tenant.stacks);
-        let prefixes = stacks.map(|stack| format!("{stack}_")).collect::<Vec<_>>().join(" or ");
-        return Err(ApplyError::Denied(format!(
-            "Spec.Name: tenant {author} may change only its own objects, whose names start with {prefixes}"
-        )));
+    if let Some(author) = author
+        && owner.is_none_or(|owner| owner.name != author)
+    {
+        return Err(Denial::not_owner(state, author).into());
     }
+
     let problems = Check::run(state, owner, rules);
-    let Some(Problem { text, grant, .. }) = problems.first() else { return Ok(()) };
-    // Asking an administrator for one grant at a time would take a deployment each.
-    let missing: BTreeSet<_> = problems.iter().filter_map(|it| it.grant.as_ref()).collect();
-    let options: String =
-        missing.iter().take(GRANTS_LISTED_MAX).map(|it| format!(" --allow '{it}'")).collect();
-    Err(ApplyError::Denied(match (owner.map(|tenant| &tenant.name), grant) {
-        (Some(tenant), Some(grant)) => {
-            format!(
-                "{text}: missing grant {grant} (an administrator can run `shoal tenant update {tenant}{options}`)"
-            )
-        }
-        (Some(tenant), None) => format!("{text} (in tenant {tenant})"),
-        (None, _) => text.clone(),
-    }))
+    match Denial::of_problems(owner, &problems) {
+        Some(denial) => Err(denial.into()),
+        None => Ok(()),
+    }
 }
 
 /// Returns the target of an automatic rollback, if the service has one that a client could restore
@@ -209,11 +219,14 @@ pub fn rollback_target(state: &State, service: &Service) -> Option<ServiceSpec> 
     confine(state, Some(service), &mut spec);
     check_service(state, None, Some(service), &spec).ok()?;
     check_routes(state, service.id, &spec).ok()?;
+
     // A port, network or secret of the revision may no longer be available. The leader would
     // propose a rejected rollback forever, so try the write on a copy, as a command of the leader.
     let writes = vec![Write::ServiceSpec(service.id, spec.clone())];
+    let command = Command { term: Some(0), writes, ..Command::default() };
     let mut after = state.clone();
-    after.apply(state.applied() + 1, 0, Command { term: Some(0), writes, ..Command::default() }).ok()?;
+    after.apply(state.applied() + 1, 0, command).ok()?;
+
     if let Some(tenant) = service_owner(state, Some(service), &spec) {
         check_growth(state, &after, tenant).ok()?;
     }

@@ -10,13 +10,18 @@ use shoal_model::{
     ObjectId, Service, ServiceId, ServiceMode, Task, TaskSpec, TaskState, Timestamp, has_latest_spec,
 };
 
-use super::profile::{recorded, volume_sources, volumes_from};
+use super::error::Denial;
+use super::volumes;
 use crate::store::budget::{RECORD_BYTES, TASK_BYTES};
 use crate::store::weight::weigh;
 use crate::store::{ApplyError, State};
 use crate::tables::tenancy::{Quota, SLOT_TEMPLATE, Tenant};
 
 const NANOS_PER_CPU: f64 = 1e9;
+/// The limit for CPU must be below this number of cores.
+const CORES_MAX: f64 = 1e6;
+/// The engine rejects a lower memory limit.
+const TASK_MEMORY_BYTES_MIN: u64 = 6 << 20;
 
 impl Quota {
     pub(super) const fn is_per_task(self) -> bool {
@@ -27,15 +32,15 @@ impl Quota {
     #[must_use]
     pub fn parse(self, text: &str) -> Option<u64> {
         match self {
-            Self::Cpu => text
-                .parse()
-                .ok()
-                .filter(|it| (0.0..1e6).contains(it))
-                .map(|it: f64| (it * NANOS_PER_CPU) as u64),
+            Self::Cpu => {
+                let cores: f64 = text.parse().ok()?;
+                (0.0..CORES_MAX).contains(&cores).then_some((cores * NANOS_PER_CPU) as u64)
+            }
             Self::Memory | Self::State => parse_size(text),
-            // The engine rejects less memory, and reads 0 as unlimited.
-            Self::TaskMemory => parse_size(text).filter(|bytes| *bytes >= 6 << 20),
-            _ => text.parse::<u32>().ok().filter(|it| *it > 0 || self != Self::TaskPids).map(u64::from),
+            Self::TaskMemory => parse_size(text).filter(|bytes| *bytes >= TASK_MEMORY_BYTES_MIN),
+            // The engine reads 0 as unlimited.
+            Self::TaskPids => text.parse::<u32>().ok().filter(|count| *count > 0).map(u64::from),
+            _ => text.parse::<u32>().ok().map(u64::from),
         }
     }
 
@@ -49,6 +54,7 @@ impl Quota {
     }
 }
 
+/// An amount for each quota.
 #[derive(Default)]
 struct Amounts([u64; Quota::ALL.len()]);
 
@@ -57,14 +63,21 @@ impl Amounts {
         self.0[quota as usize]
     }
 
+    /// Adds to an amount. For a limit of single tasks, keeps the maximum instead.
     fn add(&mut self, quota: Quota, amount: u64) {
         let old = self.get(quota);
         self.0[quota as usize] =
             if quota.is_per_task() { old.max(amount) } else { old.saturating_add(amount) };
     }
 
+    fn raise_to(&mut self, quota: Quota, amount: u64) {
+        self.0[quota as usize] = self.get(quota).max(amount);
+    }
+
     fn add_tasks(&mut self, spec: &TaskSpec, count: u64) {
-        let (reserved, limits) = (&spec.resources.reservations, &spec.resources.limits);
+        let reserved = &spec.resources.reservations;
+        let limits = &spec.resources.limits;
+
         self.add(Quota::Tasks, count);
         self.add(Quota::Cpu, reserved.nano_cpus.saturating_mul(count));
         self.add(Quota::Memory, reserved.memory_bytes.saturating_mul(count));
@@ -76,54 +89,77 @@ impl Amounts {
 /// Returns what an object's spec asks for.
 fn requested(state: &State, object: ObjectId) -> Amounts {
     let mut amounts = Amounts::default();
-    let bytes = match object {
-        ObjectId::Service(id) => state.service(id).map(|it| add_service(&mut amounts, state, it)),
-        ObjectId::Content(id) => state.content(id).map(weigh),
-        ObjectId::Network(id) => state.network(id).map(weigh).inspect(|_| amounts.add(Quota::Networks, 1)),
-        _ => None,
-    };
-    amounts.add(Quota::State, bytes.map_or(0, |bytes| bytes.saturating_add(RECORD_BYTES)));
+
+    match object {
+        ObjectId::Service(id) => {
+            let Some(service) = state.service(id) else { return amounts };
+            add_service(&mut amounts, state, service);
+        }
+        ObjectId::Content(id) => {
+            let Some(content) = state.content(id) else { return amounts };
+            amounts.add(Quota::State, weigh(content));
+        }
+        ObjectId::Network(id) => {
+            let Some(network) = state.network(id) else { return amounts };
+            amounts.add(Quota::Networks, 1);
+            amounts.add(Quota::State, weigh(network));
+        }
+        _ => return amounts,
+    }
+
+    amounts.add(Quota::State, RECORD_BYTES);
     amounts
 }
 
-/// Returns the size of the spec and its tasks.
-fn add_service(amounts: &mut Amounts, state: &State, service: &Service) -> u64 {
+/// Adds what a service and its tasks need to `amounts`, which must be empty.
+fn add_service(amounts: &mut Amounts, state: &State, service: &Service) {
     let spec = &service.spec;
     let slots = spec.mode.slots().unwrap_or_else(|| state.nodes().len() as u64);
     let slots = spec.settings().scale().map_or(slots, |scale| scale.max.max(slots));
-    let is_done =
-        |task: &&Arc<Task>| task.status.state == TaskState::Complete && has_latest_spec(service, task);
-    let done = (spec.mode.is_job() && !spec.is_scheduled())
-        .then(|| state.tasks_of_service(service.id).filter(is_done));
-    let left = slots.saturating_sub(done.map_or(0, Iterator::count) as u64);
-    let running = match spec.mode {
-        ServiceMode::ReplicatedJob { concurrent, .. } if concurrent > 0 => concurrent.min(left),
-        _ => left,
-    };
+
+    let running = concurrent_tasks(state, service, slots);
     amounts.add_tasks(&spec.task, running);
     for old in kept_revisions(state, service) {
         let reserved = &old.resources.reservations;
-        for (quota, each) in [(Quota::Cpu, reserved.nano_cpus), (Quota::Memory, reserved.memory_bytes)] {
-            amounts.add(quota, each.saturating_mul(running).saturating_sub(amounts.get(quota)));
-        }
+        amounts.raise_to(Quota::Cpu, reserved.nano_cpus.saturating_mul(running));
+        amounts.raise_to(Quota::Memory, reserved.memory_bytes.saturating_mul(running));
     }
     // A service without tasks still has addresses and a history.
-    amounts.add(Quota::Tasks, u64::from(running == 0));
+    amounts.raise_to(Quota::Tasks, 1);
+
     let copies = ProtectionPolicy::of(&spec.labels).map_or(0, |policy| policy.copies() as u64);
-    for mount in volume_sources(&spec.task) {
-        let wanted = if mount.source.contains(SLOT_TEMPLATE) { slots } else { 1 };
-        let existing: usize =
-            recorded(state, &mount.source).map(|(name, _)| with_replicas(state, name)).sum();
-        amounts.add(Quota::Volumes, wanted.saturating_mul(1 + copies).saturating_sub(existing as u64));
+    for mount in volumes::named_mounts(&spec.task) {
+        let names = if mount.source.contains(SLOT_TEMPLATE) { slots } else { 1 };
+        let recorded = volumes::recorded(state, &mount.source);
+        let existing: u64 = recorded.map(|(name, _)| with_replicas(state, name)).sum();
+        amounts.add(Quota::Volumes, names.saturating_mul(1 + copies).saturating_sub(existing));
     }
+
     amounts.add(Quota::Ports, spec.endpoint.ports.len() as u64);
     amounts.add(Quota::Routes, count_routes(&spec.labels) as u64);
-    slots.saturating_mul(TASK_BYTES + weigh(&spec.task.networks)).saturating_add(weigh(spec))
+    amounts.add(Quota::State, slots.saturating_mul(TASK_BYTES + weigh(&spec.task.networks)));
+    amounts.add(Quota::State, weigh(spec));
+}
+
+/// Returns how many of a service's `slots` can still have a task at the same time.
+fn concurrent_tasks(state: &State, service: &Service, slots: u64) -> u64 {
+    let spec = &service.spec;
+    let is_done =
+        |task: &&Arc<Task>| task.status.state == TaskState::Complete && has_latest_spec(service, task);
+
+    let runs_once = spec.mode.is_job() && !spec.is_scheduled();
+    let done = if runs_once { state.tasks_of_service(service.id).filter(is_done).count() } else { 0 };
+    let left = slots.saturating_sub(done as u64);
+
+    match spec.mode {
+        ServiceMode::ReplicatedJob { concurrent, .. } if concurrent > 0 => concurrent.min(left),
+        _ => left,
+    }
 }
 
 /// Counts a volume and its replicas.
-fn with_replicas(state: &State, volume: &str) -> usize {
-    1 + state.protection.volumes.get(volume).map_or(0, |record| record.replicas.len())
+fn with_replicas(state: &State, volume: &str) -> u64 {
+    1 + state.protection.volumes.get(volume).map_or(0, |record| record.replicas.len() as u64)
 }
 
 /// Returns the earlier task specs that a canary or blue-green rollout can run with the current
@@ -133,36 +169,63 @@ fn kept_revisions<'a>(state: &'a State, service: &'a Service) -> Vec<&'a TaskSpe
     if !has_rollout && service.spec.settings().rollout().is_rolling() {
         return Vec::new();
     }
+
     let old = state.tasks_of_service(service.id).filter(|it| it.is_live() && it.spec != service.spec.task);
     let mut specs: Vec<_> = old.map(|task| &*task.spec).collect();
-    let previous = service.previous_spec.as_ref().filter(|_| has_rollout || !specs.is_empty());
-    specs.extend(previous.map(|it| &*it.task));
+
+    if let Some(previous) = &service.previous_spec
+        && (has_rollout || !specs.is_empty())
+    {
+        specs.push(&previous.task);
+    }
     specs
+}
+
+/// Returns the tasks of a service that take resources of a node that is up.
+fn holding_tasks(state: &State, id: ServiceId) -> impl Iterator<Item = &Arc<Task>> {
+    state.tasks_of_service(id).filter(|task| task.occupies_node() && !state.is_on_down_node(task))
 }
 
 /// Returns what a service's tasks hold, which includes earlier revisions and stopping tasks.
 fn held(state: &State, id: ServiceId) -> Amounts {
     let mut amounts = Amounts::default();
-    let holding = state.tasks_of_service(id).filter(|it| it.occupies_node() && !state.is_on_down_node(it));
-    holding.for_each(|task| amounts.add_tasks(&task.spec, 1));
-    let specs = state.task_specs.range((id, 0)..=(id, u64::MAX)).flat_map(|(_, group)| group.specs());
-    specs.for_each(|spec| amounts.add(Quota::State, weigh(spec)));
-    amounts.add(Quota::State, state.service(id).map_or(0, |it| weigh(&it.previous_spec)));
-    state.revisions(id).for_each(|(_, spec)| amounts.add(Quota::State, weigh(spec)));
+    for task in holding_tasks(state, id) {
+        amounts.add_tasks(&task.spec, 1);
+    }
+
+    for (_, group) in state.task_specs.range((id, 0)..=(id, u64::MAX)) {
+        for spec in group.specs() {
+            amounts.add(Quota::State, weigh(spec));
+        }
+    }
+    if let Some(service) = state.service(id) {
+        amounts.add(Quota::State, weigh(&service.previous_spec));
+    }
+    for (_, spec) in state.revisions(id) {
+        amounts.add(Quota::State, weigh(spec));
+    }
+
     amounts
 }
 
 fn total(state: &State, tenant: &Tenant) -> Amounts {
     let mut total = Amounts::default();
+
     // Volumes outlive their services, which count only those that do not exist yet.
-    let volumes = tenant.stacks.iter().flat_map(|stack| volumes_from(state, format!("{stack}_")));
-    let names: BTreeSet<_> = volumes.map(|(name, _)| name).collect();
-    total.add(Quota::Volumes, names.into_iter().map(|name| with_replicas(state, name) as u64).sum());
+    let existing = tenant.stacks.iter().flat_map(|stack| volumes::starting_with(state, format!("{stack}_")));
+    let names: BTreeSet<_> = existing.map(|(name, _)| name).collect();
+    for name in names {
+        total.add(Quota::Volumes, with_replicas(state, name));
+    }
+
     for object in state.tenants.objects(&tenant.name) {
         let requested = requested(state, object);
         let held = if let ObjectId::Service(id) = object { held(state, id) } else { Amounts::default() };
-        Quota::ALL.into_iter().for_each(|quota| total.add(quota, requested.get(quota).max(held.get(quota))));
+        for quota in Quota::ALL {
+            total.add(quota, requested.get(quota).max(held.get(quota)));
+        }
     }
+
     total
 }
 
@@ -171,39 +234,52 @@ fn total(state: &State, tenant: &Tenant) -> Amounts {
 pub fn usage(state: &State, tenant: &Tenant, now: Timestamp) -> BTreeMap<Quota, u64> {
     let mut total = total(state, tenant);
     total.add(Quota::Changes, state.audit_log.recent_of(&tenant.name, now));
+
     Quota::ALL.into_iter().map(|quota| (quota, total.get(quota))).collect()
 }
 
 fn exceeded(tenant: &Tenant, quota: Quota, used: u64, request: u64) -> ApplyError {
-    let [limit, used, request] = [tenant.limit(quota), used, request].map(|amount| quota.format(amount));
-    let (tenant, quota) = (&tenant.name, quota.name());
-    ApplyError::Denied(format!(
-        "quota {quota} of tenant {tenant} exceeded: the limit is {limit}, the usage is {used} and the request is \
-         {request} (an administrator can run `shoal tenant update {tenant} --quota {quota}=LIMIT`)"
-    ))
+    let limit = tenant.limit(quota);
+    Denial::QuotaExceeded { tenant: tenant.name.clone(), quota, limit, used, request }.into()
 }
 
 /// Rejects a change that asks for more of a quota than is left. A tenant above a limit can still
 /// make other changes.
 pub(crate) fn check_growth(before: &State, after: &State, tenant: &Tenant) -> Result<(), ApplyError> {
     let used = total(after, tenant);
-    for quota in Quota::ALL.into_iter().filter(|quota| used.get(*quota) > tenant.limit(*quota)) {
-        let mut growth = Amounts::default();
-        for object in after.tenants.objects(&tenant.name) {
-            let [old, new] = [before, after].map(|state| requested(state, object).get(quota));
-            // A changed service may have replaced its new volumes with others.
-            let old =
-                if quota == Quota::Volumes && before.meta(object) != after.meta(object) { 0 } else { old };
-            let is_per_task = quota.is_per_task();
-            if new > old && (!is_per_task || new > tenant.limit(quota)) {
-                growth.add(quota, if is_per_task { new } else { new - old });
-            }
+
+    for quota in Quota::ALL {
+        if used.get(quota) <= tenant.limit(quota) {
+            continue;
         }
-        if growth.get(quota) > 0 {
-            return Err(exceeded(tenant, quota, total(before, tenant).get(quota), growth.get(quota)));
+
+        let request = growth(before, after, tenant, quota);
+        if request > 0 {
+            return Err(exceeded(tenant, quota, total(before, tenant).get(quota), request));
         }
     }
     Ok(())
+}
+
+/// Returns how much more of a quota the tenant's objects ask for in `after`. For a limit of single
+/// tasks, returns the largest raised value that exceeds it.
+fn growth(before: &State, after: &State, tenant: &Tenant, quota: Quota) -> u64 {
+    let mut growth = Amounts::default();
+
+    for object in after.tenants.objects(&tenant.name) {
+        // A changed service may have replaced its new volumes with others.
+        let is_replaced = quota == Quota::Volumes && before.meta(object) != after.meta(object);
+        let old = if is_replaced { 0 } else { requested(before, object).get(quota) };
+        let new = requested(after, object).get(quota);
+
+        if !quota.is_per_task() {
+            growth.add(quota, new.saturating_sub(old));
+        } else if new > old && new > tenant.limit(quota) {
+            growth.add(quota, new);
+        }
+    }
+
+    growth.get(quota)
 }
 
 /// Returns whether the quotas of a cron job's owner allow a run next to `active` others. The job's
@@ -211,10 +287,16 @@ pub(crate) fn check_growth(before: &State, after: &State, tenant: &Tenant) -> Re
 #[must_use]
 pub fn allows_run(state: &State, job: ServiceId, active: usize) -> bool {
     let object = ObjectId::Service(job);
-    let Some(tenant) = state.tenants.owner(object).filter(|_| active > 0) else { return true };
-    let (used, run) = (total(state, tenant), requested(state, object));
+    let Some(tenant) = state.tenants.owner(object) else { return true };
+    if active == 0 {
+        return true;
+    }
+
+    let used = total(state, tenant);
+    let run = requested(state, object);
     [Quota::Tasks, Quota::Cpu, Quota::Memory, Quota::State].into_iter().all(|quota| {
-        used.get(quota).saturating_add(run.get(quota).saturating_mul(active as u64)) <= tenant.limit(quota)
+        let additional = run.get(quota).saturating_mul(active as u64);
+        used.get(quota).saturating_add(additional) <= tenant.limit(quota)
     })
 }
 
@@ -223,15 +305,17 @@ pub fn allows_run(state: &State, job: ServiceId, active: usize) -> bool {
 #[must_use]
 pub fn has_too_many_stopping_tasks(state: &State, service: ServiceId) -> bool {
     let Some(tenant) = state.tenants.owner(ObjectId::Service(service)) else { return false };
+
     let mut stopping = Amounts::default();
     for object in state.tenants.objects(&tenant.name) {
         let ObjectId::Service(id) = object else { continue };
-        let holding =
-            state.tasks_of_service(id).filter(|it| it.occupies_node() && !state.is_on_down_node(it));
-        holding
-            .filter(|it| !it.is_live() || it.is_unhealthy())
-            .for_each(|it| stopping.add_tasks(&it.spec, 1));
+        for task in holding_tasks(state, id) {
+            if !task.is_live() || task.is_unhealthy() {
+                stopping.add_tasks(&task.spec, 1);
+            }
+        }
     }
+
     [Quota::Tasks, Quota::Cpu, Quota::Memory].into_iter().any(|it| stopping.get(it) > tenant.limit(it))
 }
 
@@ -240,7 +324,11 @@ pub fn has_too_many_stopping_tasks(state: &State, service: ServiceId) -> bool {
 /// # Errors
 /// [`ApplyError::Denied`] with the limit and the usage.
 pub fn check_changes(state: &State, tenant: &str, now: Timestamp) -> Result<(), ApplyError> {
-    let used = state.audit_log.recent_of(tenant, now);
-    let tenant = state.tenants.get(tenant).filter(|it| used >= it.limit(Quota::Changes));
-    tenant.map_or(Ok(()), |tenant| Err(exceeded(tenant, Quota::Changes, used, 1)))
+    let Some(tenant) = state.tenants.get(tenant) else { return Ok(()) };
+
+    let used = state.audit_log.recent_of(&tenant.name, now);
+    if used >= tenant.limit(Quota::Changes) {
+        return Err(exceeded(tenant, Quota::Changes, used, 1));
+    }
+    Ok(())
 }

@@ -357,3 +357,45 @@ fn nothing_that_a_tenant_has_prepared_takes_effect_when_it_is_removed() {
     cluster.apply(Command { term: Some(1), at: cluster.now, expects: Vec::new(), writes }).unwrap();
     assert!(cluster.state.service(WEB).unwrap().spec.task.confinement.is_some());
 }
+
+#[test]
+fn rejection_names_the_cause_and_the_remedy() {
+    let mut cluster = cluster();
+    cluster.write(create_user("dan", "d"));
+    change_tenant(&mut cluster, |tenant| _ = tenant.limits.insert(Quota::Tasks, 0));
+    let create = |name, ports| Write::ServiceCreate(service(1, name, ports, &[]).into());
+    let tenant = cluster.state.tenants.get("shop").unwrap().clone();
+
+    for (write, expected) in [
+        (
+            create("blog_web", Vec::new()),
+            "Spec.Name: tenant shop may change only its own objects, whose names start with shop_",
+        ),
+        (
+            create("shop_web", vec![port(81, 80), port(82, 80)]),
+            "Spec.EndpointSpec.Ports: port 81 is not granted: missing grant port:81 (an administrator can \
+             run `shoal tenant update shop --allow 'port:81' --allow 'port:82'`)",
+        ),
+        (
+            mounting(1, "shop_web", "{{.Node.ID}}"),
+            "Spec.TaskTemplate.ContainerSpec.Mounts: the volume name {{.Node.ID}} is not allowed (in tenant \
+             shop)",
+        ),
+        (
+            create("shop_web", Vec::new()),
+            "quota tasks of tenant shop exceeded: the limit is 0, the usage is 0 and the request is 1 (an \
+             administrator can run `shoal tenant update shop --quota tasks=LIMIT`)",
+        ),
+    ] {
+        assert_eq!(as_deployer(&mut cluster, write), Err(ApplyError::Denied(expected.to_owned())));
+    }
+
+    for (changed, cause) in [
+        (Tenant { version: 0, ..tenant.clone() }, "it was changed during the request, try again"),
+        (Tenant { stacks: [].into(), ..tenant }, "it has users: run `shoal user rm dan` first"),
+    ] {
+        let command = Command { writes: vec![Write::Tenant(changed.into())], ..Command::default() };
+        let expected = ApplyError::TenantConflict(format!("failed to change tenant shop: {cause}"));
+        assert_eq!(cluster.apply(command).map(drop), Err(expected));
+    }
+}

@@ -1,18 +1,21 @@
 //! The part of the state that a tenant's users can see.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use imbl::OrdMap;
-use shoal_model::{ContentKind, ObjectId, ServiceId, covers_host};
+use imbl::{OrdMap, OrdSet};
+use shoal_model::{ContentKind, ObjectId, ServiceId, Volume, covers_host};
 
-use super::profile::volumes_from;
+use super::volumes;
 use crate::store::State;
 use crate::store::addresses::vips_of;
 use crate::tables::ingress::Ingress;
 use crate::tables::tenancy::{SLOT_TEMPLATE, Tenant, TenantGrant};
 
 fn copy<K: Ord + Clone, V: Clone>(to: &mut OrdMap<K, V>, from: &OrdMap<K, V>, key: K) {
-    to.extend(from.get(&key).cloned().map(|value| (key, value)));
+    if let Some(value) = from.get(&key) {
+        to.insert(key, value.clone());
+    }
 }
 
 impl State {
@@ -33,33 +36,60 @@ impl State {
             audit_log: self.audit_log.clone(),
             ..Self::default()
         };
-        for user in self.tokens.users().filter(|user| user.role.tenant() == Some(tenant)) {
-            self.tokens
-                .with_digest(&user.token)
-                .into_iter()
-                .for_each(|it| view.tokens.insert(Arc::clone(it)));
-            view.tokens.insert_user(Arc::clone(user));
-        }
+        view.show_users(self, tenant);
+
         let Some(tenant) = self.tenants.get(tenant) else { return view };
         view.tenants.put(Arc::new(tenant.clone()));
         for object in self.tenants.objects(&tenant.name) {
             view.tenants.set_owner(object, Some(tenant.name.clone()));
             view.show(self, object);
         }
-        let shared = tenant.grants.iter().flat_map(|grant| self.granted(grant));
-        shared.filter(|it| self.tenants.owner(*it).is_none()).for_each(|object| view.show(self, object));
+
+        for object in tenant.grants.iter().flat_map(|grant| self.granted(grant)) {
+            if self.tenants.owner(object).is_none() {
+                view.show(self, object);
+            }
+        }
+
         view.show_volumes(self, tenant);
-        let certificates = self.ingress.certificates.iter().filter(|(name, certificate)| {
-            let mut names = certificate.issued.iter().flat_map(|issued| &issued.names).chain([*name]);
-            names.any(|name| tenant.has_host(name) || tenant.names().any(|own| covers_host(name, &own)))
-        });
-        view.ingress.certificates = certificates.map(|(name, it)| (name.clone(), Arc::clone(it))).collect();
+        view.show_certificates(self, tenant);
         view
     }
 
+    /// Returns the names of a tenant's users, in alphabetical order.
+    #[must_use]
+    pub fn users_of(&self, tenant: &str) -> Vec<String> {
+        let users = self.tokens.users().filter(|user| user.role.tenant() == Some(tenant));
+        // A renewal adds another user with the same name.
+        let names: BTreeSet<String> = users.map(|user| user.name.clone()).collect();
+        names.into_iter().collect()
+    }
+
+    fn show_users(&mut self, all: &Self, tenant: &str) {
+        for user in all.tokens.users().filter(|user| user.role.tenant() == Some(tenant)) {
+            if let Some(token) = all.tokens.with_digest(&user.token) {
+                self.tokens.insert(Arc::clone(token));
+            }
+            self.tokens.insert_user(Arc::clone(user));
+        }
+    }
+
+    fn show_certificates(&mut self, all: &Self, tenant: &Tenant) {
+        let is_own = |host: &str| tenant.has_host(host) || tenant.names().any(|own| covers_host(host, &own));
+
+        for (name, certificate) in &all.ingress.certificates {
+            let mut hosts = certificate.issued.iter().flat_map(|issued| &issued.names).chain([name]);
+            if hosts.any(|host| is_own(host)) {
+                self.ingress.certificates.insert(name.clone(), Arc::clone(certificate));
+            }
+        }
+    }
+
+    /// Returns the networks, secrets and configs that a grant names.
     fn granted(&self, grant: &TenantGrant) -> Vec<ObjectId> {
         let versions =
             |kind, name| self.content_versions(kind, name).into_iter().map(|it| ObjectId::Content(it.id));
+
         match grant {
             TenantGrant::Network(name) => {
                 Vec::from_iter(self.network_named(name).map(|it| ObjectId::Network(it.id)))
@@ -76,7 +106,9 @@ impl State {
             ObjectId::Network(id) => copy(&mut self.networks, &all.networks, id),
             ObjectId::Content(id) => {
                 copy(&mut self.contents, &all.contents, id);
-                self.contents_by_name.extend(all.content(id).map(|it| (it.spec.key(), id)));
+                if let Some(content) = all.content(id) {
+                    self.contents_by_name.insert(content.spec.key(), id);
+                }
             }
             _ => {}
         }
@@ -89,11 +121,15 @@ impl State {
         copy(&mut self.manually_scaled_at, &all.manually_scaled_at, id);
         copy(&mut self.rollouts, &all.rollouts, id);
         copy(&mut self.changes, &all.changes, ObjectId::Service(id));
-        self.revisions.extend(all.revisions(id).map(|(number, spec)| ((id, number), Arc::clone(spec))));
+
+        for (number, spec) in all.revisions(id) {
+            self.revisions.insert((id, number), Arc::clone(spec));
+        }
         if let Some(service) = all.service(id) {
             self.services_by_name.insert(service.spec.name.clone(), id);
             self.addresses.extend(vips_of(service));
         }
+
         for task in all.tasks_of_service(id) {
             self.tasks.insert(task.id, Arc::clone(task));
             self.index_task(task);
@@ -103,50 +139,61 @@ impl State {
     }
 
     fn show_volumes(&mut self, all: &Self, tenant: &Tenant) {
-        self.node_volumes =
-            all.node_volumes.keys().map(|node| (*node, imbl::OrdSet::<String>::new())).collect();
-        let granted = tenant.grants.iter().filter_map(|grant| match grant {
-            TenantGrant::Volume(name) => name.split(SLOT_TEMPLATE).next().map(str::to_owned),
-            _ => None,
-        });
-        let prefixes = tenant.stacks.iter().map(|stack| format!("{stack}_")).chain(granted);
-        let candidates = prefixes.flat_map(|prefix| volumes_from(all, prefix));
-        for (name, volume) in candidates.filter(|(name, _)| all.is_volume_of(tenant, name)) {
-            let mut volume = Arc::clone(volume);
-            // Other owners can use a granted volume too.
-            let is_own = |service: &String| self.service_named(service).is_some() || tenant.has_name(service);
-            if all.tenants.reserving(name).is_none() {
-                let volume = Arc::make_mut(&mut volume);
-                volume.pins.retain(|service, _| is_own(service));
-                volume.copies.values_mut().for_each(|copy| _ = copy.created_by.take_if(|it| !is_own(it)));
+        self.node_volumes = all.node_volumes.keys().map(|node| (*node, OrdSet::<String>::new())).collect();
+
+        let of_stacks = tenant.stacks.iter().map(|stack| format!("{stack}_"));
+        let of_grants = volumes::granted(tenant).map(|name| volumes::literal_start(name).to_owned());
+        for prefix in of_stacks.chain(of_grants) {
+            for (name, volume) in volumes::starting_with(all, prefix) {
+                if all.is_volume_of(tenant, name) {
+                    self.show_volume(all, tenant, name, Arc::clone(volume));
+                }
             }
-            volume
-                .copies
-                .keys()
-                .for_each(|node| _ = self.node_volumes.entry(*node).or_default().insert(name.clone()));
-            self.volumes.insert(name.clone(), volume);
-            copy(&mut self.protection.volumes, &all.protection.volumes, name.clone());
         }
+
         // A tenant only learns whether the cluster has a destination.
         self.protection.offsite = all.protection.offsite.as_ref().map(|_| Arc::default());
-        let moves =
-            all.volume_moves().filter(|it| it.volumes.iter().all(|name| self.volumes.contains_key(name)));
-        self.volume_moves = moves.map(|it| (it.id, Arc::clone(it))).collect();
+
+        for volume_move in all.volume_moves() {
+            if volume_move.volumes.iter().all(|name| self.volumes.contains_key(name)) {
+                self.volume_moves.insert(volume_move.id, Arc::clone(volume_move));
+            }
+        }
+    }
+
+    fn show_volume(&mut self, all: &Self, tenant: &Tenant, name: &str, mut volume: Arc<Volume>) {
+        // Other owners can use a granted volume too.
+        if all.tenants.reserving(name).is_none() {
+            let is_own = |service: &String| self.service_named(service).is_some() || tenant.has_name(service);
+            let volume = Arc::make_mut(&mut volume);
+
+            volume.pins.retain(|service, _| is_own(service));
+            for copy in volume.copies.values_mut() {
+                copy.created_by.take_if(|service| !is_own(service));
+            }
+        }
+
+        for node in volume.copies.keys() {
+            self.node_volumes.entry(*node).or_default().insert(name.to_owned());
+        }
+        self.volumes.insert(name.to_owned(), volume);
+        copy(&mut self.protection.volumes, &all.protection.volumes, name.to_owned());
     }
 
     /// Returns whether the volume has the tenant's prefix, or is granted to it.
     #[must_use]
     pub fn is_volume_of(&self, tenant: &Tenant, volume: &str) -> bool {
-        let is_granted = |grant: &TenantGrant| {
-            let TenantGrant::Volume(name) = grant else { return false };
-            let Some((start, end)) = name.split_once(SLOT_TEMPLATE) else { return name == volume };
-            volume
-                .strip_prefix(start)
-                .and_then(|it| it.strip_suffix(end))
-                .is_some_and(|it| it.parse::<u64>().is_ok())
-        };
-        self.tenants
-            .reserving(volume)
-            .map_or_else(|| tenant.grants.iter().any(is_granted), |it| it.name == tenant.name)
+        match self.tenants.reserving(volume) {
+            Some(holder) => holder.name == tenant.name,
+            None => volumes::granted(tenant).any(|granted| stands_for(granted, volume)),
+        }
     }
+}
+
+/// Returns whether the name in a grant is `volume`, or expands to it for some slot.
+fn stands_for(granted: &str, volume: &str) -> bool {
+    let Some((start, end)) = granted.split_once(SLOT_TEMPLATE) else { return granted == volume };
+
+    let slot = volume.strip_prefix(start).and_then(|rest| rest.strip_suffix(end));
+    slot.is_some_and(|slot| slot.parse::<u64>().is_ok())
 }
