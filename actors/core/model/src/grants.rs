@@ -1,11 +1,12 @@
 //! Grants of access to the catalog and the key-value store, and their text form.
 
 use std::fmt;
-use std::net::IpAddr;
 use std::str::FromStr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
+
+use crate::objects::parse_range;
 
 /// Maximum number of grants in a list. Every object in a result is compared with all of them.
 const GRANTS_MAX: usize = 64;
@@ -51,6 +52,34 @@ pub struct Grant {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Grants(pub Vec<Grant>);
 
+/// The reason why a text is not a [`Grant`] or a list of [`Grants`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ParseGrantError {
+    #[error("invalid grant: expected at most {GRANT_BYTES_MAX} bytes")]
+    TooLong,
+    #[error("invalid grants: expected at most {GRANTS_MAX}")]
+    TooMany,
+    #[error("invalid grant {text:?}: {cause}")]
+    Malformed { text: String, cause: GrantSyntaxError },
+}
+
+/// The part of a grant's text that is malformed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum GrantSyntaxError {
+    #[error("expected KIND:PATTERN:ACCESS, such as key:app/*:write")]
+    Form,
+    #[error("expected the kind service, key, node or address")]
+    Kind,
+    #[error("expected a name, or a prefix followed by *")]
+    Pattern,
+    #[error("expected an IP address, or a range such as 10.0.0.0/8")]
+    Address,
+    #[error("expected the access read or write")]
+    Access,
+    #[error("expected the access write for an address")]
+    AddressAccess,
+}
+
 impl NamePattern {
     #[must_use]
     pub fn matches(&self, name: &str) -> bool {
@@ -76,11 +105,12 @@ impl NamePattern {
         matches!(self, Self::Prefix(own) if prefix.starts_with(own))
     }
 
-    fn parse(text: &str) -> Result<Self, &'static str> {
+    fn parse(text: &str) -> Result<Self, GrantSyntaxError> {
         let name = text.strip_suffix('*').unwrap_or(text);
         if text.is_empty() || name.contains(|c: char| c == '*' || c.is_control()) {
-            return Err("a name, or a prefix followed by *");
+            return Err(GrantSyntaxError::Pattern);
         }
+
         Ok(if name == text { Self::Exact(name.into()) } else { Self::Prefix(name.into()) })
     }
 }
@@ -97,6 +127,7 @@ impl Grants {
             Resource::Address(Ipv4Net::default().into()),
             Resource::Address(Ipv6Net::default().into()),
         ];
+
         Self(resources.map(|resource| Grant { resource, access: Access::Write }).into())
     }
 
@@ -146,49 +177,52 @@ impl Grants {
 }
 
 impl FromStr for Grant {
-    type Err = String;
+    type Err = ParseGrantError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ParseGrantError> {
         if text.len() > GRANT_BYTES_MAX {
-            return Err(format!("invalid grant: expected at most {GRANT_BYTES_MAX} bytes"));
+            return Err(ParseGrantError::TooLong);
         }
-        parse_grant(text).map_err(|expected| format!("invalid grant {text:?}: expected {expected}"))
+
+        parse_grant(text).map_err(|cause| ParseGrantError::Malformed { text: text.to_owned(), cause })
     }
 }
 
-/// Parses a grant, or returns the expected form.
-fn parse_grant(text: &str) -> Result<Grant, &'static str> {
-    const FORM: &str = "KIND:PATTERN:ACCESS, such as key:app/*:write";
+fn parse_grant(text: &str) -> Result<Grant, GrantSyntaxError> {
+    if text.contains(',') {
+        return Err(GrantSyntaxError::Form);
+    }
+
     // Keys and IPv6 addresses may contain colons.
-    let (kind, rest) = text.split_once(':').ok_or(FORM)?;
-    let (pattern, access) = rest.rsplit_once(':').filter(|_| !text.contains(',')).ok_or(FORM)?;
+    let (kind, rest) = text.split_once(':').ok_or(GrantSyntaxError::Form)?;
+    let (pattern, access) = rest.rsplit_once(':').ok_or(GrantSyntaxError::Form)?;
+
     let access = match access {
         "read" => Access::Read,
         "write" => Access::Write,
-        _ => return Err("the access read or write"),
+        _ => return Err(GrantSyntaxError::Access),
     };
     let resource = match kind {
         "service" => Resource::Service(NamePattern::parse(pattern)?),
         "key" => Resource::Key(NamePattern::parse(pattern)?),
         "node" => Resource::Node(NamePattern::parse(pattern)?),
-        "address" if access == Access::Read => return Err("the access write for an address"),
-        "address" => {
-            let range = pattern.parse().or_else(|_| pattern.parse::<IpAddr>().map(IpNet::from));
-            Resource::Address(range.map_err(|_| "an IP address, or a range such as 10.0.0.0/8")?.trunc())
-        }
-        _ => return Err("the kind service, key, node or address"),
+        "address" if access == Access::Read => return Err(GrantSyntaxError::AddressAccess),
+        "address" => Resource::Address(parse_range(pattern).ok_or(GrantSyntaxError::Address)?),
+        _ => return Err(GrantSyntaxError::Kind),
     };
+
     Ok(Grant { resource, access })
 }
 
 impl FromStr for Grants {
-    type Err = String;
+    type Err = ParseGrantError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ParseGrantError> {
         let grants = text.split(',').map(str::trim).filter(|grant| !grant.is_empty());
         if grants.clone().count() > GRANTS_MAX {
-            return Err(format!("invalid grants: expected at most {GRANTS_MAX}"));
+            return Err(ParseGrantError::TooMany);
         }
+
         grants.map(str::parse).collect::<Result<_, _>>().map(Self)
     }
 }

@@ -18,8 +18,11 @@ pub(crate) fn filter(view: &State, segments: &[&str], response: &mut Value) -> R
         ["volumes"] => retain(response.get_mut("Volumes"), |it| has_volume(view, it["Name"].as_str())),
         ["info"] => {
             let fields = response.as_object_mut().into_iter().flatten();
-            let counts = fields.filter(|(name, _)| name.starts_with("Containers") || *name == "Images");
-            counts.for_each(|(_, count)| *count = json!(0));
+            for (name, count) in fields {
+                if name.starts_with("Containers") || name == "Images" {
+                    *count = json!(0);
+                }
+            }
         }
         _ => {}
     }
@@ -54,18 +57,22 @@ pub(crate) fn has_volume(view: &State, name: Option<&str>) -> bool {
 /// Returns whether a network is visible, and removes the members of a shared one.
 fn show_network(view: &State, network: &mut Value) -> bool {
     let id = network["Id"].as_str().and_then(|id| id.parse().ok()).filter(|id| view.network(*id).is_some());
+
     if let Some(members) = network.get_mut("Containers")
         && id.is_none_or(|id| view.tenants().owner(ObjectId::Network(id)).is_none())
     {
         *members = json!({});
     }
+
     id.is_some() || network["Name"].as_str().is_some_and(|name| EngineNetwork::named(name).is_some())
 }
 
 /// Returns whether an event is about a node or an object with the tenant's prefix. A removed object
 /// is no longer in the view.
 pub(crate) fn has_event(view: &State, event: &Value) -> bool {
-    let (actor, attributes) = (&event["Actor"], &event["Actor"]["Attributes"]);
+    let actor = &event["Actor"];
+    let attributes = &actor["Attributes"];
+
     let name = match event["Type"].as_str().unwrap_or_default() {
         "node" => return true,
         "container" => &attributes["com.docker.swarm.service.name"],
@@ -73,5 +80,6 @@ pub(crate) fn has_event(view: &State, event: &Value) -> bool {
         "volume" => &actor["ID"],
         _ => return false,
     };
+
     name.as_str().is_some_and(|name| view.tenants().reserving(name).is_some())
 }

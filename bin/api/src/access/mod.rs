@@ -35,14 +35,20 @@ impl Context {
     /// Same as [`Self::require`].
     pub fn require_exec(&self, state: &State, task: &Task) -> Result<(), HttpError> {
         self.require(Permission::Deploy)?;
+
         if !self.allows_exec(task) {
-            let (slot, service) = (task.slot_name(), &task.service_name);
+            let slot = task.slot_name();
+            let service = &task.service_name;
             let reason = format!(
                 "exec in {slot}: the task is not isolated from its host (replace it with `service update --force \
                  {service}`)"
             );
             return Err(self.deny(Permission::Administer, reason));
         }
-        Ok(self.tenant().map_or(Ok(()), |tenant| tenancy::check_changes(state, tenant, clock::now()))?)
+
+        if let Some(tenant) = self.tenant() {
+            tenancy::check_changes(state, tenant, clock::now())?;
+        }
+        Ok(())
     }
 }

@@ -59,13 +59,15 @@ impl NodeApi for TenantApi {
     }
 
     async fn read(&self) -> Result<(State, Freshness), ApiError> {
-        self.node.read().await.map(|(state, freshness)| (state.view_of(&self.tenant), freshness))
+        let (state, freshness) = self.node.read().await?;
+        Ok((state.view_of(&self.tenant), freshness))
     }
 
     async fn propose(&self, command: Command) -> Result<u64, ApiError> {
         // A denied command would still take space in the log of every manager.
         let mut state = self.node.state()?;
         state.apply(state.applied() + 1, 0, command.clone()).map_err(ApiError::Rejected)?;
+
         self.node.propose(command).await
     }
 
@@ -112,8 +114,9 @@ impl BackupApi for TenantApi {}
 #[async_trait]
 impl MonitoringApi for TenantApi {
     fn mesh(&self) -> MeshStats {
-        let (view, MeshStats { mut ports, mut tasks, .. }) =
-            (self.state().unwrap_or_default(), self.node.mesh());
+        let view = self.state().unwrap_or_default();
+        let MeshStats { mut ports, mut tasks, .. } = self.node.mesh();
+
         ports.retain(|port| view.service_named(&port.service).is_some());
         tasks.retain(|(task, _)| view.task(*task).is_some());
         MeshStats { ports, tasks, ..MeshStats::default() }
@@ -135,12 +138,14 @@ impl MonitoringApi for TenantApi {
             created_at: view.tenants().get(&self.tenant).map(|it| it.created_at).unwrap_or_default(),
             services: view.services().map(|service| service.id).collect(),
         });
+
         self.node.search_logs(LogQuery { tenant, ..query })
     }
 
     async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {
         let view = self.state()?;
         let is_own = plot.subject.service(&view).is_some_and(|id| view.service(id).is_some());
+
         if is_own || matches!(plot.subject, Subject::Node(_)) {
             self.node.history(plot).await
         } else {

@@ -132,8 +132,10 @@ async fn commit(context: &Context, write: PeerWrite, description: String) -> Res
 
 fn parse_exports(grants: &[String]) -> Result<Arc<Grants>, HttpError> {
     let exports = grants.join(",").parse::<Grants>();
-    let exports = exports.and_then(|exports| peering::check_exports(&exports).map(|()| Arc::new(exports)));
-    exports.map_err(|problem| HttpError::field("Exports", problem))
+    let exports = exports.map_err(|error| HttpError::field("Exports", error.to_string()))?;
+
+    peering::check_exports(&exports).map_err(|problem| HttpError::field("Exports", problem))?;
+    Ok(Arc::new(exports))
 }
 
 fn describe(exports: Option<&Grants>) -> String {

@@ -209,7 +209,7 @@ async fn submit(
     let admit = |facts: &Facts| {
         admit(&snapshot.state, context.tenant(), request.clone(), facts).inspect_err(|error| {
             if let AdmissionError::Denied(reason) = error {
-                context.record_denial(reason.clone());
+                context.record_denial(reason.to_string());
             }
         })
     };

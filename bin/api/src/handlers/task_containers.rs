@@ -49,7 +49,9 @@ pub(crate) async fn read(
     if action == "json" && id.parse::<TaskId>().is_ok() {
         return Err(engine_view::not_found(&["containers", id]));
     }
-    relay(context, &find_task(context, id)?.1, request, action).await
+
+    let task = find_task(&context.api.state()?, id)?;
+    relay(context, &task, request, action).await
 }
 
 /// `POST /containers/{id}/exec`
@@ -60,8 +62,11 @@ pub(crate) async fn exec(
 ) -> Result<HttpResponse, HttpError> {
     let (parts, incoming) = request.into_parts();
     let bytes = body::read(incoming).await?;
-    let (state, task) = find_task(context, id)?;
+
+    let state = context.api.state()?;
+    let task = find_task(&state, id)?;
     context.require_exec(&state, &task)?;
+
     let mut exec = serde_json::from_slice(&bytes).unwrap_or_default();
     fold(&mut exec, &format!("Privileged {EXEC_FIELDS}"))?;
     let Value::Object(mut fields) = exec else {
@@ -70,15 +75,15 @@ pub(crate) async fn exec(
     if fields.get("Privileged").is_some_and(|value| *value == true) {
         return Err(context.deny(Permission::Administer, "Privileged: a privileged exec"));
     }
+
     // A newer engine could have other fields that grant privileges.
     fields.retain(|name, _| EXEC_FIELDS.split(' ').any(|known| known == name));
-    relay(context, &task, proxy::with_body(parts, Value::Object(fields).to_string().into()), "exec").await
+    let request = proxy::with_body(parts, Value::Object(fields).to_string().into());
+    relay(context, &task, request, "exec").await
 }
 
-fn find_task(context: &Context, id: &str) -> Result<(State, Arc<Task>), HttpError> {
-    let state = context.api.state()?;
-    let task = forward::find(&state, id)?.ok_or_else(|| engine_view::not_found(&["containers", id]))?;
-    Ok((state, task))
+fn find_task(state: &State, id: &str) -> Result<Arc<Task>, HttpError> {
+    forward::find(state, id)?.ok_or_else(|| engine_view::not_found(&["containers", id]))
 }
 
 async fn relay(
@@ -89,6 +94,7 @@ async fn relay(
 ) -> Result<HttpResponse, HttpError> {
     let node =
         task.node_id.ok_or_else(|| HttpError::conflict(format!("task {} has no node", task.name())))?;
+
     // A local task is addressed like a remote one, so that its exec instance gets an owner.
     let target = Target::of_task(task, EngineOf::Node(node));
     *request.uri_mut() = forward::renamed(request.uri(), &target.id)?;

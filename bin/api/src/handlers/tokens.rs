@@ -48,7 +48,7 @@ pub(crate) async fn inspect(context: &Context, name: &str) -> Result<HttpRespons
 pub(crate) async fn create(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
     let request: v1::CreateTokenRequest = decode(bytes, "")?;
     let name = request.name.unwrap_or_default();
-    auth::check_token_name(&name).map_err(|problem| HttpError::field("Name", problem))?;
+    auth::check_token_name(&name).map_err(|error| HttpError::field("Name", error.to_string()))?;
     let grants = parse_grants(&request.grants.unwrap_or_default())?;
     let lifetime = request
         .expires_in
@@ -85,8 +85,8 @@ pub(super) fn grants_json(grants: &Grants) -> Vec<String> {
 }
 
 fn parse_grants(texts: &[String]) -> Result<Grants, HttpError> {
-    let grants: Grants =
-        texts.join(",").parse().map_err(|problem: String| HttpError::field("Grants", problem))?;
+    let grants = texts.join(",").parse::<Grants>();
+    let grants = grants.map_err(|error| HttpError::field("Grants", error.to_string()))?;
     if grants.0.is_empty() {
         return Err(HttpError::field("Grants", "missing value: expected a grant such as key:app/*:write"));
     }

@@ -1,5 +1,6 @@
 //! `/shoal/v1/users`, `/shoal/v1/whoami` and `/shoal/v1/audit`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,10 +12,12 @@ use shoal_net::pki::sha256;
 use shoal_state::auth::{self, AUDIT_RECORDS_MAX, Permission, Role, Token, TokenWrite, User};
 use shoal_state::backup::Awaited;
 use shoal_state::store::{State, Write};
+use shoal_state::tenancy::Tenant;
 
 use super::events::parse_time;
 use super::remote::remote_json;
-use super::tenants;
+use super::set_edit::SetEdit;
+use super::tenant_change::{self, Change, new_tenant};
 use super::tokens::{LIFETIME_DAYS_MAX, grants_json, parse_lifetime};
 use crate::clock;
 use crate::context::{Context, TOKEN_PREFIX};
@@ -66,7 +69,7 @@ pub(crate) async fn whoami(context: &Context) -> Result<HttpResponse, HttpError>
 pub(crate) async fn create(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
     let request: v1::CreateUserRequest = decode(bytes, "")?;
     let name = request.name.clone().unwrap_or_default();
-    auth::check_token_name(&name).map_err(|problem| HttpError::field("Name", problem))?;
+    auth::check_token_name(&name).map_err(|error| HttpError::field("Name", error.to_string()))?;
     // Audit records would not distinguish this user from the local administrator.
     if name == "root" {
         return Err(HttpError::field(
@@ -74,13 +77,16 @@ pub(crate) async fn create(context: &Context, bytes: &[u8]) -> Result<HttpRespon
             "invalid name \"root\": expected a name other than a local account's",
         ));
     }
+
     let state = context.read().await?.state;
-    let change = tenant_change(context, &state, &request)?;
+    let change = deployer_tenant(context, &state, &request)?;
     let tenant = change.as_ref().map(|it| it.tenant.name.clone()).or(request.tenant);
     let role = parse_role(request.role.as_deref().unwrap_or_default(), tenant)?;
     let grants = Grants([role.grants().0, parse_grants("Grants", request.grants)?.0].concat());
-    let Issued { user, token, mut response } =
-        issue(context, &state, (name, role, Arc::new(grants)), request.expires_in.as_deref())?;
+
+    let holder = Holder { name, role, grants: Arc::new(grants) };
+    let Issued { user, token, mut response } = issue(context, &state, holder, request.expires_in.as_deref())?;
+
     let mut description = format!("created user {} as {}", user.name, describe(&response.user));
     let mut writes = vec![Write::Token(TokenWrite::CreateUser(token, Box::new(user)))];
     if let Some(change) = change {
@@ -88,52 +94,66 @@ pub(crate) async fn create(context: &Context, bytes: &[u8]) -> Result<HttpRespon
             description = format!("{description}, and {}", change.description);
             writes.insert(0, Write::Tenant(change.tenant.into()));
         }
-        (response.tenant, response.warnings) = (Some(change.response.tenant), change.response.warnings);
+        response.tenant = Some(change.response.tenant);
+        response.warnings = change.response.warnings;
     }
+
     context.propose_described_if(Vec::new(), writes, ObjectId::Cluster, description).await?;
     Ok(body::json(StatusCode::OK, &response))
 }
 
 /// Returns the tenant of a new deployer, with the stacks and grants that the request adds to it.
-fn tenant_change(
+fn deployer_tenant(
     context: &Context,
     state: &State,
     request: &v1::CreateUserRequest,
-) -> Result<Option<tenants::Change>, HttpError> {
+) -> Result<Option<Change>, HttpError> {
     let v1::CreateUserRequest { role, tenant, stacks, tenant_grants, networks, .. } = request.clone();
+    let stacks = stacks.unwrap_or_default();
     let networks = networks.into_iter().flatten().map(|name| format!("network:{name}"));
     let grants: Vec<_> = networks.chain(tenant_grants.unwrap_or_default()).collect();
-    let stacks = stacks.unwrap_or_default();
+
     if role.as_deref() != Some("deployer") {
-        let field = [("Stacks", &stacks), ("TenantGrants", &grants)].into_iter().find(|it| !it.1.is_empty());
-        return field
-            .map_or(Ok(None), |(field, _)| Err(HttpError::field(field, "only a deployer has these")));
-    }
-    let base = match (tenant, stacks.first()) {
-        (Some(name), Some(_)) if state.tenants().get(&name).is_none() => tenants::new(state, &name)?,
-        (Some(name), _) => tenants::find(state, &name)?.clone(),
-        (None, Some(stack)) => match state.tenants().of_stack(stack) {
-            // Otherwise the user, or the tenant's other users, would silently get more stacks.
-            Some(owner) if owner.stacks != stacks.iter().cloned().collect() => {
-                let (name, all) = (&owner.name, Vec::from_iter(owner.stacks.clone()).join(", "));
-                return Err(HttpError::conflict(format!(
-                    "stack {stack} belongs to tenant {name}, whose stacks are {all}: to add the user to it, pass \
-                     --tenant {name}"
-                )));
-            }
-            Some(owner) => owner.clone(),
-            None => {
-                auth::check_token_name(stack).map_err(|problem| HttpError::field("Stacks", problem))?;
-                tenants::new(state, stack)?
-            }
-        },
-        (None, None) => {
-            return Err(HttpError::field("Stacks", "missing value: a deployer needs a stack or a tenant"));
+        if !stacks.is_empty() {
+            return Err(HttpError::field("Stacks", "only a deployer has these"));
         }
+        if !grants.is_empty() {
+            return Err(HttpError::field("TenantGrants", "only a deployer has these"));
+        }
+        return Ok(None);
+    }
+
+    let base = match tenant {
+        Some(name) if !stacks.is_empty() && state.tenants().get(&name).is_none() => new_tenant(state, &name)?,
+        Some(name) => tenant_change::find(state, &name)?.clone(),
+        None => tenant_of_stacks(state, &stacks)?,
     };
+
     let added =
         v1::TenantRequest { stacks_add: Some(stacks), grants_add: Some(grants), ..Default::default() };
-    tenants::prepare(context, state, base, added).map(Some)
+    tenant_change::prepare(context, state, &base, added).map(Some)
+}
+
+/// Returns the tenant that has exactly these stacks, or a new one that is named after the first.
+fn tenant_of_stacks(state: &State, stacks: &[String]) -> Result<Tenant, HttpError> {
+    let Some(stack) = stacks.first() else {
+        return Err(HttpError::field("Stacks", "missing value: a deployer needs a stack or a tenant"));
+    };
+    let Some(owner) = state.tenants().of_stack(stack) else {
+        auth::check_token_name(stack).map_err(|error| HttpError::field("Stacks", error.to_string()))?;
+        return new_tenant(state, stack);
+    };
+
+    // Otherwise the user, or the tenant's other users, would silently get more stacks.
+    if owner.stacks != stacks.iter().cloned().collect() {
+        let name = &owner.name;
+        let all = Vec::from_iter(owner.stacks.clone()).join(", ");
+        return Err(HttpError::conflict(format!(
+            "stack {stack} belongs to tenant {name}, whose stacks are {all}: to add the user to it, pass \
+             --tenant {name}"
+        )));
+    }
+    Ok(owner.clone())
 }
 
 /// `POST /shoal/v1/users/{name}/renew`
@@ -145,17 +165,28 @@ pub(crate) async fn renew(context: &Context, name: &str, bytes: &[u8]) -> Result
     };
     let state = context.read().await?.state;
     let (base, old) = find_changeable(&state, name)?;
-    let same = (base.name.clone(), base.role.clone(), Arc::clone(&old.grants));
-    let Issued { user, token, mut response } = issue(context, &state, same, request.expires_in.as_deref())?;
+
+    let holder = Holder { name: base.name.clone(), role: base.role.clone(), grants: Arc::clone(&old.grants) };
+    let Issued { user, token, mut response } = issue(context, &state, holder, request.expires_in.as_deref())?;
+
     let overlap_end = token.created_at.plus(overlap);
     let previous_end = old.expires_at.map_or(overlap_end, |at| at.min(overlap_end));
     response.previous_expires_at = Some(clock::text(previous_end));
-    let (base, certificate) = (Box::new(base.clone()), user.certificate);
+
+    let base = Box::new(base.clone());
+    let certificate = user.certificate;
     let write = Write::Token(TokenWrite::RenewUser { base, token, certificate, overlap_end });
     context
         .propose_described(write, ObjectId::Cluster, format!("renewed the credentials of user {name}"))
         .await?;
     Ok(body::json(StatusCode::OK, &response))
+}
+
+/// The user for whom credentials are issued.
+struct Holder {
+    name: String,
+    role: Role,
+    grants: Arc<Grants>,
 }
 
 /// New credentials that are not valid until they are committed.
@@ -168,7 +199,7 @@ struct Issued {
 fn issue(
     context: &Context,
     state: &State,
-    (name, role, grants): (String, Role, Arc<Grants>),
+    Holder { name, role, grants }: Holder,
     lifetime: Option<&str>,
 ) -> Result<Issued, HttpError> {
     let lifetime = parse_lifetime("ExpiresIn", lifetime.unwrap_or(DEFAULT_LIFETIME), LIFETIME_DAYS_MAX)?;
@@ -177,12 +208,16 @@ fn issue(
             "failed to issue credentials: remote access is not enabled; run `shoal remote enable`",
         )
     })?;
+
     let (certificate, key) =
         shoal_net::pki::web::for_user(&settings.ca, &name).map_err(HttpError::internal)?;
-    let (secret, created_at) = (format!("{TOKEN_PREFIX}{}", context.random_engine_id()), clock::now());
+    let secret = format!("{TOKEN_PREFIX}{}", context.random_engine_id());
+
+    let created_at = clock::now();
     let user = User::new(name.clone(), role, sha256(secret.as_bytes()), sha256(certificate.der()));
     let expires_at = Some(created_at.plus(lifetime));
     let token = Box::new(Token { name, digest: user.token, grants, created_at, expires_at });
+
     let response = v1::CreateUserResponse {
         user: user_json(&user, &token),
         token: secret,
@@ -200,13 +235,22 @@ pub(crate) async fn update(context: &Context, name: &str, bytes: &[u8]) -> Resul
     let state = context.read().await?.state;
     let (base, token) = find_changeable(&state, name)?;
     let old = user_json(base, token);
+
     let role_name = request.role.unwrap_or(old.role);
     let tenant = request.tenant.or_else(|| old.tenant.filter(|_| role_name == "deployer"));
-    tenant.iter().try_for_each(|name| tenants::find(&state, name).map(drop))?;
+    if let Some(tenant) = &tenant {
+        tenant_change::find(&state, tenant)?;
+    }
     let role = parse_role(&role_name, tenant)?;
-    let mut extra = old.grants.iter().skip(base.role.grants().0.len()).cloned().collect();
-    let parse = |text: &str| text.parse().map(|grants| grants_json(&grants));
-    tenants::edit(&mut extra, "Grants", (request.grants_add, request.grants_remove), parse, usize::MAX)?;
+
+    let mut extra: BTreeSet<String> = old.grants.iter().skip(base.role.grants().0.len()).cloned().collect();
+    let edit = SetEdit {
+        field: "Grants",
+        removed: request.grants_remove.unwrap_or_default(),
+        added: request.grants_add.unwrap_or_default(),
+        items_max: usize::MAX,
+    };
+    edit.apply(&mut extra, |text| text.parse::<Grants>().map(|grants| grants_json(&grants)))?;
     let extra = parse_grants("Grants", Some(Vec::from_iter(extra)))?;
     let grants = Arc::new(Grants([role.grants().0, extra.0].concat()));
 
@@ -281,7 +325,8 @@ fn parse_limit(text: &str) -> Result<usize, HttpError> {
 }
 
 fn parse_grants(field: &str, grants: Option<Vec<String>>) -> Result<Grants, HttpError> {
-    grants.unwrap_or_default().join(",").parse().map_err(|problem: String| HttpError::field(field, problem))
+    let grants = grants.unwrap_or_default().join(",").parse::<Grants>();
+    grants.map_err(|error| HttpError::field(field, error.to_string()))
 }
 
 fn parse_role(name: &str, tenant: Option<String>) -> Result<Role, HttpError> {

@@ -21,9 +21,12 @@ pub(crate) async fn run(client: &Client, subcommand: TenantCommand) -> Outcome {
             change(client, PATH, request, settings).await?;
         }
         TenantCommand::Update { name, stack_add, stack_rm, revoke, settings } => {
-            let (stacks_add, stacks_remove, grants_remove) = (Some(stack_add), Some(stack_rm), Some(revoke));
-            let request =
-                TenantRequest { stacks_add, stacks_remove, grants_remove, ..TenantRequest::default() };
+            let request = TenantRequest {
+                stacks_add: Some(stack_add),
+                stacks_remove: Some(stack_rm),
+                grants_remove: Some(revoke),
+                ..TenantRequest::default()
+            };
             change(client, &format!("{}/update", path(&name)), request, settings).await?;
         }
         TenantCommand::Ls { list } => ls(&get_list(client, PATH).await?, list),
@@ -32,6 +35,7 @@ pub(crate) async fn run(client: &Client, subcommand: TenantCommand) -> Outcome {
             for name in names {
                 found.push(client.get_as(&path(&name)).await?);
             }
+
             let text = || found.iter().map(describe).collect::<Vec<_>>().join("\n\n");
             output::print(&if format == Format::Json { output::json(&found) } else { text() });
         }
@@ -50,8 +54,11 @@ async fn change(client: &Client, path: &str, request: TenantRequest, settings: T
     let request =
         TenantRequest { grants_add: Some(allow), quotas: Some(quota), dry_run: Some(dry_run), ..request };
     let TenantResponse { tenant, warnings } = client.post_as(path, &request).await?;
+
     output::print(&if format == Format::Json { output::json(&tenant) } else { describe(&tenant) });
-    warnings.iter().for_each(|warning| print_status!("warning: {warning}"));
+    for warning in warnings {
+        print_status!("warning: {warning}");
+    }
     if dry_run {
         print_status!("This was a dry run. Nothing was changed.");
     }
@@ -60,27 +67,36 @@ async fn change(client: &Client, path: &str, request: TenantRequest, settings: T
 
 pub(super) fn describe(Tenant { name, stacks, users, grants, quotas }: &Tenant) -> String {
     let quotas: Vec<_> = quotas.iter().map(|quota| format!("{} {}", quota.name, quota.summary)).collect();
-    let lists = [("Stacks", stacks), ("Users", users), ("Grants", grants), ("Quotas", &quotas)];
-    let lists = lists
-        .into_iter()
-        .filter(|(_, items)| !items.is_empty())
-        .map(|(title, items)| (title, items.join(", ")));
-    output::fields(&[("Tenant", name.clone())].into_iter().chain(lists).collect::<Vec<_>>())
+
+    let mut fields = vec![("Tenant", name.clone())];
+    for (title, items) in [("Stacks", stacks), ("Users", users), ("Grants", grants), ("Quotas", &quotas)] {
+        if !items.is_empty() {
+            fields.push((title, items.join(", ")));
+        }
+    }
+
+    output::fields(&fields)
 }
 
 fn ls(tenants: &[Tenant], list: ListArgs) {
     if list.quiet {
-        return tenants.iter().for_each(|tenant| output::print(&tenant.name));
+        for tenant in tenants {
+            output::print(&tenant.name);
+        }
+        return;
     }
     if list.format == Format::Json {
         return output::print(&output::json(&tenants));
     }
-    let row = |tenant: &Tenant| {
-        let quotas =
-            tenant.quotas.iter().filter(|it| LISTED.contains(&&*it.name)).map(|it| it.summary.clone());
-        [tenant.name.clone(), tenant.stacks.join(",")].into_iter().chain(quotas).collect()
-    };
-    let rows: Vec<Vec<_>> = tenants.iter().map(row).collect();
+
+    let mut rows = Vec::new();
+    for tenant in tenants {
+        let quotas = tenant.quotas.iter().filter(|quota| LISTED.contains(&quota.name.as_str()));
+        let mut row = vec![tenant.name.clone(), tenant.stacks.join(",")];
+        row.extend(quotas.map(|quota| quota.summary.clone()));
+        rows.push(row);
+    }
+
     let header = ["NAME", "STACKS", "TASKS", "CPU", "MEMORY", "STATE", "NETWORKS", "PORTS"];
     output::print(&output::untruncated_table(&header, &rows));
 }

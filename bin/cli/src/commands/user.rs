@@ -136,8 +136,14 @@ async fn issue(
     })?;
     let saved = async { save(client.post_as(url, request).await?, hosts, file) };
     let issued = saved.await.inspect_err(|_| drop(std::fs::remove_file(&path)))?;
-    issued.tenant.iter().for_each(|it| print_status!("{}", tenant::describe(it)));
-    issued.warnings.iter().for_each(|warning| print_status!("warning: {warning}"));
+
+    if let Some(tenant) = &issued.tenant {
+        print_status!("{}", tenant::describe(tenant));
+    }
+    for warning in &issued.warnings {
+        print_status!("warning: {warning}");
+    }
+
     if flags.format == Format::Json {
         let file = path.to_string_lossy();
         output::print(&output::json(&json!({"User": issued.user, "Token": issued.token, "File": file})));

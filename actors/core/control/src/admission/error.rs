@@ -2,6 +2,7 @@
 
 use shoal_model::labels::LabelError;
 use shoal_model::{ContentKind, ServiceId};
+use shoal_state::store::ApplyError;
 
 use super::request::ImageLookup;
 use crate::orchestrator::PromoteError;
@@ -12,8 +13,9 @@ pub enum AdmissionError {
     /// Not a rejection: the call must be repeated with the result of this lookup.
     #[error("the image has not been looked up")]
     NeedsImage(Box<ImageLookup>),
-    #[error("{0}")]
-    Denied(String),
+    /// The service's owner may not have this spec, or the client may not write it.
+    #[error(transparent)]
+    Denied(ApplyError),
     #[error("{0}")]
     Route(String),
     #[error("service {0} not found")]

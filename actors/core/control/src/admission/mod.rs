@@ -183,6 +183,7 @@ impl<'a> Admission<'a> {
         let mut spec = completed(self.state, service, update);
         self.authorize(Some(service), &mut spec)?;
         let writes = promote(self.state, service, how)?;
+
         let mut current = service.spec.clone();
         tenancy::confine(self.state, Some(service), &mut current);
         if spec != current {
@@ -190,6 +191,7 @@ impl<'a> Admission<'a> {
                 "promoting a rollout cannot be combined with other changes: make them in a separate update",
             )));
         }
+
         Ok(Admitted { expects: vec![is_unchanged(service)], writes, warnings: Vec::new() })
     }
 
@@ -197,8 +199,7 @@ impl<'a> Admission<'a> {
     /// again, but an image lookup comes first.
     fn authorize(&self, old: Option<&Service>, spec: &mut ServiceSpec) -> Result<(), AdmissionError> {
         tenancy::confine(self.state, old, spec);
-        tenancy::check_service(self.state, self.tenant, old, spec)
-            .map_err(|it| AdmissionError::Denied(it.to_string()))
+        tenancy::check_service(self.state, self.tenant, old, spec).map_err(AdmissionError::Denied)
     }
 
     /// Records the resolved image in `spec`, if this revision needs it. Returns a warning if the
@@ -230,27 +231,38 @@ impl<'a> Admission<'a> {
 /// resolved image, the assigned ports, and possibly the name and the replica count.
 fn completed(state: &State, service: &Service, update: &Update) -> ServiceSpec {
     let is_owned = state.tenants().owner(ObjectId::Service(service.id)).is_some();
-    let (old, base, mut spec) = (&service.spec, update.base.of(service), update.spec.clone());
+    let old = &service.spec;
+    let base = update.base.of(service);
+
+    let mut spec = update.spec.clone();
     image::inherit(base.unwrap_or(old), &mut spec);
+
     if spec.task.container.registry_auth.is_none()
         && let Some(base) = base.map(|base| &base.task.container)
         && let Some(auth) = base.registry_auth.clone()
         // The engine would send them to the new registry, which a tenant can choose.
-        && (!is_owned || Reference::parse(&base.image).registry() == Reference::parse(&spec.task.container.image).registry())
+        && (!is_owned || have_same_registry(&base.image, &spec.task.container.image))
     {
         Arc::make_mut(&mut spec.task).container.registry_auth = Some(auth);
     }
+
     if spec.name.is_empty() {
         spec.name.clone_from(&old.name);
     }
+
     // Redeploying a stack file without a replica count must not reset an autoscaled service.
     let are_replicated =
         [&spec.mode, &old.mode].iter().all(|it| matches!(it, ServiceMode::Replicated { .. }));
     if !update.specifies_replicas && are_replicated && spec.labels.contains_key(SCALE.key) {
         spec.mode = old.mode.clone();
     }
+
     spec.endpoint.keep_assigned_ports(&old.endpoint);
     spec
+}
+
+fn have_same_registry(image: &str, other: &str) -> bool {
+    Reference::parse(image).registry() == Reference::parse(other).registry()
 }
 
 fn replace_spec(service: &Service, spec: ServiceSpec) -> Vec<Write> {

@@ -40,6 +40,7 @@ pub(super) fn check_constraints(old: &ServiceSpec, new: &ServiceSpec) -> Checked
 /// Rejects invalid and conflicting routes, and settings that depend on traffic which Traefik hides.
 pub(super) fn check_routes(state: &State, id: ServiceId, spec: &ServiceSpec) -> Checked {
     tenancy::check_routes(state, id, spec).map_err(|error| AdmissionError::Route(error.to_string()))?;
+
     let is_changed = state.service(id).is_none_or(|old| old.spec.labels != spec.labels);
     if is_changed && has_routes(&spec.labels) && !ROUTE.is_set(&spec.labels) && !state.is_published(spec) {
         let mut unrouted = spec.clone();

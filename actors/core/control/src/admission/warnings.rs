@@ -25,8 +25,10 @@ pub(super) fn collect<const N: usize>(
         read_only_socket(spec),
         takeover_warning(state, spec),
     ];
+
     let owner = tenancy::service_owner(state, state.service(id).map(AsRef::as_ref), spec);
     let routes = ingress::warnings(state, owner, &Service::new(id, spec.clone()));
+
     specific
         .into_iter()
         .chain(general)
@@ -64,26 +66,26 @@ pub(super) fn autoscale_range(spec: &ServiceSpec) -> Option<String> {
 /// Returns a warning if confinement has removed the only aliases that a service had in `requested`.
 pub(super) fn short_name(requested: &TaskSpec, spec: &ServiceSpec) -> Option<String> {
     let has_alias = |task: &TaskSpec| task.networks.iter().any(|it| !it.aliases.is_empty());
-    (has_alias(requested) && !has_alias(&spec.task)).then(|| {
-        format!(
-            "the short name of {0} does not resolve in shared networks, because the stack has a tenant: \
-             connect to {0}, or add a network of the stack",
-            spec.name
-        )
-    })
+    if !has_alias(requested) || has_alias(&spec.task) {
+        return None;
+    }
+
+    Some(format!(
+        "the short name of {0} does not resolve in shared networks, because the stack has a tenant: \
+         connect to {0}, or add a network of the stack",
+        spec.name
+    ))
 }
 
 /// Returns a warning if an update replaces the tasks for a reason that is not in the client's spec.
 pub(super) fn confinement(old: &ServiceSpec, new: &ServiceSpec) -> Option<String> {
-    let (action, confinement) = match (&old.task.confinement, &new.task.confinement) {
-        (None, Some(new)) => ("apply", new),
-        (Some(old), None) => ("lift", old),
+    let change = match (&old.task.confinement, &new.task.confinement) {
+        (None, Some(added)) => format!("apply the restrictions of tenant {}", added.tenant),
+        (Some(removed), None) => format!("lift the restrictions of tenant {}", removed.tenant),
         _ => return None,
     };
-    Some(format!(
-        "the tasks of {} are replaced to {action} the restrictions of tenant {}",
-        new.name, confinement.tenant
-    ))
+
+    Some(format!("the tasks of {} are replaced to {change}", new.name))
 }
 
 /// Returns a warning if Traefik's polling interval delays a switch of traffic that the service

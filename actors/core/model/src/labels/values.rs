@@ -226,7 +226,9 @@ pub(super) const AFFINITIES: ValueType<Vec<Expression>> =
         list(text, "affinities", EXPRESSIONS_MAX, affinity)
     });
 pub(super) const GRANTS: ValueType<Grants> =
-    detailed("up to 64 grants, such as service:db:write,key:app/*:read", str::parse);
+    detailed("up to 64 grants, such as service:db:write,key:app/*:read", |text| {
+        text.parse::<Grants>().map_err(|error| error.to_string())
+    });
 pub(super) const HOST_NAME: ValueType<String> = simple("host name", "a host name, such as consul", |text| {
     crate::objects::is_host_name(text).then(|| text.to_ascii_lowercase())
 });

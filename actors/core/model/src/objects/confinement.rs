@@ -64,24 +64,45 @@ pub struct Outbound {
     pub port: Option<u16>,
 }
 
+/// A text that is not an [`Outbound`] destination.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid destination {text:?}: expected ADDRESS[/LENGTH][@PORT]")]
+pub struct ParseOutboundError {
+    text: String,
+}
+
 impl fmt::Display for Outbound {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.range.prefix_len() == self.range.max_prefix_len() {
-            true => write!(f, "{}", self.range.addr())?,
-            false => write!(f, "{}", self.range)?,
+        if self.range.prefix_len() == self.range.max_prefix_len() {
+            write!(f, "{}", self.range.addr())?;
+        } else {
+            write!(f, "{}", self.range)?;
         }
-        self.port.map_or(Ok(()), |port| write!(f, "@{port}"))
+
+        if let Some(port) = self.port {
+            write!(f, "@{port}")?;
+        }
+        Ok(())
     }
 }
 
 impl FromStr for Outbound {
-    type Err = String;
+    type Err = ParseOutboundError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || format!("invalid destination {text:?}: expected ADDRESS[/LENGTH][@PORT]");
-        let (range, port) = text.split_once('@').map_or((text, None), |(range, port)| (range, Some(port)));
-        let range = range.parse().or_else(|_| range.parse::<IpAddr>().map(IpNet::from));
-        let port = port.map(|it| it.parse().ok().filter(|port| *port != 0).ok_or_else(invalid));
-        Ok(Self { range: range.map_err(|_| invalid())?.trunc(), port: port.transpose()? })
+    fn from_str(text: &str) -> Result<Self, ParseOutboundError> {
+        let invalid = || ParseOutboundError { text: text.to_owned() };
+        let Some((range, port)) = text.split_once('@') else {
+            return Ok(Self { range: parse_range(text).ok_or_else(invalid)?, port: None });
+        };
+
+        let range = parse_range(range).ok_or_else(invalid)?;
+        let port = port.parse().ok().filter(|port| *port != 0).ok_or_else(invalid)?;
+        Ok(Self { range, port: Some(port) })
     }
+}
+
+/// Parses a range such as `10.0.0.0/8`, or a single address. Clears the host bits of a range.
+pub(crate) fn parse_range(text: &str) -> Option<IpNet> {
+    let range = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+    range.ok().as_ref().map(IpNet::trunc)
 }

@@ -61,7 +61,8 @@ pub use cluster_container::{
     NodeRestriction, Restore, RestrictionCause, SHORT_ID_LEN, STABLE_ID_LABEL, is_engine_id,
 };
 pub use condition::{NodeCondition, StatusReason};
-pub use confinement::{Confinement, Outbound, tool_label_prefix};
+pub(crate) use confinement::parse_range;
+pub use confinement::{Confinement, Outbound, ParseOutboundError, tool_label_prefix};
 pub use content::{Content, ContentKind, ContentSpec};
 pub use endpoint_option::{EndpointOption, OVERLAY_MTU};
 pub use expression::{Expression, ExpressionError, ExpressionKind, Pattern};

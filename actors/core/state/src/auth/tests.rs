@@ -113,7 +113,7 @@ fn invalid_grant_is_rejected_with_its_text() {
     for text in
         ["db", "service:db", "service::read", "key:a*b:read", "user:a:read", "key:a:all", "address:a:write"]
     {
-        let error = text.parse::<Grants>().unwrap_err();
+        let error = text.parse::<Grants>().unwrap_err().to_string();
         assert!(error.starts_with(&format!("invalid grant {text:?}: expected")), "{error}");
         assert!(validate_network(&[(GRANTS.key.to_owned(), text.to_owned())].into()).is_err());
     }

@@ -6,12 +6,14 @@ use std::{fmt, str};
 
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
-use shoal_model::{ObjectId, Outbound, Timestamp};
+use shoal_model::{ObjectId, Outbound, ParseOutboundError, Timestamp};
 
 use crate::difference::Difference;
 
 /// Maximum length of a stack's name, plus the `_` that follows it.
 const PREFIX_BYTES_MAX: usize = 65;
+/// Maximum length of the name in a grant.
+const GRANTED_NAME_BYTES_MAX: usize = 255;
 
 /// The owner of some stacks. It reserves every name that starts with one of them and `_`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +48,22 @@ pub enum TenantGrant {
     Outbound(Outbound),
 }
 
+/// The reason why a text is not a [`TenantGrant`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ParseTenantGrantError {
+    #[error(
+        "invalid grant {text:.100?}: expected KIND:VALUE with the kind port, host, network, secret, config, \
+         volume, label, resource or outbound"
+    )]
+    Kind { text: String },
+    #[error("invalid grant {text:.100?}: expected a port from 1 to 65535")]
+    Port { text: String },
+    #[error("invalid grant {text:.100?}: expected a name of letters, digits, _, . and -")]
+    Name { text: String },
+    #[error(transparent)]
+    Outbound(#[from] ParseOutboundError),
+}
+
 /// A quantity that is limited for each tenant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Quota {
@@ -73,7 +91,9 @@ pub enum Quota {
 
 /// Returns whether `text` matches `pattern`, which can start or end with `*`. Ignores case.
 pub(crate) fn matches(pattern: &str, text: &str) -> bool {
-    let (pattern, text) = (pattern.to_ascii_lowercase(), text.to_ascii_lowercase());
+    let pattern = pattern.to_ascii_lowercase();
+    let text = text.to_ascii_lowercase();
+
     pattern == text
         || pattern.strip_prefix('*').is_some_and(|end| text.ends_with(end))
         || pattern.strip_suffix('*').is_some_and(|start| text.starts_with(start))
@@ -87,9 +107,18 @@ impl Tenant {
 
     /// Returns the patterns of the DNS and catalog names that only this tenant may use.
     pub(crate) fn names(&self) -> impl Iterator<Item = String> {
-        let host =
-            |grant: &TenantGrant| if let TenantGrant::Host(it) = grant { Some(it.clone()) } else { None };
-        self.stacks.iter().map(|stack| format!("{stack}_*")).chain(self.grants.iter().filter_map(host))
+        let prefixes = self.stacks.iter().map(|stack| format!("{stack}_*"));
+        prefixes.chain(self.hosts().cloned())
+    }
+
+    /// Returns the granted host names and wildcards.
+    fn hosts(&self) -> impl Iterator<Item = &String> {
+        // Grants are ordered by kind.
+        let rest = self.grants.range(TenantGrant::Host(String::new())..);
+        rest.map_while(|grant| match grant {
+            TenantGrant::Host(pattern) => Some(pattern),
+            _ => None,
+        })
     }
 
     pub(crate) fn has_name(&self, name: &str) -> bool {
@@ -100,15 +129,15 @@ impl Tenant {
     /// a public name can start with it.
     #[must_use]
     pub fn has_host(&self, host: &str) -> bool {
-        let rest = self.grants.range(TenantGrant::Host(String::new())..);
-        let mut patterns =
-            rest.map_while(|grant| if let TenantGrant::Host(it) = grant { Some(it) } else { None });
-        patterns.any(|pattern| matches(pattern, host))
+        self.hosts().any(|pattern| matches(pattern, host))
     }
 
     /// Returns the node and link-local addresses that the tenant's tasks may reach.
     pub fn outbound(&self) -> impl Iterator<Item = Outbound> {
-        self.grants.iter().filter_map(|it| if let TenantGrant::Outbound(to) = it { Some(*to) } else { None })
+        self.grants.iter().filter_map(|grant| match grant {
+            TenantGrant::Outbound(destination) => Some(*destination),
+            _ => None,
+        })
     }
 
     pub(crate) fn has_label(&self, key: &str) -> bool {
@@ -116,9 +145,13 @@ impl Tenant {
     }
 
     fn claims(&self) -> impl Iterator<Item = Claim> {
-        let port = |grant: &TenantGrant| if let TenantGrant::Port(it) = grant { Some(*it) } else { None };
         let prefixes = self.stacks.iter().map(|stack| Claim::Stack(stack.to_ascii_lowercase()));
-        prefixes.chain(self.grants.iter().filter_map(port).map(Claim::Port))
+        let ports = self.grants.iter().filter_map(|grant| match grant {
+            TenantGrant::Port(port) => Some(Claim::Port(*port)),
+            _ => None,
+        });
+
+        prefixes.chain(ports)
     }
 }
 
@@ -139,22 +172,24 @@ impl fmt::Display for TenantGrant {
 }
 
 impl str::FromStr for TenantGrant {
-    type Err = String;
+    type Err = ParseTenantGrantError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = |expected: &str| format!("invalid grant {text:.100?}: expected {expected}");
+    fn from_str(text: &str) -> Result<Self, ParseTenantGrantError> {
         let (kind, value) = text.split_once(':').unwrap_or_default();
+        // `literal` is the value without its wildcard or template.
         let name = |literal: &str| {
-            let is_plain =
-                literal.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-/".contains(&byte));
-            let is_valid = is_plain && (1..=255).contains(&literal.len());
-            is_valid.then(|| value.to_owned()).ok_or_else(|| invalid("a name of letters, digits, _, . and -"))
-        };
-        Ok(match kind {
-            "port" => {
-                let port = value.parse().ok().filter(|port| *port != 0);
-                Self::Port(port.ok_or_else(|| invalid("a port from 1 to 65535"))?)
+            if is_plain_name(literal) {
+                Ok(value.to_owned())
+            } else {
+                Err(ParseTenantGrantError::Name { text: text.to_owned() })
             }
+        };
+
+        Ok(match kind {
+            "port" => match value.parse() {
+                Ok(0) | Err(_) => return Err(ParseTenantGrantError::Port { text: text.to_owned() }),
+                Ok(port) => Self::Port(port),
+            },
             "host" => Self::Host(name(value.strip_prefix("*.").unwrap_or(value))?.to_ascii_lowercase()),
             "network" => Self::Network(name(value)?),
             "secret" => Self::Secret(name(value)?),
@@ -163,14 +198,14 @@ impl str::FromStr for TenantGrant {
             "label" => Self::Label(name(value.strip_suffix('*').unwrap_or(value))?),
             "resource" => Self::Resource(name(value)?),
             "outbound" => Self::Outbound(value.parse()?),
-            _ => {
-                return Err(invalid(
-                    "KIND:VALUE with the kind port, host, network, secret, config, volume, label, resource or \
-                     outbound",
-                ));
-            }
+            _ => return Err(ParseTenantGrantError::Kind { text: text.to_owned() }),
         })
     }
+}
+
+fn is_plain_name(name: &str) -> bool {
+    (1..=GRANTED_NAME_BYTES_MAX).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-/".contains(&byte))
 }
 
 /// The only template that the name of a tenant's volume may contain.
@@ -227,8 +262,10 @@ impl Tenants {
     /// Returns the tenant whose prefix `name` has. Ignores case, as DNS and the catalog do.
     #[must_use]
     pub fn reserving(&self, name: &str) -> Option<&Tenant> {
-        let mut ends = name.match_indices('_').take_while(|(end, _)| *end < PREFIX_BYTES_MAX);
-        self.get(ends.find_map(|(end, _)| self.claims.get(&Claim::Stack(name[..end].to_ascii_lowercase())))?)
+        let ends = name.match_indices('_').map(|(end, _)| end).take_while(|end| *end < PREFIX_BYTES_MAX);
+        let mut claims = ends.map(|end| Claim::Stack(name[..end].to_ascii_lowercase()));
+
+        self.get(claims.find_map(|claim| self.claims.get(&claim))?)
     }
 
     #[must_use]
@@ -248,30 +285,37 @@ impl Tenants {
     /// Adds or replaces a tenant, whose claims must not overlap those of another.
     pub(crate) fn put(&mut self, tenant: Arc<Tenant>) {
         self.remove(&tenant.name);
-        self.claims.extend(tenant.claims().map(|claim| (claim, tenant.name.clone())));
+
+        for claim in tenant.claims() {
+            self.claims.insert(claim, tenant.name.clone());
+        }
         self.all.insert(tenant.name.clone(), tenant);
     }
 
     /// Removes a tenant, but not the records of its objects.
     pub(crate) fn remove(&mut self, name: &str) {
-        self.all
-            .remove(name)
-            .iter()
-            .flat_map(|old| old.claims())
-            .for_each(|it| drop(self.claims.remove(&it)));
+        let Some(removed) = self.all.remove(name) else { return };
+
+        for claim in removed.claims() {
+            self.claims.remove(&claim);
+        }
     }
 
     pub(crate) fn set_owner(&mut self, object: ObjectId, tenant: Option<String>) {
         if let Some(old) = self.owners.remove(&object) {
             self.owned.remove(&(old, object));
         }
-        self.owned.extend(tenant.clone().map(|tenant| (tenant, object)));
-        self.owners.extend(tenant.map(|tenant| (object, tenant)));
+
+        if let Some(tenant) = tenant {
+            self.owned.insert((tenant.clone(), object));
+            self.owners.insert(object, tenant);
+        }
     }
 
     /// Returns the records that are missing or different in `other`.
     pub(crate) fn records_not_in<'a>(&'a self, other: &'a Self) -> Difference<'a, TenantRecord> {
         let Self { all, owners, owned: _, claims: _ } = self;
+
         let mut list = Difference::new();
         list.map(all, &other.all, |_, it| TenantRecord::Tenant(it.clone()));
         list.map(owners, &other.owners, |object, it| TenantRecord::Owner(*object, it.clone()));
@@ -285,6 +329,11 @@ impl Tenants {
             TenantRecord::Owner(object, tenant) => self.set_owner(object, Some(tenant)),
         }
     }
+}
+
+struct QuotaDefinition {
+    name: &'static str,
+    default_limit: u64,
 }
 
 impl Quota {
@@ -302,29 +351,29 @@ impl Quota {
         Self::TaskPids,
     ];
 
-    const fn definition(self) -> (&'static str, u64) {
+    const fn definition(self) -> QuotaDefinition {
         match self {
-            Self::Tasks => ("tasks", 100),
-            Self::Cpu => ("cpu", 4_000_000_000),
-            Self::Memory => ("memory", 8 << 30),
-            Self::State => ("state", 16 << 20),
-            Self::Networks => ("networks", 20),
-            Self::Ports => ("ports", 20),
-            Self::Routes => ("routes", 100),
-            Self::Volumes => ("volumes", 50),
-            Self::Changes => ("changes", 10_000),
-            Self::TaskMemory => ("task-memory", 2 << 30),
-            Self::TaskPids => ("task-pids", 4096),
+            Self::Tasks => QuotaDefinition { name: "tasks", default_limit: 100 },
+            Self::Cpu => QuotaDefinition { name: "cpu", default_limit: 4_000_000_000 },
+            Self::Memory => QuotaDefinition { name: "memory", default_limit: 8 << 30 },
+            Self::State => QuotaDefinition { name: "state", default_limit: 16 << 20 },
+            Self::Networks => QuotaDefinition { name: "networks", default_limit: 20 },
+            Self::Ports => QuotaDefinition { name: "ports", default_limit: 20 },
+            Self::Routes => QuotaDefinition { name: "routes", default_limit: 100 },
+            Self::Volumes => QuotaDefinition { name: "volumes", default_limit: 50 },
+            Self::Changes => QuotaDefinition { name: "changes", default_limit: 10_000 },
+            Self::TaskMemory => QuotaDefinition { name: "task-memory", default_limit: 2 << 30 },
+            Self::TaskPids => QuotaDefinition { name: "task-pids", default_limit: 4096 },
         }
     }
 
     #[must_use]
     pub const fn name(self) -> &'static str {
-        self.definition().0
+        self.definition().name
     }
 
     #[must_use]
     pub const fn default_limit(self) -> u64 {
-        self.definition().1
+        self.definition().default_limit
     }
 }

@@ -10,4 +10,4 @@ pub use audit::{AUDIT_RECORDS_MAX, AuditLog};
 pub use model::{Caller, Credential, Denied, Principal, Token};
 pub use remote::RemoteApi;
 pub use roles::{HIDDEN, Permission, Role, User};
-pub use tokens::{TokenError, TokenRecord, TokenWrite, Tokens, check_token_name};
+pub use tokens::{InvalidName, TokenError, TokenRecord, TokenWrite, Tokens, check_token_name};

@@ -278,19 +278,24 @@ impl Tokens {
     }
 }
 
-/// Validates the name of a new token or user.
+/// A name that a token, user, tenant or tenant's stack cannot have.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "invalid name {name:?}: expected at most {NAME_BYTES_MAX} letters, digits, dots, hyphens and \
+     underscores, starting with a letter or digit"
+)]
+pub struct InvalidName {
+    name: String,
+}
+
+/// Validates the name of a new token, user or tenant, or of a tenant's stack.
 ///
 /// # Errors
-/// Returns a message that describes the valid names.
-pub fn check_token_name(name: &str) -> Result<(), String> {
+/// The error describes the valid names.
+pub fn check_token_name(name: &str) -> Result<(), InvalidName> {
     let is_valid = name.len() <= NAME_BYTES_MAX
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c));
-    if is_valid {
-        return Ok(());
-    }
-    Err(format!(
-        "invalid name {name:?}: expected at most {NAME_BYTES_MAX} letters, digits, dots, hyphens \
-         and underscores, starting with a letter or digit"
-    ))
+
+    if is_valid { Ok(()) } else { Err(InvalidName { name: name.to_owned() }) }
 }
