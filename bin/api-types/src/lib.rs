@@ -4,7 +4,7 @@
 //! interchangeably. Known but unsupported fields are kept as raw values, so that non-default values
 //! can be rejected. See the Docker API reference for the meaning of each field.
 //!
-//! The [`v1`] module has the types of Shoal's own endpoints.
+//! The [`v1`] module has the types and the declarations of Shoal's own endpoints.
 //!
 //! Each module imports only from those before it in this order: `container`, `network`, `service`,
 //! `node`, `swarm`, and then the others.
@@ -82,9 +82,16 @@ macro_rules! object {
         pub struct $name {
             $($(#[$field_meta])* #[serde(skip_serializing_if = "Option::is_none")] pub $field: Option<$type>,)*
         }
+
+        #[cfg(test)]
+        impl $crate::Named for $name {}
     };
 }
 pub(crate) use object;
+
+/// Marks the structs that the OpenAPI description refers to by name.
+#[cfg(test)]
+trait Named {}
 
 /// An empty JSON object, for fields whose presence is their only information, such as
 /// `Mode.Global`.

@@ -1,6 +1,14 @@
 //! Types for `GET /shoal/v1/explain`.
 
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
 use super::responses;
+
+/// The body of Docker's `POST /containers/create`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ContainerCreateRequest(pub Value);
 
 responses! {
     /// The scheduler's evaluation of all nodes for a service.

@@ -4,7 +4,8 @@
 //! unknown fields are ignored, so a client can talk to nodes of other versions. For the same
 //! reason, states and actions are strings instead of enums.
 //!
-//! `docs/reference/openapi.json` is generated from these types and their documentation.
+//! [`operations`] declares each endpoint. `docs/reference/openapi.json` is generated from those
+//! declarations, these types and their documentation.
 //!
 //! ```
 //! use shoal_api_types::v1::History;
@@ -18,7 +19,9 @@
 
 mod access;
 mod backups;
+mod bodies;
 mod containers;
+mod declaration;
 mod discovery;
 mod doctor;
 mod engines;
@@ -30,14 +33,19 @@ mod managers;
 mod notifications;
 #[cfg(test)]
 mod openapi;
+mod operation;
+pub mod operations;
 mod overview;
 mod peers;
 mod plan;
 mod ports;
 mod protection;
 mod schedules;
+#[cfg(test)]
+mod schemas;
 mod tokens;
 mod volume;
+mod wire;
 
 pub use access::{
     AuditRecord, CreateUserRequest, CreateUserResponse, EXPIRY_HEADER, EnableRemoteRequest, Quota,
@@ -47,12 +55,15 @@ pub use backups::{
     BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, BackupObject,
     RestoreStatus, ResumeRequest, Unrecovered,
 };
+pub use bodies::{Archive, BackupBytes, Binary, Created, Lines, OneOf, Streamed};
 pub use containers::{Container, ContainerPort};
+pub use declaration::{Access, Declaration, Failure, Method, Source};
 pub use discovery::{NetworkAddresses, ServiceAddresses, TaskAddresses};
 pub use doctor::{Diagnosis, Finding, NodeDiagnosis};
 pub use engines::{Engine, StandaloneContainer};
 pub use explain::{
-    BoundTask, ContainerExplanation, Explanation, NodeEvaluation, PendingTask, Placement, Score, SpreadGroup,
+    BoundTask, ContainerCreateRequest, ContainerExplanation, Explanation, NodeEvaluation, PendingTask,
+    Placement, Score, SpreadGroup,
 };
 pub use history::{Change, History, MetricPoint};
 pub use ingress::{
@@ -61,6 +72,7 @@ pub use ingress::{
 pub use logs::LogRecord;
 pub use managers::ManagersRequest;
 pub use notifications::{NotificationTarget, NotificationTargetRequest};
+pub use operation::Operation;
 pub use overview::{Gauge, NodeOverview, Overview, Problem, ServiceOverview, TaskSlots};
 pub use peers::{AddPeerRequest, PeerDatacenter, PeerExportsRequest, PeerTokenRequest, PeerTokenResponse};
 pub use plan::{
@@ -79,6 +91,7 @@ pub use volume::{
     CancelMovesResponse, MoveRequest, MoveResponse, PinRequest, PinResponse, UnpinResponse, Volume,
     VolumeCopy, VolumeMove, VolumePin,
 };
+pub use wire::{Bounds, Encoded, Integer, percent_encode};
 
 /// Adds the derives and Serde options that all response structs share.
 macro_rules! responses {
@@ -90,6 +103,9 @@ macro_rules! responses {
         // Hidden from utoipa, which would describe every field as optional.
         #[cfg_attr(not(test), serde(default))]
         pub struct $name $fields
+
+        #[cfg(test)]
+        impl $crate::Named for $name {}
     )*};
 }
 use responses;

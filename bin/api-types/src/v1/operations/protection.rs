@@ -1,0 +1,112 @@
+//! The backup destination, and the replicas and backups of volumes.
+
+use super::{Failure, NOT_A_MANAGER, failure};
+use crate::Empty;
+use crate::v1::operation::operations;
+use crate::v1::{
+    BACKUP_KEY_HEADER, BackupBytes, BackupDestination, DestinationRequest, Lines, PromoteRequest,
+    PromoteResponse, VolumeBackup, VolumeRestore, VolumeRestoreRequest,
+};
+
+const UNUSABLE: Failure = failure(400, "The request is invalid, or the destination cannot be used.");
+const MISSING: Failure = failure(404, "The volume, the node or the backup does not exist.");
+const UNPREPARED: Failure =
+    failure(409, "The volume or the cluster lacks a requirement, such as a replica or a destination.");
+
+operations! {
+    const PROTECTION;
+
+    /// Get the destination of backups.
+    GetBackupDestination: Get "/backup-destination" {
+        access: Administer,
+        response: BackupDestination,
+        errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
+    }
+
+    /// Check and set the destination.
+    SetBackupDestination: Post "/backup-destination" {
+        access: Administer,
+        request: DestinationRequest,
+        response: BackupDestination,
+        errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
+    }
+
+    /// Stop using the destination.
+    RemoveBackupDestination: Delete "/backup-destination" {
+        access: Administer,
+        response: BackupDestination,
+        errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
+    }
+
+    /// Request an upload of a new cluster backup.
+    UploadBackup: Post "/backup-destination/upload" {
+        access: Administer,
+        response: BackupDestination,
+        errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
+    }
+
+    /// Request a verification of all data.
+    VerifyBackups: Post "/backup-destination/verify" {
+        access: Administer,
+        response: BackupDestination,
+        errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
+    }
+
+    /// Download the newest cluster backup from a destination, on any node.
+    DownloadOffsiteBackup: Post "/restore/download" {
+        access: Administer,
+        headers: {
+            /// The backup key.
+            key = BACKUP_KEY_HEADER,
+        },
+        request: DestinationRequest,
+        response: BackupBytes,
+        errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
+    }
+
+    /// List the backups of volumes.
+    ListVolumeBackups: Get "/volume-backups" {
+        access: Administer,
+        query: {
+            /// Lists only the backups of this volume.
+            volume: Option<String>,
+        },
+        response: Vec<VolumeBackup>,
+        errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
+    }
+
+    /// Request a backup of a volume.
+    BackUpVolume: Post "/volumes/{name}/backup" {
+        access: Administer,
+        path: {
+            /// The volume's name.
+            name,
+        },
+        response: Empty,
+        errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
+    }
+
+    /// Start a volume's services on a replica.
+    PromoteReplica: Post "/volumes/{name}/promote" {
+        access: Administer,
+        path: {
+            /// The volume's name.
+            name,
+        },
+        request: PromoteRequest,
+        response: PromoteResponse,
+        errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
+    }
+
+    /// Restore a backup of a volume, with one line of JSON each second.
+    RestoreVolume: Post "/volumes/{name}/restore" {
+        access: Administer,
+        path: {
+            /// The volume's name.
+            name,
+        },
+        request: VolumeRestoreRequest,
+        response: Lines<VolumeRestore>,
+        errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
+    }
+}

@@ -1,0 +1,132 @@
+//! Volumes, their pins, and their moves.
+
+use super::{Failure, INVALID, NOT_A_MANAGER, failure};
+use crate::v1::operation::operations;
+use crate::v1::{
+    Archive, CancelMovesResponse, Created, MoveRequest, MoveResponse, PinRequest, PinResponse, UnpinResponse,
+    Volume, VolumeMove,
+};
+
+const NO_VOLUME: Failure = failure(404, "The volume does not exist.");
+
+operations! {
+    const VOLUMES;
+
+    /// List the named volumes of all nodes.
+    ListVolumes: Get "/volumes" {
+        access: View,
+        response: Vec<Volume>,
+        errors: [NOT_A_MANAGER],
+    }
+
+    /// Inspect a volume.
+    InspectVolume: Get "/volumes/{name}" {
+        access: View,
+        path: {
+            /// The volume's name.
+            name,
+        },
+        response: Volume,
+        errors: [NO_VOLUME, NOT_A_MANAGER],
+    }
+
+    /// Pin a volume to a node, without copying data.
+    PinVolume: Post "/volumes/{name}/pin" {
+        access: Administer,
+        path: {
+            /// The volume's name.
+            name,
+        },
+        request: PinRequest,
+        response: PinResponse,
+        errors: [
+            INVALID,
+            failure(404, "The volume or the node does not exist."),
+            failure(409, "The volume cannot be pinned, for example because the node has no copy."),
+            NOT_A_MANAGER,
+        ],
+    }
+
+    /// Remove a volume's pins, without deleting data.
+    UnpinVolume: Post "/volumes/{name}/unpin" {
+        access: Administer,
+        path: {
+            /// The volume's name.
+            name,
+        },
+        response: UnpinResponse,
+        errors: [NO_VOLUME, failure(409, "A task uses the volume."), NOT_A_MANAGER],
+    }
+
+    /// List the unfinished and recent volume moves, oldest first.
+    ListVolumeMoves: Get "/volume-moves" {
+        access: View,
+        response: Vec<VolumeMove>,
+        errors: [NOT_A_MANAGER],
+    }
+
+    /// Start moving volumes and their tasks to another node.
+    MoveVolumes: Post "/volume-moves" {
+        access: Administer,
+        request: MoveRequest,
+        response: MoveResponse,
+        errors: [
+            INVALID,
+            failure(404, "The volume, the service or a node does not exist."),
+            failure(409, "A volume cannot be moved, for example because the target already has it."),
+            NOT_A_MANAGER,
+        ],
+    }
+
+    /// Cancel the moves of a volume or a service.
+    CancelVolumeMoves: Post "/volumes/{name}/cancel" {
+        access: Administer,
+        path: {
+            /// The volume's name.
+            name,
+        },
+        query: {
+            /// Discard the writes on the target.
+            force: bool,
+        },
+        response: CancelMovesResponse,
+        errors: [failure(409, "No move can be cancelled, or writes would be lost."), NOT_A_MANAGER],
+    }
+
+    /// Download a volume's data as a tar archive.
+    ExportVolume: Get "/volumes/{name}/archive" {
+        access: Confidential,
+        path: {
+            /// The volume's name.
+            name,
+        },
+        query: {
+            /// Name or ID of the node whose copy is exported.
+            node: Option<String>,
+            /// Allow a volume that a container is using.
+            live: bool,
+        },
+        response: Archive,
+        errors: [
+            failure(404, "The volume or the node does not exist."),
+            failure(409, "The volume is in use, or is on several nodes."),
+            failure(503, "The node that has the volume is unavailable."),
+        ],
+    }
+
+    /// Create a volume on this node from a tar archive.
+    ImportVolume: Put "/volumes/{name}/archive" {
+        access: Administer,
+        path: {
+            /// The volume's name.
+            name,
+        },
+        upload: Archive,
+        response: Created,
+        errors: [
+            failure(400, "The name or the archive is invalid."),
+            failure(409, "The volume already exists."),
+            failure(503, "The node is in no cluster, or its engine is unavailable."),
+        ],
+    }
+}
