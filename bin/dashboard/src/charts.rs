@@ -7,6 +7,7 @@ use askama::Template;
 use shoal_agent::metrics::{Plot, Point, format, step};
 use shoal_api::extension::{self, Context, HttpError, Query, history_object, history_subject};
 use shoal_api::time_text;
+use shoal_api_types::v1::operations::GetHistory;
 use shoal_model::{AuditRecord, Metric, Timestamp, units};
 
 use crate::revisions;
@@ -209,7 +210,14 @@ pub(crate) async fn show(context: &Context, query: &Query) -> Result<Html, HttpE
     let hours = hours.clamp(1, HOURS_MAX);
     let from = Timestamp(to.0.saturating_sub(hours * HOUR_MS));
     let state = context.api.state()?;
-    let (subject, _) = history_subject(context, &state, query)?;
+    let parameter = |name| query.get(name).map(str::to_owned);
+    let named = GetHistory {
+        service: parameter("service"),
+        node: parameter("node"),
+        task: parameter("task"),
+        ..GetHistory::default()
+    };
+    let (subject, _) = history_subject(context, &state, &named)?;
     let request = |metric, from| Plot { subject, metric, from, to, points_max: POINTS_MAX };
     // If the history is shorter than the requested range, start at the first sample.
     let memory_points = match context.api.history(request(Metric::Memory, from)).await {

@@ -1,6 +1,7 @@
 //! The rule for each route. Administrators may send every request, and other roles only those that
-//! a rule allows.
+//! a rule allows. The rules of Shoal's own operations come from their declarations.
 
+use shoal_api_types::v1::{Access, operations};
 use shoal_state::auth::Permission::{self, Administer, Deploy, View};
 
 /// The permission that a request needs.
@@ -31,10 +32,24 @@ pub(crate) enum Rule {
     OwnExec,
 }
 
+impl From<Access> for Rule {
+    fn from(access: Access) -> Self {
+        match access {
+            Access::View => Self::Needs(View),
+            Access::ViewCluster => Self::Unfiltered,
+            Access::Deploy => Self::Needs(Deploy),
+            Access::Administer => Self::Needs(Administer),
+            Access::Confidential => Self::Confidential,
+        }
+    }
+}
+
 /// Returns the rule for a request. `segments` is the decoded path without the API version.
 pub(crate) fn rule(method: &str, segments: &[&str]) -> Option<Rule> {
     match segments {
-        ["shoal", "v1", rest @ ..] => shoal_rule(method, rest),
+        // The manager checks each Consul request against the user's grants.
+        ["shoal", "v1", "consul", ..] => Some(Rule::Needs(View)),
+        ["shoal", ..] => operations::find(method, segments).map(|operation| operation.access.into()),
         ["ui", rest @ ..] => Some(dashboard_rule(method, rest)),
         _ => docker_rule(method, segments),
     }
@@ -82,47 +97,15 @@ fn docker_rule(method: &str, segments: &[&str]) -> Option<Rule> {
     })
 }
 
-fn shoal_rule(method: &str, segments: &[&str]) -> Option<Rule> {
-    Some(match (method, segments) {
-        ("GET", ["whoami" | "remote" | "audit" | "overview" | "history" | "explain" | "schedules"])
-        | ("GET", ["ports" | "names" | "containers" | "volumes" | "volume-moves" | "tenants"])
-        | ("GET", ["volumes" | "tenants", _])
-        | ("GET", ["ingress" | "routes" | "certificates" | "logs"])
-        // The manager checks each Consul request against the user's grants.
-        | (_, ["consul", ..]) => Rule::Needs(View),
-
-        ("GET", ["engines"]) => Rule::Unfiltered,
-        ("POST", ["plan" | "apply"]) => Rule::Needs(Deploy),
-
-        ("GET", ["backups", _] | ["volumes", _, "archive"]) => Rule::Confidential,
-        ("GET", ["doctor" | "peers" | "volume-backups"])
-        | ("GET" | "POST" | "DELETE", ["backup-destination"])
-        | ("POST", ["backup-destination", "upload" | "verify"])
-        | ("GET" | "POST", ["backups" | "restore" | "tokens" | "users"])
-        | ("GET" | "DELETE", ["tokens" | "users" | "peers", _])
-        | ("GET" | "POST", ["notifications"])
-        | ("DELETE", ["notifications", _])
-        | ("POST", ["notifications", _, "test"])
-        | ("POST" | "DELETE", ["remote"])
-        | ("POST", ["managers" | "backup-key" | "volume-moves"])
-        | ("POST", ["explain", "container"] | ["restore", "verify" | "download" | "follow" | "resume"])
-        | ("POST", ["users", _, "update" | "renew"] | ["tenants"] | ["tenants", _, "update"])
-        | ("POST", ["ingress" | "certificates"] | ["certificates", _, "renew"])
-        | ("DELETE", ["tenants" | "certificates", _])
-        | ("POST", ["peers", _] | ["peers", _, "token" | "exports"])
-        | ("POST", ["volumes", _, "pin" | "unpin" | "cancel" | "backup" | "promote" | "restore"])
-        | ("PUT", ["volumes", _, "archive"]) => Rule::Needs(Administer),
-        _ => return None,
-    })
-}
-
 /// Returns whether a request may change something that belongs in the audit log.
 pub(crate) fn is_change(method: &str, segments: &[&str]) -> bool {
+    if let Some(operation) = operations::find(method, segments) {
+        return operation.is_change;
+    }
+
     let has_no_lasting_effect = matches!(
         segments,
-        ["shoal", "v1", "plan" | "explain", ..]
-            | ["ui" | "exec" | "auth" | "session" | "grpc", ..]
-            | ["containers", .., "wait" | "resize"]
+        ["ui" | "exec" | "auth" | "session" | "grpc", ..] | ["containers", .., "wait" | "resize"]
     );
     !matches!(method, "GET" | "HEAD" | "OPTIONS") && !has_no_lasting_effect
 }
@@ -130,11 +113,15 @@ pub(crate) fn is_change(method: &str, segments: &[&str]) -> bool {
 /// Returns whether a request can change a host or disclose confidential data without a commit,
 /// which would fail on a manager that has missed a revocation.
 pub(crate) fn needs_quorum(method: &str, segments: &[&str]) -> bool {
+    if let Some(operation) = operations::find(method, segments) {
+        return operation.needs_quorum;
+    }
+
     match (method, segments) {
         // `GET /swarm` returns the join tokens.
         (_, ["containers", .., "archive" | "export" | "ws"] | ["images", .., "get"] | ["swarm"]) => true,
         ("GET" | "HEAD" | "OPTIONS", _) => rule(method, segments) == Some(Rule::Confidential),
-        (_, ["ui", ..] | ["shoal", "v1", "plan" | "apply" | "consul", ..] | [.., "resize"]) => false,
+        (_, ["ui", ..] | ["shoal", "v1", "consul", ..] | [.., "resize"]) => false,
         _ => !records_own_changes(segments),
     }
 }

@@ -15,6 +15,7 @@ mod tenant_api;
 mod unread;
 mod user_queues;
 
+use std::borrow::BorrowMut;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -91,9 +92,9 @@ impl Snapshot {
     }
 
     /// Adds the `shoal-stale` header to the response if the snapshot may be stale.
-    pub(crate) fn mark(&self, mut response: HttpResponse) -> HttpResponse {
+    pub(crate) fn mark<R: BorrowMut<HttpResponse>>(&self, mut response: R) -> R {
         if let Some(reason) = &self.stale {
-            crate::http::stale::mark(response.headers_mut(), reason);
+            crate::http::stale::mark(response.borrow_mut().headers_mut(), reason);
         }
         response
     }

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use axum::extract::Request;
-use hyper::StatusCode;
 use shoal_actors::repository::Snapshot;
-use shoal_api_types::v1::{self, BACKUP_KEY_HEADER};
+use shoal_api_types::v1;
+use shoal_api_types::v1::operations::{
+    DownloadOffsiteBackup, GetBackupDestination, RemoveBackupDestination, SetBackupDestination, UploadBackup,
+    VerifyBackups,
+};
 use shoal_model::ObjectId;
 use shoal_model::units::parse_duration_with_days;
 use shoal_state::protection::{Offsite, ProtectionWrite, Work, WorkChange};
@@ -15,10 +17,9 @@ use shoal_state::store::State;
 use crate::context::Context;
 use crate::convert::backup_key;
 use crate::convert::protection::{destination, status_json};
-use crate::http::body::{self, HttpResponse};
-use crate::http::decode::decode;
 use crate::http::download::download;
 use crate::http::error::HttpError;
+use crate::http::reply::{Handled, Reply};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const VERIFY_INTERVAL_MIN: Duration = Duration::from_secs(10);
@@ -36,25 +37,25 @@ pub(super) async fn snapshots(context: &Context, state: &State) -> Result<Vec<Sn
     repository.snapshots().await.map_err(HttpError::bad_gateway)
 }
 
-fn respond(state: &State) -> HttpResponse {
+fn respond(state: &State) -> Reply<v1::BackupDestination> {
     let json = |offsite: &Offsite| v1::BackupDestination {
         url: offsite.destination.url.clone(),
         verify_interval_seconds: offsite.verify_interval.as_secs(),
         uploads: status_json(&offsite.uploads),
         verification: status_json(&offsite.verification),
     };
-    body::json(StatusCode::OK, &state.protection().offsite.as_deref().map(json).unwrap_or_default())
+    Reply::json(&state.protection().offsite.as_deref().map(json).unwrap_or_default())
 }
 
-/// `GET /shoal/v1/backup-destination`
-pub(crate) async fn inspect(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn inspect(context: &Context, _: GetBackupDestination) -> Handled<v1::BackupDestination> {
     let snapshot = context.read().await?;
     Ok(snapshot.mark(respond(&snapshot.state)))
 }
 
-/// `POST /shoal/v1/backup-destination`
-pub(crate) async fn set(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let request: v1::DestinationRequest = decode(bytes, "")?;
+pub(crate) async fn set(
+    context: &Context,
+    SetBackupDestination { request }: SetBackupDestination,
+) -> Handled<v1::BackupDestination> {
     let destination = destination(&request)?;
     let verify_interval = request.verify_interval.as_deref().map_or(Ok(DAY), |text| {
         let interval =
@@ -77,8 +78,7 @@ pub(crate) async fn set(context: &Context, bytes: &[u8]) -> Result<HttpResponse,
     Ok(respond(&context.api.state()?))
 }
 
-/// `DELETE /shoal/v1/backup-destination`
-pub(crate) async fn remove(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn remove(context: &Context, _: RemoveBackupDestination) -> Handled<v1::BackupDestination> {
     let description = format!(
         "removed the backup destination {}",
         require_offsite(&context.read().await?.state)?.destination.url
@@ -89,8 +89,15 @@ pub(crate) async fn remove(context: &Context) -> Result<HttpResponse, HttpError>
     Ok(respond(&context.api.state()?))
 }
 
-/// `POST /shoal/v1/backup-destination/upload` and `POST /shoal/v1/backup-destination/verify`
-pub(crate) async fn request(context: &Context, work: Work) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn upload(context: &Context, _: UploadBackup) -> Handled<v1::BackupDestination> {
+    request(context, Work::Upload).await
+}
+
+pub(crate) async fn verify(context: &Context, _: VerifyBackups) -> Handled<v1::BackupDestination> {
+    request(context, Work::Verification).await
+}
+
+async fn request(context: &Context, work: Work) -> Handled<v1::BackupDestination> {
     require_offsite(&context.read().await?.state)?;
     let subject = if work == Work::Upload { "an off-site backup" } else { "a verification of the backups" };
     context
@@ -103,13 +110,12 @@ pub(crate) async fn request(context: &Context, work: Work) -> Result<HttpRespons
     Ok(respond(&context.api.state()?))
 }
 
-/// `POST /shoal/v1/restore/download`
-pub(crate) async fn download_newest(context: &Context, request: Request) -> Result<HttpResponse, HttpError> {
-    let (parts, content) = request.into_parts();
-    let key = backup_key(
-        parts.headers.get(BACKUP_KEY_HEADER).and_then(|key| key.to_str().ok()).unwrap_or_default(),
-    )?;
-    let destination = destination(&decode(&body::read(content).await?, "")?)?;
+pub(crate) async fn download_newest(
+    context: &Context,
+    DownloadOffsiteBackup { key, request }: DownloadOffsiteBackup,
+) -> Handled<v1::BackupBytes> {
+    let key = backup_key(&key)?;
+    let destination = destination(&request)?;
     let repository = context.api.open_repository(&destination, &key)?;
     let snapshots = repository.snapshots().await.map_err(HttpError::invalid)?;
     let newest = snapshots.into_iter().find(|snapshot| snapshot.volume.is_none());
@@ -117,5 +123,5 @@ pub(crate) async fn download_newest(context: &Context, request: Request) -> Resu
     let loading = |mut writer| async move {
         repository.load(&newest, &mut writer).await.map_err(VolumeError::Unavailable)
     };
-    Ok(download("application/octet-stream", loading).await?)
+    Ok(download(loading).await?)
 }

@@ -4,12 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::Request;
-use hyper::StatusCode;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use shoal_actors::api::Freshness;
 use shoal_actors::backup::{Backup, BackupFile};
-use shoal_api_types::v1::{self, BACKUP_KEY_HEADER};
+use shoal_api_types::Empty;
+use shoal_api_types::v1;
+use shoal_api_types::v1::operations::{
+    CreateBackup, DownloadBackup, FollowRestore, GetBackupKey, GetRestoreStatus, ListBackups, RestoreBackup,
+    ResumeAfterRestore, VerifyBackup,
+};
 use shoal_control::orchestrator::{TaskCounts, task_counts};
 use shoal_model::{Node, NodeId, ObjectId, Role, Service, Task};
 use shoal_state::backup::{self, Awaited, BackupKey, BackupWrite};
@@ -18,15 +21,14 @@ use shoal_state::store::{State, Write};
 use crate::clock;
 use crate::context::Context;
 use crate::convert::{backup_key, backup_key_text};
-use crate::http::body::{self, HttpResponse};
-use crate::http::decode::decode;
+use crate::http::body;
 use crate::http::error::HttpError;
-use crate::http::query::Query;
+use crate::http::input::Upload;
+use crate::http::reply::{Handled, Reply};
 use crate::http::stale;
 use crate::status::task_message;
 
-/// `GET /shoal/v1/backups`
-pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn list(context: &Context, _: ListBackups) -> Handled<v1::BackupList> {
     let status = context.api.backups().await?;
     let list = v1::BackupList {
         has_key: status.has_key,
@@ -38,36 +40,34 @@ pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
         last_error: status.last.error,
         backups: status.files.iter().map(file_json).collect(),
     };
-    Ok(body::json(StatusCode::OK, &list))
+    Ok(Reply::json(&list))
 }
 
-/// `POST /shoal/v1/backups`
-pub(crate) async fn create(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn create(context: &Context, _: CreateBackup) -> Handled<v1::Backup> {
     let (file, freshness) = context.api.create_backup().await?;
-    let mut response = body::json(StatusCode::OK, &file_json(&file));
+    let mut response = Reply::json(&file_json(&file));
     if let Freshness::Stale(reason) = freshness {
         stale::mark(response.headers_mut(), &reason);
     }
     Ok(response)
 }
 
-/// `GET /shoal/v1/backups/{name}`
-pub(crate) async fn download(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn download(
+    context: &Context,
+    DownloadBackup { name }: DownloadBackup,
+) -> Handled<v1::BackupBytes> {
     let file = context.api.read_backup(name.parse().map_err(HttpError::not_found)?).await?;
     let (size, content) =
         file.ok_or_else(|| HttpError::not_found(format!("backup {name} not found on this manager")))?;
     let mut response = hyper::Response::new(Body::from_stream(content));
     response.headers_mut().insert(CONTENT_LENGTH, size.into());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-    Ok(response)
+    Ok(Reply::stream(response))
 }
 
-/// `POST /shoal/v1/backup-key`
-pub(crate) async fn key(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let request: v1::BackupKeyRequest = decode(bytes, "")?;
+pub(crate) async fn key(context: &Context, GetBackupKey { request }: GetBackupKey) -> Handled<v1::BackupKey> {
     let (snapshot, replaces) = (context.read().await?, request.rotate.unwrap_or_default());
-    let respond =
-        |key, created| body::json(StatusCode::OK, &v1::BackupKey { key: backup_key_text(key), created });
+    let respond = |key, created| Reply::json(&v1::BackupKey { key: backup_key_text(key), created });
     if let Some(key) = snapshot.state.backup_key().filter(|_| !replaces) {
         return Ok(snapshot.mark(respond(key, false)));
     }
@@ -81,38 +81,38 @@ pub(crate) async fn key(context: &Context, bytes: &[u8]) -> Result<HttpResponse,
     Ok(respond(key, *key == new))
 }
 
-/// `POST /shoal/v1/restore/verify`
-pub(crate) async fn verify(context: &Context, request: Request) -> Result<HttpResponse, HttpError> {
-    Ok(body::json(StatusCode::OK, &contents_json(&upload(context, request).await?)))
+pub(crate) async fn verify(
+    context: &Context,
+    Upload { operation, body: file }: Upload<VerifyBackup>,
+) -> Handled<v1::BackupContents> {
+    let backup = open(context, file, &operation.key).await?;
+    Ok(Reply::json(&contents_json(&backup)))
 }
 
-/// `POST /shoal/v1/restore`
 pub(crate) async fn restore(
     context: &Context,
-    query: &Query,
-    request: Request,
-) -> Result<HttpResponse, HttpError> {
-    let backup = upload(context, request).await?;
+    Upload { operation, body: file }: Upload<RestoreBackup>,
+) -> Handled<v1::BackupContents> {
+    let backup = open(context, file, &operation.key).await?;
     let contents = contents_json(&backup);
-    context.api.restore(backup, query.get("advertise").map(str::to_owned)).await?;
-    Ok(body::json(StatusCode::OK, &contents))
+    context.api.restore(backup, operation.advertise).await?;
+    Ok(Reply::json(&contents))
 }
 
-/// `GET /shoal/v1/restore`
-pub(crate) async fn status(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn status(context: &Context, _: GetRestoreStatus) -> Handled<v1::RestoreStatus> {
     let snapshot = context.read().await?;
-    Ok(snapshot.mark(body::json(StatusCode::OK, &status_json(context, &snapshot.state))))
+    Ok(snapshot.mark(Reply::json(&status_json(context, &snapshot.state))))
 }
 
-/// `POST /shoal/v1/restore/follow`
-pub(crate) async fn follow(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn follow(context: &Context, _: FollowRestore) -> Handled<Empty> {
     context.api.follow_restore().await?;
-    Ok(body::json(StatusCode::OK, &serde_json::json!({})))
+    Ok(Reply::empty_object())
 }
 
-/// `POST /shoal/v1/restore/resume`
-pub(crate) async fn resume(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let request: v1::ResumeRequest = decode(bytes, "")?;
+pub(crate) async fn resume(
+    context: &Context,
+    ResumeAfterRestore { request }: ResumeAfterRestore,
+) -> Handled<v1::RestoreStatus> {
     let state = context.read().await?.state;
     if state.is_collecting_reports() {
         return Err(HttpError::conflict(
@@ -146,15 +146,13 @@ pub(crate) async fn resume(context: &Context, bytes: &[u8]) -> Result<HttpRespon
         let description = "was resumed after a restore".to_owned();
         context.propose_described(Write::Backup(Box::new(write)), object, description).await?;
     }
-    Ok(body::json(StatusCode::OK, &status_json(context, &context.api.state()?)))
+    Ok(Reply::json(&status_json(context, &context.api.state()?)))
 }
 
 /// Reads, decrypts and verifies the backup in a request.
-async fn upload(context: &Context, request: Request) -> Result<Backup, HttpError> {
-    let (parts, body) = request.into_parts();
-    let file = body::streamed(body);
-    let key = parts.headers.get(BACKUP_KEY_HEADER).and_then(|key| key.to_str().ok());
-    Ok(context.api.open_backup(file, backup_key(key.unwrap_or_default())?).await?)
+async fn open(context: &Context, file: Body, key: &str) -> Result<Backup, HttpError> {
+    let file = body::streamed(file);
+    Ok(context.api.open_backup(file, backup_key(key)?).await?)
 }
 
 fn file_json(BackupFile { name, size }: &BackupFile) -> v1::Backup {

@@ -1,8 +1,11 @@
 //! `/shoal/v1/certificates`: the certificates of the HTTP ingress.
 
-use hyper::StatusCode;
 use shoal_actors::leader::certificates::load_secrets;
+use shoal_api_types::Empty;
 use shoal_api_types::v1;
+use shoal_api_types::v1::operations::{
+    AddCertificate, ListCertificates, RemoveCertificate, RenewCertificate,
+};
 use shoal_model::units::format_duration;
 use shoal_model::{ObjectId, Timestamp};
 use shoal_net::pki::web;
@@ -10,23 +13,24 @@ use shoal_state::ingress::{self, Certificate, IngressWrite, Issued, Method, SECR
 use shoal_state::store::State;
 
 use crate::context::Context;
-use crate::http::body::{self, HttpResponse};
-use crate::http::decode::decode;
 use crate::http::error::HttpError;
+use crate::http::reply::{Handled, Reply};
 use crate::{clock, status};
 
 /// Maximum number of host names in an imported certificate, which is the limit of Let's Encrypt.
 const NAMES_MAX: usize = 100;
 
-/// `GET /shoal/v1/certificates`
-pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn list(context: &Context, _: ListCertificates) -> Handled<Vec<v1::Certificate>> {
     let snapshot = context.read().await?;
-    Ok(snapshot.mark(body::list(status::ingress::certificates(&snapshot.state).into_iter())))
+    Ok(snapshot.mark(Reply::list(status::ingress::certificates(&snapshot.state).into_iter())))
 }
 
-/// `POST /shoal/v1/certificates`: returns the certificates that it has stored.
-pub(crate) async fn add(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let (request, state) = (decode::<v1::CertificateRequest>(bytes, "")?, context.read().await?.state);
+/// Returns the certificates that it has stored.
+pub(crate) async fn add(
+    context: &Context,
+    AddCertificate { request }: AddCertificate,
+) -> Handled<Vec<v1::Certificate>> {
+    let state = context.read().await?.state;
     let (field, secrets, issued) = match (request.secrets, request.pem) {
         (Some(secrets), None) if (1..=2).contains(&secrets.len()) => {
             ("Secrets", secrets.clone(), load_secrets(&state, &secrets))
@@ -64,7 +68,7 @@ pub(crate) async fn add(context: &Context, bytes: &[u8]) -> Result<HttpResponse,
         context.propose_described_if(Vec::new(), writes, ObjectId::Cluster, description).await?;
     }
     let all = status::ingress::certificates(&context.api.state()?);
-    Ok(body::list(all.into_iter().filter(move |it| names.contains(&it.name))))
+    Ok(Reply::list(all.into_iter().filter(move |it| names.contains(&it.name))))
 }
 
 fn check(issued: Issued, now: Timestamp) -> Result<Issued, String> {
@@ -91,12 +95,12 @@ fn need(state: &State, name: &str) -> Option<Result<Method, &'static str>> {
     ingress::needs(state, &ingress::routes(state), clock::now()).remove(name)
 }
 
-/// `POST /shoal/v1/certificates/{name}/renew`: makes the next order due, within the CA's limits.
-pub(crate) async fn renew(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+/// Makes the next order due, within the CA's limits.
+pub(crate) async fn renew(context: &Context, RenewCertificate { name }: RenewCertificate) -> Handled<Empty> {
     let (state, now) = (context.read().await?.state, clock::now());
     let failed = |cause: &str| HttpError::conflict(format!("failed to renew certificate {name}: {cause}"));
-    let method = need(&state, name).transpose().map_err(failed)?;
-    let mut certificate = find(&state, name)?.clone();
+    let method = need(&state, &name).transpose().map_err(failed)?;
+    let mut certificate = find(&state, &name)?.clone();
     let Some(method) = method else {
         let is_own = certificate.secrets.is_empty();
         return Err(failed(if is_own {
@@ -123,20 +127,22 @@ pub(crate) async fn renew(context: &Context, name: &str) -> Result<HttpResponse,
     context
         .propose_described(write, ObjectId::Cluster, format!("requested the renewal of certificate {name}"))
         .await?;
-    Ok(body::json(StatusCode::OK, &serde_json::Map::new()))
+    Ok(Reply::empty_object())
 }
 
-/// `DELETE /shoal/v1/certificates/{name}`
-pub(crate) async fn remove(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn remove(
+    context: &Context,
+    RemoveCertificate { name }: RemoveCertificate,
+) -> Handled<Empty> {
     let state = context.read().await?.state;
-    let version = find(&state, name)?.version;
+    let version = find(&state, &name)?.version;
     // Its record counts the orders, and clients would have no certificate until the next one.
-    if need(&state, name).is_some_and(|method| method.is_ok()) {
+    if need(&state, &name).is_some_and(|method| method.is_ok()) {
         return Err(HttpError::conflict(format!(
             "failed to remove certificate {name}: a route uses it; to replace it, run `shoal certificate renew {name}`"
         )));
     }
     let write = IngressWrite::RemoveCertificate(name.to_owned(), version).into();
     context.propose_described(write, ObjectId::Cluster, format!("removed certificate {name}")).await?;
-    Ok(body::json(StatusCode::OK, &serde_json::Map::new()))
+    Ok(Reply::empty_object())
 }

@@ -7,12 +7,13 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use http_body_util::{BodyExt as _, Limited};
+use hyper::Request;
 use hyper::client::conn::http1;
 use hyper::header::HOST;
-use hyper::{Request, StatusCode};
 use shoal_agent::doctor::{Finding, NodeReport, Status};
 use shoal_agent::mesh::PROBE_TOKEN;
 use shoal_api_types::v1;
+use shoal_api_types::v1::operations::Diagnose;
 use shoal_model::is_in_zone;
 use shoal_model::labels::{VOLUME_BACKUP, VOLUME_DISPOSABLE, VOLUME_REPLICAS};
 use shoal_state::ingress::{self, IngressSettings};
@@ -22,9 +23,8 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
 
 use crate::context::Context;
-use crate::http::body::{self, HttpResponse};
 use crate::http::client::exchange;
-use crate::http::query::Query;
+use crate::http::reply::{Handled, Reply};
 use crate::{clock, status};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -33,8 +33,8 @@ const NAMES_TIMEOUT: Duration = Duration::from_secs(12);
 /// Maximum number of names that are checked at once, and of the addresses of one name.
 const PROBES_MAX: (usize, usize) = (32, 8);
 
-/// `GET /shoal/v1/doctor?local`: checks this node and, on a manager without `local`, all others.
-pub(crate) async fn run(context: &Context, query: &Query) -> HttpResponse {
+/// Checks this node and, on a manager without `local`, all others.
+pub(crate) async fn run(context: &Context, Diagnose { local }: Diagnose) -> Handled<v1::Diagnosis> {
     let finding = |Finding { check, status, message, remedy }| v1::Finding {
         check,
         status: status.name().to_owned(),
@@ -45,14 +45,14 @@ pub(crate) async fn run(context: &Context, query: &Query) -> HttpResponse {
         name,
         findings: findings.into_iter().map(finding).collect(),
     };
-    let state = context.api.state().ok().filter(|_| !query.flag("local"));
+    let state = context.api.state().ok().filter(|_| !local);
     let names = async { Some(check_ingress(context, state.as_ref()?).await) };
-    let (mut reports, findings) = tokio::join!(context.api.diagnose(query.flag("local")), names);
+    let (mut reports, findings) = tokio::join!(context.api.diagnose(local), names);
     if let Some(own) = reports.first_mut() {
         own.findings.extend(findings.unwrap_or_default());
         own.findings.extend(state.iter().flat_map(check_volumes));
     }
-    body::json(StatusCode::OK, &v1::Diagnosis { nodes: reports.into_iter().map(node).collect() })
+    Ok(Reply::json(&v1::Diagnosis { nodes: reports.into_iter().map(node).collect() }))
 }
 
 fn finding(check: &str, status: Status, message: String, remedy: &str) -> Finding {

@@ -7,6 +7,7 @@ use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use shoal_api_types::v1;
+use shoal_api_types::v1::operations::ListEngines;
 use shoal_model::sanitize_text;
 use shoal_runtime_docker::BRIDGE_LABEL;
 
@@ -14,8 +15,8 @@ use crate::context::Context;
 use crate::convert::network::SCOPE;
 use crate::engine::engines::{Reply, gather};
 use crate::engine::remote;
-use crate::http::body::{self, HttpResponse};
 use crate::http::error::HttpError;
+use crate::http::reply::{self, Handled};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of JSON values in an engine's list.
@@ -56,8 +57,7 @@ impl Network {
     }
 }
 
-/// `GET /shoal/v1/engines`
-pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn list(context: &Context, _: ListEngines) -> Handled<Vec<v1::Engine>> {
     let snapshot = context.read().await?;
     let get = |path| gather(context, &snapshot.state, Method::GET, path, TIMEOUT);
     let (containers, networks) = tokio::join!(get("/containers/json?all=1"), get("/networks"));
@@ -66,7 +66,7 @@ pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
             .unwrap_or_else(|error| v1::Engine { error: error.message, ..v1::Engine::default() });
         v1::Engine { node: node.hostname().to_owned(), node_id: node.id.to_string(), ..engine }
     });
-    Ok(snapshot.mark(body::json(StatusCode::OK, &engines.collect::<Vec<_>>())))
+    Ok(snapshot.mark(reply::Reply::json(&engines.collect::<Vec<_>>())))
 }
 
 fn summarize(containers: Reply, networks: Reply) -> Result<v1::Engine, HttpError> {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use hyper::StatusCode;
 use shoal_api_types::v1;
 use shoal_control::orchestrator::hold_reason;
 use shoal_control::scheduler::{BranchTasks, Explanation, Filter, NodeVerdict, Score};
@@ -12,16 +11,14 @@ use shoal_state::store::State;
 
 use super::services;
 use crate::context::Context;
-use crate::http::body::{self, HttpResponse};
 use crate::http::error::HttpError;
-use crate::http::query::Query;
+use crate::http::reply::{Handled, Reply};
 use crate::{clock, scheduler};
 
-/// `GET /shoal/v1/explain?service`: for each group of equivalent pending tasks, lists every node
-/// with its rejection reasons or its score. If no task is pending, evaluates a hypothetical new
-/// task.
-pub(crate) async fn service(context: &Context, query: &Query) -> Result<HttpResponse, HttpError> {
-    let name = query.get("service").ok_or_else(|| {
+/// For each group of equivalent pending tasks, lists every node with its rejection reasons or its
+/// score. If no task is pending, evaluates a hypothetical new task.
+pub(crate) async fn service(context: &Context, name: Option<&str>) -> Handled<v1::Explanation> {
+    let name = name.ok_or_else(|| {
         HttpError::field("service", "missing required parameter: expected a service name or ID")
     })?;
     let snapshot = context.read().await?;
@@ -38,7 +35,7 @@ pub(crate) async fn service(context: &Context, query: &Query) -> Result<HttpResp
         bound_tasks: bound_tasks(state, &service),
         placements: explained.iter().map(|one| explanation(state, one)).collect(),
     };
-    Ok(snapshot.mark(body::json(StatusCode::OK, &found)))
+    Ok(snapshot.mark(Reply::json(&found)))
 }
 
 /// Returns the scheduled tasks that cannot move: those that a volume pins to their node, and those

@@ -4,9 +4,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use hyper::StatusCode;
 use shoal_agent::metrics::{Plot, Point, Subject};
-use shoal_api_types::v1;
+use shoal_api_types::v1::operations::{GetHistory, HISTORY_POINTS};
+use shoal_api_types::v1::{self, Bounds};
 use shoal_model::{AuditRecord, Metric, ObjectId, StopRecord, Task, Timestamp};
 use shoal_state::auth::Permission;
 use shoal_state::store::State;
@@ -15,13 +15,9 @@ use super::{nodes, services, tasks};
 use crate::clock;
 use crate::context::Context;
 use crate::convert::dry_run::name_of;
-use crate::http::body::{self, HttpResponse};
 use crate::http::error::HttpError;
-use crate::http::query::Query;
+use crate::http::reply::{Handled, Reply};
 
-/// Default number of data points per metric.
-const POINTS_DEFAULT: u32 = 60;
-const POINTS_MAX: u32 = 1_000;
 /// Maximum number of stopped tasks in one response. Routine stops are left out first.
 const STOPS_MAX: usize = 100;
 const HOUR_MS: u64 = 3_600_000;
@@ -30,8 +26,8 @@ const HOUR_MS: u64 = 3_600_000;
 ///
 /// # Errors
 /// 404 if the object does not exist, 400 if none of the parameters is given.
-pub fn subject(context: &Context, state: &State, query: &Query) -> Result<(Subject, String), HttpError> {
-    if let Some(name) = query.get("service") {
+pub fn subject(context: &Context, state: &State, query: &GetHistory) -> Result<(Subject, String), HttpError> {
+    if let Some(name) = &query.service {
         let service = services::resolve(state, name).map_err(|mut error| {
             if tasks::resolve(state, name).is_ok() {
                 error.message += ": that is a task, use --task";
@@ -42,11 +38,11 @@ pub fn subject(context: &Context, state: &State, query: &Query) -> Result<(Subje
         })?;
         return Ok((Subject::Service(service.id), service.spec.name.clone()));
     }
-    if let Some(name) = query.get("node") {
+    if let Some(name) = &query.node {
         let node = nodes::resolve(context, state, name)?;
         return Ok((Subject::Node(node.id), node.name().to_owned()));
     }
-    let name = query.get("task").ok_or_else(|| {
+    let name = query.task.as_ref().ok_or_else(|| {
         HttpError::field("service", "missing required parameter: expected a service, node or task")
     })?;
     let task = tasks::resolve(state, name)?;
@@ -62,8 +58,8 @@ pub fn object(state: &State, subject: Subject) -> Option<ObjectId> {
 }
 
 /// Parses the time in the query parameter `name`, or returns `default` if it is absent.
-fn parse_time(query: &Query, name: &str, default: Timestamp) -> Result<Timestamp, HttpError> {
-    let Some(text) = query.get(name) else { return Ok(default) };
+fn parse_time(name: &str, text: Option<&str>, default: Timestamp) -> Result<Timestamp, HttpError> {
+    let Some(text) = text else { return Ok(default) };
     clock::parse_time(text, clock::now()).ok_or_else(|| {
         HttpError::field(
             name,
@@ -72,32 +68,28 @@ fn parse_time(query: &Query, name: &str, default: Timestamp) -> Result<Timestamp
     })
 }
 
-/// `GET /shoal/v1/history?service|node|task&since&until&points`. Without a subject, returns the
-/// changes to all objects.
-pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpResponse, HttpError> {
+/// Without a subject, returns the changes to all objects.
+pub(crate) async fn list(context: &Context, query: GetHistory) -> Handled<v1::History> {
     let now = clock::now();
-    let from = parse_time(query, "since", Timestamp(now.0.saturating_sub(HOUR_MS)))?;
-    let to = parse_time(query, "until", now)?;
-    let points = query
-        .get("points")
-        .map_or(Ok(POINTS_DEFAULT), str::parse)
-        .ok()
-        .filter(|points| (1..=POINTS_MAX).contains(points));
-    let points_max = points
-        .ok_or_else(|| HttpError::field("points", format!("expected a number from 1 to {POINTS_MAX}")))?;
+    let from = parse_time("since", query.since.as_deref(), Timestamp(now.0.saturating_sub(HOUR_MS)))?;
+    let to = parse_time("until", query.until.as_deref(), now)?;
+    let points_max = HISTORY_POINTS.parse(query.points.as_ref()).ok_or_else(|| {
+        let Bounds { min, max, .. } = HISTORY_POINTS;
+        HttpError::field("points", format!("expected a number from {min} to {max}"))
+    })?;
     let snapshot = context.read().await?;
-    if ["service", "node", "task"].iter().all(|kind| query.get(kind).is_none()) {
+    if query.service.is_none() && query.node.is_none() && query.task.is_none() {
         let changes = all_changes(context, &snapshot.state, from, to);
         let history = v1::History { changes, ..v1::History::default() };
-        return Ok(snapshot.mark(body::json(StatusCode::OK, &history)));
+        return Ok(snapshot.mark(Reply::json(&history)));
     }
     let state = &snapshot.state;
     let without_metrics =
         |name| removed_service(state, name, from, to).or_else(|| container(state, name, from, to));
-    if let Some(history) = query.get("service").and_then(without_metrics) {
-        return Ok(snapshot.mark(body::json(StatusCode::OK, &history)));
+    if let Some(history) = query.service.as_deref().and_then(without_metrics) {
+        return Ok(snapshot.mark(Reply::json(&history)));
     }
-    let (subject, name) = subject(context, &snapshot.state, query)?;
+    let (subject, name) = subject(context, &snapshot.state, &query)?;
     let mut metrics = BTreeMap::new();
     // Report a metrics error as a field, since the changes are available even if the node is
     // unreachable.
@@ -125,7 +117,7 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
     changes.sort_by_key(|change| (change.at, change.version));
     let changes = changes.into_iter().map(change).collect();
     let found = v1::History { name: Some(name), metrics, metrics_error, changes };
-    Ok(snapshot.mark(body::json(StatusCode::OK, &found)))
+    Ok(snapshot.mark(Reply::json(&found)))
 }
 
 /// Returns the history of a removed service, or `None` if the name is in use or the audit log has

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use hyper::{StatusCode, Uri};
+use hyper::Uri;
 use shoal_actors::api::ApiError;
 use shoal_api_types::v1;
+use shoal_api_types::v1::operations::{InspectIngress, ListRoutes, UpdateIngress};
 use shoal_model::ingress::{TraefikSettings, parse_middlewares, parse_range};
 use shoal_model::labels::Labels;
 use shoal_model::units::{format_duration, parse_duration};
@@ -16,9 +17,8 @@ use shoal_state::store::State;
 
 use crate::context::Context;
 use crate::convert::pem;
-use crate::http::body::{self, HttpResponse};
-use crate::http::decode::decode;
 use crate::http::error::HttpError;
+use crate::http::reply::{Handled, Reply};
 use crate::{clock, status};
 
 const CLOUDFLARE_API: &str = "https://api.cloudflare.com/client/v4";
@@ -30,21 +30,20 @@ const LIST_MAX: (usize, usize) = (256, 2_048);
 const MIDDLEWARE_BYTES_MAX: usize = 128 << 10;
 const WARNINGS_MAX: usize = 200;
 
-/// `GET /shoal/v1/ingress`
-pub(crate) async fn inspect(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn inspect(context: &Context, _: InspectIngress) -> Handled<v1::Ingress> {
     let snapshot = context.read().await?;
-    Ok(snapshot.mark(body::json(StatusCode::OK, &ingress_json(context, &snapshot.state))))
+    Ok(snapshot.mark(Reply::json(&ingress_json(context, &snapshot.state))))
 }
 
-/// `GET /shoal/v1/routes`
-pub(crate) async fn list_routes(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn list_routes(context: &Context, _: ListRoutes) -> Handled<Vec<v1::HttpRoute>> {
     let snapshot = context.read().await?;
-    Ok(snapshot.mark(body::list(status::ingress::routes(&snapshot.state).into_iter())))
+    Ok(snapshot.mark(Reply::list(status::ingress::routes(&snapshot.state).into_iter())))
 }
 
-/// `POST /shoal/v1/ingress`
-pub(crate) async fn update(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let request: v1::IngressRequest = decode(bytes, "")?;
+pub(crate) async fn update(
+    context: &Context,
+    UpdateIngress { request }: UpdateIngress,
+) -> Handled<v1::IngressResponse> {
     let (state, is_dry_run) = (context.read().await?.state, request.dry_run == Some(true));
     let description = describe(&request);
     let mut settings = match state.ingress().settings.as_deref() {
@@ -86,7 +85,7 @@ pub(crate) async fn update(context: &Context, bytes: &[u8]) -> Result<HttpRespon
         let is_new = warnings.len() < WARNINGS_MAX && !warnings.iter().any(|it| it.ends_with(&route.error));
         warnings.extend(is_new.then(|| format!("route {} is not served: {}", route.name, route.error)));
     }
-    Ok(body::json(StatusCode::OK, &v1::IngressResponse { ingress, routes, warnings }))
+    Ok(Reply::json(&v1::IngressResponse { ingress, routes, warnings }))
 }
 
 /// Describes a request for the audit log. Values are left out, because middlewares hold

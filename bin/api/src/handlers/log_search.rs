@@ -9,7 +9,8 @@ use hyper::Response;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use shoal_actors::logs::{LogEvent, LogResults, compile_regex};
 use shoal_agent::logs::{FoundLine, LogLine, LogQuery, LogStream};
-use shoal_api_types::v1::LogRecord;
+use shoal_api_types::v1::operations::SearchLogs;
+use shoal_api_types::v1::{Lines, LogRecord};
 use shoal_model::{NodeId, ServiceId, TaskId};
 use shoal_state::store::State;
 use tokio::sync::mpsc;
@@ -18,9 +19,9 @@ use super::services;
 use crate::access::redact;
 use crate::clock;
 use crate::context::Context;
-use crate::http::body::{self, HttpResponse};
+use crate::http::body;
 use crate::http::error::HttpError;
-use crate::http::query::Query;
+use crate::http::reply::{Handled, Reply};
 use crate::status::node_name;
 
 const PATTERN_BYTES_MAX: usize = 1 << 10;
@@ -54,11 +55,14 @@ pub async fn last_lines(context: &Context, task: TaskId) -> Vec<LogLine> {
     shoal_actors::logs::last_lines(task, |query| run(context, query)).await
 }
 
-/// Starts the search that the parameters of `GET /shoal/v1/logs` describe, without their `limit`.
+/// Starts the search that the parameters describe, without their `limit`.
 ///
 /// # Errors
 /// 400 if a parameter is invalid, 503 if this node is not a manager.
-pub fn search(context: &Context, parameters: &Query) -> Result<BoxStream<'static, LogRecord>, HttpError> {
+pub fn search(
+    context: &Context,
+    parameters: &SearchLogs,
+) -> Result<BoxStream<'static, LogRecord>, HttpError> {
     let state = context.api.state()?;
     let results = run(context, parse(&state, parameters)?);
     let name = move |id: NodeId| state.node(id).map_or_else(|| id.to_string(), |node| node_name(node));
@@ -88,16 +92,15 @@ fn record(node: String, FoundLine { source, line, .. }: FoundLine) -> LogRecord 
     }
 }
 
-fn parse(state: &State, parameters: &Query) -> Result<LogQuery, HttpError> {
-    let list = |name| parameters.get(name).into_iter().flat_map(|text: &str| text.split(','));
-    let time = |name| {
-        parameters.get(name).map(|it| clock::parse_nanos(name, it)).transpose().map_err(HttpError::invalid)
+fn parse(state: &State, parameters: &SearchLogs) -> Result<LogQuery, HttpError> {
+    let time = |name, text: Option<&str>| {
+        text.map(|it| clock::parse_nanos(name, it)).transpose().map_err(HttpError::invalid)
     };
-    let pattern = |name| match parameters.get(name).unwrap_or_default() {
+    let pattern = |name, text: Option<&str>| match text.unwrap_or_default() {
         text if text.len() <= PATTERN_BYTES_MAX => Ok(text.to_owned()),
         _ => Err(HttpError::field(name, format!("expected at most {PATTERN_BYTES_MAX} bytes"))),
     };
-    let streams: Vec<&str> = list("stream").collect();
+    let streams: Vec<&str> = parameters.stream.iter().flat_map(|names| names.split(',')).collect();
     if let Some(name) = streams.iter().find(|name| LogStream::ALL.iter().all(|it| it.as_str() != **name)) {
         let problem = format!("invalid stream {name:.100?}: expected stdout, stderr, health or notice");
         return Err(HttpError::field("stream", problem));
@@ -108,18 +111,18 @@ fn parse(state: &State, parameters: &Query) -> Result<LogQuery, HttpError> {
         service.map_or_else(|| text.to_owned(), |service| service.spec.name.clone())
     };
     let query = LogQuery {
-        stack: parameters.get("stack").map(str::to_owned),
-        services: list("service").map(service_name).collect(),
-        task: parameters.get("task").map(str::to_owned),
+        stack: parameters.stack.clone(),
+        services: parameters.service.iter().flat_map(|names| names.split(',')).map(service_name).collect(),
+        task: parameters.task.clone(),
         excluded_streams: LogStream::ALL
             .into_iter()
             .filter(|it| !streams.is_empty() && !streams.contains(&it.as_str()))
             .collect(),
-        since: time("since")?.unwrap_or_default(),
-        until: time("until")?,
-        text: pattern("text")?,
-        regex: pattern("regex")?,
-        newest_first: parameters.flag("reverse"),
+        since: time("since", parameters.since.as_deref())?.unwrap_or_default(),
+        until: time("until", parameters.until.as_deref())?,
+        text: pattern("text", parameters.text.as_deref())?,
+        regex: pattern("regex", parameters.regex.as_deref())?,
+        newest_first: parameters.reverse,
         ..LogQuery::default()
     };
     compile_regex(&query.regex)
@@ -130,12 +133,12 @@ fn parse(state: &State, parameters: &Query) -> Result<LogQuery, HttpError> {
     Ok(query)
 }
 
-/// `GET /shoal/v1/logs`
-pub(crate) fn list(context: &Arc<Context>, parameters: &Query) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn list(context: &Context, parameters: SearchLogs) -> Handled<Lines<LogRecord>> {
     let invalid = |_| HttpError::field("limit", "expected a number of lines");
-    let mut left: u64 = parameters.get("limit").map_or(Ok(u64::MAX), str::parse).map_err(invalid)?;
-    let mut chunks = search(context, parameters)?.ready_chunks(RECORDS_PER_PART);
-    let (context, (parts, queue)) = (Arc::clone(context), mpsc::channel(2));
+    let mut left: u64 =
+        parameters.limit.as_ref().map_or(Ok(u64::MAX), |it| it.as_str().parse()).map_err(invalid)?;
+    let mut chunks = search(context, &parameters)?.ready_chunks(RECORDS_PER_PART);
+    let (context, (parts, queue)) = (context.clone(), mpsc::channel(2));
     let encode = |record: &LogRecord, out: &mut Vec<u8>| {
         let _ = serde_json::to_writer(&mut *out, record);
         out.push(b'\n');
@@ -164,5 +167,5 @@ pub(crate) fn list(context: &Arc<Context>, parameters: &Query) -> Result<HttpRes
     });
     let mut response = Response::new(body::queued(queue));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
-    Ok(response)
+    Ok(Reply::stream(response))
 }

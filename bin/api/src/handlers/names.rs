@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use shoal_agent::mesh::{Route, RouteNetwork};
 use shoal_api_types::v1;
+use shoal_api_types::v1::operations::ListServiceAddresses;
 use shoal_model::{PortMode, Service, Task, TaskState};
 use shoal_state::store::State;
 use shoal_state::traffic::receives_traffic;
@@ -12,20 +13,21 @@ use shoal_state::traffic::receives_traffic;
 use super::services;
 use crate::context::Context;
 use crate::convert::port_json;
-use crate::http::body::{self, HttpResponse};
-use crate::http::error::HttpError;
-use crate::http::query::Query;
+use crate::http::reply::{Handled, Reply};
 
-/// `GET /shoal/v1/names?service`. Omits services that have neither a published port nor a network.
-pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpResponse, HttpError> {
+/// Omits services that have neither a published port nor a network.
+pub(crate) async fn list(
+    context: &Context,
+    ListServiceAddresses { service }: ListServiceAddresses,
+) -> Handled<Vec<v1::ServiceAddresses>> {
     let snapshot = context.read().await?;
     let state = &snapshot.state;
-    let wanted: Vec<Arc<Service>> = match query.get("service") {
+    let wanted: Vec<Arc<Service>> = match &service {
         Some(name) => vec![services::resolve(state, name)?],
         None => state.services().cloned().collect(),
     };
     let state = state.clone();
-    Ok(snapshot.mark(body::list(wanted.into_iter().filter_map(move |service| name(&state, &service)))))
+    Ok(snapshot.mark(Reply::list(wanted.into_iter().filter_map(move |service| name(&state, &service)))))
 }
 
 fn name(state: &State, service: &Service) -> Option<v1::ServiceAddresses> {

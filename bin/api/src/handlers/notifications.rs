@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use hyper::{StatusCode, Uri};
+use hyper::Uri;
+use shoal_api_types::v1::operations::{
+    AddNotificationTarget, ListNotificationTargets, RemoveNotificationTarget, TestNotificationTarget,
+};
 use shoal_api_types::v1::{NotificationTarget, NotificationTargetRequest};
 use shoal_model::{ObjectId, Secret, is_word};
 use shoal_state::notifications::{Channel, NotificationWrite, Target};
@@ -11,9 +14,8 @@ use shoal_state::store::State;
 
 use crate::clock;
 use crate::context::Context;
-use crate::http::body::{self, HttpResponse};
-use crate::http::decode::decode;
 use crate::http::error::HttpError;
+use crate::http::reply::{Handled, Reply};
 
 const NAME_BYTES_MAX: usize = 64;
 const VALUE_BYTES_MAX: usize = 2 << 10;
@@ -44,17 +46,17 @@ fn not_found(name: &str) -> HttpError {
     HttpError::not_found(format!("notification target {name} not found"))
 }
 
-/// `GET /shoal/v1/notifications`
-pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn list(context: &Context, _: ListNotificationTargets) -> Handled<Vec<NotificationTarget>> {
     let snapshot = context.read().await?;
     let targets = shoal_control::notify::targets(&snapshot.state);
     let targets: Vec<_> = targets.iter().map(|target| json(&snapshot.state, target)).collect();
-    Ok(snapshot.mark(body::json(StatusCode::OK, &targets)))
+    Ok(snapshot.mark(Reply::json(&targets)))
 }
 
-/// `POST /shoal/v1/notifications`
-pub(crate) async fn add(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let request: NotificationTargetRequest = decode(bytes, "")?;
+pub(crate) async fn add(
+    context: &Context,
+    AddNotificationTarget { request }: AddNotificationTarget,
+) -> Handled<NotificationTarget> {
     let (skips_test, mut target) = (request.skip_test == Some(true), target(request)?);
     let state = context.read().await?.state;
     state.notifications().conflict(&target.name).map_or(Ok(()), |it| Err(HttpError::conflict(it)))?;
@@ -73,26 +75,30 @@ pub(crate) async fn add(context: &Context, bytes: &[u8]) -> Result<HttpResponse,
     context
         .propose_described(NotificationWrite::AddTarget(target).into(), ObjectId::Cluster, description)
         .await?;
-    Ok(body::json(StatusCode::OK, &response))
+    Ok(Reply::json(&response))
 }
 
-/// `DELETE /shoal/v1/notifications/{name}`
-pub(crate) async fn remove(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn remove(
+    context: &Context,
+    RemoveNotificationTarget { name }: RemoveNotificationTarget,
+) -> Handled<NotificationTarget> {
     let state = context.read().await?.state;
-    let target = state.notifications().targets.get(name).ok_or_else(|| not_found(name))?;
+    let target = state.notifications().targets.get(&name).ok_or_else(|| not_found(&name))?;
     let write = NotificationWrite::RemoveTarget(name.to_owned());
     let description = format!("removed the notification target {name}");
     context.propose_described(write.into(), ObjectId::Cluster, description).await?;
-    Ok(body::json(StatusCode::OK, &json(&state, target)))
+    Ok(Reply::json(&json(&state, target)))
 }
 
-/// `POST /shoal/v1/notifications/{name}/test`
-pub(crate) async fn test(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn test(
+    context: &Context,
+    TestNotificationTarget { name }: TestNotificationTarget,
+) -> Handled<NotificationTarget> {
     let state = context.read().await?.state;
     let target = shoal_control::notify::targets(&state).into_iter().find(|target| target.name == name);
-    let target = target.ok_or_else(|| not_found(name))?;
+    let target = target.ok_or_else(|| not_found(&name))?;
     context.api.test_target(Arc::clone(&target)).await?;
-    Ok(body::json(StatusCode::OK, &json(&state, &target)))
+    Ok(Reply::json(&json(&state, &target)))
 }
 
 fn require(field: &str, is_valid: bool, expected: &str) -> Result<(), HttpError> {

@@ -2,24 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use hyper::StatusCode;
 use shoal_agent::metrics::Sample;
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_api_types::v1;
+use shoal_api_types::v1::operations::GetOverview;
 use shoal_model::{Metric, Node, NodeId, NodeState, Service, Slot};
 use shoal_state::store::State;
 
 use crate::clock;
 use crate::context::Context;
-use crate::http::body::{self, HttpResponse};
-use crate::http::error::HttpError;
+use crate::http::reply::{Handled, Reply};
 use crate::status::{
     About, PROBLEMS_MAX, Problem, count, gauges, is_present, node_name, node_status_label, problems,
     role_label, task_status, update_status,
 };
 
-/// `GET /shoal/v1/overview`
-pub(crate) fn show(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn show(context: &Context, _: GetOverview) -> Handled<v1::Overview> {
     // Read the local state, so that the overview also works when there is no leader.
     let state = context.api.state()?;
     let (leader, cache) = (context.api.leader(), context.api.node_metrics());
@@ -45,7 +43,7 @@ pub(crate) fn show(context: &Context) -> Result<HttpResponse, HttpError> {
         nodes,
         services: services.collect(),
     };
-    Ok(body::json(StatusCode::OK, &overview))
+    Ok(Reply::json(&overview))
 }
 
 fn slots(state: &State) -> BTreeMap<Option<NodeId>, v1::TaskSlots> {

@@ -4,9 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::StatusCode;
 use shoal_actors::peering::PeerStatus;
+use shoal_api_types::Empty;
 use shoal_api_types::v1;
+use shoal_api_types::v1::operations::{
+    AddPeer, CreatePeerToken, InspectPeer, ListPeers, RemovePeer, SetPeerExports,
+};
 use shoal_model::grants::Grants;
 use shoal_model::{AuditKind, ObjectId, is_datacenter_name};
 use shoal_net::pki::peer::{ParsePeerTokenError, PeerToken, secret_digest};
@@ -17,9 +20,8 @@ use shoal_state::store::{State, Write};
 use super::tokens::parse_lifetime;
 use crate::clock;
 use crate::context::Context;
-use crate::http::body::{self, HttpResponse};
-use crate::http::decode::decode;
 use crate::http::error::HttpError;
+use crate::http::reply::{Handled, Reply};
 
 const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 const TOKEN_DAYS_MAX: u32 = 7;
@@ -33,31 +35,29 @@ impl From<PeeringError> for HttpError {
     }
 }
 
-/// `GET /shoal/v1/peers`
-pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn list(context: &Context, _: ListPeers) -> Handled<Vec<v1::PeerDatacenter>> {
     let snapshot = context.read().await?;
     let (peers, statuses) = (snapshot.state.peers(), context.api.peer_statuses());
     let names: BTreeSet<&str> = peers.names().chain(peers.invitations().map(|it| &*it.name)).collect();
     let json = |name| peer_json(&snapshot.state, &statuses, name);
     let peers: Vec<_> = names.into_iter().filter_map(json).collect();
-    Ok(snapshot.mark(body::json(StatusCode::OK, &peers)))
+    Ok(snapshot.mark(Reply::json(&peers)))
 }
 
-/// `GET /shoal/v1/peers/{name}`
-pub(crate) async fn inspect(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn inspect(
+    context: &Context,
+    InspectPeer { name }: InspectPeer,
+) -> Handled<v1::PeerDatacenter> {
     let snapshot = context.read().await?;
-    let peer = peer_json(&snapshot.state, &context.api.peer_statuses(), name);
+    let peer = peer_json(&snapshot.state, &context.api.peer_statuses(), &name);
     let peer = peer.ok_or_else(|| PeeringError::NotFound(name.to_owned()))?;
-    Ok(snapshot.mark(body::json(StatusCode::OK, &peer)))
+    Ok(snapshot.mark(Reply::json(&peer)))
 }
 
-/// `POST /shoal/v1/peers/{name}/token`
 pub(crate) async fn create_token(
     context: &Context,
-    name: &str,
-    bytes: &[u8],
-) -> Result<HttpResponse, HttpError> {
-    let request: v1::PeerTokenRequest = decode(bytes, "")?;
+    CreatePeerToken { name, request }: CreatePeerToken,
+) -> Handled<v1::PeerTokenResponse> {
     let exports = request.exports.as_deref().map(parse_exports).transpose()?;
     let lifetime = request
         .expires_in
@@ -65,7 +65,7 @@ pub(crate) async fn create_token(
         .map_or(Ok(TOKEN_LIFETIME), |text| parse_lifetime("ExpiresIn", text, TOKEN_DAYS_MAX))?;
     let state = context.read().await?.state;
     let datacenter = catalog::datacenter(&state);
-    if !is_datacenter_name(name) {
+    if !is_datacenter_name(&name) {
         return Err(HttpError::invalid(format!(
             "invalid datacenter name {name:?}: expected the other cluster's name, which is set with \
              `shoal swarm update --datacenter`"
@@ -83,12 +83,13 @@ pub(crate) async fn create_token(
         datacenter: datacenter.to_owned(),
         expires_at: clock::text(expires_at),
     };
-    Ok(body::json(StatusCode::OK, &response))
+    Ok(Reply::json(&response))
 }
 
-/// `POST /shoal/v1/peers/{name}`
-pub(crate) async fn add(context: &Context, name: &str, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let request: v1::AddPeerRequest = decode(bytes, "")?;
+pub(crate) async fn add(
+    context: &Context,
+    AddPeer { name, request }: AddPeer,
+) -> Handled<v1::PeerDatacenter> {
     let exports = request.exports.as_deref().map(parse_exports).transpose()?;
     let token: Result<PeerToken, ParsePeerTokenError> = request.token.unwrap_or_default().trim().parse();
     let token = token.map_err(|error| HttpError::field("Token", error.to_string()))?;
@@ -101,27 +102,23 @@ pub(crate) async fn add(context: &Context, name: &str, bytes: &[u8]) -> Result<H
     let description = format!("added peer {name}{}", describe(exports.as_deref()));
     context.api.add_peer(token, exports).await?;
     context.record_audit_entry(AuditKind::Change, ObjectId::Cluster, description).await;
-    inspect(context, name).await
+    inspect(context, InspectPeer { name }).await
 }
 
-/// `POST /shoal/v1/peers/{name}/exports`
 pub(crate) async fn set_exports(
     context: &Context,
-    name: &str,
-    bytes: &[u8],
-) -> Result<HttpResponse, HttpError> {
-    let request: v1::PeerExportsRequest = decode(bytes, "")?;
+    SetPeerExports { name, request }: SetPeerExports,
+) -> Handled<v1::PeerDatacenter> {
     let missing = || HttpError::field("Exports", "missing value: expected a list of grants");
     let exports = parse_exports(&request.exports.ok_or_else(missing)?)?;
     let description = format!("changed peer {name}{}", describe(Some(&exports)));
     commit(context, PeerWrite::Export { name: name.to_owned(), exports }, description).await?;
-    inspect(context, name).await
+    inspect(context, InspectPeer { name }).await
 }
 
-/// `DELETE /shoal/v1/peers/{name}`
-pub(crate) async fn remove(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn remove(context: &Context, RemovePeer { name }: RemovePeer) -> Handled<Empty> {
     commit(context, PeerWrite::Remove(name.to_owned()), format!("removed peer {name}")).await?;
-    Ok(body::json(StatusCode::OK, &serde_json::Map::new()))
+    Ok(Reply::empty_object())
 }
 
 async fn commit(context: &Context, write: PeerWrite, description: String) -> Result<(), HttpError> {

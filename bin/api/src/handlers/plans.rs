@@ -4,16 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use hyper::Request;
 use hyper::http::request::Parts;
-use hyper::{Request, StatusCode};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use serde::de::DeserializeOwned;
 use serde_json::Value;
-use shoal_api_types::v1::{self, PlanRequest, PlannedCall};
+use shoal_api_types::v1::operations::{ApplyPlan, CreatePlan};
+use shoal_api_types::v1::{self, Operation, PlannedCall};
 use shoal_control::autoscale::{Decision, preview, urls};
 use shoal_control::dry_run::{Prediction, lose_nodes, object_of, prediction};
 use shoal_model::{Availability, ObjectId, Service, Timestamp};
@@ -32,9 +31,9 @@ use crate::context::Context;
 use crate::convert::dry_run::{dry_run_json, name_of};
 use crate::engine::remote;
 use crate::http::body::{self, HttpResponse};
-use crate::http::decode::decode;
 use crate::http::error::HttpError;
-use crate::http::query::Query;
+use crate::http::input::Deferred;
+use crate::http::reply::{Handled, Reply};
 use crate::status::node_name;
 
 const CALLS_MAX: usize = 1_000;
@@ -52,11 +51,11 @@ const DEPLOYER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Limits the number of concurrent dry-run simulations, which are CPU-intensive.
 static DRY_RUN_PERMITS: Semaphore = Semaphore::const_new(2);
 
-/// `POST /shoal/v1/plan?forecast&validate`: returns the responses to the calls without committing
-/// them. With `forecast`, also predicts their effects.
-pub(crate) async fn make(context: &Context, request: Request<Body>) -> Result<HttpResponse, HttpError> {
-    let Some(_turn) = deployer_turn(context).await else { return run(context, request).await };
-    tokio::time::timeout(DEPLOYER_TIMEOUT, run(context, request)).await.unwrap_or_else(|_| {
+/// Returns the responses to the calls without committing them. With `forecast`, also predicts
+/// their effects.
+pub(crate) async fn make(context: &Context, call: Deferred<CreatePlan>) -> Handled<v1::PlanResponse> {
+    let Some(_turn) = deployer_turn(context).await else { return run(context, call).await };
+    tokio::time::timeout(DEPLOYER_TIMEOUT, run(context, call)).await.unwrap_or_else(|_| {
         Err(HttpError::unavailable(format!(
             "failed to make the plan within {} s: check that its registries respond, or split it",
             DEPLOYER_TIMEOUT.as_secs()
@@ -70,18 +69,16 @@ async fn deployer_turn(context: &Context) -> Option<impl Sized> {
 }
 
 /// Reads a plan or apply request.
-async fn read<T: DeserializeOwned>(context: &Context, incoming: Body) -> Result<T, HttpError> {
-    let bytes = body::read_within(incoming, v1::PLAN_BYTES_MAX).await?;
+async fn read<O: Operation>(context: &Context, mut call: Deferred<O>) -> Result<O, HttpError> {
+    let bytes = body::read_within(call.take_body(), v1::PLAN_BYTES_MAX).await?;
     if !context.allows(Permission::Administer) && remote::has_more_values(&bytes, VALUES_MAX) {
         return Err(HttpError::invalid(format!("invalid plan: expected at most {VALUES_MAX} JSON values")));
     }
-    decode(&bytes, "")
+    call.decode(bytes)
 }
 
-async fn run(context: &Context, request: Request<Body>) -> Result<HttpResponse, HttpError> {
-    let (head, incoming) = request.into_parts();
-    let query = Query::parse(head.uri.query())?;
-    let wanted: PlanRequest = read(context, incoming).await?;
+async fn run(context: &Context, call: Deferred<CreatePlan>) -> Handled<v1::PlanResponse> {
+    let CreatePlan { forecast, validate, request: wanted } = read(context, call).await?;
     let (calls, lost) = (wanted.calls.unwrap_or_default(), wanted.lost.unwrap_or_default());
     for (field, count, most) in [("Calls", calls.len(), CALLS_MAX), ("Lost", lost.len(), LOST_MAX)] {
         if count > most {
@@ -96,7 +93,7 @@ async fn run(context: &Context, request: Request<Body>) -> Result<HttpResponse, 
     let state = &snapshot.state;
     let cluster = Arc::new(PlannedCluster::new(Arc::clone(&context.api), state.clone()));
     let seed = wanted.seed.unwrap_or_else(|| context.with_rng(|rng| rng.next_u64()));
-    let is_validating = query.flag("validate") && !query.flag("forecast");
+    let is_validating = validate && !forecast;
     let planning = context.planning(cluster.clone(), seed, is_validating);
     if let Some(plan) = &wanted.plan {
         let Content { command, names } = plan_file::open(state, plan)?;
@@ -109,7 +106,7 @@ async fn run(context: &Context, request: Request<Body>) -> Result<HttpResponse, 
         responses.push(Box::pin(run_call(&planning, at, call, &mut bytes_left)).await?);
     }
     let mut response = v1::PlanResponse { responses, ..v1::PlanResponse::default() };
-    if query.flag("forecast") {
+    if forecast {
         let mut changes = cluster.changes();
         let now = clock::now();
         let resolved = lost.iter().map(|name| Ok(nodes::resolve(context, state, name)?.id));
@@ -136,7 +133,7 @@ async fn run(context: &Context, request: Request<Body>) -> Result<HttpResponse, 
             Err(why) => response.plan_error = Some(why.message),
         }
     }
-    Ok(snapshot.mark(body::json(StatusCode::OK, &response)))
+    Ok(snapshot.mark(Reply::json(&response)))
 }
 
 /// Runs the call at index `at` against the planned state and returns its status and body.
@@ -273,10 +270,10 @@ fn check_unchanged(
     )))
 }
 
-/// `POST /shoal/v1/apply`: applies a saved plan atomically.
-pub(crate) async fn apply(context: &Context, request: Request<Body>) -> Result<HttpResponse, HttpError> {
+/// Applies a saved plan atomically.
+pub(crate) async fn apply(context: &Context, call: Deferred<ApplyPlan>) -> Handled<v1::ApplyResponse> {
     let _turn = deployer_turn(context).await;
-    let plan = read(context, request.into_body()).await?;
+    let plan = read(context, call).await?.request;
     let state = context.read().await?.state;
     let Content { command, names } = plan_file::open(&state, &plan)?;
     check_unchanged(&state, &command.expects, &names)?;
@@ -288,7 +285,7 @@ pub(crate) async fn apply(context: &Context, request: Request<Body>) -> Result<H
         check_unchanged(&context.read().await?.state, &expects, &names)?;
         return Err(error);
     }
-    Ok(body::json(StatusCode::OK, &v1::ApplyResponse { services, drained_nodes }))
+    Ok(Reply::json(&v1::ApplyResponse { services, drained_nodes }))
 }
 
 /// The node that a write drains, if any.

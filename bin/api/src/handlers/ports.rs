@@ -1,25 +1,24 @@
 //! `/shoal/v1/ports`: statistics of the routing mesh ports on this node, and the ports of cluster
 //! containers.
 
-use hyper::StatusCode;
 use shoal_actors::metrics::port_errors;
 use shoal_agent::metrics_cache::NodeMetrics;
 use shoal_api_types::v1;
+use shoal_api_types::v1::operations::ListPorts;
 use shoal_model::Protocol;
 use shoal_model::labels::format_bind_address;
 use shoal_net::mesh::PortStats;
 
 use crate::clock;
 use crate::context::Context;
-use crate::http::body::{self, HttpResponse};
-use crate::http::query::Query;
+use crate::http::reply::{Handled, Reply};
 use crate::status::describe_containers;
 
-/// `GET /shoal/v1/ports?service`: lists the ports of all services and containers, or only the ports
-/// of the service or container named `service`.
-pub(crate) fn list(context: &Context, query: &Query) -> HttpResponse {
+/// Lists the ports of all services and containers, or only the ports of the service or container
+/// named `service`.
+pub(crate) async fn list(context: &Context, ListPorts { service }: ListPorts) -> Handled<v1::PublishedPorts> {
     let stats = context.api.mesh();
-    let wanted = query.get("service");
+    let wanted = service.as_deref();
     let of = |port: &&PortStats| wanted.is_none_or(|name| port.service == name);
     let containers = context.api.state().map(|state| {
         let publishing = state.containers().filter(|container| !container.ports.is_empty());
@@ -33,7 +32,7 @@ pub(crate) fn list(context: &Context, query: &Query) -> HttpResponse {
         rejected_peer_connections: stats.served_rejected,
         aborted_connections: stats.cut,
     };
-    body::json(StatusCode::OK, &found)
+    Ok(Reply::json(&found))
 }
 
 fn problems(context: &Context, own_ports: &[PortStats], wanted: Option<&str>) -> Vec<String> {

@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use hyper::StatusCode;
 use shoal_actors::api::ApiError;
 use shoal_api_types::v1;
+use shoal_api_types::v1::operations::{DisableRemote, EnableRemote, InspectRemote};
 use shoal_model::{ObjectId, PortConfig};
 use shoal_net::pki::web;
 use shoal_state::auth::RemoteApi;
@@ -12,24 +12,23 @@ use shoal_state::store::{Expect, State, Write};
 
 use crate::context::Context;
 use crate::convert::pem;
-use crate::http::body::{self, HttpResponse};
-use crate::http::decode::decode;
 use crate::http::error::HttpError;
+use crate::http::reply::{Handled, Reply};
 use crate::http::tls::{CA_NAME, is_host};
 
 /// The port that Docker uses for TLS.
 const DEFAULT_PORT: u16 = 2376;
 const NAMES_MAX: usize = 32;
 
-/// `GET /shoal/v1/remote`
-pub(crate) async fn inspect(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn inspect(context: &Context, _: InspectRemote) -> Handled<v1::RemoteAccess> {
     let snapshot = context.read().await?;
-    Ok(snapshot.mark(body::json(StatusCode::OK, &remote_json(&snapshot.state))))
+    Ok(snapshot.mark(Reply::json(&remote_json(&snapshot.state))))
 }
 
-/// `POST /shoal/v1/remote`
-pub(crate) async fn enable(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let request: v1::EnableRemoteRequest = decode(bytes, "")?;
+pub(crate) async fn enable(
+    context: &Context,
+    EnableRemote { request }: EnableRemote,
+) -> Handled<v1::RemoteAccess> {
     let state = context.read().await?.state;
     let (old, rotates) = (state.remote_api(), request.rotate_ca == Some(true));
     let settings = RemoteApi {
@@ -52,11 +51,10 @@ pub(crate) async fn enable(context: &Context, bytes: &[u8]) -> Result<HttpRespon
     store(context, &state, settings, description).await
 }
 
-/// `DELETE /shoal/v1/remote`
-pub(crate) async fn disable(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn disable(context: &Context, _: DisableRemote) -> Handled<v1::RemoteAccess> {
     let snapshot = context.read().await?;
     let Some(old) = snapshot.state.remote_api() else {
-        return Ok(snapshot.mark(body::json(StatusCode::OK, &remote_json(&snapshot.state))));
+        return Ok(snapshot.mark(Reply::json(&remote_json(&snapshot.state))));
     };
     let settings = RemoteApi { is_enabled: false, ..RemoteApi::clone(old) };
     store(context, &snapshot.state, settings, "disabled remote access".to_owned()).await
@@ -67,12 +65,12 @@ async fn store(
     state: &State,
     settings: RemoteApi,
     description: String,
-) -> Result<HttpResponse, HttpError> {
+) -> Handled<v1::RemoteAccess> {
     let version = state.cluster().ok_or(ApiError::NotInCluster)?.meta.spec_version;
     let (unchanged, write) =
         (Expect::SpecVersion(ObjectId::Cluster, version), Write::RemoteApi(Box::new(settings)));
     context.propose_described_if(vec![unchanged], vec![write], ObjectId::Cluster, description).await?;
-    Ok(body::json(StatusCode::OK, &remote_json(&context.api.state()?)))
+    Ok(Reply::json(&remote_json(&context.api.state()?)))
 }
 
 fn validate(settings: &RemoteApi) -> Result<(), HttpError> {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use shoal_api_types::v1;
+use shoal_api_types::v1::operations::ListSchedules;
 use shoal_model::labels::Schedule;
 use shoal_model::{ScheduleStatus, ScheduledRun, Service, SkippedRuns, Slot, TaskState, Timestamp};
 use shoal_state::store::State;
@@ -10,21 +11,22 @@ use shoal_state::store::State;
 use super::services;
 use crate::clock;
 use crate::context::Context;
-use crate::http::body::{self, HttpResponse};
-use crate::http::error::HttpError;
-use crate::http::query::Query;
+use crate::http::reply::{Handled, Reply};
 
-/// `GET /shoal/v1/schedules?service`: lists all scheduled jobs, or only `service`.
-pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpResponse, HttpError> {
+/// Lists all scheduled jobs, or only `service`.
+pub(crate) async fn list(
+    context: &Context,
+    ListSchedules { service }: ListSchedules,
+) -> Handled<Vec<v1::Schedule>> {
     let snapshot = context.read().await?;
     let state = &snapshot.state;
-    let wanted = match query.get("service") {
+    let wanted = match &service {
         Some(name) => vec![services::resolve(state, name)?],
         None => state.services().cloned().collect(),
     };
     let (state, now) = (state.clone(), clock::now());
     Ok(snapshot
-        .mark(body::list(wanted.into_iter().filter_map(move |service| schedule(&state, &service, now)))))
+        .mark(Reply::list(wanted.into_iter().filter_map(move |service| schedule(&state, &service, now)))))
 }
 
 fn next_run(schedule: &Schedule, status: Option<&ScheduleStatus>, now: Timestamp) -> Option<String> {

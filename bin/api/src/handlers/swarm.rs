@@ -3,6 +3,7 @@
 use hyper::StatusCode;
 use shoal_actors::api::{ApiError, InitOptions, JoinOptions, LocalState};
 use shoal_api_types::JoinTokens;
+use shoal_api_types::v1::operations::SetManagers;
 use shoal_model::labels::DATACENTER;
 use shoal_model::{Cluster, ClusterSpec, ContentId, ObjectId, UnlockKey};
 use shoal_state::auth::{HIDDEN, Permission};
@@ -19,6 +20,7 @@ use crate::http::body::{self, HttpResponse};
 use crate::http::decode::{decode, decode_update};
 use crate::http::error::HttpError;
 use crate::http::query::Query;
+use crate::http::reply::{Handled, Reply};
 use shoal_api_types::{self as types, InitRequest, JoinRequest, SwarmSpec};
 
 /// Maximum number of manager addresses in a request.
@@ -87,9 +89,11 @@ pub(crate) async fn join(context: &Context, bytes: &[u8]) -> Result<HttpResponse
     Ok(body::empty(StatusCode::OK))
 }
 
-/// `POST /shoal/v1/managers`
-pub(crate) async fn set_managers(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let remotes = decode::<types::v1::ManagersRequest>(bytes, "")?.remote_addrs.unwrap_or_default();
+pub(crate) async fn set_managers(
+    context: &Context,
+    SetManagers { request }: SetManagers,
+) -> Handled<Vec<types::Peer>> {
+    let remotes = request.remote_addrs.unwrap_or_default();
     if remotes.is_empty() || remotes.len() > REMOTES_MAX {
         return Err(HttpError::field(
             "RemoteAddrs",
@@ -99,7 +103,7 @@ pub(crate) async fn set_managers(context: &Context, bytes: &[u8]) -> Result<Http
     let found = context.api.set_managers(remotes).await?.into_iter();
     let peers =
         found.map(|(id, addr)| types::Peer { node_id: Some(id.to_string()), addr: Some(addr.to_string()) });
-    Ok(body::json(StatusCode::OK, &peers.collect::<Vec<_>>()))
+    Ok(Reply::json(&peers.collect::<Vec<_>>()))
 }
 
 /// Returns the spec's autolock setting, or `None` if it is unspecified.

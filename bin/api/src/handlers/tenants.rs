@@ -1,7 +1,8 @@
 //! `/shoal/v1/tenants`: the owners of stacks, with their grants and quotas.
 
-use hyper::StatusCode;
+use shoal_api_types::Empty;
 use shoal_api_types::v1;
+use shoal_api_types::v1::operations::{CreateTenant, InspectTenant, ListTenants, RemoveTenant, UpdateTenant};
 use shoal_model::ObjectId;
 use shoal_state::auth::TokenWrite;
 use shoal_state::store::{State, Write};
@@ -11,54 +12,52 @@ use super::tenant_change::{Change, find, new_tenant, prepare, tenant_json};
 use super::users::find_changeable;
 use crate::clock;
 use crate::context::Context;
-use crate::http::body::{self, HttpResponse};
-use crate::http::decode::decode;
 use crate::http::error::HttpError;
+use crate::http::reply::{Handled, Reply};
 
-/// `GET /shoal/v1/tenants`
-pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn list(context: &Context, _: ListTenants) -> Handled<Vec<v1::Tenant>> {
     let snapshot = context.read().await?;
     let state = &snapshot.state;
 
     let tenants: Vec<_> = state.tenants().iter().map(|tenant| tenant_json(state, tenant)).collect();
-    Ok(snapshot.mark(body::list(tenants.into_iter())))
+    Ok(snapshot.mark(Reply::list(tenants.into_iter())))
 }
 
-/// `GET /shoal/v1/tenants/{name}`
-pub(crate) async fn inspect(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn inspect(context: &Context, InspectTenant { name }: InspectTenant) -> Handled<v1::Tenant> {
     let snapshot = context.read().await?;
-    let tenant = find(&snapshot.state, name)?;
+    let tenant = find(&snapshot.state, &name)?;
 
-    Ok(snapshot.mark(body::json(StatusCode::OK, &tenant_json(&snapshot.state, tenant))))
+    Ok(snapshot.mark(Reply::json(&tenant_json(&snapshot.state, tenant))))
 }
 
-/// `POST /shoal/v1/tenants`
-pub(crate) async fn create(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let request: v1::TenantRequest = decode(bytes, "")?;
+pub(crate) async fn create(
+    context: &Context,
+    CreateTenant { request }: CreateTenant,
+) -> Handled<v1::TenantResponse> {
     let state = context.read().await?.state;
     let base = new_tenant(&state, request.name.as_deref().unwrap_or_default())?;
 
     change(context, &state, &base, request).await
 }
 
-/// `POST /shoal/v1/tenants/{name}/update`
-pub(crate) async fn update(context: &Context, name: &str, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let request: v1::TenantRequest = decode(bytes, "")?;
+pub(crate) async fn update(
+    context: &Context,
+    UpdateTenant { name, request }: UpdateTenant,
+) -> Handled<v1::TenantResponse> {
     let state = context.read().await?.state;
-    let base = find(&state, name)?;
+    let base = find(&state, &name)?;
 
     change(context, &state, base, request).await
 }
 
-/// `DELETE /shoal/v1/tenants/{name}`
-pub(crate) async fn remove(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn remove(context: &Context, RemoveTenant { name }: RemoveTenant) -> Handled<Empty> {
     let state = context.read().await?.state;
-    let version = find(&state, name)?.version;
+    let version = find(&state, &name)?.version;
 
     // Writing a tenant without stacks removes it.
     let write = Write::Tenant(Box::new(Tenant { name: name.to_owned(), version, ..Tenant::default() }));
     context.propose_described(write, ObjectId::Cluster, format!("removed tenant {name}")).await?;
-    Ok(body::json(StatusCode::OK, &serde_json::Map::new()))
+    Ok(Reply::empty_object())
 }
 
 async fn change(
@@ -66,7 +65,7 @@ async fn change(
     state: &State,
     base: &Tenant,
     request: v1::TenantRequest,
-) -> Result<HttpResponse, HttpError> {
+) -> Handled<v1::TenantResponse> {
     let is_dry_run = request.dry_run == Some(true);
     let Change { tenant, description, response } = prepare(context, state, base, request)?;
 
@@ -81,7 +80,7 @@ async fn change(
     if !is_dry_run {
         context.propose_described_if(Vec::new(), writes, ObjectId::Cluster, description).await?;
     }
-    Ok(body::json(StatusCode::OK, &response))
+    Ok(Reply::json(&response))
 }
 
 /// Returns an update that changes only the time of a user's last change. A restore drops the users

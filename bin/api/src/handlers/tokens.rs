@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::StatusCode;
+use shoal_api_types::Empty;
 use shoal_api_types::v1;
+use shoal_api_types::v1::operations::{CreateToken, InspectToken, ListTokens, RemoveToken};
 use shoal_model::grants::Grants;
 use shoal_model::{ObjectId, units};
 use shoal_net::pki::sha256;
@@ -13,9 +14,8 @@ use shoal_state::store::{State, Write};
 
 use crate::clock;
 use crate::context::Context;
-use crate::http::body::{self, HttpResponse};
-use crate::http::decode::decode;
 use crate::http::error::HttpError;
+use crate::http::reply::{Handled, Reply};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 pub(super) const LIFETIME_DAYS_MAX: u32 = 3650;
@@ -29,24 +29,23 @@ impl From<TokenError> for HttpError {
     }
 }
 
-/// `GET /shoal/v1/tokens`
-pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn list(context: &Context, _: ListTokens) -> Handled<Vec<v1::ApiToken>> {
     let snapshot = context.read().await?;
     let tokens = snapshot.state.tokens();
     let tokens: Vec<_> = tokens.iter().filter(|it| tokens.user(&it.digest).is_none()).cloned().collect();
-    Ok(snapshot.mark(body::list(tokens.into_iter().map(|token| token_json(&token)))))
+    Ok(snapshot.mark(Reply::list(tokens.into_iter().map(|token| token_json(&token)))))
 }
 
-/// `GET /shoal/v1/tokens/{name}`
-pub(crate) async fn inspect(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn inspect(context: &Context, InspectToken { name }: InspectToken) -> Handled<v1::ApiToken> {
     let snapshot = context.read().await?;
-    let token = token_json(find(&snapshot.state, name)?);
-    Ok(snapshot.mark(body::json(StatusCode::OK, &token)))
+    let token = token_json(find(&snapshot.state, &name)?);
+    Ok(snapshot.mark(Reply::json(&token)))
 }
 
-/// `POST /shoal/v1/tokens`
-pub(crate) async fn create(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let request: v1::CreateTokenRequest = decode(bytes, "")?;
+pub(crate) async fn create(
+    context: &Context,
+    CreateToken { request }: CreateToken,
+) -> Handled<v1::CreateTokenResponse> {
     let name = request.name.unwrap_or_default();
     auth::check_token_name(&name).map_err(|error| HttpError::field("Name", error.to_string()))?;
     let grants = parse_grants(&request.grants.unwrap_or_default())?;
@@ -63,15 +62,14 @@ pub(crate) async fn create(context: &Context, bytes: &[u8]) -> Result<HttpRespon
     let write = Write::Token(TokenWrite::Create(Box::new(token)));
     context.propose_described(write, ObjectId::Cluster, description).await?;
     let response = v1::CreateTokenResponse { name, secret, expires_at: expires_at.map(clock::text) };
-    Ok(body::json(StatusCode::OK, &response))
+    Ok(Reply::json(&response))
 }
 
-/// `DELETE /shoal/v1/tokens/{name}`
-pub(crate) async fn remove(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
-    find(&context.read().await?.state, name)?;
+pub(crate) async fn remove(context: &Context, RemoveToken { name }: RemoveToken) -> Handled<Empty> {
+    find(&context.read().await?.state, &name)?;
     let write = Write::Token(TokenWrite::Remove(name.to_owned()));
     context.propose_described(write, ObjectId::Cluster, format!("removed token {name}")).await?;
-    Ok(body::json(StatusCode::OK, &serde_json::Map::new()))
+    Ok(Reply::empty_object())
 }
 
 /// Finds a token that does not belong to a user.

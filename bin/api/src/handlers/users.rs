@@ -4,8 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::StatusCode;
+use shoal_api_types::Empty;
 use shoal_api_types::v1;
+use shoal_api_types::v1::operations::{
+    CreateUser, InspectUser, ListAuditRecords, ListUsers, RemoveUser, RenewUser, UpdateUser, Whoami,
+};
 use shoal_model::grants::Grants;
 use shoal_model::{AuditKind, ObjectId};
 use shoal_net::pki::sha256;
@@ -21,33 +24,28 @@ use super::tenant_change::{self, Change, new_tenant};
 use super::tokens::{LIFETIME_DAYS_MAX, grants_json, parse_lifetime};
 use crate::clock;
 use crate::context::{Context, TOKEN_PREFIX};
-use crate::http::body::{self, HttpResponse};
-use crate::http::decode::decode;
 use crate::http::error::HttpError;
-use crate::http::query::Query;
+use crate::http::reply::{Handled, Reply};
 
 const DEFAULT_LIFETIME: &str = "90d";
 const DEFAULT_OVERLAP: &str = "7d";
 const DEFAULT_AUDIT_LIMIT: usize = 100;
 
-/// `GET /shoal/v1/users`
-pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn list(context: &Context, _: ListUsers) -> Handled<Vec<v1::User>> {
     let snapshot = context.read().await?;
     let tokens = snapshot.state.tokens();
     let users: Vec<_> =
         tokens.iter().filter_map(|it| Some((tokens.user(&it.digest).cloned()?, it.clone()))).collect();
-    Ok(snapshot.mark(body::list(users.into_iter().map(|(user, token)| user_json(&user, &token)))))
+    Ok(snapshot.mark(Reply::list(users.into_iter().map(|(user, token)| user_json(&user, &token)))))
 }
 
-/// `GET /shoal/v1/users/{name}`
-pub(crate) async fn inspect(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn inspect(context: &Context, InspectUser { name }: InspectUser) -> Handled<v1::User> {
     let snapshot = context.read().await?;
-    let (user, token) = find(&snapshot.state, name)?;
-    Ok(snapshot.mark(body::json(StatusCode::OK, &user_json(user, token))))
+    let (user, token) = find(&snapshot.state, &name)?;
+    Ok(snapshot.mark(Reply::json(&user_json(user, token))))
 }
 
-/// `GET /shoal/v1/whoami`
-pub(crate) async fn whoami(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn whoami(context: &Context, _: Whoami) -> Handled<v1::User> {
     let user = match context.user() {
         // The client may be using credentials that a renewal has replaced.
         Some(user) => {
@@ -62,12 +60,13 @@ pub(crate) async fn whoami(context: &Context) -> Result<HttpResponse, HttpError>
             ..v1::User::default()
         },
     };
-    Ok(body::json(StatusCode::OK, &user))
+    Ok(Reply::json(&user))
 }
 
-/// `POST /shoal/v1/users`
-pub(crate) async fn create(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let request: v1::CreateUserRequest = decode(bytes, "")?;
+pub(crate) async fn create(
+    context: &Context,
+    CreateUser { request }: CreateUser,
+) -> Handled<v1::CreateUserResponse> {
     let name = request.name.clone().unwrap_or_default();
     auth::check_token_name(&name).map_err(|error| HttpError::field("Name", error.to_string()))?;
     // Audit records would not distinguish this user from the local administrator.
@@ -99,7 +98,7 @@ pub(crate) async fn create(context: &Context, bytes: &[u8]) -> Result<HttpRespon
     }
 
     context.propose_described_if(Vec::new(), writes, ObjectId::Cluster, description).await?;
-    Ok(body::json(StatusCode::OK, &response))
+    Ok(Reply::json(&response))
 }
 
 /// Returns the tenant of a new deployer, with the stacks and grants that the request adds to it.
@@ -156,15 +155,16 @@ fn tenant_of_stacks(state: &State, stacks: &[String]) -> Result<Tenant, HttpErro
     Ok(owner.clone())
 }
 
-/// `POST /shoal/v1/users/{name}/renew`
-pub(crate) async fn renew(context: &Context, name: &str, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let request: v1::RenewUserRequest = decode(bytes, "")?;
+pub(crate) async fn renew(
+    context: &Context,
+    RenewUser { name, request }: RenewUser,
+) -> Handled<v1::CreateUserResponse> {
     let overlap = match request.overlap.as_deref().unwrap_or(DEFAULT_OVERLAP) {
         "0" | "0s" => Duration::ZERO,
         text => parse_lifetime("Overlap", text, LIFETIME_DAYS_MAX)?,
     };
     let state = context.read().await?.state;
-    let (base, old) = find_changeable(&state, name)?;
+    let (base, old) = find_changeable(&state, &name)?;
 
     let holder = Holder { name: base.name.clone(), role: base.role.clone(), grants: Arc::clone(&old.grants) };
     let Issued { user, token, mut response } = issue(context, &state, holder, request.expires_in.as_deref())?;
@@ -179,7 +179,7 @@ pub(crate) async fn renew(context: &Context, name: &str, bytes: &[u8]) -> Result
     context
         .propose_described(write, ObjectId::Cluster, format!("renewed the credentials of user {name}"))
         .await?;
-    Ok(body::json(StatusCode::OK, &response))
+    Ok(Reply::json(&response))
 }
 
 /// The user for whom credentials are issued.
@@ -229,11 +229,9 @@ fn issue(
     Ok(Issued { user, token, response })
 }
 
-/// `POST /shoal/v1/users/{name}/update`
-pub(crate) async fn update(context: &Context, name: &str, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let request: v1::UpdateUserRequest = decode(bytes, "")?;
+pub(crate) async fn update(context: &Context, UpdateUser { name, request }: UpdateUser) -> Handled<v1::User> {
     let state = context.read().await?.state;
-    let (base, token) = find_changeable(&state, name)?;
+    let (base, token) = find_changeable(&state, &name)?;
     let old = user_json(base, token);
 
     let role_name = request.role.unwrap_or(old.role);
@@ -262,7 +260,7 @@ pub(crate) async fn update(context: &Context, name: &str, bytes: &[u8]) -> Resul
         let write = TokenWrite::UpdateUser { base: Box::new(base.clone()), role, grants, at: clock::now() };
         context.propose_described(Write::Token(write), ObjectId::Cluster, description).await?;
     }
-    Ok(body::json(StatusCode::OK, &user))
+    Ok(Reply::json(&user))
 }
 
 /// Describes a user's role for an audit record.
@@ -270,24 +268,22 @@ fn describe(v1::User { role, tenant, .. }: &v1::User) -> String {
     tenant.as_ref().map_or_else(|| role.clone(), |tenant| format!("{role} of {tenant}"))
 }
 
-/// `DELETE /shoal/v1/users/{name}`
-pub(crate) async fn remove(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
-    find(&context.read().await?.state, name)?;
+pub(crate) async fn remove(context: &Context, RemoveUser { name }: RemoveUser) -> Handled<Empty> {
+    find(&context.read().await?.state, &name)?;
     let write = Write::Token(TokenWrite::Remove(name.to_owned()));
     context.propose_described(write, ObjectId::Cluster, format!("removed user {name}")).await?;
-    Ok(body::json(StatusCode::OK, &serde_json::Map::new()))
+    Ok(Reply::empty_object())
 }
 
-/// `GET /shoal/v1/audit?user&kind&since&limit`
-pub(crate) async fn audit(context: &Context, query: &Query) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn audit(context: &Context, query: ListAuditRecords) -> Handled<Vec<v1::AuditRecord>> {
     let own = context.restricted_user();
-    let user = query.get("user").or_else(|| own.map(|user| user.name.as_str()));
+    let user = query.user.as_deref().or_else(|| own.map(|user| user.name.as_str()));
     if own.is_some_and(|own| user != Some(&own.name)) {
         return Err(context.deny(Permission::Administer, "reading the audit records of another user"));
     }
-    let kind = query.get("kind").map(parse_kind).transpose()?;
-    let since = query.get("since").map(|text| parse_time("since", text, clock::now())).transpose()?;
-    let limit = query.get("limit").map_or(Ok(DEFAULT_AUDIT_LIMIT), parse_limit)?;
+    let kind = query.kind.as_deref().map(parse_kind).transpose()?;
+    let since = query.since.as_deref().map(|text| parse_time("since", text, clock::now())).transpose()?;
+    let limit = query.limit.as_ref().map_or(Ok(DEFAULT_AUDIT_LIMIT), |it| parse_limit(it.as_str()))?;
     let snapshot = context.read().await?;
     let mut records: Vec<_> = snapshot.state.audit_log().iter().cloned().collect();
     records.retain(|it| {
@@ -308,7 +304,7 @@ pub(crate) async fn audit(context: &Context, query: &Query) -> Result<HttpRespon
             description: record.description.clone(),
         }
     });
-    Ok(snapshot.mark(body::list(newest)))
+    Ok(snapshot.mark(Reply::list(newest)))
 }
 
 fn parse_kind(text: &str) -> Result<AuditKind, HttpError> {

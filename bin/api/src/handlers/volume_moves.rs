@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use axum::body::Body;
 use http_body_util::BodyExt as _;
-use hyper::StatusCode;
 use shoal_api_types::v1;
+use shoal_api_types::v1::operations::{
+    CancelVolumeMoves, ExportVolume, ImportVolume, ListVolumeMoves, MoveVolumes,
+};
 use shoal_control::volume_moves::{MoveError, MoveRequest, cancel_moves, plan_moves};
 use shoal_model::{BoxFuture, MoveId, MoveWrite, NodeId};
 use shoal_state::storage::{self, DataReader, VolumeError};
@@ -17,16 +19,14 @@ use super::nodes;
 use crate::clock;
 use crate::context::Context;
 use crate::convert::volume_move::move_json;
-use crate::http::body::{self, HttpResponse};
-use crate::http::decode::decode;
 use crate::http::download::{IDLE_TIMEOUT, download};
 use crate::http::error::HttpError;
-use crate::http::query::Query;
+use crate::http::input::Upload;
+use crate::http::reply::{Handled, Reply};
 
 /// Time for which a rejected upload is still read, so that the client sees the response instead of
 /// a broken pipe.
 const LINGER: Duration = Duration::from_secs(5);
-const ARCHIVE_TYPE: &str = "application/x-tar";
 
 impl From<MoveError> for HttpError {
     fn from(error: MoveError) -> Self {
@@ -49,18 +49,18 @@ impl From<VolumeError> for HttpError {
     }
 }
 
-/// `GET /shoal/v1/volume-moves`
-pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn list(context: &Context, _: ListVolumeMoves) -> Handled<Vec<v1::VolumeMove>> {
     let snapshot = context.read().await?;
     let mut moves: Vec<_> = snapshot.state.volume_moves().cloned().collect();
     moves.sort_by_key(|it| it.index);
     let state = snapshot.state.clone();
-    Ok(snapshot.mark(body::list(moves.into_iter().map(move |it| move_json(&state, &it)))))
+    Ok(snapshot.mark(Reply::list(moves.into_iter().map(move |it| move_json(&state, &it)))))
 }
 
-/// `POST /shoal/v1/volume-moves`
-pub(crate) async fn start(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let request: v1::MoveRequest = decode(bytes, "")?;
+pub(crate) async fn start(
+    context: &Context,
+    MoveVolumes { request }: MoveVolumes,
+) -> Handled<v1::MoveResponse> {
     let [name, from, to] =
         [request.name, request.from, request.node].map(|it| it.filter(|it| !it.is_empty()));
     if name.is_none() && from.is_none() {
@@ -89,30 +89,32 @@ pub(crate) async fn start(context: &Context, bytes: &[u8]) -> Result<HttpRespons
         let writes = moves.into_iter().map(|it| Write::VolumeMove(Box::new(MoveWrite::Start(it))));
         context.propose(Vec::new(), writes.collect()).await?;
     }
-    Ok(body::json(StatusCode::OK, &response))
+    Ok(Reply::json(&response))
 }
 
-/// `POST /shoal/v1/volumes/{name}/cancel`
-pub(crate) async fn cancel(context: &Context, name: &str, query: &Query) -> Result<HttpResponse, HttpError> {
-    let (step, moves_cancelled) =
-        cancel_moves(&context.read().await?.state, name, query.flag("force"), clock::now())?;
+pub(crate) async fn cancel(
+    context: &Context,
+    CancelVolumeMoves { name, force }: CancelVolumeMoves,
+) -> Handled<v1::CancelMovesResponse> {
+    let (step, moves_cancelled) = cancel_moves(&context.read().await?.state, &name, force, clock::now())?;
     let response = v1::CancelMovesResponse { moves_cancelled };
     context.propose(step.expects, step.writes).await?;
-    Ok(body::json(StatusCode::OK, &response))
+    Ok(Reply::json(&response))
 }
 
-/// `GET /shoal/v1/volumes/{name}/archive`
-pub(crate) async fn export(context: &Context, name: &str, query: &Query) -> Result<HttpResponse, HttpError> {
-    let (volume, is_live) = (name.to_owned(), query.flag("live"));
-    if let Some(node) = export_source(context, name, query.get("node"))? {
+pub(crate) async fn export(
+    context: &Context,
+    ExportVolume { name, node, live }: ExportVolume,
+) -> Handled<v1::Archive> {
+    let volume = name.clone();
+    if let Some(node) = export_source(context, &name, node.as_deref())? {
         let api = Arc::clone(&context.api);
-        let exporting =
-            |mut writer| async move { api.export_volume(node, volume, is_live, &mut writer).await };
-        return Ok(download(ARCHIVE_TYPE, exporting).await?);
+        let exporting = |mut writer| async move { api.export_volume(node, volume, live, &mut writer).await };
+        return Ok(download(exporting).await?);
     }
     let store = context.api.volume_store()?;
-    let exporting = |mut writer| async move { store.export(&volume, is_live, &mut writer).await };
-    download(ARCHIVE_TYPE, exporting).await.map_err(|error| match error {
+    let exporting = |mut writer| async move { store.export(&volume, live, &mut writer).await };
+    download(exporting).await.map_err(|error| match error {
         VolumeError::NotFound(_) if context.api.state().is_err() => HttpError::not_found(format!(
             "volume {name} not found on this node: a manager can export the volumes of all nodes"
         )),
@@ -132,9 +134,9 @@ fn export_source(context: &Context, name: &str, wanted: Option<&str>) -> Result<
     })
 }
 
-struct Upload(Body);
+struct ArchiveReader(Body);
 
-impl DataReader for Upload {
+impl DataReader for ArchiveReader {
     fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
         Box::pin(async {
             let frame = timeout(IDLE_TIMEOUT, self.0.frame()).await.map_err(|error| error.to_string())?;
@@ -144,13 +146,16 @@ impl DataReader for Upload {
     }
 }
 
-/// `PUT /shoal/v1/volumes/{name}/archive`
-pub(crate) async fn import(context: &Context, name: &str, archive: Body) -> Result<HttpResponse, HttpError> {
-    let (store, volume) = (context.api.volume_store(), name.to_owned());
+pub(crate) async fn import(
+    context: &Context,
+    Upload { operation, body: archive }: Upload<ImportVolume>,
+) -> Handled<v1::Created> {
+    let store = context.api.volume_store();
+    let volume = operation.name;
     let id = context.with_rng(MoveId::random);
     // Run in a separate task, so that the partial data is removed even if the client disconnects.
     let importing = tokio::spawn(async move {
-        let mut upload = Upload(archive);
+        let mut upload = ArchiveReader(archive);
         let result = match store {
             Ok(store) => store.import(id, &volume, &mut upload).await.map_err(HttpError::from),
             Err(error) => Err(error.into()),
@@ -159,5 +164,5 @@ pub(crate) async fn import(context: &Context, name: &str, archive: Body) -> Resu
         result
     });
     importing.await.map_err(|error| HttpError::internal(error.to_string()))??;
-    Ok(body::empty(StatusCode::CREATED))
+    Ok(Reply::created())
 }

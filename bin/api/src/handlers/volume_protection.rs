@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use hyper::StatusCode;
 use shoal_actors::repository::Snapshot;
+use shoal_api_types::Empty;
 use shoal_api_types::v1;
+use shoal_api_types::v1::operations::{BackUpVolume, ListVolumeBackups, PromoteReplica, RestoreVolume};
 use shoal_model::labels::VOLUME_BACKUP;
 use shoal_model::{Node, NodeState, ObjectId, VolumeId};
 use shoal_state::plan::Step;
@@ -23,10 +24,9 @@ use crate::clock;
 use crate::context::Context;
 use crate::convert::protection::backup_json;
 use crate::http::body::{self, HttpResponse};
-use crate::http::decode::decode;
 use crate::http::download::IDLE_TIMEOUT;
 use crate::http::error::HttpError;
-use crate::http::query::Query;
+use crate::http::reply::{Handled, Reply};
 
 /// Maximum number of attempts of a takeover, which can conflict with a concurrent placement.
 const TAKEOVER_ATTEMPTS: usize = 3;
@@ -76,12 +76,13 @@ async fn commit_takeover(
     result
 }
 
-/// `POST /shoal/v1/volumes/{name}/promote`
-pub(crate) async fn promote(context: &Context, name: &str, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let request: v1::PromoteRequest = decode(bytes, "")?;
+pub(crate) async fn promote(
+    context: &Context,
+    PromoteReplica { name, request }: PromoteReplica,
+) -> Handled<v1::PromoteResponse> {
     let (state, force) = (context.read().await?.state, request.force == Some(true));
     let node = optional_node(context, &state, request.node.as_deref())?;
-    let chosen = protection::promotion(&state, name, node.as_deref(), force)?;
+    let chosen = protection::promotion(&state, &name, node.as_deref(), force)?;
     let response = v1::PromoteResponse {
         volumes: chosen.group.volumes.iter().cloned().collect(),
         node_id: chosen.node.id.to_string(),
@@ -97,21 +98,20 @@ pub(crate) async fn promote(context: &Context, name: &str, bytes: &[u8]) -> Resu
         let plan = |state: &State| {
             Ok(protection::promote(
                 state,
-                &protection::promotion(state, name, Some(chosen.node), force)?,
+                &protection::promotion(state, &name, Some(chosen.node), force)?,
                 clock::now(),
             ))
         };
-        commit_takeover(context, name, description, plan).await?;
+        commit_takeover(context, &name, description, plan).await?;
     }
-    Ok(body::json(StatusCode::OK, &response))
+    Ok(Reply::json(&response))
 }
 
-/// `POST /shoal/v1/volumes/{name}/backup`
-pub(crate) async fn back_up(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn back_up(context: &Context, BackUpVolume { name }: BackUpVolume) -> Handled<Empty> {
     let state = context.read().await?.state;
-    state.volume(name).ok_or_else(|| TakeoverError::NotFound(name.to_owned()))?;
+    state.volume(&name).ok_or_else(|| TakeoverError::NotFound(name.to_owned()))?;
     require_offsite(&state)?;
-    let group = Group::of(&state, name).filter(|group| group.policy.backup.is_some()).ok_or_else(|| {
+    let group = Group::of(&state, &name).filter(|group| group.policy.backup.is_some()).ok_or_else(|| {
         HttpError::conflict(format!(
             "volume {name} cannot be backed up: expected it on only one node, in a service with the label \
              {VOLUME_BACKUP}"
@@ -126,20 +126,22 @@ pub(crate) async fn back_up(context: &Context, name: &str) -> Result<HttpRespons
     let writes = group.volumes.iter().map(|volume| Work::Backup(volume.clone()).write(WorkChange::Requested));
     let description = format!("requested a backup of volume {}", group.name());
     context.propose_described_if(Vec::new(), writes.collect(), ObjectId::Cluster, description).await?;
-    Ok(body::json(StatusCode::OK, &serde_json::json!({})))
+    Ok(Reply::empty_object())
 }
 
-/// `GET /shoal/v1/volume-backups`
-pub(crate) async fn list_backups(context: &Context, query: &Query) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn list_backups(
+    context: &Context,
+    ListVolumeBackups { volume }: ListVolumeBackups,
+) -> Handled<Vec<v1::VolumeBackup>> {
     let state = context.read().await?.state;
     let mut all = snapshots(context, &state).await?;
     all.retain(|it| {
-        it.volume.as_deref().is_some_and(|name| query.get("volume").is_none_or(|only| only == name))
+        it.volume.as_deref().is_some_and(|name| volume.as_deref().is_none_or(|only| only == name))
     });
-    if let Some(name) = query.get("volume").filter(|name| all.is_empty() && state.volume(name).is_none()) {
+    if let Some(name) = volume.as_deref().filter(|name| all.is_empty() && state.volume(name).is_none()) {
         return Err(TakeoverError::NotFound(name.to_owned()).into());
     }
-    Ok(body::list(all.into_iter().map(|snapshot| backup_json(&snapshot))))
+    Ok(Reply::list(all.into_iter().map(|snapshot| backup_json(&snapshot))))
 }
 
 /// Returns the requested backup of a volume. With `whole_group`, the others of its recovery point
@@ -282,20 +284,18 @@ impl Restore {
     }
 }
 
-/// `POST /shoal/v1/volumes/{name}/restore`. The restore is cancelled if the client disconnects.
+/// The restore is cancelled if the client disconnects.
 pub(crate) async fn restore(
-    context: &Arc<Context>,
-    name: &str,
-    bytes: &[u8],
-) -> Result<HttpResponse, HttpError> {
-    let request: v1::VolumeRestoreRequest = decode(bytes, "")?;
+    context: &Context,
+    RestoreVolume { name, request }: RestoreVolume,
+) -> Handled<v1::Lines<v1::VolumeRestore>> {
     let state = context.read().await?.state;
-    let restore = Restore::plan(context, &state, name, &request).await?;
+    let restore = Restore::plan(context, &state, &name, &request).await?;
     let mut progress = restore.json(&state);
     if request.dry_run == Some(true) {
-        return Ok(body::json(StatusCode::OK, &progress));
+        return Ok(Reply::single_line(&progress));
     }
-    let ((lines, queue), context) = (mpsc::channel(1), Arc::clone(context));
+    let ((lines, queue), context) = (mpsc::channel(1), context.clone());
     tokio::spawn(async move {
         let bytes = Arc::default();
         let mut running = Box::pin(restore.run(&context, &bytes));
@@ -314,7 +314,7 @@ pub(crate) async fn restore(
             }
         }
     });
-    Ok(HttpResponse::new(body::queued(queue)))
+    Ok(Reply::stream(HttpResponse::new(body::queued(queue))))
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use axum::extract::Request;
-use hyper::StatusCode;
 use shoal_api_types::v1;
+use shoal_api_types::v1::operations::{InspectVolume, ListVolumes, PinVolume, UnpinVolume};
 use shoal_model::{Availability, FoundCopy, Node, NodeId, NodeState, VolumeScope};
 use shoal_state::protection::{self, Group, ProtectionAlert};
 use shoal_state::storage::{self, PinError, PinRequest, VolumeStatus, VolumeSummary};
@@ -18,9 +18,9 @@ use crate::convert::docker_names::node_state;
 use crate::convert::protection::status_json;
 use crate::engine::fleet::shares_engine;
 use crate::engine::proxy;
-use crate::http::body::{self, HttpResponse};
-use crate::http::decode::decode;
+use crate::http::body::HttpResponse;
 use crate::http::error::HttpError;
+use crate::http::reply::{Handled, Reply};
 
 /// Maximum number of attempts to pin a volume. A pin can conflict with a concurrent placement by
 /// the scheduler.
@@ -35,43 +35,38 @@ impl From<PinError> for HttpError {
     }
 }
 
-/// `GET /shoal/v1/volumes`
-pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn list(context: &Context, _: ListVolumes) -> Handled<Vec<v1::Volume>> {
     let snapshot = context.read().await?;
     let state = &snapshot.state;
     let summaries = storage::summaries(state);
     let alerts = protection::alerts(state, clock::now());
     let volumes: Vec<_> = summaries.iter().map(|(name, it)| volume_json(state, name, it, &alerts)).collect();
-    Ok(snapshot.mark(body::json(StatusCode::OK, &volumes)))
+    Ok(snapshot.mark(Reply::json(&volumes)))
 }
 
-/// `GET /shoal/v1/volumes/{name}`
-pub(crate) async fn inspect(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+pub(crate) async fn inspect(context: &Context, InspectVolume { name }: InspectVolume) -> Handled<v1::Volume> {
     let snapshot = context.read().await?;
-    let summary = storage::summaries(&snapshot.state).remove(name);
+    let summary = storage::summaries(&snapshot.state).remove(&name);
     let summary = summary.ok_or_else(|| PinError::NotFound(name.to_owned()))?;
     let volume =
-        volume_json(&snapshot.state, name, &summary, &protection::alerts(&snapshot.state, clock::now()));
-    Ok(snapshot.mark(body::json(StatusCode::OK, &volume)))
+        volume_json(&snapshot.state, &name, &summary, &protection::alerts(&snapshot.state, clock::now()));
+    Ok(snapshot.mark(Reply::json(&volume)))
 }
 
-/// `POST /shoal/v1/volumes/{name}/pin`
-pub(crate) async fn pin(context: &Context, name: &str, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
-    let request: v1::PinRequest = decode(bytes, "")?;
+pub(crate) async fn pin(
+    context: &Context,
+    PinVolume { name, request }: PinVolume,
+) -> Handled<v1::PinResponse> {
     for _ in 1..PIN_ATTEMPTS {
-        match try_pin(context, name, &request).await {
+        match try_pin(context, &name, &request).await {
             Err(error) if error == HttpError::out_of_sequence() => {}
             result => return result,
         }
     }
-    try_pin(context, name, &request).await
+    try_pin(context, &name, &request).await
 }
 
-async fn try_pin(
-    context: &Context,
-    volume: &str,
-    request: &v1::PinRequest,
-) -> Result<HttpResponse, HttpError> {
+async fn try_pin(context: &Context, volume: &str, request: &v1::PinRequest) -> Handled<v1::PinResponse> {
     let node = request.node.as_deref().filter(|node| !node.is_empty());
     let node = node.ok_or_else(|| HttpError::field("Node", "missing value: expected a node ID or name"))?;
     let state = context.read().await?.state;
@@ -97,7 +92,7 @@ async fn try_pin(
         warnings: pin_warnings(&state, volume, &node, &step.writes),
     };
     context.propose(step.expects, step.writes).await?;
-    Ok(body::json(StatusCode::OK, &response))
+    Ok(Reply::json(&response))
 }
 
 fn pin_warnings(state: &State, volume: &str, node: &Node, writes: &[Write]) -> Vec<String> {
@@ -124,14 +119,16 @@ fn pin_warnings(state: &State, volume: &str, node: &Node, writes: &[Write]) -> V
     warnings
 }
 
-/// `POST /shoal/v1/volumes/{name}/unpin`
-pub(crate) async fn unpin(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
-    let step = storage::unpin(&context.read().await?.state, name)?;
+pub(crate) async fn unpin(
+    context: &Context,
+    UnpinVolume { name }: UnpinVolume,
+) -> Handled<v1::UnpinResponse> {
+    let step = storage::unpin(&context.read().await?.state, &name)?;
     let removed = step.writes.len();
     if removed > 0 {
         context.propose(step.expects, step.writes).await?;
     }
-    Ok(body::json(StatusCode::OK, &v1::UnpinResponse { pins_removed: removed }))
+    Ok(Reply::json(&v1::UnpinResponse { pins_removed: removed }))
 }
 
 /// `DELETE /volumes/{name}` on the node endpoint. The engine removes the volume, and the cluster

@@ -6,11 +6,13 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
+use shoal_api_types::v1::Binary;
 use shoal_model::BoxFuture;
 use shoal_state::storage::{DataWriter, VolumeError};
 use tokio::sync::mpsc;
 
 use super::body::HttpResponse;
+use super::reply::Reply;
 
 /// Time for which a client may pause while it sends or reads such data.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -28,10 +30,9 @@ impl DataWriter for Download {
 
 /// Responds with the bytes that `produce` writes. A failure after the first ones aborts the
 /// response.
-pub(crate) async fn download<F: Future<Output = Result<(), VolumeError>> + Send + 'static>(
-    content_type: &'static str,
+pub(crate) async fn download<T: Binary, F: Future<Output = Result<(), VolumeError>> + Send + 'static>(
     produce: impl FnOnce(Download) -> F,
-) -> Result<HttpResponse, VolumeError> {
+) -> Result<Reply<T>, VolumeError> {
     let (parts, mut queue) = mpsc::channel(4);
     let producing = produce(Download(parts.clone()));
     tokio::spawn(async move {
@@ -45,6 +46,6 @@ pub(crate) async fn download<F: Future<Output = Result<(), VolumeError>> + Send 
     let rest = futures_util::stream::poll_fn(move |context| queue.poll_recv(context));
     let mut response =
         HttpResponse::new(Body::from_stream(futures_util::stream::iter([Ok(first)]).chain(rest)));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    Ok(response)
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(T::MEDIA_TYPE));
+    Ok(Reply::stream(response))
 }

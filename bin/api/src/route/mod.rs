@@ -5,14 +5,16 @@
 //! 1. [`middleware::count_rejections`] records the outcome.
 //! 2. [`middleware::decode_path`] decodes the path, and checks and removes the API version.
 //! 3. [`authorize::authorize`] identifies the client and decides whether it may send the request.
-//! 4. The router selects a route in [`table`] or in an extension. On a cluster endpoint, the routes
-//!    in [`cluster::routes`] take precedence.
+//! 4. The router selects a route in [`table`], in [`v1`] or in an extension. On a cluster endpoint,
+//!    the routes in [`cluster::routes`] take precedence.
 //! 5. [`middleware::restore_request`] restores the URI that the client sent.
 //! 6. [`middleware::reject_cross_site`] protects the API. Extensions have their own checks.
 
 pub(crate) mod authorize;
 mod middleware;
+mod operation;
 mod table;
+mod v1;
 
 use std::sync::LazyLock;
 
@@ -34,7 +36,7 @@ use crate::http::path::RequestPath;
 
 /// Builds the routes for all listeners.
 pub(crate) fn routers(extensions: Router) -> Routers {
-    let routes = table::api().router.layer(from_fn(middleware::reject_cross_site)).merge(extensions);
+    let routes = table::api().into_router().layer(from_fn(middleware::reject_cross_site)).merge(extensions);
     // These layers wrap the router, because `Router::layer` would run them after routing.
     let service = ServiceBuilder::new()
         .layer(from_fn(middleware::count_rejections))
@@ -46,7 +48,7 @@ pub(crate) fn routers(extensions: Router) -> Routers {
         ServiceBuilder::new().layer(from_fn(middleware::decode_path)).service(finish(table::dry_run()));
     Routers {
         api: BoxCloneSyncService::new(service),
-        node: finish(table::api().router),
+        node: finish(table::api().into_router()),
         dry_run: BoxCloneSyncService::new(dry_run),
     }
 }
@@ -59,8 +61,9 @@ async fn select_endpoint(
     request: Request,
     next: Next,
 ) -> Result<HttpResponse, HttpError> {
-    static ROUTES: LazyLock<Router> =
-        LazyLock::new(|| finish(cluster::routes::all().router.layer(from_fn(middleware::reject_cross_site))));
+    static ROUTES: LazyLock<Router> = LazyLock::new(|| {
+        finish(cluster::routes::all().into_router().layer(from_fn(middleware::reject_cross_site)))
+    });
     let first = path.segment(0);
     let is_shared = matches!(first, "swarm" | "shoal" | "ui") || table::OBJECTS.contains(&first);
     if context.identity.access != Access::Cluster || is_shared {

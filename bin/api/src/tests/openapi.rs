@@ -1,9 +1,23 @@
-//! Checks `docs/reference/openapi.json` against the server.
+//! Checks the declared operations and `docs/reference/openapi.json` against the server.
+
+use std::collections::BTreeSet;
 
 use serde_json::Value;
+use shoal_api_types::v1::operations;
 
 use super::fake::Fake;
 use super::harness::Server;
+use crate::route::all_routes;
+
+#[test]
+fn every_declared_operation_has_a_handler() {
+    let declared = operations::all().map(|it| format!("{} {}", it.method.as_str(), it.path));
+    let declared: BTreeSet<_> = declared.collect();
+    let routed: BTreeSet<_> = all_routes().list().into_iter().filter(|it| it.contains(" /shoal/")).collect();
+
+    assert_eq!(Vec::from_iter(declared.difference(&routed)), [""; 0], "add these to route/v1.rs");
+    assert_eq!(Vec::from_iter(routed.difference(&declared)), [""; 0], "these are not in operations::all");
+}
 
 #[tokio::test]
 async fn every_documented_operation_is_routed() {

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use shoal_api::extension::{HttpError, Query, escape, last_lines, search_logs};
+use shoal_api::extension::{HttpError, last_lines, search_logs};
 use shoal_api_types::v1::LogRecord;
+use shoal_api_types::v1::operations::SearchLogs;
 use shoal_model::TaskId;
 
 use crate::logs::plain;
@@ -40,8 +41,18 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
         "filters",
         markup!(r#"<form class="actions" role="search">{}<button>Search</button></form>"#, fields),
     );
-    let query = FIELDS.map(|(name, _)| format!("{name}={}", escape(visit.parameter(name)))).join("&");
-    let mut results = match search_logs(&visit.context, &Query::parse(Some(&format!("{query}&reverse=1")))?) {
+    let filter = |name| visit.query.get(name).map(str::to_owned);
+    let query = SearchLogs {
+        text: filter("text"),
+        stack: filter("stack"),
+        service: filter("service"),
+        task: filter("task"),
+        since: filter("since"),
+        until: filter("until"),
+        reverse: true,
+        ..SearchLogs::default()
+    };
+    let mut results = match search_logs(&visit.context, &query) {
         Ok(results) => results,
         Err(error) => {
             page.block("error", alert(Tone::Bad, error.message));

@@ -9,6 +9,7 @@ use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use shoal_actors::api::{ApiError, CreateError, CreatedContainer};
 use shoal_api_types::v1;
+use shoal_api_types::v1::operations::{ExplainContainer, ExplainScheduling};
 use shoal_control::scheduler::{Explanation, Scheduler};
 use shoal_model::{AuditKind, ClusterContainer, NodeId, ObjectId, RestrictionCause, is_engine_id};
 use shoal_state::store::{ApplyError, Command, ContainerChange, State};
@@ -24,6 +25,8 @@ use crate::handlers::containers::name_warnings;
 use crate::handlers::explain;
 use crate::http::body::{self, HttpResponse};
 use crate::http::error::HttpError;
+use crate::http::input::Deferred;
+use crate::http::reply::{Handled, Reply};
 use crate::{names, scheduler};
 
 /// Number of generated names to try. Later attempts append a random number to the name.
@@ -193,13 +196,20 @@ async fn frees_anything(context: &Context, before: &State, nodes: Vec<NodeId>) -
         .any(|it| after.container(it.id).is_none()))
 }
 
-/// `POST /shoal/v1/explain/container?name`: evaluates a create request without creating anything.
-pub(crate) async fn explain_request(call: Call) -> Result<HttpResponse, HttpError> {
-    let snapshot = call.context.read().await?;
+/// Evaluates a create request without creating anything.
+pub(crate) async fn explain_request(
+    context: &Context,
+    mut call: Deferred<ExplainContainer>,
+) -> Handled<v1::ContainerExplanation> {
+    // The query and the body are decoded like those of `POST /containers/create`.
+    let query = call.query().clone();
+    let bytes = body::read(call.take_body()).await?;
+
+    let snapshot = context.read().await?;
     let state = &snapshot.state;
-    let mut draft = Draft::new(&call.context, state, None, &call.query, &call.body).await?;
+    let mut draft = Draft::new(context, state, None, &query, &bytes).await?;
     let name = draft.name.clone().unwrap_or_default();
-    let mut container = draft.container(&call.context, name.clone());
+    let mut container = draft.container(context, name.clone());
     let writes = vec![ContainerChange::Create(Box::new(container.clone())).to(&container)];
     state
         .clone()
@@ -213,13 +223,13 @@ pub(crate) async fn explain_request(call: Call) -> Result<HttpResponse, HttpErro
         let nodes = if holders.is_empty() { "no node" } else { "no suitable node" };
         warnings.push(format!("{nodes} has the image {}, so it must be pulled first", draft.spec.image));
         draft.assume_pulled();
-        container = draft.container(&call.context, name);
+        container = draft.container(context, name);
     }
     if let (Some(name), Ok(node)) = (&draft.name, scheduler.choose_node(state, &container)) {
-        check_name_on_engine(&call.context, node, name).await?;
+        check_name_on_engine(context, node, name).await?;
     }
     let explained = v1::ContainerExplanation { warnings, ..explanation(state, &mut scheduler, &container) };
-    Ok(snapshot.mark(body::json(StatusCode::OK, &explained)))
+    Ok(snapshot.mark(Reply::json(&explained)))
 }
 
 /// Fails if the engine of `node` has a container named `name`, which the cluster may not know.
@@ -237,15 +247,25 @@ async fn check_name_on_engine(context: &Context, node: NodeId, name: &str) -> Re
     }
 }
 
-/// `GET /shoal/v1/explain?container`
-pub(crate) async fn explain_existing(context: &Context, wanted: &str) -> Result<HttpResponse, HttpError> {
+/// Explains the placement of a cluster container, or else of a service.
+pub(crate) async fn explain_scheduling(
+    context: &Context,
+    ExplainScheduling { service, container }: ExplainScheduling,
+) -> Handled<v1::OneOf<v1::Explanation, v1::ContainerExplanation>> {
+    match container {
+        Some(container) => Ok(explain_existing(context, &container).await?.into_second()),
+        None => Ok(explain::service(context, service.as_deref()).await?.into_first()),
+    }
+}
+
+async fn explain_existing(context: &Context, wanted: &str) -> Handled<v1::ContainerExplanation> {
     let snapshot = context.read().await?;
     let record = find(context, wanted).await?.record.ok_or_else(|| {
         HttpError::invalid(format!("container {wanted} was not created through the cluster endpoint"))
     })?;
     let mut scheduler = scheduler::build(&snapshot.state).await?;
     let explained = explanation(&snapshot.state, &mut scheduler, &record);
-    Ok(snapshot.mark(body::json(StatusCode::OK, &explained)))
+    Ok(snapshot.mark(Reply::json(&explained)))
 }
 
 fn explanation(

@@ -22,7 +22,7 @@ use serde_json::json;
 use shoal_model::{AuditKind, ClusterContainerSpec, ContainerState, NodeId, TaskId};
 use shoal_state::store::{ContainerChange, State};
 
-pub(crate) use self::create::{explain_existing, explain_request};
+pub(crate) use self::create::{explain_request, explain_scheduling};
 use self::find::{Found, find, no_such_container, node_named};
 use super::images;
 use crate::context::Context;

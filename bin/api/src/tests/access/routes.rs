@@ -1,11 +1,12 @@
-//! Checks every route of the router against every role.
+//! Checks every route of the router against every role. The lists are not derived from the
+//! declarations of the operations, so a wrong access rule must be written twice to pass.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use super::{Team, Token, assert_denied};
-use crate::access::rules::rule;
+use crate::access::rules::{Rule, is_change, needs_quorum, rule};
 use crate::route::all_routes;
 use crate::tests::fake::Fake;
 use crate::tests::harness::Server;
@@ -31,6 +32,12 @@ const DEPLOYER: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply, \
     POST /secrets/create, POST /secrets/{id}/update, DELETE /secrets/{id}, DELETE /secrets/create, \
     POST /configs/create, POST /configs/{id}/update, DELETE /configs/{id}, DELETE /configs/create, \
     POST /networks/create, DELETE /networks/{id}, DELETE /networks/create, DELETE /networks/prune";
+/// The operations whose responses are confidential, so that each request is audited.
+const CONFIDENTIAL: &str = "GET /shoal/v1/backups/{name}, GET /shoal/v1/volumes/{name}/archive";
+/// The operations other than `GET` that change nothing.
+const UNAUDITED: &str = "POST /shoal/v1/plan, POST /shoal/v1/explain/container";
+/// The operations other than `GET` whose users are not confirmed by a quorum beforehand.
+const UNCONFIRMED: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply";
 /// Requests that the router's fallback would pass to an engine.
 const ENGINE: &str = "POST /build, POST /commit, POST /auth, POST /session, POST /grpc, GET /system/df, \
     GET /plugins, POST /plugins/pull, GET /images/json, GET /images/get, POST /images/load, \
@@ -43,7 +50,7 @@ const ENGINE: &str = "POST /build, POST /commit, POST /auth, POST /session, POST
     GET /containers/c%2Fexport%3F/json, GET /containers/../json, GET /shoal/v1/unknown, GET /shoal/v2/whoami";
 
 fn routes() -> Vec<String> {
-    all_routes().listed.iter().map(|(method, pattern)| format!("{method} {pattern}")).collect()
+    all_routes().list()
 }
 
 fn example(route: &str) -> (&str, String) {
@@ -74,6 +81,22 @@ fn every_route_has_a_rule() {
     }
     for listed in VIEWER.split(", ").chain(DEPLOYER.split(", ")) {
         assert!(routes.iter().any(|route| route == listed), "{listed} is not a route");
+    }
+}
+
+#[test]
+fn operations_are_audited_and_confirmed_unless_listed() {
+    for route in routes().iter().filter(|route| route.contains(" /shoal/")) {
+        let (method, path) = example(route);
+        let segments: Vec<_> = path.split('/').skip(1).collect();
+        let is_write = method != "GET";
+        let is_confidential = lists(CONFIDENTIAL, route);
+
+        assert_eq!(rule(method, &segments) == Some(Rule::Confidential), is_confidential, "{route}");
+        assert_eq!(is_change(method, &segments), is_write && !lists(UNAUDITED, route), "{route}");
+
+        let is_confirmed = is_confidential || is_write && !lists(UNCONFIRMED, route);
+        assert_eq!(needs_quorum(method, &segments), is_confirmed, "{route}");
     }
 }
 
