@@ -6,7 +6,10 @@ use clap::Parser as _;
 use clap_complete::CompletionCandidate;
 use clap_complete::env::Shells;
 use serde::de::DeserializeOwned;
-use shoal_api_types::v1::{ApiToken, Container, PeerDatacenter, Tenant, User, Volume};
+use shoal_api_types::v1::Operation;
+use shoal_api_types::v1::operations::{
+    ListContainers, ListPeers, ListTenants, ListTokens, ListUsers, ListVolumes,
+};
 use shoal_api_types::{Network, Node, Service};
 
 use crate::client::Client;
@@ -45,33 +48,40 @@ pub(crate) fn networks() -> Vec<CompletionCandidate> {
 }
 
 pub(crate) fn volumes() -> Vec<CompletionCandidate> {
-    named("/shoal/v1/volumes", |volume: &Volume| &volume.name)
+    listed(ListVolumes {}, |volume| &volume.name)
 }
 
 pub(crate) fn tokens() -> Vec<CompletionCandidate> {
-    named("/shoal/v1/tokens", |token: &ApiToken| &token.name)
+    listed(ListTokens {}, |token| &token.name)
 }
 
 pub(crate) fn users() -> Vec<CompletionCandidate> {
-    named("/shoal/v1/users", |user: &User| &user.name)
+    listed(ListUsers {}, |user| &user.name)
 }
 
 pub(crate) fn tenants() -> Vec<CompletionCandidate> {
-    named("/shoal/v1/tenants", |tenant: &Tenant| &tenant.name)
+    listed(ListTenants {}, |tenant| &tenant.name)
 }
 
 pub(crate) fn peers() -> Vec<CompletionCandidate> {
-    named("/shoal/v1/peers", |peer: &PeerDatacenter| &peer.name)
+    listed(ListPeers {}, |peer| &peer.name)
 }
 
 pub(crate) fn containers() -> Vec<CompletionCandidate> {
-    named("/shoal/v1/containers", |container: &Container| &container.name)
+    listed(ListContainers { node: None }, |container| &container.name)
 }
 
 pub(crate) fn stacks() -> Vec<CompletionCandidate> {
     named("/services", |service: &Service| {
         service.spec().labels().get(STACK_LABEL).map_or("", String::as_str)
     })
+}
+
+fn listed<T: DeserializeOwned>(
+    operation: impl Operation<Response = Vec<T>>,
+    name: fn(&T) -> &str,
+) -> Vec<CompletionCandidate> {
+    named(&operation.encode().target, name)
 }
 
 fn named<T: DeserializeOwned>(path: &str, name: fn(&T) -> &str) -> Vec<CompletionCandidate> {

@@ -1,9 +1,9 @@
 //! Reads the results of a search of the retained logs.
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use http_body_util::BodyExt as _;
-use hyper::Method;
 use shoal_api_types::v1::LogRecord;
+use shoal_api_types::v1::operations::SearchLogs;
 
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
@@ -14,11 +14,10 @@ const RECORD_BYTES_MAX: usize = 1 << 20;
 /// Passes the records to `take` as they arrive, until it returns `false`.
 pub(crate) async fn search(
     client: &Client,
-    query: &str,
+    query: SearchLogs,
     mut take: impl FnMut(Vec<LogRecord>) -> bool,
 ) -> Outcome {
-    let mut body =
-        client.open(Method::GET, &format!("/shoal/v1/logs?{query}"), &[], Bytes::new()).await?.into_body();
+    let mut body = client.call_for_stream(query).await?;
     let mut buffer = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let Ok(frame) = frame else { return Err(client.interrupted("log stream").await) };
@@ -34,13 +33,13 @@ pub(crate) async fn search(
 }
 
 /// Returns the last `count` lines of a search in the order of time, with the reports of missing nodes.
-pub(crate) async fn last(client: &Client, query: &str, count: u32) -> Outcome<Vec<LogRecord>> {
+pub(crate) async fn last(client: &Client, query: SearchLogs, count: u32) -> Outcome<Vec<LogRecord>> {
     let mut found = Vec::new();
     let take = |records| {
         found.extend::<Vec<LogRecord>>(records);
         true
     };
-    search(client, &format!("{query}&reverse=1&limit={count}"), take).await?;
+    search(client, SearchLogs { reverse: true, limit: Some(count.into()), ..query }, take).await?;
     found.reverse();
     Ok(found)
 }

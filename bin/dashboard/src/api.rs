@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use shoal_api::extension::{Context, HttpError, read_body};
+use shoal_api_types::v1::{Binary, Operation};
 use shoal_stack::api::{Request, Transport, plain};
 use shoal_stack::{Cause, Error};
 
@@ -16,6 +17,15 @@ use crate::visit::Visit;
 const ERROR_BYTES_MAX: usize = 64 << 10;
 
 impl Visit {
+    /// Calls one of Shoal's operations.
+    pub(crate) async fn call<O>(&self, operation: O) -> Result<O::Response, HttpError>
+    where
+        O: Operation<Upload = (), Response: DeserializeOwned>,
+    {
+        let Request { method, path, body, .. } = Request::of(&operation);
+        call(&self.context, method, &path, &body).await
+    }
+
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, HttpError> {
         call(&self.context, Method::GET, path, &Value::Null).await
     }
@@ -83,6 +93,15 @@ pub(crate) fn http_error(error: impl Into<Error>) -> HttpError {
         Error::Transport(_) => StatusCode::BAD_GATEWAY,
     };
     HttpError { status, message: error.to_string() }
+}
+
+/// Calls one of Shoal's operations that has no request body, and returns the unread file.
+pub(crate) async fn fetch_file(
+    context: &Context,
+    operation: impl Operation<Upload = (), Response: Binary>,
+) -> Result<Body, HttpError> {
+    let Request { method, path, .. } = Request::of(&operation);
+    send(context, method, &path, Body::empty()).await
 }
 
 /// Like `Context::call`, for a request or a response that is not JSON. Returns the response's body.

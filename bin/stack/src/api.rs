@@ -6,13 +6,12 @@ use async_trait::async_trait;
 use hyper::{Method, StatusCode};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use serde_json::{Value, json};
-use shoal_api_types::v1::{CallResponse, PlanRequest, PlanResponse, PlannedCall};
+use serde_json::Value;
+use shoal_api_types::v1::operations::CreatePlan;
+pub use shoal_api_types::v1::percent_encode as encode;
+use shoal_api_types::v1::{self, CallResponse, Encoded, Operation, PlanRequest, PlanResponse, PlannedCall};
 
 use crate::{Error, Result};
-
-/// Path of the endpoint for dry runs.
-pub const PLAN_PATH: &str = "/shoal/v1/plan";
 
 /// Connects this package to a cluster and to the user.
 #[async_trait]
@@ -37,6 +36,12 @@ pub struct Request {
 }
 
 impl Request {
+    /// Returns the request for one of Shoal's operations, which must not have header parameters.
+    pub fn of(operation: &impl Operation<Upload = ()>) -> Self {
+        let Encoded { method, target, body, .. } = operation.encode();
+        Self { method: http_method(method), path: target, registry_auth: None, body }
+    }
+
     pub fn post(path: impl Into<String>, body: Value) -> Self {
         Self { method: Method::POST, path: path.into(), registry_auth: None, body }
     }
@@ -64,6 +69,24 @@ impl Request {
     }
 }
 
+/// Converts the method of an operation.
+pub fn http_method(method: v1::Method) -> Method {
+    match method {
+        v1::Method::Get => Method::GET,
+        v1::Method::Post => Method::POST,
+        v1::Method::Put => Method::PUT,
+        v1::Method::Delete => Method::DELETE,
+    }
+}
+
+/// Calls one of Shoal's operations.
+pub async fn call<O>(api: &dyn Transport, operation: O) -> Result<O::Response>
+where
+    O: Operation<Upload = (), Response: DeserializeOwned>,
+{
+    decode(&Request::of(&operation).send(api).await?)
+}
+
 /// Fetches an object.
 pub async fn get<T: DeserializeOwned>(api: &dyn Transport, path: &str) -> Result<T> {
     decode(&Request::get(path).send(api).await?)
@@ -82,29 +105,27 @@ pub fn decode<T: DeserializeOwned>(json: &Value) -> Result<T> {
 /// Returns the response that each request would get if they were sent in order, without changing
 /// anything. With the same `seed`, the same requests create objects with the same IDs.
 pub async fn dry_run(api: &dyn Transport, seed: u64, requests: &[Request]) -> Result<Vec<Result<Value>>> {
-    let plan = post_plan(api, "validate=true", seed, requests).await?;
+    let plan =
+        call(api, CreatePlan { validate: true, forecast: false, request: plan_request(seed, requests) })
+            .await?;
     Ok(plan.responses.into_iter().map(outcome).collect())
 }
 
 /// Predicts the effects of the requests, and returns a plan that applies them atomically. Fails if
 /// one of them would be rejected.
 pub(crate) async fn forecast(api: &dyn Transport, seed: u64, requests: &[Request]) -> Result<PlanResponse> {
-    let plan = post_plan(api, "forecast=true", seed, requests).await?;
+    let plan =
+        call(api, CreatePlan { validate: false, forecast: true, request: plan_request(seed, requests) })
+            .await?;
     for response in &plan.responses {
         outcome(response.clone())?;
     }
     Ok(plan)
 }
 
-async fn post_plan(
-    api: &dyn Transport,
-    query: &str,
-    seed: u64,
-    requests: &[Request],
-) -> Result<PlanResponse> {
+fn plan_request(seed: u64, requests: &[Request]) -> PlanRequest {
     let calls = requests.iter().map(Request::planned).collect();
-    let body = json!(PlanRequest { seed: Some(seed), calls: Some(calls), ..PlanRequest::default() });
-    decode(&Request::post(format!("{PLAN_PATH}?{query}"), body).send(api).await?)
+    PlanRequest { seed: Some(seed), calls: Some(calls), ..PlanRequest::default() }
 }
 
 fn outcome(CallResponse { status, body }: CallResponse) -> Result<Value> {
@@ -129,18 +150,6 @@ pub fn plain(message: &str) -> &str {
         .strip_prefix("rpc error: code = ")
         .and_then(|rest| Some(rest.split_once(" desc = ")?.1))
         .unwrap_or(message)
-}
-
-/// Percent-encodes a path segment or query value.
-pub fn encode(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => out.push(byte as char),
-            _ => out.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    out
 }
 
 /// Builds Docker's `filters=` query parameter from filter names and their values.

@@ -1,5 +1,6 @@
 //! API client: encodes requests, decodes responses and errors, and implements dry runs.
 
+mod operations;
 pub(crate) mod planning;
 
 use std::io::Read;
@@ -132,21 +133,10 @@ impl Client {
         headers: &[(&str, String)],
         body: &Value,
     ) -> Result<Value, ClientError> {
-        let body = if body.is_null() { Bytes::new() } else { Bytes::from(body.to_string()) };
         let mut all = vec![("content-type", "application/json".to_owned())];
         all.extend_from_slice(headers);
-        let response = self.send(Method::POST, path, &all, body).await?;
+        let response = self.send(Method::POST, path, &all, json_bytes(body)).await?;
         if response.body.iter().all(u8::is_ascii_whitespace) { Ok(Value::Null) } else { self.json(&response) }
-    }
-
-    /// Posts `body` as JSON and deserializes the response.
-    pub(crate) async fn post_as<T: DeserializeOwned>(
-        &self,
-        path: &str,
-        body: &impl serde::Serialize,
-    ) -> Outcome<T> {
-        let response = self.post(path, &serde_json::json!(body)).await?;
-        Ok(serde_json::from_value(response).map_err(|error| self.invalid_response(error))?)
     }
 
     /// Sends a DELETE request.
@@ -205,7 +195,7 @@ impl Client {
 
     /// Sends a request whose body is read from `input`. There is no timeout, because the body can
     /// be of any size.
-    pub(crate) async fn upload(
+    async fn upload(
         &self,
         method: Method,
         path: &str,
@@ -284,6 +274,11 @@ impl Client {
     fn invalid_response(&self, why: impl ToString) -> ClientError {
         ClientError::InvalidResponse { host: self.host().to_string(), why: why.to_string() }
     }
+}
+
+/// Encodes a JSON body. Null stands for an empty one.
+fn json_bytes(body: &Value) -> Bytes {
+    if body.is_null() { Bytes::new() } else { Bytes::from(body.to_string()) }
 }
 
 fn is_error(status: StatusCode) -> bool {

@@ -3,17 +3,20 @@
 
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
-use serde_json::{Value, json};
-use shoal_api_types::v1::{CallResponse, Plan, PlanRequest, PlanResponse, PlannedCall};
-use shoal_stack::api::PLAN_PATH;
+use serde_json::Value;
+use shoal_api_types::v1::operations::{CreatePlan, ListSchedules};
+use shoal_api_types::v1::{
+    CallResponse, Encoded, Operation as _, Plan, PlanRequest, PlanResponse, PlannedCall,
+};
+use shoal_stack::api::http_method;
 use tokio::sync::Mutex;
 
-use crate::client::{ApiResponse, Client};
+use crate::client::{ApiResponse, Client, json_bytes};
 use crate::error::{ClientError, rejected};
 
 /// Path prefixes whose reads can be affected by planned changes. Other reads bypass the dry run.
 const PLANNED_PATH_PREFIXES: [&str; 6] =
-    ["/services", "/nodes", "/tasks", "/secrets", "/configs", "/shoal/v1/schedules"];
+    ["/services", "/nodes", "/tasks", "/secrets", "/configs", ListSchedules::DECLARATION.path];
 
 fn request(calls: Vec<PlannedCall>) -> PlanRequest {
     PlanRequest { calls: Some(calls), ..PlanRequest::default() }
@@ -54,13 +57,15 @@ impl Planning {
         let is_read = method == Method::GET;
         let is_affected = !calls.is_empty() && PLANNED_PATH_PREFIXES.iter().any(|it| path.starts_with(it));
         // A command's own dry run changes nothing, so it is not a part of the plan.
-        if is_read && !is_affected || path.starts_with(PLAN_PATH) {
+        if is_read && !is_affected || path.starts_with(CreatePlan::DECLARATION.path) {
             drop(calls);
             return client.send_direct(method, path, headers, body).await;
         }
         let body: Value = serde_json::from_slice(&body).unwrap_or_default();
         calls.push(call(&method, path, headers, body));
-        let response = self.post_plan(client, "", request(calls.clone())).await;
+        let response = self
+            .post_plan(client, CreatePlan { request: request(calls.clone()), ..CreatePlan::default() })
+            .await;
         let response = response.and_then(|plan_response| last_response(&plan_response));
         if is_read || response.is_err() {
             calls.pop();
@@ -78,24 +83,19 @@ impl Planning {
     ) -> Result<PlanResponse, ClientError> {
         let calls = self.calls.lock().await;
         let body = PlanRequest { lost: Some(lost.to_vec()), plan, ..request(calls.clone()) };
-        let plan_response = self.post_plan(client, "?forecast=true", body).await?;
+        let plan_response =
+            self.post_plan(client, CreatePlan { forecast: true, validate: false, request: body }).await?;
         // Check the responses again: the cluster may have changed since each call was first
         // planned.
         plan_response.responses.iter().map(parse_response).collect::<Result<Vec<_>, _>>()?;
         Ok(plan_response)
     }
 
-    async fn post_plan(
-        &self,
-        client: &Client,
-        query: &str,
-        request: PlanRequest,
-    ) -> Result<PlanResponse, ClientError> {
-        let body = json!(PlanRequest { seed: Some(self.seed), ..request });
-        let path = format!("{PLAN_PATH}{query}");
-        let headers = [("content-type", "application/json".to_owned())];
-        let response =
-            client.send_direct(Method::POST, &path, &headers, Bytes::from(body.to_string())).await?;
+    async fn post_plan(&self, client: &Client, mut plan: CreatePlan) -> Result<PlanResponse, ClientError> {
+        plan.request.seed = Some(self.seed);
+
+        let Encoded { method, target, headers, body } = plan.encode();
+        let response = client.send_direct(http_method(method), &target, &headers, json_bytes(&body)).await?;
         client.json(&response)
     }
 }
@@ -105,10 +105,7 @@ fn last_response(plan_response: &PlanResponse) -> Result<ApiResponse, ClientErro
 }
 
 fn parse_response(response: &CallResponse) -> Result<ApiResponse, ClientError> {
-    let body = match &response.body {
-        Value::Null => Bytes::new(),
-        body => Bytes::from(body.to_string()),
-    };
+    let body = json_bytes(&response.body);
     match StatusCode::from_u16(response.status).ok() {
         Some(status) if status.is_success() => Ok(ApiResponse { body }),
         status => Err(rejected(status.unwrap_or_default(), &body)),

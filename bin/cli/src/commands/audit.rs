@@ -1,16 +1,17 @@
 //! `shoal audit`: lists changes, exec sessions, logins and denials.
 
 use shoal_api_types::v1::AuditRecord;
+use shoal_api_types::v1::operations::ListAuditRecords;
 
 use super::logs::parse_time;
 use crate::args::AuditArgs;
-use crate::client::{Client, encode};
+use crate::client::Client;
 use crate::error::Outcome;
-use crate::objects::{WithJson, get_list, without_json};
+use crate::objects::without_json;
 use crate::output::{self, Format};
 
 pub(crate) async fn run(client: &Client, args: &AuditArgs) -> Outcome {
-    let records: Vec<WithJson<AuditRecord>> = get_list(client, &path(args)?).await?;
+    let records = client.list_with_json(query(args)?).await?;
     output::print(&match args.format {
         Format::Json => output::json(&records),
         Format::Table => table(without_json(records)),
@@ -18,12 +19,16 @@ pub(crate) async fn run(client: &Client, args: &AuditArgs) -> Outcome {
     Ok(())
 }
 
-fn path(args: &AuditArgs) -> Outcome<String> {
+fn query(args: &AuditArgs) -> Outcome<ListAuditRecords> {
     let since = args.since.as_deref().map(|since| parse_time(since, crate::clock::now())).transpose()?;
     let seconds = since.as_deref().and_then(|since| since.split('.').next());
-    let filters = [("user", args.user.as_deref()), ("kind", args.kind.as_deref()), ("since", seconds)];
-    let filters = filters.into_iter().filter_map(|(name, value)| Some(format!("&{name}={}", encode(value?))));
-    Ok(format!("/shoal/v1/audit?limit={}{}", args.limit, filters.collect::<String>()))
+
+    Ok(ListAuditRecords {
+        user: args.user.clone(),
+        kind: args.kind.clone(),
+        since: seconds.map(str::to_owned),
+        limit: Some(args.limit.into()),
+    })
 }
 
 fn table(records: Vec<AuditRecord>) -> String {
@@ -37,12 +42,14 @@ fn table(records: Vec<AuditRecord>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use shoal_api_types::v1::Operation as _;
+
     use super::*;
 
     #[test]
     fn filters_are_encoded_and_since_has_whole_seconds() {
         let (user, since) = (Some("a&b".into()), Some("17.5".into()));
         let args = AuditArgs { user, kind: None, since, limit: 5, format: Format::Table };
-        assert_eq!(path(&args).unwrap(), "/shoal/v1/audit?limit=5&user=a%26b&since=17");
+        assert_eq!(query(&args).unwrap().encode().target, "/shoal/v1/audit?user=a%26b&since=17&limit=5");
     }
 }

@@ -6,26 +6,24 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use hyper::Method;
-use shoal_api_types::Empty;
+use shoal_api_types::v1::operations::{
+    CreateBackup, DownloadBackup, DownloadOffsiteBackup, FollowRestore, GetBackupKey, GetRestoreStatus,
+    ListBackups, RestoreBackup, ResumeAfterRestore, VerifyBackup,
+};
 use shoal_api_types::v1::{
-    BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, RestoreStatus,
-    ResumeRequest, Unrecovered,
+    Backup, BackupContents, BackupKeyRequest, BackupList, RestoreStatus, ResumeRequest, Unrecovered,
 };
 use shoal_model::units::format_size;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::backup_destination;
 use crate::args::{BackupCommand, BackupFile, ListArgs};
-use crate::client::{Client, encode};
+use crate::client::Client;
 use crate::connection::RequestBody;
 use crate::error::{CliError, Outcome};
 use crate::output::{self, Format};
 
-const BACKUPS: &str = "/shoal/v1/backups";
-const RESTORE: &str = "/shoal/v1/restore";
 const KEY_BYTES_MAX: u64 = 1024;
 /// How long a download may receive no data.
 const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,14 +40,14 @@ pub(crate) async fn run(client: &Client, subcommand: BackupCommand) -> Outcome {
     match subcommand {
         BackupCommand::Key { rotate } => {
             let request = BackupKeyRequest { rotate: Some(rotate) };
-            let response: BackupKey = client.post_as("/shoal/v1/backup-key", &request).await?;
+            let response = client.call(GetBackupKey { request }).await?;
             output::print(&response.key);
             if response.created {
                 print_status!("Store this key outside the cluster. No backup can be restored without it.");
             }
         }
         BackupCommand::Create { output } => {
-            let backup: Backup = client.post_as(BACKUPS, &Empty {}).await?;
+            let backup = client.call(CreateBackup {}).await?;
             if let Some(path) = output {
                 download(client, &backup.name, &path).await?;
             }
@@ -62,22 +60,17 @@ pub(crate) async fn run(client: &Client, subcommand: BackupCommand) -> Outcome {
         BackupCommand::Download {
             output, from: Some(url), key_file: Some(key_file), credentials, ..
         } => {
-            let request = output::json(&backup_destination::request(url, credentials)?);
-            let headers =
-                [("content-type", "application/json".to_owned()), (BACKUP_KEY_HEADER, key_in(&key_file)?)];
+            let request = backup_destination::request(url, credentials)?;
+            let key = key_in(&key_file)?;
             let client = client.clone().with_timeout(backup_destination::RESTIC_TIMEOUT);
-            let response =
-                client.open(Method::POST, &format!("{RESTORE}/download"), &headers, request.into()).await?;
-            save(response.into_body(), &output).await?;
+            save(client.call_for_stream(DownloadOffsiteBackup { key, request }).await?, &output).await?;
             output::print(&format!("Downloaded the newest backup of the cluster to {}.", output.display()));
         }
-        BackupCommand::Ls { list } => ls(&client.get_as(BACKUPS).await?, &list),
+        BackupCommand::Ls { list } => ls(&client.call(ListBackups {}).await?, &list),
         BackupCommand::Download { name, output, .. } => {
             let name = match name {
                 Some(name) => Some(name),
-                None => {
-                    client.get_as::<BackupList>(BACKUPS).await?.backups.into_iter().next().map(|it| it.name)
-                }
+                None => client.call(ListBackups {}).await?.backups.into_iter().next().map(|it| it.name),
             };
             let name = name
                 .ok_or_else(|| CliError::failed("this manager has no backups: run `shoal backup create`"))?;
@@ -85,21 +78,21 @@ pub(crate) async fn run(client: &Client, subcommand: BackupCommand) -> Outcome {
             output::print(&name);
         }
         BackupCommand::Verify { backup } => {
-            let contents = upload(client, &format!("{RESTORE}/verify"), &backup).await?;
+            let contents = verify(client, &backup).await?;
             output::print(&format!("The backup is intact: {}.", describe(&contents)));
         }
         BackupCommand::Restore { backup, trial: true, .. } => {
-            output::print(&trial_text(&upload(client, &format!("{RESTORE}/verify"), &backup).await?));
+            output::print(&trial_text(&verify(client, &backup).await?));
         }
         BackupCommand::Restore { backup, advertise_addr, detach, .. } => {
             restore(client, &backup, advertise_addr.as_deref(), detach).await?;
         }
         BackupCommand::Follow => {
-            client.post(&format!("{RESTORE}/follow"), &serde_json::Value::Null).await?;
+            client.call(FollowRestore {}).await?;
             output::print("This node now follows the restored cluster.");
         }
         BackupCommand::Status { format, wait } => {
-            let mut status: RestoreStatus = client.get_as(RESTORE).await?;
+            let mut status = client.call(GetRestoreStatus {}).await?;
             if wait && !is_complete(&status) {
                 // Some of these need a command, which the user can run in the meantime.
                 let waiting = [&status.awaited_nodes, &status.held_services, &status.waiting_services];
@@ -124,8 +117,10 @@ async fn restore(
     advertise_addr: Option<&str>,
     detach: bool,
 ) -> Outcome {
-    let query = advertise_addr.map(|addr| format!("?advertise={}", encode(addr))).unwrap_or_default();
-    let contents = upload(client, &format!("{RESTORE}{query}"), backup).await?;
+    let key = key_in(&backup.key_file)?;
+    let advertise = advertise_addr.map(str::to_owned);
+    let contents = client.call_with_upload(RestoreBackup { key, advertise }, open(backup)?).await?;
+
     output::print(&format!("This node is now the manager of {}.", describe(&contents)));
     print_status!("The join tokens have changed. {NOT_RESTORED}");
     if contents.autolock {
@@ -158,10 +153,10 @@ async fn restore(
 }
 
 async fn resume(client: &Client, services: Vec<String>, nodes: Vec<String>) -> Outcome {
-    let mut released = client.get_as::<RestoreStatus>(RESTORE).await?.held_services;
+    let mut released = client.call(GetRestoreStatus {}).await?.held_services;
     released.retain(|held| services.contains(&held.name) || services.contains(&held.id));
     let request = ResumeRequest { services: Some(services), nodes: Some(nodes) };
-    client.post_as::<RestoreStatus>(&format!("{RESTORE}/resume"), &request).await?;
+    client.call(ResumeAfterRestore { request }).await?;
     output::print(&status_text(
         &wait_for(client, SETTLE_TIMEOUT, |it| it.waiting_services.is_empty()).await?,
     ));
@@ -194,9 +189,7 @@ fn ls(status: &BackupList, list: &ListArgs) {
 }
 
 async fn download(client: &Client, name: &str, path: &Path) -> Outcome {
-    let response =
-        client.open(Method::GET, &format!("{BACKUPS}/{}", encode(name)), &[], Bytes::new()).await?;
-    save(response.into_body(), path).await
+    save(client.call_for_stream(DownloadBackup { name: name.to_owned() }).await?, path).await
 }
 
 async fn save(content: impl RequestBody + Unpin, path: &Path) -> Outcome {
@@ -228,11 +221,13 @@ async fn write_new(path: &Path, mut content: impl RequestBody + Unpin) -> io::Re
     written.await.inspect_err(|_| drop(std::fs::remove_file(&partial)))
 }
 
-async fn upload(client: &Client, path: &str, backup: &BackupFile) -> Outcome<BackupContents> {
+async fn verify(client: &Client, backup: &BackupFile) -> Outcome<BackupContents> {
     let key = key_in(&backup.key_file)?;
-    let file = File::open(&backup.file).map_err(|error| unreadable(&backup.file, &error))?;
-    let headers = [("content-type", "application/octet-stream".to_owned()), (BACKUP_KEY_HEADER, key)];
-    Ok(client.json(&client.upload(Method::POST, path, &headers, file).await?)?)
+    client.call_with_upload(VerifyBackup { key }, open(backup)?).await
+}
+
+fn open(backup: &BackupFile) -> Outcome<Box<dyn Read + Send>> {
+    Ok(Box::new(File::open(&backup.file).map_err(|error| unreadable(&backup.file, &error))?))
 }
 
 pub(super) fn unreadable(path: &Path, error: &io::Error) -> CliError {
@@ -262,7 +257,7 @@ async fn wait_for(
 ) -> Outcome<RestoreStatus> {
     let deadline = Instant::now() + limit;
     loop {
-        let status: RestoreStatus = client.get_as(RESTORE).await?;
+        let status = client.call(GetRestoreStatus {}).await?;
         if is_final(&status) || Instant::now() >= deadline {
             return Ok(status);
         }
@@ -340,6 +335,8 @@ fn status_text(status: &RestoreStatus) -> String {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
 
     #[tokio::test]

@@ -5,7 +5,9 @@ use std::io::Read as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use serde_json::Value;
+use shoal_api_types::v1::operations::{
+    GetBackupDestination, RemoveBackupDestination, SetBackupDestination, UploadBackup, VerifyBackups,
+};
 use shoal_api_types::v1::{BackupDestination, DestinationRequest, WorkStatus};
 use shoal_model::units::format_duration;
 
@@ -16,7 +18,6 @@ use crate::error::{CliError, Outcome};
 use crate::output::{self, Format};
 use crate::progress::{follow_work, work_text};
 
-const PATH: &str = "/shoal/v1/backup-destination";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The limit for a request that makes managers run restic several times.
 pub(super) const RESTIC_TIMEOUT: Duration = Duration::from_secs(660);
@@ -27,8 +28,8 @@ pub(super) async fn run(client: &Client, subcommand: DestinationCommand) -> Outc
         DestinationCommand::Set { url, credentials, verify_interval } => {
             let request = DestinationRequest { verify_interval, ..request(url, credentials)? };
             print_status!("Checking the destination...");
-            let set: BackupDestination =
-                client.clone().with_timeout(RESTIC_TIMEOUT).post_as(PATH, &request).await?;
+            let set =
+                client.clone().with_timeout(RESTIC_TIMEOUT).call(SetBackupDestination { request }).await?;
             await_upload(client, &WAITING).await?;
             output::print(&format!(
                 "Backups now go to {}, and the cluster is backed up there. To back up a service's volumes, \
@@ -37,7 +38,7 @@ pub(super) async fn run(client: &Client, subcommand: DestinationCommand) -> Outc
             ));
         }
         DestinationCommand::Inspect { format } => {
-            let destination: BackupDestination = client.get_as(PATH).await?;
+            let destination = client.call(GetBackupDestination {}).await?;
             output::print(&if format == Format::Json {
                 output::json(&destination)
             } else {
@@ -45,7 +46,7 @@ pub(super) async fn run(client: &Client, subcommand: DestinationCommand) -> Outc
             });
         }
         DestinationCommand::Verify { converge } => {
-            client.post(&format!("{PATH}/verify"), &Value::Null).await?;
+            client.call(VerifyBackups {}).await?;
             if !converge.detach {
                 let status = async || Ok(Some(configured(client).await?.verification));
                 follow_work("verifying the backups", &converge, status).await?;
@@ -53,7 +54,7 @@ pub(super) async fn run(client: &Client, subcommand: DestinationCommand) -> Outc
             }
         }
         DestinationCommand::Rm => {
-            client.delete(PATH).await?;
+            client.call(RemoveBackupDestination {}).await?;
             output::print("The cluster no longer has a backup destination. No backup was deleted.");
         }
     }
@@ -61,7 +62,7 @@ pub(super) async fn run(client: &Client, subcommand: DestinationCommand) -> Outc
 }
 
 pub(super) async fn configured(client: &Client) -> Outcome<BackupDestination> {
-    let destination: BackupDestination = client.get_as(PATH).await?;
+    let destination = client.call(GetBackupDestination {}).await?;
     if destination.url.is_empty() {
         Err(CliError::failed("the backup destination was removed"))
     } else {
@@ -77,10 +78,10 @@ pub(super) async fn await_upload(client: &Client, flags: &ConvergeArgs) -> Outco
 
 /// Has the leader upload a new backup of the cluster, if there is a destination.
 pub(super) async fn upload(client: &Client) -> Outcome {
-    if client.get_as::<BackupDestination>(PATH).await?.url.is_empty() {
+    if client.call(GetBackupDestination {}).await?.url.is_empty() {
         return Ok(());
     }
-    client.post(&format!("{PATH}/upload"), &Value::Null).await?;
+    client.call(UploadBackup {}).await?;
     await_upload(client, &ConvergeArgs { quiet: true, ..WAITING }).await
 }
 

@@ -5,18 +5,19 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::{Value, json};
-use shoal_api_types::v1::{Certificate, CertificateRequest, Ingress};
+use serde_json::Value;
+use shoal_api_types::v1::operations::{
+    AddCertificate, InspectIngress, ListCertificates, RemoveCertificate, RenewCertificate,
+};
+use shoal_api_types::v1::{Certificate, CertificateRequest};
 use tokio::time::{Instant, sleep};
 
-use super::{content, ingress};
+use super::content;
 use crate::args::CertificateCommand;
-use crate::client::{Client, encode};
+use crate::client::Client;
 use crate::error::{CliError, ClientError, Outcome};
-use crate::objects::get_list;
 use crate::output::{self, Format, items};
 
-const PATH: &str = "/shoal/v1/certificates";
 /// How long `renew` waits for the result, and how often it checks.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -24,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) async fn run(client: &Client, subcommand: CertificateCommand) -> Outcome {
     match subcommand {
         CertificateCommand::Ls { list } => {
-            let certificates: Vec<Certificate> = get_list(client, PATH).await?;
+            let certificates = client.call(ListCertificates {}).await?;
             if list.quiet {
                 certificates.iter().for_each(|it| output::print(&output::sanitize(&it.name)));
             } else {
@@ -40,27 +41,25 @@ pub(crate) async fn run(client: &Client, subcommand: CertificateCommand) -> Outc
                 secrets: Some([secret].into_iter().chain(key_secret).collect()),
                 pem: None,
             };
-            output::print(&table(&client.post_as::<Vec<_>>(PATH, &request).await?));
+            output::print(&table(&client.call(AddCertificate { request }).await?));
         }
         CertificateCommand::Import { file } => import(client, &file).await?,
         CertificateCommand::Renew { name, detach } => {
-            client.post(&format!("{PATH}/{}/renew", encode(&name)), &json!({})).await?;
+            client.call(RenewCertificate { name: name.clone() }).await?;
             if !detach {
                 await_renewal(client, &name).await?;
             }
         }
         CertificateCommand::Rm { names } => {
             for name in names {
-                client.delete(&format!("{PATH}/{}", encode(&name))).await?;
+                client.call(RemoveCertificate { name: name.clone() }).await?;
                 output::print(&name);
             }
         }
-        CertificateCommand::Root => {
-            match client.get_as::<Ingress>(ingress::PATH).await?.root_certificate.as_str() {
-                "" => return Err(CliError::failed("there is no local CA: run `shoal ingress enable`")),
-                certificate => output::print(certificate),
-            }
-        }
+        CertificateCommand::Root => match client.call(InspectIngress {}).await?.root_certificate.as_str() {
+            "" => return Err(CliError::failed("there is no local CA: run `shoal ingress enable`")),
+            certificate => output::print(certificate),
+        },
     }
     Ok(())
 }
@@ -85,7 +84,7 @@ async fn await_renewal(client: &Client, name: &str) -> Outcome {
     let (deadline, failed) = (Instant::now() + RENEW_TIMEOUT, format!("failed to renew certificate {name}"));
     print_status!("Waiting for the certificate of {name}");
     while Instant::now() < deadline {
-        match get_list::<Certificate>(client, PATH).await?.into_iter().find(|it| it.name == name) {
+        match client.call(ListCertificates {}).await?.into_iter().find(|it| it.name == name) {
             Some(it) if !it.error.is_empty() => {
                 return Err(CliError::failed(format!("{failed}: {}", it.error)));
             }
@@ -138,10 +137,8 @@ async fn import(client: &Client, file: &Path) -> Outcome {
         .map_err(|error| CliError::failed(format!("{}: {error}", file.display())))?;
     let (mut imported, mut rejected) = (Vec::new(), 0);
     for (name, pem) in &entries {
-        match client
-            .post_as::<Vec<Certificate>>(PATH, &CertificateRequest { secrets: None, pem: Some(pem.clone()) })
-            .await
-        {
+        let request = CertificateRequest { secrets: None, pem: Some(pem.clone()) };
+        match client.call(AddCertificate { request }).await {
             Ok(stored) if stored.is_empty() => {
                 print_status!("skipped {name}: the cluster's certificate lasts at least as long")
             }
@@ -163,6 +160,8 @@ async fn import(client: &Client, file: &Path) -> Outcome {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

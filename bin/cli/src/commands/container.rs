@@ -1,15 +1,16 @@
 //! The `shoal container` commands and `shoal plan container`.
 
 use serde_json::{Map, Value, json};
-use shoal_api_types::v1::{Container, ContainerExplanation, ContainerPort};
+use shoal_api_types::v1::operations::{ExplainContainer, ExplainScheduling, ListContainers};
+use shoal_api_types::v1::{Container, ContainerCreateRequest, ContainerExplanation, ContainerPort};
 use shoal_model::directives::{AFFINITIES_LABEL, CONSTRAINTS_LABEL};
 use shoal_model::{SHORT_ID_LEN, units};
 
 use super::explain;
 use crate::args::{ContainerCommand, ListArgs, PlanFlags, RunArgs};
-use crate::client::{Client, encode};
+use crate::client::Client;
 use crate::error::{CliError, Outcome};
-use crate::objects::{WithJson, decode, get_list, without_json};
+use crate::objects::{WithJson, decode, without_json};
 use crate::output::{self, Format, items, text};
 use crate::spec::placement::HOST_IPS;
 
@@ -20,7 +21,8 @@ pub(crate) async fn run(client: &Client, subcommand: ContainerCommand) -> Outcom
     match subcommand {
         ContainerCommand::Ls { node, no_trunc, list } => ls(client, node.as_deref(), no_trunc, list).await,
         ContainerCommand::Explain { container, all, format } => {
-            let response = client.get(&format!("/shoal/v1/explain?container={}", encode(&container))).await?;
+            let response =
+                client.call_json(ExplainScheduling { service: None, container: Some(container) }).await?;
             print_explanation(&response, all, format, |found| match (found.node.as_str(), &found.name) {
                 (_, name) if !found.message.is_empty() => format!("{name} is waiting: {}", found.message),
                 ("", name) => format!("{name} is waiting for a node."),
@@ -33,8 +35,7 @@ pub(crate) async fn run(client: &Client, subcommand: ContainerCommand) -> Outcom
 
 /// Fetches the containers of all nodes, or of one.
 pub(crate) async fn list(client: &Client, node: Option<&str>) -> Outcome<Vec<WithJson<Container>>> {
-    let query = node.map(|node| format!("?node={}", encode(node))).unwrap_or_default();
-    get_list(client, &format!("/shoal/v1/containers{query}")).await
+    client.list_with_json(ListContainers { node: node.map(str::to_owned) }).await
 }
 
 /// Warns about the cluster containers of a node that is being drained. The node is looked up by
@@ -114,8 +115,9 @@ pub(crate) async fn plan(client: &Client, args: &RunArgs, flags: &PlanFlags) -> 
              and operator: use a regular expression, or the label {CONSTRAINTS_LABEL} or {AFFINITIES_LABEL}"
         );
     }
-    let query = args.name.as_ref().map(|name| format!("?name={}", encode(name))).unwrap_or_default();
-    let response = client.post(&format!("/shoal/v1/explain/container{query}"), &create_body(args)).await?;
+    let request = ContainerCreateRequest(create_body(args));
+    let response =
+        client.call_json(ExplainContainer { name: args.name.clone(), platform: None, request }).await?;
     let name = args.name.as_deref().unwrap_or("The container");
     let found = print_explanation(&response, flags.all, flags.format, |found| match found.node.as_str() {
         "" => format!("{name} cannot be placed."),

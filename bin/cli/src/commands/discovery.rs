@@ -9,6 +9,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use hyper::Method;
 use serde_json::{Value, json};
+use shoal_api_types::v1::operations::CONSUL_PATH;
 
 use crate::args::{CatalogCommand, KvCommand, ListArgs, ReadArgs, WriteArgs};
 use crate::client::{Client, encode};
@@ -83,7 +84,7 @@ fn flag(name: &str, is_set: bool) -> Parameter<'_> {
 
 fn path(route: &str, parameters: &[Parameter<'_>]) -> String {
     let present = parameters.iter().filter_map(|(name, value)| Some(format!("{name}={}", encode((*value)?))));
-    format!("/shoal/v1/consul/v1/{route}?{}", present.collect::<Vec<_>>().join("&"))
+    format!("{CONSUL_PATH}/v1/{route}?{}", present.collect::<Vec<_>>().join("&"))
 }
 
 fn read_path(route: &str, read: &ReadArgs, extra: Option<&str>) -> String {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use hyper::Method;
 use shoal_agent::doctor::{self, DaemonFacts, EngineDetails, Status, Unit};
+use shoal_api_types::v1::operations::Diagnose;
 use shoal_api_types::v1::{Diagnosis, Finding, NodeDiagnosis};
 use shoal_config::{ConfigError, Engine, NodeConfig};
 
@@ -28,7 +29,7 @@ pub(crate) async fn run(client: &Client, args: &DoctorArgs) -> Outcome {
         match client.clone().with_timeout(TIMEOUT).send(Method::GET, "/_ping", &[], Default::default()).await
         {
             Err(ClientError::Unreachable { why, .. }) => without_daemon(client.host(), why, args).await,
-            _ => match client.get_as(&format!("/shoal/v1/doctor?local={}", args.local)).await {
+            _ => match client.call(Diagnose { local: args.local }).await {
                 Err(CliError::Client(error)) if error.is_not_found() => {
                     return Err(CliError::Failed(format!(
                         "{} has no checks: expected a Shoal node",

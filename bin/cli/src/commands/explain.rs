@@ -1,19 +1,22 @@
 //! `shoal service explain`: shows how the scheduler ranks nodes for a service.
 
+use shoal_api_types::v1::operations::ExplainScheduling;
 use shoal_api_types::v1::{BoundTask, Explanation, NodeEvaluation, Placement, Score};
 
-use crate::client::{Client, encode};
+use crate::client::Client;
 use crate::error::Outcome;
+use crate::objects::decode;
 use crate::output::{self, Format};
 
 /// Maximum number of nodes or tasks listed without `--all`.
 const LISTED_MAX: usize = 20;
 
 pub(crate) async fn run(client: &Client, service: &str, all: bool, format: Format) -> Outcome {
-    let path = format!("/shoal/v1/explain?service={}", encode(service));
+    let response =
+        client.call_json(ExplainScheduling { service: Some(service.to_owned()), container: None }).await?;
     match format {
-        Format::Json => output::print(&output::json(&client.get(&path).await?)),
-        Format::Table => output::print(&explained(&client.get_as(&path).await?, all)),
+        Format::Json => output::print(&output::json(&response)),
+        Format::Table => output::print(&explained(&decode(&response)?, all)),
     }
     Ok(())
 }

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use shoal_agent::metrics::format;
+use shoal_api_types::v1::operations::GetHistory;
 use shoal_api_types::v1::{Change, History, MetricPoint};
 use time::format_description::well_known::Rfc3339;
 use time::{Date, OffsetDateTime};
 
 use crate::args::HistoryArgs;
-use crate::client::{Client, encode};
+use crate::client::Client;
 use crate::clock;
 use crate::error::Outcome;
 use crate::output::{self, Format};
@@ -33,15 +34,19 @@ const TIME_HEADING: &str = "TIME (UTC)";
 const DESCRIPTION_WIDTH_MIN: usize = 20;
 
 pub(crate) async fn run(client: &Client, args: &HistoryArgs) -> Outcome {
-    let named = [("service", &args.service), ("node", &args.node), ("task", &args.task)];
-    let mut named =
-        named.into_iter().filter_map(|(kind, name)| Some(format!("{kind}={}&", encode(name.as_ref()?))));
-    let named = named.next().unwrap_or_default();
-    let path = format!("/shoal/v1/history?{named}since={}&points={}", encode(&args.since), args.points);
+    let query = GetHistory {
+        service: args.service.clone(),
+        node: args.node.clone(),
+        task: args.task.clone(),
+        since: Some(args.since.clone()),
+        until: None,
+        points: Some(args.points.into()),
+    };
+
     let width = output::terminal_size(std::io::stdout()).map_or(usize::MAX, |(columns, _)| columns.into());
     output::print(&match args.format {
-        Format::Json => output::json(&client.get(&path).await?),
-        Format::Table => render(&client.get_as(&path).await?, clock::now().date(), width),
+        Format::Json => output::json(&client.call_json(query).await?),
+        Format::Table => render(&client.call(query).await?, clock::now().date(), width),
     });
     Ok(())
 }

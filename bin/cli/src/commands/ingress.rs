@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use shoal_api_types::v1::operations::{InspectIngress, ListRoutes, UpdateIngress};
 use shoal_api_types::v1::{HttpRoute, Ingress, IngressNode, IngressRequest, IngressResponse};
 use tokio::time::{Instant, sleep};
 
@@ -11,11 +12,8 @@ use super::content;
 use crate::args::{IngressCommand, IngressSettings, ListArgs};
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
-use crate::objects::get_list;
 use crate::output::{self, Format};
 
-pub(super) const PATH: &str = "/shoal/v1/ingress";
-pub(super) const ROUTES_PATH: &str = "/shoal/v1/routes";
 /// How long a change waits for the nodes' reports, and how often it checks.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -26,14 +24,14 @@ pub(crate) async fn run(client: &Client, subcommand: IngressCommand) -> Outcome 
         IngressCommand::Update(flags) => change(client, None, *flags).await?,
         IngressCommand::Disable => {
             let request = IngressRequest { enabled: Some(false), ..IngressRequest::default() };
-            client.post_as::<IngressResponse>(PATH, &request).await?;
+            client.call(UpdateIngress { request }).await?;
             output::print("The ingress is off. Its settings and certificates were kept.");
         }
         IngressCommand::Status { format: Format::Json } => {
-            output::print(&output::json(&client.get(PATH).await?))
+            output::print(&output::json(&client.call_json(InspectIngress {}).await?))
         }
         IngressCommand::Status { format: Format::Table } => {
-            output::print(&describe(&client.get_as(PATH).await?))
+            output::print(&describe(&client.call(InspectIngress {}).await?))
         }
     }
     Ok(())
@@ -83,7 +81,7 @@ fn request(enabled: Option<bool>, flags: IngressSettings) -> Outcome<IngressRequ
 async fn change(client: &Client, enabled: Option<bool>, flags: IngressSettings) -> Outcome {
     let (is_dry_run, is_detached) = (flags.dry_run, flags.detach);
     let IngressResponse { mut ingress, routes, warnings } =
-        client.post_as(PATH, &request(enabled, flags)?).await?;
+        client.call(UpdateIngress { request: request(enabled, flags)? }).await?;
     warnings.iter().for_each(|warning| print_status!("warning: {warning}"));
     if is_dry_run {
         print_routes(&routes);
@@ -100,7 +98,7 @@ async fn change(client: &Client, enabled: Option<bool>, flags: IngressSettings) 
     }
     while is_starting(&ingress) && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
-        ingress = client.get_as(PATH).await?;
+        ingress = client.call(InspectIngress {}).await?;
     }
     output::print(&describe(&ingress));
     if enabled.is_some() && routes.is_empty() {
@@ -184,7 +182,7 @@ fn print_routes(routes: &[HttpRoute]) {
 }
 
 pub(crate) async fn list_routes(client: &Client, list: ListArgs) -> Outcome {
-    let routes: Vec<HttpRoute> = get_list(client, ROUTES_PATH).await?;
+    let routes = client.call(ListRoutes {}).await?;
     if list.quiet {
         routes.iter().flat_map(addresses).for_each(|address| output::print(&output::sanitize(&address)));
     } else if list.format == Format::Json {
@@ -197,7 +195,7 @@ pub(crate) async fn list_routes(client: &Client, list: ListArgs) -> Outcome {
 
 /// Prints where a service is served. A failure is ignored, because the service has been deployed.
 pub(super) async fn print_urls(client: &Client, service: &str) {
-    let routes: Vec<HttpRoute> = get_list(client, ROUTES_PATH).await.unwrap_or_default();
+    let routes = client.call(ListRoutes {}).await.unwrap_or_default();
     for route in routes.iter().filter(|route| route.service == service) {
         let note = match (route.status.as_str(), route.error.as_str()) {
             ("ready", _) => String::new(),

@@ -5,10 +5,11 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use shoal_api_types::v1::LogRecord;
+use shoal_api_types::v1::operations::SearchLogs;
 
 use super::logs::until_interrupted;
 use crate::args::LogSearchArgs;
-use crate::client::{Client, encode};
+use crate::client::Client;
 use crate::error::{CliError, Outcome};
 use crate::output::{Format, sanitize, strip_controls};
 use crate::retained_logs::{last, search};
@@ -30,18 +31,18 @@ async fn print(client: &Client, args: &LogSearchArgs) -> Outcome {
     if args.follow && tail.is_some() {
         // Lines that `tail` omits must not follow the printed ones. One cutoff time would not do,
         // because the nodes' clocks differ.
-        search(client, &recent(FOLLOW_INTERVAL), |records| printer.print(records, Show::Nothing)).await?;
+        search(client, recent(FOLLOW_INTERVAL), |records| printer.print(records, Show::Nothing)).await?;
         printer.start_search();
     }
     match tail {
-        Some(count) => _ = printer.print(last(client, &first, count).await?, Show::All),
-        None => search(client, &first, |records| printer.print(records, Show::All)).await?,
+        Some(count) => _ = printer.print(last(client, first, count).await?, Show::All),
+        None => search(client, first, |records| printer.print(records, Show::All)).await?,
     }
     while args.follow && !printer.is_closed {
         tokio::time::sleep(FOLLOW_INTERVAL).await;
         printer.start_search();
         let age = std::mem::replace(&mut started, tokio::time::Instant::now()).elapsed();
-        search(client, &recent(age), |records| printer.print(records, Show::New)).await?;
+        search(client, recent(age), |records| printer.print(records, Show::New)).await?;
     }
     if printer.marks.is_empty() && tail != Some(0) {
         print_status!("No log lines match.");
@@ -49,19 +50,20 @@ async fn print(client: &Client, args: &LogSearchArgs) -> Outcome {
     if printer.missing.is_empty() || printer.is_closed { Ok(()) } else { Err(CliError::Exited(1)) }
 }
 
-fn query(args: &LogSearchArgs, since: Option<&str>) -> String {
-    let (services, streams) = (args.services.join(","), args.stream.join(","));
-    let parameters = [
-        ("service", Some(services.as_str())),
-        ("stack", args.stack.as_deref()),
-        ("task", args.task.as_deref()),
-        ("stream", Some(streams.as_str())),
-        ("since", since),
-        ("until", args.until.as_deref()),
-        ("text", args.grep.as_deref()),
-        ("regex", args.regex.as_deref()),
-    ];
-    parameters.map(|(name, value)| format!("{name}={}", encode(value.unwrap_or_default()))).join("&")
+fn query(args: &LogSearchArgs, since: Option<&str>) -> SearchLogs {
+    let joined = |names: &[String]| (!names.is_empty()).then(|| names.join(","));
+
+    SearchLogs {
+        service: joined(&args.services),
+        stack: args.stack.clone(),
+        task: args.task.clone(),
+        stream: joined(&args.stream),
+        since: since.map(str::to_owned),
+        until: args.until.clone(),
+        text: args.grep.clone(),
+        regex: args.regex.clone(),
+        ..SearchLogs::default()
+    }
 }
 
 /// The last printed line of a task.

@@ -1,6 +1,7 @@
 //! The `shoal network` commands.
 
 use serde_json::{Value, json};
+use shoal_api_types::v1::operations::ListServiceAddresses;
 use shoal_api_types::v1::{NetworkAddresses, ServiceAddresses};
 use shoal_api_types::{
     self as types, Ipam, IpamConfig, Map, Network, NetworkCreated, NetworkService, NetworksPruned, Port,
@@ -155,13 +156,12 @@ fn describe(network: &Network) -> String {
 }
 
 async fn names(client: &Client, service: Option<&str>, list: ListArgs) -> Outcome {
-    let query = service.map(|name| format!("?service={}", encode(name))).unwrap_or_default();
-    let path = format!("/shoal/v1/names{query}");
+    let query = ListServiceAddresses { service: service.map(str::to_owned) };
     if list.format == Format::Json && !list.quiet {
-        output::print(&output::json(&client.get(&path).await?));
+        output::print(&output::json(&client.call_json(query).await?));
         return Ok(());
     }
-    let services: Vec<ServiceAddresses> = client.get_as(&path).await?;
+    let services = client.call(query).await?;
     if list.quiet {
         services.iter().for_each(|service| output::print(&service.id));
     } else {

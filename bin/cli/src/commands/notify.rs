@@ -3,27 +3,27 @@
 use std::io::Read as _;
 use std::path::Path;
 
-use serde_json::Value;
+use shoal_api_types::v1::operations::{
+    AddNotificationTarget, ListNotificationTargets, RemoveNotificationTarget, TestNotificationTarget,
+};
 use shoal_api_types::v1::{NotificationTarget, NotificationTargetRequest};
 
 use super::backup::unreadable;
 use crate::args::{ListArgs, NotifyAdd, NotifyCommand};
-use crate::client::{Client, encode};
+use crate::client::Client;
 use crate::error::{CliError, ClientError, Outcome};
-use crate::objects::get_list;
 use crate::output::{self, Format};
 
-const PATH: &str = "/shoal/v1/notifications";
 const SECRET_BYTES_MAX: u64 = 64 << 10;
 
 pub(crate) async fn run(client: &Client, subcommand: NotifyCommand) -> Outcome {
     match subcommand {
         NotifyCommand::Add(flags) => add(client, *flags).await?,
-        NotifyCommand::Ls { list } => ls(&get_list(client, PATH).await?, list),
+        NotifyCommand::Ls { list } => ls(&client.call(ListNotificationTargets {}).await?, list),
         NotifyCommand::Test { names } => test(client, names).await?,
         NotifyCommand::Rm { names } => {
             for name in names {
-                client.delete(&format!("{PATH}/{}", encode(&name))).await?;
+                client.call(RemoveNotificationTarget { name: name.clone() }).await?;
                 output::print(&name);
             }
         }
@@ -53,7 +53,7 @@ async fn add(client: &Client, flags: NotifyAdd) -> Outcome {
         dashboard_url: flags.dashboard_url,
         skip_test: Some(flags.no_test),
     };
-    let target: NotificationTarget = client.post_as(PATH, &request).await.map_err(|error| match error {
+    let target = client.call(AddNotificationTarget { request }).await.map_err(|error| match error {
         CliError::Client(ClientError::Rejected { message, .. }) if message.contains("test message") => {
             CliError::Failed(format!(
                 "{message}\nThe target was not added. To add it anyway, pass --no-test."
@@ -83,7 +83,7 @@ fn read_secret(path: &Path) -> Outcome<String> {
 
 async fn test(client: &Client, mut names: Vec<String>) -> Outcome {
     if names.is_empty() {
-        let targets: Vec<NotificationTarget> = get_list(client, PATH).await?;
+        let targets = client.call(ListNotificationTargets {}).await?;
         names.extend(targets.into_iter().map(|target| target.name));
     }
     if names.is_empty() {
@@ -91,7 +91,7 @@ async fn test(client: &Client, mut names: Vec<String>) -> Outcome {
     }
     let mut outcome = Ok(());
     for name in names {
-        match client.post(&format!("{PATH}/{}/test", encode(&name)), &Value::Null).await {
+        match client.call(TestNotificationTarget { name: name.clone() }).await {
             Ok(_) => output::print(&format!("{name}: the test message was accepted")),
             Err(error) => {
                 print_status!("shoal: {name}: {error}");

@@ -3,26 +3,27 @@
 use std::io::Read as _;
 
 use serde_json::Value;
+use shoal_api_types::v1::operations::{
+    AddPeer, CreatePeerToken, InspectPeer, ListPeers, RemovePeer, SetPeerExports,
+};
 use shoal_api_types::v1::{
     AddPeerRequest, PeerDatacenter, PeerExportsRequest, PeerTokenRequest, PeerTokenResponse,
 };
 
 use crate::args::{ListArgs, PeerCommand, PeerExports};
-use crate::client::{Client, encode};
+use crate::client::Client;
 use crate::error::{CliError, Outcome};
 use crate::output::{self, Format};
 
-const PATH: &str = "/shoal/v1/peers";
 const TOKEN_BYTES_MAX: u64 = 4096;
 
 pub(crate) async fn run(client: &Client, subcommand: PeerCommand) -> Outcome {
-    let path = |name: &str| format!("{PATH}/{}", encode(name));
     let given = |exports: PeerExports| Some(exports.export).filter(|grants| !grants.is_empty());
     match subcommand {
         PeerCommand::Token { name, exports, expires_in } => {
             let request = PeerTokenRequest { exports: given(exports), expires_in: Some(expires_in) };
             let PeerTokenResponse { token, datacenter, expires_at } =
-                client.post_as(&format!("{}/token", path(&name)), &request).await?;
+                client.call(CreatePeerToken { name: name.clone(), request }).await?;
             output::print(&token);
             print_status!(
                 "On a manager of {name}, run `shoal peer add {datacenter} TOKEN` before {expires_at}."
@@ -30,25 +31,25 @@ pub(crate) async fn run(client: &Client, subcommand: PeerCommand) -> Outcome {
         }
         PeerCommand::Add { name, token, exports } => {
             let request = AddPeerRequest { token: Some(read_token(token)?), exports: given(exports) };
-            let peer: PeerDatacenter = client.post_as(&path(&name), &request).await?;
+            let peer = client.call(AddPeer { name, request }).await?;
             output::print(&peer.name);
         }
         PeerCommand::Ls { list } => ls(client, list).await?,
         PeerCommand::Inspect { names, .. } => {
             let mut found = Vec::new();
             for name in names {
-                found.push(client.get(&path(&name)).await?);
+                found.push(client.call_json(InspectPeer { name }).await?);
             }
             output::print(&output::json(&Value::Array(found)));
         }
         PeerCommand::Update { name, exports, .. } => {
             let request = PeerExportsRequest { exports: Some(exports.export) };
-            let peer: PeerDatacenter = client.post_as(&format!("{}/exports", path(&name)), &request).await?;
+            let peer = client.call(SetPeerExports { name, request }).await?;
             output::print(&peer.name);
         }
         PeerCommand::Rm { names } => {
             for name in names {
-                client.delete(&path(&name)).await?;
+                client.call(RemovePeer { name: name.clone() }).await?;
                 output::print(&name);
             }
         }
@@ -68,10 +69,10 @@ fn read_token(argument: String) -> Outcome<String> {
 
 async fn ls(client: &Client, list: ListArgs) -> Outcome {
     if list.format == Format::Json && !list.quiet {
-        output::print(&output::json(&client.get(PATH).await?));
+        output::print(&output::json(&client.call_json(ListPeers {}).await?));
         return Ok(());
     }
-    let peers: Vec<PeerDatacenter> = client.get_as(PATH).await?;
+    let peers = client.call(ListPeers {}).await?;
     if list.quiet {
         peers.iter().for_each(|peer| output::print(&peer.name));
         return Ok(());

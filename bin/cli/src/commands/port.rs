@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use shoal_api_types::v1::operations::ListPorts;
 use shoal_api_types::v1::{Container, PublishedPort, PublishedPorts};
 
 use crate::args::{ListArgs, PortCommand};
-use crate::client::{Client, encode};
+use crate::client::Client;
 use crate::error::Outcome;
 use crate::output::{self, Format};
 
@@ -15,13 +16,12 @@ pub(crate) async fn run(client: &Client, subcommand: PortCommand) -> Outcome {
 }
 
 async fn ls(client: &Client, service: Option<&str>, list: ListArgs) -> Outcome {
-    let query = service.map(|name| format!("?service={}", encode(name))).unwrap_or_default();
-    let path = format!("/shoal/v1/ports{query}");
+    let query = ListPorts { service: service.map(str::to_owned) };
     if list.format == Format::Json && !list.quiet {
-        output::print(&output::json(&client.get(&path).await?));
+        output::print(&output::json(&client.call_json(query).await?));
         return Ok(());
     }
-    let PublishedPorts { ports, containers, .. } = client.get_as(&path).await?;
+    let PublishedPorts { ports, containers, .. } = client.call(query).await?;
     if list.quiet {
         let of_containers = containers.iter().flat_map(|container| &container.ports);
         let of_containers = of_containers.map(|port| format!("{}/{}", port.published_port, port.protocol));

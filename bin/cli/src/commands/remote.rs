@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use shoal_api_types::v1::operations::{DisableRemote, EnableRemote, InspectRemote};
 use shoal_api_types::v1::{EnableRemoteRequest, RemoteAccess};
 use tokio::time::{Instant, sleep};
 
@@ -13,7 +14,6 @@ use crate::connection::tls::{Credentials, Pem, TlsFiles};
 use crate::error::{CliError, Outcome};
 use crate::output::{self, Format};
 
-pub(super) const PATH: &str = "/shoal/v1/remote";
 pub(super) const DISABLED: &str = "remote access is disabled: run `shoal remote enable`";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long `enable` waits for the managers to apply the settings, and how often it checks.
@@ -31,17 +31,17 @@ pub(crate) async fn run(client: &Client, subcommand: RemoteCommand) -> Outcome {
     match subcommand {
         RemoteCommand::Enable(flags) => return enable(client, flags).await,
         RemoteCommand::Disable => {
-            client.delete(PATH).await?;
+            client.call(DisableRemote {}).await?;
             output::print("Remote access is disabled. The users and the CA were kept.");
         }
         RemoteCommand::Status { format: Format::Json } => {
-            output::print(&output::json(&client.get(PATH).await?));
+            output::print(&output::json(&client.call_json(InspectRemote {}).await?));
         }
-        RemoteCommand::Status { format: Format::Table } => match client.get_as(PATH).await? {
+        RemoteCommand::Status { format: Format::Table } => match client.call(InspectRemote {}).await? {
             RemoteAccess { enabled: false, .. } => output::print("Remote access is disabled."),
             remote => output::print(&describe(&remote, &check(&remote, Duration::ZERO).await?)?),
         },
-        RemoteCommand::Ca => match client.get_as::<RemoteAccess>(PATH).await?.ca_certificate.as_str() {
+        RemoteCommand::Ca => match client.call(InspectRemote {}).await?.ca_certificate.as_str() {
             "" => return Err(CliError::failed(DISABLED)),
             certificate => output::print(certificate),
         },
@@ -53,7 +53,7 @@ async fn enable(client: &Client, flags: RemoteEnable) -> Outcome {
     let RemoteEnable { port, cluster_port, name, rotate_ca } = flags;
     let names = (!name.is_empty()).then(|| name.into_iter().filter(|name| !name.is_empty()).collect());
     let request = EnableRemoteRequest { port, cluster_port, names, rotate_ca: Some(rotate_ca) };
-    let remote: RemoteAccess = client.post_as(PATH, &request).await?;
+    let remote = client.call(EnableRemote { request }).await?;
     let checks = check(&remote, START_TIMEOUT).await?;
     output::print(&describe(&remote, &checks)?);
     if rotate_ca {

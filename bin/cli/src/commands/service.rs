@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use shoal_api_types::v1::Schedule;
+use shoal_api_types::v1::operations::ListSchedules;
 use shoal_api_types::{Mount, Network, NetworkTarget, Port, Service, ServiceCreated, ServiceSpec, Task};
 use shoal_model::labels::{
     FAILURE_DELAY, HEAL_WEBHOOK, JOB_DEADLINE, PLACEMENT_STRATEGY, PRIORITY, ROUTE, SCALE, SCHEDULE,
@@ -378,11 +379,10 @@ async fn write(
 }
 
 async fn schedules(client: &Client, service: Option<&str>, format: Format) -> Outcome {
-    let query = service.map(|service| format!("?service={}", encode(service))).unwrap_or_default();
-    let path = format!("/shoal/v1/schedules{query}");
+    let query = ListSchedules { service: service.map(str::to_owned) };
     match format {
-        Format::Json => output::print(&output::json(&client.get(&path).await?)),
-        Format::Table => output::print(&scheduled(&client.get_as::<Vec<Schedule>>(&path).await?)),
+        Format::Json => output::print(&output::json(&client.call_json(query).await?)),
+        Format::Table => output::print(&scheduled(&client.call(query).await?)),
     }
     Ok(())
 }

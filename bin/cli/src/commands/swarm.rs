@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use shoal_api_types::v1::ManagersRequest;
+use shoal_api_types::v1::operations::SetManagers;
 use shoal_api_types::{InitRequest, JoinRequest, Peer, Swarm, SwarmSpec, SystemInfo};
 use shoal_model::labels::{
     ALLOW, CONSUL_API, DATACENTER, FAILURE_DELAY, MIN_VERSION, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY,
@@ -25,7 +26,7 @@ pub(crate) async fn run(client: &Client, subcommand: SwarmCommand) -> Outcome {
         }
         SwarmCommand::SetManagers { remotes } => {
             let request = ManagersRequest { remote_addrs: Some(remotes) };
-            let managers: Vec<Peer> = client.post_as("/shoal/v1/managers", &request).await?;
+            let managers = client.call(SetManagers { request }).await?;
             for manager in managers {
                 output::print(&format!("Manager {} is at {}.", manager.node_id(), manager.addr()));
             }

@@ -1,24 +1,23 @@
 //! The `shoal tenant` commands.
 
+use shoal_api_types::v1::operations::{CreateTenant, InspectTenant, ListTenants, RemoveTenant, UpdateTenant};
 use shoal_api_types::v1::{Tenant, TenantRequest, TenantResponse};
 
 use crate::args::{ListArgs, TenantCommand, TenantSettings};
-use crate::client::{Client, encode};
+use crate::client::Client;
 use crate::error::Outcome;
-use crate::objects::get_list;
 use crate::output::{self, Format};
 
-const PATH: &str = "/shoal/v1/tenants";
 /// The quotas that `tenant ls` shows.
 const LISTED: [&str; 6] = ["tasks", "cpu", "memory", "state", "networks", "ports"];
 
 pub(crate) async fn run(client: &Client, subcommand: TenantCommand) -> Outcome {
-    let path = |name: &str| format!("{PATH}/{}", encode(name));
     match subcommand {
         TenantCommand::Create { name, stack, settings } => {
             let stacks_add = Some(if stack.is_empty() { vec![name.clone()] } else { stack });
             let request = TenantRequest { name: Some(name), stacks_add, ..TenantRequest::default() };
-            change(client, PATH, request, settings).await?;
+            let request = with_settings(request, &settings);
+            print_change(&client.call(CreateTenant { request }).await?, &settings);
         }
         TenantCommand::Update { name, stack_add, stack_rm, revoke, settings } => {
             let request = TenantRequest {
@@ -27,13 +26,14 @@ pub(crate) async fn run(client: &Client, subcommand: TenantCommand) -> Outcome {
                 grants_remove: Some(revoke),
                 ..TenantRequest::default()
             };
-            change(client, &format!("{}/update", path(&name)), request, settings).await?;
+            let request = with_settings(request, &settings);
+            print_change(&client.call(UpdateTenant { name, request }).await?, &settings);
         }
-        TenantCommand::Ls { list } => ls(&get_list(client, PATH).await?, list),
+        TenantCommand::Ls { list } => ls(&client.call(ListTenants {}).await?, list),
         TenantCommand::Inspect { names, format } => {
             let mut found: Vec<Tenant> = Vec::new();
             for name in names {
-                found.push(client.get_as(&path(&name)).await?);
+                found.push(client.call(InspectTenant { name }).await?);
             }
 
             let text = || found.iter().map(describe).collect::<Vec<_>>().join("\n\n");
@@ -41,7 +41,7 @@ pub(crate) async fn run(client: &Client, subcommand: TenantCommand) -> Outcome {
         }
         TenantCommand::Rm { names } => {
             for name in names {
-                client.delete(&path(&name)).await?;
+                client.call(RemoveTenant { name: name.clone() }).await?;
                 output::print(&name);
             }
         }
@@ -49,20 +49,24 @@ pub(crate) async fn run(client: &Client, subcommand: TenantCommand) -> Outcome {
     Ok(())
 }
 
-async fn change(client: &Client, path: &str, request: TenantRequest, settings: TenantSettings) -> Outcome {
-    let TenantSettings { allow, quota, dry_run, format } = settings;
-    let request =
-        TenantRequest { grants_add: Some(allow), quotas: Some(quota), dry_run: Some(dry_run), ..request };
-    let TenantResponse { tenant, warnings } = client.post_as(path, &request).await?;
+fn with_settings(request: TenantRequest, settings: &TenantSettings) -> TenantRequest {
+    TenantRequest {
+        grants_add: Some(settings.allow.clone()),
+        quotas: Some(settings.quota.clone()),
+        dry_run: Some(settings.dry_run),
+        ..request
+    }
+}
 
-    output::print(&if format == Format::Json { output::json(&tenant) } else { describe(&tenant) });
+fn print_change(TenantResponse { tenant, warnings }: &TenantResponse, settings: &TenantSettings) {
+    output::print(&if settings.format == Format::Json { output::json(tenant) } else { describe(tenant) });
+
     for warning in warnings {
         print_status!("warning: {warning}");
     }
-    if dry_run {
+    if settings.dry_run {
         print_status!("This was a dry run. Nothing was changed.");
     }
-    Ok(())
 }
 
 pub(super) fn describe(Tenant { name, stacks, users, grants, quotas }: &Tenant) -> String {

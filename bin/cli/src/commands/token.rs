@@ -1,25 +1,24 @@
 //! The `shoal token` commands.
 
-use shoal_api_types::v1::{ApiToken, CreateTokenRequest, CreateTokenResponse};
+use shoal_api_types::v1::operations::{CreateToken, ListTokens, RemoveToken};
+use shoal_api_types::v1::{ApiToken, CreateTokenRequest};
 
 use crate::args::{ListArgs, TokenCommand};
-use crate::client::{Client, encode};
+use crate::client::Client;
 use crate::error::Outcome;
 use crate::output::{self, Format};
-
-const PATH: &str = "/shoal/v1/tokens";
 
 pub(crate) async fn run(client: &Client, subcommand: TokenCommand) -> Outcome {
     match subcommand {
         TokenCommand::Create { name, grant, expires_in } => {
             let request = CreateTokenRequest { name: Some(name), grants: Some(grant), expires_in };
-            let created: CreateTokenResponse = client.post_as(PATH, &request).await?;
+            let created = client.call(CreateToken { request }).await?;
             output::print(&created.secret);
         }
-        TokenCommand::Ls { list } => ls(&client.get_as::<Vec<ApiToken>>(PATH).await?, &list),
+        TokenCommand::Ls { list } => ls(&client.call(ListTokens {}).await?, &list),
         TokenCommand::Rm { names } => {
             for name in names {
-                client.delete(&format!("{PATH}/{}", encode(&name))).await?;
+                client.call(RemoveToken { name: name.clone() }).await?;
                 output::print(&name);
             }
         }

@@ -5,16 +5,18 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use serde::Serialize;
 use serde_json::json;
 use shoal_api_types::Node;
+use shoal_api_types::v1::operations::{
+    CreateUser, InspectRemote, InspectUser, ListUsers, RemoveUser, RenewUser, UpdateUser, Whoami,
+};
 use shoal_api_types::v1::{
-    CreateUserRequest, CreateUserResponse, RemoteAccess, RenewUserRequest, UpdateUserRequest, User,
+    CreateUserRequest, CreateUserResponse, Operation, RemoteAccess, RenewUserRequest, UpdateUserRequest, User,
 };
 
 use super::{remote, tenant};
 use crate::args::{Credentials, ListArgs, UserAdd, UserCommand, UserUpdate};
-use crate::client::{Client, encode};
+use crate::client::Client;
 use crate::connection::MANAGER_PROBE;
 use crate::connection::context::{DockerContext, EXTENSION};
 use crate::connection::tls::{Pem, TlsFiles};
@@ -23,29 +25,26 @@ use crate::host::{split_port, with_default_port};
 use crate::objects::{WithJson, get_list};
 use crate::output::{self, Format};
 
-const PATH: &str = "/shoal/v1/users";
-
 pub(crate) async fn run(client: &Client, subcommand: UserCommand) -> Outcome {
-    let path = |name: &str| format!("{PATH}/{}", encode(name));
     match subcommand {
         UserCommand::Add(flags) => add(client, &flags).await?,
-        UserCommand::Update(flags) => update(client, &path(&flags.name), flags).await?,
+        UserCommand::Update(flags) => update(client, flags).await?,
         UserCommand::Renew { name, overlap, credentials } => {
             let expires_in = Some(credentials.expires_in.clone());
             let request = RenewUserRequest { expires_in, overlap: Some(overlap) };
-            issue(client, &name, &credentials, (&format!("{}/renew", path(&name)), &request)).await?;
+            issue(client, &name, &credentials, RenewUser { name: name.clone(), request }).await?;
         }
-        UserCommand::Ls { list } => ls(&get_list(client, PATH).await?, list),
+        UserCommand::Ls { list } => ls(&client.list_with_json(ListUsers {}).await?, list),
         UserCommand::Inspect { names, .. } => {
             let mut found = Vec::new();
             for name in names {
-                found.push(client.get(&path(&name)).await?);
+                found.push(client.call_json(InspectUser { name }).await?);
             }
             output::print(&output::json(&found));
         }
         UserCommand::Rm { names } => {
             for name in names {
-                client.delete(&path(&name)).await?;
+                client.call(RemoveUser { name: name.clone() }).await?;
                 output::print(&name);
             }
         }
@@ -54,7 +53,7 @@ pub(crate) async fn run(client: &Client, subcommand: UserCommand) -> Outcome {
 }
 
 pub(crate) async fn whoami(client: &Client, format: Format) -> Outcome {
-    let user: WithJson<User> = client.get_as("/shoal/v1/whoami").await?;
+    let user = client.call_with_json(Whoami {}).await?;
     let mut lines = vec![
         ("User", user.name.clone()),
         ("Role", user.role.clone()),
@@ -101,17 +100,17 @@ async fn add(client: &Client, flags: &UserAdd) -> Outcome {
         grants: Some(flags.grant.clone()),
         expires_in: Some(flags.credentials.expires_in.clone()),
     };
-    issue(client, &flags.name, &flags.credentials, (PATH, &request)).await
+    issue(client, &flags.name, &flags.credentials, CreateUser { request }).await
 }
 
-async fn update(client: &Client, path: &str, flags: UserUpdate) -> Outcome {
+async fn update(client: &Client, flags: UserUpdate) -> Outcome {
     let request = UpdateUserRequest {
         role: flags.role,
         tenant: flags.tenant,
         grants_add: Some(flags.grant_add),
         grants_remove: Some(flags.grant_rm),
     };
-    let updated: User = client.post_as(&format!("{path}/update"), &request).await?;
+    let updated = client.call(UpdateUser { name: flags.name, request }).await?;
     output::print(&updated.name);
     Ok(())
 }
@@ -121,9 +120,9 @@ async fn issue(
     client: &Client,
     name: &str,
     flags: &Credentials,
-    (url, request): (&str, &(impl Serialize + Sync)),
+    operation: impl Operation<Upload = (), Response = CreateUserResponse>,
 ) -> Outcome {
-    let remote: RemoteAccess = client.get_as(remote::PATH).await?;
+    let remote = client.call(InspectRemote {}).await?;
     if !remote.enabled {
         return Err(CliError::failed(remote::DISABLED));
     }
@@ -134,7 +133,7 @@ async fn issue(
     let file = File::options().write(true).create_new(true).mode(0o600).open(&path).map_err(|error| {
         CliError::Failed(format!("failed to create {}: {error}; choose a file with --output", path.display()))
     })?;
-    let saved = async { save(client.post_as(url, request).await?, hosts, file) };
+    let saved = async { save(client.call(operation).await?, hosts, file) };
     let issued = saved.await.inspect_err(|_| drop(std::fs::remove_file(&path)))?;
 
     if let Some(tenant) = &issued.tenant {

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use shoal_api_types::SystemInfo;
-use shoal_api_types::v1::{MoveRequest, PinRequest, PinResponse, UnpinResponse, Volume};
+use shoal_api_types::v1::operations::{InspectVolume, ListVolumes, PinVolume, UnpinVolume};
+use shoal_api_types::v1::{MoveRequest, PinRequest, PinResponse, Volume};
 use shoal_model::units::format_size;
 use tokio::time::{Instant, sleep};
 
@@ -17,7 +18,6 @@ use crate::error::{CliError, Outcome};
 use crate::output::{self, Format};
 use crate::progress::work_text;
 
-const PATH: &str = "/shoal/v1/volumes";
 /// Maximum number of names in a table cell or message.
 const NAMES_MAX: usize = 5;
 /// How long `import` waits until the managers know of the new volume, and how often it checks.
@@ -30,7 +30,7 @@ pub(crate) async fn run(client: &Client, subcommand: VolumeCommand) -> Outcome {
         VolumeCommand::Inspect { volumes, .. } => {
             let mut found = Vec::new();
             for name in volumes {
-                found.push(client.get(&format!("{PATH}/{}", encode(&name))).await?);
+                found.push(client.call_json(InspectVolume { name }).await?);
             }
             output::print(&output::json(&Value::Array(found)));
             Ok(())
@@ -61,8 +61,7 @@ pub(crate) async fn run(client: &Client, subcommand: VolumeCommand) -> Outcome {
         }
         VolumeCommand::Unpin { volumes } => {
             for name in volumes {
-                let response: UnpinResponse =
-                    client.post_as(&format!("{PATH}/{}/unpin", encode(&name)), &Value::Null).await?;
+                let response = client.call(UnpinVolume { name: name.clone() }).await?;
                 output::print(&match response.pins_removed {
                     0 => format!("Volume {name} was not pinned."),
                     _ => format!("Volume {name} is no longer pinned. No data was deleted."),
@@ -75,10 +74,10 @@ pub(crate) async fn run(client: &Client, subcommand: VolumeCommand) -> Outcome {
 
 async fn ls(client: &Client, list: ListArgs) -> Outcome {
     if list.format == Format::Json && !list.quiet {
-        output::print(&output::json(&client.get(PATH).await?));
+        output::print(&output::json(&client.call_json(ListVolumes {}).await?));
         return Ok(());
     }
-    let volumes: Vec<Volume> = client.get_as(PATH).await?;
+    let volumes = client.call(ListVolumes {}).await?;
     if list.quiet {
         volumes.iter().for_each(|volume| output::print(&volume.name));
     } else {
@@ -131,8 +130,7 @@ async fn pin(client: &Client, flags: &VolumePin) -> Outcome {
         allow_empty: Some(flags.allow_empty),
         force: Some(flags.force),
     };
-    let response: PinResponse =
-        client.post_as(&format!("{PATH}/{}/pin", encode(&flags.volume)), &request).await?;
+    let response = client.call(PinVolume { name: flags.volume.clone(), request }).await?;
     output::print(&pin_result(&flags.volume, &response));
     response.warnings.iter().for_each(|warning| print_status!("warning: {warning}"));
     Ok(())
@@ -140,9 +138,9 @@ async fn pin(client: &Client, flags: &VolumePin) -> Outcome {
 
 /// Imports a volume. The services that are pinned to its name use it only after a forced pin.
 async fn import(client: &Client, volume: String, file: Option<&Path>, force: bool) -> Outcome {
-    let path = format!("{PATH}/{}", encode(&volume));
+    let inspect = InspectVolume { name: volume.clone() };
     let info: SystemInfo = client.get_as("/info").await?;
-    let known = client.get_as::<Volume>(&path).await;
+    let known = client.call(inspect.clone()).await;
     let pins = known.as_ref().map_or(&[][..], |known| &known.pins);
     let node = info.node_id().to_owned();
     let is_here = |known: &Volume| known.copies.iter().any(|copy| copy.node_id == node);
@@ -162,7 +160,7 @@ async fn import(client: &Client, volume: String, file: Option<&Path>, force: boo
     volume_archive::import(client, &volume, file).await?;
     if pins.is_empty() {
         // Only managers know the pins.
-        if client.get(PATH).await.is_err() {
+        if client.call_json(ListVolumes {}).await.is_err() {
             print_status!(
                 "warning: a service that has already used a volume {volume} ignores this one until you \
                  run `shoal volume pin {volume} NODE --force` on a manager"
@@ -171,11 +169,11 @@ async fn import(client: &Client, volume: String, file: Option<&Path>, force: boo
         return Ok(());
     }
     let deadline = Instant::now() + REPORT_TIMEOUT;
-    while !is_here(&client.get_as(&path).await?) && Instant::now() < deadline {
+    while !is_here(&client.call(inspect.clone()).await?) && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
     }
     let request = PinRequest { node: Some(node), force: Some(force), ..PinRequest::default() };
-    let PinResponse { node, .. } = client.post_as(&format!("{path}/pin"), &request).await?;
+    let PinResponse { node, .. } = client.call(PinVolume { name: volume.clone(), request }).await?;
     print_status!("Services now use the imported data on node {node}.");
     Ok(())
 }

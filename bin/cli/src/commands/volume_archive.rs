@@ -5,18 +5,13 @@ use std::io::{self, IsTerminal as _, Read, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use hyper::Method;
 use hyper::body::Incoming;
+use shoal_api_types::v1::operations::{ExportVolume, ImportVolume};
 
-use crate::client::{Client, encode};
+use crate::client::Client;
 use crate::error::{CliError, Outcome};
 use crate::output;
-
-fn path_of(volume: &str) -> String {
-    format!("/shoal/v1/volumes/{}/archive", encode(volume))
-}
 
 fn write_failed(error: io::Error) -> CliError {
     CliError::failed(format!("failed to write the archive: {error}"))
@@ -32,8 +27,8 @@ pub(super) async fn export(
     if file.is_none() && io::stdout().is_terminal() {
         return Err(CliError::Usage("the archive cannot be written to a terminal: use --output".into()));
     }
-    let path = format!("{}?live={is_live}&node={}", path_of(volume), encode(node.unwrap_or_default()));
-    let archive = client.open(Method::GET, &path, &[], Bytes::new()).await?.into_body();
+    let export = ExportVolume { name: volume.to_owned(), node: node.map(str::to_owned), live: is_live };
+    let archive = client.call_for_stream(export).await?;
     let Some(file) = file else { return download(archive, &mut io::stdout()).await };
     if file.metadata().is_ok_and(|existing| !existing.is_file()) {
         return download(archive, &mut File::create(file).map_err(write_failed)?).await;
@@ -69,7 +64,7 @@ pub(super) async fn import(client: &Client, volume: &str, file: Option<&Path>) -
         }
         None => Box::new(io::stdin()),
     };
-    client.upload(Method::PUT, &path_of(volume), &[], input).await?;
+    client.call_with_upload(ImportVolume { name: volume.to_owned() }, input).await?;
     output::print(volume);
     Ok(())
 }

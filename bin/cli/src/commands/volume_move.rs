@@ -2,19 +2,18 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-use shoal_api_types::v1::{CancelMovesResponse, MoveRequest, MoveResponse, VolumeMove};
+use shoal_api_types::v1::operations::{CancelVolumeMoves, ListVolumeMoves, MoveVolumes};
+use shoal_api_types::v1::{MoveRequest, MoveResponse, VolumeMove};
 use shoal_model::units::format_size;
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep};
 
 use crate::args::{ConvergeArgs, ListArgs};
-use crate::client::{Client, encode};
+use crate::client::Client;
 use crate::error::{CliError, Outcome};
 use crate::output::{self, Format, counted};
 use crate::progress::{ProgressOutput, UNAVAILABLE_TIMEOUT, is_transient};
 
-const PATH: &str = "/shoal/v1/volume-moves";
 const POLL: Duration = Duration::from_millis(250);
 /// Time to wait for a node to clean up once the outcome of a move is certain.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -23,7 +22,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Starts the moves and, unless detached, waits for all of them. Fails if any of them fails.
 pub(super) async fn run(client: &Client, request: &MoveRequest, flags: &ConvergeArgs) -> Outcome {
-    let MoveResponse { moves, warnings } = client.post_as(PATH, request).await?;
+    let MoveResponse { moves, warnings } = client.call(MoveVolumes { request: request.clone() }).await?;
     warnings.iter().for_each(|warning| print_status!("warning: {warning}"));
     if flags.detach {
         moves.iter().for_each(|moving| output::print(&moving.id));
@@ -59,7 +58,7 @@ async fn follow(client: &Client, started: &VolumeMove, is_quiet: bool) -> Outcom
     let (mut state, mut line) = (String::new(), String::new());
     let (mut changed_at, mut responded_at) = (Instant::now(), Instant::now());
     loop {
-        let moves: Vec<VolumeMove> = match client.get_as(PATH).await {
+        let moves = match client.call(ListVolumeMoves {}).await {
             Err(CliError::Client(error))
                 if is_transient(&error) && responded_at.elapsed() < UNAVAILABLE_TIMEOUT =>
             {
@@ -122,14 +121,13 @@ fn outcome(moving: &VolumeMove) -> Result<String, String> {
 }
 
 pub(super) async fn cancel(client: &Client, name: &str, force: bool) -> Outcome {
-    let path = format!("/shoal/v1/volumes/{}/cancel?force={force}", encode(name));
-    let response: CancelMovesResponse = client.post_as(&path, &Value::Null).await?;
+    let response = client.call(CancelVolumeMoves { name: name.to_owned(), force }).await?;
     output::print(&format!("Cancelled {}.", counted(response.moves_cancelled, "move")));
     Ok(())
 }
 
 pub(super) async fn ls(client: &Client, list: ListArgs) -> Outcome {
-    let moves: Vec<VolumeMove> = client.get_as(PATH).await?;
+    let moves = client.call(ListVolumeMoves {}).await?;
     let row = |it: &VolumeMove| {
         let (copied, age) = (it.copied_bytes as f64, output::age(&it.created_at, OffsetDateTime::now_utc()));
         let [source, target, state, message] =

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use http_body_util::BodyExt as _;
-use hyper::Method;
-use serde_json::Value;
+use shoal_api_types::v1::operations::{
+    BackUpVolume, InspectVolume, ListVolumeBackups, ListVolumes, PromoteReplica, RestoreVolume,
+};
 use shoal_api_types::v1::{
     PromoteRequest, PromoteResponse, Volume, VolumeBackup, VolumeReplica, VolumeRestore, VolumeRestoreRequest,
 };
@@ -19,14 +20,9 @@ use crate::error::{CliError, Outcome};
 use crate::output::{self, Format};
 use crate::progress::{Goal, ProgressOutput, Watch, follow_work, work_text};
 
-const PATH: &str = "/shoal/v1/volumes";
 /// How long a restore may send no line, and the maximum size of one.
 const LINE_TIMEOUT: Duration = Duration::from_secs(60);
 const LINE_BYTES_MAX: usize = 1 << 20;
-
-fn path_of(volume: &str) -> String {
-    format!("{PATH}/{}", encode(volume))
-}
 
 /// Returns the number of complete replicas on other nodes, and the age of the newest.
 pub(super) fn replicas_text(volume: &Volume) -> String {
@@ -41,8 +37,8 @@ pub(super) fn replicas_text(volume: &Volume) -> String {
 
 pub(super) async fn replicas(client: &Client, volume: Option<&str>, list: ListArgs) -> Outcome {
     let mut volumes: Vec<Volume> = match volume {
-        Some(volume) => vec![client.get_as(&path_of(volume)).await?],
-        None => client.get_as(PATH).await?,
+        Some(volume) => vec![client.call(InspectVolume { name: volume.to_owned() }).await?],
+        None => client.call(ListVolumes {}).await?,
     };
     volumes.retain(|volume| !volume.replicas.is_empty() || !volume.alerts.is_empty());
     let all = volumes.iter().flat_map(|volume| volume.replicas.iter().map(move |replica| (volume, replica)));
@@ -77,9 +73,8 @@ pub(super) async fn replicas(client: &Client, volume: Option<&str>, list: ListAr
 }
 
 pub(super) async fn promote(client: &Client, flags: VolumePromote) -> Outcome {
-    let path = format!("{}/promote", path_of(&flags.volume));
     let request = PromoteRequest { node: flags.node, force: Some(flags.force), dry_run: Some(true) };
-    let plan: PromoteResponse = client.post_as(&path, &request).await?;
+    let plan = client.call(PromoteReplica { name: flags.volume.clone(), request: request.clone() }).await?;
     let name = plan.volumes.join(", ");
     print_status!(
         "The replica of volume {name} on node {} was updated {} ({}), and lacks the writes of up to {}.",
@@ -95,7 +90,8 @@ pub(super) async fn promote(client: &Client, flags: VolumePromote) -> Outcome {
         )?;
     }
     let request = PromoteRequest { node: Some(plan.node_id), dry_run: None, ..request };
-    let PromoteResponse { volumes, node, services, .. } = client.post_as(&path, &request).await?;
+    let PromoteResponse { volumes, node, services, .. } =
+        client.call(PromoteReplica { name: flags.volume, request }).await?;
     if !flags.converge.detach {
         await_takeover(client, &volumes, &node, &services, &flags.converge).await?;
         output::print(&format!("Volume {name} is now on node {node}."));
@@ -113,7 +109,7 @@ async fn await_takeover(
 ) -> Outcome {
     for name in volumes {
         let status = async || {
-            let volume: Volume = client.get_as(&path_of(name)).await?;
+            let volume = client.call(InspectVolume { name: name.to_owned() }).await?;
             let is_there = volume.pins.iter().all(|pin| pin.node == node) && volume.message.is_empty();
             if volume.takeover.is_none() && !is_there {
                 return Err(CliError::failed(format!(
@@ -137,12 +133,12 @@ async fn await_takeover(
 }
 
 pub(super) async fn back_up(client: &Client, name: &str, flags: &ConvergeArgs) -> Outcome {
-    client.post(&format!("{}/backup", path_of(name)), &Value::Null).await?;
+    client.call(BackUpVolume { name: name.to_owned() }).await?;
     if flags.detach {
         return Ok(());
     }
     let status = async || {
-        let volume: Volume = client.get_as(&path_of(name)).await?;
+        let volume = client.call(InspectVolume { name: name.to_owned() }).await?;
         match volume.backups.filter(|status| status.is_pending || status.succeeded_at.is_some()) {
             Some(status) if status.is_pending && !volume.message.is_empty() => {
                 Err(CliError::failed(volume.message))
@@ -166,9 +162,8 @@ pub(super) async fn back_up(client: &Client, name: &str, flags: &ConvergeArgs) -
 }
 
 pub(super) async fn backups(client: &Client, volume: Option<&str>, list: ListArgs) -> Outcome {
-    let query = volume.map(|volume| format!("?volume={}", encode(volume))).unwrap_or_default();
     let client = client.clone().with_timeout(RESTIC_TIMEOUT);
-    let backups: Vec<VolumeBackup> = client.get_as(&format!("/shoal/v1/volume-backups{query}")).await?;
+    let backups = client.call(ListVolumeBackups { volume: volume.map(str::to_owned) }).await?;
     let row = |it: &VolumeBackup| {
         let age = output::age(&it.created_at, crate::clock::now());
         vec![
@@ -191,12 +186,12 @@ pub(super) async fn backups(client: &Client, volume: Option<&str>, list: ListArg
 }
 
 pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outcome {
-    let (path, slow) =
-        (format!("{}/restore", path_of(&flags.volume)), client.clone().with_timeout(RESTIC_TIMEOUT));
+    let slow = client.clone().with_timeout(RESTIC_TIMEOUT);
     let (replace, dry_run) = (Some(flags.replace), Some(true));
     let request =
         VolumeRestoreRequest { backup: flags.backup, name: flags.name, node: flags.node, replace, dry_run };
-    let plan: VolumeRestore = slow.post_as(&path, &request).await?;
+    let plan =
+        slow.call_for_line(RestoreVolume { name: flags.volume.clone(), request: request.clone() }).await?;
     let backup = plan.backups.first().ok_or_else(|| CliError::failed("the node has selected no backup"))?;
     let age = output::age(&backup.created_at, crate::clock::now());
     print_status!(
@@ -219,10 +214,9 @@ pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outc
         dry_run: None,
         ..request
     };
-    let headers = [("content-type", "application/json".to_owned())];
-    let response = slow.open(Method::POST, &path, &headers, output::json(&request).into()).await?;
+    let lines = slow.call_for_stream(RestoreVolume { name: flags.volume.clone(), request }).await?;
     let VolumeRestore { volumes, node, services, replaces, .. } =
-        follow_restore(response.into_body(), flags.converge.quiet).await?;
+        follow_restore(lines, flags.converge.quiet).await?;
     let name = volumes.join(", ");
     if !replaces {
         output::print(&format!("Created volume {name} on node {node}."));

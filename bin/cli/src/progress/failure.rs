@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::Value;
+use shoal_api_types::v1::operations::SearchLogs;
 
-use crate::client::{Client, encode};
+use crate::client::Client;
 use crate::objects::get_tasks;
 use crate::output::sanitize;
 use crate::retained_logs::last;
@@ -39,9 +40,10 @@ pub(super) async fn explain(
     lines.push(format!("Image:  {}", sanitize(&text(task, "/Spec/ContainerSpec/Image"))));
     lines.extend((!cause.is_empty()).then(|| format!("Cause:  {}", sanitize(&cause))));
     for (title, streams) in [("Health check:", "health"), ("Last log lines:", "stdout,stderr")] {
-        let query = format!("task={}&stream={streams}", encode(&id));
+        let query =
+            SearchLogs { task: Some(id.clone()), stream: Some(streams.to_owned()), ..SearchLogs::default() };
         let records =
-            tokio::time::timeout(TIMEOUT, last(client, &query, LINES)).await.ok().and_then(Result::ok);
+            tokio::time::timeout(TIMEOUT, last(client, query, LINES)).await.ok().and_then(Result::ok);
         let found = records.into_iter().flatten().filter(|record| record.error.is_empty());
         let found: Vec<_> = found.map(|it| format!("  {:.LINE_CHARS_MAX$}", sanitize(&it.text))).collect();
         if !found.is_empty() {

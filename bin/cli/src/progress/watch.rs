@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use shoal_api_types::Service;
-use shoal_api_types::v1::PublishedPorts;
+use shoal_api_types::v1::operations::ListPorts;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -375,9 +375,7 @@ pub(crate) fn is_transient(error: &ClientError) -> bool {
 
 /// Returns the problems of a service's published ports on all nodes. Empty if the request fails.
 async fn port_problems(client: &Client, service: &str) -> Vec<String> {
-    let path = format!("/shoal/v1/ports?service={}", encode(service));
-    let PublishedPorts { problems, .. } = client.get_as(&path).await.unwrap_or_default();
-    problems
+    client.call(ListPorts { service: Some(service.to_owned()) }).await.unwrap_or_default().problems
 }
 
 #[cfg(test)]

@@ -1,19 +1,23 @@
 //! The audit log. The API gives other users than administrators only their own records.
 
-use shoal_api::extension::{HttpError, Permission, escape};
+use shoal_api::extension::{HttpError, Permission};
 use shoal_api_types::v1::AuditRecord;
+use shoal_api_types::v1::operations::ListAuditRecords;
 
 use super::cells;
 use crate::ui::{Cell, Html, Page, Table, Tone, badge, hash, link_button, markup};
 use crate::visit::Visit;
 
-const RECORDS_MAX: usize = 1_000;
+const RECORDS_MAX: u32 = 1_000;
 const KINDS: [&str; 5] = ["change", "exec", "access", "login", "denial"];
 
 pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
-    let (user, kind) = (escape(visit.parameter("user")), escape(visit.parameter("kind")));
-    let path = format!("/shoal/v1/audit?limit={RECORDS_MAX}&user={user}&kind={kind}");
-    let records: Vec<AuditRecord> = visit.get(&path).await?;
+    let filter = |name| visit.query.get(name).map(str::to_owned);
+    let limit = Some(RECORDS_MAX.into());
+    let records = visit
+        .call(ListAuditRecords { user: filter("user"), kind: filter("kind"), since: None, limit })
+        .await?;
+
     let sees_all = visit.context.allows(Permission::Administer);
     let mut page = Page::new("Audit log");
     let whose = if sees_all { "of all users" } else { "of your own" };

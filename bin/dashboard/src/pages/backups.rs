@@ -4,25 +4,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Extension;
-use axum::body::Body;
 use axum::response::Response;
+use hyper::StatusCode;
 use hyper::header::{CONTENT_DISPOSITION, HeaderValue};
-use hyper::{Method, StatusCode};
 use shoal_api::extension::{Context, HttpError, RequestPath, escape};
-use shoal_api_types::v1::{Backup, BackupKey, BackupKeyRequest, BackupList};
+use shoal_api_types::v1::BackupKey;
+use shoal_api_types::v1::operations::{CreateBackup, DownloadBackup, GetBackupKey, ListBackups};
 use shoal_model::units::format_duration;
 
 use super::{bytes_text, cells};
-use crate::api::send;
+use crate::api::fetch_file;
 use crate::pages::Outcome;
 use crate::secure_response;
 use crate::ui::{Button, Cell, Details, Page, Table, Tone, alert, code, link_button, pre};
 use crate::visit::Visit;
 
-const PATH: &str = "/shoal/v1/backups";
-
 pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
-    let list: BackupList = visit.get(PATH).await?;
+    let list = visit.call(ListBackups {}).await?;
     let mut page = Page::new("Backups");
     page.subtitle("Encrypted copies of the cluster's state on this manager.");
     if list.has_key {
@@ -59,10 +57,9 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
 
 pub(crate) async fn perform(visit: &Visit) -> Result<Outcome, HttpError> {
     match visit.action() {
-        "create" => visit.post::<Backup>(PATH, ()).await.map(|_| Outcome::Reload),
+        "create" => visit.call(CreateBackup {}).await.map(|_| Outcome::Reload),
         "key" => {
-            let BackupKey { key, .. } =
-                visit.post("/shoal/v1/backup-key", BackupKeyRequest::default()).await?;
+            let BackupKey { key, .. } = visit.call(GetBackupKey::default()).await?;
             let mut page = Page::new("Backup key");
             page.crumb("Backups", "/ui/backups").action(link_button("Done", "/ui/backups", true));
             let advice = "Store this key outside the cluster. No backup can be restored without it.";
@@ -78,8 +75,8 @@ pub(crate) async fn download(
     Extension(context): Extension<Arc<Context>>,
     path: RequestPath,
 ) -> Result<Response, HttpError> {
-    let name = escape(path.segments().last().copied().unwrap_or_default());
-    let file = send(&context, Method::GET, &format!("{PATH}/{name}"), Body::empty()).await?;
+    let name = path.segments().last().copied().unwrap_or_default().to_owned();
+    let file = fetch_file(&context, DownloadBackup { name }).await?;
     let mut response = secure_response(StatusCode::OK, "application/octet-stream", file);
     // Browsers name the file after the last segment of the URL.
     response.headers_mut().insert(CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));

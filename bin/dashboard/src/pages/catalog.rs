@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use shoal_api::extension::{HttpError, escape};
+use shoal_api_types::v1::operations::CONSUL_PATH;
 use shoal_model::labels::CONSUL_API;
 
 use super::cells;
 use crate::ui::{Cell, Page, Table, Tone, alert, code, hash, markup};
 use crate::visit::Visit;
-
-const PATH: &str = "/shoal/v1/consul/v1";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -59,8 +58,9 @@ impl Instance {
 }
 
 pub(crate) async fn list(visit: &Visit) -> Result<Page, HttpError> {
-    let services: BTreeMap<String, Vec<String>> = visit.get(&format!("{PATH}/catalog/services")).await?;
-    let checks: Vec<Check> = visit.get(&format!("{PATH}/health/state/any")).await?;
+    let services: BTreeMap<String, Vec<String>> =
+        visit.get(&format!("{CONSUL_PATH}/v1/catalog/services")).await?;
+    let checks: Vec<Check> = visit.get(&format!("{CONSUL_PATH}/v1/health/state/any")).await?;
     let mut page = Page::new("Catalog");
     page.subtitle("Services and health checks for discovery through the Consul API and DNS.");
     let labels = visit.state.cluster().map(|cluster| &cluster.spec.labels);
@@ -93,7 +93,8 @@ pub(crate) async fn list(visit: &Visit) -> Result<Page, HttpError> {
 }
 
 pub(crate) async fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
-    let instances: Vec<Instance> = visit.get(&format!("{PATH}/health/service/{}", escape(name))).await?;
+    let instances: Vec<Instance> =
+        visit.get(&format!("{CONSUL_PATH}/v1/health/service/{}", escape(name))).await?;
     let mut page = Page::new(name);
     page.crumb("Catalog", "/ui/catalog");
     let table =

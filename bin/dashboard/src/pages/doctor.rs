@@ -1,6 +1,7 @@
 //! The results of `shoal doctor`.
 
 use shoal_api::extension::HttpError;
+use shoal_api_types::v1::operations::Diagnose;
 use shoal_api_types::v1::{Diagnosis, Finding};
 
 use super::counted;
@@ -12,7 +13,7 @@ const STATUSES: [(&str, Tone); 4] =
     [("error", Tone::Bad), ("warning", Tone::Warning), ("ok", Tone::Good), ("skipped", Tone::Neutral)];
 
 pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
-    let Diagnosis { nodes } = visit.get("/shoal/v1/doctor").await?;
+    let Diagnosis { nodes } = visit.call(Diagnose { local: false }).await?;
     let mut findings: Vec<(&str, &Finding)> =
         nodes.iter().flat_map(|node| node.findings.iter().map(|it| (node.name.as_str(), it))).collect();
     findings.sort_by_key(|(_, finding)| STATUSES.iter().position(|(status, _)| *status == finding.status));

@@ -6,6 +6,7 @@ use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use shoal_api::extension::{HttpError, Permission, escape, read_body};
+use shoal_api_types::v1::operations::CONSUL_PATH;
 
 use crate::api::send;
 use crate::input::{BASE, editable};
@@ -141,7 +142,7 @@ fn url(parameter: &str, path: &str) -> String {
 }
 
 fn api_path(key: &str, query: &str) -> String {
-    format!("/shoal/v1/consul/v1/kv/{}?{query}", key.split('/').map(escape).collect::<Vec<_>>().join("/"))
+    format!("{CONSUL_PATH}/v1/kv/{}?{query}", key.split('/').map(escape).collect::<Vec<_>>().join("/"))
 }
 
 async fn entry(visit: &Visit, key: &str) -> Result<Option<Entry>, HttpError> {

@@ -1,6 +1,7 @@
 //! Peer datacenters.
 
-use shoal_api::extension::{HttpError, escape};
+use shoal_api::extension::HttpError;
+use shoal_api_types::v1::operations::{AddPeer, CreatePeerToken, ListPeers, RemovePeer};
 use shoal_api_types::v1::{AddPeerRequest, PeerDatacenter, PeerTokenRequest, PeerTokenResponse};
 
 use super::cells;
@@ -10,10 +11,8 @@ use crate::ui::{
 };
 use crate::visit::Visit;
 
-const PATH: &str = "/shoal/v1/peers";
-
 pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
-    let peers: Vec<PeerDatacenter> = visit.get(PATH).await?;
+    let peers = visit.call(ListPeers {}).await?;
     let mut page = Page::new("Peers");
     page.subtitle("Other clusters with which this one shares services and keys.");
     let table = Table::new("peers", &peers, |peer| peer.name.clone())
@@ -55,20 +54,19 @@ fn remove_button(name: &str) -> Html {
 }
 
 pub(crate) async fn perform(visit: &Visit) -> Result<Outcome, HttpError> {
-    let name = visit.field("name")?.trim();
-    let path = format!("{PATH}/{}", escape(name));
+    let name = visit.field("name")?.trim().to_owned();
     let exports = Some(visit.words("exports")).filter(|grants| !grants.is_empty());
     match visit.action() {
         "token" => {
-            let created =
-                visit.post(&format!("{path}/token"), PeerTokenRequest { exports, expires_in: None }).await?;
-            Ok(Outcome::Show(Box::new(invitation(name, &created))))
+            let request = PeerTokenRequest { exports, expires_in: None };
+            let created = visit.call(CreatePeerToken { name: name.clone(), request }).await?;
+            Ok(Outcome::Show(Box::new(invitation(&name, &created))))
         }
         "add" => {
             let request = AddPeerRequest { token: Some(visit.field("token")?.trim().to_owned()), exports };
-            visit.post::<PeerDatacenter>(&path, request).await.map(|_| Outcome::Reload)
+            visit.call(AddPeer { name, request }).await.map(|_| Outcome::Reload)
         }
-        "remove" => visit.delete(&path).await.map(|()| Outcome::Reload),
+        "remove" => visit.call(RemovePeer { name }).await.map(|_| Outcome::Reload),
         _ => Err(visit.unknown_action()),
     }
 }

@@ -3,9 +3,10 @@
 use shoal_api::extension::{HttpError, escape};
 use shoal_api::status::{ingress, node_name};
 use shoal_api_types::v1::Volume;
+use shoal_api_types::v1::operations::ListVolumes;
 use shoal_model::ContentKind;
 
-use super::{contents, image_name, services, stacks, volumes};
+use super::{contents, image_name, services, stacks};
 use crate::links;
 use crate::ui::{Cell, Page, Table, hash, link_button};
 use crate::visit::Visit;
@@ -39,7 +40,7 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
             super::nodes::labels_text(node.spec.labels.iter()),
         );
     }
-    for Volume { name, .. } in visit.get::<Vec<Volume>>(volumes::PATH).await? {
+    for Volume { name, .. } in visit.call(ListVolumes {}).await? {
         add("Volume", &name, links::volume(&name), String::new());
     }
     for (title, kind) in [("Secret", ContentKind::Secret), ("Config", ContentKind::Config)] {

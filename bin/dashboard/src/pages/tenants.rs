@@ -2,13 +2,14 @@
 
 use shoal_api::extension::HttpError;
 use shoal_api_types::v1::Tenant;
+use shoal_api_types::v1::operations::ListTenants;
 
 use super::cells;
 use crate::ui::{Cell, Page, Table};
 use crate::visit::Visit;
 
 pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
-    let tenants: Vec<Tenant> = visit.get("/shoal/v1/tenants").await?;
+    let tenants = visit.call(ListTenants {}).await?;
     let mut page = Page::new("Tenants");
     page.subtitle("The owners of isolated stacks, with their usage and limits.");
     let usage = |name: &'static str| {

@@ -1,7 +1,8 @@
 //! Users and their credentials.
 
 use shoal_api::extension::{HttpError, escape};
-use shoal_api_types::v1::{CreateUserRequest, CreateUserResponse, RemoteAccess, User};
+use shoal_api_types::v1::operations::{CreateUser, InspectRemote, ListUsers, RemoveUser};
+use shoal_api_types::v1::{CreateUserRequest, CreateUserResponse};
 
 use super::cells;
 use crate::pages::Outcome;
@@ -10,11 +11,9 @@ use crate::ui::{
 };
 use crate::visit::Visit;
 
-const PATH: &str = "/shoal/v1/users";
-
 pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
-    let users: Vec<User> = visit.get(PATH).await?;
-    let remote: RemoteAccess = visit.get("/shoal/v1/remote").await?;
+    let users = visit.call(ListUsers {}).await?;
+    let remote = visit.call(InspectRemote {}).await?;
     let mut page = Page::new("Users");
     page.subtitle("People and CI jobs that use the cluster over TLS.");
     if !remote.enabled {
@@ -77,9 +76,9 @@ pub(crate) async fn perform(visit: &Visit) -> Result<Outcome, HttpError> {
                 expires_in: Some(visit.field("ExpiresIn")?.trim().to_owned()),
                 ..CreateUserRequest::default()
             };
-            Ok(Outcome::Show(Box::new(credentials(&visit.post(PATH, request).await?))))
+            Ok(Outcome::Show(Box::new(credentials(&visit.call(CreateUser { request }).await?))))
         }
-        "revoke" => visit.delete(&format!("{PATH}/{}", escape(name))).await.map(|()| Outcome::Reload),
+        "revoke" => visit.call(RemoveUser { name: name.to_owned() }).await.map(|_| Outcome::Reload),
         _ => Err(visit.unknown_action()),
     }
 }

@@ -2,9 +2,12 @@
 
 use shoal_api::extension::{HttpError, Permission, escape};
 use shoal_api::status::node_name;
+use shoal_api_types::v1::operations::{
+    BackUpVolume, CancelVolumeMoves, InspectVolume, ListVolumeMoves, ListVolumes, MoveVolumes, PinVolume,
+    PromoteReplica, UnpinVolume,
+};
 use shoal_api_types::v1::{
-    CancelMovesResponse, MoveRequest, MoveResponse, PinRequest, PinResponse, PromoteRequest, PromoteResponse,
-    UnpinResponse, Volume, VolumeCopy, VolumeMove, VolumeReplica, WorkStatus,
+    MoveRequest, PinRequest, PromoteRequest, Volume, VolumeCopy, VolumeMove, VolumeReplica, WorkStatus,
 };
 
 use super::{bytes_text, cells};
@@ -13,12 +16,9 @@ use crate::pages::Outcome;
 use crate::ui::{Button, Cell, Field, Form, Html, Page, Table, Tone, alert, badge, hash};
 use crate::visit::Visit;
 
-pub(super) const PATH: &str = "/shoal/v1/volumes";
-const MOVES_PATH: &str = "/shoal/v1/volume-moves";
-
 pub(crate) async fn list(visit: &Visit) -> Result<Page, HttpError> {
-    let volumes: Vec<Volume> = visit.get(PATH).await?;
-    let moves: Vec<VolumeMove> = visit.get(MOVES_PATH).await?;
+    let volumes = visit.call(ListVolumes {}).await?;
+    let moves = visit.call(ListVolumeMoves {}).await?;
     let mut page = Page::new("Volumes");
     page.subtitle("A local volume pins the services that mount it to the node that has its data.");
     match page.tabs(visit, "/ui/volumes", &["Volumes", "Moves"]) {
@@ -147,8 +147,8 @@ fn moves_table(moves: &[VolumeMove]) -> Table<'_, &VolumeMove> {
 }
 
 pub(crate) async fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
-    let volume: Volume = visit.get(&format!("{PATH}/{}", escape(name))).await?;
-    let mut moves: Vec<VolumeMove> = visit.get(MOVES_PATH).await?;
+    let volume = visit.call(InspectVolume { name: name.to_owned() }).await?;
+    let mut moves = visit.call(ListVolumeMoves {}).await?;
     moves.retain(|it| it.volumes.contains(&volume.name));
     let may_change = visit.context.allows(Permission::Administer) && volume.scope == "local";
     let mut page = Page::new(name);
@@ -223,28 +223,27 @@ fn move_form(visit: &Visit, volume: &Volume) -> Form {
 }
 
 pub(crate) async fn perform(visit: &Visit, name: &str) -> Result<Outcome, HttpError> {
-    let path = format!("{PATH}/{}/{}", escape(name), escape(visit.action()));
+    let volume = name.to_owned();
     let node = || visit.field("node").map(|node| Some(node.to_owned()));
     let warnings = match visit.action() {
         "pin" => {
-            visit
-                .post::<PinResponse>(&path, PinRequest { node: node()?, ..PinRequest::default() })
-                .await?
-                .warnings
+            let request = PinRequest { node: node()?, ..PinRequest::default() };
+            visit.call(PinVolume { name: volume, request }).await?.warnings
         }
         "promote" => {
             let request = PromoteRequest { node: node()?, ..PromoteRequest::default() };
-            visit.post::<PromoteResponse>(&path, request).await.map(|_| Vec::new())?
+            visit.call(PromoteReplica { name: volume, request }).await.map(|_| Vec::new())?
         }
-        "backup" => visit.post::<shoal_api_types::Empty>(&path, ()).await.map(|_| Vec::new())?,
-        "unpin" => visit.post::<UnpinResponse>(&path, ()).await.map(|_| Vec::new())?,
-        "cancel" => match visit.post::<CancelMovesResponse>(&path, ()).await?.moves_cancelled {
+        "backup" => visit.call(BackUpVolume { name: volume }).await.map(|_| Vec::new())?,
+        "unpin" => visit.call(UnpinVolume { name: volume }).await.map(|_| Vec::new())?,
+        "cancel" => match visit.call(CancelVolumeMoves { name: volume, force: false }).await?.moves_cancelled
+        {
             0 => return Err(HttpError::conflict("failed to stop the move: it has already finished")),
             _ => Vec::new(),
         },
         "move" => {
-            let request = MoveRequest { name: Some(name.to_owned()), from: None, node: node()? };
-            visit.post::<MoveResponse>(MOVES_PATH, request).await?.warnings
+            let request = MoveRequest { name: Some(volume), from: None, node: node()? };
+            visit.call(MoveVolumes { request }).await?.warnings
         }
         _ => return Err(visit.unknown_action()),
     };

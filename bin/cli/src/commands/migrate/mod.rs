@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use shoal_api_types::SystemVersion;
-use shoal_api_types::v1::Diagnosis;
+use shoal_api_types::v1::operations::Diagnose;
 use shoal_model::labels::MIGRATE_RUN;
 use shoal_stack::api::{Request, dry_run, warnings};
 use tokio::signal::unix::{SignalKind, signal};
@@ -64,7 +64,7 @@ pub(crate) async fn run(shoal: &Client, args: &MigrateArgs) -> Outcome {
         validate(&run, group).await?;
     }
     if args.dry_run && to == Side::Shoal {
-        match shoal.get_as::<Diagnosis>("/shoal/v1/doctor").await {
+        match shoal.call(Diagnose { local: false }).await {
             Ok(diagnosis) => plan.findings.add_host_conflicts(&diagnosis),
             Err(error) => plan.findings.warning(format!("failed to check the hosts: {error}")),
         }

@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use serde_json::{Value, json};
-use shoal_api_types::v1::Diagnosis;
+use serde_json::Value;
+use shoal_api_types::v1::operations::{PinVolume, UnpinVolume};
+use shoal_api_types::v1::{Diagnosis, PinRequest};
 use shoal_model::ingress::{Declaration, TraefikSettings};
 use shoal_model::labels::{LABEL_PREFIX, SCHEDULE};
 use shoal_stack::api::Request;
@@ -14,7 +15,6 @@ use super::secrets::is_reader;
 use super::service::{self, NOUNS, constraints, content_ids, ingress_port, is_job, only, volume_names};
 use super::standby::{Definition, NO_NODE, is_standby, owner};
 use super::state::{PREDEFINED_NETWORKS, Side, Snapshot, hostname, id, is_active, may_run, name};
-use crate::client::encode;
 use crate::compose::STACK_LABEL;
 use crate::output::{items, sanitize, text};
 use crate::versions;
@@ -338,15 +338,18 @@ impl Group {
                 Some((member.name().to_owned(), it.facts.volumes.get(&volume.name)?.clone()))
             };
             let homes: BTreeMap<String, String> = self.starting().filter_map(home).collect();
-            let path = format!("/shoal/v1/volumes/{}", encode(&volume.name));
-            let node = |host: &str| snapshot.target.node_on(host).map(id);
+            let pin_to = |host: &str, service: Option<String>| {
+                let node = snapshot.target.node_on(host).map(|node| id(node).to_owned());
+                let request = PinRequest { node, service, ..PinRequest::default() };
+                Request::of(&PinVolume { name: volume.name.clone(), request })
+            };
             let pinned = only(volume.pins.iter().map(|pin| &pin.node));
             if let Some(host) = only(homes.values()) {
                 if pinned.is_none() && !volume.pins.is_empty() {
-                    pins.push(Request::post(format!("{path}/unpin"), Value::Null));
+                    pins.push(Request::of(&UnpinVolume { name: volume.name.clone() }));
                 }
                 if pinned != Some(host) {
-                    pins.push(Request::post(format!("{path}/pin"), json!({"Node": node(host)})));
+                    pins.push(pin_to(host, None));
                 }
                 continue;
             }
@@ -354,8 +357,7 @@ impl Group {
             // keep them apart. Only pins from an earlier migration can be wrong.
             for pin in &volume.pins {
                 if let Some(host) = homes.get(&pin.service).filter(|host| **host != pin.node) {
-                    let body = json!({"Node": node(host), "Service": pin.service});
-                    pins.push(Request::post(format!("{path}/pin"), body));
+                    pins.push(pin_to(host, Some(pin.service.clone())));
                 }
             }
             let unconstrained = self.starting().filter(|(_, it)| constraints(&it.spec).next().is_none());

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use serde_json::Value;
+use shoal_api_types::v1::operations::{ListEngines, ListVolumeMoves, ListVolumes};
 use shoal_api_types::v1::{Engine, Volume, VolumeMove};
 
 use crate::client::Client;
@@ -52,7 +53,7 @@ impl Clusters {
     }
 
     pub(super) async fn engines(&self) -> Outcome<Vec<Engine>> {
-        get_list(&self.shoal, "/shoal/v1/engines").await
+        self.shoal.call(ListEngines {}).await
     }
 
     pub(super) async fn observe(&self) -> Outcome<Snapshot> {
@@ -61,8 +62,8 @@ impl Clusters {
         let target = Cluster::read(self.client(self.to), self.to).await?;
         let source = Cluster::read(self.client(self.to.other()), self.to.other()).await?;
         // A move that ends between these requests has already changed its pins.
-        let moves = get_list(&self.shoal, "/shoal/v1/volume-moves").await?;
-        let volumes = get_list(&self.shoal, "/shoal/v1/volumes").await?;
+        let moves = self.shoal.call(ListVolumeMoves {}).await?;
+        let volumes = self.shoal.call(ListVolumes {}).await?;
         Ok(Snapshot { source, target, volumes, moves, engines: self.engines().await? })
     }
 }

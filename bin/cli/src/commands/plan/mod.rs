@@ -10,7 +10,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use serde_json::json;
-use shoal_api_types::v1::{AppliedService, ApplyResponse, Plan};
+use shoal_api_types::v1::operations::ApplyPlan;
+use shoal_api_types::v1::{AppliedService, Plan};
 
 use crate::args::{
     ApplyArgs, Availability, ConvergeArgs, NodeCommand, NodeNames, NodeUpdate, PlanArgs, PlanCommand,
@@ -184,7 +185,7 @@ fn read(file: &Path) -> Outcome<Plan> {
 
 /// Runs `shoal apply`, which applies a saved plan.
 pub(crate) async fn apply(client: &Client, args: &ApplyArgs) -> Outcome {
-    let done: ApplyResponse = client.post_as("/shoal/v1/apply", &read(&args.file)?).await?;
+    let done = client.call(ApplyPlan { request: read(&args.file)? }).await?;
     output::print(&format!("applied {}", args.file.display()));
     for node in &done.drained_nodes {
         drain::watch(client, &node.id, &node.name, &args.converge).await?;

@@ -17,6 +17,7 @@ use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event};
 use ratatui::crossterm::{cursor, execute};
 use shoal_api_types::v1::Overview;
+use shoal_api_types::v1::operations::GetOverview;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -27,14 +28,13 @@ use crate::client::Client;
 use crate::error::{CliError, Outcome};
 use crate::output::{print, terminal_size};
 
-const PATH: &str = "/shoal/v1/overview";
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Output width if stdout is not a terminal.
 const COLUMNS_DEFAULT: usize = 100;
 
 pub(crate) async fn run(client: &Client, args: TopArgs) -> Outcome {
     // Fetch first, so that errors are reported before switching to the alternate screen.
-    let overview = client.get_as(PATH).await?;
+    let overview = client.call(GetOverview {}).await?;
     if args.once || !stdout().is_terminal() || !stdin().is_terminal() {
         let columns = terminal_size(stdout()).map_or(COLUMNS_DEFAULT, |size| size.0.into());
         print(&overview::plain_text(&overview, columns));
@@ -50,7 +50,7 @@ async fn watch(client: &Client, overview: Overview) -> Outcome {
     let mut hung_up = signal(SignalKind::hangup())?;
     let fetch = async || {
         sleep(REFRESH_INTERVAL).await;
-        client.get_as(PATH).await
+        client.call(GetOverview {}).await
     };
     let failed = |error| CliError::Failed(format!("failed to use the terminal: {error}"));
     let mut screen = Screen::enter().map_err(failed)?;

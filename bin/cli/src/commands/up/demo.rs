@@ -5,17 +5,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Method;
 use serde_json::{Value, json};
-use shoal_api_types::v1::{HttpRoute, Ingress, IngressRequest};
+use shoal_api_types::v1::IngressRequest;
+use shoal_api_types::v1::operations::{InspectIngress, ListRoutes, UpdateIngress};
 use shoal_model::labels::ROUTE;
 
 use super::engine::PROCESS;
 use super::image::{IMAGE, PROGRAM};
 use crate::args::ConvergeArgs;
 use crate::client::Client;
-use crate::commands::ingress;
 use crate::error::{CliError, Outcome};
 use crate::host::Host;
-use crate::objects::get_list;
 use crate::output;
 use crate::output::{number, text};
 use crate::progress::{Goal, Watch};
@@ -51,19 +50,19 @@ fn free_port(first: u16) -> Outcome<u16> {
 
 /// Enables the ingress with the local CA, unless it has been set up before.
 pub(crate) async fn enable_ingress(client: &Client) -> Outcome {
-    if client.get_as::<Ingress>(ingress::PATH).await?.root_certificate.is_empty() {
+    if client.call(InspectIngress {}).await?.root_certificate.is_empty() {
         let (http_port, https_port) = (Some(free_port(INGRESS_PORTS.0)?), Some(free_port(INGRESS_PORTS.1)?));
         let (enabled, acme_directory) = (Some(true), Some(String::new()));
         let request =
             IngressRequest { enabled, http_port, https_port, acme_directory, ..IngressRequest::default() };
-        client.post_as::<Value>(ingress::PATH, &request).await?;
+        client.call(UpdateIngress { request }).await?;
     }
     Ok(())
 }
 
 /// Returns the URLs at which the ingress serves the demo.
 pub(crate) async fn urls(client: &Client) -> Outcome<Vec<String>> {
-    let mut routes: Vec<HttpRoute> = get_list(client, ingress::ROUTES_PATH).await?;
+    let mut routes = client.call(ListRoutes {}).await?;
     routes.retain(|route| route.service == NAME && route.status != "off");
     Ok(routes.into_iter().flat_map(|route| route.urls).collect())
 }

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use shoal_api::extension::{HttpError, Permission, escape};
-use shoal_api_types::v1::{ApplyResponse, Plan};
+use shoal_api_types::v1::Plan;
+use shoal_api_types::v1::operations::ApplyPlan;
 use shoal_model::ContentKind;
 use shoal_stack::api::{Transport as _, warnings};
 use shoal_stack::changes::Changes;
@@ -118,7 +119,7 @@ fn check_external(state: &State, stack: &str, project: &Project) -> Result<(), C
 async fn apply(visit: &Visit, stack: &str) -> Result<(), HttpError> {
     let plan: Plan = serde_json::from_str(visit.field("plan")?)
         .map_err(|_| HttpError::invalid("invalid plan: preview the changes again"))?;
-    visit.post::<ApplyResponse>("/shoal/v1/apply", plan).await?;
+    visit.call(ApplyPlan { request: plan }).await?;
     // Only configs get new versions from the editor, because its secrets are external.
     let client = Client::new(&visit.context);
     for config in contents::items(&visit.state, ContentKind::Config) {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use shoal_api::extension::{HttpError, Permission};
 use shoal_api::status::{count, task_message};
-use shoal_api_types::v1::Volume;
+use shoal_api_types::v1::operations::ListVolumes;
 use shoal_control::orchestrator::has_outdated_spec;
 use shoal_model::labels::stack_of;
 use shoal_model::{
@@ -49,7 +49,7 @@ pub(crate) async fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
             page.table(visit, contents::table(ContentKind::Config, items(ContentKind::Config).collect()))
         }
         "Volumes" => {
-            let mut all: Vec<Volume> = visit.get(volumes::PATH).await?;
+            let mut all = visit.call(ListVolumes {}).await?;
             all.retain(|volume| stack.services.iter().any(|it| volume.services.contains(&it.spec.name)));
             page.table(visit, volumes::table(&all))
         }
