@@ -7,6 +7,7 @@ pub mod next_root;
 pub mod peer;
 pub(crate) mod signature;
 pub(crate) mod tls;
+pub mod unverified;
 pub mod web;
 
 use std::sync::Arc;

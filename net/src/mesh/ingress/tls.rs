@@ -5,19 +5,15 @@ use std::sync::{Arc, OnceLock};
 
 use hyper_rustls::ConfigBuilderExt as _;
 use parking_lot::RwLock;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::Resumption;
 use rustls::crypto::ring::{Ticketer, default_provider};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::CertificateDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{
-    ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
-    WantsVerifier,
-};
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore, ServerConfig, WantsVerifier};
 
 use super::site::Site;
-use crate::pki::web;
+use crate::pki::{unverified, web};
 
 #[derive(Debug)]
 struct Resolver {
@@ -35,13 +31,16 @@ impl ResolvesServerCert for Resolver {
 }
 
 pub(super) fn server(site: Arc<RwLock<Arc<Site>>>) -> io::Result<Arc<ServerConfig>> {
-    let resolver = Resolver { site, fallback: Arc::new(web::placeholder().map_err(io::Error::other)?) };
-    let builder = ServerConfig::builder_with_provider(Arc::new(default_provider()))
-        .with_safe_default_protocol_versions();
-    let mut config =
-        builder.map_err(io::Error::other)?.with_no_client_auth().with_cert_resolver(Arc::new(resolver));
+    let fallback = Arc::new(web::placeholder().map_err(io::Error::other)?);
+    let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(Resolver { site, fallback }));
+
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    (config.ticketer, config.send_tls13_tickets) = (Ticketer::new().map_err(io::Error::other)?, 1);
+    config.ticketer = Ticketer::new().map_err(io::Error::other)?;
+    config.send_tls13_tickets = 1;
     Ok(Arc::new(config))
 }
 
@@ -72,47 +71,9 @@ pub(super) fn task_client(is_http2: bool) -> io::Result<Arc<ClientConfig>> {
     if let Some(config) = cached.get() {
         return Ok(Arc::clone(config));
     }
-    let verifier = Arc::new(AnyCertificate(default_provider().signature_verification_algorithms));
-    let mut config = client()?.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
+
+    let mut config = unverified::client_config().map_err(io::Error::other)?;
     config.alpn_protocols = vec![if is_http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
-    config.resumption = rustls::client::Resumption::disabled();
+    config.resumption = Resumption::disabled();
     Ok(Arc::clone(cached.get_or_init(|| Arc::new(config))))
-}
-
-#[derive(Debug)]
-struct AnyCertificate(WebPkiSupportedAlgorithms);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signature, &self.0)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.0)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_schemes()
-    }
 }
