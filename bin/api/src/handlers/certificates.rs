@@ -33,9 +33,13 @@ pub(crate) async fn add(
     let state = context.read().await?.state;
     let (field, secrets, issued) = match (request.secrets, request.pem) {
         (Some(secrets), None) if (1..=2).contains(&secrets.len()) => {
-            ("Secrets", secrets.clone(), load_secrets(&state, &secrets))
+            ("Secrets", secrets.clone(), load_secrets(&state, &secrets).map_err(|error| error.to_string()))
         }
-        (None, Some(pem)) => ("PEM", Vec::new(), web::parse(pem.as_bytes(), Source::Imported)),
+        (None, Some(pem)) => (
+            "PEM",
+            Vec::new(),
+            web::parse(pem.as_bytes(), Source::Imported).map_err(|error| error.to_string()),
+        ),
         _ => {
             return Err(HttpError::field(
                 "Secrets",

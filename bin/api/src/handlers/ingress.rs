@@ -51,7 +51,7 @@ pub(crate) async fn update(
         None => IngressSettings {
             dashboard_key: Secret(context.random_engine_id().into_bytes()),
             local_ca: web::create_ca("Shoal local CA", state.cluster().ok_or(ApiError::NotInCluster)?.id)
-                .map_err(HttpError::internal)?,
+                .map_err(|error| HttpError::internal(error.to_string()))?,
             ..IngressSettings::default()
         },
     };
@@ -106,15 +106,16 @@ fn set<T>(field: &mut T, value: Option<T>) {
 }
 
 /// Parses an optional text, and names the field in an error.
-fn parsed<T>(
+fn parsed<T, E: ToString>(
     field: &str,
     text: Option<&String>,
-    parse: impl FnOnce(&str) -> Result<T, String>,
+    parse: impl FnOnce(&str) -> Result<T, E>,
 ) -> Result<Option<T>, HttpError> {
     if text.is_some_and(|text| text.len() > LIST_MAX.1) {
         return Err(HttpError::field(field, format!("too long: expected at most {} bytes", LIST_MAX.1)));
     }
-    text.map(|text| parse(text.trim()).map_err(|problem| HttpError::field(field, problem))).transpose()
+    text.map(|text| parse(text.trim()).map_err(|problem| HttpError::field(field, problem.to_string())))
+        .transpose()
 }
 
 /// Like [`parsed`], but an empty text removes the value.
@@ -126,10 +127,10 @@ fn parsed_or_empty<T>(
     parsed(field, text, |text| Some(text).filter(|text| !text.is_empty()).map(parse).transpose())
 }
 
-fn parsed_list<T>(
+fn parsed_list<T, E: ToString>(
     field: &str,
     items: Option<&Vec<String>>,
-    parse: impl Fn(&str) -> Result<T, String>,
+    parse: impl Fn(&str) -> Result<T, E>,
 ) -> Result<Option<Vec<T>>, HttpError> {
     if items.is_some_and(|items| items.len() > LIST_MAX.0) {
         return Err(HttpError::field(field, format!("too many items: expected at most {}", LIST_MAX.0)));
@@ -139,7 +140,7 @@ fn parsed_list<T>(
 }
 
 fn exact_host(text: &str) -> Result<String, String> {
-    let host = parse_host(text)?;
+    let host = parse_host(text).map_err(|error| error.to_string())?;
     if host.starts_with('*') { Err(format!("invalid name {host:?}: expected no wildcard")) } else { Ok(host) }
 }
 
@@ -232,8 +233,9 @@ fn edit_traefik(settings: &mut TraefikSettings, request: &v1::IngressRequest) ->
     );
     set(&mut settings.exposes_by_default, request.traefik_exposed_by_default);
     set(&mut settings.redirects, request.traefik_redirect);
-    let names =
-        |field, names: &Option<_>| parsed_list(field, names.as_ref(), |name| Ok(name.to_ascii_lowercase()));
+    let names = |field, names: &Option<_>| {
+        parsed_list(field, names.as_ref(), |name| Ok::<_, String>(name.to_ascii_lowercase()))
+    };
     let http = names("TraefikHTTPEntryPoints", &request.traefik_http_entry_points)?;
     let https = names("TraefikHTTPSEntryPoints", &request.traefik_https_entry_points)?;
     // A name that moves to the other port leaves the first one.
@@ -281,7 +283,7 @@ fn edit_acme(state: &State, acme: &mut AcmeSettings, request: &v1::IngressReques
     if let Some(roots) = &request.acme_roots {
         let chain = if roots.is_empty() { Ok(Vec::new()) } else { web::parse_chain(roots.as_bytes()) };
         acme.roots = chain
-            .map_err(|problem| HttpError::field("ACMERoots", problem))?
+            .map_err(|problem| HttpError::field("ACMERoots", problem.to_string()))?
             .iter()
             .map(|der| pem(der))
             .collect();

@@ -39,7 +39,7 @@ pub(crate) async fn enable(
         ca: match old.filter(|_| !rotates) {
             Some(old) => old.ca.clone(),
             None => web::create_ca(CA_NAME, state.cluster().ok_or(ApiError::NotInCluster)?.id)
-                .map_err(HttpError::internal)?,
+                .map_err(|error| HttpError::internal(error.to_string()))?,
         },
     };
     validate(&settings)?;

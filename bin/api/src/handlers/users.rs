@@ -209,8 +209,8 @@ fn issue(
         )
     })?;
 
-    let (certificate, key) =
-        shoal_net::pki::web::for_user(&settings.ca, &name).map_err(HttpError::internal)?;
+    let (certificate, key) = shoal_net::pki::web::for_user(&settings.ca, &name)
+        .map_err(|error| HttpError::internal(error.to_string()))?;
     let secret = format!("{TOKEN_PREFIX}{}", context.random_engine_id());
 
     let created_at = clock::now();

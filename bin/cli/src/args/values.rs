@@ -16,7 +16,11 @@ fn is_route(text: &str) -> bool {
 
 /// Parses a port or a range into a list of ports, or a route into its text.
 pub(crate) fn published(text: &str) -> Result<Value, String> {
-    if is_route(text) { Ok(text.parse::<PublishedHost>()?.to_string().into()) } else { ports(text) }
+    if !is_route(text) {
+        return ports(text);
+    }
+    let route = text.parse::<PublishedHost>().map_err(|error| error.to_string())?;
+    Ok(route.to_string().into())
 }
 
 /// A value of `--publish-rm`.
@@ -33,7 +37,7 @@ pub(crate) fn unpublished(text: &str) -> Result<Unpublished, String> {
         return target_port(text).map(|(port, protocol)| Unpublished::Port(port, protocol));
     }
     let route = if text.contains(':') { text.parse::<PublishedHost>() } else { format!("{text}:80").parse() };
-    Ok(Unpublished::Route(route?.address()))
+    Ok(Unpublished::Route(route.map_err(|error| error.to_string())?.address()))
 }
 
 /// Parses `SERVICE=REPLICAS`.

@@ -71,7 +71,7 @@ impl Site {
         site.routes.sort_by_cached_key(|route| route.precedence());
         for (position, route) in site.routes.iter().enumerate() {
             match route.rule.claims() {
-                Some(claims) => claims.iter().for_each(|(host, _)| site.by_host.add(host, position)),
+                Some(claims) => claims.iter().for_each(|claim| site.by_host.add(claim.host, position)),
                 None => site.general.push(position),
             }
             for service in route.service.into_iter().chain(route.targets().map(|(service, _)| service)) {

@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::fields::{Fields, strip_prefix};
+use super::fields::{Field, Fields, strip_prefix};
 use super::traefik::{self, MIDDLEWARES, ROUTERS, SERVICES, TraefikSettings};
-use super::{Backend, BackendRef, Definition, Plain, Router, Rule, StickyCookie, parse_middlewares};
+use super::traefik_router::{self, ParsedRouter};
+use super::{
+    Backend, BackendRef, Definition, Plain, Router, Rule, RuleError, StickyCookie, parse_middlewares,
+};
 use crate::labels::{LabelError, Labels, ROUTE, ROUTE_MIDDLEWARES, ROUTE_PREVIEW, ROUTE_STICKY};
 use crate::objects::PublishedHost;
 use crate::objects::limits::ROUTES_MAX;
@@ -40,17 +43,14 @@ impl Declaration {
     #[must_use]
     pub fn of(labels: &Labels, traefik: Option<&TraefikSettings>) -> Self {
         let mut declaration = Self::default();
-        match traefik.map(|settings| (settings, settings.missing_label(labels))) {
-            Some((settings, None)) => declaration.add_traefik(labels, settings),
-            Some((_, Some((key, value))))
-                if traefik::rules(labels).next().is_some() && !traefik::is_disabled(labels) =>
-            {
-                let problem = format!("the ingress ignores Traefik labels unless this label is {value}");
-                declaration.ignored.push(LabelError::new(key, problem));
+        if let Some(settings) = traefik {
+            match settings.missing_label(labels) {
+                None => declaration.add_traefik(labels, settings),
+                Some(missing) => declaration.report_missing(labels, missing),
             }
-            _ => {}
         }
         declaration.add_native(labels);
+
         for router in &mut declaration.routers {
             router.middlewares.splice(..0, ROUTE_MIDDLEWARES.items(labels).map(str::to_ascii_lowercase));
         }
@@ -60,54 +60,30 @@ impl Declaration {
     /// Returns the problems that do not depend on other services or on shared middlewares.
     pub fn problems(&self) -> impl Iterator<Item = &LabelError> {
         let routers = self.routers.iter().filter_map(|router| router.backend.as_ref().err());
-        routers.chain(self.middlewares.values().filter_map(|it| it.as_ref().err())).chain(&self.ignored)
+        let middlewares = self.middlewares.values().filter_map(|definition| definition.as_ref().err());
+        routers.chain(middlewares).chain(&self.ignored)
+    }
+
+    /// Reports the label that a service lacks, if it has Traefik's rules and has not turned them off.
+    fn report_missing(&mut self, labels: &Labels, missing: Field<'_>) {
+        if traefik::rules(labels).next().is_some() && !traefik::is_disabled(labels) {
+            let problem =
+                format!("the ingress ignores Traefik labels unless this label is {}", missing.value);
+            self.ignored.push(LabelError::new(missing.key, problem));
+        }
     }
 
     fn add_native(&mut self, labels: &Labels) {
         let Some(routes) = ROUTE.stored(labels) else { return };
-        let mut add = |route: &PublishedHost, label: &str| {
-            let host = Rule::Host(route.host.clone());
-            let rule = if route.path.is_empty() {
-                host
-            } else {
-                Rule::All(vec![host, Rule::Subtree(route.path.clone())])
-            };
-            let sticky = ROUTE_STICKY.stored_or_default(labels).then(|| StickyCookie {
-                name: "shoal_task".into(),
-                attributes: format!(
-                    "; Path={}; HttpOnly; SameSite=Lax{}",
-                    if route.path.is_empty() { "/" } else { &route.path },
-                    if route.is_https { "; Secure" } else { "" }
-                ),
-            });
-            let is_preview = label == ROUTE_PREVIEW.key;
-            self.routers.push(Router {
-                name: format!("{}://{}", if route.is_https { "https" } else { "http" }, route.address()),
-                label: label.to_owned(),
-                priority: if route.host.starts_with('*') {
-                    WILDCARD_PRIORITY
-                } else {
-                    rule.to_string().len() as i64
-                },
-                has_own_priority: false,
-                rule,
-                is_https: route.is_https,
-                plain: if route.is_https { Plain::Redirect } else { Plain::Serve },
-                wildcards: Vec::new(),
-                middlewares: Vec::new(),
-                backend: Ok(BackendRef::Own(Backend {
-                    port: route.port,
-                    sticky,
-                    is_preview,
-                    ..Backend::default()
-                })),
-            });
-        };
-        routes.iter().for_each(|route| add(route, ROUTE.key));
-        if let Some(preview) = ROUTE_PREVIEW.stored(labels) {
-            for route in routes.iter().filter(|route| route.host == routes[0].host) {
-                add(&PublishedHost { host: preview.clone(), ..route.clone() }, ROUTE_PREVIEW.key);
-            }
+        let is_sticky = ROUTE_STICKY.stored_or_default(labels);
+        for route in &routes {
+            self.routers.push(native_router(route, ROUTE.key, is_sticky));
+        }
+
+        let Some(preview_host) = ROUTE_PREVIEW.stored(labels) else { return };
+        for route in routes.iter().filter(|route| route.host == routes[0].host) {
+            let preview = PublishedHost { host: preview_host.clone(), ..route.clone() };
+            self.routers.push(native_router(&preview, ROUTE_PREVIEW.key, is_sticky));
         }
     }
 
@@ -117,40 +93,83 @@ impl Declaration {
             let problem = format!("too many routers ({}): expected at most {ROUTES_MAX}", routers.len());
             self.invalid.push(LabelError::new(ROUTERS.trim_end_matches('.'), problem));
         }
+
         // Each compiled expression takes much more memory than its label.
         let is_bounded = traefik::count_expressions(labels) <= ROUTES_MAX;
-        let parse_rule = |text: &str| match is_bounded {
-            true => text.parse(),
-            false => {
-                Err(format!("too many regular expressions: expected at most {ROUTES_MAX} in one service"))
-            }
-        };
-        self.backends = traefik::backends(labels);
         if is_bounded {
             self.middlewares = parse_middlewares(labels, MIDDLEWARES);
         } else {
-            self.invalid.extend(parse_rule("").err().map(|problem| LabelError::new("traefik.http", problem)));
+            self.invalid.push(LabelError::new("traefik.http", RuleError::TooManyExpressions.to_string()));
         }
+
+        self.backends = traefik_router::backends(labels);
+        let parse_rule =
+            |text: &str| if is_bounded { text.parse() } else { Err(RuleError::TooManyExpressions) };
         for (name, fields) in routers {
-            let (router, invalid) = traefik::router(name, fields, &self.backends, settings, parse_rule);
+            let ParsedRouter { router, rule_error } =
+                traefik_router::router(name, fields, &self.backends, settings, parse_rule);
             self.routers.push(router);
-            self.invalid.extend(invalid);
+            self.invalid.extend(rule_error);
         }
-        let is_ignored = |key: &&String| {
-            let Some(rest) = strip_prefix(key, "traefik.") else { return false };
-            let is_read =
-                [ROUTERS, SERVICES, MIDDLEWARES].iter().any(|prefix| strip_prefix(key, prefix).is_some());
-            // Traefik 2 ignores the labels of Traefik 1, which many files have kept.
-            let groups: &[&str] = if self.routers.is_empty() { &["frontend."] } else { &[] };
-            !is_read
-                && ["http.", "tcp.", "udp.", "tls."]
-                    .iter()
-                    .chain(groups)
-                    .any(|it| strip_prefix(rest, it).is_some())
-        };
-        let ignored = Vec::from_iter(
-            labels.keys().filter(is_ignored).map(|key| LabelError::new(key, "unsupported label")),
-        );
-        self.ignored.extend(ignored);
+
+        for key in labels.keys() {
+            if is_unsupported(key, !self.routers.is_empty()) {
+                self.ignored.push(LabelError::new(key, "unsupported label"));
+            }
+        }
     }
+}
+
+/// Returns the router for a route in the label with the key `label`.
+fn native_router(route: &PublishedHost, label: &str, is_sticky: bool) -> Router {
+    let mut rule = Rule::Host(route.host.clone());
+    if !route.path.is_empty() {
+        rule = Rule::All(vec![rule, Rule::Subtree(route.path.clone())]);
+    }
+
+    let scheme = if route.is_https { "https" } else { "http" };
+    let priority =
+        if route.host.starts_with('*') { WILDCARD_PRIORITY } else { rule.to_string().len() as i64 };
+    let backend = Backend {
+        port: route.port,
+        sticky: is_sticky.then(|| native_cookie(route)),
+        is_preview: label == ROUTE_PREVIEW.key,
+        ..Backend::default()
+    };
+
+    Router {
+        name: format!("{scheme}://{}", route.address()),
+        label: label.to_owned(),
+        rule,
+        priority,
+        has_own_priority: false,
+        is_https: route.is_https,
+        plain: if route.is_https { Plain::Redirect } else { Plain::Serve },
+        wildcards: Vec::new(),
+        middlewares: Vec::new(),
+        backend: Ok(BackendRef::Own(backend)),
+    }
+}
+
+fn native_cookie(route: &PublishedHost) -> StickyCookie {
+    let path = if route.path.is_empty() { "/" } else { &route.path };
+    let secure = if route.is_https { "; Secure" } else { "" };
+    StickyCookie {
+        name: "shoal_task".into(),
+        attributes: format!("; Path={path}; HttpOnly; SameSite=Lax{secure}"),
+    }
+}
+
+/// Returns whether a label configures a part of Traefik that the ingress lacks.
+fn is_unsupported(key: &str, has_routers: bool) -> bool {
+    let Some(rest) = strip_prefix(key, "traefik.") else { return false };
+    if [ROUTERS, SERVICES, MIDDLEWARES].iter().any(|prefix| strip_prefix(key, prefix).is_some()) {
+        return false;
+    }
+
+    // Traefik 2 ignores the labels of Traefik 1, which many files have kept.
+    if strip_prefix(rest, "frontend.").is_some() {
+        return !has_routers;
+    }
+    ["http.", "tcp.", "udp.", "tls."].iter().any(|group| strip_prefix(rest, group).is_some())
 }

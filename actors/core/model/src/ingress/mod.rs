@@ -13,16 +13,25 @@
 //! ```
 
 mod declaration;
+mod error;
 mod fields;
 mod middleware;
+mod middleware_labels;
+mod regex;
 mod router;
 mod rule;
+mod rule_parser;
 #[cfg(test)]
 mod tests;
 mod traefik;
+mod traefik_router;
 
 pub use declaration::{Declaration, count_routes};
-pub use middleware::{Cors, Definition, ForwardAuth, Headers, Middleware, parse_middlewares};
+pub use error::{InvalidRange, InvalidRegex, RuleError};
+pub use middleware::{Cors, Definition, ForwardAuth, Headers, Middleware};
+pub use middleware_labels::parse_middlewares;
+pub use regex::Regex;
 pub use router::{Backend, BackendRef, Plain, Router, Scheme, StickyCookie};
-pub use rule::{Regex, RequestView, Rule, parse_range};
+pub use rule::{HostClaim, RequestView, Rule};
+pub use rule_parser::parse_range;
 pub use traefik::{TraefikSettings, traefik_hosts};

@@ -83,10 +83,18 @@ impl Router {
     /// one of them would never get any.
     #[must_use]
     pub fn conflict_with(&self, other: &Self) -> Option<&str> {
-        let serves_plain = |router: &Self| matches!(router.plain, Plain::Serve | Plain::Fallback);
-        let shares_scheme = self.is_https && other.is_https || serves_plain(self) && serves_plain(other);
-        let (own, others) = (self.rule.claims().filter(|_| shares_scheme)?, other.rule.claims()?);
+        let shares_scheme = self.is_https && other.is_https || self.serves_plain() && other.serves_plain();
         let is_tie = self.priority == other.priority || !self.has_own_priority && !other.has_own_priority;
-        own.into_iter().find(|claim| is_tie && others.contains(claim)).map(|(host, _)| host)
+        if !shares_scheme || !is_tie {
+            return None;
+        }
+
+        let others = other.rule.claims()?;
+        let shared = self.rule.claims()?.into_iter().find(|claim| others.contains(claim))?;
+        Some(shared.host)
+    }
+
+    const fn serves_plain(&self) -> bool {
+        matches!(self.plain, Plain::Serve | Plain::Fallback)
     }
 }

@@ -54,7 +54,7 @@ fn invalid_rules_are_rejected() {
     for rule in
         ["", "Host(a)", "Host(``)", "Host(`a`) Host(`b`)", "Host(`a`) &&", "Hosts(`a`)", "Path(`a`)", &deep]
     {
-        assert!(rule.parse::<Rule>().unwrap_err().starts_with("invalid "), "{rule}");
+        assert!(rule.parse::<Rule>().unwrap_err().to_string().starts_with("invalid "), "{rule}");
     }
 }
 
@@ -149,7 +149,7 @@ proptest! {
     fn rule_matches_only_its_claimed_hosts(text in rule_text(), host in "[abc]\\.test", path in "/[xyz]") {
         let rule: Rule = text.parse().unwrap();
         if let Some(claims) = rule.claims().filter(|_| matches(&rule, &host, &path)) {
-            prop_assert!(claims.iter().any(|(claimed, _)| *claimed == host));
+            prop_assert!(claims.iter().any(|claim| claim.host == host));
         }
         prop_assert_eq!(rule.to_string().parse(), Ok(rule));
     }

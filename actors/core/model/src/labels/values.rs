@@ -234,7 +234,9 @@ pub(super) const HOST_NAME: ValueType<String> = simple("host name", "a host name
 });
 pub(super) const ROUTES: ValueType<Vec<PublishedHost>> =
     detailed("up to 64 routes, such as app.example.com:8000/https,example.com/api:9000/https", |text| {
-        list(text, "routes", ROUTES_MAX, str::parse)
+        list(text, "routes", ROUTES_MAX, |route| {
+            route.parse::<PublishedHost>().map_err(|error| error.to_string())
+        })
     });
 pub(super) const MIDDLEWARES: ValueType<Vec<String>> =
     simple("value", "a list of middleware names, such as office,auth", |text| {

@@ -18,28 +18,37 @@ fn escaped_byte(digits: &[u8]) -> Option<u8> {
 /// Returns `None` if the path does not start with `/`, or has an invalid escape or `%00`.
 #[must_use]
 pub fn normalize_path(path: &str) -> Option<Cow<'_, str>> {
-    let bytes = path.strip_prefix('/').map(|_| path.as_bytes())?;
+    if !path.starts_with('/') {
+        return None;
+    }
+
+    let bytes = path.as_bytes();
     let is_plain = bytes.iter().all(|byte| byte.is_ascii_graphic() && *byte != b'%');
     if is_plain && !bytes.windows(2).any(|pair| matches!(pair, b"//" | b"/.")) {
         return Some(Cow::Borrowed(path));
     }
-    let (mut text, mut at) = (String::with_capacity(path.len()), 0);
+
+    let mut text = String::with_capacity(path.len());
+    let mut at = 0;
     while let Some(&first) = bytes.get(at) {
         let is_escaped = first == b'%';
         let byte = if is_escaped { escaped_byte(&bytes[at + 1..])? } else { first };
         at += if is_escaped { 3 } else { 1 };
+
         match byte {
             0 => return None,
             _ if is_unreserved(byte) || !is_escaped && byte.is_ascii_graphic() => text.push(byte.into()),
             _ => write!(text, "%{byte:02X}").ok()?,
         }
     }
-    Some(Cow::Owned(remove_dot_segments(text.split('/'))))
+
+    Some(Cow::Owned(remove_dot_segments(&text)))
 }
 
-fn remove_dot_segments<'a>(segments: impl Iterator<Item = &'a str>) -> String {
-    let (mut kept, mut is_directory) = (Vec::new(), false);
-    for segment in segments {
+fn remove_dot_segments(path: &str) -> String {
+    let mut kept = Vec::new();
+    let mut is_directory = false;
+    for segment in path.split('/') {
         is_directory = matches!(segment, "" | "." | "..");
         if segment == ".." {
             kept.pop();
@@ -47,8 +56,28 @@ fn remove_dot_segments<'a>(segments: impl Iterator<Item = &'a str>) -> String {
             kept.push(segment);
         }
     }
-    kept.extend((is_directory || kept.is_empty()).then_some(""));
+
+    if is_directory || kept.is_empty() {
+        kept.push("");
+    }
     kept.iter().flat_map(|segment| ["/", segment]).collect()
+}
+
+fn remove_parameters(path: &str) -> String {
+    let names = path.split('/').map(|segment| segment.split_once(';').map_or(segment, |(name, _)| name));
+    names.collect::<Vec<_>>().join("/")
+}
+
+fn decode_delimiters(path: &str) -> String {
+    let mut decoded = path.to_owned();
+    for byte in *b"/\\;:@!$&'()*+,=" {
+        decoded = decoded.replace(&format!("%{byte:02X}"), &char::from(byte).to_string());
+    }
+    decoded
+}
+
+fn replace_backslashes(path: &str) -> String {
+    path.replace('\\', "/")
 }
 
 /// Returns the other paths for which a server may take a normalized one. Some servers decode
@@ -58,25 +87,17 @@ pub fn other_path_readings(path: &str) -> Vec<String> {
     if !path.contains(['%', '\\', ';']) {
         return Vec::new();
     }
-    let decode =
-        |text: String, byte: u8| text.replace(&format!("%{byte:02X}"), &char::from(byte).to_string());
-    let without_parameters = |text: &str| {
-        let segments = text.split('/').map(|it| it.split_once(';').map_or(it, |(name, _)| name));
-        segments.collect::<Vec<_>>().join("/")
-    };
+
+    // A server may take any subset of these steps.
+    let steps = [remove_parameters, decode_delimiters, replace_backslashes, remove_parameters];
     let mut readings = vec![path.to_owned()];
-    let steps: [&dyn Fn(&str) -> String; 4] = [
-        &without_parameters,
-        &|text| b"/\\;:@!$&'()*+,=".iter().copied().fold(text.to_owned(), decode),
-        &|text| text.replace('\\', "/"),
-        &without_parameters,
-    ];
     for step in steps {
-        let changed: Vec<_> =
-            readings.iter().map(|it| step(it)).filter(|it| !readings.contains(it)).collect();
-        readings.extend(changed);
+        let changed = readings.iter().map(|reading| step(reading));
+        let new: Vec<_> = changed.filter(|reading| !readings.contains(reading)).collect();
+        readings.extend(new);
     }
-    readings[1..].iter().map(|reading| remove_dot_segments(reading.split('/'))).collect()
+
+    readings[1..].iter().map(|reading| remove_dot_segments(reading)).collect()
 }
 
 #[cfg(test)]

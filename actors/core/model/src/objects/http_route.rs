@@ -21,19 +21,39 @@ pub struct PublishedHost {
     pub is_https: bool,
 }
 
+/// A text that is neither a host name nor a wildcard.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "invalid host name {0:.200?}: expected one such as app.example.com or *.example.com, with \
+     international names in Punycode"
+)]
+pub struct InvalidHost(String);
+
+/// Why a text is not a [`PublishedHost`]. Each variant has the text.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PublishedHostError {
+    #[error(
+        "invalid route {0:.200?}: expected HOST[/PATH]:PORT[/https|/http], such as app.example.com:8000/https"
+    )]
+    Syntax(String),
+    #[error("invalid route {0:.200?}: expected a path prefix without a pattern, such as /api")]
+    Path(String),
+    #[error("invalid route {0:.200?}: expected a port from 1 to 65535")]
+    Port(String),
+    #[error(transparent)]
+    Host(#[from] InvalidHost),
+}
+
 /// Returns the lowercase form of a host name, which can start with `*.`.
 ///
 /// # Errors
-/// Returns a message with the expected form.
-pub fn parse_host(text: &str) -> Result<String, String> {
+/// Fails if the text is neither a host name nor a wildcard.
+pub fn parse_host(text: &str) -> Result<String, InvalidHost> {
     let host = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
-    if is_host_name(host.strip_prefix("*.").unwrap_or(&host)) {
-        return Ok(host);
+    if !is_host_name(host.strip_prefix("*.").unwrap_or(&host)) {
+        return Err(InvalidHost(text.to_owned()));
     }
-    Err(format!(
-        "invalid host name {text:.200?}: expected one such as app.example.com or *.example.com, with \
-         international names in Punycode"
-    ))
+    Ok(host)
 }
 
 /// Returns whether `pattern` is `host`, or a wildcard for its first label.
@@ -64,34 +84,40 @@ impl PublishedHost {
 }
 
 impl FromStr for PublishedHost {
-    type Err = String;
+    type Err = PublishedHostError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = |expected: &str| format!("invalid route {text:.200?}: expected {expected}");
-        let syntax = || invalid("HOST[/PATH]:PORT[/https|/http], such as app.example.com:8000/https");
-        let (address, target) = text.rsplit_once(':').filter(|_| !text.contains("://")).ok_or_else(syntax)?;
+    fn from_str(text: &str) -> Result<Self, PublishedHostError> {
+        let syntax_error = || PublishedHostError::Syntax(text.to_owned());
+        if text.contains("://") {
+            return Err(syntax_error());
+        }
+
+        let (address, target) = text.rsplit_once(':').ok_or_else(syntax_error)?;
         let (port, scheme) = target.split_once('/').unwrap_or((target, "https"));
         let (host, path) = address.split_at(address.find('/').unwrap_or(address.len()));
-        if !matches!(scheme, "http" | "https")
-            || host.contains(':')
-            || host.bytes().all(|it| it.is_ascii_digit())
-        {
-            return Err(syntax());
+        let is_port_mapping = host.contains(':') || host.bytes().all(|byte| byte.is_ascii_digit());
+        if is_port_mapping || !matches!(scheme, "http" | "https") {
+            return Err(syntax_error());
         }
-        let is_path = path.len() <= PATH_BYTES_MAX && !path.contains(['?', '#', '*', ',', '`']);
-        let path = normalize_path(if path.is_empty() { "/" } else { path }).filter(|_| is_path);
-        let path = path.ok_or_else(|| invalid("a path prefix without a pattern, such as /api"))?;
-        Ok(Self {
-            host: parse_host(host)?,
-            path: path.trim_end_matches('/').to_owned(),
-            port: port
-                .parse()
-                .ok()
-                .filter(|port| *port != 0)
-                .ok_or_else(|| invalid("a port from 1 to 65535"))?,
-            is_https: scheme == "https",
-        })
+
+        let path = parse_prefix(path).ok_or_else(|| PublishedHostError::Path(text.to_owned()))?;
+        let host = parse_host(host)?;
+        let Ok(port @ 1..) = port.parse::<u16>() else {
+            return Err(PublishedHostError::Port(text.to_owned()));
+        };
+
+        Ok(Self { host, path, port, is_https: scheme == "https" })
     }
+}
+
+/// Returns the normal form of a path prefix, without a trailing slash.
+fn parse_prefix(path: &str) -> Option<String> {
+    if path.len() > PATH_BYTES_MAX || path.contains(['?', '#', '*', ',', '`']) {
+        return None;
+    }
+
+    let normal = normalize_path(if path.is_empty() { "/" } else { path })?;
+    Some(normal.trim_end_matches('/').to_owned())
 }
 
 impl fmt::Display for PublishedHost {

@@ -68,7 +68,9 @@ pub use endpoint_option::{EndpointOption, OVERLAY_MTU};
 pub use expression::{Expression, ExpressionError, ExpressionKind, Pattern};
 pub use future::BoxFuture;
 pub use http_path::{normalize_path, other_path_readings};
-pub use http_route::{PublishedHost, covers_host, is_in_zone, parse_host, wildcard_of};
+pub use http_route::{
+    InvalidHost, PublishedHost, PublishedHostError, covers_host, is_in_zone, parse_host, wildcard_of,
+};
 pub use ids::{
     AttachmentId, ClusterId, ContainerId, ContentId, ID_LEN, MoveId, NetworkId, NodeId, ParseIdError,
     ServiceId, TaskId, VolumeId,

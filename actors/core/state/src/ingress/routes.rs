@@ -105,8 +105,8 @@ fn report_duplicates(state: &State, routes: &mut [HttpRoute]) {
     let mut first = BTreeMap::new();
     for route in routes.iter_mut().filter(|route| route.is_https || route.plain != Plain::Skip) {
         let claims = route.rule.claims().unwrap_or_default().into_iter();
-        let keys = claims.map(|(host, conditions)| {
-            (host.to_owned(), conditions, route.priority, route.is_https, route.plain)
+        let keys = claims.map(|claim| {
+            (claim.host.to_owned(), claim.conditions, route.priority, route.is_https, route.plain)
         });
         let owners = Vec::from_iter(keys.map(|key| *first.entry(key).or_insert(route.service)));
         let winner =

@@ -1,0 +1,228 @@
+//! Reads the routers and services in the labels of Traefik 2 and 3.
+
+use std::collections::BTreeMap;
+
+use super::error::ValueError;
+use super::fields::{Fields, header_value, token};
+use super::traefik::{SERVICES, TraefikSettings, hosts_in};
+use super::{Backend, BackendRef, Plain, Router, Rule, RuleError, Scheme, StickyCookie};
+use crate::labels::{LabelError, Labels};
+use crate::objects::parse_host;
+
+pub(super) type Backends = BTreeMap<String, Result<Backend, LabelError>>;
+
+pub(super) fn backends(labels: &Labels) -> Backends {
+    let mut backends = Backends::new();
+    for (name, fields) in Fields::group(labels, SERVICES) {
+        let backend = backend(&name, fields);
+        backends.insert(name, backend);
+    }
+    backends
+}
+
+fn backend(service: &str, mut fields: Fields<'_>) -> Result<Backend, LabelError> {
+    // Tasks get traffic by their own health checks, responses are never buffered, and the ingress
+    // does not need a certificate to identify a task.
+    for ignored in ["healthcheck.", "responseforwarding.", "serverstransport"] {
+        fields.take_all(&format!("loadbalancer.{ignored}"));
+    }
+
+    let port = fields.number("loadbalancer.server.port").unwrap_or(0);
+    if port == 0 {
+        fields.fail("loadbalancer.server.port", "missing value: expected the container's port");
+    }
+
+    let backend = Backend {
+        port,
+        scheme: fields.parse("loadbalancer.server.scheme", scheme).unwrap_or_default(),
+        replaces_host: fields.flag("loadbalancer.passhostheader") == Some(false),
+        sticky: sticky(service, &mut fields),
+        is_preview: false,
+    };
+    fields.finish(backend)
+}
+
+fn scheme(text: &str) -> Result<Scheme, ValueError> {
+    match text {
+        "http" => Ok(Scheme::Http),
+        "h2c" => Ok(Scheme::H2c),
+        "https" => Ok(Scheme::Https),
+        _ => Err(ValueError::Scheme(text.to_owned())),
+    }
+}
+
+fn sticky(service: &str, fields: &mut Fields<'_>) -> Option<StickyCookie> {
+    let is_sticky = fields.is_on("loadbalancer.sticky");
+    let has_cookie = fields.is_on("loadbalancer.sticky.cookie");
+    if !is_sticky && !has_cookie && !fields.has("loadbalancer.sticky.cookie.") {
+        return None;
+    }
+
+    let field = |option: &str| format!("loadbalancer.sticky.cookie.{option}");
+    let path = fields.parse(&field("path"), header_value).unwrap_or_else(|| "/".to_owned());
+    let mut attributes = format!("; Path={path}");
+    for (option, attribute) in [("domain", "Domain"), ("maxage", "Max-Age"), ("samesite", "SameSite")] {
+        if let Some(value) = fields.parse(&field(option), token)
+            && value != "0"
+        {
+            attributes += &format!("; {attribute}={value}");
+        }
+    }
+    for (option, attribute) in [("httponly", "; HttpOnly"), ("secure", "; Secure")] {
+        if fields.is_on(&field(option)) {
+            attributes += attribute;
+        }
+    }
+
+    let default_name = || format!("_{}", service.replace(|it: char| !it.is_ascii_alphanumeric(), "_"));
+    let name = fields.parse(&field("name"), token).unwrap_or_else(default_name);
+    Some(StickyCookie { name, attributes })
+}
+
+pub(super) struct ParsedRouter {
+    pub(super) router: Router,
+    /// Why the router's rule is invalid, if it has one.
+    pub(super) rule_error: Option<LabelError>,
+}
+
+pub(super) fn router(
+    name: String,
+    mut fields: Fields<'_>,
+    backends: &Backends,
+    settings: &TraefikSettings,
+    parse_rule: impl Fn(&str) -> Result<Rule, RuleError>,
+) -> ParsedRouter {
+    let label = fields.key("rule");
+    let text = fields.text("rule");
+    let mut rule_error = None;
+    let rule = match text.map(parse_rule) {
+        Some(Ok(rule)) => rule,
+        Some(Err(error)) => {
+            fields.fail("rule", &error);
+            rule_error = Some(LabelError::new(&label, error.to_string()));
+            rule_for_hosts(text.unwrap_or_default())
+        }
+        None => {
+            fields.fail("rule", "missing value: expected a rule");
+            Rule::Any(Vec::new())
+        }
+    };
+
+    fields.take_all("observability.");
+    fields.text("rulesyntax");
+
+    let priority = fields.number("priority").filter(|priority| *priority != 0);
+    let tls = tls(&mut fields);
+    let ports = entry_points(&mut fields, tls.is_on, settings);
+    let middlewares = fields.names("middlewares");
+    let backend = backend_of(&mut fields, backends);
+
+    let router = Router {
+        name,
+        label,
+        rule,
+        priority: priority.unwrap_or_else(|| text.map_or(0, |text| text.len() as i64)),
+        has_own_priority: priority.is_some(),
+        is_https: ports.is_https,
+        plain: ports.plain,
+        wildcards: tls.wildcards,
+        middlewares,
+        backend: fields.finish(()).and(backend),
+    };
+    ParsedRouter { router, rule_error }
+}
+
+/// Returns the replacement for an invalid rule. Its router may have protected a part of its hosts,
+/// so it rejects all of their requests.
+fn rule_for_hosts(invalid: &str) -> Rule {
+    let hosts = hosts_in(invalid).filter_map(|host| parse_host(host).ok());
+    Rule::Any(hosts.map(Rule::Host).collect())
+}
+
+/// The TLS options of a router.
+struct Tls {
+    is_on: bool,
+    /// The wildcards among its domains.
+    wildcards: Vec<String>,
+}
+
+fn tls(fields: &mut Fields<'_>) -> Tls {
+    let is_on = fields.is_on("tls") || fields.has("tls.");
+
+    fields.text("tls.certresolver");
+    // Other options may require client certificates.
+    fields.parse("tls.options", |text| match text {
+        "default" | "default@file" => Ok(()),
+        _ => Err(ValueError::Unsupported),
+    });
+
+    let domains = fields.take_all("tls.domains[");
+    let names = domains.values().flat_map(|names| names.split(','));
+    let hosts = names.filter_map(|name| parse_host(name.trim()).ok());
+    Tls { is_on, wildcards: hosts.filter(|host| host.starts_with("*.")).collect() }
+}
+
+/// What a router does on the two ports of the ingress.
+struct Ports {
+    is_https: bool,
+    plain: Plain,
+}
+
+fn entry_points(fields: &mut Fields<'_>, has_tls: bool, settings: &TraefikSettings) -> Ports {
+    let names = fields.names("entrypoints");
+    let is_on = |known: &[String]| names.is_empty() || names.iter().any(|name| known.contains(name));
+    let is_https = is_on(&settings.https_entry_points);
+    let is_plain = is_on(&settings.http_entry_points) && !has_tls;
+
+    // Another entry point may be a private port, so the router must not appear on the public ones.
+    if !is_https && !is_plain {
+        let mut known = settings.https_entry_points.clone();
+        if !has_tls {
+            known.extend_from_slice(&settings.http_entry_points);
+        }
+
+        let problem = format!(
+            "unknown entry point {:.100?}: expected one of {}; see --traefik-https-entry-point of \
+             `shoal ingress update`",
+            names.join(","),
+            known.join(", ")
+        );
+        fields.fail("entrypoints", problem);
+    }
+
+    let plain = if is_https && settings.redirects {
+        Plain::Redirect
+    } else if is_plain && settings.redirects {
+        Plain::Fallback
+    } else if is_plain {
+        Plain::Serve
+    } else {
+        Plain::Skip
+    };
+    Ports { is_https, plain }
+}
+
+fn backend_of(fields: &mut Fields<'_>, backends: &Backends) -> Result<BackendRef, LabelError> {
+    let key = fields.key("service");
+    let own = |backend: &Result<Backend, LabelError>| backend.clone().map(BackendRef::Own);
+
+    let Some(service) = fields.text("service").map(str::to_ascii_lowercase) else {
+        return match Vec::from_iter(backends.values())[..] {
+            [backend] => own(backend),
+            [] => Err(LabelError::new(&format!("{SERVICES}NAME.loadbalancer.server.port"), "missing label")),
+            _ => Err(LabelError::new(&key, "missing label: the service defines several Traefik services")),
+        };
+    };
+
+    match service.split_once('@').unwrap_or((&service, "swarm")) {
+        (name, "swarm" | "docker") => match backends.get(name) {
+            Some(backend) => own(backend),
+            None => Ok(BackendRef::Named(name.into())),
+        },
+        ("noop", "internal") => Ok(BackendRef::None),
+        _ => {
+            let problem = format!("unsupported service {service:.100?}: expected one from labels");
+            Err(LabelError::new(&key, problem))
+        }
+    }
+}
