@@ -32,13 +32,20 @@ enum Stored {
     V1 { nonce: [u8; NONCE_LEN], sealed: Secret },
 }
 
+/// The content of the file.
+#[derive(Default)]
+struct Saved {
+    config: IngressConfig,
+    /// Identifies the key that encrypts it.
+    key_tag: Vec<u8>,
+}
+
 pub struct LocalIngress {
     mesh: Arc<dyn Mesh>,
     disk: Arc<dyn Disk>,
     member: Arc<StoredMember>,
     config: watch::Sender<IngressConfig>,
-    /// The configuration in the file, with a tag of the key that encrypts it.
-    saved: tokio::sync::Mutex<(IngressConfig, Vec<u8>)>,
+    saved: tokio::sync::Mutex<Saved>,
 }
 
 impl LocalIngress {
@@ -50,11 +57,12 @@ impl LocalIngress {
     ) -> Arc<Self> {
         let ingress =
             Self { mesh, disk, member, config: watch::Sender::default(), saved: Default::default() };
+
         if let Some(cached) = ingress.load().await {
             tracing::info!(routes = cached.routes.len(), "serving cached HTTP routes");
             ingress.mesh.set_ingress(&cached);
             ingress.config.send_replace(cached.clone());
-            *ingress.saved.lock().await = (cached, ingress.key_tag());
+            *ingress.saved.lock().await = Saved { config: cached, key_tag: ingress.key_tag() };
         }
         Arc::new(ingress)
     }
@@ -94,9 +102,13 @@ impl LocalIngress {
     /// bytes.
     async fn save(&self) -> io::Result<usize> {
         let mut saved = self.saved.lock().await;
-        let (config, tag) = (self.config.borrow().clone(), self.key_tag());
+        let config = self.config.borrow().clone();
+        let key_tag = self.key_tag();
+        if config == saved.config && (key_tag == saved.key_tag || config.listeners.is_none()) {
+            return Ok(0);
+        }
+
         let bytes = match config.listeners {
-            _ if config == saved.0 && (tag == saved.1 || config.listeners.is_none()) => return Ok(0),
             None => self.disk.remove(INGRESS).await.map(|()| 0)?,
             Some(_) => {
                 let (mut nonce, mut sealed) =
@@ -109,20 +121,24 @@ impl LocalIngress {
                 cache_file::save(&*self.disk, INGRESS, Stored::V1 { nonce, sealed: Secret(sealed) }).await?
             }
         };
-        *saved = (config, tag);
+
+        *saved = Saved { config, key_tag };
         Ok(bytes)
     }
 
     /// Keeps the cache up to date. Runs until it is cancelled.
     pub(crate) async fn run_cache_writer(self: Arc<Self>) {
-        let (mut config, mut renewals) = (self.config.subscribe(), self.member.trust.subscribe());
+        let mut config = self.config.subscribe();
+        let mut renewals = self.member.trust.subscribe();
         config.mark_changed();
+
         loop {
             tokio::select! {
                 biased;
                 _ = config.changed() => {}
                 _ = renewals.changed() => {}
             }
+
             let mut backoff = SAVE_DELAY;
             let bytes = loop {
                 tokio::time::sleep(backoff.next_delay()).await;
@@ -133,6 +149,7 @@ impl LocalIngress {
                     }
                 }
             };
+
             tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / SAVE_BYTES_PER_SECOND)).await;
         }
     }

@@ -33,7 +33,9 @@ pub(super) struct IngressFeed {
 }
 
 fn split(changes: Vec<IngressChange>, index: u64) -> Vec<IngressUpdate> {
-    let (mut parts, mut open, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut open = Vec::new();
+    let mut bytes = 0;
     for change in changes {
         if bytes >= PART_BYTES {
             parts.push(IngressUpdate { changes: std::mem::take(&mut open), completes: None });
@@ -54,7 +56,9 @@ impl IngressFeed {
     }
 
     pub(super) fn confirm(&mut self, node: NodeId, index: u64) {
-        self.sent.entry(node).and_modify(|sent| sent.confirmed = index);
+        if let Some(sent) = self.sent.get_mut(&node) {
+            sent.confirmed = index;
+        }
     }
 
     /// Returns the messages that are due. `sessions` has the nodes with an open session.
@@ -70,14 +74,19 @@ impl IngressFeed {
             return Vec::new();
         }
         self.checked = Some(state.applied());
+
         let mut changes = Vec::new();
         if is_rerouted || Listeners::of(state).as_ref() != self.config.listeners.as_deref() {
             let config = IngressConfig::of(state, routes);
             changes = config.changes_since(Some(&self.config));
-            (self.routes, self.config, self.index) = (Arc::clone(routes), config, state.applied());
+            self.routes = Arc::clone(routes);
+            self.config = config;
+            self.index = state.applied();
         }
         let changes = if changes.is_empty() { Vec::new() } else { split(changes, self.index) };
-        let (mut updates, mut before) = (Vec::new(), std::mem::take(&mut self.sent));
+
+        let mut updates = Vec::new();
+        let mut before = std::mem::take(&mut self.sent);
         for node in sessions {
             let is_ingress =
                 state.ingress().enabled().zip(state.node(node)).is_some_and(|(it, node)| it.runs_on(node));
@@ -88,8 +97,11 @@ impl IngressFeed {
                 (None, true) => split(self.config.changes_since(None), self.index),
                 (None, false) => split(vec![IngressChange::Clear], self.index),
             };
+
             let mut sent = sent.unwrap_or(Sent { is_ingress, index: 0, confirmed: 0 });
-            sent.index = if parts.is_empty() { sent.index } else { self.index };
+            if !parts.is_empty() {
+                sent.index = self.index;
+            }
             self.sent.insert(node, sent);
             updates.extend(parts.into_iter().map(|part| (node, part)));
         }
@@ -103,6 +115,7 @@ impl IngressFeed {
             Some(sent) if sent.confirmed >= sent.index => self.index,
             sent => sent.map_or(0, |sent| sent.confirmed),
         };
+
         let live = state.nodes().filter(|node| settings.runs_on(node) && !node.is_down());
         live.map(|node| index(node.id)).min().unwrap_or_default()
     }

@@ -39,7 +39,7 @@ pub fn nodes(state: &State, cache: &MetricsCache) -> Vec<v1::IngressNode> {
 }
 
 fn urls(settings: &IngressSettings, route: &HttpRoute) -> Vec<String> {
-    let url = |host| settings.url(route.is_https, (host, route.rule.path()));
+    let url = |host| settings.url(route.is_https, host, route.rule.path());
     route.rule.hosts().into_iter().map(url).collect()
 }
 

@@ -8,7 +8,7 @@ use imbl::ordmap::DiffItem;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use shoal_model::{Secret, ServiceId};
-use shoal_state::ingress::{Challenge, HttpRoute, Issued};
+use shoal_state::ingress::{Challenge, HttpRoute, IngressSettings, Issued};
 use shoal_state::store::State;
 
 /// The challenge token to which ingress nodes respond with the cluster's ID, for `shoal doctor`.
@@ -89,31 +89,36 @@ fn set<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, key: K, value: Option<V
     };
 }
 
+impl Dashboard {
+    /// Returns `None` if the dashboard has no host name, or remote access is off.
+    fn of(state: &State, settings: &IngressSettings) -> Option<Self> {
+        let api = state.remote_api().filter(|api| api.is_enabled && settings.dashboard_host.is_some())?;
+
+        let mut managers = Vec::new();
+        for node in state.nodes().filter(|node| node.manager.is_some() && !node.is_down()) {
+            if let Some(description) = &node.description
+                && let Ok(addr) = description.addr.parse::<SocketAddr>()
+            {
+                managers.push(SocketAddr::new(addr.ip(), api.port));
+            }
+        }
+
+        Some(Self { managers, root: api.ca.cert_der.clone(), key: settings.dashboard_key.clone() })
+    }
+}
+
 impl Listeners {
     /// Returns `None` if the ingress is off.
     #[must_use]
     pub fn of(state: &State) -> Option<Self> {
         let settings = state.ingress().enabled()?;
-        let api = state.remote_api().filter(|api| api.is_enabled && settings.dashboard_host.is_some());
-        let dashboard = api.map(|api| {
-            let managers =
-                state.nodes().filter(|node| node.manager.is_some() && !node.is_down()).filter_map(|node| {
-                    let addr: SocketAddr = node.description.as_ref()?.addr.parse().ok()?;
-                    Some(SocketAddr::new(addr.ip(), api.port))
-                });
-            Dashboard {
-                managers: managers.collect(),
-                root: api.ca.cert_der.clone(),
-                key: settings.dashboard_key.clone(),
-            }
-        });
         Some(Self {
             http_port: settings.http_port,
             https_port: settings.https_port,
             trusted_proxies: settings.trusted_proxies.clone(),
             accepts_proxy_protocol: settings.accepts_proxy_protocol,
             has_access_log: settings.has_access_log,
-            dashboard,
+            dashboard: Dashboard::of(state, settings),
         })
     }
 }
@@ -123,20 +128,27 @@ impl IngressConfig {
     #[must_use]
     pub fn of(state: &State, routes: &[Arc<HttpRoute>]) -> Self {
         let Some(listeners) = Listeners::of(state) else { return Self::default() };
-        let stored = || state.ingress().certificates.iter();
-        let challenges = stored().filter_map(|(_, it)| match it.order.as_ref()?.challenge.as_ref()? {
-            Challenge::Http { token, response } => Some((token.clone(), response.clone())),
-            Challenge::Dns(_) => None,
-        });
-        let probe = state.cluster().map(|cluster| (PROBE_TOKEN.to_owned(), cluster.id.to_string()));
-        Self {
-            listeners: Some(Arc::new(listeners)),
-            routes: routes.iter().map(|it| ((it.service, it.name.clone()), Arc::clone(it))).collect(),
-            certificates: stored()
-                .filter_map(|(name, it)| Some((name.clone(), it.issued.clone()?)))
-                .collect(),
-            challenges: challenges.chain(probe).collect(),
+        let mut config = Self { listeners: Some(Arc::new(listeners)), ..Self::default() };
+
+        for route in routes {
+            config.routes.insert((route.service, route.name.clone()), Arc::clone(route));
         }
+
+        for (name, certificate) in &state.ingress().certificates {
+            if let Some(issued) = &certificate.issued {
+                config.certificates.insert(name.clone(), Arc::clone(issued));
+            }
+            if let Some(order) = &certificate.order
+                && let Some(Challenge::Http { token, response }) = &order.challenge
+            {
+                config.challenges.insert(token.clone(), response.clone());
+            }
+        }
+
+        if let Some(cluster) = state.cluster() {
+            config.challenges.insert(PROBE_TOKEN.to_owned(), cluster.id.to_string());
+        }
+        config
     }
 
     /// Returns the changes for a receiver that has `known`, or an unknown configuration.
@@ -145,12 +157,15 @@ impl IngressConfig {
         let Some(known) = known else {
             return [vec![IngressChange::Clear], self.changes_since(Some(&Self::default()))].concat();
         };
-        let listeners =
-            (self.listeners != known.listeners).then(|| IngressChange::Listeners(self.listeners.clone()));
-        let routes = differences(&known.routes, &self.routes, IngressChange::Route);
-        let certificates = differences(&known.certificates, &self.certificates, IngressChange::Certificate);
-        let challenges = differences(&known.challenges, &self.challenges, IngressChange::Challenge);
-        listeners.into_iter().chain(routes).chain(certificates).chain(challenges).collect()
+
+        let mut changes = Vec::new();
+        if self.listeners != known.listeners {
+            changes.push(IngressChange::Listeners(self.listeners.clone()));
+        }
+        changes.extend(differences(&known.routes, &self.routes, IngressChange::Route));
+        changes.extend(differences(&known.certificates, &self.certificates, IngressChange::Certificate));
+        changes.extend(differences(&known.challenges, &self.challenges, IngressChange::Challenge));
+        changes
     }
 
     pub fn apply(&mut self, changes: Vec<IngressChange>) {

@@ -23,6 +23,7 @@ impl Applying<'_> {
                 self.state.ingress.certificates.remove(&name);
             }
         }
+
         self.event(ObjectId::Cluster, EventKind::StatusChanged);
         Ok(())
     }
@@ -37,7 +38,9 @@ impl Applying<'_> {
             return Err(ApplyError::OutOfSequence(ObjectId::Cluster));
         }
         check_settings(self.state, &settings)?;
-        (settings.version, settings.changed_at) = (settings.version + 1, self.at);
+
+        settings.version += 1;
+        settings.changed_at = self.at;
         self.state.ingress.settings = Some(Arc::new(settings));
         Ok(())
     }

@@ -2,9 +2,10 @@
 
 use shoal_model::ingress::{Declaration, Router, traefik_hosts};
 use shoal_model::labels::{LabelError, Labels, ROUTE, has_routes};
-use shoal_model::{Protocol, Service, ServiceId, ServiceSpec};
+use shoal_model::{PortConfig, Protocol, Service, ServiceId, ServiceSpec};
 
-use super::routes::{routes_of, siblings};
+use super::routes::routes_of;
+use super::scope::siblings;
 use crate::store::{ApplyError, State};
 use crate::tables::ingress::IngressSettings;
 use crate::tables::tenancy::Tenant;
@@ -18,31 +19,55 @@ const WARNINGS_MAX: usize = 16;
 /// # Errors
 /// [`ApplyError::InvalidRoute`] with the other user of the port or the name.
 pub fn check_settings(state: &State, settings: &IngressSettings) -> Result<(), ApplyError> {
-    let services = state.services().map(|it| ("service", &it.spec.name, &it.spec.endpoint.ports));
-    let containers = state.containers().map(|it| ("container", &it.name, &it.ports));
-    for (kind, name, ports) in services.chain(containers) {
-        let mut numbers = ports.iter().filter(|it| it.protocol == Protocol::Tcp).map(|it| it.published_port);
-        if let Some(number) = numbers.find(|number| settings.ports().any(|port| port == *number)) {
+    for service in state.services() {
+        check_ports(settings, "service", &service.spec.name, &service.spec.endpoint.ports)?;
+    }
+    for container in state.containers() {
+        check_ports(settings, "container", &container.name, &container.ports)?;
+    }
+
+    check_dashboard_host(state, settings)
+}
+
+/// Requires that the ports of a service or container are not those of the ingress.
+fn check_ports(
+    settings: &IngressSettings,
+    kind: &str,
+    name: &str,
+    ports: &[PortConfig],
+) -> Result<(), ApplyError> {
+    for port in ports.iter().filter(|port| port.protocol == Protocol::Tcp) {
+        let number = port.published_port;
+        if settings.ports().any(|own| own == number) {
             return Err(ApplyError::InvalidRoute(format!(
                 "port {number} is already published by {kind} {name}: remove it there, or choose other \
                  ports with --http-port and --https-port"
             )));
         }
     }
-    let old = state.ingress.settings.as_ref().and_then(|old| old.dashboard_host.as_deref());
-    let Some(host) = settings.dashboard_host.as_deref().filter(|host| Some(*host) != old) else {
+    Ok(())
+}
+
+fn stored_dashboard_host(state: &State) -> Option<&str> {
+    state.ingress.settings.as_ref()?.dashboard_host.as_deref()
+}
+
+fn check_dashboard_host(state: &State, settings: &IngressSettings) -> Result<(), ApplyError> {
+    let Some(host) = settings.dashboard_host.as_deref() else { return Ok(()) };
+    if stored_dashboard_host(state) == Some(host) {
         return Ok(());
-    };
-    let uses_host = |labels| {
-        Declaration::of(labels, settings.traefik()).routers.iter().any(|it| it.rule.hosts().contains(&host))
-    };
-    match state.services().find(|service| uses_host(&service.spec.labels)) {
-        Some(service) => Err(ApplyError::InvalidRoute(format!(
-            "{host} is already routed to service {}: choose another host name for the dashboard",
-            service.spec.name
-        ))),
-        None => Ok(()),
     }
+
+    for service in state.services() {
+        let declaration = Declaration::of(&service.spec.labels, settings.traefik());
+        if declaration.routers.iter().any(|router| router.rule.hosts().contains(&host)) {
+            return Err(ApplyError::InvalidRoute(format!(
+                "{host} is already routed to service {}: choose another host name for the dashboard",
+                service.spec.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Requires that the new routes of a service of `owner` are valid, and that each would get
@@ -56,41 +81,67 @@ pub fn check_service(
     id: ServiceId,
     spec: &ServiceSpec,
 ) -> Result<(), ApplyError> {
-    let old = state.service(id).map(|service| &service.spec.labels);
-    if !has_routes(&spec.labels) || old == Some(&spec.labels) {
+    let old_labels = state.service(id).map(|service| &service.spec.labels);
+    if !has_routes(&spec.labels) || old_labels == Some(&spec.labels) {
         return Ok(());
     }
-    let declare = |labels: &Labels| Declaration::of(labels, state.ingress.traefik());
-    let reject = |error: &LabelError| Err(ApplyError::InvalidRoute(format!("Spec.Labels.{error}")));
-    let (old, mut new) = (old.map(declare).unwrap_or_default(), declare(&spec.labels));
-    new.invalid.iter().filter(|error| !old.invalid.contains(error)).try_for_each(reject)?;
-    let key = |it: &Router| (it.rule.clone(), it.priority, it.is_https, it.plain);
-    new.routers.retain(|router| !old.routers.iter().any(|old| key(old) == key(router)));
-    let dashboard = state.ingress.settings.as_ref().and_then(|settings| settings.dashboard_host.as_deref());
-    if let Some((router, host)) =
-        new.routers.iter().find_map(|it| Some((it, dashboard.filter(|host| it.rule.hosts().contains(host))?)))
-    {
-        return reject(&LabelError::new(
-            &router.label,
-            format!("{host} is the dashboard's host name: choose another one"),
-        ));
+
+    let old = old_labels.map(|labels| declare(state, labels)).unwrap_or_default();
+    let new = declare(state, &spec.labels);
+    if let Some(error) = new.invalid.iter().find(|error| !old.invalid.contains(error)) {
+        return Err(rejection(error));
     }
-    let hosts: Vec<&str> = new.routers.iter().flat_map(|router| router.rule.hosts()).collect();
+
+    let mut added = new.routers;
+    added.retain(|router| !old.routers.iter().any(|old| match_equally(old, router)));
+
+    if let Some(host) = stored_dashboard_host(state)
+        && let Some(router) = added.iter().find(|router| router.rule.hosts().contains(&host))
+    {
+        let problem = format!("{host} is the dashboard's host name: choose another one");
+        return Err(rejection(&LabelError::new(&router.label, problem)));
+    }
+
+    let hosts: Vec<&str> = added.iter().flat_map(|router| router.rule.hosts()).collect();
+    if hosts.is_empty() {
+        return Ok(());
+    }
+
     // Most services do not mention the hosts, and need not be parsed.
-    let mentions = |service: &&Service| {
-        let mut values = service.spec.labels.values().map(|value| value.to_ascii_lowercase());
-        has_routes(&service.spec.labels) && values.any(|value| hosts.iter().any(|host| value.contains(host)))
-    };
-    for other in siblings(state, owner, id).take_while(|_| !hosts.is_empty()).filter(mentions) {
-        let theirs = declare(&other.spec.labels).routers;
-        let conflict =
-            |router| theirs.iter().find_map(|their| Some((router, Router::conflict_with(router, their)?)));
-        if let Some((router, host)) = new.routers.iter().find_map(conflict) {
-            let (path, name) = (router.rule.path(), &other.spec.name);
+    for other in siblings(state, owner, id).filter(|other| mentions_any(&other.spec.labels, &hosts)) {
+        check_conflicts(state, &added, other)?;
+    }
+    Ok(())
+}
+
+fn declare(state: &State, labels: &Labels) -> Declaration {
+    Declaration::of(labels, state.ingress.traefik())
+}
+
+fn rejection(error: &LabelError) -> ApplyError {
+    ApplyError::InvalidRoute(format!("Spec.Labels.{error}"))
+}
+
+/// Returns whether two routers match the same requests with the same priority.
+fn match_equally(a: &Router, b: &Router) -> bool {
+    a.rule == b.rule && a.priority == b.priority && a.is_https == b.is_https && a.plain == b.plain
+}
+
+fn mentions_any(labels: &Labels, hosts: &[&str]) -> bool {
+    let mut values = labels.values().map(|value| value.to_ascii_lowercase());
+    has_routes(labels) && values.any(|value| hosts.iter().any(|host| value.contains(host)))
+}
+
+fn check_conflicts(state: &State, routers: &[Router], other: &Service) -> Result<(), ApplyError> {
+    let theirs = declare(state, &other.spec.labels).routers;
+    for router in routers {
+        if let Some(host) = theirs.iter().find_map(|their| router.conflict_with(their)) {
             let problem = format!(
-                "{host}{path} is already routed to service {name}: remove that route, or choose another host or path"
+                "{host}{} is already routed to service {}: remove that route, or choose another host or path",
+                router.rule.path(),
+                other.spec.name
             );
-            return reject(&LabelError::new(&router.label, problem));
+            return Err(rejection(&LabelError::new(&router.label, problem)));
         }
     }
     Ok(())
@@ -100,25 +151,31 @@ pub fn check_service(
 #[must_use]
 pub fn warnings(state: &State, owner: Option<&Tenant>, service: &Service) -> Vec<String> {
     let ServiceSpec { labels, name, .. } = &service.spec;
+    let mut warnings: Vec<String> = Vec::new();
     if state.ingress.enabled().is_none() {
-        let text = || {
-            format!("the ingress is off, so the routes of {name} are not served: run `shoal ingress enable`")
-        };
-        return Vec::from_iter(ROUTE.is_set(labels).then(text));
+        if ROUTE.is_set(labels) {
+            warnings.push(format!(
+                "the ingress is off, so the routes of {name} are not served: run `shoal ingress enable`"
+            ));
+        }
+        return warnings;
     }
-    let declaration = Declaration::of(labels, state.ingress.traefik());
-    let routes = if declaration.routers.is_empty() { Vec::new() } else { routes_of(state, owner, service) };
-    let mut warnings: Vec<_> = routes
-        .iter()
-        .filter_map(|it| {
-            Some(format!("route {} rejects its requests: {}", it.name, it.action.as_ref().err()?))
-        })
-        .collect();
+
+    let declaration = declare(state, labels);
+    if !declaration.routers.is_empty() {
+        for route in routes_of(state, owner, service) {
+            if let Err(error) = &route.action {
+                warnings.push(format!("route {} rejects its requests: {error}", route.name));
+            }
+        }
+    }
+
     for problem in declaration.problems().map(LabelError::to_string).take(WARNINGS_MAX) {
         if !warnings.iter().any(|warning| warning.ends_with(&problem)) {
             warnings.push(problem);
         }
     }
+
     let is_misplaced =
         declaration.routers.is_empty() && traefik_hosts(&service.spec.task.container.labels).next().is_some();
     if is_misplaced && state.ingress.traefik().is_some() {
@@ -126,5 +183,6 @@ pub fn warnings(state: &State, owner: Option<&Tenant>, service: &Service) -> Vec
             "Traefik's labels are on its containers, where they have no effect: use deploy.labels".into(),
         );
     }
+
     warnings.iter().take(WARNINGS_MAX).map(|warning| format!("service {name}: {warning}")).collect()
 }

@@ -5,12 +5,15 @@
 
 mod certificates;
 mod checks;
+mod error;
 mod routes;
+mod scope;
 #[cfg(test)]
 mod tests;
 
 pub use certificates::{Alert, Method, SECRET_PREFIX, admin_secret, alerts, needs, serving, user_of_secret};
 pub use checks::{check_service, check_settings, warnings};
+pub use error::SecretError;
 pub use routes::{Action, DASHBOARD_ROUTE, HttpRoute, Upstream, routes, routes_of};
 use shoal_model::labels::{ROUTE, has_routes};
 use shoal_model::{PortMode, ServiceSpec};
@@ -29,9 +32,10 @@ impl State {
     /// measure its traffic.
     #[must_use]
     pub fn is_published(&self, spec: &ServiceSpec) -> bool {
-        spec.endpoint.ports_in(PortMode::Ingress).next().is_some()
-            || self.ingress.enabled().is_some()
-                && (ROUTE.is_set(&spec.labels) || self.serves_traefik_labels(spec))
+        if spec.endpoint.ports_in(PortMode::Ingress).next().is_some() {
+            return true;
+        }
+        self.ingress.enabled().is_some() && (ROUTE.is_set(&spec.labels) || self.serves_traefik_labels(spec))
     }
 
     /// Returns whether the ingress takes the place of Traefik for a service.

@@ -123,11 +123,13 @@ impl IngressSettings {
 
     /// Returns the URL of a host and path, without a default port.
     #[must_use]
-    pub fn url(&self, is_https: bool, address: (&str, &str)) -> String {
-        let (scheme, port, default) =
-            if is_https { ("https", self.https_port, 443) } else { ("http", self.http_port, 80) };
-        let port = if port == default { String::new() } else { format!(":{port}") };
-        format!("{scheme}://{}{port}{}", address.0, address.1)
+    pub fn url(&self, is_https: bool, host: &str, path: &str) -> String {
+        match (is_https, self.https_port, self.http_port) {
+            (true, 443, _) => format!("https://{host}{path}"),
+            (true, port, _) => format!("https://{host}:{port}{path}"),
+            (false, _, 80) => format!("http://{host}{path}"),
+            (false, _, port) => format!("http://{host}:{port}{path}"),
+        }
     }
 }
 
@@ -280,7 +282,9 @@ impl Ingress {
         match record {
             IngressRecord::Settings(settings) => self.settings = Some(settings),
             IngressRecord::Account(account) => self.account = Some(account),
-            IngressRecord::Certificate(name, certificate) => _ = self.certificates.insert(name, certificate),
+            IngressRecord::Certificate(name, certificate) => {
+                self.certificates.insert(name, certificate);
+            }
         }
     }
 }

@@ -1,0 +1,292 @@
+//! Resolves the references in the routes of one owner's services.
+
+use std::collections::BTreeMap;
+
+use shoal_model::ingress::{
+    BackendRef, Declaration, Definition, ForwardAuth, Middleware, Plain, Router, parse_middlewares,
+};
+use shoal_model::labels::{LabelError, stack_of};
+use shoal_model::{ObjectId, Service, ServiceId, covers_host};
+
+use super::error::{AmbiguousName, MiddlewareError, RouteError};
+use super::{Action, HttpRoute, Upstream};
+use crate::store::State;
+use crate::store::weight::weigh;
+use crate::tables::tenancy::Tenant;
+
+/// Maximum number of names that a route's middlewares and their chains may refer to.
+pub(super) const MIDDLEWARES_MAX: usize = 32;
+/// Maximum size of a route's middlewares. Each route has its own copy.
+pub(super) const MIDDLEWARE_BYTES_MAX: u64 = 32 << 10;
+
+/// The services of one owner, whose routes can refer to each other.
+pub(super) struct Scope<'a> {
+    state: &'a State,
+    owner: Option<&'a Tenant>,
+    members: Vec<Member<'a>>,
+    shared: BTreeMap<String, Result<Definition, LabelError>>,
+}
+
+struct Member<'a> {
+    service: &'a Service,
+    declaration: Declaration,
+}
+
+/// The meaning that one service gives to a name.
+struct Candidate<'a, T> {
+    service: &'a Service,
+    value: T,
+}
+
+/// The definition to which the name of a middleware refers.
+struct Found<'a> {
+    /// The service that has the definition. `None` for a shared one.
+    source: Option<&'a Service>,
+    definition: &'a Definition,
+}
+
+/// The middlewares of a route, as far as its chains have been expanded.
+#[derive(Default)]
+struct Expansion {
+    middlewares: Vec<Middleware>,
+    /// The number of names that have been looked up.
+    names: usize,
+}
+
+impl<'a> Scope<'a> {
+    pub(super) fn new(state: &'a State, owner: Option<&'a Tenant>, services: Vec<&'a Service>) -> Self {
+        let member = |service: &'a Service| Member {
+            service,
+            declaration: Declaration::of(&service.spec.labels, state.ingress.traefik()),
+        };
+        let members = services.into_iter().map(member).collect();
+        let shared = state.ingress.settings.as_ref().map(|it| parse_middlewares(&it.middlewares, ""));
+
+        Self { state, owner, members, shared: shared.unwrap_or_default() }
+    }
+
+    /// Returns the routes of the services that `is_wanted` selects.
+    pub(super) fn routes(&self, is_wanted: impl Fn(ServiceId) -> bool) -> Vec<HttpRoute> {
+        let mut routes = Vec::new();
+        for member in self.members.iter().filter(|member| is_wanted(member.service.id)) {
+            for router in &member.declaration.routers {
+                if router.is_https || router.plain != Plain::Skip || router.backend.is_err() {
+                    routes.push(self.route(member.service, router));
+                }
+            }
+        }
+        routes
+    }
+
+    fn route(&self, service: &Service, router: &Router) -> HttpRoute {
+        let hosts = router.rule.hosts();
+        let is_used = |wildcard: &&String| match self.owner {
+            Some(tenant) => tenant.has_host(wildcard) && hosts.iter().any(|host| covers_host(wildcard, host)),
+            None => true,
+        };
+
+        let mut route = HttpRoute {
+            service: Some(service.id),
+            name: router.name.clone(),
+            rule: router.rule.clone(),
+            priority: router.priority,
+            is_tenants: self.owner.is_some(),
+            is_https: router.is_https,
+            plain: router.plain,
+            wildcards: router.wildcards.iter().filter(is_used).cloned().collect(),
+            action: self.action(service, router).map_err(|error| error.to_string()),
+        };
+
+        if let Some(tenant) = self.owner
+            && (router.rule.claims().is_none() || !hosts.iter().all(|host| tenant.has_host(host)))
+        {
+            route.disable(&RouteError::HostNotGranted { label: router.label.clone() });
+        }
+        route
+    }
+
+    fn action(&self, service: &Service, router: &Router) -> Result<Action, RouteError> {
+        let upstream = match router.backend.clone()? {
+            BackendRef::Own(backend) => Upstream::Service(service.id, backend),
+            BackendRef::Named(name) => self.named_upstream(service, name)?,
+            BackendRef::None => Upstream::None,
+        };
+
+        let mut expansion = Expansion::default();
+        self.expand(Some(service), &router.middlewares, &mut expansion)?;
+
+        Ok(Action { middlewares: expansion.middlewares, upstream })
+    }
+
+    /// Returns the Traefik service to which a router of `from` refers.
+    fn named_upstream(&self, from: &Service, name: String) -> Result<Upstream, RouteError> {
+        let mut candidates = Vec::new();
+        for Member { service, declaration } in &self.members {
+            if let Some(backend) = declaration.backends.get(&name) {
+                // Equal labels in two services still name different tasks.
+                candidates.push(Candidate { service, value: (service.id, backend) });
+            }
+        }
+
+        let found = nearest(Some(from), &format!("the Traefik service {name}"), candidates)?;
+        let (id, backend) = found.ok_or(RouteError::UnknownBackend { name })?.value;
+        Ok(Upstream::Service(id, backend.clone()?))
+    }
+
+    /// Looks up a middleware to which `from`, or else a shared chain, refers.
+    fn definition(&self, from: Option<&Service>, reference: &str) -> Result<Found<'_>, RouteError> {
+        let (name, provider) = reference.split_once('@').unwrap_or((reference, ""));
+
+        let mut candidates = Vec::new();
+        if from.is_some() && matches!(provider, "" | "swarm" | "docker") {
+            for Member { service, declaration } in &self.members {
+                if let Some(value) = declaration.middlewares.get(name) {
+                    candidates.push(Candidate { service, value });
+                }
+            }
+        }
+        let own = nearest(from, &format!("middleware {name}"), candidates)?;
+
+        let source = own.as_ref().map(|own| own.service);
+        match own.map(|own| own.value).or_else(|| self.shared.get(name)) {
+            Some(Ok(definition)) => Ok(Found { source, definition }),
+            Some(Err(error)) => Err(error.clone().into()),
+            None => Err(RouteError::UnknownMiddleware { reference: reference.into(), name: name.into() }),
+        }
+    }
+
+    /// Appends the middlewares to which `from`, or else a shared chain, refers.
+    fn expand(
+        &self,
+        from: Option<&Service>,
+        names: &[String],
+        all: &mut Expansion,
+    ) -> Result<(), RouteError> {
+        for name in names {
+            all.names += 1;
+            if all.names > MIDDLEWARES_MAX {
+                return Err(RouteError::TooManyMiddlewares);
+            }
+
+            let Found { source, definition } = self.definition(from, name)?;
+            let steps = match definition {
+                Definition::Steps(steps) => steps,
+                Definition::Chain(names) => {
+                    self.expand(source, names, all)?;
+                    continue;
+                }
+            };
+            if weigh(&all.middlewares) + weigh(steps) > MIDDLEWARE_BYTES_MAX {
+                return Err(RouteError::MiddlewaresTooLarge);
+            }
+
+            for step in steps {
+                let resolved = self.resolve(source, step.clone());
+                all.middlewares
+                    .push(resolved.map_err(|cause| RouteError::Middleware { name: name.clone(), cause })?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Prepares a middleware of `source`, or else a shared one, for a route of this scope.
+    fn resolve(&self, source: Option<&Service>, mut step: Middleware) -> Result<Middleware, MiddlewareError> {
+        if let Middleware::ForwardAuth(auth) = &mut step {
+            auth.service = self.server(source, auth)?;
+        }
+        if source.is_none() && self.owner.is_some() {
+            hide_credentials(&mut step)?;
+        }
+        Ok(step)
+    }
+
+    /// Returns the service that an authentication address names, or `None` if it is outside the
+    /// cluster.
+    fn server(
+        &self,
+        from: Option<&Service>,
+        auth: &ForwardAuth,
+    ) -> Result<Option<ServiceId>, MiddlewareError> {
+        let owner = self.owner.filter(|_| from.is_some());
+        let name = auth.host.strip_prefix("tasks.").unwrap_or(&auth.host);
+
+        let others = siblings(self.state, owner, from.map_or_else(ServiceId::default, |it| it.id));
+        let named = others.chain(from).filter(|service| has_name(service, name));
+        let candidates = named.map(|service| Candidate { service, value: service.id }).collect();
+
+        match nearest(from, &format!("the name {name}"), candidates)? {
+            Some(found) => Ok(Some(found.value)),
+            // The request would come from the host's network, which is closed to tenants.
+            None if owner.is_some() => Err(MiddlewareError::ForeignServer(name.into())),
+            // A tenant cannot see the services that a shared middleware refers to.
+            None if name.contains('.') || name == "localhost" || self.owner.is_some() => Ok(None),
+            None => Err(MiddlewareError::UnknownServer(name.into())),
+        }
+    }
+}
+
+/// Returns the services of `owner`, except one.
+pub(super) fn siblings<'a>(
+    state: &'a State,
+    owner: Option<&'a Tenant>,
+    except: ServiceId,
+) -> impl Iterator<Item = &'a Service> {
+    let objects = owner.into_iter().flat_map(|tenant| state.tenants.objects(&tenant.name));
+    let of_tenant = objects.filter_map(|object| match object {
+        ObjectId::Service(id) => state.service(id),
+        _ => None,
+    });
+
+    let all = owner.is_none().then(|| state.services()).into_iter().flatten();
+    let unowned = all.filter(|service| state.tenants.owner(ObjectId::Service(service.id)).is_none());
+
+    of_tenant.chain(unowned).map(AsRef::as_ref).filter(move |service| service.id != except)
+}
+
+/// Returns whether `name` is a service's name or one of its network aliases.
+fn has_name(service: &Service, name: &str) -> bool {
+    let mut aliases = service.spec.task.networks.iter().flat_map(|network| &network.aliases);
+    service.spec.name.eq_ignore_ascii_case(name) || aliases.any(|alias| alias.eq_ignore_ascii_case(name))
+}
+
+/// Returns the candidate of the nearest service: `from` itself, one of its stack, or any.
+fn nearest<'a, T: PartialEq>(
+    from: Option<&Service>,
+    subject: &str,
+    mut candidates: Vec<Candidate<'a, T>>,
+) -> Result<Option<Candidate<'a, T>>, AmbiguousName> {
+    if let Some(from) = from {
+        let distance = |candidate: &Candidate<'a, T>| {
+            let is_other_stack = stack_of(&from.spec.labels) != stack_of(&candidate.service.spec.labels);
+            (from.id != candidate.service.id, is_other_stack)
+        };
+        let least = candidates.iter().map(distance).min();
+        candidates.retain(|candidate| Some(distance(candidate)) == least);
+    }
+
+    let mut candidates = candidates.into_iter();
+    let Some(first) = candidates.next() else { return Ok(None) };
+    match candidates.find(|other| other.value != first.value) {
+        None => Ok(Some(first)),
+        Some(second) => Err(AmbiguousName {
+            subject: subject.to_owned(),
+            first: first.service.spec.name.clone(),
+            second: second.service.spec.name.clone(),
+        }),
+    }
+}
+
+/// Keeps the credentials in a shared middleware from a tenant's tasks.
+fn hide_credentials(middleware: &mut Middleware) -> Result<(), MiddlewareError> {
+    let is_private =
+        |(name, value): &(String, String)| !value.is_empty() && !name.starts_with("x-forwarded-");
+
+    match middleware {
+        Middleware::Headers(headers) if headers.request.iter().any(is_private) => {
+            return Err(MiddlewareError::SetsRequestHeaders);
+        }
+        Middleware::BasicAuth { removes_header, .. } => *removes_header = true,
+        _ => {}
+    }
+    Ok(())
+}
