@@ -1,19 +1,19 @@
 //! Obtains and renews the certificates of the ingress, following [`shoal_control::certificates`].
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use shoal_control::certificates::{self, RenewalWindow, Step, StepError};
+use shoal_control::certificates::{self, PlannedStep, RenewalWindow, Step, StepError};
 use shoal_model::{ObjectId, Secret};
-use shoal_net::pki::web;
+use shoal_net::pki::web::{self, CertificateError};
 use shoal_raft::RaftHandle;
 use shoal_state::ingress::{
     self, AcmeAccount, AcmeSettings, Certificate, Challenge, DnsSettings, IngressSettings, IngressWrite,
-    Issued, Order, Source, admin_secret,
+    Issued, Order, SecretError, Source, admin_secret,
 };
 use shoal_state::store::{Command, Event, EventKind, State};
 use tokio::sync::broadcast::error::RecvError;
@@ -23,8 +23,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::term::while_leading;
 use crate::clock::Clock;
 
-/// Maximum number of steps in progress, and of those among them that call the CA.
-const STEPS_MAX: (usize, usize) = (128, 8);
+/// Maximum number of steps in progress.
+const STEPS_MAX: usize = 128;
+/// Maximum number of steps in progress that call the CA.
+const CA_STEPS_MAX: usize = 8;
 /// The delay that batches changes into one plan, which looks at all routes.
 const PLAN_DELAY: Duration = Duration::from_millis(50);
 /// The longest time without a plan. Certificates expire, and the clock can jump.
@@ -74,7 +76,39 @@ pub trait Acme: Send + Sync + 'static {
     /// Returns `None` if the CA does not name a window.
     async fn renewal_window(&self, access: Access<'_>, issued: &Issued) -> Option<RenewalWindow>;
     /// Adds or removes a record, unless that has already happened.
-    async fn set_record(&self, record: ChallengeRecord<'_>, is_present: bool) -> Result<(), String>;
+    async fn set_record(&self, record: ChallengeRecord<'_>, is_present: bool) -> Result<(), StepError>;
+}
+
+/// Why secrets do not provide a certificate.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error(transparent)]
+    Secret(#[from] SecretError),
+    #[error(transparent)]
+    Certificate(#[from] CertificateError),
+}
+
+/// The steps in progress, by certificate.
+#[derive(Default)]
+struct InProgress(BTreeMap<String, Step>);
+
+impl InProgress {
+    /// Registers a step, unless its certificate has one or a limit is reached.
+    fn try_add(&mut self, name: &str, step: Step) -> bool {
+        if self.0.len() >= STEPS_MAX || self.0.contains_key(name) {
+            return false;
+        }
+        if calls_ca(step) && self.0.values().filter(|other| calls_ca(**other)).count() >= CA_STEPS_MAX {
+            return false;
+        }
+
+        self.0.insert(name.to_owned(), step);
+        true
+    }
+
+    fn remove(&mut self, name: String) {
+        self.0.remove(&name);
+    }
 }
 
 pub(crate) struct CertificateLoop {
@@ -106,11 +140,17 @@ async fn call<T>(operation: impl Future<Output = Result<T, StepError>>) -> Resul
 /// Reads the certificate in the newest versions of some secrets.
 ///
 /// # Errors
-/// Returns a message if a secret is missing, or the secrets have no certificate with its key.
-pub fn load_secrets(state: &State, names: &[String]) -> Result<Issued, String> {
-    let secrets = names.iter().map(|name| admin_secret(state, name)).collect::<Result<Vec<_>, _>>()?;
-    let pem = Vec::from_iter(secrets.iter().map(|secret| &secret.spec.data.0[..])).join(&b'\n');
-    web::parse(&pem, Source::Secrets(secrets.iter().map(|secret| secret.id).collect()))
+/// Fails if a secret is missing, or the secrets have no certificate with its key.
+pub fn load_secrets(state: &State, names: &[String]) -> Result<Issued, LoadError> {
+    let mut parts = Vec::new();
+    let mut versions = Vec::new();
+    for name in names {
+        let secret = admin_secret(state, name)?;
+        parts.push(&secret.spec.data.0[..]);
+        versions.push(secret.id);
+    }
+
+    Ok(web::parse(&parts.join(&b'\n'), Source::Secrets(versions))?)
 }
 
 impl CertificateLoop {
@@ -119,27 +159,30 @@ impl CertificateLoop {
     }
 
     async fn run_term(&self, term: u64) {
-        let (mut events, mut running) = (self.raft.events(), FuturesUnordered::new());
-        let (mut busy, mut calls, mut plan_at) = (BTreeSet::new(), 0, Some(Instant::now()));
+        let mut events = self.raft.events();
+        let mut running = FuturesUnordered::new();
+        let mut in_progress = InProgress::default();
+        let mut plan_at = Some(Instant::now());
+
         loop {
             let is_changed = tokio::select! {
                 biased;
-                Some((name, step)) = running.next() => {
-                    busy.remove(&name);
-                    calls -= usize::from(calls_ca(step));
+                Some(name) = running.next() => {
+                    in_progress.remove(name);
                     true
                 }
                 () = sleep_until(plan_at.unwrap_or_else(Instant::now)), if plan_at.is_some() => {
-                    let (state, now) = (self.raft.state(), (self.clock)());
+                    let state = self.raft.state();
+                    let now = (self.clock)();
                     let routes = state.ingress().enabled().map(|_| ingress::routes(&state));
                     let plan = certificates::plan(&state, routes.as_deref().unwrap_or_default(), now);
-                    for (name, step) in plan.steps {
-                        let has_room = busy.len() < STEPS_MAX.0 && (!calls_ca(step) || calls < STEPS_MAX.1);
-                        if has_room && busy.insert(name.clone()) {
-                            calls += usize::from(calls_ca(step));
+
+                    for PlannedStep { name, step, .. } in plan.steps {
+                        if in_progress.try_add(&name, step) {
                             running.push(Box::pin(self.perform(term, state.clone(), name, step)));
                         }
                     }
+
                     let delay = plan.next_at.map_or(PLAN_INTERVAL, |at| at.since(now).min(PLAN_INTERVAL));
                     plan_at = routes.map(|_| Instant::now() + delay.max(PLAN_DELAY));
                     false
@@ -150,8 +193,10 @@ impl CertificateLoop {
                     Err(RecvError::Closed) => return,
                 },
             };
+
             if is_changed && self.raft.state().ingress().enabled().is_some() {
-                plan_at = plan_at.into_iter().chain([Instant::now() + PLAN_DELAY]).min();
+                let soon = Instant::now() + PLAN_DELAY;
+                plan_at = Some(plan_at.map_or(soon, |at| at.min(soon)));
             }
         }
     }
@@ -163,25 +208,27 @@ impl CertificateLoop {
             writes: vec![write.into()],
             ..Command::default()
         };
-        self.raft.propose(command).await.map_err(|error| StepError::Unavailable(error.to_string()))
+        self.raft.propose(command).await.map_err(StepError::unavailable)
     }
 
-    /// Performs a step that was planned on `state`, and commits its result.
-    async fn perform(&self, term: u64, state: State, name: String, step: Step) -> (String, Step) {
-        let Some(settings) = state.ingress().enabled() else { return (name, step) };
+    /// Performs a step that was planned on `state`, and commits its result. Returns `name`.
+    async fn perform(&self, term: u64, state: State, name: String, step: Step) -> String {
+        let Some(settings) = state.ingress().enabled() else { return name };
         let mut certificate =
             state.ingress().certificates.get(&name).map(|it| Certificate::clone(it)).unwrap_or_default();
-        let done = match step {
+
+        let obtained = match step {
             Step::Remove => Ok(None),
             Step::Load => {
-                load_secrets(&state, &certificate.secrets).map(Some).map_err(StepError::Unavailable)
+                load_secrets(&state, &certificate.secrets).map(Some).map_err(StepError::unavailable)
             }
             Step::IssueLocally => {
-                web::issue_locally(&settings.local_ca, &name).map(Some).map_err(StepError::Unavailable)
+                web::issue_locally(&settings.local_ca, &name).map(Some).map_err(StepError::unavailable)
             }
-            _ => Box::pin(self.call_ca(term, settings, (&name, step), &mut certificate)).await,
+            _ => Box::pin(self.call_ca(term, settings, &name, step, &mut certificate)).await,
         };
-        match done {
+
+        match obtained {
             Ok(None) => {}
             Ok(Some(issued)) => {
                 tracing::info!(name, issuer = issued.issuer, "obtained a certificate");
@@ -193,14 +240,13 @@ impl CertificateLoop {
                 {
                     let _ = self.commit(term, IngressWrite::Account(None)).await;
                 }
+
                 certificates::record_failure(&mut certificate, error, settings, (self.clock)());
-                tracing::warn!(
-                    name,
-                    cause = certificate.failure.as_ref().map(|it| &it.cause),
-                    "failed to obtain a certificate"
-                );
+                let cause = certificate.failure.as_ref().map(|failure| &failure.cause);
+                tracing::warn!(name, cause, "failed to obtain a certificate");
             }
         }
+
         let write = match step {
             Step::Remove => IngressWrite::RemoveCertificate(name.clone(), certificate.version),
             _ => IngressWrite::Certificate(name.clone(), certificate),
@@ -209,22 +255,21 @@ impl CertificateLoop {
             tracing::debug!(name, ?error, "failed to commit a certificate; retrying");
             sleep(COMMIT_RETRY_DELAY).await;
         }
-        (name, step)
+        name
     }
 
     /// Returns the account at the configured CA, and creates it if there is none.
     async fn account(&self, term: u64, settings: &AcmeSettings) -> Result<Arc<AcmeAccount>, StepError> {
         let _registering = self.registering.lock().await;
-        let (directory, email) = (settings.directory.clone().unwrap_or_default(), settings.email.clone());
+        let directory = settings.directory.clone().unwrap_or_default();
+
         let stored = self.raft.state().ingress().account.clone();
-        if let Some(account) = stored.filter(|it| it.directory == directory && it.email == email) {
+        if let Some(account) = stored.filter(|it| it.directory == directory && it.email == settings.email) {
             return Ok(account);
         }
-        let account = AcmeAccount {
-            credentials: call(self.acme.register(&directory, settings)).await?,
-            directory,
-            email,
-        };
+
+        let credentials = call(self.acme.register(&directory, settings)).await?;
+        let account = AcmeAccount { directory, email: settings.email.clone(), credentials };
         self.commit(term, IngressWrite::Account(Some(account.clone()))).await?;
         Ok(Arc::new(account))
     }
@@ -234,38 +279,52 @@ impl CertificateLoop {
         &self,
         term: u64,
         settings: &IngressSettings,
-        (name, step): (&str, Step),
+        name: &str,
+        step: Step,
         certificate: &mut Certificate,
     ) -> Result<Option<Issued>, StepError> {
         let account = self.account(term, &settings.acme).await;
-        let access = account
-            .as_deref()
-            .map(|account| Access { settings: &settings.acme, account })
-            .map_err(Clone::clone);
-        match (step, certificate.order.clone(), certificate.issued.clone()) {
-            (Step::Order { uses_dns }, _, issued) => {
-                let access = access?;
-                let replaces = issued
-                    .as_deref()
-                    .filter(|it| it.source == Source::Acme(access.account.directory.clone()));
-                certificate.order = Some(call(self.acme.order(access, name, uses_dns, replaces)).await?);
-                certificate.count_order((self.clock)());
-                // The cause stays visible until the order has a result.
-                certificate.failure.iter_mut().for_each(|failure| failure.retry_at = (self.clock)());
-            }
-            (Step::Complete, Some(order), _) => {
-                return self.complete(access?, name, &order, certificate.version).await.map(Some);
-            }
-            (_, _, issued) => {
-                let ask = async { self.acme.renewal_window(access.ok()?, issued.as_deref()?).await };
-                certificates::record_window(
-                    certificate,
-                    timeout(CALL_TIMEOUT, ask).await.ok().flatten(),
-                    (self.clock)(),
-                );
-            }
+        let access = match &account {
+            Ok(account) => Ok(Access { settings: &settings.acme, account }),
+            Err(error) => Err(error.clone()),
+        };
+
+        if let Step::Order { uses_dns } = step {
+            self.order(access?, name, uses_dns, certificate).await?;
+        } else if step == Step::Complete
+            && let Some(order) = &certificate.order
+        {
+            return self.complete(access?, name, order, certificate.version).await.map(Some);
+        } else {
+            // A failed check is not a failure of the certificate.
+            let ask = async { self.acme.renewal_window(access.ok()?, certificate.issued.as_deref()?).await };
+            let window = timeout(CALL_TIMEOUT, ask).await.ok().flatten();
+            certificates::record_window(certificate, window, (self.clock)());
         }
         Ok(None)
+    }
+
+    /// Creates an order, and records it in `certificate`.
+    async fn order(
+        &self,
+        access: Access<'_>,
+        name: &str,
+        uses_dns: bool,
+        certificate: &mut Certificate,
+    ) -> Result<(), StepError> {
+        let source = Source::Acme(access.account.directory.clone());
+        let replaces = certificate.issued.as_deref().filter(|issued| issued.source == source);
+        let order = call(self.acme.order(access, name, uses_dns, replaces)).await?;
+
+        let now = (self.clock)();
+        certificate.order = Some(order);
+        certificate.count_order(now);
+
+        // The cause stays visible until the order has a result.
+        if let Some(failure) = &mut certificate.failure {
+            failure.retry_at = now;
+        }
+        Ok(())
     }
 
     /// Publishes the challenge of an order that was committed at `index`, and completes the order.
@@ -276,38 +335,55 @@ impl CertificateLoop {
         order: &Order,
         index: u64,
     ) -> Result<Issued, StepError> {
-        let (value, settings) = match (&order.challenge, &access.settings.dns) {
-            (Some(Challenge::Dns(value)), Some(settings)) => (value, settings),
-            (Some(Challenge::Dns(_)), None) => {
-                return Err(StepError::Rejected("the DNS provider was removed".into()));
+        match &order.challenge {
+            Some(Challenge::Dns(value)) => {
+                return self.complete_with_record(access, name, order, value).await;
             }
-            (challenge, _) => {
-                if challenge.is_some() {
-                    let mut served = self.served.clone();
-                    let _ = timeout(DISTRIBUTION_TIMEOUT, async {
-                        served.wait_for(|it| *it >= index).await.is_ok()
-                    })
-                    .await;
-                    sleep(PROXY_DELAY).await;
-                }
-                return call(self.acme.complete(access, name, order)).await;
-            }
+            Some(Challenge::Http { .. }) => self.await_distribution(index).await,
+            None => {}
+        }
+        call(self.acme.complete(access, name, order)).await
+    }
+
+    /// Waits until the ingress nodes serve the challenges that were committed up to `index`.
+    async fn await_distribution(&self, index: u64) {
+        let mut served = self.served.clone();
+        let distributed = async { served.wait_for(|served| *served >= index).await.is_ok() };
+        let _ = timeout(DISTRIBUTION_TIMEOUT, distributed).await;
+
+        sleep(PROXY_DELAY).await;
+    }
+
+    /// Completes an order while the TXT record of its DNS-01 challenge has `value`.
+    async fn complete_with_record(
+        &self,
+        access: Access<'_>,
+        name: &str,
+        order: &Order,
+        value: &str,
+    ) -> Result<Issued, StepError> {
+        let Some(settings) = &access.settings.dns else {
+            return Err(StepError::rejected("the DNS provider was removed"));
         };
-        let credentials =
-            admin_secret(&self.raft.state(), &settings.secret).map(|secret| secret.spec.data.clone());
-        let credentials = &credentials.map_err(StepError::Unavailable)?;
-        let record = ChallengeRecord { settings, credentials, domain: name.trim_start_matches("*."), value };
-        let set = |is_present| {
-            call(
-                async move { self.acme.set_record(record, is_present).await.map_err(StepError::Unavailable) },
-            )
+        let credentials = admin_secret(&self.raft.state(), &settings.secret)
+            .map_err(StepError::unavailable)?
+            .spec
+            .data
+            .clone();
+        let record = ChallengeRecord {
+            settings,
+            credentials: &credentials,
+            domain: name.trim_start_matches("*."),
+            value,
         };
-        set(true).await?;
+
+        call(self.acme.set_record(record, true)).await?;
         sleep(settings.delay).await;
         let completed = call(self.acme.complete(access, name, order)).await;
+
         // The CA may still be validating an order that is continued later.
         if !matches!(completed, Err(StepError::Unavailable(_)))
-            && let Err(error) = set(false).await
+            && let Err(error) = call(self.acme.set_record(record, false)).await
         {
             tracing::warn!(name, ?error, "failed to remove the record of a DNS-01 challenge");
         }

@@ -6,45 +6,58 @@ use hyper::{Method, Request};
 use serde_json::{Value, json};
 use shoal_actors::leader::autoscaler::Destinations;
 
-use super::{Change, RECORD_TTL};
+use super::dns::{Change, RECORD_TTL, UpdateError};
 use crate::http_client;
 
 /// Returns the `result` of a successful call.
-async fn call(method: Method, url: String, token: &str, body: Option<Value>) -> Result<Value, String> {
-    let request = Request::builder().method(method).uri(url).header(AUTHORIZATION, format!("Bearer {token}"));
+async fn call(method: Method, url: String, token: &str, body: Option<Value>) -> Result<Value, UpdateError> {
     let body = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
-    let request = request.header(CONTENT_TYPE, "application/json").body(body);
-    let request = request.map_err(|_| "invalid secret: expected an API token of Cloudflare")?;
-    let response = http_client::exchange(request, Destinations::Any, None).await?;
+    let request = Request::builder()
+        .method(method)
+        .uri(url)
+        .header(AUTHORIZATION, format!("Bearer {token}"))
+        .header(CONTENT_TYPE, "application/json")
+        .body(body)
+        .map_err(|_| UpdateError::InvalidToken)?;
+
+    let response =
+        http_client::exchange(request, Destinations::Any, None).await.map_err(UpdateError::ApiUnreachable)?;
     let mut body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
     if response.status().is_success() && body.is_object() && body["success"] != false {
         return Ok(body["result"].take());
     }
+
     let message = body["errors"][0]["message"].as_str().unwrap_or_default();
-    Err(format!("Cloudflare responds with {}: {message:.200}", response.status()))
+    Err(UpdateError::ApiRejected { status: response.status(), message: message.to_owned() })
 }
 
-pub(super) async fn apply(api: &str, change: Change<'_>) -> Result<(), String> {
-    let Change { zone, name, value, credentials: token, is_present } = change;
-    let zones = call(Method::GET, format!("{api}/zones?name={zone}"), token, None).await?;
-    let id =
-        zones[0]["id"].as_str().ok_or("the token cannot read the zone: give it Zone:Read and DNS:Edit")?;
-    let records = format!("{api}/zones/{id}/dns_records");
-    let existing = call(Method::GET, format!("{records}?type=TXT&name={name}"), token, None).await?;
+/// Returns the ID of the record in a list that has `value`.
+fn find_record<'a>(records: &'a Value, value: &str) -> Option<&'a str> {
     let has_value =
         |record: &&Value| record["content"].as_str().is_some_and(|it| it.trim_matches('"') == value);
-    match (
-        existing.as_array().into_iter().flatten().find(has_value).and_then(|it| it["id"].as_str()),
-        is_present,
-    ) {
-        (None, true) => {
+    records.as_array()?.iter().find(has_value)?["id"].as_str()
+}
+
+pub(super) async fn apply(api: &str, change: Change<'_>) -> Result<(), UpdateError> {
+    let Change { zone, name, value, credentials: token, is_present } = change;
+
+    let zones = call(Method::GET, format!("{api}/zones?name={zone}"), token, None).await?;
+    let zone_id = zones[0]["id"].as_str().ok_or(UpdateError::ZoneHidden)?;
+    let url = format!("{api}/zones/{zone_id}/dns_records");
+
+    let records = call(Method::GET, format!("{url}?type=TXT&name={name}"), token, None).await?;
+    match find_record(&records, value) {
+        None if is_present => {
             let record =
                 json!({"type": "TXT", "name": name, "content": format!("\"{value}\""), "ttl": RECORD_TTL});
-            call(Method::POST, records, token, Some(record)).await.map(drop)
+            call(Method::POST, url, token, Some(record)).await?;
         }
-        (Some(id), false) => call(Method::DELETE, format!("{records}/{id}"), token, None).await.map(drop),
-        _ => Ok(()),
+        Some(id) if !is_present => {
+            call(Method::DELETE, format!("{url}/{id}"), token, None).await?;
+        }
+        _ => {}
     }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -56,7 +69,7 @@ mod tests {
 
     /// Changes the value `new` in a zone that has these records. Returns the result and the last
     /// request.
-    async fn change(is_present: bool, token: &str, records: Value) -> (Result<(), String>, String) {
+    async fn change(is_present: bool, token: &str, records: Value) -> (Result<(), UpdateError>, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (api, mut last) = (format!("http://{}", listener.local_addr().unwrap()), String::new());
         let serve = async {
@@ -103,6 +116,6 @@ mod tests {
             let (result, last) = change(is_present, "good", records).await;
             assert!(result.is_ok() && last.starts_with(expected), "{result:?}: {last}");
         }
-        assert!(change(true, "bad", Value::Null).await.0.unwrap_err().ends_with("Invalid token"));
+        assert!(change(true, "bad", Value::Null).await.0.unwrap_err().to_string().ends_with("Invalid token"));
     }
 }

@@ -1,6 +1,7 @@
 //! The ACME client (RFC 8555) with which the leader obtains the certificates of the ingress.
 
 mod cloudflare;
+mod dns;
 mod rfc2136;
 
 use std::sync::Arc;
@@ -15,8 +16,8 @@ use hyper::Request;
 use hyper::header::RETRY_AFTER;
 use instant_acme::{
     Account, AccountBuilder, AuthorizationStatus, BodyWrapper, BytesResponse, CertificateIdentifier,
-    ChallengeStatus, ChallengeType, Error, HttpClient, Identifier, NewAccount, NewOrder, OrderStatus,
-    Problem,
+    ChallengeStatus, ChallengeType, Error, HttpClient, Identifier, NewAccount, NewOrder,
+    Order as RemoteOrder, OrderStatus, Problem,
 };
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls::pki_types::CertificateDer;
@@ -26,19 +27,18 @@ use shoal_actors::leader::certificates::{Access, Acme, ChallengeRecord};
 use shoal_control::certificates::{RenewalWindow, StepError};
 use shoal_model::{Backoff, BoxFuture, Secret, Timestamp, is_in_zone};
 use shoal_net::pki::web;
-use shoal_state::ingress::{AcmeSettings, Challenge, DnsProvider, Issued, Order, Source};
+use shoal_state::ingress::{AcmeAccount, AcmeSettings, Challenge, DnsProvider, Issued, Order, Source};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
 use tokio::time::{sleep, timeout};
 
+use self::dns::{Change, UpdateError};
 use crate::http_client;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
 /// The delay after a rate limit for which the CA names none.
 const RATE_LIMIT_DELAY: Duration = Duration::from_secs(3_600);
-/// The lifetime of a challenge's record in caches, in seconds.
-const RECORD_TTL: u32 = 60;
 
 pub(crate) struct Client;
 
@@ -51,13 +51,22 @@ struct Transport {
     retry_after: Arc<AtomicU64>,
 }
 
-fn unavailable(cause: impl ToString) -> StepError {
-    StepError::Unavailable(cause.to_string())
+/// The state of an order at the CA.
+enum Progress {
+    Pending,
+    /// Holds the certificate chain, in PEM format.
+    Issued(String),
+    /// Holds the CA's explanation, if it has given one.
+    Failed(Option<String>),
 }
 
 fn retry_seconds(text: &str) -> Option<u64> {
-    let until = || OffsetDateTime::parse(text, &Rfc2822).ok();
-    text.parse().ok().or_else(|| (until()? - OffsetDateTime::now_utc()).whole_seconds().try_into().ok())
+    if let Ok(seconds) = text.parse() {
+        return Some(seconds);
+    }
+
+    let until = OffsetDateTime::parse(text, &Rfc2822).ok()?;
+    (until - OffsetDateTime::now_utc()).whole_seconds().try_into().ok()
 }
 
 impl HttpClient for Transport {
@@ -70,40 +79,49 @@ impl HttpClient for Transport {
             let (head, body) = request.into_parts();
             let host = head.uri.host().unwrap_or_default().to_owned();
             let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
+
             let sent = http_client::exchange(Request::from_parts(head, body), Destinations::Any, tls);
             let response =
                 timeout(REQUEST_TIMEOUT, sent).await.unwrap_or_else(|_| Err("the request timed out".into()));
-            let (parts, body) = response
-                .map_err(|cause| Error::Other(format!("failed to reach the CA at {host}: {cause}").into()))?
-                .into_parts();
+            let unreachable =
+                |cause| Error::Other(format!("failed to reach the CA at {host}: {cause}").into());
+            let (parts, body) = response.map_err(unreachable)?.into_parts();
+
             let seconds =
                 parts.headers.get(RETRY_AFTER).and_then(|value| retry_seconds(value.to_str().ok()?));
             retry_after.store(seconds.unwrap_or_default(), Relaxed);
+
             Ok(BytesResponse { parts, body: Box::new(body) })
         })
     }
 }
 
+/// Returns the last part of a problem's type, such as `rateLimited`.
+fn kind_of(problem: &Problem) -> Option<&str> {
+    problem.r#type.as_deref()?.rsplit(':').next()
+}
+
 fn describe(problem: &Problem) -> String {
     let causes = problem.subproblems.iter().filter_map(|it| it.detail.as_deref());
     let details = Vec::from_iter(problem.detail.as_deref().into_iter().chain(causes)).join(": ");
-    let kind = problem.r#type.as_deref().and_then(|kind| kind.rsplit(':').next()).unwrap_or("error");
+    let kind = kind_of(problem).unwrap_or("error");
     format!("the CA reports: {details:.600} ({kind:.40})")
+}
+
+/// Returns the TLS settings for a CA whose server has a certificate from the roots in `pem`.
+fn trusting(pem: &str) -> Result<Arc<ClientConfig>, StepError> {
+    let chain = web::parse_chain(pem.as_bytes()).map_err(StepError::unavailable)?;
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(chain.into_iter().map(CertificateDer::from));
+
+    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = builder.with_safe_default_protocol_versions().map_err(StepError::unavailable)?;
+    Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
 }
 
 impl Transport {
     fn new(settings: &AcmeSettings) -> Result<Self, StepError> {
-        let trusting = |pem: &String| {
-            let mut roots = RootCertStore::empty();
-            roots.add_parsable_certificates(
-                web::parse_chain(pem.as_bytes()).map_err(unavailable)?.into_iter().map(CertificateDer::from),
-            );
-            let builder =
-                ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-            let builder = builder.with_safe_default_protocol_versions().map_err(unavailable)?;
-            Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
-        };
-        let tls = Some(&settings.roots).filter(|pem| !pem.is_empty()).map(trusting).transpose()?;
+        let tls = if settings.roots.is_empty() { None } else { Some(trusting(&settings.roots)?) };
         Ok(Self { tls, retry_after: Arc::default() })
     }
 
@@ -111,25 +129,22 @@ impl Transport {
         Account::builder_with_http(Box::new(self.clone()))
     }
 
-    async fn open(access: Access<'_>) -> Result<(Self, Account), StepError> {
-        let transport = Self::new(access.settings)?;
-        let credentials = serde_json::from_slice(&access.account.credentials.0);
-        let credentials =
-            credentials.map_err(|_| StepError::UnknownAccount("the stored account is invalid".into()))?;
-        let account = transport
-            .builder()
-            .from_credentials(credentials)
-            .await
-            .map_err(|error| transport.classify(error))?;
-        Ok((transport, account))
+    async fn open(&self, account: &AcmeAccount) -> Result<Account, StepError> {
+        let Ok(credentials) = serde_json::from_slice(&account.credentials.0) else {
+            return Err(StepError::UnknownAccount("the stored account is invalid".into()));
+        };
+        self.builder().from_credentials(credentials).await.map_err(|error| self.classify(error))
     }
 
     fn classify(&self, error: Error) -> StepError {
-        let Error::Api(problem) = &error else { return unavailable(error) };
-        let (cause, seconds) = (describe(problem), self.retry_after.load(Relaxed));
-        match problem.r#type.as_deref().and_then(|kind| kind.rsplit(':').next()) {
-            Some("rateLimited") if seconds == 0 => StepError::RateLimited(cause, RATE_LIMIT_DELAY),
-            Some("rateLimited") => StepError::RateLimited(cause, Duration::from_secs(seconds)),
+        let Error::Api(problem) = &error else { return StepError::unavailable(error) };
+
+        let cause = describe(problem);
+        match kind_of(problem) {
+            Some("rateLimited") => match self.retry_after.load(Relaxed) {
+                0 => StepError::RateLimited { cause, delay: RATE_LIMIT_DELAY },
+                seconds => StepError::RateLimited { cause, delay: Duration::from_secs(seconds) },
+            },
             Some("accountDoesNotExist") => StepError::UnknownAccount(cause),
             Some("badNonce" | "serverInternal" | "orderNotReady") => StepError::Unavailable(cause),
             _ if problem.status >= Some(500) => StepError::Unavailable(cause),
@@ -153,56 +168,129 @@ fn signing_request(name: &str, key: &Secret) -> Result<Vec<u8>, rcgen::Error> {
     Ok(params.serialize_request(&KeyPair::try_from(&key.0[..])?)?.der().to_vec())
 }
 
-/// Advances an order by one step. Returns the certificate chain once there is one.
-async fn advance(
-    account: &Account,
-    name: &str,
-    order: &Order,
-) -> Result<Result<Option<String>, String>, Error> {
-    let uses_dns = matches!(order.challenge, Some(Challenge::Dns(_)));
+const fn uses_dns(order: &Order) -> bool {
+    matches!(order.challenge, Some(Challenge::Dns(_)))
+}
+
+/// Creates an order, as a renewal if it `replaces` a certificate and the CA accepts that.
+async fn new_order(account: &Account, name: &str, replaces: Option<&Issued>) -> Result<RemoteOrder, Error> {
+    let names = [Identifier::Dns(name.to_owned())];
+    if let Some(old) = replaces.and_then(identifier) {
+        match account.new_order(&NewOrder::new(&names).replaces(old)).await {
+            Ok(order) => return Ok(order),
+            Err(error @ Error::Other(_)) => return Err(error),
+            // The CA may lack ARI, or have an earlier order that replaces the certificate.
+            Err(_) => {}
+        }
+    }
+    account.new_order(&NewOrder::new(&names)).await
+}
+
+/// Returns the challenge of a new order, or `None` if the CA has validated its name recently.
+async fn challenge_of(
+    transport: &Transport,
+    order: &mut RemoteOrder,
+    uses_dns: bool,
+) -> Result<Option<Challenge>, StepError> {
+    let mut authorizations = order.authorizations();
+    let Some(authorization) = authorizations.next().await else { return Ok(None) };
+    let mut authorization = authorization.map_err(|error| transport.classify(error))?;
+    if authorization.status != AuthorizationStatus::Pending {
+        return Ok(None);
+    }
+
+    let Some(offered) = authorization.challenge(challenge_type(uses_dns)) else {
+        return Err(StepError::rejected("the CA does not offer the required challenge"));
+    };
+
+    let key = offered.key_authorization();
+    if uses_dns {
+        return Ok(Some(Challenge::Dns(key.dns_value())));
+    }
+    Ok(Some(Challenge::Http { token: offered.token.clone(), response: key.as_str().to_owned() }))
+}
+
+/// Advances an order by one step.
+async fn advance(account: &Account, name: &str, order: &Order) -> Result<Progress, Error> {
     let mut remote = account.order(order.url.clone()).await?;
-    let (status, mut cause) = (remote.state().status, remote.state().error.as_ref().map(describe));
+    let status = remote.state().status;
+
     match status {
+        OrderStatus::Pending => request_validation(&mut remote, uses_dns(order)).await?,
         OrderStatus::Ready => {
             let request = signing_request(name, &order.key).map_err(|error| Error::Other(error.into()))?;
             remote.finalize_csr(&request).await?;
         }
         OrderStatus::Processing => {}
-        OrderStatus::Valid => return remote.certificate().await.map(Ok),
-        OrderStatus::Pending | OrderStatus::Invalid => {
-            let mut authorizations = remote.authorizations();
-            let mut authorization = authorizations.next().await.ok_or("authorization")??;
-            cause = authorization.challenges.iter().find_map(|it| it.error.as_ref()).map(describe).or(cause);
-            let is_open =
-                status == OrderStatus::Pending && authorization.status == AuthorizationStatus::Pending;
-            let challenge = authorization.challenge(challenge_type(uses_dns));
-            if let Some(mut challenge) =
-                challenge.filter(|it| is_open && it.status == ChallengeStatus::Pending)
-            {
-                challenge.set_ready().await?;
-            }
+        OrderStatus::Valid => {
+            return Ok(remote.certificate().await?.map_or(Progress::Pending, Progress::Issued));
         }
+        OrderStatus::Invalid => return Ok(Progress::Failed(cause_of_failure(&mut remote).await?)),
     }
-    if status != OrderStatus::Invalid {
-        return Ok(Ok(None));
+    Ok(Progress::Pending)
+}
+
+/// Asks the CA to validate the challenge of an order, unless it has been asked.
+async fn request_validation(order: &mut RemoteOrder, uses_dns: bool) -> Result<(), Error> {
+    let mut authorizations = order.authorizations();
+    let mut authorization = authorizations.next().await.ok_or("authorization")??;
+
+    if authorization.status == AuthorizationStatus::Pending
+        && let Some(mut challenge) = authorization.challenge(challenge_type(uses_dns))
+        && challenge.status == ChallengeStatus::Pending
+    {
+        challenge.set_ready().await?;
     }
-    let remedy = if uses_dns {
+    Ok(())
+}
+
+/// Returns the error of an order's challenge, or else that of the order.
+async fn cause_of_failure(order: &mut RemoteOrder) -> Result<Option<String>, Error> {
+    let of_order = order.state().error.as_ref().map(describe);
+
+    let mut authorizations = order.authorizations();
+    let authorization = authorizations.next().await.ok_or("authorization")??;
+    let of_challenge = authorization.challenges.iter().find_map(|it| it.error.as_ref()).map(describe);
+
+    Ok(of_challenge.or(of_order))
+}
+
+fn rejection(order: &Order, cause: Option<String>) -> StepError {
+    let cause = cause.as_deref().unwrap_or("the order has expired");
+    let remedy = if uses_dns(order) {
         "check the DNS zone, or raise --dns-delay"
     } else {
         "the name must resolve to the ingress nodes, with port 80 open"
     };
-    Ok(Err(format!("{}: {remedy}", cause.unwrap_or_else(|| "the order has expired".to_owned()))))
+    StepError::Rejected(format!("{cause}: {remedy}"))
+}
+
+/// Checks the certificate chain with which the CA has completed an order.
+fn accept(pem: &str, name: &str, order: &Order) -> Result<Issued, StepError> {
+    let chain = web::parse_chain(pem.as_bytes()).map_err(StepError::rejected)?;
+    let source = Source::Acme(order.directory.clone());
+    let issued = web::describe(chain, order.key.clone(), source).map_err(StepError::rejected)?;
+
+    if issued.names != [name] || issued.not_after <= timestamp(OffsetDateTime::now_utc()) {
+        return Err(StepError::rejected(
+            "the certificate has expired or is for another name: check the clock",
+        ));
+    }
+    Ok(issued)
 }
 
 #[async_trait]
 impl Acme for Client {
     async fn register(&self, directory: &str, settings: &AcmeSettings) -> Result<Secret, StepError> {
-        let (transport, contact) = (Transport::new(settings)?, format!("mailto:{}", settings.email));
-        let contact: &[&str] = if settings.email.is_empty() { &[] } else { &[&contact] };
+        let transport = Transport::new(settings)?;
+        let address = format!("mailto:{}", settings.email);
+        let contact: &[&str] = if settings.email.is_empty() { &[] } else { &[&address] };
         let account = NewAccount { contact, terms_of_service_agreed: true, only_return_existing: false };
+
         let created = transport.builder().create(&account, directory.to_owned(), None).await;
         let (_, credentials) = created.map_err(|error| transport.classify(error))?;
-        serde_json::to_vec(&credentials).map(Secret).map_err(unavailable)
+
+        serde_json::to_vec(&credentials).map(Secret).map_err(StepError::unavailable)
     }
 
     async fn order(
@@ -212,95 +300,82 @@ impl Acme for Client {
         uses_dns: bool,
         replaces: Option<&Issued>,
     ) -> Result<Order, StepError> {
-        let (transport, account) = Transport::open(access).await?;
-        let (names, failed) = ([Identifier::Dns(name.to_owned())], |error| transport.classify(error));
-        let renewal = match replaces.and_then(identifier) {
-            Some(old) => Some(account.new_order(&NewOrder::new(&names).replaces(old)).await),
-            None => None,
-        };
-        let mut order = match renewal {
-            Some(Ok(order)) => order,
-            Some(Err(Error::Other(cause))) => return Err(unavailable(cause)),
-            // The CA may lack ARI, or have an earlier order that replaces the certificate.
-            _ => account.new_order(&NewOrder::new(&names)).await.map_err(failed)?,
-        };
-        let url = order.url().to_owned();
-        let mut authorizations = order.authorizations();
-        let mut challenge = None;
-        if let Some(mut authorization) = authorizations.next().await.transpose().map_err(failed)?
-            && authorization.status == AuthorizationStatus::Pending
-        {
-            let offered = authorization.challenge(challenge_type(uses_dns));
-            let offered = offered
-                .ok_or_else(|| StepError::Rejected("the CA does not offer the required challenge".into()))?;
-            let (token, key) = (offered.token.clone(), offered.key_authorization());
-            challenge = Some(match uses_dns {
-                true => Challenge::Dns(key.dns_value()),
-                false => Challenge::Http { token, response: key.as_str().to_owned() },
-            });
-        }
-        let key = Secret(KeyPair::generate().map_err(unavailable)?.serialize_der());
-        Ok(Order { directory: access.account.directory.clone(), url, key, challenge })
+        let transport = Transport::new(access.settings)?;
+        let account = transport.open(access.account).await?;
+
+        let mut order =
+            new_order(&account, name, replaces).await.map_err(|error| transport.classify(error))?;
+        let challenge = challenge_of(&transport, &mut order, uses_dns).await?;
+        let key = KeyPair::generate().map_err(StepError::unavailable)?;
+
+        Ok(Order {
+            directory: access.account.directory.clone(),
+            url: order.url().to_owned(),
+            key: Secret(key.serialize_der()),
+            challenge,
+        })
     }
 
     async fn complete(&self, access: Access<'_>, name: &str, order: &Order) -> Result<Issued, StepError> {
-        let ((transport, account), mut backoff) = (Transport::open(access).await?, POLL);
+        let transport = Transport::new(access.settings)?;
+        let account = transport.open(access.account).await?;
+
+        let mut backoff = POLL;
         loop {
-            let advanced = advance(&account, name, order).await.map_err(|error| transport.classify(error))?;
-            if let Some(pem) = advanced.map_err(StepError::Rejected)? {
-                let source = Source::Acme(order.directory.clone());
-                let issued = web::parse_chain(pem.as_bytes())
-                    .and_then(|chain| web::describe(chain, order.key.clone(), source));
-                let issued = issued.map_err(StepError::Rejected)?;
-                let is_usable =
-                    issued.names == [name] && timestamp(OffsetDateTime::now_utc()) < issued.not_after;
-                let unusable = || {
-                    StepError::Rejected(
-                        "the certificate has expired or is for another name: check the clock".into(),
-                    )
-                };
-                return is_usable.then_some(issued).ok_or_else(unusable);
+            let progress = advance(&account, name, order).await.map_err(|error| transport.classify(error))?;
+            match progress {
+                Progress::Pending => sleep(backoff.next_delay()).await,
+                Progress::Issued(pem) => return accept(&pem, name, order),
+                Progress::Failed(cause) => return Err(rejection(order, cause)),
             }
-            sleep(backoff.next_delay()).await;
         }
     }
 
     async fn renewal_window(&self, access: Access<'_>, issued: &Issued) -> Option<RenewalWindow> {
-        let (_, account) = Transport::open(access).await.ok()?;
+        let transport = Transport::new(access.settings).ok()?;
+        let account = transport.open(access.account).await.ok()?;
         let (info, retry_after) = account.renewal_info(&identifier(issued)?).await.ok()?;
-        let [start, end] = [info.suggested_window.start, info.suggested_window.end].map(timestamp);
+
+        let start = timestamp(info.suggested_window.start);
+        let end = timestamp(info.suggested_window.end);
         (start <= end).then_some(RenewalWindow { start, end, retry_after })
     }
 
-    async fn set_record(&self, record: ChallengeRecord<'_>, is_present: bool) -> Result<(), String> {
-        let zones = record.settings.zones.iter().filter(|zone| is_in_zone(record.domain, zone));
-        let zone = zones.max_by_key(|zone| zone.len()).ok_or("the name is in none of the DNS zones")?;
-        let name = format!("_acme-challenge.{}", record.domain);
-        let credentials = String::from_utf8_lossy(&record.credentials.0);
-        let change =
-            Change { zone, name: &name, value: record.value, credentials: credentials.trim(), is_present };
-        let changed = async {
-            match &record.settings.provider {
-                DnsProvider::Rfc2136(server) => rfc2136::apply(server, change).await,
-                DnsProvider::Cloudflare(api) => cloudflare::apply(api, change).await,
-            }
-        };
-        let changed =
-            timeout(REQUEST_TIMEOUT, changed).await.unwrap_or_else(|_| Err("the request timed out".into()));
-        changed.map_err(|cause| format!("failed to update the DNS zone {zone}: {cause}"))
+    async fn set_record(&self, record: ChallengeRecord<'_>, is_present: bool) -> Result<(), StepError> {
+        set_record(record, is_present).await.map_err(StepError::unavailable)
     }
+}
+
+/// Why the record of a DNS-01 challenge was not changed.
+#[derive(Debug, thiserror::Error)]
+enum RecordError {
+    #[error("{name} is in none of the DNS zones")]
+    NoZone { name: String },
+    #[error("failed to update the DNS zone {zone}: {cause}")]
+    Update { zone: String, cause: UpdateError },
+}
+
+async fn set_record(record: ChallengeRecord<'_>, is_present: bool) -> Result<(), RecordError> {
+    let zones = record.settings.zones.iter().filter(|zone| is_in_zone(record.domain, zone));
+    let Some(zone) = zones.max_by_key(|zone| zone.len()) else {
+        return Err(RecordError::NoZone { name: record.domain.to_owned() });
+    };
+
+    let name = format!("_acme-challenge.{}", record.domain);
+    let credentials = String::from_utf8_lossy(&record.credentials.0);
+    let change =
+        Change { zone, name: &name, value: record.value, credentials: credentials.trim(), is_present };
+
+    let update = async {
+        match &record.settings.provider {
+            DnsProvider::Rfc2136(server) => rfc2136::apply(server, change).await,
+            DnsProvider::Cloudflare(api) => cloudflare::apply(api, change).await,
+        }
+    };
+    let updated = timeout(REQUEST_TIMEOUT, update).await.unwrap_or(Err(UpdateError::TimedOut));
+    updated.map_err(|cause| RecordError::Update { zone: zone.clone(), cause })
 }
 
 fn timestamp(at: OffsetDateTime) -> Timestamp {
     Timestamp(u64::try_from(at.unix_timestamp()).unwrap_or_default().saturating_mul(1_000))
-}
-
-/// Adds or removes one value of a TXT record. A name and its wildcard share the record.
-#[derive(Clone, Copy)]
-struct Change<'a> {
-    zone: &'a str,
-    name: &'a str,
-    value: &'a str,
-    credentials: &'a str,
-    is_present: bool,
 }

@@ -3,8 +3,6 @@
 //! All generated keys are ECDSA P-256, because browsers do not support the Ed25519 keys that nodes
 //! use.
 
-use std::fmt::Display;
-
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
@@ -15,7 +13,9 @@ use rustls::sign::CertifiedKey;
 use shoal_model::{ClusterId, RootCa, Secret, Timestamp, parse_host, sanitize_text};
 use shoal_state::ingress::{Issued, Source};
 use time::{Duration, OffsetDateTime};
+use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
+use x509_parser::time::ASN1Time;
 
 const CA_VALIDITY: Duration = Duration::days(20 * 365);
 /// The longest validity that all browsers accept.
@@ -25,157 +25,199 @@ const BACKDATING: Duration = Duration::days(1);
 /// Maximum size of a certificate with its chain and key, in PEM format.
 const PEM_BYTES_MAX: usize = 64 << 10;
 
-fn failed(cause: impl Display) -> String {
-    format!("failed to issue a certificate: {cause}")
+/// Why a certificate cannot be issued or used.
+#[derive(Debug, thiserror::Error)]
+pub enum CertificateError {
+    #[error("failed to issue a certificate: {0}")]
+    Issue(#[from] rcgen::Error),
+    #[error("invalid certificate: expected at most {max} bytes", max = PEM_BYTES_MAX)]
+    TooLong,
+    #[error("invalid certificate: expected PEM format")]
+    NotPem,
+    #[error("invalid certificate: expected X.509")]
+    NotX509,
+    #[error("invalid certificate: expected a host name among its subject alternative names")]
+    NoHostName,
+    #[error("invalid certificate: {0}")]
+    Unusable(rustls::CertificateError),
+    #[error("invalid private key: expected PEM format without a password")]
+    KeyNotPem,
+    #[error("invalid private key: expected RSA with at least 2048 bits, ECDSA or Ed25519")]
+    UnsupportedKey,
+    #[error("invalid private key: expected the key of the first certificate")]
+    WrongKey,
 }
 
-fn template(
-    name: &str,
-    hosts: Vec<String>,
-    validity: Duration,
-) -> Result<(CertificateParams, KeyPair), String> {
-    let mut params = CertificateParams::new(hosts).map_err(failed)?;
-    params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, name);
-    params.not_before = OffsetDateTime::now_utc() - BACKDATING;
-    params.not_after = params.not_before + validity;
-    Ok((params, KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?))
+/// A certificate that is not signed yet, with its new key.
+struct Template {
+    params: CertificateParams,
+    key: KeyPair,
+}
+
+impl Template {
+    fn new(name: &str, hosts: Vec<String>, validity: Duration) -> Result<Self, rcgen::Error> {
+        let mut params = CertificateParams::new(hosts)?;
+        params.distinguished_name = DistinguishedName::new();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.not_before = OffsetDateTime::now_utc() - BACKDATING;
+        params.not_after = params.not_before + validity;
+
+        Ok(Self { params, key: KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)? })
+    }
+
+    fn issue(
+        self,
+        ca: &RootCa,
+        usage: ExtendedKeyUsagePurpose,
+    ) -> Result<(Certificate, KeyPair), CertificateError> {
+        let ca_key = KeyPair::try_from(&ca.key_der.0[..])?;
+        let issuer = Issuer::from_ca_cert_der(&CertificateDer::from(&ca.cert_der[..]), ca_key)?;
+
+        let Self { mut params, key } = self;
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![usage];
+        params.use_authority_key_identifier_extension = true;
+
+        Ok((params.signed_by(&key, &issuer)?, key))
+    }
 }
 
 /// Creates a CA with this common name.
 ///
 /// # Errors
-/// Returns a message if no key can be generated.
-pub fn create_ca(name: &str, cluster: ClusterId) -> Result<RootCa, String> {
-    let (mut params, key) = template(name, Vec::new(), CA_VALIDITY)?;
+/// Fails if no key can be generated.
+pub fn create_ca(name: &str, cluster: ClusterId) -> Result<RootCa, CertificateError> {
+    let Template { mut params, key } = Template::new(name, Vec::new(), CA_VALIDITY)?;
     params.distinguished_name.push(DnType::OrganizationName, cluster.to_string());
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let certificate = params.self_signed(&key).map_err(failed)?;
+
+    let certificate = params.self_signed(&key)?;
     Ok(RootCa { cert_der: certificate.der().to_vec(), key_der: Secret(key.serialize_der()) })
 }
 
 /// Issues a server's certificate for the host names and addresses in `hosts`.
 ///
 /// # Errors
-/// Returns a message if a host or the CA is invalid.
-pub fn for_server(ca: &RootCa, name: &str, hosts: Vec<String>) -> Result<(Certificate, KeyPair), String> {
-    issue(ca, template(name, hosts, SERVER_VALIDITY)?, ExtendedKeyUsagePurpose::ServerAuth)
+/// Fails if a host or the CA is invalid.
+pub fn for_server(
+    ca: &RootCa,
+    name: &str,
+    hosts: Vec<String>,
+) -> Result<(Certificate, KeyPair), CertificateError> {
+    Template::new(name, hosts, SERVER_VALIDITY)?.issue(ca, ExtendedKeyUsagePurpose::ServerAuth)
 }
 
 /// Issues a user's certificate. It outlasts the user, whose expiry is checked for each request, so
 /// that a client gets an explanation instead of a failed handshake.
 ///
 /// # Errors
-/// Returns a message if the CA is invalid.
-pub fn for_user(ca: &RootCa, name: &str) -> Result<(Certificate, KeyPair), String> {
-    issue(ca, template(name, Vec::new(), CA_VALIDITY)?, ExtendedKeyUsagePurpose::ClientAuth)
-}
-
-fn issue(
-    ca: &RootCa,
-    (mut params, key): (CertificateParams, KeyPair),
-    usage: ExtendedKeyUsagePurpose,
-) -> Result<(Certificate, KeyPair), String> {
-    let ca_key = KeyPair::try_from(&ca.key_der.0[..]).map_err(failed)?;
-    let issuer = Issuer::from_ca_cert_der(&CertificateDer::from(&ca.cert_der[..]), ca_key).map_err(failed)?;
-    params.is_ca = IsCa::ExplicitNoCa;
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = vec![usage];
-    params.use_authority_key_identifier_extension = true;
-    Ok((params.signed_by(&key, &issuer).map_err(failed)?, key))
+/// Fails if the CA is invalid.
+pub fn for_user(ca: &RootCa, name: &str) -> Result<(Certificate, KeyPair), CertificateError> {
+    Template::new(name, Vec::new(), CA_VALIDITY)?.issue(ca, ExtendedKeyUsagePurpose::ClientAuth)
 }
 
 /// Issues the ingress's certificate for one host name or wildcard.
 ///
 /// # Errors
 /// Same as [`for_server`].
-pub fn issue_locally(ca: &RootCa, host: &str) -> Result<Issued, String> {
+pub fn issue_locally(ca: &RootCa, host: &str) -> Result<Issued, CertificateError> {
     let (certificate, key) = for_server(ca, "Shoal ingress", vec![host.to_owned()])?;
     describe(vec![certificate.der().to_vec()], Secret(key.serialize_der()), Source::Local)
 }
 
 /// Returns a self-signed certificate that is valid for no name.
-pub(crate) fn placeholder() -> Result<CertifiedKey, String> {
-    let (params, key) =
-        template("Shoal ingress: no certificate", vec!["ingress.invalid".into()], CA_VALIDITY)?;
-    let certificate = params.self_signed(&key).map_err(failed)?;
+pub(crate) fn placeholder() -> Result<CertifiedKey, CertificateError> {
+    let Template { params, key } =
+        Template::new("Shoal ingress: no certificate", vec!["ingress.invalid".into()], CA_VALIDITY)?;
+    let certificate = params.self_signed(&key)?;
     combine(&[certificate.der().to_vec()], &key.serialize_der())
 }
 
 /// Returns the certificates in a PEM text, in DER format.
 ///
 /// # Errors
-/// Returns a message if the text has none, or is too long.
-pub fn parse_chain(pem: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+/// Fails if the text has none, or is too long.
+pub fn parse_chain(pem: &[u8]) -> Result<Vec<Vec<u8>>, CertificateError> {
     if pem.len() > PEM_BYTES_MAX {
-        return Err(format!("invalid certificate: expected at most {PEM_BYTES_MAX} bytes"));
+        return Err(CertificateError::TooLong);
     }
-    let chain = CertificateDer::pem_slice_iter(pem)
-        .map(|der| der.map(|der| der.to_vec()))
-        .collect::<Result<Vec<_>, _>>();
-    let is_valid = |chain: &Vec<Vec<u8>>| {
-        !chain.is_empty() && chain.iter().all(|der| x509_parser::parse_x509_certificate(der).is_ok())
-    };
-    chain.ok().filter(is_valid).ok_or_else(|| "invalid certificate: expected PEM format".to_owned())
+
+    let mut chain = Vec::new();
+    for der in CertificateDer::pem_slice_iter(pem) {
+        let der = der.map_err(|_| CertificateError::NotPem)?;
+        if x509_parser::parse_x509_certificate(&der).is_err() {
+            return Err(CertificateError::NotPem);
+        }
+        chain.push(der.to_vec());
+    }
+
+    if chain.is_empty() {
+        return Err(CertificateError::NotPem);
+    }
+    Ok(chain)
 }
 
 /// Parses a PEM text with a certificate, its chain and its private key.
 ///
 /// # Errors
-/// Returns a message if a part is missing or invalid, or the key belongs to another certificate.
-pub fn parse(pem: &[u8], source: Source) -> Result<Issued, String> {
+/// Fails if a part is missing or invalid, or the key belongs to another certificate.
+pub fn parse(pem: &[u8], source: Source) -> Result<Issued, CertificateError> {
     let chain = parse_chain(pem)?;
-    let key = PrivateKeyDer::from_pem_slice(pem)
-        .map_err(|_| "invalid private key: expected PEM format without a password")?;
+    let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| CertificateError::KeyNotPem)?;
     describe(chain, Secret(key.secret_der().to_vec()), source)
 }
 
 /// Reads the names and the validity of the first certificate in `chain`.
 ///
 /// # Errors
-/// Returns a message if it has no host name, or the key belongs to another certificate.
-pub fn describe(chain: Vec<Vec<u8>>, key: Secret, source: Source) -> Result<Issued, String> {
+/// Fails if it has no host name, or the key belongs to another certificate.
+pub fn describe(chain: Vec<Vec<u8>>, key: Secret, source: Source) -> Result<Issued, CertificateError> {
     combine(&chain, &key.0)?;
-    let own = chain.first().and_then(|der| x509_parser::parse_x509_certificate(der).ok());
-    let (_, own) = own.ok_or("invalid certificate: expected X.509")?;
-    let alternatives = own.subject_alternative_name().ok().flatten();
-    let names = alternatives.iter().flat_map(|extension| &extension.value.general_names);
-    let names: Vec<_> = names
-        .filter_map(|it| if let GeneralName::DNSName(name) = it { parse_host(name).ok() } else { None })
-        .collect();
+
+    let der = chain.first().ok_or(CertificateError::NotX509)?;
+    let (_, own) = x509_parser::parse_x509_certificate(der).map_err(|_| CertificateError::NotX509)?;
+    let names = host_names(&own);
     if names.is_empty() {
-        return Err("invalid certificate: expected a host name among its subject alternative names".into());
+        return Err(CertificateError::NoHostName);
     }
-    let issuer = own
-        .issuer()
-        .iter_common_name()
-        .find_map(|name| name.as_str().ok())
-        .map(sanitize_text)
-        .unwrap_or_default();
-    let validity = [own.validity().not_before, own.validity().not_after];
-    let [not_before, not_after] =
-        validity.map(|at| Timestamp(u64::try_from(at.timestamp()).unwrap_or(0).saturating_mul(1_000)));
+
+    let common_name = own.issuer().iter_common_name().find_map(|name| name.as_str().ok());
+    let issuer = common_name.map(sanitize_text).unwrap_or_default();
+    let not_before = timestamp(own.validity().not_before);
+    let not_after = timestamp(own.validity().not_after);
+
     Ok(Issued { chain, key, names, issuer, not_before, not_after, source })
 }
 
-pub(crate) fn certified_key(issued: &Issued) -> Result<CertifiedKey, String> {
+fn host_names(certificate: &X509Certificate<'_>) -> Vec<String> {
+    let Ok(Some(extension)) = certificate.subject_alternative_name() else { return Vec::new() };
+    let names = extension.value.general_names.iter().filter_map(|name| match name {
+        GeneralName::DNSName(name) => parse_host(name).ok(),
+        _ => None,
+    });
+    names.collect()
+}
+
+fn timestamp(at: ASN1Time) -> Timestamp {
+    Timestamp(u64::try_from(at.timestamp()).unwrap_or(0).saturating_mul(1_000))
+}
+
+pub(crate) fn certified_key(issued: &Issued) -> Result<CertifiedKey, CertificateError> {
     combine(&issued.chain, &issued.key.0)
 }
 
-fn combine(chain: &[Vec<u8>], key: &[u8]) -> Result<CertifiedKey, String> {
-    let unsupported =
-        || "invalid private key: expected RSA with at least 2048 bits, ECDSA or Ed25519".to_owned();
-    let key = PrivateKeyDer::try_from(key.to_vec()).map_err(|_| unsupported())?;
+fn combine(chain: &[Vec<u8>], key: &[u8]) -> Result<CertifiedKey, CertificateError> {
+    let key = PrivateKeyDer::try_from(key.to_vec()).map_err(|_| CertificateError::UnsupportedKey)?;
     let chain = chain.iter().cloned().map(CertificateDer::from).collect();
-    CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider()).map_err(|error| match error
-    {
-        rustls::Error::InconsistentKeys(_) => {
-            "invalid private key: expected the key of the first certificate".into()
-        }
-        rustls::Error::InvalidCertificate(cause) => format!("invalid certificate: {cause}"),
-        _ => unsupported(),
-    })
+
+    match CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider()) {
+        Ok(certified) => Ok(certified),
+        Err(rustls::Error::InconsistentKeys(_)) => Err(CertificateError::WrongKey),
+        Err(rustls::Error::InvalidCertificate(cause)) => Err(CertificateError::Unusable(cause)),
+        Err(_) => Err(CertificateError::UnsupportedKey),
+    }
 }
 
 #[cfg(test)]
@@ -191,7 +233,12 @@ mod tests {
         let issued = with(&key.serialize_pem()).unwrap();
         assert_eq!((&issued.names[..], issued.issuer.as_str()), (&["*.a.test".to_owned()][..], "Test CA"));
         assert_eq!(issued.lifetime(), SERVER_VALIDITY);
-        assert!(with(&other.serialize_pem()).unwrap_err().contains("the key of the first certificate"));
-        assert!(with("").unwrap_err().starts_with("invalid private key"));
+        assert!(
+            with(&other.serialize_pem())
+                .unwrap_err()
+                .to_string()
+                .contains("the key of the first certificate")
+        );
+        assert!(with("").unwrap_err().to_string().starts_with("invalid private key"));
     }
 }

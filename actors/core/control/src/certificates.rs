@@ -3,10 +3,10 @@
 //! Each step depends only on the committed record, so another leader continues an order where it
 //! was left. An order is committed, and counted, before the CA is asked to validate it.
 
-use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::time::Duration;
 
-use shoal_model::{Backoff, ContentId, Timestamp, sanitize_text};
+use shoal_model::{Backoff, Timestamp, sanitize_text};
 use shoal_state::ingress::{
     self, Certificate, Failure, HttpRoute, IngressSettings, Method, Source, admin_secret,
 };
@@ -17,8 +17,9 @@ const REJECTED_RETRY: Backoff =
     Backoff::new(Duration::from_secs(120), Duration::from_secs(6 * 3_600)).with_growth_percent(300);
 /// The delay after a failure that does not count against the CA's limits.
 const UNAVAILABLE_RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(900));
-/// The range of intervals between two requests for a renewal window (RFC 9773, section 4.3.2).
-const CHECK_INTERVALS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(6 * 3_600));
+/// The limits of the interval between two requests for a renewal window (RFC 9773, section 4.3.2).
+const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(6 * 3_600);
 /// The longest delay that a CA can request.
 const RATE_LIMIT_MAX: Duration = Duration::from_secs(7 * 86_400);
 /// Maximum number of certificates that are kept in case their routes return.
@@ -40,26 +41,49 @@ pub enum Step {
     Remove,
 }
 
+/// The next step for one certificate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PlannedStep {
+    /// The certificate's key.
+    pub name: String,
+    pub step: Step,
+    pub due_at: Timestamp,
+}
+
 /// The work that is due.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// The steps by certificate, the most urgent first.
-    pub steps: Vec<(String, Step)>,
+    /// The most urgent comes first.
+    pub steps: Vec<PlannedStep>,
     /// When another step becomes due.
     pub next_at: Option<Timestamp>,
 }
 
-/// Why a step has failed.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// Why a step has failed. Each variant has the cause as it is stored and shown.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StepError {
     /// The step can be repeated, and its order stays valid.
+    #[error("{0}")]
     Unavailable(String),
     /// The order has failed, and another one is needed.
+    #[error("{0}")]
     Rejected(String),
-    /// The CA accepts no further order for this long.
-    RateLimited(String, Duration),
+    /// The CA accepts no further order until `delay` has passed.
+    #[error("{cause}")]
+    RateLimited { cause: String, delay: Duration },
     /// The CA does not know the account, which must be created again.
+    #[error("{0}")]
     UnknownAccount(String),
+}
+
+impl StepError {
+    pub fn unavailable(cause: impl Display) -> Self {
+        Self::Unavailable(cause.to_string())
+    }
+
+    pub fn rejected(cause: impl Display) -> Self {
+        Self::Rejected(cause.to_string())
+    }
 }
 
 /// The time in which a CA wants a certificate to be renewed.
@@ -71,16 +95,71 @@ pub struct RenewalWindow {
     pub retry_after: Duration,
 }
 
-/// Returns the newest versions of a certificate's secrets.
-///
-/// # Errors
-/// Returns a message if one is missing.
-pub fn secret_versions(state: &State, certificate: &Certificate) -> Result<Vec<ContentId>, String> {
-    certificate.secrets.iter().map(|name| admin_secret(state, name).map(|secret| secret.id)).collect()
+/// Returns the steps that are due. There are none while the ingress is off.
+#[must_use]
+pub fn plan(state: &State, routes: &[HttpRoute], now: Timestamp) -> Plan {
+    let Some(settings) = state.ingress().enabled() else { return Plan::default() };
+    let stored = &state.ingress().certificates;
+    let missing = Certificate::default();
+    let certificate_of = |name: &str| stored.get(name).map_or(&missing, AsRef::as_ref);
+
+    let needs = ingress::needs(state, routes, now);
+    let mut steps = Vec::new();
+    for (name, method) in &needs {
+        if let Ok(method) = method {
+            let Next { step, due_at } = next_step(settings, certificate_of(name), *method);
+            steps.push(PlannedStep { name: name.clone(), step, due_at });
+        }
+    }
+
+    let mut removals = Vec::new();
+    for (name, certificate) in stored.iter().filter(|(name, _)| !needs.contains_key(*name)) {
+        if certificate.secrets.is_empty() {
+            let expiry = certificate.issued.as_ref().map(|issued| issued.not_after).unwrap_or_default();
+            let due_at = expiry.max(certificate.orders_count_until());
+            removals.push(PlannedStep { name: name.clone(), step: Step::Remove, due_at });
+        } else if needs_loading(state, certificate) {
+            let due_at = certificate.next_attempt(settings);
+            steps.push(PlannedStep { name: name.clone(), step: Step::Load, due_at });
+        }
+    }
+
+    removals.sort_by_key(|removal| removal.due_at);
+    let excess = removals.len().saturating_sub(UNUSED_MAX);
+    for removal in &mut removals[..excess] {
+        removal.due_at = now;
+    }
+    steps.append(&mut removals);
+
+    let next_at = steps.iter().map(|planned| planned.due_at).filter(|due_at| *due_at > now).min();
+    steps.retain(|planned| planned.due_at <= now);
+
+    // Renewals come before new names, and names that keep failing come last.
+    steps.sort_by_cached_key(|planned| {
+        let certificate = certificate_of(&planned.name);
+        let failures = certificate.failure.as_ref().map(|failure| failure.count);
+        (planned.step, certificate.issued.is_none(), failures, planned.name.clone())
+    });
+    Plan { steps, next_at }
 }
 
-/// Returns the next step for a needed certificate, and when it is due.
-fn next_step(settings: &IngressSettings, certificate: &Certificate, method: Method) -> (Step, Timestamp) {
+/// Returns whether a certificate has failed to load, or its secrets have changed since.
+fn needs_loading(state: &State, certificate: &Certificate) -> bool {
+    let newest = |name: &String| admin_secret(state, name).ok().map(|secret| secret.id);
+    let versions: Option<Vec<_>> = certificate.secrets.iter().map(newest).collect();
+    let loaded = certificate.issued.as_ref().map(|issued| &issued.source);
+
+    certificate.failure.is_some() || versions.map(Source::Secrets).as_ref() != loaded
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Next {
+    step: Step,
+    due_at: Timestamp,
+}
+
+/// Returns the next step for a needed certificate.
+fn next_step(settings: &IngressSettings, certificate: &Certificate, method: Method) -> Next {
     let directory = settings.acme.directory.as_ref().filter(|_| method != Method::Local);
     let source = certificate.issued.as_ref().map(|issued| &issued.source);
     let is_current = match source {
@@ -89,55 +168,20 @@ fn next_step(settings: &IngressSettings, certificate: &Certificate, method: Meth
         Some(Source::Imported) => true,
         Some(Source::Secrets(_)) | None => false,
     };
+
     let renew_at = if is_current { certificate.renew_at } else { Timestamp::default() };
     let allowed = certificate.next_attempt(settings);
-    if method == Method::Local {
-        (Step::IssueLocally, renew_at.max(allowed))
-    } else if certificate.order.as_ref().is_some_and(|order| Some(&order.directory) == directory) {
-        (Step::Complete, allowed)
-    } else if matches!(source, Some(Source::Acme(_))) && certificate.check_at < renew_at {
-        (Step::Check, certificate.check_at)
-    } else {
-        (Step::Order { uses_dns: method == Method::Dns }, renew_at.max(allowed).max(certificate.next_order()))
-    }
-}
 
-/// Returns the steps that are due. There are none while the ingress is off.
-#[must_use]
-pub fn plan(state: &State, routes: &[HttpRoute], now: Timestamp) -> Plan {
-    let Some(settings) = state.ingress().enabled() else { return Plan::default() };
-    let (stored, needs, new) =
-        (&state.ingress().certificates, ingress::needs(state, routes, now), Certificate::default());
-    let mut steps = BTreeMap::new();
-    for (name, method) in needs.iter().filter_map(|(name, method)| Some((name, method.ok()?))) {
-        steps.insert(name, next_step(settings, stored.get(name).map_or(&new, AsRef::as_ref), method));
+    if method == Method::Local {
+        Next { step: Step::IssueLocally, due_at: renew_at.max(allowed) }
+    } else if certificate.order.as_ref().is_some_and(|order| Some(&order.directory) == directory) {
+        Next { step: Step::Complete, due_at: allowed }
+    } else if matches!(source, Some(Source::Acme(_))) && certificate.check_at < renew_at {
+        Next { step: Step::Check, due_at: certificate.check_at }
+    } else {
+        let due_at = renew_at.max(allowed).max(certificate.next_order());
+        Next { step: Step::Order { uses_dns: method == Method::Dns }, due_at }
     }
-    let mut unused = Vec::new();
-    for (name, certificate) in stored.iter().filter(|(name, _)| !needs.contains_key(*name)) {
-        let issued = certificate.issued.as_deref();
-        if certificate.secrets.is_empty() {
-            let expiry = issued.map(|issued| issued.not_after).unwrap_or_default();
-            unused.push((expiry.max(certificate.orders_count_until()), name));
-        } else if secret_versions(state, certificate).ok().map(Source::Secrets).as_ref()
-            != issued.map(|it| &it.source)
-            || certificate.failure.is_some()
-        {
-            steps.insert(name, (Step::Load, certificate.next_attempt(settings)));
-        }
-    }
-    unused.sort_unstable();
-    let excess = unused.len().saturating_sub(UNUSED_MAX);
-    for (position, (at, name)) in unused.into_iter().enumerate() {
-        steps.insert(name, (Step::Remove, if position < excess { now } else { at }));
-    }
-    let next_at = steps.values().map(|(_, at)| *at).filter(|at| *at > now).min();
-    let mut due: Vec<_> = steps.into_iter().filter(|(_, (_, at))| *at <= now).collect();
-    // Renewals come before new names, and names that keep failing come last.
-    due.sort_by_key(|(name, (step, _))| {
-        let certificate = stored.get(*name).map_or(&new, AsRef::as_ref);
-        (*step, certificate.issued.is_none(), certificate.failure.as_ref().map(|failure| failure.count))
-    });
-    Plan { steps: due.into_iter().map(|(name, (step, _))| (name.clone(), step)).collect(), next_at }
 }
 
 /// Records a failed step, and when to try again.
@@ -147,45 +191,47 @@ pub fn record_failure(
     settings: &IngressSettings,
     now: Timestamp,
 ) {
-    let earlier = certificate
-        .failure
-        .as_ref()
-        .filter(|it| it.settings.is_none_or(|version| version == settings.version));
-    let count = earlier.map_or(0, |failure| failure.count);
-    certificate.order.take_if(|_| matches!(error, StepError::Rejected(_) | StepError::UnknownAccount(_)));
-    let (cause, delay, settings) = match error {
-        StepError::Unavailable(cause) | StepError::UnknownAccount(cause) => {
-            (cause, UNAVAILABLE_RETRY.delay_after(count), Some(settings.version))
-        }
-        StepError::Rejected(cause) => {
-            let orders = certificate.ordered_at.len().saturating_sub(1) as u32;
+    let failures = certificate.current_failure(settings).map_or(0, |failure| failure.count);
+    let delay = match error {
+        StepError::Unavailable(_) | StepError::UnknownAccount(_) => UNAVAILABLE_RETRY.delay_after(failures),
+        StepError::Rejected(_) => match certificate.ordered_at.len() {
             // Failures to reach the CA do not lengthen the delay after the first rejections.
-            let steps = if (1..4).contains(&certificate.ordered_at.len()) { orders } else { count };
-            (cause, REJECTED_RETRY.delay_after(steps), Some(settings.version))
-        }
-        StepError::RateLimited(cause, delay) => {
-            (cause, delay.clamp(REJECTED_RETRY.min_delay(), RATE_LIMIT_MAX), None)
-        }
+            orders @ 1..4 => REJECTED_RETRY.delay_after(orders as u32 - 1),
+            _ => REJECTED_RETRY.delay_after(failures),
+        },
+        StepError::RateLimited { delay, .. } => delay.clamp(REJECTED_RETRY.min_delay(), RATE_LIMIT_MAX),
     };
-    let count = count.saturating_add(1);
-    certificate.failure =
-        Some(Failure { cause: sanitize_text(&cause), count, retry_at: now.plus(delay), settings });
+
+    if matches!(error, StepError::Rejected(_) | StepError::UnknownAccount(_)) {
+        certificate.order = None;
+    }
+
+    let is_set_by_ca = matches!(error, StepError::RateLimited { .. });
+    certificate.failure = Some(Failure {
+        cause: sanitize_text(&error.to_string()),
+        count: failures.saturating_add(1),
+        retry_at: now.plus(delay),
+        settings: (!is_set_by_ca).then_some(settings.version),
+    });
 }
 
 /// Schedules the renewal within the CA's window, if it has named one.
 pub fn record_window(certificate: &mut Certificate, window: Option<RenewalWindow>, now: Timestamp) {
-    let (shortest, longest) = CHECK_INTERVALS;
-    certificate.check_at =
-        now.plus(window.map_or(longest, |window| window.retry_after.clamp(shortest, longest)));
-    let (Some(RenewalWindow { start, end, .. }), Some(issued)) = (window, &certificate.issued) else {
+    let Some(RenewalWindow { start, end, retry_after }) = window else {
+        certificate.check_at = now.plus(CHECK_INTERVAL_MAX);
         return;
     };
+    certificate.check_at = now.plus(retry_after.clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX));
+
+    let Some(issued) = &certificate.issued else { return };
     // The signature's last byte spreads renewals over the window, and is the same for every leader.
     let position = issued.chain.first().and_then(|der| der.last()).map_or(0, |byte| u32::from(*byte));
+    let chosen = start.plus(end.since(start) / 256 * position);
+
     let latest = issued.not_after.minus(issued.lifetime() / 6);
     // A CA that always wants an immediate renewal must not cause a series of orders.
     let earliest = certificate.next_early_renewal().min(issued.not_before.plus(issued.lifetime() / 3));
-    certificate.renew_at = start.plus(end.since(start) / 256 * position).min(latest).max(earliest);
+    certificate.renew_at = chosen.min(latest).max(earliest);
 }
 
 #[cfg(test)]
@@ -214,31 +260,43 @@ mod tests {
         certificate
     }
 
-    fn next(certificate: &Certificate) -> (Step, Timestamp) {
+    fn next(certificate: &Certificate) -> Next {
         next_step(&IngressSettings::default(), certificate, Method::Http)
     }
 
     #[test]
     fn renewal_follows_the_window_or_two_thirds_of_the_lifetime() {
         let mut certificate = issued_by(LETS_ENCRYPT);
-        assert_eq!((next(&certificate), certificate.renew_at), ((Step::Check, START), START.plus(DAY * 60)));
-        let (start, end) = (START.plus(DAY * 10), START.plus(DAY * 12));
+        assert_eq!(next(&certificate), Next { step: Step::Check, due_at: START });
+        assert_eq!(certificate.renew_at, START.plus(DAY * 60));
+
+        let start = START.plus(DAY * 10);
+        let end = START.plus(DAY * 12);
         record_window(&mut certificate, Some(RenewalWindow { start, end, retry_after: DAY }), end);
-        assert_eq!(next(&certificate), (Step::Order { uses_dns: false }, START.plus(DAY * 11)));
+        assert_eq!(
+            next(&certificate),
+            Next { step: Step::Order { uses_dns: false }, due_at: START.plus(DAY * 11) }
+        );
     }
 
     #[test]
     fn certificate_of_another_ca_is_replaced_at_once() {
         let staging = issued_by("https://acme-staging-v02.api.letsencrypt.org/directory");
-        assert_eq!(next(&staging), (Step::Order { uses_dns: false }, Timestamp::default()));
+        assert_eq!(
+            next(&staging),
+            Next { step: Step::Order { uses_dns: false }, due_at: Timestamp::default() }
+        );
     }
 
     #[test]
     fn rate_limit_outlasts_a_change_of_the_settings() {
-        let (mut certificate, mut settings) = (Certificate::default(), IngressSettings::default());
-        record_failure(&mut certificate, StepError::RateLimited("too many".into(), DAY), &settings, START);
+        let mut certificate = Certificate::default();
+        let mut settings = IngressSettings::default();
+        let error = StepError::RateLimited { cause: "too many".into(), delay: DAY };
+        record_failure(&mut certificate, error, &settings, START);
+
         settings.version += 1;
-        assert_eq!(next_step(&settings, &certificate, Method::Http).1, START.plus(DAY));
+        assert_eq!(next_step(&settings, &certificate, Method::Http).due_at, START.plus(DAY));
     }
 
     proptest! {
@@ -247,8 +305,8 @@ mod tests {
             let (mut certificate, mut settings) = (Certificate::default(), IngressSettings::default());
             let (mut now, mut orders) = (START, Vec::new());
             for event in events {
-                let (step, at) = next_step(&settings, &certificate, Method::Http);
-                now = now.max(at);
+                let Next { step, due_at } = next_step(&settings, &certificate, Method::Http);
+                now = now.max(due_at);
                 match (step, event) {
                     (_, 0) => settings.version += 1,
                     (_, 1) => record_failure(&mut certificate, StepError::Unavailable(String::new()), &settings, now),

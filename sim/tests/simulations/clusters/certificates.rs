@@ -110,8 +110,8 @@ impl Acme for Ca {
         None
     }
 
-    async fn set_record(&self, _: ChallengeRecord<'_>, _: bool) -> Result<(), String> {
-        Err("this CA uses only HTTP-01".into())
+    async fn set_record(&self, _: ChallengeRecord<'_>, _: bool) -> Result<(), StepError> {
+        Err(StepError::unavailable("this CA uses only HTTP-01"))
     }
 }
 

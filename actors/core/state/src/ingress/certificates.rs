@@ -10,9 +10,9 @@ use shoal_model::{
     Content, ContentId, ContentKind, ObjectId, Timestamp, covers_host, is_in_zone, wildcard_of,
 };
 
-use super::HttpRoute;
+use super::{HttpRoute, SecretError};
 use crate::store::State;
-use crate::tables::ingress::{Certificate, IngressSettings, Issued, Source};
+use crate::tables::ingress::{Certificate, Failure, IngressSettings, Issued, Source};
 use crate::tables::tenancy::Quota;
 
 /// Precedes the name of a secret in the key of the certificate that it holds.
@@ -21,10 +21,10 @@ pub const SECRET_PREFIX: &str = "secret:";
 const PRIVATE_ZONES: [&str; 9] =
     ["corp", "example", "home", "home.arpa", "internal", "invalid", "lan", "local", "test"];
 /// Let's Encrypt allows five failed validations for a name in an hour.
-const ORDERS_MAX: (usize, Duration) = (4, Duration::from_secs(3_600));
+const ORDERS: RateLimit = RateLimit { count: 4, window: Duration::from_secs(3_600) };
 /// Let's Encrypt issues five certificates for a name in a week. One is left for a scheduled
 /// renewal.
-const ISSUES_MAX: (usize, Duration) = (4, Duration::from_secs(7 * 86_400));
+const ISSUES: RateLimit = RateLimit { count: 4, window: Duration::from_secs(7 * 86_400) };
 /// The remaining validity from which a certificate that Shoal cannot renew causes an alert.
 const EXPIRY_WARNING: Duration = Duration::from_secs(21 * 86_400);
 
@@ -43,10 +43,12 @@ impl IngressSettings {
     /// Returns how the certificate of a name is obtained, or why that is not possible.
     fn method(&self, name: &str) -> Result<Method, &'static str> {
         let Some(directory) = &self.acme.directory else { return Ok(Method::Local) };
+
         let is_private = !name.trim_start_matches("*.").contains('.')
             || PRIVATE_ZONES.iter().any(|zone| is_in_zone(name, zone));
         let is_public_ca = directory.contains(".api.letsencrypt.org/");
         let mut zones = self.acme.dns.iter().flat_map(|dns| &dns.zones);
+
         if is_in_zone(name, "localhost") || is_private && is_public_ca {
             Ok(Method::Local)
         } else if zones.any(|zone| is_in_zone(name, zone)) {
@@ -67,58 +69,77 @@ impl Issued {
     }
 }
 
-/// Returns when the oldest of the latest `count` events stops counting, or zero if there are fewer.
-fn window_end(times: &[Timestamp], (count, window): (usize, Duration)) -> Timestamp {
-    times.iter().rev().nth(count - 1).map(|oldest| oldest.plus(window)).unwrap_or_default()
+/// A limit on the number of events in any period of one length.
+struct RateLimit {
+    count: usize,
+    window: Duration,
 }
 
-fn record(times: &mut Vec<Timestamp>, now: Timestamp, (count, _): (usize, Duration)) {
-    times.push(now);
-    times.drain(..times.len().saturating_sub(count));
+impl RateLimit {
+    /// Returns when another event is allowed, or zero if `times` has fewer than the limit.
+    fn next_allowed(&self, times: &[Timestamp]) -> Timestamp {
+        times.iter().rev().nth(self.count - 1).map(|oldest| oldest.plus(self.window)).unwrap_or_default()
+    }
+
+    /// Appends an event, and removes those that no longer matter.
+    fn record(&self, times: &mut Vec<Timestamp>, now: Timestamp) {
+        times.push(now);
+        times.drain(..times.len().saturating_sub(self.count));
+    }
 }
 
 impl Certificate {
+    /// Returns the last failure, unless a change of the settings has ended its delay.
+    #[must_use]
+    pub fn current_failure(&self, settings: &IngressSettings) -> Option<&Failure> {
+        self.failure
+            .as_ref()
+            .filter(|failure| failure.settings.is_none_or(|version| version == settings.version))
+    }
+
     /// Returns the earliest time at which the leader may start or continue an order.
     #[must_use]
     pub fn next_attempt(&self, settings: &IngressSettings) -> Timestamp {
-        let failure =
-            self.failure.as_ref().filter(|it| it.settings.is_none_or(|version| version == settings.version));
         let allowed = if self.order.is_some() { Timestamp::default() } else { self.next_order() };
-        failure.map_or(allowed, |failure| failure.retry_at.max(allowed))
+        self.current_failure(settings).map_or(allowed, |failure| failure.retry_at.max(allowed))
     }
 
     /// Returns when the limit on failed validations allows another order.
     #[must_use]
     pub fn next_order(&self) -> Timestamp {
-        window_end(&self.ordered_at, ORDERS_MAX)
+        ORDERS.next_allowed(&self.ordered_at)
     }
 
     /// Returns when the limit on duplicate certificates allows a renewal that is not due.
     #[must_use]
     pub fn next_early_renewal(&self) -> Timestamp {
-        window_end(&self.issued_at, ISSUES_MAX)
+        ISSUES.next_allowed(&self.issued_at)
     }
 
     /// Returns until when the record of the orders must be kept.
     #[must_use]
     pub fn orders_count_until(&self) -> Timestamp {
-        window_end(&self.ordered_at, (1, ORDERS_MAX.1))
+        self.ordered_at.last().map(|latest| latest.plus(ORDERS.window)).unwrap_or_default()
     }
 
     pub fn count_order(&mut self, now: Timestamp) {
-        record(&mut self.ordered_at, now, ORDERS_MAX);
+        ORDERS.record(&mut self.ordered_at, now);
     }
 
     /// Replaces the certificate, and schedules its renewal for two thirds of its lifetime.
     pub fn set_issued(&mut self, issued: Issued, now: Timestamp) {
         if matches!(issued.source, Source::Acme(_)) {
-            record(&mut self.issued_at, now, ISSUES_MAX);
+            ISSUES.record(&mut self.issued_at, now);
         }
+
         // A certificate that is due on arrival must not cause a series of orders.
         let earliest = now.plus(issued.not_after.since(now) / 3);
-        (self.renew_at, self.check_at) =
-            (issued.not_before.plus(issued.lifetime() / 3 * 2).max(earliest), now);
-        (self.issued, self.order, self.failure) = (Some(Arc::new(issued)), None, None);
+        self.renew_at = issued.not_before.plus(issued.lifetime() / 3 * 2).max(earliest);
+        self.check_at = now;
+
+        self.issued = Some(Arc::new(issued));
+        self.order = None;
+        self.failure = None;
         self.ordered_at.clear();
     }
 
@@ -132,12 +153,12 @@ impl Certificate {
 /// Returns the newest version of a secret that no tenant owns.
 ///
 /// # Errors
-/// Returns a message that names the secret.
-pub fn admin_secret<'a>(state: &'a State, name: &str) -> Result<&'a Content, String> {
+/// Fails if there is no such secret, or if it belongs to a tenant.
+pub fn admin_secret<'a>(state: &'a State, name: &str) -> Result<&'a Content, SecretError> {
     match state.content_versions(ContentKind::Secret, name).first() {
         Some(secret) if state.tenants.owner(ObjectId::Content(secret.id)).is_none() => Ok(*secret),
-        Some(_) => Err(format!("secret {name} belongs to a tenant: use one with another name")),
-        None => Err(format!("secret {name} not found")),
+        Some(_) => Err(SecretError::OwnedByTenant(name.to_owned())),
+        None => Err(SecretError::NotFound(name.to_owned())),
     }
 }
 
@@ -146,9 +167,11 @@ pub fn admin_secret<'a>(state: &'a State, name: &str) -> Result<&'a Content, Str
 pub fn user_of_secret(state: &State, versions: &[ContentId]) -> Option<String> {
     let is_among =
         |name: &String| admin_secret(state, name).is_ok_and(|secret| versions.contains(&secret.id));
+
     if let Some((name, _)) = supplied(state).find(|(_, it)| it.secrets.iter().any(is_among)) {
         return Some(format!("a certificate: run `shoal certificate rm {name}` first"));
     }
+
     let dns = state.ingress.settings.as_ref()?.acme.dns.as_ref()?;
     is_among(&dns.secret).then(|| "the ingress: run `shoal ingress update --dns-provider=` first".to_owned())
 }
@@ -162,12 +185,17 @@ fn supplied(state: &State) -> impl Iterator<Item = (&String, &Arc<Certificate>)>
 /// comes first, then the host's own, and then a wildcard.
 #[must_use]
 pub fn serving<'a>(state: &'a State, host: &str, now: Timestamp) -> Option<(&'a String, &'a Certificate)> {
-    let own = [Some(host.to_owned()), wildcard_of(host)].into_iter().flatten();
-    let own = own.filter_map(|name| state.ingress.certificates.get_key_value(&name));
-    let covers = |it: &Certificate| {
-        it.valid(now).is_some_and(|it| it.names.iter().any(|name| covers_host(name, host)))
-    };
-    supplied(state).chain(own).map(|(key, it)| (key, &**it)).find(|(_, it)| covers(it))
+    let own_keys = [Some(host.to_owned()), wildcard_of(host)].into_iter().flatten();
+    let own = own_keys.filter_map(|key| state.ingress.certificates.get_key_value(&key));
+
+    for (key, certificate) in supplied(state).chain(own) {
+        if let Some(issued) = certificate.valid(now)
+            && issued.names.iter().any(|name| covers_host(name, host))
+        {
+            return Some((key, certificate));
+        }
+    }
+    None
 }
 
 /// Returns the names for which Shoal must keep a certificate of its own, each with how to obtain
@@ -179,38 +207,76 @@ pub fn needs(
     now: Timestamp,
 ) -> BTreeMap<String, Result<Method, &'static str>> {
     let Some(settings) = state.ingress.enabled() else { return BTreeMap::new() };
-    let secure = || routes.iter().filter(|route| route.is_https);
-    let mut names: BTreeSet<&str> = secure().flat_map(|route| route.rule.hosts()).collect();
-    // A client that connects to an address sends no name by which to select a certificate.
-    names.retain(|name| name.parse::<IpAddr>().is_err());
-    let wildcards = secure().flat_map(|route| &route.wildcards);
-    names.extend(wildcards.filter(|name| settings.method(name).is_ok()).map(String::as_str));
-    let has_wildcard = |name: &str| {
-        let Some(wildcard) = wildcard_of(name).filter(|wildcard| wildcard != name) else { return false };
-        let is_current = |issued: &Issued| match &issued.source {
-            Source::Acme(directory) => settings.acme.directory.as_ref() == Some(directory),
-            source => *source == Source::Imported,
-        };
-        let stored = state.ingress.certificates.get(&wildcard);
-        // Browsers reject a wildcard directly below a top-level domain.
-        name.matches('.').count() > 1
-            && (names.contains(wildcard.as_str()) && settings.method(&wildcard).is_ok()
-                || stored.is_some_and(|it| it.valid(now).is_some_and(is_current) && now < it.renew_at))
+    let names = secure_names(settings, routes);
+
+    let mut needs = BTreeMap::new();
+    for name in &names {
+        let is_supplied = serving(state, name, now).is_some_and(|(_, it)| !it.secrets.is_empty());
+        if !is_supplied && !has_wildcard(state, settings, &names, name, now) {
+            needs.insert((*name).to_owned(), settings.method(name));
+        }
+    }
+
+    apply_quotas(state, &mut needs);
+    needs
+}
+
+/// Returns the names that are served over HTTPS, and the obtainable wildcards that routes ask for.
+fn secure_names<'a>(settings: &IngressSettings, routes: &'a [HttpRoute]) -> BTreeSet<&'a str> {
+    let mut names = BTreeSet::new();
+    for route in routes.iter().filter(|route| route.is_https) {
+        // A client that connects to an address sends no name by which to select a certificate.
+        names.extend(route.rule.hosts().into_iter().filter(|host| host.parse::<IpAddr>().is_err()));
+        names.extend(route.wildcards.iter().map(String::as_str).filter(|name| settings.method(name).is_ok()));
+    }
+    names
+}
+
+/// Returns whether a wildcard covers `name`: one among `names` that can be obtained, or a stored one
+/// that is not due for renewal.
+fn has_wildcard(
+    state: &State,
+    settings: &IngressSettings,
+    names: &BTreeSet<&str>,
+    name: &str,
+    now: Timestamp,
+) -> bool {
+    let Some(wildcard) = wildcard_of(name).filter(|wildcard| wildcard != name) else { return false };
+    // Browsers reject a wildcard directly below a top-level domain.
+    if name.matches('.').count() < 2 {
+        return false;
+    }
+
+    if names.contains(wildcard.as_str()) && settings.method(&wildcard).is_ok() {
+        return true;
+    }
+
+    let Some(stored) = state.ingress.certificates.get(&wildcard) else { return false };
+    let is_current = |issued: &Issued| match &issued.source {
+        Source::Acme(directory) => settings.acme.directory.as_ref() == Some(directory),
+        source => *source == Source::Imported,
     };
-    let is_supplied = |name: &str| serving(state, name, now).is_some_and(|(_, it)| !it.secrets.is_empty());
-    let needed = names.iter().filter(|name| !has_wildcard(name) && !is_supplied(name));
-    let mut needs: BTreeMap<_, _> = needed.map(|name| ((*name).to_owned(), settings.method(name))).collect();
-    // Otherwise, a tenant that keeps changing its names would use up the CA's limits for the
-    // cluster.
+    stored.valid(now).is_some_and(is_current) && now < stored.renew_at
+}
+
+/// Rejects the new names that exceed a tenant's quota. Otherwise, a tenant that keeps changing its
+/// names would use up the CA's limits for the cluster.
+fn apply_quotas(state: &State, needs: &mut BTreeMap<String, Result<Method, &'static str>>) {
     let stored = &state.ingress.certificates;
     let mut new = Vec::from_iter(needs.iter_mut().filter(|(name, _)| !stored.contains_key(*name)));
+
     for tenant in state.tenants.iter() {
         let own = Vec::from_iter(new.extract_if(.., |(name, _)| tenant.has_host(name)));
-        let used = stored.keys().take_while(|_| !own.is_empty()).filter(|name| tenant.has_host(name)).count();
-        let room = usize::try_from(tenant.limit(Quota::Routes)).unwrap_or(usize::MAX).saturating_sub(used);
-        own.into_iter().skip(room).for_each(|(_, method)| *method = Err(QUOTA_REMEDY));
+        if own.is_empty() {
+            continue;
+        }
+
+        let limit = usize::try_from(tenant.limit(Quota::Routes)).unwrap_or(usize::MAX);
+        let used = stored.keys().filter(|name| tenant.has_host(name)).count();
+        for (_, method) in own.into_iter().skip(limit.saturating_sub(used)) {
+            *method = Err(QUOTA_REMEDY);
+        }
     }
-    needs
 }
 
 /// A certificate that needs the operator's attention.
