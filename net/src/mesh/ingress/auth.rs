@@ -1,45 +1,71 @@
 //! The `basicauth` and `forwardauth` middlewares.
 
+use std::io;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use http_body_util::{BodyExt as _, Limited};
+use hyper::body::Body as _;
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, EXPECT, HOST, HeaderValue, SET_COOKIE, WWW_AUTHENTICATE};
-use hyper::{Request, StatusCode};
+use hyper::{HeaderMap, Request, StatusCode};
 use shoal_model::Secret;
-use shoal_model::ingress::ForwardAuth;
+use shoal_model::ingress::{Backend, ForwardAuth, Scheme};
 use tokio::time::timeout;
 
-use super::body::{self, RequestBody, Response};
-use super::exchange::{Exchange, FORWARDED_HOST, Peer, remove_headers, remove_hop_by_hop, set_header, value};
-use super::upstream;
+use super::body::{self, RequestBody, Response, ResponseBody, reject};
+use super::downstream::Downstream;
+use super::exchange::Exchange;
+use super::forwarding::FORWARDED_HOST;
+use super::headers::{remove_headers, remove_hop_by_hop, set_header, value};
+use super::hop::{self, Tls};
+use super::tls;
+use super::upstream::Target;
 
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
+/// The limits for a response that is read only to reuse its connection.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+const DISCARDED_BYTES_MAX: usize = 64 << 10;
+
+struct Credentials {
+    user: Vec<u8>,
+    password: Vec<u8>,
+}
+
+impl Credentials {
+    fn of(headers: &HeaderMap) -> Option<Self> {
+        let (scheme, encoded) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+        if !scheme.eq_ignore_ascii_case("basic") {
+            return None;
+        }
+
+        let decoded = BASE64_STANDARD.decode(encoded.trim()).ok()?;
+        let colon = decoded.iter().position(|byte| *byte == b':')?;
+        Some(Self { user: decoded[..colon].to_vec(), password: decoded[colon + 1..].to_vec() })
+    }
+}
 
 /// Returns the name of the authenticated user, or the response that asks for a password.
 pub(super) async fn basic<'a>(
-    peer: &Peer,
+    downstream: &Downstream,
     exchange: &Exchange,
     users: &'a [(String, Secret)],
     realm: &str,
 ) -> Result<&'a str, Box<Response>> {
-    let credentials = || {
-        let (scheme, encoded) = exchange.head.headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-        let mut name =
-            BASE64_STANDARD.decode(encoded.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
-        let password = name.split_off(name.iter().position(|byte| *byte == b':')? + 1);
-        name.pop();
-        Some((name, password))
-    };
-    if let Some(((name, password), first)) = credentials().zip(users.first()) {
-        let user = users.iter().find(|(known, _)| known.as_bytes() == name);
+    if let Some(credentials) = Credentials::of(&exchange.head.headers)
+        && let Some(first) = users.first()
+    {
+        let known = users.iter().find(|(name, _)| name.as_bytes() == credentials.user);
         // An unknown name takes as long as a known one.
-        let is_correct =
-            peer.shared.ingress.passwords.verify(exchange.origin(), &user.unwrap_or(first).1, password).await;
-        if let Some((name, _)) = user.filter(|_| is_correct) {
+        let (name, hash) = known.unwrap_or(first);
+
+        let passwords = &downstream.shared.ingress.passwords;
+        let is_correct = passwords.verify(exchange.origin(), hash, credentials.password).await;
+        if is_correct && known.is_some() {
             return Ok(name);
         }
     }
+
     let mut response = body::status(StatusCode::UNAUTHORIZED);
     response.headers_mut().insert(WWW_AUTHENTICATE, value(&format!("Basic realm=\"{realm}\"")));
     Err(Box::new(response))
@@ -48,64 +74,121 @@ pub(super) async fn basic<'a>(
 /// Asks a server about a request, and adds its headers to that request. Returns the cookies for the
 /// client, or the server's response if that is not a success.
 pub(super) async fn forward(
-    peer: &Peer,
+    downstream: &Downstream,
     exchange: &mut Exchange,
     server: &ForwardAuth,
 ) -> Result<Vec<HeaderValue>, Box<Response>> {
-    let failed = |status| Box::new(body::status(status));
-    let mut question = Request::new(RequestBody::default());
-    *question.uri_mut() = server.target.parse().map_err(|_| failed(StatusCode::INTERNAL_SERVER_ERROR))?;
-    let headers = question.headers_mut();
-    let is_sent = |name: &str| {
-        server.request_headers.is_empty()
-            || name.starts_with("x-forwarded-")
-            || server.request_headers.iter().any(|it| it == name)
+    let request = request_for(server, exchange).map_err(reject)?;
+    let response = match timeout(FORWARD_TIMEOUT, send(downstream, server, request)).await {
+        Ok(Ok(response)) if response.status().is_success() => response,
+        Ok(Ok(denial)) => return Err(Box::new(denial)),
+        Ok(Err(status)) => return Err(reject(status)),
+        Err(_) => return Err(reject(StatusCode::GATEWAY_TIMEOUT)),
     };
-    headers.extend(
-        exchange
-            .head
-            .headers
-            .iter()
-            .filter(|it| is_sent(it.0.as_str()))
-            .map(|it| (it.0.clone(), it.1.clone())),
-    );
+
+    remove_headers(&mut exchange.head.headers, |name| is_copied(server, name));
+    for (name, value) in response.headers() {
+        if is_copied(server, name.as_str()) {
+            exchange.head.headers.append(name, value.clone());
+        }
+    }
+
+    let all_cookies = response.headers().get_all(SET_COOKIE).into_iter();
+    let cookies = all_cookies.filter(|cookie| is_for_client(server, cookie)).cloned().collect();
+    discard(response.into_body());
+    Ok(cookies)
+}
+
+/// Returns the request that describes a client's to the server.
+fn request_for(server: &ForwardAuth, exchange: &Exchange) -> Result<Request<RequestBody>, StatusCode> {
+    let mut request = Request::new(RequestBody::default());
+    *request.uri_mut() = server.target.parse().map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
+
+    let headers = request.headers_mut();
+    for (name, value) in &exchange.head.headers {
+        if is_sent(server, name.as_str()) {
+            headers.append(name, value.clone());
+        }
+    }
     remove_hop_by_hop(headers);
-    [CONTENT_LENGTH, EXPECT].iter().for_each(|name| drop(headers.remove(name)));
-    // The server must judge the request that the task will get, even if a trusted proxy describes
+    headers.remove(CONTENT_LENGTH);
+    headers.remove(EXPECT);
+
+    // The server must check the request that the task will get, even if a trusted proxy describes
     // another.
     headers.insert(FORWARDED_HOST, value(exchange.authority()));
     set_header(headers, "x-forwarded-method", exchange.head.method.as_str());
     set_header(headers, "x-forwarded-uri", exchange.target());
-    let is_default_port = server.port == if server.is_https { 443 } else { 80 };
-    headers.insert(
-        HOST,
-        value(&if is_default_port {
-            server.host.clone()
-        } else {
-            format!("{}:{}", server.host, server.port)
-        }),
-    );
-    let answer = timeout(FORWARD_TIMEOUT, upstream::ask(peer, server, question)).await;
-    let answer = answer.map_err(|_| failed(StatusCode::GATEWAY_TIMEOUT))?.map_err(failed)?;
-    if !answer.status().is_success() {
-        return Err(Box::new(answer));
+
+    let ForwardAuth { host, port, .. } = server;
+    let default_port = if server.is_https { 443 } else { 80 };
+    let authority = if *port == default_port { value(host) } else { value(&format!("{host}:{port}")) };
+    headers.insert(HOST, authority);
+
+    Ok(request)
+}
+
+/// Returns whether the server gets this header of the client's request.
+fn is_sent(server: &ForwardAuth, name: &str) -> bool {
+    server.request_headers.is_empty()
+        || name.starts_with("x-forwarded-")
+        || server.request_headers.iter().any(|it| it == name)
+}
+
+/// Returns whether the task gets this header from the server instead of from the client.
+fn is_copied(server: &ForwardAuth, name: &str) -> bool {
+    if server.response_headers.iter().any(|it| it == name || it.replace(['_', '.'], "-") == name) {
+        return true;
     }
-    let is_copied = |name: &str| {
-        server.response_headers.iter().any(|it| it == name || it.replace(['_', '.'], "-") == name)
-            || server.response_headers_regex.as_ref().is_some_and(|regex| regex.is_match(name))
-                && name != CONTENT_LENGTH
-                && name != HOST
+
+    let is_matched = server.response_headers_regex.as_ref().is_some_and(|regex| regex.is_match(name));
+    is_matched && name != CONTENT_LENGTH && name != HOST
+}
+
+/// Returns whether the client gets this cookie of the server.
+fn is_for_client(server: &ForwardAuth, cookie: &HeaderValue) -> bool {
+    let has_name = |name: &String| {
+        cookie.as_bytes().strip_prefix(name.as_bytes()).is_some_and(|it| it.starts_with(b"="))
     };
-    remove_headers(&mut exchange.head.headers, is_copied);
-    for (name, value) in answer.headers().iter().filter(|(name, _)| is_copied(name.as_str())) {
-        exchange.head.headers.append(name, value.clone());
+    server.cookies.iter().any(has_name)
+}
+
+async fn send(
+    downstream: &Downstream,
+    server: &ForwardAuth,
+    request: Request<RequestBody>,
+) -> Result<Response, StatusCode> {
+    let Some(service) = server.service else {
+        return send_outside(server, request).await.map_err(|error| {
+            tracing::debug!(host = server.host, %error, "failed to reach an authentication server");
+            StatusCode::SERVICE_UNAVAILABLE
+        });
+    };
+
+    let scheme = if server.is_https { Scheme::Https } else { Scheme::Http };
+    let backend = Backend { port: server.port, scheme, ..Backend::default() };
+    let counters = downstream.shared.ingress.site().counters.get(&service).cloned().unwrap_or_default();
+
+    let target = Target { downstream, service, backend: &backend, is_http2: false };
+    Ok(target.send(&counters, None, request).await?.relay())
+}
+
+/// Sends a request to a server outside the cluster.
+async fn send_outside(server: &ForwardAuth, request: Request<RequestBody>) -> io::Result<Response> {
+    let mut tls = None;
+    if server.is_https {
+        tls = Some(Tls { config: tls::public_client().await?, server_name: &server.host });
     }
-    let is_added = |cookie: &&HeaderValue| {
-        server.cookies.iter().any(|name| {
-            cookie.as_bytes().strip_prefix(name.as_bytes()).is_some_and(|it| it.starts_with(b"="))
-        })
-    };
-    let cookies = answer.headers().get_all(SET_COOKIE).into_iter().filter(is_added).cloned().collect();
-    upstream::discard(answer.into_body());
-    Ok(cookies)
+
+    let mut sender = hop::connect_direct((server.host.as_str(), server.port), tls).await?;
+    let response = sender.send(request).await.map_err(|error| io::Error::other(error.into_error()))?;
+    Ok(hop::relay_direct(response))
+}
+
+/// Reads the rest of a response in the background, so that its connection can be reused.
+fn discard(body: ResponseBody) {
+    if !body.is_end_stream() {
+        let read = async { drop(Limited::new(body, DISCARDED_BYTES_MAX).collect().await) };
+        tokio::spawn(timeout(DISCARD_TIMEOUT, read));
+    }
 }

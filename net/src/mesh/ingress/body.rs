@@ -1,10 +1,8 @@
-//! The bodies of requests and responses, and the record of a connection's progress.
+//! The bodies of requests and responses.
 
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -47,14 +45,23 @@ pub(super) fn status(status: StatusCode) -> Response {
     text(status, format!("{status}\n"))
 }
 
-/// The counters of a request: those of its service on this node, and those of its task if that is
-/// local.
+/// Like [`status`], for a middleware that ends a request.
+pub(super) fn reject(code: StatusCode) -> Box<Response> {
+    Box::new(status(code))
+}
+
+/// The counters of a request.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Meters(pub(super) [Option<Arc<PortCounters>>; 2]);
+pub(super) struct Meters {
+    /// Those of its service on this node.
+    pub(super) service: Option<Arc<PortCounters>>,
+    /// Those of its task, if that is local.
+    pub(super) task: Option<Arc<PortCounters>>,
+}
 
 impl Meters {
     pub(super) fn iter(&self) -> impl Iterator<Item = &PortCounters> {
-        self.0.iter().flatten().map(AsRef::as_ref)
+        self.service.iter().chain(&self.task).map(AsRef::as_ref)
     }
 }
 
@@ -76,7 +83,8 @@ impl RequestBody {
     pub(super) fn new(incoming: Incoming, head: &Parts) -> Self {
         let mut body = Self::default();
         if !incoming.is_end_stream() {
-            (body.incoming, body.may_pause) = (Some(incoming), is_grpc(head));
+            body.incoming = Some(incoming);
+            body.may_pause = is_grpc(head);
             body.awaits_continue = head.version == Version::HTTP_11 && head.headers.contains_key(EXPECT);
         }
         body
@@ -88,6 +96,7 @@ impl RequestBody {
         if !request.body().awaits_continue {
             return;
         }
+
         let approved = Arc::new(Notify::new());
         let notified = Arc::clone(&approved).notified_owned();
         hyper::ext::on_informational(request, move |response| {
@@ -95,6 +104,7 @@ impl RequestBody {
                 approved.notify_one();
             }
         });
+
         request.body_mut().approval = Some(Box::pin(async { _ = timeout(CONTINUE_TIMEOUT, notified).await }));
     }
 }
@@ -103,13 +113,14 @@ impl Drop for RequestBody {
     /// Reads the rest of a rejected upload. Otherwise the connection would be reset, and many
     /// clients would report that instead of the response.
     fn drop(&mut self) {
-        let is_arriving =
-            |incoming: &Incoming| !incoming.is_end_stream() && !self.may_pause && !self.awaits_continue;
-        let Some(mut incoming) = self.incoming.take().filter(is_arriving) else { return };
+        let Some(mut incoming) = self.incoming.take() else { return };
+        if incoming.is_end_stream() || self.may_pause || self.awaits_continue {
+            return;
+        }
+
         if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(async move {
-                timeout(DISCARD_TIMEOUT, async { while let Some(Ok(_)) = incoming.frame().await {} }).await
-            });
+            let read = async move { while let Some(Ok(_)) = incoming.frame().await {} };
+            runtime.spawn(async move { timeout(DISCARD_TIMEOUT, read).await });
         }
     }
 }
@@ -122,7 +133,9 @@ impl Body for RequestBody {
         if let Some(approval) = &mut self.approval {
             ready!(approval.as_mut().poll(cx));
         }
-        (self.approval, self.awaits_continue) = (None, false);
+        self.approval = None;
+        self.awaits_continue = false;
+
         let Some(incoming) = &mut self.incoming else { return Poll::Ready(None) };
         let Poll::Ready(frame) = Pin::new(incoming).poll_frame(cx) else {
             if self.may_pause {
@@ -132,11 +145,18 @@ impl Body for RequestBody {
             return Poll::Ready(Some(Err(io::ErrorKind::TimedOut.into())));
         };
         self.idle = None;
+
         // Trailers are dropped, because some servers merge them into the headers that were checked.
-        let data = frame.transpose().map_err(io::Error::other)?.and_then(|frame| frame.into_data().ok());
-        data.iter().for_each(|data| self.meters.iter().for_each(|it| add(&it.bytes_in, data.len() as u64)));
-        self.incoming.take_if(|_| data.is_none());
-        Poll::Ready(data.map(|data| Ok(Frame::data(data))))
+        let frame = frame.transpose().map_err(io::Error::other)?;
+        let Some(Ok(data)) = frame.map(Frame::into_data) else {
+            self.incoming = None;
+            return Poll::Ready(None);
+        };
+
+        for counters in self.meters.iter() {
+            add(&counters.bytes_in, data.len() as u64);
+        }
+        Poll::Ready(Some(Ok(Frame::data(data))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -145,75 +165,5 @@ impl Body for RequestBody {
 
     fn size_hint(&self) -> SizeHint {
         self.incoming.as_ref().map_or_else(|| SizeHint::with_exact(0), Incoming::size_hint)
-    }
-}
-
-/// What the requests of one connection are doing.
-#[derive(Debug, Default)]
-pub(super) struct Activity {
-    /// The number of requests in progress.
-    pub(super) requests: AtomicUsize,
-    /// The number of responses that wait for the client to read.
-    pub(super) blocked: AtomicUsize,
-    /// Increases when a request starts or ends, and with each part of a response.
-    pub(super) progress: AtomicU64,
-}
-
-/// Counts a request as in progress until its response has been sent, and is the body of that
-/// response.
-pub(super) struct Tracked {
-    activity: Arc<Activity>,
-    body: ResponseBody,
-    is_blocked: bool,
-}
-
-impl Tracked {
-    pub(super) fn start(activity: &Arc<Activity>) -> Self {
-        activity.requests.fetch_add(1, Relaxed);
-        activity.progress.fetch_add(1, Relaxed);
-        Self { activity: Arc::clone(activity), body: ResponseBody::default(), is_blocked: false }
-    }
-
-    pub(super) fn with(mut self, body: ResponseBody) -> Self {
-        self.body = body;
-        self.set_blocked(true);
-        self
-    }
-
-    fn set_blocked(&mut self, is_blocked: bool) {
-        match (std::mem::replace(&mut self.is_blocked, is_blocked), is_blocked) {
-            (false, true) => self.activity.blocked.fetch_add(1, Relaxed),
-            (true, false) => self.activity.blocked.fetch_sub(1, Relaxed),
-            _ => 0,
-        };
-        self.activity.progress.fetch_add(is_blocked.into(), Relaxed);
-    }
-}
-
-impl Drop for Tracked {
-    fn drop(&mut self) {
-        self.set_blocked(false);
-        self.activity.requests.fetch_sub(1, Relaxed);
-        self.activity.progress.fetch_add(1, Relaxed);
-    }
-}
-
-impl Body for Tracked {
-    type Data = Bytes;
-    type Error = io::Error;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
-        let frame = Pin::new(&mut self.body).poll_frame(cx);
-        // The server asks for the next frame once the client has made room for it.
-        self.set_blocked(frame.is_ready());
-        frame
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
     }
 }

@@ -14,7 +14,7 @@ use hyper::{Method, StatusCode};
 use tokio_util::io::{ReaderStream, StreamReader};
 
 use super::body::Response;
-use super::exchange::{items, value};
+use super::headers::{items, value};
 
 /// Higher levels take several times as long on the traffic threads, and save little.
 const LEVEL: Level = Level::Precise(3);
@@ -46,6 +46,7 @@ pub(super) fn is_accepted(request: &Parts) -> bool {
         let is_refused = weight.trim().strip_prefix("q=").is_some_and(|weight| weight.parse() == Ok(0.0));
         coding.trim().eq_ignore_ascii_case("gzip") && !is_refused
     };
+
     request.method != Method::HEAD && items(&request.headers, ACCEPT_ENCODING).any(is_gzip)
 }
 
@@ -54,30 +55,36 @@ impl Policy<'_> {
         let headers = response.headers();
         let kind = items(headers, CONTENT_TYPE).next().unwrap_or_default().to_ascii_lowercase();
         let is_listed = |types: &[String]| types.iter().any(|listed| kind.starts_with(listed));
-        response.body().size_hint().upper().is_none_or(|bytes| bytes >= self.bytes_min.max(1))
-            && !headers.contains_key(CONTENT_ENCODING)
+
+        let is_large = response.body().size_hint().upper().is_none_or(|bytes| bytes >= self.bytes_min.max(1));
+        let may_change = !headers.contains_key(CONTENT_ENCODING)
             && response.status() != StatusCode::PARTIAL_CONTENT
-            && !items(headers, CACHE_CONTROL).any(|directive| directive == "no-transform")
-            && !SKIPPED_TYPES.iter().any(|skipped| kind.starts_with(skipped))
+            && !items(headers, CACHE_CONTROL).any(|directive| directive == "no-transform");
+        let has_suitable_type = !SKIPPED_TYPES.iter().any(|skipped| kind.starts_with(skipped))
             && !is_listed(self.excluded_types)
-            && (self.included_types.is_empty() || is_listed(self.included_types))
+            && (self.included_types.is_empty() || is_listed(self.included_types));
+
+        is_large && may_change && has_suitable_type
     }
 
     pub(super) fn apply(&self, mut response: Response, is_accepted: bool) -> Response {
         if !self.applies_to(&response) {
             return response;
         }
+
         let headers = response.headers_mut();
         headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
         if !is_accepted {
             return response;
         }
+
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         headers.remove(CONTENT_LENGTH);
         headers.remove(ACCEPT_RANGES);
         if let Some(tag) = headers.get_mut(ETAG).filter(|tag| !tag.as_bytes().starts_with(b"W/")) {
             *tag = value(&format!("W/{}", tag.to_str().unwrap_or_default()));
         }
+
         response.map(|body| {
             let encoder = GzipEncoder::with_quality(StreamReader::new(body.into_data_stream()), LEVEL);
             StreamBody::new(ReaderStream::new(encoder).map_ok(Frame::data)).boxed_unsync()

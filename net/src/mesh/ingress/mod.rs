@@ -3,43 +3,53 @@
 //! Its ports are in the mesh's table like published ones, so they share the host's rules, the
 //! connection limits and the handover to a newer proxy. A connection holds no configuration: each
 //! request and each handshake uses the current [`Site`].
+//!
+//! A request passes these modules in order:
+//!
+//! 1. `connection` reads the PROXY header and terminates TLS, within the limits of `watchdog`.
+//! 2. `exchange` rejects an ambiguous request, and normalizes the others.
+//! 3. `select` finds the route, and `handler` applies it.
+//! 4. `middleware` changes or rejects the request.
+//! 5. `upstream` sends it to a task, or `dashboard` to a manager.
 
 mod auth;
 mod body;
 mod compress;
 mod connection;
+mod dashboard;
+mod downstream;
 mod exchange;
+mod forwarding;
 mod handler;
+mod headers;
+mod hop;
+mod lease;
 mod middleware;
 mod passwords;
 mod pool;
+mod proxy_header;
+mod select;
 mod site;
 mod tls;
+mod upgrade;
 mod upstream;
+mod watchdog;
 
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use rustls::ServerConfig;
 use shoal_agent::mesh::{Backends, HttpTargets, IngressConfig, Options, Route, RouteOwner};
 use shoal_agent::port_errors::INGRESS_NAME;
 use shoal_model::{PortConfig, TaskId};
 
 pub(super) use self::connection::serve;
+pub use self::dashboard::DASHBOARD_CLIENT_HEADER;
 use self::passwords::Passwords;
 use self::pool::Pool;
 use self::site::Site;
-pub use self::upstream::DASHBOARD_CLIENT_HEADER;
 use super::stats::PortStats;
 use super::table::Table;
-use crate::limits::admission::RemoteHost;
-use crate::limits::{ConcurrencyLimit, RateLimiter};
-
-/// Maximum number of one client's requests that wait for the dashboard's response.
-const DASHBOARD_REQUESTS_MAX: usize = 32;
-/// Maximum number of requests for the dashboard in a second, in total and of one client.
-const DASHBOARD_RATE_MAX: (usize, usize) = (500, 50);
 
 pub(super) struct Ingress {
     site: Arc<RwLock<Arc<Site>>>,
@@ -47,8 +57,7 @@ pub(super) struct Ingress {
     tls: OnceLock<Option<Arc<ServerConfig>>>,
     pool: Pool,
     passwords: Passwords,
-    dashboard_requests: Arc<ConcurrencyLimit<RemoteHost>>,
-    dashboard_rate: Mutex<RateLimiter<RemoteHost>>,
+    dashboard_limits: dashboard::Limits,
 }
 
 impl Ingress {
@@ -59,13 +68,20 @@ impl Ingress {
             tls: OnceLock::new(),
             pool: Pool::default(),
             passwords: Passwords::new(threads),
-            dashboard_rate: Mutex::new(RateLimiter::new(Duration::from_secs(1), DASHBOARD_RATE_MAX)),
-            dashboard_requests: Arc::new(ConcurrencyLimit::new((usize::MAX, DASHBOARD_REQUESTS_MAX))),
+            dashboard_limits: dashboard::Limits::new(),
         }
     }
 
     fn site(&self) -> Arc<Site> {
         self.site.read().clone()
+    }
+
+    fn tls_config(&self) -> Option<Arc<ServerConfig>> {
+        let create = || {
+            let config = tls::server(Arc::clone(&self.site));
+            config.inspect_err(|error| tracing::error!(%error, "failed to set up TLS for the ingress")).ok()
+        };
+        self.tls.get_or_init(create).clone()
     }
 
     pub(super) fn configure(&self, config: &IngressConfig) {
@@ -80,13 +96,17 @@ impl Ingress {
     }
 
     pub(super) fn stats(&self, table: &Table) -> Vec<PortStats> {
-        let site = self.site();
-        let stats = site.counters.iter().filter_map(|(service, counters)| {
-            let route = table.route(RouteOwner::Service(*service))?;
-            let (service, backends) = (route.name.clone(), route.backends.len());
-            Some(counters.read(PortStats { service, backends, ..PortStats::default() }))
-        });
-        stats.collect()
+        let mut stats = Vec::new();
+        for (service, counters) in &self.site().counters {
+            let Some(route) = table.route(RouteOwner::Service(*service)) else { continue };
+            let described = PortStats {
+                service: route.name.clone(),
+                backends: route.backends.len(),
+                ..PortStats::default()
+            };
+            stats.push(counters.read(described));
+        }
+        stats
     }
 }
 

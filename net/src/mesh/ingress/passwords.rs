@@ -35,45 +35,65 @@ impl Passwords {
     }
 
     fn turn_of(&self, client: IpAddr) -> Arc<tokio::sync::Mutex<()>> {
+        let host = RemoteHost::of(client);
         let mut turns = self.turns.lock();
-        turns.get(&RemoteHost::of(client)).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let turn = Arc::default();
-            if turns.len().is_multiple_of(1_024) {
-                turns.retain(|_, turn| turn.strong_count() > 0);
-            }
-            turns.insert(RemoteHost::of(client), Arc::downgrade(&turn));
-            turn
-        })
+        if let Some(turn) = turns.get(&host).and_then(Weak::upgrade) {
+            return turn;
+        }
+
+        if turns.len().is_multiple_of(1_024) {
+            turns.retain(|_, turn| turn.strong_count() > 0);
+        }
+
+        let turn = Arc::default();
+        turns.insert(host, Arc::downgrade(&turn));
+        turn
     }
 
     pub(super) async fn verify(&self, client: IpAddr, hash: &Secret, password: Vec<u8>) -> bool {
         let key = sha256(&[&hash.0[..], b"\0", &password].concat());
         let is_known = || self.correct.lock().contains(&key);
-        if is_known() || password.len() > PASSWORD_BYTES_MAX {
-            return is_known();
+        if is_known() {
+            return true;
         }
+        if password.len() > PASSWORD_BYTES_MAX {
+            return false;
+        }
+
         let _turn = self.turn_of(client).lock_owned().await;
         // A browser sends many requests with one password at once.
         if is_known() {
             return true;
         }
-        let (thread, hash) = (Arc::clone(&self.threads).acquire_owned().await, hash.clone());
-        let check = move || (matches(&String::from_utf8_lossy(&hash.0), &password), thread).0;
+
+        let thread = Arc::clone(&self.threads).acquire_owned().await;
+        let hash = hash.clone();
+        let check = move || {
+            // The check continues if the request is cancelled, so it holds the permit itself.
+            let _thread = thread;
+            matches(&String::from_utf8_lossy(&hash.0), &password)
+        };
+
         let is_correct = tokio::task::spawn_blocking(check).await.unwrap_or_default();
         if is_correct {
-            let mut correct = self.correct.lock();
-            if correct.len() >= CACHED_MAX {
-                correct.clear();
-            }
-            correct.insert(key);
+            self.remember(key);
         }
         is_correct
+    }
+
+    fn remember(&self, key: [u8; 32]) {
+        let mut correct = self.correct.lock();
+        if correct.len() >= CACHED_MAX {
+            correct.clear();
+        }
+        correct.insert(key);
     }
 }
 
 fn matches(hash: &str, password: &[u8]) -> bool {
     // Digests are compared, so that the timing does not leak the hash.
     let is_equal = |a: &str, b: &str| sha256(a.as_bytes()) == sha256(b.as_bytes());
+
     if let Some((salt, sum)) = hash.strip_prefix("$apr1$").and_then(|rest| rest.split_once('$')) {
         is_equal(&apr1(password, salt.as_bytes()), sum)
     } else if let Some(sum) = hash.strip_prefix("{SHA}") {
@@ -87,19 +107,19 @@ fn matches(hash: &str, password: &[u8]) -> bool {
 fn apr1(password: &[u8], salt: &[u8]) -> String {
     const ALPHABET: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let md5 = |parts: &[&[u8]]| -> [u8; 16] { Md5::digest(parts.concat()).into() };
+
     let repeated = Vec::from_iter(md5(&[password, salt, password]).into_iter().cycle().take(password.len()));
     let bits = (0..usize::BITS - password.len().leading_zeros()).map(|bit| password.len() >> bit & 1);
     let bits = Vec::from_iter(bits.map(|bit| if bit == 1 { 0 } else { password[0] }));
     let mut sum = md5(&[password, b"$apr1$", salt, &repeated, &bits]);
+
     for round in 0..1_000 {
         let (first, last) = if round % 2 == 1 { (password, &sum[..]) } else { (&sum[..], password) };
-        sum = md5(&[
-            first,
-            if round % 3 == 0 { b"" } else { salt },
-            if round % 7 == 0 { b"" } else { password },
-            last,
-        ]);
+        let round_salt = if round % 3 == 0 { &[] } else { salt };
+        let round_password = if round % 7 == 0 { &[] } else { password };
+        sum = md5(&[first, round_salt, round_password, last]);
     }
+
     let groups: [&[usize]; 6] = [&[0, 6, 12], &[1, 7, 13], &[2, 8, 14], &[3, 9, 15], &[4, 10, 5], &[11]];
     let encode = |group: &[usize]| {
         let bits = group.iter().fold(0, |bits, at| bits << 8 | usize::from(sum[*at]));

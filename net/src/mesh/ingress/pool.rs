@@ -91,16 +91,10 @@ impl Sender {
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         is_http2: bool,
     ) -> io::Result<Self> {
-        if is_http2 {
-            let mut builder = http2::Builder::new(TokioExecutor::new());
-            builder
-                .initial_stream_window_size(2 * BUFFER_BYTES_MAX as u32)
-                .max_header_list_size(BUFFER_BYTES_MAX as u32);
-            let (sender, connection) =
-                builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-            tokio::spawn(connection);
-            return Ok(Self::Http2(sender));
-        }
+        if is_http2 { Self::start_http2(stream).await } else { Self::start_http1(stream).await }
+    }
+
+    async fn start_http1(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> io::Result<Self> {
         let mut builder = http1::Builder::new();
         builder.title_case_headers(true).max_buf_size(BUFFER_BYTES_MAX).max_headers(HEADERS_MAX);
         // Browsers and other proxies accept these mistakes. The client gets a well-formed response.
@@ -108,10 +102,22 @@ impl Sender {
             .allow_obsolete_multiline_headers_in_responses(true)
             .allow_spaces_after_header_name_in_responses(true)
             .ignore_invalid_headers_in_responses(true);
+
         let stream = TokioIo::new(ReadAfterClose(stream));
         let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
         tokio::spawn(connection.with_upgrades());
         Ok(Self::Http1(sender))
+    }
+
+    async fn start_http2(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> io::Result<Self> {
+        let mut builder = http2::Builder::new(TokioExecutor::new());
+        builder
+            .initial_stream_window_size(2 * BUFFER_BYTES_MAX as u32)
+            .max_header_list_size(BUFFER_BYTES_MAX as u32);
+
+        let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+        tokio::spawn(connection);
+        Ok(Self::Http2(sender))
     }
 
     fn is_ready(&self) -> bool {
@@ -155,7 +161,9 @@ pub(super) struct Pool(Mutex<BTreeMap<Key, Vec<Idle>>>);
 impl Pool {
     /// Takes the most recently used connection, so that the others expire when the load falls.
     pub(super) fn take(&self, key: Key) -> Option<Sender> {
-        let (now, thread) = (Instant::now(), std::thread::current().id());
+        let now = Instant::now();
+        let thread = std::thread::current().id();
+
         let mut pool = self.0.lock();
         let idle = pool.get_mut(&key)?;
         let mut fresh = idle.iter().enumerate().rev().take_while(|(_, it)| now - it.since < IDLE_MAX);

@@ -8,7 +8,7 @@ use std::time::UNIX_EPOCH;
 use rustls::sign::CertifiedKey;
 use shoal_agent::mesh::IngressConfig;
 use shoal_model::{ServiceId, Timestamp};
-use shoal_state::ingress::{HttpRoute, Issued, Source};
+use shoal_state::ingress::{Action, HttpRoute, Issued, Source, Upstream};
 
 use crate::mesh::stats::PortCounters;
 use crate::pki::web;
@@ -29,9 +29,11 @@ impl<T> Default for ByHost<T> {
 
 impl<T> ByHost<T> {
     fn add(&mut self, pattern: &str, value: T) {
-        let (map, key) =
-            pattern.strip_prefix("*.").map_or((&mut self.exact, pattern), |it| (&mut self.wildcards, it));
-        map.entry(key.to_owned()).or_default().push(value);
+        let entry = match pattern.strip_prefix("*.") {
+            Some(parent) => self.wildcards.entry(parent.to_owned()),
+            None => self.exact.entry(pattern.to_owned()),
+        };
+        entry.or_default().push(value);
     }
 
     /// Returns the values for a host itself, and those for its wildcard.
@@ -46,6 +48,28 @@ impl<T> ByHost<T> {
 struct Certificate {
     issued: Arc<Issued>,
     key: OnceLock<Option<Arc<CertifiedKey>>>,
+}
+
+/// Orders the certificates for one host. The fields are compared in this order, and the greatest is
+/// served.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_valid: bool,
+    is_from_secrets: bool,
+    is_public: bool,
+    not_after: Timestamp,
+}
+
+impl Certificate {
+    fn rank(&self, now: Timestamp) -> Rank {
+        let Issued { not_after, source, .. } = &*self.issued;
+        Rank {
+            is_valid: now < *not_after,
+            is_from_secrets: matches!(source, Source::Secrets(_)),
+            is_public: *source != Source::Local,
+            not_after: *not_after,
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -63,28 +87,48 @@ pub(super) struct Site {
 impl Site {
     /// Builds the indexes, and takes over the counters of `previous`.
     pub(super) fn new(config: &IngressConfig, previous: &Self) -> Self {
-        let mut site = Self {
-            config: config.clone(),
-            routes: config.routes.values().cloned().collect(),
-            ..Self::default()
-        };
-        site.routes.sort_by_cached_key(|route| route.precedence());
-        for (position, route) in site.routes.iter().enumerate() {
-            match route.rule.claims() {
-                Some(claims) => claims.iter().for_each(|claim| site.by_host.add(claim.host, position)),
-                None => site.general.push(position),
-            }
-            for service in route.service.into_iter().chain(route.targets().map(|(service, _)| service)) {
-                site.counters
-                    .entry(service)
-                    .or_insert_with(|| previous.counters.get(&service).cloned().unwrap_or_default());
-            }
+        let mut routes: Vec<_> = config.routes.values().cloned().collect();
+        routes.sort_by_cached_key(|route| route.precedence());
+
+        let mut site = Self { config: config.clone(), ..Self::default() };
+        for route in routes {
+            site.add_counters(&route, previous);
+            site.add_route(route);
         }
+
         for issued in config.certificates.values() {
             let certificate = Arc::new(Certificate { issued: Arc::clone(issued), key: OnceLock::new() });
-            issued.names.iter().for_each(|name| site.certificates.add(name, Arc::clone(&certificate)));
+            for name in &issued.names {
+                site.certificates.add(name, Arc::clone(&certificate));
+            }
         }
         site
+    }
+
+    fn add_counters(&mut self, route: &HttpRoute, previous: &Self) {
+        for service in route.service.into_iter().chain(route.targets().map(|(service, _)| service)) {
+            let inherited = || previous.counters.get(&service).cloned().unwrap_or_default();
+            self.counters.entry(service).or_insert_with(inherited);
+        }
+    }
+
+    /// Adds a route that has a lower precedence than all others.
+    fn add_route(&mut self, route: Arc<HttpRoute>) {
+        let position = self.routes.len();
+        match route.rule.claims() {
+            Some(claims) => {
+                for claim in claims {
+                    self.by_host.add(claim.host, position);
+                }
+            }
+            None => self.general.push(position),
+        }
+        self.routes.push(route);
+    }
+
+    /// Returns the counters of the service that gets a route's requests, or else declares it.
+    pub(super) fn counters_of(&self, route: &HttpRoute) -> Option<Arc<PortCounters>> {
+        self.counters.get(&target(route).or(route.service)?).cloned()
     }
 
     /// Returns the route with the highest precedence among those that may serve `host` and that
@@ -96,19 +140,24 @@ impl Site {
         first.map(|position| &self.routes[*position])
     }
 
-    /// Returns the certificate for a host. An expired one is the last resort, because it tells the
+    /// Returns the certificate for a host. An expired one is the last resort, because it shows the
     /// client what is wrong.
     pub(super) fn certificate(&self, host: &str) -> Option<Arc<CertifiedKey>> {
         let now = Timestamp::default().plus(UNIX_EPOCH.elapsed().unwrap_or_default());
-        let best = self.certificates.get(host).into_iter().flatten().max_by_key(|certificate| {
-            let Issued { not_after, source, .. } = &*certificate.issued;
-            (now < *not_after, matches!(source, Source::Secrets(_)), *source != Source::Local, *not_after)
-        })?;
+        let best = self.certificates.get(host).into_iter().flatten().max_by_key(|it| it.rank(now))?;
         best.key.get_or_init(|| web::certified_key(&best.issued).ok().map(Arc::new)).clone()
     }
 
     /// Returns whether the forwarding headers of a peer are trusted.
     pub(super) fn trusts(&self, peer: IpAddr) -> bool {
         self.config.listeners.iter().flat_map(|it| &it.trusted_proxies).any(|range| range.contains(&peer))
+    }
+}
+
+/// Returns the service that gets a route's requests.
+pub(super) const fn target(route: &HttpRoute) -> Option<ServiceId> {
+    match &route.action {
+        Ok(Action { upstream: Upstream::Service(id, _), .. }) => Some(*id),
+        _ => None,
     }
 }

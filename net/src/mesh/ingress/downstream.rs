@@ -1,0 +1,43 @@
+//! The client's side of a connection.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use hyper::header::HeaderValue;
+use parking_lot::Mutex;
+use shoal_model::BoxFuture;
+
+use super::headers::value;
+use crate::mesh::Shared;
+
+/// Who has connected, and how.
+pub(super) struct Peer {
+    pub(super) addr: SocketAddr,
+    /// The address that it has connected to.
+    pub(super) server: SocketAddr,
+    pub(super) is_tls: bool,
+    /// The IP address in `addr`, formatted once for all requests.
+    pub(super) ip_header: HeaderValue,
+    /// The port in `server`, formatted once for all requests.
+    pub(super) port_header: HeaderValue,
+}
+
+impl Peer {
+    pub(super) fn new(addr: SocketAddr, server: SocketAddr, is_tls: bool) -> Self {
+        Self {
+            addr,
+            server,
+            is_tls,
+            ip_header: value(&addr.ip().to_string()),
+            port_header: server.port().into(),
+        }
+    }
+}
+
+/// The state that the requests of one connection share.
+pub(super) struct Downstream {
+    pub(super) shared: Arc<Shared>,
+    pub(super) peer: Peer,
+    /// Relays the protocol to which the connection was upgraded.
+    pub(super) tunnel: Mutex<Option<BoxFuture<'static, ()>>>,
+}

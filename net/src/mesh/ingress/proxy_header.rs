@@ -1,0 +1,65 @@
+//! Reads the PROXY protocol header with which a trusted proxy names its client.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use ppp::{HeaderResult, PartialResult as _, v1, v2};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpStream;
+use tokio::time::sleep;
+
+const HEADER_BYTES_MAX: usize = 1_024;
+const V1_PREFIX: &[u8] = b"PROXY ";
+/// The interval at which an incomplete header is checked again.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+struct Header {
+    length: usize,
+    /// `None` for the proxy's own connections, such as health checks.
+    client: Option<SocketAddr>,
+}
+
+/// Reads a header if the connection starts with one, and returns its client.
+pub(super) async fn read(stream: &mut TcpStream) -> io::Result<Option<SocketAddr>> {
+    let mut buffer = vec![0; HEADER_BYTES_MAX];
+    loop {
+        let count = stream.peek(&mut buffer).await?;
+        let start = &buffer[..count.min(V1_PREFIX.len())];
+        if !V1_PREFIX.starts_with(start) && !v2::PROTOCOL_PREFIX.starts_with(start) {
+            return Ok(None);
+        }
+
+        if let Some(Header { length, client }) = parse(&buffer[..count])? {
+            stream.read_exact(&mut buffer[..length]).await?;
+            return Ok(client);
+        }
+
+        // A header is sent in one packet, so this is rare. The socket stays readable meanwhile.
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns `None` if more bytes may complete the header.
+fn parse(bytes: &[u8]) -> io::Result<Option<Header>> {
+    match HeaderResult::parse(bytes) {
+        HeaderResult::V1(Ok(header)) => {
+            let client = match header.addresses {
+                v1::Addresses::Tcp4(it) => Some((it.source_address, it.source_port).into()),
+                v1::Addresses::Tcp6(it) => Some((it.source_address, it.source_port).into()),
+                v1::Addresses::Unknown => None,
+            };
+            Ok(Some(Header { length: header.header.len(), client }))
+        }
+        HeaderResult::V2(Ok(header)) => {
+            let client = match header.addresses {
+                v2::Addresses::IPv4(it) => Some((it.source_address, it.source_port).into()),
+                v2::Addresses::IPv6(it) => Some((it.source_address, it.source_port).into()),
+                v2::Addresses::Unix(_) | v2::Addresses::Unspecified => None,
+            };
+            Ok(Some(Header { length: header.len(), client }))
+        }
+        partial if partial.is_incomplete() && (1..HEADER_BYTES_MAX).contains(&bytes.len()) => Ok(None),
+        _ => Err(io::Error::other("invalid PROXY protocol header")),
+    }
+}
