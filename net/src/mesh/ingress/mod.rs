@@ -30,6 +30,8 @@ mod pool;
 mod proxy_header;
 mod select;
 mod site;
+#[cfg(test)]
+mod tests;
 mod tls;
 mod upgrade;
 mod upstream;
