@@ -1,8 +1,14 @@
 //! Tests the request path in one process, from a client's bytes to a stub task and back. See
 //! [`fixture`].
 
+mod authentication;
 mod dashboard;
 mod fixture;
+mod forwarding;
+mod framing;
+mod limits;
+mod middlewares;
 mod routing;
 mod streaming;
 mod tasks;
+mod tls;
