@@ -255,11 +255,11 @@ impl ResponseHeaders<'_> {
         if let Some(policy) = &self.headers.strict_transport
             && self.is_secure
         {
-            response.append(STRICT_TRANSPORT_SECURITY, value(policy));
+            response.insert(STRICT_TRANSPORT_SECURITY, value(policy));
         }
 
         if let Some(origin) = self.allowed_origin {
-            response.append(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+            response.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         }
         if self.headers.cors.as_ref().is_some_and(|cors| cors.adds_vary) {
             response.append(VARY, HeaderValue::from_static("Origin"));

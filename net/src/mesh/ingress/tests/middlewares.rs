@@ -221,6 +221,20 @@ async fn headers_allows_only_its_origins() {
     }
 }
 
+#[tokio::test]
+async fn headers_replaces_the_origin_and_transport_policies_of_the_task() {
+    let mut fixture = with_mirror();
+    fixture.set_middleware("headers.accesscontrolalloworiginlist=*\nheaders.stsseconds=60");
+
+    let request = get("https://a.test/")
+        .header("reply-access-control-allow-origin", "*")
+        .header("reply-strict-transport-security", "max-age=0");
+    let reply = fixture.send(request).await;
+
+    assert_eq!(reply.header("access-control-allow-origin"), "*");
+    assert_eq!(reply.header("strict-transport-security"), "max-age=60");
+}
+
 fn accepting_gzip() -> Call {
     get("http://a.test/").header("accept-encoding", "br, GZIP;q=0.5")
 }
