@@ -2,7 +2,7 @@
 //! trusted.
 
 use std::borrow::Cow;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, HeaderValue, TE, TRANSFER_ENCODING, UPGRADE,
@@ -163,12 +163,17 @@ fn host_of(authority: &HeaderValue) -> Option<String> {
 
     // An application that splits the value differently must not see another host.
     let port = authority.as_str().strip_prefix(authority.host())?;
-    if !port.is_empty() && authority.port_u16().is_none() {
-        return None;
+    if !port.is_empty() {
+        port.strip_prefix(':')?.parse::<u16>().ok()?;
     }
 
-    let host = authority.host().trim_matches(['[', ']']);
-    Some(host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase())
+    let host = authority.host();
+    let name = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        Some(address) if address.parse::<Ipv6Addr>().is_ok() => address,
+        _ if host.contains(['[', ']']) => return None,
+        _ => host.strip_suffix('.').unwrap_or(host),
+    };
+    Some(name.to_ascii_lowercase())
 }
 
 /// Leaves a request with at most one way to find the end of its body.
@@ -197,7 +202,8 @@ fn requested_upgrade(head: &Parts) -> Option<HeaderValue> {
         return None;
     }
 
-    head.headers.get(UPGRADE).cloned()
+    // The check above cannot read a value that is not ASCII.
+    head.headers.get(UPGRADE).filter(|value| value.to_str().is_ok()).cloned()
 }
 
 /// Replaces the headers of the client's connection with those for the task's.

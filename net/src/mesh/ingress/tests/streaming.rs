@@ -92,7 +92,7 @@ async fn switch_to_a_protocol_that_was_not_requested_becomes_502() {
 async fn upgrade_to_http2_is_not_forwarded() {
     let fixture = Fixture::with_app();
 
-    for protocols in ["h2c", "H2C", "websocket, h2c", "HTTP/2.0", "TLS/1.3"] {
+    for protocols in ["h2c", "H2C", "websocket, h2c", "h2c, é", "HTTP/2.0", "TLS/1.3"] {
         let request = get("http://a.test/")
             .header("connection", "Upgrade, HTTP2-Settings")
             .header("http2-settings", "AAMAAABk")
