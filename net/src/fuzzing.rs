@@ -45,6 +45,13 @@ pub fn exchanges(data: &[u8]) {
     crate::mesh::http::fuzz(asked, responded, usize::from(*cut));
 }
 
+/// Fuzzes the ingress's checks of an HTTP/1 request's head. The first byte selects how the
+/// client has connected.
+pub fn ingress(data: &[u8]) {
+    let Some((flags, head)) = data.split_first() else { return };
+    crate::mesh::check_ingress_request(*flags, head);
+}
+
 /// Fuzzes the DNS server's handling of one message.
 pub fn names(data: &[u8], table: &NameTable) {
     crate::dns::fuzz(data, table);

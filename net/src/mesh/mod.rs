@@ -56,6 +56,8 @@ use table::Table;
 pub(crate) use capture::prepare_ingress;
 pub(crate) use client::RESTART_TIMEOUT;
 pub use ingress::DASHBOARD_CLIENT_HEADER;
+#[cfg(fuzzing)]
+pub(crate) use ingress::invariants::check as check_ingress_request;
 pub use local_tasks::{Addresses, Location};
 pub use stats::{LATENCY_BUCKETS_US, LatencyHistogram, MeshStats, PortStats};
 pub use wake::Leader;

@@ -23,6 +23,8 @@ mod forwarding;
 mod handler;
 mod headers;
 mod hop;
+#[cfg(any(test, fuzzing))]
+pub(super) mod invariants;
 mod lease;
 mod middleware;
 mod passwords;

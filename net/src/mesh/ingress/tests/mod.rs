@@ -3,6 +3,7 @@
 
 mod authentication;
 mod dashboard;
+mod exchange;
 mod fixture;
 mod forwarding;
 mod framing;

@@ -1,0 +1,132 @@
+//! The guarantees of [`Exchange::new`], which the property test and the fuzzer check.
+
+use std::net::SocketAddr;
+
+use hyper::header::{CONNECTION, CONTENT_LENGTH, COOKIE, HOST, TE, TRANSFER_ENCODING, UPGRADE};
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Method, Request, Version};
+
+use super::downstream::Peer;
+use super::exchange::Exchange;
+
+const CLIENT: &str = "192.0.2.7";
+
+/// Checks the exchange for the head of an HTTP/1 request, and returns whether there is one. The three
+/// lowest bits of `flags` select a trusted peer, TLS and HTTP/2.
+pub(crate) fn check(flags: u8, bytes: &[u8]) -> bool {
+    let is_trusted = flags & 1 != 0;
+    let is_tls = flags & 2 != 0;
+    let version = if flags & 4 != 0 { Version::HTTP_2 } else { Version::HTTP_11 };
+
+    let Some(sent) = parse(bytes, version) else { return false };
+    let server = SocketAddr::from(([198, 51, 100, 1], if is_tls { 443 } else { 80 }));
+    let peer = Peer::new(SocketAddr::from(([192, 0, 2, 7], 40_000)), server, is_tls);
+    let Ok(exchange) = Exchange::new(sent.clone(), &peer, is_trusted) else { return false };
+
+    check_target(&sent, &exchange);
+    check_host(&sent, &exchange);
+    check_connection_headers(&sent, &exchange);
+
+    let chain = values(&exchange.head.headers, "x-forwarded-for");
+    assert!(chain.len() == 1 && chain[0].ends_with(CLIENT), "the last hop should be the peer: {chain:?}");
+    if !is_trusted {
+        check_untrusted(&peer, &exchange);
+    }
+    true
+}
+
+fn parse(bytes: &[u8], version: Version) -> Option<Parts> {
+    let mut headers = [httparse::EMPTY_HEADER; 100];
+    let mut parsed = httparse::Request::new(&mut headers);
+    if parsed.parse(bytes).ok()?.is_partial() {
+        return None;
+    }
+
+    let mut request = Request::builder().method(parsed.method?).uri(parsed.path?).version(version);
+    for header in parsed.headers.iter() {
+        request = request.header(header.name, header.value);
+    }
+    Some(request.body(()).ok()?.into_parts().0)
+}
+
+/// Returns the values that a server finds under `name` if it treats all punctuation alike.
+fn values(headers: &HeaderMap, name: &str) -> Vec<String> {
+    let named = headers.iter().filter(|(other, _)| merge_punctuation(other.as_str()) == name);
+    named.map(|(_, value)| String::from_utf8_lossy(value.as_bytes()).into_owned()).collect()
+}
+
+fn merge_punctuation(name: &str) -> String {
+    name.replace(|it: char| !it.is_ascii_alphanumeric(), "-")
+}
+
+fn check_target(sent: &Parts, exchange: &Exchange) {
+    let uri = &exchange.head.uri;
+    assert_ne!(exchange.head.method, Method::CONNECT);
+    assert!(uri.authority().is_none() && uri.path().starts_with('/'), "{uri} should be in origin form");
+    assert_eq!(uri.query(), sent.uri.query());
+
+    let decoded = uri.path().replace("%2e", ".").replace("%2E", ".");
+    assert!(!decoded.split('/').any(|segment| matches!(segment, "." | "..")), "{uri} has a dot segment");
+}
+
+/// The task must see the host that has selected the route, however it splits the value.
+fn check_host(sent: &Parts, exchange: &Exchange) {
+    assert!(sent.headers.get_all(HOST).iter().count() <= 1, "several hosts should be rejected");
+    let hosts = values(&exchange.head.headers, "host");
+    assert_eq!(hosts.len(), 1);
+
+    let authority = hosts[0].to_ascii_lowercase();
+    let name = match authority.rsplit_once(':') {
+        Some((name, port)) if port.parse::<u16>().is_ok() => name,
+        _ => &authority,
+    };
+
+    let host = &exchange.host;
+    if host.contains(':') {
+        assert_eq!(name, format!("[{host}]"));
+    } else {
+        assert_eq!(name.strip_suffix('.').unwrap_or(name), host);
+    }
+}
+
+fn check_connection_headers(sent: &Parts, exchange: &Exchange) {
+    let headers = &exchange.head.headers;
+    for name in
+        ["transfer-encoding", "keep-alive", "proxy-connection", "proxy-authorization", "http2-settings"]
+    {
+        assert!(values(headers, name).is_empty(), "{name} should be removed");
+    }
+    if sent.headers.contains_key(TRANSFER_ENCODING) {
+        assert!(!headers.contains_key(CONTENT_LENGTH), "the length of a chunked body should be removed");
+    }
+    assert!(headers.get_all(TE).iter().all(|value| value == "trailers"));
+    assert!(headers.get_all(COOKIE).iter().count() <= 1);
+
+    assert_eq!(headers.get(UPGRADE), exchange.upgrade.as_ref());
+    assert_eq!(headers.contains_key(CONNECTION), exchange.upgrade.is_some());
+    for protocols in values(headers, "upgrade") {
+        let has_h2c = protocols.split(',').any(|protocol| protocol.trim().eq_ignore_ascii_case("h2c"));
+        assert!(!has_h2c && sent.version == Version::HTTP_11, "{protocols:?} should not be forwarded");
+    }
+}
+
+/// All forwarding headers must come from the ingress.
+fn check_untrusted(peer: &Peer, exchange: &Exchange) {
+    assert_eq!(exchange.is_secure, peer.is_tls);
+    assert_eq!(exchange.origin(), peer.addr.ip());
+
+    for (name, value) in &exchange.head.headers {
+        let expected = match merge_punctuation(name.as_str()).as_str() {
+            "x-forwarded-for" | "x-real-ip" => CLIENT.to_owned(),
+            "x-forwarded-host" => exchange.authority().to_owned(),
+            "x-forwarded-port" => peer.server.port().to_string(),
+            "x-forwarded-proto" => (if peer.is_tls { "https" } else { "http" }).to_owned(),
+            other => {
+                let is_forwarding = other.starts_with("x-forwarded-") || other == "forwarded";
+                assert!(!is_forwarding && other != "x-replaced-path", "{name} should be removed");
+                continue;
+            }
+        };
+        assert_eq!(value.as_bytes(), expected.as_bytes(), "{name}");
+    }
+}

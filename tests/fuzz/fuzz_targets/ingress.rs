@@ -1,0 +1,6 @@
+//! Fuzzes the ingress's checks of a request's host, path, framing and forwarding headers.
+#![no_main]
+
+use libfuzzer_sys::fuzz_target;
+
+fuzz_target!(|data: &[u8]| shoal_net::fuzzing::ingress(data));
