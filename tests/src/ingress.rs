@@ -13,8 +13,8 @@ use crate::{requirements, sh, traffic, wait};
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Debian's interpreter, whose libraries the containers share.
 pub const PYTHON: &str = "/usr/bin/python3";
-/// The test server and client. See its documentation.
-pub const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/ingress.py");
+/// The test servers. See its documentation.
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/ingress.py");
 
 /// Runs `shoal` on h1 and returns its stdout. `args` is split at whitespace.
 pub fn shoal(cluster: &Cluster<'_>, args: &str) -> Result<String> {
@@ -30,7 +30,7 @@ pub fn create(cluster: &Cluster<'_>, name: &str, flags: &[&str], program: &str, 
     cluster.shoal(1, &[&all, flags, &["busybox:latest", "/traffic"], args].concat()).map(drop)
 }
 
-/// Creates a service that runs a server of [`SCRIPT`] on port 80.
+/// Creates a service that runs a server of `ingress.py` on port 80.
 pub fn create_python(cluster: &Cluster<'_>, server: &str, name: &str, flags: &[&str]) -> Result<()> {
     let python = requirements::command(PYTHON, "python3")?.canonicalize()?;
     let packages = crate::markdown::repository()

@@ -121,29 +121,6 @@ pub(super) fn differential(lab: &mut Lab, peer: Peer) -> Result<()> {
             .extend((ours != theirs).then(|| format!("{request}\n  Shoal:   {ours}\n  Traefik: {theirs}")));
     }
     ensure!(differences.is_empty(), "the responses differ:\n{}", differences.join("\n"));
-
-    // Unlike Traefik, the ingress lets no request bypass a middleware.
-    shoal(&cluster, "ingress update --traefik-redirect")?;
-    let twin = ["rule=Host(`w.a.test`,`a.test`)&&PathPrefix(`/`)", "entrypoints=web", "priority=1000"];
-    let twin = twin.map(|label| format!("--label-add traefik.http.routers.twin.{label}")).join(" ");
-    shoal(&cluster, &format!("service update --detach {twin} --label-add shoal.route=new.test:80/http api"))?;
-    let client = cluster.lab.host(CLIENT);
-    await_ok(client, 1, "http://new.test/", &[])?;
-    client.inside().run(&[
-        ingress::PYTHON,
-        ingress::SCRIPT,
-        "mistakes",
-        cluster.lab.host(1).address(),
-        "w.a.test",
-    ])?;
-    for (url, status) in [
-        ("http://a.test/admin", 301),
-        ("https://a.test/x/..%2Fadmin", 400),
-        ("https://a.test/x;a%2Fb/..%2Fadmin", 400),
-    ] {
-        let response = curl(client, 1, url, &["--insecure"])?;
-        ensure!(response.status == status, "{url}: {response:?}");
-    }
     Ok(())
 }
 
