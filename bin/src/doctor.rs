@@ -106,6 +106,7 @@ fn host_facts(
     let mut files: Vec<&PathBuf> = api.chain(config.consul_tls.iter().map(|tls| &tls.cert)).collect();
     files.dedup();
     let certificate = |path: &PathBuf| Certificate { path: path.display().to_string(), expiry: expiry(path) };
+    let engine_dir = engine.iter().flatten().next().map(|details| Path::new(&details.docker_root_dir));
     HostFacts {
         is_root: rustix::process::geteuid().is_root(),
         kernel: kernel(),
@@ -113,7 +114,7 @@ fn host_facts(
         uplink_mtu: inspect::uplink_mtu(),
         bridges: inspect::bridges(),
         engine_pools,
-        disks: shoal_config::disks(&config.data_dir, engine.as_ref()),
+        disks: shoal_config::disks(&config.data_dir, engine_dir),
         certificates: files.into_iter().map(certificate).collect(),
         engine,
         tasks,

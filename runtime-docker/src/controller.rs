@@ -13,13 +13,13 @@ use bollard::query_parameters::{
     RemoveContainerOptionsBuilder, StartContainerOptions, StopContainerOptionsBuilder,
 };
 use bollard::{API_DEFAULT_VERSION, Docker};
-use shoal_agent::image::cleanup::CleanupThreshold;
 use shoal_agent::image::{ImageArchive, ImageOffer, ImageSource};
 use shoal_agent::logs::LogSink;
 use shoal_agent::task::{
     CleanupOutcome, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
     StandaloneContainers, check_claims,
 };
+use shoal_model::host::CleanupThreshold;
 use shoal_model::template::TaskFile;
 use shoal_model::{
     BoxFuture, ContainerSpec, ContainerStatus, ListedVolume, NetworkId, NodeDescription, NodeId, PortMode,

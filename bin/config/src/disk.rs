@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use shoal_agent::doctor::{Disk, DiskSpace, EngineDetails};
+use shoal_model::host::{Disk, DiskSpace};
 
 /// Measures the file system that contains `path`.
 ///
@@ -22,13 +22,12 @@ pub fn disk_space(path: &Path) -> io::Result<DiskSpace> {
     })
 }
 
-/// Measures the data directory, and the engine's directory if the engine has responded.
+/// Measures the data directory, and the engine's directory if it is known.
 #[must_use]
-pub fn disks(data_dir: &Path, engine: Option<&Result<EngineDetails, String>>) -> Vec<Disk> {
-    let engine = engine.into_iter().flatten().map(|details| Path::new(&details.docker_root_dir));
+pub fn disks(data_dir: &Path, engine_dir: Option<&Path>) -> Vec<Disk> {
     let disk = |path: &Path| Disk {
         path: path.display().to_string(),
         space: disk_space(path).map_err(|error| error.to_string()),
     };
-    [data_dir].into_iter().chain(engine).map(disk).collect()
+    [data_dir].into_iter().chain(engine_dir).map(disk).collect()
 }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use shoal_agent::image::cleanup::CleanupThreshold;
+use shoal_model::host::CleanupThreshold;
 use shoal_model::{AddressPools, Availability, PoolsError, Secret};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 

@@ -4,10 +4,11 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use askama::Template;
-use shoal_agent::metrics::{Plot, Point, format, step};
+use shoal_agent::metrics::{Plot, Point, step};
 use shoal_api::extension::{self, Context, HttpError, Query, history_object, history_subject};
 use shoal_api::time_text;
 use shoal_api_types::v1::operations::GetHistory;
+use shoal_model::units::format_metric;
 use shoal_model::{AuditRecord, Metric, Timestamp, units};
 
 use crate::revisions;
@@ -167,7 +168,7 @@ fn chart(
     let (span, value_step) = (now.since(from).max(Duration::from_secs(1)), axis_step(metric, high.into()));
     let x = |at: Timestamp| at.since(from).as_secs_f64() / span.as_secs_f64() * 100.0;
     let y = |value: f32| 100.0 - f64::from(value) / (value_step * f64::from(INTERVALS)) * 100.0;
-    let text = |value: f64| format::text(metric.name(), value);
+    let text = |value: f64| format_metric(metric.name(), value);
     // A metric without recent samples, such as that of a service scaled to zero, has no current
     // value.
     let is_recent = step(points).is_none_or(|step| now.since(last.at) <= step * 3);
@@ -284,7 +285,7 @@ mod tests {
 
     #[test]
     fn value_axis_has_round_labels_in_the_displayed_unit() {
-        let step = |metric: Metric, high| format::text(metric.name(), axis_step(metric, high));
+        let step = |metric: Metric, high| format_metric(metric.name(), axis_step(metric, high));
         let steps = [step(Metric::Memory, 7e7), step(Metric::Latency, 0.013), step(Metric::Cpu, 0.0)];
         assert_eq!(steps, ["32 MB", "5.0 ms", "0.01"]);
     }

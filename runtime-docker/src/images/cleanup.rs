@@ -12,12 +12,10 @@ use bollard::query_parameters::{
     ListContainersOptionsBuilder, ListImagesOptionsBuilder, RemoveImageOptionsBuilder,
 };
 use parking_lot::Mutex;
-use shoal_agent::doctor::DiskSpace;
 use shoal_agent::image::ImageSource;
-use shoal_agent::image::cleanup::{
-    Candidate, CleanupThreshold, FetchedImages, KEYS_PER_REQUEST, StoredImage, StoredImages,
-};
+use shoal_agent::image::cleanup::{Candidate, FetchedImages, KEYS_PER_REQUEST, StoredImage, StoredImages};
 use shoal_agent::task::{CleanupOutcome, ControllerError};
+use shoal_model::host::{CleanupThreshold, DiskSpace};
 use shoal_model::{ContainerSpec, Timestamp};
 use tokio::sync::RwLock;
 

@@ -29,9 +29,9 @@ const ALLOWED_DEPENDENCIES: &[(&str, Option<&str>, &[&str])] = &[
     ("shoal-tests", None, &[]),
     (WORKSPACE_HACK, None, &[]),
     ("shoal-api-types", None, &[]),
-    ("shoal-config", Some("shoal-agent"), &[]),
+    ("shoal-config", Some("shoal-model"), &[]),
     ("shoal-stack", Some("shoal-model"), &["shoal-api-types"]),
-    ("shoal-cli", Some("shoal-agent"), &["shoal-api-types", "shoal-config", "shoal-stack"]),
+    ("shoal-cli", Some("shoal-model"), &["shoal-api-types", "shoal-config", "shoal-stack"]),
     // The API package depends on the CLI only in its tests.
     (
         "shoal-api",

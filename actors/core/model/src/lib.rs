@@ -5,6 +5,7 @@
 //! - [`labels`] and [`units`]: the settings in `shoal.*` labels, and the syntax of their values.
 //! - [`template`], [`directives`] and [`grants`]: the other small languages that users write.
 //! - [`ingress`]: the HTTP routes that services declare.
+//! - [`host`]: the checks of a host's disks and engine.
 //! - [`time_scale`] and [`cluster_size`]: the rules by which timeouts are extended.
 //! - [`version`]: Shoal's version, by which nodes check their compatibility.
 
@@ -13,6 +14,7 @@
 pub mod cluster_size;
 pub mod directives;
 pub mod grants;
+pub mod host;
 pub mod ingress;
 pub mod labels;
 pub mod node_address;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use shoal_agent::metrics::format;
 use shoal_api_types::v1::operations::GetHistory;
 use shoal_api_types::v1::{Change, History, MetricPoint};
+use shoal_model::units::format_metric;
 use time::format_description::well_known::Rfc3339;
 use time::{Date, OffsetDateTime};
 
@@ -124,7 +124,7 @@ impl Layout {
             for point in column.points {
                 let row = rows.entry(&point.time).or_insert_with(|| vec![self.time(&point.time)]);
                 row.resize(columns.len() + 1, String::new());
-                row[index + 1] = format::text(column.metric, point.mean);
+                row[index + 1] = format_metric(column.metric, point.mean);
             }
         }
         let headings: Vec<&str> =

@@ -3,10 +3,10 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use shoal_agent::metrics::format;
 use shoal_api::extension::now;
 use shoal_api::status::count;
 use shoal_model::labels::stack_of;
+use shoal_model::units::format_metric;
 use shoal_model::{Metric, Service, ServiceMode};
 use shoal_state::store::State;
 
@@ -75,7 +75,8 @@ pub(crate) fn table<'a>(
         let samples = Rc::clone(&samples);
         move |service: &&Arc<Service>| {
             let value = samples.get(&service.id).and_then(|sample| sample.get(metric)).map(f64::from);
-            let cell = |value| Cell::text(format::text(metric.name(), value)).sorted_by((value * 1e3) as u64);
+            let cell =
+                |value| Cell::text(format_metric(metric.name(), value)).sorted_by((value * 1e3) as u64);
             value.map(cell).unwrap_or_default()
         }
     };

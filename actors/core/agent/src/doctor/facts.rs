@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::Deserialize;
+use shoal_model::host::Disk;
 use shoal_model::{NodeId, Pool, Protocol, Timestamp};
 
 use crate::port_errors::PortError;
@@ -205,64 +206,7 @@ pub struct Link {
 }
 
 #[derive(Debug, Clone)]
-pub struct Disk {
-    /// A directory that the daemon or its engine writes to.
-    pub path: String,
-    pub space: Result<DiskSpace, String>,
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct DiskSpace {
-    pub used_bytes: u64,
-    /// Excludes the space that is reserved for root.
-    pub free_bytes: u64,
-    pub used_inodes: u64,
-    pub free_inodes: u64,
-}
-
-impl DiskSpace {
-    /// Returns the share of used bytes as `df` computes it.
-    #[must_use]
-    pub fn used_percent(&self) -> u8 {
-        percent(self.used_bytes, self.free_bytes)
-    }
-
-    /// Returns 0 for a file system without a fixed number of inodes.
-    #[must_use]
-    pub fn used_inodes_percent(&self) -> u8 {
-        percent(self.used_inodes, self.free_inodes)
-    }
-}
-
-fn percent(used: u64, free: u64) -> u8 {
-    let total = (u128::from(used) + u128::from(free)).max(1);
-    (u128::from(used) * 100).div_ceil(total) as u8
-}
-
-#[derive(Debug, Clone)]
 pub struct Certificate {
     pub path: String,
     pub expiry: Result<Timestamp, String>,
-}
-
-/// What the CLI observes if the daemon does not respond.
-#[derive(Debug, Clone, Default)]
-pub struct DaemonFacts {
-    /// The API's address.
-    pub address: String,
-    pub error: String,
-    pub is_denied: bool,
-    /// The daemon's systemd unit, if the address belongs to it.
-    pub unit: Option<Unit>,
-    pub configuration_error: Option<String>,
-    pub engine: Option<Result<EngineDetails, String>>,
-    /// Empty if the daemon's configuration is unknown.
-    pub disks: Vec<Disk>,
-}
-
-#[derive(Debug, Clone, Default)]
-pub struct Unit {
-    /// The output of `systemctl show`, with `LoadState`, `ActiveState` and `SubState`.
-    pub properties: String,
-    pub last_log_line: String,
 }

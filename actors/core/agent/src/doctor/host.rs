@@ -1,16 +1,13 @@
 //! Checks of the engine, the kernel, MTUs and disks.
 
 use shoal_model::GATEWAY_BRIDGE;
-use shoal_model::units::format_size;
+use shoal_model::host::{Disk, Fault, engine_faults, engine_version};
 
-use super::{Check, Disk, EngineDetails, Finding, HostFacts, MemberFacts, PeerFacts, Reachability, Status};
+use super::{Check, EngineDetails, Finding, HostFacts, MemberFacts, PeerFacts, Reachability};
 
-const ENGINE_VERSION_MIN: (u32, u32) = (20, 10);
 const ENGINE_MAJOR_TESTED: u32 = 28;
 /// The smallest UDP payload that a path must carry for QUIC (RFC 9000, section 14).
 const QUIC_PAYLOAD_MIN: u32 = 1_200;
-const DISK_WARNING_PERCENT: u8 = 90;
-const DISK_ERROR_PERCENT: u8 = 98;
 
 /// Returns the names of the task containers that neither a known node nor the engine's Swarm manages.
 pub(super) fn abandoned_tasks<'a>(host: &'a HostFacts, member: Option<&MemberFacts>) -> Vec<&'a str> {
@@ -29,27 +26,13 @@ pub(super) fn engine(
         None => return check.or_skipped("tasks run as plain processes"),
         Some(Ok(details)) => details,
         Some(Err(error)) => {
-            check.fail(
-                format!("the container engine does not respond: {error}"),
-                "Start Docker (systemctl start docker). If it is running, restart containerd and Docker",
-            );
+            check.add(Fault::engine_down(error));
             return check.problems;
         }
     };
     let version = &details.server_version;
-    let mut numbers = version.split('.').map(|number| number.parse::<u32>().ok());
-    let numbers = numbers.next().flatten().zip(numbers.next().flatten());
-    if numbers.is_some_and(|numbers| numbers < ENGINE_VERSION_MIN) {
-        check.fail(
-            format!("Docker Engine {version} is not supported"),
-            "Upgrade to Docker Engine 20.10 or later",
-        );
-    }
-    if !matches!(details.swarm.local_node_state.as_str(), "" | "inactive") {
-        check.warn(
-            "the engine is also a member of a Docker Swarm, whose ports and names can clash with Shoal's",
-            "When the migration is complete, run `docker swarm leave --force` against the engine",
-        );
+    for fault in engine_faults(version, &details.swarm.local_node_state) {
+        check.add(fault);
     }
     if !abandoned_tasks.is_empty() {
         check.warn(
@@ -57,7 +40,7 @@ pub(super) fn engine(
             "If an earlier node on this host left them, remove them from the engine with `docker rm --force`",
         );
     }
-    let is_untested = numbers.is_some_and(|(major, _)| major > ENGINE_MAJOR_TESTED);
+    let is_untested = engine_version(version).is_some_and(|(major, _)| major > ENGINE_MAJOR_TESTED);
     check.or_ok(format!(
         "Docker Engine {version}{}",
         if is_untested { " (newer than the tested versions)" } else { "" }
@@ -139,33 +122,10 @@ pub(super) fn mtu(host: &HostFacts, peers: &[PeerFacts]) -> Vec<Finding> {
 
 pub(super) fn disks(disks: &[Disk]) -> Vec<Finding> {
     let mut check = Check::new("disk");
-    let status = |percent| match percent {
-        DISK_ERROR_PERCENT.. => Some(Status::Error),
-        DISK_WARNING_PERCENT.. => Some(Status::Warning),
-        _ => None,
-    };
-    let (mut summaries, mut is_measured) = (Vec::new(), false);
-    for Disk { path, space } in disks {
-        let space = match space {
-            Ok(space) => space,
-            // The engine may run in a virtual machine, or the user may lack permission.
-            Err(error) => {
-                summaries.push(format!("failed to measure {path}: {error}"));
-                continue;
-            }
-        };
-        is_measured = true;
-        let (used, inodes) = (space.used_percent(), space.used_inodes_percent());
-        let summary = format!("{path} is {used}% full ({} free)", format_size(space.free_bytes as f64));
-        if let Some(status) = status(used) {
-            let remedy = "Free space or enlarge the disk. `docker system df` shows what the engine uses";
-            check.report(status, &summary, remedy);
-        }
-        if let Some(status) = status(inodes) {
-            let remedy = format!("Delete unneeded files. `du --inodes -x {path}` shows where they are");
-            check.report(status, format!("{path} uses {inodes}% of its inodes"), remedy);
-        }
-        summaries.push(summary);
+    for fault in disks.iter().flat_map(Disk::faults) {
+        check.add(fault);
     }
-    if is_measured { check.or_ok(summaries.join(", ")) } else { check.or_skipped(summaries.join(", ")) }
+
+    let summary = Vec::from_iter(disks.iter().map(Disk::summary)).join(", ");
+    if disks.iter().any(|disk| disk.space.is_ok()) { check.or_ok(summary) } else { check.or_skipped(summary) }
 }

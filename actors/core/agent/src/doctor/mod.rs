@@ -1,8 +1,7 @@
-//! The checks of `shoal doctor`. The daemon and the CLI gather the facts, and the functions here
+//! The checks of `shoal doctor`. The daemon gathers the facts, and the functions here
 //! turn them into findings with remedies.
 
 mod cluster;
-mod daemon;
 mod facts;
 mod firewall;
 mod host;
@@ -10,12 +9,12 @@ mod host;
 mod tests;
 
 use serde::{Deserialize, Serialize};
+use shoal_model::host::Fault;
 use shoal_model::{Node, Role};
 
 pub use facts::{
-    BackupFacts, Certificate, DaemonFacts, Disk, DiskSpace, EngineDetails, EngineSwarm, FirewallRules,
-    HostFacts, KernelFacts, Link, MemberFacts, Membership, NodeFacts, PeerFacts, Port, Reachability,
-    TaskContainer, Unit,
+    BackupFacts, Certificate, EngineDetails, EngineSwarm, FirewallRules, HostFacts, KernelFacts, Link,
+    MemberFacts, Membership, NodeFacts, PeerFacts, Port, Reachability, TaskContainer,
 };
 
 /// Maximum number of findings in another node's report.
@@ -87,6 +86,10 @@ impl Check {
         self.problems.push(self.finding(status, message.into(), remedy.into()));
     }
 
+    fn add(&mut self, Fault { is_error, message, remedy }: Fault) {
+        self.report(if is_error { Status::Error } else { Status::Warning }, message, remedy);
+    }
+
     fn warn(&mut self, message: impl Into<String>, remedy: impl Into<String>) {
         self.report(Status::Warning, message, remedy);
     }
@@ -153,17 +156,6 @@ pub fn evaluate(facts: &NodeFacts) -> Vec<Finding> {
         .concat(),
     );
     limit(findings)
-}
-
-/// Runs the checks that are possible while the daemon does not respond.
-#[must_use]
-pub fn evaluate_without_daemon(facts: &DaemonFacts) -> Vec<Finding> {
-    let mut findings = daemon::check(facts);
-    if !facts.disks.is_empty() {
-        findings.extend(host::engine(facts.engine.as_ref(), &[]));
-        findings.extend(host::disks(&facts.disks));
-    }
-    findings
 }
 
 /// Returns the report for a node that a manager could not check.

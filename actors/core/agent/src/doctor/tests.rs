@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
+use shoal_model::host::{Disk, DiskSpace};
 use shoal_model::{GATEWAY_BRIDGE, NodeDescription, NodeId, NodeState, Pool, Protocol, Timestamp};
 
 use super::*;
@@ -205,18 +206,6 @@ fn report_from_a_worker_is_bounded_and_has_no_control_characters() {
     let texts = || limited.iter().flat_map(|it| [&it.check, &it.message, &it.remedy]);
     assert!(texts().map(String::len).sum::<usize>() < 63 << 10);
     assert!(texts().all(|text| !text.contains('\u{1b}')));
-}
-
-#[test]
-fn stopped_daemon_is_explained_by_its_unit() {
-    let explain = |properties: &str| {
-        let unit = Unit { properties: properties.into(), last_log_line: "corrupt file".into() };
-        problems(evaluate_without_daemon(&DaemonFacts { unit: Some(unit), ..Default::default() })).concat()
-    };
-    assert!(explain("LoadState=not-found\nActiveState=inactive").contains("not installed"));
-    assert!(explain("LoadState=loaded\nActiveState=inactive").contains("systemctl start shoal-node"));
-    let looping = explain("LoadState=loaded\nActiveState=activating\nSubState=auto-restart");
-    assert!(looping.contains("keeps exiting") && looping.contains("corrupt file"), "{looping}");
 }
 
 #[test]

@@ -13,8 +13,6 @@ use shoal_state::store::State;
 pub const KEYS_PER_REQUEST: usize = 200;
 /// Maximum number of recorded images. Further images are not recorded, and so never removed.
 const IMAGES_MAX: usize = 1024;
-/// A cleanup continues until the disk usage is this many percentage points below the threshold.
-const MARGIN_PERCENT: u8 = 5;
 
 /// Returns the strings by which a spec identifies its image: its digests, or else its name.
 #[must_use]
@@ -38,24 +36,6 @@ pub fn keys_in_use(state: &State, candidates: &BTreeSet<String>) -> BTreeSet<Str
     let of_services = specs.flat_map(|spec| keys(&spec.container));
     let of_containers = state.containers().flat_map(|container| keys(&container.spec.image_spec()));
     of_services.chain(of_containers).filter(|key| candidates.contains(key)).collect()
-}
-
-/// The disk usage, in percent, at which a node starts to remove images.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CleanupThreshold(pub u8);
-
-impl CleanupThreshold {
-    pub const DEFAULT: Self = Self(85);
-
-    #[must_use]
-    pub fn starts_at(self, used_percent: u8) -> bool {
-        used_percent >= self.0
-    }
-
-    #[must_use]
-    pub fn continues_at(self, used_percent: u8) -> bool {
-        used_percent > self.0.saturating_sub(MARGIN_PERCENT)
-    }
 }
 
 /// An image in a node's engine.
@@ -184,6 +164,7 @@ impl FetchedImage {
 
 #[cfg(test)]
 mod tests {
+    use shoal_model::host::CleanupThreshold;
     use shoal_model::{EndpointSpec, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec};
     use shoal_state::store::{Command, Write};
 

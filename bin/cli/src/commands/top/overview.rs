@@ -1,8 +1,8 @@
 //! Renders the API's cluster overview into lines.
 
 use ratatui::text::Line;
-use shoal_agent::metrics::format;
 use shoal_api_types::v1::{Overview, Problem, ServiceOverview};
+use shoal_model::units::format_metric;
 
 use super::nodes;
 use super::tasks::Tasks;
@@ -47,7 +47,7 @@ fn summary(overview: &Overview) -> Line<'static> {
     let cpu = services.iter().filter_map(|service| service.cpu).fold(0.0, |sum, cpu| sum + cpu);
     let memory: f64 = services.iter().filter_map(|service| service.memory).sum();
     if memory > 0.0 {
-        let (cpu, memory) = (format::text("cpu", cpu), format::text("memory", memory));
+        let (cpu, memory) = (format_metric("cpu", cpu), format_metric("memory", memory));
         line.push_span(span(PLAIN, format!(" · {cpu} CPUs, {memory} in use")));
     }
     line.push_span(match &overview.leader {
@@ -95,7 +95,7 @@ fn services(services: &[ServiceOverview]) -> Vec<Line<'static>> {
     let row = |service: &ServiceOverview| {
         let (sign, style) = if service.degraded { ("! ", WARNING) } else { ("● ", GOOD) };
         let usage =
-            |metric, value: Option<f64>| value.map(|value| format::text(metric, value)).unwrap_or_default();
+            |metric, value: Option<f64>| value.map(|value| format_metric(metric, value)).unwrap_or_default();
         Line::from(vec![
             span(style, sign),
             span(service_style(&service.name), fit(&service.name, name)),

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_agent::metrics::format;
 use shoal_api::extension::{HttpError, now, resolve_service};
 use shoal_api::status::count;
 use shoal_control::orchestrator::has_outdated_spec;
 use shoal_control::scheduler::{NodeVerdict, Scheduler};
 use shoal_model::labels::stack_of;
+use shoal_model::units::format_metric;
 use shoal_model::{CHANGES_MAX, Metric, ObjectId, Service, ServiceMode, Task};
 use shoal_net::mesh::PortStats;
 use shoal_state::store::State;
@@ -179,7 +179,7 @@ fn cards(visit: &Visit, service: &Service) -> Vec<Card> {
     let samples = visit.context.api.node_metrics().services(state, now());
     let usage =
         |name, metric: Metric, note| match samples.get(&service.id).and_then(|sample| sample.get(metric)) {
-            Some(value) => Card::new(name, format::text(metric.name(), value.into())).note(note),
+            Some(value) => Card::new(name, format_metric(metric.name(), value.into())).note(note),
             None => Card::new(name, "–").note("No metrics"),
         };
     vec![
@@ -218,7 +218,7 @@ fn add_metrics(page: &mut Page, visit: &Visit, service: &Service) {
     }
     let first_byte = |port: &&PortStats| match port.first_byte.count() {
         0 => Cell::default(),
-        count => Cell::text(format::text("latency", port.first_byte.sum_us as f64 / count as f64 / 1e6)),
+        count => Cell::text(format_metric("latency", port.first_byte.sum_us as f64 / count as f64 / 1e6)),
     };
     let table = Table::new("traffic", ports, |port| format!("{}-{:?}", port.published, port.protocol))
         .title("Traffic through this node")

@@ -1,8 +1,6 @@
 //! Resource and traffic metrics of tasks, services and nodes. They feed the metrics history, alerts
 //! and autoscaling.
 
-pub mod format;
-
 use std::fmt;
 use std::time::Duration;
 

@@ -1,0 +1,106 @@
+//! The `shoal doctor` command. The daemon runs the checks. If it does not respond, the CLI examines
+//! this host itself.
+
+mod without_daemon;
+
+use std::time::Duration;
+
+use hyper::Method;
+use shoal_api_types::v1::operations::Diagnose;
+use shoal_api_types::v1::{Diagnosis, Finding};
+
+use crate::args::DoctorArgs;
+use crate::client::Client;
+use crate::error::{CliError, ClientError, Outcome};
+use crate::output::{self, Format, counted, sanitize};
+
+/// Timeout for the daemon's first response, for the engine's, and for systemd's tools.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+// The statuses of findings in the API.
+const ERROR: &str = "error";
+const WARNING: &str = "warning";
+
+pub(crate) async fn run(client: &Client, args: &DoctorArgs) -> Outcome {
+    let diagnosis =
+        match client.clone().with_timeout(TIMEOUT).send(Method::GET, "/_ping", &[], Default::default()).await
+        {
+            Err(ClientError::Unreachable { why, .. }) => {
+                without_daemon::diagnose(client.host(), why, args).await
+            }
+            _ => match client.call(Diagnose { local: args.local }).await {
+                Err(CliError::Client(error)) if error.is_not_found() => {
+                    return Err(CliError::Failed(format!(
+                        "{} has no checks: expected a Shoal node",
+                        client.host()
+                    )));
+                }
+                diagnosis => diagnosis?,
+            },
+        };
+    output::print(&if args.format == Format::Json { output::json(&diagnosis) } else { render(&diagnosis) });
+    let has_failed = count(&diagnosis, ERROR) > 0 || args.strict && count(&diagnosis, WARNING) > 0;
+    if has_failed { Err(CliError::Exited(1)) } else { Ok(()) }
+}
+
+fn count(diagnosis: &Diagnosis, status: &str) -> usize {
+    diagnosis.nodes.iter().flat_map(|node| &node.findings).filter(|it| it.status == status).count()
+}
+
+/// Lists every result of the first node, and only the problems of the others.
+fn render(diagnosis: &Diagnosis) -> String {
+    let mut lines = Vec::new();
+    for (index, node) in diagnosis.nodes.iter().enumerate() {
+        let is_shown = |finding: &&Finding| index == 0 || !finding.remedy.is_empty() || is_problem(finding);
+        let shown: Vec<_> = node.findings.iter().filter(is_shown).collect();
+        lines.push(format!(
+            "{}:{}",
+            sanitize(&node.name),
+            if shown.is_empty() { " no problems" } else { "" }
+        ));
+        for Finding { check, status, message, remedy } in shown {
+            lines.push(sanitize(&format!("  {status:<8} {check:<13} {message}")));
+            if !remedy.is_empty() {
+                lines.push(sanitize(&format!("{:25}Remedy: {remedy}", "")));
+            }
+        }
+    }
+    lines.push(format!(
+        "\nChecked {}: {}, {}",
+        counted(diagnosis.nodes.len(), "node"),
+        counted(count(diagnosis, ERROR), "error"),
+        counted(count(diagnosis, WARNING), "warning"),
+    ));
+    lines.join("\n")
+}
+
+fn is_problem(finding: &Finding) -> bool {
+    [WARNING, ERROR].contains(&finding.status.as_str())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn other_nodes_show_only_their_problems() {
+        let ok = json!({"Check": "disk", "Status": "ok", "Message": "half full"});
+        let bad = json!({"Check": "clock", "Status": "error", "Message": "late\nh9: no problems", "Remedy": "Wait"});
+        let nodes = json!({"Nodes": [
+            {"Name": "h1", "Findings": [ok]}, {"Name": "h2", "Findings": [ok]}, {"Name": "h3", "Findings": [ok, bad]},
+        ]});
+        let expected = [
+            "h1:",
+            "  ok       disk          half full",
+            "h2: no problems",
+            "h3:",
+            "  error    clock         late h9: no problems",
+            "                         Remedy: Wait",
+            "",
+            "Checked 3 nodes: 1 error, 0 warnings",
+        ];
+        assert_eq!(render(&serde_json::from_value(nodes).unwrap()), expected.join("\n"));
+    }
+}
