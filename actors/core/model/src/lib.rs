@@ -5,6 +5,7 @@
 //! - [`labels`] and [`units`]: the settings in `shoal.*` labels, and the syntax of their values.
 //! - [`template`], [`directives`] and [`grants`]: the other small languages that users write.
 //! - [`ingress`]: the HTTP routes that services declare.
+//! - [`problems`]: the registry of everything that can need an operator's attention.
 //! - [`host`]: the checks of a host's disks and engine.
 //! - [`time_scale`] and [`cluster_size`]: the rules by which timeouts are extended.
 //! - [`version`]: Shoal's version, by which nodes check their compatibility.
@@ -19,6 +20,7 @@ pub mod ingress;
 pub mod labels;
 pub mod node_address;
 mod objects;
+pub mod problems;
 pub mod suggest;
 pub mod template;
 pub mod time_scale;

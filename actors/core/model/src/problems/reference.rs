@@ -1,0 +1,50 @@
+//! Generates `docs/reference/problems.md`.
+
+use std::fmt::Write as _;
+
+use super::declaration::{Declaration, Severity};
+use super::registry::ProblemKind;
+use crate::units::format_duration;
+
+const INTRODUCTION: &str = "\
+# Problems
+
+<!-- Generated from actors/core/model/src/problems/registry.rs. Do not edit. -->
+
+Shoal keeps one list of [problems](../operations/monitoring.md#problems). `shoal top`, `shoal doctor`,
+the dashboard, [notifications](../operations/notifications.md) and the metric `shoal_problems` all
+show it. This page lists the kinds of problems by the check under which `shoal doctor` shows them.
+
+A problem is shown at once, and sent to notification targets once it has lasted for the given time.
+Targets get critical problems, and with `--all` warnings too. Notices are not sent.
+";
+
+/// Returns the reference page in Markdown.
+#[must_use]
+pub fn reference_page() -> String {
+    let mut declarations: Vec<_> = ProblemKind::ALL.iter().map(|kind| kind.declaration()).collect();
+    declarations.sort_by_key(|declaration| declaration.check);
+
+    let mut page = INTRODUCTION.to_owned();
+    for of_check in declarations.chunk_by(|one, other| one.check == other.check) {
+        let _ = writeln!(page, "\n## `{}`\n", of_check[0].check);
+        page += "| Kind | Severity | Condition | Sent | Remedy |\n|---|---|---|---|---|\n";
+
+        for declaration in of_check {
+            let Declaration { name, severity, condition, remedy, .. } = declaration;
+            let severity = severity.as_str();
+            let sent = sent(declaration);
+            let _ = writeln!(page, "| `{name}` | {severity} | {condition} | {sent} | {remedy} |");
+        }
+    }
+
+    page
+}
+
+fn sent(declaration: &Declaration) -> String {
+    match declaration.severity {
+        _ if declaration.is_event => "At once, as critical".to_owned(),
+        Severity::Notice => "No".to_owned(),
+        Severity::Critical | Severity::Warning => format!("After {}", format_duration(declaration.delay)),
+    }
+}

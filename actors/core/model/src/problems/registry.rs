@@ -1,0 +1,530 @@
+//! The declarations of all kinds of problems.
+//!
+//! After a change, regenerate the reference page with `UPDATE_DOCS=1 cargo test -p shoal-model
+//! problems`.
+
+use std::time::Duration;
+
+use super::declaration::{Declaration, Form, Severity, Source};
+
+/// Declares the kinds. Any further field of [`Declaration`] may follow the four required ones.
+macro_rules! kinds {
+    ($($variant:ident = $name:literal {
+        check: $check:literal,
+        severity: $severity:ident,
+        condition: $condition:literal,
+        remedy: $remedy:literal,
+        $($field:ident: $value:expr,)*
+    })*) => {
+        /// A kind of problem.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum ProblemKind { $(#[doc = $condition] $variant),* }
+
+        impl ProblemKind {
+            pub const ALL: &'static [Self] = &[$(Self::$variant),*];
+
+            #[must_use]
+            pub const fn declaration(self) -> &'static Declaration {
+                match self {
+                    $(Self::$variant => &const {
+                        Declaration {
+                            name: $name,
+                            check: $check,
+                            severity: Severity::$severity,
+                            condition: $condition,
+                            remedy: $remedy,
+                            $($field: $value,)*
+                            ..Declaration::DEFAULT
+                        }
+                    },)*
+                }
+            }
+        }
+    };
+}
+
+impl ProblemKind {
+    /// Returns the name in the API and in metrics, such as `node-down`.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        self.declaration().name
+    }
+
+    /// Returns the kind with this name, unless only a later version has it.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|kind| kind.name() == name)
+    }
+}
+
+kinds! {
+    // The cluster.
+    NoLeader = "no-leader" {
+        check: "cluster",
+        severity: Critical,
+        condition: "The manager knows no leader",
+        remedy: "Start or reconnect a majority of the managers",
+        form: Form::Predicate,
+        concerns_tenants: true,
+        released_key: Some("leader"),
+    }
+    StateBudget = "state-budget" {
+        check: "cluster",
+        severity: Warning,
+        condition: "The state uses 80% of its budget. Critical at 100%",
+        remedy: "Remove unused objects, or run `shoal swarm update --state-budget SIZE`",
+        form: Form::Predicate,
+        released_key: Some("state-budget"),
+    }
+    TwoManagers = "two-managers" {
+        check: "cluster",
+        severity: Warning,
+        condition: "The cluster has exactly two managers",
+        remedy: "Promote a third node (shoal node promote NODE)",
+        form: Form::Predicate,
+        delay: Duration::from_secs(300),
+    }
+    NoBackupKey = "no-backup-key" {
+        check: "backups",
+        severity: Warning,
+        condition: "The cluster has no backup key, so its state is not backed up",
+        remedy: "Run `shoal backup key`, and store the key outside the cluster",
+        delay: Duration::from_secs(300),
+    }
+    UserExpiring = "user-expiring" {
+        check: "certificates",
+        severity: Warning,
+        condition: "The credentials of a user expire within 14 days",
+        remedy: "Find the user with `shoal user ls`, then run `shoal user renew USER`",
+        form: Form::Predicate,
+        concerns_tenants: true,
+        released_key: Some("users"),
+    }
+    CaExpiring = "ca-expiring" {
+        check: "certificates",
+        severity: Warning,
+        condition: "The cluster's CA expires within 30 days. Critical once it has expired",
+        remedy: "Run `shoal swarm ca --rotate` on a manager",
+        source: Source::AllManagers,
+    }
+    PeerUnreachable = "peer-unreachable" {
+        check: "peers",
+        severity: Critical,
+        condition: "No manager reaches a peer datacenter",
+        remedy: "Run `shoal peer ls`, and restore the connection to the managers of that datacenter",
+        source: Source::AllManagers,
+        delay: Duration::from_secs(30),
+    }
+    NotificationFailed = "notification-failed" {
+        check: "notifications",
+        severity: Critical,
+        condition: "The last delivery to a notification target failed. A warning for a service's webhook",
+        remedy: "Make the target accept messages, or remove it",
+        form: Form::Predicate,
+        released_key: Some("notify-{instance}"),
+    }
+
+    // Nodes, as the managers see them.
+    NodeDown = "node-down" {
+        check: "nodes",
+        severity: Critical,
+        condition: "A node is down",
+        remedy: "Start the node, or remove it with `shoal node rm NODE`",
+        form: Form::Predicate,
+        released_key: Some("{subject}"),
+    }
+    NodeNotReady = "node-not-ready" {
+        check: "nodes",
+        severity: Critical,
+        condition: "A node has a condition, such as an engine that is down. A warning for a worker that only \
+                    accepts no new tasks",
+        remedy: "Follow the advice in the message, or run `shoal doctor --local` on the node",
+        form: Form::Predicate,
+        released_key: Some("{subject}"),
+    }
+    NodeDisconnected = "node-disconnected" {
+        check: "nodes",
+        severity: Warning,
+        condition: "Other nodes reach a node, but the leader does not. Critical for a manager",
+        remedy: "Restore the connection between the node and the leader",
+        form: Form::Predicate,
+        released_key: Some("{subject}"),
+    }
+    NodeUnknown = "node-unknown" {
+        check: "nodes",
+        severity: Warning,
+        condition: "A node has not reported its status yet. Critical for a manager",
+        remedy: "If this persists, run `shoal doctor --local` on the node",
+        form: Form::Predicate,
+        released_key: Some("{subject}"),
+    }
+    NodeStale = "node-stale" {
+        check: "nodes",
+        severity: Warning,
+        condition: "A node is down, and its host has joined again as another node",
+        remedy: "Remove the old entry with `shoal node rm ID`",
+        released_key: Some("{subject}"),
+    }
+    NodePaused = "node-paused" {
+        check: "nodes",
+        severity: Warning,
+        condition: "The rule `shoal.heal.disk` has paused a node. Critical if its disk is 98% full",
+        remedy: "Free space on the node. It then accepts tasks again",
+        source: Source::Metrics,
+        form: Form::Predicate,
+        released_key: Some("{subject}-full"),
+    }
+    DiskFull = "disk-full" {
+        check: "disk",
+        severity: Warning,
+        condition: "The disk of the daemon or of its engine is 90% full. Critical at 98%",
+        remedy: "Free space or enlarge the disk. `docker system df` shows what the engine uses",
+        source: Source::Metrics,
+        form: Form::Predicate,
+        released_key: Some("{subject}-full"),
+    }
+    DiskFilling = "disk-filling" {
+        check: "trends",
+        severity: Warning,
+        condition: "A node's disk will be full within a week",
+        remedy: "Find what grows, or enlarge the disk",
+        source: Source::Metrics,
+        released_key: Some("{subject}-disk"),
+    }
+    LogsFailed = "logs-failed" {
+        check: "logs",
+        severity: Warning,
+        condition: "A node fails to store or to forward logs",
+        remedy: "Fix the cause that the message names. The node retries by itself",
+        source: Source::Metrics,
+        form: Form::Predicate,
+        released_key: Some("{subject}-logs"),
+    }
+
+    // Nodes, as they see themselves.
+    RaftBlocked = "raft-blocked" {
+        check: "cluster",
+        severity: Critical,
+        condition: "A manager's writes to the cluster state wait for disk space",
+        remedy: "Free space in the data directory",
+        source: Source::Node,
+    }
+    FrequentElections = "frequent-elections" {
+        check: "cluster",
+        severity: Warning,
+        condition: "A manager has seen more than three elections in 15 minutes",
+        remedy: "Check the managers' load, disks and network",
+        source: Source::Node,
+    }
+    CorruptCache = "corrupt-cache" {
+        check: "cluster",
+        severity: Warning,
+        condition: "A node has set a corrupt cache aside",
+        remedy: "Check the disk, then delete the file",
+        source: Source::Node,
+    }
+    InodesLow = "inodes-low" {
+        check: "disk",
+        severity: Warning,
+        condition: "The disk of the daemon or of its engine has used 90% of its inodes. Critical at 98%",
+        remedy: "Delete unneeded files. `du --inodes -x DIRECTORY` shows where they are",
+        source: Source::Node,
+    }
+    IpForwardingOff = "ip-forwarding-off" {
+        check: "kernel",
+        severity: Critical,
+        condition: "IP forwarding is off on a node with a Docker Engine",
+        remedy: "Run `sysctl -w net.ipv4.ip_forward=1`, and remove the setting that turns it off from \
+                 /etc/sysctl.d",
+        source: Source::Node,
+        delay: Duration::from_secs(30),
+    }
+    ConntrackFull = "conntrack-full" {
+        check: "kernel",
+        severity: Warning,
+        condition: "A node's connection tracking table is 90% full",
+        remedy: "Raise the sysctl net.netfilter.nf_conntrack_max",
+        source: Source::Node,
+        delay: Duration::from_secs(30),
+    }
+    OverlayFailed = "overlay-failed" {
+        check: "networking",
+        severity: Critical,
+        condition: "A node cannot set up overlay networks",
+        remedy: "Fix the cause that the message names. The node retries by itself",
+        source: Source::Node,
+        delay: Duration::from_secs(15),
+    }
+    DnsFailed = "dns-failed" {
+        check: "networking",
+        severity: Critical,
+        condition: "A node's DNS server cannot listen on an address",
+        remedy: "Fix the cause that the message names. The node retries by itself",
+        source: Source::Node,
+        delay: Duration::from_secs(15),
+    }
+    ClientsRefused = "clients-refused" {
+        check: "networking",
+        severity: Warning,
+        condition: "Some clients, such as those with IPv6, cannot reach any published port of a node",
+        remedy: "Fix the cause that the message names, if these clients need access",
+        source: Source::Node,
+    }
+    NodeCertificateOverdue = "node-certificate-overdue" {
+        check: "certificates",
+        severity: Critical,
+        condition: "A node's certificate was not renewed on time, or has expired",
+        remedy: "Check this host's clock, and start the managers. Unless the node was removed, it renews its \
+                 certificate once they have a leader",
+        source: Source::Node,
+        delay: Duration::from_secs(45),
+    }
+    TlsFileExpiring = "tls-file-expiring" {
+        check: "certificates",
+        severity: Warning,
+        condition: "A certificate in a daemon's configuration, such as `api-cert`, expires within 30 days. \
+                    Critical if it has expired or cannot be read",
+        remedy: "Replace the file and restart the daemon",
+        source: Source::Node,
+    }
+    BackupFailed = "backup-failed" {
+        check: "backups",
+        severity: Critical,
+        condition: "A manager's last backup failed",
+        remedy: "Make the backup directory writable and free space in it, then run `shoal backup create`",
+        source: Source::Node,
+    }
+    BackupOverdue = "backup-overdue" {
+        check: "backups",
+        severity: Warning,
+        condition: "A manager's last backup is three intervals old or, without automatic backups, a week",
+        remedy: "Run `shoal backup create`, and read the daemon's log if it fails",
+        source: Source::Node,
+        delay: Duration::from_secs(60),
+    }
+
+    // Services and containers.
+    ServiceDown = "service-down" {
+        check: "services",
+        severity: Critical,
+        condition: "A service has no running task",
+        remedy: "Run `shoal service ps SERVICE` and `shoal service explain SERVICE` for the reasons",
+        form: Form::Predicate,
+        released_key: Some("{subject}"),
+    }
+    ServiceDegraded = "service-degraded" {
+        check: "services",
+        severity: Warning,
+        condition: "A service has fewer running tasks than it should. A notice during an update",
+        remedy: "Run `shoal service ps SERVICE` and `shoal service explain SERVICE` for the reasons",
+        form: Form::Predicate,
+        released_key: Some("{subject}"),
+    }
+    ServiceStarting = "service-starting" {
+        check: "services",
+        severity: Warning,
+        condition: "The missing tasks of a service are starting, and none has failed. Critical if no task \
+                    runs, and a notice during an update",
+        remedy: "If this persists, run `shoal service explain SERVICE`",
+        form: Form::Predicate,
+        delay: Duration::from_secs(300),
+        released_key: Some("{subject}"),
+    }
+    VolumeUnavailable = "volume-unavailable" {
+        check: "services",
+        severity: Critical,
+        condition: "A service's tasks cannot start, because the data of their volume is missing or wrong",
+        remedy: "Run `shoal volume inspect VOLUME`, and follow its advice",
+        form: Form::Predicate,
+        released_key: Some("{subject}"),
+    }
+    JobFailed = "job-failed" {
+        check: "services",
+        severity: Warning,
+        condition: "A task of a job has failed",
+        remedy: "Read its output with `shoal service logs SERVICE`",
+        form: Form::Predicate,
+        released_key: Some("{subject}"),
+    }
+    UpdateFailed = "update-failed" {
+        check: "services",
+        severity: Critical,
+        condition: "An update has failed, and is paused or being rolled back",
+        remedy: "Deploy a working revision, or run `shoal service rollback SERVICE`",
+        delay: Duration::ZERO,
+        is_event: true,
+        released_key: Some("{subject}-update"),
+    }
+    UpdateRolledBack = "update-rolled-back" {
+        check: "services",
+        severity: Notice,
+        condition: "The last update has failed, and was rolled back",
+        remedy: "Fix the cause, and deploy again",
+        delay: Duration::ZERO,
+        is_event: true,
+        released_key: Some("{subject}-update"),
+    }
+    UpdateUnplaced = "update-unplaced" {
+        check: "services",
+        severity: Notice,
+        condition: "An update finds no node for a new task",
+        remedy: "Run `shoal service explain SERVICE` for the reasons",
+        form: Form::Predicate,
+    }
+    UpdateAwaitsPromotion = "update-awaits-promotion" {
+        check: "services",
+        severity: Notice,
+        condition: "A canary or blue-green update waits for its promotion",
+        remedy: "Promote the update, or roll it back",
+        form: Form::Predicate,
+    }
+    PortUnavailable = "port-unavailable" {
+        check: "networking",
+        severity: Warning,
+        condition: "A node cannot serve a published port. Critical if no node can",
+        remedy: "Stop the program that uses the port, or publish another port",
+        source: Source::Metrics,
+        form: Form::Predicate,
+        released_key: Some("{subject}-ports"),
+    }
+    MemoryGrowing = "memory-growing" {
+        check: "trends",
+        severity: Warning,
+        condition: "A task's memory use will reach its limit within a week",
+        remedy: "Fix the leak, raise the limit, or set the label shoal.heal.memory",
+        source: Source::Metrics,
+        released_key: Some("{instance}-memory"),
+    }
+    RestartLoop = "restart-loop" {
+        check: "trends",
+        severity: Warning,
+        condition: "A service keeps restarting more than three times an hour",
+        remedy: "Read its output with `shoal service logs SERVICE`",
+        source: Source::Metrics,
+        released_key: Some("{subject}-restarts"),
+    }
+    ConnectionsRefused = "connections-refused" {
+        check: "trends",
+        severity: Warning,
+        condition: "A service has refused connections for more than 5 minutes",
+        remedy: "Check that its tasks are running and listen on the target port",
+        source: Source::Metrics,
+        released_key: Some("{subject}-refused"),
+    }
+    ContainerWaiting = "container-waiting" {
+        check: "services",
+        severity: Warning,
+        condition: "A cluster container waits for a node",
+        remedy: "Make a suitable node available, or remove the container",
+        form: Form::Predicate,
+        released_key: Some("{subject}"),
+    }
+
+    // The ingress.
+    NoIngressNode = "no-ingress-node" {
+        check: "ingress",
+        severity: Critical,
+        condition: "The ingress is enabled, but no node serves it",
+        remedy: "Remove the label shoal.ingress=false from a node",
+    }
+    IngressPortUnavailable = "ingress-port-unavailable" {
+        check: "ingress",
+        severity: Critical,
+        condition: "A node cannot serve a port of the ingress",
+        remedy: "Stop the program that uses the port",
+        source: Source::Metrics,
+        form: Form::Predicate,
+        released_key: Some("{subject}-ingress"),
+    }
+    RouteInvalid = "route-invalid" {
+        check: "routes",
+        severity: Critical,
+        condition: "A route rejects its requests",
+        remedy: "Run `shoal route ls`, and correct the route",
+        form: Form::Predicate,
+        released_key: Some("{subject}-route-{instance}"),
+    }
+    CertificateFailing = "certificate-failing" {
+        check: "https",
+        severity: Warning,
+        condition: "The renewal of a certificate has failed or needs an operator. Critical if the \
+                    certificate is missing or about to expire",
+        remedy: "Remove the cause, then run `shoal certificate renew NAME`",
+        released_key: Some("certificate-{subject}"),
+    }
+
+    // Volume protection.
+    VolumesUnprotected = "volumes-unprotected" {
+        check: "volumes",
+        severity: Warning,
+        condition: "A pinned volume has no replica and no backup",
+        remedy: "Add the label shoal.volume.backup or shoal.volume.replicas to their services, or list them \
+                 in shoal.volume.disposable",
+        delay: Duration::from_secs(300),
+    }
+    VolumeUnsupported = "volume-unsupported" {
+        check: "volumes",
+        severity: Critical,
+        condition: "A protected service mounts a volume that cannot be copied",
+        remedy: "Use a local volume, or list this one in the label shoal.volume.disposable",
+        released_key: Some("volume-{subject}-unsupported"),
+    }
+    VolumeBackupFailing = "volume-backup-failing" {
+        check: "volumes",
+        severity: Warning,
+        condition: "The last backup of a volume failed. Critical if the newest one is too old, or there is \
+                    no destination",
+        remedy: "Run `shoal backup destination inspect`, and fix the cause",
+        released_key: Some("volume-{subject}-backup"),
+    }
+    ReplicaFailing = "replica-failing" {
+        check: "volumes",
+        severity: Warning,
+        condition: "The last update of a replica failed. Critical if the replica is too old",
+        remedy: "Run `shoal volume replicas`, and fix the cause",
+        released_key: Some("volume-{subject}-replica-{instance}"),
+    }
+    ReplicaImageMissing = "replica-image-missing" {
+        check: "volumes",
+        severity: Warning,
+        condition: "The node of a replica cannot fetch a service's image",
+        remedy: "Run `shoal volume replicas`, and fix the cause",
+        released_key: Some("volume-{subject}-images-{instance}"),
+    }
+    ReplicasMissing = "replicas-missing" {
+        check: "volumes",
+        severity: Warning,
+        condition: "Too few nodes can hold the replicas of a volume. Critical if none can",
+        remedy: "Add or activate a suitable node, or lower shoal.volume.replicas",
+        released_key: Some("volume-{subject}-replicas"),
+    }
+    PromotionBlocked = "promotion-blocked" {
+        check: "volumes",
+        severity: Warning,
+        condition: "A replica cannot be promoted automatically, because a task may keep writing to the \
+                    volume",
+        remedy: "Make every service that writes to the volume run at most once",
+        released_key: Some("volume-{subject}-promotion"),
+    }
+    TakeoverFailed = "takeover-failed" {
+        check: "volumes",
+        severity: Critical,
+        condition: "A promotion or a restore fails to replace a volume's data",
+        remedy: "Run `shoal volume replicas`, and fix the cause",
+        released_key: Some("volume-{subject}-takeover"),
+    }
+    UploadFailing = "upload-failing" {
+        check: "volumes",
+        severity: Warning,
+        condition: "The last upload of the cluster's backup failed. Critical if the newest one is too old",
+        remedy: "Run `shoal backup destination inspect`, and fix the cause",
+        released_key: Some("volume--upload"),
+    }
+    VerificationFailing = "verification-failing" {
+        check: "volumes",
+        severity: Critical,
+        condition: "The verification of the backup destination has failed or is overdue",
+        remedy: "Run `shoal backup destination inspect`, and fix the cause",
+        released_key: Some("volume--verification"),
+    }
+}
