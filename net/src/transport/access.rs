@@ -41,6 +41,7 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         | Kind::ImageContent
         | Kind::Stopping
         | Kind::Metrics
+        | Kind::Problems
         | Kind::Wake
         | Kind::Gossip
         | Kind::Probe
@@ -106,7 +107,7 @@ pub(crate) const CALL_RATE_WINDOW: Duration = Duration::from_secs(10);
 #[must_use]
 pub const fn calls_max(kind: Kind) -> Option<usize> {
     match kind {
-        Kind::Renew | Kind::Stopping | Kind::Restarting | Kind::Metrics => Some(20),
+        Kind::Renew | Kind::Stopping | Kind::Restarting | Kind::Metrics | Kind::Problems => Some(20),
         // Each call reads all services and tasks, or runs the host's firewall tools.
         Kind::ImagesInUse | Kind::Diagnose => Some(20),
         // Each stream carries many requests, which managers limit per client.

@@ -168,6 +168,7 @@ pub(crate) const fn is_stream(kind: Kind) -> bool {
         | Kind::Restarting
         | Kind::Input
         | Kind::Metrics
+        | Kind::Problems
         | Kind::Wake
         | Kind::ContainerRecords
         | Kind::Gossip

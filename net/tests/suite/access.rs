@@ -71,6 +71,7 @@ fn may(role: Role, kind: Kind) -> bool {
         | Kind::Stopping
         | Kind::Restarting
         | Kind::Metrics
+        | Kind::Problems
         | Kind::Wake
         | Kind::Probe
         | Kind::PeerStatus
@@ -100,7 +101,7 @@ pub async fn each_role_can_send_only_allowed_kinds(test_net: Arc<dyn TestNetwork
             if result.is_ok() { allowed += 1 } else { denied += 1 }
         }
     }
-    assert_eq!((allowed, denied), (22 + 38, 2 * Kind::ALL.len() - 60));
+    assert_eq!((allowed, denied), (23 + 39, 2 * Kind::ALL.len() - 62));
 }
 
 pub async fn call_rate_limit_is_per_node_and_kind(test_net: Arc<dyn TestNetwork>) {

@@ -139,6 +139,9 @@ kinds! {
     Input = 54 in Dispatch,
     /// `v1::NodeMetrics` → `()`. Reports a node's metrics to each manager.
     Metrics = 56 in Dispatch,
+    /// `v1::ProblemReport` → `()`. Reports a node's own problems to each manager of version 0.4 or
+    /// later.
+    Problems = 118 in Dispatch,
     /// `v1::WakeRequest` → `v1::WakeResponse`. Wakes a service that is scaled to zero. Served only
     /// by the leader.
     Wake = 57 in Dispatch,

@@ -5,8 +5,8 @@
 //!   containers.
 //! - [`mesh`], [`overlay`], [`dns`] and [`feed`]: the routing mesh, overlay networks and service
 //!   discovery.
-//! - [`metrics`], [`alerts`], [`port_errors`] and [`doctor`]: measurements, and the problems that
-//!   they reveal.
+//! - [`metrics`], [`alerts`] and [`port_errors`]: measurements, and the faults that they reveal.
+//! - [`problems`] and [`doctor`]: a node's periodic checks of itself, and its probes on request.
 //! - [`logs`]: searches of the logs that nodes retain.
 //! - [`node_lifecycle`]: promotion, demotion and certificate renewal.
 
@@ -26,4 +26,5 @@ pub mod metrics_cache;
 pub mod node_lifecycle;
 pub mod overlay;
 pub mod port_errors;
+pub mod problems;
 pub mod task;

@@ -1,4 +1,5 @@
-//! A manager's cache of the latest metrics from each node, and their aggregation per service.
+//! A manager's cache of the latest metrics and problems of each node, and the aggregation of the
+//! metrics per service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,6 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use shoal_faults::{Bug, is_injected};
 use shoal_model::labels::SILENCE;
+use shoal_model::problems::Problem;
 use shoal_model::{
     AlertKind, Metric, NodeId, NodeState, Role, ServiceId, Task, TaskId, TaskState, Timestamp,
 };
@@ -15,6 +17,7 @@ use shoal_state::store::State;
 use crate::alerts::{Alert, AlertId};
 use crate::metrics::{SAMPLE_INTERVAL, Sample, Subject};
 use crate::port_errors::{INGRESS_NAME, PortError, PortProblem};
+use crate::problems::ProblemReport;
 
 /// Maximum number of entries in each list of a report: tasks, service traffic and alerts.
 pub const REPORT_ITEMS_MAX: usize = 2_000;
@@ -66,6 +69,14 @@ impl NodeMetrics {
 #[derive(Debug, Clone, Default)]
 pub struct MetricsCache {
     nodes: BTreeMap<NodeId, (Timestamp, Arc<NodeMetrics>)>,
+    problems: BTreeMap<NodeId, NodeProblems>,
+}
+
+/// The problems in a node's latest report.
+#[derive(Debug, Clone)]
+struct NodeProblems {
+    received_at: Timestamp,
+    problems: Arc<[Problem]>,
 }
 
 /// Accumulates metrics across nodes and tasks.
@@ -165,9 +176,22 @@ impl MetricsCache {
         is_taken
     }
 
+    /// Replaces a node's problems with the part of `report` that it may send.
+    pub fn take_problems(&mut self, node: NodeId, report: ProblemReport, now: Timestamp) {
+        self.problems
+            .insert(node, NodeProblems { received_at: now, problems: report.into_problems().into() });
+    }
+
+    /// Returns the problems that a node has found in itself, or `None` if it has no current report.
+    #[must_use]
+    pub fn problems(&self, node: NodeId) -> Option<&[Problem]> {
+        self.problems.get(&node).map(|report| &*report.problems)
+    }
+
     /// Removes expired reports.
     pub fn forget(&mut self, now: Timestamp) {
         self.nodes.retain(|_, (at, _)| now.since(*at) < REPORT_TTL);
+        self.problems.retain(|_, report| now.since(report.received_at) < REPORT_TTL);
     }
 
     #[must_use]

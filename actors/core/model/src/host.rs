@@ -1,15 +1,18 @@
 //! The disks and the engine of a host. The daemon checks them, and so does the CLI while the daemon
 //! is down.
 
+use crate::problems::{Problem, ProblemKind, Severity};
 use crate::units::format_size;
 
 const ENGINE_VERSION_MIN: (u32, u32) = (20, 10);
-const DISK_WARNING_PERCENT: u8 = 90;
-const DISK_ERROR_PERCENT: u8 = 98;
+/// The usage from which a disk is a problem, in every output.
+const DISK_FULL_PERCENT: u8 = 90;
+/// The usage from which that problem is critical.
+const DISK_CRITICAL_PERCENT: u8 = 98;
 /// A cleanup continues until the disk usage is this many percentage points below the threshold.
 const MARGIN_PERCENT: u8 = 5;
 
-/// A failed check of `shoal doctor`.
+/// A failed check of `shoal doctor`: a [`Problem`] of the host, or the result of a probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
     /// Whether the node does not work correctly. Otherwise, the fault is a warning.
@@ -28,6 +31,27 @@ impl Fault {
             remedy: "Start Docker (systemctl start docker). If it is running, restart containerd and Docker"
                 .to_owned(),
         }
+    }
+}
+
+impl From<Problem> for Fault {
+    fn from(problem: Problem) -> Self {
+        Self {
+            is_error: problem.severity == Severity::Critical,
+            remedy: problem.remedy().to_owned(),
+            message: problem.cause,
+        }
+    }
+}
+
+/// Returns the severity of a disk that has used this share of its space or inodes, or `None` if it
+/// has enough left.
+#[must_use]
+pub fn disk_severity(used_percent: u8) -> Option<Severity> {
+    match used_percent {
+        DISK_CRITICAL_PERCENT.. => Some(Severity::Critical),
+        DISK_FULL_PERCENT.. => Some(Severity::Warning),
+        _ => None,
     }
 }
 
@@ -86,27 +110,28 @@ impl Disk {
         }
     }
 
-    /// Reports a lack of space or inodes. A disk that cannot be measured has no fault, because the
+    /// Reports a lack of space or inodes. A disk that cannot be measured has no problem, because the
     /// engine may run in a virtual machine, or the user may lack permission.
     #[must_use]
-    pub fn faults(&self) -> Vec<Fault> {
+    pub fn problems(&self) -> Vec<Problem> {
         let Ok(space) = &self.space else { return Vec::new() };
-        let fault = |percent, message, remedy| {
-            (percent >= DISK_WARNING_PERCENT).then_some(Fault {
-                is_error: percent >= DISK_ERROR_PERCENT,
-                message,
-                remedy,
-            })
-        };
+        let path = &self.path;
+        let mut problems = Vec::new();
 
-        let remedy = "Free space or enlarge the disk. `docker system df` shows what the engine uses";
-        let of_bytes = fault(space.used_percent(), self.summary(), remedy.to_owned());
+        if let Some(severity) = disk_severity(space.used_percent()) {
+            problems.push(Problem::local(ProblemKind::DiskFull, self.summary()).with_severity(severity));
+        }
 
         let inodes = space.used_inodes_percent();
-        let remedy = format!("Delete unneeded files. `du --inodes -x {}` shows where they are", self.path);
-        let of_inodes = fault(inodes, format!("{} uses {inodes}% of its inodes", self.path), remedy);
+        if let Some(severity) = disk_severity(inodes) {
+            let cause = format!("{path} uses {inodes}% of its inodes");
+            let remedy = format!("Delete unneeded files. `du --inodes -x {path}` shows where they are");
+            problems.push(
+                Problem::local(ProblemKind::InodesLow, cause).with_severity(severity).with_remedy(remedy),
+            );
+        }
 
-        of_bytes.into_iter().chain(of_inodes).collect()
+        problems
     }
 }
 

@@ -1,4 +1,4 @@
-//! Samples of notifications and log searches.
+//! Samples of notifications, problem reports and log searches.
 
 use shoal_agent::logs::{LogBatch, LogLine, LogQuery, LogSource, LogStream, TenantLogs};
 use shoal_state::notifications::{Subject, *};
@@ -59,6 +59,12 @@ pub(crate) fn notifications() -> Vec<u8> {
         Record::Revision(ServiceId::from_u128(1), 2, Arc::default()),
     );
     bytes(&(writes.map(Write::from), changes, records.map(Record::Notification), variants))
+}
+
+pub(crate) fn problem_report() -> Vec<u8> {
+    let problem =
+        ReportedProblem { kind: "k".into(), instance: "i".into(), is_critical: true, cause: "c".into() };
+    bytes(&ProblemReport { problems: vec![problem] })
 }
 
 pub(crate) fn log_search() -> Vec<u8> {

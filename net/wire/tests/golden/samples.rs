@@ -205,6 +205,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("ingress", ingress::ingress()),
         ("volume protection", protection::protection()),
         ("notifications", notifications::notifications()),
+        ("problem report", notifications::problem_report()),
         ("log search", notifications::log_search()),
         ("feed", feed()),
         ("key-value store", key_value_store()),

@@ -122,7 +122,7 @@ pub(super) fn mtu(host: &HostFacts, peers: &[PeerFacts]) -> Vec<Finding> {
 
 pub(super) fn disks(disks: &[Disk]) -> Vec<Finding> {
     let mut check = Check::new("disk");
-    for fault in disks.iter().flat_map(Disk::faults) {
+    for fault in disks.iter().flat_map(Disk::problems).map(Fault::from) {
         check.add(fault);
     }
 

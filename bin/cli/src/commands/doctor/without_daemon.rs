@@ -117,7 +117,7 @@ async fn check_host(config: &NodeConfig) -> Vec<Finding> {
 
     let engine_dir = engine.and_then(Result::ok).map(|details| details.docker_root_dir);
     let disks = shoal_config::disks(&config.data_dir, engine_dir.as_deref());
-    let faults: Vec<_> = disks.iter().flat_map(Disk::faults).collect();
+    let faults: Vec<_> = disks.iter().flat_map(Disk::problems).map(Fault::from).collect();
     let status = if disks.iter().any(|disk| disk.space.is_ok()) { "ok" } else { "skipped" };
     let summary = Vec::from_iter(disks.iter().map(Disk::summary)).join(", ");
     findings.extend(results("disk", &faults, status, &summary));
