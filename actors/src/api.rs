@@ -11,10 +11,13 @@ use shoal_agent::doctor::NodeReport;
 use shoal_agent::logs::LogQuery;
 use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
+use shoal_control::problems::problems;
 use shoal_model::grants::Grants;
+use shoal_model::problems::Problem;
 use shoal_model::{
     Attachment, AttachmentId, Availability, ClusterContainer, ClusterId, ClusterSpec, ClusterVolume,
-    CreateRequest, EngineImage, FoundCopy, Network, NetworkId, NodeDescription, NodeId, ServiceId, UnlockKey,
+    CreateRequest, EngineImage, FoundCopy, Network, NetworkId, NodeDescription, NodeId, ServiceId, Timestamp,
+    UnlockKey,
 };
 use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
@@ -191,6 +194,12 @@ pub trait NodeApi: ContainerApi + EngineApi + PeeringApi + BackupApi + Monitorin
     async fn propose(&self, command: Command) -> Result<u64, ApiError>;
     /// Subscribes to future state changes, for as long as this node stays a manager.
     fn events(&self) -> Result<EventStream, ApiError>;
+
+    /// Returns the problems in `state`, which this API has returned, most severe first. Needs no
+    /// leader.
+    fn problems(&self, state: &State, now: Timestamp) -> Vec<Problem> {
+        problems(state, self.leader(), &self.node_metrics(), self.local().node_id, now)
+    }
 
     fn leader(&self) -> Option<NodeId>;
     /// Returns the managers that the leader (or this node) reached recently, for `node ls`.

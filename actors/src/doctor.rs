@@ -88,7 +88,7 @@ impl Doctor {
         };
         let overlays = self.member.as_ref().map(|member| member.overlays()).unwrap_or_default();
         let (findings, others) = tokio::join!(biased; Box::pin(self.findings(overlays)), Box::pin(others));
-        [NodeReport { name: self.hostname.clone(), findings }].into_iter().chain(others).collect()
+        [NodeReport { id: self.local.node_id, name: self.hostname.clone(), findings }].into_iter().chain(others).collect()
     }
 
     /// Runs every check on this node.
@@ -318,7 +318,7 @@ impl MemberDoctor {
         deadline: Instant,
     ) -> NodeReport {
         if let Some(findings) = stale {
-            return NodeReport { name, findings };
+            return NodeReport { id: Some(id), name, findings };
         }
         let request = async {
             let addr = addr.ok_or_else(|| CallError::Unreachable("its address is unknown".to_owned()))?;
@@ -337,6 +337,6 @@ impl MemberDoctor {
             Ok(Err(error)) => doctor::unchecked(Status::Error, &error.to_string()),
             Err(_) => doctor::unchecked(Status::Warning, "the time for checking the cluster ran out"),
         };
-        NodeReport { name, findings }
+        NodeReport { id: Some(id), name, findings }
     }
 }

@@ -5,14 +5,18 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use hyper::Uri;
 use hyper::header::HeaderValue;
+use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
 use lettre::transport::smtp::authentication::Credentials;
+use lettre::transport::smtp::extension::ClientId;
 use lettre::{AsyncSmtpTransport, AsyncTransport as _, Tokio1Executor};
 use ring::hmac;
 use serde_json::{Value, json};
 use shoal_actors::leader::autoscaler::Destinations;
-use shoal_actors::leader::notifier::SendMessage;
+use shoal_actors::leader::notifier::{SendError, SendMessage};
+use shoal_agent::logs::LogLine;
 use shoal_control::notify::{Item, Message};
+use shoal_model::problems::ProblemKind;
 use shoal_state::notifications::{Channel, Level, Subject, Target};
 
 use crate::http_client::{self, get, post, rejection, user_info};
@@ -27,30 +31,63 @@ pub(crate) fn send_message() -> SendMessage {
     })
 }
 
-async fn send(target: &Target, message: &Message, destinations: Destinations) -> Result<(), String> {
-    let (url, secret) = (String::from_utf8_lossy(&target.url.0), String::from_utf8_lossy(&target.secret.0));
-    let (content_type, body, headers) = match &target.channel {
-        Channel::Heartbeat => return get(&url, destinations).await.map(drop),
-        Channel::Email { from, to } => return Box::pin(send_email(&url, &secret, (from, to), message)).await,
-        Channel::Slack => (JSON, json!({"text": chat_text(message)}).to_string(), Vec::new()),
-        Channel::Ntfy => ("text/plain; charset=utf-8", message.text(), ntfy_headers(message, &secret)),
-        Channel::Webhook => {
-            let body = webhook_body(message).to_string();
-            let id = message.items.last().map(|item| item.id.clone()).unwrap_or_default();
-            let seconds = (shoal_api::extension::now().0 / 1000).to_string();
-            let signature =
-                (!secret.is_empty()).then(|| ("webhook-signature", sign(&secret, &id, &seconds, &body)));
-            let headers = [("webhook-id", id), ("webhook-timestamp", seconds)].into_iter().chain(signature);
-            (JSON, body, headers.collect())
+/// The content of a POST request.
+struct Post {
+    content_type: &'static str,
+    body: String,
+    headers: Vec<Header>,
+}
+
+struct Header {
+    name: &'static str,
+    value: String,
+}
+
+fn http_error(cause: String) -> SendError {
+    SendError::Http { cause }
+}
+
+fn email_error(cause: impl ToString) -> SendError {
+    SendError::Email { cause: cause.to_string() }
+}
+
+async fn send(target: &Target, message: &Message, destinations: Destinations) -> Result<(), SendError> {
+    let url = String::from_utf8_lossy(&target.url.0);
+    let secret = String::from_utf8_lossy(&target.secret.0);
+
+    let content = match &target.channel {
+        Channel::Heartbeat => return get(&url, destinations).await.map(drop).map_err(http_error),
+        Channel::Email { from, to } => {
+            let email = compose_email(from, to, message)?;
+            return Box::pin(submit_email(&url, &secret, email)).await;
         }
+        Channel::Slack => slack_post(message),
+        Channel::Ntfy => ntfy_post(message, &secret),
+        Channel::Webhook => webhook_post(message, &secret),
     };
-    let mut request = post(&url, content_type, body)?;
-    for (name, value) in headers {
-        let value =
-            HeaderValue::try_from(value).map_err(|_| format!("invalid value for the header {name}"))?;
+
+    let mut request = post(&url, content.content_type, content.body).map_err(http_error)?;
+    for Header { name, value } in content.headers {
+        let value = HeaderValue::try_from(value).map_err(|_| SendError::InvalidHeader { name })?;
         request.headers_mut().insert(name, value);
     }
-    rejection(&http_client::send(request, destinations, None).await?).map_or(Ok(()), Err)
+
+    let response = http_client::send(request, destinations, None).await.map_err(http_error)?;
+    rejection(&response).map_or(Ok(()), |cause| Err(http_error(cause)))
+}
+
+fn webhook_post(message: &Message, secret: &str) -> Post {
+    let body = webhook_body(message).to_string();
+    let seconds = (shoal_api::extension::now().0 / 1000).to_string();
+
+    let mut headers = Vec::new();
+    if !secret.is_empty() {
+        headers.push(Header { name: "webhook-signature", value: sign(secret, &message.id, &seconds, &body) });
+    }
+    headers.push(Header { name: "webhook-id", value: message.id.clone() });
+    headers.push(Header { name: "webhook-timestamp", value: seconds });
+
+    Post { content_type: JSON, body, headers }
 }
 
 /// Computes the signature of [Standard Webhooks](https://www.standardwebhooks.com).
@@ -60,24 +97,43 @@ fn sign(secret: &str, id: &str, seconds: &str, body: &str) -> String {
     format!("v1,{}", BASE64_STANDARD.encode(hmac::sign(&key, format!("{id}.{seconds}.{body}").as_bytes())))
 }
 
-fn webhook_body(message: &Message) -> Value {
-    let event = |Item { id, notice, link, log }: &Item| {
-        let (kind, name) = match &notice.subject {
-            Subject::Cluster => ("cluster", &message.cluster),
-            Subject::Node(name) => ("node", name),
-            Subject::Service(name, _) => ("service", name),
-            Subject::Container(name) => ("container", name),
-        };
-        let log =
-            log.iter().map(|it| json!({"Stream": it.stream.as_str(), "Text": format!("{:.1000}", it.text)}));
-        json!({
-            "ID": id, "Level": notice.level.as_str(), "Problem": notice.key, "Kind": kind, "Name": name,
-            "At": shoal_api::time_text(notice.at), "Text": notice.text, "Link": link,
-            "Log": log.collect::<Vec<_>>(),
-        })
-    };
-    let events: Vec<_> = message.items.iter().map(event).collect();
+pub(crate) fn webhook_body(message: &Message) -> Value {
+    let events: Vec<_> = message.items.iter().map(|item| webhook_event(&message.cluster, item)).collect();
     json!({"Cluster": message.cluster, "Title": message.title(), "Events": events, "Dropped": message.dropped})
+}
+
+fn webhook_event(cluster: &str, item: &Item) -> Value {
+    let notice = &item.notice;
+    let (kind, name) = match &notice.subject {
+        Subject::Cluster => ("cluster", cluster),
+        Subject::Node(name) => ("node", name.as_str()),
+        Subject::Service(name, _) => ("service", name.as_str()),
+        Subject::Container(name) => ("container", name.as_str()),
+    };
+
+    let line =
+        |line: &LogLine| json!({"Stream": line.stream.as_str(), "Text": format!("{:.1000}", line.text)});
+    let log: Vec<_> = item.log.iter().map(line).collect();
+    let summarized: Vec<_> = item.summarized.iter().map(|event| webhook_event(cluster, event)).collect();
+
+    json!({
+        "ID": item.id,
+        "Level": notice.level.as_str(),
+        "Problem": notice.key,
+        "ProblemKind": item.kind.map(ProblemKind::name).unwrap_or_default(),
+        "Kind": kind,
+        "Name": name,
+        "At": shoal_api::time_text(notice.at),
+        "Text": notice.text,
+        "Remedy": item.remedy().unwrap_or_default(),
+        "Link": item.link,
+        "Log": log,
+        "Summarized": summarized,
+    })
+}
+
+fn slack_post(message: &Message) -> Post {
+    Post { content_type: JSON, body: json!({"text": chat_text(message)}).to_string(), headers: Vec::new() }
 }
 
 /// Escapes the markup with which a container's output could mention users or forge links.
@@ -86,41 +142,56 @@ fn chat_text(message: &Message) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('@', "@\u{200b}")
 }
 
-fn ntfy_headers(message: &Message, token: &str) -> Vec<(&'static str, String)> {
-    let Some(Item { notice, link, .. }) = message.main_item() else { return Vec::new() };
-    let title = message.title().replace(|it: char| !it.is_ascii(), "-");
-    let priority = if notice.level == Level::Critical { "high" } else { "default" };
-    let token = if token.is_empty() { String::new() } else { format!("Bearer {token}") };
-    let headers =
-        [("title", title), ("priority", priority.into()), ("click", link.clone()), ("authorization", token)];
-    headers.into_iter().filter(|(_, value)| !value.is_empty()).collect()
+fn ntfy_post(message: &Message, token: &str) -> Post {
+    let mut headers = Vec::new();
+
+    if let Some(Item { notice, link, .. }) = message.main_item() {
+        let priority = if notice.level == Level::Critical { "high" } else { "default" };
+        headers
+            .push(Header { name: "title", value: message.title().replace(|it: char| !it.is_ascii(), "-") });
+        headers.push(Header { name: "priority", value: priority.to_owned() });
+
+        if !link.is_empty() {
+            headers.push(Header { name: "click", value: link.clone() });
+        }
+    }
+
+    if !token.is_empty() {
+        headers.push(Header { name: "authorization", value: format!("Bearer {token}") });
+    }
+
+    Post { content_type: "text/plain; charset=utf-8", body: message.text(), headers }
 }
 
-async fn send_email(
-    url: &str,
-    password: &str,
-    (from, to): (&str, &[String]),
-    message: &Message,
-) -> Result<(), String> {
-    type Transport = AsyncSmtpTransport<Tokio1Executor>;
-    let mailbox = |text: &str| text.parse().map_err(|error| format!("invalid address {text:?}: {error}"));
+fn mailbox(address: &str) -> Result<Mailbox, SendError> {
+    let parsed = address.parse::<Mailbox>();
+    parsed
+        .map_err(|error| SendError::InvalidAddress { address: address.to_owned(), cause: error.to_string() })
+}
+
+fn compose_email(from: &str, to: &[String], message: &Message) -> Result<lettre::Message, SendError> {
     let mut email = lettre::Message::builder().from(mailbox(from)?).subject(message.title()).message_id(None);
     for address in to {
         email = email.to(mailbox(address)?);
     }
-    let email =
-        email.header(ContentType::TEXT_PLAIN).body(message.text()).map_err(|error| error.to_string())?;
-    let uri: Uri = url.parse().map_err(|_| "the URL is invalid")?;
+
+    email.header(ContentType::TEXT_PLAIN).body(message.text()).map_err(email_error)
+}
+
+async fn submit_email(url: &str, password: &str, email: lettre::Message) -> Result<(), SendError> {
+    type Transport = AsyncSmtpTransport<Tokio1Executor>;
+
+    let uri: Uri = url.parse().map_err(|_| SendError::InvalidUrl)?;
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-    let transport = match uri.scheme_str() {
-        Some("smtps") => Transport::relay(host),
-        Some("smtp+plain") => Ok(Transport::builder_dangerous(host)),
-        _ => Transport::starttls_relay(host),
+    let mut transport = match uri.scheme_str() {
+        Some("smtps") => Transport::relay(host).map_err(email_error)?,
+        Some("smtp+plain") => Transport::builder_dangerous(host),
+        _ => Transport::starttls_relay(host).map_err(email_error)?,
     };
-    let mut transport = transport.map_err(|error| error.to_string())?;
+
     // Strict relays refuse the default greeting, which is a loopback address.
     if let Some(name) = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()) {
-        transport = transport.hello_name(lettre::transport::smtp::extension::ClientId::Domain(name));
+        transport = transport.hello_name(ClientId::Domain(name));
     }
     if let Some(port) = uri.port_u16() {
         transport = transport.port(port);
@@ -128,7 +199,8 @@ async fn send_email(
     if let Some(user) = user_info(&uri) {
         transport = transport.credentials(Credentials::new(user, password.to_owned()));
     }
-    transport.build::<Tokio1Executor>().send(email).await.map(drop).map_err(|error| error.to_string())
+
+    transport.build::<Tokio1Executor>().send(email).await.map(drop).map_err(email_error)
 }
 
 #[cfg(test)]

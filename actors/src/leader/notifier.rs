@@ -8,15 +8,18 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use shoal_control::notify::{self, ANNOUNCE_AFTER, Message, Notifier, Pace, is_wanted, notice, resolution};
-use shoal_control::problems::problems;
+use shoal_control::notify::{
+    self, Attempt, Batch, Message, Notifier, Observation, Pace, is_wanted, notice, resolution,
+};
+use shoal_control::problems::{problems, undecided_keys};
+use shoal_model::problems::ProblemKind;
 use shoal_model::time_scale::TimeScale;
-use shoal_model::{Backoff, BoxFuture, NodeId};
+use shoal_model::{Backoff, BoxFuture, NodeId, Timestamp, sanitize_text};
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::runtime::timer_slots;
 use shoal_raft::RaftHandle;
 use shoal_state::notifications::{
-    Level, Notice, NotificationWrite, Outbox, OutboxChange, SERVICE_TARGET, Subject, Target,
+    Level, Notice, NotificationWrite, Outbox, OutboxChange, Subject, Target, labeled_service,
 };
 use shoal_state::store::{Command, State};
 use tokio::time::{sleep, sleep_until, timeout};
@@ -37,9 +40,91 @@ const QUORUM_RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::fro
 const QUORUM_ATTEMPTS_MAX: usize = 20;
 const ERROR_CHARS_MAX: usize = 200;
 
-/// Delivers one message. The error must not contain the target's URL or secret.
-pub type SendMessage =
-    Arc<dyn Fn(Arc<Target>, Message, Destinations) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+/// Why a message was not delivered. It never contains the target's URL or secret.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SendError {
+    #[error("the URL is invalid")]
+    InvalidUrl,
+    #[error("invalid value for the header {name}")]
+    InvalidHeader { name: &'static str },
+    #[error("invalid address {address:?}: {cause}")]
+    InvalidAddress { address: String, cause: String },
+    /// The request has failed, or the server has rejected it.
+    #[error("{cause}")]
+    Http { cause: String },
+    /// The email could not be composed or submitted.
+    #[error("{cause}")]
+    Email { cause: String },
+    #[error("no response within {} s", SEND_TIMEOUT.as_secs())]
+    Timeout,
+}
+
+impl SendError {
+    /// Returns the text for the state and the API. A server's part of it may be anything.
+    pub(crate) fn summary(&self) -> String {
+        format!("{:.ERROR_CHARS_MAX$}", sanitize_text(&self.to_string()))
+    }
+}
+
+/// Delivers one message.
+pub type SendMessage = Arc<
+    dyn Fn(Arc<Target>, Message, Destinations) -> BoxFuture<'static, Result<(), SendError>> + Send + Sync,
+>;
+
+/// A message that is due.
+struct Delivery {
+    target: Arc<Target>,
+    outbox: Arc<Outbox>,
+    batch: Batch,
+}
+
+/// The end of a [`Delivery`].
+struct Outcome {
+    /// The target's name.
+    target: String,
+    attempt: Attempt,
+}
+
+/// The leader's memory for one term.
+#[derive(Default)]
+struct Term {
+    notifier: Notifier,
+    paces: BTreeMap<String, Pace>,
+    /// The names of the targets to which a message is in flight.
+    busy: BTreeSet<String>,
+}
+
+impl Term {
+    /// Returns the messages that `sender` must send now, and marks their targets as busy.
+    fn start_deliveries(&mut self, state: &State, sender: NodeId, now: Timestamp) -> Vec<Delivery> {
+        let outboxes = &state.notifications().outboxes;
+        self.paces.retain(|name, _| outboxes.contains_key(name));
+
+        let mut deliveries = Vec::new();
+        if outboxes.is_empty() {
+            return deliveries;
+        }
+
+        for target in notify::targets(state) {
+            let Some(outbox) = outboxes.get(&target.name) else { continue };
+            let is_due = self.paces.entry(target.name.clone()).or_default().is_due(&target, outbox, now);
+            // The number of labels has no limit, and their targets must not delay the others.
+            let has_room = self.busy.len() < SENDS_MAX || labeled_service(&target.name).is_none();
+
+            if is_due && has_room && self.busy.insert(target.name.clone()) {
+                let batch = Batch::next(state, &target, outbox, sender, &self.notifier);
+                deliveries.push(Delivery { target, outbox: Arc::clone(outbox), batch });
+            }
+        }
+
+        deliveries
+    }
+
+    fn finish_delivery(&mut self, Outcome { target, attempt }: Outcome, now: Timestamp) {
+        self.busy.remove(&target);
+        self.paces.entry(target).or_default().record(attempt, now);
+    }
+}
 
 pub(crate) struct Notifications {
     pub(crate) node: NodeId,
@@ -59,44 +144,43 @@ impl Notifications {
     }
 
     /// Sends a test message to a target, which need not be stored.
-    pub(crate) async fn test(&self, target: Arc<Target>) -> Result<(), String> {
+    pub(crate) async fn test(&self, target: Arc<Target>) -> Result<(), SendError> {
         let text = format!("this is a test of the notification target {}", target.name);
         let test = notice(String::new(), Level::Info, Subject::Cluster, &text, (self.clock)());
         self.send_direct(&target, &[test]).await
     }
 
     async fn lead(&self, term: u64) {
-        let (mut notifier, mut paces) = (Notifier::default(), BTreeMap::<String, Pace>::new());
-        let (mut sending, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut memory = Term::default();
+        let mut sending = FuturesUnordered::new();
+
         loop {
-            let (state, now) = (self.raft.state(), (self.clock)());
-            let own = Some(self.node);
-            let find = || problems(&state, own, &self.node_metrics.cache(now), own, now);
-            join_all(notifier.decide(&state, find, now).into_iter().map(|write| self.commit(term, write)))
-                .await;
+            let now = (self.clock)();
             let state = self.raft.state();
-            let outboxes = &state.notifications().outboxes;
-            paces.retain(|name, _| outboxes.contains_key(name));
-            for target in if outboxes.is_empty() { Vec::new() } else { notify::targets(&state) } {
-                let Some(outbox) = outboxes.get(&target.name) else { continue };
-                let is_due = paces.entry(target.name.clone()).or_default().is_due(&target, outbox, now);
-                // The number of labels has no limit, and their targets must not delay the others.
-                let has_room = busy.len() < SENDS_MAX || !target.name.starts_with(SERVICE_TARGET);
-                if is_due && has_room && busy.insert(target.name.clone()) {
-                    sending.push(self.deliver(term, state.clone(), target, Arc::clone(outbox)));
-                }
+            let writes = memory.notifier.decide(&state, || self.observe(&state, now), now);
+            join_all(writes.into_iter().map(|write| self.commit(term, write))).await;
+
+            for delivery in memory.start_deliveries(&self.raft.state(), self.node, now) {
+                sending.push(self.deliver(term, delivery));
             }
+
             let next = timer_slots::next_second(self.time_scale);
             loop {
                 tokio::select! {
                     biased;
-                    Some((name, is_success)) = sending.next() => {
-                        busy.remove(&name);
-                        paces.entry(name).or_default().record(is_success, (self.clock)());
-                    }
+                    Some(outcome) = sending.next() => memory.finish_delivery(outcome, (self.clock)()),
                     () = sleep_until(next) => break,
                 }
             }
+        }
+    }
+
+    fn observe(&self, state: &State, now: Timestamp) -> Observation {
+        let cache = self.node_metrics.cache(now);
+        let own = Some(self.node);
+        Observation {
+            problems: problems(state, own, &cache, own, now),
+            undecided_keys: undecided_keys(state, &cache),
         }
     }
 
@@ -107,48 +191,60 @@ impl Notifications {
         result.inspect_err(|error| tracing::debug!(%error, "failed to update an outbox")).is_ok()
     }
 
-    /// Sends the next message of an outbox. Returns the target's name, and whether it has succeeded.
-    async fn deliver(
-        &self,
-        term: u64,
-        state: State,
-        target: Arc<Target>,
-        outbox: Arc<Outbox>,
-    ) -> (String, bool) {
-        let (mut message, last) = Message::next(&state, &target, self.node, &outbox);
-        let failures = message.items.iter_mut().filter_map(|item| Some((item.notice.task?, &mut item.log)));
-        let mut reads = Vec::new();
+    /// Sends a message, and commits the result.
+    async fn deliver(&self, term: u64, Delivery { target, outbox, batch }: Delivery) -> Outcome {
+        let delivered = Attempt::Delivered { has_infrastructure: batch.has_infrastructure() };
+        let Batch { mut message, last } = batch;
+
         // A filter may have rejected the previous attempt because of what a container has printed.
-        for (task, log) in failures.take(if outbox.error.is_some() { 0 } else { LOGS_MAX }) {
-            let state = &state;
-            reads.push(async move {
-                *log = last_lines(task, |query| self.logs.search(state.clone(), query)).await
-            });
+        if outbox.error.is_none() {
+            self.add_logs(&mut message).await;
         }
-        join_all(reads).await;
-        let write = |change| NotificationWrite::Outbox(target.name.clone(), outbox.id, change);
-        let is_success = match self.send(&target, message).await {
-            Ok(()) => self.commit(term, write(OutboxChange::Delivered(last))).await,
-            Err(error) if outbox.error.as_ref() == Some(&error) => false,
+
+        let attempt = match self.send(&target, message).await {
+            Ok(()) => {
+                let is_committed =
+                    self.commit(term, outbox.write(&target.name, OutboxChange::Delivered(last))).await;
+                if is_committed { delivered } else { Attempt::Failed }
+            }
             Err(error) => {
-                tracing::warn!(name = target.name, error, "failed to send a notification; retrying");
-                self.commit(term, write(OutboxChange::Failed(error))).await;
-                false
+                let error = error.summary();
+                if outbox.error.as_ref() != Some(&error) {
+                    tracing::warn!(name = target.name, error, "failed to send a notification; retrying");
+                    self.commit(term, outbox.write(&target.name, OutboxChange::Failed(error))).await;
+                }
+                Attempt::Failed
             }
         };
-        (target.name.clone(), is_success)
+
+        Outcome { target: target.name.clone(), attempt }
     }
 
-    async fn send(&self, target: &Arc<Target>, message: Message) -> Result<(), String> {
+    /// Adds the last lines of the failed tasks to the first events that have one.
+    async fn add_logs(&self, message: &mut Message) {
+        let state = &self.raft.state();
+
+        let mut reads = Vec::new();
+        for item in &mut message.items {
+            let Some(task) = item.notice.task.filter(|_| reads.len() < LOGS_MAX) else { continue };
+            reads.push(async move {
+                item.log = last_lines(task, |query| self.logs.search(state.clone(), query)).await;
+            });
+        }
+
+        join_all(reads).await;
+    }
+
+    async fn send(&self, target: &Arc<Target>, message: Message) -> Result<(), SendError> {
         // Only administrators add targets, but a deployer may have set a label.
-        let is_label = target.name.starts_with(SERVICE_TARGET);
+        let is_label = labeled_service(&target.name).is_some();
         let destinations = if is_label { Destinations::of(&self.raft.state()) } else { Destinations::Any };
-        let sent = timeout(SEND_TIMEOUT, (self.send)(Arc::clone(target), message, destinations)).await;
-        let sent = sent.unwrap_or_else(|_| Err(format!("no response within {} s", SEND_TIMEOUT.as_secs())));
-        sent.map_err(|error| format!("{:.ERROR_CHARS_MAX$}", shoal_model::sanitize_text(&error)))
+
+        let sending = (self.send)(Arc::clone(target), message, destinations);
+        timeout(SEND_TIMEOUT, sending).await.unwrap_or(Err(SendError::Timeout))
     }
 
-    async fn send_direct(&self, target: &Arc<Target>, notices: &[Notice]) -> Result<(), String> {
+    async fn send_direct(&self, target: &Arc<Target>, notices: &[Notice]) -> Result<(), SendError> {
         let message = Message::direct(&self.raft.state(), target, self.node, notices);
         self.send(target, message).await
     }
@@ -161,12 +257,15 @@ impl Notifications {
     }
 
     async fn watch_quorum(self: Arc<Self>, scope: Scope) {
+        let delay = self.time_scale.of(ProblemKind::NoLeader.declaration().delay);
+
         loop {
             self.until_leader(false).await;
             let at = (self.clock)();
-            if timeout(self.time_scale.of(ANNOUNCE_AFTER), self.until_leader(true)).await.is_ok() {
+            if timeout(delay, self.until_leader(true)).await.is_ok() {
                 continue;
             }
+
             let state = self.raft.state();
             let text = format!(
                 "manager {} has no contact with a majority of the managers: tasks keep running, but if the \
@@ -174,17 +273,22 @@ impl Notifications {
                 state.node(self.node).map(|node| node.name()).unwrap_or_default()
             );
             let lost = notice(format!("{}-quorum", self.node), Level::Critical, Subject::Cluster, &text, at);
+
             for target in state.notifications().targets.values() {
                 if is_wanted(target, lost.level, &lost.subject) {
                     scope.spawn(Arc::clone(&self).report_quorum(Arc::clone(target), lost.clone()));
                 }
             }
+
             self.until_leader(true).await;
         }
     }
 
+    /// Sends the loss of the quorum until the target accepts it, and then its resolution.
     async fn report_quorum(self: Arc<Self>, target: Arc<Target>, lost: Notice) {
-        let (mut unsent, mut backoff) = (vec![lost.clone()], QUORUM_RETRY);
+        let mut unsent = vec![lost.clone()];
+        let mut backoff = QUORUM_RETRY;
+
         loop {
             if self.send_direct(&target, &unsent).await.is_ok() {
                 unsent.clear();
@@ -195,11 +299,13 @@ impl Notifications {
                 break;
             }
         }
+
         unsent.push(resolution(&lost, (self.clock)()));
         backoff.reset();
+
         for _ in 0..QUORUM_ATTEMPTS_MAX {
             let Err(error) = self.send_direct(&target, &unsent).await else { return };
-            tracing::warn!(name = target.name, error, "failed to send a notification");
+            tracing::warn!(name = target.name, error = error.summary(), "failed to send a notification");
             sleep(backoff.next_delay()).await;
         }
     }

@@ -7,6 +7,7 @@ pub mod definitions;
 mod disk_watch;
 pub mod history;
 mod meter;
+pub mod problems;
 mod reader;
 mod recorder;
 mod sampler;

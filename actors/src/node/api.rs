@@ -350,7 +350,7 @@ impl MonitoringApi for Node {
     async fn test_target(&self, target: Arc<Target>) -> Result<(), ApiError> {
         let notifications = self.member().and_then(|member| member.manager()?.notifications.clone());
         let sent = notifications.ok_or(ApiError::NotManager)?.test(target).await;
-        sent.map_err(|error| ApiError::Invalid(format!("failed to send the test message: {error}")))
+        sent.map_err(|error| ApiError::Invalid(format!("failed to send the test message: {}", error.summary())))
     }
 
     fn search_logs(&self, query: LogQuery) -> LogResults {

@@ -19,6 +19,7 @@ use shoal_state::store::State;
 use shoal_state::{protection, storage, tenancy};
 
 use super::{Node, NodeParts};
+use crate::api::NodeApi as _;
 use crate::peering::PeerStatus;
 
 pub(super) struct NodeCollector(pub(super) std::sync::Weak<NodeParts>);
@@ -85,6 +86,7 @@ impl Collector for NodeCollector {
         images(&mut out, &node)?;
         logs(&mut out, &node)?;
         notifications(&mut out, &node)?;
+        problems(&mut out, &node)?;
         gossip(&mut out, &node)?;
         raft(&mut out, &node)?;
         discovery(&mut out, &node)?;
@@ -121,6 +123,11 @@ fn notifications(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
     out.gauge("shoal_notifications_queued", "Number of undelivered events", queued.sum::<usize>() as u64)?;
     let help = "Number of notification targets whose last delivery failed";
     out.gauge("shoal_notifications_failing_targets", help, failing.count() as u64)
+}
+
+fn problems(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
+    let Some(state) = node.raft().map(|raft| raft.state()) else { return Ok(()) };
+    crate::metrics::problems::encode(&mut out.0, &node.problems(&state, (node.0.clock)()))
 }
 
 fn backups(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
@@ -408,7 +415,7 @@ fn ingress(out: &mut MetricsWriter<'_>, state: &State, now: Timestamp) -> fmt::R
     let routes = state.ingress().enabled().map(|_| ingress::routes(state)).unwrap_or_default();
     let invalid = routes.iter().filter(|route| route.action.is_err()).count() as u64;
     out.gauge("shoal_ingress_invalid_routes", "Number of routes that reject their requests", invalid)?;
-    let alerts = ingress::alerts(state, &routes, now).len() as u64;
+    let alerts = ingress::certificate_problems(state, &routes, now).len() as u64;
     out.gauge(
         "shoal_ingress_certificate_alerts",
         "Number of certificates that fail or are about to expire",
@@ -780,7 +787,7 @@ fn volume_protection(out: &mut MetricsWriter<'_>, state: &State, now: Timestamp)
             ConstGauge::new(values[position]).encode(encoder.encode_family(&[("volume", *volume)])?)?;
         }
     }
-    let alerts = protection::alerts(state, now).len() as u64;
+    let alerts = protection::problems(state, now).len() as u64;
     out.gauge(
         "shoal_volume_protection_alerts",
         "Number of replicas and backups that fail or are too old",

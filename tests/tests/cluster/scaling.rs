@@ -192,7 +192,7 @@ fn roll_back_errors(lab: &mut Lab, peer: Peer) -> Result<()> {
     eprintln!("the update was rolled back {:?} after it started", started.elapsed());
     ensure_contains(
         &cluster.api(1).get("/shoal/v1/overview")?["Problems"].to_string(),
-        "rollback completed",
+        "the update was rolled back",
     )?;
     let history = history()?;
     ensure_contains(&history, "% of responses were errors")?;

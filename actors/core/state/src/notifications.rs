@@ -2,8 +2,8 @@
 
 use crate::store::Write;
 pub use crate::tables::notifications::{
-    Channel, Level, Notice, NotificationRecord, NotificationWrite, Notifications, Outbox, OutboxChange,
-    SERVICE_TARGET, Subject, Target,
+    AddTargetError, Channel, Level, Notice, NotificationRecord, NotificationWrite, Notifications, Outbox,
+    OutboxChange, QUEUE_MAX, Subject, Target, label_target_name, labeled_service,
 };
 
 impl From<NotificationWrite> for Write {

@@ -21,11 +21,11 @@ responses! {
     pub struct Finding {
         /// The check's name, such as `disk`.
         pub check: String,
-        /// `ok`, `skipped`, `warning` or `error`.
+        /// `ok`, `skipped`, `notice`, `warning` or `error`.
         pub status: String,
         /// What was observed.
         pub message: String,
-        /// What to do about a warning or an error. Otherwise empty.
+        /// What to do about a notice, a warning or an error. Otherwise empty.
         pub remedy: String,
     }
 }

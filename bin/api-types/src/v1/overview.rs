@@ -38,6 +38,10 @@ responses! {
         pub name: String,
         /// A description that follows the name, such as `is down`.
         pub message: String,
+        /// The kind of problem, such as `node-down`.
+        pub problem_kind: String,
+        /// What the operator should do.
+        pub remedy: String,
     }
 
     /// A node's status, resource usage and tasks.

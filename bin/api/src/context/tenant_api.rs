@@ -15,7 +15,8 @@ use shoal_agent::attach::AttachRequest;
 use shoal_agent::logs::{LogQuery, TenantLogs};
 use shoal_agent::metrics::{Plot, Point, Subject};
 use shoal_agent::metrics_cache::MetricsCache;
-use shoal_model::{Attachment, EngineImage, NodeId, ServiceId, UnlockKey};
+use shoal_model::problems::Problem;
+use shoal_model::{Attachment, EngineImage, NodeId, ServiceId, Timestamp, UnlockKey};
 use shoal_net::mesh::MeshStats;
 use shoal_state::store::{Command, State};
 
@@ -74,6 +75,10 @@ impl NodeApi for TenantApi {
     /// Events have only IDs, which handlers look up in the view.
     fn events(&self) -> Result<EventStream, ApiError> {
         self.node.events()
+    }
+
+    fn problems(&self, view: &State, now: Timestamp) -> Vec<Problem> {
+        self.node.problems(view, now).into_iter().filter(Problem::concerns_tenant).collect()
     }
 
     fn leader(&self) -> Option<NodeId> {

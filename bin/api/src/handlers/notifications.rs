@@ -59,7 +59,10 @@ pub(crate) async fn add(
 ) -> Handled<NotificationTarget> {
     let (skips_test, mut target) = (request.skip_test == Some(true), target(request)?);
     let state = context.read().await?.state;
-    state.notifications().conflict(&target.name).map_or(Ok(()), |it| Err(HttpError::conflict(it)))?;
+    state
+        .notifications()
+        .check_new_target(&target.name)
+        .map_err(|error| HttpError::conflict(error.to_string()))?;
     let mut generated = String::new();
     if target.channel == Channel::Webhook && target.secret.0.is_empty() {
         let mut key = [0; SECRET_BYTES];

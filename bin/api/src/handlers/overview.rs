@@ -6,6 +6,7 @@ use shoal_agent::metrics::Sample;
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::GetOverview;
+use shoal_model::problems::Problem;
 use shoal_model::{Metric, Node, NodeId, NodeState, Service, Slot};
 use shoal_state::store::State;
 
@@ -13,15 +14,15 @@ use crate::clock;
 use crate::context::Context;
 use crate::http::reply::{Handled, Reply};
 use crate::status::{
-    About, PROBLEMS_MAX, Problem, count, gauges, is_present, node_name, node_status_label, problems,
-    role_label, task_status, update_status,
+    PROBLEMS_MAX, count, gauges, is_present, node_name, node_status_label, role_label, task_status,
+    update_status,
 };
 
 pub(crate) async fn show(context: &Context, _: GetOverview) -> Handled<v1::Overview> {
     // Read the local state, so that the overview also works when there is no leader.
     let state = context.api.state()?;
     let (leader, cache) = (context.api.leader(), context.api.node_metrics());
-    let found = problems(&state, leader, &cache, context.api.local().node_id, clock::now());
+    let found = context.api.problems(&state, clock::now());
     let mut placed = slots(&state);
     let pending_tasks = placed.remove(&None).unwrap_or_default();
     let mut nodes: Vec<_> = state.nodes().collect();
@@ -63,17 +64,14 @@ fn slots(state: &State) -> BTreeMap<Option<NodeId>, v1::TaskSlots> {
 }
 
 fn problem_json(problem: &Problem) -> v1::Problem {
-    let (kind, name) = match &problem.about {
-        About::Cluster => ("cluster", ""),
-        About::Node(name, _) => ("node", name.as_str()),
-        About::Service(name) => ("service", name.as_str()),
-        About::Container(name) => ("container", name.as_str()),
-    };
+    let object = problem.subject.object();
     v1::Problem {
         severity: problem.severity.as_str().to_owned(),
-        kind: kind.to_owned(),
-        name: name.to_owned(),
-        message: problem.text.clone(),
+        kind: object.kind().to_owned(),
+        name: object.name().to_owned(),
+        message: problem.message(),
+        problem_kind: problem.kind.name().to_owned(),
+        remedy: problem.remedy().to_owned(),
     }
 }
 

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use axum::extract::Request;
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{InspectVolume, ListVolumes, PinVolume, UnpinVolume};
+use shoal_model::problems::{Problem, Subject};
 use shoal_model::{Availability, FoundCopy, Node, NodeId, NodeState, VolumeScope};
-use shoal_state::protection::{self, Group, ProtectionAlert};
+use shoal_state::protection::{self, Group};
 use shoal_state::storage::{self, PinError, PinRequest, VolumeStatus, VolumeSummary};
 use shoal_state::store::{State, Write};
 
@@ -39,7 +40,7 @@ pub(crate) async fn list(context: &Context, _: ListVolumes) -> Handled<Vec<v1::V
     let snapshot = context.read().await?;
     let state = &snapshot.state;
     let summaries = storage::summaries(state);
-    let alerts = protection::alerts(state, clock::now());
+    let alerts = protection::problems(state, clock::now());
     let volumes: Vec<_> = summaries.iter().map(|(name, it)| volume_json(state, name, it, &alerts)).collect();
     Ok(snapshot.mark(Reply::json(&volumes)))
 }
@@ -49,7 +50,7 @@ pub(crate) async fn inspect(context: &Context, InspectVolume { name }: InspectVo
     let summary = storage::summaries(&snapshot.state).remove(&name);
     let summary = summary.ok_or_else(|| PinError::NotFound(name.to_owned()))?;
     let volume =
-        volume_json(&snapshot.state, &name, &summary, &protection::alerts(&snapshot.state, clock::now()));
+        volume_json(&snapshot.state, &name, &summary, &protection::problems(&snapshot.state, clock::now()));
     Ok(snapshot.mark(Reply::json(&volume)))
 }
 
@@ -159,7 +160,7 @@ pub(crate) async fn remove(
     Ok(response)
 }
 
-fn volume_json(state: &State, name: &str, summary: &VolumeSummary, alerts: &[ProtectionAlert]) -> v1::Volume {
+fn volume_json(state: &State, name: &str, summary: &VolumeSummary, alerts: &[Problem]) -> v1::Volume {
     let name_of =
         |id: NodeId, last_name: &str| state.node(id).map_or(last_name, |node| node.name()).to_owned();
     let state_of =
@@ -190,13 +191,15 @@ fn volume_json(state: &State, name: &str, summary: &VolumeSummary, alerts: &[Pro
     });
     let policy = Group::of(state, name).map(|group| group.policy).unwrap_or_default();
     let has_backups = policy.backup.is_some() || record.backups.succeeded_at.is_some();
+    let is_affected =
+        |it: &&Problem| matches!(&it.subject, Subject::Volumes { names, .. } if names.contains(name));
     v1::Volume {
         size: (!summary.pins.is_empty() && summary.scope == VolumeScope::Local).then_some(record.bytes),
         wanted_replicas: policy.replicas,
         replicas: replicas.collect(),
         backups: has_backups.then(|| status_json(&record.backups)),
         takeover: record.takeover.as_ref().map(|(_, status)| status_json(status)),
-        alerts: alerts.iter().filter(|it| it.volumes.contains(name)).map(|it| it.text.clone()).collect(),
+        alerts: alerts.iter().filter(is_affected).map(|it| it.cause.clone()).collect(),
         name: name.to_owned(),
         scope: scope_name(summary.scope).to_owned(),
         status: status_name(summary.status).to_owned(),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_api_types::v1;
 use shoal_control::orchestrator::task_counts;
+use shoal_model::problems::Subject;
 use shoal_model::{Node, ServiceId, Timestamp};
 use shoal_state::ingress::{self, Certificate, HttpRoute, IngressSettings, Method, Source, Upstream};
 use shoal_state::store::State;
@@ -62,8 +63,11 @@ pub fn urls_of(state: &State, service: ServiceId) -> Vec<String> {
 pub fn routes(state: &State) -> Vec<v1::HttpRoute> {
     let (settings, now) = (state.ingress().settings.clone().unwrap_or_default(), clock::now());
     let all = ingress::routes(state);
-    let alerts =
-        BTreeMap::from_iter(ingress::alerts(state, &all, now).into_iter().map(|it| (it.name, it.text)));
+    let problems = ingress::certificate_problems(state, &all, now).into_iter();
+    let alerts = BTreeMap::from_iter(problems.filter_map(|problem| match problem.subject {
+        Subject::Certificate { name, .. } => Some((name, problem.cause)),
+        _ => None,
+    }));
     let name = |id| state.service(id).map(|service| service.spec.name.clone()).unwrap_or_default();
     let describe = |route: &HttpRoute| {
         let (target, tasks) = match route.action.as_ref().map(|action| &action.upstream) {

@@ -14,9 +14,13 @@ use shoal_actors::api::{
 };
 use shoal_actors::engine::EngineConnection;
 use shoal_agent::attach::{self, AttachError, AttachRequest};
+use shoal_agent::doctor::{Finding, NodeReport};
 use shoal_agent::metrics::{Plot, Point, Sample};
 use shoal_agent::metrics_cache::{MetricsCache, NodeMetrics};
+use shoal_agent::problems::ProblemReport;
+use shoal_control::problems::problems;
 use shoal_control::scheduler::Scheduler;
+use shoal_model::problems::Problem;
 use shoal_model::*;
 use shoal_model::{EngineImage, Metric, ServiceId};
 use shoal_net::mesh::{MeshStats, PortStats};
@@ -31,6 +35,12 @@ pub(super) struct Faults {
     pub(super) is_disk_full: bool,
     /// The ports that this node reports as not served.
     pub(super) port_errors: Vec<shoal_agent::port_errors::PortError>,
+    /// The problems that this node reports about itself.
+    pub(super) reported: Vec<Problem>,
+    /// Replaces the problems that the manager detects.
+    pub(super) problems: Option<Vec<Problem>>,
+    /// The results of this node's own checks.
+    pub(super) findings: Vec<Finding>,
     /// Writes fail for lack of a leader.
     pub(super) no_leader: bool,
     /// Writes never return.
@@ -295,6 +305,11 @@ impl NodeApi for Fake {
         self.inner.lock().local.clone()
     }
 
+    fn problems(&self, state: &State, now: Timestamp) -> Vec<Problem> {
+        let injected = self.inner.lock().faults.problems.clone();
+        injected.unwrap_or_else(|| problems(state, self.leader(), &self.node_metrics(), Some(OWN), now))
+    }
+
     async fn init(&self, options: InitOptions) -> Result<NodeId, ApiError> {
         if NodeApi::local(self).state != LocalState::Inactive {
             return Err(ApiError::AlreadyMember);
@@ -477,6 +492,14 @@ impl BackupApi for Fake {}
 
 #[async_trait]
 impl MonitoringApi for Fake {
+    async fn diagnose(&self, _: bool) -> Vec<NodeReport> {
+        vec![NodeReport {
+            id: Some(OWN),
+            name: "host1".into(),
+            findings: self.inner.lock().faults.findings.clone(),
+        }]
+    }
+
     fn node_metrics(&self) -> MetricsCache {
         let mut cache = MetricsCache::default();
         let disk = if self.inner.lock().faults.is_disk_full { 0.99 } else { 0.4 };
@@ -489,6 +512,7 @@ impl MonitoringApi for Fake {
             NodeMetrics { node: sample, tasks, port_errors, ..NodeMetrics::default() },
             Timestamp(0),
         );
+        cache.take_problems(OWN, ProblemReport::new(self.inner.lock().faults.reported.clone()), Timestamp(0));
         cache
     }
 

@@ -1,5 +1,5 @@
-//! Test harness: an API server for each test and a minimal HTTP client. The dashboard's tests
-//! also include this file and the fake node.
+//! Test harness: an API server for each test and a minimal HTTP client. The tests of the dashboard
+//! and of the daemon also include this file and the fake node.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,6 +1,8 @@
-//! Tests for `/shoal/v1/overview`, which `shoal top` displays.
+//! Tests for `/shoal/v1/overview`, which `shoal top` displays, and for its problems in `shoal doctor`.
 
 use serde_json::json;
+use shoal_agent::doctor::{Finding, Status};
+use shoal_model::problems::{Problem, ProblemKind};
 use shoal_model::{
     ClusterContainer, ContainerId, NodeId, NodeState, PortConfig, Role, TaskState, TaskStatus, Timestamp,
     UpdateState, UpdateStatus,
@@ -86,6 +88,28 @@ async fn container_on_down_node_is_listed_with_its_ports_and_waiting_reason() {
     let overview = get("overview").await;
     assert_eq!(overview["Nodes"][0]["Containers"], json!({"unreachable": 1}), "{overview}");
     let problem = json!({"Severity": "warning", "Kind": "container", "Name": "db",
-        "Message": "is waiting: volume data is on host2"});
+        "Message": "is waiting: volume data is on host2", "ProblemKind": "container-waiting",
+        "Remedy": "Make a suitable node available, or remove the container"});
     assert!(overview["Problems"].as_array().unwrap().contains(&problem), "{overview}");
+}
+
+#[tokio::test]
+async fn doctor_shows_a_reported_problem_unless_its_node_has_repeated_the_check() {
+    let fake = Fake::manager();
+    fake.faults(|it| it.reported = vec![Problem::local(ProblemKind::OverlayFailed, "no tunnel")]);
+    let server = Server::start(&fake, None).await;
+    let diagnosis = async || server.call("GET", "/shoal/v1/doctor", "").await.json().to_string();
+    assert!(diagnosis().await.contains("no tunnel"));
+
+    let passed = |check: &str| Finding {
+        check: check.into(),
+        status: Status::Ok,
+        message: format!("{check} passed"),
+        remedy: String::new(),
+    };
+    fake.faults(|it| it.findings = vec![passed("networking"), passed("backups")]);
+
+    let found = diagnosis().await;
+    assert!(!found.contains("no tunnel") && found.contains("networking passed"), "{found}");
+    assert!(found.contains("no backup key") && !found.contains("backups passed"), "{found}");
 }

@@ -9,8 +9,13 @@ use crate::ui::{Cell, Html, Page, Table, Tone, badge, capitalized, link_button, 
 use crate::visit::Visit;
 
 /// The statuses of findings, most urgent first.
-const STATUSES: [(&str, Tone); 4] =
-    [("error", Tone::Bad), ("warning", Tone::Warning), ("ok", Tone::Good), ("skipped", Tone::Neutral)];
+const STATUSES: [(&str, Tone); 5] = [
+    ("error", Tone::Bad),
+    ("warning", Tone::Warning),
+    ("notice", Tone::Neutral),
+    ("ok", Tone::Good),
+    ("skipped", Tone::Neutral),
+];
 
 pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
     let Diagnosis { nodes } = visit.call(Diagnose { local: false }).await?;

@@ -1,6 +1,7 @@
 //! The start page: a summary of the cluster, its problems, and its services and nodes.
 
-use shoal_api::status::{About, PROBLEMS_MAX, Problem, node_name, problems};
+use shoal_api::status::{PROBLEMS_MAX, node_name};
+use shoal_model::problems::{Object, Problem};
 use shoal_model::{Metric, Node, NodeState};
 
 use super::services::long_running;
@@ -30,10 +31,7 @@ pub(crate) fn show(visit: &Visit) -> Page {
     page.cards(
         [nodes_card(visit, ready.len()), services_card(visit)].into_iter().chain(usage_cards(visit, &ready)),
     );
-    add_problems(
-        &mut page,
-        &problems(state, api.leader(), &api.node_metrics(), api.local().node_id, shoal_api::extension::now()),
-    );
+    add_problems(&mut page, &api.problems(state, shoal_api::extension::now()));
     page.table(visit, services::table(visit, long_running(visit)).title("Services").page_rows(ROWS));
     page.table(visit, nodes::table(visit).title("Nodes").page_rows(ROWS));
     page
@@ -103,16 +101,17 @@ fn add_problems(page: &mut Page, problems: &[Problem]) {
 }
 
 fn problem_row(problem: &Problem) -> Html {
-    let subject = match &problem.about {
-        About::Cluster => "The cluster".into(),
-        About::Node(name, id) => link(name, &links::node(*id)),
-        About::Service(name) => link(name, &links::service(name)),
-        About::Container(name) => link(name, &links::container(name)),
+    let subject = match problem.subject.object() {
+        Object::Cluster => "The cluster".into(),
+        Object::Node { name, id } => link(name, &links::node(id)),
+        Object::Service(name) => link(name, &links::service(name)),
+        Object::Container(name) => link(name, &links::container(name)),
     };
     markup!(
-        "<li><span>{}</span> <span>{} {}</span></li>",
+        "<li><span>{}</span> <span>{} {}<br>{}</span></li>",
         status(problem.severity.as_str()),
         subject,
-        without_cli_advice(&problem.text)
+        without_cli_advice(&problem.message()),
+        muted(format!("Remedy: {}", problem.remedy()))
     )
 }

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::leader::certificates::{Access, Acme, ChallengeRecord};
 use shoal_control::certificates::{RenewalWindow, StepError};
+use shoal_model::problems::Severity;
 use shoal_model::{Secret, ServiceMode};
 use shoal_sim::engine::mesh::Slot;
 use shoal_sim::hooks::clock;
@@ -210,9 +211,9 @@ fn failing_name_stays_within_the_rate_limit_when_leaders_change() {
         }
         assert_eq!(ca.orders_of(name).iter().filter(|at| **at < started_at + HOUR).count(), 4);
         let state = world.hosts[0].node().unwrap().state().unwrap();
-        let alerts = ingress::alerts(&state, &ingress::routes(&state), clock()());
+        let alerts = ingress::certificate_problems(&state, &ingress::routes(&state), clock()());
         assert!(
-            matches!(&alerts[..], [it] if it.is_critical && it.text.ends_with("connection refused")),
+            matches!(&alerts[..], [it] if it.severity == Severity::Critical && it.cause.ends_with("connection refused")),
             "{alerts:?}"
         );
         world.end().await.unwrap();

@@ -10,7 +10,7 @@ mod tests;
 
 use serde::{Deserialize, Serialize};
 use shoal_model::host::Fault;
-use shoal_model::{Node, Role};
+use shoal_model::{Node, NodeId, Role};
 
 pub use facts::{
     BackupFacts, Certificate, EngineDetails, EngineSwarm, FirewallRules, HostFacts, KernelFacts, Link,
@@ -63,6 +63,8 @@ pub struct Finding {
 /// The findings of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeReport {
+    /// `None` outside a cluster.
+    pub id: Option<NodeId>,
     pub name: String,
     pub findings: Vec<Finding>,
 }

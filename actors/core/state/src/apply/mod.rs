@@ -237,7 +237,7 @@ impl Applying<'_> {
                 .state
                 .notifications
                 .apply(*write, self.index, self.at)
-                .map_err(ApplyError::TargetConflict),
+                .map_err(|error| ApplyError::TargetConflict(error.to_string())),
             Write::RemoteApi(settings) => {
                 self.state.remote_api = Some(settings.into());
                 self.touch_cluster();

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_model::problems::{Problem, ProblemKind, Subject};
 use shoal_model::units::format_duration;
 use shoal_model::{
     Content, ContentId, ContentKind, ObjectId, Timestamp, covers_host, is_in_zone, wildcard_of,
@@ -279,29 +280,23 @@ fn apply_quotas(state: &State, needs: &mut BTreeMap<String, Result<Method, &'sta
     }
 }
 
-/// A certificate that needs the operator's attention.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Alert {
-    /// The certificate's key.
-    pub name: String,
-    /// Whether clients have no valid certificate, or soon will have none.
-    pub is_critical: bool,
-    pub text: String,
-}
-
-/// Returns the failures and approaching expiries of the certificates in use.
+/// Returns the failures and approaching expiries of the certificates in use. A problem is critical
+/// if clients have no valid certificate, or soon will have none.
 #[must_use]
-pub fn alerts(state: &State, routes: &[HttpRoute], now: Timestamp) -> Vec<Alert> {
+pub fn certificate_problems(state: &State, routes: &[HttpRoute], now: Timestamp) -> Vec<Problem> {
     let of_secrets = supplied(state).filter(|_| state.ingress.enabled().is_some());
     let of_secrets =
         of_secrets.map(|(key, _)| (key.clone(), Err("update the secret with `shoal secret update`")));
-    let alert = |(name, method): (String, Result<Method, &str>)| {
+    let services = tenant_services(state, routes);
+
+    let problem = |(name, method): (String, Result<Method, &str>)| {
         let certificate = state.ingress.certificates.get(&name);
         let issued = certificate.and_then(|it| it.issued.as_deref());
         let left = issued.map(|issued| issued.not_after.since(now));
         let is_urgent = issued
             .zip(left)
             .is_none_or(|(issued, left)| left < (issued.lifetime() / 6).min(EXPIRY_WARNING / 3));
+
         let cause = match (certificate.and_then(|it| it.failure.as_ref()), method) {
             (Some(failure), _) => &failure.cause,
             (None, Err(remedy)) if left.is_none_or(|left| left < EXPIRY_WARNING) => remedy,
@@ -313,11 +308,29 @@ pub fn alerts(state: &State, routes: &[HttpRoute], now: Timestamp) -> Vec<Alert>
             Some(Duration::ZERO) => "has expired".to_owned(),
             Some(left) => format!("expires in {}", format_duration(left)),
         };
-        Some(Alert {
-            text: format!("the certificate of {name} {status}: {cause}"),
-            name,
-            is_critical: is_urgent,
-        })
+
+        let cause = format!("the certificate of {name} {status}: {cause}");
+        let service = services.get(name.as_str()).map(|service| (*service).to_owned());
+        let subject = Subject::Certificate { name, service };
+        Some(Problem::new(ProblemKind::CertificateFailing, subject, cause).critical_if(is_urgent))
     };
-    needs(state, routes, now).into_iter().chain(of_secrets).filter_map(alert).collect()
+
+    needs(state, routes, now).into_iter().chain(of_secrets).filter_map(problem).collect()
+}
+
+/// Returns a service for each name in the routes of tenants. A tenant chooses the number of its
+/// names, so their problems must not count as those of the cluster.
+fn tenant_services<'a>(state: &'a State, routes: &'a [HttpRoute]) -> BTreeMap<&'a str, &'a str> {
+    let mut services = BTreeMap::new();
+
+    for route in routes {
+        let id = route.service.filter(|id| state.tenants.owner(ObjectId::Service(*id)).is_some());
+        let Some(service) = id.and_then(|id| state.service(id)) else { continue };
+
+        for name in route.rule.hosts().into_iter().chain(route.wildcards.iter().map(String::as_str)) {
+            services.entry(name).or_insert(service.spec.name.as_str());
+        }
+    }
+
+    services
 }

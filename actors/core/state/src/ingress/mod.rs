@@ -11,7 +11,9 @@ mod scope;
 #[cfg(test)]
 mod tests;
 
-pub use certificates::{Alert, Method, SECRET_PREFIX, admin_secret, alerts, needs, serving, user_of_secret};
+pub use certificates::{
+    Method, SECRET_PREFIX, admin_secret, certificate_problems, needs, serving, user_of_secret,
+};
 pub use checks::{check_service, check_settings, warnings};
 pub use error::SecretError;
 pub use routes::{Action, DASHBOARD_ROUTE, HttpRoute, Upstream, routes, routes_of};

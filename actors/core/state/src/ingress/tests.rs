@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use shoal_model::ingress::Middleware;
 use shoal_model::labels::STACK_LABEL;
+use shoal_model::problems::{Object, Severity};
 use shoal_model::{Secret, Service, ServiceId, Timestamp};
 
 use super::*;
@@ -199,9 +200,25 @@ fn alert_names_the_cause_and_becomes_critical_before_the_expiry() {
     let failure = Failure { cause: "connection refused".into(), count: 1, retry_at: NOW, settings: None };
     store(&mut cluster, "a.example.org", |it| it.failure = Some(failure));
     store(&mut cluster, "b.example.org", |_| {});
-    let on_day = |day| alerts(&cluster.state, &routes(&cluster.state), NOW.plus(DAY * day));
-    assert!(matches!(&on_day(61)[..], [it] if !it.is_critical && it.text.ends_with("connection refused")));
-    assert!(matches!(&on_day(85)[..], [a, b] if a.is_critical && b.text.ends_with("not been renewed yet")));
+    let on_day = |day| certificate_problems(&cluster.state, &routes(&cluster.state), NOW.plus(DAY * day));
+    assert!(
+        matches!(&on_day(61)[..], [it] if it.severity == Severity::Warning && it.cause.ends_with("connection refused"))
+    );
+    assert!(
+        matches!(&on_day(85)[..], [a, b] if a.severity == Severity::Critical && b.cause.ends_with("not been renewed yet"))
+    );
+}
+
+#[test]
+fn problem_of_a_tenants_certificate_belongs_to_its_service() {
+    let mut cluster = cluster();
+    deploy(&mut cluster, "shop_web", &["shoal.route=shop.example.com:80"]).unwrap();
+    let failure = Failure { cause: "connection refused".into(), count: 1, retry_at: NOW, settings: None };
+    store(&mut cluster, "shop.example.com", |it| it.failure = Some(failure));
+
+    let problems = certificate_problems(&cluster.state, &routes(&cluster.state), NOW.plus(DAY * 61));
+    let objects: Vec<_> = problems.iter().map(|problem| problem.subject.object()).collect();
+    assert_eq!(objects, [Object::Service("shop_web")]);
 }
 
 #[test]

@@ -7,8 +7,9 @@ use std::time::Duration;
 use shoal_model::labels::{
     AT_MOST_ONE, ProtectionPolicy, Storage, VOLUME_BACKUP, VOLUME_REPLICAS, has_one_writer, written_volumes,
 };
+use shoal_model::problems::{Problem, ProblemKind, Subject};
 use shoal_model::units::format_duration;
-use shoal_model::{NodeId, Service, ServiceId, ServiceSpec, Slot, Task, Timestamp, VolumeScope};
+use shoal_model::{NodeId, ServiceId, ServiceSpec, Slot, Task, Timestamp, VolumeScope};
 
 use super::group::{Group, groups};
 use super::takeover::lost_time;
@@ -24,158 +25,179 @@ const FIRST_COPY_TIME: Duration = Duration::from_secs(3600);
 const UPLOAD_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const NO_DESTINATION: &str = "the cluster has no backup destination: run `shoal backup destination set`";
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ProtectionAlert {
-    /// The volumes that it concerns. Empty for the destination itself.
-    pub volumes: BTreeSet<String>,
-    /// The name of a service that requests the protection.
-    pub service: Option<String>,
-    /// Distinguishes the alerts of the same volumes.
-    pub key: String,
-    pub is_critical: bool,
-    /// A complete sentence with the cause or the remedy.
-    pub text: String,
+/// Returns the problems of the backup destination and of all protected volumes.
+#[must_use]
+pub fn problems(state: &State, now: Timestamp) -> Vec<Problem> {
+    let groups = groups(state);
+
+    let mut found = of_destination(state, now);
+    for group in &groups {
+        found.extend(of_group(state, group, now));
+    }
+    found.extend(failed_takeovers(state));
+    found.extend(unsupported_volumes(state, &groups, now));
+
+    found
 }
 
-/// The key, the severity and the text of an alert.
-type Finding = (String, bool, String);
+/// Work that has failed, or whose last success is too old.
+struct Lapse {
+    cause: String,
+    is_too_old: bool,
+}
 
-/// Returns all alerts.
-#[must_use]
-pub fn alerts(state: &State, now: Timestamp) -> Vec<ProtectionAlert> {
-    let mut all = Vec::new();
-    let mut add =
-        |volumes: &BTreeSet<String>, service: Option<&Service>, (key, is_critical, text): Finding| {
-            let (volumes, service) = (volumes.clone(), service.map(|it| it.spec.name.clone()));
-            all.push(ProtectionAlert { volumes, service, key, is_critical, text });
+impl Lapse {
+    /// `work` names the work, as in `the backup of volume data`.
+    fn of(work: &str, status: &WorkStatus, interval: Duration, now: Timestamp) -> Option<Self> {
+        let age_max = interval.saturating_mul(2).saturating_add(SLACK);
+        let lateness = match (status.succeeded_at, status.requested_at) {
+            (Some(at), _) if now.since(at) > age_max => {
+                Some(format!("is {} old", format_duration(now.since(at))))
+            }
+            (None, Some(at)) if now.since(at) > age_max.max(FIRST_COPY_TIME) => {
+                Some("has never completed".into())
+            }
+            _ => None,
         };
-    if let Some(offsite) = &state.protection().offsite {
-        let upload =
-            overdue("upload", "the off-site backup of the cluster", &offsite.uploads, UPLOAD_INTERVAL, now);
-        let subject = "the verification of the backups";
-        let verification =
-            overdue("verification", subject, &offsite.verification, offsite.verify_interval, now);
-        let verification = verification.map(|(key, _, text)| (key, true, text));
-        upload.into_iter().chain(verification).for_each(|it| add(&BTreeSet::new(), None, it));
+
+        let cause = match (&lateness, status.failure.as_ref().map(|failure| &failure.message)) {
+            (Some(lateness), Some(cause)) => format!("{work} {lateness}: {cause}"),
+            (Some(lateness), None) => format!("{work} {lateness}"),
+            (None, cause) => format!("{work} has failed: {}", cause?),
+        };
+        Some(Self { cause, is_too_old: lateness.is_some() })
     }
-    let groups = groups(state);
-    for group in &groups {
-        let service = group.services.iter().find(|it| ProtectionPolicy::of(&it.spec.labels).is_some());
-        of_group(state, group, now).into_iter().for_each(|it| add(&group.volumes, service.copied(), it));
+
+    /// A failure alone is only a warning.
+    fn into_problem(self, kind: ProblemKind, subject: Subject) -> Problem {
+        Problem::new(kind, subject, self.cause).critical_if(self.is_too_old)
     }
-    for (volume, record) in &state.protection().volumes {
-        if let Some(failure) = record.takeover.as_ref().and_then(|(_, status)| status.failure.as_ref()) {
-            let text = format!(
-                "failed to replace the data of volume {volume}: {}. To keep the present data, run `shoal volume \
-                 pin {volume} NODE --force`",
-                failure.message
-            );
-            add(&BTreeSet::from([volume.clone()]), None, ("takeover".into(), true, text));
-        }
+}
+
+fn of_destination(state: &State, now: Timestamp) -> Vec<Problem> {
+    let Some(offsite) = &state.protection().offsite else { return Vec::new() };
+    let mut found = Vec::new();
+
+    let work = "the off-site backup of the cluster";
+    if let Some(lapse) = Lapse::of(work, &offsite.uploads, UPLOAD_INTERVAL, now) {
+        found.push(lapse.into_problem(ProblemKind::UploadFailing, Subject::Cluster));
     }
+
+    let work = "the verification of the backups";
+    if let Some(lapse) = Lapse::of(work, &offsite.verification, offsite.verify_interval, now) {
+        found.push(Problem::new(ProblemKind::VerificationFailing, Subject::Cluster, lapse.cause));
+    }
+
+    found
+}
+
+fn failed_takeovers(state: &State) -> impl Iterator<Item = Problem> {
+    state.protection().volumes.iter().filter_map(|(volume, record)| {
+        let (_, status) = record.takeover.as_ref()?;
+        let cause = format!(
+            "failed to replace the data of volume {volume}: {}. To keep the present data, run `shoal volume \
+             pin {volume} NODE --force`",
+            status.failure.as_ref()?.message
+        );
+
+        let mut pinned = state.volume(volume).into_iter().flat_map(|it| it.pins.keys());
+        let service = pinned.find(|name| state.service_named(name).is_some()).cloned();
+        let subject = Subject::Volumes { names: [volume.clone()].into(), service };
+        Some(Problem::new(ProblemKind::TakeoverFailed, subject, cause))
+    })
+}
+
+fn unsupported_volumes(state: &State, groups: &[Group<'_>], now: Timestamp) -> Vec<Problem> {
+    let mut found = Vec::new();
+
     for service in state.services().filter(|it| ProtectionPolicy::of(&it.spec.labels).is_some()) {
         let tasks = state.tasks_of_service(service.id).filter(|it| state.is_running(it) && it.is_live());
         let tasks = tasks.filter(|task| now.since(task.meta.updated_at) > SLACK);
         let mounted = tasks.flat_map(|task| Storage::of(task, &service.spec.labels).volumes);
+
         for volume in mounted.map(|mount| mount.name).collect::<BTreeSet<_>>() {
             let group = groups.iter().find(|group| group.volumes.contains(&volume));
             let claim = group.and_then(|group| state.volume(&volume)?.claim_on(group.source).stamp);
-            if claim.is_none() {
-                let text = format!(
-                    "volume {volume} cannot be copied: expected a volume of the local driver without options, \
-                     on only one node"
-                );
-                add(&BTreeSet::from([volume]), Some(service), ("unsupported".into(), true, text));
+            if claim.is_some() {
+                continue;
             }
+
+            let cause = format!(
+                "volume {volume} cannot be copied: expected a volume of the local driver without options, \
+                 on only one node"
+            );
+            let subject =
+                Subject::Volumes { names: [volume].into(), service: Some(service.spec.name.clone()) };
+            found.push(Problem::new(ProblemKind::VolumeUnsupported, subject, cause));
         }
     }
-    all
+
+    found
 }
 
-/// Reports work that has failed, or whose last success is too old. Only the latter is critical.
-fn overdue(
-    key: &str,
-    subject: &str,
-    status: &WorkStatus,
-    interval: Duration,
-    now: Timestamp,
-) -> Option<Finding> {
-    let age_max = interval.saturating_mul(2).saturating_add(SLACK);
-    let lateness = match (status.succeeded_at, status.requested_at) {
-        (Some(at), _) if now.since(at) > age_max => {
-            Some(format!("is {} old", format_duration(now.since(at))))
-        }
-        (None, Some(at)) if now.since(at) > age_max.max(FIRST_COPY_TIME) => {
-            Some("has never completed".into())
-        }
-        _ => None,
-    };
-    let text = match (&lateness, status.failure.as_ref().map(|failure| &failure.message)) {
-        (Some(lateness), Some(cause)) => format!("{subject} {lateness}: {cause}"),
-        (Some(lateness), None) => format!("{subject} {lateness}"),
-        (None, cause) => format!("{subject} has failed: {}", cause?),
-    };
-    Some((key.to_owned(), lateness.is_some(), text))
-}
-
-fn of_group(state: &State, group: &Group<'_>, now: Timestamp) -> Vec<Finding> {
-    let (name, policy, mut found) = (group.name(), &group.policy, Vec::new());
+fn of_group(state: &State, group: &Group<'_>, now: Timestamp) -> Vec<Problem> {
     let Some(record) = group.volumes.first().map(|volume| state.protection().of(volume)) else {
-        return found;
+        return Vec::new();
     };
+    let name = group.name();
+    let policy = &group.policy;
+    let subject = || {
+        let service = group.services.iter().find(|it| ProtectionPolicy::of(&it.spec.labels).is_some());
+        Subject::Volumes { names: group.volumes.clone(), service: service.map(|it| it.spec.name.clone()) }
+    };
+    let mut found = Vec::new();
+
     match &policy.backup {
         Some(_) if state.protection().offsite.is_none() => {
-            found.push(("backup".into(), true, format!("volume {name} is not backed up: {NO_DESTINATION}")));
+            let cause = format!("volume {name} is not backed up: {NO_DESTINATION}");
+            found.push(Problem::new(ProblemKind::VolumeBackupFailing, subject(), cause).critical_if(true));
         }
         Some((interval, _)) => {
-            found.extend(overdue(
-                "backup",
-                &format!("the backup of volume {name}"),
-                &record.backups,
-                *interval,
-                now,
-            ));
+            let lapse = Lapse::of(&format!("the backup of volume {name}"), &record.backups, *interval, now);
+            found.extend(lapse.map(|it| it.into_problem(ProblemKind::VolumeBackupFailing, subject())));
         }
         None => {}
     }
     if policy.replicas == 0 {
         return found;
     }
+
     let mut suitable = 0;
     for (id, replica) in record.replicas.iter().filter(|(id, _)| **id != group.source) {
-        let subject = format!("the replica of volume {name} on node {}", name_of(state, *id));
-        found.extend(overdue(
-            &format!("replica-{id}"),
-            &subject,
-            &replica.updates,
-            policy.replica_interval,
-            now,
-        ));
-        let images = replica.images.failure.as_ref();
-        found
-            .extend(images.map(|it| {
-                (format!("images-{id}"), false, format!("{subject} cannot start: {}", it.message))
-            }));
+        let work = format!("the replica of volume {name} on node {}", name_of(state, *id));
+        if let Some(lapse) = Lapse::of(&work, &replica.updates, policy.replica_interval, now) {
+            found.push(
+                lapse.into_problem(ProblemKind::ReplicaFailing, subject()).with_instance(id.to_string()),
+            );
+        }
+        if let Some(failure) = &replica.images.failure {
+            let cause = format!("{work} cannot start: {}", failure.message);
+            let problem = Problem::new(ProblemKind::ReplicaImageMissing, subject(), cause);
+            found.push(problem.with_instance(id.to_string()));
+        }
         suitable += usize::from(state.node(*id).is_some_and(|node| group.suits(node)));
     }
+
     if suitable < policy.replicas && group.round(group.source).is_some() {
-        let text = format!(
+        let cause = format!(
             "volume {name} has {suitable} of {} replicas: each needs an active node that can run its services \
              and has no volume of that name",
             policy.replicas
         );
-        found.push(("replicas".into(), suitable == 0, text));
+        found.push(Problem::new(ProblemKind::ReplicasMissing, subject(), cause).critical_if(suitable == 0));
     }
+
     let writes = |task: &&Arc<Task>| !written_volumes(task).is_disjoint(&group.volumes);
     let unfenced =
         group.tasks_on(group.source).filter(writes).find(|it| it.is_live() && it.spec.lease.is_none());
     if let Some(task) = unfenced.filter(|_| policy.promote_max_age.is_some()) {
-        let text = format!(
+        let cause = format!(
             "volume {name} is not promoted automatically, because task {} writes to it without {AT_MOST_ONE}",
             task.slot_name()
         );
-        found.push(("promotion".into(), false, text));
+        found.push(Problem::new(ProblemKind::PromotionBlocked, subject(), cause));
     }
+
     found
 }
 

@@ -8,7 +8,7 @@ mod alerts;
 mod group;
 mod takeover;
 
-pub use alerts::{ProtectionAlert, alerts, loss_with_node, unprotected_volumes, warnings};
+pub use alerts::{loss_with_node, problems, unprotected_volumes, warnings};
 pub use group::{Group, groups};
 pub use takeover::{
     Promotion, TakeoverError, check_replaceable, lost_time, promote, promotion, replace, volume_labels,

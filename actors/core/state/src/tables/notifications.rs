@@ -10,12 +10,33 @@ use shoal_model::{Secret, TaskId, Timestamp};
 use crate::difference::Difference;
 
 /// Prefix of the name of the target that a service's webhook label defines. The service's name follows.
-pub const SERVICE_TARGET: &str = "service:";
+const SERVICE_TARGET: &str = "service:";
 const TARGETS_MAX: usize = 20;
 /// Maximum number of undelivered events per target. The oldest are dropped and counted.
-const QUEUE_MAX: usize = 200;
+pub const QUEUE_MAX: usize = 200;
 /// Replaces [`QUEUE_MAX`] for the target of a label, which every service may have.
 const LABEL_QUEUE_MAX: usize = 20;
+
+/// Returns the name of the target that the webhook label of `service` defines.
+#[must_use]
+pub fn label_target_name(service: &str) -> String {
+    format!("{SERVICE_TARGET}{service}")
+}
+
+/// Returns the service whose label defines the target with this name, or `None` for a stored target.
+#[must_use]
+pub fn labeled_service(target: &str) -> Option<&str> {
+    target.strip_prefix(SERVICE_TARGET)
+}
+
+/// Why a target cannot be added.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AddTargetError {
+    #[error("notification target {name} already exists: remove it first")]
+    Exists { name: String },
+    #[error("a cluster can have {TARGETS_MAX} notification targets")]
+    TooMany,
+}
 
 /// How messages reach a target. New variants must be appended.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,7 +90,7 @@ pub struct Target {
 pub enum Subject {
     Cluster,
     Node(String),
-    /// Has the service's stack too, which may be empty.
+    /// The names of the service and of its stack, which may be empty.
     Service(String, String),
     Container(String),
 }
@@ -173,14 +194,18 @@ pub struct Notifications {
 }
 
 impl Notifications {
-    /// Returns why a target with this name cannot be added, if there is a reason.
-    #[must_use]
-    pub fn conflict(&self, name: &str) -> Option<String> {
+    /// Checks that a target with this name can be added.
+    ///
+    /// # Errors
+    /// Fails if the name is in use, or if the cluster has the maximum number of targets.
+    pub fn check_new_target(&self, name: &str) -> Result<(), AddTargetError> {
         if self.targets.contains_key(name) {
-            return Some(format!("notification target {name} already exists: remove it first"));
+            return Err(AddTargetError::Exists { name: name.to_owned() });
         }
-        (self.targets.len() >= TARGETS_MAX)
-            .then(|| format!("a cluster can have {TARGETS_MAX} notification targets"))
+        if self.targets.len() >= TARGETS_MAX {
+            return Err(AddTargetError::TooMany);
+        }
+        Ok(())
     }
 
     pub(crate) fn apply(
@@ -188,43 +213,53 @@ impl Notifications {
         write: NotificationWrite,
         index: u64,
         at: Timestamp,
-    ) -> Result<(), String> {
-        let new = || Arc::new(Outbox { id: index, created_at: at, scanned: index, ..Outbox::default() });
+    ) -> Result<(), AddTargetError> {
+        let new_outbox =
+            || Arc::new(Outbox { id: index, created_at: at, scanned: index, ..Outbox::default() });
+
         match write {
             NotificationWrite::AddTarget(target) => {
-                self.conflict(&target.name).map_or(Ok(()), Err)?;
-                self.outboxes.insert(target.name.clone(), new());
+                self.check_new_target(&target.name)?;
+                self.outboxes.insert(target.name.clone(), new_outbox());
                 self.targets.insert(target.name.clone(), Arc::new(target));
             }
             NotificationWrite::RemoveTarget(name) => {
                 self.targets.remove(&name);
                 self.outboxes.remove(&name);
             }
-            NotificationWrite::AddOutbox(name) => _ = self.outboxes.entry(name).or_insert_with(new),
-            NotificationWrite::Outbox(name, id, change) => {
-                let Some(outbox) = self.outboxes.get_mut(&name).filter(|it| it.id == id) else {
-                    return Ok(());
-                };
-                let outbox = Arc::make_mut(outbox);
-                match change {
-                    OutboxChange::Enqueue { after, scanned, notices } if after == outbox.last => {
-                        outbox.scanned = scanned;
-                        let limit =
-                            if name.starts_with(SERVICE_TARGET) { LABEL_QUEUE_MAX } else { QUEUE_MAX };
-                        notices.into_iter().for_each(|notice| outbox.push(notice, limit));
-                    }
-                    OutboxChange::Enqueue { .. } => {}
-                    OutboxChange::Delivered(last) => {
-                        outbox.queue.retain(|number, _| *number > last);
-                        (outbox.delivered, outbox.delivered_at) = (outbox.delivered.max(last), Some(at));
-                        outbox.error = None;
-                    }
-                    OutboxChange::Failed(error) => outbox.error = Some(error),
-                    OutboxChange::Remove => _ = self.outboxes.remove(&name),
+            NotificationWrite::AddOutbox(name) => {
+                self.outboxes.entry(name).or_insert_with(new_outbox);
+            }
+            NotificationWrite::Outbox(name, id, change) => self.change_outbox(&name, id, change, at),
+        }
+
+        Ok(())
+    }
+
+    fn change_outbox(&mut self, name: &str, id: u64, change: OutboxChange, at: Timestamp) {
+        let Some(outbox) = self.outboxes.get_mut(name).filter(|outbox| outbox.id == id) else { return };
+        let outbox = Arc::make_mut(outbox);
+
+        match change {
+            OutboxChange::Enqueue { after, scanned, notices } if after == outbox.last => {
+                let limit = if labeled_service(name).is_some() { LABEL_QUEUE_MAX } else { QUEUE_MAX };
+                outbox.scanned = scanned;
+                for notice in notices {
+                    outbox.push(notice, limit);
                 }
             }
+            OutboxChange::Enqueue { .. } => {}
+            OutboxChange::Delivered(last) => {
+                outbox.queue.retain(|number, _| *number > last);
+                outbox.delivered = outbox.delivered.max(last);
+                outbox.delivered_at = Some(at);
+                outbox.error = None;
+            }
+            OutboxChange::Failed(error) => outbox.error = Some(error),
+            OutboxChange::Remove => {
+                self.outboxes.remove(name);
+            }
         }
-        Ok(())
     }
 
     /// Returns the records that are missing or different in `other`.
@@ -246,6 +281,12 @@ impl Notifications {
 }
 
 impl Outbox {
+    /// Returns the write that makes `change` to this outbox of the target with this name.
+    #[must_use]
+    pub fn write(&self, target: &str, change: OutboxChange) -> NotificationWrite {
+        NotificationWrite::Outbox(target.to_owned(), self.id, change)
+    }
+
     /// Beyond `limit` events, drops the oldest action, or else the oldest event.
     fn push(&mut self, notice: Notice, limit: usize) {
         let notice = Arc::new(notice);
@@ -254,8 +295,10 @@ impl Outbox {
             Level::Resolved => _ = self.open.remove(&notice.key),
             Level::Info => {}
         }
+
         self.last += 1;
         self.queue.insert(self.last, notice);
+
         if self.queue.len() > limit {
             let info = self.queue.iter().find(|(_, notice)| notice.level == Level::Info);
             if let Some(number) = info.or_else(|| self.queue.iter().next()).map(|(number, _)| *number) {

@@ -3,7 +3,7 @@
 use shoal_model::{FoundCopy, MoveWrite, VolumeId};
 use shoal_state::protection::{
     Destination, Failure, Group, ProtectionChange, ProtectionWrite, RecoveryPoint, TakeoverError, Work,
-    WorkChange, alerts, loss_with_node, promote, promotion, replace, unprotected_volumes,
+    WorkChange, loss_with_node, problems, promote, promotion, replace, unprotected_volumes,
 };
 use shoal_state::storage::{PinRequest, ReplicaUse, pin};
 
@@ -93,7 +93,7 @@ impl World {
     }
 
     fn alert_texts(&self) -> String {
-        Vec::from_iter(alerts(&self.state, self.now).into_iter().map(|alert| alert.text)).join("\n")
+        Vec::from_iter(problems(&self.state, self.now).into_iter().map(|problem| problem.cause)).join("\n")
     }
 }
 

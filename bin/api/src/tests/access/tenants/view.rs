@@ -1,8 +1,10 @@
 //! Tests that a deployer sees only its tenant's objects, and those granted to it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use shoal_model::problems::{Problem, ProblemKind};
 use shoal_model::{VolumeCopy, VolumeScope};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -36,6 +38,28 @@ async fn deploy_stacks(team: &Team) {
 fn assert_only_own(path: &str, body: &[u8]) {
     let text = String::from_utf8_lossy(body);
     assert!(text.contains("shop") && !FOREIGN.iter().any(|it| text.contains(it)), "{path}: {text}");
+}
+
+#[tokio::test]
+async fn overview_has_no_problems_of_nodes_the_cluster_or_other_owners() {
+    let team = Team::new().await;
+    team.fake.disable_reconciling();
+    deploy_stacks(&team).await;
+    team.fake.faults(|faults| {
+        faults.is_disk_full = true;
+        faults.reported = vec![
+            Problem::local(ProblemKind::BackupFailed, "the last backup failed"),
+            Problem::local(ProblemKind::PeerUnreachable, "the peer does not respond"),
+        ];
+    });
+    let subjects = async |token| {
+        let overview = team.get(token, "/shoal/v1/overview").await.json();
+        let names = overview["Problems"].as_array().unwrap().iter().map(|it| it["Name"].as_str().unwrap());
+        Vec::from_iter(names.collect::<BTreeSet<_>>()).join(",")
+    };
+
+    assert_eq!(subjects(ROOT).await, ",bank_a,blog_a,host1,shop_a");
+    assert_eq!(subjects(&team.deployer).await, "shop_a");
 }
 
 #[tokio::test]

@@ -1,14 +1,23 @@
+mod flood;
+
+use std::time::Duration;
+
 use proptest::collection::vec;
 use proptest::prelude::*;
 use shoal_agent::metrics_cache::MetricsCache;
+use shoal_agent::problems::ProblemReport;
+use shoal_model::problems::{self as model, Problem, ProblemKind, Severity};
 use shoal_model::{
-    AuditRecord, NodeId, RollbackCause, ServiceId, ServiceMode, ServiceSpec, TaskId, UpdateFailure,
-    UpdateState, UpdateStatus,
+    AuditRecord, NodeId, ObjectId, RollbackCause, Service, ServiceId, ServiceMode, ServiceSpec, TaskId,
+    UpdateFailure, UpdateState, UpdateStatus,
 };
+use shoal_state::notifications::{NotificationWrite, Outbox, OutboxChange};
 use shoal_state::store::{Command, Write};
+use shoal_state::testkit::{create_node, node};
 
+use super::shares::OPEN_MAX;
 use super::*;
-use crate::problems::problems;
+use crate::problems::{problems, undecided_keys};
 
 const WEB: ServiceId = ServiceId::from_u128(1);
 const NODE: NodeId = NodeId::from_u128(1);
@@ -21,6 +30,9 @@ struct World {
     has_problem: bool,
     /// The severity of the problem, if it is not critical.
     severity: Option<Severity>,
+    cache: MetricsCache,
+    /// Further problems.
+    others: Vec<Problem>,
 }
 
 impl World {
@@ -52,12 +64,18 @@ impl World {
     fn pass(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.now = self.now.plus(Duration::from_secs(1));
-            let mut found = problems(&self.state, Some(NODE), &MetricsCache::default(), None, self.now);
-            let (text, key) = ("is broken".to_owned(), "key".to_owned());
-            let severity = self.severity.unwrap_or(Severity::Critical);
-            let problem = Problem { severity, about: About::Cluster, text, key };
-            found.extend(self.has_problem.then_some(problem));
-            for write in self.notifier.decide(&self.state, || found, self.now) {
+            self.cache.forget(self.now);
+
+            let mut found = problems(&self.state, Some(NODE), &self.cache, None, self.now);
+            let problem = Problem::new(ProblemKind::StateBudget, model::Subject::Cluster, "is broken");
+            found.extend(
+                self.has_problem.then(|| problem.with_severity(self.severity.unwrap_or(Severity::Critical))),
+            );
+            found.extend(self.others.iter().cloned());
+
+            let observation =
+                Observation { problems: found, undecided_keys: undecided_keys(&self.state, &self.cache) };
+            for write in self.notifier.decide(&self.state, || observation, self.now) {
                 // A proposal whose result is unknown may be repeated.
                 self.write(write.clone());
                 self.write(write);
@@ -65,15 +83,23 @@ impl World {
         }
     }
 
-    fn message(&self, name: &str) -> (Message, u64) {
-        let all = self.state.notifications();
-        Message::next(&self.state, &all.targets[name], NODE, &all.outboxes[name])
+    fn outbox(&self, name: &str) -> &Outbox {
+        &self.state.notifications().outboxes[name]
+    }
+
+    fn batch(&self, name: &str) -> Batch {
+        let target = &self.state.notifications().targets[name];
+        Batch::next(&self.state, target, self.outbox(name), NODE, &self.notifier)
+    }
+
+    fn send(&mut self, name: &str) -> Batch {
+        let batch = self.batch(name);
+        self.write(self.outbox(name).write(name, OutboxChange::Delivered(batch.last)));
+        batch
     }
 
     fn deliver(&mut self, name: &str) -> Vec<Level> {
-        let ((message, last), id) = (self.message(name), self.state.notifications().outboxes[name].id);
-        self.write(NotificationWrite::Outbox(name.into(), id, OutboxChange::Delivered(last)));
-        message.items.iter().map(|item| item.notice.level).collect()
+        self.send(name).message.items.iter().map(|item| item.notice.level).collect()
     }
 
     fn set_update(&mut self, state: UpdateState) {
@@ -122,6 +148,45 @@ fn warning_that_becomes_critical_is_not_resolved() {
 }
 
 #[test]
+fn reported_problem_is_resolved_only_by_a_report_without_it() {
+    let mut world = World::new();
+    world.write(create_node(node(1)));
+    world.add("ops", false);
+    let report = |world: &mut World, problems| {
+        world.cache.take_problems(NODE, ProblemReport::new(problems), world.now);
+        world.pass(20);
+    };
+
+    report(&mut world, vec![Problem::local(ProblemKind::BackupFailed, "the last backup failed")]);
+    let text = world.send("ops").message.text();
+    assert!(text.starts_with("Critical: node h1: the last backup failed\n  Remedy: Make"), "{text}");
+
+    world.pass(60);
+    assert_eq!(world.deliver("ops"), [], "an expired report should resolve nothing");
+
+    world.notifier = Notifier::default();
+    world.pass(60);
+    assert_eq!(world.deliver("ops"), [], "a new leader without a report should resolve nothing");
+
+    report(&mut world, Vec::new());
+    assert_eq!(world.deliver("ops"), [Level::Resolved]);
+}
+
+#[test]
+fn notice_that_version_0_3_has_stored_is_neither_repeated_nor_resolved() {
+    let mut world = World::new();
+    world.add("ops", false);
+    let stored = notice("state-budget-critical".into(), Level::Critical, Subject::Cluster, "", world.now);
+    let change = OutboxChange::Enqueue { after: 0, scanned: 0, notices: vec![stored] };
+    world.write(world.outbox("ops").write("ops", change));
+    world.deliver("ops");
+
+    world.has_problem = true;
+    world.pass(60);
+    assert_eq!(world.deliver("ops"), []);
+}
+
+#[test]
 fn each_failed_deployment_is_announced_and_only_a_successful_one_resolves_it() {
     let mut world = World::new();
     world.roll_back(1);
@@ -154,7 +219,7 @@ fn only_new_automatic_actions_are_sent_and_an_overflow_is_counted() {
     act(&mut world);
     assert_eq!((world.deliver("all"), world.deliver("ops")), (vec![Level::Info], vec![]));
     (0..205).for_each(|_| act(&mut world));
-    let text = world.message("all").0.text();
+    let text = world.batch("all").message.text();
     assert!(text.starts_with("Info: service web: scaled\n") && text.contains("\n5 earlier events"), "{text}");
 }
 
@@ -185,20 +250,26 @@ fn failing_target_is_reported_to_the_others() {
     let id = world.state.notifications().outboxes["chat"].id;
     world.write(NotificationWrite::Outbox("chat".into(), id, OutboxChange::Failed("refused".into())));
     world.pass(9);
-    assert_eq!(world.message("mail").0.title(), "[dc1] Critical: the cluster fails to notify chat: refused");
+    assert_eq!(
+        world.batch("mail").message.title(),
+        "[dc1] Critical: the cluster fails to notify chat: refused"
+    );
 }
 
 #[test]
 fn retries_back_off_and_a_busy_target_gets_fewer_messages() {
     let info = Arc::new(notice(String::new(), Level::Info, Subject::Cluster, "", Timestamp(0)));
     let outbox = Outbox { queue: [(1, info)].into(), ..Outbox::default() };
-    let attempts = |is_success| {
+    let attempts = |result| {
         let mut pace = Pace::default();
         let mut attempt =
-            |now| pace.is_due(&Target::default(), &outbox, now).then(|| pace.record(is_success, now));
+            |now| pace.is_due(&Target::default(), &outbox, now).then(|| pace.record(result, now));
         (0..3_600).filter_map(|second| attempt(Timestamp(second * 1_000))).count()
     };
-    assert_eq!((attempts(false), attempts(true)), (35, 39));
+    assert_eq!(
+        (attempts(Attempt::Failed), attempts(Attempt::Delivered { has_infrastructure: true })),
+        (35, 39)
+    );
 }
 
 proptest! {

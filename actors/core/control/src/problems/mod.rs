@@ -1,0 +1,80 @@
+//! Detects the cluster's current problems. This list is the only source of `shoal top`, the
+//! dashboard, notifications and the metric `shoal_problems`, and `shoal doctor` adds its probes to it.
+//!
+//! The kinds are declared in [`shoal_model::problems`]. Every manager gets the metrics and the
+//! reports of all nodes, so all managers find the same problems, also right after an election.
+
+mod cluster;
+mod ingress;
+mod nodes;
+mod services;
+mod task_text;
+#[cfg(test)]
+mod tests;
+mod trends;
+
+use std::collections::BTreeSet;
+
+use shoal_agent::metrics_cache::MetricsCache;
+use shoal_model::problems::{Problem, ProblemKind, Source, Subject};
+use shoal_model::{Node, NodeId, Role, Timestamp};
+use shoal_state::protection;
+use shoal_state::store::State;
+
+pub use self::nodes::stale_entry;
+pub use self::task_text::{join_reasons, node_name, task_failure, task_message, update_failure};
+
+/// Maximum number of problems in an overview.
+pub const PROBLEMS_MAX: usize = 30;
+
+/// Returns all problems, most severe first. `leader` is the leader as known to the manager `own`.
+pub fn problems(
+    state: &State,
+    leader: Option<NodeId>,
+    cache: &MetricsCache,
+    own: Option<NodeId>,
+    now: Timestamp,
+) -> Vec<Problem> {
+    let mut found = cluster::problems(state, leader, now);
+    found.extend(cluster::reported_by_all_managers(state, cache));
+    found.extend(nodes::problems(state, cache));
+    found.extend(services::problems(state, cache, now));
+    found.extend(trends::problems(state, cache, own));
+    found.extend(ingress::problems(state, cache, now));
+    found.extend(protection::problems(state, now));
+
+    found.sort();
+    found
+}
+
+/// Returns the [keys](Problem::key) of the problems that can be neither found nor ruled out, because
+/// their node has sent nothing recently. A node that falls silent has not repaired its backups.
+#[must_use]
+pub fn undecided_keys(state: &State, cache: &MetricsCache) -> BTreeSet<String> {
+    let mut keys = BTreeSet::new();
+
+    for node in state.nodes() {
+        let is_undecided = |kind: &&ProblemKind| match kind.declaration().source {
+            Source::Metrics => cache.node(node.id).is_none(),
+            Source::Node => cache.problems(node.id).is_none(),
+            Source::State | Source::AllManagers => false,
+        };
+        let kinds = ProblemKind::ALL.iter().filter(is_undecided);
+        keys.extend(kinds.map(|kind| Problem::new(*kind, node_subject(node), "").key()));
+    }
+
+    // A manager that has just started may have no report of any manager, not even its own.
+    if !state.nodes().any(|node| node.role == Role::Manager && cache.problems(node.id).is_some()) {
+        let problem = |kind| Problem::new(kind, Subject::Cluster, "");
+        keys.insert(problem(ProblemKind::CaExpiring).key());
+        let peers =
+            state.peers().iter().map(|peer| problem(ProblemKind::PeerUnreachable).with_instance(&peer.name));
+        keys.extend(peers.map(|problem| problem.key()));
+    }
+
+    keys
+}
+
+fn node_subject(node: &Node) -> Subject {
+    Subject::Node { name: node_name(node), id: node.id }
+}

@@ -1,0 +1,164 @@
+//! Problems of services, their updates, and cluster containers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_agent::metrics_cache::MetricsCache;
+use shoal_model::problems::{Occurrence, Problem, ProblemKind, Severity, Subject};
+use shoal_model::{Service, Task, TaskState, Timestamp};
+use shoal_state::storage::{DataFault, data_fault, is_pinned_by};
+use shoal_state::store::State;
+
+use super::task_text::{has_failed, task_failure, task_message, update_failure};
+use crate::orchestrator::{TaskCounts, task_counts};
+
+/// Time for which a failed task explains the problem of its service.
+const FAILURE_RELEVANCE: Duration = Duration::from_secs(300);
+
+pub(super) fn problems(state: &State, cache: &MetricsCache, now: Timestamp) -> Vec<Problem> {
+    let mut found = Vec::new();
+
+    let faults = volume_faults(state);
+    for service in state.services() {
+        if let Some(fault) = faults.get(service.spec.name.as_str()) {
+            let cause = format!("cannot start tasks: {fault}");
+            found.push(Problem::new(ProblemKind::VolumeUnavailable, Subject::service(service), cause));
+        } else if service.spec.mode.is_job() {
+            found.extend(failed_job(state, service, now));
+        } else {
+            found.extend(missing_tasks(state, service, now));
+        }
+        found.extend(failed_update(state, service).or_else(|| waiting_update(service)));
+    }
+
+    for (id, ports) in cache.port_problems(state) {
+        let Some(service) = state.service(id) else { continue };
+        let problem =
+            Problem::new(ProblemKind::PortUnavailable, Subject::service(service), ports.to_string());
+        found.push(problem.critical_if(ports.is_everywhere(state)));
+    }
+
+    for container in state.containers().filter(|container| !container.message.is_empty()) {
+        let subject = Subject::Container { name: container.name.clone(), id: container.id };
+        let cause = format!("is waiting: {}", container.message);
+        found.push(Problem::new(ProblemKind::ContainerWaiting, subject, cause));
+    }
+
+    found
+}
+
+/// Returns the faults of pinned volumes, by the name of a service that mounts them.
+fn volume_faults(state: &State) -> BTreeMap<&str, DataFault> {
+    let mut faults = BTreeMap::new();
+    for (name, volume) in state.volumes() {
+        for (service, pin) in &volume.pins {
+            let is_mounted = |it: &Arc<Service>| {
+                state.tasks_of_service(it.id).any(|task| task.is_live() && is_pinned_by(state, task, name))
+            };
+            let fault = data_fault(state, name, pin.node)
+                .filter(|_| state.service_named(service).is_some_and(is_mounted));
+            faults.extend(fault.map(|fault| (service.as_str(), fault)));
+        }
+    }
+    faults
+}
+
+fn failed_job(state: &State, service: &Service, now: Timestamp) -> Option<Problem> {
+    let mut tasks = state.tasks_of_service(service.id);
+    let task = tasks.find(|task| task.desired <= TaskState::Running && has_failed(task))?;
+
+    let cause = format!("{} failed: {}", task.slot_name(), task_message(state, task));
+    let problem = Problem::new(ProblemKind::JobFailed, Subject::service(service), cause);
+    Some(explained_by(state, problem, recent_failure(state, service, now)))
+}
+
+fn missing_tasks(state: &State, service: &Service, now: Timestamp) -> Option<Problem> {
+    let TaskCounts { running, desired, completed } = task_counts(state, service);
+    if running + completed >= desired {
+        return None;
+    }
+
+    let failed = recent_failure(state, service, now);
+    let kind = match running {
+        _ if failed.is_none() && is_starting(state, service) => ProblemKind::ServiceStarting,
+        0 => ProblemKind::ServiceDown,
+        _ => ProblemKind::ServiceDegraded,
+    };
+
+    // Missing tasks are normal during an update, but a notice makes a stuck update visible.
+    let is_updated = service.update.as_ref().is_some_and(|update| update.state.is_under_way());
+    let severity = match running {
+        0 => Severity::Critical,
+        _ if is_updated => Severity::Notice,
+        _ => Severity::Warning,
+    };
+
+    let during = if is_updated { " during update" } else { "" };
+    let reason = state
+        .tasks_of_service(service.id)
+        .filter(|task| task.desired <= TaskState::Running && !state.is_running(task))
+        .map(|task| task_message(state, task))
+        .find(|why| !why.is_empty());
+    let reason = reason.map(|why| format!(": {why}")).unwrap_or_default();
+    let cause = format!("{running} of {desired} tasks running{during}{reason}");
+
+    let problem = Problem::new(kind, Subject::service(service), cause).with_severity(severity);
+    Some(explained_by(state, problem, failed))
+}
+
+/// Returns whether the tasks that do not run yet are on their way, which includes image pulls.
+fn is_starting(state: &State, service: &Service) -> bool {
+    let live = || state.tasks_of_service(service.id).filter(|task| task.is_live());
+    let is_on_its_way = |task: &Arc<Task>| {
+        let node = task.node_id.and_then(|id| state.node(id));
+        task.status.state < TaskState::Running
+            && task.status.error.is_empty()
+            && node.is_none_or(|node| node.status.is_connected())
+    };
+
+    live().next().is_some() && live().filter(|task| !state.is_running(task)).all(is_on_its_way)
+}
+
+fn recent_failure<'a>(state: &'a State, service: &Service, now: Timestamp) -> Option<&'a Arc<Task>> {
+    state
+        .tasks_of_service(service.id)
+        .filter(|task| has_failed(task) && now.since(task.meta.updated_at) < FAILURE_RELEVANCE)
+        .max_by_key(|task| task.meta.updated_at)
+}
+
+fn explained_by(state: &State, problem: Problem, failed: Option<&Arc<Task>>) -> Problem {
+    let Some(task) = failed else { return problem };
+
+    let cause = format!("{}; {}", problem.cause, task_failure(state, task));
+    Problem { cause, task: Some(task.id), ..problem }
+}
+
+/// Reports a failed update even if all tasks run, because they do not have the requested spec.
+fn failed_update(state: &State, service: &Service) -> Option<Problem> {
+    let update = service.update.as_ref()?;
+    let is_over = update.state.is_completed();
+    let occurrence = Occurrence {
+        id: update.state.failure()?.to_string(),
+        ended_at: update.completed_at.filter(|_| is_over),
+    };
+
+    let kind = if is_over { ProblemKind::UpdateRolledBack } else { ProblemKind::UpdateFailed };
+    let cause = format!("the deployment failed: {}", update_failure(state, service)?);
+    Some(Problem {
+        occurrence: Some(occurrence),
+        task: update.state.failed_task(),
+        ..Problem::new(kind, Subject::service(service), cause)
+    })
+}
+
+fn waiting_update(service: &Service) -> Option<Problem> {
+    let update = service.update.as_ref()?;
+    let kind = match &update.state {
+        state if state.awaits_promotion() => ProblemKind::UpdateAwaitsPromotion,
+        state if state.is_under_way() && update.unplaced.is_some() => ProblemKind::UpdateUnplaced,
+        _ => return None,
+    };
+
+    Some(Problem::new(kind, Subject::service(service), update.to_string()))
+}

@@ -1,0 +1,110 @@
+use std::time::Duration;
+
+use shoal_agent::metrics::Sample;
+use shoal_agent::metrics_cache::NodeMetrics;
+use shoal_agent::problems::ProblemReport;
+use shoal_model::host::{Disk, DiskSpace};
+use shoal_model::problems::Severity;
+use shoal_model::{ManagerStatus, Metric, Role};
+use shoal_state::store::Write;
+use shoal_state::testkit::{Cluster, cluster_record, create_node, node, node_id};
+
+use super::*;
+
+const NOW: Timestamp = Timestamp(1_000_000);
+
+/// Creates a cluster whose first nodes are managers. The last one is a worker.
+fn cluster(managers: u128) -> Cluster {
+    let mut cluster = Cluster::at(NOW);
+    for number in 1..=managers {
+        let mut manager = node(number);
+        manager.role = Role::Manager;
+        manager.spec.role = Role::Manager;
+        manager.manager = Some(ManagerStatus { addr: String::new() });
+        cluster.write(create_node(manager));
+    }
+    cluster.add_node(managers + 1);
+    cluster
+}
+
+fn find(cluster: &Cluster, cache: &MetricsCache) -> Vec<Problem> {
+    problems(&cluster.state, Some(node_id(1)), cache, Some(node_id(1)), NOW)
+}
+
+fn sentences(cluster: &Cluster, cache: &MetricsCache) -> Vec<String> {
+    find(cluster, cache).iter().map(Problem::sentence).collect()
+}
+
+fn report(cache: &mut MetricsCache, node: u128, problems: &[Problem]) {
+    cache.take_problems(node_id(node), ProblemReport::new(problems.to_vec()), NOW);
+}
+
+#[test]
+fn reported_problem_concerns_only_its_sender_and_expires() {
+    let cluster = cluster(1);
+    let mut cache = MetricsCache::default();
+    let other_node = node_subject(&node(1));
+    report(&mut cache, 2, &[Problem::new(ProblemKind::OverlayFailed, other_node, "no tunnel")]);
+    report(&mut cache, 9, &[Problem::local(ProblemKind::OverlayFailed, "of a removed node")]);
+    assert_eq!(sentences(&cluster, &cache), ["node h2: no tunnel"]);
+
+    let key = find(&cluster, &cache)[0].key();
+    assert!(!undecided_keys(&cluster.state, &cache).contains(&key));
+
+    cache.forget(NOW.plus(Duration::from_secs(45)));
+    assert_eq!(find(&cluster, &cache), []);
+    assert!(undecided_keys(&cluster.state, &cache).contains(&key));
+}
+
+#[test]
+fn peer_is_lost_only_if_all_reporting_managers_agree() {
+    let cluster = cluster(3);
+    let mut cache = MetricsCache::default();
+    let lost = |name: &str| {
+        Problem::local(ProblemKind::PeerUnreachable, format!("{name} is lost")).with_instance(name)
+    };
+
+    report(&mut cache, 4, &[lost("east")]);
+    assert_eq!(find(&cluster, &cache), [], "a worker should not decide about the cluster");
+
+    report(&mut cache, 1, &[lost("east"), lost("west")]);
+    report(&mut cache, 2, &[lost("west")]);
+    assert_eq!(sentences(&cluster, &cache), ["west is lost"]);
+}
+
+#[test]
+fn disk_has_the_same_severity_on_its_node_and_on_the_managers() {
+    let cluster = cluster(1);
+    let expected = [
+        (89, None),
+        (90, Some(Severity::Warning)),
+        (97, Some(Severity::Warning)),
+        (98, Some(Severity::Critical)),
+    ];
+
+    for (percent, severity) in expected {
+        let space = DiskSpace { used_bytes: percent, free_bytes: 100 - percent, ..DiskSpace::default() };
+        let on_node = Disk { path: "/".into(), space: Ok(space) }.problems();
+
+        let mut cache = MetricsCache::default();
+        let sample = Sample::default().with(Metric::Disk, percent as f32 / 100.0);
+        cache.take(node_id(2), NodeMetrics { node: sample, ..NodeMetrics::default() }, NOW);
+
+        for found in [on_node, find(&cluster, &cache)] {
+            assert_eq!(found.first().map(|problem| problem.severity), severity, "{percent}%: {found:?}");
+        }
+    }
+}
+
+#[test]
+fn two_managers_and_a_missing_backup_key_are_warnings_with_a_remedy() {
+    let mut cluster = cluster(2);
+    cluster.write(Write::Cluster(cluster_record(&[])));
+
+    let found = find(&cluster, &MetricsCache::default());
+    assert!(found.iter().all(|problem| problem.severity == Severity::Warning), "{found:?}");
+    assert!(
+        matches!(&found[..], [two, key] if two.remedy().contains("shoal node promote") && key.remedy().contains("shoal backup key")),
+        "{found:?}"
+    );
+}

@@ -1,0 +1,128 @@
+//! `/shoal/v1/doctor`: the cluster's problems, and probes of the hosts and their connections.
+
+mod host_names;
+
+use shoal_agent::doctor::{Finding, NodeReport, Status};
+use shoal_api_types::v1;
+use shoal_api_types::v1::operations::Diagnose;
+use shoal_model::problems::{Form, Problem, Severity, Source, Subject};
+use shoal_state::store::State;
+use shoal_state::{ingress, protection};
+
+use crate::clock;
+use crate::context::Context;
+use crate::http::reply::{Handled, Reply};
+
+/// Maximum number of the cluster's problems in a response. They are the most severe ones.
+const PROBLEMS_MAX: usize = 500;
+
+/// Checks this node and, on a manager without `local`, all others.
+pub(crate) async fn run(context: &Context, Diagnose { local: is_local }: Diagnose) -> Handled<v1::Diagnosis> {
+    let state = context.api.state().ok();
+    let whole_cluster = state.as_ref().filter(|_| !is_local);
+
+    let names = async { Some(host_names::check(context, whole_cluster?).await) };
+    let (mut reports, names) = tokio::join!(context.api.diagnose(is_local), names);
+
+    let mut problems =
+        state.as_ref().map(|state| context.api.problems(state, clock::now())).unwrap_or_default();
+    problems.retain(|problem| !is_checked_again(&reports, problem));
+    if is_local {
+        problems
+            .retain(|problem| problem.subject == Subject::Cluster || report_of(&reports, problem).is_some());
+    }
+    problems.truncate(PROBLEMS_MAX);
+
+    if let Some(own) = reports.first_mut() {
+        own.findings.extend(whole_cluster.into_iter().flat_map(summaries));
+        own.findings.extend(names.unwrap_or_default());
+    }
+
+    Ok(Reply::json(&diagnosis(&reports, &problems)))
+}
+
+/// Returns whether `problem` comes from a check that a node has just repeated, with a newer result.
+fn is_checked_again(reports: &[NodeReport], problem: &Problem) -> bool {
+    let declaration = problem.kind.declaration();
+    let index =
+        if matches!(problem.subject, Subject::Node { .. }) { report_of(reports, problem) } else { Some(0) };
+    let Some(report) = index.and_then(|index| reports.get(index)) else { return false };
+
+    declaration.source != Source::State
+        && report.findings.iter().any(|it| it.check == declaration.check && it.status != Status::Skipped)
+}
+
+/// Returns the results of the checks that consist only of problems, for the case that they have none.
+fn summaries(state: &State) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let mut add = |check: &str, message| {
+        findings.push(Finding {
+            check: check.to_owned(),
+            status: Status::Ok,
+            message,
+            remedy: String::new(),
+        });
+    };
+
+    if let Some(settings) = state.ingress().enabled() {
+        add("ingress", format!("ingress nodes: {}", state.nodes().filter(|it| settings.runs_on(it)).count()));
+        add("routes", format!("valid routes: {}", ingress::routes(state).len()));
+        add("https", "no failed order or approaching expiry".to_owned());
+    }
+    if !protection::groups(state).is_empty() {
+        add("volumes", "all pinned volumes are protected".to_owned());
+    }
+
+    findings
+}
+
+/// Returns the position of the report of the node that `problem` concerns.
+fn report_of(reports: &[NodeReport], problem: &Problem) -> Option<usize> {
+    let Subject::Node { id, .. } = problem.subject else { return None };
+    reports.iter().position(|report| report.id == Some(id))
+}
+
+/// Adds each problem to the report of its node, or else to that of this manager.
+fn diagnosis(reports: &[NodeReport], problems: &[Problem]) -> v1::Diagnosis {
+    let mut nodes: Vec<_> = reports.iter().map(node_json).collect();
+
+    for problem in problems {
+        let position = report_of(reports, problem);
+        let Some(node) = nodes.get_mut(position.unwrap_or(0)) else { continue };
+
+        let check = problem.kind.declaration().check;
+        let passed = [Status::Ok.name(), Status::Skipped.name()];
+        node.findings.retain(|it| it.check != check || !passed.contains(&it.status.as_str()));
+        node.findings.push(problem_json(problem, position.is_some()));
+    }
+
+    v1::Diagnosis { nodes }
+}
+
+fn node_json(report: &NodeReport) -> v1::NodeDiagnosis {
+    let findings = report.findings.iter().map(|finding| v1::Finding {
+        check: finding.check.clone(),
+        status: finding.status.name().to_owned(),
+        message: finding.message.clone(),
+        remedy: finding.remedy.clone(),
+    });
+    v1::NodeDiagnosis { name: report.name.clone(), findings: findings.collect() }
+}
+
+/// `is_under_subject` is whether the finding is listed under the node that it concerns.
+fn problem_json(problem: &Problem, is_under_subject: bool) -> v1::Finding {
+    let declaration = problem.kind.declaration();
+    let status = match problem.severity {
+        Severity::Critical => Status::Error.name(),
+        Severity::Warning => Status::Warning.name(),
+        Severity::Notice => Severity::Notice.as_str(),
+    };
+    let needs_no_subject = is_under_subject && declaration.form == Form::Sentence;
+
+    v1::Finding {
+        check: declaration.check.to_owned(),
+        status: status.to_owned(),
+        message: if needs_no_subject { problem.cause.clone() } else { problem.sentence() },
+        remedy: problem.remedy().to_owned(),
+    }
+}
