@@ -3,16 +3,19 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
 use shoal_agent::doctor::{
     self, Finding, HostFacts, MemberFacts, Membership, NodeFacts, NodeReport, PeerFacts, Port, Reachability,
     Status,
 };
-use shoal_model::{BoxFuture, NodeId, Pool, Timestamp};
+use shoal_agent::problems::{BackupFacts, Elections, HostStatus, LostPeer, MemberStatus};
+use shoal_control::problems::stale_entry;
+use shoal_model::{NodeId, Pool, Timestamp};
 use shoal_net::mesh::MeshStats;
 use shoal_net::{CallError, Endpoint, Peer, gossip};
 use shoal_raft::RaftHandle;
@@ -28,6 +31,7 @@ use crate::identity::StoredMember;
 use crate::mesh::Mesh;
 use crate::metrics::port_errors;
 use crate::peer_addresses::PeerAddresses;
+use crate::peering::Peering;
 use crate::role::WhileManager;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,8 +54,8 @@ struct Target {
     id: NodeId,
     name: String,
     addr: Option<SocketAddr>,
-    /// The report of an entry whose host has joined again. Such an entry is not contacted.
-    stale: Option<Vec<Finding>>,
+    /// Whether its host has joined again as another node. Such an entry is not contacted.
+    is_stale: bool,
 }
 
 /// Returns whether a member is dead, and a living one has its address. Only managers report it.
@@ -60,13 +64,21 @@ fn is_replaced(view: &[gossip::Member], id: NodeId) -> bool {
     old.is_some_and(|old| view.iter().any(|new| new.alive && new.addr == old.addr))
 }
 
-/// Gathers facts about the host for `shoal doctor`. The argument is whether the node uses IPv6.
-pub type InspectHost = Arc<dyn Fn(bool) -> BoxFuture<'static, Result<HostFacts, String>> + Send + Sync>;
+/// Examines the real host of a node. An error is the reason why there is no result.
+#[async_trait]
+pub trait HostInspector: Send + Sync {
+    /// Reads the settings and files that are cheap enough to be checked all the time.
+    async fn status(&self) -> Result<HostStatus, String>;
+    /// Also queries the engine and the firewall. `is_ipv6` is the node's address family.
+    async fn facts(&self, is_ipv6: bool) -> Result<HostFacts, String>;
+}
+
+/// The inspector that a node is configured with.
+pub type InspectHost = Arc<dyn HostInspector>;
 
 /// Checks this node, whether or not it is in a cluster.
 pub(crate) struct Doctor {
     pub(crate) hostname: String,
-    pub(crate) data_dir: PathBuf,
     pub(crate) listen: SocketAddr,
     pub(crate) clock: Clock,
     /// `None` if the node does not run on a real host.
@@ -88,7 +100,8 @@ impl Doctor {
         };
         let overlays = self.member.as_ref().map(|member| member.overlays()).unwrap_or_default();
         let (findings, others) = tokio::join!(biased; Box::pin(self.findings(overlays)), Box::pin(others));
-        [NodeReport { id: self.local.node_id, name: self.hostname.clone(), findings }].into_iter().chain(others).collect()
+        let own = NodeReport { id: self.local.node_id, name: self.hostname.clone(), findings };
+        [own].into_iter().chain(others).collect()
     }
 
     /// Runs every check on this node.
@@ -96,7 +109,8 @@ impl Doctor {
         let (local, listen) = (&self.local, self.listen);
         let host = async {
             let inspect = self.inspect_host.as_ref().ok_or("this node has no host to inspect")?;
-            let inspected = timeout(HOST_TIMEOUT, inspect(local.addr.unwrap_or(listen).is_ipv6())).await;
+            let inspected =
+                timeout(HOST_TIMEOUT, inspect.facts(local.addr.unwrap_or(listen).is_ipv6())).await;
             inspected.map_err(|_| format!("no result within {} s", HOST_TIMEOUT.as_secs()))?
         };
         let membership = async {
@@ -111,14 +125,12 @@ impl Doctor {
             }
         };
         let (host, membership) = tokio::join!(biased; host, membership);
-        let corrupt = shoal_raft::disk::corrupt::list(&self.data_dir);
         doctor::evaluate(&NodeFacts {
             now: (self.clock)(),
             node_port: listen.port(),
             membership,
             host,
             overlays,
-            corrupt_files: corrupt.map(|path| path.display().to_string()).collect(),
         })
     }
 }
@@ -138,15 +150,48 @@ pub(crate) struct MemberDoctor {
     pub(crate) mesh: Option<Arc<dyn Mesh>>,
     pub(crate) raft: WhileManager<RaftHandle>,
     pub(crate) backups: WhileManager<Arc<ManagerBackups>>,
+    pub(crate) peering: WhileManager<Peering>,
+    pub(crate) elections: Mutex<Elections>,
 }
 
 impl MemberDoctor {
+    /// Returns the status that the node's components have in memory.
+    pub(crate) fn status(&self) -> MemberStatus {
+        let raft = self.raft.get().map(|raft| raft.metrics());
+        let recent_elections =
+            raft.as_ref().map_or(0, |raft| self.elections.lock().observe(raft.term, (self.clock)()));
+        let credentials = Arc::clone(&self.stored.credentials.lock());
+
+        let mesh = self.mesh.as_ref();
+        let MeshStats { ports, warning, .. } = mesh.map(|mesh| mesh.stats()).unwrap_or_default();
+        let dns = mesh.into_iter().flat_map(|mesh| mesh.names().addresses).filter(|it| !it.error.is_empty());
+
+        let peers = self.peering.get().map(|peering| peering.statuses()).unwrap_or_default();
+        let lost_peers = peers.into_iter().filter(|peer| !peer.is_alive);
+
+        MemberStatus {
+            is_raft_blocked: raft.is_some_and(|raft| raft.disk_full.is_some()),
+            recent_elections,
+            certificate_expiry: credentials.not_after(),
+            certificate_renewal: credentials.renew_at(),
+            root_expiry: credentials.root_expiry(),
+            port_errors: port_errors(&ports),
+            overlay_error: mesh.map(|mesh| mesh.overlay().error).filter(|error| !error.is_empty()),
+            dns_errors: dns.map(|it| format!("DNS on {}: {}", it.address, it.error)).collect(),
+            mesh_warning: Some(warning).filter(|warning| !warning.is_empty()),
+            backups: self.backups.get().map(|backups| backups.facts()),
+            lost_peers: lost_peers
+                .map(|peer| LostPeer { name: peer.name, error: peer.contact.error })
+                .collect(),
+        }
+    }
+
     /// `error` is the node's own status message, which explains a missing session best.
     async fn facts(&self, error: &str) -> MemberFacts {
         let targets = self.other_nodes();
         let probes = targets
             .iter()
-            .filter(|target| target.stale.is_none())
+            .filter(|target| !target.is_stale)
             .filter_map(|target| Some(self.probe(target, target.addr?)));
         let probes: Vec<_> = probes.take(PEERS_MAX).collect();
         let peers = futures_util::future::join_all(probes).await;
@@ -156,24 +201,21 @@ impl MemberDoctor {
             None if id == self.node => self.hostname.clone(),
             None => id.to_string(),
         };
-        let (raft, mesh) = (self.raft.get(), self.mesh.as_ref());
-        let credentials = Arc::clone(&self.stored.credentials.lock());
-        let MeshStats { ports, warning, .. } = mesh.map(|mesh| mesh.stats()).unwrap_or_default();
-        let port_errors = port_errors(&ports);
-        let ports = ports.into_iter().map(|port| Port {
+
+        let raft = self.raft.get();
+        let ports = self.mesh.iter().flat_map(|mesh| mesh.stats().ports).map(|port| Port {
             is_external: port.here.iter().any(|ip| !ip.is_loopback()),
             service: port.service,
             protocol: port.protocol,
             number: port.published,
         });
-        let dns = mesh.map(|mesh| mesh.names()).into_iter().flat_map(|stats| stats.addresses);
-        let dns =
-            dns.filter(|it| !it.error.is_empty()).map(|it| format!("DNS on {}: {}", it.address, it.error));
-        let overlay = mesh.map(|mesh| mesh.overlay().error).filter(|error| !error.is_empty());
-        let usage = raft.as_ref().map(|raft| raft.state().usage()).filter(|usage| usage.is_nearly_full());
-        let state = raft.as_ref().map(|raft| raft.state()).unwrap_or_default();
-        let expiring = state.tokens().expiring_users((self.clock)());
-        let expiring_users = expiring.map(|(name, at)| (name.to_owned(), at)).collect();
+        let ports = ports.collect();
+
+        let mut status = self.status();
+        if let Some(error) = self.probe_backup_directory().await {
+            status.backups = status.backups.map(|backups| BackupFacts { last_error: Some(error), ..backups });
+        }
+
         MemberFacts {
             is_manager: raft.is_some(),
             leader: match session.leader {
@@ -185,18 +227,9 @@ impl MemberDoctor {
             managers: raft
                 .as_ref()
                 .map_or_else(|| self.addresses.managers().len(), |raft| raft.voters().len()),
-            is_raft_blocked: raft.is_some_and(|raft| raft.metrics().disk_full.is_some()),
-            full_state_percent: usage.map(|usage| usage.percent()),
-            certificate_expiry: credentials.not_after(),
-            certificate_renewal: credentials.renew_at(),
-            root_expiry: credentials.root_expiry(),
-            expiring_users,
-            ports: ports.collect(),
-            port_errors,
-            network_errors: overlay.into_iter().chain(dns).collect(),
-            mesh_warning: warning,
+            ports,
             peers,
-            backups: self.backup_facts().await,
+            status,
         }
     }
 
@@ -210,27 +243,15 @@ impl MemberDoctor {
         pools.take(OVERLAYS_MAX).collect()
     }
 
-    /// Returns `None` on a worker.
-    async fn backup_facts(&self) -> Option<doctor::BackupFacts> {
+    /// Returns why this manager cannot list its backups.
+    async fn probe_backup_directory(&self) -> Option<String> {
         let backups = self.backups.get()?;
+
         // The directory may be on a network file system that hangs.
-        let status = timeout(PROBE_TIMEOUT, backups.status()).await;
-        let status = status.map_err(|_| "the backup directory does not respond".to_owned());
-        Some(match status.and_then(|status| status.map_err(|error| error.to_string())) {
-            Ok(status) => doctor::BackupFacts {
-                directory: status.directory.display().to_string(),
-                has_key: status.has_key,
-                interval: Some(status.interval).filter(|interval| !interval.is_zero()),
-                last_success: status.last.success.map(|file| file.name.created_at),
-                last_error: status.last.error,
-            },
-            Err(error) => doctor::BackupFacts {
-                directory: "the backup directory".to_owned(),
-                has_key: true,
-                last_error: Some(error),
-                ..doctor::BackupFacts::default()
-            },
-        })
+        match timeout(PROBE_TIMEOUT, backups.status()).await {
+            Ok(status) => status.err().map(|error| error.to_string()),
+            Err(_) => Some("the backup directory does not respond".to_owned()),
+        }
     }
 
     /// Returns the other nodes, managers first. A worker knows only the managers and its gossip
@@ -256,9 +277,10 @@ impl MemberDoctor {
             id,
             name: if name.is_empty() { format!("node {id}") } else { name },
             addr: self.addresses.addr_of(id).or(addr),
-            stale: state
+            is_stale: state
                 .as_ref()
-                .and_then(|state| doctor::stale_entry(state.node(id)?, state.nodes().map(|node| &**node))),
+                .and_then(|state| stale_entry(state.node(id)?, state.nodes().map(|node| &**node)))
+                .is_some(),
         };
         let mut targets: Vec<_> = names.into_iter().map(target).collect();
         targets.sort_by_key(|target| !managers.iter().any(|manager| manager.node_id == target.id));
@@ -313,12 +335,13 @@ impl MemberDoctor {
 
     async fn report_of(
         &self,
-        Target { id, name, addr, stale }: Target,
+        Target { id, name, addr, is_stale }: Target,
         body: &[u8],
         deadline: Instant,
     ) -> NodeReport {
-        if let Some(findings) = stale {
-            return NodeReport { id: Some(id), name, findings };
+        // The cluster's problems explain such an entry.
+        if is_stale {
+            return NodeReport { id: Some(id), name, findings: Vec::new() };
         }
         let request = async {
             let addr = addr.ok_or_else(|| CallError::Unreachable("its address is unknown".to_owned()))?;

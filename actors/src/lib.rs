@@ -71,6 +71,7 @@ pub mod metrics;
 pub mod node;
 pub mod peer_addresses;
 pub mod peering;
+mod problem_reporter;
 #[cfg(test)]
 #[path = "../../tests/releases/released.rs"]
 mod released;

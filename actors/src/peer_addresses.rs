@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use shoal_faults::{Bug, is_injected};
 use shoal_model::{KeyDigest, NodeId, NodeKeys, Role};
-use shoal_net::Endpoint;
 use shoal_net::gossip::{Member, Membership, find};
+use shoal_net::{Endpoint, Peer};
 use shoal_wire::v1::ManagerAddr;
 use tokio::sync::Notify;
 
@@ -86,6 +86,12 @@ impl PeerAddresses {
     pub fn managers(&self) -> Vec<ManagerAddr> {
         let inner = self.lock();
         inner.managers.iter().map(|(id, addr)| ManagerAddr { node_id: *id, addr: addr.clone() }).collect()
+    }
+
+    /// Returns the managers other than `own` whose address is known.
+    pub(crate) fn other_managers(&self, own: NodeId) -> Vec<Peer> {
+        let others = self.managers().into_iter().map(|manager| manager.node_id).filter(|id| *id != own);
+        others.filter_map(|id| Some(Peer { node_id: Some(id), addr: self.addr_of(id)? })).collect()
     }
 
     /// Resolves once the cluster no longer lists `node` as a manager.

@@ -1,4 +1,4 @@
-//! Inspects this host for `shoal doctor`.
+//! Inspects this host, for the node's periodic checks and for `shoal doctor`.
 
 use std::collections::HashMap;
 use std::fs;
@@ -6,54 +6,93 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use shoal_actors::node::InspectHost;
-use shoal_agent::doctor::{Certificate, EngineDetails, HostFacts, KernelFacts, TaskContainer};
+use shoal_actors::node::{HostInspector, InspectHost};
+use shoal_agent::doctor::{EngineDetails, HostFacts, KernelFacts, TaskContainer};
+use shoal_agent::problems::{Certificate, HostStatus};
 use shoal_config::{Engine, NodeConfig};
 use shoal_model::{Pool, Timestamp};
 use shoal_net::inspect;
+use shoal_raft::disk::corrupt;
 use shoal_runtime_docker::raw::Request;
 use shoal_runtime_docker::{BRIDGE_LABEL, NODE_ID_LABEL, TASK_NAME_LABEL};
-use tokio::sync::{Mutex, oneshot};
+use tokio::sync::{Mutex, OnceCell, oneshot};
+use tokio::time::timeout;
 
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Timeout for asking the engine for its directory. The periodic checks continue without it.
+const ENGINE_DIR_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a response, which is enough to list tens of thousands of containers.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 pub(crate) fn inspect_host(config: &NodeConfig) -> InspectHost {
-    let (config, running) = (Arc::new(config.clone()), Arc::new(Mutex::new(())));
-    Arc::new(move |is_ipv6| {
-        let (config, running) = (Arc::clone(&config), Arc::clone(&running));
-        Box::pin(async move {
-            let (engine, tasks, pools) = match &config.engine {
-                Engine::Docker(socket) => {
-                    let details = get::<EngineDetails>(socket, "/info");
-                    match tokio::join!(biased; details, task_containers(socket), engine_pools(socket)) {
-                        // The list fails by itself if the engine's Swarm has no quorum.
-                        (Ok(details), Ok(tasks), pools) => {
-                            (Some(Ok(details)), tasks, pools.unwrap_or_default())
-                        }
-                        (Err(error), ..) | (_, Err(error), _) => (Some(Err(error)), Vec::new(), Vec::new()),
-                    }
+    Arc::new(Host { config: Arc::new(config.clone()), engine_dir: OnceCell::new(), running: Arc::default() })
+}
+
+struct Host {
+    config: Arc<NodeConfig>,
+    /// The engine's directory, so that the periodic checks need no request.
+    engine_dir: OnceCell<PathBuf>,
+    /// Held while a thread inspects the host.
+    running: Arc<Mutex<()>>,
+}
+
+impl Host {
+    /// Runs `work` on its own thread. A call to an unavailable file system may hang forever. The
+    /// lock limits the number of such threads to one, and unlike the runtime's own threads, it does
+    /// not delay the exit.
+    async fn on_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&NodeConfig) -> T + Send + 'static,
+    ) -> Result<T, String> {
+        let guard = Arc::clone(&self.running).lock_owned().await;
+        let config = Arc::clone(&self.config);
+        let (sender, receiver) = oneshot::channel();
+
+        let work = move || drop((sender.send(work(&config)), guard));
+        std::thread::Builder::new()
+            .name("doctor".to_owned())
+            .spawn(work)
+            .map_err(|error| error.to_string())?;
+        receiver.await.map_err(|error| error.to_string())
+    }
+
+    async fn engine_dir(&self) -> Option<PathBuf> {
+        let Engine::Docker(socket) = &self.config.engine else { return None };
+
+        let ask =
+            || async { get::<EngineDetails>(socket, "/info").await.map(|it| it.docker_root_dir.into()) };
+        timeout(ENGINE_DIR_TIMEOUT, self.engine_dir.get_or_try_init(ask)).await.ok()?.ok().cloned()
+    }
+}
+
+#[async_trait]
+impl HostInspector for Host {
+    async fn status(&self) -> Result<HostStatus, String> {
+        let engine_dir = self.engine_dir().await;
+        self.on_thread(move |config| host_status(config, engine_dir.as_deref())).await
+    }
+
+    async fn facts(&self, is_ipv6: bool) -> Result<HostFacts, String> {
+        let (engine, tasks, pools) = match &self.config.engine {
+            Engine::Docker(socket) => {
+                let details = get::<EngineDetails>(socket, "/info");
+                match tokio::join!(biased; details, task_containers(socket), engine_pools(socket)) {
+                    // The list fails by itself if the engine's Swarm has no quorum.
+                    (Ok(details), Ok(tasks), pools) => (Some(Ok(details)), tasks, pools.unwrap_or_default()),
+                    (Err(error), ..) | (_, Err(error), _) => (Some(Err(error)), Vec::new(), Vec::new()),
                 }
-                Engine::Process => (None, Vec::new(), Vec::new()),
-            };
-            // A call to an unavailable file system may hang forever. The lock limits the number of
-            // such threads to one, and unlike the runtime's own threads, it does not delay the exit.
-            let guard = running.lock_owned().await;
-            let (sender, receiver) = oneshot::channel();
-            let work = move || drop((sender.send(host_facts(&config, engine, tasks, pools, is_ipv6)), guard));
-            std::thread::Builder::new()
-                .name("doctor".to_owned())
-                .spawn(work)
-                .map_err(|error| error.to_string())?;
-            receiver.await.map_err(|error| error.to_string())
-        })
-    })
+            }
+            Engine::Process => (None, Vec::new(), Vec::new()),
+        };
+
+        self.on_thread(move |config| host_facts(config, engine, tasks, pools, is_ipv6)).await
+    }
 }
 
 async fn get<T: DeserializeOwned>(socket: &Path, path: &str) -> Result<T, String> {
@@ -102,10 +141,6 @@ fn host_facts(
     engine_pools: Vec<(String, Pool)>,
     is_ipv6: bool,
 ) -> HostFacts {
-    let api = config.api_tls.iter().flat_map(|tls| [&tls.ca, &tls.cert]);
-    let mut files: Vec<&PathBuf> = api.chain(config.consul_tls.iter().map(|tls| &tls.cert)).collect();
-    files.dedup();
-    let certificate = |path: &PathBuf| Certificate { path: path.display().to_string(), expiry: expiry(path) };
     let engine_dir = engine.iter().flatten().next().map(|details| Path::new(&details.docker_root_dir));
     HostFacts {
         is_root: rustix::process::geteuid().is_root(),
@@ -114,24 +149,40 @@ fn host_facts(
         uplink_mtu: inspect::uplink_mtu(),
         bridges: inspect::bridges(),
         engine_pools,
-        disks: shoal_config::disks(&config.data_dir, engine_dir),
-        certificates: files.into_iter().map(certificate).collect(),
+        status: host_status(config, engine_dir),
         engine,
         tasks,
     }
 }
 
-fn kernel() -> KernelFacts {
-    let setting =
-        |name: &str| Some(fs::read_to_string(Path::new("/proc/sys").join(name)).ok()?.trim().to_owned());
-    let number = |name: &str| setting(name)?.parse::<u64>().ok();
-    let tun = fs::OpenOptions::new().read(true).write(true).open("/dev/net/tun");
-    KernelFacts {
-        release: setting("kernel/osrelease").unwrap_or_default(),
-        tun: tun.map(drop).map_err(|error| error.to_string()),
-        forwards_ipv4: number("net/ipv4/ip_forward").map(|value| value != 0),
+fn host_status(config: &NodeConfig, engine_dir: Option<&Path>) -> HostStatus {
+    let api = config.api_tls.iter().flat_map(|tls| [&tls.ca, &tls.cert]);
+    let mut files: Vec<&PathBuf> = api.chain(config.consul_tls.iter().map(|tls| &tls.cert)).collect();
+    files.dedup();
+    let certificate = |path: &PathBuf| Certificate { path: path.display().to_string(), expiry: expiry(path) };
+
+    let number = |name: &str| kernel_setting(name)?.parse::<u64>().ok();
+    let has_engine = matches!(config.engine, Engine::Docker(_));
+
+    HostStatus {
+        forwards_ipv4: number("net/ipv4/ip_forward").filter(|_| has_engine).map(|value| value != 0),
         tracked_connections: number("net/netfilter/nf_conntrack_count")
             .zip(number("net/netfilter/nf_conntrack_max")),
+        disks: shoal_config::disks(&config.data_dir, engine_dir),
+        certificates: files.into_iter().map(certificate).collect(),
+        corrupt_files: corrupt::list(&config.data_dir).map(|path| path.display().to_string()).collect(),
+    }
+}
+
+fn kernel_setting(name: &str) -> Option<String> {
+    Some(fs::read_to_string(Path::new("/proc/sys").join(name)).ok()?.trim().to_owned())
+}
+
+fn kernel() -> KernelFacts {
+    let tun = fs::OpenOptions::new().read(true).write(true).open("/dev/net/tun");
+    KernelFacts {
+        release: kernel_setting("kernel/osrelease").unwrap_or_default(),
+        tun: tun.map(drop).map_err(|error| error.to_string()),
     }
 }
 

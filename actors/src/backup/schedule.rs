@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use shoal_agent::problems::BackupFacts;
 use shoal_model::{Backoff, NodeId};
 use shoal_raft::RaftHandle;
 use shoal_state::backup::Credentials;
@@ -34,6 +35,20 @@ pub(crate) struct ManagerBackups {
 impl ManagerBackups {
     pub(crate) async fn status(&self) -> Result<BackupStatus, ApiError> {
         self.backups.status(&self.raft.state()).await
+    }
+
+    /// Returns the result of the last attempt, without access to the backup directory.
+    pub(crate) fn facts(&self) -> BackupFacts {
+        let state = self.raft.state();
+        let last = self.backups.last();
+
+        BackupFacts {
+            directory: self.backups.dir(&state).display().to_string(),
+            has_key: state.backup_key().is_some(),
+            interval: Some(self.backups.config().interval).filter(|interval| !interval.is_zero()),
+            last_success: last.success.map(|file| file.name.created_at),
+            last_error: last.error,
+        }
     }
 
     fn current_backup(&self) -> Backup {

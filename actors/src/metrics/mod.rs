@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use parking_lot::Mutex;
 use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::{MetricsCache, NodeMetrics};
+use shoal_agent::problems::ProblemReport;
 use shoal_model::{NodeId, Timestamp};
 
 use crate::metrics::history::History;
@@ -99,6 +100,11 @@ impl Metrics {
         if !self.cache.lock().take(node, node_metrics, now) {
             tracing::debug!(%node, "rejected invalid metrics from node");
         }
+    }
+
+    /// Caches the problems that a node has found in itself.
+    pub(crate) fn take_problems(&self, node: NodeId, report: ProblemReport, now: Timestamp) {
+        self.cache.lock().take_problems(node, report, now);
     }
 
     /// Reads a metric's history from this node's disk.

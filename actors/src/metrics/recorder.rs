@@ -162,10 +162,7 @@ impl Recorder {
     /// Sends this node's metrics to all other managers.
     async fn send_report(&self, node_metrics: &NodeMetrics) {
         let Ok(body) = codec::encode(node_metrics) else { return };
-        let others = self.addresses.managers().into_iter().map(|manager| manager.node_id);
-        let peers = others
-            .filter(|id| *id != self.node)
-            .filter_map(|id| Some(Peer { node_id: Some(id), addr: self.addresses.addr_of(id)? }));
+        let peers = self.addresses.other_managers(self.node).into_iter();
         let send_report = |peer: Peer| {
             let body = body.clone();
             async move {

@@ -350,7 +350,9 @@ impl MonitoringApi for Node {
     async fn test_target(&self, target: Arc<Target>) -> Result<(), ApiError> {
         let notifications = self.member().and_then(|member| member.manager()?.notifications.clone());
         let sent = notifications.ok_or(ApiError::NotManager)?.test(target).await;
-        sent.map_err(|error| ApiError::Invalid(format!("failed to send the test message: {}", error.summary())))
+        sent.map_err(|error| {
+            ApiError::Invalid(format!("failed to send the test message: {}", error.summary()))
+        })
     }
 
     fn search_logs(&self, query: LogQuery) -> LogResults {
@@ -367,7 +369,6 @@ impl Node {
         let listen = *self.0.listen.lock();
         Doctor {
             hostname: self.0.hostname.clone(),
-            data_dir: self.0.data.root().to_owned(),
             listen,
             clock: self.0.clock.clone(),
             inspect_host: self.0.inspect_host.clone(),

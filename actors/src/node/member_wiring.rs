@@ -37,6 +37,7 @@ use crate::manager_client::ManagerClient;
 use crate::mesh::{ClusterController, MeshParts};
 use crate::metrics::{HistoryReader, HostReader, Metrics, MetricsReader, Recorder, starts_on_full_disk};
 use crate::peer_addresses::PeerAddresses;
+use crate::problem_reporter::ProblemReporter;
 use crate::role::{RoleSlot, WhileManager};
 use crate::routing::{Prober, Routing};
 use crate::task_runner::{TaskRunnerHandle, TaskStore};
@@ -295,7 +296,14 @@ impl<'a> Wiring<'a> {
             mesh: data_plane.mesh.clone(),
             raft: self.raft(),
             backups: self.role.component(|role| Arc::clone(&role.manager.backups)),
+            peering: self.role.component(|role| role.manager.peering.clone()),
+            elections: parking_lot::Mutex::default(),
         });
+        if let Some(node_metrics) = metrics.node_metrics.clone() {
+            let inspect_host = parts.inspect_host.clone();
+            self.scope
+                .spawn(ProblemReporter { doctor: Arc::clone(&doctor), inspect_host, node_metrics }.run());
+        }
         Components {
             attachments: Arc::clone(&containers.attachments),
             volumes: Arc::new(VolumeTransfers::new(

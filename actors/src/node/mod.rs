@@ -36,7 +36,7 @@ mod tests;
 pub use address::{PORT_DEFAULT, choose as choose_address, resolve as resolve_address};
 pub use config::{ControllerFactory, MembershipFactory, MetricsConfig, MetricsSource, NodeConfig, Storage};
 
-pub use crate::doctor::InspectHost;
+pub use crate::doctor::{HostInspector, InspectHost};
 pub use crate::socket_mounts::ApiSockets;
 
 use std::collections::BTreeMap;

@@ -274,6 +274,16 @@ impl Handler for Router {
                     }
                     Ok(Vec::new())
                 }
+                (Kind::Problems, _) => {
+                    let (_, identity) = require_manager_caller(manager, &from)?;
+                    let report = codec::decode(&body).map_err(|error| reject(error.to_string()))?;
+                    if let Some(member) = member
+                        && let Some(known) = &member.components.metrics.node_metrics
+                    {
+                        known.take_problems(identity.node_id, report, (member.node.0.clock)());
+                    }
+                    Ok(Vec::new())
+                }
                 (Kind::Wake, _) => {
                     let (manager, _) = require_manager_caller(manager, &from)?;
                     let WakeRequest { service } =

@@ -5,10 +5,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::Deserialize;
-use shoal_model::host::Disk;
 use shoal_model::{NodeId, Pool, Protocol, Timestamp};
 
-use crate::port_errors::PortError;
+use crate::problems::{HostStatus, MemberStatus};
 
 /// Everything that a running daemon observes.
 #[derive(Debug, Clone)]
@@ -18,7 +17,6 @@ pub struct NodeFacts {
     pub node_port: u16,
     pub membership: Membership,
     pub host: Result<HostFacts, String>,
-    pub corrupt_files: Vec<String>,
     /// The names and IPv4 pools of the overlay networks. A worker gets them from the manager that
     /// checks it.
     pub overlays: Vec<(String, Pool)>,
@@ -57,26 +55,10 @@ pub struct MemberFacts {
     pub nodes: BTreeSet<NodeId>,
     /// The number of managers that the node knows of.
     pub managers: usize,
-    /// Whether Raft writes are waiting for disk space.
-    pub is_raft_blocked: bool,
-    /// The percentage of the state budget that is used, if it is nearly full. `None` on a worker.
-    pub full_state_percent: Option<u64>,
-    pub certificate_expiry: Timestamp,
-    pub certificate_renewal: Timestamp,
-    /// The latest expiry among the trusted root certificates.
-    pub root_expiry: Option<Timestamp>,
-    /// The users whose credentials expire soon. Empty on a worker.
-    pub expiring_users: Vec<(String, Timestamp)>,
     /// The `ingress` ports.
     pub ports: Vec<Port>,
-    pub port_errors: Vec<PortError>,
-    /// Errors in setting up overlay networks and the DNS server.
-    pub network_errors: Vec<String>,
-    /// Why some clients cannot reach any published port. Empty if all can.
-    pub mesh_warning: String,
     pub peers: Vec<PeerFacts>,
-    /// `None` on a worker.
-    pub backups: Option<BackupFacts>,
+    pub status: MemberStatus,
 }
 
 #[derive(Debug, Clone)]
@@ -112,18 +94,6 @@ pub enum Reachability {
     },
 }
 
-#[derive(Debug, Clone, Default)]
-pub struct BackupFacts {
-    pub directory: String,
-    /// Whether the backup key exists. Without it, no backup is taken.
-    pub has_key: bool,
-    /// `None` if automatic backups are turned off.
-    pub interval: Option<Duration>,
-    pub last_success: Option<Timestamp>,
-    /// The error of the last attempt, if it failed.
-    pub last_error: Option<String>,
-}
-
 #[derive(Debug, Clone)]
 pub struct HostFacts {
     /// `None` if tasks run as plain processes.
@@ -140,9 +110,7 @@ pub struct HostFacts {
     pub bridges: Vec<Link>,
     /// The names and pools of the engine's own networks, including [`shoal_model::GATEWAY_BRIDGE`].
     pub engine_pools: Vec<(String, Pool)>,
-    pub disks: Vec<Disk>,
-    /// The TLS certificates that the operator has configured.
-    pub certificates: Vec<Certificate>,
+    pub status: HostStatus,
 }
 
 impl HostFacts {
@@ -184,9 +152,6 @@ pub struct KernelFacts {
     pub release: String,
     /// Whether the daemon can open `/dev/net/tun`.
     pub tun: Result<(), String>,
-    pub forwards_ipv4: Option<bool>,
-    /// The number of tracked connections, and its limit.
-    pub tracked_connections: Option<(u64, u64)>,
 }
 
 /// The host's packet filter rules for the address family that the node advertises.
@@ -203,10 +168,4 @@ pub struct FirewallRules {
 pub struct Link {
     pub name: String,
     pub mtu: u32,
-}
-
-#[derive(Debug, Clone)]
-pub struct Certificate {
-    pub path: String,
-    pub expiry: Result<Timestamp, String>,
 }

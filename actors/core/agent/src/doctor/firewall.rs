@@ -16,8 +16,7 @@ const STEPS_MAX: usize = 100_000;
 /// The kernel's limit for nested jumps in nftables.
 const DEPTH_MAX: usize = 16;
 
-pub(super) fn check(rules: &FirewallRules, facts: &NodeFacts) -> Vec<Finding> {
-    let mut check = Check::new("firewall");
+pub(super) fn check(mut check: Check, rules: &FirewallRules, facts: &NodeFacts) -> Vec<Finding> {
     let uses_nat = facts.host.as_ref().is_ok_and(HostFacts::has_kernel_data_path);
     if uses_nat {
         for error in [&rules.iptables, &rules.nftables].into_iter().filter_map(|rules| rules.as_ref().err()) {

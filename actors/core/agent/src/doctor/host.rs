@@ -18,10 +18,10 @@ pub(super) fn abandoned_tasks<'a>(host: &'a HostFacts, member: Option<&MemberFac
 }
 
 pub(super) fn engine(
+    mut check: Check,
     engine: Option<&Result<EngineDetails, String>>,
     abandoned_tasks: &[&str],
 ) -> Vec<Finding> {
-    let mut check = Check::new("engine");
     let details = match engine {
         None => return check.or_skipped("tasks run as plain processes"),
         Some(Ok(details)) => details,
@@ -47,22 +47,13 @@ pub(super) fn engine(
     ))
 }
 
-pub(super) fn kernel(host: &HostFacts) -> Vec<Finding> {
-    let mut check = Check::new("kernel");
+pub(super) fn kernel(mut check: Check, host: &HostFacts) -> Vec<Finding> {
     let mut summary = format!("Linux {}", host.kernel.release);
-    if host.engine.is_some() {
-        if let (true, Err(error)) = (host.is_root, &host.kernel.tun) {
-            check.fail(
-                format!("overlay networks need /dev/net/tun: {error}"),
-                "Load the module (modprobe tun), and allow the daemon to open the device",
-            );
-        }
-        if host.kernel.forwards_ipv4 == Some(false) {
-            check.fail(
-                "IP forwarding is off, so containers cannot reach other hosts",
-                "Run `sysctl -w net.ipv4.ip_forward=1`, and remove the setting that turns it off from /etc/sysctl.d",
-            );
-        }
+    if let (true, Err(error)) = (host.has_kernel_data_path(), &host.kernel.tun) {
+        check.fail(
+            format!("overlay networks need /dev/net/tun: {error}"),
+            "Load the module (modprobe tun), and allow the daemon to open the device",
+        );
     }
     if let Some(Ok(engine)) = &host.engine {
         for (is_supported, controller) in [(engine.memory_limit, "memory"), (engine.cpu_cfs_quota, "cpu")] {
@@ -75,20 +66,10 @@ pub(super) fn kernel(host: &HostFacts) -> Vec<Finding> {
         }
         summary = format!("{summary}, cgroup v{}", engine.cgroup_version);
     }
-    if let Some((count, limit)) = host.kernel.tracked_connections
-        && limit > 0
-        && count >= limit - limit / 10
-    {
-        check.warn(
-            format!("the connection tracking table has {count} of {limit} entries, and drops new connections when full"),
-            format!("Run `sysctl -w net.netfilter.nf_conntrack_max={}`", limit.saturating_mul(2)),
-        );
-    }
     check.or_ok(summary)
 }
 
-pub(super) fn mtu(host: &HostFacts, peers: &[PeerFacts]) -> Vec<Finding> {
-    let mut check = Check::new("mtu");
+pub(super) fn mtu(mut check: Check, host: &HostFacts, peers: &[PeerFacts]) -> Vec<Finding> {
     for PeerFacts { name, addr, route_mtu, reachability } in peers {
         let needed = QUIC_PAYLOAD_MIN + if addr.is_ipv4() { 28 } else { 48 };
         let remedy = format!("Raise the MTU of every link between the nodes to at least {needed}");
@@ -120,12 +101,7 @@ pub(super) fn mtu(host: &HostFacts, peers: &[PeerFacts]) -> Vec<Finding> {
     check.or_ok(format!("{uplink} on the default route"))
 }
 
-pub(super) fn disks(disks: &[Disk]) -> Vec<Finding> {
-    let mut check = Check::new("disk");
-    for fault in disks.iter().flat_map(Disk::problems).map(Fault::from) {
-        check.add(fault);
-    }
-
+pub(super) fn disks(check: Check, disks: &[Disk]) -> Vec<Finding> {
     let summary = Vec::from_iter(disks.iter().map(Disk::summary)).join(", ");
     if disks.iter().any(|disk| disk.space.is_ok()) { check.or_ok(summary) } else { check.or_skipped(summary) }
 }

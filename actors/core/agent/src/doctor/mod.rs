@@ -1,5 +1,6 @@
-//! The checks of `shoal doctor`. The daemon gathers the facts, and the functions here
-//! turn them into findings with remedies.
+//! The checks of `shoal doctor` on one node: its [problems](crate::problems), and the probes that are
+//! too expensive to run all the time. The daemon gathers the facts, and the functions here turn them
+//! into findings with remedies.
 
 mod cluster;
 mod facts;
@@ -9,12 +10,15 @@ mod host;
 mod tests;
 
 use serde::{Deserialize, Serialize};
+use shoal_model::NodeId;
 use shoal_model::host::Fault;
-use shoal_model::{Node, NodeId, Role};
+use shoal_model::problems::Problem;
+
+use crate::problems;
 
 pub use facts::{
-    BackupFacts, Certificate, EngineDetails, EngineSwarm, FirewallRules, HostFacts, KernelFacts, Link,
-    MemberFacts, Membership, NodeFacts, PeerFacts, Port, Reachability, TaskContainer,
+    EngineDetails, EngineSwarm, FirewallRules, HostFacts, KernelFacts, Link, MemberFacts, Membership,
+    NodeFacts, PeerFacts, Port, Reachability, TaskContainer,
 };
 
 /// Maximum number of findings in another node's report.
@@ -80,6 +84,15 @@ impl Check {
         Self { name, problems: Vec::new() }
     }
 
+    /// Starts a check with its part of the node's problems, which it removes from `problems`.
+    fn taking(name: &'static str, problems: &mut Vec<Problem>) -> Self {
+        let mut check = Self::new(name);
+        for problem in problems.extract_if(.., |problem| problem.kind.declaration().check == name) {
+            check.add(problem.into());
+        }
+        check
+    }
+
     fn finding(&self, status: Status, message: String, remedy: String) -> Finding {
         Finding { check: self.name.to_owned(), status, message, remedy }
     }
@@ -109,10 +122,15 @@ impl Check {
         self.or(Status::Skipped, reason.into())
     }
 
-    fn or(mut self, status: Status, message: String) -> Vec<Finding> {
+    fn or(self, status: Status, message: String) -> Vec<Finding> {
         if self.problems.is_empty() {
             return vec![self.finding(status, message, String::new())];
         }
+        self.into_problems()
+    }
+
+    /// Returns the most severe problems, in this order.
+    fn into_problems(mut self) -> Vec<Finding> {
         self.problems.sort_by_key(|problem| std::cmp::Reverse(problem.status));
         let omitted = self.problems.len().saturating_sub(PROBLEMS_PER_CHECK_MAX);
         self.problems.truncate(PROBLEMS_PER_CHECK_MAX);
@@ -126,20 +144,22 @@ impl Check {
 /// Runs every check on the facts of a node whose daemon is running.
 #[must_use]
 pub fn evaluate(facts: &NodeFacts) -> Vec<Finding> {
-    let mut findings = cluster::membership(facts);
+    let host_status = facts.host.as_ref().ok().map(|host| &host.status);
+    let mut problems = problems::check(host_status, facts.member().map(|member| &member.status), facts.now);
+    let mut check = |name| Check::taking(name, &mut problems);
+
+    let mut findings = cluster::membership(check("cluster"), facts);
     match &facts.host {
-        Ok(found) => findings.extend(
-            [
-                host::engine(found.engine.as_ref(), &host::abandoned_tasks(found, facts.member())),
-                host::kernel(found),
-                firewall::check(&found.firewall, facts),
-                host::mtu(found, facts.peers()),
-                host::disks(&found.disks),
-            ]
-            .concat(),
-        ),
+        Ok(found) => {
+            let abandoned_tasks = host::abandoned_tasks(found, facts.member());
+            findings.extend(host::engine(check("engine"), found.engine.as_ref(), &abandoned_tasks));
+            findings.extend(host::kernel(check("kernel"), found));
+            findings.extend(firewall::check(check("firewall"), &found.firewall, facts));
+            findings.extend(host::mtu(check("mtu"), found, facts.peers()));
+            findings.extend(host::disks(check("disk"), &found.status.disks));
+        }
         Err(error) => {
-            let mut check = Check::new("host");
+            let mut check = check("host");
             check.fail(
                 format!("failed to inspect the host: {error}"),
                 "Look for a hung file system or an overloaded host (dmesg, top)",
@@ -147,16 +167,18 @@ pub fn evaluate(facts: &NodeFacts) -> Vec<Finding> {
             findings.extend(check.problems);
         }
     }
-    findings.extend(
-        [
-            cluster::networking(facts),
-            cluster::connectivity(facts.peers()),
-            cluster::clock(facts.peers()),
-            cluster::certificates(facts),
-            cluster::backups(facts),
-        ]
-        .concat(),
-    );
+
+    findings.extend(cluster::networking(check("networking"), facts));
+    findings.extend(cluster::connectivity(check("connectivity"), facts.peers()));
+    findings.extend(cluster::clock(check("clock"), facts.peers()));
+    findings.extend(cluster::certificates(check("certificates"), facts));
+    findings.extend(cluster::backups(check("backups"), facts));
+
+    // The remaining problems belong to checks that have no probe.
+    while let Some(name) = problems.first().map(|problem| problem.kind.declaration().check) {
+        findings.extend(Check::taking(name, &mut problems).into_problems());
+    }
+
     limit(findings)
 }
 
@@ -170,29 +192,6 @@ pub fn unchecked(status: Status, reason: &str) -> Vec<Finding> {
         "Try again in 10 s, or run `shoal doctor --local` on that node",
     );
     limit(check.problems)
-}
-
-/// Returns the report for the entry of a host that has joined again as another node, or `None` if `node`
-/// is no such entry.
-#[must_use]
-pub fn stale_entry<'a>(node: &Node, mut all: impl Iterator<Item = &'a Node>) -> Option<Vec<Finding>> {
-    let old = node.description.as_ref().filter(|_| node.is_down())?;
-    let is_successor = |other: &&Node| {
-        let Some(new) = &other.description else { return false };
-        // Different hosts can have the same name, but then they usually were members at the same time.
-        let is_same_host = !old.addr.is_empty() && new.addr == old.addr
-            || new.hostname == old.hostname && other.meta.created_at >= node.status.since;
-        is_same_host && other.meta.created_at > node.meta.created_at
-    };
-    let (id, successor) = (node.id, all.find(is_successor)?.id);
-    let demote =
-        if node.spec.role == Role::Manager { format!("shoal node demote {id} && ") } else { String::new() };
-    let mut check = Check::new("cluster");
-    check.warn(
-        format!("the entry {id} is stale, because its host has joined again as node {successor}"),
-        format!("Run `{demote}shoal node rm {id}`"),
-    );
-    Some(check.problems)
 }
 
 /// Limits the number and the size of findings, which may come from a worker.

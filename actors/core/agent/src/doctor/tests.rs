@@ -2,10 +2,11 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use shoal_model::host::{Disk, DiskSpace};
-use shoal_model::{GATEWAY_BRIDGE, NodeDescription, NodeId, NodeState, Pool, Protocol, Timestamp};
+use shoal_model::{GATEWAY_BRIDGE, NodeId, Pool, Protocol, Timestamp};
 
 use super::*;
 use crate::port_errors::PortError;
+use crate::problems::{BackupFacts, Certificate, HostStatus, LostPeer, MemberStatus};
 
 const NOW: Timestamp = Timestamp(1_800_000_000_000);
 const DAY: Duration = Duration::from_secs(86_400);
@@ -48,12 +49,7 @@ fn findings(change: impl FnOnce(&mut HostFacts, &mut MemberFacts)) -> Vec<Findin
         engine: Some(Ok(engine("28.5.2"))),
         tasks: vec![TaskContainer { name: "db.1.x".into(), node: NodeId::from_u128(1).to_string() }],
         is_root: true,
-        kernel: KernelFacts {
-            release: "6.12".into(),
-            tun: Ok(()),
-            forwards_ipv4: Some(true),
-            tracked_connections: Some((10, 1000)),
-        },
+        kernel: KernelFacts { release: "6.12".into(), tun: Ok(()) },
         firewall: FirewallRules {
             is_ipv6: false,
             iptables: Ok("-P INPUT ACCEPT".into()),
@@ -62,8 +58,13 @@ fn findings(change: impl FnOnce(&mut HostFacts, &mut MemberFacts)) -> Vec<Findin
         uplink_mtu: Some(1500),
         bridges: vec![Link { name: "docker0".into(), mtu: 1500 }],
         engine_pools: vec![(GATEWAY_BRIDGE.into(), pool("172.18.0.0/16"))],
-        disks: vec![disk(50, 50)],
-        certificates: vec![Certificate { path: "api.pem".into(), expiry: Ok(NOW.plus(DAY * 60)) }],
+        status: HostStatus {
+            forwards_ipv4: Some(true),
+            tracked_connections: Some((10, 1000)),
+            disks: vec![disk(50, 50)],
+            certificates: vec![Certificate { path: "api.pem".into(), expiry: Ok(NOW.plus(DAY * 60)) }],
+            corrupt_files: Vec::new(),
+        },
     };
     let web = Port { service: "web".into(), protocol: Protocol::Tcp, number: 8080, is_external: true };
     let mut member = MemberFacts {
@@ -71,23 +72,21 @@ fn findings(change: impl FnOnce(&mut HostFacts, &mut MemberFacts)) -> Vec<Findin
         leader: Ok("h1".into()),
         nodes: [NodeId::from_u128(1)].into(),
         managers: 3,
-        is_raft_blocked: false,
-        full_state_percent: None,
-        certificate_expiry: NOW.plus(DAY * 20),
-        certificate_renewal: NOW.plus(DAY),
-        root_expiry: Some(NOW.plus(DAY * 900)),
-        expiring_users: Vec::new(),
         ports: vec![web],
-        port_errors: Vec::new(),
-        network_errors: Vec::new(),
-        mesh_warning: String::new(),
         peers: vec![peer(responding(1, 0))],
-        backups: Some(BackupFacts {
-            has_key: true,
-            interval: Some(DAY),
-            last_success: Some(NOW),
-            ..Default::default()
-        }),
+        status: MemberStatus {
+            recent_elections: 3,
+            certificate_expiry: NOW.plus(DAY * 20),
+            certificate_renewal: NOW.plus(DAY),
+            root_expiry: Some(NOW.plus(DAY * 900)),
+            backups: Some(BackupFacts {
+                has_key: true,
+                interval: Some(DAY),
+                last_success: Some(NOW),
+                ..Default::default()
+            }),
+            ..MemberStatus::default()
+        },
     };
     change(&mut host, &mut member);
     let membership = Membership::Member(Box::new(member));
@@ -96,7 +95,6 @@ fn findings(change: impl FnOnce(&mut HostFacts, &mut MemberFacts)) -> Vec<Findin
         node_port: 2377,
         membership,
         host: Ok(host),
-        corrupt_files: Vec::new(),
         overlays: vec![("back".into(), pool("10.0.1.0/24"))],
     })
 }
@@ -120,32 +118,39 @@ fn healthy_manager_passes_every_check() {
 fn each_fault_causes_one_problem_with_a_remedy() {
     type Fault = fn(&mut HostFacts, &mut MemberFacts);
     fn backups(member: &mut MemberFacts) -> &mut BackupFacts {
-        member.backups.as_mut().unwrap()
+        member.status.backups.as_mut().unwrap()
     }
-    let faults: [(Fault, &str, &str); 32] = [
+    let faults: [(Fault, &str, &str); 33] = [
+        (|host, _| host.status.corrupt_files = vec!["routes".into()], "warning cluster", "routes"),
+        (|_, member| member.status.recent_elections = 4, "warning cluster", "4 elections"),
+        (|_, member| member.status.overlay_error = Some("no TUN".into()), "error networking", "no TUN"),
+        (|_, member| member.status.dns_errors = vec!["in use".into()], "error networking", "in use"),
+        (|_, member| member.status.mesh_warning = Some("IPv6".into()), "warning networking", "IPv6"),
+        (
+            |_, it| it.status.lost_peers = vec![LostPeer { name: "east".into(), error: String::new() }],
+            "error peers",
+            "east",
+        ),
         (|_, member| member.nodes = [NodeId::from_u128(2)].into(), "warning engine", "db.1.x"),
         (|_, member| member.leader = Err(String::new()), "error cluster", "needs 2 of 3"),
-        (|_, member| member.managers = 2, "warning cluster", "shoal node promote"),
-        (|_, member| member.is_raft_blocked = true, "error cluster", "disk space"),
-        (|_, member| member.full_state_percent = Some(80), "warning cluster", "--state-budget"),
-        (|_, member| member.full_state_percent = Some(100), "error cluster", "--state-budget"),
+        (|_, member| member.status.is_raft_blocked = true, "error cluster", "disk space"),
         (|host, _| host.engine = Some(Err("refused".into())), "error engine", "systemctl start docker"),
         (|host, _| host.engine = Some(Ok(engine("19.03.15"))), "error engine", "20.10"),
         (|host, _| host.kernel.tun = Err("not found".into()), "error kernel", "modprobe tun"),
-        (|host, _| host.kernel.forwards_ipv4 = Some(false), "error kernel", "ip_forward=1"),
-        (|host, _| host.kernel.tracked_connections = Some((950, 1000)), "warning kernel", "max=2000"),
+        (|host, _| host.status.forwards_ipv4 = Some(false), "error kernel", "ip_forward=1"),
+        (|host, _| host.status.tracked_connections = Some((950, 1000)), "warning kernel", "max=2000"),
         (|host, _| host.firewall.nftables = Err("nft is missing".into()), "warning firewall", "nftables"),
         (|host, _| host.uplink_mtu = Some(1450), "warning mtu", "\"mtu\": 1450"),
         (|_, member| member.peers[0].route_mtu = Some(1227), "error mtu", "at least 1228"),
-        (|host, _| host.disks = vec![disk(90, 0)], "warning disk", "90% full"),
-        (|host, _| host.disks = vec![disk(0, 99)], "error disk", "inodes"),
+        (|host, _| host.status.disks = vec![disk(90, 0)], "warning disk", "90% full"),
+        (|host, _| host.status.disks = vec![disk(0, 99)], "error disk", "inodes"),
         (
             |host, _| host.bridges = vec![Link { name: GATEWAY_BRIDGE.into(), mtu: 9000 }],
             "warning mtu",
             "driver.mtu=1500",
         ),
         (
-            |_, member| member.port_errors = vec![PortError { port: 8080, ..Default::default() }],
+            |_, member| member.status.port_errors = vec![PortError { port: 8080, ..Default::default() }],
             "error networking",
             "sport = :8080",
         ),
@@ -158,18 +163,16 @@ fn each_fault_causes_one_problem_with_a_remedy() {
         ),
         (|_, member| member.peers = vec![peer(responding(2, -5_000))], "warning clock", "5 s behind"),
         (|_, member| member.peers = vec![peer(responding(2, i64::MAX))], "error clock", "ahead of"),
-        (|_, member| member.certificate_renewal = NOW.minus(DAY), "warning certificates", "20 days"),
-        (|_, member| member.certificate_expiry = NOW, "error certificates", "start the managers"),
-        (|_, member| member.root_expiry = Some(NOW.plus(DAY)), "warning certificates", "--rotate"),
-        (|_, it| it.expiring_users = vec![("ci".into(), NOW.plus(DAY))], "warning certificates", "renew ci"),
-        (|host, _| host.certificates[0].expiry = Ok(NOW), "error certificates", "api.pem has expired"),
+        (|_, member| member.status.certificate_renewal = NOW.minus(DAY), "error certificates", "20 days"),
+        (|_, member| member.status.certificate_expiry = NOW, "error certificates", "start the managers"),
+        (|_, member| member.status.root_expiry = Some(NOW.plus(DAY)), "warning certificates", "--rotate"),
+        (|host, _| host.status.certificates[0].expiry = Ok(NOW), "error certificates", "api.pem has expired"),
         (|_, member| backups(member).last_error = Some("no space".into()), "error backups", "no space"),
         (
             |_, member| backups(member).last_success = Some(NOW.minus(DAY * 4)),
             "warning backups",
             "4 days old",
         ),
-        (|_, member| backups(member).has_key = false, "warning backups", "shoal backup key"),
         (
             |_, member| *backups(member) = BackupFacts { has_key: true, ..Default::default() },
             "warning backups",
@@ -298,38 +301,6 @@ fn nftables_port_is_reported_only_if_it_is_certainly_blocked() {
     }
     let found = blocked("", &table("inet firewalld", "accept", "jump zone")).concat();
     assert!(found.contains("firewall-cmd --permanent --add-port=8080/tcp"), "{found}");
-}
-
-#[test]
-fn entry_is_stale_only_if_it_is_down_and_its_host_has_joined_again() {
-    let node = |joined_at: u64, hostname: &str, addr: &str| {
-        let description =
-            NodeDescription { hostname: hostname.into(), addr: addr.into(), ..Default::default() };
-        let id = NodeId::from_u128(joined_at.into());
-        let mut node = Node { id, description: Some(description), ..Node::default() };
-        node.meta.created_at = Timestamp(joined_at);
-        node
-    };
-    let remedy = |old: &Node, new: &Node| Some(stale_entry(old, [old, new].into_iter())?.remove(0).remedy);
-    let mut old = node(10, "h2", "10.0.0.2:2377");
-    let again = node(30, "h2", "10.0.0.2:2377");
-    assert_eq!(remedy(&old, &again), None);
-    (old.status.state, old.status.since) = (NodeState::Down, Timestamp(20));
-    for (new, is_stale) in [
-        (node(15, "renamed", "10.0.0.2:2377"), true),
-        (node(30, "h2", "10.0.0.9:2377"), true),
-        (node(15, "h2", "10.0.0.9:2377"), false),
-        (node(30, "h3", "10.0.0.3:2377"), false),
-        (node(5, "h2", "10.0.0.2:2377"), false),
-    ] {
-        assert_eq!(
-            remedy(&old, &new),
-            is_stale.then(|| format!("Run `shoal node rm {}`", old.id)),
-            "{new:?}"
-        );
-    }
-    old.spec.role = Role::Manager;
-    assert!(remedy(&old, &again).unwrap().contains("shoal node demote"));
 }
 
 proptest! {

@@ -1,0 +1,70 @@
+//! Runs a node's cheap checks periodically, and sends their problems to every manager. Any manager
+//! can therefore show them, and a new leader has them at once.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use shoal_agent::problems::{self, CHECK_INTERVAL, ProblemReport};
+use shoal_net::Peer;
+use shoal_wire::{Kind, codec};
+use tokio::time::{sleep, timeout};
+
+use crate::doctor::{InspectHost, MemberDoctor};
+use crate::metrics::Metrics;
+
+/// Timeout for inspecting the host, and for sending a report. There is no retry, because the next
+/// report replaces this one.
+const STEP_TIMEOUT: Duration = Duration::from_secs(4);
+
+pub(crate) struct ProblemReporter {
+    pub(crate) doctor: Arc<MemberDoctor>,
+    /// `None` if the node does not run on a real host.
+    pub(crate) inspect_host: Option<InspectHost>,
+    pub(crate) node_metrics: Arc<Metrics>,
+}
+
+impl ProblemReporter {
+    /// Runs until it is cancelled.
+    pub(crate) async fn run(self) {
+        let mut host = None;
+
+        loop {
+            // The first pause lets the components start, so that their absence is not a problem.
+            sleep(CHECK_INTERVAL).await;
+
+            // If a file system hangs, the last result stays valid.
+            if let Some(inspector) = &self.inspect_host
+                && let Ok(Ok(status)) = timeout(STEP_TIMEOUT, inspector.status()).await
+            {
+                host = Some(status);
+            }
+
+            let now = (self.doctor.clock)();
+            let report = ProblemReport::new(problems::check(host.as_ref(), Some(&self.doctor.status()), now));
+            self.node_metrics.take_problems(self.doctor.node, report.clone(), now);
+            self.send(&report).await;
+        }
+    }
+
+    async fn send(&self, report: &ProblemReport) {
+        let Ok(body) = codec::encode(report) else { return };
+
+        let managers = self.doctor.addresses.other_managers(self.doctor.node);
+        join_all(managers.into_iter().map(|manager| self.send_to(manager, body.clone()))).await;
+    }
+
+    async fn send_to(&self, manager: Peer, body: Vec<u8>) {
+        let endpoint = &self.doctor.endpoint;
+
+        // The node's metrics keep a connection open, whose handshake has revealed the version.
+        let version = manager.node_id.and_then(|id| endpoint.node_version(id));
+        if version.is_none_or(|version| version < ProblemReport::SINCE) {
+            return;
+        }
+
+        if let Err(error) = endpoint.call(&manager, Kind::Problems, body, STEP_TIMEOUT).await {
+            tracing::debug!(%error, manager = ?manager.node_id, "failed to send problems to manager");
+        }
+    }
+}
