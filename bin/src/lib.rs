@@ -18,6 +18,8 @@ pub mod proxy;
 mod reserve;
 mod restic;
 pub mod task_cache;
+#[cfg(test)]
+mod tests;
 
 use std::process::ExitCode;
 

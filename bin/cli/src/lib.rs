@@ -74,6 +74,8 @@ use self::commands::{
 };
 use args::{BackupCommand, Cli, CliCommand, ClusterCommand, StackCommand, SwarmCommand, VolumeCommand};
 pub use client::Client;
+#[doc(hidden)]
+pub use commands::{doctor::render as render_diagnosis, top::overview::plain_text as render_overview};
 use connection::Scope;
 pub use error::{CliError, ClientError, Outcome};
 pub use host::Host;

@@ -23,6 +23,7 @@ mod openapi;
 mod overview;
 mod permissions;
 mod plans;
+mod problem_samples;
 mod proxying;
 mod read_back;
 mod read_only;

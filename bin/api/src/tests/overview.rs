@@ -11,6 +11,7 @@ use shoal_state::store::{ContainerChange, Write};
 
 use super::fake::Fake;
 use super::harness::Server;
+use super::problem_samples::{assert_shown, sample};
 
 #[tokio::test]
 async fn overview_lists_problems_and_task_placement() {
@@ -112,4 +113,25 @@ async fn doctor_shows_a_reported_problem_unless_its_node_has_repeated_the_check(
     let found = diagnosis().await;
     assert!(!found.contains("no tunnel") && found.contains("networking passed"), "{found}");
     assert!(found.contains("no backup key") && !found.contains("backups passed"), "{found}");
+}
+
+/// The daemon's test `every_kind_reaches_every_output_of_the_daemon` covers the other outputs.
+#[tokio::test]
+async fn every_kind_reaches_every_output_of_the_cli() {
+    let fake = Fake::manager();
+    let server = Server::start(&fake, None).await;
+    let get = async |path| server.call("GET", path, "").await.json();
+
+    for kind in ProblemKind::ALL {
+        let problem = sample(&fake.now(), *kind);
+        fake.faults(|faults| faults.problems = Some(vec![problem.clone()]));
+
+        let overview = serde_json::from_value(get("/shoal/v1/overview").await).unwrap();
+        let top = shoal_cli::render_overview(&overview, 400);
+        assert_shown(&problem, "top", &top, &[problem.severity.as_str()]);
+
+        let diagnosis = serde_json::from_value(get("/shoal/v1/doctor").await).unwrap();
+        let doctor = shoal_cli::render_diagnosis(&diagnosis);
+        assert_shown(&problem, "doctor", &doctor, &[kind.declaration().check]);
+    }
 }

@@ -24,7 +24,7 @@ pub(super) use self::session::wait;
 use self::session::{PARALLEL_HOSTS_MAX, Session, accept, inspect, resumable};
 use self::source::{PackageFiles, Source};
 use super::doctor;
-use crate::args::{ClusterCreate, DoctorArgs, Role, SetupArgs};
+use crate::args::{ClusterCreate, Role, SetupArgs};
 use crate::client::{Client, encode};
 use crate::connection::context::DockerContext;
 use crate::connection::tls::TlsFiles;
@@ -32,7 +32,7 @@ use crate::connection::{SYSTEM_SOCKET, docker_config_dir};
 use crate::error::{CliError, Outcome};
 use crate::host::SshHost;
 use crate::objects::{WithJson, find_node, get_list};
-use crate::output::{self, Format, counted};
+use crate::output::{self, counted};
 use crate::spec::json::put;
 
 pub(crate) async fn create(args: &ClusterCreate) -> Outcome {
@@ -240,8 +240,7 @@ async fn ready_node(client: &Client, id: &str) -> Checked<WithJson<Node>> {
 
 async fn diagnose(client: &Client) -> Outcome {
     print_status!("\nRunning `shoal doctor`");
-    let args = DoctorArgs { local: false, strict: false, config: None, format: Format::Table };
-    Box::pin(doctor::run(client, &args)).await.map_err(|error| match error {
+    Box::pin(doctor::check_hosts(client)).await.map_err(|error| match error {
         CliError::Exited(_) => {
             CliError::failed("all hosts have joined, but `shoal doctor` found the errors above")
         }

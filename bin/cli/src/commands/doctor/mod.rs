@@ -21,7 +21,29 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const ERROR: &str = "error";
 const WARNING: &str = "warning";
 
+/// The checks whose errors do not concern the hosts.
+const UNRELATED_TO_HOSTS: [&str; 3] = ["notifications", "peers", "services"];
+
 pub(crate) async fn run(client: &Client, args: &DoctorArgs) -> Outcome {
+    let diagnosis = show(client, args).await?;
+
+    let has_failed = count(&diagnosis, ERROR) > 0 || args.strict && count(&diagnosis, WARNING) > 0;
+    if has_failed { Err(CliError::Exited(1)) } else { Ok(()) }
+}
+
+/// Like [`run`], but a broken service does not fail the command that has just added a host.
+pub(crate) async fn check_hosts(client: &Client) -> Outcome {
+    let args = DoctorArgs { local: false, strict: false, config: None, format: Format::Table };
+    let diagnosis = show(client, &args).await?;
+
+    let mut findings = diagnosis.nodes.iter().flat_map(|node| &node.findings);
+    let has_failed =
+        findings.any(|it| it.status == ERROR && !UNRELATED_TO_HOSTS.contains(&it.check.as_str()));
+    if has_failed { Err(CliError::Exited(1)) } else { Ok(()) }
+}
+
+/// Runs the checks, and prints their results.
+async fn show(client: &Client, args: &DoctorArgs) -> Result<Diagnosis, CliError> {
     let diagnosis =
         match client.clone().with_timeout(TIMEOUT).send(Method::GET, "/_ping", &[], Default::default()).await
         {
@@ -39,16 +61,15 @@ pub(crate) async fn run(client: &Client, args: &DoctorArgs) -> Outcome {
             },
         };
     output::print(&if args.format == Format::Json { output::json(&diagnosis) } else { render(&diagnosis) });
-    let has_failed = count(&diagnosis, ERROR) > 0 || args.strict && count(&diagnosis, WARNING) > 0;
-    if has_failed { Err(CliError::Exited(1)) } else { Ok(()) }
+    Ok(diagnosis)
 }
 
 fn count(diagnosis: &Diagnosis, status: &str) -> usize {
     diagnosis.nodes.iter().flat_map(|node| &node.findings).filter(|it| it.status == status).count()
 }
 
-/// Lists every result of the first node, and only the problems of the others.
-fn render(diagnosis: &Diagnosis) -> String {
+/// Renders the output of `shoal doctor`. It lists every result of the first node, and only the problems of the others.
+pub fn render(diagnosis: &Diagnosis) -> String {
     let mut lines = Vec::new();
     for (index, node) in diagnosis.nodes.iter().enumerate() {
         let is_shown = |finding: &&Finding| index == 0 || !finding.remedy.is_empty() || is_problem(finding);

@@ -1,7 +1,7 @@
 //! `shoal top`: a live view of the cluster in the terminal.
 
 mod nodes;
-mod overview;
+pub(crate) mod overview;
 mod tasks;
 #[cfg(test)]
 mod tests;

@@ -1,12 +1,14 @@
 //! Renders the API's cluster overview into lines.
 
+use std::collections::BTreeSet;
+
 use ratatui::text::Line;
 use shoal_api_types::v1::{Overview, Problem, ServiceOverview};
 use shoal_model::units::format_metric;
 
 use super::nodes;
 use super::tasks::Tasks;
-use super::text::{BAD, BOLD, GOOD, PLAIN, WARNING, column_width, fit, service_style, span, wrap};
+use super::text::{BAD, BOLD, FAINT, GOOD, PLAIN, WARNING, column_width, fit, service_style, span, wrap};
 use crate::output::counted;
 
 /// Maximum number of rows per problem.
@@ -24,8 +26,8 @@ pub(super) fn lines(overview: &Overview, columns: usize) -> Vec<Line<'static>> {
     lines
 }
 
-/// Renders the whole view without styles.
-pub(super) fn plain_text(overview: &Overview, columns: usize) -> String {
+/// Renders the whole view of `shoal top` without styles.
+pub fn plain_text(overview: &Overview, columns: usize) -> String {
     let plain = |line: &Line<'_>| format!("{}\n", fit(&line.to_string(), columns).trim_end());
     lines(overview, columns).iter().map(plain).collect()
 }
@@ -62,7 +64,16 @@ fn problems(overview: &Overview, columns: usize) -> Vec<Line<'static>> {
         return Vec::new();
     }
     let mut lines = vec![span(BOLD, "PROBLEMS").into()];
-    lines.extend(overview.problems.iter().flat_map(|entry| problem(entry, columns)));
+
+    // Many services often have the same problem, so each remedy is shown once.
+    let mut remedies = BTreeSet::new();
+    for entry in &overview.problems {
+        lines.extend(problem(entry, columns));
+        if !entry.remedy.is_empty() && remedies.insert(&entry.remedy) {
+            lines.extend(remedy(&entry.remedy, columns));
+        }
+    }
+
     if overview.omitted_problems > 0 {
         lines.push(span(PLAIN, format!("  … and {} more", overview.omitted_problems)).into());
     }
@@ -83,6 +94,11 @@ fn problem(problem: &Problem, columns: usize) -> Vec<Line<'static>> {
     let words = problem.message.split_whitespace().map(|word| span(PLAIN, word));
     let words = [span(BOLD, subject)].into_iter().chain(words).map(Line::from).collect();
     wrap(span(style, format!("{sign} {:<8} ", problem.severity)), words, 1, columns, PROBLEM_ROWS_MAX)
+}
+
+fn remedy(text: &str, columns: usize) -> Vec<Line<'static>> {
+    let words = text.split_whitespace().map(|word| Line::from(span(FAINT, word))).collect();
+    wrap(span(FAINT, "  remedy   "), words, 1, columns, PROBLEM_ROWS_MAX)
 }
 
 fn services(services: &[ServiceOverview]) -> Vec<Line<'static>> {
