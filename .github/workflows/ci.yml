@@ -19,6 +19,10 @@ jobs:
     name: ${{ matrix.name }}
     runs-on: ubuntu-24.04
     timeout-minutes: 60
+    env:
+      # The scenarios need programs from Debian, and fail without them. Set this variable of the
+      # repository to the URL of a mirror.
+      SHOAL_DEBIAN_MIRROR: ${{ vars.DEBIAN_MIRROR }}
     strategy:
       fail-fast: false
       matrix:
@@ -29,7 +33,7 @@ jobs:
             stages: book api-docs
           # These stages share one build.
           - name: Clippy and tests
-            stages: clippy tests
+            stages: clippy tests host-tests
           - name: Simulations
             stages: seeds simulations
           - name: End-to-end tests
@@ -40,6 +44,10 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+          # The number of commits selects the long scenarios.
+          fetch-depth: 0
+      - name: Install Debian's keys
+        run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
       - name: Install the toolchain of rust-toolchain.toml
         run: rustup toolchain install
       - uses: Swatinem/rust-cache@v2

@@ -5,29 +5,57 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::process::{Command, Output};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use shoal_tests::markdown::repository;
 
-/// Runs `.ci/run` in an empty directory, with a `cargo` that only prints its arguments and exits
-/// with `cargo_status`.
+/// Runs `.ci/run` as on a developer's machine. See [`run_with`].
 fn run(args: &[&str], cargo_status: u8) -> Result<Output> {
+    run_with("", args, cargo_status)
+}
+
+/// Runs `.ci/run` in an empty directory with this value of `CI`, and with a `cargo` that only prints
+/// its arguments and its settings, and exits with `cargo_status`.
+fn run_with(ci: &str, args: &[&str], cargo_status: u8) -> Result<Output> {
     let root = tempfile::tempdir()?;
     fs::create_dir(root.path().join(".ci"))?;
     for script in [".ci/run", ".ci/summary"] {
         symlink(repository().join(script), root.path().join(script))?;
     }
-    let fake = format!(r#"cargo() {{ echo "cargo $*"; return {cargo_status}; }}; export -f cargo"#);
+
+    let settings = "${CARGO_INCREMENTAL+ INCREMENTAL}${RUSTC_WORKSPACE_WRAPPER+ WRAPPER}";
+    let fake = format!(r#"cargo() {{ echo "cargo $*{settings}"; return {cargo_status}; }}; export -f cargo"#);
     let script = format!(r#"{fake}; exec .ci/run "$@""#);
-    Ok(Command::new("bash").args(["-c", &script, "bash"]).args(args).current_dir(root.path()).output()?)
+
+    let mut command = Command::new("bash");
+    command.args(["-c", &script, "bash"]).args(args).current_dir(root.path());
+    command.env("CI", ci).env_remove("CARGO_INCREMENTAL").env_remove("RUSTC_WORKSPACE_WRAPPER");
+    Ok(command.output()?)
+}
+
+/// Returns the calls of `cargo` in a run that succeeds.
+fn calls(ci: &str, args: &[&str]) -> Result<Vec<String>> {
+    let output = run_with(ci, args, 0)?;
+    let text = String::from_utf8(output.stdout)?;
+    ensure!(output.status.success(), "expected the script to succeed: {text}");
+
+    Ok(text.lines().filter(|line| line.starts_with("cargo ")).map(str::to_owned).collect())
 }
 
 #[test]
 fn only_selected_stages_run() {
-    let output = run(&["clippy", "format"], 0).unwrap();
-    let text = String::from_utf8(output.stdout).unwrap();
-    assert!(output.status.success(), "expected the script to succeed: {text}");
-    let calls: Vec<_> = text.lines().filter(|line| line.starts_with("cargo ")).collect();
-    assert_eq!(calls, ["cargo fmt --all --check", "cargo build --workspace --all-targets --locked"]);
+    assert_eq!(
+        calls("", &["clippy", "format"]).unwrap(),
+        ["cargo fmt --all --check", "cargo clippy --workspace --all-targets --locked -- --deny warnings"]
+    );
+}
+
+#[test]
+fn build_settings_change_only_on_a_ci_machine() {
+    let in_ci = "cargo build --workspace --all-targets --locked INCREMENTAL WRAPPER";
+    assert_eq!(calls("true", &["clippy"]).unwrap(), [in_ci]);
+
+    let locally = calls("", &["clippy"]).unwrap().concat();
+    assert!(!locally.contains("INCREMENTAL") && !locally.contains("WRAPPER"), "{locally}");
 }
 
 #[test]
@@ -110,6 +138,19 @@ fn summary_counts_doctests_and_skips_long_simulations_without_their_step() {
         output.ends_with("skipped:\n  1 long tests\nfailures:\n\n2 passed, 0 failed, 1 skipped\n"),
         "unexpected totals: {output}"
     );
+}
+
+#[test]
+fn summary_lists_tests_with_requirements_unless_their_step_ran_them() {
+    let tests = "test a ... ok <0.100s>\ntest b ... ignored, needs root\n\
+        test result: ok. 1 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out\n";
+
+    let (_, output) = summary(&[("ok", "tests", tests), ("ok", "host-tests", SCENARIOS)]).unwrap();
+    assert!(output.ends_with("skipped:\nfailures:\n\n2 passed, 0 failed, 0 skipped\n"), "{output}");
+
+    let (_, output) = summary(&[("ok", "tests", tests)]).unwrap();
+    let expected = "skipped:\n  test b ... ignored, needs root\nfailures:\n\n1 passed, 0 failed, 1 skipped\n";
+    assert!(output.ends_with(expected), "{output}");
 }
 
 #[test]
