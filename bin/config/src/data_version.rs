@@ -6,9 +6,8 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-use shoal_model::version::{ShoalVersion, UNSUPPORTED_REMEDY};
+use shoal_model::version::{DATA_VERSION_FILE as FILE, ShoalVersion, UNSUPPORTED_REMEDY};
 
-const FILE: &str = "version";
 const BYTES_MAX: u64 = 32;
 /// Files that versions 0.1 and 0.2, which have no `version` file, keep while the node is a member.
 const CLUSTER_FILES: [&str; 4] = ["node.bin", "identity/node.key", "raft/key", "tasks.redb"];

@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 pub const UNSUPPORTED_REMEDY: &str = "there is no upgrade from these versions: create a new cluster with \
     version 0.3 or later and an empty data directory on every node, then deploy the services again";
 
+/// The file in a node's data directory that names the oldest version that can read the directory.
+pub const DATA_VERSION_FILE: &str = "version";
+
 /// A Shoal version as `major.minor`. Patch versions never change stored or wire formats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ShoalVersion(u16);
@@ -18,13 +21,24 @@ pub struct ShoalVersion(u16);
 impl ShoalVersion {
     /// The oldest version whose data and nodes this binary accepts.
     pub const EARLIEST: Self = Self::new(0, 3);
+    /// The first release. Data for readers of unknown versions, such as handshakes, gossip and the
+    /// messages between clusters, stays in its format.
+    pub const BASE: Self = Self::new(0, 3);
     /// The version of this binary.
     pub const CURRENT: Self =
         Self::new(digits(env!("CARGO_PKG_VERSION_MAJOR")), digits(env!("CARGO_PKG_VERSION_MINOR")));
+    /// The next minor version. No node runs it, so tests use it to play an upgraded one.
+    pub const NEXT: Self = Self(Self::CURRENT.0 + 1);
 
     #[must_use]
     pub const fn new(major: u8, minor: u8) -> Self {
         Self(u16::from_be_bytes([major, minor]))
+    }
+
+    /// Returns the version of the format in which this binary and one of this version communicate.
+    #[must_use]
+    pub fn negotiated(self) -> Self {
+        self.min(Self::CURRENT)
     }
 
     /// Formats the version as it appears in labels, such as `0.3`.

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use shoal_model::grants::{Access, Grants, Resource};
+use shoal_model::version::ShoalVersion;
 
 use super::entries::{entry_bytes, exported_entries};
 use crate::catalog::{CatalogTopic, ServiceEntry};
-use crate::store::State;
+use crate::store::{State, is_readable};
 
 /// Size in bytes at which an update takes no more services.
 const UPDATE_BYTES: usize = 512 << 10;
@@ -68,6 +69,7 @@ impl Exporter {
                 break;
             }
             let (mut entries, mut size) = (exported_entries(state, &catalog.entries(&name)), 0);
+            entries.retain(|entry| is_readable(entry, ShoalVersion::BASE));
             entries.retain(|entry| {
                 size += entry_bytes(entry);
                 size <= SERVICE_BYTES_MAX

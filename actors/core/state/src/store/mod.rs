@@ -33,3 +33,4 @@ pub use ports::DYNAMIC_PORTS;
 pub use snapshot::Record;
 pub use state::{Applied, Event, EventKind, State};
 pub use version_gate::{Readers, Requirement};
+pub use weight::{is_readable, needs_of};

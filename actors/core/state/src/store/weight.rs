@@ -1,17 +1,34 @@
 //! Estimates the memory of a value's texts, bytes and lists through its `Serialize` implementation.
 //!
 //! Numbers, enum variants and empty values weigh nothing. The result is therefore the same on every
-//! platform, and a later version that adds such a field still agrees with this one.
+//! platform. A [marked field](shoal_model::fields) weighs nothing until it is set, so versions with
+//! and without it agree. The same walk finds the marked fields that a value sets.
 
 use std::fmt;
 
 use serde::{Serialize, ser};
+use shoal_model::fields::{self, Mode, Needs};
+use shoal_model::version::ShoalVersion;
 
 /// The weight of an element of a list, or a key or value of a map, without its content.
 const ELEMENT_BYTES: u64 = 32;
 
 /// Returns the estimated size of what `value` keeps on the heap, in bytes.
 pub(crate) fn weigh<T: Serialize + ?Sized>(value: &T) -> u64 {
+    fields::with_mode(Mode::Inspect, || walk(value)).0
+}
+
+/// Returns the versions that the marked fields of `value` need, at any depth.
+pub fn needs_of<T: Serialize + ?Sized>(value: &T) -> Needs {
+    fields::with_mode(Mode::Inspect, || walk(value)).1
+}
+
+/// Returns whether `value` can be encoded for a reader of `version`.
+pub fn is_readable<T: Serialize + ?Sized>(value: &T, version: ShoalVersion) -> bool {
+    needs_of(value).required() <= version
+}
+
+fn walk<T: Serialize + ?Sized>(value: &T) -> u64 {
     match value.serialize(Scale(0)) {
         Ok(Weight::Other(bytes)) => bytes,
         Ok(Weight::Byte) | Err(_) => 0,
@@ -37,8 +54,13 @@ impl Scale {
     }
 
     fn field<T: Serialize + ?Sized>(&mut self, value: &T) -> fmt::Result {
-        self.0 += weigh(value);
+        self.0 += walk(value);
         Ok(())
+    }
+
+    fn named_field<T: Serialize + ?Sized>(&mut self, name: Name, value: &T) -> fmt::Result {
+        fields::enter_field(name);
+        self.field(value)
     }
 }
 
@@ -64,7 +86,7 @@ macro_rules! starts_compound {
 macro_rules! wraps_value {
     ($($method:ident($($argument:ty),*);)*) => {$(
         fn $method<T: Serialize + ?Sized>(self $(, _: $argument)*, value: &T) -> Weighed {
-            Ok(Weight::Other(weigh(value)))
+            Ok(Weight::Other(walk(value)))
         }
     )*};
 }
@@ -134,13 +156,13 @@ impl ser::Serializer for Scale {
 }
 
 macro_rules! compound {
-    ($($kind:ident: $($method:ident($($argument:ty)?) as $part:ident),*;)*) => {$(
+    ($($kind:ident: $($method:ident($($name:ident)?) as $part:ident),*;)*) => {$(
         impl ser::$kind for Scale {
             type Ok = Weight;
             type Error = fmt::Error;
 
-            $(fn $method<T: Serialize + ?Sized>(&mut self, $(_: $argument,)? value: &T) -> fmt::Result {
-                self.$part(value)
+            $(fn $method<T: Serialize + ?Sized>(&mut self, $($name: Name,)? value: &T) -> fmt::Result {
+                self.$part($($name,)? value)
             })*
 
             fn end(self) -> Weighed {
@@ -156,15 +178,64 @@ compound! {
     SerializeTuple: serialize_element() as field;
     SerializeTupleStruct: serialize_field() as field;
     SerializeTupleVariant: serialize_field() as field;
-    SerializeStruct: serialize_field(Name) as field;
-    SerializeStructVariant: serialize_field(Name) as field;
+    SerializeStruct: serialize_field(name) as named_field;
+    SerializeStructVariant: serialize_field(name) as named_field;
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
+    use shoal_model::fields::{InfoSince, ManagersSince, SetField, Since};
+
     use super::*;
+
+    /// A default that has weight.
+    #[derive(Serialize, PartialEq)]
+    struct Zone(String);
+
+    impl Default for Zone {
+        fn default() -> Self {
+            Self("UTC".into())
+        }
+    }
+
+    #[derive(Default, Serialize)]
+    struct Marked {
+        name: String,
+        #[serde(with = "Since::<4>")]
+        zone: Zone,
+        #[serde(with = "ManagersSince::<5>")]
+        owner: String,
+        #[serde(with = "InfoSince::<6>")]
+        note: String,
+    }
+
+    #[test]
+    fn marked_field_has_weight_only_if_it_is_set() {
+        let old = Marked { name: "ab".into(), ..Marked::default() };
+        assert_eq!(weigh(&old), 2);
+
+        let new = Marked { zone: Zone("CET".into()), owner: "me".into(), note: "x".into(), ..old };
+        assert_eq!(weigh(&new), 8);
+        let (in_old_format, _) = fields::with_mode(Mode::Format(ShoalVersion::EARLIEST), || weigh(&new));
+        assert_eq!(in_old_format, 8);
+    }
+
+    #[test]
+    fn needs_name_the_newest_set_field_for_each_group_of_readers() {
+        let version = |minor| ShoalVersion::new(0, minor);
+        let unset = needs_of(&vec![Marked::default()]);
+        assert_eq!(unset, Needs { nodes: None, managers: None, complete: ShoalVersion::EARLIEST });
+
+        let needs = needs_of(&vec![
+            Marked { owner: "me".into(), note: "x".into(), ..Marked::default() },
+            Marked { zone: Zone("CET".into()), ..Marked::default() },
+        ]);
+        assert_eq!(needs.nodes, Some(SetField { name: "zone", since: version(4) }));
+        assert_eq!(needs.managers, Some(SetField { name: "owner", since: version(5) }));
+        assert_eq!((needs.required(), needs.complete), (version(5), version(6)));
+    }
 
     #[test]
     fn texts_bytes_and_elements_have_weight() {
