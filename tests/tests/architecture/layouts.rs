@@ -1,4 +1,5 @@
-//! A type that a release has serialized must keep its layout. See `docs/internals/formats.md`.
+//! A type that a release has serialized must keep its layout, apart from the fields that are marked
+//! with a later version. See `docs/internals/formats.md`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,9 +8,10 @@ use std::path::{Path, PathBuf};
 use cargo_metadata::Target;
 
 use crate::files::repository;
+use crate::marks::{self, CURRENT, Mark};
 use crate::modules::Crate;
 use crate::packages::metadata;
-use crate::released::released;
+use crate::released::{released, released_paths};
 use crate::tokens::{Token, production_tokens};
 
 /// The code that defines formats. Like the following lists, it has prefixes of paths.
@@ -32,9 +34,11 @@ const JSON: [&str; 3] =
 /// The package in which every type alias is the body of a message.
 const WIRE: &str = "shoal-wire";
 
+#[derive(Clone)]
 struct Source {
     package: String,
     tokens: Vec<Token>,
+    is_json: bool,
     /// One line for each struct and each variant.
     layouts: Vec<String>,
 }
@@ -42,7 +46,12 @@ struct Source {
 impl Source {
     fn new(package: &str, text: &str, is_json: bool) -> Self {
         let tokens = production_tokens(text);
-        Self { package: package.to_owned(), layouts: layouts(&tokens, is_json), tokens }
+        Self { package: package.to_owned(), layouts: layouts(&tokens, is_json, u16::MAX), tokens, is_json }
+    }
+
+    /// Returns the source as `version` has it, without the fields of later versions.
+    fn as_of(&self, version: u16) -> Self {
+        Self { layouts: layouts(&self.tokens, self.is_json, version), ..self.clone() }
     }
 
     /// Returns whether a layout has `name` after the name of its type.
@@ -99,8 +108,9 @@ fn sources() -> Vec<Source> {
     found
 }
 
-/// Returns the sorted lines of all layouts and aliases, each with its package.
-fn describe(sources: &[Source]) -> String {
+/// Returns the sorted lines of all layouts and aliases in `version`, each with its package.
+fn describe(sources: &[Source], version: u16) -> String {
+    let sources = &Vec::from_iter(sources.iter().map(|source| source.as_of(version)));
     let mut lines = Vec::<String>::new();
     for source in sources {
         let aliases = source.aliases(sources);
@@ -112,7 +122,7 @@ fn describe(sources: &[Source]) -> String {
 }
 
 /// Describes the types that derive `Serialize` or `Deserialize`, also inside functions and macros.
-fn layouts(tokens: &[Token], is_json: bool) -> Vec<String> {
+fn layouts(tokens: &[Token], is_json: bool, version: u16) -> Vec<String> {
     let (mut lines, mut is_serialized, mut attributes) = (Vec::new(), false, Vec::new());
     for (index, token) in tokens.iter().enumerate() {
         match token {
@@ -126,10 +136,10 @@ fn layouts(tokens: &[Token], is_json: bool) -> Vec<String> {
                 }
                 _ => {}
             },
-            Token::Group(_, inner) => lines.extend(layouts(inner, is_json)),
+            Token::Group(_, inner) => lines.extend(layouts(inner, is_json, version)),
             Token::Word(word) if word == "struct" || word == "enum" => {
                 if is_serialized {
-                    lines.extend(layout(&tokens[index..], &attributes.concat(), is_json));
+                    lines.extend(layout(&tokens[index..], &attributes.concat(), is_json, version));
                 }
                 is_serialized = false;
                 attributes.clear();
@@ -141,22 +151,36 @@ fn layouts(tokens: &[Token], is_json: bool) -> Vec<String> {
 }
 
 /// Describes the type whose keyword starts `tokens`.
-fn layout(tokens: &[Token], attributes: &str, is_json: bool) -> Vec<String> {
+fn layout(tokens: &[Token], attributes: &str, is_json: bool, version: u16) -> Vec<String> {
     let end = tokens.iter().position(|token| matches!(token, Token::Group(..) | Token::Punctuation(';')));
     let (head, rest) = tokens.split_at(end.expect("a type should have a body or a semicolon"));
     let head = render(head);
     let Token::Group(open, body) = &rest[0] else { return vec![format!("{head}{attributes}")] };
-    let members = split_list(body).into_iter().map(render);
     if head.starts_with("enum") {
-        members
+        let variant = |tokens: &[Token]| match tokens {
+            [name @ .., Token::Group(open @ ('(' | '{'), fields)] => {
+                let fields = fields_in(fields, version).join(", ");
+                format!("{}{}", render(name), enclose(*open, &fields))
+            }
+            _ => render(tokens),
+        };
+        split_list(body)
+            .into_iter()
+            .map(variant)
             .enumerate()
             .map(|(index, variant)| format!("{head}{attributes} {index:03} {variant}"))
             .collect()
     } else {
-        let fields: Vec<_> =
-            members.filter(|field| !(is_json && field.contains("#[serde(default)]"))).collect();
+        let mut fields = fields_in(body, version);
+        fields.retain(|field| !(is_json && field.contains("#[serde(default)]")));
         vec![format!("{head}{}{attributes}", enclose(*open, &fields.join(", ")))]
     }
+}
+
+/// Describes the fields that `version` has.
+fn fields_in(tokens: &[Token], version: u16) -> Vec<String> {
+    let fields = split_list(tokens).into_iter().map(render);
+    fields.filter(|field| Mark::find_all(field).all(|mark| mark.version <= version)).collect()
 }
 
 /// Splits at the commas outside of generic arguments.
@@ -235,17 +259,31 @@ fn missing<'a>(recorded: &'a str, current: &str) -> Vec<&'a str> {
 
 #[test]
 fn released_layouts_are_unchanged() {
-    let current = describe(&sources());
+    let sources = sources();
+    let current = describe(&sources, CURRENT);
     assert!(current.contains("shoal-model struct NodeSpec {"), "the list of layouts is incomplete");
-    for recorded in released("layouts.txt", current.as_bytes()) {
+
+    let contents = released("layouts.txt", current.as_bytes());
+    for (path, recorded) in released_paths("layouts.txt").iter().zip(contents) {
+        let release = path.parent().and_then(Path::file_name).unwrap().to_string_lossy();
+        let (major, minor) = release.split_once('.').unwrap();
         let recorded = String::from_utf8(recorded).unwrap();
-        let lost = missing(&recorded, &current);
+
+        let lost = missing(&recorded, &describe(&sources, marks::number(major, minor)));
         assert!(
             lost.is_empty(),
-            "released layouts have changed; see docs/internals/formats.md. Keep a frozen copy under a new \
-             name, such as NodeSpecV1. That rename is the only permitted edit of layouts.txt: {lost:#?}"
+            "layouts of {release} have changed. Mark a new field with a version that is not released, as \
+             in #[serde(with = \"Since::<{CURRENT}>\")]; see docs/internals/formats.md: {lost:#?}"
         );
     }
+}
+
+#[test]
+fn marks_suit_their_types() {
+    let sources = sources();
+    let json = describe(&Vec::from_iter(sources.iter().filter(|it| it.is_json).cloned()), u16::MAX);
+    let all = describe(&sources, u16::MAX);
+    assert_eq!(marks::violations(&all, &json), Vec::<String>::new());
 }
 
 #[test]
@@ -268,12 +306,46 @@ fn layout_has_only_what_affects_the_encoding() {
         "a struct Id([u8; 4]) #[serde(transparent)]",
         "a type Ports = Vec<u16>",
     ];
-    assert_eq!(describe(&[Source::new("a", text, true)]).lines().collect::<Vec<_>>(), expected);
+    assert_eq!(describe(&[Source::new("a", text, true)], CURRENT).lines().collect::<Vec<_>>(), expected);
+}
+
+fn lines(item: &str, version: u16) -> String {
+    describe(&[Source::new("a", &format!("#[derive(Serialize)] {item}"), false)], version)
+}
+
+#[test]
+fn only_fields_that_are_marked_with_a_later_version_keep_a_layout() {
+    for (attribute, count) in [
+        (r#"#[serde(with = "Since::<4>")]"#, 0),
+        (r#"#[serde(default, with = "fields::ManagersSince::<4>")]"#, 0),
+        (r#"#[serde(with = "InfoSince::<5>", default)]"#, 0),
+        ("", 1),
+        (r#"#[serde(with = "Since::<3>")]"#, 1),
+        (r#"#[serde(with = "Other::<4>")]"#, 1),
+        (r#"#[serde(with = "Since::<4>", skip_serializing_if = "f")]"#, 1),
+    ] {
+        for (before, after) in [
+            (
+                "struct A { b: u8, d: u8 }",
+                format!("struct A {{ b: u8, {attribute} pub c: Map<u8, u8>, d: u8 }}"),
+            ),
+            ("struct A(u8, u8);", format!("struct A(u8, {attribute} u16, u8);")),
+            ("enum A { B { c: u8 } }", format!("enum A {{ B {{ c: u8, {attribute} d: u8 }} }}")),
+        ] {
+            assert_eq!(missing(&lines(before, 3), &lines(&after, 3)).len(), count, "{after}");
+        }
+    }
+}
+
+#[test]
+fn released_mark_cannot_change() {
+    let marked = |mark: &str| lines(&format!(r#"struct A {{ b: u8, #[serde(with = "{mark}")] c: u8 }}"#), 4);
+    assert_eq!(missing(&marked("Since::<4>"), &marked("Since::<4>")).len(), 0);
+    assert_eq!(missing(&marked("Since::<4>"), &marked("Since::<5>")).len(), 1);
 }
 
 #[test]
 fn only_appended_variants_keep_a_layout() {
-    let lines = |item: &str| describe(&[Source::new("a", &format!("#[derive(Serialize)] {item}"), false)]);
     for (before, after, count) in [
         ("struct A { b: u8, c: u8 }", "struct A { c: u8, b: u8 }", 1),
         ("struct A { b: u8 }", "struct A { b: u8, #[serde(default)] c: u8 }", 1),
@@ -281,6 +353,6 @@ fn only_appended_variants_keep_a_layout() {
         ("enum A { B, C(u8) }", "enum A { B, C(u16) }", 1),
         ("enum A { B, C(u8) }", "enum A { B, C(u8), D }", 0),
     ] {
-        assert_eq!(missing(&lines(before), &lines(after)).len(), count, "{after}");
+        assert_eq!(missing(&lines(before, 3), &lines(after, 3)).len(), count, "{after}");
     }
 }

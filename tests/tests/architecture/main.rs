@@ -6,6 +6,7 @@ mod features;
 mod files;
 mod imports;
 mod layouts;
+mod marks;
 mod modules;
 mod packages;
 #[path = "../../releases/released.rs"]
