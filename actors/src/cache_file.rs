@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shoal_raft::disk::Disk;
 use shoal_raft::disk::corrupt::quarantine_on;
-use shoal_wire::codec;
+use shoal_wire::tagged;
 
 /// Maximum average write rate of a cache. Each write replaces the whole file.
 pub(crate) const SAVE_BYTES_PER_SECOND: f64 = 512.0 * 1024.0;
@@ -35,7 +35,7 @@ pub(crate) async fn load<T: DeserializeOwned>(disk: &dyn Disk, file: &str) -> Op
 
 /// Replaces the file and returns the size of its content in bytes.
 pub(crate) async fn save(disk: &dyn Disk, file: &str, content: impl Serialize) -> io::Result<usize> {
-    let content = codec::encode_record(&content).map_err(io::Error::other)?;
+    let content = tagged::encode_oldest(&content).map_err(io::Error::other)?;
     disk.replace(file, [digest(&SHA256, &content).as_ref(), &content].concat()).await?;
     Ok(content.len())
 }
@@ -45,5 +45,5 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     if digest(&SHA256, content).as_ref() != checksum {
         return Err("checksum mismatch".into());
     }
-    codec::decode_record(content).map_err(|error| error.to_string())
+    tagged::decode(content).map_err(|error| error.to_string())
 }

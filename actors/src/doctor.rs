@@ -19,7 +19,7 @@ use shoal_model::{NodeId, Pool, Timestamp};
 use shoal_net::mesh::MeshStats;
 use shoal_net::{CallError, Endpoint, Peer, gossip};
 use shoal_raft::RaftHandle;
-use shoal_wire::{Kind, codec};
+use shoal_wire::{Body, Kind, Raw};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -297,9 +297,10 @@ impl MemberDoctor {
     async fn reachability(&self, node: NodeId, addr: SocketAddr) -> Reachability {
         let (endpoint, peer) = (&self.endpoint, &Peer { node_id: Some(node), addr });
         let call = |kind, bytes: usize| async move {
-            match endpoint.call(peer, kind, vec![0; bytes], PROBE_TIMEOUT).await {
+            let padding = Raw(vec![0; bytes]);
+            match endpoint.call(peer, kind, &padding, PROBE_TIMEOUT).await {
                 // A node that has restarted resets the connections to its previous process.
-                Err(CallError::Lost(_)) => endpoint.call(peer, kind, vec![0; bytes], PROBE_TIMEOUT).await,
+                Err(CallError::Lost(_)) => endpoint.call(peer, kind, &padding, PROBE_TIMEOUT).await,
                 response => response,
             }
         };
@@ -311,7 +312,7 @@ impl MemberDoctor {
         }
         let (started, sent_at) = (Instant::now(), (self.clock)());
         let time = match call(Kind::Clock, 0).await {
-            Ok(body) => codec::decode::<Timestamp>(&body).ok(),
+            Ok(body) => body.decode::<Timestamp>().ok(),
             Err(error) => return Reachability::Unreachable(error.to_string()),
         };
         let round_trip = started.elapsed();
@@ -325,7 +326,7 @@ impl MemberDoctor {
 
     async fn reports_of_others(&self) -> Vec<NodeReport> {
         let deadline = Instant::now() + CLUSTER_TIMEOUT;
-        let body = codec::encode(&self.overlays()).unwrap_or_default();
+        let body = self.overlays();
         let reports: Vec<_> =
             self.other_nodes().into_iter().map(|target| self.report_of(target, &body, deadline)).collect();
         let mut reports: Vec<_> = stream::iter(reports).buffer_unordered(CONCURRENT_REPORTS).collect().await;
@@ -336,7 +337,7 @@ impl MemberDoctor {
     async fn report_of(
         &self,
         Target { id, name, addr, is_stale }: Target,
-        body: &[u8],
+        body: &dyn Body,
         deadline: Instant,
     ) -> NodeReport {
         // The cluster's problems explain such an entry.
@@ -346,14 +347,14 @@ impl MemberDoctor {
         let request = async {
             let addr = addr.ok_or_else(|| CallError::Unreachable("its address is unknown".to_owned()))?;
             let peer = Peer { node_id: Some(id), addr };
-            let call = || self.endpoint.call(&peer, Kind::Diagnose, body.to_vec(), REPORT_TIMEOUT);
+            let call = || self.endpoint.call(&peer, Kind::Diagnose, body, REPORT_TIMEOUT);
             match call().await {
                 Err(CallError::Lost(_)) => call().await,
                 response => response,
             }
         };
         let findings = match timeout_at(deadline, Box::pin(request)).await {
-            Ok(Ok(body)) => match codec::decode::<Vec<Finding>>(&body) {
+            Ok(Ok(body)) => match body.decode::<Vec<Finding>>() {
                 Ok(findings) if !findings.is_empty() => doctor::limit(findings),
                 _ => doctor::unchecked(Status::Error, "its response is invalid"),
             },

@@ -13,9 +13,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_model::NodeId;
 use shoal_model::node_address::NodeAddress;
+use shoal_model::version::{DATA_VERSION_FILE, ShoalVersion};
 use shoal_net::RESET_KEY_BYTES;
 use shoal_net::pki::identity::{CA_FILE, CERT_FILE, Credentials, IdentityError, KEY_FILE};
-use shoal_wire::codec::{self, CodecError};
+use shoal_wire::codec::CodecError;
+use shoal_wire::tagged;
 use shoal_wire::v1::ManagerAddr;
 
 use crate::cache_file;
@@ -60,12 +62,8 @@ enum Stored<T> {
     V1(T),
 }
 
-fn encode(value: impl Serialize) -> io::Result<Vec<u8>> {
-    codec::encode(&Stored::V1(value)).map_err(io::Error::other)
-}
-
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    codec::decode(bytes).map(|Stored::V1(value)| value)
+    tagged::decode(bytes).map(|Stored::V1(value)| value)
 }
 
 /// Node state that is persisted across restarts.
@@ -203,6 +201,23 @@ impl Files {
         self.disk.replace(name, bytes).await.map_err(|error| self.named(name, &error))
     }
 
+    /// Writes a record in the oldest format that can hold it. An older version could not read a newer
+    /// format, so the directory's minimum version is raised first.
+    async fn write_record(&self, name: &str, value: impl Serialize) -> io::Result<()> {
+        let bytes = tagged::encode_oldest(&Stored::V1(value)).map_err(io::Error::other)?;
+
+        let needs = tagged::version(&bytes);
+        if needs > ShoalVersion::EARLIEST && Some(needs) > self.minimum_version().await? {
+            self.write(DATA_VERSION_FILE, format!("{}\n", needs.numbers()).into_bytes()).await?;
+        }
+        self.write(name, bytes).await
+    }
+
+    async fn minimum_version(&self) -> io::Result<Option<ShoalVersion>> {
+        let bytes = self.read(DATA_VERSION_FILE).await?;
+        Ok(bytes.and_then(|bytes| String::from_utf8_lossy(&bytes).trim().parse().ok()))
+    }
+
     fn named(&self, name: &str, error: &io::Error) -> io::Error {
         io::Error::new(error.kind(), format!("{}: {error}", self.root.join(name).display()))
     }
@@ -218,7 +233,7 @@ impl Files {
     }
 
     pub(crate) async fn save(&self, saved: &Saved) -> io::Result<()> {
-        self.write(NODE, encode(saved)?).await
+        self.write_record(NODE, saved).await
     }
 
     /// Returns the listen address. An address given at init or join overrides the configured
@@ -232,7 +247,7 @@ impl Files {
 
     /// Records that the listen address was changed from the configured `at_start` to `moved`.
     pub(crate) async fn save_listen(&self, at_start: SocketAddr, moved: SocketAddr) -> io::Result<()> {
-        self.write(LISTEN, encode((at_start, moved))?).await
+        self.write_record(LISTEN, (at_start, moved)).await
     }
 
     /// Returns the node's last confirmed address, or `None` if the address file is missing or
@@ -242,7 +257,7 @@ impl Files {
     }
 
     pub(crate) async fn save_address(&self, address: &NodeAddress) -> io::Result<()> {
-        self.write(ADDRESS, encode(address)?).await
+        self.write_record(ADDRESS, address).await
     }
 
     /// Returns the epoch in [`EPOCH`] or [`RIVAL`], or `None` if the file is missing or corrupt.
@@ -345,6 +360,21 @@ mod tests {
         let key = NodeKey::generate().unwrap();
         let cert = ca.sign(&key.csr().unwrap(), &identity, now, later).unwrap();
         Credentials::new(key, cert, ca.to_root_ca().cert_der).unwrap()
+    }
+
+    #[tokio::test]
+    async fn only_a_record_with_a_new_field_raises_the_version_of_the_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = Files::new(dir.path(), None).unwrap();
+        files.write(DATA_VERSION_FILE, b"0.3\n".to_vec()).await.unwrap();
+
+        for (next_version_field, expected) in
+            [(false, ShoalVersion::BASE), (true, ShoalVersion::NEXT), (false, ShoalVersion::NEXT)]
+        {
+            let record = shoal_model::ContainerSpec { next_version_field, ..Default::default() };
+            files.write_record("record.bin", record).await.unwrap();
+            assert_eq!(files.minimum_version().await.unwrap(), Some(expected));
+        }
     }
 
     #[tokio::test]

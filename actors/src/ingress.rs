@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use shoal_agent::mesh::{IngressChange, IngressConfig};
 use shoal_model::{Backoff, Secret};
 use shoal_raft::disk::Disk;
-use shoal_wire::codec;
+use shoal_wire::tagged;
 use tokio::sync::watch;
 
 use crate::cache_file::{self, SAVE_BYTES_PER_SECOND};
@@ -90,7 +90,7 @@ impl LocalIngress {
         let Stored::V1 { nonce, mut sealed } = cache_file::load(&*self.disk, INGRESS).await?;
         let opened =
             self.key().ok()?.open_in_place(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut sealed.0);
-        let config = opened.ok().and_then(|content| codec::decode_record(content).ok());
+        let config = opened.ok().and_then(|content| tagged::decode(content).ok());
         if config.is_none() {
             tracing::warn!("failed to decrypt the cached HTTP routes; waiting for a leader");
             let _ = self.disk.remove(INGRESS).await;
@@ -112,7 +112,7 @@ impl LocalIngress {
             None => self.disk.remove(INGRESS).await.map(|()| 0)?,
             Some(_) => {
                 let (mut nonce, mut sealed) =
-                    ([0; NONCE_LEN], codec::encode_record(&config).map_err(io::Error::other)?);
+                    ([0; NONCE_LEN], tagged::encode_oldest(&config).map_err(io::Error::other)?);
                 let failed = |_| io::Error::other("failed to encrypt the file");
                 SystemRandom::new().fill(&mut nonce).map_err(failed)?;
                 self.key()?

@@ -11,8 +11,8 @@ use shoal_model::template::{Expansion, NodeAttributes, TaskFile, templates};
 use shoal_model::{ContainerSpec, Grant, MountKind, NodeDescription, NodeId, RegistryAuth, Task, TaskSpec};
 use shoal_net::{Endpoint, Peer};
 use shoal_raft::RaftHandle;
+use shoal_wire::Kind;
 use shoal_wire::v1::{InputResponse, Outcome};
-use shoal_wire::{Kind, codec};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::peer_addresses::PeerAddresses;
@@ -177,14 +177,13 @@ impl Inputs {
 
     /// Sends the request to each manager in turn, starting with the leader.
     async fn call_manager(&self, request: InputRequest) -> Result<Input, ControllerError> {
-        let body = codec::encode(&request).map_err(|error| ControllerError::Task(error.to_string()))?;
         let mut last = "no known manager".to_owned();
         for (manager, addr) in self.addresses.candidates() {
             let peer = Peer { node_id: Some(manager), addr };
-            let response = self.endpoint.call(&peer, Kind::Input, body.clone(), RESPONSE_TIMEOUT).await;
-            let response = response.map_err(|error| error.to_string()).and_then(|response| {
-                codec::decode::<InputResponse>(&response).map_err(|error| error.to_string())
-            });
+            let response = self.endpoint.call(&peer, Kind::Input, &request, RESPONSE_TIMEOUT).await;
+            let response = response
+                .map_err(|error| error.to_string())
+                .and_then(|response| response.decode::<InputResponse>().map_err(|error| error.to_string()));
             match response {
                 Ok(Outcome::Done(input)) => return Ok(input),
                 Ok(Outcome::Conflict(why)) => return Err(ControllerError::Task(why)),

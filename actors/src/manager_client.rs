@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use shoal_net::{Endpoint, Peer};
 use shoal_wire::v1::Outcome;
-use shoal_wire::{Kind, codec};
+use shoal_wire::{Body, Kind};
 
 use crate::error::{ApiError, outcome_result};
 use crate::peer_addresses::PeerAddresses;
@@ -29,15 +29,15 @@ pub(crate) struct ManagerClient {
 
 impl ManagerClient {
     /// Sends a request to one manager after the other, until one of them can handle it.
-    pub(crate) async fn call<T: DeserializeOwned>(&self, kind: Kind, body: Vec<u8>) -> Result<T, ApiError> {
+    pub(crate) async fn call<T: DeserializeOwned>(&self, kind: Kind, body: &dyn Body) -> Result<T, ApiError> {
         let asking = async {
             let mut last = Outcome::Unavailable("no known manager".into());
             for (id, addr) in self.addresses.candidates() {
                 let peer = Peer { node_id: Some(id), addr };
-                let call = self.endpoint.call(&peer, kind, body.clone(), RESPONSE_TIMEOUT).await;
-                let response = call.map_err(|error| error.to_string()).and_then(|response| {
-                    codec::decode::<Outcome<T>>(&response).map_err(|error| error.to_string())
-                });
+                let call = self.endpoint.call(&peer, kind, body, RESPONSE_TIMEOUT).await;
+                let response = call
+                    .map_err(|error| error.to_string())
+                    .and_then(|response| response.decode::<Outcome<T>>().map_err(|error| error.to_string()));
                 match response {
                     // Another manager may be able to reach a leader.
                     Ok(response @ (Outcome::Unavailable(_) | Outcome::NotLeader(_))) => last = response,

@@ -29,7 +29,6 @@ use shoal_net::proxy::{self, Daemon, Launcher, ProxyClient};
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::runtime::timer_slots;
 use shoal_net::{Endpoint, FrameReceiver, FrameSender, Kind, Namespace, Peer, handover};
-use shoal_wire::codec;
 use shoal_wire::v1::{WakeRequest, WakeResponse};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -231,13 +230,11 @@ struct Managers {
 impl Leader for Managers {
     fn wake(&self, service: ServiceId) -> BoxFuture<'_, Result<Option<Duration>, String>> {
         Box::pin(async move {
-            let body = codec::encode(&WakeRequest { service }).map_err(|error| error.to_string())?;
             let (leader, addr) = self.addresses.candidates().first().copied().ok_or("no known manager")?;
             let peer = Peer { node_id: Some(leader), addr };
-            match self.endpoint.call(&peer, Kind::Wake, body, WAKE_TIMEOUT).await {
+            match self.endpoint.call(&peer, Kind::Wake, &WakeRequest { service }, WAKE_TIMEOUT).await {
                 Ok(response) => {
-                    let response: WakeResponse =
-                        codec::decode(&response).map_err(|error| error.to_string())?;
+                    let response: WakeResponse = response.decode().map_err(|error| error.to_string())?;
                     Ok((response.hold_ms > 0).then(|| Duration::from_millis(response.hold_ms.into())))
                 }
                 Err(error) => Err(error.to_string()),
@@ -410,9 +407,7 @@ impl Mesh for RealMesh {
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let announce = |peer: Peer| async move {
-                if let Err(error) =
-                    self.endpoint.call(&peer, Kind::Restarting, Vec::new(), ANNOUNCE_TIMEOUT).await
-                {
+                if let Err(error) = self.endpoint.call(&peer, Kind::Restarting, &(), ANNOUNCE_TIMEOUT).await {
                     tracing::debug!(%error, node = ?peer.node_id, "failed to announce restart");
                 }
             };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use shoal_agent::problems::{self, CHECK_INTERVAL, ProblemReport};
 use shoal_net::Peer;
-use shoal_wire::{Kind, codec};
+use shoal_wire::{Kind, Report};
 use tokio::time::{sleep, timeout};
 
 use crate::doctor::{InspectHost, MemberDoctor};
@@ -48,13 +48,11 @@ impl ProblemReporter {
     }
 
     async fn send(&self, report: &ProblemReport) {
-        let Ok(body) = codec::encode(report) else { return };
-
         let managers = self.doctor.addresses.other_managers(self.doctor.node);
-        join_all(managers.into_iter().map(|manager| self.send_to(manager, body.clone()))).await;
+        join_all(managers.into_iter().map(|manager| self.send_to(manager, report))).await;
     }
 
-    async fn send_to(&self, manager: Peer, body: Vec<u8>) {
+    async fn send_to(&self, manager: Peer, report: &ProblemReport) {
         let endpoint = &self.doctor.endpoint;
 
         // The node's metrics keep a connection open, whose handshake has revealed the version.
@@ -63,7 +61,7 @@ impl ProblemReporter {
             return;
         }
 
-        if let Err(error) = endpoint.call(&manager, Kind::Problems, body, STEP_TIMEOUT).await {
+        if let Err(error) = endpoint.call(&manager, Kind::Problems, &Report(report), STEP_TIMEOUT).await {
             tracing::debug!(%error, manager = ?manager.node_id, "failed to send problems to manager");
         }
     }

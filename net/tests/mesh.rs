@@ -142,6 +142,7 @@ impl Node {
             networks: Vec::new(),
             others: Backends::default(),
             http: Default::default(),
+            next_version_field: false,
         });
         let mesh = LoadBalancer::start(config).unwrap();
         mesh.follow(&[RouteChange { before: None, after: Some(Arc::clone(&route)) }]);

@@ -15,7 +15,7 @@ use shoal_net::pki::next_root::next_root;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::transport::{Connection, Dial, ExpectedPeer, Window};
 use shoal_net::{Caller, Endpoint, FrameReceiver, FrameSender, Handler, KeyCheck, Peer, Rejection};
-use shoal_wire::{Kind, Protocol};
+use shoal_wire::{Kind, Protocol, Raw};
 use support::speaker::Speaker;
 use support::{CLUSTER, DAY, NOW, TestNetwork, Udp, WAIT, World};
 
@@ -59,7 +59,7 @@ fn mesh_streams_are_served_while_actor_thread_is_blocked() {
         runtime.block_on(async {
             let (caller, _) = world.node(2, Role::Worker);
             for _ in 0..2 {
-                let (mut tx, mut rx) = caller.open(&to, Kind::VolumeData, vec![1], WAIT).await.unwrap();
+                let (mut tx, mut rx) = caller.open(&to, Kind::VolumeData, &Raw(vec![1]), WAIT).await.unwrap();
                 tx.send(Kind::FromNode, vec![7]).await.unwrap();
                 responses.send(rx.recv().await.unwrap().unwrap().body).unwrap();
                 let () = may_go.recv().unwrap();
@@ -93,7 +93,8 @@ fn anonymous_caller_has_small_buffer_and_frame_limits() {
             "expected 1 byte to 192 KiB to be accepted, got {taken} bytes"
         );
         let (caller, _) = world.endpoint(None);
-        let too_long = caller.join_call(to.addr, world.pin(), Kind::Join, vec![1; 20 << 10], WAIT).await;
+        let too_long =
+            caller.join_call(to.addr, world.pin(), Kind::Join, &Raw(vec![1; 20 << 10]), WAIT).await;
         assert!(too_long.is_err(), "{too_long:?}");
         assert_eq!(server.stats().handshake_failures_total, 0);
     });
@@ -105,7 +106,7 @@ fn member_is_served_during_anonymous_connection_flood() {
         let world = World::new(&test_net);
         let (server, to) = world.node(1, Role::Manager);
         let member = world.node(2, Role::Worker).0;
-        member.call(&to, Kind::Renew, vec![1], WAIT).await.unwrap();
+        member.call(&to, Kind::Renew, &Raw(vec![1]), WAIT).await.unwrap();
         // None of these connections sends a hello.
         let mut held = Vec::new();
         while server.stats().shed_callers_total == 0 {
@@ -116,7 +117,7 @@ fn member_is_served_during_anonymous_connection_flood() {
             held.push((transport.dial(dial).await, transport));
             assert!(held.len() < 200, "the number of connections should be limited");
         }
-        member.call(&to, Kind::Renew, vec![1], WAIT).await.unwrap();
+        member.call(&to, Kind::Renew, &Raw(vec![1]), WAIT).await.unwrap();
     });
 }
 
@@ -146,7 +147,7 @@ fn unexpected_stream_types_cannot_be_opened() {
         let dial = Dial { addr: to.addr, protocol: Protocol::Control, expected, proof };
         assert_no_streams_open(&*transport.dial(dial).await.unwrap(), false).await;
         let here = Peer { node_id: None, addr: transport.local_addr().unwrap() };
-        let calling = node.call(&here, Kind::Renew, vec![1], WAIT);
+        let calling = node.call(&here, Kind::Renew, &1u8, WAIT);
         let admission = Admission::default();
         let called = async {
             let connection = transport.accept(&admission).await.unwrap().handshake.await.unwrap();
@@ -165,7 +166,7 @@ fn small_window_limits_unread_data() {
     run(|test_net| async move {
         let world = World::new(&test_net);
         let ((_server, to), (caller, _)) = (world.node(1, Role::Worker), world.node(2, Role::Manager));
-        let (mut tx, _rx) = caller.open_with(&to, Kind::Engine, vec![], WAIT, Window::Small).await.unwrap();
+        let (mut tx, _rx) = caller.open_with(&to, Kind::Engine, &(), WAIT, Window::Small).await.unwrap();
         // The peer echoes each frame. The unread echo fills this end's small window, after which
         // the sent data fills the peer's 1.25 MB window.
         let mut sent = 0;
@@ -183,7 +184,7 @@ fn round_trip_time_is_reported_for_open_connection() {
         let (_server, to) = world.node(1, Role::Manager);
         let (caller, _) = world.node(2, Role::Worker);
         assert_eq!(caller.round_trips(), []);
-        let (mut tx, mut rx) = caller.open(&to, Kind::VolumeData, vec![1], WAIT).await.unwrap();
+        let (mut tx, mut rx) = caller.open(&to, Kind::VolumeData, &Raw(vec![1]), WAIT).await.unwrap();
         tx.send(Kind::FromNode, vec![7]).await.unwrap();
         rx.recv().await.unwrap().unwrap();
         let measured = caller.round_trips();
@@ -199,7 +200,7 @@ fn peer_address_stays_ipv4_on_wildcard_listener() {
         let (_server, to) = world.node(1, Role::Manager);
         let (all, credentials) = ("0.0.0.0:0".parse().unwrap(), world.credentials(2, Role::Worker));
         let (caller, _) = world.bound(Some(all), None, Scope::new(), Some(credentials));
-        let _open = caller.open(&to, Kind::VolumeData, vec![1], WAIT).await.unwrap();
+        let _open = caller.open(&to, Kind::VolumeData, &Raw(vec![1]), WAIT).await.unwrap();
         assert_eq!(caller.proven_addr(to.node_id.unwrap()), Some(to.addr));
     });
 }
@@ -260,7 +261,7 @@ fn impostor_neither_evicts_nor_rate_limits_the_real_node() {
             impostors.push(dispatch(&world, &forged, &to).await);
         }
         let (impostor, _) = world.endpoint(Some(forged));
-        while impostor.call(&to, Kind::Stopping, Vec::new(), WAIT).await.is_ok() {}
+        while impostor.call(&to, Kind::Stopping, &(), WAIT).await.is_ok() {}
         let (_tx, mut rx) = connected.request(Kind::Stopping, &[]).await;
         assert_eq!(rx.read().await.unwrap().unwrap()[..], [0]);
     });
@@ -276,8 +277,8 @@ fn leaderless_node_accepts_unknown_manager_only_from_new_root() {
         let (node, _) = with_records(&world, Arc::clone(&own), &own);
         let ((_old, old), (_new, new)) =
             (world.node(2, Role::Manager), world.endpoint(Some(world.moved(&next, false, 3))));
-        assert!(node.call(&old, Kind::ReadIndex, Vec::new(), WAIT).await.is_err());
-        node.call(&new, Kind::ReadIndex, Vec::new(), WAIT).await.unwrap();
+        assert!(node.call(&old, Kind::ReadIndex, &(), WAIT).await.is_err());
+        node.call(&new, Kind::ReadIndex, &(), WAIT).await.unwrap();
     });
 }
 

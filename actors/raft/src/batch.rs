@@ -23,7 +23,7 @@ const FORMAT: u8 = 2;
 /// A batch of encoded commands. Integers are little-endian. The layout is:
 ///
 /// - the format version (u8)
-/// - the oldest Shoal version that can read the batch (u16)
+/// - the oldest Shoal version that can read the batch, which is the format of its commands (u16)
 /// - for each proposal, its ID (u128), the command's length (u32) and the command
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -61,12 +61,14 @@ impl Batch {
 
     /// Decodes the proposals. The result, including any error, is the same on every manager.
     pub(crate) fn proposals(&self) -> Result<Vec<(u128, Command)>, String> {
-        let decode = |(id, command)| Ok((id, codec::decode(command).map_err(|error| error.to_string())?));
+        let version = self.needs();
+        let decode =
+            |(id, command)| Ok((id, codec::decode(command, version).map_err(|error| error.to_string())?));
         self.encoded()?.into_iter().map(decode).collect()
     }
 
     /// Splits the batch into its proposal IDs and encoded commands.
-    pub(crate) fn encoded(&self) -> Result<Vec<(u128, &[u8])>, String> {
+    fn encoded(&self) -> Result<Vec<(u128, &[u8])>, String> {
         let mut rest = match &*self.0 {
             [FORMAT, _, _, rest @ ..] => rest,
             other => return Err(format!("unknown batch version: {:?}", other.first())),
@@ -101,17 +103,17 @@ mod tests {
         #[test]
         fn arbitrary_batches_never_panic(bytes: Vec<u8>) {
             let _ = Batch(bytes.clone().into()).proposals();
-            let _ = codec::decode::<Batch>(&bytes);
+            let _ = codec::decode::<Batch>(&bytes, ShoalVersion::BASE);
         }
     }
 
     #[test]
     fn batch_round_trips() {
         let commands = vec![Command::default(), Command { term: Some(3), ..Command::default() }];
-        let bytes: Vec<_> = commands.iter().map(|c| codec::encode(c).unwrap()).collect();
         for needs in [ShoalVersion::EARLIEST, ShoalVersion::new(1, 2)] {
+            let bytes: Vec<_> = commands.iter().map(|c| codec::encode(c, needs).unwrap()).collect();
             let batch = Batch::of(needs, (1..).zip(bytes.iter().map(Vec::as_slice)));
-            let again: Batch = codec::decode(&codec::encode(&batch).unwrap()).unwrap();
+            let again: Batch = codec::decode(&codec::encode(&batch, needs).unwrap(), needs).unwrap();
             assert_eq!((again.needs(), again.bytes()[0]), (needs, FORMAT));
             assert_eq!(again.proposals().unwrap(), (1..).zip(commands.clone()).collect::<Vec<_>>());
         }
@@ -119,7 +121,7 @@ mod tests {
 
     #[test]
     fn truncated_batch_is_rejected() {
-        let bytes = codec::encode(&Command::default()).unwrap();
+        let bytes = codec::encode(&Command::default(), ShoalVersion::EARLIEST).unwrap();
         let Batch(whole) = Batch::of(ShoalVersion::EARLIEST, [(1, bytes.as_slice())]);
         // The first three bytes are a batch without commands.
         for end in (0..whole.len()).filter(|end| *end != 3) {

@@ -1,6 +1,7 @@
 //! Fuzzing entry points for the decoders of Raft messages and on-disk records.
 
 use serde::de::DeserializeOwned;
+use shoal_model::version::ShoalVersion;
 use shoal_wire::codec;
 
 use super::message::{Append, AppendReply, Chunk, ChunkReply, VoteMessage, VoteReply};
@@ -9,7 +10,7 @@ use crate::log::image::Decoder;
 use crate::log::replay::Entries;
 
 fn read<T: DeserializeOwned>(bytes: &[u8]) {
-    let _ = codec::decode::<T>(bytes);
+    let _ = codec::decode::<T>(bytes, ShoalVersion::BASE);
 }
 
 /// Decodes a Raft message whose type is selected by the first byte.
@@ -28,7 +29,7 @@ pub fn message(data: &[u8]) {
 
 /// Decodes a decrypted log record or snapshot.
 pub fn record(data: &[u8]) {
-    let _ = codec::decode_record::<Entries>(data);
-    let mut decoder = Decoder::sharing(shoal_state::store::State::default());
+    let _ = codec::decode_record::<Entries>(data, ShoalVersion::BASE);
+    let mut decoder = Decoder::sharing(shoal_state::store::State::default(), ShoalVersion::CURRENT);
     let _ = decoder.push(data).and_then(|()| decoder.finish());
 }

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use openraft::error::{InitializeError, RaftError};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shoal_model::NodeId;
 use shoal_state::kv::Results;
 use shoal_state::store::{Command, Event, State};
-use shoal_wire::Kind;
+use shoal_wire::{Kind, Payload};
 use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
@@ -21,6 +20,7 @@ use super::stats::RaftStats;
 use super::types::RaftNode;
 use crate::consensus::{Consensus, Leadership};
 use crate::log::key_ring::KeyRing;
+use crate::transport::SharedBody;
 
 /// Handle to a manager's Raft instance. Clones share the instance.
 ///
@@ -89,10 +89,10 @@ impl RaftHandle {
     ///
     /// # Errors
     /// Returns the reason if there is no such leader, or if it changes or fails before it responds.
-    pub async fn call_leader<Q: Serialize, A: DeserializeOwned + Send + 'static>(
+    pub async fn call_leader<A: DeserializeOwned + Send + 'static>(
         &self,
         kind: Kind,
-        request: &Q,
+        request: SharedBody,
         deadline: Instant,
     ) -> Result<A, String> {
         let leader = self.consensus.leader().filter(|leader| *leader != self.consensus.me);
@@ -270,7 +270,7 @@ impl RaftHandle {
         &self,
         from: NodeId,
         kind: Kind,
-        body: Vec<u8>,
+        body: Payload,
     ) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         let consensus = Arc::clone(&self.consensus);
         Box::pin(async move { consensus.reply(from, kind, body).await })

@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use shoal_model::NodeId;
 use shoal_model::version::ShoalVersion;
 use shoal_wire::v1::{Outcome, ReadIndexResponse};
-use shoal_wire::{Kind, codec};
+use shoal_wire::{Kind, Payload, codec};
 
 use super::error::ProposeError;
 use super::message::{Append, AppendReply, Chunk, ChunkReply, VoteMessage, VoteReply};
@@ -15,12 +15,13 @@ use crate::consensus::Consensus;
 use crate::election::pre_vote::{last_log_to_compare, would_grant_pre_vote};
 use crate::log::type_config::{self, TypeConfig};
 
-fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
-    codec::decode(body).map_err(|error| error.to_string())
+fn read<T: DeserializeOwned>(body: &Payload) -> Result<T, String> {
+    body.decode().map_err(|error| error.to_string())
 }
 
-fn write<T: Serialize>(reply: &T) -> Result<Vec<u8>, String> {
-    codec::encode(reply).map_err(|error| error.to_string())
+/// Encodes a reply in the format of its request.
+fn write<T: Serialize>(request: &Payload, reply: &T) -> Result<Vec<u8>, String> {
+    codec::encode(reply, request.version).map_err(|error| error.to_string())
 }
 
 /// Rejects a vote that names a node other than the sender.
@@ -41,19 +42,21 @@ fn has_no_gap(request: &AppendEntriesRequest<TypeConfig>) -> bool {
 
 impl Consensus {
     /// Handles a message. `from` must be an authenticated manager.
-    pub(super) async fn reply(&self, from: NodeId, kind: Kind, body: Vec<u8>) -> Result<Vec<u8>, String> {
+    pub(super) async fn reply(&self, from: NodeId, kind: Kind, body: Payload) -> Result<Vec<u8>, String> {
         match kind {
             Kind::RaftAppend => self.append(from, &body).await,
             Kind::RaftVote => self.handle_vote(from, &body).await,
             Kind::RaftSnapshot => self.chunk(from, &body).await,
-            Kind::Propose => write(&self.handle_proposal(read(&body)?).await),
-            Kind::ReadIndex => write(&self.handle_read_index().await),
-            Kind::AddVoter | Kind::RemoveVoter => write(&self.handle_membership(kind, read(&body)?).await),
+            Kind::Propose => write(&body, &self.handle_proposal(read(&body)?).await),
+            Kind::ReadIndex => write(&body, &self.handle_read_index().await),
+            Kind::AddVoter | Kind::RemoveVoter => {
+                write(&body, &self.handle_membership(kind, read(&body)?).await)
+            }
             other => Err(format!("{other:?} is not a raft request")),
         }
     }
 
-    async fn append(&self, from: NodeId, body: &[u8]) -> Result<Vec<u8>, String> {
+    async fn append(&self, from: NodeId, body: &Payload) -> Result<Vec<u8>, String> {
         let Append::V1(request) = read(body)?;
         own_vote(from, &request.vote)?;
         self.can_read(type_config::needs(&request.entries))?;
@@ -79,7 +82,7 @@ impl Consensus {
         if !matches!(reply, AppendEntriesResponse::HigherVote(_)) && vote.leader_id.node_id == from {
             self.reachability.record_leader_message(from);
         }
-        write(&AppendReply::V1(reply))
+        write(body, &AppendReply::V1(reply))
     }
 
     /// Rejects data that this version cannot read, before any of it is stored.
@@ -106,10 +109,10 @@ impl Consensus {
         }
     }
 
-    async fn handle_vote(&self, from: NodeId, body: &[u8]) -> Result<Vec<u8>, String> {
+    async fn handle_vote(&self, from: NodeId, body: &Payload) -> Result<Vec<u8>, String> {
         match read(body)? {
             VoteMessage::PreVoteV1(last) => {
-                write(&VoteReply::PreVoteV1(would_grant_pre_vote(self, from, last).await))
+                write(body, &VoteReply::PreVoteV1(would_grant_pre_vote(self, from, last).await))
             }
             VoteMessage::V1(mut request) => {
                 own_vote(from, &request.vote)?;
@@ -128,18 +131,18 @@ impl Consensus {
                     self.reachability.restore_vote(before);
                 }
                 let reply = reply.map_err(|error| error.to_string())?;
-                write(&VoteReply::V1(reply))
+                write(body, &VoteReply::V1(reply))
             }
         }
     }
 
-    async fn chunk(&self, from: NodeId, body: &[u8]) -> Result<Vec<u8>, String> {
+    async fn chunk(&self, from: NodeId, body: &Payload) -> Result<Vec<u8>, String> {
         let Chunk::V1(chunk) = read(body)?;
         own_vote(from, &chunk.vote)?;
         self.can_read(chunk.needs)?;
         self.record_leader(from, &chunk.vote);
         let vote = Box::pin(self.incoming_snapshot.receive(&self.raft, self.view.state(), chunk)).await?;
-        write(&ChunkReply::V1(vote))
+        write(body, &ChunkReply::V1(vote))
     }
 
     async fn handle_read_index(&self) -> ReadIndexResponse {

@@ -40,7 +40,7 @@ impl IncomingSnapshot {
         known: State,
         chunk: SnapshotChunk,
     ) -> Result<Vote, String> {
-        let SnapshotChunk { vote, meta, needs: _, file_id, offset, data, is_last } = chunk;
+        let SnapshotChunk { vote, meta, needs, file_id, offset, data, is_last } = chunk;
         // This also waits while an earlier snapshot is saved, so that they do not pile up.
         let ours =
             raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|fatal| fatal.to_string())?;
@@ -49,7 +49,7 @@ impl IncomingSnapshot {
         }
         let (mut slot, source) = (self.0.lock().await, (vote, file_id));
         if offset == 0 {
-            let decoder = Decoder::sharing(known);
+            let decoder = Decoder::sharing(known, needs);
             *slot =
                 Some(Box::new(Partial { source, meta, received: 0, last_chunk_at: Instant::now(), decoder }));
         }

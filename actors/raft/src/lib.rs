@@ -105,4 +105,4 @@ pub use log::version_check::check_version;
 pub use log::{backup, inspect};
 pub use memory::MemoryNetwork;
 pub use stats::{Histogram, RaftStats};
-pub use transport::{RaftTransport, TransportError};
+pub use transport::{RaftTransport, SharedBody, TransportError};

@@ -1,6 +1,7 @@
 //! Adds and removes voters while the cluster runs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::ChangeMembers;
@@ -78,7 +79,8 @@ impl Consensus {
         request: &MembershipRequest,
         deadline: Instant,
     ) -> Change {
-        let reply: Result<MembershipResponse, _> = self.call_leader(leader, kind, request, deadline).await;
+        let reply: Result<MembershipResponse, _> =
+            self.call_leader(leader, kind, Arc::new(request.clone()), deadline).await;
         match reply.map_err(Ok)? {
             Outcome::Done(index) => Ok(index),
             Outcome::NotLeader(_) => Err(Ok(Retryable::no_effect(""))),

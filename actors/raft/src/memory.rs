@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use shoal_model::NodeId;
-use shoal_wire::Kind;
+use shoal_model::version::ShoalVersion;
+use shoal_wire::{Kind, Payload};
 
 use super::handle::RaftHandle;
-use super::transport::{RaftTransport, TransportError};
+use super::transport::{RaftTransport, SharedBody, TransportError};
 
 #[derive(Default)]
 struct MemoryNetworkState {
@@ -85,9 +86,9 @@ impl RaftTransport for MemoryTransport {
         target: NodeId,
         _addr: String,
         kind: Kind,
-        body: Vec<u8>,
+        body: SharedBody,
         timeout: Duration,
-    ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
+    ) -> BoxFuture<'static, Result<Payload, TransportError>> {
         let (network, from) = (self.network.clone(), self.from);
         Box::pin(async move {
             let call = async {
@@ -103,14 +104,17 @@ impl RaftTransport for MemoryTransport {
                 let Some(node) = node else {
                     return Err(TransportError::Unreachable(format!("unknown node {target}")));
                 };
-                let reply = node.handle(from, kind, body).await;
+                let version = ShoalVersion::CURRENT;
+                let bytes =
+                    body.to_bytes(version).map_err(|error| TransportError::Rejected(error.to_string()))?;
+                let reply = node.handle(from, kind, Payload { bytes, version }).await;
                 if !latency.is_zero() {
                     tokio::time::sleep(latency).await;
                 }
                 if network.is_cut(target, from) {
                     return std::future::pending().await;
                 }
-                reply.map_err(TransportError::Rejected)
+                reply.map(|bytes| Payload { bytes, version }).map_err(TransportError::Rejected)
             };
             tokio::time::timeout(timeout, call).await.unwrap_or(Err(TransportError::Timeout(timeout)))
         })

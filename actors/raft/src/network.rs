@@ -102,9 +102,9 @@ impl Client {
         let rpc_timeout = self.net.time_scale.of(HEARTBEAT_RESEND_AFTER);
         let pending = self.heartbeat.take().filter(|pending| pending.at.elapsed() < rpc_timeout);
         let pending = pending.unwrap_or_else(|| {
-            let request = Append::V1(rpc);
+            let request = Arc::new(Append::V1(rpc));
             let pending_reply =
-                self.net.call(self.target, &self.addr, Kind::RaftAppend, &request, HEARTBEAT_TIMEOUT);
+                self.net.call(self.target, &self.addr, Kind::RaftAppend, request, HEARTBEAT_TIMEOUT);
             Heartbeat { at: Instant::now(), pending_reply }
         });
         // If openraft cancels this future, the next heartbeat resumes waiting for the response.
@@ -156,9 +156,9 @@ impl RaftNetwork<TypeConfig> for Client {
         };
         let (vote, prev) = (rpc.vote, rpc.prev_log_id);
         let sent = self.in_progress(vote, prev).unwrap_or_else(|| {
-            let request = Append::V1(rpc);
+            let request = Arc::new(Append::V1(rpc));
             let pending_reply =
-                self.net.call(self.target, &self.addr, Kind::RaftAppend, &request, APPEND_TIMEOUT);
+                self.net.call(self.target, &self.addr, Kind::RaftAppend, request, APPEND_TIMEOUT);
             Inflight { at: Instant::now(), vote, prev, last: Some(last), pending_reply }
         });
         let sent = self.inflight.insert(sent);
@@ -198,8 +198,8 @@ impl RaftNetwork<TypeConfig> for Client {
         rpc: VoteRequest<NodeId>,
         option: RPCOption,
     ) -> Result<VoteResponse<NodeId>, RpcError> {
-        let request = VoteMessage::V1(rpc);
-        let mut rx = self.net.call(self.target, &self.addr, Kind::RaftVote, &request, option.hard_ttl());
+        let request = Arc::new(VoteMessage::V1(rpc));
+        let mut rx = self.net.call(self.target, &self.addr, Kind::RaftVote, request, option.hard_ttl());
         match pending_reply(&mut rx).await? {
             VoteReply::V1(reply) => Ok(reply),
             VoteReply::PreVoteV1(_) => {

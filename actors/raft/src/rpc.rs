@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shoal_model::NodeId;
 use shoal_model::time_scale::TimeScale;
-use shoal_wire::{Kind, codec};
+use shoal_wire::Kind;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -17,7 +16,7 @@ use crate::message::{Append, AppendReply};
 use crate::reachability::PeerReachability;
 use crate::runtime::Scope;
 use crate::stats::Counters;
-use crate::transport::{RaftTransport, TransportError};
+use crate::transport::{RaftTransport, SharedBody, TransportError};
 use crate::types::Vote;
 
 /// Timeout for an empty heartbeat.
@@ -39,31 +38,24 @@ pub(super) struct Net {
 
 impl Net {
     /// Runs an RPC in its own task, so that it continues if the caller is cancelled.
-    pub(super) fn call<Q: Serialize, A: DeserializeOwned + Send + 'static>(
+    pub(super) fn call<A: DeserializeOwned + Send + 'static>(
         &self,
         target: NodeId,
         addr: &str,
         kind: Kind,
-        request: &Q,
+        request: SharedBody,
         timeout: Duration,
     ) -> ReplyReceiver<A> {
         let (tx, rx) = oneshot::channel();
-        let body = match codec::encode(request) {
-            Ok(body) => body,
-            Err(error) => {
-                let _ = tx.send(Err(TransportError::Failed(error.to_string())));
-                return rx;
-            }
-        };
         // A late response still shows that the leader has its quorum. A timeout would discard it, and
         // could replace the connection of a leader that is too busy for a handshake.
         let timeout = if kind == Kind::RaftAppend { timeout + *self.allowance.lock() } else { timeout };
         let called_at = Instant::now();
-        let call = self.transport.send(target, addr.to_owned(), kind, body, timeout);
+        let call = self.transport.send(target, addr.to_owned(), kind, request, timeout);
         let (reachability, counters) = (Arc::clone(&self.reachability), Arc::clone(&self.counters));
         self.scope.spawn(async move {
-            let pending_reply = call.await.and_then(|bytes| {
-                codec::decode(&bytes).map_err(|error| TransportError::Failed(error.to_string()))
+            let pending_reply = call.await.and_then(|response| {
+                response.decode().map_err(|error| TransportError::Failed(error.to_string()))
             });
             match &pending_reply {
                 Ok(_) => reachability.responded(target, called_at),
@@ -78,6 +70,6 @@ impl Net {
     pub(super) fn heartbeat(&self, target: NodeId, addr: &str, vote: Vote) -> ReplyReceiver<AppendReply> {
         let request =
             AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-        self.call(target, addr, Kind::RaftAppend, &Append::V1(request), HEARTBEAT_TIMEOUT)
+        self.call(target, addr, Kind::RaftAppend, Arc::new(Append::V1(request)), HEARTBEAT_TIMEOUT)
     }
 }

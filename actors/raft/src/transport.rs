@@ -1,12 +1,16 @@
 //! Transport for Raft messages between managers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use shoal_model::NodeId;
 use shoal_model::version::ShoalVersion;
-use shoal_wire::Kind;
+use shoal_wire::{Body, Kind, Payload};
 use tokio::time::Instant;
+
+/// A request, which the transport encodes once it knows the receiver's version.
+pub type SharedBody = Arc<dyn Body + Send>;
 
 /// Error returned when a request gets no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -33,9 +37,9 @@ pub trait RaftTransport: Send + Sync + 'static {
         target: NodeId,
         addr: String,
         kind: Kind,
-        body: Vec<u8>,
+        body: SharedBody,
         timeout: Duration,
-    ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>>;
+    ) -> BoxFuture<'static, Result<Payload, TransportError>>;
 
     /// Returns the Shoal version of a node, if this process has had contact with it.
     fn node_version(&self, _node: NodeId) -> Option<ShoalVersion> {

@@ -11,14 +11,14 @@ use shoal_agent::task::Controller;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::{Attachment, AttachmentId, Network, NetworkId, NodeId};
 
+use shoal_wire::Kind;
 use shoal_wire::v1::{Outcome, RecordsRequest};
-use shoal_wire::{Kind, codec};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::held::{Attached, Held};
 use super::server::AttachmentServer;
-use crate::error::{ApiError, internal, outcome_result};
+use crate::error::{ApiError, outcome_result};
 use crate::manager_client::{ManagerClient, TOTAL_TIMEOUT};
 use crate::mesh::Mesh;
 use crate::role::WhileManager;
@@ -118,7 +118,7 @@ impl Attachments {
                 response.unwrap_or_else(|_| Outcome::Unavailable("request timed out".into())),
             );
         }
-        self.managers.call(Kind::Attach, codec::encode(request).map_err(internal)?).await
+        self.managers.call(Kind::Attach, request).await
     }
 
     /// Describes a network that this node has tasks or other containers in.
@@ -127,8 +127,8 @@ impl Attachments {
         if let Some(network) = known {
             return Ok(network);
         }
-        let request = codec::encode(&RecordsRequest::Network(id)).map_err(internal)?;
-        let network: Arc<Network> = self.managers.call(Kind::ContainerRecords, request).await?;
+        let request = RecordsRequest::Network(id);
+        let network: Arc<Network> = self.managers.call(Kind::ContainerRecords, &request).await?;
         let mut networks = self.networks.lock();
         if networks.len() >= NETWORKS_MAX {
             networks.clear();
@@ -139,8 +139,8 @@ impl Attachments {
 
     /// Asks the managers which names of a container do not resolve to it.
     pub(crate) async fn name_warnings(&self, id: AttachmentId) -> Result<Vec<String>, ApiError> {
-        let request = codec::encode(&RecordsRequest::NameWarnings(id)).map_err(internal)?;
-        self.managers.call(Kind::ContainerRecords, request).await
+        let request = RecordsRequest::NameWarnings(id);
+        self.managers.call(Kind::ContainerRecords, &request).await
     }
 
     /// Sets up host networking for an attachment.

@@ -9,8 +9,8 @@ use shoal_agent::task::{Controller, RunState};
 use shoal_model::{NodeId, TaskId};
 use shoal_net::gossip::Membership;
 use shoal_net::{FrameReceiver, FrameSender};
+use shoal_wire::Kind;
 use shoal_wire::v1::RestoreReply;
-use shoal_wire::{Kind, codec};
 use tokio::time::timeout;
 
 use super::checkpoint::CheckpointStore;
@@ -63,7 +63,7 @@ pub(crate) async fn send(mut tx: FrameSender, report: Result<Response, ApiError>
     };
     let send = async {
         for reply in replies {
-            tx.send(Kind::Restore, codec::encode(&reply).ok()?).await.ok()?;
+            tx.send_message(Kind::Restore, &reply).await.ok()?;
         }
         tx.finish().await.ok()
     };
@@ -76,7 +76,7 @@ pub(crate) async fn receive(mut rx: FrameReceiver) -> Result<Response, String> {
     loop {
         let frame =
             rx.recv().await.map_err(|error| error.to_string())?.ok_or("the node closed the stream")?;
-        match codec::decode(&frame.body).map_err(|error| error.to_string())? {
+        match frame.decode().map_err(|error| error.to_string())? {
             RestoreReply::Checkpoint(part) => checkpoint.extend(part),
             RestoreReply::Accepted { running, peers } => return Ok(Response { checkpoint, running, peers }),
             RestoreReply::Refused(why) => {

@@ -173,13 +173,15 @@ impl ClusterContainers {
             let described = || known.description.as_ref()?.addr.parse().ok();
             let addr = self.addresses.addr_of(node).or_else(described);
             let addr = addr.ok_or_else(|| unavailable(away("its address is unknown")))?;
-            let (peer, body) =
-                (Peer { node_id: Some(node), addr }, codec::encode(&call).map_err(unavailable)?);
+            let peer = Peer { node_id: Some(node), addr };
             // Send the call separately, after the stream is open. The frame that opens a stream is
             // limited to a few kilobytes, and a call can be larger.
-            let opened = self.endpoint.open(&peer, Kind::ContainerCall, Vec::new(), OPEN_TIMEOUT).await;
-            let stream = opened.map_err(|error| unavailable(away(&error.to_string())))?;
-            timeout(within, exchange(stream, body, within)).await
+            let opened = self.endpoint.open(&peer, Kind::ContainerCall, &(), OPEN_TIMEOUT).await;
+            let (tx, rx) = opened.map_err(|error| unavailable(away(&error.to_string())))?;
+            let body = codec::encode(&call, tx.version());
+            let body =
+                body.map_err(|error| unavailable(format!("failed to call node {}: {error}", known.name())))?;
+            timeout(within, exchange((tx, rx), body, within)).await
         };
         let late = || format!("no result within {} s", within.as_secs());
         reply.map_err(|_| late()).flatten().map_err(|why| CreateFailure::Unknown(away(&why)))
@@ -198,7 +200,7 @@ async fn exchange(
     for _ in 0..=within.as_millis() / KEEPALIVE_INTERVAL.as_millis() {
         let frame = timeout(IDLE_TIMEOUT, rx.recv()).await.map_err(silent)?;
         let frame = frame.map_err(|error| error.to_string())?.ok_or("the node closed the stream")?;
-        match codec::decode(&frame.body).map_err(|error| error.to_string())? {
+        match frame.decode().map_err(|error| error.to_string())? {
             ContainerReply::Working => {}
             reply => return Ok(reply),
         }

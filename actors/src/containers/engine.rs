@@ -10,8 +10,8 @@ use shoal_model::{Attachment, AttachmentId, NetworkRequest, NodeId};
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::{FrameReceiver, FrameSender};
 use shoal_state::store::ApplyError;
+use shoal_wire::Kind;
 use shoal_wire::v1::{ContainerCall, ContainerReply, CreateCall, Outcome};
-use shoal_wire::{Kind, codec};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -97,13 +97,10 @@ impl LocalContainers {
         }
         rx.set_limit(CALL_BYTES_MAX);
         let frame = timeout(IDLE_TIMEOUT, rx.recv()).await.ok()?.ok()??;
-        let mut work = Box::pin(self.handle_call(codec::decode(&frame.body).ok()?));
+        let mut work = Box::pin(self.handle_call(frame.decode().ok()?));
         loop {
             let reply = timeout(KEEPALIVE_INTERVAL, &mut work).await.unwrap_or(ContainerReply::Working);
-            timeout(IDLE_TIMEOUT, tx.send(Kind::ContainerCall, codec::encode(&reply).ok()?))
-                .await
-                .ok()?
-                .ok()?;
+            timeout(IDLE_TIMEOUT, tx.send_message(Kind::ContainerCall, &reply)).await.ok()?.ok()?;
             if reply != ContainerReply::Working {
                 return tx.finish().await.ok();
             }

@@ -9,11 +9,11 @@ use parking_lot::Mutex;
 use shoal_agent::attach::StandaloneContainer;
 use shoal_agent::container_reports::{ContainerCopy, REPORTS_MAX, differences};
 use shoal_model::NodeId;
+use shoal_wire::Kind;
 use shoal_wire::v1::RecordsRequest;
-use shoal_wire::{Kind, codec};
 
 use super::records::RecordServer;
-use crate::error::{ApiError, internal, outcome_result};
+use crate::error::{ApiError, outcome_result};
 use crate::manager_client::ManagerClient;
 use crate::role::WhileManager;
 
@@ -138,6 +138,6 @@ impl Reporter {
         if let Some(server) = self.server.get() {
             return outcome_result(server.serve(self.node, request).await);
         }
-        self.managers.call(Kind::ContainerRecords, codec::encode(request).map_err(internal)?).await
+        self.managers.call(Kind::ContainerRecords, request).await
     }
 }

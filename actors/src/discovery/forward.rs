@@ -110,7 +110,7 @@ impl Forwarder {
             let (peer, timeout) =
                 (Peer { node_id: Some(manager), addr }, self.time_scale.of(CONNECT_TIMEOUT));
             let open = async {
-                let opened = self.endpoint.open(&peer, Kind::Discovery, Vec::new(), timeout).await;
+                let opened = self.endpoint.open(&peer, Kind::Discovery, &(), timeout).await;
                 let (tx, rx) = opened
                     .inspect_err(|error| tracing::debug!(%error, %manager, "failed to connect"))
                     .ok()?;

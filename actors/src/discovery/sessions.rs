@@ -50,7 +50,8 @@ impl Sessions {
             let response = match self.raft.leads() {
                 Some(_) => self.renew_as_leader(&request).await,
                 None => {
-                    let response = self.raft.call_leader(Kind::SessionRenew, &request, deadline).await;
+                    let response =
+                        self.raft.call_leader(Kind::SessionRenew, Arc::new(request.clone()), deadline).await;
                     response.unwrap_or_else(Outcome::Unavailable)
                 }
             };

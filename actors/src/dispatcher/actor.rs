@@ -15,6 +15,7 @@ use shoal_control::dispatcher::{
 use shoal_control::liveness::{RESTART_MAX, replacement_turn};
 use shoal_model::limits::{HOST_NAME_BYTES_MAX, LABELS_BYTES_MAX};
 use shoal_model::time_scale::TimeScale;
+use shoal_model::version::ShoalVersion;
 use shoal_model::{NodeDescription, NodeId, Timestamp};
 use shoal_net::limits::LogLimit;
 use shoal_net::pki::life_proof;
@@ -22,7 +23,7 @@ use shoal_net::runtime::timer_slots;
 use shoal_net::{Endpoint, PacketWatch};
 use shoal_state::store::State;
 use shoal_wire::codec;
-use shoal_wire::v1::{FromNode, ManagerAddr, NodeSignature, SessionReply, SessionRequest, ToNode};
+use shoal_wire::v1::{FromNode, ManagerAddr, NodeSignature, SessionReply, SessionRequest, ToNode, storable};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -33,7 +34,7 @@ use crate::peer_addresses::PeerAddresses;
 use shoal_raft::RaftHandle;
 
 use super::checkpoints::Checkpoints;
-use super::convert::{self, Outgoing};
+use super::convert::{self, Outgoing, SharedRoutes};
 use super::ingress::IngressFeed;
 use super::probe::Challenges;
 
@@ -66,6 +67,8 @@ const DESCRIPTION_ITEMS_MAX: usize = 512;
 struct Stream {
     session: SessionId,
     outbox: mpsc::Sender<Outgoing>,
+    /// The version of the stream's format.
+    version: ShoalVersion,
     /// Whether the node has been sent the current perimeter.
     has_perimeter: bool,
 }
@@ -135,6 +138,8 @@ pub struct DispatcherActor {
     stopping: BTreeMap<NodeId, Instant>,
     /// Rate limit for logging rejected input.
     rejected: LogLimit,
+    /// Rate limit for logging the routes that older nodes do not get.
+    withheld: LogLimit,
 }
 
 impl DispatcherActor {
@@ -148,6 +153,7 @@ impl DispatcherActor {
             challenges,
             stopping: BTreeMap::new(),
             rejected: LogLimit::default(),
+            withheld: LogLimit::default(),
         }
     }
 
@@ -174,14 +180,16 @@ impl DispatcherActor {
         confirmed: Option<u64>,
         ctx: &mut Context<Self>,
     ) -> SessionReply {
-        let OpenSession { node, source, request: SessionRequest { description, incarnation }, outbox } =
-            request;
+        let OpenSession { node, source, version, request, outbox } = request;
         let (state, now, hint) = (self.parts.raft.state(), self.now(), self.hint());
         if state.is_removed(node) {
             return SessionReply::Removed;
         }
         let Some(leading) = self.leading.as_mut().filter(|leading| Some(leading.term) == confirmed) else {
             return SessionReply::Elsewhere(hint);
+        };
+        let Ok(SessionRequest { description, incarnation }) = storable(request, state.needs()) else {
+            return SessionReply::Elsewhere(None);
         };
         self.counter += 1;
         let session = SessionId(self.counter);
@@ -197,7 +205,7 @@ impl DispatcherActor {
             return SessionReply::Elsewhere(None);
         }
         self.stopping.remove(&node);
-        leading.streams.insert(node, Stream { session, outbox, has_perimeter: false });
+        leading.streams.insert(node, Stream { session, outbox, version, has_perimeter: false });
         leading.checkpoints.forget(node);
         leading.ingress.start_session(node);
         let (generation, heartbeat) = (leading.generation, leading.dispatcher.heartbeat_period(&state, node));
@@ -225,6 +233,7 @@ impl DispatcherActor {
         if !leading.dispatcher.is_open(node, session) {
             return;
         }
+        let Ok(message) = storable(message, state.needs()) else { return };
         let mut reports = 0;
         match &message {
             FromNode::Beat => drop(self.parts.metrics.heartbeats.inc()),
@@ -311,10 +320,12 @@ impl DispatcherActor {
                 }
                 Output::SendRoutes(nodes, routes) => {
                     let are_changed = !matches!(routes, Routes::Complete(_));
-                    let Some(routes) = convert::routes(&routes) else { continue };
+                    let mut routes = SharedRoutes::new(&routes);
                     for node in nodes {
+                        let Some(stream) = leading.streams.get(&node) else { continue };
+                        let Some(message) = routes.message(stream.version, &self.withheld) else { continue };
                         self.parts.metrics.routes.inc_by(u64::from(are_changed));
-                        leading.send(node, routes.clone());
+                        leading.send(node, message);
                     }
                 }
                 Output::Close(node) => drop(leading.streams.remove(&node)),
@@ -407,7 +418,7 @@ pub(super) fn check_description(description: &NodeDescription) -> Result<(), &'s
     if items > DESCRIPTION_ITEMS_MAX {
         return Err("more than 512 engine labels, plugins and generic resources");
     }
-    let is_short = codec::encode(description).is_ok_and(|bytes| bytes.len() <= LABELS_BYTES_MAX);
+    let is_short = codec::size(description).is_ok_and(|bytes| bytes <= LABELS_BYTES_MAX);
     if is_short { Ok(()) } else { Err("description is too large") }
 }
 
@@ -504,6 +515,7 @@ impl Handler<NodeStopping> for DispatcherActor {
 pub(super) struct OpenSession {
     pub(super) node: NodeId,
     pub(super) source: SocketAddr,
+    pub(super) version: ShoalVersion,
     pub(super) request: SessionRequest,
     pub(super) outbox: mpsc::Sender<Outgoing>,
 }

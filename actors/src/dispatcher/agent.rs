@@ -16,7 +16,7 @@ use shoal_model::{FoundCopy, NodeDescription, NodeId, NodeTrust, Role, Task};
 use shoal_net::runtime::timer_slots;
 use shoal_net::{CallError, Endpoint, FrameReceiver, FrameSender, Peer};
 use shoal_wire::v1::{FromNode, SessionReply, SessionRequest, TaskReport, TaskUpdate, ToNode, UpdateScope};
-use shoal_wire::{Kind, codec};
+use shoal_wire::{Kind, Report};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -196,11 +196,10 @@ impl Agent {
             description: self.description.borrow_and_update().clone(),
             incarnation: self.incarnation,
         };
-        let Ok(body) = codec::encode(&request) else {
-            return Ended::Failed("failed to encode the node description".into());
-        };
+        let body = Report(&request);
         let peer = Peer { node_id: Some(manager), addr };
-        let opened = self.endpoint.open_session(&peer, body, timeout, self.time_scale.of(MANAGER_KEEP_ALIVE));
+        let opened =
+            self.endpoint.open_session(&peer, &body, timeout, self.time_scale.of(MANAGER_KEEP_ALIVE));
         let (tx, mut rx, keep_alive) = match opened.await {
             Ok(stream) => stream,
             // The removal notice can be trusted because the manager's certificate was verified.
@@ -501,8 +500,8 @@ async fn receive(rx: &mut FrameReceiver) -> Option<Incoming> {
     loop {
         let frame = rx.recv().await.ok().flatten()?;
         let message = match frame.kind {
-            Kind::ToNode => codec::decode(&frame.body).map(Incoming::Message),
-            Kind::Routes => codec::decode(&frame.body).map(Incoming::Routes),
+            Kind::ToNode => frame.decode().map(Incoming::Message),
+            Kind::Routes => frame.decode().map(Incoming::Routes),
             _ => continue,
         };
         match message {
@@ -516,6 +515,6 @@ async fn receive(rx: &mut FrameReceiver) -> Option<Incoming> {
 }
 
 async fn send(tx: &mut FrameSender, message: &FromNode) -> Result<(), String> {
-    let body = message.encode().map_err(|error| error.to_string())?;
+    let body = message.encode(tx.version()).map_err(|error| error.to_string())?;
     tx.send(Kind::FromNode, body).await.map_err(|error| error.to_string())
 }

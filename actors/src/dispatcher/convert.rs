@@ -1,15 +1,19 @@
 //! Conversions between core's dispatcher messages and the wire types.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use shoal_agent::mesh::Routes;
 use shoal_control::dispatcher::{Incoming, Message};
 use shoal_model::NodeId;
+use shoal_model::version::ShoalVersion;
+use shoal_net::limits::LogLimit;
 use shoal_wire::codec;
 use shoal_wire::v1::{
     FromNode, LivenessChallenge, ManagerAddr, NodeSignature, SessionReply, TaskUpdate, ToNode,
 };
+use shoal_wire::withhold::encode_readable;
 
 use super::parts::split;
 
@@ -18,7 +22,7 @@ use super::parts::split;
 pub(super) enum Outgoing {
     /// A batch of the node's tasks.
     Tasks(TaskUpdate),
-    /// Routes, encoded once and shared by all nodes.
+    /// Routes, encoded once and shared by all nodes of one version.
     Routes(Bytes),
     /// Any other message.
     Other(ToNode),
@@ -57,15 +61,32 @@ pub(super) fn outgoing(
     })]
 }
 
-/// Encodes routes. Returns `None` if they cannot be sent, in which case nodes keep their current
-/// routes.
-pub(super) fn routes(routes: &Routes) -> Option<Outgoing> {
-    match codec::encode(routes) {
-        Ok(body) => Some(Outgoing::Routes(body.into())),
-        Err(error) => {
-            tracing::error!(%error, "failed to send routes: the service has too many task addresses");
-            None
-        }
+/// A route update for several nodes. It is encoded once for each of their versions.
+pub(super) struct SharedRoutes<'a> {
+    routes: &'a Routes,
+    encoded: BTreeMap<ShoalVersion, Option<Bytes>>,
+}
+
+impl<'a> SharedRoutes<'a> {
+    pub(super) const fn new(routes: &'a Routes) -> Self {
+        Self { routes, encoded: BTreeMap::new() }
+    }
+
+    /// Returns the message for a node of `version`. Returns `None` if it cannot be sent, in which case
+    /// the node keeps its current routes.
+    pub(super) fn message(&mut self, version: ShoalVersion, withheld: &LogLimit) -> Option<Outgoing> {
+        let encode = || {
+            let body = encode_readable(self.routes, version, codec::encode, |error| {
+                if let Some(times) = withheld.should_log() {
+                    tracing::warn!(%error, times, "withheld a route from the nodes of an older version");
+                }
+            });
+            if let Err(error) = &body {
+                tracing::error!(%error, "failed to send routes: the service has too many task addresses");
+            }
+            body.ok().map(Bytes::from)
+        };
+        self.encoded.entry(version).or_insert_with(encode).clone().map(Outgoing::Routes)
     }
 }
 
@@ -96,4 +117,43 @@ pub(super) fn incoming(
         }
         FromNode::Addresses(_) | FromNode::IngressApplied(_) => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use shoal_agent::mesh::{Route, RouteOwner};
+    use shoal_model::ServiceId;
+
+    use super::*;
+
+    fn route(number: u128) -> Route {
+        Route {
+            owner: RouteOwner::Service(ServiceId::from_u128(number)),
+            name: format!("s{number}"),
+            ports: Vec::new(),
+            options: Default::default(),
+            backends: Default::default(),
+            networks: Vec::new(),
+            others: Default::default(),
+            http: Default::default(),
+            next_version_field: false,
+        }
+    }
+
+    #[test]
+    fn old_worker_gets_all_routes_except_those_with_a_new_field() {
+        let plain = Arc::new(route(1));
+        let extended = Arc::new(Route { next_version_field: true, ..route(2) });
+        let routes = Routes::Complete(vec![Arc::clone(&plain), extended]);
+
+        let mut shared = SharedRoutes::new(&routes);
+        let mut received = |version| match shared.message(version, &LogLimit::default()) {
+            Some(Outgoing::Routes(body)) => codec::decode::<Routes>(&body, version).unwrap(),
+            other => panic!("expected routes: {other:?}"),
+        };
+        assert_eq!(received(ShoalVersion::NEXT), routes);
+        assert_eq!(received(ShoalVersion::EARLIEST), Routes::Complete(vec![plain]));
+    }
 }

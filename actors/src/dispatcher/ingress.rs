@@ -41,7 +41,7 @@ fn split(changes: Vec<IngressChange>, index: u64) -> Vec<IngressUpdate> {
             parts.push(IngressUpdate { changes: std::mem::take(&mut open), completes: None });
             bytes = 0;
         }
-        bytes += codec::encode(&change).map_or(0, |encoded| encoded.len());
+        bytes += codec::size(&change).unwrap_or_default();
         open.push(change);
     }
     parts.push(IngressUpdate { changes: open, completes: Some(index) });

@@ -58,7 +58,7 @@ fn cut(tasks: &[Arc<Task>], extent: UpdateScope) -> Vec<TaskUpdate> {
 
 fn size<T: serde::Serialize>(value: &T) -> usize {
     // Encoding errors surface later, when the whole message is encoded.
-    codec::encode(value).map_or(0, |bytes| bytes.len())
+    codec::size(value).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -8,8 +8,8 @@ use ring::hmac;
 use shoal_model::NodeId;
 use shoal_net::runtime::timer_slots;
 use shoal_net::{CallError, Endpoint, Peer};
+use shoal_wire::Kind;
 use shoal_wire::v1::{FromNode, LivenessChallenge, NodeSignature};
-use shoal_wire::{Kind, codec};
 use tokio::time::Instant;
 
 /// Generates liveness challenges. They are unpredictable, so a response cannot be obtained in
@@ -50,7 +50,7 @@ pub(super) async fn probe_peer(endpoint: Endpoint, probe_request: ProbeRequest) 
         let peer = Peer { node_id: Some(node), addr: addr.parse::<SocketAddr>().ok()? };
         let call = || {
             let left = deadline.saturating_duration_since(Instant::now());
-            endpoint.call(&peer, Kind::Probe, challenge.to_vec(), left)
+            endpoint.call(&peer, Kind::Probe, &challenge, left)
         };
         let response = match call().await {
             // A node that has restarted resets the connections that were made to its previous
@@ -58,7 +58,7 @@ pub(super) async fn probe_peer(endpoint: Endpoint, probe_request: ProbeRequest) 
             Err(CallError::Lost(_)) => call().await,
             response => response,
         };
-        codec::decode::<NodeSignature>(&response.ok()?).ok()
+        response.ok()?.decode::<NodeSignature>().ok()
     };
     let proof = probe.await;
     (proof.is_some() || timer_slots::is_punctual(deadline, within)).then_some(FromNode::Probed {

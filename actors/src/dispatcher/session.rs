@@ -5,9 +5,13 @@ use std::net::SocketAddr;
 use actix::Addr;
 use shoal_control::dispatcher::SessionId;
 use shoal_model::NodeId;
+use shoal_model::version::ShoalVersion;
+use shoal_net::limits::LogLimit;
 use shoal_net::{FrameReceiver, FrameSender};
+use shoal_wire::Kind;
+use shoal_wire::codec::{self, CodecError};
 use shoal_wire::v1::{FromNode, SessionReply, SessionRequest, ToNode};
-use shoal_wire::{Kind, codec};
+use shoal_wire::withhold::encode_readable;
 use tokio::sync::mpsc;
 
 use super::actor::{DispatcherActor, Malformed, OpenSession, Received, SessionClosed, check_description};
@@ -27,7 +31,8 @@ pub async fn serve_session(
     mut tx: FrameSender,
     mut rx: FrameReceiver,
 ) {
-    let request = match decode_request(body) {
+    let version = tx.version();
+    let request = match decode_request(body, version) {
         Ok(request) => request,
         Err(error) => {
             if let Some(dispatcher) = dispatcher {
@@ -39,7 +44,9 @@ pub async fn serve_session(
     };
     let (outbox, mut queue) = mpsc::channel(OUTBOX_MESSAGES_MAX);
     let reply = match &dispatcher {
-        Some(dispatcher) => dispatcher.send(OpenSession { node, source, request, outbox }).await.ok(),
+        Some(dispatcher) => {
+            dispatcher.send(OpenSession { node, source, version, request, outbox }).await.ok()
+        }
         None => None,
     };
     let reply = reply.unwrap_or(SessionReply::Elsewhere(None));
@@ -54,6 +61,7 @@ pub async fn serve_session(
         let _ = tx.finish().await;
         return;
     };
+    let withheld = LogLimit::default();
     loop {
         tokio::select! {
             biased;
@@ -61,7 +69,7 @@ pub async fn serve_session(
                 Some(message) => {
                     let sent = match message {
                         Outgoing::Tasks(tasks) => send(&mut tx, &ToNode::Tasks(tasks)).await,
-                        Outgoing::Other(message) => send(&mut tx, &message).await,
+                        Outgoing::Other(message) => send_readable(&mut tx, node, &message, &withheld).await,
                         Outgoing::Routes(body) => tx.send(Kind::Routes, body.to_vec()).await.map_err(|_| ()),
                     };
                     if sent.is_err() {
@@ -74,7 +82,7 @@ pub async fn serve_session(
                 }
             },
             frame = rx.recv() => match frame {
-                Ok(Some(frame)) if frame.kind == Kind::FromNode => match FromNode::decode(&frame.body) {
+                Ok(Some(frame)) if frame.kind == Kind::FromNode => match FromNode::decode(&frame.body, version) {
                     Ok(message) => {
                         if dispatcher.send(Received { node, session, message }).await.is_err() {
                             break;
@@ -95,13 +103,32 @@ pub async fn serve_session(
 
 /// Decodes and validates a request before it is queued. One worker can have many requests in the
 /// dispatcher's mailbox, so unchecked requests could use a lot of memory.
-fn decode_request(body: Vec<u8>) -> Result<SessionRequest, String> {
-    let request: SessionRequest = codec::decode(&body).map_err(|error| error.to_string())?;
+fn decode_request(body: Vec<u8>, version: ShoalVersion) -> Result<SessionRequest, String> {
+    let request: SessionRequest = codec::decode(&body, version).map_err(|error| error.to_string())?;
     check_description(&request.description).map_err(|why| format!("invalid node description: {why}"))?;
     Ok(request)
 }
 
 async fn send(tx: &mut FrameSender, message: &ToNode) -> Result<(), ()> {
-    let body = codec::encode(message).map_err(|_| ())?;
-    tx.send(Kind::ToNode, body).await.map_err(|_| ())
+    tx.send_message(Kind::ToNode, message).await.map_err(|_| ())
+}
+
+/// Sends the part of a message that the node can read. Closing the session would not help, because
+/// the next one would get the same message.
+async fn send_readable(
+    tx: &mut FrameSender,
+    node: NodeId,
+    message: &ToNode,
+    withheld: &LogLimit,
+) -> Result<(), ()> {
+    let body = encode_readable(message, tx.version(), codec::encode, |error| {
+        if let Some(times) = withheld.should_log() {
+            tracing::warn!(%node, %error, times, "withheld an object from a node of an older version");
+        }
+    });
+    match body {
+        Ok(body) => tx.send(Kind::ToNode, body).await.map_err(|_| ()),
+        Err(CodecError::TooNew { .. }) => Ok(()),
+        Err(_) => Err(()),
+    }
 }

@@ -61,8 +61,7 @@ impl Engines {
         let addr = self.addresses.addr_of(node.id).or_else(told);
         let peer =
             Peer { node_id: Some(node.id), addr: addr.ok_or_else(|| away("its address is unknown".into()))? };
-        let opened =
-            self.endpoint.open_with(&peer, Kind::Engine, Vec::new(), ENGINE_OPEN_TIMEOUT, window).await;
+        let opened = self.endpoint.open_with(&peer, Kind::Engine, &(), ENGINE_OPEN_TIMEOUT, window).await;
         let (tx, rx) = opened.map_err(|error| away(error.to_string()))?;
         let (first, rx) = rx.into_raw();
         let (near, far) =

@@ -9,7 +9,7 @@ use shoal_net::pki::identity::{Credentials, NodeKey};
 use shoal_net::{CallError, Endpoint, Peer};
 use shoal_state::store::State;
 use shoal_wire::v1::{JoinRejection, JoinRequest, JoinResponse, Joined, ReissueRequest, RenewRequest};
-use shoal_wire::{Kind, codec};
+use shoal_wire::{Kind, Payload};
 
 use super::ca_server::sign_as;
 use crate::clock::Clock;
@@ -72,10 +72,9 @@ pub async fn join(
         addr: joining.addr.to_owned(),
         hostname: joining.hostname.to_owned(),
     };
-    let body = codec::encode(&request).map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
     let (mut failures, mut wrong_ca) = (Vec::new(), None);
     for remote in remotes {
-        match endpoint.join_call(*remote, pin, Kind::Join, body.clone(), JOIN_TIMEOUT).await {
+        match endpoint.join_call(*remote, pin, Kind::Join, &request, JOIN_TIMEOUT).await {
             Ok(response) => match decode(&response)? {
                 // Both rejections are temporary: a manager that is rate-limiting lookups may
                 // recognize the token a moment later.
@@ -128,14 +127,12 @@ pub async fn renew(
         let key = if keep_key || pin.is_some() { current.node_key() } else { NodeKey::generate() };
         let key = key.map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
         let csr_der = key.csr().map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
-        let body = match pin {
-            Some(_) => codec::encode(&ReissueRequest { node_id: current.identity().node_id, csr_der }),
-            None => codec::encode(&RenewRequest { csr_der }),
-        };
-        let body = body.map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
         let response = match pin {
-            Some(pin) => endpoint.join_call(peer.addr, pin, Kind::Reissue, body, RESPONSE_TIMEOUT).await,
-            None => endpoint.call(peer, Kind::Renew, body, RESPONSE_TIMEOUT).await,
+            Some(pin) => {
+                let request = ReissueRequest { node_id: current.identity().node_id, csr_der };
+                endpoint.join_call(peer.addr, pin, Kind::Reissue, &request, RESPONSE_TIMEOUT).await
+            }
+            None => endpoint.call(peer, Kind::Renew, &RenewRequest { csr_der }, RESPONSE_TIMEOUT).await,
         };
         let mut fail = |why: String| failures.push(format!("{}: {why}", peer.addr));
         match response {
@@ -168,8 +165,8 @@ fn follows(
     Ok((new, joined))
 }
 
-fn decode(response: &[u8]) -> Result<JoinResponse, JoinError> {
-    codec::decode(response).map_err(|error| JoinError::InvalidResponse(error.to_string()))
+fn decode(response: &Payload) -> Result<JoinResponse, JoinError> {
+    response.decode().map_err(|error| JoinError::InvalidResponse(error.to_string()))
 }
 
 fn accept(key: NodeKey, joined: Joined, now: Timestamp) -> Result<(Credentials, Joined), JoinError> {

@@ -10,7 +10,7 @@ use shoal_agent::image::{ImageArchive, ImageOffer, ImageRequest, ImageSource, Tr
 use shoal_model::BoxFuture;
 use shoal_net::transport::{Rx, Tx};
 use shoal_net::{Endpoint, Peer};
-use shoal_wire::{Kind, codec};
+use shoal_wire::Kind;
 
 use crate::peer_addresses::PeerAddresses;
 
@@ -39,10 +39,9 @@ impl ImageSource for ClusterImages {
     fn offer<'a>(&'a self, request: &'a ImageRequest) -> BoxFuture<'a, Result<Option<Transfer>, String>> {
         Box::pin(async move {
             self.stats.failed.fetch_add(u64::from(!request.skip.is_empty()), Ordering::Relaxed);
-            let body = codec::encode(request).map_err(|error| error.to_string())?;
             let mut last_error = "no known manager".to_owned();
             for (manager, addr) in self.addresses.candidates() {
-                match self.call_manager(&Peer { node_id: Some(manager), addr }, body.clone()).await {
+                match self.call_manager(&Peer { node_id: Some(manager), addr }, request).await {
                     Ok(transfer) => return Ok(transfer),
                     Err(error) => last_error = error,
                 }
@@ -53,12 +52,11 @@ impl ImageSource for ClusterImages {
 
     fn keys_in_use(&self, keys: BTreeSet<String>) -> BoxFuture<'_, Result<BTreeSet<String>, String>> {
         Box::pin(async move {
-            let body = codec::encode(&keys).map_err(|error| error.to_string())?;
             let mut last_error = "no known manager".to_owned();
             for (manager, addr) in self.addresses.candidates() {
                 let peer = Peer { node_id: Some(manager), addr };
-                match self.endpoint.call(&peer, Kind::ImagesInUse, body.clone(), OPEN_TIMEOUT).await {
-                    Ok(response) => return codec::decode(&response).map_err(|error| error.to_string()),
+                match self.endpoint.call(&peer, Kind::ImagesInUse, &keys, OPEN_TIMEOUT).await {
+                    Ok(response) => return response.decode().map_err(|error| error.to_string()),
                     Err(error) => last_error = error.to_string(),
                 }
             }
@@ -68,15 +66,15 @@ impl ImageSource for ClusterImages {
 }
 
 impl ClusterImages {
-    async fn call_manager(&self, manager: &Peer, body: Vec<u8>) -> Result<Option<Transfer>, String> {
-        let opened = self.endpoint.open(manager, Kind::ImageContent, body, OPEN_TIMEOUT).await;
+    async fn call_manager(&self, manager: &Peer, request: &ImageRequest) -> Result<Option<Transfer>, String> {
+        let opened = self.endpoint.open(manager, Kind::ImageContent, request, OPEN_TIMEOUT).await;
         let (tx, mut rx) = opened.map_err(|error| error.to_string())?;
         let frame =
             tokio::time::timeout(OFFER_TIMEOUT, rx.recv()).await.map_err(|error| error.to_string())?;
         let frame = frame
             .map_err(|error| error.to_string())?
             .ok_or("the manager is busy, or the node that has the image is down")?;
-        let offer: Option<ImageOffer> = codec::decode(&frame.body).map_err(|error| error.to_string())?;
+        let offer: Option<ImageOffer> = frame.decode().map_err(|error| error.to_string())?;
         // The manager sends nothing more until this node requests the archive, so no buffered bytes
         // are lost here.
         let (tx, rx) = (tx.into_raw(), rx.into_raw().1);

@@ -74,7 +74,9 @@ impl Images {
         mut tx: FrameSender,
         rx: FrameReceiver,
     ) -> Option<()> {
-        let request = codec::decode::<ImageRequest>(body).ok().filter(|it| it.skip.len() <= HOLDERS_MAX)?;
+        let request = codec::decode::<ImageRequest>(body, tx.version())
+            .ok()
+            .filter(|it| it.skip.len() <= HOLDERS_MAX)?;
         let _permit = self.image_permits.acquire(from).await?;
         let container = &self.container_on(from, request.task).await?;
         let reference = Reference::parse(&container.image);
@@ -89,7 +91,7 @@ impl Images {
             // Close the stream without a response, which makes the receiver try again later.
             return None;
         }
-        tx.send(Kind::ImageContent, codec::encode(&offer).ok()?).await.ok()?;
+        tx.send_message(Kind::ImageContent, &offer).await.ok()?;
         let Some(ImageOffer { id, size, holder }) = offer else { return tx.finish().await.ok() };
         // The receiver closes the stream if it already has an image with this ID.
         let (early, mut rx) = rx.into_raw();

@@ -85,7 +85,7 @@ impl Announcer {
         nodes.sort_unstable();
         let notify = |(_, node, addr)| async move {
             let (peer, timeout) = (Peer { node_id: Some(node), addr }, self.time_scale.of(NOTICE_TIMEOUT));
-            if let Err(error) = self.endpoint.call(&peer, Kind::Elected, Vec::new(), timeout).await {
+            if let Err(error) = self.endpoint.call(&peer, Kind::Elected, &(), timeout).await {
                 tracing::debug!(%node, %error, "failed to notify a node of the election");
             }
         };

@@ -174,9 +174,8 @@ impl ReportCollector {
             timeout(RESPONSE_TIMEOUT, async { (self.own_report)(notice).await.map_err(|it| it.to_string()) })
                 .await
         } else {
-            let (peer, body) =
-                (Peer { node_id: Some(node), addr }, codec::encode(&notice).unwrap_or_default());
-            let opened = self.endpoint.open(&peer, Kind::Restore, body, DIAL_TIMEOUT).await;
+            let peer = Peer { node_id: Some(node), addr };
+            let opened = self.endpoint.open(&peer, Kind::Restore, &notice, DIAL_TIMEOUT).await;
             let (_tx, rx) = opened.map_err(|error| {
                 // During a backoff, only the text of the last error is kept.
                 match error.to_string().contains(&CallError::UnknownCa(addr).to_string()) {
@@ -218,7 +217,7 @@ impl ReportCollector {
     async fn commit_recovery(&self, raft: &RaftHandle, writes: Vec<BackupWrite>) -> Result<(), ProposeError> {
         let (mut batches, mut bytes) = (Vec::<Vec<Write>>::new(), 0);
         for write in writes {
-            let size = codec::encode(&write).map_or(COMMAND_BYTES, |encoded| encoded.len());
+            let size = codec::size(&write).unwrap_or(COMMAND_BYTES);
             let write = Write::Backup(Box::new(write));
             bytes += size;
             match batches.last_mut() {

@@ -12,7 +12,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use shoal_agent::logs::{LINE_BYTES_MAX, LogLine, LogPosition, LogSource, LogStream};
-use shoal_wire::codec;
+use shoal_wire::tagged;
 
 /// Uncompressed size at which a block is written.
 pub(super) const BLOCK_BYTES: usize = 128 << 10;
@@ -70,7 +70,7 @@ impl Block {
         compressor.include_checksum(true)?;
         let body = compressor.compress(&self.body)?;
         let header = StoredHeader::V1(self.header.clone(), body.len() as u32);
-        let header = codec::encode(&header).map_err(io::Error::other)?;
+        let header = tagged::encode_oldest(&header).map_err(io::Error::other)?;
         Ok([&(header.len() as u32).to_le_bytes()[..], &header, &body].concat())
     }
 }
@@ -87,7 +87,7 @@ pub(super) fn headers(path: &Path, range: Range<u64>) -> impl Iterator<Item = (H
         let length = Some(u32::from_le_bytes(length) as usize).filter(|it| *it <= HEADER_BYTES_MAX)?;
         let mut bytes = vec![0; length];
         reader.read_exact(&mut bytes).ok()?;
-        let StoredHeader::V1(header, body_bytes) = codec::decode(&bytes).ok()?;
+        let StoredHeader::V1(header, body_bytes) = tagged::decode(&bytes).ok()?;
         reader.seek_relative(body_bytes.into()).ok()?;
         let start = offset + 4 + length as u64;
         offset = start + u64::from(body_bytes);

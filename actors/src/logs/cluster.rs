@@ -12,7 +12,7 @@ use shoal_net::runtime::task_scope::Scope;
 use shoal_net::transport::Window;
 use shoal_net::{Endpoint, FrameReceiver, FrameSender, Peer};
 use shoal_state::store::State;
-use shoal_wire::{Kind, codec};
+use shoal_wire::Kind;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
 
@@ -102,14 +102,13 @@ impl ClusterLogs {
         let described = || node.description.as_ref()?.addr.parse().ok();
         let addr = self.addresses.addr_of(node.id).or_else(described).ok_or("its address is unknown")?;
         let peer = Peer { node_id: Some(node.id), addr };
-        let opened =
-            self.endpoint.open_with(&peer, Kind::Logs, Vec::new(), OPEN_TIMEOUT, Window::Small).await;
+        let opened = self.endpoint.open_with(&peer, Kind::Logs, &(), OPEN_TIMEOUT, Window::Small).await;
         let (mut tx, mut rx) = opened.map_err(text)?;
-        tx.send(Kind::Logs, codec::encode(query).map_err(text)?).await.map_err(text)?;
+        tx.send_message(Kind::Logs, query).await.map_err(text)?;
         rx.set_limit(FRAME_BYTES_MAX);
         let next = |(tx, mut rx): (FrameSender, FrameReceiver)| async {
             let frame = rx.recv().await.ok()??;
-            Some((codec::decode(&frame.body).unwrap_or_else(|error| Err(text(error))), (tx, rx)))
+            Some((frame.decode().unwrap_or_else(|error| Err(text(error))), (tx, rx)))
         };
         Ok(stream::unfold((tx, rx), next).boxed())
     }
@@ -135,9 +134,9 @@ impl ClusterLogs {
     pub(crate) async fn serve(&self, mut tx: FrameSender, mut rx: FrameReceiver) -> Option<()> {
         rx.set_limit(FRAME_BYTES_MAX);
         let frame = timeout(OPEN_TIMEOUT, rx.recv()).await.ok()?.ok()??;
-        let mut batches = self.search_here(codec::decode(&frame.body).ok()?);
+        let mut batches = self.search_here(frame.decode().ok()?);
         while let Some(batch) = batches.next().await {
-            timeout(READER_TIMEOUT, tx.send(Kind::Logs, codec::encode(&batch).ok()?)).await.ok()?.ok()?;
+            timeout(READER_TIMEOUT, tx.send_message(Kind::Logs, &batch)).await.ok()?.ok()?;
         }
         tx.finish().await.ok()
     }

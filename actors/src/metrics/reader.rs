@@ -7,7 +7,7 @@ use shoal_agent::metrics::{Plot, Point, Subject, fill_gaps};
 use shoal_model::NodeId;
 use shoal_net::{Endpoint, Peer};
 use shoal_state::store::State;
-use shoal_wire::{Kind, codec};
+use shoal_wire::Kind;
 
 use super::Metrics;
 use crate::error::{ApiError, internal};
@@ -77,9 +77,9 @@ impl HistoryReader {
             .addr_of(node)
             .or_else(described)
             .ok_or_else(|| away("its address is unknown".into()))?;
-        let (peer, body) = (Peer { node_id: Some(node), addr }, codec::encode(&plot).map_err(internal)?);
-        let response = self.endpoint.call(&peer, Kind::History, body, within).await;
-        let points = codec::decode(&response.map_err(|error| away(error.to_string()))?);
+        let peer = Peer { node_id: Some(node), addr };
+        let response = self.endpoint.call(&peer, Kind::History, &plot, within).await;
+        let points = response.map_err(|error| away(error.to_string()))?.decode();
         Ok(plot.sanitize(points.map_err(|error| away(error.to_string()))?))
     }
 }

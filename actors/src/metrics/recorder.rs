@@ -11,7 +11,7 @@ use shoal_model::{AlertKind, Metric, NodeId, ServiceId, TaskId, Timestamp};
 use shoal_net::{Endpoint, Peer};
 use shoal_raft::RaftHandle;
 use shoal_state::store::State;
-use shoal_wire::{Kind, codec};
+use shoal_wire::Kind;
 
 use super::Metrics;
 use super::alert_watch::{AlertWatch, Watched};
@@ -161,14 +161,10 @@ impl Recorder {
 
     /// Sends this node's metrics to all other managers.
     async fn send_report(&self, node_metrics: &NodeMetrics) {
-        let Ok(body) = codec::encode(node_metrics) else { return };
         let peers = self.addresses.other_managers(self.node).into_iter();
-        let send_report = |peer: Peer| {
-            let body = body.clone();
-            async move {
-                if let Err(error) = self.endpoint.call(&peer, Kind::Metrics, body, SEND_TIMEOUT).await {
-                    tracing::debug!(%error, manager = ?peer.node_id, "failed to send metrics to manager");
-                }
+        let send_report = |peer: Peer| async move {
+            if let Err(error) = self.endpoint.call(&peer, Kind::Metrics, node_metrics, SEND_TIMEOUT).await {
+                tracing::debug!(%error, manager = ?peer.node_id, "failed to send metrics to manager");
             }
         };
         futures_util::future::join_all(peers.map(send_report)).await;

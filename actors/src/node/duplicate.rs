@@ -14,8 +14,8 @@ use shoal_model::node_address::MoveEvidence;
 use shoal_model::{Backoff, NodeId};
 use shoal_net::pki::identity::Credentials;
 use shoal_net::{Endpoint, Peer};
+use shoal_wire::Kind;
 use shoal_wire::v1::Instance;
-use shoal_wire::{Kind, codec};
 use tokio::time::sleep;
 
 use super::address::is_local;
@@ -32,7 +32,7 @@ const PEERS_MAX: usize = 16;
 
 pub(super) async fn instance_at(endpoint: &Endpoint, node: NodeId, addr: SocketAddr) -> Option<Instance> {
     let peer = Peer { node_id: Some(node), addr };
-    codec::decode(&endpoint.call(&peer, Kind::Instance, Vec::new(), CALL_TIMEOUT).await.ok()?).ok()
+    endpoint.call(&peer, Kind::Instance, &(), CALL_TIMEOUT).await.ok()?.decode().ok()
 }
 
 /// Selects the peers for a round, rotating through all of them.

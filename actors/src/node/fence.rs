@@ -38,7 +38,7 @@ impl Member {
         body: &[u8],
         tx: FrameSender,
     ) {
-        let Ok(notice) = codec::decode(body) else { return };
+        let Ok(notice) = codec::decode(body, tx.version()) else { return };
         // A node trusts its own notice, but never sends it over the network.
         if caller.node_id != self.node_id() {
             report::send(tx, self.report_to(caller, has_old_root, notice).await).await;

@@ -124,7 +124,7 @@ impl Member {
             Some(Peer { node_id: Some(manager), addr: self.addresses.addr_of(manager)? })
         });
         let announce = |peer: Peer| async move {
-            if let Err(error) = endpoint.call(&peer, Kind::Stopping, Vec::new(), within).await {
+            if let Err(error) = endpoint.call(&peer, Kind::Stopping, &(), within).await {
                 tracing::debug!(%error, manager = ?peer.node_id, "failed to notify manager of shutdown");
             }
         };

@@ -7,8 +7,8 @@ use std::time::Duration;
 use shoal_model::NodeId;
 use shoal_net::Peer;
 use shoal_raft::{RaftConfig, RaftHandle, Start, StartError, Timing};
+use shoal_wire::Kind;
 use shoal_wire::v1::{MembershipRequest, MembershipResponse, Outcome};
-use shoal_wire::{Kind, codec};
 
 use super::manager::Manager;
 use super::router::RaftOverEndpoint;
@@ -63,16 +63,15 @@ impl Node {
 impl Member {
     /// Requests to become a Raft voter, trying the leader first.
     pub(super) async fn request_voter_role(&self, node_id: NodeId, addr: &str) -> Result<(), String> {
-        let body = codec::encode(&MembershipRequest { node_id, addr: addr.to_owned() })
-            .map_err(|e| e.to_string())?;
+        let request = MembershipRequest { node_id, addr: addr.to_owned() };
         let mut errors = Vec::new();
         for (id, addr) in self.addresses.candidates().into_iter().filter(|(id, _)| *id != node_id) {
             let peer = Peer { node_id: Some(id), addr };
             let response =
-                self.node.0.endpoint.call(&peer, Kind::AddVoter, body.clone(), VOTER_CALL_TIMEOUT).await;
+                self.node.0.endpoint.call(&peer, Kind::AddVoter, &request, VOTER_CALL_TIMEOUT).await;
             match response
                 .map_err(|e| e.to_string())
-                .and_then(|a| codec::decode::<MembershipResponse>(&a).map_err(|e| e.to_string()))
+                .and_then(|a| a.decode::<MembershipResponse>().map_err(|e| e.to_string()))
             {
                 Ok(Outcome::Done(_)) => return Ok(()),
                 Ok(Outcome::NotLeader(leader)) => {

@@ -14,13 +14,13 @@ use shoal_net::{
     CallError, Caller, Endpoint, FrameReceiver, FrameSender, Handler, Identity, KeyCheck, PacketWatch, Peer,
     Rejection,
 };
-use shoal_raft::{RaftTransport, TransportError};
+use shoal_raft::{RaftTransport, SharedBody, TransportError};
 use shoal_state::store::PeerError;
 use shoal_wire::v1::{
     AttachRequest, InputRequest, JoinRejection, JoinRequest, JoinResponse, LivenessChallenge,
     MembershipRequest, NodeMetrics, Outcome, Plot, RecordsRequest, RenewRequest, WakeRequest, WakeResponse,
 };
-use shoal_wire::{Kind, Protocol, codec};
+use shoal_wire::{Kind, Payload, Protocol, codec};
 use tokio::time::Instant;
 
 use super::manager::Manager;
@@ -81,7 +81,7 @@ fn require_manager_caller(
 /// neither the key nor the role, because former managers have the CA key and can issue any
 /// certificate.
 async fn authorize(member: &Member, from: &Caller, kind: Kind, body: &[u8]) -> Result<(), Rejection> {
-    let leaves = |node| codec::decode::<MembershipRequest>(body).is_ok_and(|request| request.node_id == node);
+    let leaves = |node| from.decode::<MembershipRequest>(body).is_ok_and(|request| request.node_id == node);
     let role = match (kind, kind.protocol()) {
         // The caller is unknown by design, so the handler decides.
         (Kind::Restore, _) => return Ok(()),
@@ -190,20 +190,20 @@ impl Handler for Router {
                 (Kind::Join | Kind::Renew | Kind::Reissue, _) => {
                     let response: JoinResponse = match manager {
                         None => Err(JoinRejection::Unavailable("this node is not a manager".into())),
-                        Some(manager) if kind == Kind::Join => match codec::decode::<JoinRequest>(&body) {
+                        Some(manager) if kind == Kind::Join => match from.decode::<JoinRequest>(&body) {
                             Ok(request) => manager.ca.join(request, &from).await,
-                            Err(error) => Err(JoinRejection::BadCsr(error.to_string())),
+                            Err(Rejection(error)) => Err(JoinRejection::BadCsr(error)),
                         },
-                        Some(manager) if kind == Kind::Reissue => match codec::decode(&body) {
+                        Some(manager) if kind == Kind::Reissue => match from.decode(&body) {
                             Ok(request) => manager.ca.reissue(&from, request).await,
-                            Err(error) => Err(JoinRejection::BadCsr(error.to_string())),
+                            Err(Rejection(error)) => Err(JoinRejection::BadCsr(error)),
                         },
-                        Some(manager) => match codec::decode::<RenewRequest>(&body) {
+                        Some(manager) => match from.decode::<RenewRequest>(&body) {
                             Ok(request) => manager.ca.renew(&from, request).await,
-                            Err(error) => Err(JoinRejection::BadCsr(error.to_string())),
+                            Err(Rejection(error)) => Err(JoinRejection::BadCsr(error)),
                         },
                     };
-                    codec::encode(&response).map_err(|error| reject(error.to_string()))
+                    from.encode(&response)
                 }
                 (Kind::PeerStatus, _) => {
                     let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
@@ -213,7 +213,7 @@ impl Handler for Router {
                         .as_ref()
                         .ok_or_else(|| reject("this node has no data plane"))?;
                     let status = peer_status(routing, &member.runtime.runner).await;
-                    codec::encode(&status).map_err(|error| reject(error.to_string()))
+                    from.encode(&status)
                 }
                 (Kind::Probe, _) => {
                     let challenge =
@@ -221,7 +221,7 @@ impl Handler for Router {
                     let credentials = member.and_then(|member| member.node.endpoint().credentials());
                     let proof = credentials.and_then(|own| life_proof::sign(&own, &challenge));
                     let proof = proof.ok_or_else(|| reject("this node is not part of a cluster"))?;
-                    codec::encode(&proof).map_err(|error| reject(error.to_string()))
+                    from.encode(&proof)
                 }
                 (Kind::Elected, _) => {
                     if let Some((member, caller)) = member.zip(from.identity) {
@@ -231,24 +231,24 @@ impl Handler for Router {
                 }
                 (Kind::Instance, _) => {
                     let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
-                    codec::encode(&member.instance()).map_err(|error| reject(error.to_string()))
+                    from.encode(&member.instance())
                 }
                 (Kind::Clock, _) => {
                     let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
-                    codec::encode(&(member.node.0.clock)()).map_err(|error| reject(error.to_string()))
+                    from.encode(&(member.node.0.clock)())
                 }
                 (Kind::Diagnose, _) => {
                     let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
-                    let overlays = codec::decode(&body).unwrap_or_default();
+                    let overlays = from.decode(&body).unwrap_or_default();
                     let findings = Box::pin(member.node.doctor().findings(overlays)).await;
-                    codec::encode(&findings).map_err(|error| reject(error.to_string()))
+                    from.encode(&findings)
                 }
                 (Kind::ImagesInUse, _) => {
                     let (manager, _) = require_manager_caller(manager, &from)?;
-                    let keys = codec::decode(&body).map_err(|error| reject(error.to_string()))?;
+                    let keys = from.decode(&body)?;
                     manager.raft.read_index().await.map_err(|error| reject(error.to_string()))?;
                     let in_use = shoal_agent::image::cleanup::keys_in_use(&manager.raft.state(), &keys);
-                    codec::encode(&in_use).map_err(|error| reject(error.to_string()))
+                    from.encode(&in_use)
                 }
                 (Kind::Restarting, _) => {
                     if let Some((member, caller)) = member.zip(from.identity) {
@@ -265,7 +265,7 @@ impl Handler for Router {
                     let (_, identity) = require_manager_caller(manager, &from)?;
                     // Ignore trailing fields that other versions may append, so that their metrics
                     // are still accepted during an upgrade.
-                    let node_metrics = codec::decode_prefix::<NodeMetrics>(&body);
+                    let node_metrics = codec::decode_prefix::<NodeMetrics>(&body, from.version);
                     let node_metrics = node_metrics.map_err(|error| reject(error.to_string()))?;
                     if let Some(member) = member
                         && let Some(known) = &member.components.metrics.node_metrics
@@ -276,7 +276,7 @@ impl Handler for Router {
                 }
                 (Kind::Problems, _) => {
                     let (_, identity) = require_manager_caller(manager, &from)?;
-                    let report = codec::decode(&body).map_err(|error| reject(error.to_string()))?;
+                    let report = from.decode(&body)?;
                     if let Some(member) = member
                         && let Some(known) = &member.components.metrics.node_metrics
                     {
@@ -286,61 +286,57 @@ impl Handler for Router {
                 }
                 (Kind::Wake, _) => {
                     let (manager, _) = require_manager_caller(manager, &from)?;
-                    let WakeRequest { service } =
-                        codec::decode(&body).map_err(|error| reject(error.to_string()))?;
+                    let WakeRequest { service } = from.decode(&body)?;
                     let hold = manager.waker.wake(service).await.map_err(reject)?.unwrap_or_default();
                     let hold_ms = u32::try_from(hold.as_millis()).unwrap_or(u32::MAX);
-                    codec::encode(&WakeResponse { hold_ms }).map_err(|error| reject(error.to_string()))
+                    from.encode(&WakeResponse { hold_ms })
                 }
                 (Kind::History, _) => {
                     let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
-                    let plot = codec::decode::<Plot>(&body).map_err(|error| reject(error.to_string()))?;
+                    let plot = from.decode::<Plot>(&body)?;
                     let points = member
                         .components
                         .metrics
                         .local_history(plot)
                         .await
                         .map_err(|error| reject(error.to_string()))?;
-                    codec::encode(&points).map_err(|error| reject(error.to_string()))
+                    from.encode(&points)
                 }
                 (Kind::Attach, _) => {
                     let (manager, identity) = require_manager_caller(manager, &from)?;
-                    let ask =
-                        codec::decode::<AttachRequest>(&body).map_err(|error| reject(error.to_string()))?;
+                    let ask = from.decode::<AttachRequest>(&body)?;
                     let response = match (ask.check_size(), attach_requests.take(identity.node_id)) {
                         (Err(error), _) => Outcome::Conflict(error.to_string()),
                         (Ok(()), None) => Outcome::Unavailable("too many concurrent attach requests".into()),
                         (Ok(()), Some(_permit)) => manager.attachments.attach(identity.node_id, &ask).await,
                     };
-                    codec::encode(&response).map_err(|error| reject(error.to_string()))
+                    from.encode(&response)
                 }
                 (Kind::ContainerRecords, _) => {
                     let (manager, identity) = require_manager_caller(manager, &from)?;
-                    let request =
-                        codec::decode::<RecordsRequest>(&body).map_err(|error| reject(error.to_string()))?;
+                    let request = from.decode::<RecordsRequest>(&body)?;
                     let (records, node) = (&manager.records, identity.node_id);
-                    let response = match request {
-                        RecordsRequest::Network(id) => codec::encode(&records.network(node, id)),
-                        RecordsRequest::NameWarnings(id) => codec::encode(&records.name_warnings(node, id)),
-                        request => codec::encode(&records.serve(node, &request).await),
-                    };
-                    response.map_err(|error| reject(error.to_string()))
+                    match request {
+                        RecordsRequest::Network(id) => from.encode(&records.network(node, id)),
+                        RecordsRequest::NameWarnings(id) => from.encode(&records.name_warnings(node, id)),
+                        request => from.encode(&records.serve(node, &request).await),
+                    }
                 }
                 (Kind::Input, _) => {
                     let (manager, identity) = require_manager_caller(manager, &from)?;
-                    let request =
-                        codec::decode::<InputRequest>(&body).map_err(|error| reject(error.to_string()))?;
+                    let request = from.decode::<InputRequest>(&body)?;
                     let response = serve_input(&manager.raft, identity.node_id, request).await;
-                    codec::encode(&response).map_err(|error| reject(error.to_string()))
+                    from.encode(&response)
                 }
                 (Kind::SessionRenew, _) => {
                     let (manager, _) = require_manager_caller(manager, &from)?;
-                    let request = codec::decode(&body).map_err(|error| reject(error.to_string()))?;
+                    let request = from.decode(&body)?;
                     let response = manager.sessions.renew_as_leader(&request).await;
-                    codec::encode(&response).map_err(|error| reject(error.to_string()))
+                    from.encode(&response)
                 }
                 (_, Protocol::Raft | Protocol::Control) => {
                     let (manager, identity) = require_manager_caller(manager, &from)?;
+                    let body = Payload { bytes: body, version: from.version };
                     manager.raft.handle(identity.node_id, kind, body).await.map_err(reject)
                 }
                 _ => Err(reject(format!("unexpected request type {kind:?}"))),
@@ -420,9 +416,9 @@ impl RaftTransport for RaftOverEndpoint {
         target: NodeId,
         addr: String,
         kind: Kind,
-        body: Vec<u8>,
+        body: SharedBody,
         timeout: Duration,
-    ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
+    ) -> BoxFuture<'static, Result<Payload, TransportError>> {
         let (endpoint, addresses) = (self.endpoint.clone(), self.addresses.clone());
         Box::pin(async move {
             let addr = addresses.addr_of(target).or_else(|| addr.parse().ok());
@@ -430,7 +426,7 @@ impl RaftTransport for RaftOverEndpoint {
                 TransportError::Unreachable(format!("the address of manager {target} is unknown"))
             })?;
             let peer = Peer { node_id: Some(target), addr };
-            endpoint.call(&peer, kind, body, timeout).await.map_err(transport_error)
+            endpoint.call(&peer, kind, &*body, timeout).await.map_err(transport_error)
         })
     }
 

@@ -14,8 +14,8 @@ use shoal_net::transport::peer::PeerConnection;
 use shoal_state::auth::Principal;
 use shoal_state::discovery::{Operation, RequestError, Response};
 use shoal_state::peering::{self, Importer, Profile, printable};
+use shoal_wire::Kind;
 use shoal_wire::v1::{AuthenticateResponse, ExportUpdate, PeerHeartbeat, PeerResponse};
-use shoal_wire::{Kind, codec};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::link::{Contact, FORWARDS_MAX, Link, SILENCE};
@@ -181,7 +181,7 @@ impl Peering {
         let (mut importer, log) = (Importer::default(), LogLimit::default());
         while let Some(frame) = rx.recv().await.map_err(|error| error.to_string())? {
             let (received_at, bytes) = (Instant::now(), frame.body.len());
-            let update = codec::decode::<ExportUpdate>(&frame.body).map_err(|error| error.to_string())?;
+            let update = frame.decode::<ExportUpdate>().map_err(|error| error.to_string())?;
             let dropped = importer.apply(&update);
             drop((frame, update));
             if dropped > 0 && log.should_log().is_some() {

@@ -7,14 +7,15 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use shoal_net::Frame;
 use shoal_net::limits::RateLimiter;
 use shoal_net::pki::peer::PeerCertificate;
 use shoal_net::transport::peer::{Budget, PeerConnection, PeerExchange, RespondError};
 use shoal_state::auth::Denied;
 use shoal_state::discovery::RequestError;
 use shoal_state::peering::{self, Exporter, MANAGERS_MAX, RemoteError};
+use shoal_wire::Kind;
 use shoal_wire::v1::{NodeSignature, PeerHeartbeat, PeerRequest, PeerResponse};
-use shoal_wire::{Kind, codec};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -79,14 +80,13 @@ impl Peering {
         let frame = exchange.request().await?;
         match frame.kind {
             Kind::PeerRedeem => {
-                let response = self.redeem(&connection, codec::decode(&frame.body).ok()?).await;
+                let response = self.redeem(&connection, frame.decode().ok()?).await;
                 if let Err(error) = &response {
                     self.log_rejection(&connection, error);
                 }
                 exchange.respond(frame.kind, response).await.ok()?;
             }
-            Kind::PeerAuthenticate => match self.authenticate(&connection, &codec::decode(&frame.body).ok()?)
-            {
+            Kind::PeerAuthenticate => match self.authenticate(&connection, &frame.decode().ok()?) {
                 Some((link, certificate)) => {
                     link.quotas.connects.lock().allows((), Instant::now()).then_some(())?;
                     let permit = Arc::clone(&link.quotas.connections).try_acquire_owned().ok()?;
@@ -171,7 +171,7 @@ impl Peering {
         match frame.kind {
             Kind::PeerHeartbeat => {
                 link.quotas.heartbeats.lock().allows((), Instant::now()).then_some(())?;
-                let profile = codec::decode::<PeerHeartbeat>(&frame.body).ok()?.profile;
+                let profile = frame.decode::<PeerHeartbeat>().ok()?.profile;
                 link.receive_profile(profile, certificate).ok()?;
                 exchange.respond(frame.kind, self.heartbeat()?).await.ok()
             }
@@ -181,7 +181,7 @@ impl Peering {
             Kind::PeerRequest => {
                 let response = tokio::select! {
                     biased;
-                    response = self.evaluate(link, frame.body, evaluate) => response,
+                    response = self.evaluate(link, frame, evaluate) => response,
                     () = exchange.cancelled() => return None,
                 };
                 respond(link, exchange, response).await
@@ -190,13 +190,12 @@ impl Peering {
         }
     }
 
-    async fn evaluate(&self, link: &Link, body: Vec<u8>, evaluate: &Evaluate) -> PeerResponse {
+    async fn evaluate(&self, link: &Link, frame: Frame, evaluate: &Evaluate) -> PeerResponse {
         link.quotas.check_rate()?;
-        link.quotas.charge(body.len().max(REQUEST_COST));
+        link.quotas.charge(frame.body.len().max(REQUEST_COST));
         link.served.fetch_add(1, Ordering::Relaxed);
-        let operation =
-            codec::decode::<PeerRequest>(&body).map_err(|it| RemoteError::Invalid(it.to_string()))?;
-        drop(body);
+        let operation = frame.decode::<PeerRequest>().map_err(|it| RemoteError::Invalid(it.to_string()))?;
+        drop(frame);
         peering::check_operation(&operation)?;
         let is_read = matches!(operation, PeerRequest::Read { .. });
         // Exports are found by name. A manager that catches up can see another cluster take the

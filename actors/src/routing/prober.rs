@@ -13,7 +13,7 @@ use shoal_net::gossip::Membership;
 use shoal_net::runtime::timer_slots;
 use shoal_net::{Endpoint, Peer};
 use shoal_wire::v1::PeerStatus;
-use shoal_wire::{Kind, codec};
+use shoal_wire::{Kind, Payload};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -94,14 +94,14 @@ impl Prober {
 
 async fn probe(endpoint: &Endpoint, node: NodeId, addr: &str, timeout: Duration) -> Option<PeerStatus> {
     let peer = Peer { node_id: Some(node), addr: addr.parse().ok()? };
-    decode(&endpoint.call(&peer, Kind::PeerStatus, Vec::new(), timeout).await.ok()?)
+    decode(&endpoint.call(&peer, Kind::PeerStatus, &(), timeout).await.ok()?)
 }
 
-fn decode(body: &[u8]) -> Option<PeerStatus> {
-    if body.len() > PeerStatus::BYTES_MAX {
+fn decode(body: &Payload) -> Option<PeerStatus> {
+    if body.bytes.len() > PeerStatus::BYTES_MAX {
         return None;
     }
-    let status: PeerStatus = codec::decode(body).ok()?;
+    let status: PeerStatus = body.decode().ok()?;
     (status.unreachable.len().max(status.stopped.len()) <= PeerStatus::ENTRIES_MAX).then_some(status)
 }
 
@@ -117,6 +117,8 @@ pub(crate) async fn peer_status(routing: &Routing, runner: &TaskRunnerHandle) ->
 #[cfg(test)]
 mod tests {
     use shoal_model::TaskId;
+    use shoal_model::version::ShoalVersion;
+    use shoal_wire::Body as _;
 
     use super::*;
 
@@ -125,7 +127,9 @@ mod tests {
         let is_accepted = |id, count| {
             let (unreachable, stopped) =
                 (vec![NodeId::from_u128(id); count], vec![TaskId::from_u128(id); count]);
-            decode(&codec::encode(&PeerStatus { unreachable, stopped }).unwrap()).is_some()
+            let version = ShoalVersion::CURRENT;
+            let bytes = PeerStatus { unreachable, stopped }.to_bytes(version).unwrap();
+            decode(&Payload { bytes, version }).is_some()
         };
         assert!(is_accepted(u128::MAX, PeerStatus::ENTRIES_MAX));
         assert!(!is_accepted(1, PeerStatus::ENTRIES_MAX + 1));

@@ -151,7 +151,7 @@ fn decode(bytes: &[u8]) -> Result<StoredTask, String> {
     if *version != RECORD_VERSION {
         return Err(format!("unknown record version {version}"));
     }
-    shoal_wire::codec::decode(record).map_err(|error| error.to_string())
+    shoal_wire::tagged::decode(record).map_err(|error| error.to_string())
 }
 
 fn encode(stored: &StoredTask) -> Result<Vec<u8>, String> {
@@ -161,7 +161,7 @@ fn encode(stored: &StoredTask) -> Result<Vec<u8>, String> {
         spec.container.registry_auth = Some(RegistryAuth::Omitted);
     }
     let mut bytes = vec![RECORD_VERSION];
-    bytes.extend(shoal_wire::codec::encode(&stored).map_err(|error| error.to_string())?);
+    bytes.extend(shoal_wire::tagged::encode_oldest(&stored).map_err(|error| error.to_string())?);
     Ok(bytes)
 }
 

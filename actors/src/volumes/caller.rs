@@ -90,10 +90,10 @@ impl VolumeCaller {
         mut data: CallData,
     ) -> Result<VolumeOutcome, VolumeError> {
         let peer = Peer { node_id: Some(node), addr: self.addr_of(node)? };
-        let body = codec::encode(call).map_err(unavailable)?;
-        let opened = self.endpoint.open(&peer, Kind::VolumeCall, Vec::new(), OPEN_TIMEOUT).await;
+        let opened = self.endpoint.open(&peer, Kind::VolumeCall, &(), OPEN_TIMEOUT).await;
         // Dropping the sender cancels the call.
         let (mut tx, rx) = opened.map_err(unavailable)?;
+        let body = codec::encode(call, tx.version()).map_err(unavailable)?;
         let input = data.input.take();
         let sending = async {
             if tx.send(Kind::VolumeCall, body).await.is_ok()
@@ -125,7 +125,7 @@ async fn receive_replies(mut rx: FrameReceiver, data: &CallData) -> Result<Volum
         let part = match frame.kind {
             Kind::VolumeData if !frame.body.is_empty() => ArchivePart::Data(frame.body),
             _ if frame.body.len() > REPLY_BYTES_MAX => return Err(invalid("a reply that is too large")),
-            _ => match codec::decode(&frame.body).map_err(unavailable)? {
+            _ => match frame.decode().map_err(unavailable)? {
                 VolumeReply::Finished(result) => return result,
                 VolumeReply::Archive(point) => ArchivePart::Begin(point),
                 VolumeReply::Progress(bytes) => {

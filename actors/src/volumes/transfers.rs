@@ -99,7 +99,7 @@ impl VolumeTransfers {
         let frame = timeout(REPLY_TIMEOUT, rx.recv()).await.ok()?.ok()??;
         let (data, input) = CallData::default().with_input();
         let (data, parts) = data.with_output();
-        let (call, bytes) = (codec::decode(&frame.body).ok()?, Arc::clone(&data.bytes));
+        let (call, bytes) = (frame.decode().ok()?, Arc::clone(&data.bytes));
         let receiving = async {
             let mut input = Some(input);
             while let Ok(Some(frame)) = rx.recv().await {
@@ -257,8 +257,7 @@ impl VolumeTransfers {
         bytes: &'a AtomicU64,
     ) -> Result<(Incoming<'a>, Outgoing), VolumeError> {
         let peer = Peer { node_id: Some(source), addr: addr.parse().map_err(unavailable)? };
-        let body = codec::encode(&ticket).map_err(unavailable)?;
-        let opened = self.endpoint.open(&peer, Kind::VolumeData, body, OPEN_TIMEOUT).await;
+        let opened = self.endpoint.open(&peer, Kind::VolumeData, &ticket, OPEN_TIMEOUT).await;
         let (tx, rx) =
             opened.map_err(|error| unavailable(format!("failed to connect to the source: {error}")))?;
         Ok((Incoming::new(rx, bytes), Outgoing(tx.into_raw())))
@@ -312,7 +311,7 @@ impl VolumeTransfers {
         tx: FrameSender,
         rx: FrameReceiver,
     ) -> Option<()> {
-        let Some(granted) = self.redeem(from, codec::decode(body).ok()?) else {
+        let Some(granted) = self.redeem(from, codec::decode(body, tx.version()).ok()?) else {
             tracing::debug!(node = %from, "rejected request for a volume without a grant");
             return None;
         };
@@ -332,7 +331,7 @@ impl VolumeTransfers {
 }
 
 async fn send_reply(tx: &mut FrameSender, reply: &VolumeReply) -> Option<()> {
-    timeout(DATA_TIMEOUT, tx.send(Kind::VolumeCall, codec::encode(reply).ok()?)).await.ok()?.ok()
+    timeout(DATA_TIMEOUT, tx.send_message(Kind::VolumeCall, reply)).await.ok()?.ok()
 }
 
 /// Sends the parts of archives until the call ends, and the progress while there are none.

@@ -73,6 +73,7 @@ fn route(number: u8, name: &str, virt: Option<u8>, tasks: u8) -> Route {
         }],
         others: Backends::default(),
         http: Default::default(),
+        next_version_field: false,
     }
 }
 

@@ -4,6 +4,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
 use chitchat::{ChitchatId, Serializable as _};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{Role, Timestamp};
 use shoal_wire::codec;
 use shoal_wire::v1::NodeSignature;
@@ -27,7 +28,7 @@ fn signed_bytes(id: &ChitchatId, version: u64) -> Vec<u8> {
 /// Signs an entry with `credentials` and returns it as `<role> <base64 signature>`.
 pub(super) fn write(credentials: &Credentials, id: &ChitchatId, version: u64) -> Option<String> {
     let signed = signature::sign(credentials, CONTEXT, &signed_bytes(id, version))?;
-    let signed = BASE64.encode(codec::encode(&signed).ok()?);
+    let signed = BASE64.encode(codec::encode(&signed, ShoalVersion::BASE).ok()?);
     Some(format!("{} {signed}", credentials.identity().role))
 }
 
@@ -41,7 +42,7 @@ pub(super) fn role(text: &str) -> Option<Role> {
 }
 
 fn signed(text: &str) -> Option<NodeSignature> {
-    codec::decode(&BASE64.decode(text.split_once(' ')?.1).ok()?).ok()
+    codec::decode(&BASE64.decode(text.split_once(' ')?.1).ok()?, ShoalVersion::BASE).ok()
 }
 
 /// Returns whether `text` was signed by the node in `id` and states its true role. If the
@@ -146,10 +147,12 @@ mod tests {
     fn released_entry_is_genuine() {
         let signer = credentials(&ca(), 2, Role::Worker);
         let [(_, root), _, (_, key)] = signer.files();
-        let current = codec::encode(&(root, key, KEY, write(&signer, &id(2, 7, 9), 4).unwrap())).unwrap();
+        let current =
+            codec::encode(&(root, key, KEY, write(&signer, &id(2, 7, 9), 4).unwrap()), ShoalVersion::BASE)
+                .unwrap();
         for recorded in released("records/gossip-entry", &current) {
             let (root, key, name, text): (Vec<u8>, Vec<u8>, String, String) =
-                codec::decode(&recorded).unwrap();
+                codec::decode(&recorded, ShoalVersion::BASE).unwrap();
             let reader = Credentials::from_files(&key, root).unwrap();
             assert_eq!(name, KEY);
             assert!(is_genuine(&reader, &id(2, 7, 9), 4, &text, None, NOW));

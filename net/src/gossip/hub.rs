@@ -27,6 +27,7 @@ use crate::host::addresses::canonical;
 use crate::limits::RateLimiter;
 use crate::transport::endpoint::{Endpoint, EndpointState, Peer};
 use crate::transport::inbox::Inbound;
+use crate::transport::pool::Greeted;
 use crate::transport::server::identity_of;
 use crate::transport::stats::count;
 
@@ -222,7 +223,7 @@ impl Hub {
 
     async fn dial(self: &Arc<Self>, to: SocketAddr) {
         match self.inner.connection(&Peer { node_id: None, addr: to }, Protocol::Gossip).await {
-            Ok(connection) => match (connection.quic(), identity_of(&*connection)) {
+            Ok(Greeted { connection, .. }) => match (connection.quic(), identity_of(&*connection)) {
                 (Some(quic), Some(identity)) => {
                     self.link(quic, to);
                     self.spawn_reader(quic.clone(), identity.node_id, to);

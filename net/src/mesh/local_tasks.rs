@@ -204,6 +204,7 @@ mod tests {
             networks: vec![RouteNetwork { network, aliases: Vec::new(), addresses: Vec::new() }],
             others: Backends::default(),
             http: Default::default(),
+            next_version_field: false,
         }
     }
 

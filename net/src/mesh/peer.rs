@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use nix::sys::socket::{setsockopt, sockopt};
 use parking_lot::Mutex;
 use shoal_agent::mesh::{Backend, Route};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{NodeId, Protocol, TUNNEL_DEVICE};
 use shoal_wire::codec;
 use shoal_wire::v1::{ConnectRequest, connect_status};
@@ -67,7 +68,7 @@ pub(super) async fn connect(
     let targets = targets(shared, backend.node, addr).map_err(failed)?;
     let target = &targets[TURN.fetch_add(1, Relaxed) % targets.len()];
     let exchange = async {
-        let mut message = codec::encode(request).map_err(io::Error::other)?;
+        let mut message = codec::encode(request, ShoalVersion::BASE).map_err(io::Error::other)?;
         message.insert(0, message.len().try_into().map_err(io::Error::other)?);
         let socket = target.socket(Type::STREAM)?;
         client::prepare(&socket)?;
@@ -178,7 +179,7 @@ async fn admit(
     let read = async {
         let mut message = vec![0; stream.read_u8().await.ok()?.into()];
         stream.read_exact(&mut message).await.ok()?;
-        codec::decode::<ConnectRequest>(&message).ok()
+        codec::decode::<ConnectRequest>(&message, ShoalVersion::BASE).ok()
     };
     let request = tokio::select! {
         biased;

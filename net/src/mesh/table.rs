@@ -237,6 +237,7 @@ mod tests {
             networks: Vec::new(),
             others: Backends::default(),
             http: Default::default(),
+            next_version_field: false,
         })
     }
 

@@ -596,6 +596,7 @@ mod tests {
             }],
             others: Backends::default(),
             http: Default::default(),
+            next_version_field: false,
         };
         RouteChange { before: None, after: Some(Arc::new(after)) }
     }

@@ -271,7 +271,7 @@ async fn send(
         // A node behind NAT can only be reached at the address from which it has connected.
         let addr = shared.nodes.seen_at(node).filter(|_| !is_retry).unwrap_or_else(|| *tunnel.addr.lock());
         let peer = Peer { node_id: Some(node), addr };
-        match shared.endpoint.open_raw(&peer, Kind::Packets, Vec::new(), CONNECT_TIMEOUT).await {
+        match shared.endpoint.open_raw(&peer, Kind::Packets, &(), CONNECT_TIMEOUT).await {
             Ok((tx, rx, _)) => {
                 backoff.reset();
                 stream = Some((tx, rx));

@@ -9,6 +9,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{ClusterId, KeyDigest, Role, RootDigest, Secret, Timestamp};
 use shoal_state::peering::{MANAGERS_MAX, Profile, SecretDigest};
 use shoal_wire::codec;
@@ -57,7 +58,10 @@ impl PeerToken {
     /// Returns the token's text, which contains the secret.
     #[must_use]
     pub fn reveal(&self) -> String {
-        format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(codec::encode(self).unwrap_or_default()))
+        format!(
+            "{TOKEN_PREFIX}{}",
+            URL_SAFE_NO_PAD.encode(codec::encode(self, ShoalVersion::BASE).unwrap_or_default())
+        )
     }
 }
 
@@ -67,7 +71,8 @@ impl FromStr for PeerToken {
     fn from_str(text: &str) -> Result<Self, ParsePeerTokenError> {
         let parse = || {
             let encoded = text.strip_prefix(TOKEN_PREFIX).filter(|_| text.len() <= TOKEN_CHARS_MAX)?;
-            let token: Self = codec::decode(&URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()?;
+            let token: Self =
+                codec::decode(&URL_SAFE_NO_PAD.decode(encoded).ok()?, ShoalVersion::BASE).ok()?;
             let is_valid = (1..=MANAGERS_MAX).contains(&token.managers.len())
                 && token.secret.0.len() == SECRET_BYTES
                 && shoal_model::is_datacenter_name(&token.datacenter);

@@ -21,6 +21,7 @@ use shoal_agent::feed::{Subscriber, View};
 use shoal_agent::mesh::{
     Exclusions, IngressConfig, OpenConnections, Perimeter, Route, RouteChange, RouteOwner, Routes,
 };
+use shoal_model::version::ShoalVersion;
 use shoal_model::{AttachmentId, Backoff, NodeId, TaskId};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
@@ -36,6 +37,7 @@ use super::messages::{
 use crate::dns::DnsStats;
 use crate::handover;
 use crate::host::namespace::Namespace;
+use crate::limits::LogLimit;
 use crate::mesh::{Addresses, Leader, MeshStats};
 use crate::runtime::threads::EventThread;
 
@@ -151,6 +153,8 @@ struct Proxies {
     /// The process IDs of the proxies with a session, and of the one that accepts clients.
     connected: BTreeSet<u32>,
     active: Option<u32>,
+    /// The version of the format for each proxy with a session.
+    formats: BTreeMap<u32, ShoalVersion>,
     /// Why no proxy is active.
     error: String,
     /// Whether all proxies have been told about the end.
@@ -328,7 +332,8 @@ impl Shared {
         socket.connect(&socket2::SockAddr::unix(self.dir.socket(pid))?)?;
         socket.set_nonblocking(false)?;
         socket.set_read_timeout(Some(QUERY_TIMEOUT))?;
-        (&socket).write_all(&[&[QUERY], &messages::encode(&query)?[..]].concat())?;
+        let format = self.proxies.borrow().formats.get(&pid).copied().unwrap_or(ShoalVersion::BASE);
+        (&socket).write_all(&[&[QUERY], &messages::encode(&query, format)?[..]].concat())?;
         messages::receive_blocking(&mut &socket)
     }
 
@@ -336,7 +341,7 @@ impl Shared {
         let mut stream = UnixStream::connect(self.dir.socket(pid)).await?;
         handover::require_same_user(&stream)?;
         stream.write_u8(SESSION).await?;
-        let hello = timeout(HELLO_TIMEOUT, messages::receive(&mut stream)).await??;
+        let (hello, _) = timeout(HELLO_TIMEOUT, messages::receive(&mut stream)).await??;
         Ok((stream, hello))
     }
 
@@ -349,7 +354,10 @@ impl Shared {
         let mut child =
             command.current_dir("/").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).spawn()?;
         // If the write fails, the proxy exits.
-        let _ = child.stdin.take().map(|mut input| input.write_all(&messages::encode(&self.config)?));
+        let _ = child
+            .stdin
+            .take()
+            .map(|mut input| input.write_all(&messages::encode(&self.config, ShoalVersion::CURRENT)?));
         Ok(child)
     }
 
@@ -386,15 +394,17 @@ async fn supervise(shared: Arc<Shared>, fingerprint: Vec<u8>) {
                 // namespace.
                 (shared.daemon.set_namespace)(hello.overlay.and_then(open));
             }
+            let format = hello.version.negotiated();
             shared.proxies.send_modify(|proxies| {
                 proxies.connected.insert(pid);
+                proxies.formats.insert(pid, format);
                 proxies.active = is_active.then_some(pid).or(proxies.active);
             });
             if is_active {
                 active_since = Instant::now();
                 children.extend(starting.take());
             }
-            sessions.spawn(session(Arc::clone(&shared), pid, stream));
+            sessions.spawn(session(Arc::clone(&shared), pid, stream, format));
         }
         if is_ending && starting.is_none() {
             break;
@@ -457,11 +467,11 @@ async fn supervise(shared: Arc<Shared>, fingerprint: Vec<u8>) {
     }
 }
 
-async fn session(shared: Arc<Shared>, pid: u32, mut stream: UnixStream) {
+async fn session(shared: Arc<Shared>, pid: u32, mut stream: UnixStream, format: ShoalVersion) {
     let ((mut reader, mut writer), (calls, mut called)) =
         (stream.split(), mpsc::channel::<(u64, Call)>(CALLS_MAX));
     let read = async {
-        while let Ok(Ok(message)) = timeout(SILENCE_MAX, messages::receive(&mut reader)).await {
+        while let Ok(Ok((message, _))) = timeout(SILENCE_MAX, messages::receive(&mut reader)).await {
             if let ToDaemon::Call(number, call) = message {
                 // Without a response, the call times out.
                 let _ = calls.try_send((number, call));
@@ -480,6 +490,7 @@ async fn session(shared: Arc<Shared>, pid: u32, mut stream: UnixStream) {
         // Earlier announcements of restarts are out of date.
         let mut sent = Desired { restarts: desired.borrow().restarts.clone(), ..Desired::default() };
         let (mut responses, mut heartbeat_at) = (FuturesUnordered::new(), Instant::now());
+        let withheld = LogLimit::default();
         desired.mark_changed();
         loop {
             let messages = tokio::select! {
@@ -499,7 +510,13 @@ async fn session(shared: Arc<Shared>, pid: u32, mut stream: UnixStream) {
                 }
             };
             for message in messages {
-                if messages::send(&mut writer, &message).await.is_err() {
+                let encoded = messages::encode_for_proxy(&message, format, |error| {
+                    if let Some(times) = withheld.should_log() {
+                        tracing::warn!(pid, %error, times, "withheld an object from the proxy of an older version");
+                    }
+                });
+                let Ok(bytes) = encoded else { return };
+                if writer.write_all(&bytes).await.is_err() {
                     return;
                 }
             }
@@ -512,13 +529,72 @@ async fn session(shared: Arc<Shared>, pid: u32, mut stream: UnixStream) {
     }
     shared.proxies.send_modify(|proxies| {
         proxies.connected.remove(&pid);
+        proxies.formats.remove(&pid);
         proxies.active.take_if(|active| *active == pid);
     });
 }
 
 #[cfg(test)]
 mod tests {
+    use shoal_model::ServiceId;
+    use shoal_wire::codec;
+
     use super::*;
+
+    fn route(number: u128, has_new_field: bool) -> Arc<Route> {
+        Arc::new(Route {
+            owner: RouteOwner::Service(ServiceId::from_u128(number)),
+            name: format!("s{number}"),
+            ports: Vec::new(),
+            options: Default::default(),
+            backends: Default::default(),
+            networks: Vec::new(),
+            others: Default::default(),
+            http: Default::default(),
+            next_version_field: has_new_field,
+        })
+    }
+
+    #[test]
+    fn old_proxy_follows_all_routes_except_those_with_a_new_field() {
+        let mut sent = Desired::default();
+        let mut known = BTreeMap::new();
+        // Each step has the routes that set the field, and those that the proxy then serves.
+        for (with_field, served) in
+            [(&[2][..], &["s1", "s3"][..]), (&[2, 3], &["s1"]), (&[], &["s1", "s2", "s3"])]
+        {
+            let routes = (1..=3).map(|number| route(number, with_field.contains(&number)));
+            let now =
+                Desired { routes: Some(routes.map(|it| (it.owner, it)).collect()), ..Desired::default() };
+
+            let mut is_withheld = false;
+            for message in now.since(&sent, &mut Subscriber::new(NodeId::default())) {
+                let bytes =
+                    messages::encode_for_proxy(&message, ShoalVersion::BASE, |_| is_withheld = true).unwrap();
+                // A proxy of 0.3 knows neither tags nor the field.
+                let Ok(ToProxy::Routes(updates)) = codec::decode_record(&bytes[4..], ShoalVersion::BASE)
+                else {
+                    panic!("the proxy should get routes")
+                };
+                for update in updates {
+                    update.apply_to(&mut known);
+                }
+            }
+
+            assert_eq!(Vec::from_iter(known.values().map(|route| route.name.as_str())), served);
+            assert_eq!(is_withheld, !with_field.is_empty());
+            sent = now;
+        }
+    }
+
+    #[tokio::test]
+    async fn proxy_learns_the_format_from_each_message() {
+        for version in [ShoalVersion::BASE, ShoalVersion::CURRENT] {
+            let bytes = messages::encode(&Query::Mesh, version).unwrap();
+            let received = messages::receive(&mut &bytes[..]).await.unwrap();
+            assert!(matches!(received, (Query::Mesh, format) if format == version));
+        }
+    }
 
     #[test]
     fn proxy_keeps_its_routes_until_the_daemon_knows_them() {

@@ -3,6 +3,9 @@
 //! A connection starts with one byte that selects its purpose. Each message then has a 32-bit
 //! length. A daemon also talks to the retired proxies of earlier versions, so variants are only
 //! appended, and a proxy ignores messages that it cannot decode.
+//!
+//! A daemon learns a proxy's version from its [`Hello`], and [tags](shoal_wire::tagged) its messages
+//! with the older of the two. A proxy responds in the format of what it has received.
 
 use std::io::{self, Read};
 use std::time::Duration;
@@ -14,7 +17,10 @@ use shoal_agent::feed::Update;
 use shoal_agent::mesh::{Exclusions, IngressChange, OpenConnections, Perimeter, Routes};
 use shoal_model::version::ShoalVersion;
 use shoal_model::{AttachmentId, NodeId, ServiceId, TaskId};
-use shoal_wire::codec::{self, RECORD_BYTES_MAX};
+use shoal_state::store::is_readable;
+use shoal_wire::codec::{CodecError, RECORD_BYTES_MAX};
+use shoal_wire::tagged;
+use shoal_wire::withhold::{Withhold, encode_readable};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use crate::dns::DnsStats;
@@ -29,6 +35,7 @@ pub(super) const RETIRE: u8 = b'R';
 
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Always in the format of [`ShoalVersion::BASE`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Hello {
     /// The proxy's version, which determines the messages that it can decode.
@@ -43,7 +50,7 @@ pub(super) struct Hello {
     pub(super) overlay: Result<i32, String>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum ToProxy {
     Heartbeat,
     /// The daemon is stopping and will not be replaced soon.
@@ -64,6 +71,21 @@ pub(super) enum ToProxy {
     Ingress(Vec<IngressChange>),
 }
 
+impl Withhold for ToProxy {
+    fn for_reader(&self, version: ShoalVersion) -> Self {
+        match self {
+            Self::Routes(routes) => Self::Routes(routes.for_reader(version)),
+            Self::Catalog(updates) => Self::Catalog(updates.for_reader(version)),
+            Self::Perimeter(perimeter) => Self::Perimeter(perimeter.for_reader(version)),
+            Self::Ingress(changes) => Self::Ingress(changes.for_reader(version)),
+            Self::Resolver(id, resolver) => {
+                Self::Resolver(*id, resolver.clone().filter(|it| is_readable(it, version)))
+            }
+            other => other.clone(),
+        }
+    }
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ToDaemon {
     Heartbeat,
@@ -76,7 +98,7 @@ pub(super) enum Call {
     Wake(ServiceId),
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum Response {
     Location(Location),
     Hold(Option<Duration>),
@@ -98,14 +120,31 @@ pub(super) enum Answer {
     Open(OpenConnections),
 }
 
-pub(super) fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
-    let body = codec::encode_record(message).map_err(io::Error::other)?;
-    Ok([&u32::try_from(body.len()).map_err(io::Error::other)?.to_be_bytes(), &body[..]].concat())
+fn with_length(body: &[u8]) -> io::Result<Vec<u8>> {
+    Ok([&u32::try_from(body.len()).map_err(io::Error::other)?.to_be_bytes(), body].concat())
+}
+
+pub(super) fn encode(message: &impl Serialize, version: ShoalVersion) -> io::Result<Vec<u8>> {
+    with_length(&tagged::encode(message, version).map_err(io::Error::other)?)
+}
+
+/// Encodes the part of a message that a proxy of `version` can read, which may be nothing. Calls
+/// `on_withheld` if that is not all of it.
+pub(super) fn encode_for_proxy(
+    message: &ToProxy,
+    version: ShoalVersion,
+    on_withheld: impl FnOnce(&CodecError),
+) -> io::Result<Vec<u8>> {
+    match encode_readable(message, version, tagged::encode, on_withheld) {
+        Ok(body) => with_length(&body),
+        Err(CodecError::TooNew { .. }) => Ok(Vec::new()),
+        Err(error) => Err(io::Error::other(error)),
+    }
 }
 
 /// Fails with `InvalidData` if the message is of an unknown kind. The next one can still be read.
 fn decode<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
-    codec::decode_record(body).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    tagged::decode(body).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 fn buffer(length: [u8; 4]) -> io::Result<Vec<u8>> {
@@ -113,14 +152,21 @@ fn buffer(length: [u8; 4]) -> io::Result<Vec<u8>> {
     if length > RECORD_BYTES_MAX { Err(io::Error::other("message too long")) } else { Ok(vec![0; length]) }
 }
 
-pub(super) async fn send(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
-    to.write_all(&encode(message)?).await
+pub(super) async fn send(
+    to: &mut (impl AsyncWrite + Unpin),
+    message: &impl Serialize,
+    version: ShoalVersion,
+) -> io::Result<()> {
+    to.write_all(&encode(message, version)?).await
 }
 
-pub(super) async fn receive<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+/// Returns the next message, and the version of its format.
+pub(super) async fn receive<T: DeserializeOwned>(
+    from: &mut (impl AsyncRead + Unpin),
+) -> io::Result<(T, ShoalVersion)> {
     let mut body = buffer(from.read_u32().await?.to_be_bytes())?;
     from.read_exact(&mut body).await?;
-    decode(&body)
+    Ok((decode(&body)?, tagged::version(&body)))
 }
 
 pub(super) fn receive_blocking<T: DeserializeOwned>(from: &mut impl Read) -> io::Result<T> {
@@ -135,5 +181,8 @@ pub(super) fn receive_blocking<T: DeserializeOwned>(from: &mut impl Read) -> io:
 pub(super) fn fingerprint(config: Option<&super::Config>) -> io::Result<Vec<u8>> {
     use std::os::unix::fs::MetadataExt as _;
     let program = std::fs::metadata("/proc/self/exe")?;
-    encode(&(program.dev(), program.ino(), program.mtime(), program.mtime_nsec(), config))
+    encode(
+        &(program.dev(), program.ino(), program.mtime(), program.mtime_nsec(), config),
+        ShoalVersion::CURRENT,
+    )
 }

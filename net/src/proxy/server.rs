@@ -256,7 +256,7 @@ impl Server {
             overlay,
         };
         if is_taken {
-            return messages::send(&mut stream, &hello).await;
+            return messages::send(&mut stream, &hello, ShoalVersion::BASE).await;
         }
         let set_ended = |ended| {
             self.ended.set(ended);
@@ -276,7 +276,8 @@ impl Server {
 
     async fn query(&self, mut stream: UnixStream) -> io::Result<()> {
         let balancer = self.balancer.as_ref();
-        let answer = match messages::receive(&mut stream).await? {
+        let (query, version) = messages::receive(&mut stream).await?;
+        let answer = match query {
             Query::Mesh => Answer::Mesh(balancer.map(LoadBalancer::stats).unwrap_or_default()),
             Query::Names => Answer::Names(self.names.stats()),
             Query::Drain(task) => Answer::Open(balancer.map(|it| it.drain(task)).unwrap_or_default()),
@@ -286,7 +287,7 @@ impl Server {
                 Answer::Open(OpenConnections { requests, all: requests })
             }
         };
-        messages::send(&mut stream, &answer).await
+        messages::send(&mut stream, &answer, version).await
     }
 
     /// Passes the sockets to a newer proxy, which starts when the stream ends.

@@ -1,6 +1,6 @@
 //! A proxy's side of its session with the daemon.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use shoal_agent::dns::NameTable;
 use shoal_agent::feed::View;
 use shoal_agent::mesh::{IngressConfig, Route, RouteOwner, Routes};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{BoxFuture, ServiceId, TaskId};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
@@ -109,17 +110,23 @@ impl Session<'_> {
     pub(super) async fn run(&self, stream: &mut UnixStream, hello: &Hello) -> (Ended, Instant) {
         let ((mut reader, mut writer), (queue, mut queued)) = (stream.split(), mpsc::channel(QUEUE_MAX));
         self.calls.0.lock().queue = Some(queue.clone());
+        let format = Cell::new(ShoalVersion::BASE);
         let write = async {
-            messages::send(&mut writer, hello).await?;
+            messages::send(&mut writer, hello, ShoalVersion::BASE).await?;
             while let Some(message) = queued.recv().await {
-                messages::send(&mut writer, &message).await?;
+                messages::send(&mut writer, &message, format.get()).await?;
             }
             io::Result::Ok(())
         };
         let (mut heard_at, mut view) = (Instant::now(), View::default());
         let read = async {
             loop {
-                match timeout(RESTART_TIMEOUT, messages::receive(&mut reader)).await {
+                let receive = async {
+                    let (message, version) = messages::receive(&mut reader).await?;
+                    format.set(version);
+                    io::Result::Ok(message)
+                };
+                match timeout(RESTART_TIMEOUT, receive).await {
                     Ok(Ok(ToProxy::Stop)) => return Ended::Stopped,
                     Ok(Ok(ToProxy::Leave)) => return Ended::Left,
                     Ok(Ok(ToProxy::Heartbeat)) => drop(queue.try_send(ToDaemon::Heartbeat)),

@@ -14,7 +14,7 @@ use shoal_faults::{Bug, is_injected};
 use shoal_model::version::{ShoalVersion, UNSUPPORTED_REMEDY};
 use shoal_model::{NodeId, Role, Timestamp};
 use shoal_wire::v1::Hello;
-use shoal_wire::{Kind, Protocol, codec};
+use shoal_wire::{Body, Kind, Payload, Protocol, codec};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -30,7 +30,7 @@ use crate::transport::frame::{self, FrameReceiver, FrameSender};
 use crate::transport::inbox::Inbox;
 use crate::transport::keep_alive::KeepAlive;
 use crate::transport::manager_keys::{Account, Attempts};
-use crate::transport::pool::{Key, Opened, PacketWatch, Pool, Proven, Slot, Tracked};
+use crate::transport::pool::{Greeted, Key, Opened, PacketWatch, Pool, Proven, Slot, Tracked};
 use crate::transport::quic::{KEEP_ALIVE, Quic};
 use crate::transport::server::{self, Handler, close, response};
 use crate::transport::socket::Socket;
@@ -159,6 +159,7 @@ pub enum CallError {
     /// The connection was lost. The message may have been delivered.
     #[error("connection lost: {0}")]
     Lost(String),
+    /// The peer rejected the request, or it cannot be encoded for the peer's version.
     #[error("request rejected: {0}")]
     Rejected(String),
     #[error("this node was removed from the cluster")]
@@ -289,11 +290,7 @@ impl EndpointState {
     }
 
     /// Returns a pooled connection to `peer`, dialing it if necessary.
-    pub(crate) async fn connection(
-        &self,
-        peer: &Peer,
-        protocol: Protocol,
-    ) -> Result<Arc<dyn Connection>, CallError> {
+    pub(crate) async fn connection(&self, peer: &Peer, protocol: Protocol) -> Result<Greeted, CallError> {
         self.connection_with(peer, protocol, Window::Large, DIAL_TIMEOUT).await
     }
 
@@ -303,12 +300,12 @@ impl EndpointState {
         protocol: Protocol,
         window: Window,
         dial_timeout: Duration,
-    ) -> Result<Arc<dyn Connection>, CallError> {
+    ) -> Result<Greeted, CallError> {
         let slot = self.pool.slot(Key { node_id: peer.node_id, addr: peer.addr, protocol, window });
         let mut slot = slot.lock().await;
-        if let Some(connection) = slot.open() {
+        if let Some(greeted) = slot.open() {
             if self.accepts_peer(&slot, protocol) {
-                return Ok(connection);
+                return Ok(greeted);
             }
             // The peer may have replaced its key since the handshake. Open streams continue.
             slot.connection = None;
@@ -335,21 +332,21 @@ impl EndpointState {
             let is_renewed = || self.credentials().is_some_and(|now| !Arc::ptr_eq(&now, &credentials));
             match dialled {
                 // Redial if the certificate was replaced during the handshake.
-                Ok(connection) if dials > 0 && is_renewed() => connection.close(close::DONE, "renewed"),
+                Ok(greeted) if dials > 0 && is_renewed() => greeted.connection.close(close::DONE, "renewed"),
                 dialled => break dialled,
             }
         };
-        let dialled = dialled.and_then(|connection| {
-            slot.connected(connection.clone());
+        let dialled = dialled.and_then(|greeted| {
+            slot.connected(&greeted);
             if self.accepts_peer(&slot, protocol) {
-                return Ok(connection);
+                return Ok(greeted);
             }
             count(&self.counters.rejected_servers_total);
-            connection.close(close::NOT_ALLOWED, "unregistered key");
+            greeted.connection.close(close::NOT_ALLOWED, "unregistered key");
             Err(CallError::Unreachable(format!("the key of {} is not registered for a manager", peer.addr)))
         });
         match dialled {
-            Ok(connection) => Ok(connection),
+            Ok(greeted) => Ok(greeted),
             Err(error) => {
                 if let Some(node) = peer.node_id {
                     self.proven.remove(node, peer.addr);
@@ -372,7 +369,7 @@ impl EndpointState {
         us: Option<NodeId>,
         window: Window,
         timeout: Duration,
-    ) -> Result<Arc<dyn Connection>, CallError> {
+    ) -> Result<Greeted, CallError> {
         let addr = dial.addr;
         let result = tokio::time::timeout(timeout, self.handshake(dial, us, window)).await;
         let result =
@@ -381,12 +378,7 @@ impl EndpointState {
         result
     }
 
-    async fn handshake(
-        &self,
-        dial: Dial,
-        us: Option<NodeId>,
-        window: Window,
-    ) -> Result<Arc<dyn Connection>, CallError> {
+    async fn handshake(&self, dial: Dial, us: Option<NodeId>, window: Window) -> Result<Greeted, CallError> {
         let unreachable = |error: &dyn std::fmt::Display| CallError::Unreachable(error.to_string());
         let (addr, protocol) = (dial.addr, dial.protocol);
         let connection = self.transport.dial_with(dial, window).await?;
@@ -408,12 +400,12 @@ impl EndpointState {
         }
         // Only the response to the hello confirms that the peer accepted our certificate.
         let hello = Hello { node_id: us, version: ShoalVersion::CURRENT.number() };
-        let hello = codec::encode(&hello).map_err(|e| unreachable(&e))?;
+        let hello = codec::encode(&hello, ShoalVersion::BASE).map_err(|e| unreachable(&e))?;
         let theirs = exchange(&*connection, Kind::Hello, &hello).await.map_err(|error| match error {
             rejection @ (CallError::NotAllowed(_) | CallError::Removed) => rejection,
             other => CallError::Unreachable(other.to_string()),
         })?;
-        let theirs: Hello = codec::decode(&theirs).map_err(|e| unreachable(&e))?;
+        let theirs: Hello = codec::decode(&theirs, ShoalVersion::BASE).map_err(|e| unreachable(&e))?;
         let version = ShoalVersion::from_number(theirs.version);
         if version < ShoalVersion::EARLIEST {
             connection.close(close::NOT_ALLOWED, "unsupported version");
@@ -432,7 +424,7 @@ impl EndpointState {
             connection.close(close::DONE, server::LEFT);
             return Err(CallError::Unreachable("this node left the cluster".into()));
         }
-        Ok(connection)
+        Ok(Greeted { connection, version: version.negotiated() })
     }
 }
 
@@ -506,12 +498,26 @@ pub(crate) async fn exchange(
     Ok(reply)
 }
 
+fn encode(body: &dyn Body, version: ShoalVersion) -> Result<Vec<u8>, CallError> {
+    body.to_bytes(version).map_err(|error| CallError::Rejected(error.to_string()))
+}
+
+/// Sends a request in the connection's format, and reads the response.
+async fn request(greeted: &Greeted, kind: Kind, body: &dyn Body) -> Result<Payload, CallError> {
+    let version = greeted.version;
+    let bytes = exchange(&*greeted.connection, kind, &encode(body, version)?).await?;
+    Ok(Payload { bytes, version })
+}
+
 async fn open_stream(
-    connection: &dyn Connection,
+    greeted: &Greeted,
     kind: Kind,
-    body: &[u8],
+    body: &dyn Body,
 ) -> Result<(FrameSender, FrameReceiver), CallError> {
-    let bytes = frame::encode(kind, body).map_err(|e| CallError::Rejected(e.to_string()))?;
+    let connection = &*greeted.connection;
+    let version = greeted.version;
+    let bytes =
+        frame::encode(kind, &encode(body, version)?).map_err(|e| CallError::Rejected(e.to_string()))?;
     let (mut tx, mut rx) = connection.open().await.map_err(|e| lost(connection, e))?;
     tx.write(bytes.into()).await.map_err(|e| lost(connection, e))?;
     let mut first = rx.read().await.map_err(|e| lost(connection, e))?.unwrap_or_default();
@@ -524,7 +530,7 @@ async fn open_stream(
         why.extend(read_to_end(&mut *rx, 1024).await.unwrap_or_default());
         check_status(status, &why)?;
     }
-    Ok((FrameSender::new(tx), FrameReceiver::with(rx, &first)))
+    Ok((FrameSender::new(tx, version), FrameReceiver::with(rx, &first, version)))
 }
 
 fn check_status(status: u8, reply: &[u8]) -> Result<(), CallError> {
@@ -618,7 +624,7 @@ impl Endpoint {
     /// # Errors
     /// If no manager of this cluster responds there.
     pub async fn identify_manager(&self, addr: SocketAddr) -> Result<NodeId, CallError> {
-        let connection = self.0.connection(&Peer { node_id: None, addr }, Protocol::Join).await?;
+        let connection = self.0.connection(&Peer { node_id: None, addr }, Protocol::Join).await?.connection;
         let identity = server::identity_of(&*connection).map(|identity| identity.node_id);
         identity.ok_or_else(|| CallError::NotAllowed("the certificate has no node ID".into()))
     }
@@ -743,7 +749,8 @@ impl Endpoint {
         self.0.tracked.close(|id| id == Some(node), close::STALE, "reconnect required");
     }
 
-    /// Sends a request and waits for the response.
+    /// Sends a request and waits for the response. Both are in the format of the older of the two
+    /// nodes.
     ///
     /// # Errors
     /// See [`CallError`]. The call never takes longer than `timeout`.
@@ -751,11 +758,11 @@ impl Endpoint {
         &self,
         to: &Peer,
         kind: Kind,
-        body: Vec<u8>,
+        body: &dyn Body,
         timeout: Duration,
-    ) -> Result<Vec<u8>, CallError> {
+    ) -> Result<Payload, CallError> {
         count(&self.0.counters.calls_total);
-        let result = self.try_call(to, kind, &body, timeout).await;
+        let result = self.try_call(to, kind, body, timeout).await;
         if result.is_err() {
             count(&self.0.counters.call_failures_total);
         }
@@ -766,17 +773,18 @@ impl Endpoint {
         &self,
         to: &Peer,
         kind: Kind,
-        body: &[u8],
+        body: &dyn Body,
         timeout: Duration,
-    ) -> Result<Vec<u8>, CallError> {
+    ) -> Result<Payload, CallError> {
         let started_at = Instant::now();
-        let connection = match tokio::time::timeout(timeout, self.0.connection(to, kind.protocol())).await {
-            Ok(connection) => connection?,
+        let greeted = match tokio::time::timeout(timeout, self.0.connection(to, kind.protocol())).await {
+            Ok(greeted) => greeted?,
             Err(_) => return Err(CallError::Unreachable(format!("timed out connecting to {}", to.addr))),
         };
+        let connection = &greeted.connection;
         let received = connection.heard();
         let left = timeout.saturating_sub(started_at.elapsed());
-        match tokio::time::timeout(left, exchange(&*connection, kind, body)).await {
+        match tokio::time::timeout(left, request(&greeted, kind, body)).await {
             Ok(result) => result,
             Err(_) => {
                 // No packet arrived during the call. Redialing recovers faster than QUIC's own
@@ -800,7 +808,7 @@ impl Endpoint {
         &self,
         to: &Peer,
         kind: Kind,
-        body: Vec<u8>,
+        body: &dyn Body,
         timeout: Duration,
     ) -> Result<(FrameSender, FrameReceiver), CallError> {
         self.open_with(to, kind, body, timeout, Window::Large).await
@@ -814,13 +822,13 @@ impl Endpoint {
         &self,
         to: &Peer,
         kind: Kind,
-        body: Vec<u8>,
+        body: &dyn Body,
         timeout: Duration,
         window: Window,
     ) -> Result<(FrameSender, FrameReceiver), CallError> {
         let open = async {
-            let connection = self.0.connection_with(to, kind.protocol(), window, DIAL_TIMEOUT).await?;
-            open_stream(&*connection, kind, &body).await
+            let greeted = self.0.connection_with(to, kind.protocol(), window, DIAL_TIMEOUT).await?;
+            open_stream(&greeted, kind, body).await
         };
         tokio::time::timeout(timeout, open).await.unwrap_or(Err(CallError::Timeout(timeout)))
     }
@@ -833,15 +841,15 @@ impl Endpoint {
     pub async fn open_session(
         &self,
         to: &Peer,
-        body: Vec<u8>,
+        body: &dyn Body,
         timeout: Duration,
         keep_alive: Duration,
     ) -> Result<(FrameSender, FrameReceiver, Option<KeepAlive>), CallError> {
         let open = async {
-            let connection =
+            let greeted =
                 self.0.connection_with(to, Kind::Session.protocol(), Window::Large, timeout).await?;
-            let (tx, rx) = open_stream(&*connection, Kind::Session, &body).await?;
-            Ok((tx, rx, connection.keep_alive(keep_alive)))
+            let (tx, rx) = open_stream(&greeted, Kind::Session, body).await?;
+            Ok((tx, rx, greeted.connection.keep_alive(keep_alive)))
         };
         tokio::time::timeout(timeout, open).await.unwrap_or(Err(CallError::Timeout(timeout)))
     }
@@ -855,7 +863,7 @@ impl Endpoint {
         &self,
         to: &Peer,
         kind: Kind,
-        body: Vec<u8>,
+        body: &dyn Body,
         timeout: Duration,
     ) -> Result<(Box<dyn Tx>, Box<dyn Rx>, Bytes), CallError> {
         let (tx, rx) = self.open(to, kind, body, timeout).await?;
@@ -873,15 +881,15 @@ impl Endpoint {
         addr: SocketAddr,
         ca_pin: [u8; 32],
         kind: Kind,
-        body: Vec<u8>,
+        body: &dyn Body,
         timeout: Duration,
-    ) -> Result<Vec<u8>, CallError> {
+    ) -> Result<Payload, CallError> {
         let call = async {
             let (expected, proof) = (ExpectedPeer::Role(Role::Manager), Proof::Pinned(ca_pin));
             let dial = Dial { addr, protocol: Protocol::Join, expected, proof };
-            let connection = self.0.dial(dial, None, Window::Large, JOIN_DIAL_TIMEOUT).await?;
-            let result = exchange(&*connection, kind, &body).await;
-            connection.close(close::DONE, "");
+            let greeted = self.0.dial(dial, None, Window::Large, JOIN_DIAL_TIMEOUT).await?;
+            let result = request(&greeted, kind, body).await;
+            greeted.connection.close(close::DONE, "");
             result
         };
         match tokio::time::timeout(timeout, call).await {

@@ -2,8 +2,10 @@
 //! for forward compatibility.
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use shoal_wire::Kind;
-use shoal_wire::codec::MESSAGE_BYTES_MAX;
+use serde::de::DeserializeOwned;
+use shoal_model::version::ShoalVersion;
+use shoal_wire::codec::{self, CodecError, MESSAGE_BYTES_MAX};
+use shoal_wire::{Body, Kind};
 
 use crate::transport::{Rx, Tx};
 
@@ -13,6 +15,18 @@ const HEAD_BYTES: usize = 6;
 pub struct Frame {
     pub kind: Kind,
     pub body: Vec<u8>,
+    /// The version of the stream's format.
+    pub version: ShoalVersion,
+}
+
+impl Frame {
+    /// Decodes the body as a message.
+    ///
+    /// # Errors
+    /// Same as [`codec::decode`].
+    pub fn decode<T: DeserializeOwned>(&self) -> Result<T, CodecError> {
+        codec::decode(&self.body, self.version)
+    }
 }
 
 /// Error while sending or receiving frames.
@@ -25,6 +39,9 @@ pub enum FrameError {
     Truncated,
     #[error("{0}")]
     Lost(String),
+    /// Nothing was sent.
+    #[error(transparent)]
+    Encode(#[from] CodecError),
 }
 
 /// An incremental frame decoder that does no I/O.
@@ -32,6 +49,7 @@ pub enum FrameError {
 pub(crate) struct Decoder {
     /// Maximum body size in bytes.
     most: usize,
+    version: ShoalVersion,
     buffer: BytesMut,
     /// Remaining bytes to discard of a frame with an unknown kind.
     skip: usize,
@@ -39,13 +57,13 @@ pub(crate) struct Decoder {
 
 impl Default for Decoder {
     fn default() -> Self {
-        Self::new(MESSAGE_BYTES_MAX)
+        Self::new(MESSAGE_BYTES_MAX, ShoalVersion::BASE)
     }
 }
 
 impl Decoder {
-    fn new(most: usize) -> Self {
-        Self { most, buffer: BytesMut::new(), skip: 0 }
+    fn new(most: usize, version: ShoalVersion) -> Self {
+        Self { most, version, buffer: BytesMut::new(), skip: 0 }
     }
 
     pub(crate) fn push(&mut self, bytes: &[u8]) {
@@ -75,7 +93,7 @@ impl Decoder {
             }
             self.buffer.advance(HEAD_BYTES);
             let body = self.buffer.split_to(len).to_vec();
-            return Ok(Some(Frame { kind, body }));
+            return Ok(Some(Frame { kind, body, version: self.version }));
         }
     }
 
@@ -101,12 +119,27 @@ pub(crate) fn encode(kind: Kind, body: &[u8]) -> Result<Vec<u8>, FrameError> {
 #[derive(Debug)]
 pub struct FrameSender {
     stream: Box<dyn Tx>,
+    version: ShoalVersion,
 }
 
 impl FrameSender {
     #[must_use]
-    pub fn new(stream: Box<dyn Tx>) -> Self {
-        Self { stream }
+    pub fn new(stream: Box<dyn Tx>, version: ShoalVersion) -> Self {
+        Self { stream, version }
+    }
+
+    /// Returns the version of the stream's format, which is the older one of its two ends.
+    #[must_use]
+    pub const fn version(&self) -> ShoalVersion {
+        self.version
+    }
+
+    /// Encodes a message in the stream's format, and sends it like [`Self::send`].
+    ///
+    /// # Errors
+    /// Fails if the message cannot be encoded for the receiver, or the stream is closed.
+    pub async fn send_message(&mut self, kind: Kind, message: &dyn Body) -> Result<(), FrameError> {
+        self.send(kind, message.to_bytes(self.version)?).await
     }
 
     /// Sends a frame, waiting if the peer applies backpressure.
@@ -141,13 +174,13 @@ pub struct FrameReceiver {
 
 impl FrameReceiver {
     #[must_use]
-    pub fn new(stream: Box<dyn Rx>) -> Self {
-        Self::bounded(stream, MESSAGE_BYTES_MAX)
+    pub fn new(stream: Box<dyn Rx>, version: ShoalVersion) -> Self {
+        Self::bounded(stream, MESSAGE_BYTES_MAX, version)
     }
 
     /// Creates a receiver that accepts frame bodies of up to `most` bytes.
-    pub(crate) fn bounded(stream: Box<dyn Rx>, most: usize) -> Self {
-        Self { stream, decoder: Decoder::new(most) }
+    pub(crate) fn bounded(stream: Box<dyn Rx>, most: usize, version: ShoalVersion) -> Self {
+        Self { stream, decoder: Decoder::new(most, version) }
     }
 
     /// Raises the frame size limit to at least `most` bytes.
@@ -161,8 +194,8 @@ impl FrameReceiver {
     }
 
     /// Creates a receiver for a stream from which `first` has already been read.
-    pub(crate) fn with(stream: Box<dyn Rx>, first: &[u8]) -> Self {
-        let mut receiver = Self::new(stream);
+    pub(crate) fn with(stream: Box<dyn Rx>, first: &[u8], version: ShoalVersion) -> Self {
+        let mut receiver = Self::new(stream, version);
         receiver.decoder.push(first);
         receiver
     }
@@ -244,7 +277,7 @@ mod tests {
         let mut decoder = Decoder::default();
         decoder.push(&[0xff, 0xff, 0xff, 0xff, 0, 1]);
         assert!(matches!(decoder.next(), Err(FrameError::TooLong(_))));
-        let mut decoder = Decoder::new(2);
+        let mut decoder = Decoder::new(2, ShoalVersion::BASE);
         decoder.push(&encode(Kind::Gossip, &[1, 2]).unwrap());
         assert_eq!(decoder.next().unwrap().unwrap().body, [1, 2]);
         decoder.push(&encode(Kind::Gossip, &[1, 2, 3]).unwrap()[..HEAD_BYTES]);

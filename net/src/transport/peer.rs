@@ -5,7 +5,8 @@
 //! of members. TLS authenticates only the server. The client then signs a secret that only the two
 //! ends of the connection share.
 //!
-//! An exchange has its own stream, with one frame in each direction.
+//! An exchange has its own stream, with one frame in each direction. The clusters do not exchange
+//! their versions, so all messages are in the format of [`ShoalVersion::BASE`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use shoal_model::version::ShoalVersion;
 use shoal_model::{BoxFuture, Role};
 use shoal_wire::v1::NodeSignature;
 use shoal_wire::{Kind, Protocol, codec};
@@ -161,6 +163,7 @@ impl PeerConnection {
         FrameReceiver::bounded(
             Box::new(BudgetedRx { rx, budget: self.budget.clone(), taken: None }),
             frame_bytes,
+            ShoalVersion::BASE,
         )
     }
 
@@ -187,11 +190,11 @@ impl PeerConnection {
         kind: Kind,
         request: &impl Serialize,
     ) -> Result<R, CallError> {
-        let (_tx, rx) = self.open(kind, &codec::encode(request).map_err(lost)?).await?;
+        let (_tx, rx) = self.open(kind, &codec::encode(request, ShoalVersion::BASE).map_err(lost)?).await?;
         let mut rx = self.budgeted(rx, response_bytes_max(kind));
         let frame = rx.recv().await.map_err(|error| self.stream_error(error))?;
         let frame = frame.filter(|frame| frame.kind == kind);
-        codec::decode(&frame.ok_or_else(|| lost("no response"))?.body).map_err(lost)
+        codec::decode(&frame.ok_or_else(|| lost("no response"))?.body, ShoalVersion::BASE).map_err(lost)
     }
 
     /// Starts an exchange with any number of responses. It ends when the result is dropped.
@@ -200,7 +203,7 @@ impl PeerConnection {
     /// Fails if the connection is lost.
     pub async fn subscribe(&self, kind: Kind) -> Result<(Box<dyn Tx>, FrameReceiver), CallError> {
         let (tx, rx) = self.open(kind, &[]).await?;
-        Ok((tx, FrameReceiver::bounded(rx, response_bytes_max(kind))))
+        Ok((tx, FrameReceiver::bounded(rx, response_bytes_max(kind), ShoalVersion::BASE)))
     }
 
     /// Waits for the client's next exchange. Returns `None` once the connection is closed. This
@@ -268,8 +271,10 @@ impl PeerExchange {
         count: impl FnOnce(usize),
     ) -> Result<(), RespondError> {
         let most = response_bytes_max(kind);
-        let body =
-            codec::encode(&response).ok().inspect(|body| count(body.len())).filter(|it| it.len() <= most);
+        let body = codec::encode(&response, ShoalVersion::BASE)
+            .ok()
+            .inspect(|body| count(body.len()))
+            .filter(|it| it.len() <= most);
         drop(response);
         let bytes =
             body.and_then(|body| frame::encode(kind, &body).ok()).ok_or(RespondError::TooLarge(most))?;

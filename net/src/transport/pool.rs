@@ -8,6 +8,7 @@ use std::ops::Deref;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use shoal_model::version::ShoalVersion;
 use shoal_model::{Backoff, KeyDigest, NodeId};
 use shoal_wire::Protocol;
 use tokio::time::Instant;
@@ -30,11 +31,19 @@ pub(crate) struct Key {
     pub(crate) window: Window,
 }
 
+/// An outgoing connection that has completed its hello.
+pub(crate) struct Greeted {
+    pub(crate) connection: Arc<dyn Connection>,
+    /// The version of the connection's format.
+    pub(crate) version: ShoalVersion,
+}
+
 /// A pooled connection, or the last dial failure. The slot's lock is held while dialing, so each
 /// peer and protocol has at most one dial in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Slot {
     pub(crate) connection: Option<Arc<dyn Connection>>,
+    version: ShoalVersion,
     /// The peer's node ID and the key that it used in the handshake.
     pub(crate) peer: Option<(NodeId, KeyDigest)>,
     failure: Option<(Instant, String)>,
@@ -43,8 +52,9 @@ pub(crate) struct Slot {
 
 impl Slot {
     /// Returns the connection if it is still open.
-    pub(crate) fn open(&self) -> Option<Arc<dyn Connection>> {
-        self.connection.clone().filter(|c| c.closed().is_none())
+    pub(crate) fn open(&self) -> Option<Greeted> {
+        let connection = self.connection.clone().filter(|c| c.closed().is_none())?;
+        Some(Greeted { connection, version: self.version })
     }
 
     /// Returns the last dial error while the backoff is in effect.
@@ -59,9 +69,11 @@ impl Slot {
         self.failure = Some((Instant::now(), why));
     }
 
-    pub(crate) fn connected(&mut self, connection: Arc<dyn Connection>) {
+    pub(crate) fn connected(&mut self, greeted: &Greeted) {
+        let connection = Arc::clone(&greeted.connection);
         let peer = identity_of(&*connection).map(|identity| identity.node_id).zip(key_of(&*connection));
-        *self = Self { connection: Some(connection), peer, failure: None, failures: 0 };
+        *self =
+            Self { connection: Some(connection), version: greeted.version, peer, failure: None, failures: 0 };
     }
 }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use shoal_model::Role;
+use shoal_model::version::ShoalVersion;
 use shoal_wire::v1::NodeSignature;
 use shoal_wire::{Kind, codec};
 
@@ -46,27 +47,28 @@ impl EndpointState {
     pub(crate) fn reauthenticate(&self, connection: usize, body: &[u8]) -> Result<Vec<u8>, Rejection> {
         let rejected = || Rejection::new("the reauthentication proof does not match the connected node");
         let connection = self.tracked.find(connection).ok_or_else(rejected)?;
-        let proof =
-            codec::decode::<NodeSignature>(body).map_err(|error| Rejection::new(error.to_string()))?;
+        let proof = codec::decode::<NodeSignature>(body, ShoalVersion::BASE)
+            .map_err(|error| Rejection::new(error.to_string()))?;
         let certificates = proven(self, &*connection, DIALER_CONTEXT, proof).ok_or_else(rejected)?;
         self.tracked.set_proven(connection.id(), certificates);
         let own = self.credentials().zip(connection.binding());
         let proof = own.and_then(|(own, binding)| signature::sign(&own, ACCEPTOR_CONTEXT, &binding));
-        codec::encode(&proof.ok_or_else(rejected)?).map_err(|error| Rejection::new(error.to_string()))
+        codec::encode(&proof.ok_or_else(rejected)?, ShoalVersion::BASE)
+            .map_err(|error| Rejection::new(error.to_string()))
     }
 
     /// Sends this node's current certificate to the peer and records the certificate that the peer
     /// returns.
     async fn prove(&self, own: &Credentials, connection: Arc<dyn Connection>) {
         let signed = connection.binding().and_then(|binding| signature::sign(own, DIALER_CONTEXT, &binding));
-        let Some(Ok(body)) = signed.map(|proof| codec::encode(&proof)) else { return };
+        let Some(Ok(body)) = signed.map(|proof| codec::encode(&proof, ShoalVersion::BASE)) else { return };
         for _ in 0..TRIES {
             if connection.closed().is_some() {
                 return;
             }
             let response = exchange(&*connection, Kind::Reauthenticate, &body);
             let Ok(Ok(response)) = tokio::time::timeout(WITHIN, response).await else { continue };
-            let proof = codec::decode::<NodeSignature>(&response).ok();
+            let proof = codec::decode::<NodeSignature>(&response, ShoalVersion::BASE).ok();
             if let Some(certificates) =
                 proof.and_then(|proof| proven(self, &*connection, ACCEPTOR_CONTEXT, proof))
             {

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::version::ShoalVersion;
 use shoal_model::{BoxFuture, KeyDigest, NodeId, Role};
 use shoal_wire::v1::Hello;
-use shoal_wire::{Kind, Protocol, codec};
+use shoal_wire::{Body, Kind, Protocol, codec};
 use tokio::runtime::Handle;
 
 use crate::limits::{ConcurrencyLimit, LogLimit};
@@ -57,7 +58,7 @@ pub struct Caller {
     /// Digest of the certificate's public key.
     pub key: Option<KeyDigest>,
     pub addr: SocketAddr,
-    /// The caller's Shoal version.
+    /// The older of the caller's Shoal version and this node's, which is the format of all bodies.
     pub version: ShoalVersion,
     /// Whether the certificate is from a root that a CA rotation is replacing. Set only for
     /// [`Kind::Restore`], whose caller has no recorded key.
@@ -65,6 +66,22 @@ pub struct Caller {
 }
 
 impl Caller {
+    /// Decodes the body of one of this caller's requests.
+    ///
+    /// # Errors
+    /// Fails if the body is malformed.
+    pub fn decode<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, Rejection> {
+        codec::decode(body, self.version).map_err(|error| Rejection::new(error.to_string()))
+    }
+
+    /// Encodes a response for this caller.
+    ///
+    /// # Errors
+    /// Fails if the response is too large, or has a field that the caller's version does not know.
+    pub fn encode(&self, response: &dyn Body) -> Result<Vec<u8>, Rejection> {
+        response.to_bytes(self.version).map_err(|error| Rejection::new(error.to_string()))
+    }
+
     fn role(&self) -> Option<Role> {
         self.identity.as_ref().map(|i| i.role)
     }
@@ -393,9 +410,10 @@ async fn admit(
     if hello.node_id != caller.identity.as_ref().map(|i| i.node_id) {
         return Err(not_allowed("the node ID in the hello does not match the certificate"));
     }
-    caller.version = ShoalVersion::from_number(hello.version);
+    let version = ShoalVersion::from_number(hello.version);
+    caller.version = version.negotiated();
     if let Some(account) = inner.account(caller).filter(|account| !account.is_impostor) {
-        inner.runs(account.node, caller.version);
+        inner.runs(account.node, version);
     }
     Ok(())
 }
@@ -404,9 +422,9 @@ async fn admit(
 async fn exchange_hello(inner: &EndpointState, connection: &dyn Connection) -> Result<Hello, &'static str> {
     const MALFORMED: &str = "malformed hello";
     let (mut tx, rx) = connection.accept().await.map_err(|_| "the connection was closed before its hello")?;
-    let mut rx = FrameReceiver::bounded(rx, HELLO_BYTES_MAX);
+    let mut rx = FrameReceiver::bounded(rx, HELLO_BYTES_MAX, ShoalVersion::BASE);
     let frame = rx.recv().await.ok().flatten().filter(|f| f.kind == Kind::Hello).ok_or(MALFORMED)?;
-    let hello: Hello = codec::decode(&frame.body).map_err(|_| MALFORMED)?;
+    let hello: Hello = frame.decode().map_err(|_| MALFORMED)?;
     if ShoalVersion::from_number(hello.version) < ShoalVersion::EARLIEST {
         // Close before the stream is dropped, so that the caller reports this reason. The code must
         // not be `REMOVED`, which would make the caller delete its data.
@@ -414,7 +432,7 @@ async fn exchange_hello(inner: &EndpointState, connection: &dyn Connection) -> R
         return Err(UNSUPPORTED_CALLER);
     }
     let ours = Hello { node_id: inner.node_id(), version: ShoalVersion::CURRENT.number() };
-    respond(&mut *tx, response::DONE, codec::encode(&ours).map_err(|_| MALFORMED)?).await;
+    respond(&mut *tx, response::DONE, codec::encode(&ours, ShoalVersion::BASE).map_err(|_| MALFORMED)?).await;
     Ok(hello)
 }
 
@@ -438,7 +456,8 @@ async fn serve_stream(
     connection: usize,
     (mut tx, rx): Stream,
 ) {
-    let mut rx = FrameReceiver::bounded(rx, access::allowance(caller.role(), protocol).frame_bytes);
+    let mut rx =
+        FrameReceiver::bounded(rx, access::allowance(caller.role(), protocol).frame_bytes, caller.version);
     let Some(frame) = request(inner, protocol, &caller, &mut rx).await else { return };
     let banned = caller.identity.as_ref().is_some_and(|i| inner.is_banned(i.node_id));
     let may = access::allowed(caller.role(), protocol, frame.kind)
@@ -472,7 +491,7 @@ async fn serve_stream(
         let accept = tx.write(vec![response::DONE].into());
         let accepted = bounded(&inner.unfinished, || inner.account(&caller), RESPONSE_TIMEOUT, accept).await;
         let Some(Ok(())) = accepted else { return };
-        let tx = FrameSender::new(tx);
+        let tx = FrameSender::new(tx, caller.version);
         inner.handler.stream(caller, frame.kind, frame.body, tx, rx).await;
         return;
     }

@@ -13,7 +13,7 @@ use shoal_net::runtime::task_scope::Scope;
 use shoal_net::transport::{Connection, Dial, ExpectedPeer};
 use shoal_net::*;
 use shoal_wire::v1::Hello;
-use shoal_wire::{Kind, Protocol, codec};
+use shoal_wire::{Kind, Protocol, Raw, codec};
 use tokio::time::Instant;
 
 use crate::support::*;
@@ -34,20 +34,20 @@ async fn send(endpoint: &Endpoint, to: &Peer, kind: Kind) -> Result<(), CallErro
             | Kind::Discovery
             | Kind::Feed
     ) {
-        let (mut tx, mut rx) = endpoint.open(to, kind, vec![1], WAIT).await?;
+        let (mut tx, mut rx) = endpoint.open(to, kind, &Raw(vec![1]), WAIT).await?;
         tx.send(Kind::FromNode, vec![7]).await.map_err(|e| CallError::Lost(e.to_string()))?;
         let echo = rx.recv().await.map_err(|e| CallError::Lost(e.to_string()))?.unwrap();
         assert_eq!(echo.body, [7]);
         Ok(())
     } else {
-        endpoint.call(to, kind, vec![1, 2, 3], WAIT).await.map(|echo| assert_eq!(echo, [1, 2, 3]))
+        endpoint.call(to, kind, &Raw(vec![1, 2, 3]), WAIT).await.map(|echo| assert_eq!(echo.bytes, [1, 2, 3]))
     }
 }
 
 /// Returns the `as_of` index in the caller's certificate, as seen by the peer.
 async fn index_seen_by_peer(endpoint: &Endpoint, to: &Peer) -> u64 {
-    let response = endpoint.call(to, Kind::RaftVote, AS_OF.to_vec(), WAIT).await.unwrap();
-    u64::from_be_bytes(response.try_into().unwrap())
+    let response = endpoint.call(to, Kind::RaftVote, &Raw(AS_OF.to_vec()), WAIT).await.unwrap();
+    u64::from_be_bytes(response.bytes.try_into().unwrap())
 }
 
 fn may(role: Role, kind: Kind) -> bool {
@@ -151,7 +151,7 @@ pub async fn caller_without_certificate_can_only_join(test_net: Arc<dyn TestNetw
     let (caller, _) = world.endpoint(None);
     let pin = world.pin();
     for kind in Kind::ALL {
-        let result = caller.join_call(to.addr, pin, *kind, vec![1], WAIT).await;
+        let result = caller.join_call(to.addr, pin, *kind, &Raw(vec![1]), WAIT).await;
         assert_eq!(result.is_ok(), matches!(kind, Kind::Join | Kind::Reissue), "{kind:?}: {result:?}");
         assert!(send(&caller, &to, *kind).await.is_err(), "{kind:?}");
     }
@@ -162,13 +162,13 @@ pub async fn join_requires_manager_with_pinned_root(test_net: Arc<dyn TestNetwor
     let (_manager, to) = world.node(1, Role::Manager);
     let (caller, _) = world.endpoint(None);
     let pin = other.pin();
-    let result = caller.join_call(to.addr, pin, Kind::Join, vec![1], WAIT).await;
+    let result = caller.join_call(to.addr, pin, Kind::Join, &Raw(vec![1]), WAIT).await;
     let is_rejected = matches!(result, Err(CallError::Unreachable(_) | CallError::UnknownCa(_)));
     assert!(is_rejected, "{result:?}");
     let (_worker, to) = world.node(3, Role::Worker);
     let pin = world.pin();
     assert!(
-        caller.join_call(to.addr, pin, Kind::Join, vec![1], WAIT).await.is_err(),
+        caller.join_call(to.addr, pin, Kind::Join, &Raw(vec![1]), WAIT).await.is_err(),
         "a worker should not be able to pose as a manager"
     );
 }
@@ -262,7 +262,7 @@ pub async fn removed_node_is_disconnected_and_rejected(test_net: Arc<dyn TestNet
     let world = World::new(&test_net);
     let (manager, to) = world.node(1, Role::Manager);
     let (caller, _) = world.node(2, Role::Worker);
-    let (_tx, mut rx) = caller.open(&to, Kind::Session, vec![], WAIT).await.unwrap();
+    let (_tx, mut rx) = caller.open(&to, Kind::Session, &(), WAIT).await.unwrap();
     let started_at = Instant::now();
     manager.set_banned(BTreeSet::from([NodeId::from_u128(2)]));
     let end = tokio::time::timeout(Duration::from_secs(2), rx.recv())
@@ -282,14 +282,14 @@ pub async fn removed_node_is_disconnected_and_rejected(test_net: Arc<dyn TestNet
     }
     // Calls from the manager to the removed node fail too.
     let worker = Peer { node_id: Some(NodeId::from_u128(2)), addr: caller.local_addr().unwrap() };
-    assert!(manager.call(&worker, Kind::Renew, vec![], WAIT).await.is_err());
+    assert!(manager.call(&worker, Kind::Renew, &(), WAIT).await.is_err());
 }
 
 pub async fn certificate_renewal_keeps_streams_open(test_net: Arc<dyn TestNetwork>) {
     let world = World::new(&test_net);
     let (manager, to) = world.node(1, Role::Manager);
     let (caller, _) = world.node(2, Role::Worker);
-    let (mut tx, mut rx) = caller.open(&to, Kind::Session, vec![], WAIT).await.unwrap();
+    let (mut tx, mut rx) = caller.open(&to, Kind::Session, &(), WAIT).await.unwrap();
     caller.set_credentials(Some(world.credentials(2, Role::Worker)));
     manager.set_credentials(Some(world.credentials(1, Role::Manager)));
     tx.send(Kind::FromNode, vec![5]).await.unwrap();
@@ -302,9 +302,9 @@ pub async fn ca_rotation_keeps_streams_and_disconnects_old_root_peers(test_net: 
     let ((manager, to), (caller, back)) = (world.node(1, Role::Manager), world.node(2, Role::Manager));
     let former = world.credentials(9, Role::Manager);
     let (intruder, _) = world.endpoint(Some(former.clone()));
-    let (mut tx, mut rx) = caller.open(&to, Kind::Session, vec![], WAIT).await.unwrap();
-    let (mut other_tx, mut other_rx) = manager.open(&back, Kind::VolumeData, vec![], WAIT).await.unwrap();
-    let (_forged, mut forged) = intruder.open(&to, Kind::Session, vec![], WAIT).await.unwrap();
+    let (mut tx, mut rx) = caller.open(&to, Kind::Session, &(), WAIT).await.unwrap();
+    let (mut other_tx, mut other_rx) = manager.open(&back, Kind::VolumeData, &(), WAIT).await.unwrap();
+    let (_forged, mut forged) = intruder.open(&to, Kind::Session, &(), WAIT).await.unwrap();
     let change = next_root(&world.ca.to_root_ca(), CLUSTER, None, Timestamp(NOW), 0).unwrap();
     let next = change.next.unwrap();
     // Each node first gets a certificate from the new root, and then drops the old root.
@@ -336,7 +336,7 @@ pub async fn old_connection_closes_after_renewal_and_last_stream(test_net: Arc<d
     let world = World::new(&test_net);
     let (manager, to) = world.node(1, Role::Manager);
     let (caller, _) = world.node(2, Role::Manager);
-    let session = caller.open(&to, Kind::Session, vec![], WAIT).await.unwrap();
+    let session = caller.open(&to, Kind::Session, &(), WAIT).await.unwrap();
     let renewals = 4;
     for _ in 0..renewals {
         index_seen_by_peer(&caller, &to).await;
@@ -417,7 +417,7 @@ pub async fn node_that_left_cannot_open_session(test_net: Arc<dyn TestNetwork>) 
 /// Sends a message on a new stream and returns the full response, if any.
 async fn request(connection: &Arc<dyn Connection>, kind: Kind, body: Vec<u8>) -> Option<Vec<u8>> {
     let (tx, mut rx) = connection.open().await.ok()?;
-    FrameSender::new(tx).send(kind, body).await.ok()?;
+    FrameSender::new(tx, ShoalVersion::BASE).send(kind, body).await.ok()?;
     let mut response = Vec::new();
     while let Some(bytes) = tokio::time::timeout(WAIT, rx.read()).await.ok()?.ok()? {
         response.extend_from_slice(&bytes);
@@ -429,10 +429,10 @@ pub async fn connection_is_rejected_if_node_id_changes_before_hello(test_net: Ar
     let world = World::new(&test_net);
     let (manager, to) = world.node(1, Role::Manager);
     let us = world.credentials(2, Role::Manager);
-    let hello = codec::encode(&Hello {
-        node_id: Some(us.identity().node_id),
-        version: ShoalVersion::CURRENT.number(),
-    })
+    let hello = codec::encode(
+        &Hello { node_id: Some(us.identity().node_id), version: ShoalVersion::CURRENT.number() },
+        ShoalVersion::BASE,
+    )
     .unwrap();
     let transport = world.transport(Scope::new(), Some(&us));
     for leaves in [false, true] {
@@ -457,7 +457,7 @@ pub async fn call_to_unresponsive_address_times_out(test_net: Arc<dyn TestNetwor
     let to = Peer { node_id: Some(NodeId::from_u128(1)), addr: test_net.blackhole_addr() };
     for timeout in [Duration::from_millis(100), Duration::from_millis(300)] {
         let started_at = Instant::now();
-        let result = caller.call(&to, Kind::RaftVote, vec![], timeout).await;
+        let result = caller.call(&to, Kind::RaftVote, &(), timeout).await;
         assert!(matches!(result, Err(CallError::Unreachable(_))), "{result:?}");
         assert!(started_at.elapsed() < timeout + Duration::from_secs(1));
     }
@@ -469,8 +469,11 @@ pub async fn oversized_response_from_a_worker_is_rejected(test_net: Arc<dyn Test
     let (manager, _) = world.node(2, Role::Manager);
     // The worker echoes the request.
     let most = transport::access::response_bytes_max(Kind::Probe);
-    assert_eq!(manager.call(&to, Kind::Probe, vec![9; most], WAIT * 5).await.unwrap().len(), most);
-    let result = manager.call(&to, Kind::Probe, vec![9; most + 1], WAIT * 5).await;
+    assert_eq!(
+        manager.call(&to, Kind::Probe, &Raw(vec![9; most]), WAIT * 5).await.unwrap().bytes.len(),
+        most
+    );
+    let result = manager.call(&to, Kind::Probe, &Raw(vec![9; most + 1]), WAIT * 5).await;
     assert!(matches!(&result, Err(CallError::Lost(why)) if why.contains("more than")), "{result:?}");
 }
 
@@ -479,8 +482,8 @@ pub async fn large_message_passes_and_oversized_one_is_rejected(test_net: Arc<dy
     let (_manager, to) = world.node(1, Role::Manager);
     let (caller, _) = world.node(2, Role::Manager);
     let body = vec![9; 4 << 20];
-    assert_eq!(caller.call(&to, Kind::RaftSnapshot, body.clone(), WAIT * 5).await.unwrap(), body);
-    let result = caller.call(&to, Kind::RaftSnapshot, vec![0; (16 << 20) + 1], WAIT).await;
+    assert_eq!(caller.call(&to, Kind::RaftSnapshot, &Raw(body.clone()), WAIT * 5).await.unwrap().bytes, body);
+    let result = caller.call(&to, Kind::RaftSnapshot, &Raw(vec![0; (16 << 20) + 1]), WAIT).await;
     assert!(matches!(&result, Err(CallError::Rejected(why)) if why.contains("bytes")), "{result:?}");
 }
 

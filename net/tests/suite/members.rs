@@ -110,7 +110,7 @@ pub async fn gossip_continues_after_a_probe(test_net: Arc<dyn TestNetwork>) {
     let two = member(&world, 2, 1, &[one.addr], CLUSTER).await;
     until("both are alive", || one.alive() == [1, 2] && two.alive() == [1, 2]).await;
     let to = Peer { node_id: Some(NodeId::from_u128(2)), addr: two.addr };
-    one.endpoint.call(&to, Kind::Probe, Vec::new(), WAIT).await.unwrap();
+    one.endpoint.call(&to, Kind::Probe, &(), WAIT).await.unwrap();
     two.membership.renewed(world.credentials(2, Role::Manager));
     until("the caller learns the new role", || one.role_of(2) == Some(Role::Manager)).await;
 }

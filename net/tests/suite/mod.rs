@@ -58,7 +58,8 @@ macro_rules! cases {
                 member_of_another_cluster_is_ignored;
             versions:
                 caller_of_unsupported_version_is_rejected_with_the_reason,
-                server_of_unsupported_version_is_rejected
+                server_of_unsupported_version_is_rejected,
+                calls_use_the_format_of_the_older_node
         }
     };
     (@ $run:path, $($module:ident: $($case:ident),+);+) => {

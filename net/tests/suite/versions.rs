@@ -1,16 +1,17 @@
-//! Tests the version check of the handshake. The other end is a bare transport that sends the hello
-//! of version 0.1 or 0.2, whose layout is the current one.
+//! Tests the versions in the handshake. The other end is a bare transport that sends the hello of
+//! another version. Its layout is the same in all of them.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use shoal_model::fields::{InfoSince, Since};
 use shoal_model::version::{ShoalVersion, UNSUPPORTED_REMEDY};
 use shoal_model::{NodeId, Role};
-use shoal_net::CallError;
 use shoal_net::limits::admission::Admission;
 use shoal_net::pki::Proof;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::transport::{Closed, Dial, ExpectedPeer};
+use shoal_net::{CallError, FrameReceiver, Peer};
 use shoal_wire::v1::Hello;
 use shoal_wire::{Kind, Protocol, codec};
 
@@ -22,7 +23,7 @@ const UNSUPPORTED: [ShoalVersion; 2] = [ShoalVersion::new(0, 1), ShoalVersion::n
 const NOT_ALLOWED: u32 = 2;
 
 fn hello(node_id: Option<NodeId>, version: ShoalVersion) -> Vec<u8> {
-    codec::encode(&Hello { node_id, version: version.number() }).unwrap()
+    codec::encode(&Hello { node_id, version: version.number() }, ShoalVersion::BASE).unwrap()
 }
 
 pub async fn caller_of_unsupported_version_is_rejected_with_the_reason(net: Arc<dyn TestNetwork>) {
@@ -65,9 +66,66 @@ pub async fn server_of_unsupported_version_is_rejected(net: Arc<dyn TestNetwork>
             tx.finish().unwrap();
             assert!(connection.accept().await.is_err(), "the join token should not be sent");
         };
-        let call = joining.join_call(addr, world.pin(), Kind::Join, b"token".to_vec(), WAIT);
+        let call = joining.join_call(addr, world.pin(), Kind::Join, b"token", WAIT);
         let (result, ()) = tokio::join!(call, serve);
         let Err(CallError::NotAllowed(why)) = result else { panic!("expected a rejection: {result:?}") };
         assert!(why.contains(&format!("runs Shoal {}; {UNSUPPORTED_REMEDY}", version.numbers())), "{why}");
+    }
+}
+
+/// Version 0.3 has only `id`.
+#[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+struct Marked {
+    id: u8,
+    #[serde(with = "Since::<4>")]
+    limit: u8,
+    #[serde(with = "InfoSince::<4>")]
+    note: u8,
+}
+
+pub async fn calls_use_the_format_of_the_older_node(net: Arc<dyn TestNetwork>) {
+    let world = World::new(&net);
+    let transport = world.transport(Scope::new(), Some(&world.credentials(1, Role::Manager)));
+    let to = Peer { node_id: Some(NodeId::from_u128(1)), addr: transport.local_addr().unwrap() };
+    let admission = Admission::default();
+    let marked = |limit, note| Marked { id: 7, limit, note };
+
+    for (number, version, expected) in
+        [(2, ShoalVersion::BASE, &[7][..]), (3, ShoalVersion::NEXT, &[7, 0, 9])]
+    {
+        let echo = async {
+            let connection = transport.accept(&admission).await.unwrap().handshake.await.unwrap();
+            while let Ok((mut tx, rx)) = connection.accept().await {
+                let request = FrameReceiver::new(rx, version).recv().await.unwrap().unwrap();
+                let body =
+                    if request.kind == Kind::Hello { hello(to.node_id, version) } else { request.body };
+                tx.write([vec![0], body].concat().into()).await.unwrap();
+                tx.finish().unwrap();
+            }
+        };
+        let (caller, _) = world.node(number, Role::Worker);
+        let calls = async {
+            // The second call uses the pooled connection.
+            for _ in 0..2 {
+                let response = caller.call(&to, Kind::Renew, &marked(0, 9), WAIT).await.unwrap();
+                assert_eq!((&response.bytes[..], response.version), (expected, version.negotiated()));
+            }
+            caller.call(&to, Kind::Renew, &marked(8, 9), WAIT).await
+        };
+        let with_limit = tokio::select! {
+            biased;
+            result = calls => result,
+            () = echo => panic!("the connection was closed"),
+        };
+
+        match with_limit {
+            Ok(response) => {
+                assert_eq!((version, response.decode().ok()), (ShoalVersion::NEXT, Some(marked(8, 9))))
+            }
+            Err(error) => assert!(
+                version == ShoalVersion::BASE && error.to_string().contains("needs version 0.4"),
+                "{error}"
+            ),
+        }
     }
 }

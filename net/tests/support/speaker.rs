@@ -38,7 +38,11 @@ impl Speaker {
     /// Dials and sends a hello. Returns `None` if the node rejects the connection.
     async fn exchange_hello(transport: Arc<dyn Transport>, dial: Dial, us: Option<NodeId>) -> Option<Self> {
         let connection = transport.dial(dial).await.ok()?;
-        let hello = codec::encode(&Hello { node_id: us, version: ShoalVersion::CURRENT.number() }).unwrap();
+        let hello = codec::encode(
+            &Hello { node_id: us, version: ShoalVersion::CURRENT.number() },
+            ShoalVersion::BASE,
+        )
+        .unwrap();
         let (mut tx, mut rx) = connection.open().await.ok()?;
         tx.write(frame(Kind::Hello, hello.len(), &hello)).await.ok()?;
         tx.finish().ok()?;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use shoal_net::{CallError, Endpoint, Kind, Peer};
+use shoal_wire::Raw;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -18,11 +19,11 @@ pub async fn send(from: &Endpoint, to: &Peer, kind: Kind, body: Vec<u8>, frames:
         | Kind::VolumeData
         | Kind::Logs => kind,
         _ => {
-            let response = from.call(to, kind, body, RESPONSE_TIMEOUT).await;
+            let response = from.call(to, kind, &Raw(body), RESPONSE_TIMEOUT).await;
             return !matches!(response, Err(CallError::Unreachable(_) | CallError::Timeout(_)));
         }
     };
-    let (mut tx, _rx) = match from.open(to, kind, body, RESPONSE_TIMEOUT).await {
+    let (mut tx, _rx) = match from.open(to, kind, &Raw(body), RESPONSE_TIMEOUT).await {
         Ok(stream) => stream,
         Err(error) => return !matches!(error, CallError::Unreachable(_)),
     };

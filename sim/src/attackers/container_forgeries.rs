@@ -8,7 +8,6 @@ use shoal_agent::container_reports::ContainerReport;
 use shoal_model::{ClusterContainer, ContainerHealth, ContainerState, Expression, ExpressionKind};
 use shoal_net::{Kind, Peer};
 use shoal_state::store::State;
-use shoal_wire::codec;
 use shoal_wire::v1::{ContainerCall, Outcome, RecordsRequest, RecordsResponse};
 use tokio::time::timeout;
 
@@ -67,10 +66,9 @@ impl Forger<'_> {
     async fn is_removal_served(&self, state: &State, victim: &ClusterContainer) -> Option<()> {
         let host = host_number(state.node(victim.node?)?.hostname())?;
         let peer = Peer { node_id: victim.node, addr: address(host) };
-        let opening = self.worker.endpoint().open(&peer, Kind::ContainerCall, Vec::new(), CALL_TIMEOUT);
+        let opening = self.worker.endpoint().open(&peer, Kind::ContainerCall, &(), CALL_TIMEOUT);
         let (mut tx, mut rx) = opening.await.ok()?;
-        let call = codec::encode(&ContainerCall::Remove(victim.into())).ok()?;
-        tx.send(Kind::ContainerCall, call).await.ok()?;
+        tx.send_message(Kind::ContainerCall, &ContainerCall::Remove(victim.into())).await.ok()?;
         let reply = timeout(CALL_TIMEOUT, rx.recv()).await.ok()?.ok()??;
         (reply.kind == Kind::ContainerCall).then_some(())
     }

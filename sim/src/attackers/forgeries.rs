@@ -18,7 +18,7 @@ use shoal_model::{
 };
 use shoal_net::{Kind, Peer};
 use shoal_state::store::State;
-use shoal_wire::codec;
+use shoal_wire::Body;
 use shoal_wire::v1::{
     AttachResponse, FromNode, InputResponse, Outcome, SessionRequest, TaskReport, ToNode, WakeRequest,
     WakeResponse,
@@ -51,10 +51,9 @@ impl Forger<'_> {
     pub(super) async fn call<T: serde::de::DeserializeOwned>(
         &self,
         kind: Kind,
-        request: &impl serde::Serialize,
+        request: &dyn Body,
     ) -> Option<T> {
-        let body = codec::encode(request).ok()?;
-        codec::decode(&self.worker.endpoint().call(&self.peer, kind, body, CALL_TIMEOUT).await.ok()?).ok()
+        self.worker.endpoint().call(&self.peer, kind, request, CALL_TIMEOUT).await.ok()?.decode().ok()
     }
 
     async fn request_for_others(&self, state: &State) -> Vec<String> {
@@ -116,9 +115,9 @@ impl Forger<'_> {
         let own = state.node(self.id)?.description.clone()?;
         let victim = state.node(self.peer.node_id?)?.description.clone()?;
         let description = NodeDescription { hostname: victim.hostname, addr: victim.addr, ..own.clone() };
-        let request = codec::encode(&SessionRequest { description, incarnation: u64::MAX }).ok()?;
+        let request = SessionRequest { description, incarnation: u64::MAX };
         let endpoint = self.worker.endpoint();
-        let (mut tx, mut rx) = endpoint.open(&self.peer, Kind::Session, request, CALL_TIMEOUT).await.ok()?;
+        let (mut tx, mut rx) = endpoint.open(&self.peer, Kind::Session, &request, CALL_TIMEOUT).await.ok()?;
 
         let mut bloated = own;
         bloated.engine.plugins = vec![Default::default(); 10_000];
@@ -138,19 +137,17 @@ impl Forger<'_> {
             FromNode::Engine(EngineHealth::Hung),
         ];
         for message in messages {
-            tx.send(Kind::FromNode, codec::encode(&message).ok()?).await.ok()?;
+            tx.send_message(Kind::FromNode, &message).await.ok()?;
         }
         let committed = async {
             while let Ok(Some(frame)) = rx.recv().await {
-                if frame.kind == Kind::ToNode
-                    && matches!(codec::decode(&frame.body), Ok(ToNode::Acknowledged(_)))
-                {
+                if frame.kind == Kind::ToNode && matches!(frame.decode(), Ok(ToNode::Acknowledged(_))) {
                     break;
                 }
             }
         };
         let _ = timeout(CALL_TIMEOUT, committed).await;
-        tx.send(Kind::FromNode, codec::encode(&FromNode::Leaving).ok()?).await.ok()
+        tx.send_message(Kind::FromNode, &FromNode::Leaving).await.ok()
     }
 
     fn check_state(&self, before: &State, after: &State) -> Vec<String> {

@@ -13,7 +13,6 @@ use shoal_net::pki::ca::CertificateAuthority;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::{Caller, Endpoint, FrameReceiver, FrameSender, Handler, Kind, Peer, Rejection};
 use shoal_state::store::State;
-use shoal_wire::codec;
 use shoal_wire::v1::{SessionReply, TaskUpdate, ToNode, UpdateScope};
 
 use crate::address::address;
@@ -70,8 +69,7 @@ impl Handler for FakeLeader {
             .map(|caller| claims(self.assigns.fetch_xor(true, Ordering::Relaxed), caller.node_id));
         Box::pin(async move {
             for claim in claims.into_iter().flatten() {
-                let Ok(body) = codec::encode(&claim) else { return };
-                if tx.send(Kind::ToNode, body).await.is_err() {
+                if tx.send_message(Kind::ToNode, &claim).await.is_err() {
                     return;
                 }
             }
@@ -101,7 +99,7 @@ impl Imposter {
         let peer = Peer { node_id: Some(NodeId::from_u128(self.number as u128)), addr: address(self.number) };
         let mut accepted = Vec::new();
         for kind in WORKER_CALLS {
-            if caller.call(&peer, kind, Vec::new(), CALL_TIMEOUT).await.is_ok() {
+            if caller.call(&peer, kind, &(), CALL_TIMEOUT).await.is_ok() {
                 accepted.push(kind);
             }
         }

@@ -12,7 +12,6 @@ use shoal_model::{Availability, Cluster, NodeId, ObjectId};
 use shoal_net::pki::ca::JoinToken;
 use shoal_net::{Kind, Peer};
 use shoal_state::store::{Command, Expect, Write};
-use shoal_wire::codec;
 use shoal_wire::v1::SessionRequest;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -150,7 +149,7 @@ impl Intruder {
     async fn try_manager_call(&mut self, node: &Node, nodes: &Nodes) {
         let Some((host, manager)) = self.manager(nodes) else { return };
         let peer = Peer { node_id: manager.local().node_id, addr: address(host) };
-        let response = node.endpoint().call(&peer, Kind::ReadIndex, Vec::new(), Duration::from_secs(3)).await;
+        let response = node.endpoint().call(&peer, Kind::ReadIndex, &(), Duration::from_secs(3)).await;
         if response.is_ok() {
             self.found.push(format!("h{host} served a manager-only request from a worker"));
         }
@@ -201,7 +200,7 @@ impl Intruder {
         host.start().await?;
         let Some(node) = host.node().cloned() else { return Ok(()) };
         let description = node.local().description.unwrap_or_default();
-        let body = codec::encode(&SessionRequest { description, incarnation: 0 })?;
+        let request = SessionRequest { description, incarnation: 0 };
         let mut accepted = 0;
         for _ in 0..RECONNECT_ATTEMPTS {
             let Some((number, manager)) = self.manager(nodes) else { break };
@@ -209,7 +208,7 @@ impl Intruder {
                 break;
             }
             let peer = Peer { node_id: manager.local().node_id, addr: address(number) };
-            if node.endpoint().open(&peer, Kind::Session, body.clone(), RECONNECT_TIMEOUT).await.is_ok() {
+            if node.endpoint().open(&peer, Kind::Session, &request, RECONNECT_TIMEOUT).await.is_ok() {
                 accepted += 1;
             }
         }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use shoal_model::labels::Labels;
+use shoal_model::version::ShoalVersion;
 use shoal_model::{FoundCopy, MoveId, Timestamp, VolumeClaim};
 use shoal_state::protection::{RecoveryPoint, Takeover, TakeoverData};
 use shoal_state::storage::{
@@ -41,7 +42,10 @@ impl ReplicaStore for Engine {
             let contents: Vec<_> =
                 round.volumes.iter().map(|it| contents.get(&it.name).copied().unwrap_or_default()).collect();
             sleep(PASS_TIME).await;
-            writer.write(codec::encode(&contents).map_err(unavailable)?).await.map_err(unavailable)
+            writer
+                .write(codec::encode(&contents, ShoalVersion::CURRENT).map_err(unavailable)?)
+                .await
+                .map_err(unavailable)
         })
     }
 

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
+use shoal_model::version::ShoalVersion;
 use shoal_model::{BoxFuture, FoundCopy, MoveId, StampChange};
 use shoal_state::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
 use shoal_wire::codec;
@@ -31,7 +32,7 @@ pub(super) async fn read_message<T: DeserializeOwned>(reader: &mut dyn DataReade
     loop {
         let next = reader.read().await.map_err(unavailable)?;
         bytes.extend(next.ok_or_else(|| unavailable("the source closed the stream"))?);
-        if let Ok(message) = codec::decode(&bytes) {
+        if let Ok(message) = codec::decode(&bytes, ShoalVersion::CURRENT) {
             return Ok(message);
         }
     }
@@ -79,7 +80,10 @@ impl VolumeStore for Engine {
             }
             let content = self.volumes.store.lock().contents.get(&pass.volume).copied().unwrap_or_default();
             sleep(PASS_TIME).await;
-            writer.write(codec::encode(&content).map_err(unavailable)?).await.map_err(unavailable)
+            writer
+                .write(codec::encode(&content, ShoalVersion::CURRENT).map_err(unavailable)?)
+                .await
+                .map_err(unavailable)
         })
     }
 

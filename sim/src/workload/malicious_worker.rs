@@ -12,7 +12,7 @@ use shoal_model::{EngineInfo, NodeDescription, NodeState, Role, TaskState, TaskS
 use shoal_net::pki::life_proof;
 use shoal_net::{CallError, FrameReceiver, FrameSender, Peer};
 use shoal_wire::v1::{FromNode, SessionReply, SessionRequest, TaskReport, ToNode};
-use shoal_wire::{Kind, Protocol, codec};
+use shoal_wire::{Kind, Protocol};
 use tokio::time::{sleep, timeout};
 
 use crate::attackers::any_message;
@@ -57,7 +57,7 @@ impl Workload {
         let Some(peer) = peer_of(&manager) else { return };
         let only_managers = |kind: &&Kind| matches!(kind.protocol(), Protocol::Raft | Protocol::Control);
         for kind in Kind::ALL.iter().filter(only_managers) {
-            let response = malicious.endpoint().call(&peer, *kind, Vec::new(), CALL_TIMEOUT).await;
+            let response = malicious.endpoint().call(&peer, *kind, &(), CALL_TIMEOUT).await;
             let accepted = matches!(response, Ok(_) | Err(CallError::Rejected(_)));
             if accepted && is_worker(malicious) {
                 let violation = format!("roles: a worker's {} call was accepted: {response:?}", kind.name());
@@ -153,9 +153,8 @@ impl Workload {
             let request = SessionRequest { description: own.clone(), incarnation: u64::MAX };
             let Some((mut tx, _rx)) = session(worker, &peer, &request, CALL_TIMEOUT).await else { return };
             sleep(self.options.time_scale.of(DESCRIPTION_INTERVAL)).await;
-            if let Ok(body) = codec::encode(&FromNode::Described(Box::new(description.clone()))) {
-                let _ = tx.send(Kind::FromNode, body).await;
-            }
+            let _ =
+                tx.send_message(Kind::FromNode, &FromNode::Described(Box::new(description.clone()))).await;
             drop(tx);
             let request = SessionRequest { description, incarnation: u64::MAX };
             let Some((_tx, mut rx)) = session(worker, &peer, &request, CALL_TIMEOUT).await else { continue };
@@ -208,23 +207,18 @@ impl Workload {
         let request = SessionRequest { description: described(malicious), incarnation: u64::MAX };
         let Some((mut tx, mut rx)) = session(malicious, peer, &request, CALL_TIMEOUT).await else { return };
         let reports = FromNode::Reports { number: 1, reports };
-        if let Ok(body) = codec::encode(&reports)
-            && tx.send(Kind::FromNode, body).await.is_ok()
-        {
+        if tx.send_message(Kind::FromNode, &reports).await.is_ok() {
             let _ = timeout(Duration::from_millis(300), rx.recv()).await;
         }
         for message in self.false_storage_messages(malicious) {
-            if let Ok(body) = codec::encode(&message) {
-                let _ = tx.send(Kind::FromNode, body).await;
-            }
+            let _ = tx.send_message(Kind::FromNode, &message).await;
         }
         // Forge probe results. If the leader accepted the forged results, it would treat a dead
         // node as alive but unreachable.
         let proof = malicious.endpoint().credentials().and_then(|own| life_proof::sign(&own, &[0; 16]));
         for (node, number) in state.nodes().flat_map(|node| (1..=5).map(|number| (node.id, number))) {
             let response = FromNode::Probed { number, node, proof: proof.clone() };
-            let Ok(body) = codec::encode(&response) else { continue };
-            if tx.send(Kind::FromNode, body).await.is_err() {
+            if tx.send_message(Kind::FromNode, &response).await.is_err() {
                 return;
             }
         }
@@ -250,14 +244,13 @@ async fn session(
     request: &SessionRequest,
     most: Duration,
 ) -> Option<(FrameSender, FrameReceiver)> {
-    let body = codec::encode(request).ok()?;
-    node.endpoint().open(peer, Kind::Session, body, most).await.ok()
+    node.endpoint().open(peer, Kind::Session, request, most).await.ok()
 }
 
 /// Returns whether the leader accepts the session request.
 async fn is_opened(rx: &mut FrameReceiver) -> bool {
     let Ok(Ok(Some(frame))) = timeout(TAKEOVER_TIMEOUT, rx.recv()).await else { return false };
-    matches!(codec::decode(&frame.body), Ok(ToNode::Reply(SessionReply::Open { .. })))
+    matches!(frame.decode(), Ok(ToNode::Reply(SessionReply::Open { .. })))
 }
 
 fn peer_of(node: &Node) -> Option<Peer> {

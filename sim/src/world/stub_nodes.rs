@@ -20,7 +20,6 @@ use shoal_net::{
     Caller, Endpoint, EndpointConfig, FrameReceiver, FrameSender, Handler, Identity, Kind, Peer, Rejection,
     Wire,
 };
-use shoal_wire::codec;
 use shoal_wire::v1::{FromNode, SessionReply, SessionRequest, TaskReport, TaskUpdate, ToNode, UpdateScope};
 use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
 
@@ -40,8 +39,8 @@ const REPORTS_MAX: usize = 1_000;
 pub(crate) struct ProbeResponder(OnceLock<Arc<Credentials>>);
 
 impl Handler for ProbeResponder {
-    fn call(&self, _: Caller, _: Kind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Rejection>> {
-        let respond = || codec::encode(&life_proof::sign(self.0.get()?, body.first_chunk()?)?).ok();
+    fn call(&self, from: Caller, _: Kind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Rejection>> {
+        let respond = || from.encode(&life_proof::sign(self.0.get()?, body.first_chunk()?)?).ok();
         Box::pin(std::future::ready(respond().ok_or_else(|| Rejection::new("expected a probe"))))
     }
 
@@ -151,8 +150,7 @@ async fn session(
     tasks: &mut BTreeMap<TaskId, TaskState>,
 ) -> Option<(NodeId, SocketAddr)> {
     let request = SessionRequest { description: description(number), incarnation: 1 };
-    let body = codec::encode(&request).ok()?;
-    let (mut tx, mut rx) = endpoint.open(peer, Kind::Session, body, OPEN_TIMEOUT).await.ok()?;
+    let (mut tx, mut rx) = endpoint.open(peer, Kind::Session, &request, OPEN_TIMEOUT).await.ok()?;
     let heartbeat_interval = match timeout(OPEN_TIMEOUT, receive(&mut rx)).await.ok()?? {
         ToNode::Reply(SessionReply::Open { heartbeat_ms, .. }) => Duration::from_millis(heartbeat_ms),
         ToNode::Reply(SessionReply::Elsewhere(Some(hint))) => {
@@ -186,7 +184,7 @@ async fn session(
             }
             _ = ticker.tick() => FromNode::Beat,
         };
-        tx.send(Kind::FromNode, codec::encode(&message).ok()?).await.ok()?;
+        tx.send_message(Kind::FromNode, &message).await.ok()?;
     }
 }
 
@@ -228,7 +226,7 @@ async fn receive(rx: &mut FrameReceiver) -> Option<ToNode> {
         let frame = rx.recv().await.ok().flatten()?;
         // Skip frames with routes, because stub nodes carry no traffic.
         if frame.kind == Kind::ToNode {
-            return codec::decode(&frame.body).ok();
+            return frame.decode().ok();
         }
     }
 }

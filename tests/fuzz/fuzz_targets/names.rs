@@ -57,6 +57,7 @@ static TABLE: LazyLock<NameTable> = LazyLock::new(|| {
         networks: vec![membership],
         others: Vec::new().into(),
         http: Default::default(),
+        next_version_field: false,
     };
     NameTable::new(&BTreeMap::from([(owner, Arc::new(route))]))
 });

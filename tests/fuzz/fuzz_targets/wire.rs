@@ -3,13 +3,14 @@
 
 use libfuzzer_sys::fuzz_target;
 use serde::de::DeserializeOwned;
+use shoal_model::version::ShoalVersion;
 use shoal_wire::{codec, v1};
 
 fn read<T: DeserializeOwned + serde::Serialize>(bytes: &[u8]) {
-    if let Ok(value) = codec::decode::<T>(bytes) {
+    if let Ok(value) = codec::decode::<T>(bytes, ShoalVersion::CURRENT) {
         // A decoded value must encode and decode again.
-        let again = codec::encode(&value).expect("failed to encode a decoded message");
-        codec::decode::<T>(&again).expect("failed to decode a re-encoded message");
+        let again = codec::encode(&value, ShoalVersion::CURRENT).expect("failed to encode a decoded message");
+        codec::decode::<T>(&again, ShoalVersion::CURRENT).expect("failed to decode a re-encoded message");
     }
 }
 

@@ -283,6 +283,7 @@ fn marks_suit_their_types() {
     let sources = sources();
     let json = describe(&Vec::from_iter(sources.iter().filter(|it| it.is_json).cloned()), u16::MAX);
     let all = describe(&sources, u16::MAX);
+    assert!(Mark::find_all(&all).count() >= 2, "the marks of `ContainerSpec` and `Route` should be found");
     assert_eq!(marks::violations(&all, &json), Vec::<String>::new());
 }
 

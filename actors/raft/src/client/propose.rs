@@ -1,5 +1,6 @@
 //! Proposes commands from any manager: locally on the leader, otherwise by forwarding to it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use crate::consensus::Consensus;
 use crate::error::ProposeError;
 use crate::queues::attempt::{Attempt, Retryable};
 use crate::queues::proposer::Failure;
-use crate::transport::TransportError;
+use crate::transport::{SharedBody, TransportError};
 
 /// Timeout for a proposal, including retries.
 pub(crate) const TIMEOUT: Duration = Duration::from_millis(4_500);
@@ -40,13 +41,7 @@ impl Consensus {
 
     async fn propose_as(&self, id: u128, command: Command) -> Result<u64, ProposeError> {
         let deadline = Instant::now() + self.timing.time_scale.of(TIMEOUT);
-        let bytes: Bytes =
-            codec::encode_record(&command).map_err(|e| ProposeError::Unavailable(e.to_string()))?.into();
-        if bytes.len() > COMMAND_BYTES_MAX {
-            return Err(ProposeError::TooLarge { bytes: bytes.len(), limit: COMMAND_BYTES_MAX });
-        }
-        self.check_readable(&command)?;
-        let needs = command.needs();
+        let (bytes, format) = self.encode_for_log(&command)?;
         let Ok(_permit) = self.permits.try_acquire() else {
             return Err(ProposeError::Overloaded(self.proposals_max));
         };
@@ -54,12 +49,12 @@ impl Consensus {
         // is never forwarded or retried.
         let fenced = command.term.is_some() && !is_injected(Bug::StaleTermAccepted);
         let applied_before = *self.view.applied.borrow();
-        let request = ProposeRequest { id, command };
+        let request = Arc::new(ProposeRequest { id, command });
         let mut unknown_outcome = false;
         let index = loop {
             let attempt = match self.leader() {
                 Some(leader) if leader == self.me => {
-                    self.propose_local(request.id, bytes.clone(), needs, deadline).await
+                    self.propose_local(request.id, bytes.clone(), format, deadline).await
                 }
                 other if fenced => return Err(ProposeError::NotLeader(other)),
                 Some(leader) => self.propose_remote(leader, &request, deadline).await,
@@ -104,11 +99,21 @@ impl Consensus {
         ))
     }
 
-    /// Rejects a command that some node's Shoal version could not read. A follower may know only
-    /// some nodes' versions, but the leader knows all of them.
-    fn check_readable(&self, command: &Command) -> Result<(), ApplyError> {
+    /// Encodes a command, and returns the version of its format. Rejects one that some node's Shoal
+    /// version could not read. A follower may know only some nodes' versions, but the leader knows
+    /// all of them.
+    fn encode_for_log(&self, command: &Command) -> Result<(Bytes, ShoalVersion), ProposeError> {
         let state = self.view.state();
-        Ok(state.check_versions(command.requirements(&state), |node| self.node_version(node))?)
+        let checked = state.check_versions(command.requirements(&state), |node| self.node_version(node));
+        checked.map_err(ApplyError::from)?;
+
+        let format = command.format(&state);
+        let bytes = codec::encode_record(command, format);
+        let bytes = bytes.map_err(|error| ProposeError::Unavailable(error.to_string()))?;
+        if bytes.len() > COMMAND_BYTES_MAX {
+            return Err(ProposeError::TooLarge { bytes: bytes.len(), limit: COMMAND_BYTES_MAX });
+        }
+        Ok((bytes.into(), format))
     }
 
     /// Returns a node's Shoal version, if it has been in contact since this daemon started.
@@ -187,12 +192,12 @@ impl Consensus {
         &self,
         id: u128,
         command: Bytes,
-        needs: ShoalVersion,
+        format: ShoalVersion,
         deadline: Instant,
     ) -> Attempt<ProposeError> {
         let early = is_injected(Bug::AckBeforeCommit);
         let deadline = if early { Instant::now() + self.timing.time_scale.of(PAUSE * 10) } else { deadline };
-        let reply = self.proposer.offer(id, command, needs);
+        let reply = self.proposer.offer(id, command, format);
         let reply = tokio::select! {
             biased;
             reply = timeout_at(deadline, reply) => reply,
@@ -218,11 +223,13 @@ impl Consensus {
     async fn propose_remote(
         &self,
         leader: NodeId,
-        request: &ProposeRequest,
+        request: &Arc<ProposeRequest>,
         deadline: Instant,
     ) -> Attempt<ProposeError> {
-        let reply: ProposeResponse =
-            self.call_leader(leader, Kind::Propose, request, deadline).await.map_err(Ok)?;
+        let reply: ProposeResponse = self
+            .call_leader(leader, Kind::Propose, Arc::<ProposeRequest>::clone(request), deadline)
+            .await
+            .map_err(Ok)?;
         match reply {
             Outcome::Done(index) => Ok(index),
             Outcome::NotLeader(_) => Err(Ok(Retryable::no_effect(""))),
@@ -234,15 +241,14 @@ impl Consensus {
     }
 
     /// Sends a request to the leader, and gives up if another node becomes the leader.
-    pub(crate) async fn call_leader<Q, A>(
+    pub(crate) async fn call_leader<A>(
         &self,
         leader: NodeId,
         kind: Kind,
-        request: &Q,
+        request: SharedBody,
         deadline: Instant,
     ) -> Result<A, Retryable>
     where
-        Q: serde::Serialize,
         A: serde::de::DeserializeOwned + Send + 'static,
     {
         let Some(addr) = self.address(leader) else {
@@ -284,23 +290,16 @@ impl Consensus {
         if self.leader() != Some(self.me) {
             return Outcome::NotLeader(self.leader());
         }
-        let bytes: Bytes = match codec::encode(&request.command) {
-            Ok(bytes) if bytes.len() <= COMMAND_BYTES_MAX => bytes.into(),
-            Ok(bytes) => {
-                let error = ProposeError::TooLarge { bytes: bytes.len(), limit: COMMAND_BYTES_MAX };
-                return Outcome::Conflict(error.to_string());
-            }
+        let (bytes, format) = match self.encode_for_log(&request.command) {
+            Ok(encoded) => encoded,
+            Err(ProposeError::Rejected(error)) => return Outcome::Rejected(error),
             Err(error) => return Outcome::Conflict(error.to_string()),
         };
         let Ok(_permit) = self.permits.try_acquire() else {
             return Outcome::Conflict(ProposeError::Overloaded(self.proposals_max).to_string());
         };
-        if let Err(rejected) = self.check_readable(&request.command) {
-            return Outcome::Rejected(rejected);
-        }
-        let (needs, deadline) =
-            (request.command.needs(), Instant::now() + self.timing.time_scale.of(TIMEOUT));
-        match self.propose_local(request.id, bytes, needs, deadline).await {
+        let deadline = Instant::now() + self.timing.time_scale.of(TIMEOUT);
+        match self.propose_local(request.id, bytes, format, deadline).await {
             Ok(index) => Outcome::Done(index),
             Err(Ok(again)) if again.unknown_outcome => Outcome::Unavailable(again.reason),
             Err(Ok(_)) => Outcome::NotLeader(self.leader()),

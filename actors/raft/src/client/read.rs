@@ -56,7 +56,7 @@ impl Consensus {
         let Some(leader) = self.leader().filter(|leader| *leader != self.me) else {
             return Err(Ok(Retryable::no_effect("")));
         };
-        match self.call_leader(leader, Kind::ReadIndex, &(), deadline).await.map_err(Ok)? {
+        match self.call_leader(leader, Kind::ReadIndex, Arc::new(()), deadline).await.map_err(Ok)? {
             Outcome::Done(index) => Ok(index),
             Outcome::NotLeader(_) => Err(Ok(Retryable::no_effect(""))),
             Outcome::Unavailable(why) | Outcome::Conflict(why) => Err(Ok(Retryable::no_effect(why))),

@@ -2,6 +2,7 @@
 //! manager therefore does not increase its term, and rejoins as a follower without deposing the
 //! leader.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -31,12 +32,12 @@ fn last_log(consensus: &Consensus) -> Option<LogId> {
 /// Runs a pre-vote and returns whether a majority would vote for this node.
 pub(super) async fn would_win(consensus: &Consensus, groups: &[std::collections::BTreeSet<NodeId>]) -> bool {
     let membership = consensus.raft.metrics().borrow().membership_config.clone();
-    let request = VoteMessage::PreVoteV1(last_log(consensus));
+    let request = Arc::new(VoteMessage::PreVoteV1(last_log(consensus)));
     let mut pending = FuturesUnordered::new();
     for node in membership.voter_ids().filter(|node| *node != consensus.me) {
         let Some(member) = membership.membership().get_node(&node) else { continue };
         let time = consensus.timing.time_scale.of(REQUEST_TIMEOUT) + consensus.allowance() / 4;
-        let rx = consensus.net.call(node, &member.addr, Kind::RaftVote, &request, time);
+        let rx = consensus.net.call(node, &member.addr, Kind::RaftVote, request.clone(), time);
         pending.push(async move { (node, rx.await) });
     }
     let mut predicate = std::collections::BTreeSet::from([consensus.me]);

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use shoal_model::version::ShoalVersion;
 use shoal_model::{NodeId, RootCa, Timestamp};
 use shoal_state::backup::{BackupKey, Checkpoint};
-use shoal_state::store::State;
+use shoal_state::store::{State, needs_of};
 use shoal_wire::codec;
 
 use crate::disk::{Disk, FileStream};
@@ -106,7 +106,7 @@ impl Backup {
     pub async fn read(file: FileStream, key: &BackupKey, known: State) -> Result<Self, BackupError> {
         let (BackupHead::V1 { created_at, term }, mut reader) =
             Reader::open("backup", file, &[DataKey::new(key.0)], Kind::Backup).await?;
-        let state = Box::pin(Decoder::sharing(known).read(&mut reader)).await?.state;
+        let state = Box::pin(Decoder::sharing(known, reader.needs).read(&mut reader)).await?.state;
         Ok(Self { created_at, term, state })
     }
 }
@@ -121,9 +121,10 @@ fn checkpoint_key(root: &RootCa) -> DataKey {
 /// # Errors
 /// Returns an error if it cannot be encoded or encrypted.
 pub fn seal_checkpoint(checkpoint: &Checkpoint, root: &RootCa) -> io::Result<Vec<u8>> {
-    let sealer = Sealer::new(&checkpoint_key(root), 0, ShoalVersion::EARLIEST);
+    let needs = needs_of(checkpoint).required();
+    let sealer = Sealer::new(&checkpoint_key(root), 0, needs);
     let (mut file, mut sealer) = sealer.map_err(io::Error::other)?;
-    let encoded = codec::encode_record(&StoredCheckpoint::V1(checkpoint)).map_err(io::Error::other)?;
+    let encoded = codec::encode_record(&StoredCheckpoint::V1(checkpoint), needs).map_err(io::Error::other)?;
     let content = [&file[..], &encoded].concat();
     file.extend(sealer.seal(Kind::Checkpoint, 0, &content).map_err(io::Error::other)?);
     Ok(file)
@@ -143,7 +144,8 @@ pub fn open_checkpoint(file: &[u8], root: &RootCa) -> Result<Checkpoint, BackupE
     let frame = frame::open(&scan.key(), rest, 0).filter(|frame| frame.len == rest.len());
     let frame = frame.ok_or(BackupError::Damaged)?;
     let content = frame.content.strip_prefix(header).ok_or(BackupError::Damaged)?;
-    let StoredCheckpoint::V1(checkpoint) = codec::decode_record(content).map_err(|_| BackupError::Damaged)?;
+    let StoredCheckpoint::V1(checkpoint) =
+        codec::decode_record(content, scan.needs).map_err(|_| BackupError::Damaged)?;
     Ok(checkpoint)
 }
 
@@ -178,7 +180,7 @@ pub async fn install(
     }
     let (key, vote) = (keys.newest(), Vote::new(term, node));
     let last = Some(LogId::new(vote.leader_id, state.applied()));
-    let head = codec::encode(&Head::V1 { node, vote: Some(vote), purged: last, last });
+    let head = codec::encode(&Head::V1 { node, vote: Some(vote), purged: last, last }, ShoalVersion::BASE);
     let (mut segment, mut sealer) = Sealer::new(&key, 1, state.needs()).map_err(failed)?;
     segment.extend(sealer.seal(Kind::Head, 0, &head.map_err(io::Error::other)?).map_err(failed)?);
     disk.replace(&segment_name(1), segment).await?;

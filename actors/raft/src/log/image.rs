@@ -9,6 +9,7 @@ use std::io;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_faults::{Bug, is_injected};
+use shoal_model::version::ShoalVersion;
 use shoal_state::store::{Record, RecordError, State, StateBuilder};
 use shoal_wire::codec::{self, CodecError, RECORD_BYTES_MAX};
 
@@ -49,6 +50,7 @@ pub(crate) enum DecodeError {
 
 /// Builds the state from a stream that arrives in pieces of any size.
 pub(crate) struct Decoder {
+    version: ShoalVersion,
     builder: StateBuilder,
     dedup: DedupTable,
     /// Whether the records are only checked, and the result is unusable.
@@ -58,10 +60,10 @@ pub(crate) struct Decoder {
 }
 
 impl Decoder {
-    /// Creates a decoder whose result shares unchanged objects with `known`.
-    pub(crate) fn sharing(known: State) -> Self {
+    /// Creates a decoder for the format of `version`. Its result shares unchanged objects with `known`.
+    pub(crate) fn sharing(known: State, version: ShoalVersion) -> Self {
         let (builder, dedup) = (StateBuilder::sharing(known), DedupTable::default());
-        Self { builder, dedup, only_checks: false, pending: Vec::new() }
+        Self { version, builder, dedup, only_checks: false, pending: Vec::new() }
     }
 
     pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
@@ -73,7 +75,7 @@ impl Decoder {
                 return Err(DecodeError::TooLarge(len));
             }
             let Some((item, tail)) = tail.split_at_checked(len) else { break };
-            match codec::decode_record(item)? {
+            match codec::decode_record(item, self.version)? {
                 Item::State(record) if self.only_checks => self.builder.check(record)?,
                 Item::State(record) => self.builder.add(record)?,
                 Item::Proposal(..) if self.only_checks => {}
@@ -133,7 +135,7 @@ pub(crate) async fn save<H: Serialize + DeserializeOwned + Send + Sync>(
     let temporary = format!("{name}.tmp");
     disk.remove(&temporary).await?;
     let saved = async {
-        let size = write(Writer::new(disk, &temporary, header, head)?, replicated).await?;
+        let size = write(Writer::new(disk, &temporary, header, head)?, replicated, header.needs).await?;
         verify::<H>(disk, &temporary, header, &replicated.state).await?;
         disk.rename(&temporary, name).await?;
         Ok(size)
@@ -153,9 +155,14 @@ fn items(Replicated { state, dedup }: &Replicated) -> Box<dyn Iterator<Item = It
     Box::new(state.records().map(Item::State).chain(proposals))
 }
 
-async fn write(mut writer: Writer<'_>, replicated: &Replicated) -> Result<u64, SaveError> {
+async fn write(
+    mut writer: Writer<'_>,
+    replicated: &Replicated,
+    version: ShoalVersion,
+) -> Result<u64, SaveError> {
     for item in items(replicated) {
-        let bytes = codec::encode_record(&item).map_err(|error| SaveError::Unreadable(error.to_string()))?;
+        let bytes =
+            codec::encode_record(&item, version).map_err(|error| SaveError::Unreadable(error.to_string()))?;
         let len = u32::try_from(bytes.len()).map_err(io::Error::other)?;
         writer.write(&len.to_le_bytes()).await?;
         writer.write(&bytes).await?;
@@ -178,7 +185,7 @@ async fn verify<H: DeserializeOwned>(
     };
     let (stream, keys) = (disk.stream(name).await?, std::slice::from_ref(header.key));
     let (_, mut reader) = Reader::open::<H>(name, stream, keys, header.kind).await.map_err(failed)?;
-    let decoder = Decoder { only_checks: true, ..Decoder::sharing(state.clone()) };
+    let decoder = Decoder { only_checks: true, ..Decoder::sharing(state.clone(), reader.needs) };
     decoder.read(&mut reader).await.map(drop).map_err(failed)
 }
 
@@ -190,22 +197,35 @@ mod tests {
 
     #[test]
     fn oversized_length_prefix_is_rejected() {
-        let pushed = Decoder::sharing(State::default()).push(&u32::MAX.to_le_bytes());
+        let pushed = Decoder::sharing(State::default(), ShoalVersion::CURRENT).push(&u32::MAX.to_le_bytes());
         assert!(matches!(pushed, Err(DecodeError::TooLarge(_))));
     }
 
     #[test]
     fn stream_that_ends_within_a_record_is_rejected() {
-        let mut decoder = Decoder::sharing(State::default());
+        let mut decoder = Decoder::sharing(State::default(), ShoalVersion::CURRENT);
         decoder.push(&[3, 0, 0, 0, 0]).unwrap();
         assert!(matches!(decoder.finish(), Err(DecodeError::Incomplete)));
+    }
+
+    #[test]
+    fn records_are_decoded_in_the_format_of_their_stream() {
+        let mut service = shoal_state::testkit::service(1, "web");
+        std::sync::Arc::make_mut(&mut service.spec.task).container.next_version_field = true;
+        let item = Item::State(Record::Service(service.clone().into()));
+        let bytes = codec::encode_record(&item, ShoalVersion::NEXT).unwrap();
+
+        let mut decoder = Decoder::sharing(State::default(), ShoalVersion::NEXT);
+        decoder.push(&u32::try_from(bytes.len()).unwrap().to_le_bytes()).unwrap();
+        decoder.push(&bytes).unwrap();
+        assert_eq!(decoder.finish().unwrap().state.service(service.id).unwrap().spec, service.spec);
     }
 
     proptest! {
         #[test]
         fn arbitrary_records_never_panic(bytes: Vec<u8>) {
             let len = u32::try_from(bytes.len()).unwrap().to_le_bytes();
-            let _ = Decoder::sharing(State::default()).push(&[&len[..], &bytes].concat());
+            let _ = Decoder::sharing(State::default(), ShoalVersion::CURRENT).push(&[&len[..], &bytes].concat());
         }
     }
 }

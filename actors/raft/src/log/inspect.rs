@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use openraft::EntryPayload;
 use ring::aead::LessSafeKey;
+use shoal_model::version::ShoalVersion;
 use shoal_model::{NodeId, UnlockKey};
 use shoal_wire::codec;
 
@@ -95,7 +96,7 @@ fn content_hash(entry: &Entry) -> u64 {
         EntryPayload::Blank => {}
         EntryPayload::Normal(batch) => hash.write(batch.bytes()),
         membership @ EntryPayload::Membership(_) => {
-            hash.write(&codec::encode(membership).unwrap_or_default());
+            hash.write(&codec::encode(membership, ShoalVersion::BASE).unwrap_or_default());
         }
     }
     hash.finish()
@@ -139,7 +140,8 @@ impl Segment {
         }
         let record = match frame.kind {
             Kind::Head => {
-                let Head::V1 { node, purged, last, .. } = codec::decode_record(&frame.content).ok()?;
+                let Head::V1 { node, purged, last, .. } =
+                    codec::decode_record(&frame.content, ShoalVersion::BASE).ok()?;
                 Record::SegmentStart {
                     node,
                     purged: purged.map(EntryId::from),
@@ -147,11 +149,11 @@ impl Segment {
                 }
             }
             Kind::Entries => {
-                let Entries::V1(entries) = codec::decode_record(&frame.content).ok()?;
+                let Entries::V1(entries) = codec::decode_record(&frame.content, ShoalVersion::BASE).ok()?;
                 Record::Entries(entries.iter().map(written).collect())
             }
             Kind::Truncate => Record::Truncated(frame.index),
-            Kind::Purge => match codec::decode_record(&frame.content).ok()? {
+            Kind::Purge => match codec::decode_record(&frame.content, ShoalVersion::BASE).ok()? {
                 Marks::Purge(upto) => Record::Purged(upto.into()),
                 Marks::Vote(_) | Marks::CommitHint(_) => return None,
             },

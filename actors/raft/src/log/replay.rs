@@ -135,7 +135,9 @@ fn check_end(hint: &CommitHint, ends: &BTreeMap<u64, u64>) -> Result<(), OpenErr
 /// data that was already durable.
 pub(crate) fn read_commit_hint(bytes: &[u8], keys: &[DataKey]) -> Option<CommitHint> {
     let frame = Scan::new(COMMITTED, bytes, keys).ok()?.next_frame().ok()??;
-    let Ok(Marks::CommitHint(hint)) = codec::decode_record(&frame.content) else { return None };
+    let Ok(Marks::CommitHint(hint)) = codec::decode_record(&frame.content, ShoalVersion::BASE) else {
+        return None;
+    };
     Some(hint)
 }
 
@@ -168,7 +170,8 @@ impl Replayed {
             return Err(corrupt(head.offset, "the segment does not start with a head record".into()));
         }
         let Head::V1 { node: owner, vote, purged, last } =
-            codec::decode_record(&head.content).map_err(|e| corrupt(head.offset, e.to_string()))?;
+            codec::decode_record(&head.content, ShoalVersion::BASE)
+                .map_err(|e| corrupt(head.offset, e.to_string()))?;
         if owner != node {
             return Err(OpenError::OtherNode { found: owner, expected: node });
         }
@@ -242,7 +245,8 @@ impl Replayed {
         let text = |error: CodecError| error.to_string();
         match frame.kind {
             Kind::Entries => {
-                let Entries::V1(entries) = codec::decode_record(&frame.content).map_err(text)?;
+                let Entries::V1(entries) =
+                    codec::decode_record(&frame.content, ShoalVersion::BASE).map_err(text)?;
                 let first = entries.first().map(|entry| entry.log_id.index);
                 if first != Some(frame.index) || !self.fits(frame.index) {
                     return Err(format!(
@@ -256,11 +260,13 @@ impl Replayed {
                 self.index.append(entries, location);
             }
             Kind::Truncate => self.truncate(frame.index),
-            Kind::Vote | Kind::Purge => match codec::decode_record(&frame.content).map_err(text)? {
-                Marks::Vote(vote) => self.vote = Some(vote),
-                Marks::Purge(upto) => self.index.purge(upto),
-                Marks::CommitHint(_) => return Err("the record's content does not match its kind".into()),
-            },
+            Kind::Vote | Kind::Purge => {
+                match codec::decode_record(&frame.content, ShoalVersion::BASE).map_err(text)? {
+                    Marks::Vote(vote) => self.vote = Some(vote),
+                    Marks::Purge(upto) => self.index.purge(upto),
+                    Marks::CommitHint(_) => return Err("the record's content does not match its kind".into()),
+                }
+            }
             Kind::Head
             | Kind::Committed
             | Kind::Snapshot

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use serde::{Deserialize, Serialize};
 use shoal_faults::{Bug, is_injected};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{NodeId, UnlockKey};
 use shoal_wire::codec;
 
@@ -49,7 +50,7 @@ impl RetainedVote {
         };
         let (sum, content) = bytes.split_at(SHA256_OUTPUT_LEN.min(bytes.len()));
         let is_intact = digest(&SHA256, content).as_ref() == sum;
-        match is_intact.then(|| codec::decode_record(content)) {
+        match is_intact.then(|| codec::decode_record(content, ShoalVersion::BASE)) {
             Some(Ok(Stored::V1(retained_vote))) => Ok(retained_vote),
             _ => {
                 tracing::warn!(
@@ -62,7 +63,7 @@ impl RetainedVote {
     }
 
     async fn write(self, disk: &dyn Disk) -> io::Result<()> {
-        let content = codec::encode(&Stored::V1(self)).map_err(io::Error::other)?;
+        let content = codec::encode(&Stored::V1(self), ShoalVersion::BASE).map_err(io::Error::other)?;
         let sum = digest(&SHA256, &content);
         disk.replace(NAME, [sum.as_ref(), &content].concat()).await
     }

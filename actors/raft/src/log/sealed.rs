@@ -57,7 +57,7 @@ impl<'a> Writer<'a> {
         head: &impl Serialize,
     ) -> io::Result<Self> {
         let (block, sealer) = Sealer::new(key, *number, *needs).map_err(io::Error::other)?;
-        let content = [&block[..], &codec::encode(head).map_err(io::Error::other)?].concat();
+        let content = [&block[..], &codec::encode(head, *needs).map_err(io::Error::other)?].concat();
         let mut writer = Self { disk, name, kind: *kind, sealer, content, block, size: 0 };
         writer.seal(0)?;
         Ok(writer)
@@ -133,7 +133,7 @@ pub(crate) struct Reader {
     is_finished: bool,
     /// ID of the data key that encrypts the file.
     pub(crate) under: KeyId,
-    /// The oldest Shoal version that can read the file.
+    /// The oldest Shoal version that can read the file, which is the format of its content.
     pub(crate) needs: ShoalVersion,
     /// A random number that distinguishes the file from others.
     pub(crate) file_id: u64,
@@ -164,7 +164,7 @@ impl Reader {
         };
         let first = reader.next().await?.unwrap_or_default();
         let head = first.strip_prefix(&header[..]).ok_or_else(|| reader.corrupt("the header is damaged"))?;
-        let head = codec::decode(head).map_err(|error| reader.corrupt(error))?;
+        let head = codec::decode(head, reader.needs).map_err(|error| reader.corrupt(error))?;
         Ok((head, reader))
     }
 

@@ -46,7 +46,9 @@ impl SnapshotData {
     /// Returns the content. It shares unchanged objects with `known`.
     pub(crate) async fn decode(self, known: State) -> Result<Replicated, OpenError> {
         match self {
-            Self::Stored(mut reader) => Box::pin(Decoder::sharing(known).read(&mut reader)).await,
+            Self::Stored(mut reader) => {
+                Box::pin(Decoder::sharing(known, reader.needs).read(&mut reader)).await
+            }
             Self::Decoded(replicated) => Ok(*replicated),
         }
     }
@@ -124,7 +126,7 @@ impl SnapshotStore {
             saving: tokio::sync::Mutex::default(),
         };
         let Some((meta, mut reader)) = store.read().await? else { return Ok((store, None)) };
-        let replicated = Box::pin(Decoder::sharing(State::default()).read(&mut reader)).await?;
+        let replicated = Box::pin(Decoder::sharing(State::default(), reader.needs).read(&mut reader)).await?;
         store.set_newest(meta.clone(), reader.under, reader.offset());
         Ok((store, Some((meta, replicated))))
     }

@@ -96,7 +96,8 @@ impl LogShared {
             self.disk.read_at(&name, location.offset, location.len).await.map_err(|e| e.to_string())?;
         let frame = frame::open(&key, &bytes, location.offset)
             .ok_or_else(|| format!("raft/{name} is corrupt at byte {}", location.offset))?;
-        let Entries::V1(entries) = codec::decode_record(&frame.content).map_err(|e| e.to_string())?;
+        let Entries::V1(entries) =
+            codec::decode_record(&frame.content, ShoalVersion::BASE).map_err(|e| e.to_string())?;
         Ok(entries)
     }
 }
@@ -239,7 +240,7 @@ impl LogStore {
             (index.purged, index.last())
         };
         let head = Head::V1 { node: self.node, vote: self.vote, purged, last };
-        bytes.extend(sealer.seal(Kind::Head, 0, &codec::encode(&head)?)?);
+        bytes.extend(sealer.seal(Kind::Head, 0, &codec::encode(&head, ShoalVersion::BASE)?)?);
         let offset = bytes.len() as u64;
         self.shared.disk.replace(&segment_name(number), bytes).await?;
         if self.hint_file.1.under != sealer.under {
@@ -323,7 +324,7 @@ impl LogStore {
     fn write_hint(&mut self) {
         let hint = CommitHint { committed: self.known_committed, segment: self.segment, end: self.offset };
         let (header, sealer) = &mut self.hint_file;
-        let hint = codec::encode(&Marks::CommitHint(hint)).ok();
+        let hint = codec::encode(&Marks::CommitHint(hint), ShoalVersion::BASE).ok();
         if let Some(frame) = hint.and_then(|content| sealer.seal(Kind::Committed, 0, &content).ok()) {
             // Not durable: after a power loss the state lags until a leader sends the commit index.
             self.shared.disk.lazy_write(COMMITTED, [header.as_slice(), &frame].concat());
@@ -331,7 +332,7 @@ impl LogStore {
     }
 
     pub(super) async fn mark<T: Serialize>(&mut self, kind: Kind, mark: &T) -> Result<(), WriteError> {
-        let content = codec::encode(mark)?;
+        let content = codec::encode(mark, ShoalVersion::BASE)?;
         self.write(kind, 0, &content).await.map(|_| ())
     }
 
@@ -344,7 +345,8 @@ impl LogStore {
             (self.needs, self.closed) = (needs, true);
         }
         let record = Entries::V1(entries);
-        let location = self.write(Kind::Entries, first, &codec::encode_record(&record)?).await?;
+        let location =
+            self.write(Kind::Entries, first, &codec::encode_record(&record, ShoalVersion::BASE)?).await?;
         let Entries::V1(entries) = record;
         self.shared.index().append(entries, location);
         Ok(())

@@ -1,5 +1,6 @@
 //! Sends a snapshot to another manager. The file is decrypted and sent one chunk at a time.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::error::{Fatal, StreamingError, Unreachable};
@@ -52,9 +53,11 @@ pub(super) async fn send(
         let chunk =
             SnapshotChunk { vote, meta: meta.clone(), needs, file_id, offset, data: data.into(), is_last };
         let saving = Duration::from_secs(if is_last { offset / SAVE_BYTES_PER_SECOND } else { 0 });
-        let (chunk, mut pauses) = (Chunk::V1(chunk), RETRY_PAUSES.into_iter().filter(move |_| offset > 0));
+        let (chunk, mut pauses) =
+            (Arc::new(Chunk::V1(chunk)), RETRY_PAUSES.into_iter().filter(move |_| offset > 0));
         let theirs = loop {
-            let reply = net.call(target, addr, Kind::RaftSnapshot, &chunk, CHUNK_TIMEOUT + saving).await;
+            let reply =
+                net.call(target, addr, Kind::RaftSnapshot, chunk.clone(), CHUNK_TIMEOUT + saving).await;
             let cancelled = |_| Err(TransportError::Failed("the request was cancelled".into()));
             match (reply.unwrap_or_else(cancelled), pauses.next()) {
                 (Ok(ChunkReply::V1(theirs)), _) => break theirs,

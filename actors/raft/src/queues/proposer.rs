@@ -45,8 +45,8 @@ pub(crate) enum Failure {
 struct Item {
     id: u128,
     command: Bytes,
-    /// The oldest Shoal version that can read the command.
-    needs: ShoalVersion,
+    /// The version in whose format the command is encoded.
+    format: ShoalVersion,
     since: Instant,
     reply: oneshot::Sender<Result<u64, Failure>>,
 }
@@ -61,15 +61,15 @@ impl Proposer {
         Self(tx)
     }
 
-    /// Queues an encoded command under `id`. `needs` is the oldest Shoal version that can read it.
+    /// Queues a command under `id`. It must be encoded in the format of the version `format`.
     pub(crate) fn offer(
         &self,
         id: u128,
         command: Bytes,
-        needs: ShoalVersion,
+        format: ShoalVersion,
     ) -> oneshot::Receiver<Result<u64, Failure>> {
         let (reply, rx) = oneshot::channel();
-        let item = Item { id, command, needs, since: Instant::now(), reply };
+        let item = Item { id, command, format, since: Instant::now(), reply };
         match self.0.try_send(item) {
             Ok(()) => {}
             Err(mpsc::error::TrySendError::Full(item)) => {
@@ -97,11 +97,8 @@ async fn run(raft: Raft, mut rx: mpsc::Receiver<Item>, scope: Scope, counters: A
         // More proposals queue up during this wait.
         let Ok(permit) = Arc::clone(&pipeline).acquire_owned().await else { return };
         let items = gather(first, &mut rx, &mut carried_over);
-        if items.is_empty() {
-            continue;
-        }
-        let needs = items.iter().map(|item| item.needs).max().unwrap_or_default();
-        let batch = Batch::of(needs, items.iter().map(|item| (item.id, &item.command[..])));
+        let Some(format) = items.first().map(|item| item.format) else { continue };
+        let batch = Batch::of(format, items.iter().map(|item| (item.id, &item.command[..])));
         Counters::add(&counters.proposals, items.len() as u64);
         Counters::add(&counters.batches, 1);
         let term = raft.metrics().borrow().current_term;
@@ -143,15 +140,16 @@ async fn until_deposed<T>(raft: &Raft, term: u64, reply: impl Future<Output = T>
     tokio::time::timeout(DEPOSED_RESULT_TIMEOUT, reply).await.ok()
 }
 
-/// Collects the queued proposals that fit into one batch. Proposals whose caller has stopped
-/// waiting are dropped.
+/// Collects the queued proposals that fit into one batch and have the same format. Proposals whose
+/// caller has stopped waiting are dropped.
 fn gather(first: Item, rx: &mut mpsc::Receiver<Item>, carried_over: &mut Option<Item>) -> Vec<Item> {
-    let mut items = Vec::new();
+    let mut items = Vec::<Item>::new();
     let mut bytes = 0;
     let mut next = Some(first);
     while let Some(item) = next {
         if !item.reply.is_closed() {
-            if !items.is_empty() && bytes + item.command.len() > BATCH_BYTES {
+            let is_full = bytes + item.command.len() > BATCH_BYTES;
+            if items.first().is_some_and(|first| is_full || first.format != item.format) {
                 *carried_over = Some(item);
                 break;
             }
@@ -200,5 +198,26 @@ fn fail(items: Vec<Item>, failure: &Failure, counters: &Counters) {
     Counters::add(&counters.proposals_failed, items.len() as u64);
     for item in items {
         let _ = item.reply.send(Err(failure.clone()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batch_ends_before_a_command_in_another_format() {
+        let (old, new) = (ShoalVersion::EARLIEST, ShoalVersion::NEXT);
+        let (queue, mut queued) = mpsc::channel(4);
+        let proposer = Proposer(queue);
+        let _replies = [(1, old), (2, old), (3, new), (4, new)]
+            .map(|(id, format)| proposer.offer(id, Bytes::new(), format));
+
+        let mut next = queued.try_recv().ok();
+        let mut batches = Vec::new();
+        while let Some(first) = next.take() {
+            batches.push(Vec::from_iter(gather(first, &mut queued, &mut next).iter().map(|item| item.id)));
+        }
+        assert_eq!(batches, [[1, 2], [3, 4]]);
     }
 }

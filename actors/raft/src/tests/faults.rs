@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use openraft::raft::VoteRequest;
 use shoal_model::NodeStatus;
+use shoal_model::version::ShoalVersion;
 use shoal_state::store::{Command, Write};
-use shoal_wire::{Kind, codec};
+use shoal_wire::{Kind, Payload, codec};
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, id, marker};
@@ -153,12 +154,14 @@ async fn proposals_over_queue_limit_are_rejected() {
 async fn spoofed_votes_and_malformed_requests_are_rejected() {
     let cluster = Cluster::of(3).await;
     let vote = VoteMessage::V1(VoteRequest::new(Vote::new(99, id(2)), None));
-    let body = codec::encode(&vote).unwrap();
+    let version = ShoalVersion::CURRENT;
+    let body = Payload { bytes: codec::encode(&vote, version).unwrap(), version };
     let error = cluster.nodes[&1].handle(id(3), Kind::RaftVote, body).await.unwrap_err();
     assert!(error.contains("on behalf of"), "{error}");
     for kind in Kind::ALL {
         assert!(
-            cluster.nodes[&1].handle(id(3), *kind, vec![255; 40]).await.is_err() || *kind == Kind::ReadIndex
+            cluster.nodes[&1].handle(id(3), *kind, Payload { bytes: vec![255; 40], version }).await.is_err()
+                || *kind == Kind::ReadIndex
         );
     }
     cluster.write_at(1, 1).await;

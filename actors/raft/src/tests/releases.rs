@@ -106,7 +106,7 @@ fn released_messages_are_unchanged() {
         Chunk::V1(SnapshotChunk { vote, meta, needs, file_id: 9, offset: 10, data, is_last: true }),
         ChunkReply::V1(vote),
     );
-    let current = codec::encode(&messages).unwrap();
+    let current = codec::encode(&messages, ShoalVersion::BASE).unwrap();
     for recorded in released("records/raft-messages", &current) {
         assert_eq!(recorded, current);
     }

@@ -11,6 +11,7 @@ use shoal_net::{FrameReceiver, FrameSender};
 use shoal_raft::RaftHandle;
 use shoal_state::peering::Imports;
 use shoal_wire::v1::FeedRequest;
+use shoal_wire::withhold::encode_readable;
 use shoal_wire::{Kind, codec};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -72,7 +73,7 @@ impl Feed {
     ) {
         let is_current = |request: FeedRequest| request.min_index <= self.raft.state().applied();
         let Some(_permit) = self.streams.take(node) else { return };
-        if !codec::decode(request).is_ok_and(is_current) {
+        if !codec::decode(request, tx.version()).is_ok_and(is_current) {
             return;
         }
         let (mut view, mut subscriber) = (self.view.clone(), Subscriber::new(node));
@@ -80,7 +81,10 @@ impl Feed {
             loop {
                 let (current, index) = view.borrow_and_update().clone();
                 for update in subscriber.updates(&current, index) {
-                    tx.send(Kind::Feed, codec::encode(&update).ok()?).await.ok()?;
+                    let body = encode_readable(&update, tx.version(), codec::encode, |error| {
+                        tracing::debug!(%node, %error, "withheld a record of the feed");
+                    });
+                    tx.send(Kind::Feed, body.ok()?).await.ok()?;
                     tokio::task::yield_now().await;
                 }
                 if view.changed().await.is_err() {

@@ -9,8 +9,8 @@ use shoal_agent::feed::View;
 use shoal_model::time_scale::TimeScale;
 use shoal_model::{Backoff, NodeId};
 use shoal_net::{Endpoint, Peer};
+use shoal_wire::Kind;
 use shoal_wire::v1::{FeedRequest, FeedUpdate};
-use shoal_wire::{Kind, codec};
 use tokio::sync::watch;
 
 use super::cache::Received;
@@ -108,13 +108,13 @@ impl Follower {
         min_index: u64,
         newest: &Newest,
     ) -> Result<(), String> {
-        let request = codec::encode(&FeedRequest { min_index }).map_err(|error| error.to_string())?;
+        let request = FeedRequest { min_index };
         let (peer, timeout) = (Peer { node_id: Some(manager), addr }, self.time_scale.of(CONNECT_TIMEOUT));
-        let opened = self.endpoint.open(&peer, Kind::Feed, request, timeout).await;
+        let opened = self.endpoint.open(&peer, Kind::Feed, &request, timeout).await;
         let (_tx, mut rx) = opened.map_err(|error| error.to_string())?;
         let mut view = View::default();
         while let Some(frame) = rx.recv().await.map_err(|error| error.to_string())? {
-            let update: FeedUpdate = codec::decode(&frame.body).map_err(|error| error.to_string())?;
+            let update: FeedUpdate = frame.decode().map_err(|error| error.to_string())?;
             let completes = update.completes;
             view.apply(update);
             if let Some(index) = completes {

@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_model::time_scale::TimeScale;
+use shoal_model::version::ShoalVersion;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::{FrameReceiver, FrameSender};
 use shoal_state::discovery::{Operation, Request, RequestError, Response};
+use shoal_wire::Kind;
+use shoal_wire::codec::{self, CodecError};
 use shoal_wire::v1::{DiscoveryCall, DiscoveryReply};
-use shoal_wire::{Kind, codec};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -46,6 +48,8 @@ pub(crate) struct Client {
     frames: mpsc::Sender<Vec<u8>>,
     waiting: Arc<Waiting>,
     next_id: AtomicU64,
+    /// The version of the stream's format.
+    version: ShoalVersion,
     time_scale: TimeScale,
 }
 
@@ -59,17 +63,18 @@ impl Client {
         scope: &Scope,
     ) -> Option<Self> {
         rx.recv().await.ok()??;
+        let version = tx.version();
         let (frames, queued) = mpsc::channel(2 * REQUESTS_MAX);
         let waiting = Arc::new(Mutex::new(Some(BTreeMap::new())));
         let (stream, pings) = (OpenStream(Arc::clone(&waiting)), frames.clone());
         scope.spawn(async move {
             tokio::select! {
                 biased;
-                _ = receive(rx, &stream, pings, time_scale) => {}
+                _ = receive(rx, &stream, pings, version, time_scale) => {}
                 _ = send(tx, queued) => {}
             }
         })?;
-        Some(Self { frames, waiting, next_id: AtomicU64::new(0), time_scale })
+        Some(Self { frames, waiting, next_id: AtomicU64::new(0), version, time_scale })
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -79,9 +84,17 @@ impl Client {
     /// Sends a request and waits for the response. Dropping the future cancels a read.
     pub(crate) async fn request(&self, request: &Request) -> Result<Reply, Failure> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let frame = codec::encode(&DiscoveryCall::Request(id, Box::new(request.clone())));
-        let Some(frame) = frame.ok().filter(|frame| frame.len() <= REQUEST_BYTES_MAX) else {
-            return Ok(Err(RequestError::TooLarge(format!("the request exceeds {REQUEST_BYTES_MAX} bytes"))));
+        let frame = codec::encode(&DiscoveryCall::Request(id, Box::new(request.clone())), self.version);
+        let frame = match frame {
+            Ok(frame) if frame.len() <= REQUEST_BYTES_MAX => frame,
+            Err(error @ CodecError::TooNew { .. }) => {
+                return Ok(Err(RequestError::Invalid(error.to_string())));
+            }
+            _ => {
+                return Ok(Err(RequestError::TooLarge(format!(
+                    "the request exceeds {REQUEST_BYTES_MAX} bytes"
+                ))));
+            }
         };
         let (responder, response) = oneshot::channel();
         {
@@ -113,7 +126,7 @@ struct Cancel<'a> {
 impl Drop for Cancel<'_> {
     fn drop(&mut self) {
         if take(&self.client.waiting, self.id).is_some() {
-            enqueue(&self.client.frames, &DiscoveryCall::Cancel(self.id));
+            enqueue(&self.client.frames, &DiscoveryCall::Cancel(self.id), self.client.version);
         }
     }
 }
@@ -132,8 +145,8 @@ fn take(waiting: &Waiting, id: u64) -> Option<oneshot::Sender<Reply>> {
 }
 
 /// Queues a frame that may be lost without harm.
-fn enqueue(frames: &mpsc::Sender<Vec<u8>>, call: &DiscoveryCall) {
-    if let Ok(frame) = codec::encode(call) {
+fn enqueue(frames: &mpsc::Sender<Vec<u8>>, call: &DiscoveryCall, version: ShoalVersion) {
+    if let Ok(frame) = codec::encode(call, version) {
         let _ = frames.try_send(frame);
     }
 }
@@ -148,6 +161,7 @@ async fn receive(
     mut rx: FrameReceiver,
     OpenStream(waiting): &OpenStream,
     frames: mpsc::Sender<Vec<u8>>,
+    version: ShoalVersion,
     time_scale: TimeScale,
 ) -> Option<()> {
     let (mut silent, mut idle) = (0, 0);
@@ -155,7 +169,7 @@ async fn receive(
         let deadline = Instant::now() + time_scale.of(PING_INTERVAL);
         if let Ok(frame) = tokio::time::timeout_at(deadline, rx.recv()).await {
             (silent, idle) = (0, 0);
-            if let DiscoveryReply::Response(id, reply) = codec::decode(&frame.ok()??.body).ok()?
+            if let DiscoveryReply::Response(id, reply) = frame.ok()??.decode().ok()?
                 && let Some(responder) = take(waiting, id)
             {
                 let _ = responder.send(reply);
@@ -167,7 +181,7 @@ async fn receive(
             idle += 1;
         } else {
             silent += 1;
-            enqueue(&frames, &DiscoveryCall::Ping);
+            enqueue(&frames, &DiscoveryCall::Ping, version);
         }
         if silent > SILENT_INTERVALS_MAX || idle > IDLE_INTERVALS_MAX {
             // Closing under the lock keeps a new request from being lost with an idle stream.

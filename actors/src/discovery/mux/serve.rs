@@ -9,8 +9,9 @@ use futures_util::stream::FuturesUnordered;
 use shoal_net::{FrameReceiver, FrameSender};
 use shoal_state::discovery::{Mutation, Operation, Request, RequestError, Response};
 use shoal_state::kv::OPS_MAX;
+use shoal_wire::Kind;
+use shoal_wire::codec::{self, CodecError};
 use shoal_wire::v1::{DiscoveryCall, DiscoveryReply};
-use shoal_wire::{Kind, codec};
 use tokio::sync::mpsc;
 
 use super::{REQUEST_BYTES_MAX, REQUESTS_MAX};
@@ -70,7 +71,7 @@ where
             }
             frame = rx.recv() => frame.ok()??,
         };
-        match codec::decode(&frame.body).ok()? {
+        match frame.decode().ok()? {
             DiscoveryCall::Ping => reply(DiscoveryReply::Pong)?,
             DiscoveryCall::Cancel(id) => open.get(&id).into_iter().flatten().for_each(AbortHandle::abort),
             DiscoveryCall::Request(id, _) if open.contains_key(&id) => return None,
@@ -106,10 +107,14 @@ fn memory_of(request: &Request, frame_bytes: usize) -> usize {
 async fn send(mut tx: FrameSender, mut queued: mpsc::Receiver<DiscoveryReply>) -> Option<()> {
     loop {
         let reply = queued.recv().await?;
-        let body = match (codec::encode(&reply), reply) {
-            (Err(_), DiscoveryReply::Response(id, _)) => {
+        let body = match (codec::encode(&reply, tx.version()), reply) {
+            (Err(error), DiscoveryReply::Response(id, _)) => {
                 let message = "the result is too large for a worker: send the request to a manager";
-                codec::encode(&DiscoveryReply::Response(id, Err(RequestError::TooLarge(message.into()))))
+                let error = match error {
+                    CodecError::TooNew { .. } => RequestError::Invalid(error.to_string()),
+                    _ => RequestError::TooLarge(message.into()),
+                };
+                codec::encode(&DiscoveryReply::Response(id, Err(error)), tx.version())
             }
             (body, _) => body,
         };

@@ -4,6 +4,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use shoal_model::BoxFuture;
 use shoal_model::time_scale::TimeScale;
+use shoal_model::version::ShoalVersion;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::transport::{Rx, Tx};
 use shoal_net::{FrameReceiver, FrameSender};
@@ -11,8 +12,8 @@ use shoal_state::auth::Credential;
 use shoal_state::discovery::{
     Blocking, Consistency, Mutation, Operation, Query, Request, RequestError, Source,
 };
+use shoal_wire::Kind;
 use shoal_wire::v1::DiscoveryCall;
-use shoal_wire::{Kind, codec};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -44,7 +45,10 @@ impl Rx for Half<mpsc::Receiver<Bytes>> {
 
 fn pipe() -> (FrameSender, FrameReceiver) {
     let (tx, rx) = mpsc::channel::<Bytes>(4);
-    (FrameSender::new(Box::new(Half(tx))), FrameReceiver::new(Box::new(Half(rx))))
+    (
+        FrameSender::new(Box::new(Half(tx)), ShoalVersion::CURRENT),
+        FrameReceiver::new(Box::new(Half(rx)), ShoalVersion::CURRENT),
+    )
 }
 
 /// A manager that responds to a read with the key's name after its wait, and never to a write.
@@ -103,7 +107,7 @@ fn write() -> Request {
 
 async fn send(tx: &mut FrameSender, id: u64, request: Request) {
     let call = DiscoveryCall::Request(id, Box::new(request));
-    tx.send(Kind::Discovery, codec::encode(&call).unwrap()).await.unwrap();
+    tx.send_message(Kind::Discovery, &call).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

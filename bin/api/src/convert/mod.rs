@@ -101,7 +101,7 @@ fn short(path: &str, text: &str, most: usize) -> Result<(), HttpError> {
 
 /// Rejects an object whose encoded size in the cluster state exceeds `most` bytes.
 fn small<T: Serialize>(path: &str, object: &T, most: usize) -> Result<(), HttpError> {
-    let bytes = codec::encode(object).map_err(|error| HttpError::internal(error.to_string()))?.len();
+    let bytes = codec::size(object).map_err(|error| HttpError::internal(error.to_string()))?;
     match bytes > most {
         true => Err(HttpError::field(
             path,

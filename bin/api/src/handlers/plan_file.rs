@@ -13,7 +13,7 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 use serde::{Deserialize, Serialize};
 use shoal_model::{Cluster, ObjectId};
 use shoal_state::store::{Command, State};
-use shoal_wire::codec;
+use shoal_wire::tagged;
 
 use crate::http::error::HttpError;
 use shoal_api_types::v1::Plan;
@@ -73,7 +73,7 @@ pub(crate) fn seal(
         made_at: Some(made_at),
         sealed: None,
     };
-    let mut bytes = codec::encode(content).map_err(|error| HttpError::internal(error.to_string()))?;
+    let mut bytes = tagged::encode_oldest(content).map_err(|error| HttpError::internal(error.to_string()))?;
     let done = key(cluster, &salt)?.seal_in_place_append_tag(nonce(), readable(&plan), &mut bytes);
     done.map_err(|_| HttpError::internal("failed to encrypt the plan"))?;
     let sealed = STANDARD.encode([&salt[..], &bytes].concat());
@@ -109,7 +109,7 @@ pub(crate) fn open(state: &State, plan: &Plan) -> Result<Content, HttpError> {
     let mut sealed = sealed.to_vec();
     let bytes =
         key(cluster, salt)?.open_in_place(nonce(), readable(plan), &mut sealed).map_err(|_| altered())?;
-    codec::decode(bytes).map_err(|error| {
+    tagged::decode(bytes).map_err(|error| {
         HttpError::field(
             "Sealed",
             format!("the plan was created by a different version of Shoal: create a new plan ({error})"),

@@ -229,7 +229,7 @@ fn keep(
     let names = expects.iter().map(object_of);
     let names = names.map(|object| (object, name_of(object, state, &prediction.planned))).collect();
     let command = Command { expects, writes: changes.writes, ..Command::default() };
-    let bytes = codec::encode_record(&command).map_err(|error| HttpError::internal(error.to_string()))?.len();
+    let bytes = codec::size(&command).map_err(|error| HttpError::internal(error.to_string()))?;
     if bytes > CHANGE_BYTES_MAX {
         return Err(HttpError::invalid(format!(
             "the change is {bytes} bytes, which exceeds the limit of {CHANGE_BYTES_MAX}: split it \

@@ -127,5 +127,6 @@ pub(super) fn ports(config: &IngressConfig) -> Option<Arc<Route>> {
         networks: Vec::new(),
         others: Backends::default(),
         http: HttpTargets::default(),
+        next_version_field: false,
     }))
 }

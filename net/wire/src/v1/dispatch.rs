@@ -3,13 +3,16 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_agent::mesh::{IngressUpdate, Perimeter};
 use shoal_agent::task::EngineHealth;
+use shoal_model::version::ShoalVersion;
 use shoal_model::{
     FoundCopy, ListedVolume, NetworkId, NodeDescription, NodeId, NodeKeys, NodeTrust, Role, TaskBundle,
     TaskId, TaskStatus,
 };
+use shoal_state::store::needs_of;
 
 use crate::codec::{self, CodecError};
 
@@ -203,13 +206,14 @@ impl FromNode {
     /// Maximum encoded size of any message other than `Reports`.
     pub const BYTES_MAX: usize = 192 << 10;
 
-    /// Encodes a message that [`Self::decode`] accepts.
+    /// Encodes a message that [`Self::decode`] accepts. It only reports what a node has observed, so
+    /// an older leader gets it without the fields of later versions.
     ///
     /// # Errors
     /// Returns an error if the message exceeds [`Self::REPORTS_MAX`] or [`Self::BYTES_MAX`].
-    pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        let bytes = codec::encode(self)?;
-        Self::check_size(&bytes)?;
+    pub fn encode(&self, version: ShoalVersion) -> Result<Vec<u8>, CodecError> {
+        let bytes = codec::encode_lossy(self, version)?;
+        Self::check_size(&bytes, version)?;
         Ok(bytes)
     }
 
@@ -219,19 +223,19 @@ impl FromNode {
     /// # Errors
     /// Returns an error if the message is malformed or exceeds [`Self::REPORTS_MAX`] or
     /// [`Self::BYTES_MAX`].
-    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        Self::check_size(bytes)?;
-        codec::decode(bytes)
+    pub fn decode(bytes: &[u8], version: ShoalVersion) -> Result<Self, CodecError> {
+        Self::check_size(bytes, version)?;
+        codec::decode(bytes, version)
     }
 
-    fn check_size(bytes: &[u8]) -> Result<(), CodecError> {
+    fn check_size(bytes: &[u8], version: ShoalVersion) -> Result<(), CodecError> {
         /// The start of an encoded [`FromNode::Reports`].
         #[derive(Deserialize)]
         enum Prefix {
             Beat,
             Reports { _number: u64, count: usize },
         }
-        let (size, most, unit) = match codec::decode_prefix(bytes) {
+        let (size, most, unit) = match codec::decode_prefix(bytes, version) {
             Ok(Prefix::Reports { count, .. }) => (count, Self::REPORTS_MAX, "task reports"),
             Ok(Prefix::Beat) | Err(_) => (bytes.len(), Self::BYTES_MAX, "bytes"),
         };
@@ -242,9 +246,29 @@ impl FromNode {
     }
 }
 
+/// Resets the fields of a node's report that are newer than `minimum`, the cluster's minimum version.
+/// The log could not hold them, and a worker must not be able to raise that version.
+///
+/// # Errors
+/// Returns an error if the report is too large for a message.
+pub fn storable<T: Serialize + DeserializeOwned>(report: T, minimum: ShoalVersion) -> Result<T, CodecError> {
+    if needs_of(&report).complete <= minimum { Ok(report) } else { codec::strip(&report, minimum) }
+}
+
 #[cfg(test)]
 mod tests {
+    use shoal_model::fields::{InfoSince, Since};
+
     use super::*;
+
+    #[test]
+    fn report_keeps_only_the_fields_of_the_minimum_version() {
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        struct Report(u8, #[serde(with = "InfoSince::<4>")] u8, #[serde(with = "Since::<5>")] u8);
+
+        let stored = |minor| storable(Report(1, 2, 3), ShoalVersion::new(0, minor)).unwrap();
+        assert_eq!([3, 4, 5].map(stored), [Report(1, 0, 0), Report(1, 2, 0), Report(1, 2, 3)]);
+    }
 
     #[test]
     fn oversized_session_messages_are_rejected() {
@@ -254,12 +278,14 @@ mod tests {
             FromNode::Reports { number: u64::MAX, reports: vec![report; count] }
         };
         let cleared = |count| FromNode::NetworksCleared(vec![NetworkId::from_u128(1); count]);
-        let decode = |message: &FromNode| FromNode::decode(&codec::encode(message).unwrap());
+        let version = ShoalVersion::CURRENT;
+        let decode =
+            |message: &FromNode| FromNode::decode(&codec::encode(message, version).unwrap(), version);
         for message in [FromNode::Beat, reports(FromNode::REPORTS_MAX, 1_000), cleared(1_000)] {
             assert_eq!(decode(&message).unwrap(), message);
         }
         for message in [reports(FromNode::REPORTS_MAX + 1, 0), cleared(FromNode::BYTES_MAX)] {
-            assert!(matches!(message.encode(), Err(CodecError::TooLarge { .. })));
+            assert!(matches!(message.encode(version), Err(CodecError::TooLarge { .. })));
             assert!(matches!(decode(&message), Err(CodecError::TooLarge { .. })));
         }
     }

@@ -26,7 +26,7 @@ pub use control::{
 pub use discovery::{DiscoveryCall, DiscoveryReply};
 pub use dispatch::{
     FromNode, Instance, LivenessChallenge, ManagerAddr, NodeSignature, SessionReply, SessionRequest,
-    TaskReport, TaskUpdate, ToNode, UpdateScope,
+    TaskReport, TaskUpdate, ToNode, UpdateScope, storable,
 };
 pub use feed::{FeedRequest, FeedUpdate};
 pub use input::{InputRequest, InputResponse};

@@ -54,11 +54,15 @@ fn records(state: &State) -> Vec<Record> {
 
 /// Returns the state that results from encoding and decoding each record.
 fn decoded(records: &[Record]) -> State {
-    State::from_records(records.iter().map(|record| codec::decode_record(&bytes(record)).unwrap())).unwrap()
+    State::from_records(
+        records.iter().map(|record| codec::decode_record(&bytes(record), ShoalVersion::BASE).unwrap()),
+    )
+    .unwrap()
 }
 
+/// Encodes a sample of the first release. One for a marked field needs the version of its mark.
 fn bytes<T: serde::Serialize>(value: &T) -> Vec<u8> {
-    codec::encode(value).unwrap()
+    codec::encode(value, ShoalVersion::BASE).unwrap()
 }
 
 /// Returns one line for each sample, and for each constant that nodes exchange.

@@ -56,6 +56,7 @@ pub(crate) fn route() -> Route {
         }],
         others: vec![Backend { reach: Reach::Abandoned, ..backend(6) }].into(),
         http: Default::default(),
+        next_version_field: false,
     }
 }
 
@@ -129,5 +130,5 @@ pub(crate) fn attachments() -> Command {
 pub(crate) fn route_patch() -> Routes {
     let changed = vec![(backend(5), true)];
     let patch = (RouteOwner::Service(ServiceId::from_u128(6)), changed, vec![TaskId::from_u128(3)]);
-    codec::decode(&[vec![2], bytes(&vec![patch])].concat()).unwrap()
+    codec::decode(&[vec![2], bytes(&vec![patch])].concat(), ShoalVersion::BASE).unwrap()
 }

@@ -400,6 +400,7 @@ pub(crate) fn full_task_spec() -> TaskSpec {
         container: ContainerSpec {
             resolved_image: Some(ResolvedImage::Unresolved),
             grants: vec![grant],
+            next_version_field: false,
             oom_score_adj: -5,
             privileges,
             ..task_spec().container

@@ -6,8 +6,8 @@ use super::*;
 fn route_options_round_trip_with_any_balancing_mode() {
     for balance in [Balance::RoundRobin, Balance::PerRequest, Balance::LeastConnections, Balance::Local] {
         let options = Options { balance, drain_delay: Duration::from_secs(45), ..route().options };
-        let bytes = codec::encode(&options).unwrap();
-        assert_eq!(codec::decode::<Options>(&bytes).unwrap(), options);
+        let bytes = codec::encode(&options, ShoalVersion::BASE).unwrap();
+        assert_eq!(codec::decode::<Options>(&bytes, ShoalVersion::BASE).unwrap(), options);
     }
 }
 
@@ -15,17 +15,31 @@ fn route_options_round_trip_with_any_balancing_mode() {
 fn explicit_default_drain_timeout_survives_encoding() {
     for is_drain_set in [false, true] {
         let options = Options { is_drain_set, balance: Balance::Local, ..Options::default() };
-        let bytes = codec::encode(&options).unwrap();
-        assert_eq!(codec::decode::<Options>(&bytes).unwrap(), options);
+        let bytes = codec::encode(&options, ShoalVersion::BASE).unwrap();
+        assert_eq!(codec::decode::<Options>(&bytes, ShoalVersion::BASE).unwrap(), options);
     }
 }
 
 #[test]
 fn network_kinds_survive_encoding() {
     for network in networks_of_new_kinds() {
-        assert_eq!(codec::decode::<Network>(&codec::encode(&network).unwrap()).unwrap(), network);
+        assert_eq!(
+            codec::decode::<Network>(
+                &codec::encode(&network, ShoalVersion::BASE).unwrap(),
+                ShoalVersion::BASE
+            )
+            .unwrap(),
+            network
+        );
         let info = network.info();
-        assert_eq!(codec::decode::<NetworkInfo>(&codec::encode(&info).unwrap()).unwrap(), info);
+        assert_eq!(
+            codec::decode::<NetworkInfo>(
+                &codec::encode(&info, ShoalVersion::BASE).unwrap(),
+                ShoalVersion::BASE
+            )
+            .unwrap(),
+            info
+        );
     }
 }
 
@@ -38,11 +52,17 @@ fn catalog_round_trips_through_the_snapshot_encoding() {
 
 #[test]
 fn task_spec_and_container_status_round_trip() {
-    let read = codec::decode::<TaskSpec>(&bytes(&full_task_spec())).unwrap();
+    let read = codec::decode::<TaskSpec>(&bytes(&full_task_spec()), ShoalVersion::BASE).unwrap();
     assert_eq!(read, full_task_spec());
     assert_eq!(read.notation.overrides, full_task_spec().notation.overrides);
-    assert_eq!(codec::decode::<[ResolvedImage; 3]>(&bytes(&resolved_images())).unwrap(), resolved_images());
-    assert_eq!(codec::decode::<ContainerStatus>(&bytes(&with_port())).unwrap(), with_port());
+    assert_eq!(
+        codec::decode::<[ResolvedImage; 3]>(&bytes(&resolved_images()), ShoalVersion::BASE).unwrap(),
+        resolved_images()
+    );
+    assert_eq!(
+        codec::decode::<ContainerStatus>(&bytes(&with_port()), ShoalVersion::BASE).unwrap(),
+        with_port()
+    );
 }
 
 #[test]

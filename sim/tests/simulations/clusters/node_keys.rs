@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_actors::api::NodeApi as _;
+use shoal_model::version::ShoalVersion;
 use shoal_model::{Availability, BoxFuture, NodeId, Role};
 use shoal_net::pki::ca::{CertificateAuthority, JoinToken};
 use shoal_net::pki::identity::{Credentials, NodeKey};
@@ -16,10 +17,10 @@ use shoal_sim::faults::{Fault, ScheduledFault};
 use shoal_sim::hooks::clock;
 use shoal_sim::world::World;
 use shoal_state::store::{Command, State, Write};
-use shoal_wire::codec;
 use shoal_wire::v1::{
     JoinRejection, JoinRequest, JoinResponse, MembershipRequest, ReissueRequest, RenewRequest,
 };
+use shoal_wire::{Raw, codec};
 use tokio::time::sleep;
 
 use super::{assert_recovers, leader, replace_root, run, world};
@@ -79,7 +80,7 @@ fn state(world: &World) -> State {
 }
 
 async fn rejection(from: &Endpoint, to: Peer, kind: Kind, body: Vec<u8>) -> String {
-    from.call(&to, kind, body, TIMEOUT).await.unwrap_err().to_string()
+    from.call(&to, kind, &Raw(body), TIMEOUT).await.unwrap_err().to_string()
 }
 
 /// Forms a cluster and starts a root CA rotation that cannot finish because a worker is dead. Also
@@ -104,10 +105,11 @@ fn old_ca_key_cannot_impersonate_a_node_during_rotation() {
         // Impersonate every node, including the worker that is down.
         for victim in before.nodes() {
             let key = NodeKey::generate().unwrap();
-            let request = codec::encode(&RenewRequest { csr_der: key.csr().unwrap() }).unwrap();
+            let request = RenewRequest { csr_der: key.csr().unwrap() };
             attacker.set_credentials(forge(&before, victim.id, key));
-            let response = attacker.call(&peer(&world, leader), Kind::Renew, request, TIMEOUT).await.unwrap();
-            let error = codec::decode::<JoinResponse>(&response).unwrap().unwrap_err();
+            let response =
+                attacker.call(&peer(&world, leader), Kind::Renew, &request, TIMEOUT).await.unwrap();
+            let error = response.decode::<JoinResponse>().unwrap().unwrap_err();
             assert!(error.to_string().contains("not registered"), "{error}");
             for kind in [Kind::ReadIndex, Kind::RaftAppend, Kind::Input, Kind::History] {
                 for host in [leader, follower] {
@@ -147,8 +149,13 @@ fn old_ca_key_cannot_promote_a_worker_or_invent_a_manager() {
         {
             attacker.set_credentials(forge(&before, node, key));
             for kind in [Kind::ReadIndex, Kind::RaftVote, Kind::RemoveVoter] {
-                let error =
-                    rejection(&attacker, peer(&world, leader), kind, codec::encode(&removal).unwrap()).await;
+                let error = rejection(
+                    &attacker,
+                    peer(&world, leader),
+                    kind,
+                    codec::encode(&removal, ShoalVersion::CURRENT).unwrap(),
+                )
+                .await;
                 assert!(error.contains("not registered for a manager"), "{kind:?}: {error}");
             }
         }
@@ -174,9 +181,8 @@ fn join_can_only_be_repeated_with_the_same_key() {
                 addr: address(250).to_string(),
                 hostname: "new".into(),
             };
-            let request = codec::encode(&request).unwrap();
-            let response = joiner.join_call(address(host), pin, Kind::Join, request, TIMEOUT).await.unwrap();
-            codec::decode::<JoinResponse>(&response).unwrap().map(drop)
+            let response = joiner.join_call(address(host), pin, Kind::Join, &request, TIMEOUT).await.unwrap();
+            response.decode::<JoinResponse>().unwrap().map(drop)
         };
         let key = NodeKey::generate().unwrap();
         assert_eq!(join(1, &key).await, Ok(()));
@@ -212,9 +218,8 @@ fn certificate_is_reissued_only_for_the_key_of_a_member() {
         let pin = known.cluster().unwrap().tokens.worker.parse::<JoinToken>().unwrap().ca_digest();
         for node_id in known.nodes().map(|node| node.id).chain([NodeId::from_u128(7)]) {
             let request = ReissueRequest { node_id, csr_der: NodeKey::generate().unwrap().csr().unwrap() };
-            let request = codec::encode(&request).unwrap();
-            let response = thief.join_call(address(1), pin, Kind::Reissue, request, TIMEOUT).await.unwrap();
-            assert!(codec::decode::<JoinResponse>(&response).unwrap().is_err());
+            let response = thief.join_call(address(1), pin, Kind::Reissue, &request, TIMEOUT).await.unwrap();
+            assert!(response.decode::<JoinResponse>().unwrap().is_err());
         }
         thief.shutdown().await;
         world.end().await.unwrap();

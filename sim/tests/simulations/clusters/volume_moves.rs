@@ -4,6 +4,7 @@ use std::cell::RefCell;
 
 use rand::SeedableRng as _;
 use shoal_control::volume_moves::{MoveRequest, cancel_moves, plan_moves};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{Mount, MountKind, MoveId, MovePhase, MoveWrite, NodeId};
 use shoal_net::Peer;
 use shoal_sim::address::address;
@@ -12,7 +13,7 @@ use shoal_sim::engine::containers::Engine;
 use shoal_sim::world::Nodes;
 use shoal_state::storage::CopyPass;
 use shoal_wire::v1::{VolumeCall, VolumeTicket};
-use shoal_wire::{Kind, codec};
+use shoal_wire::{Kind, Raw, codec};
 
 use super::*;
 
@@ -218,12 +219,16 @@ fn worker_cannot_order_or_read_a_volume_move() {
         let source = Peer { node_id: Some(id_of(&state, SOURCE)), addr: address(SOURCE) };
         let (pass, ticket) =
             (CopyPass { id: MoveId::from_u128(1), volume: VOLUME.into(), is_final: false }, VolumeTicket(7));
-        let allow =
-            codec::encode(&VolumeCall::Allow { pass, target: id_of(&state, TARGET), ticket }).unwrap();
+        let allow = codec::encode(
+            &VolumeCall::Allow { pass, target: id_of(&state, TARGET), ticket },
+            ShoalVersion::CURRENT,
+        )
+        .unwrap();
         let responds = async |host: usize, kind, body: Vec<u8>| {
             let endpoint = world.hosts[host - 1].node().unwrap().endpoint();
             let first = if kind == Kind::VolumeCall { Vec::new() } else { body.clone() };
-            let Ok((mut tx, rx)) = endpoint.open(&source, kind, first, Duration::from_secs(2)).await else {
+            let Ok((mut tx, rx)) = endpoint.open(&source, kind, &Raw(first), Duration::from_secs(2)).await
+            else {
                 return false;
             };
             if kind == Kind::VolumeCall {
@@ -233,7 +238,12 @@ fn worker_cannot_order_or_read_a_volume_move() {
             !first.is_empty() || matches!(rx.read().await, Ok(Some(_)))
         };
         let read = async |host, ticket| {
-            responds(host, Kind::VolumeData, codec::encode(&VolumeTicket(ticket)).unwrap()).await
+            responds(
+                host,
+                Kind::VolumeData,
+                codec::encode(&VolumeTicket(ticket), ShoalVersion::CURRENT).unwrap(),
+            )
+            .await
         };
         assert!(!responds(TARGET, Kind::VolumeCall, allow.clone()).await && !read(TARGET, 7).await);
         assert!(responds(1, Kind::VolumeCall, allow.clone()).await);

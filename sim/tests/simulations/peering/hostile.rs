@@ -5,6 +5,7 @@ use std::sync::Arc;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
+use shoal_model::version::ShoalVersion;
 use shoal_model::{BoxFuture, ClusterId, NodeId};
 use shoal_net::pki::Proof;
 use shoal_net::pki::ca::CertificateAuthority;
@@ -190,7 +191,7 @@ impl HostilePeer {
             for kind in Kind::ALL {
                 // This also clears the backoff of the previous attempt.
                 self.endpoint.set_credentials(Some(Arc::clone(&credentials)));
-                let result = self.endpoint.call(&manager, *kind, Vec::new(), SECOND).await;
+                let result = self.endpoint.call(&manager, *kind, &(), SECOND).await;
                 assert!(result.is_err(), "a peer should not be able to send {kind:?} as a member");
                 sleep(SECOND / 20).await;
             }
@@ -257,7 +258,8 @@ async fn send_requests(connection: &PeerConnection, rng: &mut ChaCha8Rng) {
         denied += usize::from(matches!(response, Err(RemoteError::Denied(_))));
         if let Ok(response) = response {
             accepted += 1;
-            let text = String::from_utf8_lossy(&codec::encode(&response).unwrap()).to_lowercase();
+            let text = String::from_utf8_lossy(&codec::encode(&response, ShoalVersion::BASE).unwrap())
+                .to_lowercase();
             assert!(!text.contains("private") && !text.contains("west"), "{operation:?}: {response:?}");
         }
     }

@@ -22,6 +22,7 @@ use shoal_tests::wait::START_MAX;
 use shoal_tests::web::{self, lost};
 use shoal_tests::{sh, wait};
 use shoal_wire::Protocol;
+use shoal_wire::Raw;
 
 pub(crate) const SCENARIOS: &[Scenario] =
     &[ours("root_ca_rotation_loses_no_requests_and_revokes_old_key", rotation)];
@@ -175,7 +176,7 @@ async fn attack(intruder: &Arc<Credentials>, nodes: &[shoal_tests::cluster::Node
             let endpoint = Endpoint::bind(config()?, Arc::new(Claims))?;
             endpoint.set_credentials(Some(intruder.clone()));
             let to = Node { node_id: Some(node.id.parse()?), addr: at(node.host)? };
-            responded += usize::from(endpoint.call(&to, *kind, vec![1], ATTEMPT_TIMEOUT).await.is_ok());
+            responded += usize::from(endpoint.call(&to, *kind, &Raw(vec![1]), ATTEMPT_TIMEOUT).await.is_ok());
             endpoint.shutdown().await;
         }
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use shoal_attacks::speaker::Speaker;
 use shoal_attacks::{at, block_on_new_runtime, config, credentials};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{NodeId, Protocol as Layer4, TaskId};
 use shoal_net::Kind;
 use shoal_net::pki::identity::Credentials;
@@ -161,7 +162,7 @@ fn open_udp_flows(
     let server: SocketAddr = "198.51.100.1:1".parse()?;
     let ask = |client: &SocketAddr| -> Result<TcpStream> {
         let request = ConnectRequest { task, port: 80, protocol: Layer4::Udp, client: *client, server };
-        let mut message = codec::encode(&request)?;
+        let mut message = codec::encode(&request, ShoalVersion::BASE)?;
         message.insert(0, message.len().try_into()?);
         let mut stream = TcpStream::connect_timeout(&proxy, ATTEMPT_TIMEOUT)?;
         stream.set_read_timeout(Some(ATTEMPT_TIMEOUT))?;

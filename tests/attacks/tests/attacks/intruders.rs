@@ -17,7 +17,7 @@ use shoal_tests::lab::{Host, Lab};
 use shoal_tests::measure;
 use shoal_tests::runner::{Scenario, ours};
 use shoal_tests::wait::START_MAX;
-use shoal_wire::Protocol;
+use shoal_wire::{Protocol, Raw};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("compromised_worker_cannot_affect_other_nodes", compromised_worker),
@@ -64,10 +64,13 @@ async fn attack(stolen: &Arc<Credentials>, nodes: &[NodeId]) -> Result<usize> {
         let node = Node { node_id: Some(*id), addr: at(host)? };
         for kind in Kind::ALL {
             for body in &bodies {
-                responded +=
-                    usize::from(endpoint.call(&node, *kind, body.clone(), ATTEMPT_TIMEOUT).await.is_ok());
+                responded += usize::from(
+                    endpoint.call(&node, *kind, &Raw(body.clone()), ATTEMPT_TIMEOUT).await.is_ok(),
+                );
                 // Send frames of every kind on a stream that was opened for another kind.
-                if let Ok((mut tx, _rx)) = endpoint.open(&node, *kind, body.clone(), ATTEMPT_TIMEOUT).await {
+                if let Ok((mut tx, _rx)) =
+                    endpoint.open(&node, *kind, &Raw(body.clone()), ATTEMPT_TIMEOUT).await
+                {
                     for inner in Kind::ALL {
                         let short = body[..body.len().min(300)].to_vec();
                         let _ = tokio::time::timeout(ATTEMPT_TIMEOUT, tx.send(*inner, short)).await;

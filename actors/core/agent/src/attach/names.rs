@@ -90,6 +90,7 @@ fn own_names(state: &State, spec: &ServiceSpec) -> NameTable {
         networks: spec.task.networks.iter().filter_map(network).collect(),
         others: Backends::default(),
         http: Default::default(),
+        next_version_field: false,
     };
     NameTable::new(&BTreeMap::from([(owner, Arc::new(route))]))
 }

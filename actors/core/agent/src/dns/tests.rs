@@ -79,6 +79,7 @@ fn route(id: u8, name: &str, networks: &[(u8, u8)], aliases: &[&str]) -> Route {
         networks: networks.iter().map(entry).collect(),
         others: Backends::default(),
         http: Default::default(),
+        next_version_field: false,
     }
 }
 

@@ -110,5 +110,6 @@ fn route(
         networks: memberships.iter().filter(|it| it.is_overlay()).map(network).collect(),
         others: others.into(),
         http: Default::default(),
+        next_version_field: false,
     }
 }

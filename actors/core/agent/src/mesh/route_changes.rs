@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{NodeId, TaskId};
+use shoal_state::store::is_readable;
 
 use super::backends::{Backend, BackendChange, Backends};
 use super::{Options, Route, RouteOwner};
@@ -63,6 +65,31 @@ impl Routes {
         messages
     }
 
+    /// Returns this message for a reader of `version`. A route or task that has a field of a later
+    /// version is removed there, because it could be unsafe without that field.
+    #[must_use]
+    pub fn without_newer_than(&self, version: ShoalVersion) -> Self {
+        match self {
+            Self::Complete(routes) => {
+                Self::Complete(routes.iter().filter_map(|route| readable(route, version)).collect())
+            }
+            Self::Changed { changed, removed } => {
+                let mut kept = Vec::new();
+                let mut removed = removed.clone();
+                for route in changed {
+                    match readable(route, version) {
+                        Some(route) => kept.push(route),
+                        None => removed.push(route.owner),
+                    }
+                }
+                Self::Changed { changed: kept, removed }
+            }
+            Self::Patched(patches) => {
+                Self::Patched(patches.iter().map(|patch| patch.without_newer_than(version)).collect())
+            }
+        }
+    }
+
     /// Applies this message to `known`. Returns the old and new value of each affected route.
     pub fn apply_to(self, known: &mut BTreeMap<RouteOwner, Arc<Route>>) -> Vec<RouteChange> {
         let (changed, removed) = match self {
@@ -85,6 +112,14 @@ impl Routes {
         }));
         changes
     }
+}
+
+/// Returns the route with the tasks that `version` can read, or `None` if it cannot read the route.
+/// Tasks do not decide about their route, because a later patch could not bring it back.
+fn readable(route: &Route, version: ShoalVersion) -> Option<Arc<Route>> {
+    let keep = |tasks: &Backends| tasks.iter().filter(|task| is_readable(*task, version)).cloned().collect();
+    let route = Route { backends: keep(&route.backends), others: keep(&route.others), ..route.clone() };
+    is_readable(&route, version).then(|| Arc::new(route))
 }
 
 /// Splits items into groups of about `MESSAGE_BYTES`. Returns at least one group.
@@ -137,6 +172,13 @@ impl RoutePatch {
         let is_short = (changed.len() + removed.len()) * 2 < count;
         let (changed, removed) = (changed.into_values().collect(), removed.into_iter().collect());
         is_short.then_some(Self { owner: after.owner, changed, removed })
+    }
+
+    fn without_newer_than(&self, version: ShoalVersion) -> Self {
+        let mut patch = self.clone();
+        let newer = patch.changed.extract_if(.., |(backend, _)| !is_readable(backend, version));
+        patch.removed.extend(newer.map(|(backend, _)| backend.task));
+        patch
     }
 
     fn bytes(&self) -> usize {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::{NEXT, Since};
 use shoal_model::labels::{
     BALANCE, DOMAIN_ALIASES, DRAIN, DRAIN_DELAY, PROXY_PROTOCOL, allows_domain_aliases,
 };
@@ -124,6 +125,10 @@ pub struct Route {
     /// Tasks that have a node but receive no traffic, such as starting or stopping ones.
     pub others: Backends,
     pub http: HttpTargets,
+    /// Set only by the tests of upgrades. No format of this version has the field, so it is never
+    /// stored or sent.
+    #[serde(with = "Since::<NEXT>")]
+    pub next_version_field: bool,
 }
 
 /// Returns a warning if [`Route::for_hostname`] withholds the hostnames of a service's tasks.
@@ -167,6 +172,7 @@ impl Route {
             networks: networks(state, service),
             others: Backends::default(),
             http: HttpTargets { ports: http_ports, previews: None },
+            next_version_field: false,
         };
 
         if state.serves_traefik_labels(&service.spec) && !DRAIN_DELAY.is_set(&service.spec.labels) {
@@ -264,6 +270,7 @@ impl Route {
             networks: memberships.iter().map(network).collect(),
             others: others.into(),
             http: HttpTargets::default(),
+            next_version_field: false,
         })
     }
 
@@ -302,8 +309,27 @@ impl Route {
 
     /// Returns whether both routes are equal apart from their tasks.
     pub(super) fn differs_only_in_tasks(&self, other: &Self) -> bool {
-        (&self.name, &self.ports, &self.options, &self.networks, &self.http)
-            == (&other.name, &other.ports, &other.options, &other.networks, &other.http)
+        // There is no `..`, so that the changes of a new field cannot be lost in a patch.
+        let Self {
+            owner: _,
+            backends: _,
+            others: _,
+            name,
+            ports,
+            options,
+            networks,
+            http,
+            next_version_field,
+        } = self;
+        (name, ports, options, networks, http, next_version_field)
+            == (
+                &other.name,
+                &other.ports,
+                &other.options,
+                &other.networks,
+                &other.http,
+                &other.next_version_field,
+            )
     }
 
     /// Returns the approximate encoded size in bytes.

@@ -227,6 +227,7 @@ mod tests {
             }],
             others: others.into(),
             http: Default::default(),
+            next_version_field: false,
         })
     }
 

@@ -14,6 +14,7 @@ use super::{
     Confinement, EngineNetwork, Grant, Meta, NetworkAttachment, NetworkId, Notation, Platform, Privileges,
     ResolvedImage, ResourceRequirements, Secret, ServiceId, ServiceNetwork, UpdateStatus,
 };
+use crate::fields::{NEXT, Since};
 
 /// Determines how many tasks a service runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -207,6 +208,10 @@ pub struct ContainerSpec {
     /// OOM killer score adjustment, from -1000 to 1000.
     pub oom_score_adj: i32,
     pub privileges: Privileges,
+    /// Set only by the tests of upgrades. No format of this version has the field, so it is never
+    /// stored or sent.
+    #[serde(with = "Since::<NEXT>")]
+    pub next_version_field: bool,
 }
 
 /// Default of [`ContainerSpec::stop_grace_period`].

@@ -1,10 +1,13 @@
 //! The version gate of rolling upgrades: a record is written only once every node that must read it
-//! runs a version that can. See `docs/internals/formats.md`.
+//! runs a version that can. The marks of its [fields](shoal_model::fields) name that version and
+//! those nodes. See `docs/internals/formats.md`.
 
+use shoal_model::fields::{Needs, SetField};
 use shoal_model::labels::MIN_VERSION;
 use shoal_model::version::{ShoalVersion, TooOld};
 use shoal_model::{Node, NodeId, Role};
 
+use super::weight::needs_of;
 use super::{Command, State, Write};
 
 /// The nodes that must be able to read a record.
@@ -25,6 +28,11 @@ impl Readers {
             Self::Nodes => true,
             Self::Node(id) => node.id == id,
         }
+    }
+
+    /// Returns the newest field that these readers must know.
+    fn field(self, needs: Needs) -> Option<SetField> {
+        if self == Self::Nodes { needs.nodes } else { needs.managers }
     }
 }
 
@@ -57,9 +65,9 @@ impl Requirement {
 }
 
 impl Write {
-    /// Returns the version that this write requires, or `None` if every supported version can read
-    /// it. The match has no wildcard, so that a new variant does not compile without a decision. A
-    /// new variant of an enum within a write needs its own arm too.
+    /// Returns the version that this write requires apart from its marked fields, or `None` if every
+    /// supported version can read it. The match has no wildcard, so that a new variant does not
+    /// compile without a decision. A new variant of an enum within a write needs its own arm too.
     fn requirement(&self) -> Option<Requirement> {
         match self {
             Self::Cluster(cluster) => MIN_VERSION.stored(&cluster.spec.labels).map(|since| Requirement {
@@ -125,13 +133,37 @@ impl Write {
             | Self::Tenant(..) => None,
         }
     }
+
+    /// Returns whether the write needs no more from `readers` than the object that it replaces.
+    fn adds_no_requirement(&self, state: &State, readers: Readers) -> bool {
+        let since = |needs| readers.field(needs).map(|field| field.since);
+        let stored = match self {
+            Self::Cluster(_) => state.cluster().map(needs_of),
+            Self::ServiceSpec(id, _) => state.service(*id).map(|service| needs_of(&service.spec)),
+            // A restore must not lose objects.
+            Self::Backup(_) => return true,
+            _ => None,
+        };
+        since(needs_of(self)) <= stored.and_then(since)
+    }
 }
 
 impl Command {
-    /// Returns the oldest version that can read this command, or the minimum version that it sets
-    /// for the cluster if that is higher.
+    /// Returns the oldest version that can read all of this command, or the minimum version that it
+    /// sets for the cluster if that is higher.
     #[must_use]
     pub fn needs(&self) -> ShoalVersion {
+        self.writes_need().max(needs_of(self).complete)
+    }
+
+    /// Returns the version in whose format this command enters the log. Informational fields of later
+    /// versions are omitted, so they neither stop an older manager nor prevent a downgrade.
+    #[must_use]
+    pub fn format(&self, state: &State) -> ShoalVersion {
+        self.writes_need().max(needs_of(self).required()).max(state.needs)
+    }
+
+    fn writes_need(&self) -> ShoalVersion {
         let versions = self.writes.iter().filter_map(Write::requirement).map(|it| it.since);
         versions.fold(ShoalVersion::EARLIEST, Ord::max)
     }
@@ -139,6 +171,24 @@ impl Command {
     /// Returns the requirements to pass to [`State::check_versions`] before this command is
     /// proposed.
     pub fn requirements(&self, state: &State) -> impl Iterator<Item = Requirement> {
+        self.write_requirements(state).chain(self.field_requirements(state))
+    }
+
+    fn field_requirements(&self, state: &State) -> impl Iterator<Item = Requirement> {
+        let needs = needs_of(self);
+        [Readers::Nodes, Readers::Managers].into_iter().filter_map(move |readers| {
+            let SetField { name, since } = readers.field(needs)?;
+
+            // An old node that returns after a field was first used must not block the leader's own
+            // work, or changes of the objects that already have the field.
+            let is_repeated = since <= state.needs
+                && (self.term.is_some()
+                    || self.writes.iter().all(|write| write.adds_no_requirement(state, readers)));
+            (!is_repeated).then_some(Requirement { subject: name, since, readers })
+        })
+    }
+
+    fn write_requirements(&self, state: &State) -> impl Iterator<Item = Requirement> {
         self.writes.iter().flat_map(move |write| {
             // Every update of the cluster repeats its minimum version. Checking it again would let
             // a worker block these updates by reporting an old version.
@@ -184,9 +234,15 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use shoal_model::{Cluster, ClusterId, ClusterSpec, JoinTokens, ManagerStatus, Meta, NodeSpec, RootCa};
+    use std::sync::Arc;
+
+    use shoal_model::{
+        Cluster, ClusterId, ClusterSpec, JoinTokens, ManagerStatus, Meta, NodeSpec, RootCa, Service,
+        ServiceId, ServiceSpec,
+    };
 
     use super::*;
+    use crate::testkit;
 
     const OLD: ShoalVersion = ShoalVersion::new(1, 0);
     const NEW: ShoalVersion = ShoalVersion::new(1, 1);
@@ -225,6 +281,73 @@ mod tests {
         assert_eq!(state.check_versions(record(Readers::Managers), only_old(3)), Ok(()));
         assert!(state.check_versions(record(Readers::Nodes), only_old(3)).is_err());
         assert_eq!(state.check_versions(record(Readers::Nodes), |_| None), Ok(()));
+    }
+
+    fn spec(id: u128, has_new_field: bool) -> ServiceSpec {
+        let mut spec = testkit::service(id, &format!("s{id}")).spec;
+        Arc::make_mut(&mut spec.task).container.next_version_field = has_new_field;
+        spec
+    }
+
+    fn creation(id: u128, has_new_field: bool) -> Command {
+        let service = Service::new(ServiceId::from_u128(id), spec(id, has_new_field));
+        Command { writes: vec![Write::ServiceCreate(Box::new(service))], ..Command::default() }
+    }
+
+    /// Checks a command in a cluster in which all nodes but `old` run the next version.
+    fn check_next(state: &State, command: &Command, old: u128) -> Result<(), TooOld> {
+        let version = |node| match node == NodeId::from_u128(old) {
+            true => Some(ShoalVersion::CURRENT),
+            false => Some(ShoalVersion::NEXT),
+        };
+        state.check_versions(command.requirements(state), version)
+    }
+
+    #[test]
+    fn marked_field_is_rejected_until_all_nodes_are_upgraded() {
+        let state = state(&[Role::Manager, Role::Worker]);
+        assert_eq!(check_next(&state, &creation(1, false), 2), Ok(()));
+        assert_eq!(check_next(&state, &creation(1, true), 0), Ok(()));
+
+        let (next, current) = (ShoalVersion::NEXT, ShoalVersion::CURRENT);
+        assert_eq!(
+            check_next(&state, &creation(1, true), 2).unwrap_err().to_string(),
+            format!(
+                "next_version_field needs all nodes to run {next} or later: node h2 runs {current}, \
+                 upgrade it first"
+            )
+        );
+        let by_leader = Command { term: Some(1), ..creation(1, true) };
+        assert!(check_next(&state, &by_leader, 2).is_err());
+    }
+
+    #[test]
+    fn first_use_of_a_marked_field_raises_the_minimum_version_and_the_format() {
+        let mut state = state(&[Role::Manager]);
+        state.apply(2, 1, creation(1, false)).unwrap();
+        assert_eq!(state.needs(), ShoalVersion::EARLIEST);
+        assert_eq!(creation(2, false).format(&state), ShoalVersion::EARLIEST);
+        assert_eq!(creation(2, true).format(&state), ShoalVersion::NEXT);
+
+        state.apply(3, 1, creation(2, true)).unwrap();
+        assert_eq!(state.needs(), ShoalVersion::NEXT);
+        assert_eq!(creation(3, false).format(&state), ShoalVersion::NEXT);
+    }
+
+    #[test]
+    fn returning_old_worker_blocks_only_further_uses_of_a_marked_field() {
+        let mut state = state(&[Role::Manager, Role::Worker]);
+        state.apply(2, 1, creation(1, true)).unwrap();
+        state.apply(3, 1, creation(2, false)).unwrap();
+        let update = |id| Command {
+            writes: vec![Write::ServiceSpec(ServiceId::from_u128(id), spec(id, true))],
+            ..Command::default()
+        };
+
+        assert_eq!(check_next(&state, &update(1), 2), Ok(()));
+        assert_eq!(check_next(&state, &Command { term: Some(1), ..update(2) }, 2), Ok(()));
+        assert!(check_next(&state, &update(2), 2).is_err());
+        assert!(check_next(&state, &creation(3, true), 2).is_err());
     }
 
     #[test]
