@@ -193,7 +193,7 @@ impl DispatcherActor {
         };
         self.counter += 1;
         let session = SessionId(self.counter);
-        let hello = Hello { incarnation, description, source: Some(source) };
+        let hello = Hello { incarnation, description, source: Some(source), version };
         if let Err(error) = leading.dispatcher.open(&state, node, session, hello, now) {
             if let SessionError::Duplicate { original, .. } = error {
                 if let Some(times) = self.rejected.should_log() {

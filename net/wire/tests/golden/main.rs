@@ -9,6 +9,7 @@ mod containers;
 mod discovery;
 mod ingress;
 mod networks;
+mod next_version;
 mod notifications;
 mod objects;
 mod operations;

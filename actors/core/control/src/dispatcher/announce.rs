@@ -58,7 +58,8 @@ impl Dispatcher {
 
     /// Sends a node its task changes, in as many messages as needed.
     pub(super) fn assign(&mut self, state: &State, node: NodeId, dirty: &DirtySet) {
-        while let Some(assignments) = self.next_assignments(state, node, dirty) {
+        while let Some(mut assignments) = self.next_assignments(state, node, dirty) {
+            self.withhold_unreadable(state, node, &mut assignments);
             self.send(node, Message::Tasks(assignments));
         }
     }

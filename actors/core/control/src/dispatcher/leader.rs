@@ -186,7 +186,7 @@ impl Dispatcher {
         }
         let member = state.node(node).ok_or(SessionError::Unknown(node))?;
         self.check_duplicate(node, &hello, now)?;
-        let Hello { incarnation, description, source } = hello;
+        let Hello { incarnation, description, source, version } = hello;
         let newer = self.sessions.get(&node).filter(|open| open.incarnation > incarnation);
         if let Some(newer) = newer.filter(|_| !is_injected(Bug::StaleSessionTakesOver)) {
             return Err(SessionError::Stale { node, known: newer.incarnation, offered: incarnation });
@@ -205,6 +205,8 @@ impl Dispatcher {
             id: session,
             incarnation,
             sent: AssignmentSet::new(node),
+            version,
+            withheld: BTreeSet::new(),
             last_message_at: now,
             period: self.heartbeat,
             suspected_at: None,

@@ -17,6 +17,7 @@ mod leader;
 mod leases;
 mod message;
 mod node_status;
+mod outdated;
 mod pending;
 mod reachability;
 mod renewals;

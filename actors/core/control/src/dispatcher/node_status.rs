@@ -47,6 +47,7 @@ impl Dispatcher {
         self.detector.on_tick(now, late);
         self.probe(state, now);
         self.check_reachability(state, now);
+        self.reject_withheld(state, now);
         for node in self.renewals.due(state, |node| self.sessions.contains_key(&node), now) {
             self.send(node, Message::Renew);
         }

@@ -1,11 +1,13 @@
 //! Session types. Each node has at most one session, which belongs to its newest incarnation (the
 //! latest start of its daemon).
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use shoal_agent::task::EngineHealth;
-use shoal_model::{NodeDescription, NodeId, Timestamp};
+use shoal_model::version::ShoalVersion;
+use shoal_model::{NodeDescription, NodeId, TaskId, Timestamp};
 
 use super::AssignmentSet;
 use super::duplicates::Contenders;
@@ -23,6 +25,8 @@ pub struct Hello {
     pub description: NodeDescription,
     /// Source address of the connection.
     pub source: Option<SocketAddr>,
+    /// The version of the session's format.
+    pub version: ShoalVersion,
 }
 
 /// Reason for rejecting a session.
@@ -59,6 +63,9 @@ pub(super) struct Session {
     pub(super) id: SessionId,
     pub(super) incarnation: u64,
     pub(super) sent: AssignmentSet,
+    pub(super) version: ShoalVersion,
+    /// The assigned tasks that `version` cannot read.
+    pub(super) withheld: BTreeSet<TaskId>,
     /// The node's advertised address.
     pub(super) addr: String,
     pub(super) source: Option<SocketAddr>,

@@ -230,6 +230,7 @@ mod assignments {
 mod sessions {
     use shoal_agent::mesh::Routes;
     use shoal_model::time_scale::TimeScale;
+    use shoal_model::version::ShoalVersion;
     use shoal_model::{Cluster, ClusterId, ClusterSpec, JoinTokens, NodeDescription, NodeState, RootCa};
 
     use super::*;
@@ -313,6 +314,74 @@ mod sessions {
         };
         assert!(matches!(cluster, Message::Cluster { .. }) && matches!(routes, Routes::Complete(_)));
         assert!(matches!(tasks, Message::Tasks(Assignments::Complete { tasks, .. }) if tasks.len() == 1));
+    }
+
+    /// Assigns a task whose `ContainerSpec` has a field of the next version.
+    fn place_with_new_field(state: &mut State, number: u128) {
+        let mut new = compromised_worker::task(number);
+        Arc::make_mut(&mut new.spec).container.next_version_field = true;
+        apply(state, Write::TaskCreate(Arc::new(new).into()));
+
+        let (ports, message) = Default::default();
+        apply(state, Write::TaskAssign { id: id(number), node: NODE, ports, message, at: Timestamp(1) });
+    }
+
+    fn assignments(dispatcher: &mut Dispatcher) -> Assignments {
+        let found = dispatcher.outputs().into_iter().find_map(|output| match output {
+            Output::Send(_, Message::Tasks(assignments)) => Some(assignments),
+            _ => None,
+        });
+        found.unwrap()
+    }
+
+    /// Opens a session of `version`, and returns the tasks that the node gets.
+    fn first_tasks(dispatcher: &mut Dispatcher, state: &State, version: ShoalVersion) -> Vec<TaskId> {
+        dispatcher.open(state, NODE, FIRST, Hello { version, ..hello(1) }, Timestamp(0)).unwrap();
+        dispatcher.begin(state, NODE);
+        let Assignments::Complete { tasks, .. } = assignments(dispatcher) else { panic!("not complete") };
+        ids(&tasks)
+    }
+
+    #[test]
+    fn old_worker_gets_all_tasks_except_those_with_a_new_field() {
+        let mut state = state();
+        place(&mut state, 1, NODE);
+        place_with_new_field(&mut state, 2);
+        assert_eq!(first_tasks(&mut dispatcher(&state), &state, ShoalVersion::NEXT), [id(1), id(2)]);
+
+        let mut dispatcher = dispatcher(&state);
+        assert_eq!(first_tasks(&mut dispatcher, &state, ShoalVersion::EARLIEST), [id(1)]);
+
+        place_with_new_field(&mut state, 3);
+        place(&mut state, 4, NODE);
+        dispatcher.observe(&state, Change::Unknown, Timestamp(1));
+        let Assignments::Incremental { changed, removed, .. } = assignments(&mut dispatcher) else {
+            panic!("not incremental")
+        };
+        assert_eq!((ids(&changed), removed), (vec![id(4)], vec![id(3)]));
+    }
+
+    #[test]
+    fn task_that_an_old_worker_cannot_read_is_rejected_even_after_a_failed_commit() {
+        let mut state = state();
+        place(&mut state, 1, NODE);
+        place_with_new_field(&mut state, 2);
+        let mut dispatcher = dispatcher(&state);
+        first_tasks(&mut dispatcher, &state, ShoalVersion::EARLIEST);
+
+        for (now, is_committed) in [(Timestamp(10), false), (Timestamp(20), true)] {
+            dispatcher.tick(&state, now, Duration::ZERO, |_| true);
+            let batch = dispatcher.next_batch(&state, now).unwrap();
+            for command in batch.commands.iter().filter(|_| is_committed) {
+                state.apply(state.applied() + 1, 1, command.clone()).unwrap();
+            }
+            dispatcher.committed(&state, &batch, is_committed);
+        }
+
+        let status = |number| &state.task(id(number)).unwrap().status;
+        assert_eq!((status(1).state, status(2).state), (TaskState::Assigned, TaskState::Rejected));
+        assert!(status(2).error.ends_with("its node runs version 0.3: upgrade the node"), "{:?}", status(2));
+        assert!(dispatcher.is_open(NODE, FIRST));
     }
 
     #[test]
