@@ -42,10 +42,10 @@ sim *ARGS:
 package *ARGS:
     packaging/build {{ARGS}}
 
-# Test an upgrade to the next minor version, or from COMMIT to the working tree, as root.
-upgrade-test *COMMIT:
+# Test an upgrade to the working tree from 0.3.0, a commit or a directory of programs, as root.
+upgrade-test *EARLIER:
     cargo build --workspace --bin node --bin shoal --locked
-    tests/upgrade-test {{COMMIT}}
+    tests/upgrade-test {{EARLIER}}
 
 # Run the long tests, as root: 100 faults against PostgreSQL, upgrade, 10,000 simulator seeds.
 pre-release *STAGES:
