@@ -98,6 +98,19 @@ impl LocalIngress {
         config
     }
 
+    fn seal(&self, config: &IngressConfig) -> io::Result<Stored> {
+        let failed = |_| io::Error::other("failed to encrypt the file");
+        let mut nonce = [0; NONCE_LEN];
+        SystemRandom::new().fill(&mut nonce).map_err(failed)?;
+
+        let mut sealed = tagged::encode_oldest(config).map_err(io::Error::other)?;
+        self.key()?
+            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut sealed)
+            .map_err(failed)?;
+
+        Ok(Stored::V1 { nonce, sealed: Secret(sealed) })
+    }
+
     /// Writes the cache if the configuration or the node's key has changed. Returns the number of
     /// bytes.
     async fn save(&self) -> io::Result<usize> {
@@ -110,16 +123,7 @@ impl LocalIngress {
 
         let bytes = match config.listeners {
             None => self.disk.remove(INGRESS).await.map(|()| 0)?,
-            Some(_) => {
-                let (mut nonce, mut sealed) =
-                    ([0; NONCE_LEN], tagged::encode_oldest(&config).map_err(io::Error::other)?);
-                let failed = |_| io::Error::other("failed to encrypt the file");
-                SystemRandom::new().fill(&mut nonce).map_err(failed)?;
-                self.key()?
-                    .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut sealed)
-                    .map_err(failed)?;
-                cache_file::save(&*self.disk, INGRESS, Stored::V1 { nonce, sealed: Secret(sealed) }).await?
-            }
+            Some(_) => cache_file::save(&*self.disk, INGRESS, self.seal(&config)?).await?,
         };
 
         *saved = Saved { config, key_tag };
