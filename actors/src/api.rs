@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use async_trait::async_trait;
 use shoal_agent::attach::AttachRequest;
 use shoal_agent::doctor::NodeReport;
 use shoal_agent::logs::LogQuery;
@@ -15,9 +14,9 @@ use shoal_control::problems::problems;
 use shoal_model::grants::Grants;
 use shoal_model::problems::Problem;
 use shoal_model::{
-    Attachment, AttachmentId, Availability, ClusterContainer, ClusterId, ClusterSpec, ClusterVolume,
-    CreateRequest, EngineImage, FoundCopy, Network, NetworkId, NodeDescription, NodeId, ServiceId, Timestamp,
-    UnlockKey,
+    Attachment, AttachmentId, Availability, BoxFuture, ClusterContainer, ClusterId, ClusterSpec,
+    ClusterVolume, CreateRequest, EngineImage, FoundCopy, Network, NetworkId, NodeDescription, NodeId,
+    ServiceId, Timestamp, UnlockKey,
 };
 use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
@@ -170,28 +169,36 @@ impl EventStream {
 
 /// The operations that a node provides to its API servers. This trait has the node's lifecycle and
 /// the cluster state, and each supertrait has one feature.
-#[async_trait]
+///
+/// These traits return a [`BoxFuture`] instead of using `async_trait`. The lifetime bounds that the
+/// macro adds keep the compiler from caching its proof that a node is `Send`, and repeating the
+/// proof for each method nearly doubles the time to compile this crate.
 pub trait NodeApi: ContainerApi + EngineApi + PeeringApi + BackupApi + MonitoringApi + 'static {
     /// Returns this node's own status.
     fn local(&self) -> Local;
-    async fn init(&self, options: InitOptions) -> Result<NodeId, ApiError>;
-    async fn join(&self, options: JoinOptions) -> Result<NodeId, ApiError>;
+    fn init(&self, options: InitOptions) -> BoxFuture<'_, Result<NodeId, ApiError>>;
+    fn join(&self, options: JoinOptions) -> BoxFuture<'_, Result<NodeId, ApiError>>;
     /// Leaves the cluster. On a manager this fails without `force`.
-    async fn leave(&self, force: bool) -> Result<(), ApiError>;
+    fn leave(&self, force: bool) -> BoxFuture<'_, Result<(), ApiError>>;
     /// Unlocks a locked manager so that it can finish starting.
-    async fn unlock(&self, key: UnlockKey) -> Result<(), ApiError>;
+    fn unlock(&self, key: UnlockKey) -> BoxFuture<'_, Result<(), ApiError>>;
     /// Gives this node new manager addresses. Returns the ID of the manager found at each address.
-    async fn set_managers(&self, remotes: Vec<String>) -> Result<Vec<(NodeId, SocketAddr)>, ApiError>;
+    fn set_managers(
+        &self,
+        remotes: Vec<String>,
+    ) -> BoxFuture<'_, Result<Vec<(NodeId, SocketAddr)>, ApiError>>;
     /// Returns the local copy of the state immediately. It may be stale.
     fn state(&self) -> Result<State, ApiError>;
     /// Waits while this node is not a manager.
-    async fn until_manager(&self) {}
+    fn until_manager(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {})
+    }
     /// Performs a linearizable read. Falls back to the local state, marked as stale, if the read
     /// takes too long.
-    async fn read(&self) -> Result<(State, Freshness), ApiError>;
+    fn read(&self) -> BoxFuture<'_, Result<(State, Freshness), ApiError>>;
     /// Commits a command through the leader and returns its index once it is applied locally. Times
     /// out after 4.5 s by default.
-    async fn propose(&self, command: Command) -> Result<u64, ApiError>;
+    fn propose(&self, command: Command) -> BoxFuture<'_, Result<u64, ApiError>>;
     /// Subscribes to future state changes, for as long as this node stays a manager.
     fn events(&self) -> Result<EventStream, ApiError>;
 
@@ -207,29 +214,28 @@ pub trait NodeApi: ContainerApi + EngineApi + PeeringApi + BackupApi + Monitorin
 }
 
 /// Operations on cluster containers, and on the network attachments of standalone containers.
-#[async_trait]
 pub trait ContainerApi: Send + Sync {
     /// Requests network attachment changes for this node's standalone containers. Also available on
     /// workers. On return, host networking is set up for granted attachments and removed for ended
     /// ones.
-    async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError>;
+    fn attach(&self, request: AttachRequest) -> BoxFuture<'_, Result<Vec<Arc<Attachment>>, ApiError>>;
     /// Like [`Self::attach`], for the containers of any node. Only managers can send the request to
     /// another node.
-    async fn attach_on(
+    fn attach_on(
         &self,
         _node: NodeId,
         _request: AttachRequest,
-    ) -> Result<Vec<Arc<Attachment>>, ApiError> {
-        Err(ApiError::NotManager)
+    ) -> BoxFuture<'_, Result<Vec<Arc<Attachment>>, ApiError>> {
+        Box::pin(async move { Err(ApiError::NotManager) })
     }
     /// Asks the managers for a network that this worker has containers in. The result is cached.
-    async fn network(&self, _id: NetworkId) -> Result<Arc<Network>, ApiError> {
-        Err(ApiError::NotInCluster)
+    fn network(&self, _id: NetworkId) -> BoxFuture<'_, Result<Arc<Network>, ApiError>> {
+        Box::pin(async move { Err(ApiError::NotInCluster) })
     }
     /// Asks the managers for the [warnings](shoal_agent::attach::warnings) about the names of one of
     /// this worker's containers.
-    async fn name_warnings(&self, _id: AttachmentId) -> Result<Vec<String>, ApiError> {
-        Err(ApiError::NotInCluster)
+    fn name_warnings(&self, _id: AttachmentId) -> BoxFuture<'_, Result<Vec<String>, ApiError>> {
+        Box::pin(async move { Err(ApiError::NotInCluster) })
     }
     /// Reserves the name and ports of a pending `container`, waits for the scheduler to choose a
     /// node, and creates the container there. Any of `volumes` that do not exist yet are recorded
@@ -237,30 +243,29 @@ pub trait ContainerApi: Send + Sync {
     ///
     /// The operation continues if the returned future is dropped. After an error, the record is
     /// removed at once. If that removal fails, the leader removes the record after a timeout.
-    async fn create_container(
+    fn create_container(
         &self,
         _container: ClusterContainer,
         _volumes: Vec<ClusterVolume>,
         _request: CreateRequest,
-    ) -> Result<CreatedContainer, CreateError> {
-        Err(ApiError::NotManager.into())
+    ) -> BoxFuture<'_, Result<CreatedContainer, CreateError>> {
+        Box::pin(async move { Err(ApiError::NotManager.into()) })
     }
     /// Makes `node` report the state of its containers now. On return, the local state includes the
     /// report.
-    async fn sync_containers(&self, _node: NodeId) -> Result<(), ApiError> {
-        Err(ApiError::NotManager)
+    fn sync_containers(&self, _node: NodeId) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move { Err(ApiError::NotManager) })
     }
 }
 
 /// Access to the container engines of the cluster.
-#[async_trait]
 pub trait EngineApi: Send + Sync {
     /// Connects to a node's container engine. Only managers can connect to other nodes' engines.
-    async fn engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError>;
+    fn engine_of(&self, node: NodeId) -> BoxFuture<'_, Result<EngineConnection, ApiError>>;
     /// Like [`Self::engine_of`], but with small buffers, because the logs of many tasks are read at
     /// once.
-    async fn log_engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
-        self.engine_of(node).await
+    fn log_engine_of(&self, node: NodeId) -> BoxFuture<'_, Result<EngineConnection, ApiError>> {
+        Box::pin(self.engine_of(node))
     }
     /// Returns the sockets that containers get instead of the engine's.
     fn api_sockets(&self) -> Option<ApiSockets> {
@@ -271,30 +276,37 @@ pub trait EngineApi: Send + Sync {
         Err(ApiError::NotInCluster)
     }
     /// Writes the copy of a volume on any node as a tar archive. Only managers can do this.
-    async fn export_volume(
-        &self,
+    fn export_volume<'a>(
+        &'a self,
         _node: NodeId,
         _volume: String,
         _is_live: bool,
-        _writer: &mut dyn DataWriter,
-    ) -> Result<(), VolumeError> {
-        Err(VolumeError::Unavailable(ApiError::NotManager.to_string()))
+        _writer: &'a mut dyn DataWriter,
+    ) -> BoxFuture<'a, Result<(), VolumeError>> {
+        Box::pin(async move { Err(VolumeError::Unavailable(ApiError::NotManager.to_string())) })
     }
     /// Tells the leader that a user has removed this node's copy of a volume, so that its services
     /// may start with a new one.
     fn volume_removed(&self, _name: &str, _copy: FoundCopy) {}
     /// Looks up an image name in the engine of `node`, or in the managers' engines if `node` is
     /// `None`.
-    async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError>;
+    fn find_image<'a>(
+        &'a self,
+        name: &'a str,
+        node: Option<NodeId>,
+    ) -> BoxFuture<'a, Result<Option<EngineImage>, ApiError>>;
 }
 
 /// Operations on peer datacenters.
-#[async_trait]
 pub trait PeeringApi: Send + Sync {
     /// Redeems a peering token at its issuer and adds the issuer as a peer with these exports.
     /// `None` keeps the exports of an existing peer.
-    async fn add_peer(&self, _token: PeerToken, _exports: Option<Arc<Grants>>) -> Result<(), ApiError> {
-        Err(ApiError::NotManager)
+    fn add_peer(
+        &self,
+        _token: PeerToken,
+        _exports: Option<Arc<Grants>>,
+    ) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move { Err(ApiError::NotManager) })
     }
     /// Returns this manager's view of the peer datacenters.
     fn peer_statuses(&self) -> Vec<PeerStatus> {
@@ -303,32 +315,35 @@ pub trait PeeringApi: Send + Sync {
 }
 
 /// Backups and restores.
-#[async_trait]
 pub trait BackupApi: Send + Sync {
     /// Returns this manager's backups and the result of its last attempt. Needs no quorum.
-    async fn backups(&self) -> Result<BackupStatus, ApiError> {
-        Err(ApiError::NotManager)
+    fn backups(&self) -> BoxFuture<'_, Result<BackupStatus, ApiError>> {
+        Box::pin(async move { Err(ApiError::NotManager) })
     }
     /// Writes and verifies a backup. Without a quorum, it has this manager's last known state.
-    async fn create_backup(&self) -> Result<(BackupFile, Freshness), ApiError> {
-        Err(ApiError::NotManager)
+    fn create_backup(&self) -> BoxFuture<'_, Result<(BackupFile, Freshness), ApiError>> {
+        Box::pin(async move { Err(ApiError::NotManager) })
     }
     /// Returns the size and encrypted content of one of this manager's backups, if it exists.
-    async fn read_backup(&self, _name: BackupName) -> Result<Option<(u64, FileStream)>, ApiError> {
-        Err(ApiError::NotManager)
+    fn read_backup(&self, _name: BackupName) -> BoxFuture<'_, Result<Option<(u64, FileStream)>, ApiError>> {
+        Box::pin(async move { Err(ApiError::NotManager) })
     }
     /// Decrypts and verifies a backup. Available on every node, also outside a cluster.
-    async fn open_backup(&self, _file: FileStream, _key: BackupKey) -> Result<Backup, ApiError> {
-        Err(ApiError::NotManager)
+    fn open_backup(&self, _file: FileStream, _key: BackupKey) -> BoxFuture<'_, Result<Backup, ApiError>> {
+        Box::pin(async move { Err(ApiError::NotManager) })
     }
     /// Makes this node the only manager of the cluster in `backup`. The node must be one of its
     /// workers or in no cluster. On return, the cluster accepts writes.
-    async fn restore(&self, _backup: Backup, _advertise: Option<String>) -> Result<NodeId, ApiError> {
-        Err(ApiError::AlreadyMember)
+    fn restore(
+        &self,
+        _backup: Backup,
+        _advertise: Option<String>,
+    ) -> BoxFuture<'_, Result<NodeId, ApiError>> {
+        Box::pin(async move { Err(ApiError::AlreadyMember) })
     }
     /// Makes this node leave its working cluster for the restored one that is calling it.
-    async fn follow_restore(&self) -> Result<(), ApiError> {
-        Err(ApiError::NotInCluster)
+    fn follow_restore(&self) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move { Err(ApiError::NotInCluster) })
     }
     /// Returns the repository at a destination. Available on every node, also outside a cluster.
     fn open_repository(
@@ -339,18 +354,22 @@ pub trait BackupApi: Send + Sync {
         Err(ApiError::NotManager)
     }
     /// Creates the repository at a destination, and checks that all ready managers can use it.
-    async fn check_destination(&self, _destination: Destination, _key: BackupKey) -> Result<(), ApiError> {
-        Err(ApiError::NotManager)
+    fn check_destination(
+        &self,
+        _destination: Destination,
+        _key: BackupKey,
+    ) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move { Err(ApiError::NotManager) })
     }
     /// Creates the volume `name` on `node` from a snapshot, and counts the bytes that have arrived.
-    async fn restore_volume(
-        &self,
-        _snapshot: &Snapshot,
+    fn restore_volume<'a>(
+        &'a self,
+        _snapshot: &'a Snapshot,
         _node: NodeId,
         _name: String,
-        _bytes: &Arc<AtomicU64>,
-    ) -> Result<(), ApiError> {
-        Err(ApiError::NotManager)
+        _bytes: &'a Arc<AtomicU64>,
+    ) -> BoxFuture<'a, Result<(), ApiError>> {
+        Box::pin(async move { Err(ApiError::NotManager) })
     }
     /// Returns why nodes have not reported to a restored cluster. Only the leader knows this.
     fn recovery_problems(&self) -> BTreeMap<NodeId, String> {
@@ -359,12 +378,11 @@ pub trait BackupApi: Send + Sync {
 }
 
 /// Diagnostics, statistics and metrics.
-#[async_trait]
 pub trait MonitoringApi: Send + Sync {
     /// Runs the checks of `shoal doctor` on this node. Unless `is_local` is set, a manager also
     /// runs them on all other nodes. Needs no leader.
-    async fn diagnose(&self, _is_local: bool) -> Vec<NodeReport> {
-        Vec::new()
+    fn diagnose(&self, _is_local: bool) -> BoxFuture<'_, Vec<NodeReport>> {
+        Box::pin(async move { Vec::new() })
     }
     /// Returns this node's routing mesh ports and their traffic statistics.
     fn mesh(&self) -> MeshStats;
@@ -372,14 +390,14 @@ pub trait MonitoringApi: Send + Sync {
     fn node_metrics(&self) -> MetricsCache;
     /// Fetches the external autoscaling metric of each service from its URL. URLs that return no
     /// number within 2 s are omitted.
-    async fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64>;
+    fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BoxFuture<'_, BTreeMap<ServiceId, f64>>;
     /// Returns up to a month of metrics history for a service, node or task. The history is read
     /// from the node that stores it, which may be another node.
-    async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError>;
+    fn history(&self, plot: Plot) -> BoxFuture<'_, Result<Vec<Point>, ApiError>>;
     /// Sends a test message from this manager to a target, which need not be stored. A failed
     /// delivery is [`ApiError::Invalid`], with its cause.
-    async fn test_target(&self, _target: Arc<Target>) -> Result<(), ApiError> {
-        Err(ApiError::NotManager)
+    fn test_target(&self, _target: Arc<Target>) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move { Err(ApiError::NotManager) })
     }
     /// Searches the logs that the nodes have retained. A node that is not a manager has no results.
     fn search_logs(&self, _query: LogQuery) -> LogResults {

@@ -20,15 +20,13 @@ pub(crate) use server::{Server, ServerParts};
 
 use std::net::IpAddr;
 
-use async_trait::async_trait;
-use shoal_model::{NetworkId, NodeId};
+use shoal_model::{BoxFuture, NetworkId, NodeId};
 use shoal_net::pki::sha256;
 use shoal_state::auth::Credential;
 use shoal_state::discovery::{Request, RequestError, Response, Source};
 use tokio::sync::watch;
 
 /// The interface between the Consul API and the node.
-#[async_trait]
 pub trait Discovery: Send + Sync + 'static {
     /// Authorizes and evaluates a request. Dropping the future cancels a read. A write may still
     /// take effect.
@@ -36,7 +34,7 @@ pub trait Discovery: Send + Sync + 'static {
     /// # Errors
     /// Returns the reason that the request failed. Only after [`RequestError::Unavailable`] can a
     /// write have taken effect.
-    async fn request(&self, request: Request) -> Result<Response, RequestError>;
+    fn request(&self, request: Request) -> BoxFuture<'_, Result<Response, RequestError>>;
 
     /// Subscribes to the node's description. The channel stays open when the node leaves or joins a
     /// cluster.

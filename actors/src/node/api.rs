@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use shoal_agent::attach::AttachRequest;
 use shoal_agent::doctor::NodeReport;
 use shoal_agent::logs::LogQuery;
@@ -14,8 +13,8 @@ use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_model::grants::Grants;
 use shoal_model::{
-    Attachment, AttachmentId, ClusterContainer, ClusterVolume, CreateRequest, EngineImage, FoundCopy,
-    Network, NetworkId, NodeId, ServiceId, UnlockKey,
+    Attachment, AttachmentId, BoxFuture, ClusterContainer, ClusterVolume, CreateRequest, EngineImage,
+    FoundCopy, Network, NetworkId, NodeId, ServiceId, UnlockKey,
 };
 use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
@@ -49,7 +48,6 @@ fn no_restic() -> ApiError {
     ApiError::Conflict("this node cannot run restic".into())
 }
 
-#[async_trait]
 impl NodeApi for Node {
     fn local(&self) -> Local {
         let (state, error) = self.0.status.lock().clone();
@@ -69,59 +67,79 @@ impl NodeApi for Node {
         }
     }
 
-    async fn init(&self, options: InitOptions) -> Result<NodeId, ApiError> {
-        let node = self.clone();
-        self.on_actor_thread(async move { node.init_inner(options).await }).await
-    }
-
-    async fn join(&self, options: JoinOptions) -> Result<NodeId, ApiError> {
-        let node = self.clone();
-        self.on_actor_thread(async move { node.join_inner(options).await }).await
-    }
-
-    async fn leave(&self, force: bool) -> Result<(), ApiError> {
-        let node = self.clone();
-        self.on_actor_thread(async move { node.leave_inner(force).await }).await
-    }
-
-    async fn unlock(&self, key: UnlockKey) -> Result<(), ApiError> {
-        let node = self.clone();
-        self.on_actor_thread(async move { node.unlock_inner(key).await }).await
-    }
-
-    async fn set_managers(&self, remotes: Vec<String>) -> Result<Vec<(NodeId, SocketAddr)>, ApiError> {
-        let (node, addrs) = (self.clone(), resolve_all(remotes).await?);
-        self.0.resumption.check_disk_space()?;
-        self.on_actor_thread(async move {
-            let _guard = node.0.lifecycle.lock().await;
-            node.require_member()?.set_manager_addresses(&addrs).await
+    fn init(&self, options: InitOptions) -> BoxFuture<'_, Result<NodeId, ApiError>> {
+        Box::pin(async move {
+            let node = self.clone();
+            self.on_actor_thread(async move { node.init_inner(options).await }).await
         })
-        .await
+    }
+
+    fn join(&self, options: JoinOptions) -> BoxFuture<'_, Result<NodeId, ApiError>> {
+        Box::pin(async move {
+            let node = self.clone();
+            self.on_actor_thread(async move { node.join_inner(options).await }).await
+        })
+    }
+
+    fn leave(&self, force: bool) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            let node = self.clone();
+            self.on_actor_thread(async move { node.leave_inner(force).await }).await
+        })
+    }
+
+    fn unlock(&self, key: UnlockKey) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            let node = self.clone();
+            self.on_actor_thread(async move { node.unlock_inner(key).await }).await
+        })
+    }
+
+    fn set_managers(
+        &self,
+        remotes: Vec<String>,
+    ) -> BoxFuture<'_, Result<Vec<(NodeId, SocketAddr)>, ApiError>> {
+        Box::pin(async move {
+            let (node, addrs) = (self.clone(), resolve_all(remotes).await?);
+            self.0.resumption.check_disk_space()?;
+            self.on_actor_thread(async move {
+                let _guard = node.0.lifecycle.lock().await;
+                node.require_member()?.set_manager_addresses(&addrs).await
+            })
+            .await
+        })
     }
 
     fn state(&self) -> Result<State, ApiError> {
         Ok(self.require_manager()?.raft.state())
     }
 
-    async fn read(&self) -> Result<(State, Freshness), ApiError> {
-        let raft = self.require_manager()?.raft.clone();
-        let freshness =
-            match tokio::time::timeout(self.0.time_scale.of(READ_FRESH_TIMEOUT), raft.read_index()).await {
-                Ok(Ok(_)) => Freshness::Fresh,
-                Ok(Err(error)) => Freshness::Stale(error.to_string()),
-                Err(_) => Freshness::Stale("timed out waiting for the leader to confirm the read".into()),
-            };
-        Ok((raft.state(), freshness))
+    fn read(&self) -> BoxFuture<'_, Result<(State, Freshness), ApiError>> {
+        Box::pin(async move {
+            let raft = self.require_manager()?.raft.clone();
+            let freshness =
+                match tokio::time::timeout(self.0.time_scale.of(READ_FRESH_TIMEOUT), raft.read_index()).await
+                {
+                    Ok(Ok(_)) => Freshness::Fresh,
+                    Ok(Err(error)) => Freshness::Stale(error.to_string()),
+                    Err(_) => Freshness::Stale("timed out waiting for the leader to confirm the read".into()),
+                };
+            Ok((raft.state(), freshness))
+        })
     }
 
-    async fn propose(&self, command: Command) -> Result<u64, ApiError> {
-        let raft = self.require_manager()?.raft.clone();
-        raft.propose(command).await.map_err(propose_error)
+    fn propose(&self, command: Command) -> BoxFuture<'_, Result<u64, ApiError>> {
+        Box::pin(async move {
+            let raft = self.require_manager()?.raft.clone();
+            raft.propose(command).await.map_err(propose_error)
+        })
     }
 
-    async fn until_manager(&self) {
-        // The node owns the sender, so the channel stays open.
-        let _ = self.0.agent_info.subscribe().wait_for(|info| info.is_manager).await;
+    fn until_manager(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // The node owns the sender, so the channel stays open.
+            let _ = self.0.agent_info.subscribe().wait_for(|info| info.is_manager).await;
+        })
     }
 
     fn events(&self) -> Result<EventStream, ApiError> {
@@ -152,68 +170,76 @@ impl NodeApi for Node {
     }
 }
 
-#[async_trait]
 impl ContainerApi for Node {
-    async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
-        self.require_member()?.components.attachments.attach(request).await
+    fn attach(&self, request: AttachRequest) -> BoxFuture<'_, Result<Vec<Arc<Attachment>>, ApiError>> {
+        Box::pin(async move { self.require_member()?.components.attachments.attach(request).await })
     }
 
-    async fn network(&self, id: NetworkId) -> Result<Arc<Network>, ApiError> {
-        self.require_member()?.components.attachments.network(id).await
+    fn network(&self, id: NetworkId) -> BoxFuture<'_, Result<Arc<Network>, ApiError>> {
+        Box::pin(async move { self.require_member()?.components.attachments.network(id).await })
     }
 
-    async fn name_warnings(&self, id: AttachmentId) -> Result<Vec<String>, ApiError> {
-        self.require_member()?.components.attachments.name_warnings(id).await
+    fn name_warnings(&self, id: AttachmentId) -> BoxFuture<'_, Result<Vec<String>, ApiError>> {
+        Box::pin(async move { self.require_member()?.components.attachments.name_warnings(id).await })
     }
 
-    async fn attach_on(
+    fn attach_on(
         &self,
         node: NodeId,
         request: AttachRequest,
-    ) -> Result<Vec<Arc<Attachment>>, ApiError> {
-        if node == self.require_member()?.node_id() {
-            return self.attach(request).await;
-        }
-        self.require_manager()?.containers.attach_on(node, request).await
+    ) -> BoxFuture<'_, Result<Vec<Arc<Attachment>>, ApiError>> {
+        Box::pin(async move {
+            if node == self.require_member()?.node_id() {
+                return self.attach(request).await;
+            }
+            self.require_manager()?.containers.attach_on(node, request).await
+        })
     }
 
-    async fn create_container(
+    fn create_container(
         &self,
         container: ClusterContainer,
         volumes: Vec<ClusterVolume>,
         request: CreateRequest,
-    ) -> Result<CreatedContainer, CreateError> {
-        let containers = Arc::clone(&self.require_manager()?.containers);
-        containers.create(container, volumes, request).await
+    ) -> BoxFuture<'_, Result<CreatedContainer, CreateError>> {
+        Box::pin(async move {
+            let containers = Arc::clone(&self.require_manager()?.containers);
+            containers.create(container, volumes, request).await
+        })
     }
 
-    async fn sync_containers(&self, node: NodeId) -> Result<(), ApiError> {
-        self.require_manager()?.containers.sync(node).await
+    fn sync_containers(&self, node: NodeId) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move { self.require_manager()?.containers.sync(node).await })
     }
 }
 
-#[async_trait]
 impl EngineApi for Node {
-    async fn engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
-        self.require_member()?.components.engines.open(node, Window::Large).await
+    fn engine_of(&self, node: NodeId) -> BoxFuture<'_, Result<EngineConnection, ApiError>> {
+        Box::pin(async move { self.require_member()?.components.engines.open(node, Window::Large).await })
     }
 
-    async fn log_engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
-        self.require_member()?.components.engines.open(node, Window::Small).await
+    fn log_engine_of(&self, node: NodeId) -> BoxFuture<'_, Result<EngineConnection, ApiError>> {
+        Box::pin(async move { self.require_member()?.components.engines.open(node, Window::Small).await })
     }
 
     fn api_sockets(&self) -> Option<crate::api::ApiSockets> {
         self.0.api_sockets.clone()
     }
 
-    async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError> {
-        let member = self.require_member()?;
-        match node {
-            Some(node) => {
-                Ok(member.components.images.inspect_image(node, name).await?.map(|found| found.image))
+    fn find_image<'a>(
+        &'a self,
+        name: &'a str,
+        node: Option<NodeId>,
+    ) -> BoxFuture<'a, Result<Option<EngineImage>, ApiError>> {
+        Box::pin(async move {
+            let member = self.require_member()?;
+            match node {
+                Some(node) => {
+                    Ok(member.components.images.inspect_image(node, name).await?.map(|found| found.image))
+                }
+                None => Ok(member.components.images.find_on_managers(name).await),
             }
-            None => Ok(member.components.images.find_on_managers(name).await),
-        }
+        })
     }
 
     fn volume_store(&self) -> Result<Arc<dyn VolumeStore>, ApiError> {
@@ -221,15 +247,17 @@ impl EngineApi for Node {
         store.ok_or_else(|| ApiError::Conflict("this node's runtime has no volumes".into()))
     }
 
-    async fn export_volume(
-        &self,
+    fn export_volume<'a>(
+        &'a self,
         node: NodeId,
         volume: String,
         is_live: bool,
-        writer: &mut dyn DataWriter,
-    ) -> Result<(), VolumeError> {
-        let caller = Arc::clone(&self.require_manager().map_err(crate::volumes::unavailable)?.volumes);
-        caller.export(node, volume, is_live, writer).await
+        writer: &'a mut dyn DataWriter,
+    ) -> BoxFuture<'a, Result<(), VolumeError>> {
+        Box::pin(async move {
+            let caller = Arc::clone(&self.require_manager().map_err(crate::volumes::unavailable)?.volumes);
+            caller.export(node, volume, is_live, writer).await
+        })
     }
 
     fn volume_removed(&self, name: &str, copy: FoundCopy) {
@@ -245,11 +273,16 @@ impl EngineApi for Node {
     }
 }
 
-#[async_trait]
 impl PeeringApi for Node {
-    async fn add_peer(&self, token: PeerToken, exports: Option<Arc<Grants>>) -> Result<(), ApiError> {
-        let peering = self.require_manager()?.peering.clone();
-        self.on_actor_thread(async move { peering.add(token, exports).await }).await
+    fn add_peer(
+        &self,
+        token: PeerToken,
+        exports: Option<Arc<Grants>>,
+    ) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            let peering = self.require_manager()?.peering.clone();
+            self.on_actor_thread(async move { peering.add(token, exports).await }).await
+        })
     }
 
     fn peer_statuses(&self) -> Vec<PeerStatus> {
@@ -257,34 +290,39 @@ impl PeeringApi for Node {
     }
 }
 
-#[async_trait]
 impl BackupApi for Node {
-    async fn backups(&self) -> Result<BackupStatus, ApiError> {
-        self.require_manager()?.backups.status().await
+    fn backups(&self) -> BoxFuture<'_, Result<BackupStatus, ApiError>> {
+        Box::pin(async move { self.require_manager()?.backups.status().await })
     }
 
-    async fn create_backup(&self) -> Result<(BackupFile, Freshness), ApiError> {
-        let (_, freshness) = self.read().await?;
-        let backups = Arc::clone(&self.require_manager()?.backups);
-        Ok((self.on_actor_thread(async move { backups.back_up(false).await }).await?, freshness))
+    fn create_backup(&self) -> BoxFuture<'_, Result<(BackupFile, Freshness), ApiError>> {
+        Box::pin(async move {
+            let (_, freshness) = self.read().await?;
+            let backups = Arc::clone(&self.require_manager()?.backups);
+            Ok((self.on_actor_thread(async move { backups.back_up(false).await }).await?, freshness))
+        })
     }
 
-    async fn read_backup(&self, name: BackupName) -> Result<Option<(u64, FileStream)>, ApiError> {
-        self.0.backups.read(&self.state()?, name).await
+    fn read_backup(&self, name: BackupName) -> BoxFuture<'_, Result<Option<(u64, FileStream)>, ApiError>> {
+        Box::pin(async move { self.0.backups.read(&self.state()?, name).await })
     }
 
-    async fn open_backup(&self, file: FileStream, key: BackupKey) -> Result<Backup, ApiError> {
-        let opened = Backup::read(file, &key, self.state().unwrap_or_default()).await;
-        opened.map_err(|error| ApiError::Invalid(error.to_string()))
+    fn open_backup(&self, file: FileStream, key: BackupKey) -> BoxFuture<'_, Result<Backup, ApiError>> {
+        Box::pin(async move {
+            let opened = Backup::read(file, &key, self.state().unwrap_or_default()).await;
+            opened.map_err(|error| ApiError::Invalid(error.to_string()))
+        })
     }
 
-    async fn restore(&self, backup: Backup, advertise: Option<String>) -> Result<NodeId, ApiError> {
-        let node = self.clone();
-        self.on_actor_thread(async move { Box::pin(node.restore_inner(backup, advertise)).await }).await
+    fn restore(&self, backup: Backup, advertise: Option<String>) -> BoxFuture<'_, Result<NodeId, ApiError>> {
+        Box::pin(async move {
+            let node = self.clone();
+            self.on_actor_thread(async move { Box::pin(node.restore_inner(backup, advertise)).await }).await
+        })
     }
 
-    async fn follow_restore(&self) -> Result<(), ApiError> {
-        self.require_member()?.approve_restore().await
+    fn follow_restore(&self) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move { self.require_member()?.approve_restore().await })
     }
 
     fn open_repository(
@@ -295,21 +333,29 @@ impl BackupApi for Node {
         Ok(self.0.open_repository.as_ref().ok_or_else(no_restic)?(destination, key))
     }
 
-    async fn check_destination(&self, destination: Destination, key: BackupKey) -> Result<(), ApiError> {
-        let offsite = self.require_manager()?.offsite.clone().ok_or_else(no_restic)?;
-        offsite.check(&destination, &key).await.map_err(ApiError::Invalid)
+    fn check_destination(
+        &self,
+        destination: Destination,
+        key: BackupKey,
+    ) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            let offsite = self.require_manager()?.offsite.clone().ok_or_else(no_restic)?;
+            offsite.check(&destination, &key).await.map_err(ApiError::Invalid)
+        })
     }
 
-    async fn restore_volume(
-        &self,
-        snapshot: &Snapshot,
+    fn restore_volume<'a>(
+        &'a self,
+        snapshot: &'a Snapshot,
         node: NodeId,
         name: String,
-        bytes: &Arc<AtomicU64>,
-    ) -> Result<(), ApiError> {
-        let offsite = self.require_manager()?.offsite.clone().ok_or_else(no_restic)?;
-        let restored = Box::pin(offsite.restore_volume(snapshot, node, name, bytes)).await;
-        restored.map_err(|error| ApiError::Conflict(shoal_model::sanitize_text(&error.to_string())))
+        bytes: &'a Arc<AtomicU64>,
+    ) -> BoxFuture<'a, Result<(), ApiError>> {
+        Box::pin(async move {
+            let offsite = self.require_manager()?.offsite.clone().ok_or_else(no_restic)?;
+            let restored = Box::pin(offsite.restore_volume(snapshot, node, name, bytes)).await;
+            restored.map_err(|error| ApiError::Conflict(shoal_model::sanitize_text(&error.to_string())))
+        })
     }
 
     fn recovery_problems(&self) -> BTreeMap<NodeId, String> {
@@ -317,10 +363,9 @@ impl BackupApi for Node {
     }
 }
 
-#[async_trait]
 impl MonitoringApi for Node {
-    async fn diagnose(&self, is_local: bool) -> Vec<NodeReport> {
-        self.doctor().reports(is_local).await
+    fn diagnose(&self, is_local: bool) -> BoxFuture<'_, Vec<NodeReport>> {
+        Box::pin(async move { self.doctor().reports(is_local).await })
     }
 
     fn mesh(&self) -> MeshStats {
@@ -334,24 +379,30 @@ impl MonitoringApi for Node {
             .unwrap_or_default()
     }
 
-    async fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64> {
-        let Some(measures) = &self.0.measures else { return BTreeMap::new() };
-        // Take the allowed destinations from the committed cluster state. Permissions that a dry
-        // run only proposes must not apply.
-        let destinations = Destinations::of(&self.state().unwrap_or_default());
-        autoscaler::numbers(&measures.query, urls.into_iter(), destinations).await
+    fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BoxFuture<'_, BTreeMap<ServiceId, f64>> {
+        Box::pin(async move {
+            let Some(measures) = &self.0.measures else { return BTreeMap::new() };
+            // Take the allowed destinations from the committed cluster state. Permissions that a dry
+            // run only proposes must not apply.
+            let destinations = Destinations::of(&self.state().unwrap_or_default());
+            autoscaler::numbers(&measures.query, urls.into_iter(), destinations).await
+        })
     }
 
-    async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {
-        let state = self.state()?;
-        self.require_member()?.components.metrics.history(&state, plot).await
+    fn history(&self, plot: Plot) -> BoxFuture<'_, Result<Vec<Point>, ApiError>> {
+        Box::pin(async move {
+            let state = self.state()?;
+            self.require_member()?.components.metrics.history(&state, plot).await
+        })
     }
 
-    async fn test_target(&self, target: Arc<Target>) -> Result<(), ApiError> {
-        let notifications = self.member().and_then(|member| member.manager()?.notifications.clone());
-        let sent = notifications.ok_or(ApiError::NotManager)?.test(target).await;
-        sent.map_err(|error| {
-            ApiError::Invalid(format!("failed to send the test message: {}", error.summary()))
+    fn test_target(&self, target: Arc<Target>) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            let notifications = self.member().and_then(|member| member.manager()?.notifications.clone());
+            let sent = notifications.ok_or(ApiError::NotManager)?.test(target).await;
+            sent.map_err(|error| {
+                ApiError::Invalid(format!("failed to send the test message: {}", error.summary()))
+            })
         })
     }
 

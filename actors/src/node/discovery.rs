@@ -1,7 +1,6 @@
 //! Implements `Discovery`, the interface between the Consul API and the node.
 
-use async_trait::async_trait;
-use shoal_model::NodeId;
+use shoal_model::{BoxFuture, NodeId};
 use shoal_net::{FrameReceiver, FrameSender};
 use shoal_state::auth::Sender;
 use shoal_state::discovery::{Request, RequestError, Response};
@@ -11,11 +10,13 @@ use super::Node;
 use super::manager::Manager;
 use crate::discovery::{AgentInfo, Discovery, mux};
 
-#[async_trait]
 impl Discovery for Node {
-    async fn request(&self, request: Request) -> Result<Response, RequestError> {
-        let member = self.require_member().map_err(|error| RequestError::Unavailable(error.to_string()))?;
-        member.components.discovery.request(request).await
+    fn request(&self, request: Request) -> BoxFuture<'_, Result<Response, RequestError>> {
+        Box::pin(async move {
+            let member =
+                self.require_member().map_err(|error| RequestError::Unavailable(error.to_string()))?;
+            member.components.discovery.request(request).await
+        })
     }
 
     fn agent(&self) -> watch::Receiver<AgentInfo> {

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use shoal_actors::api::{
     ApiError, BackupApi, ContainerApi, EngineApi, EventStream, Freshness, InitOptions, JoinOptions, Local,
     MonitoringApi, NodeApi, PeeringApi,
@@ -16,7 +15,7 @@ use shoal_agent::logs::{LogQuery, TenantLogs};
 use shoal_agent::metrics::{Plot, Point, Subject};
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_model::problems::Problem;
-use shoal_model::{Attachment, EngineImage, NodeId, ServiceId, Timestamp, UnlockKey};
+use shoal_model::{Attachment, BoxFuture, EngineImage, NodeId, ServiceId, Timestamp, UnlockKey};
 use shoal_net::mesh::MeshStats;
 use shoal_state::store::{Command, State};
 
@@ -29,47 +28,50 @@ fn unavailable<T>() -> Result<T, ApiError> {
     Err(ApiError::Invalid("this operation is not available to a tenant".to_owned()))
 }
 
-#[async_trait]
 impl NodeApi for TenantApi {
     fn local(&self) -> Local {
         self.node.local()
     }
 
-    async fn init(&self, _: InitOptions) -> Result<NodeId, ApiError> {
-        unavailable()
+    fn init(&self, _: InitOptions) -> BoxFuture<'_, Result<NodeId, ApiError>> {
+        Box::pin(async move { unavailable() })
     }
 
-    async fn join(&self, _: JoinOptions) -> Result<NodeId, ApiError> {
-        unavailable()
+    fn join(&self, _: JoinOptions) -> BoxFuture<'_, Result<NodeId, ApiError>> {
+        Box::pin(async move { unavailable() })
     }
 
-    async fn leave(&self, _: bool) -> Result<(), ApiError> {
-        unavailable()
+    fn leave(&self, _: bool) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move { unavailable() })
     }
 
-    async fn set_managers(&self, _: Vec<String>) -> Result<Vec<(NodeId, SocketAddr)>, ApiError> {
-        unavailable()
+    fn set_managers(&self, _: Vec<String>) -> BoxFuture<'_, Result<Vec<(NodeId, SocketAddr)>, ApiError>> {
+        Box::pin(async move { unavailable() })
     }
 
-    async fn unlock(&self, _: UnlockKey) -> Result<(), ApiError> {
-        unavailable()
+    fn unlock(&self, _: UnlockKey) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move { unavailable() })
     }
 
     fn state(&self) -> Result<State, ApiError> {
         Ok(self.node.state()?.view_of(&self.tenant))
     }
 
-    async fn read(&self) -> Result<(State, Freshness), ApiError> {
-        let (state, freshness) = self.node.read().await?;
-        Ok((state.view_of(&self.tenant), freshness))
+    fn read(&self) -> BoxFuture<'_, Result<(State, Freshness), ApiError>> {
+        Box::pin(async move {
+            let (state, freshness) = self.node.read().await?;
+            Ok((state.view_of(&self.tenant), freshness))
+        })
     }
 
-    async fn propose(&self, command: Command) -> Result<u64, ApiError> {
-        // A denied command would still take space in the log of every manager.
-        let mut state = self.node.state()?;
-        state.apply(state.applied() + 1, 0, command.clone()).map_err(ApiError::Rejected)?;
+    fn propose(&self, command: Command) -> BoxFuture<'_, Result<u64, ApiError>> {
+        Box::pin(async move {
+            // A denied command would still take space in the log of every manager.
+            let mut state = self.node.state()?;
+            state.apply(state.applied() + 1, 0, command.clone()).map_err(ApiError::Rejected)?;
 
-        self.node.propose(command).await
+            self.node.propose(command).await
+        })
     }
 
     /// Events have only IDs, which handlers look up in the view.
@@ -90,25 +92,27 @@ impl NodeApi for TenantApi {
     }
 }
 
-#[async_trait]
 impl ContainerApi for TenantApi {
-    async fn attach(&self, _: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
-        unavailable()
+    fn attach(&self, _: AttachRequest) -> BoxFuture<'_, Result<Vec<Arc<Attachment>>, ApiError>> {
+        Box::pin(async move { unavailable() })
     }
 }
 
-#[async_trait]
 impl EngineApi for TenantApi {
-    async fn engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
-        self.node.engine_of(node).await
+    fn engine_of(&self, node: NodeId) -> BoxFuture<'_, Result<EngineConnection, ApiError>> {
+        Box::pin(self.node.engine_of(node))
     }
 
-    async fn log_engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
-        self.node.log_engine_of(node).await
+    fn log_engine_of(&self, node: NodeId) -> BoxFuture<'_, Result<EngineConnection, ApiError>> {
+        Box::pin(self.node.log_engine_of(node))
     }
 
-    async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError> {
-        self.node.find_image(name, node).await
+    fn find_image<'a>(
+        &'a self,
+        name: &'a str,
+        node: Option<NodeId>,
+    ) -> BoxFuture<'a, Result<Option<EngineImage>, ApiError>> {
+        Box::pin(self.node.find_image(name, node))
     }
 }
 
@@ -116,7 +120,6 @@ impl PeeringApi for TenantApi {}
 
 impl BackupApi for TenantApi {}
 
-#[async_trait]
 impl MonitoringApi for TenantApi {
     fn mesh(&self) -> MeshStats {
         let view = self.state().unwrap_or_default();
@@ -132,8 +135,8 @@ impl MonitoringApi for TenantApi {
         self.node.node_metrics()
     }
 
-    async fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64> {
-        self.node.external_metrics(urls).await
+    fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BoxFuture<'_, BTreeMap<ServiceId, f64>> {
+        Box::pin(self.node.external_metrics(urls))
     }
 
     fn search_logs(&self, query: LogQuery) -> LogResults {
@@ -147,14 +150,16 @@ impl MonitoringApi for TenantApi {
         self.node.search_logs(LogQuery { tenant, ..query })
     }
 
-    async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {
-        let view = self.state()?;
-        let is_own = plot.subject.service(&view).is_some_and(|id| view.service(id).is_some());
+    fn history(&self, plot: Plot) -> BoxFuture<'_, Result<Vec<Point>, ApiError>> {
+        Box::pin(async move {
+            let view = self.state()?;
+            let is_own = plot.subject.service(&view).is_some_and(|id| view.service(id).is_some());
 
-        if is_own || matches!(plot.subject, Subject::Node(_)) {
-            self.node.history(plot).await
-        } else {
-            Ok(Vec::new())
-        }
+            if is_own || matches!(plot.subject, Subject::Node(_)) {
+                self.node.history(plot).await
+            } else {
+                Ok(Vec::new())
+            }
+        })
     }
 }

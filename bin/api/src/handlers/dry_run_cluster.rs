@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use parking_lot::Mutex;
 use shoal_actors::api::{
     ApiError, BackupApi, ContainerApi, EngineApi, EventStream, Freshness, InitOptions, JoinOptions, Local,
@@ -17,7 +16,7 @@ use shoal_agent::attach::AttachRequest;
 use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_control::dry_run::object_of;
-use shoal_model::{Attachment, EngineImage, NodeId, ObjectId, ServiceId, UnlockKey};
+use shoal_model::{Attachment, BoxFuture, EngineImage, NodeId, ObjectId, ServiceId, UnlockKey};
 use shoal_net::mesh::MeshStats;
 use shoal_state::store::{Command, Expect, State, Write};
 
@@ -65,42 +64,44 @@ fn not_planned<T>() -> Result<T, ApiError> {
     Err(ApiError::Invalid("this operation cannot be planned".to_owned()))
 }
 
-#[async_trait]
 impl NodeApi for PlannedCluster {
     fn local(&self) -> Local {
         self.real.local()
     }
 
-    async fn init(&self, _: InitOptions) -> Result<NodeId, ApiError> {
-        not_planned()
+    fn init(&self, _: InitOptions) -> BoxFuture<'_, Result<NodeId, ApiError>> {
+        Box::pin(async move { not_planned() })
     }
 
-    async fn join(&self, _: JoinOptions) -> Result<NodeId, ApiError> {
-        not_planned()
+    fn join(&self, _: JoinOptions) -> BoxFuture<'_, Result<NodeId, ApiError>> {
+        Box::pin(async move { not_planned() })
     }
 
-    async fn leave(&self, _: bool) -> Result<(), ApiError> {
-        not_planned()
+    fn leave(&self, _: bool) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move { not_planned() })
     }
 
-    async fn set_managers(&self, _: Vec<String>) -> Result<Vec<(NodeId, std::net::SocketAddr)>, ApiError> {
-        not_planned()
+    fn set_managers(
+        &self,
+        _: Vec<String>,
+    ) -> BoxFuture<'_, Result<Vec<(NodeId, std::net::SocketAddr)>, ApiError>> {
+        Box::pin(async move { not_planned() })
     }
 
-    async fn unlock(&self, _: UnlockKey) -> Result<(), ApiError> {
-        not_planned()
+    fn unlock(&self, _: UnlockKey) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move { not_planned() })
     }
 
     fn state(&self) -> Result<State, ApiError> {
         Ok(self.planned.lock().0.clone())
     }
 
-    async fn read(&self) -> Result<(State, Freshness), ApiError> {
-        Ok((self.state()?, Freshness::Fresh))
+    fn read(&self) -> BoxFuture<'_, Result<(State, Freshness), ApiError>> {
+        Box::pin(async move { Ok((self.state()?, Freshness::Fresh)) })
     }
 
-    async fn propose(&self, command: Command) -> Result<u64, ApiError> {
-        self.write(command)
+    fn propose(&self, command: Command) -> BoxFuture<'_, Result<u64, ApiError>> {
+        Box::pin(async move { self.write(command) })
     }
 
     fn events(&self) -> Result<EventStream, ApiError> {
@@ -116,21 +117,23 @@ impl NodeApi for PlannedCluster {
     }
 }
 
-#[async_trait]
 impl ContainerApi for PlannedCluster {
-    async fn attach(&self, _: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
-        not_planned()
+    fn attach(&self, _: AttachRequest) -> BoxFuture<'_, Result<Vec<Arc<Attachment>>, ApiError>> {
+        Box::pin(async move { not_planned() })
     }
 }
 
-#[async_trait]
 impl EngineApi for PlannedCluster {
-    async fn engine_of(&self, _: NodeId) -> Result<EngineConnection, ApiError> {
-        not_planned()
+    fn engine_of(&self, _: NodeId) -> BoxFuture<'_, Result<EngineConnection, ApiError>> {
+        Box::pin(async move { not_planned() })
     }
 
-    async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError> {
-        self.real.find_image(name, node).await
+    fn find_image<'a>(
+        &'a self,
+        name: &'a str,
+        node: Option<NodeId>,
+    ) -> BoxFuture<'a, Result<Option<EngineImage>, ApiError>> {
+        Box::pin(self.real.find_image(name, node))
     }
 }
 
@@ -138,7 +141,6 @@ impl PeeringApi for PlannedCluster {}
 
 impl BackupApi for PlannedCluster {}
 
-#[async_trait]
 impl MonitoringApi for PlannedCluster {
     fn mesh(&self) -> MeshStats {
         self.real.mesh()
@@ -148,11 +150,11 @@ impl MonitoringApi for PlannedCluster {
         self.real.node_metrics()
     }
 
-    async fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64> {
-        self.real.external_metrics(urls).await
+    fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BoxFuture<'_, BTreeMap<ServiceId, f64>> {
+        Box::pin(self.real.external_metrics(urls))
     }
 
-    async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {
-        self.real.history(plot).await
+    fn history(&self, plot: Plot) -> BoxFuture<'_, Result<Vec<Point>, ApiError>> {
+        Box::pin(self.real.history(plot))
     }
 }

@@ -7,7 +7,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use shoal_actors::api::{
     ApiError, ApiSockets, BackupApi, ContainerApi, CreateError, CreatedContainer, EngineApi, EventStream,
     Freshness, InitOptions, JoinOptions, Local, LocalState, MonitoringApi, NodeApi, PeeringApi,
@@ -299,7 +298,6 @@ fn reconcile(inner: &mut Inner, service: &Service) -> Vec<Write> {
     writes
 }
 
-#[async_trait]
 impl NodeApi for Fake {
     fn local(&self) -> Local {
         self.inner.lock().local.clone()
@@ -310,45 +308,53 @@ impl NodeApi for Fake {
         injected.unwrap_or_else(|| problems(state, self.leader(), &self.node_metrics(), Some(OWN), now))
     }
 
-    async fn init(&self, options: InitOptions) -> Result<NodeId, ApiError> {
-        if NodeApi::local(self).state != LocalState::Inactive {
-            return Err(ApiError::AlreadyMember);
-        }
-        self.begin(&options);
-        Ok(OWN)
+    fn init(&self, options: InitOptions) -> BoxFuture<'_, Result<NodeId, ApiError>> {
+        Box::pin(async move {
+            if NodeApi::local(self).state != LocalState::Inactive {
+                return Err(ApiError::AlreadyMember);
+            }
+            self.begin(&options);
+            Ok(OWN)
+        })
     }
 
-    async fn join(&self, options: JoinOptions) -> Result<NodeId, ApiError> {
-        if !options.token.starts_with("SWMTKN-1-") {
-            return Err(ApiError::Invalid("invalid join token".into()));
-        }
-        self.local(|local| {
-            local.state = LocalState::Active;
-            local.node_id = Some(OWN);
-        });
-        Ok(OWN)
+    fn join(&self, options: JoinOptions) -> BoxFuture<'_, Result<NodeId, ApiError>> {
+        Box::pin(async move {
+            if !options.token.starts_with("SWMTKN-1-") {
+                return Err(ApiError::Invalid("invalid join token".into()));
+            }
+            self.local(|local| {
+                local.state = LocalState::Active;
+                local.node_id = Some(OWN);
+            });
+            Ok(OWN)
+        })
     }
 
-    async fn leave(&self, _force: bool) -> Result<(), ApiError> {
-        let mut inner = self.inner.lock();
-        inner.local = Local { description: inner.local.description.clone(), ..Local::default() };
-        inner.state = State::default();
-        inner.role = watch::Sender::default();
-        Ok(())
+    fn leave(&self, _force: bool) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            let mut inner = self.inner.lock();
+            inner.local = Local { description: inner.local.description.clone(), ..Local::default() };
+            inner.state = State::default();
+            inner.role = watch::Sender::default();
+            Ok(())
+        })
     }
 
-    async fn set_managers(&self, _: Vec<String>) -> Result<Vec<(NodeId, SocketAddr)>, ApiError> {
-        Err(ApiError::NotInCluster)
+    fn set_managers(&self, _: Vec<String>) -> BoxFuture<'_, Result<Vec<(NodeId, SocketAddr)>, ApiError>> {
+        Box::pin(async move { Err(ApiError::NotInCluster) })
     }
 
-    async fn unlock(&self, key: UnlockKey) -> Result<(), ApiError> {
-        let mut inner = self.inner.lock();
-        let (right, before) = inner.locked.clone().ok_or(ApiError::NotLocked)?;
-        if key != right {
-            return Err(ApiError::WrongUnlockKey);
-        }
-        (inner.locked, inner.local) = (None, before);
-        Ok(())
+    fn unlock(&self, key: UnlockKey) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            let mut inner = self.inner.lock();
+            let (right, before) = inner.locked.clone().ok_or(ApiError::NotLocked)?;
+            if key != right {
+                return Err(ApiError::WrongUnlockKey);
+            }
+            (inner.locked, inner.local) = (None, before);
+            Ok(())
+        })
     }
 
     fn state(&self) -> Result<State, ApiError> {
@@ -361,34 +367,39 @@ impl NodeApi for Fake {
         }
     }
 
-    async fn read(&self) -> Result<(State, Freshness), ApiError> {
-        self.inner.lock().reads += 1;
-        let stale = self.inner.lock().faults.stale;
-        let freshness = if stale { Freshness::Stale("no quorum for 3 s".into()) } else { Freshness::Fresh };
-        Ok((self.state()?, freshness))
+    fn read(&self) -> BoxFuture<'_, Result<(State, Freshness), ApiError>> {
+        Box::pin(async move {
+            self.inner.lock().reads += 1;
+            let stale = self.inner.lock().faults.stale;
+            let freshness =
+                if stale { Freshness::Stale("no quorum for 3 s".into()) } else { Freshness::Fresh };
+            Ok((self.state()?, freshness))
+        })
     }
 
-    async fn propose(&self, command: Command) -> Result<u64, ApiError> {
-        let faults = self.inner.lock().faults.clone();
-        self.state()?;
-        if faults.hang {
-            std::future::pending::<()>().await;
-        }
-        if faults.no_leader {
-            return Err(ApiError::NoLeader("2 of 3 managers are unreachable".into()));
-        }
-        // The record of an earlier denial is proposed in the background.
-        let is_change = command.writes.iter().any(|write| !matches!(write, Write::Audit(..)));
-        if let Some(barrier) = faults.pause.filter(|_| is_change) {
-            self.faults(|faults| faults.pause = None);
-            barrier.wait().await;
-            barrier.wait().await;
-        }
-        if let Some(write) = faults.concurrent_write {
-            self.faults(|faults| faults.concurrent_write = None);
-            self.apply(vec![write]);
-        }
-        self.commit(command)
+    fn propose(&self, command: Command) -> BoxFuture<'_, Result<u64, ApiError>> {
+        Box::pin(async move {
+            let faults = self.inner.lock().faults.clone();
+            self.state()?;
+            if faults.hang {
+                std::future::pending::<()>().await;
+            }
+            if faults.no_leader {
+                return Err(ApiError::NoLeader("2 of 3 managers are unreachable".into()));
+            }
+            // The record of an earlier denial is proposed in the background.
+            let is_change = command.writes.iter().any(|write| !matches!(write, Write::Audit(..)));
+            if let Some(barrier) = faults.pause.filter(|_| is_change) {
+                self.faults(|faults| faults.pause = None);
+                barrier.wait().await;
+                barrier.wait().await;
+            }
+            if let Some(write) = faults.concurrent_write {
+                self.faults(|faults| faults.concurrent_write = None);
+                self.apply(vec![write]);
+            }
+            self.commit(command)
+        })
     }
 
     fn events(&self) -> Result<EventStream, ApiError> {
@@ -407,73 +418,80 @@ impl NodeApi for Fake {
     }
 }
 
-#[async_trait]
 impl ContainerApi for Fake {
-    async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
-        self.attach_on(OWN, request).await
+    fn attach(&self, request: AttachRequest) -> BoxFuture<'_, Result<Vec<Arc<Attachment>>, ApiError>> {
+        Box::pin(self.attach_on(OWN, request))
     }
 
-    async fn network(&self, id: NetworkId) -> Result<Arc<Network>, ApiError> {
-        self.now().network(id).cloned().ok_or(ApiError::NotInCluster)
+    fn network(&self, id: NetworkId) -> BoxFuture<'_, Result<Arc<Network>, ApiError>> {
+        Box::pin(async move { self.now().network(id).cloned().ok_or(ApiError::NotInCluster) })
     }
 
     /// Schedules and records the container without contacting an engine.
-    async fn create_container(
+    fn create_container(
         &self,
         container: ClusterContainer,
         volumes: Vec<ClusterVolume>,
         request: CreateRequest,
-    ) -> Result<CreatedContainer, CreateError> {
-        let state = self.now();
-        let node =
-            Scheduler::new(&state).choose_node(&state, &container).map_err(CreateError::Unplaceable)?;
-        if self.inner.lock().faults.broken_engines.contains(&node) {
-            return Err(CreateError::NodeFailed { node, message: "no engine".into(), may_exist: false });
-        }
-        // Always store the request in the record, so that tests can inspect it.
-        let spec = ClusterContainerSpec { reschedule_request: Some(request), ..(*container.spec).clone() };
-        let container = ClusterContainer { spec: Arc::new(spec), ..container };
-        let changes = [
-            ContainerChange::Create(Box::new(container.clone())),
-            ContainerChange::Assign(node),
-            ContainerChange::Created(format!("{:064x}", container.id.as_u128()).chars().rev().collect()),
-        ];
-        let volumes = volumes.into_iter().map(|volume| Write::ClusterVolumeCreate(volume.into()));
-        let writes = volumes.chain(changes.map(|change| change.to(&container))).collect();
-        self.commit(Command { writes, at: Timestamp(state.applied()), ..Command::default() })?;
-        let container = Arc::clone(self.now().container(container.id).unwrap());
-        Ok(CreatedContainer { container, warnings: Vec::new() })
+    ) -> BoxFuture<'_, Result<CreatedContainer, CreateError>> {
+        Box::pin(async move {
+            let state = self.now();
+            let node =
+                Scheduler::new(&state).choose_node(&state, &container).map_err(CreateError::Unplaceable)?;
+            if self.inner.lock().faults.broken_engines.contains(&node) {
+                return Err(CreateError::NodeFailed { node, message: "no engine".into(), may_exist: false });
+            }
+            // Always store the request in the record, so that tests can inspect it.
+            let spec =
+                ClusterContainerSpec { reschedule_request: Some(request), ..(*container.spec).clone() };
+            let container = ClusterContainer { spec: Arc::new(spec), ..container };
+            let changes = [
+                ContainerChange::Create(Box::new(container.clone())),
+                ContainerChange::Assign(node),
+                ContainerChange::Created(format!("{:064x}", container.id.as_u128()).chars().rev().collect()),
+            ];
+            let volumes = volumes.into_iter().map(|volume| Write::ClusterVolumeCreate(volume.into()));
+            let writes = volumes.chain(changes.map(|change| change.to(&container))).collect();
+            self.commit(Command { writes, at: Timestamp(state.applied()), ..Command::default() })?;
+            let container = Arc::clone(self.now().container(container.id).unwrap());
+            Ok(CreatedContainer { container, warnings: Vec::new() })
+        })
     }
 
-    async fn attach_on(
+    fn attach_on(
         &self,
         node: NodeId,
         request: AttachRequest,
-    ) -> Result<Vec<Arc<Attachment>>, ApiError> {
-        if NodeApi::local(self).state != LocalState::Active {
-            return Err(ApiError::NotInCluster);
-        }
-        if self.inner.lock().faults.no_leader {
-            return Err(ApiError::NoLeader("2 of 3 managers are unreachable".into()));
-        }
-        let mut plan = attach::plan(&self.now(), node, &request).map_err(|error| match error {
-            AttachError::Rejected(rejected) => ApiError::Rejected(rejected),
-            error => ApiError::Conflict(error.to_string()),
-        })?;
-        if !plan.writes.is_empty() {
-            self.commit(Command { writes: std::mem::take(&mut plan.writes), ..Command::default() })?;
-        }
-        Ok(plan.response(&self.now()))
+    ) -> BoxFuture<'_, Result<Vec<Arc<Attachment>>, ApiError>> {
+        Box::pin(async move {
+            if NodeApi::local(self).state != LocalState::Active {
+                return Err(ApiError::NotInCluster);
+            }
+            if self.inner.lock().faults.no_leader {
+                return Err(ApiError::NoLeader("2 of 3 managers are unreachable".into()));
+            }
+            let mut plan = attach::plan(&self.now(), node, &request).map_err(|error| match error {
+                AttachError::Rejected(rejected) => ApiError::Rejected(rejected),
+                error => ApiError::Conflict(error.to_string()),
+            })?;
+            if !plan.writes.is_empty() {
+                self.commit(Command { writes: std::mem::take(&mut plan.writes), ..Command::default() })?;
+            }
+            Ok(plan.response(&self.now()))
+        })
     }
 }
 
-#[async_trait]
 impl EngineApi for Fake {
-    async fn engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
-        let socket = self.inner.lock().engines.get(&node).cloned();
-        let socket = socket.ok_or_else(|| ApiError::NotReady(format!("node {node} cannot be reached")))?;
-        let stream = tokio::net::UnixStream::connect(socket).await;
-        Ok(Box::new(stream.map_err(|error| ApiError::NotReady(error.to_string()))?))
+    fn engine_of(&self, node: NodeId) -> BoxFuture<'_, Result<EngineConnection, ApiError>> {
+        Box::pin(async move {
+            let socket = self.inner.lock().engines.get(&node).cloned();
+            let socket =
+                socket.ok_or_else(|| ApiError::NotReady(format!("node {node} cannot be reached")))?;
+            let stream = tokio::net::UnixStream::connect(socket).await;
+            let stream = stream.map_err(|error| ApiError::NotReady(error.to_string()))?;
+            Ok(Box::new(stream) as EngineConnection)
+        })
     }
 
     fn api_sockets(&self) -> Option<ApiSockets> {
@@ -481,8 +499,14 @@ impl EngineApi for Fake {
         Some(ApiSockets { full: vec!["/s/api.sock".into()], cluster: Vec::new(), read_only, engine })
     }
 
-    async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError> {
-        Ok(self.inner.lock().images.get(&(node.unwrap_or(OWN), name.to_owned())).copied())
+    fn find_image<'a>(
+        &'a self,
+        name: &'a str,
+        node: Option<NodeId>,
+    ) -> BoxFuture<'a, Result<Option<EngineImage>, ApiError>> {
+        Box::pin(
+            async move { Ok(self.inner.lock().images.get(&(node.unwrap_or(OWN), name.to_owned())).copied()) },
+        )
     }
 }
 
@@ -490,14 +514,15 @@ impl PeeringApi for Fake {}
 
 impl BackupApi for Fake {}
 
-#[async_trait]
 impl MonitoringApi for Fake {
-    async fn diagnose(&self, _: bool) -> Vec<NodeReport> {
-        vec![NodeReport {
-            id: Some(OWN),
-            name: "host1".into(),
-            findings: self.inner.lock().faults.findings.clone(),
-        }]
+    fn diagnose(&self, _: bool) -> BoxFuture<'_, Vec<NodeReport>> {
+        Box::pin(async move {
+            vec![NodeReport {
+                id: Some(OWN),
+                name: "host1".into(),
+                findings: self.inner.lock().faults.findings.clone(),
+            }]
+        })
     }
 
     fn node_metrics(&self) -> MetricsCache {
@@ -516,23 +541,27 @@ impl MonitoringApi for Fake {
         cache
     }
 
-    async fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64> {
-        // Each URL returns the number in its last path segment.
-        urls.into_iter()
-            .filter_map(|(service, url)| Some((service, url.rsplit('/').next()?.parse().ok()?)))
-            .collect()
+    fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BoxFuture<'_, BTreeMap<ServiceId, f64>> {
+        Box::pin(async move {
+            // Each URL returns the number in its last path segment.
+            urls.into_iter()
+                .filter_map(|(service, url)| Some((service, url.rsplit('/').next()?.parse().ok()?)))
+                .collect()
+        })
     }
 
-    async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {
-        let is_known = matches!(plot.metric, Metric::Cpu | Metric::Memory);
-        let points = [0.5, 1.0, 0.25].into_iter().zip(1u64..).filter(|_| is_known);
-        let point = |(mean, at): (f32, u64)| Point {
-            at: Timestamp(plot.to.0.saturating_sub((4 - at) * 60_000)),
-            low: 0.0,
-            mean,
-            high: mean * 2.0,
-        };
-        Ok(points.map(point).collect())
+    fn history(&self, plot: Plot) -> BoxFuture<'_, Result<Vec<Point>, ApiError>> {
+        Box::pin(async move {
+            let is_known = matches!(plot.metric, Metric::Cpu | Metric::Memory);
+            let points = [0.5, 1.0, 0.25].into_iter().zip(1u64..).filter(|_| is_known);
+            let point = |(mean, at): (f32, u64)| Point {
+                at: Timestamp(plot.to.0.saturating_sub((4 - at) * 60_000)),
+                low: 0.0,
+                mean,
+                high: mean * 2.0,
+            };
+            Ok(points.map(point).collect())
+        })
     }
 
     fn mesh(&self) -> MeshStats {

@@ -16,11 +16,11 @@ mod registration;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use hyper::HeaderMap;
 use parking_lot::Mutex;
 use serde_json::Value;
 use shoal_actors::discovery::{AgentInfo, Discovery};
+use shoal_model::BoxFuture;
 use shoal_state::discovery::{Body, Mutation, Operation, Query, Request, RequestError, Response, Source};
 use tokio::sync::watch;
 
@@ -38,18 +38,19 @@ struct Manager {
     is_blocked: watch::Sender<bool>,
 }
 
-#[async_trait]
 impl Discovery for Manager {
-    async fn request(&self, request: Request) -> Result<Response, RequestError> {
-        let is_status = matches!(request.operation, Operation::Read { query: Query::Status, .. });
-        self.requests.lock().push(request);
-        drop(self.is_blocked.subscribe().wait_for(|is_blocked| !is_blocked).await);
-        let mut body = self.result.lock().clone()?;
-        if is_status && !matches!(*body, Body::Status { .. }) {
-            body = Arc::new(Body::Status { leader: Some(LEADER.into()), managers: vec![LEADER.into()] });
-        }
-        let last_contact = Duration::from_millis(7);
-        Ok(Response { index: INDEX, has_leader: true, last_contact, datacenter: "dc1".into(), body })
+    fn request(&self, request: Request) -> BoxFuture<'_, Result<Response, RequestError>> {
+        Box::pin(async move {
+            let is_status = matches!(request.operation, Operation::Read { query: Query::Status, .. });
+            self.requests.lock().push(request);
+            drop(self.is_blocked.subscribe().wait_for(|is_blocked| !is_blocked).await);
+            let mut body = self.result.lock().clone()?;
+            if is_status && !matches!(*body, Body::Status { .. }) {
+                body = Arc::new(Body::Status { leader: Some(LEADER.into()), managers: vec![LEADER.into()] });
+            }
+            let last_contact = Duration::from_millis(7);
+            Ok(Response { index: INDEX, has_leader: true, last_contact, datacenter: "dc1".into(), body })
+        })
     }
 
     fn agent(&self) -> watch::Receiver<AgentInfo> {

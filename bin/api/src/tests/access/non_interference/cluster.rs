@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use axum::body::Body;
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
@@ -28,8 +27,8 @@ use shoal_control::orchestrator::Orchestrator;
 use shoal_control::scheduler::Scheduler;
 use shoal_model::labels::{ALLOW, CONSUL_API, STATE_BUDGET};
 use shoal_model::{
-    Attachment, ContainerStatus, ContentKind, EngineImage, MountKind, NodeId, ObjectId, ServiceId, Task,
-    TaskState, TaskStatus, Timestamp, UnlockKey, UpdateStatus, VolumeCopy, VolumeScope,
+    Attachment, BoxFuture, ContainerStatus, ContentKind, EngineImage, MountKind, NodeId, ObjectId, ServiceId,
+    Task, TaskState, TaskStatus, Timestamp, UnlockKey, UpdateStatus, VolumeCopy, VolumeScope,
 };
 use shoal_net::mesh::MeshStats;
 use shoal_state::plan::Step;
@@ -318,32 +317,33 @@ struct Store {
     has_changed: bool,
 }
 
-#[async_trait]
 impl NodeApi for Node {
     fn state(&self) -> Result<State, ApiError> {
         let store = self.store.lock();
         Ok(store.stale.as_ref().unwrap_or(&store.state).clone())
     }
 
-    async fn read(&self) -> Result<(State, Freshness), ApiError> {
-        Ok((self.state()?, Freshness::Fresh))
+    fn read(&self) -> BoxFuture<'_, Result<(State, Freshness), ApiError>> {
+        Box::pin(async move { Ok((self.state()?, Freshness::Fresh)) })
     }
 
-    async fn propose(&self, mut command: Command) -> Result<u64, ApiError> {
-        // Handlers read the real clock.
-        command.at = self.now;
-        for write in &mut command.writes {
-            if let Write::ServiceUpdate(_, Some(status)) = write {
-                *status = UpdateStatus::new(status.state.clone(), self.now);
+    fn propose(&self, mut command: Command) -> BoxFuture<'_, Result<u64, ApiError>> {
+        Box::pin(async move {
+            // Handlers read the real clock.
+            command.at = self.now;
+            for write in &mut command.writes {
+                if let Write::ServiceUpdate(_, Some(status)) = write {
+                    *status = UpdateStatus::new(status.state.clone(), self.now);
+                }
             }
-        }
-        let mut store = self.store.lock();
-        let (index, is_of_tenant) =
-            (store.state.applied() + 1, command.writes.iter().any(|it| matches!(it, Write::Tenant(_))));
-        store.stale = None;
-        let events = store.state.apply(index, 1, command)?.events;
-        store.has_changed |= is_of_tenant || events.iter().any(|it| it.object != ObjectId::Cluster);
-        Ok(index)
+            let mut store = self.store.lock();
+            let (index, is_of_tenant) =
+                (store.state.applied() + 1, command.writes.iter().any(|it| matches!(it, Write::Tenant(_))));
+            store.stale = None;
+            let events = store.state.apply(index, 1, command)?.events;
+            store.has_changed |= is_of_tenant || events.iter().any(|it| it.object != ObjectId::Cluster);
+            Ok(index)
+        })
     }
 
     fn local(&self) -> Local {
@@ -362,42 +362,44 @@ impl NodeApi for Node {
         unreachable!()
     }
 
-    async fn init(&self, _: InitOptions) -> Result<NodeId, ApiError> {
-        unreachable!()
+    fn init(&self, _: InitOptions) -> BoxFuture<'_, Result<NodeId, ApiError>> {
+        Box::pin(async move { unreachable!() })
     }
 
-    async fn join(&self, _: JoinOptions) -> Result<NodeId, ApiError> {
-        unreachable!()
+    fn join(&self, _: JoinOptions) -> BoxFuture<'_, Result<NodeId, ApiError>> {
+        Box::pin(async move { unreachable!() })
     }
 
-    async fn leave(&self, _: bool) -> Result<(), ApiError> {
-        unreachable!()
+    fn leave(&self, _: bool) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move { unreachable!() })
     }
 
-    async fn unlock(&self, _: UnlockKey) -> Result<(), ApiError> {
-        unreachable!()
+    fn unlock(&self, _: UnlockKey) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move { unreachable!() })
     }
 
-    async fn set_managers(&self, _: Vec<String>) -> Result<Vec<(NodeId, SocketAddr)>, ApiError> {
-        unreachable!()
+    fn set_managers(&self, _: Vec<String>) -> BoxFuture<'_, Result<Vec<(NodeId, SocketAddr)>, ApiError>> {
+        Box::pin(async move { unreachable!() })
     }
 }
 
-#[async_trait]
 impl ContainerApi for Node {
-    async fn attach(&self, _: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
-        unreachable!()
+    fn attach(&self, _: AttachRequest) -> BoxFuture<'_, Result<Vec<Arc<Attachment>>, ApiError>> {
+        Box::pin(async move { unreachable!() })
     }
 }
 
-#[async_trait]
 impl EngineApi for Node {
-    async fn engine_of(&self, _: NodeId) -> Result<EngineConnection, ApiError> {
-        Err(ApiError::NotReady("the node has no engine".to_owned()))
+    fn engine_of(&self, _: NodeId) -> BoxFuture<'_, Result<EngineConnection, ApiError>> {
+        Box::pin(async move { Err(ApiError::NotReady("the node has no engine".to_owned())) })
     }
 
-    async fn find_image(&self, _: &str, _: Option<NodeId>) -> Result<Option<EngineImage>, ApiError> {
-        Ok(None)
+    fn find_image<'a>(
+        &'a self,
+        _: &'a str,
+        _: Option<NodeId>,
+    ) -> BoxFuture<'a, Result<Option<EngineImage>, ApiError>> {
+        Box::pin(async move { Ok(None) })
     }
 }
 
@@ -405,7 +407,6 @@ impl PeeringApi for Node {}
 
 impl BackupApi for Node {}
 
-#[async_trait]
 impl MonitoringApi for Node {
     fn mesh(&self) -> MeshStats {
         MeshStats::default()
@@ -415,11 +416,11 @@ impl MonitoringApi for Node {
         MetricsCache::default()
     }
 
-    async fn external_metrics(&self, _: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64> {
-        BTreeMap::new()
+    fn external_metrics(&self, _: Vec<(ServiceId, String)>) -> BoxFuture<'_, BTreeMap<ServiceId, f64>> {
+        Box::pin(async move { BTreeMap::new() })
     }
 
-    async fn history(&self, _: Plot) -> Result<Vec<Point>, ApiError> {
-        Ok(Vec::new())
+    fn history(&self, _: Plot) -> BoxFuture<'_, Result<Vec<Point>, ApiError>> {
+        Box::pin(async move { Ok(Vec::new()) })
     }
 }
