@@ -14,7 +14,7 @@ test *ARGS:
 
 # Run the long simulations, which `just test` ignores.
 simulations *ARGS:
-    cargo test --workspace --locked --test simulations -- --ignored {{ARGS}}
+    cargo test --profile sim --locked --package shoal-sim --test simulations -- --ignored {{ARGS}}
 
 # Format the code.
 fmt:
