@@ -39,11 +39,9 @@ pub(super) async fn run(client: &Client, subcommand: DestinationCommand) -> Outc
         }
         DestinationCommand::Inspect { format } => {
             let destination = client.call(GetBackupDestination {}).await?;
-            output::print(&if format == Format::Json {
-                output::json(&destination)
-            } else {
-                describe(&destination)
-            });
+            let text =
+                if format == Format::Json { output::json(&destination) } else { describe(&destination) };
+            output::print(&text);
         }
         DestinationCommand::Verify { converge } => {
             client.call(VerifyBackups {}).await?;
@@ -93,7 +91,9 @@ pub(super) fn request(url: String, flags: DestinationCredentials) -> Outcome<Des
         let read = File::open(&path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text));
         read.map(|_| Some(text)).map_err(|error| unreadable(&path, &error))
     };
-    let (is_s3, is_sftp) = (url.starts_with("s3:"), url.starts_with("sftp:"));
+
+    let is_s3 = url.starts_with("s3:");
+    let is_sftp = url.starts_with("sftp:");
     let variable = |name| std::env::var(name).ok().filter(|value| is_s3 && !value.is_empty());
     let request = DestinationRequest {
         access_key_id: flags.access_key_id.or_else(|| variable("AWS_ACCESS_KEY_ID")),
@@ -105,6 +105,7 @@ pub(super) fn request(url: String, flags: DestinationCredentials) -> Outcome<Des
         url: Some(url),
         verify_interval: None,
     };
+
     let missing = if is_s3 && (request.access_key_id.is_none() || request.secret_access_key.is_none()) {
         "--access-key-id and --secret-key-file, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
     } else if is_sftp && (request.ssh_key.is_none() || request.known_hosts.is_none()) {
@@ -119,6 +120,7 @@ fn describe(destination: &BackupDestination) -> String {
     if destination.url.is_empty() {
         return "The cluster has no backup destination: run `shoal backup destination set`.".into();
     }
+
     let text = |status: &WorkStatus| match status.error.as_str() {
         "" => work_text(status),
         error => format!("{}: {error}", work_text(status)),

@@ -42,39 +42,38 @@ pub(super) async fn replicas(client: &Client, volume: Option<&str>, list: ListAr
     };
     volumes.retain(|volume| !volume.replicas.is_empty() || !volume.alerts.is_empty());
     let all = volumes.iter().flat_map(|volume| volume.replicas.iter().map(move |replica| (volume, replica)));
-    let row = |(volume, replica): (&Volume, &VolumeReplica)| {
-        let (role, updated) = match replica.is_local {
-            true if replica.status.succeeded_at.is_none() => ("for backups", String::new()),
-            true => ("for backups", work_text(&replica.status)),
-            false => ("standby", work_text(&replica.status)),
-        };
-        let pause =
-            replica.status.succeeded_at.as_ref().map(|_| format!("{:.0} ms", replica.pause_seconds * 1e3));
-        vec![
-            volume.name.clone(),
-            replica.node.clone(),
-            replica.node_state.clone(),
-            role.into(),
-            updated,
-            pause.unwrap_or_default(),
-        ]
-    };
+
     if list.quiet {
-        all.for_each(|(_, replica)| output::print(&replica.node));
+        for (_, replica) in all {
+            output::print(&replica.node);
+        }
     } else if list.format == Format::Json {
         output::print(&output::json(&volumes));
     } else {
         let headings = ["VOLUME", "NODE", "NODE STATE", "ROLE", "UPDATED", "PAUSE"];
-        output::print(&output::untruncated_table(&headings, &all.map(row).collect::<Vec<_>>()));
+        let rows: Vec<_> = all.map(|(volume, replica)| replica_row(volume, replica)).collect();
+        output::print(&output::untruncated_table(&headings, &rows));
+
         let alerts: BTreeSet<_> = volumes.iter().flat_map(|volume| &volume.alerts).collect();
-        alerts.into_iter().for_each(|alert| print_status!("warning: {alert}"));
+        for alert in alerts {
+            print_status!("warning: {alert}");
+        }
     }
     Ok(())
+}
+
+fn replica_row(volume: &Volume, replica: &VolumeReplica) -> Vec<String> {
+    let is_complete = replica.status.succeeded_at.is_some();
+    let role = if replica.is_local { "for backups" } else { "standby" };
+    let updated = if replica.is_local && !is_complete { String::new() } else { work_text(&replica.status) };
+    let pause = if is_complete { format!("{:.0} ms", replica.pause_seconds * 1e3) } else { String::new() };
+    vec![volume.name.clone(), replica.node.clone(), replica.node_state.clone(), role.into(), updated, pause]
 }
 
 pub(super) async fn promote(client: &Client, flags: VolumePromote) -> Outcome {
     let request = PromoteRequest { node: flags.node, force: Some(flags.force), dry_run: Some(true) };
     let plan = client.call(PromoteReplica { name: flags.volume.clone(), request: request.clone() }).await?;
+
     let name = plan.volumes.join(", ");
     print_status!(
         "The replica of volume {name} on node {} was updated {} ({}), and lacks the writes of up to {}.",
@@ -89,6 +88,7 @@ pub(super) async fn promote(client: &Client, flags: VolumePromote) -> Outcome {
              It keeps its data under another name.",
         )?;
     }
+
     let request = PromoteRequest { node: Some(plan.node_id), dry_run: None, ..request };
     let PromoteResponse { volumes, node, services, .. } =
         client.call(PromoteReplica { name: flags.volume, request }).await?;
@@ -120,6 +120,7 @@ async fn await_takeover(
         };
         follow_work(&format!("replacing volume {name} on {node}"), flags, status).await?;
     }
+
     for name in services {
         let service = client.get(&format!("/services/{}", encode(name))).await?;
         // A job runs at its own times.
@@ -137,6 +138,7 @@ pub(super) async fn back_up(client: &Client, name: &str, flags: &ConvergeArgs) -
     if flags.detach {
         return Ok(());
     }
+
     let status = async || {
         let volume = client.call(InspectVolume { name: name.to_owned() }).await?;
         match volume.backups.filter(|status| status.is_pending || status.succeeded_at.is_some()) {
@@ -149,6 +151,7 @@ pub(super) async fn back_up(client: &Client, name: &str, flags: &ConvergeArgs) -
     };
     follow_work(&format!("backing up volume {name}"), flags, status).await?;
     await_upload(client, flags).await?;
+
     // restic does not upload data again that a damaged repository only claims to have.
     let problem = configured(client).await?.verification.error;
     if !problem.is_empty() {
@@ -164,34 +167,42 @@ pub(super) async fn back_up(client: &Client, name: &str, flags: &ConvergeArgs) -
 pub(super) async fn backups(client: &Client, volume: Option<&str>, list: ListArgs) -> Outcome {
     let client = client.clone().with_timeout(RESTIC_TIMEOUT);
     let backups = client.call(ListVolumeBackups { volume: volume.map(str::to_owned) }).await?;
-    let row = |it: &VolumeBackup| {
-        let age = output::age(&it.created_at, crate::clock::now());
-        vec![
-            format!("{:.8}", it.id),
-            it.volume.clone(),
-            it.created_at.clone(),
-            age,
-            format_size(it.size as f64),
-        ]
-    };
+
     if list.quiet {
-        backups.iter().for_each(|backup| output::print(&format!("{:.8}", backup.id)));
+        for backup in &backups {
+            output::print(&format!("{:.8}", backup.id));
+        }
     } else if list.format == Format::Json {
         output::print(&output::json(&backups));
     } else {
-        let rows: Vec<_> = backups.iter().map(row).collect();
+        let rows: Vec<_> = backups.iter().map(backup_row).collect();
         output::print(&output::untruncated_table(&["ID", "VOLUME", "TIME", "AGE", "SIZE"], &rows));
     }
     Ok(())
 }
 
+fn backup_row(backup: &VolumeBackup) -> Vec<String> {
+    vec![
+        format!("{:.8}", backup.id),
+        backup.volume.clone(),
+        backup.created_at.clone(),
+        output::age(&backup.created_at, crate::clock::now()),
+        format_size(backup.size as f64),
+    ]
+}
+
 pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outcome {
     let slow = client.clone().with_timeout(RESTIC_TIMEOUT);
-    let (replace, dry_run) = (Some(flags.replace), Some(true));
-    let request =
-        VolumeRestoreRequest { backup: flags.backup, name: flags.name, node: flags.node, replace, dry_run };
+    let request = VolumeRestoreRequest {
+        backup: flags.backup,
+        name: flags.name,
+        node: flags.node,
+        replace: Some(flags.replace),
+        dry_run: Some(true),
+    };
     let plan =
         slow.call_for_line(RestoreVolume { name: flags.volume.clone(), request: request.clone() }).await?;
+
     let backup = plan.backups.first().ok_or_else(|| CliError::failed("the node has selected no backup"))?;
     let age = output::age(&backup.created_at, crate::clock::now());
     print_status!(
@@ -200,6 +211,7 @@ pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outc
         backup.volume,
         backup.created_at
     );
+
     if plan.replaces && !flags.yes {
         output::confirm(&format!(
             "It will replace volume {} on node {}, whose tasks then restart. The present data is kept under another name.",
@@ -207,6 +219,7 @@ pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outc
             plan.node
         ))?;
     }
+
     // The confirmation does not cover a newer backup, or a volume that has been pinned since.
     let request = VolumeRestoreRequest {
         backup: Some(backup.id.clone()),
@@ -217,6 +230,7 @@ pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outc
     let lines = slow.call_for_stream(RestoreVolume { name: flags.volume.clone(), request }).await?;
     let VolumeRestore { volumes, node, services, replaces, .. } =
         follow_restore(lines, flags.converge.quiet).await?;
+
     let name = volumes.join(", ");
     if !replaces {
         output::print(&format!("Created volume {name} on node {node}."));
@@ -231,7 +245,9 @@ pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outc
 async fn follow_restore(mut body: hyper::body::Incoming, is_quiet: bool) -> Outcome<VolumeRestore> {
     let interrupted =
         || CliError::failed("the restore was interrupted: check `shoal volume ls`, and run it again");
-    let (mut draw, mut buffer) = (ProgressOutput::new(is_quiet), Vec::new());
+    let mut draw = ProgressOutput::new(is_quiet);
+    let mut buffer = Vec::new();
+
     loop {
         let Some(end) = buffer.iter().position(|byte| *byte == b'\n') else {
             let frame = timeout(LINE_TIMEOUT, body.frame()).await.ok().flatten().and_then(Result::ok);
@@ -239,6 +255,7 @@ async fn follow_restore(mut body: hyper::body::Incoming, is_quiet: bool) -> Outc
             buffer.extend(frame.into_data().unwrap_or_default());
             continue;
         };
+
         let line: Vec<u8> = buffer.drain(..=end).collect();
         let progress: VolumeRestore = serde_json::from_slice(&line).map_err(|_| interrupted())?;
         if !progress.error.is_empty() {
@@ -247,6 +264,7 @@ async fn follow_restore(mut body: hyper::body::Incoming, is_quiet: bool) -> Outc
         if progress.is_finished {
             return Ok(progress);
         }
+
         let total = progress.backups.iter().map(|backup| backup.size as f64).sum();
         let copied = format_size(progress.copied_bytes as f64);
         draw.print_status(&format!(

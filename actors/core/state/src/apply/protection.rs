@@ -25,6 +25,7 @@ impl Applying<'_> {
                     self.forget_backups();
                     Offsite::default()
                 });
+
                 let offsite = Offsite { destination, key, verify_interval, changed_at: self.at, ..old };
                 self.state.protection.offsite = Some(Arc::new(offsite));
                 self.work(&Work::Upload, WorkChange::Requested);
@@ -45,6 +46,7 @@ impl Applying<'_> {
         let mut shared = self.state.protection.volumes.remove(name).unwrap_or_default();
         let record = Arc::make_mut(&mut shared);
         change(record);
+
         let is_needed = self.state.volumes.contains_key(name) || !record.replicas.is_empty();
         if is_needed && *record != VolumeProtection::default() {
             self.state.protection.volumes.insert(name.to_owned(), shared);
@@ -53,11 +55,16 @@ impl Applying<'_> {
 
     fn change_all_protection(&mut self, change: impl Fn(&mut VolumeProtection)) {
         let names: Vec<String> = self.state.protection.volumes.keys().cloned().collect();
-        names.iter().for_each(|name| self.change_protection(name, &change));
+        for name in &names {
+            self.change_protection(name, &change);
+        }
     }
 
     fn forget_backups(&mut self) {
-        self.change_all_protection(|it| (it.backups, it.last_snapshot) = Default::default());
+        self.change_all_protection(|record| {
+            record.backups = WorkStatus::default();
+            record.last_snapshot = None;
+        });
     }
 
     pub(super) fn forget_replicas_of(&mut self, node: NodeId) {
@@ -85,7 +92,8 @@ impl Applying<'_> {
                 self.state.node(node).ok_or(ApplyError::NotFound(ObjectId::Node(node)))?;
                 self.change_protection(name, |record| {
                     let replica = record.replicas.entry(node).or_default();
-                    (replica.point, replica.missing_point) = (None, None);
+                    replica.point = None;
+                    replica.missing_point = None;
                     replica.updates = WorkStatus { requested_at: Some(at), ..WorkStatus::default() };
                 });
             }
@@ -109,7 +117,8 @@ impl Applying<'_> {
             ProtectionChange::Checked { node, is_found } => self.change_protection(name, |record| {
                 let Some(replica) = record.replicas.get_mut(&node) else { return };
                 let point = replica.point.or(replica.missing_point);
-                (replica.point, replica.missing_point) = if is_found { (point, None) } else { (None, point) };
+                replica.point = point.filter(|_| is_found);
+                replica.missing_point = point.filter(|_| !is_found);
                 replica.updates.succeeded_at = replica.point.map(|point| point.at);
             }),
             ProtectionChange::Superseded(node) => {
@@ -134,10 +143,14 @@ impl Applying<'_> {
         if !is_current || self.state.protection.replica(name, target).is_none() {
             return Err(CONFLICT);
         }
+
         self.change_protection(name, |record| {
-            (record.lineage, record.bytes) = (Some(record.lineage_of(point.stamp)), point.bytes);
+            record.lineage = Some(record.lineage_of(point.stamp));
+            record.bytes = point.bytes;
+
             let replica = record.replicas.entry(target).or_default();
-            (replica.point, replica.missing_point) = (Some(point), None);
+            replica.point = Some(point);
+            replica.missing_point = None;
             replica.updates = WorkStatus { succeeded_at: Some(point.at), ..WorkStatus::default() };
         });
         Ok(())
@@ -152,8 +165,12 @@ impl Applying<'_> {
         if pins.is_empty() || is_moving || !pins.values().all(|pin| pin.claim.stamp.is_none_or(is_newer)) {
             return Err(CONFLICT);
         }
+
         let claim = VolumeClaim { stamp: Some(stamp), origin: None };
-        pins.keys().try_for_each(|service| self.set_pin(name, service, Some((node, claim)), false))?;
+        for service in pins.keys() {
+            self.set_pin(name, service, Some((node, claim)), false)?;
+        }
+
         let sources = pins.values().map(|pin| pin.node).filter(|it| self.state.nodes.contains_key(it));
         let superseded: Vec<_> = sources.map(|source| (source, takeover.replaced_name.clone())).collect();
         let status = WorkStatus { requested_at: Some(self.at), ..WorkStatus::default() };
@@ -168,9 +185,14 @@ impl Applying<'_> {
     }
 
     fn work(&mut self, work: &Work, change: WorkChange) {
-        let (at, offsite) = (self.at, self.state.protection.offsite.as_mut());
-        let apply =
-            |status: Option<&mut WorkStatus>| status.into_iter().for_each(|it| update(it, &change, at));
+        let at = self.at;
+        let apply = |status: Option<&mut WorkStatus>| {
+            if let Some(status) = status {
+                update(status, &change, at);
+            }
+        };
+
+        let offsite = self.state.protection.offsite.as_mut();
         match work {
             Work::Upload => apply(offsite.map(|it| &mut Arc::make_mut(it).uploads)),
             Work::Verification => apply(offsite.map(|it| &mut Arc::make_mut(it).verification)),
@@ -190,9 +212,15 @@ impl Applying<'_> {
 
 fn update(status: &mut WorkStatus, change: &WorkChange, now: Timestamp) {
     match change {
-        WorkChange::Requested => (status.requested_at, status.failure) = (Some(now), None),
+        WorkChange::Requested => {
+            status.requested_at = Some(now);
+            status.failure = None;
+        }
         WorkChange::Copied(bytes) => status.copied_bytes = *bytes,
-        WorkChange::Failed(failure) => (status.failure, status.copied_bytes) = (Some(failure.clone()), 0),
+        WorkChange::Failed(failure) => {
+            status.failure = Some(failure.clone());
+            status.copied_bytes = 0;
+        }
         WorkChange::Succeeded { at, request } => {
             let requested_at = status.requested_at.filter(|_| status.requested_at != *request);
             *status = WorkStatus { requested_at, succeeded_at: Some(*at), ..WorkStatus::default() };

@@ -72,6 +72,7 @@ pub fn promotion<'a>(
 ) -> Result<Promotion<'a>, TakeoverError> {
     state.volume(volume).ok_or_else(|| TakeoverError::NotFound(volume.to_owned()))?;
     let group = Group::of(state, volume).ok_or_else(|| TakeoverError::NotPinned(volume.to_owned()))?;
+
     let ready = group.holders().into_iter().filter_map(|id| state.node(id));
     let ready = ready.filter(|it| it.status.state == NodeState::Ready && group.point_on(it.id).is_some());
     let rank = |it: &&Node| {
@@ -79,9 +80,13 @@ pub fn promotion<'a>(
     };
     let node = node.or_else(|| ready.map(AsRef::as_ref).max_by_key(rank));
     let node = node.ok_or_else(|| TakeoverError::NoReplica(volume.to_owned()))?;
+
     let missing = || TakeoverError::NoReplicaOn { volume: group.name(), node: node.name().to_owned() };
     let at = group.point_on(node.id).ok_or_else(missing)?.at;
-    group.volumes.iter().try_for_each(|volume| check_replaceable(state, volume, node))?;
+    for volume in &group.volumes {
+        check_replaceable(state, volume, node)?;
+    }
+
     if !force && group.volumes.iter().all(|volume| group.stamp_of(volume).is_some()) {
         let node = node_names(state, &BTreeSet::from([group.source]));
         return Err(TakeoverError::SourceWorks { volume: group.name(), node });
@@ -95,6 +100,7 @@ pub fn promotion<'a>(
 /// Returns the obstacle.
 pub fn check_replaceable(state: &State, volume: &str, node: &Node) -> Result<(), TakeoverError> {
     let group = Group::of(state, volume).ok_or_else(|| TakeoverError::NotPinned(volume.to_owned()))?;
+
     // From these phases on, both nodes of a move have newer data than any replica.
     let mut late =
         state.volume_moves().filter(|it| matches!(it.phase, MovePhase::Sealing | MovePhase::Starting));
@@ -104,12 +110,17 @@ pub fn check_replaceable(state: &State, volume: &str, node: &Node) -> Result<(),
     if !node.accepts_tied_tasks() {
         return Err(TakeoverError::NotReady(node.name().to_owned()));
     }
+
     // Only the tasks of pinned services are stopped.
     let mut live = group.tasks_on(node.id).filter(|task| task.is_live() && mounts(state, task, volume));
     if let Some(task) = live.find(|task| state.volume_pin(volume, &task.service_name).is_none()) {
-        let (service, node) = (task.service_name.to_string(), node.name().to_owned());
-        return Err(TakeoverError::InUse { service, volume: volume.to_owned(), node });
+        return Err(TakeoverError::InUse {
+            service: task.service_name.to_string(),
+            volume: volume.to_owned(),
+            node: node.name().to_owned(),
+        });
     }
+
     let mut services = group.services.iter().map(|service| &service.spec);
     match services.find(|spec| !spec.task.placement.constraints.iter().all(|it| it.matches(node))) {
         Some(spec) => {
@@ -122,14 +133,20 @@ pub fn check_replaceable(state: &State, volume: &str, node: &Node) -> Result<(),
 /// Returns the step that pins the volumes to a replica, and restarts their tasks there.
 #[must_use]
 pub fn promote(state: &State, Promotion { group, node, at }: &Promotion<'_>, now: Timestamp) -> Step {
-    let point = |volume: &String| Some((volume.clone(), state.protection().replica(volume, node.id)?.point?));
-    let points = group.volumes.iter().filter_map(point);
-    let data = points.map(|(volume, it)| (volume, (TakeoverData::Replica(it.stamp), it.stamp))).collect();
+    let mut new_data = BTreeMap::new();
+    for volume in &group.volumes {
+        if let Some(point) = state.protection().replica(volume, node.id).and_then(|replica| replica.point) {
+            let data = TakeoverData::Replica(point.stamp);
+            new_data.insert(volume.clone(), NewData { data, stamp: point.stamp });
+        }
+    }
+
     // A newer replica has writes that the promoted one lacks, so it must not be overwritten.
     let mut others = group.holders().into_iter().filter_map(|other| group.point_on(other));
     let continues = group.current_point_on(node.id).is_some() && others.all(|other| other.at <= *at);
+
     let reason = format!("the replica of volume {} on node {} was promoted", group.name(), node.name());
-    take_over(state, data, node.id, continues, &reason, now)
+    take_over(state, &new_data, node.id, continues, &reason, now)
 }
 
 /// Returns the step that replaces each volume in `restored` with another volume on `node`, and
@@ -144,8 +161,13 @@ pub fn replace(
 ) -> Step {
     let reason =
         format!("volume {} was restored from a backup", Vec::from_iter(restored.keys().cloned()).join(", "));
-    let data = |(volume, from)| (volume, (TakeoverData::Restored(from), VolumeStamp::new(new_id)));
-    take_over(state, restored.into_iter().map(data).collect(), node, false, &reason, now)
+
+    let mut new_data = BTreeMap::new();
+    for (volume, from) in restored {
+        let data = TakeoverData::Restored(from);
+        new_data.insert(volume, NewData { data, stamp: VolumeStamp::new(new_id) });
+    }
+    take_over(state, &new_data, node, false, &reason, now)
 }
 
 /// Returns the labels with which a task of the pinned services would create a volume.
@@ -160,29 +182,41 @@ pub fn volume_labels(state: &State, volume: &str) -> Labels {
     mount.map(|mount| mount.volume_labels.clone()).unwrap_or_default()
 }
 
-/// `data` has the new data of each volume, and its present stamp.
+/// The data that takes the place of a volume.
+struct NewData {
+    data: TakeoverData,
+    /// The stamp that the data has before the takeover.
+    stamp: VolumeStamp,
+}
+
 fn take_over(
     state: &State,
-    data: BTreeMap<String, (TakeoverData, VolumeStamp)>,
+    volumes: &BTreeMap<String, NewData>,
     node: NodeId,
     continues: bool,
     reason: &str,
     now: Timestamp,
 ) -> Step {
     let mut step = Step::default();
-    for moving in
-        state.volume_moves().filter(|it| matches!(it.phase, MovePhase::Copying | MovePhase::Syncing))
-    {
-        if moving.volumes.iter().any(|volume| data.contains_key(volume)) {
-            let (id, from, message) = (moving.id, moving.phase, reason.to_owned());
-            let abort = MoveWrite::Advance { id, from, to: MovePhase::Aborting, message };
+    for moving in state.volume_moves() {
+        let is_early = matches!(moving.phase, MovePhase::Copying | MovePhase::Syncing);
+        if is_early && moving.volumes.iter().any(|volume| volumes.contains_key(volume)) {
+            let abort = MoveWrite::Advance {
+                id: moving.id,
+                from: moving.phase,
+                to: MovePhase::Aborting,
+                message: reason.to_owned(),
+            };
             step.writes.push(Write::VolumeMove(Box::new(abort)));
         }
     }
-    let tasks: BTreeMap<_, _> = data.keys().flat_map(|it| users(state, it)).map(|it| (it.id, it)).collect();
-    let is_pinned = |service: &str| data.keys().any(|volume| state.volume_pin(volume, service).is_some());
+
+    let tasks: BTreeMap<_, _> =
+        volumes.keys().flat_map(|volume| users(state, volume)).map(|task| (task.id, task)).collect();
+    let is_pinned = |service: &str| volumes.keys().any(|volume| state.volume_pin(volume, service).is_some());
     stop_tasks(&mut step, tasks.into_values().filter(|task| is_pinned(&task.service_name)), reason, now);
-    for (name, (data, stamp)) in &data {
+
+    for (name, NewData { data, stamp }) in volumes {
         let claim = state.volume(name).and_then(|volume| {
             takeover(volume, volume.pins.keys().next()?, FoundCopy::Stamped(*stamp)).stamp
         });

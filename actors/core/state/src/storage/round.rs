@@ -68,8 +68,10 @@ impl RoundVolume {
         let fault =
             |fault: &dyn std::fmt::Display| VolumeError::Conflict(format!("volume {} {fault}", self.name));
         VolumeClaim::to(FoundCopy::Stamped(self.stamp)).check(found).map_err(|it| fault(&it))?;
+
         let stamp = found.stamp().filter(|it| it.generation == self.stamp.generation);
         let stamp = stamp.ok_or_else(|| fault(&"has been taken over during the round"))?;
+
         if point.is_some_and(|point| point.id == stamp.id && point.version() > stamp.version()) {
             return Err(fault(&"is older than its replica, which is kept: see `shoal volume promote`"));
         }
@@ -89,6 +91,7 @@ impl RoundVolume {
         if own.stamp().into_iter().chain(point).any(is_later) {
             return Err(VolumeError::Conflict(format!("the target has newer data of volume {}", self.name)));
         }
+
         Ok(if point.is_none_or(|it| self.lineage.contains(it)) {
             ReplicaUse::Update
         } else {
