@@ -59,10 +59,16 @@ impl Captured {
     ) -> io::Result<Sent> {
         let found = FoundCopy::existing(stamp::read(&self.root));
         let stamp = self.volume.check_source(found, None).map_err(io::Error::other)?;
-        let (header, empty) = (Header { labels: self.labels.clone(), stamp: Some(stamp) }, Index::default());
+        let header = Header { labels: self.labels.clone(), stamp: Some(stamp) };
+
+        let empty = Index::default();
         let previous = previous.or_else(|| self.indexes.last().map(Arc::as_ref)).unwrap_or(&empty);
         output.put(&Record::Volume(position as u64))?;
-        Source { root: &self.root, ids, devices: Devices::Skip }.send_pass(header, previous, is_live, output)
+        self.source(ids).send_pass(header, previous, is_live, output)
+    }
+
+    fn source<'a>(&'a self, ids: &'a IdMap) -> Source<'a> {
+        Source { root: &self.root, ids, devices: Devices::Skip }
     }
 
     fn advance(&mut self, index: Index) {
@@ -83,16 +89,15 @@ pub(super) fn send_round(
     pipe: &mut Pipe,
 ) -> io::Result<()> {
     for volume in volumes.iter_mut() {
-        let base = Source { root: &volume.root, ids, devices: Devices::Skip }.agree_on_base(
-            &volume.indexes,
-            true,
-            pipe,
-        )?;
+        let base = volume.source(ids).agree_on_base(&volume.indexes, true, pipe)?;
         volume.indexes = vec![base];
     }
+
     let mut busy_files = Vec::new();
     for pass in 0..LIVE_PASSES_MAX {
-        let (started, at, mut is_unchanged) = (Instant::now(), now(), true);
+        let started = Instant::now();
+        let at = now();
+        let mut is_unchanged = true;
         busy_files.clear();
         for (position, volume) in volumes.iter_mut().enumerate() {
             let sent = volume.send(position, ids, None, true, pipe)?;
@@ -100,26 +105,26 @@ pub(super) fn send_round(
             busy_files.push(sent.busy_files);
             volume.advance(sent.index);
         }
+
         // A command can write out data that a program has only in its memory.
         if is_unchanged && !writers.has_commands() {
-            return pipe.put(&Record::Captured(Capture {
-                at,
-                pause: Duration::ZERO,
-                is_unchanged: pass == 0,
-            }));
+            let capture = Capture { at, pause: Duration::ZERO, is_unchanged: pass == 0 };
+            return pipe.put(&Record::Captured(capture));
         }
         if started.elapsed() < SHORT_PASS {
             break;
         }
     }
     pipe.flush()?;
+
     let spool = |it: &Captured| Spool::new(it.root.parent().unwrap_or(&it.root));
     let mut spools = volumes.iter().map(spool).collect::<io::Result<Vec<_>>>()?;
     let captured =
         writers.run_before(pipe).and_then(|()| capture(volumes, ids, &mut spools, busy_files, writers));
     let ended = writers.run_after(pipe);
-    let (indexes, capture) = captured?;
+    let LastPasses { indexes, capture } = captured?;
     ended?;
+
     for ((volume, spool), mut index) in volumes.iter_mut().zip(spools).zip(indexes) {
         spool.replay(&mut index, pipe)?;
         volume.advance(index);
@@ -127,18 +132,26 @@ pub(super) fn send_round(
     pipe.put(&Record::Captured(capture))
 }
 
-/// Writes the last passes to the spools, and returns their indexes.
+/// The passes that were made during the pause.
+struct LastPasses {
+    /// One for each volume.
+    indexes: Vec<Index>,
+    capture: Capture,
+}
+
+/// Writes the last passes to the spools.
 fn capture(
     volumes: &[Captured],
     ids: &IdMap,
     spools: &mut [Spool],
     busy_files: Vec<Vec<File>>,
     writers: &mut dyn Writers,
-) -> io::Result<(Vec<Index>, Capture)> {
+) -> io::Result<LastPasses> {
     // A dump must not lengthen the pause, so it gets a live pass once its stamp is reliable.
     if writers.has_commands() {
         std::thread::sleep(TIME_GRANULARITY);
     }
+
     let mut previous = Vec::new();
     for (position, ((volume, spool), mut files)) in
         volumes.iter().zip(spools.iter_mut()).zip(busy_files).enumerate()
@@ -146,13 +159,21 @@ fn capture(
         let mut index = None;
         if writers.has_commands() {
             let sent = volume.send(position, ids, None, true, spool)?;
-            (index, files) = (Some(sent.index), sent.busy_files);
+            index = Some(sent.index);
+            files = sent.busy_files;
         }
+
         // Creating a reflink writes out the file's dirty pages.
-        files.iter().filter(|_| spool.has_reflinks).try_for_each(File::sync_data)?;
+        if spool.has_reflinks {
+            for file in &files {
+                file.sync_data()?;
+            }
+        }
         previous.push(index);
     }
-    let (mut indexes, mut at) = (Vec::new(), now());
+
+    let mut indexes = Vec::new();
+    let mut at = now();
     let pause = writers.pause(&mut |deadline| {
         at = now();
         for (position, (volume, spool)) in volumes.iter().zip(spools.iter_mut()).enumerate() {
@@ -161,5 +182,5 @@ fn capture(
         }
         Ok(())
     })?;
-    Ok((indexes, Capture { at, pause, is_unchanged: false }))
+    Ok(LastPasses { indexes, capture: Capture { at, pause, is_unchanged: false } })
 }

@@ -32,7 +32,7 @@ impl Fingerprint {
     }
 
     pub(super) fn add_stamp(&mut self, found: &Found<'_>) {
-        let (inode, size, changed) = stamp(&found.status);
+        let Stamp { inode, size, changed } = stamp(&found.status);
         self.0.update([inode.into(), size.into(), changed].map(i128::to_le_bytes).as_flattened());
     }
 
@@ -43,7 +43,9 @@ impl Fingerprint {
 
 pub(super) fn fingerprint(parts: &[&[u8]]) -> u128 {
     let mut fingerprint = Fingerprint::default();
-    parts.iter().for_each(|part| _ = fingerprint.0.update(part));
+    for part in parts {
+        fingerprint.0.update(part);
+    }
     fingerprint.finish()
 }
 
@@ -61,10 +63,16 @@ pub(super) fn read_segment(file: &File, offset: u64, end: u64, data: &mut Vec<u8
 }
 
 /// Identifies the state of an inode. Unlike the modification time, the change time cannot be set.
-pub(super) type Stamp = (u64, u64, i128);
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Stamp {
+    inode: u64,
+    size: u64,
+    /// The change time, in nanoseconds since the Unix epoch.
+    pub(super) changed: i128,
+}
 
 pub(super) fn stamp(status: &Metadata) -> Stamp {
-    (status.ino(), status.len(), nanos(status.ctime(), status.ctime_nsec()))
+    Stamp { inode: status.ino(), size: status.len(), changed: nanos(status.ctime(), status.ctime_nsec()) }
 }
 
 #[derive(Clone, Default)]
@@ -91,7 +99,8 @@ impl Index {
 
 /// Returns the size and the fingerprint of all entries, without reading any file.
 pub(super) fn summarize(root: &Path, ids: &IdMap) -> io::Result<Summary> {
-    let (mut listing, mut bytes) = (Fingerprint::default(), 0u64);
+    let mut listing = Fingerprint::default();
+    let mut bytes = 0u64;
     walk(root, ids, |found| {
         listing.add_entry(&found.entry);
         bytes = bytes.saturating_add(found.bytes());
@@ -109,7 +118,10 @@ pub(super) fn send_listing(root: &Path, ids: &IdMap, pipe: &mut Pipe) -> io::Res
     let mut data = Vec::new();
     walk(root, ids, |found| {
         let Kind::File { size } = found.entry.kind else { return pipe.check() };
-        let (key, file, mut offset) = (fingerprint(&[&found.entry.path]), found.open()?, 0);
+        let key = fingerprint(&[&found.entry.path]);
+        let file = found.open()?;
+
+        let mut offset = 0;
         while let Some(extent) = next_extent(&file, offset, size)? {
             offset = extent.start;
             while offset < extent.end {
@@ -121,13 +133,15 @@ pub(super) fn send_listing(root: &Path, ids: &IdMap, pipe: &mut Pipe) -> io::Res
         }
         Ok(())
     })?;
+
     pipe.send(Listed::default().as_flattened())?;
     pipe.flush()
 }
 
 /// Reads the target's listing. Segments that do not fit into an index are sent again.
 pub(super) fn receive_listing(pipe: &mut Pipe) -> io::Result<Index> {
-    let (mut files, mut bytes) = (BTreeMap::<u128, Vec<u128>>::new(), 0);
+    let mut files = BTreeMap::<u128, Vec<u128>>::new();
+    let mut bytes = 0;
     loop {
         let [key, segment] = [take(pipe)?, take(pipe)?].map(u128::from_le_bytes);
         if key == 0 {
@@ -139,6 +153,7 @@ pub(super) fn receive_listing(pipe: &mut Pipe) -> io::Result<Index> {
             segments.push(segment);
         }
     }
+
     let entry = |(key, mut segments): (u128, Vec<u128>)| {
         segments.sort_unstable();
         (key, Indexed { stamp: None, segments: segments.into() })

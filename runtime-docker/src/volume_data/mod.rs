@@ -7,6 +7,7 @@ mod archive;
 mod capture;
 mod entry;
 mod index;
+mod index_cache;
 mod owners;
 mod pipe;
 mod receive;

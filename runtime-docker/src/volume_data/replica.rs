@@ -43,6 +43,13 @@ pub(super) struct StoredPoint {
     pub(super) commit: String,
 }
 
+/// A pass that has been written to a journal.
+pub(super) struct JournaledPass {
+    pub(super) received: Received,
+    /// The space that applying it may need for new entries.
+    pub(super) entry_bytes: u64,
+}
+
 #[derive(Clone)]
 pub(super) struct Replica {
     dir: PathBuf,
@@ -90,7 +97,8 @@ impl Replica {
             return Ok(());
         }
         let create = |dir: &Path| fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        create(&self.commits).and_then(|()| create(&self.data()))
+        create(&self.commits)?;
+        create(&self.data())
     }
 
     /// Returns the numbers of the journals, in order.
@@ -110,11 +118,14 @@ impl Replica {
 
     /// Completes or undoes an interrupted round, and returns the committed point.
     pub(super) fn recover(&self) -> io::Result<Option<StoredPoint>> {
-        let (next, point) = (self.dir.join("next"), self.dir.join("point"));
         if !self.data().try_exists()? {
             // The data has become a volume.
-            return self.remove().map(|()| None);
+            self.remove()?;
+            return Ok(None);
         }
+
+        let next = self.dir.join("next");
+        let point = self.dir.join("point");
         match read_point(&next)? {
             Some(stored) if self.commits.join(&stored.commit).try_exists()? => {
                 fs::rename(&next, &point)?;
@@ -122,30 +133,32 @@ impl Replica {
             }
             _ => absent_is_ok(fs::remove_file(next))?,
         }
+
         let stored = read_point(&point)?;
         let end = stored.as_ref().map_or(0, |stored| stored.journals_end);
-        self.journals()?
-            .into_iter()
-            .filter(|it| *it >= end)
-            .try_for_each(|it| fs::remove_file(self.journal(it)))?;
+        for number in self.journals()?.into_iter().filter(|number| *number >= end) {
+            fs::remove_file(self.journal(number))?;
+        }
         Ok(stored)
     }
 
-    /// Writes a pass to a new journal, and returns it with the space that applying it may need.
+    /// Writes a pass to a new journal.
     pub(super) fn write_journal(
         &self,
         number: u64,
         ids: &IdMap,
         input: &mut impl Read,
-    ) -> io::Result<(Received, u64)> {
+    ) -> io::Result<JournaledPass> {
         let file = BufWriter::with_capacity(BUFFER_BYTES, File::create_new(self.journal(number))?);
         let mut journal =
             Journal { file, probe: self.dir.join("probe"), ids, reserve: Reserve::REPLICA, new_entries: 0 };
+
         journal.write(&Record::Begin(Header::default()))?;
         let received = read_pass(input, &mut journal)?;
         journal.write(&Record::End(received.summary))?;
         journal.file.flush()?;
-        Ok((received, journal.new_entries.saturating_mul(ENTRY_BYTES)))
+
+        Ok(JournaledPass { received, entry_bytes: journal.new_entries.saturating_mul(ENTRY_BYTES) })
     }
 
     /// Returns the size of all journals. Applying them needs at most that much for data.
@@ -165,15 +178,20 @@ impl Replica {
             for number in replica.journals()?.into_iter().filter(|it| *it < stored.journals_end) {
                 File::open(replica.journal(number))?.sync_all()?;
             }
+
             let mut next = File::create(replica.dir.join("next"))?;
             next.write_all(&serde_json::to_vec(stored)?)?;
             next.sync_all()?;
             sync_directory(&replica.dir)?;
         }
+
         let marker = first.commits.join(commit);
         File::create(&marker)?.sync_all()?;
         sync_directory(&first.commits)?;
-        points.iter().try_for_each(|(replica, _)| replica.recover().map(drop))?;
+
+        for (replica, _) in points {
+            replica.recover()?;
+        }
         fs::remove_file(marker)
     }
 
@@ -185,10 +203,12 @@ impl Replica {
             // again.
             let tree = Tree::new(&self.data(), true)?.with_reserve(Reserve::NONE).flushing_changes();
             apply_pass(tree, ids, &mut input)?;
+
             fs::remove_file(self.journal(number))?;
             // A journal must not be repeated after the next one has begun.
             sync_directory(&self.dir)?;
         }
+
         verify(&self.data(), ids, &stored.summary)
     }
 
@@ -228,15 +248,18 @@ impl Journal<'_> {
         if attributes.xattrs.is_empty() && is_usual_time && size < Some(USUAL_FILE_BYTES_MAX) {
             return Ok(());
         }
+
         absent_is_ok(fs::remove_dir_all(&self.probe))?;
         fs::create_dir(&self.probe)?;
         let handle = match size {
             Some(size) => {
                 let file = File::create(self.probe.join("file"))?;
-                file.set_len(size).map(|()| Handle(file))?
+                file.set_len(size)?;
+                Handle(file)
             }
             None => Handle::root(&self.probe)?,
         };
+
         handle.set_attributes(&attributes)?;
         if handle.attributes(&handle.0.metadata()?)?.modified != attributes.modified {
             return Err(invalid("the file system cannot store the modification time"));

@@ -59,15 +59,18 @@ impl<'a> Receiving<'a> {
         {
             self.update(stored, ids)?;
         }
+
         let base = self.stored.as_ref().map_or(*self.base, |stored| stored.summary.pass);
         let Some(size) = offer_base(base, pipe)? else { return Ok(()) };
+
         let busy = || VolumeError::Unavailable("the replica is being read for a backup or a move".into());
         let _files = self.files.try_lock().map_err(|_| io::Error::other(busy()))?;
         match self.stored.clone() {
             Some(stored) => self.update(&stored, ids)?,
-            None => self
-                .replica
-                .require_space(size.saturating_sub(summarize(&self.replica.data(), ids)?.bytes))?,
+            None => {
+                let present = summarize(&self.replica.data(), ids)?.bytes;
+                self.replica.require_space(size.saturating_sub(present))?;
+            }
         }
         send_listing(&self.replica.data(), ids, pipe)
     }
@@ -92,16 +95,20 @@ impl<'a> Receiving<'a> {
         if self.passes == PASSES_MAX {
             return Err(unexpected());
         }
-        self.last = Some(if let Some(stored) = &self.stored {
-            let (received, bytes) =
-                self.replica.write_journal(stored.journals_end + self.passes, ids, pipe)?;
-            self.entry_bytes = self.entry_bytes.saturating_add(bytes);
-            received
+
+        let received = if let Some(stored) = &self.stored {
+            let pass = self.replica.write_journal(stored.journals_end + self.passes, ids, pipe)?;
+            self.entry_bytes = self.entry_bytes.saturating_add(pass.entry_bytes);
+            pass.received
         } else {
             *self.base = 0;
             let tree = Tree::new(&self.replica.data(), true)?.with_reserve(Reserve::REPLICA);
-            apply_pass(tree, ids, pipe).inspect(|received| *self.base = received.summary.pass)?
-        });
+            let received = apply_pass(tree, ids, pipe)?;
+            *self.base = received.summary.pass;
+            received
+        };
+
+        self.last = Some(received);
         self.passes += 1;
         Ok(())
     }
@@ -109,7 +116,9 @@ impl<'a> Receiving<'a> {
     /// Checks the last pass, and returns the point that it makes.
     fn conclude(&mut self, capture: Capture, commit: &str, ids: &IdMap) -> io::Result<StoredPoint> {
         let Received { header, summary, has_files } = self.last.take().ok_or_else(unexpected)?;
-        let (old, name) = (self.stored.as_ref(), &self.volume.name);
+        let old = self.stored.as_ref();
+        let name = &self.volume.name;
+
         let stamp = self.volume.check_source(FoundCopy::existing(header.stamp), old.map(|it| it.point.stamp));
         let stamp = stamp.map_err(io::Error::other)?;
         if !has_files && (self.volume.has_files || old.is_some_and(|it| it.point.has_files)) {
@@ -118,6 +127,7 @@ impl<'a> Receiving<'a> {
                  --force` to go back to it, or add a file to the volume"
             )));
         }
+
         let (content, journals_end) = match old {
             Some(old) if capture.is_unchanged && old.summary.listing == summary.listing => {
                 (old.point.content, old.journals_end)
@@ -128,9 +138,11 @@ impl<'a> Receiving<'a> {
             }
             None => {
                 *self.base = 0;
-                verify(&self.replica.data(), ids, &summary).map(|()| (summary.pass, 0))?
+                verify(&self.replica.data(), ids, &summary)?;
+                (summary.pass, 0)
             }
         };
+
         let Capture { at, pause, .. } = capture;
         let point = RecoveryPoint { stamp, at, content, bytes: summary.bytes, has_files, pause };
         Ok(StoredPoint { point, labels: header.labels, summary, journals_end, commit: commit.to_owned() })
@@ -146,8 +158,11 @@ pub(super) fn receive_round(
     let committed = commit_round(volumes, ids, pipe);
     if committed.is_err() {
         // Free the space of the journals at once, because the cause may be a full disk.
-        volumes.iter().for_each(|volume| drop(volume.replica.recover()));
+        for volume in volumes.iter() {
+            let _ = volume.replica.recover();
+        }
     }
+
     let points = committed?;
     for (volume, stored) in volumes.iter().zip(&points) {
         // The journals wait while a backup reads the files.
@@ -159,7 +174,10 @@ pub(super) fn receive_round(
 }
 
 fn commit_round(volumes: &mut [Receiving<'_>], ids: &IdMap, pipe: &mut Pipe) -> io::Result<Vec<StoredPoint>> {
-    volumes.iter_mut().try_for_each(|volume| volume.agree_on_base(ids, pipe))?;
+    for volume in volumes.iter_mut() {
+        volume.agree_on_base(ids, pipe)?;
+    }
+
     let capture = loop {
         match next(pipe)? {
             Record::Volume(position) => {
@@ -173,9 +191,14 @@ fn commit_round(volumes: &mut [Receiving<'_>], ids: &IdMap, pipe: &mut Pipe) -> 
     if next(pipe)? != Record::Result(Ok(())) {
         return Err(unexpected());
     }
+
     let commit = format!("{:032x}", random_number()?);
-    let points =
-        volumes.iter_mut().map(|it| it.conclude(capture, &commit, ids)).collect::<io::Result<Vec<_>>>()?;
-    Replica::commit(&Vec::from_iter(volumes.iter().map(|it| &it.replica).zip(points.iter().cloned())))?;
+    let mut points = Vec::new();
+    for volume in volumes.iter_mut() {
+        points.push(volume.conclude(capture, &commit, ids)?);
+    }
+
+    let replicas = volumes.iter().map(|volume| &volume.replica);
+    Replica::commit(&Vec::from_iter(replicas.zip(points.iter().cloned())))?;
     Ok(points)
 }

@@ -211,7 +211,7 @@ impl Sender<'_> {
         };
         self.output.put(&Record::Entry(change, entry.clone()))?;
         self.sent.is_unchanged &= change == Change::Unchanged;
-        let stamp = (self.is_live && stamp.2 < self.settled_at).then_some(stamp);
+        let stamp = (self.is_live && stamp.changed < self.settled_at).then_some(stamp);
         let indexed = match entry.kind {
             _ if change == Change::Unchanged => known,
             Kind::File { size } => {

@@ -22,11 +22,18 @@ pub(super) struct Spool {
     file: BufWriter<File>,
     length: u64,
     reserve: Reserve,
-    /// Reflinks of large files, each with the position at which its data belongs.
-    clones: Vec<(u64, File, Deferred)>,
+    reflinks: Vec<Reflink>,
     pub(super) has_reflinks: bool,
     /// The time after which every operation fails with [`ErrorKind::TimedOut`].
     pub(super) deadline: Option<Instant>,
+}
+
+/// The content of a large file, as it was during the pass.
+struct Reflink {
+    /// The position in the spool at which the data belongs.
+    position: u64,
+    file: File,
+    deferred: Deferred,
 }
 
 fn unnamed_file(dir: &Path) -> io::Result<File> {
@@ -44,7 +51,7 @@ impl Spool {
             file: BufWriter::with_capacity(BUFFER_BYTES, file),
             length: 0,
             reserve: Reserve::COPY,
-            clones: Vec::new(),
+            reflinks: Vec::new(),
             deadline: None,
         })
     }
@@ -52,7 +59,8 @@ impl Spool {
     /// Sends all records, and completes the index of the last pass.
     pub(super) fn replay(self, index: &mut Index, pipe: &mut Pipe) -> io::Result<()> {
         let file = self.file.into_inner().map_err(io::IntoInnerError::into_error)?;
-        let (mut buffer, mut position) = (Vec::new(), 0);
+        let mut buffer = Vec::new();
+        let mut position = 0;
         let mut send_until = |end: u64, pipe: &mut Pipe| {
             while position < end {
                 buffer.resize((end - position).min(BUFFER_BYTES as u64) as usize, 0);
@@ -62,9 +70,10 @@ impl Spool {
             }
             io::Result::Ok(())
         };
-        for (at, clone, deferred) in self.clones {
-            send_until(at, pipe)?;
-            deferred.send(&clone, index, pipe)?;
+
+        for reflink in self.reflinks {
+            send_until(reflink.position, pipe)?;
+            reflink.deferred.send(&reflink.file, index, pipe)?;
         }
         send_until(self.length, pipe)
     }
@@ -88,11 +97,16 @@ impl Output for Spool {
     }
 
     fn defer(&mut self, file: &File, deferred: Deferred) -> bool {
-        if !self.has_reflinks || self.clones.len() >= OPEN_FILES_MAX {
+        if !self.has_reflinks || self.reflinks.len() >= OPEN_FILES_MAX {
             return false;
         }
-        let clone =
-            unnamed_file(&self.dir).ok().filter(|clone| rustix::fs::ioctl_ficlone(clone, file).is_ok());
-        clone.map(|clone| self.clones.push((self.length, clone, deferred))).is_some()
+
+        let Ok(clone) = unnamed_file(&self.dir) else { return false };
+        if rustix::fs::ioctl_ficlone(&clone, file).is_err() {
+            return false;
+        }
+
+        self.reflinks.push(Reflink { position: self.length, file: clone, deferred });
+        true
     }
 }

@@ -46,6 +46,23 @@ pub(super) struct Containers {
     pub(super) turn: Option<OwnedMutexGuard<()>>,
 }
 
+/// The failure of a command in a container. Each message completes "the command".
+#[derive(Debug, thiserror::Error)]
+enum CommandError {
+    #[error("cannot run while its task starts or stops")]
+    NotRunning,
+    #[error("failed: {}", .0.message())]
+    Engine(Failure),
+    #[error("has no output")]
+    Detached,
+    #[error("exited with code {code}")]
+    Exited { code: i64 },
+    #[error("exited with code {code}: {output}")]
+    ExitedWithOutput { code: i64, output: String },
+    #[error("did not end within {0:?}: raise {label}", label = VOLUME_COMMAND_TIMEOUT)]
+    TimedOut(Duration),
+}
+
 fn is_running(container: &ContainerSummary) -> bool {
     matches!(container.state, Some(Status::RUNNING | Status::PAUSED))
 }
@@ -58,6 +75,7 @@ fn expects_probe(container: &ContainerInspectResponse, limit: Duration) -> bool 
         let end = u128::try_from(end.parse::<jiff::Timestamp>().ok()?.as_nanosecond()).ok()?;
         Some(UNIX_EPOCH.elapsed().ok()?.saturating_sub(Duration::from_nanos(end as u64)))
     };
+
     let nanos = container.config.as_ref().and_then(|config| config.healthcheck.as_ref()?.interval);
     let interval =
         nanos.filter(|it| *it > 0).map_or(PROBE_INTERVAL, |it| Duration::from_nanos(it.unsigned_abs()));
@@ -76,54 +94,43 @@ impl Containers {
         Ok(all)
     }
 
-    /// Returns the state of each container that can write to the volumes.
+    /// Returns whether each container that can write to the volumes is running, by ID.
     async fn writers(&self) -> Result<BTreeMap<String, bool>, VolumeError> {
         let is_ours = |name: &str| self.round.volumes.iter().any(|volume| volume.name == name);
         let writes = |container: &ContainerSummary| {
-            container
-                .mounts
-                .iter()
-                .flatten()
-                .any(|it| it.rw != Some(false) && it.name.as_deref().is_some_and(is_ours))
+            let mut mounts = container.mounts.iter().flatten();
+            mounts.any(|it| it.rw != Some(false) && it.name.as_deref().is_some_and(is_ours))
         };
-        Ok(self
-            .list()
-            .await?
-            .into_iter()
-            .filter(|(_, it)| writes(it))
-            .map(|(id, it)| (id, is_running(&it)))
-            .collect())
+
+        let writers = self.list().await?.into_iter().filter(|(_, container)| writes(container));
+        Ok(writers.map(|(id, container)| (id, is_running(&container))).collect())
     }
 
     /// Returns the cgroups of running containers, once none is about to run a health check.
     async fn cgroups(&self, running: &[&String], limit: Duration) -> io::Result<Vec<Cgroup>> {
         let started_at = Instant::now();
-        loop {
-            let mut containers = Vec::new();
-            for id in running {
-                let inspected = self.data.docker.inspect_container(id, None::<InspectContainerOptions>);
-                containers.push(
-                    within(INSPECT_TIMEOUT, inspected)
-                        .await
-                        .map_err(|it| io::Error::other(engine_error(&it)))?,
-                );
-            }
-            if started_at.elapsed() > PROBE_WAIT_MAX || !containers.iter().any(|it| expects_probe(it, limit))
-            {
-                let cgroup = |(id, container): (&&String, ContainerInspectResponse)| {
-                    Cgroup::of(
-                        id,
-                        container
-                            .state
-                            .and_then(|it| it.pid)
-                            .filter(|pid| *pid > 0)
-                            .ok_or_else(interrupted)?,
-                    )
-                };
-                return running.iter().zip(containers).map(cgroup).collect();
-            }
+        let mut containers = self.inspect(running).await?;
+        while started_at.elapsed() <= PROBE_WAIT_MAX && containers.iter().any(|it| expects_probe(it, limit)) {
             sleep(PROBE_POLL).await;
+            containers = self.inspect(running).await?;
         }
+
+        let mut cgroups = Vec::new();
+        for (id, container) in running.iter().zip(containers) {
+            let pid = container.state.and_then(|state| state.pid).filter(|pid| *pid > 0);
+            cgroups.push(Cgroup::of(id, pid.ok_or_else(interrupted)?)?);
+        }
+        Ok(cgroups)
+    }
+
+    async fn inspect(&self, ids: &[&String]) -> io::Result<Vec<ContainerInspectResponse>> {
+        let mut containers = Vec::new();
+        for id in ids {
+            let inspecting = self.data.docker.inspect_container(id, None::<InspectContainerOptions>);
+            let inspected = within(INSPECT_TIMEOUT, inspecting).await;
+            containers.push(inspected.map_err(|failure| io::Error::other(engine_error(&failure)))?);
+        }
+        Ok(containers)
     }
 
     /// Runs one of the two commands in every container that has it, even after one has failed.
@@ -133,19 +140,19 @@ impl Containers {
         select: fn(&PointCommands) -> Option<&String>,
         pipe: &mut Pipe,
     ) -> io::Result<()> {
-        let commands =
-            self.round.commands.iter().filter_map(|(task, it)| Some((task, select(it)?, it.timeout)));
         let running = async {
             let mut result = Ok(());
-            for (task, command, limit) in commands {
+            for (task, commands) in &self.round.commands {
+                let Some(command) = select(commands) else { continue };
                 let is_own = |it: &ContainerSummary| {
                     let label = it.labels.as_ref().and_then(|labels| labels.get(TASK_ID));
                     is_running(it) && self.data.is_task(it) && label == Some(&task.to_string())
                 };
+
                 // A skipped command could leave an old or incomplete dump in the recovery point.
                 let ended = match self.list().await?.into_iter().find(|(_, it)| is_own(it)) {
-                    Some((id, _)) => self.execute(&id, command, limit).await,
-                    None => Err("cannot run while its task starts or stops".into()),
+                    Some((id, _)) => self.execute(&id, command, commands.timeout).await,
+                    None => Err(CommandError::NotRunning),
                 };
                 let ended =
                     ended.map_err(|cause| VolumeError::Conflict(format!("the command in {label} {cause}")));
@@ -167,50 +174,64 @@ impl Containers {
         }
     }
 
-    /// Runs a command in a container. An error completes "the command".
-    async fn execute(&self, container: &str, command: &str, limit: Duration) -> Result<(), String> {
-        let (docker, unstarted) =
-            (&self.data.docker, |failure: Failure| format!("failed: {}", failure.message()));
+    /// Runs a command in a container.
+    async fn execute(&self, container: &str, command: &str, limit: Duration) -> Result<(), CommandError> {
+        let docker = &self.data.docker;
         let options = CreateExecOptions {
             cmd: Some(vec!["sh", "-c", command]),
             attach_stdout: Some(true),
             attach_stderr: Some(true),
             ..CreateExecOptions::default()
         };
-        let id = within(INSPECT_TIMEOUT, docker.create_exec(container, options)).await.map_err(unstarted)?.id;
-        let started = within(INSPECT_TIMEOUT, docker.start_exec(&id, None)).await.map_err(unstarted)?;
-        let StartExecResults::Attached { mut output, .. } = started else {
-            return Err("has no output".into());
+        let created = within(INSPECT_TIMEOUT, docker.create_exec(container, options)).await;
+        let id = created.map_err(CommandError::Engine)?.id;
+
+        let started = within(INSPECT_TIMEOUT, docker.start_exec(&id, None)).await;
+        let StartExecResults::Attached { mut output, .. } = started.map_err(CommandError::Engine)? else {
+            return Err(CommandError::Detached);
         };
+
         let mut tail = Vec::new();
         let ending = async {
             while let Some(Ok(chunk)) = output.next().await {
                 tail.extend_from_slice(&chunk.into_bytes());
                 tail.drain(..tail.len().saturating_sub(OUTPUT_BYTES_MAX));
             }
-            // A command can close its output before it ends.
-            loop {
-                match within(INSPECT_TIMEOUT, docker.inspect_exec(&id)).await {
-                    Ok(exec) if exec.running == Some(true) => sleep(PROBE_POLL).await,
-                    ended => return ended.map(|exec| exec.exit_code.unwrap_or(-1)),
-                }
-            }
+            self.exit_code(&id).await
         };
-        if let Ok(ended) = timeout(limit, ending).await {
-            return match (ended.map_err(unstarted)?, String::from_utf8_lossy(&tail).trim()) {
-                (0, _) => Ok(()),
-                (code, "") => Err(format!("exited with code {code}")),
-                (code, output) => Err(format!("exited with code {code}: {output}")),
-            };
+        let Ok(ended) = timeout(limit, ending).await else {
+            self.kill(container, &id).await;
+            return Err(CommandError::TimedOut(limit));
+        };
+
+        let code = ended.map_err(CommandError::Engine)?;
+        match String::from_utf8_lossy(&tail).trim() {
+            _ if code == 0 => Ok(()),
+            "" => Err(CommandError::Exited { code }),
+            output => Err(CommandError::ExitedWithOutput { code, output: output.to_owned() }),
         }
-        // The engine cannot stop the process, which leads its own process group.
-        let pid = within(INSPECT_TIMEOUT, docker.inspect_exec(&id)).await.ok().and_then(|exec| exec.pid);
-        if let Some(pid) =
-            pid.filter(|pid| Cgroup::of(container, *pid).is_ok()).and_then(|it| Pid::from_raw(it as i32))
+    }
+
+    /// Waits for the end of a command, which can close its output earlier.
+    async fn exit_code(&self, exec: &str) -> Result<i64, Failure> {
+        loop {
+            let status = within(INSPECT_TIMEOUT, self.data.docker.inspect_exec(exec)).await?;
+            if status.running != Some(true) {
+                return Ok(status.exit_code.unwrap_or(-1));
+            }
+            sleep(PROBE_POLL).await;
+        }
+    }
+
+    /// Kills a command, which the engine cannot do. Its process leads its own process group.
+    async fn kill(&self, container: &str, exec: &str) {
+        let status = within(INSPECT_TIMEOUT, self.data.docker.inspect_exec(exec)).await;
+        if let Some(pid) = status.ok().and_then(|status| status.pid)
+            && Cgroup::of(container, pid).is_ok()
+            && let Some(pid) = Pid::from_raw(pid as i32)
         {
             let _ = kill_process_group(pid, Signal::KILL);
         }
-        Err(format!("did not end within {limit:?}: raise {VOLUME_COMMAND_TIMEOUT}"))
     }
 }
 
@@ -236,14 +257,12 @@ impl Writers for Containers {
         let writers = self.runtime.block_on(self.writers()).map_err(io::Error::other)?;
         let running: Vec<_> =
             writers.iter().filter(|(_, is_running)| **is_running).map(|(id, _)| id).collect();
+
         let pause = if running.is_empty() {
             work(None).map(|()| Duration::ZERO)
         } else {
-            let freezer = self
-                .data
-                .freezer
-                .as_ref()
-                .ok_or_else(|| io::Error::other("this node cannot pause containers"))?;
+            let freezer = self.data.freezer.as_ref();
+            let freezer = freezer.ok_or_else(|| io::Error::other("this node cannot pause containers"))?;
             let cgroups = self.runtime.block_on(self.cgroups(&running, limit))?;
             freezer.pause(&cgroups, limit, |deadline| work(Some(deadline)))
         };
@@ -254,6 +273,7 @@ impl Writers for Containers {
             ))),
             _ => error,
         })?;
+
         let later = self.runtime.block_on(self.writers()).map_err(io::Error::other)?;
         let has_started =
             later.iter().any(|(id, is_running)| writers.get(id).is_none_or(|was| *is_running && !was));
