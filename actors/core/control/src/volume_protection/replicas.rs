@@ -1,0 +1,176 @@
+//! Places, updates and removes the replicas of a group.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use shoal_model::{Node, NodeId};
+use shoal_state::protection::{Failure, Group, ProtectionChange};
+use shoal_state::store::State;
+
+use super::{Job, JobVersion, PlannedJob, Planner, spec_version};
+use crate::scheduler::{Filter, NodeVerdict, Scheduler};
+
+/// Time for which a replica's node may be unavailable before another node gets a replica.
+pub const REPLACE_DELAY: Duration = Duration::from_secs(600);
+/// Maximum number of replicas beyond the requested ones, while some are being replaced.
+const SPARE_REPLICAS_MAX: usize = 3;
+
+/// Returns the failures of the last update of a group's replicas on `node`.
+pub(super) fn update_failures<'a>(
+    state: &'a State,
+    group: &'a Group<'_>,
+    node: NodeId,
+) -> impl Iterator<Item = &'a Failure> {
+    let replicas = group.volumes.iter().filter_map(move |volume| state.protection().replica(volume, node));
+    replicas.filter_map(|replica| replica.updates.failure.as_ref())
+}
+
+impl Planner<'_> {
+    /// Returns the nodes whose replicas count toward the requested number, the best first.
+    pub(super) fn usable_replicas(&mut self, group: &Group<'_>) -> Vec<NodeId> {
+        let state = self.state;
+        let mut usable = Vec::new();
+        for node in group.holders().into_iter().filter_map(|id| state.node(id)) {
+            let is_full = update_failures(state, group, node.id).any(|failure| failure.is_disk_fault);
+            let is_gone = !self.is_ready(node.id) && self.has_waited(node.status.since, REPLACE_DELAY);
+            if group.suits(node) && !is_full && !is_gone {
+                usable.push(node.id);
+            }
+        }
+
+        usable.sort_by_key(|node| {
+            let at = group.current_point_on(*node).map(|point| point.at);
+            (at.is_none(), !self.is_ready(*node), Reverse(at))
+        });
+        usable.truncate(group.policy.replicas);
+        usable
+    }
+
+    /// Plans the rounds of a group whose source has its data.
+    pub(super) fn update_replicas(&mut self, group: &Group<'_>, replicas: &[NodeId]) {
+        let protection = self.state.protection();
+        let volumes = &group.volumes;
+        let version = JobVersion { spec_version: spec_version(group), requested_at: None };
+
+        for target in self.place(group, replicas) {
+            if target == group.source || !self.is_ready(target) {
+                continue;
+            }
+
+            let updates = |volume: &String| Some(&protection.replica(volume, target)?.updates);
+            let Some(updates) = volumes.iter().map(updates).collect::<Option<Vec<_>>>() else {
+                self.add_replica(group, target);
+                continue;
+            };
+
+            let due_at = match group.current_point_on(target) {
+                Some(_) => updates.into_iter().map(|it| self.due_at(it, group.policy.replica_interval)).min(),
+                None => Some(self.now),
+            };
+            let job = Job::Replicate { volumes: volumes.clone(), source: group.source, target };
+            self.plan.jobs.push(PlannedJob { job, due_at, version });
+
+            let job = Job::FetchImages { volumes: volumes.clone(), node: target };
+            self.plan.jobs.push(PlannedJob { job, due_at: Some(self.now), version });
+        }
+    }
+
+    /// Has the nodes look for their replicas, while no round can show that they exist.
+    pub(super) fn check_replicas(&mut self, group: &Group<'_>) {
+        for node in group.holders() {
+            for volume in &group.volumes {
+                if self.is_ready(node) && self.state.protection().replica(volume, node).is_some() {
+                    self.run_now(Job::CheckReplica { volume: volume.clone(), node });
+                }
+            }
+        }
+    }
+
+    pub(super) fn add_replica(&mut self, group: &Group<'_>, node: NodeId) {
+        let protection = self.state.protection();
+        let missing = group.volumes.iter().filter(|volume| protection.replica(volume, node).is_none());
+        self.commit(missing.map(|volume| ProtectionChange::ResetReplica(node).of(volume)));
+    }
+
+    /// Adds a missing replica, and removes those that are no longer needed. Returns the nodes whose
+    /// replicas stay.
+    fn place(&mut self, group: &Group<'_>, replicas: &[NodeId]) -> BTreeSet<NodeId> {
+        let holders = group.holders();
+        let requested = group.policy.replicas;
+        if replicas.len() < requested
+            && holders.len() < requested + SPARE_REPLICAS_MAX
+            && let Some(node) = self.choose_node(group, &holders)
+        {
+            self.add_replica(group, node);
+        }
+
+        let mut kept = BTreeSet::new();
+        for node in holders {
+            if self.is_needed(group, replicas, node) {
+                kept.insert(node);
+            } else if self.is_ready(node) {
+                self.remove_replica(group, node);
+            }
+        }
+        kept
+    }
+
+    /// Returns whether the replica on `node` has to stay. It does until enough ready nodes have data
+    /// that is at least as new.
+    fn is_needed(&self, group: &Group<'_>, replicas: &[NodeId], node: NodeId) -> bool {
+        let time_on = |node: NodeId| group.current_point_on(node).map(|point| point.at);
+        let replaces = |other: NodeId| time_on(other).is_some_and(|at| Some(at) >= time_on(node));
+        let newer = replicas.iter().filter(|other| self.is_ready(**other) && replaces(**other)).count();
+
+        if node == group.source {
+            group.policy.backup.is_some() && newer == 0
+        } else {
+            replicas.contains(&node) || newer < group.policy.replicas
+        }
+    }
+
+    fn remove_replica(&mut self, group: &Group<'_>, node: NodeId) {
+        for volume in &group.volumes {
+            let record = self.state.protection().of(volume);
+            let Some(replica) = record.replicas.get(&node) else { continue };
+
+            let stamps = replica.point.map(|point| point.stamp).zip(group.stamp_of(volume));
+            let keeps_data = stamps.is_some_and(|(own, current)| !record.lineage_of(current).contains(own));
+            if replica.point.is_some() && !keeps_data {
+                // No later plan may rely on files that are being deleted.
+                self.commit([ProtectionChange::ResetReplica(node).of(volume)]);
+            } else {
+                self.run_now(Job::RemoveReplica { volume: volume.clone(), node, keeps_data });
+            }
+        }
+    }
+
+    /// Returns the suitable node with the fewest replicas.
+    fn choose_node(&self, group: &Group<'_>, holders: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let state = self.state;
+        let is_free = |node: &Node| node.is_schedulable() && group.suits(node) && !holders.contains(&node.id);
+        let mut nodes: BTreeSet<NodeId> = state.nodes().filter(|it| is_free(it)).map(|it| it.id).collect();
+        nodes.retain(|node| state.has_reported_volumes(*node) && self.is_ready(*node));
+        if nodes.is_empty() {
+            return None;
+        }
+
+        let mut scheduler = Scheduler::new(state);
+        let mut verdicts: Vec<NodeVerdict> = Vec::new();
+        for service in &group.services {
+            verdicts.extend(scheduler.explain(state, service, self.now));
+        }
+        for verdict in &verdicts {
+            if verdict.rejections.iter().any(|rejection| rejection.filter != Filter::Volume) {
+                nodes.remove(&verdict.node);
+            }
+        }
+
+        let load = |node: &NodeId| {
+            let replicas = state.protection().volumes.values().filter(|it| it.replicas.contains_key(node));
+            (replicas.count(), verdicts.iter().find(|it| it.node == *node).map(|it| it.tasks))
+        };
+        nodes.into_iter().min_by_key(load)
+    }
+}

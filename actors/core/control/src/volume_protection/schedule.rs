@@ -1,0 +1,94 @@
+//! Schedules the jobs that use the destination of backups.
+
+use std::time::Duration;
+
+use shoal_model::{NodeId, Timestamp};
+use shoal_state::protection::{Group, Offsite, Work, WorkChange, WorkStatus};
+
+use super::replicas::update_failures;
+use super::{Job, JobVersion, PlannedJob, Planner, spec_version};
+
+/// Age of a service at which an earlier backup is repeated. That backup can have a half-initialized
+/// database, and would be the only one for a whole interval.
+const SETUP_TIME: Duration = Duration::from_secs(600);
+
+impl Planner<'_> {
+    pub(super) fn upload(&mut self, offsite: &Offsite, cluster_backup_at: Option<Timestamp>) {
+        let requested_at = offsite.uploads.requested_at;
+        let is_due = requested_at.is_some()
+            || cluster_backup_at > offsite.uploads.succeeded_at
+            || self.state.backup_key() != Some(&offsite.key);
+
+        self.plan.jobs.push(PlannedJob {
+            job: Job::Upload { destination: offsite.changed_at },
+            due_at: is_due.then_some(self.now),
+            version: JobVersion { requested_at, ..JobVersion::default() },
+        });
+    }
+
+    pub(super) fn verify(&mut self, offsite: &Offsite) {
+        let mut status = offsite.verification.clone();
+        status.succeeded_at.get_or_insert(offsite.changed_at);
+        let due_at = self.due_at(&status, offsite.verify_interval);
+
+        self.plan.jobs.push(PlannedJob {
+            job: Job::Verify { destination: offsite.changed_at },
+            due_at: Some(due_at),
+            version: JobVersion { requested_at: status.requested_at, ..JobVersion::default() },
+        });
+    }
+
+    pub(super) fn back_up(&mut self, group: &Group<'_>, replicas: &[NodeId], has_source: bool) {
+        let protection = self.state.protection();
+        let volumes = &group.volumes;
+        let Some((interval, _)) = &group.policy.backup else { return };
+        let Some(offsite) = &protection.offsite else { return };
+
+        let statuses: Vec<_> = volumes.iter().map(|volume| protection.of(volume).backups.clone()).collect();
+        if statuses.iter().any(|status| status.succeeded_at.is_none() && status.requested_at.is_none()) {
+            if has_source {
+                self.commit(volumes.iter().map(|it| Work::Backup(it.clone()).write(WorkChange::Requested)));
+            }
+            return;
+        }
+
+        let node = self.backup_node(group, replicas);
+        if node == group.source && has_source {
+            self.add_replica(group, node);
+        }
+        let can_start = if node == group.source {
+            volumes.iter().all(|volume| protection.replica(volume, node).is_some())
+        } else {
+            group.current_point_on(node).is_some()
+        };
+        if !can_start || !self.is_ready(node) {
+            return;
+        }
+
+        let due_at = statuses.iter().map(|status| self.backup_due_at(group, status, *interval)).min();
+        let requested_at = statuses.iter().filter_map(|status| status.requested_at).max();
+        self.plan.jobs.push(PlannedJob {
+            job: Job::BackUp { volumes: volumes.clone(), node, destination: offsite.changed_at },
+            due_at: due_at.filter(|_| has_source),
+            version: JobVersion { spec_version: spec_version(group), requested_at },
+        });
+    }
+
+    /// Returns the node whose copy is backed up. Unless a replica is about to be complete, the
+    /// source's own node keeps a copy for this.
+    fn backup_node(&self, group: &Group<'_>, replicas: &[NodeId]) -> NodeId {
+        let is_failing = |node: NodeId| {
+            group.current_point_on(node).is_none()
+                && update_failures(self.state, group, node).next().is_some()
+        };
+        replicas.iter().copied().find(|node| !is_failing(*node)).unwrap_or(group.source)
+    }
+
+    fn backup_due_at(&self, group: &Group<'_>, status: &WorkStatus, interval: Duration) -> Timestamp {
+        let regular = self.due_at(status, interval);
+        match group.services.iter().map(|service| service.meta.created_at.plus(SETUP_TIME)).max() {
+            Some(set_up_at) if status.succeeded_at < Some(set_up_at) => regular.min(set_up_at),
+            _ => regular,
+        }
+    }
+}
