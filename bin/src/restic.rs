@@ -490,12 +490,12 @@ impl Repository for Restic {
         self.run_locked("remove incomplete backups", &args, IDLE_TIMEOUT).await
     }
 
-    async fn expire(&self, volume: Option<&str>, Retention(rules): &Retention) -> Result<(), String> {
+    async fn expire(&self, volume: Option<&str>, Retention { counts }: &Retention) -> Result<(), String> {
         self.forget(self.list().await?.into_iter().filter(Listed::is_empty).map(|it| it.id).collect())
             .await?;
         let (file, keep) = (
             file_of(volume),
-            Vec::from_iter(rules.iter().map(|(period, count)| format!("--keep-{period}={count}"))),
+            Vec::from_iter(counts.iter().map(|(it, count)| format!("--keep-{it:?}={count}").to_lowercase())),
         );
         let mut args = vec!["forget", "--quiet", "--tag", TAG, "--path", &file, "--group-by", "host"];
         args.extend(keep.iter().map(String::as_str));

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
+use shoal_control::volume_protection::retention::cluster_retention;
 use shoal_model::labels::Retention;
 use shoal_model::{BoxFuture, MoveId, NodeId, Timestamp};
 use shoal_state::backup::BackupKey;
@@ -23,7 +24,6 @@ use crate::volumes::{ArchivePart, CallData, ChannelWriter, DATA_TIMEOUT, VolumeC
 /// Slowest rate at which a node may send archives, after [`DATA_TIMEOUT`]. Other backups wait for
 /// it.
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
-const CLUSTER_RETENTION: [(&str, u32); 4] = [("last", 3), ("hourly", 24), ("daily", 7), ("weekly", 4)];
 
 /// A manager's access to the destination of backups.
 pub(crate) struct OffsiteBackups {
@@ -180,7 +180,7 @@ impl OffsiteBackups {
         let snapshot =
             Snapshot { at: file.name.created_at, bytes, lineage: "cluster".into(), ..Snapshot::default() };
         repository.store(&snapshot, &mut FileReader(content)).await?;
-        expire(&*repository, None, &Retention(CLUSTER_RETENTION.to_vec())).await;
+        expire(&*repository, None, &cluster_retention()).await;
         Ok(snapshot.at)
     }
 }

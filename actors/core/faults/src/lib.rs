@@ -200,6 +200,13 @@ bugs! {
     VolumeWriterNotAwaited = "volume-writer-not-awaited",
     /// A task uses whatever has its volume's name, or an empty volume if nothing does (Swarm).
     VolumeIdentityIgnored = "volume-identity-ignored",
+    // Backups of volumes.
+    /// The retention of a volume also applies to the backups of earlier data with the same name.
+    BackupLineageIgnored = "backup-lineage-ignored",
+    /// The remains of a failed backup count as a backup, and displace complete ones.
+    IncompleteBackupCounted = "incomplete-backup-counted",
+    /// The backup with the latest time counts as the newest, even after a clock was set back.
+    BackupTimeTrusted = "backup-time-trusted",
     // The routing mesh.
     /// A task is stopped without draining its connections (Swarm loses requests in every update).
     StoppedWithoutDrain = "stopped-without-drain",

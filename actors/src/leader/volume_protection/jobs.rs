@@ -301,7 +301,7 @@ impl<'a> Attempt<'a> {
                 ..Snapshot::default()
             });
         }
-        let (_, retention) = group.policy.backup.ok_or_else(changed)?;
+        let retention = group.policy.backup.ok_or_else(changed)?.retention;
         drop(state);
         let stored = if unchanged.len() == volumes.len() {
             unchanged

@@ -3,10 +3,15 @@
 //!
 //! - [`plan`] returns the next writes and jobs. Its parts are in `replicas`, `schedule` and
 //!   `takeovers`.
+//! - [`plan_backup`] decides what one backup uploads.
+//! - [`retention`] selects the snapshots to delete from the destination.
 
+mod backup;
 mod job;
 mod replicas;
+pub mod retention;
 mod schedule;
+mod snapshot;
 mod takeovers;
 
 use std::time::Duration;
@@ -16,8 +21,10 @@ use shoal_state::plan::Step;
 use shoal_state::protection::{Group, WorkStatus, groups};
 use shoal_state::store::{State, Write};
 
+pub use self::backup::{BackupPlan, StoredBackup, Upload, plan_backup};
 pub use self::job::{Job, JobVersion, PlannedJob, Volumes};
 pub use self::replicas::REPLACE_DELAY;
+pub use self::snapshot::{Snapshot, SnapshotGroup};
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ProtectionPlan {

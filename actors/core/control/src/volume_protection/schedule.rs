@@ -41,7 +41,7 @@ impl Planner<'_> {
     pub(super) fn back_up(&mut self, group: &Group<'_>, replicas: &[NodeId], has_source: bool) {
         let protection = self.state.protection();
         let volumes = &group.volumes;
-        let Some((interval, _)) = &group.policy.backup else { return };
+        let Some(policy) = &group.policy.backup else { return };
         let Some(offsite) = &protection.offsite else { return };
 
         let statuses: Vec<_> = volumes.iter().map(|volume| protection.of(volume).backups.clone()).collect();
@@ -65,7 +65,7 @@ impl Planner<'_> {
             return;
         }
 
-        let due_at = statuses.iter().map(|status| self.backup_due_at(group, status, *interval)).min();
+        let due_at = statuses.iter().map(|status| self.backup_due_at(group, status, policy.interval)).min();
         let requested_at = statuses.iter().filter_map(|status| status.requested_at).max();
         self.plan.jobs.push(PlannedJob {
             job: Job::BackUp { volumes: volumes.clone(), node, destination: offsite.changed_at },

@@ -1,40 +1,16 @@
 //! The labels that request replicas and backups of a service's volumes.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::retention::Retention;
 use super::{
     AT_MOST_ONE, LabelError, Labels, Storage, VOLUME_AFTER, VOLUME_BACKUP, VOLUME_BACKUP_KEEP, VOLUME_BEFORE,
     VOLUME_COMMAND_TIMEOUT, VOLUME_PAUSE, VOLUME_PROMOTE_MAX_AGE, VOLUME_REPLICAS, VOLUME_REPLICAS_INTERVAL,
 };
 use crate::objects::{ServiceId, ServiceSpec, Slot};
-
-const PERIODS: [&str; 6] = ["last", "hourly", "daily", "weekly", "monthly", "yearly"];
-const KEPT_MAX: u32 = 1000;
-
-/// The number of backups to keep for each period, by the names of restic's `--keep-*` options.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Retention(pub Vec<(&'static str, u32)>);
-
-impl Retention {
-    /// Returns the rules that keep every backup that either keeps.
-    fn union(&self, other: &Self) -> Self {
-        let rules = || self.0.iter().chain(&other.0).copied();
-        Self(PERIODS.into_iter().filter_map(|period| rules().filter(|it| it.0 == period).max()).collect())
-    }
-}
-
-pub(super) fn parse_retention(text: &str) -> Option<Retention> {
-    let mut rules = Vec::new();
-    for rule in text.split(',') {
-        let (period, count) = rule.trim().split_once('=')?;
-        let period =
-            PERIODS.into_iter().find(|it| *it == period && rules.iter().all(|(seen, _)| seen != it))?;
-        rules.push((period, count.parse().ok().filter(|count| (1..=KEPT_MAX).contains(count))?));
-    }
-    Some(Retention(rules))
-}
 
 /// The shell commands that run in a task's container around a recovery point.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,9 +25,29 @@ impl PointCommands {
     /// Returns the commands in the labels of a service, or `None` if there are none.
     #[must_use]
     pub fn of(labels: &Labels) -> Option<Self> {
-        let (before, after) = (VOLUME_BEFORE.stored(labels), VOLUME_AFTER.stored(labels));
+        let before = VOLUME_BEFORE.stored(labels);
+        let after = VOLUME_AFTER.stored(labels);
         let timeout = VOLUME_COMMAND_TIMEOUT.stored_or_default(labels);
         (before.is_some() || after.is_some()).then_some(Self { before, after, timeout })
+    }
+}
+
+/// The backups that volumes should have.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackupPolicy {
+    /// The time between two backups.
+    pub interval: Duration,
+    pub retention: Retention,
+}
+
+impl BackupPolicy {
+    fn of(labels: &Labels) -> Option<Self> {
+        let interval = VOLUME_BACKUP.stored(labels)?;
+        Some(Self { interval, retention: VOLUME_BACKUP_KEEP.stored_or_default(labels) })
+    }
+
+    fn merge(self, other: Self) -> Self {
+        Self { interval: self.interval.min(other.interval), retention: self.retention.union(other.retention) }
     }
 }
 
@@ -62,8 +58,7 @@ pub struct ProtectionPolicy {
     pub replica_interval: Duration,
     /// The largest loss that an automatic promotion accepts. `None` disables it.
     pub promote_max_age: Option<Duration>,
-    /// The time between backups, and their retention.
-    pub backup: Option<(Duration, Retention)>,
+    pub backup: Option<BackupPolicy>,
     /// The longest pause of the containers. `None` copies without one.
     pub pause: Option<Duration>,
 }
@@ -72,12 +67,13 @@ impl ProtectionPolicy {
     /// Returns the policy in the labels of a service, or `None` if they request no copies.
     #[must_use]
     pub fn of(labels: &Labels) -> Option<Self> {
-        let (replicas, backup) = (VOLUME_REPLICAS.stored(labels).unwrap_or(0), VOLUME_BACKUP.stored(labels));
+        let replicas = VOLUME_REPLICAS.stored(labels).unwrap_or(0);
+        let backup = BackupPolicy::of(labels);
         (replicas > 0 || backup.is_some()).then(|| Self {
             replicas,
             replica_interval: VOLUME_REPLICAS_INTERVAL.stored_or_default(labels),
             promote_max_age: VOLUME_PROMOTE_MAX_AGE.stored(labels),
-            backup: backup.map(|interval| (interval, VOLUME_BACKUP_KEEP.stored_or_default(labels))),
+            backup,
             pause: VOLUME_PAUSE.stored_or_default(labels),
         })
     }
@@ -92,11 +88,7 @@ impl ProtectionPolicy {
             replica_interval: replicated.map(|it| it.replica_interval).min().unwrap_or_default(),
             promote_max_age: self.promote_max_age.into_iter().chain(other.promote_max_age).min(),
             pause: self.pause.max(other.pause),
-            backup: self
-                .backup
-                .into_iter()
-                .chain(other.backup)
-                .reduce(|a, b| (a.0.min(b.0), a.1.union(&b.1))),
+            backup: self.backup.into_iter().chain(other.backup).reduce(BackupPolicy::merge),
         }
     }
 
@@ -111,26 +103,47 @@ impl ProtectionPolicy {
 /// Rejects labels that would have no effect, so that no service only seems to be protected.
 pub(super) fn validate(spec: &ServiceSpec) -> Result<(), LabelError> {
     let labels = &spec.labels;
-    let require = |is_met: bool, keys: &[&str], problem: &dyn std::fmt::Display| {
-        let present = keys.iter().find(|key| !is_met && labels.contains_key(**key));
-        present.map_or(Ok(()), |key| Err(LabelError::new(key, problem.to_string())))
-    };
-    let (has_replicas, has_backup) = (VOLUME_REPLICAS.is_set(labels), VOLUME_BACKUP.is_set(labels));
-    let of_replicas = [VOLUME_REPLICAS_INTERVAL.key, VOLUME_PROMOTE_MAX_AGE.key];
-    require(has_replicas, &of_replicas, &format_args!("has no effect without {VOLUME_REPLICAS}"))?;
-    require(has_backup, &[VOLUME_BACKUP_KEEP.key], &format_args!("has no effect without {VOLUME_BACKUP}"))?;
-    require(
-        has_replicas || has_backup,
-        &[VOLUME_PAUSE.key, VOLUME_BEFORE.key, VOLUME_AFTER.key, VOLUME_COMMAND_TIMEOUT.key],
-        &format_args!("has no effect without {VOLUME_REPLICAS} or {VOLUME_BACKUP}"),
-    )?;
+    let has_replicas = VOLUME_REPLICAS.is_set(labels);
+    let has_backup = VOLUME_BACKUP.is_set(labels);
+    if !has_replicas {
+        let keys = [VOLUME_REPLICAS_INTERVAL.key, VOLUME_PROMOTE_MAX_AGE.key];
+        reject_any(labels, &keys, format_args!("has no effect without {VOLUME_REPLICAS}"))?;
+    }
+    if !has_backup {
+        reject_any(labels, &[VOLUME_BACKUP_KEEP.key], format_args!("has no effect without {VOLUME_BACKUP}"))?;
+    }
+    if !has_replicas && !has_backup {
+        let keys = [VOLUME_PAUSE.key, VOLUME_BEFORE.key, VOLUME_AFTER.key, VOLUME_COMMAND_TIMEOUT.key];
+        reject_any(
+            labels,
+            &keys,
+            format_args!("has no effect without {VOLUME_REPLICAS} or {VOLUME_BACKUP}"),
+        )?;
+    }
+
     let Some(policy) = ProtectionPolicy::of(labels) else { return Ok(()) };
     let requests = [VOLUME_BACKUP.key, VOLUME_REPLICAS.key];
-    require(!spec.mode.is_global(), &requests, &"not supported for global services: remove the label")?;
-    let volumes = Storage::of_slot(ServiceId::default(), spec, Slot::Replica(1)).volumes;
-    let problem = "the service mounts no local named volume: bind mounts, and anonymous, shared and \
-                   disposable volumes are not copied";
-    require(!volumes.is_empty(), &requests, &problem)?;
+    if spec.mode.is_global() {
+        reject_any(labels, &requests, "not supported for global services: remove the label")?;
+    }
+    if Storage::of_slot(ServiceId::default(), spec, Slot::Replica(1)).volumes.is_empty() {
+        let problem = "the service mounts no local named volume: bind mounts, and anonymous, shared and \
+                       disposable volumes are not copied";
+        reject_any(labels, &requests, problem)?;
+    }
+
+    validate_promotion(labels, &policy)
+}
+
+/// Fails with `problem` for the first of `keys` that is in `labels`.
+fn reject_any(labels: &Labels, keys: &[&str], problem: impl Display) -> Result<(), LabelError> {
+    match keys.iter().find(|key| labels.contains_key(**key)) {
+        Some(key) => Err(LabelError::new(key, problem.to_string())),
+        None => Ok(()),
+    }
+}
+
+fn validate_promotion(labels: &Labels, policy: &ProtectionPolicy) -> Result<(), LabelError> {
     let Some(max_age) = policy.promote_max_age else { return Ok(()) };
     if !AT_MOST_ONE.stored_or_default(labels) {
         return Err(VOLUME_PROMOTE_MAX_AGE
@@ -150,7 +163,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::labels::ServiceSettings;
+    use crate::labels::{Period, ServiceSettings};
     use crate::objects::{EndpointSpec, Mount, MountKind, ServiceMode, TaskSpec};
 
     fn spec(kind: MountKind, labels: &str) -> ServiceSpec {
@@ -195,14 +208,12 @@ mod tests {
         let replicated = policy("volume.replicas=2 volume.replicas.interval=5m volume.backup=weekly");
         let merged = policy("volume.backup=daily volume.pause=off").merge(replicated);
         assert_eq!((merged.replicas, merged.replica_interval.as_secs()), (2, 300));
-        let (long, short) = (
-            "volume.backup=1d volume.backup.keep=daily=9,yearly=7",
-            "volume.backup=1h volume.backup.keep=daily=2",
-        );
-        assert_eq!(policy(short).merge(policy(long)).backup.unwrap().1.0, [("daily", 9), ("yearly", 7)]);
-        assert_eq!(
-            (merged.backup.unwrap().0.as_secs(), merged.pause),
-            (86_400, Some(Duration::from_secs(1)))
-        );
+        assert_eq!(merged.backup.unwrap().interval.as_secs(), 86_400);
+        assert_eq!(merged.pause, Some(Duration::from_secs(1)));
+
+        let long = policy("volume.backup=1d volume.backup.keep=daily=9,yearly=7");
+        let short = policy("volume.backup=1h volume.backup.keep=daily=2");
+        let retention = short.merge(long).backup.unwrap().retention;
+        assert_eq!(retention.counts, [(Period::Daily, 9), (Period::Yearly, 7)].into());
     }
 }

@@ -9,7 +9,7 @@ use jiff::tz::TimeZone;
 
 use super::FailureDelay;
 use super::job::{self, Overlap};
-use super::protection::{self, Retention};
+use super::retention::Retention;
 use super::rollout::{self, StepSize, StrategyKind};
 use crate::grants::Grants;
 use crate::labels::{Device, Gpus, PERMISSIONS, bind_address};
@@ -120,7 +120,7 @@ pub(super) const RETENTION: ValueType<Retention> = simple(
     "retention",
     "a list of last, hourly, daily, weekly, monthly or yearly, each with a count from 1 to 1000, such as \
      daily=7,weekly=4",
-    protection::parse_retention,
+    Retention::parse,
 );
 pub(super) const VOLUME_REPLICAS: ValueType<usize> =
     simple("count", "a number from 0 to 4", |text| text.parse().ok().filter(|count| *count <= 4));

@@ -152,8 +152,9 @@ fn of_group(state: &State, group: &Group<'_>, now: Timestamp) -> Vec<Problem> {
             let cause = format!("volume {name} is not backed up: {NO_DESTINATION}");
             found.push(Problem::new(ProblemKind::VolumeBackupFailing, subject(), cause).critical_if(true));
         }
-        Some((interval, _)) => {
-            let lapse = Lapse::of(&format!("the backup of volume {name}"), &record.backups, *interval, now);
+        Some(backup) => {
+            let lapse =
+                Lapse::of(&format!("the backup of volume {name}"), &record.backups, backup.interval, now);
             found.extend(lapse.map(|it| it.into_problem(ProblemKind::VolumeBackupFailing, subject())));
         }
         None => {}
@@ -228,16 +229,20 @@ pub fn loss_with_node(
     if state.volume(volume)?.copies.get(&source)?.scope == VolumeScope::Shared {
         return None;
     }
-    let (record, group) = (state.protection().of(volume), Group::of(state, volume));
+
+    let record = state.protection().of(volume);
+    let group = Group::of(state, volume);
     let remaining = record.replicas.keys().filter(|node| !lost.contains(node));
     let points = remaining.filter_map(|node| Some((group.as_ref()?.current_point_on(*node)?.at, *node)));
+
     let time = |at| lost_time(state, source, at, now);
     Some(match (points.max(), record.backups.succeeded_at) {
         (Some((at, node)), backup) if backup <= Some(at) => {
             let is_automatic =
                 group.and_then(|it| it.policy.promote_max_age).is_some_and(|max| time(at) <= max);
             let action = if is_automatic { "is promoted automatically" } else { "can be promoted" };
-            let (time, node) = (format_duration(time(at)), name_of(state, node));
+            let time = format_duration(time(at));
+            let node = name_of(state, node);
             format!("loses the writes of the last {time}; the replica on {node} {action}")
         }
         (_, Some(at)) => {
@@ -250,15 +255,19 @@ pub fn loss_with_node(
 /// Returns warnings about the protection that a service requests.
 #[must_use]
 pub fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
+    let mut warnings = Vec::new();
     let mut keys = spec.task.container.mounts.iter().flat_map(|mount| mount.volume_labels.keys());
-    let misplaced = keys.find(|key| [VOLUME_BACKUP.key, VOLUME_REPLICAS.key].contains(&key.as_str()));
-    let mut warnings = Vec::from_iter(misplaced.map(|key| {
-        format!("volume label {key} has no effect: set it on the service (--label, or `deploy.labels`)")
-    }));
+    if let Some(key) = keys.find(|key| [VOLUME_BACKUP.key, VOLUME_REPLICAS.key].contains(&key.as_str())) {
+        warnings.push(format!(
+            "volume label {key} has no effect: set it on the service (--label, or `deploy.labels`)"
+        ));
+    }
+
     let Some(policy) = ProtectionPolicy::of(&spec.labels) else { return warnings };
     if policy.backup.is_some() && state.protection().offsite.is_none() {
         warnings.push(format!("{VOLUME_BACKUP} has no effect yet, because {NO_DESTINATION}"));
     }
+
     let constraints = &spec.task.placement.constraints;
     let nodes = state.nodes().filter(|node| constraints.iter().all(|it| it.matches(node))).count();
     if policy.replicas > 0 && nodes <= policy.replicas {
@@ -269,14 +278,14 @@ pub fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
             policy.replicas + 1
         ));
     }
+
     let volumes = Storage::of_slot(ServiceId::default(), spec, Slot::Replica(1)).volumes;
-    let common = volumes.iter().find(|it| !it.is_per_slot && !has_one_writer(&spec.mode));
-    warnings.extend(common.map(|mount| {
-        format!(
+    if let Some(mount) = volumes.iter().find(|it| !it.is_per_slot && !has_one_writer(&spec.mode)) {
+        warnings.push(format!(
             "the tasks of {} can each have their own volume {1}, and such volumes are not copied: name it \
              {1}-{{{{.Task.Slot}}}}",
             spec.name, mount.name
-        )
-    }));
+        ));
+    }
     warnings
 }

@@ -28,7 +28,9 @@ pub struct Group<'a> {
 pub fn groups(state: &State) -> Vec<Group<'_>> {
     let requesting = state.services().filter(|it| ProtectionPolicy::of(&it.spec.labels).is_some());
     let requesting: BTreeSet<&str> = requesting.map(|service| service.spec.name.as_str()).collect();
-    let (mut groups, mut seen) = (Vec::new(), BTreeSet::new());
+
+    let mut groups = Vec::new();
+    let mut seen = BTreeSet::new();
     for (name, volume) in state.volumes() {
         let has_replicas = state.protection().volumes.get(name).is_some_and(|it| !it.replicas.is_empty());
         let is_requested = volume.pins.keys().any(|service| requesting.contains(service.as_str()));
@@ -56,11 +58,14 @@ impl<'a> Group<'a> {
     pub fn of(state: &'a State, volume: &str) -> Option<Self> {
         let source = home(state, volume)?;
         let volumes = group(state, source, volume);
+        if volumes.iter().any(|volume| home(state, volume).is_none()) {
+            return None;
+        }
+
         let services: Vec<_> = services_of(state, &volumes, source).into_values().collect();
         let policies = services.iter().filter_map(|service| ProtectionPolicy::of(&service.spec.labels));
         let policy = policies.reduce(ProtectionPolicy::merge).unwrap_or_default();
-        let is_at_home = volumes.iter().all(|volume| home(state, volume).is_some());
-        is_at_home.then_some(Self { state, source, volumes, services, policy })
+        Some(Self { state, source, volumes, services, policy })
     }
 
     /// Returns the names of the volumes, for messages.
@@ -87,9 +92,10 @@ impl<'a> Group<'a> {
     #[must_use]
     pub fn current_point_on(&self, node: NodeId) -> Option<RecoveryPoint> {
         let is_continued = |volume: &String| {
-            let (record, claim) =
-                (self.state.protection().of(volume), self.state.volume(volume)?.claim_on(self.source));
-            Some(record.lineage_of(claim.stamp?).contains(record.replicas.get(&node)?.point?.stamp))
+            let record = self.state.protection().of(volume);
+            let claimed = self.state.volume(volume)?.claim_on(self.source).stamp?;
+            let point = record.replicas.get(&node)?.point?;
+            Some(record.lineage_of(claimed).contains(point.stamp))
         };
         self.point_on(node).filter(|_| self.volumes.iter().all(|volume| is_continued(volume) == Some(true)))
     }
@@ -98,14 +104,14 @@ impl<'a> Group<'a> {
     /// pause.
     #[must_use]
     pub fn is_fresh_for_backup(&self, node: NodeId, now: Timestamp) -> bool {
-        let (Some(point), Some((interval, _))) = (self.current_point_on(node), &self.policy.backup) else {
-            return false;
-        };
+        let Some(point) = self.current_point_on(node) else { return false };
+        let Some(backup) = &self.policy.backup else { return false };
+
         let is_scheduled = |volume: &String| {
             let status = &self.state.protection().of(volume).backups;
             status.requested_at.is_none() && status.succeeded_at < Some(point.at)
         };
-        let age_max = self.policy.replica_interval.saturating_mul(2).min(*interval / 2);
+        let age_max = self.policy.replica_interval.saturating_mul(2).min(backup.interval / 2);
         node != self.source && self.volumes.iter().all(is_scheduled) && now.since(point.at) <= age_max
     }
 
@@ -141,22 +147,28 @@ impl<'a> Group<'a> {
     /// provide the data now.
     #[must_use]
     pub fn round(&self, target: NodeId) -> Option<Round> {
-        let volume = |name: &String| {
-            let (stamp, record) = (self.stamp_of(name)?, self.state.protection().of(name));
-            let has_point = record.replicas.get(&target).is_some_and(|replica| replica.point.is_some());
-            let (lineage, mut points) =
-                (record.lineage_of(stamp), record.replicas.values().filter_map(|it| it.point));
-            let has_files = points.any(|point| point.has_files && lineage.contains(point.stamp));
-            Some(RoundVolume { name: name.clone(), stamp, lineage, has_point, has_files })
-        };
-        let commands = |task: &Arc<Task>| {
-            Some((task.id, PointCommands::of(&self.state.service(task.service_id)?.spec.labels)?))
-        };
-        Some(Round {
-            target,
-            volumes: self.volumes.iter().map(volume).collect::<Option<_>>()?,
-            pause: self.policy.pause,
-            commands: self.tasks_on(self.source).filter_map(commands).collect::<BTreeMap<_, _>>(),
-        })
+        let volumes =
+            self.volumes.iter().map(|name| self.round_volume(name, target)).collect::<Option<_>>()?;
+
+        let mut commands = BTreeMap::new();
+        for task in self.tasks_on(self.source) {
+            let service = self.state.service(task.service_id);
+            if let Some(own) = service.and_then(|service| PointCommands::of(&service.spec.labels)) {
+                commands.insert(task.id, own);
+            }
+        }
+
+        Some(Round { target, volumes, pause: self.policy.pause, commands })
+    }
+
+    fn round_volume(&self, name: &str, target: NodeId) -> Option<RoundVolume> {
+        let stamp = self.stamp_of(name)?;
+        let record = self.state.protection().of(name);
+        let lineage = record.lineage_of(stamp);
+
+        let has_point = record.replicas.get(&target).is_some_and(|replica| replica.point.is_some());
+        let mut points = record.replicas.values().filter_map(|replica| replica.point);
+        let has_files = points.any(|point| point.has_files && lineage.contains(point.stamp));
+        Some(RoundVolume { name: name.to_owned(), stamp, lineage, has_point, has_files })
     }
 }

@@ -2,15 +2,16 @@
 
 use shoal_model::{FoundCopy, MoveWrite, VolumeId};
 use shoal_state::protection::{
-    Destination, Failure, Group, ProtectionChange, ProtectionWrite, RecoveryPoint, TakeoverError, Work,
-    WorkChange, loss_with_node, problems, promote, promotion, replace, unprotected_volumes,
+    Destination, Failure, Group, LastSnapshot, ProtectionChange, ProtectionWrite, RecoveryPoint,
+    TakeoverError, Work, WorkChange, loss_with_node, problems, promote, promotion, replace,
+    unprotected_volumes,
 };
 use shoal_state::storage::{PinRequest, ReplicaUse, pin};
 
 use super::with_scheduler::*;
 use super::*;
 use crate::volume_moves::{MoveRequest, plan_moves};
-use crate::volume_protection::{Circumstances, Job, REPLACE_DELAY, plan};
+use crate::volume_protection::{BackupPlan, Circumstances, Job, REPLACE_DELAY, Snapshot, plan, plan_backup};
 
 const AUTOMATIC: [(&str, &str); 3] =
     [("volume.replicas", "1"), ("failure.at-most-one", "true"), ("volume.replicas.promote-max-age", "2m")];
@@ -276,6 +277,26 @@ fn backup_uses_a_replica_or_else_a_local_copy() {
         assert!(world.due_jobs().iter().any(is_backup));
         assert!(world.alert_texts().contains("the backup of volume data is 2 days old"));
     }
+}
+
+#[test]
+fn upload_is_skipped_only_for_unchanged_data_whose_backup_still_exists() {
+    let mut world = protected(&[("volume.backup", "daily"), ("volume.replicas", "1")]);
+    let listed = [Snapshot { id: "abcd".into(), ..Snapshot::default() }];
+    let is_skipped = |world: &World, listed: &[Snapshot], is_requested| {
+        let group = Group::of(&world.state, "data").unwrap();
+        let plan = plan_backup(world.state.protection(), &group, n(2), listed, is_requested).unwrap();
+        matches!(plan, BackupPlan::Unchanged(_))
+    };
+    assert!(!is_skipped(&world, &listed, false));
+
+    world.write(ProtectionChange::BackedUp(LastSnapshot { id: "ab".into(), content: 1 }).of("data"));
+    assert!(is_skipped(&world, &listed, false));
+    assert!(!is_skipped(&world, &listed, true));
+    assert!(!is_skipped(&world, &[], false));
+
+    world.write(ProtectionChange::BackedUp(LastSnapshot { id: "ab".into(), content: 2 }).of("data"));
+    assert!(!is_skipped(&world, &listed, false));
 }
 
 #[test]

@@ -1,0 +1,90 @@
+//! Decides what one backup of a group uploads.
+
+use shoal_model::labels::Retention;
+use shoal_model::{NodeId, Timestamp};
+use shoal_state::protection::{Group, LastSnapshot, Lineage, Protection};
+
+use super::retention::Series;
+use super::snapshot::{Snapshot, SnapshotGroup};
+
+/// The backup of one volume at the destination.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredBackup {
+    pub snapshot: LastSnapshot,
+    /// The time as of which it is up to date.
+    pub at: Timestamp,
+}
+
+/// Each list has one entry for each volume of the group, in the order of their names.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BackupPlan {
+    /// The last backup has the present content, and counts as the new one.
+    Unchanged(Vec<StoredBackup>),
+    Upload(Upload),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Upload {
+    /// The snapshots to store. Their time is the earliest that the node may claim.
+    pub snapshots: Vec<Snapshot>,
+    /// The series that the snapshots continue.
+    pub series: Vec<Series>,
+    pub retention: Retention,
+}
+
+/// Plans the backup of a group from its replicas on `node`. `listed` has the snapshots at the
+/// destination, and `is_requested` specifies whether a user has requested this backup.
+///
+/// Returns `None` if the group has no backup policy, or `node` has no current recovery point.
+#[must_use]
+pub fn plan_backup(
+    protection: &Protection,
+    group: &Group<'_>,
+    node: NodeId,
+    listed: &[Snapshot],
+    is_requested: bool,
+) -> Option<BackupPlan> {
+    let retention = group.policy.backup.as_ref()?.retention.clone();
+    let at = group.current_point_on(node)?.at;
+    let snapshot_group =
+        SnapshotGroup { first_volume: group.volumes.first()?.clone(), volume_count: group.volumes.len() };
+
+    let mut upload = Upload { snapshots: Vec::new(), series: Vec::new(), retention };
+    let mut unchanged = Vec::new();
+    for volume in &group.volumes {
+        let record = protection.of(volume);
+        let point = record.replicas.get(&node)?.point?;
+        if let Some(last) = &record.last_snapshot
+            && last.content == point.content
+            && listed.iter().any(|snapshot| snapshot.id.starts_with(&last.id))
+        {
+            unchanged.push(StoredBackup { snapshot: last.clone(), at });
+        }
+
+        let lineage = lineage_name(record.lineage_of(point.stamp));
+        upload.snapshots.push(Snapshot {
+            volume: Some(volume.clone()),
+            at,
+            lineage: lineage.clone(),
+            group: snapshot_group.clone(),
+            ..Snapshot::default()
+        });
+        upload.series.push(Series {
+            volume: Some(volume.clone()),
+            lineage,
+            backed_up_at: record.backups.succeeded_at,
+        });
+    }
+
+    // A requested backup also uploads the data that a repair of the repository has removed.
+    if unchanged.len() == group.volumes.len() && !is_requested {
+        Some(BackupPlan::Unchanged(unchanged))
+    } else {
+        Some(BackupPlan::Upload(upload))
+    }
+}
+
+/// Returns the name under which the destination knows a lineage.
+fn lineage_name(lineage: Lineage) -> String {
+    format!("{:.12}-{}", lineage.id.to_string(), lineage.first)
+}

@@ -1,0 +1,27 @@
+//! The snapshots at the destination of backups.
+
+use shoal_model::Timestamp;
+
+/// One backup of a volume, or of the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Snapshot {
+    /// restic's ID, in hexadecimal. Empty until the snapshot is stored.
+    pub id: String,
+    /// `None` for a backup of the cluster.
+    pub volume: Option<String>,
+    /// The time of the recovery point.
+    pub at: Timestamp,
+    /// The size of the volume or of the cluster's backup.
+    pub bytes: u64,
+    /// Snapshots expire only in favor of those with the same lineage.
+    pub lineage: String,
+    pub group: SnapshotGroup,
+}
+
+/// Identifies the volumes that are backed up together. A backup of the cluster has the default.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SnapshotGroup {
+    /// The name that sorts first.
+    pub first_volume: String,
+    pub volume_count: usize,
+}
